@@ -123,7 +123,7 @@ pub fn status(
         signed_prekey_age_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
         ids: status.ids,
         digest: status.digest.into(),
-        start_over: status.start_over.map(|start| device::StartOver {
+        account_key_reset: status.account_key_reset.map(|start| device::AccountKeyReset {
             device: start.device,
             registration: start.registration,
             at: start.date,

@@ -150,7 +150,7 @@ pub struct Status {
     pub digest: ByteString,
     /// The device that is about to replace the user's account key, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub start_over: Option<StartOver>,
+    pub account_key_reset: Option<AccountKeyReset>,
     /// The user's access key, if one is set. After a restore it may be an older one; put the current key again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub access_key: Option<HashedAccessKey>,
@@ -164,7 +164,7 @@ pub struct Status {
 /// before.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct StartOver {
+pub struct AccountKeyReset {
     pub device: DeviceId,
     /// The registration to remove in order to object.
     pub registration: RegistrationId,

@@ -52,7 +52,7 @@ struct Mint {
     /// Lifetime in seconds.
     #[arg(long, value_name = "S", default_value = "3600")]
     lifetime_s: u32,
-    /// Scopes, separated by spaces. oncekey:operator makes an operator's token, oncekey:start-over lets a user
+    /// Scopes, separated by spaces. oncekey:operator makes an operator's token, oncekey:reset-account-key lets a user
     /// replace a lost account key, and oncekey:backend lets a backend fetch for its users. oncekey:support allows only
     /// `oncekey user show`, and oncekey:erase only `oncekey user erase`.
     #[arg(long, value_name = "SCOPES", default_value = "")]

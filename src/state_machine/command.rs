@@ -46,7 +46,7 @@ pub struct Policy {
     /// Rate limit per target user, over all callers. Nameless callers together get half of it.
     pub per_target: BucketPolicy,
     /// How long the other devices of a user may object to a new account key, in milliseconds of log time.
-    pub start_over_wait_ms: u64,
+    pub account_key_reset_wait_ms: u64,
     /// How long after its last write a device expires, in milliseconds of wall clocks. Zero disables that.
     pub device_expiry_ms: u64,
 }
@@ -253,8 +253,8 @@ pub enum Token {
     Missing,
     /// A token of the user.
     User,
-    /// A token of the user, with which the account system approves a start-over.
-    StartOver,
+    /// A token of the user, with which the account system approves an account key reset.
+    AccountKeyReset,
     Operator,
     /// An operator's token, with which a device is imported from another server.
     Import,
@@ -563,7 +563,7 @@ impl Default for Policy {
             retry_window_ms: 10 * 60 * 1000,
             per_caller: BucketPolicy { capacity: 6, refill_ms: 10 * 60 * 1000 },
             per_target: BucketPolicy { capacity: 200, refill_ms: 30 * 1000 },
-            start_over_wait_ms: 3 * 24 * 60 * 60 * 1000,
+            account_key_reset_wait_ms: 3 * 24 * 60 * 60 * 1000,
             device_expiry_ms: 0,
         }
     }

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     command::{ListVersion, Policy},
-    outcome::StartOver,
+    outcome::AccountKeyReset,
 };
 
 /// Asks for an [`Inspection`].
@@ -39,7 +39,7 @@ pub struct InspectedAccount {
     pub list: ListVersion,
     /// The numbers on the device list, whether these devices are registered or not.
     pub listed_devices: Vec<DeviceId>,
-    pub start_over: Option<StartOver>,
+    pub account_key_reset: Option<AccountKeyReset>,
     pub access_key_version: Option<u64>,
     /// Fetches by all callers together. This and the next two are `None` if the policy has no such limit.
     pub all_callers: Option<Allowance>,

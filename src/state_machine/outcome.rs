@@ -180,7 +180,7 @@ pub enum Refusal {
     DeviceListBrokenChain,
     #[error(
         "the device list is signed by another account key; to replace the key, a registered device must \
-         sign the request and send a token with the scope for starting over; if it has done so before, another \
+         sign the request and send a token with the scope for resetting the account key; if it has done so before, another \
          device has objected or the approval has ended"
     )]
     DeviceListOtherAccount,
@@ -208,13 +208,13 @@ pub enum Refusal {
     NoRestore,
     #[error(
         "the devices of this user sign their requests, so a token alone is not enough; to change that, remove \
-         all devices and register with a token that has the scope for starting over"
+         all devices and register with a token that has the scope for resetting the account key"
     )]
     AccountSigns,
     #[error(
         "the devices of this user authenticate with tokens, so they have neither authentication keys nor a \
          device list; to change that, remove all devices and register with a token that has the scope for \
-         starting over"
+         resetting the account key"
     )]
     AccountUsesTokens,
     #[error("the request is not signed with the authentication key that the device has now")]
@@ -232,7 +232,7 @@ pub enum Refusal {
     FirstListByNewerDevice,
     #[error(
         "to remove another device, a device must be on the user's device list, and the other must not be on \
-         it or be about to start over; without a device list, it must be the user's oldest device and send a \
+         it or be about to reset the account key; without a device list, it must be the user's oldest device and send a \
          token; an operator can remove any device"
     )]
     RemovalNotAllowed,
@@ -333,7 +333,7 @@ impl core::fmt::Display for Malformed {
 
 /// A device is about to replace the account key of its user.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct StartOver {
+pub struct AccountKeyReset {
     pub device: DeviceId,
     /// The approval is for this registration, and ends with it.
     pub registration: RegistrationId,
@@ -358,7 +358,7 @@ pub struct DeviceStatus {
     #[serde(with = "oncekey_types::octets")]
     pub digest: [u8; 32],
     /// The device that is about to replace the user's account key, if any.
-    pub start_over: Option<StartOver>,
+    pub account_key_reset: Option<AccountKeyReset>,
     /// The user's access key, if one is set.
     pub access_key: Option<HashedAccessKey>,
     /// The sequence number of the user's device list: 0 before the first, and none if a reset has deleted the list.

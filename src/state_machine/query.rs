@@ -255,7 +255,7 @@ fn status(
         signed_prekey_accepted: record.signed_prekey_accepted,
         ids: ranges(&pool),
         digest: pool_digest(record.info.signed_prekey.as_ref(), &pool),
-        start_over: account.start_over,
+        account_key_reset: account.account_key_reset,
         access_key: account.access_key,
         device_list_seq: account.list.or((account.resets == 0).then_some(Seq(0))),
     }))

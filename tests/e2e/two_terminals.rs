@@ -341,8 +341,9 @@ fn is_private(path: &Path) -> Result<bool> {
 }
 
 #[tokio::test]
-async fn a_user_who_lost_the_account_key_starts_over_when_the_operator_allows_it() -> Result<()> {
-    let cluster = small().set("policy.start_over_wait_ms", 1500).authenticated().start().await?;
+async fn a_user_who_lost_the_account_key_resets_it_when_the_operator_allows_it() -> Result<()> {
+    let cluster =
+        small().set("policy.account_key_reset_wait_ms", 1500).authenticated().start().await?;
     let homes = tempfile::tempdir()?;
     let home = |name: &str| homes.path().join(name);
     let carol = Terminal::published(&cluster, home("carol"), "carol").await?;
@@ -360,7 +361,7 @@ async fn a_user_who_lost_the_account_key_starts_over_when_the_operator_allows_it
     phone.good(&["new", "--user", "mia", "--device", "3"]).await?;
     phone.run(&["sync"]).await?.ending(1)?.saying("oncekey device reset-account-key")?;
     phone.run(&["reset-account-key"]).await?.ending(1)?.saying("scope")?;
-    phone.token = token("oncekey:start-over");
+    phone.token = token("oncekey:reset-account-key");
     phone.run(&["reset-account-key"]).await?.ending(0)?.saying("can object")?;
     laptop.run(&["sync"]).await?.ending(0)?.saying("Device 3 is about to take over")?;
     let reject = ["trust", "reject", &laptop.last_event().await?];
@@ -370,7 +371,7 @@ async fn a_user_who_lost_the_account_key_starts_over_when_the_operator_allows_it
     laptop.good(&["remove", "3"]).await?;
     phone.token = token("");
     phone.run(&["reset-account-key"]).await?.ending(1)?.saying("objected")?;
-    phone.token = token("oncekey:start-over");
+    phone.token = token("oncekey:reset-account-key");
     phone.run(&["reset-account-key"]).await?.ending(0)?.saying("can object")?;
 
     // From now on, an ordinary token is enough.

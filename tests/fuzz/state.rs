@@ -30,7 +30,7 @@ const POLICY: Policy = Policy {
     retry_window_ms: 600_000,
     per_caller: BucketPolicy { capacity: 6, refill_ms: 600_000 },
     per_target: BucketPolicy { capacity: 600, refill_ms: 1000 },
-    start_over_wait_ms: 1000,
+    account_key_reset_wait_ms: 1000,
     device_expiry_ms: 86_400_000,
 };
 

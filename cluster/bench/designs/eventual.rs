@@ -326,7 +326,7 @@ async fn status(
         signed_prekey_age_ms: 0,
         ids: record.pool(kind).keys.iter().map(|key| (key.id, key.id)).collect(),
         digest: ByteString::default(),
-        start_over: None,
+        account_key_reset: None,
         access_key: record.access_key,
         device_list_seq: DEVICE_LIST_SEQ,
     })

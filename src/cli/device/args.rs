@@ -201,7 +201,7 @@ A second device of Carol's, at a third terminal:
     },
     /// Replace your account key, because it has leaked or the device that has it is lost.
     ///
-    /// The token must have the scope oncekey:start-over. Your other devices may object for some days;
+    /// The token must have the scope oncekey:reset-account-key. Your other devices may object for some days;
     /// then repeat the command. Every contact is asked whether to trust the new key.
     ResetAccountKey,
     /// Take this device off the servers, and erase its keys and contacts.

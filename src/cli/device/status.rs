@@ -46,16 +46,19 @@ pub(super) async fn run(home: &Home<'_>, output: Output) -> Result<()> {
         lines
             .push("some have no secret here: this home is an old copy, or not the only one".into());
     }
-    if let Some(start_over) = server.start_over {
-        let wait = age(start_over.at.since(now()).as_secs());
-        lines.push(format!("device {} can replace the account key in {wait}", start_over.device));
+    if let Some(account_key_reset) = server.account_key_reset {
+        let wait = age(account_key_reset.at.since(now()).as_secs());
+        lines.push(format!(
+            "device {} can replace the account key in {wait}",
+            account_key_reset.device
+        ));
     }
     json["registered"] = json!({
         "one_time_prekeys": server.pool.count,
         "one_time_kem_prekeys": kem,
         "signed_prekey_age_s": age_s,
         "missing_secrets": report.missing_secrets,
-        "start_over": server.start_over,
+        "account_key_reset": server.account_key_reset,
     });
     output.show(lines.join("\n"), &json)
 }

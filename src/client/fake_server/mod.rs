@@ -435,7 +435,7 @@ impl Inner {
             device: path::device_of_key_id(&signer.key_id).unwrap().1,
             key: (*signer.key.public().as_bytes()).into(),
         });
-        let token = if self.is_approved { Token::StartOver } else { Token::User };
+        let token = if self.is_approved { Token::AccountKeyReset } else { Token::User };
         command::Credentials { signer, token }
     }
 

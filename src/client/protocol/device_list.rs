@@ -161,7 +161,7 @@ pub enum ListChange {
     /// The device is not in it.
     Remove(DeviceId),
     /// The device is in it, and its account key takes the place of another with all devices that it listed.
-    StartOver(Box<ListedDevice>),
+    AccountKeyReset(Box<ListedDevice>),
 }
 
 impl ListChange {
@@ -171,7 +171,7 @@ impl ListChange {
 
     fn is_done_in(&self, devices: &[ListedDevice]) -> bool {
         match self {
-            Self::Add(wanted) | Self::StartOver(wanted) => devices.iter().any(|listed| {
+            Self::Add(wanted) | Self::AccountKeyReset(wanted) => devices.iter().any(|listed| {
                 (listed.device, listed.identity, listed.authentication)
                     == (wanted.device, wanted.identity, wanted.authentication)
             }),
@@ -181,7 +181,7 @@ impl ListChange {
 
     fn apply(&self, devices: &mut Vec<ListedDevice>) {
         match self {
-            Self::Add(wanted) | Self::StartOver(wanted) => {
+            Self::Add(wanted) | Self::AccountKeyReset(wanted) => {
                 devices.retain(|listed| listed.device != wanted.device);
                 devices.push(**wanted);
             }
@@ -203,7 +203,7 @@ impl Device {
 
     /// The user's next device list, signed, with `change` made in `current`. None when there is
     /// nothing to change, or when this device does not have the account key. Fails when the list would break
-    /// a limit, or when the current one is of another account key and `change` is not to start over.
+    /// a limit, or when the current one is of another account key and `change` is not to reset the account key.
     pub fn next_device_list(
         &self,
         current: Option<&PinnedDeviceList>,
@@ -223,7 +223,7 @@ impl Device {
         change: &ListChange,
     ) -> Result<Option<PinnedDeviceList>, DeviceListRefused> {
         let is_other = current.is_some_and(|current| current.account != *account.public());
-        if is_other && !matches!(change, ListChange::StartOver(_)) {
+        if is_other && !matches!(change, ListChange::AccountKeyReset(_)) {
             return Err(DeviceListRefused::AccountChanged);
         }
         let (seq, prev_hash, listed) = match current.map(|current| current.list.list()) {

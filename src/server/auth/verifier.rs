@@ -577,5 +577,5 @@ impl Verifier {
 
 /// What a token proves about requests for its own user.
 fn token_of(identity: &Identity) -> Token {
-    if identity.may_start_over { Token::StartOver } else { Token::User }
+    if identity.may_reset_account_key { Token::AccountKeyReset } else { Token::User }
 }

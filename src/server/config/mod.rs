@@ -241,7 +241,10 @@ fn policy(settings: &Settings) -> Result<Policy, Error> {
             &settings.policy.per_target_capacity,
             &settings.policy.per_target_refill_ms,
         )?,
-        start_over_wait_ms: settings.policy.start_over_wait_ms.within(0..=400 * DAY_MS)?,
+        account_key_reset_wait_ms: settings
+            .policy
+            .account_key_reset_wait_ms
+            .within(0..=400 * DAY_MS)?,
         device_expiry_ms: settings.policy.device_expiry_ms.within(0..=4000 * DAY_MS)?,
     })
 }

@@ -142,7 +142,7 @@ settings! {
         /// Time after which one more such fetch is possible.
         per_target_refill_ms: u64 = 30_000,
         /// Time in which a user's other devices can object to a new account key.
-        start_over_wait_ms: u64 = 259_200_000,
+        account_key_reset_wait_ms: u64 = 259_200_000,
         /// Time after which an inactive device expires: fetches leave it out until it uploads a prekey again. Choose
         /// several times the interval at which your devices replace their prekeys. 0: devices do not expire.
         device_expiry_ms: u64 = 0,
@@ -190,8 +190,8 @@ settings! {
         skew_ms: u64 = 30_000,
         /// The scope that makes a token an operator's.
         operator_scope: String = "oncekey:operator",
-        /// Scope of a token with which a user who lost the account key may start over with a new one.
-        start_over_scope: String = "oncekey:start-over",
+        /// Scope of a token with which a user who lost the account key may reset the account key with a new one.
+        account_key_reset_scope: String = "oncekey:reset-account-key",
         /// Scope of a backend's token, with which it may fetch for the user in the header Oncekey-On-Behalf-Of.
         backend_scope: String = "oncekey:backend",
         /// Scope of a token that may run `oncekey user show`. Such a token is not a user's, whomever it names.

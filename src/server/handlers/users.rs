@@ -191,7 +191,7 @@ fn approve_reset_if_open(by: Credentials, list: &command::DeviceList) -> Credent
     match &list.devices[..] {
         [only] if is_open && list.seq.0 > 1 => {
             let signer = Signer { device: only.device, key: only.authentication_key.clone() };
-            Credentials { signer: Some(signer), token: Token::StartOver }
+            Credentials { signer: Some(signer), token: Token::AccountKeyReset }
         }
         _ => by,
     }

@@ -50,7 +50,7 @@ impl<S: StateRead> Machine<'_, S> {
             devices,
             list: ListVersion { resets: account.resets, listed },
             listed_devices: listed_devices.map(|listed| listed.device).collect(),
-            start_over: account.start_over,
+            account_key_reset: account.account_key_reset,
             access_key_version: account.access_key.map(|key| key.version),
             all_callers: self.target_allowance(account),
             anonymous_callers: self.anonymous_allowance(account),

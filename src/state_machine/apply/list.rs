@@ -14,7 +14,7 @@ use super::{CommandError, Machine, check};
 use crate::{
     ApplyFault,
     command::{DeviceList, PutDeviceList, Token},
-    outcome::{Outcome, Refusal, StartOver},
+    outcome::{AccountKeyReset, Outcome, Refusal},
     record::{
         Kind,
         account::{Account, AccountKey, DeviceEntry, DeviceListKey},
@@ -33,13 +33,13 @@ impl<S: StateRead> Machine<'_, S> {
         check::device_list(list)?;
         let mut account = self.account(user)?;
         self.may_put_list(user, &account, &command.by)?;
-        let start_over = self.check_account_key(command, &account)?;
-        self.check_list(user, &account, list, start_over.is_some())?;
+        let account_key_reset = self.check_account_key(command, &account)?;
+        self.check_list(user, &account, list, account_key_reset.is_some())?;
 
         // From here on the command is accepted.
-        let waiting = start_over.filter(|it| it.at > self.now());
+        let waiting = account_key_reset.filter(|it| it.at > self.now());
         match waiting {
-            Some(_) => account.start_over = waiting,
+            Some(_) => account.account_key_reset = waiting,
             None => self.put_list(user, &mut account, list)?,
         }
         self.records.write(&AccountKey(user), &account);
@@ -56,7 +56,7 @@ impl<S: StateRead> Machine<'_, S> {
         if account.list != Some(list.seq) {
             account.lists_full_at = self.lists_full_at(account).unwrap_or(account.lists_full_at);
             // A user who could sign the next list needs no new account key.
-            account.start_over = None;
+            account.account_key_reset = None;
             let stored = self.stored_list(user, account)?;
             if stored.is_some_and(|stored| stored.signed.account_key != list.signed.account_key) {
                 account.resets = account.resets.saturating_add(1);
@@ -88,7 +88,7 @@ impl<S: StateRead> Machine<'_, S> {
         &mut self,
         command: &PutDeviceList,
         account: &Account,
-    ) -> Result<Option<StartOver>, CommandError> {
+    ) -> Result<Option<AccountKeyReset>, CommandError> {
         let new = &command.list.signed.account_key;
         let stored = self.stored_list(&command.user, account)?;
         if stored.is_none_or(|stored| stored.signed.account_key == *new) {
@@ -99,20 +99,26 @@ impl<S: StateRead> Machine<'_, S> {
             signer.ok_or(Refusal::DeviceListOtherAccount)?;
         let can_object = account.devices.iter().any(|it| it.is_listed && it.device != device);
         let now = self.now();
-        let mut start_over = match account.start_over.filter(|it| it.registration == registration) {
-            Some(approved) => approved,
-            None if command.by.token == Token::StartOver => {
-                let after_wait = |time: TimestampMs| {
-                    TimestampMs(time.0.saturating_add(self.policy.start_over_wait_ms))
-                };
-                StartOver { device, registration, at: after_wait(now), date: after_wait(self.wall) }
-            }
-            None => return Err(Refusal::DeviceListOtherAccount.into()),
-        };
+        let mut account_key_reset =
+            match account.account_key_reset.filter(|it| it.registration == registration) {
+                Some(approved) => approved,
+                None if command.by.token == Token::AccountKeyReset => {
+                    let after_wait = |time: TimestampMs| {
+                        TimestampMs(time.0.saturating_add(self.policy.account_key_reset_wait_ms))
+                    };
+                    AccountKeyReset {
+                        device,
+                        registration,
+                        at: after_wait(now),
+                        date: after_wait(self.wall),
+                    }
+                }
+                None => return Err(Refusal::DeviceListOtherAccount.into()),
+            };
         if !can_object {
-            start_over.at = now;
+            account_key_reset.at = now;
         }
-        Ok(Some(start_over))
+        Ok(Some(account_key_reset))
     }
 
     pub(super) fn stored_list(

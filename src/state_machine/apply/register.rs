@@ -285,7 +285,7 @@ impl<S: StateRead> Machine<'_, S> {
         // The removal is a write, so its number is used, too.
         record.last_tag.seq = command.seq.unwrap_or(record.last_tag.seq);
         self.discard(user, &mut account, device, &record)?;
-        // A user whose account key is lost, or somebody else's, can start over. A `seq` shows that the device
+        // A user whose account key is lost, or somebody else's, can reset the account key. A `seq` shows that the device
         // itself asks, at a node without authentication.
         let is_by_operator = command.by.token == Token::Operator && command.seq.is_none();
         if is_by_operator && account.devices.is_empty() {
@@ -316,7 +316,7 @@ impl<S: StateRead> Machine<'_, S> {
         Ok(())
     }
 
-    /// Empties the pools of a registration that is removed or replaced, and ends its start-over. Its `seq`
+    /// Empties the pools of a registration that is removed or replaced, and ends its account key reset. Its `seq`
     /// and its ids are remembered.
     fn end_registration(
         &mut self,
@@ -328,8 +328,8 @@ impl<S: StateRead> Machine<'_, S> {
         let mut former = self.records.read(&FormerDevicesKey(user))?.unwrap_or_default();
         former.remember(entry.device, record);
         self.records.write(&FormerDevicesKey(user), &former);
-        if account.is_starting_over(entry) {
-            account.start_over = None;
+        if account.is_resetting_account_key(entry) {
+            account.account_key_reset = None;
         }
         self.empty_pools(user, entry);
         Ok(())

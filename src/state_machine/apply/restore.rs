@@ -206,7 +206,7 @@ fn restored_account(mut account: Account, epoch: Epoch) -> Account {
     account.overflow_full_at = None;
     account.last_fetch = None;
     // The other devices may have objected since.
-    account.start_over = None;
+    account.account_key_reset = None;
     // The transparency log of a new epoch knows of no reset.
     account.resets = 0;
     account.next_registration = skip_registrations(account.next_registration, epoch);

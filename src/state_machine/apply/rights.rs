@@ -8,12 +8,12 @@
 //!
 //! - **Signatures or tokens.** The first device of an account decides how all of them authenticate. That stays
 //!   when the devices remove themselves, because a stolen token can remove a device that uses tokens. It ends
-//!   when an operator removes the last device, or the account system approves a start-over of an account
+//!   when an operator removes the last device, or the account system approves an account key reset of an account
 //!   without devices. Only devices that sign can have a device list.
 //! - **In charge** of an account are its [listed](crate::command::DeviceList::has) devices; without a device
 //!   list, it is the oldest device. What a thief adds with a token is never in charge while a device of the
 //!   user is, and those in charge can remove it.
-//! - **Objections.** A listed device can remove any device that is about to start over, even a listed one.
+//! - **Objections.** A listed device can remove any device that is about to reset the account key, even a listed one.
 //!   That needs no token, because whoever has taken over the user's login may have ended all sessions.
 //!
 //! A write of prekeys or of the access key has no credentials here. It names the registration that the server has
@@ -126,7 +126,7 @@ impl<S: StateRead> Machine<'_, S> {
             return Ok(());
         }
         let is_removable = match account.list {
-            Some(_) => !entry.is_listed || account.is_starting_over(entry),
+            Some(_) => !entry.is_listed || account.is_resetting_account_key(entry),
             // As much as the oldest device could do by signing a first list.
             None => by.token != Token::Missing,
         };
@@ -180,7 +180,7 @@ impl<S: StateRead> Machine<'_, S> {
 
 /// Whether a registration may choose again how the devices of `account` authenticate.
 pub(super) fn chooses_authentication(by: &Credentials, account: &Account) -> bool {
-    by.token == Token::StartOver && account.devices.is_empty()
+    by.token == Token::AccountKeyReset && account.devices.is_empty()
 }
 
 fn check_authentication(account: &Account, wanted: Authentication) -> Result<(), Refusal> {

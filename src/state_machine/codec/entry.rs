@@ -107,7 +107,7 @@ mod tests {
             retry_window_ms: u64::MAX,
             per_caller: bucket,
             per_target: bucket,
-            start_over_wait_ms: u64::MAX,
+            account_key_reset_wait_ms: u64::MAX,
             device_expiry_ms: u64::MAX,
         };
         commands.encode(

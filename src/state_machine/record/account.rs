@@ -13,7 +13,7 @@ use oncekey_types::{
 use serde::{Deserialize, Serialize};
 
 use super::{BincodeValue, Key, KeyWriter, Kind, callers::CallerBuckets, pool::Cursor};
-use crate::{command::DeviceList, outcome::StartOver};
+use crate::{command::DeviceList, outcome::AccountKeyReset};
 
 pub(crate) struct AccountKey<'a>(pub(crate) &'a UserId);
 
@@ -36,7 +36,7 @@ pub(crate) struct Account {
     /// The number of the idempotency record with the last fetch that took a key. It may have been deleted.
     pub(crate) last_fetch: Option<u64>,
     /// The device that is about to replace the account key.
-    pub(crate) start_over: Option<StartOver>,
+    pub(crate) account_key_reset: Option<AccountKeyReset>,
     /// The log time at which the bucket that limits new device lists is full again.
     pub(crate) lists_full_at: TimestampMs,
     /// The log time at which the user's own bucket is full again.
@@ -146,8 +146,8 @@ impl Account {
     }
 
     /// Whether the device with this `entry` is about to replace the account key.
-    pub(crate) fn is_starting_over(&self, entry: &DeviceEntry) -> bool {
-        self.start_over.is_some_and(|it| it.registration == entry.registration)
+    pub(crate) fn is_resetting_account_key(&self, entry: &DeviceEntry) -> bool {
+        self.account_key_reset.is_some_and(|it| it.registration == entry.registration)
     }
 
     /// Whether any device of the user ever had this registration.
@@ -175,7 +175,7 @@ impl Default for Account {
             resets: 0,
             tlog_number: None,
             last_fetch: None,
-            start_over: None,
+            account_key_reset: None,
             lists_full_at: TimestampMs(0),
             full_at: TimestampMs(0),
             nameless_full_at: TimestampMs(0),

@@ -59,7 +59,7 @@ impl Link {
     pub(crate) fn transport(&self) -> HttpTransport {
         let endpoints = ENDPOINTS.map(|node| format!("http://{node}").parse().unwrap());
         let token: Token =
-            self.servers.issuer.token(self.user, "oncekey:start-over").parse().unwrap();
+            self.servers.issuer.token(self.user, "oncekey:reset-account-key").parse().unwrap();
         let mut config = http::Config::new(endpoints.into(), self.user.parse().unwrap())
             .unwrap()
             .with_tokens(Arc::new(token))

@@ -59,7 +59,7 @@ impl<T: Transport> Client<T> {
     /// Informs the user that another device is about to replace the account key, or that none is any more.
     pub(crate) async fn report_pending_reset(
         &self,
-        shown: Option<device::StartOver>,
+        shown: Option<device::AccountKeyReset>,
     ) -> Result<(), KeyStoreError> {
         let other = shown.filter(|reset| reset.device != self.address().device());
         let reset = other.map(|reset| AccountKeyReset {

@@ -108,7 +108,7 @@ impl<T: Transport> Client<T> {
         Ok(list)
     }
 
-    /// Removes `device` if it is about to start over, and returns whether that has succeeded. This device signs
+    /// Removes `device` if it is about to reset the account key, and returns whether that has succeeded. This device signs
     /// both requests, so it works without a token, and when a thief uses up the rate limit of the user's tokens.
     async fn object_to(&self, device: DeviceId) -> bool {
         match self.status().await.map(|shown| shown.reset) {

@@ -39,7 +39,7 @@ impl<T: Transport> Client<T> {
         if !self.is_retry_of_finished_reset(shown.as_ref()).await? {
             let next = AccountKeyPair::generate(&mut os_random());
             let next = self.run_on_store(move |store| store.begin_reset(next)).await?;
-            let change = ListChange::StartOver(Box::new(self.listed()));
+            let change = ListChange::AccountKeyReset(Box::new(self.listed()));
             let list = self.device.next_device_list_of(&next, shown.as_ref(), &change);
             // There is nothing to change if an earlier call has put the list and its reply was lost.
             let list = list.map_err(ListError::from)?.or(shown).ok_or(WriteError::Contradicted)?;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use futures_util::future::join;
 use oncekey_api::{
-    device::{Pool, StartOver, Status},
+    device::{AccountKeyReset, Pool, Status},
     user::User,
 };
 use oncekey_types::{
@@ -49,7 +49,7 @@ pub struct StatusReport {
 /// Whether a device is about to reset the user's account key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum PendingReset {
-    Shown(StartOver),
+    Shown(AccountKeyReset),
     Absent,
     /// No two nodes agree, so a warning is neither raised nor withdrawn.
     Disputed,
@@ -59,8 +59,8 @@ impl PendingReset {
     /// What counts if the nodes disagree about the status. They may still agree on this part of it.
     fn among(statuses: &[Status], list: Option<&PinnedDeviceList>) -> Self {
         let is_confirmed =
-            |reset| statuses.iter().filter(|status| status.start_over == reset).count() > 1;
-        let mut resets = statuses.iter().filter_map(|status| status.start_over);
+            |reset| statuses.iter().filter(|status| status.account_key_reset == reset).count() > 1;
+        let mut resets = statuses.iter().filter_map(|status| status.account_key_reset);
         if let Some(reset) = resets.clone().find(|reset| is_confirmed(Some(*reset))) {
             return Self::Shown(reset);
         }
@@ -69,8 +69,9 @@ impl PendingReset {
         }
         // One node alone must not make the user remove a listed device, but removing any other does no harm.
         let Some(list) = list else { return Self::Disputed };
-        let is_unlisted =
-            |reset: &StartOver| list.devices().iter().all(|listed| listed.device != reset.device);
+        let is_unlisted = |reset: &AccountKeyReset| {
+            list.devices().iter().all(|listed| listed.device != reset.device)
+        };
         resets.find(is_unlisted).map_or(Self::Disputed, Self::Shown)
     }
 }
@@ -166,8 +167,8 @@ impl<T: Transport> Client<T> {
         let facts = |(status, missing): &(Status, Result<u64, _>)| {
             let Pool { count, signed_prekey, highest_accepted, .. } = status.pool;
             let is_low = self.effective_plan(&status.pool).missing(count) > 0;
-            let Status { epoch, seq, registration, start_over, access_key, .. } = *status;
-            let of_user = (start_over, access_key, has_older_list(status));
+            let Status { epoch, seq, registration, account_key_reset, access_key, .. } = *status;
+            let of_user = (account_key_reset, access_key, has_older_list(status));
             let missing = missing.as_ref().ok().copied();
             let of_pool = (signed_prekey, highest_accepted, is_low, missing);
             (epoch, seq, registration, of_user, of_pool, progress.is_ahead_of(status))
@@ -182,7 +183,7 @@ impl<T: Transport> Client<T> {
         let answer = answer?;
         let (server, missing) = answer.value;
         let reset = match answer.is_agreed {
-            true => server.start_over.map_or(PendingReset::Absent, PendingReset::Shown),
+            true => server.account_key_reset.map_or(PendingReset::Absent, PendingReset::Shown),
             false => PendingReset::among(&statuses.lock(), known.list()),
         };
         if let PendingReset::Shown(reset) = reset {

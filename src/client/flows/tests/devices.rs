@@ -202,7 +202,7 @@ async fn a_question_that_the_device_list_answers_is_closed() {
 }
 
 #[tokio::test]
-async fn a_user_who_lost_the_account_key_starts_over_and_everybody_is_asked() {
+async fn a_user_who_lost_the_account_key_resets_it_and_everybody_is_asked() {
     let world = World::new();
     let (alice, bob) = (world.published("alice", 1).await, User::new(&world, "bob"));
     let (_lost, laptop) = (bob.device(1).await, world.published("bob", 2).await);
@@ -282,7 +282,7 @@ async fn a_device_on_the_list_can_object_without_the_account_key() {
 
 /// The thief has a free number, the number of the lost device, or one of the user's listed devices.
 #[tokio::test]
-async fn a_device_that_is_left_objects_whichever_device_starts_over() {
+async fn a_device_that_is_left_objects_whichever_device_resets_the_account_key() {
     for number in [7, 1, 3] {
         let world = World::new();
         let lost = User::new(&world, "bob").device(1).await;

@@ -23,7 +23,7 @@ enum Step {
         user: usize,
     },
     /// The user gets a new account key, or a first one: on a new device, or on the newest that is left.
-    StartOver {
+    AccountKeyReset {
         user: usize,
         is_new_device: bool,
     },
@@ -56,7 +56,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => user().prop_map(|user| Step::AddDevice { user }),
         1 => user().prop_map(|user| Step::RemoveDevice { user }),
         2 => (user(), any::<bool>())
-            .prop_map(|(user, is_new_device)| Step::StartOver { user, is_new_device }),
+            .prop_map(|(user, is_new_device)| Step::AccountKeyReset { user, is_new_device }),
         3 => (0..NAMES.len(), 0..NAMES.len()).prop_map(|(from, to)| Step::Write { from, to }),
         3 => user().prop_map(|user| Step::Maintain { user }),
         1 => user().prop_map(|user| Step::Accept { user }),
@@ -175,8 +175,8 @@ impl History {
                 }
                 device.remove().await.unwrap();
             }
-            Step::StartOver { user, is_new_device } if !self.users[user].is_empty() => {
-                self.start_over(user, is_new_device).await;
+            Step::AccountKeyReset { user, is_new_device } if !self.users[user].is_empty() => {
+                self.account_key_reset(user, is_new_device).await;
             }
             Step::Write { from, to } if !self.users[from].is_empty() => {
                 self.write(&self.users[from][0], to).await;
@@ -206,7 +206,7 @@ impl History {
         self.users[user] = vec![device];
     }
 
-    async fn start_over(&mut self, user: usize, is_new_device: bool) {
+    async fn account_key_reset(&mut self, user: usize, is_new_device: bool) {
         let is_left = |device: &mut TestClient| !is_new_device && device.device.account().is_none();
         let device = self.users[user].pop_if(is_left).unwrap_or_else(|| self.device(NAMES[user]));
         device.create_account_key().await.unwrap();

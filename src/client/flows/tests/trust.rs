@@ -239,7 +239,7 @@ async fn the_safety_number_tells_who_has_the_offered_account_key() {
         }
         alice.resolve(&only_change(&alice), TrustDecision::Reject).unwrap();
 
-        // Bob has the old key if a thief has started over, and the new one if he has.
+        // Bob has the old key if a thief has reset the account key, and the new one if he has.
         let [with_old, with_new] =
             [&old, &new].map(|bob| bob.safety_number(alice.user()).unwrap().current.to_string());
         let number = || alice.safety_number(new.user()).unwrap().current.to_string();

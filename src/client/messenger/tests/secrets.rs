@@ -199,12 +199,12 @@ async fn one_of_two_nodes_neither_hides_a_reset_nor_blames_a_listed_device() {
         );
         let bob = bob.await.unwrap();
         let blame = serde_json::from_str(r#"{"device":2,"registration":2,"at":1}"#).unwrap();
-        nodes[liar].server.lie(status(move |status| status.start_over = blame));
+        nodes[liar].server.lie(status(move |status| status.account_key_reset = blame));
         let _ = bob.sync().await;
         assert!(!is_warned(&bob).await);
 
         begin_takeover(&world).await;
-        nodes[liar].server.lie(status(|status| status.start_over = None));
+        nodes[liar].server.lie(status(|status| status.account_key_reset = None));
         let _ = bob.sync().await;
         assert!(is_warned(&bob).await);
     }

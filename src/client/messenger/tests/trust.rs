@@ -144,7 +144,7 @@ async fn a_device_registers_only_when_it_is_paired_and_replaces_an_earlier_insta
 }
 
 #[tokio::test]
-async fn after_a_start_over_everything_waits_for_the_answer_and_the_numbers_match() {
+async fn after_a_reset_of_the_account_key_everything_waits_for_the_answer_and_the_numbers_match() {
     let world = World::new();
     let (alice, phone, laptop) = three(&world).await;
     assert_eq!(

@@ -27,7 +27,7 @@ pub(crate) struct Identity {
     /// Whether the bearer may erase any user.
     pub(crate) may_erase: bool,
     /// Whether a device of the user may replace the account key.
-    pub(crate) may_start_over: bool,
+    pub(crate) may_reset_account_key: bool,
     valid_from: UnixSeconds,
     /// When this node begins to refuse the token.
     pub(crate) valid_until: UnixSeconds,
@@ -64,7 +64,7 @@ impl Identity {
             is_backend,
             may_diagnose,
             may_erase,
-            may_start_over: has(&settings.start_over_scope),
+            may_reset_account_key: has(&settings.account_key_reset_scope),
             valid_from: UnixSeconds(time(claims, "nbf")?.unwrap_or(0).saturating_sub(skew_s)),
             valid_until: UnixSeconds(expires.saturating_add(skew_s)),
         })

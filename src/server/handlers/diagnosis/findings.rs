@@ -10,7 +10,7 @@ use oncekey_api::{
         age,
     },
 };
-use oncekey_state_machine::outcome::StartOver;
+use oncekey_state_machine::outcome::AccountKeyReset;
 use oncekey_types::{DeviceId, PreKeyKind, UnixSeconds};
 
 const NO_DEVICES: &str = "no_devices";
@@ -34,7 +34,7 @@ const OF_SENDERS: [&str; 6] = [
 pub(super) struct Context {
     /// The numbers on the device list.
     pub(super) listed_devices: Vec<DeviceId>,
-    pub(super) start_over: Option<StartOver>,
+    pub(super) account_key_reset: Option<AccountKeyReset>,
     /// Whether the account key was ever replaced or removed.
     pub(super) was_reset: bool,
     /// Whether an earlier owner of the name was erased.
@@ -166,9 +166,9 @@ impl FindingsBuilder<'_> {
                           until a device of the user syncs";
             self.add(Warning, "no_access_key", detail);
         }
-        if let Some(StartOver { device, date, .. }) = self.context.start_over {
+        if let Some(AccountKeyReset { device, date, .. }) = self.context.account_key_reset {
             let detail = format!(
-                "device {device} is starting over; it gets no messages until it confirms its new account key, \
+                "device {device} is resetting the account key; it gets no messages until it confirms its new account key, \
                  which it can do in {}",
                 self.until(date.to_seconds())
             );

@@ -91,7 +91,7 @@ async fn diagnose(app: &App, user: &UserId, sender: Option<&UserId>) -> Result<D
     };
     let context = Context {
         listed_devices: account.listed_devices.clone(),
-        start_over: account.start_over,
+        account_key_reset: account.account_key_reset,
         was_reset: account.list.resets > 0,
         was_erased: inspection.was_erased,
         restored: (!inspection.epoch.is_first())

@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use oncekey_api::diagnosis::Severity::{self, Error, Note, Warning};
-use oncekey_state_machine::outcome::StartOver;
+use oncekey_state_machine::outcome::AccountKeyReset;
 use oncekey_types::{DeviceId, PreKeyKind, RegistrationId, Seq, UnixSeconds};
 
 use super::*;
@@ -81,7 +81,7 @@ impl Case {
     }
 }
 
-const START_OVER: StartOver = StartOver {
+const ACCOUNT_KEY_RESET: AccountKeyReset = AccountKeyReset {
     device: DeviceId(2),
     registration: RegistrationId(2),
     at: TimestampMs(0),
@@ -98,7 +98,9 @@ const CAUSES: &[Cause] = &[
     (Error, "no_devices", |case| case.diagnosis.devices.clear()),
     (Warning, "no_device_list", |case| case.diagnosis.device_list_seq = None),
     (Warning, "no_access_key", |case| case.diagnosis.access_key_version = None),
-    (Warning, "account_reset_pending", |case| case.context.start_over = Some(START_OVER)),
+    (Warning, "account_reset_pending", |case| {
+        case.context.account_key_reset = Some(ACCOUNT_KEY_RESET)
+    }),
     (Note, "account_key_changed", |case| case.context.was_reset = true),
     (Warning, "user_limit_reached", |case| case.diagnosis.limits.all_senders = Some(USED_UP)),
     (Warning, "sender_limit_reached", |case| case.diagnosis.limits.one_sender = Some(USED_UP)),

@@ -30,7 +30,7 @@ async fn a_listed_device_objects_to_a_thief_who_has_taken_the_number_of_a_lost_o
     let world = World::new().await;
     let (node, lost, bobs) = (&world.node, &world.bob, world.issuer.token("bob"));
     let approved =
-        world.issuer.token_with("bob", |_, it| it["scope"] = "oncekey:start-over".into());
+        world.issuer.token_with("bob", |_, it| it["scope"] = "oncekey:reset-account-key".into());
     let put = |list| Request::json("PUT", path::device_list(&lost.user), &list);
     let (mut left, mut thief) = (Device::new("bob", 2), stranger("bob", 1));
     register(&world, &mut left).await;
@@ -45,22 +45,22 @@ async fn a_listed_device_objects_to_a_thief_who_has_taken_the_number_of_a_lost_o
     let reply = node.send(copy.register(0).signed(&thief).bearer(&bobs)).await;
     assert_eq!(reply.problem_code(), "invalid_key", "{reply:?}");
 
-    let start_over = put(thief.device_list(Seq(2), hash).0).signed(&thief);
-    let waits = node.ok(start_over.clone().bearer(&approved)).await.json();
+    let account_key_reset = put(thief.device_list(Seq(2), hash).0).signed(&thief);
+    let waits = node.ok(account_key_reset.clone().bearer(&approved)).await.json();
     assert!(waits["valid_from"].is_number(), "{waits}");
     let status = async || node.ok(Request::get(left.path("/prekeys")).signed(&left)).await.json();
-    assert_eq!(status().await["start_over"]["registration"], json!(thief.registration));
+    assert_eq!(status().await["account_key_reset"]["registration"], json!(thief.registration));
 
     // Nor does he escape by registering again between the status and the objection.
     let objection = removal(&thief).signed(&left);
     register(&world, &mut thief).await;
-    node.ok(start_over.clone().bearer(&approved)).await;
+    node.ok(account_key_reset.clone().bearer(&approved)).await;
     node.ok(objection).await;
-    assert!(status().await["start_over"].is_null());
+    assert!(status().await["account_key_reset"].is_null());
     thief.registration = None;
     register(&world, &mut thief).await;
     assert_eq!(
-        node.send(start_over.bearer(&bobs)).await.problem_code(),
+        node.send(account_key_reset.bearer(&bobs)).await.problem_code(),
         "device_list_other_account"
     );
 }
@@ -116,7 +116,8 @@ async fn a_stolen_device_token_does_not_make_its_user_one_whose_devices_sign() {
     // The account system can approve the change.
     phone.registration = Some(registration(&reply));
     node.ok(removal(&phone).bearer(&token)).await;
-    let approved = issuer.token_with("carol", |_, it| it["scope"] = "oncekey:start-over".into());
+    let approved =
+        issuer.token_with("carol", |_, it| it["scope"] = "oncekey:reset-account-key".into());
     node.ok(thief.register(0).signed(&thief).bearer(&approved)).await;
 }
 

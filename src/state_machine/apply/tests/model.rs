@@ -70,7 +70,7 @@ pub(super) struct User {
     resets: u32,
     /// Whether its devices sign, once that is decided.
     pub(super) signs: Option<bool>,
-    start_over: Option<StartOver>,
+    account_key_reset: Option<AccountKeyReset>,
     access_key: Option<HashedAccessKey>,
 }
 
@@ -118,7 +118,7 @@ impl User {
 
     fn put(&mut self, list: &DeviceList) {
         if self.lists.last().is_none_or(|last| last.seq != list.seq) {
-            self.start_over = None;
+            self.account_key_reset = None;
         }
         let is_replaced = |last: &DeviceList| last.signed.account_key != list.signed.account_key;
         self.resets += u32::from(self.lists.last().is_some_and(is_replaced));
@@ -243,7 +243,7 @@ impl Model {
         }
         for user in new.users.values_mut() {
             user.former_ids.values_mut().for_each(|uploads| uploads.since = None);
-            (user.start_over, user.resets) = (None, 0);
+            (user.account_key_reset, user.resets) = (None, 0);
             user.registrations = skip(user.registrations);
             for device in user.devices.values_mut() {
                 device.pools.values_mut().for_each(VecDeque::clear);
@@ -335,12 +335,12 @@ impl Model {
         let is_new_key = self.check_not_erased(&command.user, &command.list.signed.account_key);
         let user = self.user(&command.user)?;
         user.may_put_list(&command.by)?;
-        let start_over = user.start_over_by(command, now, wall, policy)?;
+        let account_key_reset = user.account_key_reset_by(command, now, wall, policy)?;
         is_new_key?;
-        chained(&user.lists, &command.list, start_over.is_some())?;
-        let waits = start_over.filter(|it| now < it.at && user.can_object_to(it.device));
+        chained(&user.lists, &command.list, account_key_reset.is_some())?;
+        let waits = account_key_reset.filter(|it| now < it.at && user.can_object_to(it.device));
         match waits {
-            Some(_) => user.start_over = waits,
+            Some(_) => user.account_key_reset = waits,
             None => user.put(&command.list),
         }
         Ok(Outcome::DeviceListPut { seq: command.list.seq, valid_from: waits.map(|it| it.date) })
@@ -371,7 +371,7 @@ impl Model {
                     _ => Vec::new(),
                 };
                 QueryResult::Status(device.map(|device| DeviceStatus {
-                    start_over: self.users[user].start_over,
+                    account_key_reset: self.users[user].account_key_reset,
                     device_list_seq: match self.users[user].lists.last() {
                         Some(list) => Some(list.seq),
                         None => (self.users[user].resets == 0).then_some(Seq(0)),
@@ -442,14 +442,18 @@ fn is_on(list: &DeviceList, register: &Register) -> bool {
     list.devices.contains(&as_listed(register))
 }
 
-fn chained(lists: &[DeviceList], list: &DeviceList, starts_over: bool) -> Result<(), Refusal> {
-    if !starts_over
+fn chained(
+    lists: &[DeviceList],
+    list: &DeviceList,
+    resets_account_key: bool,
+) -> Result<(), Refusal> {
+    if !resets_account_key
         && lists.last().is_some_and(|it| it.signed.account_key != list.signed.account_key)
     {
         return Err(Refusal::DeviceListOtherAccount);
     }
     // Perhaps signed again.
-    if !starts_over && lists.last().is_some_and(|last| last.hash == list.hash) {
+    if !resets_account_key && lists.last().is_some_and(|last| last.hash == list.hash) {
         return Ok(());
     }
     let expected = Seq(lists.last().map_or(0, |last| last.seq.0) + 1);

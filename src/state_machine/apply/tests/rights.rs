@@ -19,7 +19,7 @@ fn put_by(device: u32, token: Token, list: DeviceList) -> Command {
 }
 
 /// `device` asks to continue the chain at `seq` with another account key.
-fn start_over(shard: &mut Shard, device: u32, seq: u8, token: Token) -> Outcome {
+fn account_key_reset(shard: &mut Shard, device: u32, seq: u8, token: Token) -> Outcome {
     shard.apply(put_by(device, token, of_other_account(device_list(seq, &[3]))))
 }
 
@@ -91,14 +91,14 @@ fn an_account_changes_from_signatures_to_tokens_only_with_an_approval_or_an_oper
         let mut shard = Shard::new();
         shard.register(1, 1, &[]);
         shard.apply(put_list(1, &[1]));
-        assert_eq!(shard.apply(without_signatures(2, Token::StartOver)), refused);
+        assert_eq!(shard.apply(without_signatures(2, Token::AccountKeyReset)), refused);
         let token = if is_by_operator {
             shard.remove(1);
             Token::User
         } else {
             shard.apply(removal(&shard, 1, signed_by(&listed(1), Token::Missing)));
             assert_eq!(shard.apply(without_signatures(2, Token::User)), refused);
-            Token::StartOver
+            Token::AccountKeyReset
         };
         assert!(matches!(shard.apply(without_signatures(2, token)), Outcome::Registered(_)));
         assert_eq!(shard.view().unwrap().device_list, None);
@@ -106,7 +106,7 @@ fn an_account_changes_from_signatures_to_tokens_only_with_an_approval_or_an_oper
 }
 
 #[test]
-fn a_user_starts_over_when_an_operator_has_removed_all_devices() {
+fn a_user_resets_the_account_key_when_an_operator_has_removed_all_devices() {
     let mut shard = Shard::new();
     let other_account =
         |shard: &mut Shard| shard.apply(put(of_other_account(device_list(1, &[1]))));
@@ -126,9 +126,14 @@ fn a_user_starts_over_when_an_operator_has_removed_all_devices() {
 #[test]
 fn a_new_account_key_waits_for_objections_of_the_other_devices() {
     let mut shard = Shard::new();
-    let wait = shard.policy.start_over_wait_ms;
-    let start_over = |shard: &mut Shard, device, is_approved| {
-        start_over(shard, device, 2, if is_approved { Token::StartOver } else { Token::User })
+    let wait = shard.policy.account_key_reset_wait_ms;
+    let account_key_reset = |shard: &mut Shard, device, is_approved| {
+        account_key_reset(
+            shard,
+            device,
+            2,
+            if is_approved { Token::AccountKeyReset } else { Token::User },
+        )
     };
     let refused = Outcome::Refused(Refusal::DeviceListOtherAccount);
     let waits =
@@ -138,27 +143,35 @@ fn a_new_account_key_waits_for_objections_of_the_other_devices() {
     }
     shard.apply(put_list(1, &[1, 2]));
 
-    assert_eq!(start_over(&mut shard, 3, false), refused, "a token alone is not enough");
-    assert_eq!(start_over(&mut shard, 3, true), waits(1_000 + wait));
+    assert_eq!(account_key_reset(&mut shard, 3, false), refused, "a token alone is not enough");
+    assert_eq!(account_key_reset(&mut shard, 3, true), waits(1_000 + wait));
     let QueryResult::Status(Some(status)) =
         query::answer(&shard.state, &Query::status(user(), DeviceId(2))).unwrap()
     else {
         panic!("no status")
     };
-    assert_eq!(status.start_over.map(|it| it.device), Some(DeviceId(3)), "the others see it");
-    assert_eq!(start_over(&mut shard, 4, false), refused, "the approval is for one device");
+    assert_eq!(
+        status.account_key_reset.map(|it| it.device),
+        Some(DeviceId(3)),
+        "the others see it"
+    );
+    assert_eq!(account_key_reset(&mut shard, 4, false), refused, "the approval is for one device");
     shard.time += wait - 1;
-    assert_eq!(start_over(&mut shard, 3, true), waits(1_000 + wait), "from the first approval");
+    assert_eq!(
+        account_key_reset(&mut shard, 3, true),
+        waits(1_000 + wait),
+        "from the first approval"
+    );
 
     // Another device objects.
     shard.remove(3);
     shard.register(3, 2, &[]);
     shard.time += 1;
-    assert_eq!(start_over(&mut shard, 3, false), refused);
-    assert_eq!(start_over(&mut shard, 3, true), waits(shard.time + wait));
+    assert_eq!(account_key_reset(&mut shard, 3, false), refused);
+    assert_eq!(account_key_reset(&mut shard, 3, true), waits(shard.time + wait));
     shard.time += wait;
     let done = Outcome::DeviceListPut { seq: Seq(2), valid_from: None };
-    assert_eq!(start_over(&mut shard, 3, false), done);
+    assert_eq!(account_key_reset(&mut shard, 3, false), done);
     assert!(matches!(shard.apply(put_list(3, &[1])), Outcome::Refused(_)), "the old key is out");
 }
 
@@ -171,21 +184,21 @@ fn nobody_waits_for_objections_when_no_other_listed_device_is_left() {
     shard.apply(put_list(1, &[1]));
     shard.remove(1);
     let done = Outcome::DeviceListPut { seq: Seq(2), valid_from: None };
-    assert_eq!(start_over(&mut shard, 3, 2, Token::StartOver), done);
+    assert_eq!(account_key_reset(&mut shard, 3, 2, Token::AccountKeyReset), done);
 }
 
 #[test]
-fn the_next_list_of_the_account_key_ends_an_approval_to_start_over() {
+fn the_next_list_of_the_account_key_ends_an_approval_to_reset_it() {
     let mut shard = Shard::new();
     for device in 1..=3 {
         shard.register(device, 1, &[]);
     }
     shard.apply(put_list(1, &[1, 2]));
-    let approved = start_over(&mut shard, 3, 2, Token::StartOver);
+    let approved = account_key_reset(&mut shard, 3, 2, Token::AccountKeyReset);
     assert!(matches!(approved, Outcome::DeviceListPut { valid_from: Some(_), .. }), "{approved:?}");
     assert!(matches!(shard.apply(put_list(2, &[1, 2, 3])), Outcome::DeviceListPut { .. }));
-    shard.time += shard.policy.start_over_wait_ms;
-    let later = start_over(&mut shard, 3, 3, Token::User);
+    shard.time += shard.policy.account_key_reset_wait_ms;
+    let later = account_key_reset(&mut shard, 3, 3, Token::User);
     assert_eq!(later, Outcome::Refused(Refusal::DeviceListOtherAccount));
 }
 

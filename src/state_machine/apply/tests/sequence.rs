@@ -489,7 +489,7 @@ impl Run {
 fn policies() -> [Policy; 4] {
     let policy = |retry_window_ms, caller: (u32, u64), target: (u32, u64)| Policy {
         retry_window_ms,
-        start_over_wait_ms: 1_500,
+        account_key_reset_wait_ms: 1_500,
         device_expiry_ms: if retry_window_ms == 2_000 { 20_000 } else { 0 },
         per_caller: BucketPolicy { capacity: caller.0, refill_ms: caller.1 },
         per_target: BucketPolicy { capacity: target.0, refill_ms: target.1 },

@@ -152,7 +152,7 @@ impl Theft {
                 }
             }
             Move::Wait(percent) => {
-                self.shard.time += self.shard.policy.start_over_wait_ms * percent / 100;
+                self.shard.time += self.shard.policy.account_key_reset_wait_ms * percent / 100;
             }
         }
     }
@@ -334,7 +334,7 @@ proptest! {
     /// The device that is left looks at its status just often enough: once within the time for objections.
     #[test]
     fn prop_a_device_that_is_left_can_always_object(moves in moves(), has_a_device: bool) {
-        let mut theft = Theft::new(Token::StartOver);
+        let mut theft = Theft::new(Token::AccountKeyReset);
         for device in [LOST, LEFT, STOLEN] {
             theft.shard.register(device, 1, &[]);
         }
@@ -344,13 +344,13 @@ proptest! {
         let (left, mut looked) = (theft.device(LEFT), theft.shard.time);
         for next in &moves {
             theft.play(next);
-            if theft.shard.time - looked >= theft.shard.policy.start_over_wait_ms * 4 / 10 {
+            if theft.shard.time - looked >= theft.shard.policy.account_key_reset_wait_ms * 4 / 10 {
                 looked = theft.shard.time;
-                if let Some(StartOver { device, registration, .. }) = theft.status(LEFT).start_over {
+                if let Some(AccountKeyReset { device, registration, .. }) = theft.status(LEFT).account_key_reset {
                     let by = signed_by(&listed(LEFT), Token::Missing);
                     let outcome = theft.shard.apply(removal(device.0, registration, by));
                     prop_assert_eq!(outcome, Outcome::DeviceRemoved);
-                    prop_assert_eq!(theft.status(LEFT).start_over, None);
+                    prop_assert_eq!(theft.status(LEFT).account_key_reset, None);
                 }
             }
             prop_assert_eq!(&theft.device(LEFT), &left);

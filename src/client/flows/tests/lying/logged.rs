@@ -269,7 +269,7 @@ async fn an_old_proof_hides_a_new_account_key_for_a_day_at_most() {
 }
 
 #[tokio::test]
-async fn a_user_who_starts_over_raises_no_alarm_before_the_log_has_the_new_key() {
+async fn a_user_who_resets_the_account_key_raises_no_alarm_before_the_log_has_the_new_key() {
     let it = Logged::new().await;
     it.world.server.approve_new_account_keys(true);
     it.world.server.remove("bob", 1);

@@ -61,7 +61,7 @@ impl Issuer {
                 scopes: vec!["scope".into()],
             },
             operator_scope: "oncekey:operator".into(),
-            start_over_scope: "oncekey:start-over".into(),
+            account_key_reset_scope: "oncekey:reset-account-key".into(),
             backend_scope: "oncekey:backend".into(),
             support_scope: "oncekey:support".into(),
             erase_scope: "oncekey:erase".into(),

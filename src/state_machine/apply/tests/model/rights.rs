@@ -12,7 +12,7 @@ impl User {
             return Ok(());
         }
         let signs = !command.authentication_key.0.is_empty();
-        let may_change = self.devices.is_empty() && by.token == Token::StartOver;
+        let may_change = self.devices.is_empty() && by.token == Token::AccountKeyReset;
         match self.signs {
             Some(true) if !signs && !may_change => return Err(Refusal::AccountSigns),
             Some(false) if signs && !may_change => return Err(Refusal::AccountUsesTokens),
@@ -50,9 +50,10 @@ impl User {
 
     pub(super) fn may_remove(&self, command: &RemoveDevice) -> Result<(), Refusal> {
         let (by, device) = (&command.by, &self.devices[&command.device]);
-        let is_starting_over = self.start_over.is_some_and(|it| it.device == command.device);
+        let is_resetting_account_key =
+            self.account_key_reset.is_some_and(|it| it.device == command.device);
         let is_exposed = match self.lists.last() {
-            Some(_) => !self.serves(command.device) || is_starting_over,
+            Some(_) => !self.serves(command.device) || is_resetting_account_key,
             None => by.token != Token::Missing,
         };
         match &by.signer {
@@ -66,27 +67,27 @@ impl User {
         }
     }
 
-    /// The start-over that `command` begins or continues, if its list has another account key.
-    pub(super) fn start_over_by(
+    /// The account key reset that `command` begins or continues, if its list has another account key.
+    pub(super) fn account_key_reset_by(
         &self,
         command: &PutDeviceList,
         now: TimestampMs,
         wall: TimestampMs,
         policy: &Policy,
-    ) -> Result<Option<StartOver>, Refusal> {
+    ) -> Result<Option<AccountKeyReset>, Refusal> {
         let key = &command.list.signed.account_key;
         if self.lists.last().is_none_or(|last| last.signed.account_key == *key) {
             return Ok(None);
         }
         let signer = self.signer(&command.by).ok_or(Refusal::DeviceListOtherAccount)?;
-        let after_wait = |time: TimestampMs| TimestampMs(time.0 + policy.start_over_wait_ms);
-        let new = (command.by.token == Token::StartOver).then(|| StartOver {
+        let after_wait = |time: TimestampMs| TimestampMs(time.0 + policy.account_key_reset_wait_ms);
+        let new = (command.by.token == Token::AccountKeyReset).then(|| AccountKeyReset {
             device: signer.register.device,
             registration: signer.registration(),
             at: after_wait(now),
             date: after_wait(wall),
         });
-        let begun = self.start_over.filter(|it| it.device == signer.register.device);
+        let begun = self.account_key_reset.filter(|it| it.device == signer.register.device);
         begun.or(new).ok_or(Refusal::DeviceListOtherAccount).map(Some)
     }
 

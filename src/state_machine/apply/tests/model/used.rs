@@ -69,7 +69,7 @@ impl Device {
 impl User {
     pub(super) fn remember(&mut self, gone: &Device) {
         self.former_numbers.push(gone.register.device);
-        self.start_over.take_if(|it| it.registration == gone.registration());
+        self.account_key_reset.take_if(|it| it.registration == gone.registration());
         let seq = self.former_seqs.entry(installation(&gone.register)).or_insert(Seq(0));
         *seq = Seq(gone.seq()).max(*seq);
         for (kind, uploads) in &gone.uploads {

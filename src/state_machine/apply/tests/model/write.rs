@@ -29,7 +29,7 @@ impl Model {
             return Err(Refusal::ImportOfErasedUser);
         }
         self.check_not_erased(&command.user, &command.info.identity_key.key)?;
-        let changes_to_tokens = command.by.token == Token::StartOver
+        let changes_to_tokens = command.by.token == Token::AccountKeyReset
             && user.devices.is_empty()
             && command.authentication_key.0.is_empty();
         let list =

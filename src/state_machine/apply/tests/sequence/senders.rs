@@ -64,7 +64,7 @@ pub(super) fn sender() -> impl Strategy<Value = Sender> {
         1 => Just(Signs::Stranger), 1 => Just(Signs::Nobody),
     ];
     let token = prop_oneof![
-        4 => Just(Token::User), 4 => Just(Token::StartOver), 4 => Just(Token::Operator),
+        4 => Just(Token::User), 4 => Just(Token::AccountKeyReset), 4 => Just(Token::Operator),
         1 => Just(Token::Missing), 1 => Just(Token::Import),
     ];
     (signer, token).prop_map(|(signer, token)| Sender { signer, token })
