@@ -248,7 +248,7 @@ fn fetch() -> Option<Command> {
         kinds: vec![oncekey_types::PreKeyKind::X25519],
         user: UserId::new("bob").ok()?,
         devices: None,
-        caller: Caller::Named(CallerId::new("alice").ok()?),
+        caller: Caller::Identified(CallerId::new("alice").ok()?),
         idempotency_key: IdempotencyKey::new("0f8fad5b").ok()?,
         is_one_of_many: false,
         require_one_time_prekey: false,

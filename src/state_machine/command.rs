@@ -43,7 +43,7 @@ pub struct Policy {
     pub retry_window_ms: u64,
     /// Rate limit per named caller and target user.
     pub per_caller: BucketPolicy,
-    /// Rate limit per target user, over all callers. Nameless callers together get half of it.
+    /// Rate limit per target user, over all callers. Anonymous callers together get half of it.
     pub per_target: BucketPolicy,
     /// How long the other devices of a user may object to a new account key, in milliseconds of log time.
     pub account_key_reset_wait_ms: u64,
@@ -355,9 +355,9 @@ pub struct PutAccessKey {
 /// Who fetches, for rate limits and idempotency.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Caller {
-    Named(CallerId),
+    Identified(CallerId),
     /// Somebody who has shown an access key with this hash. All holders of a user's keys are one caller.
-    Nameless(AccessKeyHash),
+    Anonymous(AccessKeyHash),
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

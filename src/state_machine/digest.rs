@@ -117,10 +117,10 @@ pub(crate) fn pool(signed_prekey: Option<&SignedPreKey>, pool: &[OneTimePreKey])
     hash.finish()
 }
 
-/// The first 16 bytes of `SHA-256(lp("Oncekey v1 nameless request") ‖ lp(user) ‖ lp(idempotency key))`. The access key
+/// The first 16 bytes of `SHA-256(lp("Oncekey v1 anonymous request") ‖ lp(user) ‖ lp(idempotency key))`. The access key
 /// is not in it, so that a retry with the user's next key is recognized.
-pub(crate) fn nameless_idempotency(user: &UserId, key: &IdempotencyKey) -> IdempotencyTag {
-    let mut hash = Hash::new("Oncekey v1 nameless request");
+pub(crate) fn anonymous_idempotency(user: &UserId, key: &IdempotencyKey) -> IdempotencyTag {
+    let mut hash = Hash::new("Oncekey v1 anonymous request");
     hash.lp(user.as_bytes());
     hash.lp(key.as_str().as_bytes());
     hash.finish_tag()

@@ -397,7 +397,7 @@ pub struct UserView {
     pub device_list: Option<DeviceList>,
     /// How often the user's account key has been removed or replaced.
     pub resets: u32,
-    /// The server compares it with the key of a nameless request, and sends it to no caller.
+    /// The server compares it with the key of an anonymous request, and sends it to no caller.
     pub access_key: Option<AccessKeyHash>,
 }
 

@@ -3,7 +3,7 @@ import { encodeUser, type Bytes } from './encoding.js';
 import { DeviceGoneError, RefusedError, StateError, UnavailableError, isMismatch } from './errors.js';
 import { eventsOf } from './events.js';
 import { deriveKey, randomKey } from './idempotency.js';
-import { Nodes, backoff, sleep, type NamelessFetch, type Request, type TokenSource } from './nodes.js';
+import { Nodes, backoff, sleep, type AnonymousFetch, type Request, type TokenSource } from './nodes.js';
 import { Outbox, signerOf, type Home } from './outbox.js';
 import { LIFETIME_S, Publisher, type Plan, type Profile } from './publisher.js';
 import { SIGNED, newState, parseState, type State } from './state.js';
@@ -41,7 +41,7 @@ export type DeviceOptions = {
    * It sends the requests with an access key, which are refused without it. The global `fetch` would send them over
    * the connections that carry the user's token, and a node could tell whose they are.
    */
-  namelessFetch?: NamelessFetch;
+  anonymousFetch?: AnonymousFetch;
 } & (
   | {
       /**
@@ -67,7 +67,7 @@ export interface FetchOptions {
   signal?: AbortSignal;
 }
 
-export interface NamelessOptions {
+export interface AnonymousOptions {
   /**
    * The access key of the user whom you ask about. The request then has no token. If the key is wrong or was replaced,
    * or the user is unknown, it is refused with `access_key_invalid`, and never repeated with the token. To ask by name,
@@ -94,7 +94,7 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
   readonly #home: Home;
   readonly #profile: Profile;
   readonly #plan: Plan;
-  readonly #namelessFetch?: NamelessFetch;
+  readonly #anonymousFetch?: AnonymousFetch;
 
   protected constructor(options: DeviceOptions, profile: Profile) {
     const { user, device, storage, timeoutMs = 30_000 } = options;
@@ -103,7 +103,7 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
     this.#home = { nodes, storage, user, device, name: `oncekey/${encodeUser(user)}/${device}` };
     this.#profile = profile;
     this.#plan = planOf(options);
-    this.#namelessFetch = options.namelessFetch;
+    this.#anonymousFetch = options.anonymousFetch;
   }
 
   /** The kinds of one-time keys that a fetch takes. */
@@ -237,12 +237,12 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
    */
   async fetchBundles(
     user: string,
-    options?: Options & NamelessOptions & { devices?: readonly number[] },
+    options?: Options & AnonymousOptions & { devices?: readonly number[] },
   ): Promise<Bundle[]> {
-    const nameless = this.#nameless(options);
+    const anonymous = this.#anonymous(options);
     const devices = options?.devices && [...new Set(options.devices)].sort((a, b) => a - b);
-    const fetch = await this.#fetch(options, nameless && user);
-    return this.#usable(await fetchOne(this.#home.nodes, user, { ...fetch, devices, nameless }));
+    const fetch = await this.#fetch(options, anonymous && user);
+    return this.#usable(await fetchOne(this.#home.nodes, user, { ...fetch, devices, anonymous }));
   }
 
   /** Like {@link fetchBundles}, for any number of users in few requests. Each has bundles or an error of their own. */
@@ -262,18 +262,18 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
   }
 
   /** Like {@link readDevices}, for one user, whose access key can stand in for the token. */
-  async readDevicesOf(user: string, options?: NamelessOptions & { signal?: AbortSignal }): Promise<UserDevices> {
-    return userDevices((await readOne(this.#home.nodes, user, options?.signal, this.#nameless(options))).body);
+  async readDevicesOf(user: string, options?: AnonymousOptions & { signal?: AbortSignal }): Promise<UserDevices> {
+    return userDevices((await readOne(this.#home.nodes, user, options?.signal, this.#anonymous(options))).body);
   }
 
-  #nameless(options: NamelessOptions = {}): Request['nameless'] {
+  #anonymous(options: AnonymousOptions = {}): Request['anonymous'] {
     if (!('accessKey' in options)) return undefined;
     const { accessKey } = options;
     if (typeof accessKey !== 'string' || !/^[\w-]{22}$/.test(accessKey)) {
       throw new TypeError('`accessKey` must be a text that replaceAccessKey() has returned');
     }
-    if (!this.#namelessFetch) throw new TypeError('an access key needs the option `namelessFetch`');
-    return { accessKey, fetch: this.#namelessFetch };
+    if (!this.#anonymousFetch) throw new TypeError('an access key needs the option `anonymousFetch`');
+    return { accessKey, fetch: this.#anonymousFetch };
   }
 
   async #fetch(options?: Options, accessKeyOwner?: string): Promise<Fetch> {

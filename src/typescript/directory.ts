@@ -32,16 +32,16 @@ export interface Fetch {
   kinds: string[];
   idempotencyKey: string;
   devices?: number[];
-  nameless?: Request['nameless'];
+  anonymous?: Request['anonymous'];
   signal?: AbortSignal;
 }
 
 const USERS_PER_REQUEST = 64;
 
 export async function fetchOne(nodes: Nodes, user: string, fetch: Fetch): Promise<wire.Fetched> {
-  const { kinds, devices, idempotencyKey, nameless, signal } = fetch;
+  const { kinds, devices, idempotencyKey, anonymous, signal } = fetch;
   const [path, body] = [`/v1/users/${encodeUser(user)}/bundles`, JSON.stringify({ kinds, devices })];
-  const request: Request = { method: 'POST', path, body, idempotencyKey, nameless, signal };
+  const request: Request = { method: 'POST', path, body, idempotencyKey, anonymous, signal };
   return (await nodes.call<wire.Fetched>(request, 'bundles')).body;
 }
 
@@ -59,10 +59,10 @@ export async function readOne(
   nodes: Nodes,
   user: string,
   signal?: AbortSignal,
-  nameless?: Request['nameless'],
+  anonymous?: Request['anonymous'],
 ): Promise<Reply<wire.User>> {
   try {
-    return await nodes.call({ method: 'GET', path: `/v1/users/${encodeUser(user)}`, nameless, signal }, 'devices');
+    return await nodes.call({ method: 'GET', path: `/v1/users/${encodeUser(user)}`, anonymous, signal }, 'devices');
   } catch (error) {
     if (isRefusal(error, 'unknown_user')) return { body: { devices: [] }, epoch: error.epoch };
     throw error;

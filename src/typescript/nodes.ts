@@ -12,7 +12,7 @@ import type { MaybeStale, Results } from './wire.js';
 export type TokenSource = (request: { refresh: boolean }) => string | Promise<string>;
 
 /** Sends a request like `fetch`, but over a connection and a TLS session that no other request uses. */
-export type NamelessFetch = (
+export type AnonymousFetch = (
   url: URL,
   request: { method: string; headers: Headers; body?: string; signal: AbortSignal },
 ) => Promise<Response>;
@@ -24,7 +24,7 @@ export interface Request {
   idempotencyKey?: string;
   signer?: Signer;
   /** With it, the request has no token. */
-  nameless?: { accessKey: string; fetch: NamelessFetch };
+  anonymous?: { accessKey: string; fetch: AnonymousFetch };
   signal?: AbortSignal;
 }
 
@@ -102,9 +102,9 @@ export class Nodes {
     let [node, refreshed] = [this.#preferred, false];
     let stale: Reply<T> | undefined;
     for (let failures = 0, refresh = false; ; ) {
-      const { nameless } = request;
+      const { anonymous } = request;
       const credentials: Record<string, string> =
-        nameless ? { 'oncekey-access-key': nameless.accessKey } : await this.#bearer(refresh);
+        anonymous ? { 'oncekey-access-key': anonymous.accessKey } : await this.#bearer(refresh);
       const limitMs = Math.min(ATTEMPT_MS, deadline - performance.now());
       const outcome = await attempt(this.#origins[node]!, request, credentials, limitMs, read);
       request.signal?.throwIfAborted();
@@ -138,7 +138,7 @@ export function isTemporary({ status }: Problem): boolean {
 
 async function attempt<T>(
   origin: string,
-  { method, path, body, idempotencyKey, signer, nameless, signal }: Request,
+  { method, path, body, idempotencyKey, signer, anonymous, signal }: Request,
   credentials: Record<string, string>,
   limitMs: number,
   read: (response: Response) => Promise<T>,
@@ -153,7 +153,7 @@ async function attempt<T>(
   try {
     const either = signal ? AbortSignal.any([signal, timeout.signal]) : timeout.signal;
     const init = { method, headers, body, signal: either, redirect: 'error', cache: 'no-store' } as const;
-    const response = await (nameless?.fetch ?? fetch)(url, init);
+    const response = await (anonymous?.fetch ?? fetch)(url, init);
     const epoch = numberIn(response, 'oncekey-epoch');
     if (response.ok) return { body: await read(response), epoch };
     retryAfterMs = Math.min(1000 * (numberIn(response, 'retry-after') ?? 0), RETRY_AFTER_MAX_MS);

@@ -57,7 +57,7 @@ fn batch(commands: Vec<Command>) -> Batch {
 }
 
 fn fetch(key: &str) -> Command {
-    fetch_by(Caller::Named(CallerId::new("alice").expect("it is a name")), key)
+    fetch_by(Caller::Identified(CallerId::new("alice").expect("it is a name")), key)
 }
 
 fn fetch_by(caller: Caller, key: &str) -> Command {
@@ -99,7 +99,7 @@ fn batches() -> Vec<Batch> {
         batch(vec![fetch("first"), fetch("first")]),
         batch(vec![fetch("second"), Command::RemoveDevice(gone)]),
         batch(vec![Command::Erase(erase)]),
-        batch(vec![Command::PutAccessKey(access_key), fetch_by(Caller::Nameless(hash), "third")]),
+        batch(vec![Command::PutAccessKey(access_key), fetch_by(Caller::Anonymous(hash), "third")]),
     ]
 }
 

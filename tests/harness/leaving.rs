@@ -74,7 +74,7 @@ impl Name<'_> {
         if let Some((old_register, old_erase, old_key)) = self.erased.take() {
             self.accepted::<IgnoredAny>(&old_erase, |_| true).await?;
             self.refused(&old_register, Code::UserErased).await?;
-            self.shut_out(&nameless(&self.call(Method::Get), old_key)).await?;
+            self.shut_out(&anonymous(&self.call(Method::Get), old_key)).await?;
         }
         let request = format!("{}-{owner:022}", self.user).parse()?;
         let fetch = fetch_call(&self.user, &request, &Fetch::default())?;
@@ -90,12 +90,12 @@ impl Name<'_> {
         self.refused(&register, Code::UserErased).await?;
         let read = self.decide(&self.call(Method::Get), |it: &User| it.as_of.is_none()).await?;
         ensure!(matches!(read, Err(Code::UnknownUser)), "after the erasure: {read:?}");
-        self.shut_out(&nameless(&fetch, key)).await?;
+        self.shut_out(&anonymous(&fetch, key)).await?;
         self.erased = Some((register, erase, key));
         Ok(())
     }
 
-    /// Sets an access key and replaces it, around a nameless `fetch` and its retries. The pool has given one key before.
+    /// Sets an access key and replaces it, around an anonymous `fetch` and its retries. The pool has given one key before.
     /// Returns the new access key.
     async fn replace_access_key(
         &mut self,
@@ -106,15 +106,15 @@ impl Name<'_> {
         let [old, new] = [(); 2].map(|()| AccessKey::from_bytes(self.rng.random()));
         let put_old = device.put_access_key(&old, 1, registration)?;
         self.accepted::<()>(&put_old, |_| true).await?;
-        self.expect_prekey(&nameless(fetch, old), 2).await?;
+        self.expect_prekey(&anonymous(fetch, old), 2).await?;
         self.accepted::<()>(&device.put_access_key(&new, 2, registration)?, |_| true).await?;
         // Without a pause, so that some replicas still have the old key.
-        self.shut_out(&nameless(fetch, old)).await?;
-        self.shut_out(&nameless(&self.call(Method::Get), old)).await?;
+        self.shut_out(&anonymous(fetch, old)).await?;
+        self.shut_out(&anonymous(&self.call(Method::Get), old)).await?;
         self.refused(&put_old, Code::StaleAccessKey).await?;
-        self.expect_prekey(&nameless(fetch, new), 2).await?;
+        self.expect_prekey(&anonymous(fetch, new), 2).await?;
         let next = Some(format!("next-{:022}", registration.0).parse()?);
-        self.expect_prekey(&Call { idempotency_key: next, ..nameless(fetch, new) }, 3).await?;
+        self.expect_prekey(&Call { idempotency_key: next, ..anonymous(fetch, new) }, 3).await?;
         Ok(new)
     }
 
@@ -178,6 +178,6 @@ impl Name<'_> {
     }
 }
 
-fn nameless(call: &Call, key: AccessKey) -> Call {
+fn anonymous(call: &Call, key: AccessKey) -> Call {
     Call { credentials: Credentials::AccessKey(key), ..call.clone() }
 }

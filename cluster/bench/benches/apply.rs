@@ -139,7 +139,7 @@ fn fetch(number: u32) -> Command {
         user: user_id(number),
         devices: None,
         kinds: vec![PreKeyKind::X25519],
-        caller: Caller::Named(
+        caller: Caller::Identified(
             CallerId::new(format!("caller-{}", number % FETCHES / USERS)).unwrap(),
         ),
         idempotency_key: IdempotencyKey::new(format!("request-{number}")).unwrap(),

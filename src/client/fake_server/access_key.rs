@@ -13,7 +13,7 @@ use crate::transport::{Call, Credentials};
 
 /// The caller of all fetches with a name.
 pub(super) fn anyone() -> Caller {
-    Caller::Named(CallerId::new("anyone").unwrap())
+    Caller::Identified(CallerId::new("anyone").unwrap())
 }
 
 impl FakeServer {
@@ -41,6 +41,6 @@ impl Inner {
         {
             return Err(Refusal::WrongAccessKey.into());
         }
-        Ok(Caller::Nameless(hash))
+        Ok(Caller::Anonymous(hash))
     }
 }

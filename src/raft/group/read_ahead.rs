@@ -129,7 +129,7 @@ mod tests {
             user,
             devices: None,
             kinds: vec![PreKeyKind::X25519],
-            caller: Caller::Named(CallerId::new("alice").unwrap()),
+            caller: Caller::Identified(CallerId::new("alice").unwrap()),
             is_one_of_many: false,
             require_one_time_prekey: true,
         })

@@ -1,6 +1,6 @@
-//! Admits nameless requests: those that carry the access key of the user in their path, in place of a token.
+//! Admits anonymous requests: those that carry the access key of the user in their path, in place of a token.
 //!
-//! - **A key that the nearest replica has** is admitted at once. All its holders share one budget, and all nameless
+//! - **A key that the nearest replica has** is admitted at once. All its holders share one budget, and all anonymous
 //!   requests from an address share another, which is as small as that of the strangers there. The replica may lag behind
 //!   a replacement, so the key is compared again with the state that answers the request.
 //! - **Any other key** is wrong, or newer than the replica. A linearizable read decides, and the strangers pay for it. So
@@ -95,12 +95,12 @@ impl AccessKeys {
             }
         }
         self.accepted.increment();
-        head.extensions.insert(Caller::Nameless(hash));
+        head.extensions.insert(Caller::Anonymous(hash));
         let caller = Some(self.holders.of(&hash));
-        Ok(RequestBudgets { caller, address: client.nameless(), token_left: None })
+        Ok(RequestBudgets { caller, address: client.anonymous(), token_left: None })
     }
 
-    /// Counts a concurrent nameless request. Whoever has the keys of many users could otherwise take all permits of the
+    /// Counts a concurrent anonymous request. Whoever has the keys of many users could otherwise take all permits of the
     /// node, so they get half of them.
     pub(crate) fn begin(&self) -> Result<Active, Problem> {
         self.all_holders.begin(1, self.http.concurrency_max.div_ceil(2))

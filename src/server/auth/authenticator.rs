@@ -146,7 +146,7 @@ fn accept_unauthenticated(head: &mut Parts, action: Action) -> Result<(), Proble
     };
     match action {
         Action::Read => {
-            let caller = Caller::Named(caller()?);
+            let caller = Caller::Identified(caller()?);
             head.extensions.insert(caller);
         }
         Action::Report => {

@@ -153,7 +153,7 @@ impl Verifier {
         let user = user.ok_or_else(|| no_user(&self.settings))?;
         // This cannot fail, because a caller's id may be as long as a user's.
         let caller = CallerId::new(user.as_str()).map_err(|_| internal())?;
-        head.extensions.insert(Caller::Named(caller));
+        head.extensions.insert(Caller::Identified(caller));
         let now = self.node.environment().clock.now().to_seconds();
         let token_left = Some(Duration::from_secs(identity.valid_until.0.saturating_sub(now.0)));
         Ok(Authenticated { budget: Some(budget), digest: None, token_left })

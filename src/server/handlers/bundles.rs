@@ -195,7 +195,7 @@ async fn from_replica(
 /// count as a retry and get the one-time prekeys of the first.
 fn check_idempotency_key(caller: &Caller, key: &IdempotencyKey) -> Result<(), Problem> {
     const MIN: usize = limits::ANONYMOUS_IDEMPOTENCY_KEY_MIN_BYTES;
-    if matches!(caller, Caller::Nameless(_)) && key.as_str().len() < MIN {
+    if matches!(caller, Caller::Anonymous(_)) && key.as_str().len() < MIN {
         let detail = format!(
             "with an access key, the Idempotency-Key must be random and have at least {MIN} characters, or two \
              senders could get the same prekey; use 16 random bytes in base64url, or a random UUID"

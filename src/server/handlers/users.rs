@@ -45,8 +45,8 @@ pub(crate) async fn user(
     Extension(caller): Extension<Caller>,
 ) -> Result<Routed<user::User>, Rejection> {
     let shown = match caller {
-        Caller::Named(_) => None,
-        Caller::Nameless(hash) => Some(hash),
+        Caller::Identified(_) => None,
+        Caller::Anonymous(hash) => Some(hash),
     };
     read(&app, &params.get("user")?, shown).await
 }
@@ -89,7 +89,7 @@ pub(crate) async fn users(
     Ok(json_response(app.json.run(bytes, encode).await?))
 }
 
-/// Reads `user`. For a nameless caller, `shown` is the hash of its access key. Admission may have found that at a replica
+/// Reads `user`. For an anonymous caller, `shown` is the hash of its access key. Admission may have found that at a replica
 /// that lags, so it is compared again with the state that answers.
 async fn read(
     app: &App,

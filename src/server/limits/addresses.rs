@@ -37,7 +37,7 @@ pub(crate) struct ClientAddress {
 /// The budgets of one address. They are separate, so that none of these groups spends what another one needs.
 struct AddressBudgets {
     callers: Arc<Budget>,
-    nameless: Arc<Budget>,
+    anonymous: Arc<Budget>,
     strangers: Strangers,
 }
 
@@ -52,8 +52,8 @@ impl ClientAddress {
     }
 
     /// The budget of all requests with a valid access key from there.
-    pub(crate) fn nameless(&self) -> Option<Arc<Budget>> {
-        self.budgets.as_ref().map(|budgets| Arc::clone(&budgets.nameless))
+    pub(crate) fn anonymous(&self) -> Option<Arc<Budget>> {
+        self.budgets.as_ref().map(|budgets| Arc::clone(&budgets.anonymous))
     }
 
     /// The budget of all other requests from there.
@@ -66,7 +66,7 @@ impl ClientAddress {
 pub(crate) struct Addresses {
     limits: AddressLimits,
     callers: Arc<RateLimit>,
-    nameless: Arc<RateLimit>,
+    anonymous: Arc<RateLimit>,
     strangers: Arc<RateLimit>,
     budgets: Cache<IpPrefix, Arc<AddressBudgets>>,
 }
@@ -74,9 +74,9 @@ pub(crate) struct Addresses {
 impl Addresses {
     pub(crate) fn new(limits: AddressLimits) -> Self {
         let strangers = "requests without valid credentials from the client's address have";
-        let nameless = "requests with access keys from the client's address have";
+        let anonymous = "requests with access keys from the client's address have";
         Self {
-            nameless: RateLimit::new("address_nameless", nameless, limits.units.small()),
+            anonymous: RateLimit::new("address_anonymous", anonymous, limits.units.small()),
             callers: RateLimit::new("address", "the client's address has", limits.units),
             strangers: RateLimit::new("strangers", strangers, limits.units.small()),
             budgets: Cache::new(limits::ADDRESSES_MAX),
@@ -85,7 +85,7 @@ impl Addresses {
     }
 
     pub(crate) fn limits(&self) -> [Arc<RateLimit>; 3] {
-        [&self.callers, &self.nameless, &self.strangers].map(Arc::clone)
+        [&self.callers, &self.anonymous, &self.strangers].map(Arc::clone)
     }
 
     /// The number of connections that `address` may have open. A proxy has no limit, because it carries many clients.
@@ -114,8 +114,8 @@ impl Addresses {
         }
         let Ok(budgets) = self.budgets.get_or_insert_with(&client.prefix, || {
             let (callers, strangers) = (self.callers.budget(), Strangers::new(&self.strangers));
-            let nameless = self.nameless.budget();
-            Ok::<_, Infallible>(Arc::new(AddressBudgets { callers, nameless, strangers }))
+            let anonymous = self.anonymous.budget();
+            Ok::<_, Infallible>(Arc::new(AddressBudgets { callers, anonymous, strangers }))
         });
         client.budgets = Some(budgets);
     }

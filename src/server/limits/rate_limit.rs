@@ -87,7 +87,7 @@ impl RateLimit {
     /// The setting from which the rate follows, unless it is fixed.
     fn setting(&self) -> Option<&'static str> {
         match self.name {
-            "address" | "address_nameless" | "strangers" => Some("http.address_units_per_s"),
+            "address" | "address_anonymous" | "strangers" => Some("http.address_units_per_s"),
             "caller" | "access_key" | "replays" | "address_replays" => {
                 Some("http.caller_units_per_s")
             }

@@ -7,7 +7,7 @@
 //! |---|---|
 //! | with a token, or with a signature that is new | the caller's, and that of the callers at its address |
 //! | with a signature that this node has seen before | see [`screening`](crate::auth::screening) |
-//! | with a valid access key | that of all its holders, and that of the nameless requests at its address |
+//! | with a valid access key | that of all its holders, and that of the anonymous requests at its address |
 //! | public, or refused before its handler | that of the [strangers](crate::limits::strangers) at its address |
 //! | the health check of a load balancer | none, or strangers behind it could make every node look unhealthy |
 //! | the preflight of a browser | none, or strangers could stop every browser at their address |
@@ -62,7 +62,7 @@ struct Admitted {
     _in_use: Option<InUse>,
 }
 
-/// What a caller's request holds while it is served: one of the caller's concurrent requests, one of those of all nameless
+/// What a caller's request holds while it is served: one of the caller's concurrent requests, one of those of all anonymous
 /// callers if it is one, and one of the node's.
 type Permits = ([Option<Active>; 2], OwnedSemaphorePermit);
 
@@ -139,7 +139,7 @@ async fn admit(
     app.check_restored()?;
     let Some(action) = Action::of(operation.access, head).await? else { return stranger() };
     if head.headers.contains_key(header::ACCESS_KEY) {
-        return admit_nameless(app, client, operation, head, body).await;
+        return admit_anonymous(app, client, operation, head, body).await;
     }
     let (authenticated, replay) =
         app.authenticator.screen_and_authenticate(head, action, client).await?;
@@ -157,7 +157,7 @@ async fn admit(
 }
 
 /// Does the same for a request with an access key.
-async fn admit_nameless(
+async fn admit_anonymous(
     app: &App,
     client: &ClientAddress,
     operation: &Operation,

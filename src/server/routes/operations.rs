@@ -165,7 +165,7 @@ impl Operation {
     }
 
     /// Lets the holders of the user's access key call it without a name.
-    const fn or_nameless(self) -> Self {
+    const fn or_anonymous(self) -> Self {
         Self { takes_access_key: true, ..self }
     }
 
@@ -230,7 +230,7 @@ pub(crate) static OPERATIONS: &[Operation] = &[
     operation(Get, path::USER, "user", handler!(users::user))
         .does("The devices of a user and its device list. Takes no key.")
         .by(Access::ReadUser)
-        .or_nameless()
+        .or_anonymous()
         .replies(Routed(json::<user::User>))
         .or(&[&[UnknownUser]]),
     operation(Delete, path::USER, "erase", handler!(users::erase))
@@ -322,7 +322,7 @@ pub(crate) static OPERATIONS: &[Operation] = &[
     operation(Post, path::USER_BUNDLES, "fetch", handler!(bundles::fetch))
         .does("A bundle for each device of a user, each with a one-time prekey.")
         .by(Access::Fetch)
-        .or_nameless()
+        .or_anonymous()
         .takes(json::<bundle::Fetch>)
         .replies(Routed(json::<bundle::Fetched>))
         .or(&[&[

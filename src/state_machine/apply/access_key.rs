@@ -44,10 +44,10 @@ impl<S: StateRead> Machine<'_, S> {
         Ok(Outcome::AccessKeyPut)
     }
 
-    /// Refuses a nameless fetch unless it has the user's current key. The server has checked that, too, but perhaps at
+    /// Refuses an anonymous fetch unless it has the user's current key. The server has checked that, too, but perhaps at
     /// a replica that lags.
     pub(super) fn check_access_key(&mut self, command: &Fetch) -> Result<(), CommandError> {
-        let Caller::Nameless(shown) = command.caller else { return Ok(()) };
+        let Caller::Anonymous(shown) = command.caller else { return Ok(()) };
         let account = self.records.read(&AccountKey(&command.user))?;
         if account.and_then(|account| account.access_key_hash()) != Some(shown) {
             return Err(Refusal::WrongAccessKey.into());

@@ -46,8 +46,8 @@ impl IdempotencyTags {
     pub(super) fn of(command: &Fetch) -> Self {
         let key = &command.idempotency_key;
         let tag = |user| match &command.caller {
-            Caller::Named(caller) => digest::idempotency(caller, key, user),
-            Caller::Nameless(_) => digest::nameless_idempotency(&command.user, key),
+            Caller::Identified(caller) => digest::idempotency(caller, key, user),
+            Caller::Anonymous(_) => digest::anonymous_idempotency(&command.user, key),
         };
         Self { alone: tag(None), one_of_many: tag(Some(&command.user)) }
     }

@@ -103,7 +103,7 @@ impl<S: StateRead> Machine<'_, S> {
             count: pool.count(),
             expired,
             filled: record.history(kind).map_or(0, |history| history.filled),
-            available: available(CallerClass::Named),
+            available: available(CallerClass::Identified),
             available_anonymously: available(CallerClass::Anonymous),
             last_resort_expires: last_resort_expires(&record.info, kind),
         })

@@ -9,7 +9,7 @@
 //! three quarters of a pool at once, and the rest lasts until the device is back. A device that is online is
 //! asked to refill [before that](crate::outcome::low_watermark).
 //!
-//! Nameless callers cannot be told apart, so one of them may take all that they get together. They share one bucket with
+//! Anonymous callers cannot be told apart, so one of them may take all that they get together. They share one bucket with
 //! half the capacity and half the rate of the user's, and pay the user's bucket, too. They get keys only from the upper
 //! half of a pool, which costs less than half of its tokens. That half ends at the low watermark: with a smaller share,
 //! a pool that only they use would never be refilled.
@@ -52,15 +52,15 @@ const ANONYMOUS_TOKENS: u64 = 2;
 /// All that the limit of a pool needs to know about a caller.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum CallerClass {
-    Named,
+    Identified,
     Anonymous,
 }
 
 impl From<&Caller> for CallerClass {
     fn from(caller: &Caller) -> Self {
         match caller {
-            Caller::Named(_) => Self::Named,
-            Caller::Nameless(_) => Self::Anonymous,
+            Caller::Identified(_) => Self::Identified,
+            Caller::Anonymous(_) => Self::Anonymous,
         }
     }
 }
@@ -68,7 +68,7 @@ impl From<&Caller> for CallerClass {
 /// The buckets after taking one token each; `None` where there is no limit.
 pub(super) struct Charge {
     caller: Option<CallerBucket>,
-    nameless: Option<TimestampMs>,
+    anonymous: Option<TimestampMs>,
     target: Option<TimestampMs>,
 }
 
@@ -85,22 +85,25 @@ impl<S: StateRead> Machine<'_, S> {
         account: &Account,
     ) -> Result<Option<Charge>, ApplyFault> {
         let (now, policy) = (self.now(), self.policy);
-        let mut charge = Charge { caller: None, nameless: None, target: None };
+        let mut charge = Charge { caller: None, anonymous: None, target: None };
         if is_enabled(policy.per_target) {
             let Some(full_at) = take_tokens(account.full_at, 1, policy.per_target, now) else {
                 return Ok(None);
             };
             charge.target = Some(full_at);
-            if let Caller::Nameless(_) = command.caller {
-                let Some(full_at) =
-                    take_tokens(account.nameless_full_at, ANONYMOUS_TOKENS, policy.per_target, now)
-                else {
+            if let Caller::Anonymous(_) = command.caller {
+                let Some(full_at) = take_tokens(
+                    account.anonymous_full_at,
+                    ANONYMOUS_TOKENS,
+                    policy.per_target,
+                    now,
+                ) else {
                     return Ok(None);
                 };
-                charge.nameless = Some(full_at);
+                charge.anonymous = Some(full_at);
             }
         }
-        if let Caller::Named(caller) = &command.caller
+        if let Caller::Identified(caller) = &command.caller
             && is_enabled(policy.per_caller)
         {
             let caller = digest::caller(&command.user, caller);
@@ -152,7 +155,7 @@ impl<S: StateRead> Machine<'_, S> {
 
     pub(super) fn anonymous_allowance(&self, account: &Account) -> Option<Allowance> {
         let policy = self.policy.per_target;
-        let full_at = account.nameless_full_at;
+        let full_at = account.anonymous_full_at;
         is_enabled(policy).then(|| allowance(full_at, ANONYMOUS_TOKENS, policy, self.now()))
     }
 
@@ -201,12 +204,12 @@ impl<S: StateRead> Machine<'_, S> {
         account: &mut Account,
         charge: &Charge,
     ) -> Result<(), ApplyFault> {
-        let (Charge { caller, nameless, target }, now) = (charge, self.now());
+        let (Charge { caller, anonymous, target }, now) = (charge, self.now());
         if let Some(full_at) = *target {
             account.full_at = full_at;
         }
-        if let Some(full_at) = *nameless {
-            account.nameless_full_at = full_at;
+        if let Some(full_at) = *anonymous {
+            account.anonymous_full_at = full_at;
         }
         if let Some(bucket) = *caller {
             account.callers.put(bucket, now);

@@ -41,8 +41,8 @@ pub(crate) struct Account {
     pub(crate) lists_full_at: TimestampMs,
     /// The log time at which the user's own bucket is full again.
     pub(crate) full_at: TimestampMs,
-    /// The same for the bucket of all nameless callers. It outlasts a replacement of the access key.
-    pub(crate) nameless_full_at: TimestampMs,
+    /// The same for the bucket of all anonymous callers. It outlasts a replacement of the access key.
+    pub(crate) anonymous_full_at: TimestampMs,
     /// Only a [known](Self::is_known) user has one.
     pub(crate) access_key: Option<HashedAccessKey>,
     /// The callers' buckets that have not moved to the overflow record yet.
@@ -178,7 +178,7 @@ impl Default for Account {
             account_key_reset: None,
             lists_full_at: TimestampMs(0),
             full_at: TimestampMs(0),
-            nameless_full_at: TimestampMs(0),
+            anonymous_full_at: TimestampMs(0),
             access_key: None,
             callers: CallerBuckets::default(),
             overflow_full_at: None,

@@ -2,7 +2,7 @@
 
 import assert from 'node:assert/strict';
 import * as signal from '@signalapp/libsignal-client';
-import { Stores, connect, decrypt, encrypt, namelessFetch, toPreKeyBundle } from './guide.mjs';
+import { Stores, connect, decrypt, encrypt, anonymousFetch, toPreKeyBundle } from './guide.mjs';
 import { ask, intercepting, step, tokenOf } from './support.mjs';
 
 const INVALID = { name: 'RefusedError', code: 'access_key_invalid' };
@@ -18,8 +18,8 @@ async function install(user, { device = 1, signs } = {}) {
 
 // Alice's app fails if the package asks for her token.
 const alice = new Stores('alice');
-const nameless = (options) => connect(alice, () => assert.fail('the token is used'), { namelessFetch, ...options });
-const reads = (user, accessKey) => nameless().readDevicesOf(user, { accessKey });
+const anonymous = (options) => connect(alice, () => assert.fail('the token is used'), { anonymousFetch, ...options });
+const reads = (user, accessKey) => anonymous().readDevicesOf(user, { accessKey });
 
 for (const signs of [false, true]) {
   await step(`a session begins without a name, ${signs ? 'with signatures' : 'with tokens'}`, async () => {
@@ -28,7 +28,7 @@ for (const signs of [false, true]) {
     const accessKey = await bob.open().replaceAccessKey();
     await intercepting(() => assert.fail('a shared connection is used'), async () => {
       assert.equal((await reads(user, accessKey)).devices.length, 1);
-      const [bundle] = await nameless({ timeoutMs: 10_000 }).fetchBundles(user, { accessKey });
+      const [bundle] = await anonymous({ timeoutMs: 10_000 }).fetchBundles(user, { accessKey });
       assert(bundle.preKey && !bundle.kyberPreKey.lastResort);
       await signal.processPreKeyBundle(toPreKeyBundle(bundle), bob.address, alice.address, alice, alice);
     });
@@ -38,7 +38,7 @@ for (const signs of [false, true]) {
 
 await step('a replaced key is refused, and its retry gets the same prekey with the new one', async () => {
   const bob = await install('replaced');
-  const fetches = (accessKey) => nameless().fetchBundles('replaced', { accessKey, idempotencyKey: 'first' });
+  const fetches = (accessKey) => anonymous().fetchBundles('replaced', { accessKey, idempotencyKey: 'first' });
   const old = await bob.open().replaceAccessKey();
   const first = await fetches(old);
   const current = await bob.open().replaceAccessKey();
@@ -52,7 +52,7 @@ await step('two senders whose apps choose the same idempotency key get different
   const bob = await install('popular');
   const options = { accessKey: await bob.open().replaceAccessKey(), idempotencyKey: '1' };
   const prekeyFor = async (stores) => {
-    const [bundle] = await connect(stores, assert.fail, { namelessFetch }).fetchBundles('popular', options);
+    const [bundle] = await connect(stores, assert.fail, { anonymousFetch }).fetchBundles('popular', options);
     return bundle.preKey.id;
   };
   const carol = new Stores('carol');
@@ -66,9 +66,9 @@ await step('no mistake in the options leads to a request with the token', async 
   for (const asks of [
     () => reads('replaced', undefined),
     () => reads('replaced', 'short'),
-    () => nameless({ namelessFetch: undefined }).fetchBundles('replaced', { accessKey }),
-    () => nameless().fetchBundlesOfMany(['replaced'], { accessKey }),
-    () => nameless().readDevices(['replaced'], { accessKey }),
+    () => anonymous({ anonymousFetch: undefined }).fetchBundles('replaced', { accessKey }),
+    () => anonymous().fetchBundlesOfMany(['replaced'], { accessKey }),
+    () => anonymous().readDevices(['replaced'], { accessKey }),
   ]) await assert.rejects(asks, TypeError);
 });
 

@@ -27,10 +27,10 @@ use super::Dial;
 use super::Tls;
 use super::{
     Config, Connector, Endpoint, Measurements,
+    anonymous::AnonymousPools,
     budget::Budget,
     epochs::Epochs,
     link::{Link, Subject, UPLOAD_MIN_BYTES},
-    nameless::NamelessPools,
     nodes::{Nodes, PROBE_WAIT},
     outage::CircuitBreaker,
     pool::{self, ConnectionPool, Reply},
@@ -64,7 +64,7 @@ pub struct HttpTransport {
 #[derive(Debug)]
 struct Shared {
     pool: Arc<ConnectionPool>,
-    nameless: NamelessPools,
+    anonymous: AnonymousPools,
     nodes: Arc<Nodes>,
     link: Arc<Link>,
     breaker: CircuitBreaker,
@@ -157,7 +157,7 @@ impl HttpTransport {
         let shared = Shared {
             link: Arc::clone(&connector.link),
             breaker: CircuitBreaker::default(),
-            nameless: NamelessPools::new(&connector),
+            anonymous: AnonymousPools::new(&connector),
             pool: Arc::new(ConnectionPool::new(connector)),
             nodes: Arc::default(),
             calls: AtomicUsize::default(),
@@ -213,12 +213,12 @@ impl HttpTransport {
     pub(super) fn pool(&self, call: &Call) -> Arc<ConnectionPool> {
         match &call.credentials {
             Credentials::Token | Credentials::Signature(_) => Arc::clone(&self.shared.pool),
-            Credentials::AccessKey(key) => self.shared.nameless.of(key),
+            Credentials::AccessKey(key) => self.shared.anonymous.of(key),
         }
     }
 
     /// Probes the silent nodes in the background. A client that asks for second opinions or is busy measures distances,
-    /// too. Probes use the connections of `call`, or a nameless call would cause traffic on named ones at the same time.
+    /// too. Probes use the connections of `call`, or an anonymous call would cause traffic on named ones at the same time.
     fn probe(&self, call: &Call, purpose: Purpose) {
         let (Config { endpoints, attempt_timeout, .. }, shared) = (&*self.config, &self.shared);
         if self.config.ask_others && endpoints.len() > 1 {

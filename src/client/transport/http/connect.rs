@@ -69,17 +69,17 @@ pub trait Dial: Send + Sync + 'static {
 
     /// Connects for calls with an access key, which must not identify the device. Override it if [`dial`](Self::dial)
     /// shows a client certificate or resumes TLS sessions, or to send these calls through a proxy that hides the address.
-    fn dial_nameless(&self, address: &str) -> Dialing {
+    fn dial_anonymous(&self, address: &str) -> Dialing {
         self.dial(address)
     }
 }
 
-/// Makes all connections with [`Dial::dial_nameless`].
-struct NamelessDial(Arc<dyn Dial>);
+/// Makes all connections with [`Dial::dial_anonymous`].
+struct AnonymousDial(Arc<dyn Dial>);
 
-impl Dial for NamelessDial {
+impl Dial for AnonymousDial {
     fn dial(&self, address: &str) -> Dialing {
-        self.0.dial_nameless(address)
+        self.0.dial_anonymous(address)
     }
 }
 
@@ -133,9 +133,9 @@ impl Connector {
     }
 
     /// A connector whose connections a node cannot link to any other, except by their address and their time.
-    pub(super) fn nameless(&self) -> Self {
+    pub(super) fn anonymous(&self) -> Self {
         Self {
-            dial: self.dial.clone().map(|dial| Arc::new(NamelessDial(dial)) as Arc<dyn Dial>),
+            dial: self.dial.clone().map(|dial| Arc::new(AnonymousDial(dial)) as Arc<dyn Dial>),
             #[cfg(feature = "tls")]
             tls: self.tls.without_resumption(),
             ..self.clone()

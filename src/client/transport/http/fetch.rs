@@ -43,7 +43,7 @@ impl Connector {
         Self { link: Arc::default() }
     }
 
-    pub(super) fn nameless(&self) -> Self {
+    pub(super) fn anonymous(&self) -> Self {
         self.clone()
     }
 }

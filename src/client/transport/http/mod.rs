@@ -18,6 +18,7 @@
 //! Endpoints with `https` need the cargo feature `tls`, which is on by default. For client certificates, use a
 //! [`Dial`] of your own.
 
+mod anonymous;
 mod budget;
 mod client;
 mod config;
@@ -32,7 +33,6 @@ mod fetch;
 mod link;
 #[cfg(not(target_family = "wasm"))]
 mod metered;
-mod nameless;
 mod nodes;
 mod outage;
 mod pool;

@@ -268,8 +268,9 @@ mod tests {
         use HandshakeKind::{Full, Resumed};
         let shown = certificate();
         let (server, named) = (server(&shown), Tls::from_pem(shown.cert.pem().as_bytes()).unwrap());
-        let nameless = named.without_resumption();
-        for (tls, kind) in [(&named, Full), (&named, Resumed), (&nameless, Full), (&nameless, Full)]
+        let anonymous = named.without_resumption();
+        for (tls, kind) in
+            [(&named, Full), (&named, Resumed), (&anonymous, Full), (&anonymous, Full)]
         {
             assert_eq!(handshake(tls, "node.example", server.clone()).await, Some(kind));
         }

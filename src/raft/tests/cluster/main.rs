@@ -240,7 +240,7 @@ fn fetch(request: u32) -> Fetch {
         user: bob(),
         devices: None,
         kinds: vec![PreKeyKind::X25519],
-        caller: Caller::Named(CallerId::new("alice").unwrap()),
+        caller: Caller::Identified(CallerId::new("alice").unwrap()),
         idempotency_key: IdempotencyKey::new(format!("request-{request}")).unwrap(),
         is_one_of_many: false,
         require_one_time_prekey: false,

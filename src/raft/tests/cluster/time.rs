@@ -93,7 +93,8 @@ async fn a_fetch_leaves_the_disk_after_the_retry_window() {
     let node = &cluster.nodes[&LEADER];
     submit(node, register()).await;
     let caller = CallerId::new("alice-whose-name-is-searched").unwrap();
-    submit(node, Command::Fetch(Fetch { caller: Caller::Named(caller.clone()), ..fetch(1) })).await;
+    submit(node, Command::Fetch(Fetch { caller: Caller::Identified(caller.clone()), ..fetch(1) }))
+        .await;
     let folder = cluster.folder(LEADER);
     assert!(is_in(&folder, caller.as_str()), "it is in the log");
     cluster.wait("it is gone", |_| !is_in(&folder, caller.as_str())).await;

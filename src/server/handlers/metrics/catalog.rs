@@ -177,7 +177,7 @@ const REQUESTS: &[Metric] = &[
     })
     .advice("Near `http.concurrency_max`: requests are refused."),
     counter(
-        "oncekey_nameless_requests_total",
+        "oncekey_anonymous_requests_total",
         &["access_key"],
         "Reads and fetches with an access key in place of a token, by whether admission found it `valid` or \
          `invalid`.",
@@ -193,12 +193,12 @@ const REQUESTS: &[Metric] = &[
         "Requests refused by a rate limit: `address`, `caller` (a user or device), `strangers` \
          (no valid credentials), `replays` (a signature was sent before), `address_replays` \
          (all of those from one address), `signatures` (unknown signatures of all strangers \
-         together), `access_key` (its holders), `address_nameless` (all valid access keys from one \
+         together), `access_key` (its holders), `address_anonymous` (all valid access keys from one \
          address) or `unknown_access_keys` (those of all strangers together).",
         |now, out| out.counters(now.app.metrics.limits.iter().map(|it| (it.name, &it.refused))),
     )
     .advice(
-        "`address`, `caller`, `address_nameless` or `access_key`: users wait; see [limits](operations.md#limits). The others: an \
+        "`address`, `caller`, `address_anonymous` or `access_key`: users wait; see [limits](operations.md#limits). The others: an \
          attack or a broken client.",
     ),
     counter(

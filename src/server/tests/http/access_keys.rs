@@ -135,7 +135,7 @@ async fn every_invalid_key_gets_the_same_delayed_answer_and_writes_nothing_even_
         }
     }
     assert_eq!(index().await, before);
-    let counted = |it| format!("oncekey_nameless_requests_total{{access_key=\"{it}\"}}");
+    let counted = |it| format!("oncekey_anonymous_requests_total{{access_key=\"{it}\"}}");
     assert_eq!(node.metric(&counted("valid")).await, 2.0);
     assert_eq!(node.metric(&counted("invalid")).await, 11.0);
 }
@@ -154,7 +154,7 @@ async fn guessers_holders_and_named_callers_at_one_address_do_not_spend_each_oth
     assert_eq!(node.metric(&refused("strangers")).await, 1.0);
     node.ok(read("bob", 1)).await;
     until(async || node.send(read("bob", 1)).await.status == 429).await;
-    assert_eq!(node.metric(&refused("address_nameless")).await, 1.0);
+    assert_eq!(node.metric(&refused("address_anonymous")).await, 1.0);
     node.ok(Request::get("/v1/users/bob").bearer(&world.issuer.token("alice"))).await;
 }
 

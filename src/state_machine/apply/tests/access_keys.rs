@@ -1,4 +1,4 @@
-//! Access keys: retries across a replacement, the share of nameless callers, and how long a key lasts.
+//! Access keys: retries across a replacement, the share of anonymous callers, and how long a key lasts.
 
 use oncekey_types::{
     AccessKey, DeviceId, HashedAccessKey, RegistrationId, Seq, limits::ACCESS_KEY_JUMP_MAX,
@@ -23,9 +23,9 @@ fn put_key(device: u32, number: u8, version: u64) -> Command {
     })
 }
 
-fn nameless(number: u8, idempotency_key: &str) -> Command {
+fn anonymous(number: u8, idempotency_key: &str) -> Command {
     let Command::Fetch(named) = fetch("nobody", idempotency_key) else { unreachable!() };
-    let caller = Caller::Nameless(AccessKey::from_bytes([number; 16]).hash_for(&user()));
+    let caller = Caller::Anonymous(AccessKey::from_bytes([number; 16]).hash_for(&user()));
     Command::Fetch(Fetch { caller, ..named })
 }
 
@@ -49,20 +49,20 @@ fn taken(shard: &mut Shard, fetch: impl Fn(&str) -> Command) -> u32 {
 #[test]
 fn a_retry_is_refused_under_a_replaced_key_and_gets_the_same_prekey_under_the_new_one() {
     let mut shard = shard_with(20);
-    assert_eq!(issued(&shard.apply(nameless(1, "a"))), [1]);
-    assert_eq!(issued(&shard.apply(nameless(1, "a"))), [1]);
+    assert_eq!(issued(&shard.apply(anonymous(1, "a"))), [1]);
+    assert_eq!(issued(&shard.apply(anonymous(1, "a"))), [1]);
     shard.apply(put_key(1, 2, 2));
-    assert_eq!(shard.batch(vec![nameless(1, "a"), nameless(1, "b")]), [WRONG, WRONG]);
-    assert_eq!(issued(&shard.apply(nameless(2, "a"))), [1]);
-    assert_eq!(issued(&shard.apply(nameless(2, "b"))), [2], "a refusal has taken a key");
+    assert_eq!(shard.batch(vec![anonymous(1, "a"), anonymous(1, "b")]), [WRONG, WRONG]);
+    assert_eq!(issued(&shard.apply(anonymous(2, "a"))), [1]);
+    assert_eq!(issued(&shard.apply(anonymous(2, "b"))), [2], "a refusal has taken a key");
 }
 
 #[test]
-fn nameless_callers_take_a_pool_down_to_its_low_watermark_and_no_further_however_long_they_try() {
+fn anonymous_callers_take_a_pool_down_to_its_low_watermark_and_no_further_however_long_they_try() {
     for (pool, share) in [(1, 0), (2, 1), (9, 5), (100, 50), (101, 51)] {
         let (mut shard, mut got) = (shard_with(pool), 0);
         for _ in 0..60 {
-            got += taken(&mut shard, |text| nameless(1, text));
+            got += taken(&mut shard, |text| anonymous(1, text));
             shard.time += 24 * 60 * 60 * 1000;
         }
         assert_eq!(got, share, "of {pool}");
@@ -75,14 +75,14 @@ fn nameless_callers_take_a_pool_down_to_its_low_watermark_and_no_further_however
 }
 
 #[test]
-fn nameless_callers_leave_half_of_the_burst_and_of_the_rate_even_with_a_new_key() {
+fn anonymous_callers_leave_half_of_the_burst_and_of_the_rate_even_with_a_new_key() {
     let mut shard = shard_with(1000);
-    assert_eq!(taken(&mut shard, |text| nameless(1, text)), 100);
+    assert_eq!(taken(&mut shard, |text| anonymous(1, text)), 100);
     shard.apply(put_key(1, 2, 2));
-    assert_eq!(taken(&mut shard, |text| nameless(2, text)), 0);
+    assert_eq!(taken(&mut shard, |text| anonymous(2, text)), 0);
     assert_eq!(taken(&mut shard, |text| fetch(text, text)), 100);
     shard.time += 20 * shard.policy.per_target.refill_ms;
-    assert_eq!(taken(&mut shard, |text| nameless(2, text)), 10);
+    assert_eq!(taken(&mut shard, |text| anonymous(2, text)), 10);
     assert_eq!(taken(&mut shard, |text| fetch(text, text)), 10);
 }
 
@@ -106,19 +106,19 @@ fn the_key_lasts_while_contacts_have_something_to_read_and_the_next_owner_does_n
     let mut shard = shard_with(20);
     shard.apply(put_list(1, &[1]));
     shard.apply(remove(1, RegistrationId(1), Some(Seq(9))));
-    assert_eq!(shard.apply(nameless(1, "a")), Outcome::Refused(Refusal::UnknownUser));
+    assert_eq!(shard.apply(anonymous(1, "a")), Outcome::Refused(Refusal::UnknownUser));
     assert!(shard.view().unwrap().access_key.is_some());
 
     for end in [remove(1, RegistrationId(1), None), erase("a")] {
         let mut shard = shard_with(20);
         shard.apply(put_list(1, &[1]));
         shard.apply(end);
-        assert_eq!(shard.apply(nameless(1, "a")), WRONG);
+        assert_eq!(shard.apply(anonymous(1, "a")), WRONG);
         let mut next = Register::sample(user(), DeviceId(2), []);
         // The prekeys of an erased user are refused.
         next.info.signed_prekey = None;
         shard.apply(Command::Register(next.into()));
-        assert_eq!(shard.apply(nameless(1, "a")), WRONG);
+        assert_eq!(shard.apply(anonymous(1, "a")), WRONG);
         assert_eq!(shard.apply(put_key(2, 2, 1)), Outcome::AccessKeyPut);
     }
 }

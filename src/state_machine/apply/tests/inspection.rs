@@ -38,7 +38,7 @@ fn gets_key(shard: &mut Shard, sender: Option<&str>) -> bool {
     };
     let command = match sender {
         Some(_) => named,
-        None => Fetch { caller: Caller::Nameless(access_key().hash), ..named },
+        None => Fetch { caller: Caller::Anonymous(access_key().hash), ..named },
     };
     issued(&shard.apply(Command::Fetch(command))) != [0]
 }

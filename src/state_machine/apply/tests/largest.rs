@@ -138,7 +138,7 @@ impl Largest {
             user: longest_user(),
             devices: Some((1..=DEVICES).map(DeviceId).collect()),
             kinds: kinds(),
-            caller: Caller::Named(
+            caller: Caller::Identified(
                 CallerId::new(format!("{number:0>CALLER_ID_MAX_BYTES$}")).unwrap(),
             ),
             idempotency_key: IdempotencyKey::new("r".repeat(IDEMPOTENCY_KEY_MAX_BYTES)).unwrap(),

@@ -46,8 +46,8 @@ pub(super) struct Model {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Payer {
     All,
-    Nameless,
-    Named(CallerId),
+    Anonymous,
+    Identified(CallerId),
 }
 
 #[derive(Clone, Debug, Default)]

@@ -381,7 +381,7 @@ impl Run {
             Command::AddOneTimePreKeys(command) => {
                 ((&command.user, command.device), &mut command.tag)
             }
-            Command::Fetch(Fetch { user, caller: caller @ Caller::Nameless(_), .. }) => {
+            Command::Fetch(Fetch { user, caller: caller @ Caller::Anonymous(_), .. }) => {
                 return *caller = self.caller(user, 2);
             }
             Command::Fetch(command) => return command.is_one_of_many ^= true,

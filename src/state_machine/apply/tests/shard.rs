@@ -250,7 +250,7 @@ pub(super) fn fetch(caller: &str, idempotency_key: &str) -> Command {
         user: user(),
         devices: None,
         kinds: vec![PreKeyKind::X25519],
-        caller: Caller::Named(CallerId::new(caller).unwrap()),
+        caller: Caller::Identified(CallerId::new(caller).unwrap()),
         idempotency_key: IdempotencyKey::new(idempotency_key).unwrap(),
         is_one_of_many: false,
         require_one_time_prekey: false,
@@ -260,7 +260,7 @@ pub(super) fn fetch(caller: &str, idempotency_key: &str) -> Command {
 /// All holders of a user's access keys are one caller.
 pub(super) fn is_same_caller(one: &Fetch, other: &Fetch) -> bool {
     match (&one.caller, &other.caller) {
-        (Caller::Nameless(_), Caller::Nameless(_)) => one.user == other.user,
+        (Caller::Anonymous(_), Caller::Anonymous(_)) => one.user == other.user,
         (one, other) => one == other,
     }
 }

@@ -19,7 +19,7 @@ impl Model {
         {
             return Err(Refusal::Malformed { what: Malformed::Devices });
         }
-        if let Caller::Nameless(shown) = command.caller
+        if let Caller::Anonymous(shown) = command.caller
             && self.access_key(&command.user).is_none_or(|key| key.hash != shown)
         {
             return Err(Refusal::WrongAccessKey);
@@ -175,8 +175,8 @@ impl Model {
 fn buckets(policy: &Policy, command: &Fetch) -> Vec<Bucket> {
     let of = |payer| (command.user.clone(), payer);
     let own = match &command.caller {
-        Caller::Named(caller) => (of(Payer::Named(caller.clone())), policy.per_caller, 1),
-        Caller::Nameless(_) => (of(Payer::Nameless), policy.per_target, 2),
+        Caller::Identified(caller) => (of(Payer::Named(caller.clone())), policy.per_caller, 1),
+        Caller::Anonymous(_) => (of(Payer::Anonymous), policy.per_target, 2),
     };
     let both = [own, (of(Payer::All), policy.per_target, 1)];
     both.into_iter().filter(|(_, bucket, _)| is_on(*bucket)).collect()
@@ -190,7 +190,7 @@ impl Device {
     /// Whether the next key of this `kind` is kept for other callers than that of `command`.
     fn reserves(&self, kind: PreKeyKind, policy: &Policy, command: &Fetch) -> bool {
         let PoolSummary { count, filled, .. } = self.summary(kind);
-        let is_limited = matches!(command.caller, Caller::Nameless(_)) && is_on(policy.per_target);
+        let is_limited = matches!(command.caller, Caller::Anonymous(_)) && is_on(policy.per_target);
         is_limited && (count == 1 || 2 * count <= filled)
     }
 }

@@ -107,9 +107,9 @@ impl Run {
     /// The caller with this `number`; see [`Act::Fetch`].
     pub(super) fn caller(&self, user: &UserId, number: u8) -> Caller {
         match (number, self.model.access_key(user)) {
-            (0 | 1, _) => Caller::Named(CallerId::new(format!("caller-{number}")).unwrap()),
-            (2, Some(current)) => Caller::Nameless(current.hash),
-            _ => Caller::Nameless(AccessKey::from_bytes([0; 16]).hash_for(user)),
+            (0 | 1, _) => Caller::Identified(CallerId::new(format!("caller-{number}")).unwrap()),
+            (2, Some(current)) => Caller::Anonymous(current.hash),
+            _ => Caller::Anonymous(AccessKey::from_bytes([0; 16]).hash_for(user)),
         }
     }
 

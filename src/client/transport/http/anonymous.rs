@@ -15,15 +15,15 @@ use super::{Connector, pool::ConnectionPool};
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
-pub(super) struct NamelessPools {
+pub(super) struct AnonymousPools {
     connector: Connector,
     /// The one that was used last is at the back.
     pools: Mutex<VecDeque<(AccessKey, Arc<ConnectionPool>)>>,
 }
 
-impl NamelessPools {
+impl AnonymousPools {
     pub(super) fn new(connector: &Connector) -> Self {
-        Self { connector: connector.nameless(), pools: Mutex::default() }
+        Self { connector: connector.anonymous(), pools: Mutex::default() }
     }
 
     /// The connections for `key`. Beyond the limit, those of the least recently used key close when their calls end.
@@ -68,13 +68,13 @@ mod tests {
     struct Node(Mutex<Vec<Connection>>);
 
     struct Connection {
-        is_nameless: bool,
+        is_anonymous: bool,
         requests: Arc<Mutex<Vec<HeaderMap>>>,
         served: JoinHandle<hyper::Result<()>>,
     }
 
     impl Node {
-        fn accept(&self, is_nameless: bool) -> Dialing {
+        fn accept(&self, is_anonymous: bool) -> Dialing {
             let (requests, (here, there)) = (Arc::<Mutex<Vec<_>>>::default(), duplex(1024));
             let noted = Arc::clone(&requests);
             let service = service_fn(move |request: Request<_>| {
@@ -83,7 +83,7 @@ mod tests {
             });
             let served =
                 tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(there), service));
-            self.0.lock().push(Connection { is_nameless, requests, served });
+            self.0.lock().push(Connection { is_anonymous, requests, served });
             Box::pin(async { Ok(Box::new(here) as Box<dyn NodeConnection>) })
         }
 
@@ -97,7 +97,7 @@ mod tests {
             self.accept(false)
         }
 
-        fn dial_nameless(&self, _: &str) -> Dialing {
+        fn dial_anonymous(&self, _: &str) -> Dialing {
             self.accept(true)
         }
     }
@@ -126,12 +126,12 @@ mod tests {
         }
         let connections = node.0.lock();
         assert_eq!(
-            Vec::from_iter(connections.iter().map(|it| it.is_nameless)),
+            Vec::from_iter(connections.iter().map(|it| it.is_anonymous)),
             [false, true, true]
         );
-        for Connection { is_nameless, requests, .. } in connections.iter() {
+        for Connection { is_anonymous, requests, .. } in connections.iter() {
             let [first, second] = &requests.lock()[..] else { panic!("not two requests") };
-            let sender = if *is_nameless { header::ACCESS_KEY } else { header::CALLER };
+            let sender = if *is_anonymous { header::ACCESS_KEY } else { header::CALLER };
             assert_eq!(Vec::from_iter(first.keys()), [sender, "host"]);
             assert_eq!(first, second);
         }
