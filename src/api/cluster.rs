@@ -173,7 +173,7 @@ pub struct NodeReport {
     /// How it reaches the nodes that answer it.
     pub paths: Vec<Path>,
     /// The faults of its replicas. The alarms of the cluster include them.
-    pub troubles: Vec<Trouble>,
+    pub group_alarms: Vec<GroupAlarm>,
 }
 
 /// How one node reaches another.
@@ -190,7 +190,7 @@ pub struct Path {
 /// A fault that a node has noticed while it runs. Meanwhile it lets others lead the groups that are affected.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct Trouble {
+pub struct GroupAlarm {
     /// `log_stalled`, `state_stalled`, `unreachable`, `entries_refused`, `no_quorum`, `no_leader`,
     /// `behind`, `replica_damaged` or `replicas_disagree`.
     pub kind: String,

@@ -56,7 +56,7 @@
 //! async runtime do not wait for the state engine: a query moves to a blocking thread when a record is not in memory.
 //!
 //! Many failures are less clean than a crash. A leader whose disk hangs, that nobody can connect to, or whose entries
-//! do not get through notices its own [`Trouble`] and stops saying that it leads, so the others elect
+//! do not get through notices its own [`GroupAlarm`] and stops saying that it leads, so the others elect
 //! (`group/monitor.rs`). If only the link between two nodes is cut, a third one relays their connections
 //! (`transport/routes.rs`, ADR 16).
 //!
@@ -142,9 +142,9 @@ pub use cluster::{
 };
 pub use environment::{Environment, fault::Fault, trace};
 pub use group::{
+    alarm::GroupAlarm,
     liveness::{Path, Timing},
     scrub::ScrubResult,
-    trouble::Trouble,
     voters::ChangeError,
 };
 pub use node::{
@@ -155,7 +155,7 @@ pub use node::{
     growth::{RunningSplit, SplitStatus},
     local_read::LocalRead,
     reports::{
-        NodeHealth, NodeReport, RepairReport, ServerAlarm, ShardReport, Totals, TroubleReport,
+        GroupAlarmReport, NodeHealth, NodeReport, RepairReport, ServerAlarm, ShardReport, Totals,
     },
     requests::{Committed, Read},
     running::Node,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use oncekey_raft::{Corruption, Node, ScrubResult, Trouble};
+use oncekey_raft::{Corruption, GroupAlarm, Node, ScrubResult};
 use oncekey_storage::state::MemoryState;
 use parking_lot::Mutex;
 use rand::seq::IndexedRandom as _;
@@ -90,7 +90,7 @@ async fn inject(node: &Node, state: &MemoryState, fault: StateFault) {
 }
 
 fn is_disputed(node: &Node) -> bool {
-    node.status().troubles.iter().any(|report| report.trouble == Trouble::ReplicasDisagree)
+    node.status().group_alarms.iter().any(|report| report.alarm == GroupAlarm::ReplicasDisagree)
 }
 
 /// Checks the cluster, and returns whether all replicas of `node` have passed.

@@ -382,7 +382,7 @@ problem: node 3 does not answer: start it; see docs/runbook.md#node-down";
             "age_ms": 0, "version": "0.1.0", "uptime_ms": 0, "clock_ms": 0, "pools": [], "shards": [],
             "totals": { "issued": 0, "exhausted": 0, "withheld": 0, "repeated": 0 },
             "paths": [{ "node": 2, "round_trip_us": 230_040, "relays": [4] }],
-            "troubles": [],
+            "group_alarms": [],
         });
         let node = serde_json::json!({ "id": 1, "alive": true, "report": report });
         let nodes = vec![serde_json::from_value(node).unwrap()];

@@ -58,7 +58,7 @@ pub(crate) struct Pong {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Fitness {
     Leader,
-    /// It is starting, is catching up, or has a [local fault](crate::Trouble::is_own).
+    /// It is starting, is catching up, or has a [local fault](crate::GroupAlarm::is_own).
     Follower,
     /// Its disk hangs, so its replicas are as good as gone.
     Stalled,
@@ -237,12 +237,12 @@ impl Liveness {
         peers.iter().find(|(_, peer)| leads(peer)).map(|(node, _)| *node)
     }
 
-    /// Whether `node` is alive and reports trouble of its own.
+    /// Whether `node` is alive and reports an alarm of its own.
     pub(crate) fn cannot_lead(&self, node: NodeId) -> bool {
         self.if_alive(node, |peer| peer.cannot_lead) == Some(true)
     }
 
-    /// How long `node` has been alive and without trouble.
+    /// How long `node` has been alive and without an alarm.
     pub(crate) fn alive_for(&self, node: NodeId) -> Option<Duration> {
         self.if_alive(node, |peer| peer.found)?.map(|found| found.elapsed())
     }
@@ -314,7 +314,7 @@ impl Liveness {
             peer.note_available(self.timing);
         }
         let can_lead = fitness == Fitness::Leader;
-        // A node that is starting or in trouble counts as newly found until that is over. It has sent no pings yet,
+        // A node that is starting or with an alarm counts as newly found until that is over. It has sent no pings yet,
         // or should not be given groups at once.
         peer.found = peer.found.filter(|_| can_lead && self.counts_as_alive(peer)).or(Some(now));
         (peer.last_reply, peer.unreachable) = (Some(now), None);

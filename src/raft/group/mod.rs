@@ -1,5 +1,6 @@
 //! One Raft group: proposals, elections, leadership and voters.
 
+pub(crate) mod alarm;
 pub(crate) mod batcher;
 mod elections;
 pub(crate) mod forwarder;
@@ -17,5 +18,4 @@ mod rpc;
 pub(crate) mod scrub;
 pub(crate) mod shard;
 mod ticks;
-pub(crate) mod trouble;
 pub(crate) mod voters;

@@ -1,10 +1,10 @@
-//! The timer of a node's groups, in place of openraft's. It sends heartbeats, starts elections, notices trouble, and
+//! The timer of a node's groups, in place of openraft's. It sends heartbeats, starts elections, notices an alarm, and
 //! keeps track of the leader to which requests go.
 //!
 //! Pings show only that a process runs. A leader whose disk hangs, or whose entries do not get through, would keep its
-//! groups for ever. So each node watches itself, and while it is in [`Trouble`] it stops reporting that it leads. To
+//! groups for ever. So each node watches itself, and while it is in [`GroupAlarm`] it stops reporting that it leads. To
 //! the other voters that looks like a lost leader. Nothing here waits for openraft or for the disk, because these may
-//! be what hangs. If the trouble ends before another leader is elected, the node simply goes on leading.
+//! be what hangs. If the alarm ends before another leader is elected, the node simply goes on leading.
 
 use std::{
     collections::BTreeMap,
@@ -21,11 +21,11 @@ use tokio::{
 
 use crate::{
     group::{
+        alarm::{GroupAlarm, Stall},
         elections::ElectionTimer,
         liveness::Liveness,
         raft_group::{Destination, Group},
         repair,
-        trouble::{Stall, Trouble},
     },
     replication::{integrity::Condition, types::TypeConfig},
 };
@@ -36,8 +36,8 @@ const HEARTBEAT_EVERY: Duration = Duration::from_secs(1);
 /// How long work may make no progress, besides the node timeout. With the election that follows, clients are served
 /// again within five seconds.
 const STALL_MAX: Duration = Duration::from_secs(2);
-/// How long a node lets others campaign first after trouble of its own, which might return if it led again.
-const YIELD_AFTER_TROUBLE: Duration = Duration::from_secs(30);
+/// How long a node lets others campaign first after an alarm of its own, which might return if it led again.
+const YIELD_AFTER_ALARM: Duration = Duration::from_secs(30);
 
 /// Monitors the groups for as long as the node runs. `groups_after` lists those that have started after so many
 /// others. On standby, this node lets others campaign first.
@@ -71,33 +71,33 @@ pub(crate) async fn run(
     }
 }
 
-/// The troubles of `groups`, each with the groups that have it.
-pub(crate) fn troubles<'a>(
+/// The group_alarms of `groups`, each with the groups that have it.
+pub(crate) fn group_alarms<'a>(
     groups: impl Iterator<Item = &'a Arc<Group>>,
-) -> BTreeMap<Trouble, Vec<&'a Group>> {
-    let mut troubles = BTreeMap::<_, Vec<&Group>>::new();
+) -> BTreeMap<GroupAlarm, Vec<&'a Group>> {
+    let mut group_alarms = BTreeMap::<_, Vec<&Group>>::new();
     for group in groups {
-        if let Some(trouble) = group.trouble() {
-            troubles.entry(trouble).or_default().push(group);
+        if let Some(alarm) = group.alarm() {
+            group_alarms.entry(alarm).or_default().push(group);
         }
     }
-    troubles
+    group_alarms
 }
 
-/// Logs when a kind of trouble begins and ends, in one line for all groups. `logged` has the names of those that last.
+/// Logs when a kind of alarm begins and ends, in one line for all groups. `logged` has the names of those that last.
 fn log_changes(groups: &[Arc<Group>], logged: &mut Vec<&'static str>) {
-    let troubles = troubles(groups.iter());
-    for (trouble, groups) in &troubles {
-        if !logged.contains(&trouble.name()) {
-            logged.push(trouble.name());
+    let group_alarms = group_alarms(groups.iter());
+    for (alarm, groups) in &group_alarms {
+        if !logged.contains(&alarm.name()) {
+            logged.push(alarm.name());
             let shards = groups.iter().map(|group| group.name()).collect::<Vec<_>>().join(", ");
-            tracing::warn!(shards, trouble = trouble.name(), "this node is in trouble: {trouble}");
+            tracing::warn!(shards, alarm = alarm.name(), "this node has an alarm: {alarm}");
         }
     }
     logged.retain(|name| {
-        let lasts = troubles.keys().any(|trouble| trouble.name() == *name);
+        let lasts = group_alarms.keys().any(|alarm| alarm.name() == *name);
         if !lasts {
-            tracing::info!(trouble = name, "the trouble is over");
+            tracing::info!(alarm = name, "the alarm is over");
         }
         lasts
     });
@@ -119,14 +119,14 @@ struct Monitor {
     heartbeat_at: Instant,
     /// The last term in which this node led, and when it began.
     led: Option<(u64, Instant)>,
-    /// When this node last had trouble of its own.
-    troubled: Option<Instant>,
+    /// When this node last had an alarm of its own.
+    last_alarm: Option<Instant>,
 }
 
 impl Monitor {
     fn new(group: Arc<Group>) -> Self {
         let (elections, writes, applies, commits, uncommitted, lags) = Default::default();
-        let (led, troubled) = (None, None);
+        let (led, last_alarm) = (None, None);
         let [leader_seen, joined, heartbeat_at] = [Instant::now(); 3];
         Self {
             group,
@@ -140,7 +140,7 @@ impl Monitor {
             joined,
             heartbeat_at,
             led,
-            troubled,
+            last_alarm,
         }
     }
 
@@ -158,22 +158,22 @@ impl Monitor {
         if is_elected {
             self.lead(metrics.current_term, liveness_changed);
         }
-        let own = if is_log_stalled { Some(Trouble::LogStalled) } else { self.own_trouble() };
-        let dispute = self.is_disputed().then_some(Trouble::ReplicasDisagree);
-        let trouble = own.or_else(|| match is_elected {
-            true => self.leader_trouble(&metrics).or(dispute),
+        let own = if is_log_stalled { Some(GroupAlarm::LogStalled) } else { self.own_alarm() };
+        let dispute = self.is_disputed().then_some(GroupAlarm::ReplicasDisagree);
+        let alarm = own.or_else(|| match is_elected {
+            true => self.leader_alarm(&metrics).or(dispute),
             false if dispute.is_some() => dispute,
-            false if self.is_without_leader() => Some(Trouble::NoLeader),
-            false => self.is_behind().then_some(Trouble::Behind),
+            false if self.is_without_leader() => Some(GroupAlarm::NoLeader),
+            false => self.is_behind().then_some(GroupAlarm::Behind),
         });
-        if trouble.as_ref().is_some_and(Trouble::is_own) {
-            self.troubled = Some(Instant::now());
+        if alarm.as_ref().is_some_and(GroupAlarm::is_own) {
+            self.last_alarm = Some(Instant::now());
         }
-        *self.group.trouble.lock() = trouble;
+        *self.group.alarm.lock() = alarm;
         self.update_is_stuck(&metrics);
         self.update_destination();
-        let was_troubled = self.troubled.is_some_and(|at| at.elapsed() < YIELD_AFTER_TROUBLE);
-        self.elections.check(&self.group, &metrics, yields || was_troubled);
+        let had_alarm = self.last_alarm.is_some_and(|at| at.elapsed() < YIELD_AFTER_ALARM);
+        self.elections.check(&self.group, &metrics, yields || had_alarm);
     }
 
     /// Sends heartbeats, at once if a node was found.
@@ -191,22 +191,22 @@ impl Monitor {
         }
     }
 
-    /// The trouble that a follower can have as well.
-    fn own_trouble(&mut self) -> Option<Trouble> {
+    /// The alarm that a follower can have as well.
+    fn own_alarm(&mut self) -> Option<GroupAlarm> {
         if let Condition::Damaged(reason) = self.group.integrity.condition() {
-            return Some(Trouble::ReplicaDamaged(reason));
+            return Some(GroupAlarm::ReplicaDamaged(reason));
         }
         if self.applies.check_backlog(&self.group.metrics.applying) > self.stall_max() {
-            return Some(Trouble::StateStalled);
+            return Some(GroupAlarm::StateStalled);
         }
         let (group, liveness) = (&self.group, &self.group.liveness);
         // A voter may need that long to find a way through other nodes.
         let limit = self.stall_max() + 12 * liveness.round_trip();
         let is_reached = group.has_quorum(|voter| liveness.one_way_for(voter) <= limit);
-        (group.has_voter(group.me) && !is_reached).then_some(Trouble::Unreachable)
+        (group.has_voter(group.me) && !is_reached).then_some(GroupAlarm::Unreachable)
     }
 
-    fn leader_trouble(&mut self, metrics: &RaftMetrics<TypeConfig>) -> Option<Trouble> {
+    fn leader_alarm(&mut self, metrics: &RaftMetrics<TypeConfig>) -> Option<GroupAlarm> {
         let (group, liveness) = (&self.group, &self.group.liveness);
         let limit = self.stall_max() + 2 * liveness.round_trip();
         let answers = |voter| liveness.silent_for(voter) <= liveness.link_timeout(voter);
@@ -224,14 +224,14 @@ impl Monitor {
             && !group.has_quorum(accepts);
 
         if !group.has_quorum(answers) {
-            Some(Trouble::NoQuorum)
+            Some(GroupAlarm::NoQuorum)
         } else if is_refused {
             let voters = metrics.membership_config.voter_ids().filter(|voter| answers(*voter));
             let failure =
                 |voter| Some(format!("node {voter}: {}", group.followers.failure(voter)?));
-            voters.filter_map(failure).next().map(Trouble::EntriesRefused)
+            voters.filter_map(failure).next().map(GroupAlarm::EntriesRefused)
         } else {
-            (!is_confirmed).then_some(Trouble::NoQuorum)
+            (!is_confirmed).then_some(GroupAlarm::NoQuorum)
         }
     }
 
@@ -261,7 +261,7 @@ impl Monitor {
     }
 
     /// A voter that fetches a snapshot answers heartbeats, so a leader can have a quorum and yet commit nothing. That is
-    /// no [`Trouble`], because another leader would only begin the snapshot again. But clients get no keys meanwhile.
+    /// no [`GroupAlarm`], because another leader would only begin the snapshot again. But clients get no keys meanwhile.
     fn update_is_stuck(&mut self, metrics: &RaftMetrics<TypeConfig>) {
         let committed = metrics.local_committed.map(|log_id| log_id.index);
         let is_waiting = metrics.last_log_index > committed;

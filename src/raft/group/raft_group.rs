@@ -27,9 +27,9 @@ use crate::{
     cluster::state::{ClusterState, group_name},
     environment::{Blocking, fault::chain},
     group::{
+        alarm::GroupAlarm,
         liveness::{Liveness, ReadPoint},
         replica::Replica,
-        trouble::Trouble,
     },
     replication::{
         applier::ApplyThread,
@@ -80,7 +80,7 @@ pub(crate) struct Group {
     pub(crate) vote_requests: AtomicU64,
     /// Kept up to date by the `monitor`, as are the next two.
     pub(crate) destination: watch::Sender<Destination>,
-    pub(crate) trouble: Mutex<Option<Trouble>>,
+    pub(crate) alarm: Mutex<Option<GroupAlarm>>,
     /// Whether entries have waited for seconds, and none was committed.
     pub(crate) is_stuck: AtomicBool,
     pub(crate) freshness: Mutex<Freshness>,
@@ -163,7 +163,7 @@ impl Group {
     pub(crate) fn leads(&self) -> bool {
         self.leader() == Some(self.me)
             && !self.has_transferred_leadership()
-            && !self.trouble.lock().as_ref().is_some_and(Trouble::deposes)
+            && !self.alarm.lock().as_ref().is_some_and(GroupAlarm::deposes)
     }
 
     /// The node that leads and can serve, as far as this one knows now. The claim of another node counts only if
@@ -186,7 +186,7 @@ impl Group {
     }
 
     /// Waits for a `request` to `leader`, but not beyond the moment at which requests go to another node or an outage
-    /// begins. A leader in trouble keeps its connections and may never reply, and dialling across a cut takes long.
+    /// begins. A leader with an alarm keeps its connections and may never reply, and dialling across a cut takes long.
     pub(crate) async fn unless_replaced<T>(
         &self,
         leader: NodeId,
@@ -203,8 +203,8 @@ impl Group {
         }
     }
 
-    pub(crate) fn trouble(&self) -> Option<Trouble> {
-        self.trouble.lock().clone()
+    pub(crate) fn alarm(&self) -> Option<GroupAlarm> {
+        self.alarm.lock().clone()
     }
 
     /// See [`ClusterState::rank`].

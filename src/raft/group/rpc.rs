@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use crate::{
     environment::fault::chain,
-    group::{elections, raft_group::Group, trouble::Trouble},
+    group::{alarm::GroupAlarm, elections, raft_group::Group},
     replication::{
         plausible,
         types::{LogId, TypeConfig, Vote},
@@ -27,7 +27,7 @@ impl Group {
     }
 
     /// The first request of a leader counts as contact, until its pings say that it leads. Later ones do not, because a
-    /// leader in trouble may go on sending them.
+    /// leader with an alarm may go on sending them.
     fn note_new_leader(&self, vote: &Vote) {
         if *vote > self.voted_for() {
             self.note_leader_contact(vote.leader_id.node_id);
@@ -88,7 +88,7 @@ impl Group {
         let (candidate, last) = (rpc.vote.leader_id.node_id, self.log.last());
         let response = |is_granted| Ok(VoteResponse::new(self.voted_for(), last, is_granted));
         if elections::has_other_leader(self, candidate)
-            || self.trouble() == Some(Trouble::LogStalled)
+            || self.alarm() == Some(GroupAlarm::LogStalled)
         {
             return response(false);
         }

@@ -15,10 +15,10 @@ use crate::{
     cluster::{placement::Placement, state::MEMBERSHIP_GROUP},
     environment::cluster_clock::ClusterClock,
     group::{
+        alarm::GroupAlarm,
         liveness::{Fitness, Leads, Liveness, ReadPoint},
         raft_group::Group,
         shard::Shard,
-        trouble::Trouble,
     },
     membership::group::MembershipGroup,
     replication::{metas::ShardMetas, metrics::NodeMetrics, watchers::Watchers},
@@ -120,10 +120,10 @@ impl Groups {
     /// its disk, and the requests for the groups that it leads would wait behind that.
     pub(crate) fn fitness(&self) -> Fitness {
         let mut fitness = Fitness::Leader;
-        for trouble in self.all().filter_map(|group| group.trouble()) {
-            if matches!(trouble, Trouble::LogStalled | Trouble::StateStalled) {
+        for alarm in self.all().filter_map(|group| group.alarm()) {
+            if matches!(alarm, GroupAlarm::LogStalled | GroupAlarm::StateStalled) {
                 return Fitness::Stalled;
-            } else if trouble.is_own() || trouble == Trouble::Behind {
+            } else if alarm.is_own() || alarm == GroupAlarm::Behind {
                 fitness = Fitness::Follower;
             }
         }
@@ -142,12 +142,12 @@ impl Groups {
     /// Whether `node` leads no group while another can, because its clock is wrong, it is not
     /// [fit](Self::fitness), or an operator has paused it.
     pub(crate) fn is_on_standby(&self, node: NodeId) -> bool {
-        let is_troubled = if node == self.me {
+        let is_unhealthy = if node == self.me {
             self.fitness() != Fitness::Leader
         } else {
             self.liveness.cannot_lead(node)
         };
-        is_troubled || self.clock.is_wrong(node) || self.membership.state().paused.contains(&node)
+        is_unhealthy || self.clock.is_wrong(node) || self.membership.state().paused.contains(&node)
     }
 
     /// Whether this node holds a complete replica of `group` that it may serve.

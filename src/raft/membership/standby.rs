@@ -1,5 +1,5 @@
 //! A node on standby leads a group only if no other node can. A node is on standby while its clock is wrong, while it
-//! has trouble of its own or is behind in any group, and while an operator has paused it.
+//! has an alarm of its own or is behind in any group, and while an operator has paused it.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 

@@ -161,7 +161,7 @@ pub(super) async fn read_applied(
 
 /// Unlike [`Groups::hosts`], this includes replicas that are moving, because a quorum may depend on them.
 fn has_usable_replica(groups: &Groups, shard: &Shard) -> bool {
-    groups.is_placed_here(shard.id()) && shard.group.has_joined() && shard.group.trouble().is_none()
+    groups.is_placed_here(shard.id()) && shard.group.has_joined() && shard.group.alarm().is_none()
 }
 
 /// Whether the answer decides a reply or a refusal that clients compare between nodes. The other queries serve

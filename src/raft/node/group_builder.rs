@@ -276,7 +276,7 @@ impl GroupBuilder {
             log_held_since: Mutex::default(),
             vote_requests: AtomicU64::default(),
             destination: watch::Sender::default(),
-            trouble: Mutex::default(),
+            alarm: Mutex::default(),
             is_stuck: false.into(),
             freshness: Mutex::default(),
             transferred_term: AtomicU64::default(),

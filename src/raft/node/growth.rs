@@ -21,7 +21,7 @@ use crate::{
         state::{ClusterCommand, ClusterState},
     },
     environment::throttle::Throttle,
-    group::{raft_group::Destination, trouble::Trouble},
+    group::{alarm::GroupAlarm, raft_group::Destination},
     membership::{groups::Groups, health::ClusterHealth, plan},
     node::{
         reports::{NodeReport, Reporter, Reports},
@@ -72,8 +72,8 @@ pub(crate) enum Obstacle {
     Lost(NodeId),
     #[error("node {0} does not reach node {1}: check the network between them")]
     Unconnected(NodeId, NodeId),
-    #[error("node {0} has trouble: {1}")]
-    Troubled(NodeId, Trouble),
+    #[error("node {0} has an alarm: {1}")]
+    Unhealthy(NodeId, GroupAlarm),
     #[error("the cluster is being restored; the split goes on after that")]
     Restoring,
     #[error("the replicas of shard {0} are moving; the split goes on after that")]
@@ -306,8 +306,8 @@ fn check_nodes(state: &ClusterState, reports: &LiveReports) -> Result<(), Obstac
             return Err(Obstacle::Unconnected(*node, other));
         }
         // A node whose disk hangs still passes requests on, but it could not start the new shard's group for that.
-        if let Some(own) = report.troubles.iter().find(|it| it.trouble.is_own()) {
-            return Err(Obstacle::Troubled(*node, own.trouble.clone()));
+        if let Some(own) = report.group_alarms.iter().find(|it| it.alarm.is_own()) {
+            return Err(Obstacle::Unhealthy(*node, own.alarm.clone()));
         }
         if report.is_being_restored {
             return Err(Obstacle::Restoring);

@@ -25,10 +25,10 @@ use crate::{
     cluster::state::{MEMBERSHIP_GROUP, shard_of_group},
     environment::{Clock, Disks, cluster_clock::ClusterClock},
     group::{
+        alarm::GroupAlarm,
         liveness::{Liveness, Path},
         monitor,
         raft_group::Group,
-        trouble::Trouble,
     },
     membership::groups::Groups,
     node::config::NodeConfig,
@@ -67,7 +67,7 @@ pub struct NodeReport {
     pub shared_settings: BTreeMap<String, i64>,
     /// How it reaches each node that it sees alive.
     pub paths: BTreeMap<NodeId, Path>,
-    pub troubles: Vec<TroubleReport>,
+    pub group_alarms: Vec<GroupAlarmReport>,
     pub server_alarms: Vec<ServerAlarm>,
     /// Its replicas that were repaired in the last day, since it started.
     pub repairs: Vec<RepairReport>,
@@ -102,22 +102,22 @@ pub struct ServerAlarm {
     pub detail: String,
 }
 
-/// A trouble of a node, and the groups in which it has it.
+/// An alarm of a node, and the groups in which it has it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct TroubleReport {
-    pub trouble: Trouble,
+pub struct GroupAlarmReport {
+    pub alarm: GroupAlarm,
     pub shards: Vec<ShardId>,
     /// Whether the membership group has it.
     pub membership: bool,
 }
 
-pub(crate) fn troubles(groups: &Groups) -> Vec<TroubleReport> {
-    let report = |(trouble, groups): (Trouble, Vec<&Group>)| {
+pub(crate) fn group_alarms(groups: &Groups) -> Vec<GroupAlarmReport> {
+    let report = |(alarm, groups): (GroupAlarm, Vec<&Group>)| {
         let ids = groups.iter().map(|group| group.id);
         let shards: Vec<_> = ids.filter(|id| *id != MEMBERSHIP_GROUP).collect();
-        TroubleReport { trouble, membership: shards.len() < groups.len(), shards }
+        GroupAlarmReport { alarm, membership: shards.len() < groups.len(), shards }
     };
-    monitor::troubles(groups.all()).into_iter().map(report).collect()
+    monitor::group_alarms(groups.all()).into_iter().map(report).collect()
 }
 
 /// Numbers of bundles that were handed out.
@@ -239,7 +239,7 @@ impl Reporter {
             shards,
             shared_settings: self.shared_settings.clone(),
             paths: self.groups.liveness.paths(),
-            troubles: troubles(&self.groups),
+            group_alarms: group_alarms(&self.groups),
             server_alarms: self.server_alarms.lock().clone(),
             repairs: self.groups.all().filter_map(recent_repair).collect(),
         }

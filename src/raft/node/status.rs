@@ -21,7 +21,7 @@ use crate::{
     },
     group::{raft_group::Group, shard::Shard},
     membership::groups::Groups,
-    node::reports::{self, TroubleReport},
+    node::reports::{self, GroupAlarmReport},
     replication::types::LogId,
 };
 
@@ -53,7 +53,7 @@ pub struct NodeStatus {
     pub pinned_version: ClusterVersion,
     pub wal: WalStats,
     /// What keeps it from serving, if anything does.
-    pub troubles: Vec<TroubleReport>,
+    pub group_alarms: Vec<GroupAlarmReport>,
 }
 
 /// The Raft group that decides on members and placement.
@@ -192,7 +192,7 @@ pub(crate) fn of(groups: &Groups, identity: &Identity, wal: WalStats) -> NodeSta
         version: state.version,
         pinned_version: identity.pinned_version(),
         wal,
-        troubles: reports::troubles(groups),
+        group_alarms: reports::group_alarms(groups),
     }
 }
 

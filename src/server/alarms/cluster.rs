@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use oncekey_api::alarm::{Alarm, Severity};
-use oncekey_raft::{NodeReport, NotAMember, ServerAlarm, Trouble, TroubleReport};
+use oncekey_raft::{GroupAlarm, GroupAlarmReport, NodeReport, NotAMember, ServerAlarm};
 use oncekey_types::{NodeId, ShardId};
 
 use super::{
@@ -322,7 +322,7 @@ fn differing_settings(view: &ClusterView) -> Vec<Alarm> {
 
 /// What `node` says about itself.
 fn of_report(view: &ClusterView, node: NodeId, report: &NodeReport) -> Vec<Alarm> {
-    let faults = report.troubles.iter().filter_map(|reported| of_fault(view, node, reported));
+    let faults = report.group_alarms.iter().filter_map(|reported| of_fault(view, node, reported));
     let mut alarms: Vec<_> = faults.collect();
     alarms.extend(report.server_alarms.iter().filter_map(|alarm| of_server(view, node, alarm)));
     for repair in &report.repairs {
@@ -353,25 +353,27 @@ fn of_report(view: &ClusterView, node: NodeId, report: &NodeReport) -> Vec<Alarm
     alarms
 }
 
-fn of_fault(view: &ClusterView, node: NodeId, reported: &TroubleReport) -> Option<Alarm> {
+fn of_fault(view: &ClusterView, node: NodeId, reported: &GroupAlarmReport) -> Option<Alarm> {
     let shards = reported.shards.iter().copied().map(Some);
     let mut affected: Vec<_> = shards.chain(reported.membership.then_some(None)).collect();
-    let (kind, state) = match reported.trouble {
-        Trouble::ReplicaDamaged(_) => (Kind::ReplicaDamaged, "has a damaged replica"),
-        Trouble::ReplicasDisagree => (Kind::ReplicasDisagree, "disagrees with the other replicas"),
-        Trouble::Behind => (Kind::ReplicaBehind, "is behind"),
-        Trouble::NoQuorum | Trouble::NoLeader => {
+    let (kind, state) = match reported.alarm {
+        GroupAlarm::ReplicaDamaged(_) => (Kind::ReplicaDamaged, "has a damaged replica"),
+        GroupAlarm::ReplicasDisagree => {
+            (Kind::ReplicasDisagree, "disagrees with the other replicas")
+        }
+        GroupAlarm::Behind => (Kind::ReplicaBehind, "is behind"),
+        GroupAlarm::NoQuorum | GroupAlarm::NoLeader => {
             // Every node says this about a group that is down, and the group has an alarm of its own then.
             let working = groups_where(view, |group| view.has_quorum(group) && group.has_leader)?;
             affected.retain(|id| working.contains(id));
             (Kind::NodeUnhealthy, "is unhealthy")
         }
-        Trouble::LogStalled
-        | Trouble::StateStalled
-        | Trouble::Unreachable
-        | Trouble::EntriesRefused(_) => (Kind::NodeUnhealthy, "is unhealthy"),
+        GroupAlarm::LogStalled
+        | GroupAlarm::StateStalled
+        | GroupAlarm::Unreachable
+        | GroupAlarm::EntriesRefused(_) => (Kind::NodeUnhealthy, "is unhealthy"),
     };
-    let detail = format!("in {}, {}", groups(&affected), reported.trouble);
+    let detail = format!("in {}, {}", groups(&affected), reported.alarm);
     (!affected.is_empty()).then(|| kind.alarm(format!("node {node} {state}"), detail))
 }
 

@@ -78,8 +78,8 @@ impl Watch {
         alarms.extend(transparency_log(app));
         alarms.extend(witnesses_missing(app));
         alarms.extend(certificates_due(app));
-        if let Some(trouble) = app.authenticator.key_trouble() {
-            alarms.push(Kind::TokenKeysUnavailable.alarm("refuses tokens", trouble.to_string()));
+        if let Some(alarm) = app.authenticator.keys_failure() {
+            alarms.push(Kind::TokenKeysUnavailable.alarm("refuses tokens", alarm.to_string()));
         }
         if app.check_restored().is_err() {
             let detail = "it serves no client until `oncekey restore` has finished";

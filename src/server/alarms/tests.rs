@@ -2,8 +2,8 @@ use std::{collections::BTreeSet, fs, path::Path, time::Duration};
 
 use oncekey_api::alarm::Severity;
 use oncekey_raft::{
-    Location, NodeReport, NotAMember, RepairReport, ServerAlarm, ShardReport, Trouble,
-    TroubleReport,
+    GroupAlarm, GroupAlarmReport, Location, NodeReport, NotAMember, RepairReport, ServerAlarm,
+    ShardReport,
 };
 use oncekey_types::{HashRange, LogIndex, NodeId, ShardId};
 
@@ -65,9 +65,9 @@ impl ClusterView {
         self
     }
 
-    fn add_trouble(&mut self, id: u64, trouble: Trouble) {
+    fn add_alarm(&mut self, id: u64, alarm: GroupAlarm) {
         let shards = vec![ShardId(0)];
-        self.report(id).troubles.push(TroubleReport { trouble, shards, membership: false });
+        self.report(id).group_alarms.push(GroupAlarmReport { alarm, shards, membership: false });
     }
 
     fn add_server_alarm(&mut self, id: u64, name: &str) {
@@ -191,19 +191,19 @@ fn too_few_replicas_says_why_the_repair_waits() {
 }
 
 #[test]
-fn a_group_has_too_few_replicas_if_a_voter_is_missing_in_trouble_or_behind() {
+fn a_group_has_too_few_replicas_if_a_voter_is_missing_unhealthy_or_behind() {
     let two_nodes = cluster(&[""; 2], &[1, 2], &[1, 2]);
     assert_eq!(two_nodes.names(), "too_few_replicas");
     assert_eq!(alarms(&two_nodes)[0].severity, Severity::Ticket);
     assert_eq!(cluster(&[""; 3], &[1], &[1, 2, 3]).names(), "too_few_replicas");
     assert_eq!(cluster(&[""; 3], &[1, 2, 3], &[1]).names(), "too_few_replicas");
-    for (trouble, names) in [
-        (Trouble::LogStalled, "node_unhealthy too_few_replicas"),
-        (Trouble::ReplicaDamaged(String::new()), "replica_damaged too_few_replicas"),
-        (Trouble::Behind, "too_few_replicas replica_behind"),
+    for (alarm, names) in [
+        (GroupAlarm::LogStalled, "node_unhealthy too_few_replicas"),
+        (GroupAlarm::ReplicaDamaged(String::new()), "replica_damaged too_few_replicas"),
+        (GroupAlarm::Behind, "too_few_replicas replica_behind"),
     ] {
         let mut view = three_nodes();
-        view.add_trouble(2, trouble);
+        view.add_alarm(2, alarm);
         assert_eq!(view.names(), names);
         assert_eq!(view.survives(), "the cluster does not survive the loss of node 1 or 3");
     }
@@ -235,7 +235,7 @@ fn a_cause_is_listed_once_and_hides_what_follows_from_it() {
     let mut view = three_nodes();
     view.add_server_alarm(2, "node_not_ready");
     assert_eq!(view.names(), "node_not_ready");
-    view.add_trouble(2, Trouble::NoLeader);
+    view.add_alarm(2, GroupAlarm::NoLeader);
     assert_eq!(view.names(), "node_unhealthy");
     view.groups[0].has_leader = false;
     assert_eq!(view.names(), "shard_without_leader");

@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, fmt, time::Duration};
 
 use oncekey_raft::{
-    Location, MemberState, MemberStatus, NodeReport, NodeStatus, NotAMember, PlacementStatus,
-    Trouble,
+    GroupAlarm, Location, MemberState, MemberStatus, NodeReport, NodeStatus, NotAMember,
+    PlacementStatus,
 };
 use oncekey_types::{NodeId, ShardId};
 
@@ -139,18 +139,18 @@ impl ClusterView {
 
     /// The voters that could help `group` to commit: they answer, and their replicas work and are up to date.
     pub(super) fn healthy_voters(&self, group: &GroupView) -> Vec<NodeId> {
-        let is_troubled = |id: &NodeId| {
+        let is_unhealthy = |id: &NodeId| {
             let report = self.nodes.get(id).and_then(|node| node.report.as_ref());
-            report.into_iter().flat_map(|report| &report.troubles).any(|reported| {
+            report.into_iter().flat_map(|report| &report.group_alarms).any(|reported| {
                 let is_affected = match group.shard {
                     Some(shard) => reported.shards.contains(&shard),
                     None => reported.membership,
                 };
-                is_affected && (reported.trouble.is_own() || reported.trouble == Trouble::Behind)
+                is_affected && (reported.alarm.is_own() || reported.alarm == GroupAlarm::Behind)
             })
         };
         let alive = group.voters.iter().copied().filter(|voter| self.is_alive(*voter));
-        alive.filter(|voter| !is_troubled(voter)).collect()
+        alive.filter(|voter| !is_unhealthy(voter)).collect()
     }
 
     pub(super) fn is_in_voting_region(&self, node: &NodeView) -> bool {

@@ -1,7 +1,7 @@
 //! Decides whether this node should get clients, and says why not. Probes and the log both show the reasons.
 
 use oncekey_api::{Code, Problem, cluster::Serving};
-use oncekey_raft::{MemberState, MemberStatus, NodeStatus, ShardStatus, Trouble};
+use oncekey_raft::{GroupAlarm, MemberState, MemberStatus, NodeStatus, ShardStatus};
 use oncekey_types::NodeId;
 
 use super::App;
@@ -40,7 +40,7 @@ pub(crate) fn why_not_ready(app: &App) -> Vec<String> {
     if app.is_shutting_down() {
         reasons.push("the node is shutting down".to_owned());
     }
-    reasons.extend(app.authenticator.missing_keys().map(|trouble| trouble.to_string()));
+    reasons.extend(app.authenticator.missing_keys().map(|alarm| alarm.to_string()));
     reasons.extend(unready(&app.node.status()));
     reasons.extend(app.check_restored().err().map(|problem| problem.detail));
     reasons
@@ -60,10 +60,10 @@ fn unready(status: &NodeStatus) -> Vec<String> {
         return vec![why];
     }
     let own = status
-        .troubles
+        .group_alarms
         .iter()
-        .filter(|report| report.trouble.is_own() || report.trouble == Trouble::ReplicasDisagree);
-    let own = own.map(|it| it.trouble.to_string());
+        .filter(|report| report.alarm.is_own() || report.alarm == GroupAlarm::ReplicasDisagree);
+    let own = own.map(|it| it.alarm.to_string());
     // A new shard is without a leader for a moment, which must not make all nodes unready at once.
     let is_needed = |shard| !status.placement.iter().any(|it| it.shard == shard && !it.has_users());
     let hosted = status.shards.iter().filter(|it| is_needed(it.shard)).filter_map(|shard| {

@@ -14,7 +14,7 @@ use super::{
         AccountPermission, Action, Authenticated, DevicePermission, DiagnosePermission,
         ErasePermission, Proof, RegisterPermission, RemovePermission, ReportPermission,
     },
-    tokens::{KeyTrouble, KeysError},
+    tokens::{KeysError, KeysFailure},
     verifier::Verifier,
 };
 use crate::{
@@ -51,16 +51,16 @@ impl Authenticator {
     }
 
     /// Says why the last attempt to load the issuer's keys has failed, if it has.
-    pub(crate) fn key_trouble(&self) -> Option<KeyTrouble> {
+    pub(crate) fn keys_failure(&self) -> Option<KeysFailure> {
         match self {
             Self::Open => None,
-            Self::Required(verifier) => verifier.tokens.key_trouble(),
+            Self::Required(verifier) => verifier.tokens.keys_failure(),
         }
     }
 
     /// Says why the node has no keys of the issuer at all, if so. It then refuses every token.
-    pub(crate) fn missing_keys(&self) -> Option<KeyTrouble> {
-        self.key_trouble().filter(|trouble| !trouble.has_keys)
+    pub(crate) fn missing_keys(&self) -> Option<KeysFailure> {
+        self.keys_failure().filter(|failure| !failure.has_keys)
     }
 
     /// Whether a device without an authentication key can do nothing.

@@ -39,7 +39,7 @@ pub(crate) async fn healthz(State(app): State<Arc<App>>) -> Result<Json<Serving>
     Ok(Json(health.clone()?))
 }
 
-/// `GET /readyz`: the node is a member with keys for tokens and without trouble of its own, every shard has a
+/// `GET /readyz`: the node is a member with keys for tokens and without an alarm of its own, every shard has a
 /// leader, and every replica here is in contact with a quorum and caught up. While a lost leader is replaced,
 /// the node stays ready: the other nodes wait as well.
 pub(crate) async fn readyz(State(app): State<Arc<App>>) -> Result<Json<Health>, Rejection> {

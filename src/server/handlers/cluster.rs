@@ -19,8 +19,8 @@ use oncekey_api::{
     },
 };
 use oncekey_raft::{
-    MemberState, MemberStatus, NodeHealth, NodeReport, NodeStatus, POOL_SIZES, Path,
-    PlacementStatus, RunningSplit, ShardStatus, SplitStatus, TroubleReport, UserCount,
+    GroupAlarmReport, MemberState, MemberStatus, NodeHealth, NodeReport, NodeStatus, POOL_SIZES,
+    Path, PlacementStatus, RunningSplit, ShardStatus, SplitStatus, UserCount,
     environment::MembershipChange,
 };
 use oncekey_types::{HashRange, LogIndex, NodeId, limits};
@@ -152,7 +152,16 @@ fn splitting(status: SplitStatus) -> api::Splitting {
 fn node((id, NodeHealth { alive, report }): (NodeId, NodeHealth)) -> api::NodeState {
     let report = report.map(|(report, age)| {
         let NodeReport {
-            version, started, now, totals, pools, disk, shards, paths, troubles, ..
+            version,
+            started,
+            now,
+            totals,
+            pools,
+            disk,
+            shards,
+            paths,
+            group_alarms,
+            ..
         } = report;
         let bounds = POOL_SIZES.iter().copied().map(Some).chain([None]);
         let pools = bounds.zip(pools).map(|(up_to, count)| api::PoolCount { up_to, count });
@@ -179,7 +188,7 @@ fn node((id, NodeHealth { alive, report }): (NodeId, NodeHealth)) -> api::NodeSt
             disk: disk.map(|(total, free)| api::Disk { total, free }),
             shards: shards.collect(),
             paths: paths.into_iter().map(path).collect(),
-            troubles: troubles.into_iter().map(trouble).collect(),
+            group_alarms: group_alarms.into_iter().map(alarm).collect(),
         }
     });
     api::NodeState { id, alive, report }
@@ -190,9 +199,9 @@ fn path((node, path): (NodeId, Path)) -> api::Path {
     api::Path { node, round_trip_us, relays: path.relays }
 }
 
-fn trouble(TroubleReport { trouble, shards, membership }: TroubleReport) -> api::Trouble {
-    let detail = printable(&trouble.to_string());
-    api::Trouble { kind: trouble.name().to_owned(), detail, shards, membership }
+fn alarm(GroupAlarmReport { alarm, shards, membership }: GroupAlarmReport) -> api::GroupAlarm {
+    let detail = printable(&alarm.to_string());
+    api::GroupAlarm { kind: alarm.name().to_owned(), detail, shards, membership }
 }
 
 /// Forms a cluster of this node and its `peers`. It is not forwarded, because there is no leader yet.

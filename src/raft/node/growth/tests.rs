@@ -8,7 +8,7 @@ use crate::{
         state::MemberRecord,
     },
     group::liveness::Path,
-    node::reports::{ShardReport, Totals, TroubleReport},
+    node::reports::{GroupAlarmReport, ShardReport, Totals},
 };
 
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
@@ -49,7 +49,7 @@ fn report(node: NodeId) -> NodeReport {
         paths: others
             .map(|it| (it, Path { round_trip: Duration::ZERO, relays: Vec::new() }))
             .collect(),
-        troubles: Vec::new(),
+        group_alarms: Vec::new(),
         server_alarms: Vec::new(),
     }
 }
@@ -96,12 +96,12 @@ fn a_split_waits_for_any_member_that_is_draining_lost_unconnected_or_being_resto
 }
 
 #[test]
-fn a_split_waits_for_a_node_with_trouble_of_its_own() {
-    for (trouble, waits) in [(Trouble::LogStalled, true), (Trouble::Behind, false)] {
+fn a_split_waits_for_a_node_with_an_alarm_of_its_own() {
+    for (alarm, waits) in [(GroupAlarm::LogStalled, true), (GroupAlarm::Behind, false)] {
         let (state, mut reports) = healthy();
-        let report = TroubleReport { trouble: trouble.clone(), shards: vec![], membership: true };
-        reports.get_mut(&NODES[1]).unwrap().troubles.push(report);
-        let expected = waits.then_some(Obstacle::Troubled(NODES[1], trouble));
+        let report = GroupAlarmReport { alarm: alarm.clone(), shards: vec![], membership: true };
+        reports.get_mut(&NODES[1]).unwrap().group_alarms.push(report);
+        let expected = waits.then_some(Obstacle::Unhealthy(NODES[1], alarm));
         assert_eq!(check_nodes(&state, &reports).err(), expected);
     }
 }

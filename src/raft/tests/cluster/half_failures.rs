@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use oncekey_raft::Trouble;
+use oncekey_raft::GroupAlarm;
 
 use super::{
     links::{Links, linked},
@@ -85,15 +85,15 @@ async fn a_leader_that_nobody_can_dial_is_replaced_and_says_why() {
     assert_eq!(linked.key(OTHERS[1], 2).await, 2);
     assert_eq!(linked.key(LEADER, 3).await, 3, "it can still dial the new leader");
     let says_why = |_: &Node| {
-        let troubles = linked.cluster.nodes[&LEADER].status().troubles;
-        troubles.iter().any(|it| it.trouble == Trouble::Unreachable && it.membership)
+        let group_alarms = linked.cluster.nodes[&LEADER].status().group_alarms;
+        group_alarms.iter().any(|it| it.alarm == GroupAlarm::Unreachable && it.membership)
     };
     linked.cluster.wait("it knows that it cannot be reached", says_why).await;
 
     for other in OTHERS {
         linked.set(other, LEADER, true);
     }
-    linked.cluster.wait("the trouble is over", |node| node.status().troubles.is_empty()).await;
+    linked.cluster.wait("the alarm is over", |node| node.status().group_alarms.is_empty()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -143,8 +143,8 @@ async fn a_node_that_is_behind_in_one_shard_hands_over_the_others() {
     submit(leader, Command::Register(large.into())).await;
     let is_led_by_another = |node: &Node| shard(node, other).leader.is_some_and(|it| it != slow);
     linked.cluster.wait("another node leads", is_led_by_another).await;
-    let troubles = linked.cluster.nodes[&slow].status().troubles;
-    assert!(troubles.iter().any(|it| it.trouble == Trouble::Behind), "{troubles:?}");
+    let group_alarms = linked.cluster.nodes[&slow].status().group_alarms;
+    assert!(group_alarms.iter().any(|it| it.alarm == GroupAlarm::Behind), "{group_alarms:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

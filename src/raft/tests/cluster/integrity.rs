@@ -1,6 +1,6 @@
 //! Replicas that are wrong although their engine reports no error.
 
-use oncekey_raft::{BackupError, Corruption, ScrubResult, Trouble};
+use oncekey_raft::{BackupError, Corruption, GroupAlarm, ScrubResult};
 use oncekey_types::UserHash;
 
 use super::*;
@@ -33,7 +33,7 @@ async fn converge(cluster: &Cluster) {
     let digests = |node: &Node| block_in_place(|| node.digests().unwrap());
     let is_equal = |node: &Node| digests(node) == digests(&cluster.nodes[&RIGHT]);
     cluster.wait("all replicas have the same records", is_equal).await;
-    cluster.wait("all serve", |node| node.status().troubles.is_empty()).await;
+    cluster.wait("all serve", |node| node.status().group_alarms.is_empty()).await;
 }
 
 fn is_repaired(node: &Node) -> bool {
@@ -49,7 +49,7 @@ async fn expect_repair(cluster: &Cluster) {
 
 async fn expect_dispute(cluster: &Cluster) {
     let disagrees = |node: &Node| {
-        node.status().troubles.iter().any(|report| report.trouble == Trouble::ReplicasDisagree)
+        node.status().group_alarms.iter().any(|report| report.alarm == GroupAlarm::ReplicasDisagree)
     };
     cluster.wait("all report the dispute", disagrees).await;
 }
@@ -188,7 +188,7 @@ async fn a_restart_does_not_make_a_damaged_replica_serve_again() {
     corrupt(&cluster, Corruption::Silent).await;
     cluster.nodes[&WRONG].check(1).await;
     let is_damaged = |node: &Node| {
-        node.status().troubles.iter().any(|report| report.trouble.name() == "replica_damaged")
+        node.status().group_alarms.iter().any(|report| report.alarm.name() == "replica_damaged")
     };
     cluster.wait("the scrub finds the damage", is_damaged).await;
     cluster.stop(WRONG).await;

@@ -50,13 +50,13 @@ const UNKNOWN_EVERY: Duration = Duration::from_secs(10);
 pub struct KeysError(String);
 
 /// The last attempt to load the keys has failed.
-pub(crate) struct KeyTrouble {
+pub(crate) struct KeysFailure {
     /// Whether an earlier attempt has succeeded.
     pub(crate) has_keys: bool,
     error: String,
 }
 
-impl fmt::Display for KeyTrouble {
+impl fmt::Display for KeysFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let refused = if self.has_keys { "tokens with a new key" } else { "all tokens" };
         write!(
@@ -145,8 +145,8 @@ impl KeyRing {
         keys.ok_or_else(|| KeysError(self.inner.error.read().clone().unwrap_or_default()))
     }
 
-    pub(super) fn trouble(&self) -> Option<KeyTrouble> {
-        self.inner.trouble()
+    pub(super) fn failure(&self) -> Option<KeysFailure> {
+        self.inner.failure()
     }
 
     pub(super) fn generation(&self) -> u64 {
@@ -203,16 +203,16 @@ impl Inner {
     /// Keeps and logs the result of a load.
     fn note(&self, loaded: Result<(), String>) {
         let before = std::mem::replace(&mut *self.error.write(), loaded.err());
-        match self.trouble() {
-            Some(trouble) if self.warned.is_due() => tracing::warn!("{trouble}"),
+        match self.failure() {
+            Some(failure) if self.warned.is_due() => tracing::warn!("{failure}"),
             None if before.is_some() => tracing::info!("the token keys can be loaded again"),
             Some(_) | None => {}
         }
     }
 
-    fn trouble(&self) -> Option<KeyTrouble> {
+    fn failure(&self) -> Option<KeysFailure> {
         let error = self.error.read().clone()?;
-        Some(KeyTrouble { has_keys: self.keys.read().is_some(), error })
+        Some(KeysFailure { has_keys: self.keys.read().is_some(), error })
     }
 
     async fn load(&self, last: &mut LastLoad) -> Result<(), String> {

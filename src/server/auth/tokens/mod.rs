@@ -21,8 +21,8 @@ use oncekey_types::{DeviceId, UserId, limits};
 use quick_cache::sync::Cache;
 use sha2::{Digest as _, Sha256};
 
-pub(crate) use self::key_ring::KeyTrouble;
 pub use self::key_ring::KeysError;
+pub(crate) use self::key_ring::KeysFailure;
 
 use self::{claims::Identity, jwt::Jwt, key_ring::KeyRing};
 use crate::{
@@ -84,8 +84,8 @@ impl TokenVerifier {
         })
     }
 
-    pub(crate) fn key_trouble(&self) -> Option<KeyTrouble> {
-        self.keys.trouble()
+    pub(crate) fn keys_failure(&self) -> Option<KeysFailure> {
+        self.keys.failure()
     }
 
     pub(crate) async fn verify(&self, token: &str) -> Result<Bearer, Problem> {

@@ -14,7 +14,7 @@ use crate::replication::backlog::Backlog;
 #[derive(
     Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, thiserror::Error,
 )]
-pub enum Trouble {
+pub enum GroupAlarm {
     #[error("its disk has not finished a write to the log for seconds; check the disk")]
     LogStalled,
     #[error("its state engine has not applied an entry for seconds; check the disk")]
@@ -43,7 +43,7 @@ pub enum Trouble {
     ReplicasDisagree,
 }
 
-impl Trouble {
+impl GroupAlarm {
     /// The values of [`Self::name`].
     const NAMES: [&str; 9] = [
         "log_stalled",
@@ -77,7 +77,7 @@ impl Trouble {
         !matches!(self, Self::NoQuorum | Self::NoLeader | Self::Behind | Self::ReplicasDisagree)
     }
 
-    /// Whether a leader with this trouble makes way for another. When replicas disagree, no other would do better, and
+    /// Whether a leader with this alarm makes way for another. When replicas disagree, no other would do better, and
     /// the voter that can break the tie needs a leader to catch up with.
     pub(crate) fn deposes(&self) -> bool {
         *self != Self::ReplicasDisagree
