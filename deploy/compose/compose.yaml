@@ -1,4 +1,4 @@
-# A cluster of three nodes in three regions, for a trial:
+# A cluster of three nodes in three regions, for development:
 #
 #   deploy/image.sh && deploy/compose/setup.sh
 #   docker-compose -f deploy/compose/compose.yaml up -d

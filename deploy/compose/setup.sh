@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Creates certificates for the compose cluster, and a key that signs tokens. For a trial only; see docs/tls.md
+# Creates certificates for the compose cluster, and a key that signs tokens. For development only; see docs/tls.md
 # and docs/authentication.md for production.
 set -euo pipefail
 cd "$(dirname "$0")"

@@ -1,4 +1,4 @@
-//! A small account system for tests and trials: creates tokens (JWT, RFC 7519) signed with Ed25519, and
+//! A small account system for tests and development: creates tokens (JWT, RFC 7519) signed with Ed25519, and
 //! the key set (RFC 7517) that nodes verify them with.
 
 use std::{
@@ -19,7 +19,7 @@ use sha2::{Digest as _, Sha256};
 use crate::key_file;
 
 /// The issuer that the tokens name.
-pub const ISSUER: &str = "oncekey-trial";
+pub const ISSUER: &str = "oncekey-dev";
 /// Audience of the tokens.
 pub const AUDIENCE: &str = "oncekey";
 /// The scope of operators.

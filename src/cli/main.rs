@@ -7,13 +7,13 @@ mod certs;
 mod cluster;
 mod config;
 mod credentials;
+mod development;
 mod device;
 mod exit;
 mod health;
 mod import;
 mod serve;
 mod token;
-mod trials;
 mod user;
 mod witness;
 
@@ -24,7 +24,7 @@ use clap::{Args, CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
 use oncekey_cli::{logging, runtime};
 
-use crate::trials::{demo, dev};
+use crate::development::{demo, dev};
 
 // A node allocates on many threads at once; glibc's arenas contend there.
 #[global_allocator]

@@ -62,7 +62,7 @@ impl Settings {
 }
 
 impl Arguments {
-    /// Whether another `oncekey` runs this node, for a trial.
+    /// Whether another `oncekey` runs this node, for development.
     pub(crate) fn is_child(&self) -> bool {
         self.parent.is_some()
     }

@@ -1,4 +1,4 @@
-//! `oncekey token`: a small account system, for a trial.
+//! `oncekey token`: a small account system, for development.
 
 use std::{
     path::PathBuf,
@@ -11,9 +11,9 @@ use oncekey_admin::issuer::{AUDIENCE, Claims, ISSUER, Issuer, KEY_FILE, KEY_SET_
 use oncekey_cli::output;
 use oncekey_types::{DeviceId, UserId};
 
-/// Create signing keys and tokens, for a trial.
+/// Create signing keys and tokens, for development.
 ///
-/// In production, your account system issues the tokens. For a trial, `key` creates a signing key
+/// In production, your account system issues the tokens. For development, `key` creates a signing key
 /// and the JWK set for the nodes, and `mint` creates a token.
 #[derive(Debug, Args)]
 #[command(after_help = "\

@@ -4,7 +4,7 @@
  * from which idempotency keys are derived.
  *
  * Keep it in the database that has the private keys, so that both are lost or restored together. In a browser use
- * IndexedDB, because a tab can read an old value from `localStorage`. For trials, a `Map` is enough.
+ * IndexedDB, because a tab can read an old value from `localStorage`. For development, a `Map` is enough.
  */
 export interface Storage {
   get(name: string): string | null | undefined | Promise<string | null | undefined>;

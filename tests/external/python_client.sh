@@ -10,7 +10,7 @@ cd "$(dirname "$0")/../.."
 openapi-python-client generate --path docs/openapi.json --fail-on-warning --meta none --output-path "$folder/oncekey_client"
 
 "$program" token key --dir "$folder/issuer" > "$folder/printed"
-start tokens "issuer = \"oncekey-trial\"
+start tokens "issuer = \"oncekey-dev\"
 audience = \"oncekey\"
 jwks_file = \"$folder/issuer/jwks.json\"
 devices = \"token\""

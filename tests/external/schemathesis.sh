@@ -31,11 +31,11 @@ well --live
 stop
 
 "$program" token key --dir "$folder/issuer" > "$folder/printed"
-start tokens "issuer = \"oncekey-trial\"
+start tokens "issuer = \"oncekey-dev\"
 audience = \"oncekey\"
 jwks_file = \"$folder/issuer/jwks.json\""
 ONCEKEY_TOKEN=$("$program" token mint --key "$folder/issuer/issuer.jwk" --user bob)
-export ONCEKEY_TOKEN ONCEKEY_PASSPHRASE='for a trial only'
+export ONCEKEY_TOKEN ONCEKEY_PASSPHRASE='for development only'
 device() { "$program" device --home "$folder/bob" "$@" > "$folder/printed"; }
 device new --user bob --endpoints "http://127.0.0.1:$public"
 device sync

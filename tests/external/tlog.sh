@@ -18,7 +18,7 @@ held = [socket.create_server(("127.0.0.1", 0)) for _ in range(5)]
 print(*(socket.getsockname()[1] for socket in held))')
 url=http://127.0.0.1:$public/v1/tlog/0
 
-export AICS_WITNESS_CONFIG=witness.json ONCEKEY_PASSPHRASE='for a trial only'
+export AICS_WITNESS_CONFIG=witness.json ONCEKEY_PASSPHRASE='for development only'
 witness_key=$(aics-witness init --name witness.example | grep -o 'witness.example+.*')
 python3 -c 'import os; print(os.urandom(32).hex())' > tlog.key
 printf 'witness w %s http://127.0.0.1:%s\nquorum w\n' "$witness_key" "$witness_port" > witnesses

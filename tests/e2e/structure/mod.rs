@@ -2,7 +2,7 @@
 
 mod bindings;
 mod circles;
+mod development;
 mod import_walls;
 mod property_tests;
 mod source;
-mod trials;

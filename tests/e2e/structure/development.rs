@@ -1,4 +1,4 @@
-//! What is there for trials and tests stays out of the commands that run in production.
+//! What is there for development and tests stays out of the commands that run in production.
 
 use std::{collections::BTreeSet, process::Command};
 
@@ -20,7 +20,7 @@ fn only_demo_and_dev_start_local_clusters() -> Result<()> {
         }
     }
     ensure!(
-        users.iter().eq(["trials::demo", "trials::dev"]),
+        users.iter().eq(["development::demo", "development::dev"]),
         "in src/cli, {users:?} import oncekey_local"
     );
     Ok(())
