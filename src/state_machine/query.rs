@@ -10,10 +10,10 @@ use oncekey_types::{
 };
 use serde::{Deserialize, Serialize};
 
-pub use crate::apply::trial::{PlannedWrite, Trial};
+pub use crate::apply::dry_run::{DryRun, PlannedWrite};
 use crate::{
     ApplyFault,
-    apply::{inspect, pool_state, tlog, trial},
+    apply::{dry_run, inspect, pool_state, tlog},
     command::Fetch,
     digest,
     inspection::{Inspect, Inspection},
@@ -55,7 +55,7 @@ pub enum Query {
     /// What a shard says about itself.
     Meta(ShardId),
     /// Whether writes would be accepted. It changes nothing.
-    Trial(Box<Trial>),
+    DryRun(Box<DryRun>),
     /// The hash of a user's access key. It reads one record, whether the user exists or not.
     AccessKey { user: UserId },
     /// All that decides what a fetch of a user would get. It changes nothing.
@@ -81,7 +81,7 @@ impl Query {
             | Self::AccessKey { user }
             | Self::Peek { user, .. }
             | Self::Summary { user, .. } => Some(user),
-            Self::Trial(trial) => Some(&trial.user),
+            Self::DryRun(dry_run) => Some(&dry_run.user),
             Self::Inspect(inspect) => Some(&inspect.user),
             Self::Tlog(..) | Self::Meta(_) => None,
         }
@@ -125,7 +125,7 @@ pub enum QueryResult {
     /// callers never see it.
     NotOwner(HashRange),
     /// The position of the first write that would be refused, and why; `None` if all would be accepted.
-    Trial(Option<(usize, Refusal)>),
+    DryRun(Option<(usize, Refusal)>),
     AccessKey(Option<AccessKeyHash>),
     Inspection(Box<Inspection>),
 }
@@ -153,7 +153,7 @@ pub fn answer(state: &impl StateRead, query: &Query) -> Result<QueryResult, Appl
         Query::AccessKey { user } => QueryResult::AccessKey(
             read(state, &AccountKey(user))?.and_then(|it| it.access_key_hash()),
         ),
-        Query::Trial(writes) => QueryResult::Trial(trial::first_refusal(state, writes)?),
+        Query::DryRun(writes) => QueryResult::DryRun(dry_run::first_refusal(state, writes)?),
         Query::Inspect(asked) => QueryResult::Inspection(inspect::inspect(state, asked)?.into()),
         Query::Tlog(_, query) => match query {
             TlogQuery::Queue { limit } => QueryResult::TlogQueue(tlog::queued(state, *limit)?),

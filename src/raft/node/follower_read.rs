@@ -176,7 +176,7 @@ fn is_compared_by_clients(query: &Query) -> bool {
         Query::Tlog(..)
         | Query::Summary { .. }
         | Query::Meta(_)
-        | Query::Trial(_)
+        | Query::DryRun(_)
         | Query::Inspect(_) => false,
     }
 }

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use axum::{Json, extract::State};
 use oncekey_api::{Code, Problem, import::Imported};
-use oncekey_state_machine::query::{PlannedWrite, Query, QueryResult, Trial};
+use oncekey_state_machine::query::{DryRun, PlannedWrite, Query, QueryResult};
 use oncekey_types::RegistrationId;
 
 use crate::{
@@ -55,7 +55,7 @@ pub(crate) async fn import(
             Ok(write.ok_or_else(changed)?.clone().command(registration))
         });
         commit(&app, write, &request).await.map_err(|problem| match problem.code {
-            // The trial has passed, so somebody else has written since.
+            // The dry run has passed, so somebody else has written since.
             Code::StaleSeq
             | Code::RegistrationChanged
             | Code::UnknownUser
@@ -117,9 +117,9 @@ async fn try_writes(
     let wall = app.now();
     let (user, policy, registration) = (plan.user(), app.policy, first.registration);
     let query =
-        Query::Trial(Trial { user, wall, policy, registration, writes: writes.clone() }.into());
+        Query::DryRun(DryRun { user, wall, policy, registration, writes: writes.clone() }.into());
     let read = app.node.query(&query, app.write_deadline()).await;
-    let QueryResult::Trial(refused) = read.map_err(|error| unanswered(&error))?.answer else {
+    let QueryResult::DryRun(refused) = read.map_err(|error| unanswered(&error))?.answer else {
         return Err(internal());
     };
     let Some((position, refusal)) = refused else { return Ok(writes) };

@@ -43,6 +43,7 @@
 
 mod access_key;
 mod check;
+pub(crate) mod dry_run;
 mod erase;
 mod fetch;
 mod idempotency;
@@ -57,7 +58,6 @@ mod restore;
 mod rights;
 mod split;
 pub(crate) mod tlog;
-pub(crate) mod trial;
 mod used_ids;
 mod used_keys;
 mod write;

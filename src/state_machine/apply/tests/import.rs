@@ -1,4 +1,4 @@
-//! Devices that an operator imports, and trials of their writes.
+//! Devices that an operator imports, and dry runs of their writes.
 
 use oncekey_types::{
     ByteString, DeviceId, TimestampMs, key::SignedPreKey, limits::REMOVED_DEVICES_MAX,
@@ -8,7 +8,7 @@ use super::shard::*;
 use crate::{
     command::*,
     outcome::*,
-    query::{self, PlannedWrite, Query, QueryResult, Trial},
+    query::{self, DryRun, PlannedWrite, Query, QueryResult},
 };
 
 /// The registration of an export in which the device has this signed prekey.
@@ -43,7 +43,7 @@ fn no_export_brings_back_a_removed_device_however_many_were_removed_since() {
 }
 
 #[test]
-fn a_trial_finds_the_refusal_that_its_writes_would_get() {
+fn a_dry_run_finds_the_refusal_that_its_writes_would_get() {
     let mut shard = Shard::new();
     // The imported device does not get the first registration.
     shard.apply(Command::Register(imported(2, 2)));
@@ -54,11 +54,11 @@ fn a_trial_finds_the_refusal_that_its_writes_would_get() {
     let writes = [PlannedWrite::Register(imported(1, 1)), upload(2, &[1, 2]), upload(3, &[3, 2])];
     let first_refusal = |writes: &[PlannedWrite]| {
         let (wall, policy, writes) = (TimestampMs(WALL_AHEAD), shard.policy, writes.to_vec());
-        let trial = Trial { user: user(), wall, policy, registration: None, writes };
-        query::answer(&shard.state, &Query::Trial(trial.into())).unwrap()
+        let dry_run = DryRun { user: user(), wall, policy, registration: None, writes };
+        query::answer(&shard.state, &Query::DryRun(dry_run.into())).unwrap()
     };
-    assert_eq!(first_refusal(&writes[..2]), QueryResult::Trial(None));
-    let QueryResult::Trial(Some((2, refusal))) = first_refusal(&writes) else { panic!() };
+    assert_eq!(first_refusal(&writes[..2]), QueryResult::DryRun(None));
+    let QueryResult::DryRun(Some((2, refusal))) = first_refusal(&writes) else { panic!() };
 
     let outcomes = writes.map(|write| shard.apply(write.command(shard.registration(1))));
     assert_eq!(outcomes[2], Outcome::Refused(refusal));

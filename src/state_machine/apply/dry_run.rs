@@ -16,7 +16,7 @@ use crate::{
 
 /// Writes of one device that are to be tried in order.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Trial {
+pub struct DryRun {
     pub user: UserId,
     /// As in a [`Batch`](crate::command::Batch).
     pub wall: TimestampMs,
@@ -50,12 +50,12 @@ impl PlannedWrite {
 /// The position of the first write that would be refused, and why.
 pub(crate) fn first_refusal(
     state: &impl StateRead,
-    trial: &Trial,
+    dry_run: &DryRun,
 ) -> Result<Option<(usize, Refusal)>, ApplyFault> {
     let mut no_retries = IdempotencyIndex::default();
-    let mut machine = Machine::for_dry_run(state, trial.policy, trial.wall, &mut no_retries)?;
-    let mut registration = trial.registration;
-    for (position, write) in trial.writes.iter().enumerate() {
+    let mut machine = Machine::for_dry_run(state, dry_run.policy, dry_run.wall, &mut no_retries)?;
+    let mut registration = dry_run.registration;
+    for (position, write) in dry_run.writes.iter().enumerate() {
         match machine.apply(&write.clone().command(registration))? {
             Outcome::Refused(refusal) => return Ok(Some((position, refusal))),
             Outcome::Registered(registered) => registration = Some(registered.registration),
