@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 
 use crate::{
-    seeing::metrics,
+    observability::metrics,
     support::{program::succeeds, small},
 };
 

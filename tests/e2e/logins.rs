@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
 use crate::{
-    seeing::browser::Browser,
+    observability::browser::Browser,
     support::{LIMIT, device, expect_log_line, provider::Provider, small},
 };
 

@@ -7,10 +7,13 @@ mod chat;
 mod commands;
 mod compose;
 mod compromised_node;
+mod connection_flood;
 mod damaged;
-mod disk_lost;
+mod demo;
+mod device_commands;
 #[cfg(target_os = "linux")]
-mod disk_trouble;
+mod disk_faults;
+mod disk_lost;
 mod drained;
 mod erased;
 mod events;
@@ -21,6 +24,7 @@ mod formats;
 #[cfg(target_os = "linux")]
 mod growth;
 mod imported;
+mod interop;
 mod kem_prekeys;
 #[cfg(target_os = "linux")]
 mod kubernetes;
@@ -31,11 +35,11 @@ mod leader_killed;
 mod load_balancer;
 mod logins;
 mod membership;
+mod migration;
 mod moved;
-mod moving_in;
+mod observability;
 mod openmls;
 mod operator;
-mod other_keys;
 #[cfg(target_os = "linux")]
 mod privacy;
 #[cfg(target_os = "linux")]
@@ -50,17 +54,13 @@ mod restored_log;
 mod rolled_back;
 mod rolling;
 mod s3;
-mod seeing;
 mod self_repair;
-mod strangers;
 mod structure;
 mod support;
 mod threat_model;
 mod tls;
 mod transparency;
-mod two_terminals;
 mod typescript;
 #[cfg(target_os = "linux")]
 mod upgraded;
 mod users;
-mod whole_job;

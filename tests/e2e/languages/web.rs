@@ -13,7 +13,7 @@ use tokio::{
 
 use super::projects::{Language::Node, PROGRAM_LIMIT, run_checks, run_readme};
 use crate::{
-    seeing::browser::Browser,
+    observability::browser::Browser,
     support::{file, small},
 };
 

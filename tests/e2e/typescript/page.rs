@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
 use crate::{
-    seeing::browser::Browser,
+    observability::browser::Browser,
     support::{file, node::Project, provider::Provider, small},
 };
 

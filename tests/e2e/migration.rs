@@ -1,6 +1,6 @@
 //! A messenger with libsignal moves in from PostgreSQL, with the SQL and the commands of `docs/import.md`.
 //!
-//! `clients/moving_in.mjs` plays the devices, the senders and the old server. This file plays the operator.
+//! `clients/migration.mjs` plays the devices, the senders and the old server. This file plays the operator.
 
 use std::{
     env, fs,
@@ -47,7 +47,7 @@ async fn a_messenger_moves_in_from_postgresql_and_loses_no_message() -> Result<(
     operator.run("psql -Xq -v ON_ERROR_STOP=1 -f tables.sql", 0).await?;
 
     let endpoints = operator.cluster.endpoints();
-    let mut script = Script::start("moving_in.mjs", "libsignal", &endpoints).await?;
+    let mut script = Script::start("migration.mjs", "libsignal", &endpoints).await?;
     while let Some(question) = script.question().await? {
         let answer = match &Vec::from_iter(question.iter().map(String::as_str))[..] {
             ["token", user, device] => provider.device_token(user, device.parse()?).await?,
