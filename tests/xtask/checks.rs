@@ -61,9 +61,9 @@ pub(crate) fn prebuild() -> Result<NotRun> {
 }
 
 pub(crate) fn typescript() -> Result<NotRun> {
-    let compiler = root().join("src/typescript/node_modules/.bin/tsc");
+    let compiler = root().join("src/prekeys_js/node_modules/.bin/tsc");
     ensure!(compiler.exists(), "TypeScript is not installed; run `cargo xtask setup`");
-    command("npm exec --offline --prefix src/typescript -- tsc --noEmit -p src/typescript")
+    command("npm exec --offline --prefix src/prekeys_js -- tsc --noEmit -p src/prekeys_js")
         .run()?;
     Ok(Vec::new())
 }

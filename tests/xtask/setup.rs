@@ -1,7 +1,7 @@
 //! The task `setup`, which installs what the other tasks need.
 //!
 //! Debian's packages go into the system, rustup's targets into the toolchain, and the advisory database into cargo's
-//! home. The compiler of TypeScript goes into `src/typescript/node_modules`, and everything else into `target`.
+//! home. The compiler of TypeScript goes into `src/prekeys_js/node_modules`, and everything else into `target`.
 
 use std::{fs, path::Path};
 
@@ -110,7 +110,7 @@ fn npm_packages() -> Result<()> {
     }
     command("npm ci --no-fund --no-audit --prefix target/clients").run()?;
     command("npm ci --no-fund --no-audit --prefix src/bindings/typescript").run()?;
-    command("npm ci --no-fund --no-audit --prefix src/typescript").run()
+    command("npm ci --no-fund --no-audit --prefix src/prekeys_js").run()
 }
 
 /// Debian's is too old. The jar's POM names the same version.

@@ -57,7 +57,7 @@ fn clean_commit() -> Result<String> {
 fn check_version() -> Result<()> {
     for (file, text) in [
         ("CHANGELOG.md", format!("## [{VERSION}]")),
-        ("src/typescript/package.json", format!(r#""version": "{VERSION}""#)),
+        ("src/prekeys_js/package.json", format!(r#""version": "{VERSION}""#)),
         ("deploy/helm/oncekey/Chart.yaml", format!("version: {VERSION}\nappVersion: {VERSION}")),
     ] {
         let has_version = fs::read_to_string(root().join(file))?.contains(&text);
@@ -77,7 +77,7 @@ fn crates(dist: &Path) -> Result<()> {
 }
 
 fn package_for_libsignal(dist: &Path) -> Result<()> {
-    let draft = export("HEAD:src/typescript", "oncekey-client")?;
+    let draft = export("HEAD:src/prekeys_js", "oncekey-prekeys")?;
     command("cp LICENSE-APACHE LICENSE-MIT").arg(&draft).run()?;
     command("npm pack --silent --pack-destination").arg(dist).current_dir(draft).run()
 }
