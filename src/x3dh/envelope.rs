@@ -96,10 +96,10 @@ pub enum EnvelopeError {
     Damaged,
     /// The envelope is for another address.
     #[error("the envelope is for another device")]
-    OtherDevice,
+    DeviceMismatch,
     /// The envelope is for this address with another identity key, as after a reinstallation.
     #[error("the envelope is for another installation of this device")]
-    OtherInstallation,
+    InstallationMismatch,
 }
 
 impl From<Truncated> for EnvelopeError {
@@ -178,10 +178,10 @@ pub fn open(me: LocalDevice<'_>, bytes: &[u8]) -> Result<Unsealed, EnvelopeError
     let header = Header::parse(bytes)?;
     let expected = Header::new(header.enc, me.address, me.identity.public());
     if header.address != expected.address {
-        return Err(EnvelopeError::OtherDevice);
+        return Err(EnvelopeError::DeviceMismatch);
     }
     if header.identity != expected.identity {
-        return Err(EnvelopeError::OtherInstallation);
+        return Err(EnvelopeError::InstallationMismatch);
     }
     let content = decrypt(me, &header.enc, bytes).map_err(|_| EnvelopeError::Damaged)?;
     authenticate(me, &header.enc, &content).ok_or(EnvelopeError::Damaged)

@@ -433,9 +433,9 @@ export interface Reason {
     /** The message claims a format of a later version of this library. Anybody can make that claim. */
     | "NewerVersion"
     /** The mailbox has delivered the message to the wrong address. */
-    | "OtherDevice"
+    | "DeviceMismatch"
     /** The message was sealed for an earlier installation under this address. */
-    | "OtherInstallation"
+    | "InstallationMismatch"
     /** The message is so old that this device no longer knows whether it has shown it. */
     | "TooLate"
     /** The message's lifetime has ended. */

@@ -58,10 +58,10 @@ pub enum Reason {
     NewerVersion,
     /// The mailbox has delivered the message to the wrong address.
     #[error("the message is for another device")]
-    OtherDevice,
+    DeviceMismatch,
     /// The message was sealed for an earlier installation under this address.
     #[error("the message is for an earlier installation on this device")]
-    OtherInstallation,
+    InstallationMismatch,
     /// The message is so old that this device no longer knows whether it has shown it.
     #[error("the message has arrived too late")]
     TooLate,

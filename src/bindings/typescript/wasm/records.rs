@@ -94,7 +94,7 @@ unions! {
     Reason [is_final: is_final(), description: describe()] {
         Unavailable, Unconfirmed, Undecided, NoKeys, AccessKeyRefused, AwaitingOwnDevice, UnknownUser, NotListed,
         Rejected, AccountRejected, Blocked, UnknownSender, NoReceipt, Undecryptable, Damaged, NewerVersion,
-        OtherDevice, OtherInstallation, TooLate, Expired, Cancelled, LoggedOut, NotRegistered, NoDevices,
+        DeviceMismatch, InstallationMismatch, TooLate, Expired, Cancelled, LoggedOut, NotRegistered, NoDevices,
         ExpiryUnconfirmed
     }
     OncekeyError [is_retryable: is_retryable()] {

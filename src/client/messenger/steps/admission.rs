@@ -308,8 +308,8 @@ impl Step<'_> {
 
 fn unseal(device: &Device, bytes: &[u8]) -> std::result::Result<Arriving, Reason> {
     let unsealed = envelope::open(device.local(), bytes).map_err(|error| match error {
-        EnvelopeError::OtherDevice => Reason::OtherDevice,
-        EnvelopeError::OtherInstallation => Reason::OtherInstallation,
+        EnvelopeError::DeviceMismatch => Reason::DeviceMismatch,
+        EnvelopeError::InstallationMismatch => Reason::InstallationMismatch,
         EnvelopeError::Version { .. } => Reason::NewerVersion,
         _ => Reason::Damaged,
     })?;

@@ -22,7 +22,7 @@ async fn an_envelope_that_is_cut_changed_misdelivered_or_repeated_leaves_the_tru
     for damaged in [&[][..], &envelope[..1000], &changed] {
         assert_eq!(bob.receive(damaged).await.unwrap(), Received::Refused(Reason::Damaged));
     }
-    assert_eq!(carol.receive(&envelope).await.unwrap(), Received::Refused(Reason::OtherDevice));
+    assert_eq!(carol.receive(&envelope).await.unwrap(), Received::Refused(Reason::DeviceMismatch));
     assert_eq!(bob.receive(&envelope).await.unwrap(), Received::Decrypted);
     assert_eq!(world.post(&bob).await, 1);
     assert_eq!(bob.receive(&envelope).await.unwrap(), Received::Duplicate);

@@ -123,7 +123,7 @@ async fn a_device_registers_only_when_it_is_paired_and_replaces_an_earlier_insta
     world.post(&alice).await;
     let laptop = world.install("bob/2").await;
     assert!(matches!(laptop.sync().await, Err(Error::NotPaired)));
-    assert_eq!(world.collect(&laptop).await, [Received::Refused(Reason::OtherInstallation)]);
+    assert_eq!(world.collect(&laptop).await, [Received::Refused(Reason::InstallationMismatch)]);
 
     phone.add_device(&laptop.pairing_code().await.unwrap()).await.unwrap();
     world.settle(&[&alice, &phone]).await;
@@ -135,7 +135,7 @@ async fn a_device_registers_only_when_it_is_paired_and_replaces_an_earlier_insta
     );
     world.pass(60 * MINUTE);
     world.settle(&[&alice, &phone, &laptop]).await;
-    assert_eq!(read(&laptop).await, ["unreadable: OtherInstallation", "alice: to the new one"]);
+    assert_eq!(read(&laptop).await, ["unreadable: InstallationMismatch", "alice: to the new one"]);
     assert_eq!(read(&alice).await, ["bob has added device 2.", "bob: back"]);
     assert!(matches!(
         laptop.add_device(&world.install("bob/3").await.pairing_code().await.unwrap()).await,

@@ -75,11 +75,11 @@ fn the_wrong_recipient_is_told_from_damage() {
     let sealed = seal(&alice, &bob, b"hello").unwrap();
     for other in [address(b"bob", 2), address(b"carol", 1)] {
         let me = LocalDevice { address: &other, identity: &bob.identity };
-        assert_eq!(refusal(me, &sealed), Some(EnvelopeError::OtherDevice));
+        assert_eq!(refusal(me, &sealed), Some(EnvelopeError::DeviceMismatch));
     }
-    assert_eq!(refusal(alice.local(), &sealed), Some(EnvelopeError::OtherDevice));
+    assert_eq!(refusal(alice.local(), &sealed), Some(EnvelopeError::DeviceMismatch));
     let reinstalled = Party::new("bob", 3);
-    assert_eq!(refusal(reinstalled.local(), &sealed), Some(EnvelopeError::OtherInstallation));
+    assert_eq!(refusal(reinstalled.local(), &sealed), Some(EnvelopeError::InstallationMismatch));
 }
 
 #[test]
