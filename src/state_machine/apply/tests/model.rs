@@ -235,7 +235,7 @@ impl Model {
     /// The cluster restored from a backup: without one-time prekeys, idempotency records or callers' buckets.
     pub(super) fn restored(&self, epoch: Epoch) -> Self {
         let mut new = Self { epoch, answers: Vec::new(), ..self.clone() };
-        new.deficits.retain(|(_, payer), _| !matches!(payer, Payer::Named(_)));
+        new.deficits.retain(|(_, payer), _| !matches!(payer, Payer::Identified(_)));
         let skip =
             |last: u32| (last + RESTORE_REGISTRATIONS_SKIPPED).max((epoch.0 / 1000) as u32 - 1);
         for erased in new.erased.values_mut() {

@@ -175,7 +175,7 @@ impl Model {
 fn buckets(policy: &Policy, command: &Fetch) -> Vec<Bucket> {
     let of = |payer| (command.user.clone(), payer);
     let own = match &command.caller {
-        Caller::Identified(caller) => (of(Payer::Named(caller.clone())), policy.per_caller, 1),
+        Caller::Identified(caller) => (of(Payer::Identified(caller.clone())), policy.per_caller, 1),
         Caller::Anonymous(_) => (of(Payer::Anonymous), policy.per_target, 2),
     };
     let both = [own, (of(Payer::All), policy.per_target, 1)];
