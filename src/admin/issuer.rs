@@ -145,7 +145,8 @@ impl Issuer {
 
     /// A source of tokens for `subject`, for a client.
     pub fn source(self: &Arc<Self>, subject: &str) -> impl TokenSource + use<> {
-        let (issuer, subject) = (Arc::clone(self), subject.to_owned());
+        let issuer = Arc::clone(self);
+        let subject = subject.to_owned();
         move || {
             let token = issuer.token(&Claims::new(&subject));
             async move { token.parse().map(Arc::new) as Result<_, TokenError> }

@@ -236,7 +236,8 @@ impl From<Refusal> for Problem {
                     true => OneTimePreKeyStatus::Withheld,
                     false => OneTimePreKeyStatus::Exhausted,
                 };
-                let (device, kind) = (Some(device), Some(kind));
+                let device = Some(device);
+                let kind = Some(kind);
                 let extensions =
                     Extensions { device, kind, one_time_prekey_status: Some(status), ..none };
                 (Code::OneTimePreKeyRequired, extensions)

@@ -113,7 +113,8 @@ impl EventReader {
         let line = std::mem::take(&mut self.line);
         let line = String::from_utf8_lossy(line.strip_suffix(b"\r").unwrap_or(&line)).into_owned();
         if line.is_empty() {
-            let (name, data) = (std::mem::take(&mut self.name), std::mem::take(&mut self.data));
+            let name = std::mem::take(&mut self.name);
+            let data = std::mem::take(&mut self.data);
             return (!data.is_empty()).then_some(RawEvent { name, data });
         }
         let (field, value) = line.split_once(':').unwrap_or((&line, ""));
@@ -160,7 +161,9 @@ mod tests {
         ) {
             let parts = events.iter().map(|event| KEEP_ALIVE.to_owned() + &event.to_text());
             let text: String = parts.collect();
-            let (mut reader, mut read, mut rest) = (EventReader::default(), Vec::new(), text.as_bytes());
+            let mut reader = EventReader::default();
+            let mut read = Vec::new();
+            let mut rest = text.as_bytes();
             let mut cuts = cuts.into_iter().cycle();
             while !rest.is_empty() {
                 let (head, tail) = rest.split_at(cuts.next().unwrap().min(rest.len()));

@@ -147,7 +147,9 @@ pub(crate) async fn backup(arguments: &Backup) -> Result<()> {
     }
     let to = arguments.to.as_deref().context("--to PLACE is required")?;
     let key = arguments.key.open()?;
-    let (place, admin, now) = (Location::create(to)?, arguments.nodes.open()?, now());
+    let place = Location::create(to)?;
+    let admin = arguments.nodes.open()?;
+    let now = now();
     let location = place.folder(&folder(now));
     let is_alone = arguments.without_quorum;
     let manifest = backup::take(&admin, &location, &key, now, is_alone, progress()).await?;

@@ -80,7 +80,8 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
         "{} names no log: it must have the output of `oncekey config tlog`",
         policy.display()
     );
-    let (public, connections_max) = (cosigner.public().clone(), possible_connections()?);
+    let public = cosigner.public().clone();
+    let connections_max = possible_connections()?;
     let operator = operator.operator_key.as_ref().map(|key| key.0);
     let witness =
         Witness::start(cosigner, logs.logs(), operator, dir, *listen, ca.file.as_deref()).await?;

@@ -230,7 +230,9 @@ fn purposes() -> Vec<Purpose> {
 }
 
 fn hello_replies() -> Vec<HelloReply> {
-    let (node, incarnation, progress) = (NodeId(2), incarnation(), progress());
+    let node = NodeId(2);
+    let incarnation = incarnation();
+    let progress = progress();
     let protocol = Protocols::default().newest;
     vec![
         HelloReply::Welcome { protocol, node, incarnation, progress },

@@ -139,7 +139,8 @@ impl WriteRequest {
     /// Encodes the request for the leader: the method, the target, the name and the value of each header, and the
     /// body, each after its length in four big-endian bytes.
     pub(crate) fn encode(&self) -> Bytes {
-        let (target, names) = (self.head.uri.to_string(), HEADERS);
+        let target = self.head.uri.to_string();
+        let names = HEADERS;
         let mut parts = vec![self.head.method.as_str().as_bytes(), target.as_bytes()];
         for name in &names {
             for value in self.head.headers.get_all(name) {

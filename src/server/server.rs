@@ -167,7 +167,9 @@ impl Server {
             reload,
             _background: background,
         };
-        let (public, admin, peer) = (server.public_addr(), server.admin_addr(), server.peer_addr());
+        let public = server.public_addr();
+        let admin = server.admin_addr();
+        let peer = server.peer_addr();
         tracing::info!(%public, %admin, %peer, "serving");
         Ok(server)
     }

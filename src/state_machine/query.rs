@@ -300,7 +300,8 @@ fn user_view(state: &impl StateRead, user: &UserId) -> Result<Option<UserView>, 
             Some(list.ok_or_else(|| missing(Kind::DeviceList))?)
         }
     };
-    let (resets, access_key) = (account.resets, account.access_key_hash());
+    let resets = account.resets;
+    let access_key = account.access_key_hash();
     Ok(Some(UserView { user: user.clone(), devices, device_list, resets, access_key }))
 }
 
@@ -382,7 +383,8 @@ pub(crate) fn pool(
     let Some(cursor) = entry.pool(kind) else { return Ok(Vec::new()) };
     let mut keys = Vec::new();
     for number in cursor.chunks() {
-        let (user, registration) = (digest::user(user), entry.registration);
+        let user = digest::user(user);
+        let registration = entry.registration;
         let chunk = read(state, &PreKeyChunkKey { user, registration, kind, number })?;
         let chunk = chunk.ok_or_else(|| missing(Kind::PreKeyChunk))?;
         keys.extend(chunk.keys);

@@ -308,7 +308,8 @@ pub fn records_of(chunk: &[u8]) -> Result<Vec<Record>, ReadError> {
 /// Fails with [`ApplyFault`] when the state cannot be read.
 pub fn state_digest(state: &impl StateScan) -> Result<[u8; 32], ApplyFault> {
     let mut hash = Sha256::new();
-    let (mut records, mut bytes) = (Content::Snapshot.scan(kept(state)?), Vec::new());
+    let mut records = Content::Snapshot.scan(kept(state)?);
+    let mut bytes = Vec::new();
     while let Some((key, value)) = records.next(state)? {
         bytes.clear();
         append(&mut bytes, &key, &value);

@@ -82,7 +82,8 @@ pub fn end_of_round(
     let mut end = if ends.len() > users { ends[users.saturating_sub(1)] } else { range.end };
     let after_first = ends.first().copied().unwrap_or(end);
     for kind in Kind::ALL.into_iter().filter(|kind| kind.is_of_user()) {
-        let (mut records, mut sum) = (Scan::of([scan::keys(kind, HashRange { end, ..range })]), 0);
+        let mut records = Scan::of([scan::keys(kind, HashRange { end, ..range })]);
+        let mut sum = 0;
         while let Some((key, value)) = records.next(state)? {
             sum += key.len() + value.len();
             if let Some(hash) = scan::hash_in(&key).filter(|_| sum > bytes) {

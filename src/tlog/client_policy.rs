@@ -45,7 +45,8 @@ impl TlogPolicy {
         let log = &self.log.key;
         let checkpoint = &note.checkpoint;
         if checkpoint.origin != log.name() {
-            let (found, expected) = (checkpoint.origin.clone(), log.name().to_owned());
+            let found = checkpoint.origin.clone();
+            let expected = log.name().to_owned();
             return Err(ProofError::OtherLog { found, expected });
         }
         note.verify(log)?;

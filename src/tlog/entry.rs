@@ -101,7 +101,8 @@ impl Leaf {
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let (label, rest) = bytes.split_first_chunk()?;
         let (count, commitment) = rest.split_first_chunk()?;
-        let (count, commitment) = (u32::from_be_bytes(*count), commitment.try_into().ok()?);
+        let count = u32::from_be_bytes(*count);
+        let commitment = commitment.try_into().ok()?;
         Some(Self { label: *label, count, commitment })
     }
 

@@ -60,7 +60,8 @@ pub struct Place {
 impl Place {
     fn of(label: &Hash, depth: u8) -> Self {
         let mut prefix = [0; 32];
-        let (bytes, bits) = (usize::from(depth / 8), depth % 8);
+        let bytes = usize::from(depth / 8);
+        let bits = depth % 8;
         prefix[..bytes].copy_from_slice(&label[..bytes]);
         prefix[bytes] = label[bytes] & !(0xff >> bits);
         Self { depth, prefix }
@@ -136,7 +137,8 @@ pub struct Path {
 
 /// The path of a label in the map.
 pub fn path<B: Branches>(branches: &mut B, label: &Hash) -> Result<Path, B::Error> {
-    let (mut siblings, mut leaf) = (Vec::new(), None);
+    let mut siblings = Vec::new();
+    let mut leaf = None;
     for depth in 0..=u8::MAX {
         let branch = branches.branch(&Place::of(label, depth))?.unwrap_or_default();
         let side = bit(label, depth);
@@ -207,7 +209,8 @@ mod tests {
             asked in label(),
             place in any::<prop::sample::Index>(),
         ) {
-            let (mut map, mut leaves) = (Replay::default(), BTreeMap::new());
+            let mut map = Replay::default();
+            let mut leaves = BTreeMap::new();
             let mut map_root = [0; 32];
             for (label, commitment) in puts {
                 let Ok(entry) = put(&mut map, label, commitment);

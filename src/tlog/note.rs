@@ -224,8 +224,8 @@ impl Note {
     /// When the witness with this `key` has cosigned; none if it has not, or its signature is invalid.
     pub fn cosigned_at(&self, key: &VerifierKey) -> Option<UnixSeconds> {
         let (time, signature) = self.signature_of(key)?.split_first_chunk()?;
-        let (time, signature) =
-            (UnixSeconds(u64::from_be_bytes(*time)), Signature::from_slice(signature).ok()?);
+        let time = UnixSeconds(u64::from_be_bytes(*time));
+        let signature = Signature::from_slice(signature).ok()?;
         let text = cosigned_text(&self.checkpoint, time);
         let is_valid =
             key.kind == COSIGNATURE && key.key.verify_strict(text.as_bytes(), &signature).is_ok();
@@ -306,7 +306,8 @@ impl Cosigner {
     pub fn cosign(&self, checkpoint: &Checkpoint, time: UnixSeconds) -> String {
         let signature = self.key.sign(cosigned_text(checkpoint, time).as_bytes());
         let signature = [&time.0.to_be_bytes()[..], &signature.to_bytes()].concat();
-        let (name, id) = (self.public.name.clone(), self.public.id());
+        let name = self.public.name.clone();
+        let id = self.public.id();
         SignatureLine { name, id, signature }.to_string()
     }
 }

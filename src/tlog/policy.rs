@@ -148,7 +148,8 @@ impl FromStr for Policy {
 impl Policy {
     /// Reads a policy that may have only logs, as a witness needs it.
     pub fn of_logs(text: &str) -> Result<Self, PolicyError> {
-        let (mut logs, mut witnesses) = (Vec::new(), Vec::new());
+        let mut logs = Vec::new();
+        let mut witnesses = Vec::new();
         let mut names: BTreeMap<&str, Rule> = BTreeMap::new();
         let mut quorum = None;
         for (line, words) in text.lines().enumerate() {
@@ -250,7 +251,8 @@ mod tests {
             }
             policy.check_quorum(&note, NOW, Duration::from_secs(24 * 60 * 60)).is_ok()
         };
-        let (now, day) = (NOW.0, 24 * 60 * 60);
+        let now = NOW.0;
+        let day = 24 * 60 * 60;
         assert!(checked(&[(1, now), (3, now - day), (4, now + 60)]));
         assert!(!checked(&[(1, now), (2, now), (3, now)]));
         assert!(!checked(&[(1, now), (4, now)]));

@@ -120,7 +120,8 @@ impl Proof {
         let map_root = map_root.ok_or(ProofError::Wrong("path in the map"))?;
         let last = Leaf::from_bytes(&self.last.0);
         let entry = Entry { leaf: last.ok_or(ProofError::Wrong("last entry"))?, map_root };
-        let (root, size) = (checkpoint.root, checkpoint.size);
+        let root = checkpoint.root;
+        let size = checkpoint.size;
         if !tree::is_included(root, size, &entry.to_bytes(), index, &self.log_path.0) {
             return Err(ProofError::Wrong("path in the log"));
         }
@@ -176,18 +177,21 @@ mod tests {
         }
 
         fn proof(&mut self, name: &str, listed: Option<Listed>) -> Proof {
-            let (size, root) = (self.log.size(), self.log.root());
+            let size = self.log.size();
+            let root = self.log.root();
             let mut note = self.signer.sign(size, root);
             let cosignature = self.witness.cosign(&note.checkpoint, NOW);
             assert!(note.add_cosignature(&cosignature, self.witness.public()));
             let (output, vrf) = self.vrf.prove(name.as_bytes());
-            let (label, vrf) = (label_of(&output), vrf.into());
+            let label = label_of(&output);
+            let vrf = vrf.into();
             let Ok(proof) = Proof::of(&mut self.log, size - 1, note.to_string(), &label, vrf);
             Proof { listed, ..proof }
         }
 
         fn policy(&self) -> TlogPolicy {
-            let (vrf, log) = (self.vrf.public(), self.signer.public());
+            let vrf = self.vrf.public();
+            let log = self.signer.public();
             let witness = self.witness.public();
             let text = format!("# vrf {vrf}\nlog {log}\nwitness w {witness}\nquorum w\n");
             text.parse().unwrap()

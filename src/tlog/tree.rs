@@ -29,7 +29,8 @@ pub trait Subtrees {
 
 /// Appends an entry to a tree of `size` entries.
 pub fn append<S: Subtrees>(subtrees: &mut S, size: u64, entry: &[u8]) -> Result<(), S::Error> {
-    let (mut place, mut hash) = (Subtree { level: 0, index: size }, hash(0, &[entry]));
+    let mut place = Subtree { level: 0, index: size };
+    let mut hash = hash(0, &[entry]);
     subtrees.set_subtree(place, hash)?;
     while place.index % 2 == 1 {
         let left = subtrees.subtree(Subtree { index: place.index - 1, ..place })?;
@@ -142,7 +143,8 @@ mod tests {
 
     #[test]
     fn every_entry_and_every_earlier_tree_is_proven() {
-        let (mut tree, mut roots) = (Replay::default(), vec![EMPTY_ROOT]);
+        let mut tree = Replay::default();
+        let mut roots = vec![EMPTY_ROOT];
         let mut reference = ct_merkle::mem_backed_tree::MemoryBackedTree::<Sha256, _>::new();
         for size in 1..=40 {
             let Ok(()) = append(&mut tree, size - 1, &entry(size - 1));

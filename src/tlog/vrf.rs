@@ -110,7 +110,8 @@ impl PublicKey {
         let (challenge, response) = rest.split_first_chunk()?;
         let gamma = CompressedRistretto(*gamma).decompress()?;
         let response = Scalar::from_canonical_bytes(response.try_into().ok()?).into_option()?;
-        let (hashed, c) = (self.hash_to_group(input), scalar(*challenge));
+        let hashed = self.hash_to_group(input);
+        let c = scalar(*challenge);
         // Nothing here is secret.
         let commitments = [
             RistrettoPoint::vartime_double_scalar_mul_basepoint(&-c, &self.point, &response),

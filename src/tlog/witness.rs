@@ -37,7 +37,8 @@ impl FromStr for AddCheckpoint {
         if hashes.len() > PROOF_MAX {
             return Err(malformed());
         }
-        let (old, proof) = (size.ok_or_else(malformed)?, hashes.concat());
+        let old = size.ok_or_else(malformed)?;
+        let proof = hashes.concat();
         Ok(Self { old, proof, note: note.parse()? })
     }
 }

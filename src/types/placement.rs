@@ -138,7 +138,8 @@ impl ShardMap {
 
     /// The hashes of `shard`, which must be one of the map.
     pub fn range(self, shard: ShardId) -> HashRange {
-        let (id, count) = (u64::from(shard.0), u64::from(self.count));
+        let id = u64::from(shard.0);
+        let count = u64::from(self.count);
         let ids = count.next_power_of_two();
         let waits_for_split = id < ids / 2 && id + ids / 2 >= count;
         let width = HashRange::ALL.end / if waits_for_split { ids / 2 } else { ids };

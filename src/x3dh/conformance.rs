@@ -137,7 +137,8 @@ impl Native<'_> {
             .map_err(Failure::from)?
             .seal(self.payload)?;
         let received = ReceivedMessage::parse(&sealed.message, self.bob).map_err(Failure::from)?;
-        let (ct, kem) = (received.message().ct.clone(), received.message().kem.clone());
+        let ct = received.message().ct.clone();
+        let kem = received.message().kem.clone();
         let kem_ct = kem.as_ref().map(|(_, ct)| ct);
         let kem_b = self.kem_b.map(|(kem, _)| kem);
         let delivered = received
@@ -149,14 +150,16 @@ impl Native<'_> {
 
         let ek_a = EphemeralKey::generate(&mut FixedRng::new(self.ek_a));
         let context = initiator::context(&alice, &bundle, ek_a.public(), kem_ct, self.app_ad);
-        let (ctx, th) = (context.to_bytes(), context.transcript());
+        let ctx = context.to_bytes();
+        let th = context.transcript();
         let kem_secret = kem_b.zip(kem_ct).map(|(kem, ct)| kem.decapsulate(ct));
         let ikm = initiator::agree(&alice, &ek_a, &bundle, kem_secret.as_ref())
             .map_err(|_| Failure::Malformed)?;
         let shared = SharedKey::derive(ikm, &th);
         let sk = *shared.as_bytes();
         let (key, session) = shared.expand(th);
-        let (rk, ck0) = (*session.root().as_bytes(), *session.chain().as_bytes());
+        let rk = *session.root().as_bytes();
+        let ck0 = *session.chain().as_bytes();
         let has_same_keys = |other: &SessionKeys| {
             (other.root().as_bytes(), other.chain().as_bytes(), other.transcript())
                 == (&rk, &ck0, &th)
@@ -185,7 +188,8 @@ impl Native<'_> {
     fn bundle(&self) -> Bundle {
         // Ed25519 signatures are deterministic.
         let rng = &mut FixedRng::new([0; 32]);
-        let (created, expires) = (UnixSeconds(0), UnixSeconds(u64::MAX));
+        let created = UnixSeconds(0);
+        let expires = UnixSeconds(u64::MAX);
         Bundle {
             owner: self.bob.clone(),
             identity: *self.ik_b.public(),

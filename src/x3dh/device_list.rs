@@ -296,7 +296,8 @@ impl VerifiedDeviceList {
     ///
     /// Fails with a [`SuccessionError`]. Always show it to the user.
     pub fn check_successor_of(&self, pinned: &Self) -> Result<(), SuccessionError> {
-        let (old, new) = (&pinned.0, &self.0);
+        let old = &pinned.0;
+        let new = &self.0;
         if old.user() != new.user() {
             return Err(SuccessionError::User);
         }

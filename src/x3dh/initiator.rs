@@ -152,7 +152,8 @@ pub(crate) fn agree(
     bundle: &Bundle,
     kem_secret: Option<&KemSecret>,
 ) -> Result<Ikm, NonContributory> {
-    let (ik_b, spk_b) = (&bundle.identity, &bundle.signed_prekey.key);
+    let ik_b = &bundle.identity;
+    let spk_b = &bundle.signed_prekey.key;
     let opk_b = bundle.one_time_prekey.as_ref().map(|opk| &opk.key);
     Ok(Ikm::of_initiator(local.identity, ek_a, ik_b, spk_b, opk_b)?.with_kem(kem_secret))
 }

@@ -90,7 +90,8 @@ impl PairingData {
         if version != VERSION {
             return Err(PairingDataError::Version { version });
         }
-        let (user, device) = (reader.lp()?, DeviceId(reader.u32()?));
+        let user = reader.lp()?;
+        let device = DeviceId(reader.u32()?);
         let owner = Address::from_bytes(user, device)?;
         let kind = IdentityKind::from_tag(reader.u8()?)?;
         let identity = IdentityPublic::from_parts(kind, reader.lp()?)?;

@@ -144,7 +144,9 @@ impl SignedPreKeyPair {
         expires: UnixSeconds,
         rng: &mut R,
     ) -> SignedPreKey {
-        let (id, min_suite, key) = (self.id(), self.min_suite(), *self.public());
+        let id = self.id();
+        let min_suite = self.min_suite();
+        let key = *self.public();
         let times = (created, expires);
         let message = spk_message(identity.public(), owner, id, times, min_suite, &key);
         let signature = identity.sign(&message, rng);
@@ -160,7 +162,8 @@ impl OneTimePreKeyPair {
         owner: &Address,
         rng: &mut R,
     ) -> OneTimePreKey {
-        let (id, key) = (self.id(), *self.public());
+        let id = self.id();
+        let key = *self.public();
         let message = prekey_message(LABEL_OPK, identity.public(), owner, id.0, key.as_bytes());
         OneTimePreKey { id, key, signature: identity.sign(&message, rng).into() }
     }
@@ -174,7 +177,9 @@ impl KemPreKeyPair {
         owner: &Address,
         rng: &mut R,
     ) -> KemPreKey {
-        let (id, kind, key) = (self.id(), self.kind(), self.public().clone());
+        let id = self.id();
+        let kind = self.kind();
+        let key = self.public().clone();
         let label = kem_label(kind);
         let message = prekey_message(label, identity.public(), owner, id.0, &key.to_bytes());
         KemPreKey { id, kind, key, signature: identity.sign(&message, rng).into() }

@@ -135,7 +135,8 @@ impl ReceivedMessage {
             app_ad,
         };
         let th = context.transcript();
-        let (ik_a, ek_a) = (&message.identity, &message.ephemeral);
+        let ik_a = &message.identity;
+        let ek_a = &message.ephemeral;
         let kem_secret = kem.map(|(kem, ct)| kem.decapsulate(ct));
         let ikm =
             Ikm::of_responder(local.identity, spk, opk, ik_a, ek_a)?.with_kem(kem_secret.as_ref());
@@ -297,7 +298,8 @@ mod tests {
         let rng = &mut StdRng::seed_from_u64(1);
         let [alice, bob] = [b"alice".as_slice(), b"bob"]
             .map(|user| Address::from_bytes(user, DeviceId(1)).unwrap());
-        let (ik_a, ik_b) = (IdentityKeyPair::generate(rng), IdentityKeyPair::from_seed(&[1; 32]));
+        let ik_a = IdentityKeyPair::generate(rng);
+        let ik_b = IdentityKeyPair::from_seed(&[1; 32]);
         let spk_b = SignedPreKeyPair::from_secret(SignedPreKeyId(2), Suite::X3dh, &[2; 32]);
         let opk_b = OneTimePreKeyPair::from_secret(OneTimePreKeyId(3), &[3; 32]);
         let kem_b = KemPreKeyPair::from_seed(KemPreKeyId(4), KemPreKeyKind::OneTime, &[4; 64]);
@@ -324,7 +326,8 @@ mod tests {
 
     impl Handshake {
         fn open(&self) -> Result<Opened, OpenError> {
-            let (message, kind) = (&self.message, KemPreKeyKind::OneTime);
+            let message = &self.message;
+            let kind = KemPreKeyKind::OneTime;
             let ik_b = IdentityKeyPair::from_seed(&self.ik_b);
             let spk_b = SignedPreKeyPair::from_secret(message.spk_id, Suite::X3dh, &self.spk_b);
             let opk_b = message.opk_id.map(|id| OneTimePreKeyPair::from_secret(id, &self.opk_b));

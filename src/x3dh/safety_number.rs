@@ -141,13 +141,15 @@ mod tests {
     const BOB: &str = "05f781b6fb32fed9ba1cf2de978d4d5da28dc34046ae814402b5c0dbd96fda907b";
 
     fn number(own: (&str, &str), other: (&str, &str)) -> SafetyNumber {
-        let (own_key, other_key) = (hex::decode(own.0).unwrap(), hex::decode(other.0).unwrap());
+        let own_key = hex::decode(own.0).unwrap();
+        let other_key = hex::decode(other.0).unwrap();
         let own = (own_key.as_slice(), own.1.as_bytes());
         SafetyNumber::of_typed_keys(own, (other_key.as_slice(), other.1.as_bytes()))
     }
 
     fn alice_and_bob() -> (SafetyNumber, SafetyNumber) {
-        let (alice, bob) = ((ALICE, "+14152222222"), (BOB, "+14153333333"));
+        let alice = (ALICE, "+14152222222");
+        let bob = (BOB, "+14153333333");
         (number(alice, bob), number(bob, alice))
     }
 

@@ -121,7 +121,8 @@ impl Manifest {
     }
 
     fn computed(&self) -> Result<[u8; 32], serde_json::Error> {
-        let (checksum, signature) = (ByteString::default(), ByteString::default());
+        let checksum = ByteString::default();
+        let signature = ByteString::default();
         let without = Self { checksum, signature, ..self.clone() };
         Ok(Sha256::digest(serde_json::to_vec(&without)?).into())
     }

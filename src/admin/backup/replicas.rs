@@ -49,7 +49,8 @@ impl<Node> Replicas<Node> {
 
     /// The hashes that no replica has.
     pub(crate) fn gaps(&self) -> Vec<HashRange> {
-        let (mut gaps, mut end) = (Vec::new(), HashRange::ALL.end);
+        let mut gaps = Vec::new();
+        let mut end = HashRange::ALL.end;
         while end > 0 {
             end = if let Some((_, hashes)) = self.newest(end) {
                 hashes.start
@@ -82,12 +83,13 @@ mod tests {
             let count = rng.random_range(0..6);
             let replica = |node| {
                 let from = rng.random_range(0..8);
-                let (to, recency) =
-                    (rng.random_range(from + 1..=8), [rng.random_range(0..3), node]);
+                let to = rng.random_range(from + 1..=8);
+                let recency = [rng.random_range(0..3), node];
                 (node, Replica { from: from * STEP, to: to * STEP, recency })
             };
             let replicas = Replicas((0..count).map(replica).collect());
-            let (gaps, mut reading) = (replicas.gaps(), None::<(usize, HashRange)>);
+            let gaps = replicas.gaps();
+            let mut reading = None::<(usize, HashRange)>;
             for hash in (0..8).rev().map(|step| step * STEP) {
                 reading = reading
                     .filter(|(_, it)| it.start <= hash)

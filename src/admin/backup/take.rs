@@ -88,7 +88,9 @@ async fn write(
     if let Some(gaps) = replicas.as_ref().map(Replicas::gaps).filter(|gaps| !gaps.is_empty()) {
         return Err(TakeError::NoReplicas(gaps));
     }
-    let (mut files, mut totals, mut to) = (Vec::new(), BackupTotals::default(), HashRange::ALL.end);
+    let mut files = Vec::new();
+    let mut totals = BackupTotals::default();
+    let mut to = HashRange::ALL.end;
     while to > 0 {
         let file = take_file(admin, replicas.as_mut(), to, location).await?;
         to = file.hashes.start;

@@ -158,7 +158,8 @@ mod tests {
     #[ignore = "writes a backup of many users for cluster/sizing.sh"]
     async fn many_users() {
         let [place, users] = ["PLACE", "USERS"].map(|name| std::env::var(name).unwrap());
-        let (has_kem, mut rng) = (std::env::var_os("X3DH").is_none(), StdRng::seed_from_u64(1));
+        let has_kem = std::env::var_os("X3DH").is_none();
+        let mut rng = StdRng::seed_from_u64(1);
         let edit = |register: &mut Register| randomize(register, has_kem, &mut rng);
         let state = state(users.parse().unwrap(), edit);
         write(&Location::create(&place).unwrap(), &state, &[HashRange::ALL]).await;
@@ -181,7 +182,8 @@ mod tests {
     #[tokio::test]
     async fn a_file_that_is_missing_changed_or_of_another_backup_is_detected() {
         let name = |file: &str| Path::from(format!("a/backup/{file}"));
-        let (first, second) = (name(FIRST), name(SECOND));
+        let first = name(FIRST);
+        let second = name(SECOND);
         let store = Arc::<InMemory>::default();
 
         let location = back_up(&store, 20).await;

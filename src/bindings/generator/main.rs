@@ -30,7 +30,8 @@ fn main() -> Result<()> {
         config_override: Some(concat!(env!("CARGO_MANIFEST_DIR"), "/uniffi.toml").into()),
         ..GenerateOptions::default()
     })?;
-    let (items, folder) = (extract_from_library(library.as_ref())?, Path::new(folder));
+    let items = extract_from_library(library.as_ref())?;
+    let folder = Path::new(folder);
     Code::edit(&folder.join("oncekey.py"), |code| python::adapt(code, &items))?;
     Code::edit(&folder.join("oncekey/oncekey.kt"), kotlin::adapt)?;
     Code::edit(&folder.join("Oncekey.swift"), swift::adapt)

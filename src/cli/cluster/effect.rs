@@ -83,7 +83,9 @@ impl Effect<'_> {
             Some(splitting) => splitting.shards_wanted.into(),
             None => cluster.placement.len(),
         };
-        let (count, before, now) = (usize::from(count), wanted(before), wanted(now));
+        let count = usize::from(count);
+        let before = wanted(before);
+        let now = wanted(now);
         (before == count && (1..count).contains(&now)).then(|| {
             format!("a later request has asked for {} instead of {count}", plural(now, "shard"))
         })
@@ -141,7 +143,8 @@ fn unconnected(cluster: &Cluster, node: NodeId) -> Vec<String> {
 
 /// Why the cluster is not at rest with at least `count` shards, if it is not.
 fn unsplit(cluster: &Cluster, count: u16) -> Option<String> {
-    let (node, has) = (cluster.node, cluster.placement.len());
+    let node = cluster.node;
+    let has = cluster.placement.len();
     let not_applied = || {
         let why = "has not applied the change yet, or a later request has replaced it";
         format!("node {node} {why}{}", lost(cluster))
@@ -171,10 +174,12 @@ fn unserved(cluster: &Cluster, placed: &Placement) -> Option<String> {
 /// The replicas that move, or that are about to.
 fn moves(cluster: &Cluster) -> Vec<String> {
     let line = |placed: &Placement| {
-        let (voters, learners) = (placed.target.as_deref()?, placed.target_learners.as_deref()?);
-        let (shard, from) = (placed.shard, replicas(&placed.replicas, &placed.learners));
-        let (to, why) =
-            (replicas(voters, learners), among(cluster, &[&placed.replicas, voters].concat()));
+        let voters = placed.target.as_deref()?;
+        let learners = placed.target_learners.as_deref()?;
+        let shard = placed.shard;
+        let from = replicas(&placed.replicas, &placed.learners);
+        let to = replicas(voters, learners);
+        let why = among(cluster, &[&placed.replicas, voters].concat());
         Some(format!("shard {shard} moves from the nodes {from} to {to}{why}"))
     };
     let lines: Vec<_> = cluster.placement.iter().filter_map(line).collect();

@@ -279,12 +279,14 @@ async fn carry_out(
             (format!("node {new} has replaced node {old}"), after)
         }
         Change::Pause { node } => {
-            let (request, effect) = (Pause { node, paused: true }, Effect::Paused(node));
+            let request = Pause { node, paused: true };
+            let effect = Effect::Paused(node);
             let after = operator.change(path::CLUSTER_PAUSE, &request, effect).await?;
             (format!("node {node} is paused and leads nothing"), after)
         }
         Change::Resume { node } => {
-            let (request, effect) = (Pause { node, paused: false }, Effect::Resumed(node));
+            let request = Pause { node, paused: false };
+            let effect = Effect::Resumed(node);
             let after = operator.change(path::CLUSTER_PAUSE, &request, effect).await?;
             (format!("node {node} may lead shards again"), after)
         }
@@ -293,7 +295,8 @@ async fn carry_out(
             if let Some(why) = &before.not_a_member {
                 bail!("{why}");
             }
-            let (request, effect) = (Regions { voting: voting.clone() }, Effect::Placed(&voting));
+            let request = Regions { voting: voting.clone() };
+            let effect = Effect::Placed(&voting);
             let after = operator.change(path::CLUSTER_REGIONS, &request, effect).await?;
             let done = match voting.first() {
                 Some(first) => {
@@ -476,7 +479,9 @@ impl Operator {
         unconfirmed: &RefCell<Option<String>>,
         missing: &RefCell<String>,
     ) -> Result<Cluster> {
-        let (mut shown, mut shown_at, mut last) = (String::new(), Instant::now(), None);
+        let mut shown = String::new();
+        let mut shown_at = Instant::now();
+        let mut last = None;
         loop {
             // It is read first, so that only a status from after the confirmation ends the wait.
             let mut reasons = Vec::from_iter(unconfirmed.borrow().clone());

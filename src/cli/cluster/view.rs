@@ -137,7 +137,8 @@ pub(super) fn joining(cluster: &Cluster) -> impl Iterator<Item = String> {
 }
 
 pub(super) fn after_split(before: &Cluster, after: &Cluster) -> String {
-    let (has, fit) = (after.placement.len(), usize::from(after.shards_that_fit));
+    let has = after.placement.len();
+    let fit = usize::from(after.shards_that_fit);
     let shards = if has == 1 { "1 shard".to_owned() } else { format!("{has} shards") };
     if has < fit {
         format!(

@@ -81,7 +81,8 @@ impl<'a> Home<'a> {
         self.check_empty()?;
         let settings = Settings::new(&new.settings)?;
         let address = Address::new(&new.user, DeviceId(new.device));
-        let (nodes, config) = (self.nodes(&settings, &address.to_string())?, settings.config()?);
+        let nodes = self.nodes(&settings, &address.to_string())?;
+        let config = settings.config()?;
         let opened =
             Messenger::open(self.folder, self.passphrase.to_lock()?, nodes, address, config);
         self.finish(opened.await.with_context(|| self.name())?, settings)
@@ -95,8 +96,10 @@ impl<'a> Home<'a> {
         self.check_empty()?;
         let settings = Settings::new(settings)?;
         // The address is in the backup. Restoring asks no server, so any caller will do.
-        let (nodes, config) = (self.nodes(&settings, "restore")?, settings.config()?);
-        let (backup, unlock) = ((backup, Source::backup().to_open()?), self.passphrase.to_lock()?);
+        let nodes = self.nodes(&settings, "restore")?;
+        let config = settings.config()?;
+        let backup = (backup, Source::backup().to_open()?);
+        let unlock = self.passphrase.to_lock()?;
         let restored = Messenger::restore(self.folder, unlock, nodes, backup, config).await;
         self.finish(restored.context("the backup cannot be restored")?, settings)
     }

@@ -123,7 +123,8 @@ fn describe(UnsentRecipient { user, device, reason }: &UnsentRecipient) -> Value
 
 pub(super) async fn sessions(chat: &Messenger, output: Output) -> Result<()> {
     let rows = chat.sessions().await?.into_iter().map(|it| {
-        let (id, peer) = (hex(&it.id[..8]), it.peer.to_string());
+        let id = hex(&it.id[..8]);
+        let peer = it.peer.to_string();
         let state = match (it.is_current, it.is_answered) {
             (true, true) => "in use",
             (true, false) => "not answered yet",

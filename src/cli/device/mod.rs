@@ -49,7 +49,8 @@ async fn perform(home: &Home<'_>, arguments: &Arguments) -> Result<()> {
         Command::Plan(plan) => return plan::run(plan, output),
         Command::Act(action) => action,
     };
-    let (chat, mailbox) = (home.open().await?, Mailbox(&arguments.mailbox));
+    let chat = home.open().await?;
+    let mailbox = Mailbox(&arguments.mailbox);
     // What has arrived comes first: it may need old prekeys, or say that a device is removed.
     busy("reading the mailbox", mailbox.collect(&chat)).await?;
     let done = act(home, &chat, &mailbox, action, output).await;

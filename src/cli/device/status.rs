@@ -28,7 +28,8 @@ pub(super) async fn run(home: &Home<'_>, output: Output) -> Result<()> {
         }
         report => report?,
     };
-    let (server, kem) = (&report.server, report.kem_pool.map_or(0, |pool| pool.count));
+    let server = &report.server;
+    let kem = report.kem_pool.map_or(0, |pool| pool.count);
     let age_s = server.signed_prekey_age_ms / 1000;
     let mut lines = vec![
         format!(

@@ -17,7 +17,8 @@ use x25519_dalek::{PublicKey, StaticSecret};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let (alice, bob) = (published("alice").await?, published("bob").await?);
+    let alice = published("alice").await?;
+    let bob = published("bob").await?;
 
     for device in alice.fetch(bob.user(), &FetchOptions::default()).await?.bundles {
         let outgoing = alice.initiate(device.bundle?, b"hello, bob", b"")?;

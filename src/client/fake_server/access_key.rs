@@ -26,7 +26,8 @@ impl FakeServer {
 
 impl Inner {
     pub(super) fn put_access_key(&mut self, owner: Owner, call: &Call) -> Body {
-        let (registration, (user, device)) = (self.status(&owner)?.registration, owner);
+        let registration = self.status(&owner)?.registration;
+        let (user, device) = owner;
         let device::PutAccessKey { version, hash, .. } = parse(call);
         let put =
             PutAccessKey { user, device, registration, key: HashedAccessKey { version, hash } };

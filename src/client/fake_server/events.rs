@@ -31,7 +31,8 @@ impl Subscribe for FakeServer {
     async fn subscribe(&self, _: &Call) -> Result<FakeEvents, CallError> {
         let streams = &mut self.0.lock().streams;
         if streams.none {
-            let (failure, attempts) = (AttemptFailure::Status(404), Attempts::default());
+            let failure = AttemptFailure::Status(404);
+            let attempts = Attempts::default();
             return Err(CallError::Refused { failure, attempts });
         }
         let (sender, receiver) = unbounded_channel();

@@ -169,7 +169,8 @@ impl FakeServer {
 
     /// Another copy of the device writes, this many numbers ahead. Then senders take all one-time prekeys.
     pub(crate) fn move_on(&self, user: &str, device: u32, ahead: u32) {
-        let (mut inner, owner) = (self.0.lock(), owner(user, device));
+        let mut inner = self.0.lock();
+        let owner = owner(user, device);
         let Ok(DeviceStatus { seq, epoch, pool, .. }) = inner.status(&owner) else { return };
         let signed_prekey = SignedPreKey::sample(pool.signed_prekey.unwrap().0 + ahead);
         let highest = pool.highest_accepted.map_or(0, |id| id.0) + ahead;
@@ -248,7 +249,8 @@ impl FakeServer {
 
     /// Removes a device, as it does itself.
     pub(crate) fn remove(&self, user: &str, device: u32) {
-        let (mut inner, owner) = (self.0.lock(), owner(user, device));
+        let mut inner = self.0.lock();
+        let owner = owner(user, device);
         let shown = inner.user(&owner.0).unwrap().devices.into_iter();
         let signer = shown
             .map(|it| command::Signer { device: it.device, key: it.authentication_key })
@@ -260,7 +262,8 @@ impl FakeServer {
 
     /// Removes a user, as an operator does.
     pub(crate) fn forget(&self, user: &str) {
-        let (mut inner, user) = (self.0.lock(), user_id(user));
+        let mut inner = self.0.lock();
+        let user = user_id(user);
         for Device { device, .. } in inner.user(&user).unwrap().devices {
             inner
                 .remove((user.clone(), device), None, None, command::Credentials::OPERATOR)
@@ -422,7 +425,8 @@ impl Inner {
     }
 
     fn put_device_list(&mut self, user: UserId, call: &Call) -> Body {
-        let (list, by) = (linked(parse(call)), self.credentials(call));
+        let list = linked(parse(call));
+        let by = self.credentials(call);
         self.write(Command::PutDeviceList(PutDeviceList { user, list, by }))
     }
 
@@ -460,7 +464,8 @@ impl Inner {
         let is_stored = !(self.reissue && matches!(command, Command::Fetch(_)));
         let unlimited = BucketPolicy { capacity: 0, refill_ms: 0 };
         let policy = Policy { per_caller: unlimited, per_target: unlimited, ..Policy::default() };
-        let (time, commands) = (self.now(), vec![command]);
+        let time = self.now();
+        let commands = vec![command];
         let batch = Batch { time, wall: time, policy, version: Default::default(), commands };
         let mut applied =
             oncekey_state_machine::apply(&self.state, LogIndex(self.index), &batch).unwrap();

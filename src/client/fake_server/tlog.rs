@@ -50,7 +50,8 @@ impl Inner {
         let key = self.log.secret.vrf();
         let lists = lists.into_iter();
         let lists = lists.map(|(user, list)| TlogList::new(&key, victim.unwrap_or(&user), list));
-        let (vrf_key, lists) = (*key.public().as_bytes(), lists.collect());
+        let vrf_key = *key.public().as_bytes();
+        let lists = lists.collect();
         let sequence = TlogStep::Sequence { vrf_key, step: head.step, lists };
         if self.commit(Command::Tlog(sequence)).is_ok() {
             self.commit(Command::Tlog(TlogStep::Dequeue { end: numbers.end })).unwrap();
@@ -70,7 +71,8 @@ impl Inner {
         let mut note = signer.sign(head.size, head.root);
         let cosignature = witness.cosign(&note.checkpoint, self.now().to_seconds());
         assert!(note.add_cosignature(&cosignature, witness.public()));
-        let (size, checkpoint) = (head.size, note.to_string());
+        let size = head.size;
+        let checkpoint = note.to_string();
         self.commit(Command::Tlog(TlogStep::Publish { size, checkpoint })).unwrap();
     }
 

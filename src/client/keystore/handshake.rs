@@ -139,7 +139,8 @@ fn signed_prekey(
         return Ok(Err(MissingPreKey::Expired { replaced }));
     };
     let secrets = db.sealer.open_array::<96>(Record::SignedPreKey(id), sealed)?;
-    let (mut secret, mut seed) = (Zeroizing::new([0; 32]), Zeroizing::new([0; 64]));
+    let mut secret = Zeroizing::new([0; 32]);
+    let mut seed = Zeroizing::new([0; 64]);
     secret.copy_from_slice(&secrets[..32]);
     seed.copy_from_slice(&secrets[32..]);
     Ok(Ok(HeldSignedPreKey {
@@ -213,8 +214,10 @@ pub(super) fn accept(
     commit: &Commit,
     now: TimestampMs,
 ) -> Result<SessionId, KeyStoreError> {
-    let (sender, identity) = (commit.sender().clone(), *commit.sender_identity());
-    let (id, opk) = (SessionId::of(commit.session()), commit.one_time_prekey_id());
+    let sender = commit.sender().clone();
+    let identity = *commit.sender_identity();
+    let id = SessionId::of(commit.session());
+    let opk = commit.one_time_prekey_id();
     let is_new = db.execute(
         "INSERT OR IGNORE INTO handshake (dedup, spk, session)
          SELECT ?1, id, ?3 FROM signed_prekey WHERE id = ?2 AND sealed IS NOT NULL",

@@ -183,7 +183,9 @@ mod tests {
         let sealer = Sealer::generate();
         let address =
             |user: &str, device| Address::new(&UserId::new(user).unwrap(), DeviceId(device));
-        let (one, two, bob) = (address("alice", 1), address("alice", 2), address("bob", 1));
+        let one = address("alice", 1);
+        let two = address("alice", 2);
+        let bob = address("bob", 1);
         let records = [
             Record::Identity(&one),
             Record::Authentication(&one),

@@ -189,7 +189,8 @@ impl Device {
         let signed = pairs.iter().map(|pair| pair.sign(&self.identity, &self.address, at.rng));
         let one_time_prekeys = signed.map(|prekey| wire::one_time_prekey(&prekey)).collect();
         let (spk, signed_prekey) = self.signed_prekey(state, &mut at)?;
-        let (identity, authentication) = (&self.identity, self.authentication.public());
+        let identity = &self.identity;
+        let authentication = self.authentication.public();
         let signature = identity.sign_authentication_key(&self.address, authentication, at.rng);
         let body = serde_json::to_vec(&Register {
             seq,

@@ -124,7 +124,8 @@ impl PoolPlan {
             target: count(watermark + batch),
             covers_s,
         };
-        let (demand, deviations) = (*demand, deviations(expected));
+        let demand = *demand;
+        let deviations = deviations(expected);
         PoolPlanSteps { demand, expected, deviations, wanted, between_uploads, plan }
     }
 
@@ -146,9 +147,12 @@ impl fmt::Display for PoolPlanSteps {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { demand, expected: m, deviations, wanted, between_uploads, plan } = self;
         let Demand { arrivals_per_day: rate, offline, upload_every } = demand;
-        let (offline, upload_every) = (Days(offline.as_secs()), Days(upload_every.as_secs()));
+        let offline = Days(offline.as_secs());
+        let upload_every = Days(upload_every.as_secs());
         let PoolPlan { watermark, batch, target, covers_s } = plan;
-        let (least, per_upload, pool) = (BATCH_MIN, limits::UPLOAD_MAX, limits::POOL_MAX);
+        let least = BATCH_MIN;
+        let per_upload = limits::UPLOAD_MAX;
+        let pool = limits::POOL_MAX;
         writeln!(f, "λ = {} a day for a one-time prekey", plural(rate, "fetch"))?;
         writeln!(f, "T = {offline} away at most")?;
         writeln!(f, "U = {upload_every} between two uploads")?;

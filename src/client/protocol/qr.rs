@@ -57,7 +57,8 @@ mod tests {
     #[test]
     fn a_code_is_dark_on_light_whatever_the_terminal() {
         let rng = &mut StdRng::seed_from_u64(1);
-        let (alice, bob) = (AccountKeyPair::generate(rng), AccountKeyPair::generate(rng));
+        let alice = AccountKeyPair::generate(rng);
+        let bob = AccountKeyPair::generate(rng);
         let number = SafetyNumber::new((alice.public(), b"alice"), (bob.public(), b"bob"));
         // Rows 4 to 7: the quiet zone, and the upper half of a finder pattern.
         for (background, zone, rows) in [

@@ -165,7 +165,8 @@ impl Resync {
             };
             from.saturating_add(jump.unwrap_or_default())
         };
-        let (spk, opk) = (state.highest_signed_prekey.0, state.highest_one_time_prekey.0);
+        let spk = state.highest_signed_prekey.0;
+        let opk = state.highest_one_time_prekey.0;
         Self {
             seq: self.seq.map(|seq| Seq(seq.0.min(most(state.seq.0)))),
             signed_prekey: self.signed_prekey.map(|id| SignedPreKeyId(id.0.min(most_id(spk)))),

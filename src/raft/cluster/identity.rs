@@ -233,7 +233,8 @@ impl Identity {
     }
 
     fn of(disk: Arc<dyn Disk>, record: IdentityFile) -> Self {
-        let (run, secret) = (rand::random(), record.secret.clone());
+        let run = rand::random();
+        let secret = record.secret.clone();
         Self {
             node: record.node,
             cluster: record.cluster.clone(),

@@ -292,7 +292,8 @@ mod tests {
     /// The membership in its first revision.
     fn state(nodes: &[u64]) -> ClusterState {
         let node = |id: &u64| {
-            let (member_state, incarnation) = (MemberState::Active, Incarnation(*id));
+            let member_state = MemberState::Active;
+            let incarnation = Incarnation(*id);
             (
                 NodeId(*id),
                 MemberRecord {

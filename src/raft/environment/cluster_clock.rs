@@ -40,7 +40,8 @@ impl ClusterClock {
 
     /// This node's clock, or the time of the others if it is wrong.
     pub(crate) fn now(&self) -> TimestampMs {
-        let (own, median) = (self.own.now(), self.median());
+        let own = self.own.now();
+        let median = self.median();
         if is_near(own, median) { own } else { median }
     }
 
@@ -65,7 +66,8 @@ impl ClusterClock {
             self.readings.lock().values().map(|reading| reading.now()).collect();
         times.push(own);
         times.sort_unstable();
-        let (low, high) = (times[(times.len() - 1) / 2], times[times.len() / 2]);
+        let low = times[(times.len() - 1) / 2];
+        let high = times[times.len() / 2];
         own.clamp(low, high)
     }
 
@@ -73,7 +75,8 @@ impl ClusterClock {
     /// `others`.
     pub(crate) fn check(&self, was_wrong: &mut bool, others: impl Fn(NodeId) -> bool) {
         self.readings.lock().retain(|node, _| others(*node));
-        let (own, median) = (self.own.now(), self.median());
+        let own = self.own.now();
+        let median = self.median();
         let is_wrong = !is_near(own, median);
         if is_wrong && !*was_wrong {
             let ahead_s = own.to_seconds().0.wrapping_sub(median.to_seconds().0).cast_signed();

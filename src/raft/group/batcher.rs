@@ -186,8 +186,10 @@ impl InFlight {
 
     /// Proposes `gathered`.
     fn propose(&mut self, proposer: &Arc<Proposer>, gathered: Gathered<BatchResult>) {
-        let (commands, upload_bytes) = (gathered.commands.count(), gathered.upload_bytes);
-        let (proposer, awaited_bytes) = (Arc::clone(proposer), self.upload_bytes + upload_bytes);
+        let commands = gathered.commands.count();
+        let upload_bytes = gathered.upload_bytes;
+        let proposer = Arc::clone(proposer);
+        let awaited_bytes = self.upload_bytes + upload_bytes;
         let mut proposing = Box::pin(async move {
             let began = Instant::now();
             proposer.propose(gathered).await;
@@ -228,7 +230,8 @@ impl Proposer {
             while in_flight.entries.len() >= in_flight_max {
                 in_flight.next().await;
             }
-            let (mut gathered, upload_room) = (Gathered::default(), in_flight.room());
+            let mut gathered = Gathered::default();
+            let upload_room = in_flight.room();
             queue.gather(&mut gathered, upload_room);
             if gathered.replies.is_empty() {
                 tokio::select! {
@@ -267,7 +270,8 @@ impl Proposer {
 
     async fn propose(&self, gathered: Gathered<BatchResult>) {
         let Gathered { commands, replies, traces, .. } = gathered;
-        let (time, wall) = (self.log_clock.now(), self.clock.now());
+        let time = self.log_clock.now();
+        let wall = self.clock.now();
         let version = self.cluster.borrow().version.active;
         let (batch, bytes) = commands.encode(time, wall, self.policy, version);
         let batch = Arc::new(batch);

@@ -179,7 +179,8 @@ async fn run(
             tokio::task::yield_now().await;
         }
         let Some(mut first) = carried.take() else { return };
-        let (leader, mut commands) = (first.leader, mem::take(&mut first.command));
+        let leader = first.leader;
+        let mut commands = mem::take(&mut first.command);
         let mut queued = vec![first];
         while queued.len() < COMMANDS_MAX {
             let Ok(mut next) = waiting.try_recv() else { break };

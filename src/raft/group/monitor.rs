@@ -46,7 +46,8 @@ pub(crate) async fn run(
     liveness: Arc<Liveness>,
     is_on_standby: impl Fn() -> bool,
 ) {
-    let (mut groups, mut monitors) = (Vec::new(), Vec::new());
+    let mut groups = Vec::new();
+    let mut monitors = Vec::new();
     let mut ticks = interval(CHECK_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut logged = Vec::new();
@@ -126,7 +127,8 @@ struct Monitor {
 impl Monitor {
     fn new(group: Arc<Group>) -> Self {
         let (elections, writes, applies, commits, uncommitted, lags) = Default::default();
-        let (led, last_alarm) = (None, None);
+        let led = None;
+        let last_alarm = None;
         let [leader_seen, joined, heartbeat_at] = [Instant::now(); 3];
         Self {
             group,
@@ -199,7 +201,8 @@ impl Monitor {
         if self.applies.check_backlog(&self.group.metrics.applying) > self.stall_max() {
             return Some(GroupAlarm::StateStalled);
         }
-        let (group, liveness) = (&self.group, &self.group.liveness);
+        let group = &self.group;
+        let liveness = &self.group.liveness;
         // A voter may need that long to find a way through other nodes.
         let limit = self.stall_max() + 12 * liveness.round_trip();
         let is_reached = group.has_quorum(|voter| liveness.one_way_for(voter) <= limit);
@@ -207,7 +210,8 @@ impl Monitor {
     }
 
     fn leader_alarm(&mut self, metrics: &RaftMetrics<TypeConfig>) -> Option<GroupAlarm> {
-        let (group, liveness) = (&self.group, &self.group.liveness);
+        let group = &self.group;
+        let liveness = &self.group.liveness;
         let limit = self.stall_max() + 2 * liveness.round_trip();
         let answers = |voter| liveness.silent_for(voter) <= liveness.link_timeout(voter);
         // The voters may answer pings while their groups, or this one, hang.

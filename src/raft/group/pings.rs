@@ -56,7 +56,8 @@ pub(crate) async fn run(pool: Arc<PeerPool>, liveness: Arc<Liveness>, contact: C
         while tasks.try_join_next().is_some() {}
         for node in others.into_keys() {
             pinged.entry(node).or_insert_with(|| {
-                let (pool, liveness) = (Arc::clone(&pool), Arc::clone(&liveness));
+                let pool = Arc::clone(&pool);
+                let liveness = Arc::clone(&liveness);
                 tasks.spawn(Pinger { node, pool, liveness, contact: Arc::clone(&contact) }.run())
             });
         }
@@ -78,7 +79,8 @@ struct Pinger {
 
 impl Pinger {
     async fn run(self) {
-        let (mut pause, mut was_relayed) = (TRY_DIRECT_EVERY, false);
+        let mut pause = TRY_DIRECT_EVERY;
+        let mut was_relayed = false;
         loop {
             match self.pool.link(self.node).await {
                 Ok(link) if link.route.is_empty() => {

@@ -20,7 +20,8 @@ const SMALL_MAX_BYTES: usize = 2048;
 
 /// A queue whose callers each get an `R`.
 pub(super) fn new<R>() -> (Sender<R>, Receiver<R>) {
-    let ((sender, arriving), queued) = (mpsc::unbounded_channel(), Arc::default());
+    let (sender, arriving) = mpsc::unbounded_channel();
+    let queued = Arc::default();
     let (small, uploads) = Default::default();
     (Sender { sender, queued: Arc::clone(&queued) }, Receiver { arriving, queued, small, uploads })
 }
@@ -85,8 +86,8 @@ impl<R> Sender<R> {
         let is_upload = commands.bytes() > SMALL_MAX_BYTES * commands.count();
         {
             let mut queued = self.queued.lock();
-            let (count, bytes) =
-                (queued.commands + commands.count(), queued.bytes + commands.bytes());
+            let count = queued.commands + commands.count();
+            let bytes = queued.bytes + commands.bytes();
             // Uploads leave a part of the queue to fetches.
             let reserved = if is_upload { limits::ENTRY_MAX_BYTES } else { 0 };
             if count > limits::PROPOSAL_QUEUE_MAX
@@ -128,7 +129,8 @@ impl<R> Receiver<R> {
         {
             self.release(commands.count(), commands.bytes());
         }
-        let (count, bytes) = (gathered.commands.count(), gathered.commands.bytes());
+        let count = gathered.commands.count();
+        let bytes = gathered.commands.bytes();
         while gathered.upload_bytes < room.min(1) && gathered.take(&mut self.uploads) {}
         while gathered.take(&mut self.small) {}
         while gathered.upload_bytes < room && gathered.take(&mut self.uploads) {}
@@ -166,7 +168,8 @@ impl<R> Gathered<R> {
     /// Takes the first commands of `queue`, if there are any and they fit.
     fn take(&mut self, queue: &mut VecDeque<Waiting<R>>) -> bool {
         let Some(mut next) = queue.pop_front() else { return false };
-        let (count, bytes) = (next.commands.count(), next.commands.bytes());
+        let count = next.commands.count();
+        let bytes = next.commands.bytes();
         if self.commands.append(&mut next.commands).is_err() {
             queue.push_front(next);
             return false;

@@ -459,7 +459,8 @@ mod tests {
 
     #[test]
     fn a_read_point_that_is_never_reached_gives_way() {
-        let (mut freshness, start) = (Freshness::default(), Instant::now());
+        let mut freshness = Freshness::default();
+        let start = Instant::now();
         let later = start + Duration::from_secs(1);
         freshness.note(u64::MAX, start, 5);
         freshness.note(7, start, 5);

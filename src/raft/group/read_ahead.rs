@@ -68,7 +68,9 @@ impl ReadAhead {
     /// `next` is the position of the first command that no reader has taken.
     fn spawn_reader(self: &Arc<Self>, batch: &Weak<Batch>, next: &Arc<AtomicUsize>) {
         let Ok(permit) = Arc::clone(&self.disk_reads).try_acquire_owned() else { return };
-        let (this, batch, next) = (Arc::clone(self), Weak::clone(batch), Arc::clone(next));
+        let this = Arc::clone(self);
+        let batch = Weak::clone(batch);
+        let next = Arc::clone(next);
         self.blocking.spawn(move || {
             let _permit = permit;
             this.read(&batch, &next);
@@ -82,7 +84,8 @@ impl ReadAhead {
         {
             let Command::Fetch(fetch) = command else { continue };
             // The read lock blocks the apply thread's writes, so it is released after each fetch.
-            let (reader, began) = (self.store.read(), Instant::now());
+            let reader = self.store.read();
+            let began = Instant::now();
             // Applying reads the same records, and reports errors.
             let _ = query::read_ahead(&Records(&reader), fetch);
             drop(reader);
@@ -113,7 +116,8 @@ mod tests {
 
     fn batch(command: impl Fn(UserId) -> Command) -> Arc<Batch> {
         let users = ["bob", "carol"].map(|name| UserId::new(name).unwrap());
-        let (time, commands) = (TimestampMs(1), users.map(command).into());
+        let time = TimestampMs(1);
+        let commands = users.map(command).into();
         Arc::new(Batch {
             time,
             wall: time,
@@ -155,8 +159,8 @@ mod tests {
             ahead.note_applied(1, previous_took);
             ahead.start_if_slow(&fetches);
             drop(permit.acquire().await);
-            let (cached, idempotency_index) =
-                (store.read_cached().unwrap(), &mut IdempotencyIndex::default());
+            let cached = store.read_cached().unwrap();
+            let idempotency_index = &mut IdempotencyIndex::default();
             oncekey_state_machine::apply_next(
                 &Records(&cached),
                 LogIndex(2),

@@ -134,7 +134,8 @@ impl Replica {
 
     fn start(&self, leader: Vote, needed: Option<LogId>) -> SnapshotFetch {
         let (sender, result) = watch::channel(None);
-        let (installer, mut task) = (Arc::clone(&self.installer), JoinSet::new());
+        let installer = Arc::clone(&self.installer);
+        let mut task = JoinSet::new();
         task.spawn(async move {
             let result = installer.fetch(leader, needed).await;
             if let Err(error) = &result {

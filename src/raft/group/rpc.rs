@@ -85,7 +85,8 @@ impl Group {
         is_pre_vote: bool,
         mut rpc: VoteRequest<TypeConfig>,
     ) -> Result<VoteResponse<TypeConfig>, String> {
-        let (candidate, last) = (rpc.vote.leader_id.node_id, self.log.last());
+        let candidate = rpc.vote.leader_id.node_id;
+        let last = self.log.last();
         let response = |is_granted| Ok(VoteResponse::new(self.voted_for(), last, is_granted));
         if elections::has_other_leader(self, candidate)
             || self.alarm() == Some(GroupAlarm::LogStalled)

@@ -288,7 +288,8 @@ impl Group {
 
     /// Waits only for a moment, so that the caller learns of the progress, and a change that is no longer wanted ends.
     async fn wait_until_caught_up(&self, node: NodeId) -> Result<(), ChangeFailure> {
-        let (last, started) = (self.log.last().map(|last| last.index), Instant::now());
+        let last = self.log.last().map(|last| last.index);
+        let started = Instant::now();
         let mut first_applied = None;
         loop {
             let has_log = self.matched(node) >= last;

@@ -91,7 +91,8 @@ impl Bootstrap {
         peers: &[String],
         replicas: Option<u16>,
     ) -> Result<(), ChangeError> {
-        let (own, pool) = (self.identity.node, &self.groups.pool);
+        let own = self.identity.node;
+        let pool = &self.groups.pool;
         let member = pool.member(own).unwrap_or_default();
         let mut nodes = BTreeMap::from([(own, (member, self.identity.incarnation))]);
         let mut version = self.supported_version;

@@ -44,7 +44,8 @@ pub(crate) async fn answer(shard: &Shard) -> Result<(Vote, Bytes), String> {
 pub(crate) async fn run(groups: Arc<Groups>) {
     let mut ticks = interval(CHECK_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut moved_at, warnings) = (BTreeMap::new(), Throttle::every(WARN_AFTER));
+    let mut moved_at = BTreeMap::new();
+    let warnings = Throttle::every(WARN_AFTER);
     loop {
         ticks.tick().await;
         for (shard, group) in groups.shards.iter().map(|it| (&it.group.id, &it.group)) {

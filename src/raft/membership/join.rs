@@ -382,7 +382,8 @@ mod tests {
 
     fn state(nodes: &[(u64, MemberState)]) -> ClusterState {
         let node = |(id, member_state): &(u64, MemberState)| {
-            let (member, incarnation) = (Member::default(), Incarnation(*id));
+            let member = Member::default();
+            let incarnation = Incarnation(*id);
             let member_state = *member_state;
             (NodeId(*id), MemberRecord { member_state, member, incarnation, info: None, since: 0 })
         };

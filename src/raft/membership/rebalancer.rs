@@ -436,8 +436,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_node_that_keeps_losing_a_shard_gets_it_ever_more_seldom() {
-        let (mut backoff, state, mut times) =
-            (Backoff::default(), ClusterState::default(), Vec::new());
+        let mut backoff = Backoff::default();
+        let state = ClusterState::default();
+        let mut times = Vec::new();
         for second in 0..300 {
             backoff.forget(&state);
             // From the hundredth second on, it keeps the shard.

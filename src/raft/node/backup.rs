@@ -86,7 +86,8 @@ impl Node {
     /// The shard owns them at some moment of this call. If it releases them before the view is opened, their records
     /// stay as they were then, which is still new enough.
     pub async fn backup(&self, last: UserHash, deadline: Instant) -> Result<Backup, BackupError> {
-        let (groups, blocking) = (&self.inner.groups, &self.inner.environment.blocking);
+        let groups = &self.inner.groups;
+        let blocking = &self.inner.environment.blocking;
         let (shard, meta, index) = routing::read_owner(groups, last, deadline).await?;
         let wanted = HashRange { end: u64::from(last.0) + 1, ..meta.ownership.owned };
         let request = OpenBackup { shard, index, wanted };

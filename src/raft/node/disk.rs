@@ -38,7 +38,9 @@ impl OpenedDisk {
             Blocking::Inline(_) => Some(Arc::new(Notify::new())),
         };
         let opened = {
-            let (config, faults, wake) = (config.clone(), faults.clone(), wake.clone());
+            let config = config.clone();
+            let faults = faults.clone();
+            let wake = wake.clone();
             blocking.run(move || open(&config, &faults, wake)).await
         };
         let opened = opened.map_err(|error| StartError::State(error.to_string()))??;

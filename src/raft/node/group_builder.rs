@@ -165,7 +165,8 @@ impl GroupBuilder {
             spans: environment.spans.clone(),
         });
         let forwarder = Forwarder::start(id, Arc::clone(&self.pool), blocking);
-        let (clock, faults) = (environment.clock.clone(), self.faults.clone());
+        let clock = environment.clock.clone();
+        let faults = self.faults.clone();
         Ok(Shard { group, batcher, forwarder, clock, adopted, faults, disk_reads })
     }
 
@@ -237,7 +238,8 @@ impl GroupBuilder {
         )
         .await
         .map_err(|error| failed(&error))?;
-        let (followers, catch_up) = (Arc::default(), Arc::default());
+        let followers = Arc::default();
+        let catch_up = Arc::default();
         let network = NetworkFactory {
             group: id,
             pool: Arc::clone(pool),

@@ -106,7 +106,8 @@ impl Growth {
     pub(crate) async fn run(self) {
         let mut ticks = interval(CHECK_EVERY);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (warnings, mut postponed_since) = (Throttle::every(WARN_EVERY), None);
+        let warnings = Throttle::every(WARN_EVERY);
+        let mut postponed_since = None;
         let mut was_due = false;
         loop {
             ticks.tick().await;
@@ -135,7 +136,8 @@ impl Growth {
 
     pub(crate) fn status(&self) -> Option<SplitStatus> {
         let state = self.groups.membership.state();
-        let (split, has) = (state.split(), state.shard_count());
+        let split = state.split();
+        let has = state.shard_count();
         let due_in = self.due_in(&state);
         let fitting = due_in.map_or(0, |_| state.shards_that_fit());
         let shards_wanted = state.growth.shards_wanted.max(fitting);
@@ -159,8 +161,8 @@ impl Growth {
         let is_moving_users = running.is_some_and(|running| running.percent < 100);
         let has_no_leader = !is_moving_users && self.groups.membership.leader().is_none();
         let obstacle = obstacle.or(has_no_leader.then_some(Obstacle::NoMembershipLeader));
-        let (shards, postponed) =
-            (has - u16::from(split.is_some()), obstacle.map(|it| it.to_string()));
+        let shards = has - u16::from(split.is_some());
+        let postponed = obstacle.map(|it| it.to_string());
         Some(SplitStatus { shards, shards_wanted, running, postponed })
     }
 
@@ -212,7 +214,8 @@ impl Growth {
     fn next_split(&self, state: &ClusterState) -> Result<Option<(Split, Replicas)>, Obstacle> {
         let next = Some(state.shard_count()).filter(|has| *has < state.growth.shards_wanted);
         let Some(split) = next.and_then(|id| Split::creating(ShardId(id))) else { return Ok(None) };
-        let (reports, on) = (self.live_reports(), plan::new_replicas(state));
+        let reports = self.live_reports();
+        let on = plan::new_replicas(state);
         check_nodes(state, &reports)?;
         if let Some((shard, _)) = state.shards.iter().find(|(_, it)| it.target.is_some()) {
             return Err(Obstacle::Moving(*shard));

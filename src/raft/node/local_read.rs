@@ -179,7 +179,8 @@ pub(crate) async fn read(
     if !groups.hosts(&shard.group) || groups.pool.refused().is_some() {
         return Ok(None);
     }
-    let (as_of, is_from_own_leader) = (shard.current_as_of(), shard.group.read_point().is_some());
+    let as_of = shard.current_as_of();
+    let is_from_own_leader = shard.group.read_point().is_some();
     let read = shard.query_replica(query).await?;
     let read = read.filter(|(answer, _)| !matches!(answer, QueryResult::NotOwner(_)));
     let (shard, leader) = (shard.id(), shard.group.destination());

@@ -80,7 +80,8 @@ impl Purger {
     }
 
     fn observe_followers(&self, transfers: &SnapshotTransfers) {
-        let (groups, transfers) = (&self.groups, transfers.take_progress());
+        let groups = &self.groups;
+        let transfers = transfers.take_progress();
         for group in groups.all() {
             let metrics = group.raft_metrics();
             let others = metrics.replication.iter().flatten().filter(|(id, _)| **id != groups.me);
@@ -107,7 +108,8 @@ impl Purger {
                 continue;
             };
             if self.notes.is_due() {
-                let (shard, log_bytes) = (group.name(), self.wal.stats().bytes);
+                let shard = group.name();
+                let log_bytes = self.wal.stats().bytes;
                 tracing::info!(%shard, node = node.0, log_bytes, "keeping the log for a replica that catches up");
             }
             if let Some(has) = has {

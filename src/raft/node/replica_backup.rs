@@ -148,7 +148,8 @@ impl BackupTransfers {
         if open.len() >= OPEN_MAX {
             return Err("too many backups are open".into());
         }
-        let (transfer, start) = (rand::random(), backup.start);
+        let transfer = rand::random();
+        let start = backup.start;
         open.insert((by, transfer), Transfer { backup: Box::new(backup), used: Instant::now() });
         Ok(OpenedBackup { transfer, start })
     }

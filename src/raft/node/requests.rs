@@ -95,7 +95,8 @@ impl Node {
         request: Bytes,
         deadline: Instant,
     ) -> Result<Committed, SubmitError> {
-        let (groups, began) = (&self.inner.groups, Instant::now());
+        let groups = &self.inner.groups;
+        let began = Instant::now();
         let hash = UserHash::of(user);
         let command = if routing::likely_owner(groups, hash).group.destination() == Some(groups.me)
         {
@@ -253,7 +254,8 @@ impl Node {
         let (Some(spans), Some(parent)) = (&self.inner.environment.spans, trace::current()) else {
             return send(None).await;
         };
-        let (context, began) = (parent.child(), Instant::now());
+        let context = parent.child();
+        let began = Instant::now();
         let answer = send(Some(context)).await;
         let word = match &answer {
             Ok(_) => "done",

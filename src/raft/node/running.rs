@@ -196,7 +196,8 @@ impl Node {
             }
         }
         self.inner.inbound.lock().abort_all();
-        let (wal, engine) = (self.inner.wal.clone(), self.inner.engine.clone());
+        let wal = self.inner.wal.clone();
+        let engine = self.inner.engine.clone();
         let identity = Arc::clone(&self.inner.identity);
         let close = move || {
             wal.shutdown();
@@ -215,7 +216,8 @@ impl Node {
     /// For each group that this node leads, transfers leadership to the best voter, to one on standby
     /// only if there is no other.
     async fn transfer_leadership(&self) {
-        let (groups, me) = (&self.inner.groups, self.inner.identity.node);
+        let groups = &self.inner.groups;
+        let me = self.inner.identity.node;
         let mut waiting = Vec::new();
         for group in groups.all() {
             if group.leader() != Some(me) {

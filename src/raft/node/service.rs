@@ -103,7 +103,8 @@ impl PeerService {
             };
         };
         groups.liveness.note_ping(from);
-        let (leads, neighbours) = (groups.led().collect(), groups.liveness.neighbours());
+        let leads = groups.led().collect();
+        let neighbours = groups.liveness.neighbours();
         Pong { leads, progress, neighbours, fitness: groups.fitness() }
     }
 

@@ -57,7 +57,8 @@ const WARN_AFTER: Duration = Duration::from_secs(5);
 pub(crate) async fn run(growth: Growth, blocking: Blocking) {
     let mut ticks = interval(CHECK_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (warnings, mut failing_since) = (Throttle::default(), None);
+    let warnings = Throttle::default();
+    let mut failing_since = None;
     loop {
         ticks.tick().await;
         let Some(mover) = Mover::if_due(&growth, &blocking) else {
@@ -70,7 +71,8 @@ pub(crate) async fn run(growth: Growth, blocking: Blocking) {
             failing_since = None;
             continue;
         };
-        let (since, error) = (*failing_since.get_or_insert_with(Instant::now), chain(&*error));
+        let since = *failing_since.get_or_insert_with(Instant::now);
+        let error = chain(&*error);
         if since.elapsed() >= WARN_AFTER && warnings.is_due() {
             tracing::warn!(%source, %target, error, "a split is stuck; requests for the users who are moving may fail");
         } else {
@@ -110,15 +112,18 @@ impl<'a> Mover<'a> {
 
     /// Runs rounds until all users have moved, or the split must pause.
     async fn move_users(&self) -> Result<(), BoxError> {
-        let (range, deadline) = (self.split.range, Instant::now() + TARGET_TIMEOUT);
+        let range = self.split.range;
+        let deadline = Instant::now() + TARGET_TIMEOUT;
         // A view flushes the memtable. The first flush can be large, and nobody should wait for it.
-        let (mut view, mut users) = (self.view().await?, USERS_FIRST);
+        let mut view = self.view().await?;
+        let mut users = USERS_FIRST;
         let mut pace = Pace::default();
         let mut round_bytes = pace.round_bytes(self.round_trip());
         let mut target =
             routing::read_meta(&self.growth.groups, self.target, deadline).await?.ownership;
         loop {
-            let (began, adopted) = (Instant::now(), target.owned.end.clamp(range.start, range.end));
+            let began = Instant::now();
+            let adopted = target.owned.end.clamp(range.start, range.end);
             // The last round's view is good enough to choose by, because a round may have any size.
             let rest = HashRange { start: adopted, end: range.end };
             let choose = move |view: &ShardView| {

@@ -84,7 +84,8 @@ impl Node {
         let mut inbound = JoinSet::new();
         inbound.spawn(inbound::run(listener, Arc::clone(&pool), Arc::clone(&service)));
         let mut tasks = JoinSet::new();
-        let (join, info) = (joining.addresses.clone(), joining.info.clone());
+        let join = joining.addresses.clone();
+        let info = joining.info.clone();
         tasks.spawn(Search { pool: Arc::clone(&pool), join, info }.run());
         tasks.spawn(joining.run());
 
@@ -206,7 +207,8 @@ fn spawn_tasks(
     tasks: &mut JoinSet<()>,
 ) {
     let groups = &node.groups;
-    let (pool, liveness) = (|| Arc::clone(&groups.pool), || Arc::clone(&groups.liveness));
+    let pool = || Arc::clone(&groups.pool);
+    let liveness = || Arc::clone(&groups.liveness);
     let clock = || Arc::clone(&groups.clock);
     let settings = config.shared_settings.clone();
     tasks.spawn(reports::gather(pool(), Arc::clone(&node.reports), clock(), settings));
@@ -240,7 +242,8 @@ fn spawn_tasks(
     tasks.spawn(split::run(node.growth(), config.environment.blocking.clone()));
     let purger =
         Purger::new(config, Arc::clone(groups), node.wal.clone(), Arc::clone(&node.reporter));
-    let (identity, faults) = (Arc::clone(&node.identity), node.faults.clone());
+    let identity = Arc::clone(&node.identity);
+    let faults = node.faults.clone();
     let groups = Arc::clone(groups);
     let blocking = config.environment.blocking.clone();
     tasks.spawn(Arc::clone(&node.scrubber).run());

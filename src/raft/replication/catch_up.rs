@@ -52,7 +52,8 @@ struct Follower {
 impl CatchUp {
     /// Notes what a leader that has `applied` an entry sees of its followers. Forgets all others.
     pub(crate) fn observe(&self, seen: &BTreeMap<NodeId, Seen>, applied: Option<u64>) {
-        let (mut known, now) = (self.known.lock(), Instant::now());
+        let mut known = self.known.lock();
+        let now = Instant::now();
         for (node, seen) in seen.iter().filter(|(_, seen)| seen.is_alive) {
             let follower = known.entry(*node).or_insert(Follower {
                 matched: None,

@@ -97,7 +97,8 @@ mod tests {
     /// What is left of an append of the entries 5 to 9 in `term`, after a voter with the last entry `theirs` has
     /// answered this node's request in term 3.
     fn left(theirs: LogId, is_granted: bool, term: u64) -> (bool, Option<u64>, usize) {
-        let (followers, vote) = (Followers::default(), Vote::new(3, NodeId(2)));
+        let followers = Followers::default();
+        let vote = Vote::new(3, NodeId(2));
         let request = VoteRequest::new(vote, Some(id(2, 20)));
         followers.note_vote(
             NodeId(7),

@@ -135,7 +135,8 @@ impl LogStore {
     ///
     /// A fault of the log.
     pub(crate) async fn truncate_conflicting(&mut self, applied: LogId) -> Result<(), io::Error> {
-        let (purged, index) = (self.purged(), applied.index);
+        let purged = self.purged();
+        let index = applied.index;
         if purged >= Some(applied) || self.last().is_none_or(|last| last.index < index) {
             return Ok(());
         }
@@ -168,7 +169,8 @@ impl LogStore {
 
     /// A callback for the log that calls `flushed`. A failure is a fault of the node.
     fn done(&self, flushed: impl FnOnce(Result<(), io::Error>) + Send + 'static) -> Done {
-        let (faults, writing) = (self.faults.clone(), Arc::clone(&self.writing));
+        let faults = self.faults.clone();
+        let writing = Arc::clone(&self.writing);
         writing.begin();
         Box::new(move |result| {
             writing.finish();
@@ -368,7 +370,8 @@ mod tests {
         let disk = SimDisk::new();
         let (wal, mut first) = open(&disk);
         let mut second = first.clone();
-        let (earlier, later) = (Vote::new(3, NodeId(1)), Vote::new(4, NodeId(2)));
+        let earlier = Vote::new(3, NodeId(1));
+        let later = Vote::new(4, NodeId(2));
         let mut saving = task::spawn(first.save_vote(&earlier));
         let mut saving_too = task::spawn(second.save_vote(&later));
         assert_pending!(saving.poll());

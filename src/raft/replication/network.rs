@@ -96,7 +96,8 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
 
     async fn new_client(&mut self, target: NodeId, node: &Member) -> GroupClient {
         self.pool.known_members.add_from_raft([(&target, node)].into_iter());
-        let (followers, catch_up) = (Arc::clone(&self.followers), Arc::clone(&self.catch_up));
+        let followers = Arc::clone(&self.followers);
+        let catch_up = Arc::clone(&self.catch_up);
         let pool = Arc::clone(&self.pool);
         GroupClient { group: self.group, target, pool, followers, catch_up, class: Class::Data }
     }
@@ -196,7 +197,8 @@ impl GroupClient {
         link: &Link,
         mut rpc: AppendEntriesRequest<TypeConfig>,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
-        let (term, prev) = (rpc.vote.leader_id.term, rpc.prev_log_id);
+        let term = rpc.vote.leader_id.term;
+        let prev = rpc.prev_log_id;
         let has_entries = !rpc.entries.is_empty();
         if has_entries {
             self.check_kept_after(prev)?;

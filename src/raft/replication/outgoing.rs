@@ -98,7 +98,8 @@ impl SnapshotTransfers {
         if open.len() >= OPEN_MAX {
             return Err("too many snapshots are open".into());
         }
-        let (number, source) = (rand::random(), Arc::new(source.into()));
+        let number = rand::random();
+        let source = Arc::new(source.into());
         open.insert(number, Transfer { shard, by, used: Instant::now(), has_pulled: true, source });
         Ok(OpenedSnapshot { transfer: number, header: encode_header(&header)? })
     }

@@ -123,7 +123,8 @@ mod tests {
 
     #[test]
     fn nothing_replaces_an_applied_entry() {
-        let (vote, applied) = (Vote::new_committed(7, NodeId(3)), Some(log_id(6, 5)));
+        let vote = Vote::new_committed(7, NodeId(3));
+        let applied = Some(log_id(6, 5));
         assert_eq!(check_log_id(Some(log_id(5, 2)), &vote, applied), Ok(()));
         check_log_id(Some(log_id(7, 2)), &vote, applied).unwrap_err();
         check_log_id(Some(log_id(7, 5)), &vote, applied).unwrap_err();

@@ -108,7 +108,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     where
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
-        let (mut pending, mut bytes) = (Vec::new(), 0);
+        let mut pending = Vec::new();
+        let mut bytes = 0;
         while let Some((entry, responder)) = entries.try_next().await? {
             self.position.last_log_id = Some(entry.log_id);
             match &entry.payload {
@@ -231,7 +232,8 @@ mod tests {
     async fn other_tasks_run_while_an_entry_waits_to_be_applied() {
         let mut machine = open(&MemoryState::new()).await;
         let store = machine.store.clone();
-        let ((locked, is_locked), (release, is_released)) = (mpsc::channel(), mpsc::channel());
+        let (locked, is_locked) = mpsc::channel();
+        let (release, is_released) = mpsc::channel();
         let reader = thread::spawn(move || {
             let _reader = store.read();
             locked.send(()).unwrap();

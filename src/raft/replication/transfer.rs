@@ -54,7 +54,8 @@ pub(crate) async fn fetch(
     // An earlier attempt may have left almost a whole state on the disk.
     let earlier = store.clone();
     blocking.run(move || earlier.delete_outdated()).await??;
-    let (shard, began) = (store.id(), Instant::now());
+    let shard = store.id();
+    let began = Instant::now();
     let (transfer, header) = open(pool, node, shard, needed).await?;
     let checksum = header.checksum_at().ok_or_else(|| format!("node {node} has no replica"))?;
     // The sender verifies its records against its checksum, but it may have diverged since its last comparison. A
@@ -77,7 +78,8 @@ pub(crate) async fn fetch(
     let download = Download { pool, node, shard, transfer, received: 0, heard: began };
     let written = write(blocking, shard, staging, arrived);
     let (bytes, staging, origin) = try_join3(download.run(pieces), written, origin).await?;
-    let (index, seconds) = (header.applied_index(), began.elapsed().as_secs());
+    let index = header.applied_index();
+    let seconds = began.elapsed().as_secs();
     tracing::info!(%shard, from = node.0, index, bytes, seconds, "snapshot fetched");
     Ok(StagedSnapshot { staging, header: StateHeader { origin, ..header } })
 }
@@ -152,9 +154,12 @@ impl Download<'_> {
     /// Pulls from `received` on, until the end or the first error.
     async fn pull_rest(&mut self, pieces: &mpsc::Sender<Bytes>) -> Result<(), CallError> {
         // The pulls are not polled while a piece waits for the disk, so none of them may be the one that dials.
-        let (link, node) = (&self.pool.link(self.node).await?, self.node);
-        let (mut window, mut pulls) = (Window::default(), FuturesOrdered::new());
-        let (mut asked_up_to, mut reported) = (self.received, (Instant::now(), self.received));
+        let link = &self.pool.link(self.node).await?;
+        let node = self.node;
+        let mut window = Window::default();
+        let mut pulls = FuturesOrdered::new();
+        let mut asked_up_to = self.received;
+        let mut reported = (Instant::now(), self.received);
         loop {
             while let Some(length) = window.next_piece(asked_up_to - self.received) {
                 let request = self.request(asked_up_to, length);
@@ -178,7 +183,8 @@ impl Download<'_> {
             }
             self.heard = Instant::now();
             if self.heard - reported.0 >= REPORT_EVERY {
-                let (shard, bytes) = (self.shard, self.received);
+                let shard = self.shard;
+                let bytes = self.received;
                 let bytes_per_s = (bytes - reported.1) as u64 / (self.heard - reported.0).as_secs();
                 tracing::info!(%shard, from = node.0, bytes, bytes_per_s, "fetching a snapshot");
                 reported = (self.heard, bytes);

@@ -29,7 +29,8 @@ struct Inner {
 
 impl Watchers {
     pub(crate) fn watch(&self, user: &UserId) -> Watch {
-        let (user, mut users) = (UserHash::of(user), self.0.users.lock());
+        let user = UserHash::of(user);
+        let mut users = self.0.users.lock();
         let changes = users.entry(user).or_insert_with(|| watch::channel(()).0).subscribe();
         self.0.watched.store(users.len(), Ordering::Release);
         Watch { user, changes: Some(changes), watchers: self.clone() }
@@ -103,7 +104,8 @@ mod tests {
     #[test]
     fn a_watcher_is_woken_for_its_own_user_and_for_everyone() {
         let watchers = Watchers::default();
-        let (mut alice, mut bob) = (watchers.watch(&user("alice")), watchers.watch(&user("bob")));
+        let mut alice = watchers.watch(&user("alice"));
+        let mut bob = watchers.watch(&user("bob"));
         watchers.wake([user("bob"), user("carol"), user("bob")].iter());
         assert!(bob.changed().now_or_never().is_some());
         assert!(bob.changed().now_or_never().is_none(), "two changes are one");
@@ -115,7 +117,8 @@ mod tests {
     #[test]
     fn nothing_is_left_of_watches_that_ended() {
         let watchers = Watchers::default();
-        let (first, second) = (watchers.watch(&user("bob")), watchers.watch(&user("bob")));
+        let first = watchers.watch(&user("bob"));
+        let second = watchers.watch(&user("bob"));
         drop(first);
         assert_eq!(watchers.0.watched.load(Ordering::Acquire), 1);
         drop(second);

@@ -72,7 +72,9 @@ mod tests {
     fn transfer(window: &mut Window, rate: u32, round_trip_ms: u64) -> (usize, Duration) {
         let one_way = Duration::from_millis(round_trip_ms) / 2;
         let [mut now, mut free_at, mut longest] = [Duration::ZERO; 3];
-        let (mut pieces, mut in_flight, mut received) = (VecDeque::new(), 0, 0);
+        let mut pieces = VecDeque::new();
+        let mut in_flight = 0;
+        let mut received = 0;
         while now < MINUTE {
             while let Some(length) = window.next_piece(in_flight) {
                 let sending = Duration::from_secs(length as u64) / rate;

@@ -200,7 +200,8 @@ impl PeerPool {
         let mut limit = STEP_TIMEOUT;
         for (by, to) in route.iter().copied().zip(route.iter().copied().skip(1).chain([target])) {
             limit += STEP_TIMEOUT;
-            let (relay, purpose) = (self.address_of(by)?, Purpose::Relay { by, to, target, class });
+            let relay = self.address_of(by)?;
+            let purpose = Purpose::Relay { by, to, target, class };
             let greeted = self.greet(stream, &relay, purpose, limit).await?;
             stream = unsplit(self.check_welcome(by, &relay, greeted)?.0);
         }
@@ -214,7 +215,8 @@ impl PeerPool {
     /// network.
     pub(super) async fn connect_as_relay(&self, node: NodeId) -> Result<Box<dyn Stream>, String> {
         let address = self.address_of(node)?;
-        let (stream, purpose) = (self.connect(&address).await?, Purpose::Relayed { by: node });
+        let stream = self.connect(&address).await?;
+        let purpose = Purpose::Relayed { by: node };
         Ok(unsplit(self.send_greeting(stream, &address, purpose, STEP_TIMEOUT).await?.0))
     }
 

@@ -69,7 +69,8 @@ impl PeerPool {
             greeting = self.receive_greeting(unsplit(greeting.halves)).await?;
         }
         let Greeting { hello, proved, proof, halves: (mut reader, mut writer) } = greeting;
-        let (mut served, mut onward) = (None, None);
+        let mut served = None;
+        let mut onward = None;
         let reply = match hello {
             Err(refusal) => refusal,
             Ok((hello, protocol)) => match hello.purpose {
@@ -149,7 +150,8 @@ impl PeerPool {
     ) -> Result<Result<(Hello, u32), HelloReply>, String> {
         let theirs = wire::protocols_of(frame).map_err(|error| error.to_string())?;
         let Some(protocol) = self.protocols.agree(theirs) else {
-            let (me, mine) = (self.identity.node, self.protocols);
+            let me = self.identity.node;
+            let mine = self.protocols;
             let reason = format!(
                 "node {me} speaks version {mine} of the peer protocol and not {theirs}: skip no \
                  release in an upgrade, or stop all nodes for it"
@@ -201,7 +203,8 @@ impl PeerPool {
             return refuse(format!("this address belongs to node {me}"));
         }
         let Hello { node, incarnation: theirs, progress: reported, .. } = *hello;
-        let (incarnation, progress) = (self.identity.incarnation, self.identity.progress());
+        let incarnation = self.identity.incarnation;
+        let progress = self.identity.progress();
         match self.known_members.lookup(node) {
             Lookup::Removed => return HelloReply::Removed,
             Lookup::Unknown => {

@@ -48,7 +48,8 @@ pub(crate) async fn run(
     loop {
         match listener.accept().await {
             Ok((stream, from)) => {
-                let (pool, service) = (Arc::clone(&pool), Arc::clone(&service));
+                let pool = Arc::clone(&pool);
+                let service = Arc::clone(&service);
                 let served = Arc::clone(&served);
                 let greeting = pending.add(from.ip()).await;
                 connections.spawn(async move {
@@ -132,7 +133,8 @@ async fn relay(
     writer: FrameWriter,
     onward: Box<dyn Stream>,
 ) -> Result<(), String> {
-    let (mut from_member, mut to_member) = (reader.into_inner(), writer.into_inner());
+    let mut from_member = reader.into_inner();
+    let mut to_member = writer.into_inner();
     let (mut from_next, mut to_next) = onward.into_halves();
     let ended = tokio::select! {
         ended = copy(&mut from_member, &mut to_next) => ended,

@@ -223,7 +223,8 @@ impl Calls {
         let mut ticks = interval(KEEP_ALIVE_EVERY);
         // Ticks are counted instead of time, so that a pause of this process does not look like silence.
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut silence, mut received) = (Duration::ZERO, 0);
+        let mut silence = Duration::ZERO;
+        let mut received = 0;
         while silence_max.is_none_or(|max| silence <= max) {
             let frame = tokio::select! {
                 biased;

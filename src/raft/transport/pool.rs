@@ -143,7 +143,8 @@ impl PeerPool {
     /// Why this node is no member, if it is none. A member that has just started may not know yet that it
     /// is one.
     pub(crate) fn not_a_member(&self) -> Option<NotAMember> {
-        let (me, known_members) = (self.identity.node, &self.known_members);
+        let me = self.identity.node;
+        let known_members = &self.known_members;
         if let Some(why) = self.refused() {
             Some(NotAMember::Refused(me, why))
         } else if known_members.is_removed() && self.serving() == 0 {

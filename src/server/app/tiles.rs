@@ -100,7 +100,8 @@ impl Tiles {
             return Ok(Some(bytes));
         }
         let Some(entries) = tile.log_size() else { return Ok(None) };
-        let (needed, known) = (Length { epoch, entries }, self.known.lock().at_least);
+        let needed = Length { epoch, entries };
+        let known = self.known.lock().at_least;
         if !known.covers(needed) && !self.current_length(node, deadline).await?.covers(needed) {
             return Ok(None);
         }
@@ -113,7 +114,8 @@ impl Tiles {
 
     fn current_length(&self, node: &Node, deadline: Instant) -> LengthRead {
         let start = || {
-            let (node, known) = (node.clone(), Arc::clone(&self.known));
+            let node = node.clone();
+            let known = Arc::clone(&self.known);
             // A task of its own, because the reader who starts it may disconnect.
             let task = tokio::spawn(async move {
                 sleep(SIZE_EVERY).await;

@@ -85,8 +85,10 @@ impl AccessKeys {
     ) -> Result<RequestBudgets, Rejection> {
         let key = key_of(head)?;
         let user: UserId = Params::from_request_parts(head, &()).await?.get("user")?;
-        let (began, hash) = (Instant::now(), key.hash_for(&user));
-        let (query, valid) = (Query::AccessKey { user }, QueryResult::AccessKey(Some(hash)));
+        let began = Instant::now();
+        let hash = key.hash_for(&user);
+        let query = Query::AccessKey { user };
+        let valid = QueryResult::AccessKey(Some(hash));
         if self.replica.read(&query).await.as_ref() != Some(&valid) {
             // Boxed, because it is rare and would make the future of every request large.
             if let Err(problem) = Box::pin(self.check_linearizably(&query, &valid, client)).await {

@@ -157,11 +157,13 @@ fn accept_unauthenticated(head: &mut Parts, action: Action) -> Result<(), Proble
             head.extensions.insert(AccountPermission { user, by: Credentials::OPERATOR });
         }
         Action::UseDevice(user, device) | Action::ReadDevice(user, device) => {
-            let (registered, token_expires) = (None, None);
+            let registered = None;
+            let token_expires = None;
             head.extensions.insert(DevicePermission { user, device, registered, token_expires });
         }
         Action::Register(user, device) => {
-            let (proof, token) = (Proof::Open, Token::Operator);
+            let proof = Proof::Open;
+            let token = Token::Operator;
             head.extensions.insert(RegisterPermission { user, device, proof, token });
         }
         Action::Remove(user, device) => {

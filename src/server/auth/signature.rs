@@ -211,7 +211,8 @@ impl Parameters {
         if expires <= created || expires - created > LIFETIME_MAX_S {
             return expired(format!("it must be valid for 1 to {LIFETIME_MAX_S} seconds"));
         }
-        let (now, skew) = (expected.now.to_seconds().0, SKEW.as_secs());
+        let now = expected.now.to_seconds().0;
+        let skew = SKEW.as_secs();
         if created > now.saturating_add(skew) {
             let minutes = (created - now) / 60;
             return expired(format!("your clock is {minutes} minutes ahead: set it"));

@@ -163,7 +163,8 @@ impl Verifier {
     /// too, the state machine is told, because some lists need that.
     async fn account(&self, head: &mut Parts, user: UserId) -> Result<Authenticated, Problem> {
         let Bearer { mut budget, identity } = self.bearer_of(head, &user).await?;
-        let (mut signer, mut digest) = (None, None);
+        let mut signer = None;
+        let mut digest = None;
         if head.headers.contains_key(header::SIGNATURE_INPUT) {
             let signed = self.signed(head)?;
             let (owner, device) = path::device_of_key_id(&signed.key_id).ok_or_else(wrong_key)?;
@@ -237,7 +238,8 @@ impl Verifier {
         device: DeviceId,
     ) -> Result<Authenticated, Problem> {
         if let Some((authenticated, identity)) = self.by_token(head, &user, device).await? {
-            let (proof, token) = (Proof::DeviceToken, token_of(&identity));
+            let proof = Proof::DeviceToken;
+            let token = token_of(&identity);
             head.extensions.insert(RegisterPermission { user, device, proof, token });
             return Ok(authenticated);
         }

@@ -31,7 +31,8 @@ pub(crate) async fn watch(app: Arc<App>) {
         }
         let new = app.metrics.new_failures(&mut logged).map(|new| new.by_kind);
         if let Some(new) = &new {
-            let (why, what) = (why(&app), "requests of clients fail or get no one-time prekey");
+            let why = why(&app);
+            let what = "requests of clients fail or get no one-time prekey";
             // An error calls for a human. The first line is only a warning, because most outages end by themselves.
             match logged_at {
                 None => tracing::warn!(new, why, "{what}"),

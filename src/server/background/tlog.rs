@@ -147,7 +147,8 @@ impl Publisher<'_> {
         let shards = Vec::from_iter(round.waiting.drain(..round.waiting.len().min(TLOG_BATCH_MAX)));
         let limit = TLOG_BATCH_MAX / shards.len().max(1);
         let read = async |shard| (shard, self.queued(shard, epoch, limit).await);
-        let (mut lists, mut taken) = (Vec::new(), Vec::new());
+        let mut lists = Vec::new();
+        let mut taken = Vec::new();
         for (shard, queued) in join_all(shards.into_iter().map(read)).await {
             let queued = round.unless_failed(shard, queued);
             let Some(queued) = queued.filter(|it| !it.numbers.is_empty()) else { continue };
@@ -248,7 +249,8 @@ impl Publisher<'_> {
             return Ok(());
         }
         let mut note = signer.sign(head.size, head.root);
-        let (signed, next) = (&note.clone(), &head);
+        let signed = &note.clone();
+        let next = &head;
         let witnesses = self.witnesses.witnesses();
         let mut asked: FuturesUnordered<_> = witnesses
             .iter()
@@ -297,7 +299,8 @@ impl Publisher<'_> {
     ) -> Result<String, String> {
         let url = witness.url.as_deref().unwrap_or_default();
         let url = format!("{}/add-checkpoint", url.trim_end_matches('/'));
-        let (mut old, mut head) = (old, head.clone());
+        let mut old = old;
+        let mut head = head.clone();
         for _ in 0..2 {
             if (head.size, head.root) != (note.checkpoint.size, note.checkpoint.root) {
                 return Err("another leader has extended the log".to_owned());

@@ -168,7 +168,8 @@ fn origin(text: &str) -> Option<String> {
         return Some(text.to_owned());
     }
     let url: Uri = text.to_ascii_lowercase().parse().ok()?;
-    let (scheme, authority) = (url.scheme_str()?, url.authority()?.as_str());
+    let scheme = url.scheme_str()?;
+    let authority = url.authority()?.as_str();
     let authority = match (scheme, url.port_u16()) {
         ("https", Some(443)) | ("http", Some(80)) => url.host()?,
         _ => authority,

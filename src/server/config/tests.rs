@@ -278,7 +278,8 @@ fn the_files_in_deploy_are_valid() {
     });
     let file: String = lines.collect();
     assert!(file.contains("\nsampled_per_million = 0\n"), "{file}");
-    let (explicit, default) = (load(&file, &env, &[]).unwrap(), load("", &env, &[]).unwrap());
+    let explicit = load(&file, &env, &[]).unwrap();
+    let default = load("", &env, &[]).unwrap();
     assert_eq!(format!("{explicit:?}"), format!("{default:?}"));
 
     let compose = load(include_str!("../../../deploy/compose/node.toml"), &env, &[]).unwrap();

@@ -179,7 +179,8 @@ async fn from_replica(
         Ok(None) => return (nobody, Err(unanswered(error))),
         Err(fault) => return (nobody, Err(unanswered(&SubmitError::Fault(fault)))),
     };
-    let (now, as_of) = (app.now().to_seconds(), read.as_of.unwrap_or_default());
+    let now = app.now().to_seconds();
+    let as_of = read.as_of.unwrap_or_default();
     let mut peeked = if let QueryResult::Peek(peeked) = read.answer { peeked } else { None };
     if let Some(peeked) = &mut peeked {
         peeked.devices.retain(|device| !app.policy.has_expired(device.last_active, now));

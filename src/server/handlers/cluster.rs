@@ -211,7 +211,8 @@ pub(crate) async fn init(
 ) -> Done {
     let over_limit = |detail| Err(Problem::new(Code::LimitExceeded, detail).into());
     if peers.len() >= limits::NODES_MAX {
-        let (peers, max) = (peers.len(), limits::NODES_MAX);
+        let peers = peers.len();
+        let max = limits::NODES_MAX;
         return over_limit(format!("{peers} peers, but fewer than {max} are allowed"));
     }
     for (position, peer) in peers.iter().enumerate() {
@@ -320,7 +321,8 @@ pub(crate) async fn regions_change(
     request: &WriteRequest,
 ) -> Result<MembershipChange, Problem> {
     let Regions { voting } = request.json(app).await?;
-    let (max, max_bytes) = (limits::NODES_MAX, limits::NODE_TEXT_MAX_BYTES);
+    let max = limits::NODES_MAX;
+    let max_bytes = limits::NODE_TEXT_MAX_BYTES;
     if voting.len() > max || voting.iter().any(|region| region.len() > max_bytes) {
         let detail = format!("at most {max} regions are allowed, each of up to {max_bytes} bytes");
         return Err(Problem::new(Code::LimitExceeded, detail));

@@ -54,9 +54,11 @@ pub(crate) async fn register_command<'a>(
 ) -> Result<UncheckedWrite<'a>, Problem> {
     let permission: RegisterPermission = request.extension()?;
     let body: device::Register = request.json(app).await?;
-    let (digest, bytes) = (request.digest(), request.body.len());
+    let digest = request.digest();
+    let bytes = request.body.len();
     let tag = WriteTag { seq: body.seq, digest };
-    let (user, device) = (permission.user.clone(), permission.device);
+    let user = permission.user.clone();
+    let device = permission.device;
     let by = app.authenticator.registration(permission, &body, tag).await?;
     // The authentication key, the signed prekey with its KEM prekey and the device list are signed, too.
     let signatures = body.one_time_prekeys.len() + 4;
@@ -89,7 +91,8 @@ pub(crate) async fn replace_signed_prekey_command<'a>(
 ) -> Result<UncheckedWrite<'a>, Problem> {
     let permission: DevicePermission = request.extension()?;
     let body: device::ReplaceSignedPreKey = request.json(app).await?;
-    let (tag, bytes) = (WriteTag { seq: body.seq, digest: request.digest() }, request.body.len());
+    let tag = WriteTag { seq: body.seq, digest: request.digest() };
+    let bytes = request.body.len();
     let signatures = 1 + usize::from(body.signed_prekey.kem.is_some());
     let signatures = if is_new(&permission, body.seq) { signatures } else { 0 };
     request.extension::<RequestBudgets>()?.spend(signatures)?;
@@ -129,7 +132,8 @@ pub(crate) async fn add_one_time_prekeys_command<'a>(
     let permission: DevicePermission = request.extension()?;
     let body: device::AddOneTimePreKeys = request.json(app).await?;
     let bytes = request.body.len();
-    let (kind, keys) = (body.kind, body.one_time_prekeys.len());
+    let kind = body.kind;
+    let keys = body.one_time_prekeys.len();
     let signatures = match kind {
         // A KeyPackage has two signatures, and they are checked in a retry, too.
         PreKeyKind::KeyPackage(_) => 2 * (keys + usize::from(body.last_resort.is_some())),
@@ -140,7 +144,8 @@ pub(crate) async fn add_one_time_prekeys_command<'a>(
     request.extension::<RequestBudgets>()?.spend(signatures * slowness)?;
     let now = app.now().to_seconds();
     Ok(UncheckedWrite::new(permission.user.clone(), async move {
-        let (one_time, last_resort) = (body.one_time_prekeys, body.last_resort);
+        let one_time = body.one_time_prekeys;
+        let last_resort = body.last_resort;
         let check = |owner| {
             app.verify(bytes * slowness, signatures, move || {
                 check::upload(&owner, kind, one_time, last_resort, now)
@@ -260,7 +265,8 @@ pub(crate) async fn status(
     Extension(DevicePermission { user, device, .. }): Extension<DevicePermission>,
     uri: Uri,
 ) -> Result<Routed<device::Status>, Rejection> {
-    let (kind, now) = (extract::prekey_kind(&uri)?, app.now().to_seconds());
+    let kind = extract::prekey_kind(&uri)?;
+    let now = app.now().to_seconds();
     let query = Query::Status { user, device, kind, now };
     let read = app.node.query(&query, app.write_deadline()).await?;
     let route = app.route(read.shard, Some(read.leader), Some(read.index));

@@ -131,7 +131,8 @@ impl Stream {
         if let Query::Summary { now, .. } = &mut self.query {
             *now = self.app.now().to_seconds();
         }
-        let (node, registration) = (&self.app.node, self.registration);
+        let node = &self.app.node;
+        let registration = self.registration;
         let own = |answer| match answer {
             QueryResult::Summary(summary) => summary.filter(|it| it.registration == registration),
             _ => None,

@@ -115,7 +115,9 @@ async fn try_writes(
 ) -> Result<Vec<PlannedWrite>, Problem> {
     let writes = checked_writes(app, plan, first.position).await?;
     let wall = app.now();
-    let (user, policy, registration) = (plan.user(), app.policy, first.registration);
+    let user = plan.user();
+    let policy = app.policy;
+    let registration = first.registration;
     let query =
         Query::DryRun(DryRun { user, wall, policy, registration, writes: writes.clone() }.into());
     let read = app.node.query(&query, app.write_deadline()).await;
@@ -150,14 +152,16 @@ async fn checked_write(
     plan: &Arc<Plan>,
     position: usize,
 ) -> Result<PlannedWrite, Problem> {
-    let (plan, now) = (Arc::clone(plan), app.now().to_seconds());
+    let plan = Arc::clone(plan);
+    let now = app.now().to_seconds();
     // Whatever its size, it waits for a blocking thread, because many imports run at once.
     app.verify(usize::MAX, plan.signatures(position), move || plan.write(position, now)).await
 }
 
 /// Reads linearizably what is left of the import.
 async fn read_progress(app: &App, plan: &Plan) -> Result<Option<Next>, Problem> {
-    let (user, device) = (&plan.given.user, plan.given.device);
+    let user = &plan.given.user;
+    let device = plan.given.device;
     progress(plan, StoredRegistration::read(&app.node, user, device, app.write_deadline()).await?)
 }
 

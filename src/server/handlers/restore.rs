@@ -95,9 +95,11 @@ pub(crate) async fn records(
     params: Params,
     request: Request,
 ) -> Result<StatusCode, Rejection> {
-    let (backup, epoch) = (params.get("backup")?, params.get("epoch")?);
+    let backup = params.get("backup")?;
+    let epoch = params.get("epoch")?;
     let put = |records| command::Restore { backup, epoch, step: RestoreStep::Put(records) };
-    let (mut body, limit) = (request.into_body(), snapshot::CHUNK_MAX_BYTES);
+    let mut body = request.into_body();
+    let limit = snapshot::CHUNK_MAX_BYTES;
     let no_limits = RequestBudgets::default();
     let chunk = extract::read(&mut body, limit, app.http.body_timeout, &no_limits).await?;
     let records = snapshot::records_of(&chunk).map_err(|error| {
@@ -105,7 +107,8 @@ pub(crate) async fn records(
     })?;
     let mut of_users = Vec::new();
     for (key, value) in records {
-        let (hash, record) = (hash_in(&key), RawRecord { key, value });
+        let hash = hash_in(&key);
+        let record = RawRecord { key, value };
         match hash {
             Some(hash) => of_users.push((hash, record)),
             // The rate limits of all users refer to the time of the old log.
@@ -161,7 +164,8 @@ async fn in_owner(
 }
 
 pub(crate) async fn end(State(app): Shared, params: Params) -> Result<Json<Restored>, Rejection> {
-    let (backup, epoch) = (params.get("backup")?, params.get("epoch")?);
+    let backup = params.get("backup")?;
+    let epoch = params.get("epoch")?;
     let end = command::Restore { backup, epoch, step: RestoreStep::End };
     let restored = in_every_shard(&app, &end, None).await?;
     tracing::info!(%backup, %epoch, "restore finished");
@@ -171,7 +175,8 @@ pub(crate) async fn end(State(app): Shared, params: Params) -> Result<Json<Resto
 /// Fails if any shard would refuse to be restored from `backup`. Nothing undoes the first step, so a mistake must be
 /// found before the shards that happen to be empty take it. Returns the epoch if this restore has begun before.
 async fn check_new(app: &App, backup: BackupId) -> Result<Option<Begun>, Rejection> {
-    let (mut next, mut begun) = (Some(UserHash(0)), None);
+    let mut next = Some(UserHash(0));
+    let mut begun = None;
     while let Some(hash) = next {
         let (_, meta) = app.node.owner(hash, app.write_deadline()).await?;
         match meta.origin {
@@ -195,7 +200,8 @@ async fn in_every_shard(
     step: &command::Restore,
     request: Option<&Bytes>,
 ) -> Result<Restored, Rejection> {
-    let (mut next, mut is_done) = (Some(UserHash(0)), true);
+    let mut next = Some(UserHash(0));
+    let mut is_done = true;
     while let Some(hash) = next {
         let (shard, meta) = app.node.owner(hash, app.write_deadline()).await?;
         let Some(restored) = take_step(app, shard, step.clone(), request).await? else { continue };
@@ -234,7 +240,8 @@ fn hash_after(shard: &ShardMeta) -> Option<UserHash> {
 
 /// The first of `records`, and as many of the next ones as belong to its `owner` and fit a command.
 fn first_part(records: &[(UserHash, RawRecord)], owner: &ShardMeta) -> Vec<RawRecord> {
-    let (mut part, mut bytes) = (Vec::new(), 0);
+    let mut part = Vec::new();
+    let mut bytes = 0;
     for (hash, record) in records {
         bytes += record.key.len() + record.value.len();
         let fits = owner.ownership.owned.contains(*hash) && bytes <= limits::RESTORE_PUT_MAX_BYTES;

@@ -76,7 +76,8 @@ fn parse(path: &str) -> Option<Tile> {
         Some((path, width)) => (path, number(width).filter(|width| *width > 0)?.into()),
         None => (path, 256),
     };
-    let (mut index, mut parts) = (0u64, path.split('/').peekable());
+    let mut index = 0u64;
+    let mut parts = path.split('/').peekable();
     while let Some(part) = parts.next() {
         let digits = match parts.peek() {
             Some(_) => part.strip_prefix('x')?,

@@ -101,7 +101,8 @@ async fn read(
         QueryResult::User(Some(view)) => shown.is_some() && view.access_key != shown,
         _ => shown.is_some(),
     };
-    let (read, proof) = (app.node.query(&query, app.write_deadline()), proof(app, user));
+    let read = app.node.query(&query, app.write_deadline());
+    let proof = proof(app, user);
     // The log may be in another shard. If that one is down, the user is returned without a proof.
     let (read, proof) = match select(pin!(read), pin!(proof)).await {
         Either::Left((read @ Err(_), _)) => (read, None),
@@ -176,7 +177,8 @@ pub(crate) async fn put_device_list_command<'a>(
     // The list has one signature, that of the account key.
     request.extension::<RequestBudgets>()?.spend(1)?;
     Ok(UncheckedWrite::new(user.clone(), async move {
-        let (owner, bytes) = (user.clone(), list.list.0.len());
+        let owner = user.clone();
+        let bytes = list.list.0.len();
         let list = app.verify(bytes, 1, move || check::device_list(&owner, list, "")).await?;
         let by = approve_reset_if_open(by, &list);
         Ok(Command::PutDeviceList(PutDeviceList { user, list, by }))

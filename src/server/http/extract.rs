@@ -140,7 +140,8 @@ pub(crate) fn removal(uri: &Uri) -> Result<(Option<Seq>, Option<RegistrationId>)
         let detail = "the query parameters are seq and registration, both numbers";
         Problem::new(Code::MalformedQuery, detail)
     };
-    let (mut seq, mut registration) = (None, None);
+    let mut seq = None;
+    let mut registration = None;
     let query = uri.query().filter(|query| !query.is_empty());
     for parameter in query.into_iter().flat_map(|query| query.split('&')) {
         match parameter.split_once('=') {
@@ -280,7 +281,8 @@ pub(crate) fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Problem
     }
     // The types of keys take unknown fields, because clients read them in the replies of later versions. In a request,
     // such a field may be a misspelled `kem`, which must not go unnoticed.
-    let (mut json, mut unknown) = (serde_json::Deserializer::from_slice(bytes), None);
+    let mut json = serde_json::Deserializer::from_slice(bytes);
+    let mut unknown = None;
     let parsed = serde_ignored::deserialize(&mut json, |field| {
         // A question mark in the path stands for an `Option`.
         unknown.get_or_insert_with(|| field.to_string().replace(".?", ""));

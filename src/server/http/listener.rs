@@ -78,7 +78,8 @@ impl HttpListener {
         mut stop: watch::Receiver<bool>,
     ) {
         let open = Connections::new(self.connections_max);
-        let (mut connections, mut proxied) = (JoinSet::new(), JoinSet::new());
+        let mut connections = JoinSet::new();
+        let mut proxied = JoinSet::new();
         loop {
             let ((stream, from), is_new) = tokio::select! {
                 accepted = accept(&*listener, &open) => (accepted, true),
@@ -91,12 +92,15 @@ impl HttpListener {
             let Some(connection) = self.admit(&open, from) else { continue };
             let addresses = self.addresses.as_deref();
             if is_new && addresses.is_some_and(|all| all.sends_proxy_protocol(from.ip())) {
-                let (this, counted) = (Arc::clone(&self), Arc::clone(&connection));
+                let this = Arc::clone(&self);
+                let counted = Arc::clone(&connection);
                 let naming = async move { Some((this.name_client(stream, from).await?, counted)) };
                 connection.served_by(proxied.spawn(naming));
                 continue;
             }
-            let (this, stop, served) = (Arc::clone(&self), stop.clone(), Arc::clone(&connection));
+            let this = Arc::clone(&self);
+            let stop = stop.clone();
+            let served = Arc::clone(&connection);
             let serving = async move { this.serve_connection(stream, from, served, stop).await };
             connection.served_by(connections.spawn(serving));
             while connections.try_join_next().is_some() {}
@@ -251,7 +255,8 @@ where
         let mut request = request.map(RequestBody::new);
         request.extensions_mut().insert(client.clone());
         requests.begun_or_ended();
-        let (body, requests) = (request.body().clone(), requests.clone());
+        let body = request.body().clone();
+        let requests = requests.clone();
         let response = router.call(request);
         async move {
             let response = body.discard(timeouts.body, response.await?).await;

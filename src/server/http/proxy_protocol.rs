@@ -24,7 +24,8 @@ pub(crate) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Op
             Err(Error::BufferTooShort) => {}
             Err(_) => return Err(io::ErrorKind::InvalidData.into()),
         }
-        let (known, wanted) = (bytes.len(), least_length(&bytes));
+        let known = bytes.len();
+        let wanted = least_length(&bytes);
         if wanted > HEADER_MAX_BYTES {
             return Err(io::ErrorKind::InvalidData.into());
         }

@@ -199,7 +199,8 @@ pub(crate) fn to_refusal(problem: Problem) -> Box<RequestRefusal> {
         one_time_prekey_status: _,
         reasons: _,
     } = *problem.extensions;
-    let (code, detail) = (problem.code.as_str().to_owned(), problem.detail);
+    let code = problem.code.as_str().to_owned();
+    let detail = problem.detail;
     Box::new(RequestRefusal {
         code,
         detail,

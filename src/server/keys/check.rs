@@ -219,7 +219,8 @@ pub(crate) fn upload(
     last_resort.iter().try_for_each(|prekey| prekey_id("/last_resort", prekey.id.0))?;
     let identity = owner.identity()?;
     if let PreKeyKind::KeyPackage(suite) = kind {
-        let (identity_key, signature_key) = (&owner.identity_key, identity.for_key_packages()?);
+        let identity_key = &owner.identity_key;
+        let signature_key = identity.for_key_packages()?;
         let expected = mls::Expected { identity_key, signature_key, suite, now };
         let all = one_time.iter().enumerate();
         let expires =

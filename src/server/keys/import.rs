@@ -48,7 +48,8 @@ impl Plan {
             let detail = format!("the name of the user is invalid: {NOT_NFC}");
             return Err(Problem::with(Code::InvalidBody, detail, at("/user")));
         }
-        let (mut parts, mut kinds) = (Vec::new(), BTreeSet::new());
+        let mut parts = Vec::new();
+        let mut kinds = BTreeSet::new();
         for (position, pool) in given.pools.iter().enumerate() {
             if !kinds.insert(pool.kind) {
                 let detail = format!("the kind {} has two pools; join them", pool.kind);
@@ -89,7 +90,8 @@ impl Plan {
     /// Checks the keys of the write at this position, at the time `now`.
     pub(crate) fn write(&self, position: usize, now: UnixSeconds) -> Result<PlannedWrite, Problem> {
         let Some(part) = self.part(position) else { return self.register(now) };
-        let (given, pool) = (&self.given, &self.given.pools[part.pool]);
+        let given = &self.given;
+        let pool = &self.given.pools[part.pool];
         let address = Address::new(&given.user, given.device);
         let owner = check::Owner::new(address, given.identity_key.clone(), check::Checks::All);
         let keys = pool.one_time_prekeys[part.keys.clone()].to_vec();
@@ -166,8 +168,10 @@ impl Plan {
 
 /// The state machine would take a part that equals the one before it for a retry, and the import would never end.
 fn few_and_distinct(position: usize, pool: &import::Pool) -> Result<(), Problem> {
-    let (keys, pointer) = (&pool.one_time_prekeys, format!("/pools/{position}/one_time_prekeys"));
-    let (count, limit) = (keys.len(), limits::POOL_MAX);
+    let keys = &pool.one_time_prekeys;
+    let pointer = format!("/pools/{position}/one_time_prekeys");
+    let count = keys.len();
+    let limit = limits::POOL_MAX;
     if count > limit {
         let detail =
             format!("the pool has {count} one-time prekeys; export only the newest {limit}");

@@ -77,7 +77,9 @@ impl Expected<'_> {
     /// Libraries allow no skew of clocks, so neither does this. They enforce no longest lifetime, and by default that
     /// of ts-mls never ends.
     fn is_current(&self, package: &KeyPackage<'_>) -> Result<(), String> {
-        let (start, end, now) = (package.not_before.0, package.not_after.0, self.now.0);
+        let start = package.not_before.0;
+        let end = package.not_after.0;
+        let now = self.now.0;
         Err(if end <= now {
             format!(
                 "it expired at the Unix time {end}, and the server's clock shows {now}; check the device's \

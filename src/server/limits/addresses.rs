@@ -113,7 +113,8 @@ impl Addresses {
             return;
         }
         let Ok(budgets) = self.budgets.get_or_insert_with(&client.prefix, || {
-            let (callers, strangers) = (self.callers.budget(), Strangers::new(&self.strangers));
+            let callers = self.callers.budget();
+            let strangers = Strangers::new(&self.strangers);
             let anonymous = self.anonymous.budget();
             Ok::<_, Infallible>(Arc::new(AddressBudgets { callers, anonymous, strangers }))
         });

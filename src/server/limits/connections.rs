@@ -86,7 +86,9 @@ pub(crate) enum Exceeded {
 
 impl Connections {
     pub(crate) fn new(max: usize) -> Arc<Self> {
-        let (open, idle, changed) = (Mutex::default(), AtomicUsize::new(0), Notify::new());
+        let open = Mutex::default();
+        let idle = AtomicUsize::new(0);
+        let changed = Notify::new();
         Arc::new(Self { max, open, idle, changed })
     }
 
@@ -122,7 +124,8 @@ impl Connections {
         } else {
             (None, None)
         };
-        let (number, usage) = (open.next, Arc::<Usage>::default());
+        let number = open.next;
+        let usage = Arc::<Usage>::default();
         open.next += 1;
         open.count += 1;
         *open.by_client.entry(client).or_default() += 1;

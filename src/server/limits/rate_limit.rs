@@ -66,7 +66,8 @@ impl RateLimit {
 
     /// A full budget for one more client.
     pub(crate) fn budget(self: &Arc<Self>) -> Arc<Budget> {
-        let (full_at, active) = (Mutex::new(Instant::now()), AtomicUsize::new(0));
+        let full_at = Mutex::new(Instant::now());
+        let active = AtomicUsize::new(0);
         Arc::new(Budget { limit: Arc::clone(self), full_at, active })
     }
 
@@ -75,7 +76,8 @@ impl RateLimit {
         self.refused.increment();
         let detail = format!("{} {what}", self.owner);
         if self.warned.is_due() {
-            let (limit, since_start) = (self.name, self.refused.total());
+            let limit = self.name;
+            let since_start = self.refused.total();
             tracing::warn!(limit, setting, since_start, "requests are refused: {detail}");
         }
         let seconds = u64::try_from(wait.as_nanos().div_ceil(1_000_000_000)).unwrap_or(u64::MAX);
@@ -127,7 +129,8 @@ impl Budget {
         if cost.is_zero() {
             return Ok(());
         }
-        let (mut full_at, now) = (self.full_at.lock(), Instant::now());
+        let mut full_at = self.full_at.lock();
+        let now = Instant::now();
         let missing = full_at.saturating_duration_since(now) + cost;
         if missing > capacity {
             return Err(missing - capacity);
@@ -149,11 +152,13 @@ impl Budget {
     /// Takes `units` even if there are fewer, but adds no debt that takes longer than `debt_max` to pay. Returns
     /// how many of them the budget had.
     fn charge(&self, units: usize, debt_max: Duration) -> usize {
-        let (capacity, cost) = (self.limit.capacity(), self.limit.time_of(units));
+        let capacity = self.limit.capacity();
+        let cost = self.limit.time_of(units);
         if cost.is_zero() {
             return units;
         }
-        let (mut full_at, now) = (self.full_at.lock(), Instant::now());
+        let mut full_at = self.full_at.lock();
+        let now = Instant::now();
         let missing = full_at.saturating_duration_since(now);
         *full_at = now + (missing + cost).min(capacity + debt_max).max(missing);
         let had = capacity.saturating_sub(missing).as_nanos() / self.limit.unit.as_nanos();

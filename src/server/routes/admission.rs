@@ -104,7 +104,8 @@ pub(crate) async fn serve(
     let is_stranger = permits.is_none();
     let failures = Arc::clone(&app.metrics.client_failures);
     let paid = async move {
-        let (served, _permits) = (served.await, permits);
+        let served = served.await;
+        let _permits = permits;
         let timed_out =
             |_| Problem::new(Code::Timeout, "whether a write was carried out is unknown");
         let response = served.map_err(timed_out).map_err(Rejection).into_response();

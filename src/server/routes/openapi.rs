@@ -291,7 +291,8 @@ fn parameters(operation: &Operation) -> Vec<Parameter> {
     if matches!(operation.access, Access::Fetch | Access::Erase) {
         let required =
             if operation.access == Access::Fetch { Required::True } else { Required::False };
-        let (name, schema) = (header::IDEMPOTENCY_KEY, IdempotencyKey::schema());
+        let name = header::IDEMPOTENCY_KEY;
+        let schema = IdempotencyKey::schema();
         parameters.push(parameter(name, ParameterIn::Header, required, schema));
     }
     if matches!(operation.access, Access::Fetch | Access::ReadUser) {

@@ -49,7 +49,8 @@ pub(super) async fn admit(
     if let Some(operation) = operation {
         operation.query.check(&head.uri)?;
         if operation.request.is_some() {
-            let (operator, nobody) = (Authenticated::default(), RequestBudgets::default());
+            let operator = Authenticated::default();
+            let nobody = RequestBudgets::default();
             *body = read_body(app, operation, head, body, &operator, &nobody).await?.into();
         }
     }

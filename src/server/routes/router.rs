@@ -113,7 +113,8 @@ pub(crate) fn admin(app: Arc<App>) -> Router {
 }
 
 async fn receive_from_operator(app: Arc<App>, endpoint: Endpoint, request: Request) -> Response {
-    let (app, operation) = (&app, endpoint.operation());
+    let app = &app;
+    let operation = endpoint.operation();
     let traced = app.tracing.begin(request.headers());
     let responding = pin!(
         async move {

@@ -95,7 +95,8 @@ impl Certificates {
 
     /// Protects the connections to other nodes, if there is a certificate for them.
     pub(crate) fn peer_security(&self) -> Option<Arc<dyn PeerSecurity>> {
-        let (current, cluster) = (Arc::clone(self.peer.as_ref()?), self.cluster.clone());
+        let current = Arc::clone(self.peer.as_ref()?);
+        let cluster = self.cluster.clone();
         Some(Arc::new(PeerGuard { current, node: self.node, cluster }))
     }
 
@@ -106,8 +107,10 @@ impl Certificates {
         environment: &Environment,
         asked: Arc<Notify>,
     ) -> impl Future<Output = ()> + Send + 'static {
-        let (poll, warning) = (tls.poll_interval, tls.expiry_warning);
-        let (all, environment) = (self.all.clone(), environment.clone());
+        let poll = tls.poll_interval;
+        let warning = tls.expiry_warning;
+        let all = self.all.clone();
+        let environment = environment.clone();
         async move {
             loop {
                 for certificate in &all {

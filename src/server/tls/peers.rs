@@ -91,7 +91,8 @@ pub(super) fn load(
         .map_err(mismatch)?;
     dialling.resumption = Resumption::disabled();
     dialling.enable_sni = false;
-    let (dialling, accepting) = (Arc::new(dialling), Arc::new(accepting));
+    let dialling = Arc::new(dialling);
+    let accepting = Arc::new(accepting);
     let value = PeerTls { dialling, accepting, verifiers };
     Ok(Loaded { value, digest: sha2::Digest::finalize(digest).into(), expires })
 }

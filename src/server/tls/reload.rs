@@ -60,7 +60,8 @@ pub(super) fn load<T: Send + Sync + 'static>(
         *updated.0.write() = Arc::new(value);
         Ok(Some((digest, expires)))
     });
-    let (last_error, warned) = (None, None);
+    let last_error = None;
+    let warned = None;
     let status = Status { digest, expires, reloads: 0, failures: 0, last_error, warned };
     Ok((current, Arc::new(Certificate { label, reload, status: Mutex::new(status) })))
 }

@@ -125,7 +125,8 @@ type Proved = io::Result<(NodeId, Proof)>;
 /// Has `one` dial `other` and exchange a byte; returns what each knows about the other.
 async fn connect(one: &Node, other: &Node) -> (Proved, Proved) {
     let (here, there) = duplex(64 * 1024);
-    let (here, there) = (Box::new(Layered(here)), Box::new(Layered(there)));
+    let here = Box::new(Layered(here));
+    let there = Box::new(Layered(there));
     let guards =
         (one.certificates.peer_security().unwrap(), other.certificates.peer_security().unwrap());
     let talk = async |SecuredStream { mut stream, node, proof }: SecuredStream| {
@@ -151,8 +152,10 @@ async fn agree(one: &Node, other: &Node) -> bool {
 
 #[tokio::test]
 async fn nodes_authenticate_each_other() {
-    let (ours, theirs) = (Ca::new("same name"), Ca::new("same name"));
-    let (first, second) = (Node::new(1, &ours), Node::new(2, &ours));
+    let ours = Ca::new("same name");
+    let theirs = Ca::new("same name");
+    let first = Node::new(1, &ours);
+    let second = Node::new(2, &ours);
     let (dialled, accepted) = connect(&first, &second).await;
     assert_eq!((dialled.unwrap().0, accepted.unwrap().0), (NodeId(2), NodeId(1)));
 
@@ -174,7 +177,8 @@ fn a_certificate_that_other_nodes_would_refuse_is_refused_at_once() {
         Ok(_) => panic!("the certificate was accepted"),
         Err(error) => error.to_string(),
     };
-    let (own, other) = (name(1), name(2));
+    let own = name(1);
+    let other = name(2);
     let no_node = "names no node of the cluster \"test\"";
     for (names, reason) in [
         (&[&*other][..], "is that of node 2, this is node 1"),
@@ -223,7 +227,8 @@ fn a_certificate_that_other_nodes_would_refuse_is_refused_at_once() {
 
 #[tokio::test]
 async fn a_ca_is_replaced_while_nodes_stay_connected() {
-    let (old, new) = (Ca::new("old"), Ca::new("new"));
+    let old = Ca::new("old");
+    let new = Ca::new("new");
     let nodes = [Node::new(1, &old), Node::new(2, &old)];
     let both = format!("{}{}", old.pem, new.pem);
     // Trust both, then issue new certificates, then trust the new one only.
@@ -244,7 +249,8 @@ async fn a_ca_is_replaced_while_nodes_stay_connected() {
 #[tokio::test]
 async fn an_invalid_file_leaves_the_old_certificate_in_use() {
     let ca = Ca::new("one");
-    let (first, second) = (Node::new(1, &ca), Node::new(2, &ca));
+    let first = Node::new(1, &ca);
+    let second = Node::new(2, &ca);
     let certificate = files(first.dir.path()).own.certificate;
     let valid = fs::read(&certificate).unwrap();
     fs::write(&certificate, "half of a").unwrap();

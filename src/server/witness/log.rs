@@ -111,7 +111,8 @@ impl Log {
         let mut replay = files.read().map_err(StartError::Files)?;
         let checkpoint = Checkpoint { origin, size: replay.size(), root: replay.root() };
         let head = Mutex::new(Head { checkpoint, cosigned: None, verified: None });
-        let (replay, (warned, accused)) = (Arc::new(Some(replay).into()), Default::default());
+        let replay = Arc::new(Some(replay).into());
+        let (warned, accused) = Default::default();
         Ok(Self { party, url, cosigner, client, files, head, replay, warned, accused })
     }
 
@@ -135,7 +136,8 @@ impl Log {
     /// The cosignature, if `request` has the last checkpoint. None if it extends the log.
     pub(super) fn check(&self, request: &AddCheckpoint) -> Result<Option<String>, Refusal> {
         let mut head = self.head.lock();
-        let (known, new) = (&head.checkpoint, &request.note.checkpoint);
+        let known = &head.checkpoint;
+        let new = &request.note.checkpoint;
         if request.old != known.size {
             return Err(Refusal::OtherSize(known.size));
         }
@@ -163,7 +165,8 @@ impl Log {
         if let Some(cosignature) = self.check(&request)? {
             return Ok(cosignature);
         }
-        let (_begun, log) = (begin(), Arc::clone(self));
+        let _begun = begin();
+        let log = Arc::clone(self);
         // It goes on if the node does not wait: a long log takes a while.
         let extended = tokio::spawn(async move {
             let extended = log.extend_locked(&mut replay, request).await;
@@ -188,7 +191,8 @@ impl Log {
         AddCheckpoint { old, note, .. }: AddCheckpoint,
     ) -> Result<String, Refusal> {
         let new = self.download(old, note.checkpoint.size).await.map_err(Refusal::Unavailable)?;
-        let (log, known) = (Arc::clone(self), replay.take());
+        let log = Arc::clone(self);
+        let known = replay.take();
         let appended = spawn_blocking(move || log.append(known, old, &new, note.checkpoint)).await;
         let (extended, cosignature) =
             appended.map_err(|it| Refusal::Unavailable(it.to_string()))??;
@@ -208,7 +212,8 @@ impl Log {
             known.map_or_else(|| self.files.read(), Ok).map_err(Refusal::Unavailable)?;
         if replay.size() != old {
             // A write has reached the disk although it failed.
-            let (size, root) = (replay.size(), replay.root());
+            let size = replay.size();
+            let root = replay.root();
             self.head.lock().advance(Checkpoint { size, root, ..checkpoint });
             return Err(Refusal::OtherSize(size));
         }

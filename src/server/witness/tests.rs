@@ -80,7 +80,8 @@ async fn witness(dir: &Path, nodes: SocketAddr) -> Witness {
 
 impl Fixture {
     async fn start() -> Self {
-        let (nodes, mut tasks) = (Arc::<Nodes>::default(), JoinSet::new());
+        let nodes = Arc::<Nodes>::default();
+        let mut tasks = JoinSet::new();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let dir = tempfile::tempdir().unwrap();
         let witness = witness(dir.path(), listener.local_addr().unwrap()).await;
@@ -94,7 +95,8 @@ impl Fixture {
     /// Adds entries to the log. Returns its checkpoint, and the request that leads there.
     fn grow(&self, entries: u64) -> (Note, String) {
         let log = &mut *self.nodes.log.lock();
-        let (old, size) = (log.size(), log.size() + entries);
+        let old = log.size();
+        let size = log.size() + entries;
         for number in old..size {
             let mut label = [0; 32];
             label[..8].copy_from_slice(&number.to_le_bytes());
@@ -157,7 +159,8 @@ async fn response(mut stream: TcpStream) -> (u16, String) {
 
 /// What anyone can send who has seen the last two checkpoints, with the status that it gets.
 fn strangers_requests((old, first): &(Note, String), last: &Note) -> Vec<(u16, String)> {
-    let (size, hash) = (last.checkpoint.size, STANDARD.encode([7; 32]));
+    let size = last.checkpoint.size;
+    let hash = STANDARD.encode([7; 32]);
     let unknown = LogSigner::new("other.example", &[1; 32]).unwrap();
     vec![
         (200, format!("old {size}\n\n{last}")),
@@ -176,11 +179,13 @@ fn strangers_requests((old, first): &(Note, String), last: &Note) -> Vec<(u16, S
 #[tokio::test]
 async fn what_extends_no_log_is_answered_from_memory_also_while_the_log_is_extended() {
     let fixture = Fixture::start().await;
-    let (first, second) = (fixture.grow(3), fixture.grow(2));
+    let first = fixture.grow(3);
+    let second = fixture.grow(2);
     for checkpoint in [&first, &second] {
         fixture.expect_cosigned(checkpoint.clone()).await;
     }
-    let (written, stalled) = (fixture.written(), fixture.nodes.stalled.lock().await);
+    let written = fixture.written();
+    let stalled = fixture.nodes.stalled.lock().await;
     let extending = fixture.connect(0, &post(&fixture.grow(1).1)).await;
     fixture.wait_for_reads(3).await;
     for (status, request) in strangers_requests(&first, &second.0) {
@@ -194,11 +199,13 @@ async fn what_extends_no_log_is_answered_from_memory_also_while_the_log_is_exten
 #[tokio::test]
 async fn strangers_from_hundreds_of_addresses_do_not_stop_a_log() {
     let fixture = Fixture::start().await;
-    let (first, second) = (fixture.grow(3), fixture.grow(2));
+    let first = fixture.grow(3);
+    let second = fixture.grow(2);
     for checkpoint in [&first, &second] {
         fixture.expect_cosigned(checkpoint.clone()).await;
     }
-    let (third, stalled) = (fixture.grow(1), fixture.nodes.stalled.lock().await);
+    let third = fixture.grow(1);
+    let stalled = fixture.nodes.stalled.lock().await;
     let extending = fixture.connect(0, &post(&third.1)).await;
     fixture.wait_for_reads(3).await;
     let requests = strangers_requests(&first, &second.0).into_iter().map(|(_, it)| post(&it));

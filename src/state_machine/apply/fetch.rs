@@ -116,7 +116,8 @@ impl<S: StateRead> Machine<'_, S> {
     fn issue(&self, command: &Fetch, account: &mut Account) -> Vec<Issued> {
         let mut issued = Vec::with_capacity(account.devices.len());
         for entry in account.devices.iter_mut().filter(|entry| self.is_wanted(command, entry)) {
-            let (device, registration) = (entry.device, entry.registration);
+            let device = entry.device;
+            let registration = entry.registration;
             // The sender would refuse a bundle that lacks a required key, and the other keys in it would be lost.
             let mut required = command.kinds.iter().filter(|kind| command.requires(**kind));
             let is_of_no_use = required.any(|kind| self.offer(command, entry, *kind).is_err());
@@ -175,7 +176,8 @@ fn require_keys(command: &Fetch, account: &Account, issued: &[Issued]) -> Result
         let first = |result| required.clone().find(|(_, other)| *other == result);
         let exhausted = first(OneTimePreKeyResult::Exhausted);
         let &(kind, _) = exhausted.or_else(|| first(OneTimePreKeyResult::Withheld))?;
-        let (device, withheld) = (issued.device, exhausted.is_none());
+        let device = issued.device;
+        let withheld = exhausted.is_none();
         Some(Refusal::OneTimePreKeyRequired { device, kind, withheld })
     };
     if issued.iter().any(|issued| refusal(issued).is_none()) {

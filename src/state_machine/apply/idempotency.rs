@@ -87,7 +87,8 @@ impl<S: StateRead> Machine<'_, S> {
         tag: IdempotencyTag,
         user: &UserId,
     ) -> Result<Option<(Taken, LogIndex)>, ApplyFault> {
-        let (now, mut of_other_user) = (self.now(), None);
+        let now = self.now();
+        let mut of_other_user = None;
         for number in self.idempotency_index.find(tag) {
             let record = match self.retried.entry(number) {
                 _ if number == self.meta.idempotency_queue.tail => &self.record,
@@ -228,7 +229,8 @@ impl<S: StateRead> Machine<'_, S> {
         let record = read(&mut self.records, queue.head)?;
         self.records.delete(&IdempotencyRecordKey(queue.head));
         record.taken.iter().for_each(|taken| self.delete_emptied_chunks(taken));
-        let (head, deleted) = (queue.head + 1, record.taken.len());
+        let head = queue.head + 1;
+        let deleted = record.taken.len();
         let mut expires = None;
         if head < queue.tail {
             let next = IdempotencyRecordKey(head);
@@ -247,7 +249,9 @@ impl<S: StateRead> Machine<'_, S> {
         user: &UserId,
         last_fetch: Option<u64>,
     ) -> Result<(), ApplyFault> {
-        let (user, queue, mut link) = (digest::user(user), self.meta.idempotency_queue, last_fetch);
+        let user = digest::user(user);
+        let queue = self.meta.idempotency_queue;
+        let mut link = last_fetch;
         while let Some(number) = link.take().filter(|number| *number >= queue.head) {
             let fetches = match number == queue.tail {
                 true => self.record.taken.clone(),

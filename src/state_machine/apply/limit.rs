@@ -84,7 +84,8 @@ impl<S: StateRead> Machine<'_, S> {
         command: &Fetch,
         account: &Account,
     ) -> Result<Option<Charge>, ApplyFault> {
-        let (now, policy) = (self.now(), self.policy);
+        let now = self.now();
+        let policy = self.policy;
         let mut charge = Charge { caller: None, anonymous: None, target: None };
         if is_enabled(policy.per_target) {
             let Some(full_at) = take_tokens(account.full_at, 1, policy.per_target, now) else {
@@ -204,7 +205,8 @@ impl<S: StateRead> Machine<'_, S> {
         account: &mut Account,
         charge: &Charge,
     ) -> Result<(), ApplyFault> {
-        let (Charge { caller, anonymous, target }, now) = (charge, self.now());
+        let Charge { caller, anonymous, target } = charge;
+        let now = self.now();
         if let Some(full_at) = *target {
             account.full_at = full_at;
         }

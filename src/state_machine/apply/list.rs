@@ -29,7 +29,8 @@ impl<S: StateRead> Machine<'_, S> {
         &mut self,
         command: &PutDeviceList,
     ) -> Result<Outcome, CommandError> {
-        let (user, list) = (&command.user, &command.list);
+        let user = &command.user;
+        let list = &command.list;
         check::device_list(list)?;
         let mut account = self.account(user)?;
         self.may_put_list(user, &account, &command.by)?;

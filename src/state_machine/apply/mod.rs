@@ -194,7 +194,8 @@ fn apply_within(
     }
     meta.time = meta.time.max(batch.time);
     meta.version = meta.version.max(batch.version);
-    let (policy, wall) = (batch.policy, batch.wall);
+    let policy = batch.policy;
+    let wall = batch.wall;
     let expires = meta.time.plus(Duration::from_millis(policy.retry_window_ms));
     #[cfg(any(test, feature = "fuzzing"))]
     let expires = if meta.version >= crate::ClusterVersion::TEST {

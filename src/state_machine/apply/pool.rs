@@ -46,7 +46,8 @@ impl<S: StateRead> Machine<'_, S> {
         expires: &[UnixSeconds],
     ) -> Result<(), ApplyFault> {
         let Some(last) = keys.last() else { return Ok(()) };
-        let (registration, kind) = (entry.registration, history.ids.kind);
+        let registration = entry.registration;
+        let kind = history.ids.kind;
         let cursor = entry.pool_mut(kind);
         let mut expires = expires.iter().copied();
         let mut rest = keys;
@@ -83,7 +84,8 @@ impl<S: StateRead> Machine<'_, S> {
         registration: RegistrationId,
         cursor: &mut Cursor,
     ) -> Result<(), ApplyFault> {
-        let (kind, mut numbers) = (cursor.kind, cursor.chunks());
+        let kind = cursor.kind;
+        let mut numbers = cursor.chunks();
         let handed_out = usize::try_from(cursor.head % chunk_keys(kind)).unwrap_or(usize::MAX);
         if handed_out > 0 {
             let key = PreKeyChunkKey::at(user, registration, kind, cursor.head);
@@ -105,7 +107,9 @@ impl<S: StateRead> Machine<'_, S> {
         registration: RegistrationId,
         cursor: &mut Cursor,
     ) -> Result<Range<u64>, ApplyFault> {
-        let (first, kind, now) = (cursor.head, cursor.kind, self.wall.to_seconds());
+        let first = cursor.head;
+        let kind = cursor.kind;
+        let now = self.wall.to_seconds();
         let soon = UnixSeconds(now.0.saturating_add(EXPIRES_SOON_S));
         let mut expires = |position| -> Result<_, ApplyFault> {
             let chunk = PreKeyChunkKey::at(user, registration, kind, position);

@@ -48,7 +48,8 @@ impl<S: StateRead> Machine<'_, S> {
             && (device.registration_tag == command.tag
                 || command.follows != current && self.is_signed_again(device, command)?)
         {
-            let (registration, pool) = (entry.registration, device.registration_answer);
+            let registration = entry.registration;
+            let pool = device.registration_answer;
             return Ok(Outcome::Registered(Registered { registration, pool }));
         }
         // An export may have devices that this cluster has never seen, so the check is by name.
@@ -145,7 +146,8 @@ impl<S: StateRead> Machine<'_, S> {
         mut record: Device,
         accepted: &Accepted,
     ) -> Result<Outcome, ApplyFault> {
-        let (user, device) = (&command.user, command.device);
+        let user = &command.user;
+        let device = command.device;
         let Accepted { registration, is_listed, displaced, ends_list } = *accepted;
         let authentication = Authentication::of(&command.authentication_key);
         // An account that has resets from the start follows an erased user, whose list the log may still have.
@@ -206,7 +208,8 @@ impl<S: StateRead> Machine<'_, S> {
         entry: &mut DeviceEntry,
         record: &mut Device,
     ) -> Result<(), ApplyFault> {
-        let (kind, keys) = (PreKeyKind::X25519, &command.one_time_prekeys);
+        let kind = PreKeyKind::X25519;
+        let keys = &command.one_time_prekeys;
         if command.info.signed_prekey.is_some() {
             // Also an empty pool is one to refill.
             entry.pool_mut(kind);
@@ -243,7 +246,8 @@ impl<S: StateRead> Machine<'_, S> {
 
     /// Whether `command` is the device's registration with new signatures.
     fn is_signed_again(&mut self, device: &Device, command: &Register) -> Result<bool, ApplyFault> {
-        let (new, old) = (&command.info, &device.info);
+        let new = &command.info;
+        let old = &device.info;
         let has_same_keys = command.authentication_key == device.authentication_key
             && new.identity_key == old.identity_key
             && new.registration_id == old.registration_id
@@ -263,7 +267,8 @@ impl<S: StateRead> Machine<'_, S> {
         &mut self,
         command: &RemoveDevice,
     ) -> Result<Outcome, CommandError> {
-        let (user, device) = (&command.user, command.device);
+        let user = &command.user;
+        let device = command.device;
         let account = self.records.read(&AccountKey(user))?.unwrap_or_default();
         if !account.has(device) && account.had(command.registration) {
             return Ok(Outcome::DeviceRemoved);

@@ -67,7 +67,8 @@ impl<S: StateRead> Machine<'_, S> {
                 free.remove(&self.key_at(user, entry.registration, kind, position)?.id);
             }
         }
-        let (last_resort, mut seen) = (last_resort_id(&record.info, kind), BTreeSet::new());
+        let last_resort = last_resort_id(&record.info, kind);
+        let mut seen = BTreeSet::new();
         let mut clash = |id| match id {
             _ if !seen.insert(id) => Some(Clash::Repeated),
             _ if used(id).is_some() && last_resort == Some(id) => Some(Clash::LastResort),

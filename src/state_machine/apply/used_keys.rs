@@ -142,10 +142,8 @@ impl<S: StateRead> Machine<'_, S> {
         let tag = |key: &NewKey| if key.is_signed() { key.tag.as_signed() } else { key.tag };
         let mut tags: &[KeyTag] = &keys.iter().map(tag).collect::<Vec<_>>();
         while !tags.is_empty() {
-            let (number, filled) = (
-                account.keys_uploaded / self.bounds.used_keys,
-                account.keys_uploaded % self.bounds.used_keys,
-            );
+            let number = account.keys_uploaded / self.bounds.used_keys;
+            let filled = account.keys_uploaded % self.bounds.used_keys;
             if let Some(oldest) = number.checked_sub(CHUNKS_MAX).filter(|_| filled == 0) {
                 self.records.delete(&UsedKeysKey(user, oldest));
             }

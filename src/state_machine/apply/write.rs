@@ -33,7 +33,8 @@ impl<S: StateRead> Machine<'_, S> {
         if device.last_tag == command.tag {
             return Ok(device.last_outcome);
         }
-        let (new, old) = (&command.signed_prekey, device.info.signed_prekey.as_ref());
+        let new = &command.signed_prekey;
+        let old = device.info.signed_prekey.as_ref();
         let is_same_key = old.is_some_and(|old| new.keys() == old.keys());
         let times = old.map(|old| (old.created, old.expires));
         // Perhaps signed again.
@@ -44,7 +45,8 @@ impl<S: StateRead> Machine<'_, S> {
         if old.is_some_and(|old| new.id == old.id && new.key != old.key) {
             return Err(Refusal::SignedPreKeyIdUsed { id: new.id }.into());
         }
-        let (user, kem) = (&command.user, PreKeyKind::MlKem1024);
+        let user = &command.user;
+        let kem = PreKeyKind::MlKem1024;
         let mut account = self.account(user)?;
         // Signal's apps rotate the two keys apart, so either may stay.
         let is_same_kem = old.is_some_and(|old| new.last_resort() == old.last_resort());
@@ -144,7 +146,8 @@ impl<S: StateRead> Machine<'_, S> {
         replace: bool,
     ) -> Result<(), CommandError> {
         let former = &self.records.read(&FormerDevicesKey(user))?.unwrap_or_default();
-        let (device, pools) = (entry.device, (!replace).then_some(entry));
+        let device = entry.device;
+        let pools = (!replace).then_some(entry);
         self.check_ids(&Uploader { user, account, former, device, record, pools }, kind, ids)
     }
 

@@ -138,7 +138,8 @@ mod tests {
     fn commands_that_do_not_fit_stay_where_they_are() {
         for records in [0, 100_000] {
             let one = || Commands::new(vec![empty_records(records)]).unwrap();
-            let (mut all, mut next) = (Commands::default(), one());
+            let mut all = Commands::default();
+            let mut next = one();
             while all.append(&mut next).is_ok() {
                 assert_eq!((next.count(), next.bytes()), (0, 0));
                 next = one();

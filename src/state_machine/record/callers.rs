@@ -126,7 +126,8 @@ mod tests {
         fn prop_full_buckets_are_dropped(
             puts in vec((0u64..6, 0u64..40, 0u64..20), 1..40),
         ) {
-            let (mut buckets, mut map) = (CallerBuckets::default(), BTreeMap::new());
+            let mut buckets = CallerBuckets::default();
+            let mut map = BTreeMap::new();
             let mut now = 0;
             for (caller, more, passed) in puts {
                 now += passed;

@@ -93,7 +93,8 @@ pub(crate) struct KeyReader<'a>(pub(super) &'a [u8]);
 
 impl<'a> KeyReader<'a> {
     pub(super) fn user(&mut self) -> Option<UserId> {
-        let (hash, user) = (self.hash()?, UserId::new(self.name()?).ok()?);
+        let hash = self.hash()?;
+        let user = UserId::new(self.name()?).ok()?;
         (hash == UserHash::of(&user)).then_some(user)
     }
 

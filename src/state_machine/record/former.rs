@@ -50,7 +50,8 @@ impl FormerDevices {
     pub(crate) fn remember(&mut self, device: DeviceId, record: &Device) {
         self.numbers |= bit(device);
         let signs = Authentication::of(&record.authentication_key) == Authentication::Signatures;
-        let (installation, seq) = (record.installation, record.last_tag.seq);
+        let installation = record.installation;
+        let seq = record.last_tag.seq;
         if signs || seq <= TOKEN_DEVICE_SEQ_MAX {
             let seq = self.last_seq(installation).map_or(seq, |last| last.max(seq));
             self.seqs.retain(|(tag, _)| *tag != installation);

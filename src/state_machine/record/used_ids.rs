@@ -84,7 +84,8 @@ mod tests {
         fn prop_no_id_is_lost_and_none_is_added_while_the_ranges_suffice(
             uploads in vec(vec(prop_oneof![0..300u32, any::<u32>(), u32::MAX - 3..], 0..40), 0..6),
         ) {
-            let (mut used, mut all) = (UsedIds::new(PreKeyKind::X25519, 0), BTreeSet::new());
+            let mut used = UsedIds::new(PreKeyKind::X25519, 0);
+            let mut all = BTreeSet::new();
             for upload in uploads {
                 used.insert(upload.iter().copied().map(OneTimePreKeyId));
                 all.extend(upload);

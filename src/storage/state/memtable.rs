@@ -192,7 +192,8 @@ mod tests {
         fn prop_values_grow_and_shrink_without_changing_others(
             changes in vec((vec(0u8..3, 0..3), option::of(vec(any::<u8>(), 0..20))), 1..100),
         ) {
-            let (mut memtable, mut map) = (Memtable::default(), BTreeMap::new());
+            let mut memtable = Memtable::default();
+            let mut map = BTreeMap::new();
             for (key, value) in &changes {
                 prop_assert_eq!(memtable.get(key), map.insert(&key[..], value.as_deref()));
                 memtable.insert(key, value.as_deref());

@@ -108,9 +108,10 @@ fn a_view_survives_the_installation_of_a_snapshot(kind: EngineKind) {
 fn deleting_unused_records_spares_the_others_and_earlier_views(kind: EngineKind) {
     let mut test = TestState::new(kind);
     let keys = ["a", "b", "bb", "c", "d", "e"];
-    let (whole, rest) =
-        (keys.map(|key| record(key, "")), ["a", "c", "e"].map(|key| record(key, "")));
-    let (store, other) = (test.shard(1), test.shard(2));
+    let whole = keys.map(|key| record(key, ""));
+    let rest = ["a", "c", "e"].map(|key| record(key, ""));
+    let store = test.shard(1);
+    let other = test.shard(2);
     // The records are in a later generation than the first, and some only in the memtable.
     let mut staging = store.stage().unwrap();
     staging.put(whole[..2].to_vec()).unwrap();
@@ -120,7 +121,8 @@ fn deleting_unused_records_spares_the_others_and_earlier_views(kind: EngineKind)
     assert!(store.delete_unused(&["d".into().."e".into()]).unwrap());
 
     let unused = ["b".into().."c".into(), "x".into().."y".into()];
-    let (before, view) = (all(&store), store.view().unwrap());
+    let before = all(&store);
+    let view = store.view().unwrap();
     let is_deleted = store.delete_unused(&unused).unwrap();
     assert_eq!(view.range(&[], None, 9).unwrap(), before);
     assert_eq!(all(&store) == rest, is_deleted, "it must say whether it has deleted them");

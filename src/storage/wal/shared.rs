@@ -172,7 +172,8 @@ impl Shared {
             let is_idle = deadline.is_some_and(|deadline| deadline <= Instant::now());
             let is_due = is_closing || !state.erasing.is_empty() || is_idle;
             if !state.queue.is_empty() || is_due {
-                let (jobs, committed) = (state.take_batch(), std::mem::take(&mut state.committed));
+                let jobs = state.take_batch();
+                let committed = std::mem::take(&mut state.committed);
                 let is_last = state.queue.is_empty();
                 let erasing = if is_last { std::mem::take(&mut state.erasing) } else { Vec::new() };
                 self.room.notify_all();

@@ -200,7 +200,8 @@ mod tests {
 
     /// Coefficients have 12 bits, and are packed with the lowest bit first.
     fn with_coefficient(mut key: [u8; KEY_BYTES], place: usize, value: u16) -> [u8; KEY_BYTES] {
-        let (at, shift) = (place * 12 / 8, place * 12 % 8);
+        let at = place * 12 / 8;
+        let shift = place * 12 % 8;
         let others = u16::from_le_bytes([key[at], key[at + 1]]) & !(0xfff << shift);
         key[at..at + 2].copy_from_slice(&(others | value << shift).to_le_bytes());
         key

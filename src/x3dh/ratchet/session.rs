@@ -216,7 +216,8 @@ impl Ratchet {
         rng: &mut R,
     ) -> Result<Zeroizing<Vec<u8>>, RatchetError> {
         let message = Message::parse(message).ok_or(RatchetError::Malformed)?;
-        let (id, number) = (chain_id(&message.header.ratchet_key), message.header.number);
+        let id = chain_id(&message.header.ratchet_key);
+        let number = message.header.number;
         let late = self.skipped.iter().position(|key| (key.chain, key.number) == (id, number));
         if let Some(index) = late {
             let plaintext = message.open(&self.skipped[index].key, &self.transcript);
@@ -326,7 +327,8 @@ impl Ratchet {
         if reader.u8().ok()? != VERSION {
             return None;
         }
-        let (transcript, root) = (reader.array().ok()?, read_key(reader).ok()?);
+        let transcript = reader.array().ok()?;
+        let root = read_key(reader).ok()?;
         let sending = Sending {
             ratchet_key: RatchetKey::from_secret(&*read_key(reader).ok()?),
             chain: read_chain(reader).ok()?,

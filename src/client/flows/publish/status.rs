@@ -232,7 +232,8 @@ impl<T: Transport> Client<T> {
     /// The registration under this device's number, if any. Fails with
     /// [`Replaced`](WriteError::Replaced) when it has another identity key.
     pub(super) async fn own_registration(&self) -> Result<Option<RegistrationId>, WriteError> {
-        let (number, own) = (self.address().device(), wire::identity(self.identity()));
+        let number = self.address().device();
+        let own = wire::identity(self.identity());
         let view = |answer: Result<User, CallError>| {
             let devices = registered_user(answer)?.map(|user| user.devices).unwrap_or_default();
             let shown = devices.into_iter().find(|shown| shown.device == number);

@@ -331,8 +331,10 @@ impl<T: Transport> Client<T> {
             Intent::Register(register) => self.next_device_list(register.listing).await?,
             _ => None,
         };
-        let (device, state) = (Arc::clone(&self.device), state.clone());
-        let (lifetimes, now) = (self.config.lifetimes, self.now());
+        let device = Arc::clone(&self.device);
+        let state = state.clone();
+        let lifetimes = self.config.lifetimes;
+        let now = self.now();
         // Making and signing hundreds of keys would hold up the caller's thread.
         let prepared = blocking(move || {
             let at = Signing { now, lifetimes: &lifetimes, rng: &mut os_random() };
@@ -479,7 +481,8 @@ impl<T: Transport> Client<T> {
     }
 
     fn call_of(&self, write: &PendingWrite) -> Call {
-        let (user, device) = (self.user(), self.address().device());
+        let user = self.user();
+        let device = self.address().device();
         let (method, path) = match write.kind {
             WriteKind::Register => (Method::Put, path::device(user, device)),
             WriteKind::Rotate => (Method::Put, path::signed_prekey(user, device)),

@@ -125,7 +125,9 @@ pub(crate) fn open_handshake(
     app_ad: &[u8],
     now: TimestampMs,
 ) -> Result<Option<(Opened, SignedPreKeyPair)>, ReceiveError> {
-    let (message, app_ad, device) = (message.into(), app_ad.into(), Arc::clone(device));
+    let message = message.into();
+    let app_ad = app_ad.into();
+    let device = Arc::clone(device);
     Ok(match (Incoming { message, app_ad, device, lifetimes, now }).open(store)? {
         Opening::Decrypted(opened, signed_prekey) => Some((*opened, signed_prekey)),
         Opening::Duplicate(_) => None,
@@ -216,7 +218,8 @@ impl Incoming {
             Opening::Decrypted(opened, _) => opened,
             Opening::Duplicate(session) => return Ok(Received::Duplicate { session: *session }),
         };
-        let (peer, offered) = (opened.sender().clone(), *opened.sender_identity());
+        let peer = opened.sender().clone();
+        let offered = *opened.sender_identity();
         check_sender(store, &peer, &offered, standing)?;
         let pins = Pins::read(store, &peer)?;
         let accepted = opened

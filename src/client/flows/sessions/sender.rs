@@ -25,7 +25,8 @@ impl<T: Transport> Client<T> {
             Some(session) if session.peer.confirmed().is_none() => session,
             verified => return Ok(verified),
         };
-        let (peer, identity) = (session.peer.claimed().clone(), session.peer_identity);
+        let peer = session.peer.claimed().clone();
+        let identity = session.peer_identity;
         let standing = self.sender_standing(&peer, &identity).await?;
         let now = self.now();
         let verify = move |store: &SqliteKeyStore| {
@@ -109,7 +110,8 @@ impl Pins {
     ) -> ReceiveError {
         match (error, self.identity) {
             (IdentityError::Changed, Some(pinned)) => {
-                let (peer, offered) = (peer.clone(), *offered);
+                let peer = peer.clone();
+                let offered = *offered;
                 ReceiveError::IdentityChanged(Box::new(IdentityChanged { peer, pinned, offered }))
             }
             (IdentityError::Kind { .. }, _) => ReceiveError::IdentityKind,

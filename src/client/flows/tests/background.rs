@@ -28,7 +28,8 @@ struct Maintained {
 
 impl Maintained {
     fn start(device: TestClient) -> Self {
-        let (device, (sender, results)) = (Arc::new(device), unbounded_channel());
+        let device = Arc::new(device);
+        let (sender, results) = unbounded_channel();
         let maintained = Arc::clone(&device);
         let task = tokio::spawn(async move {
             maintained.run_maintenance(|done| sender.send(done).unwrap()).await

@@ -19,7 +19,8 @@ fn import(world: &World, export: &Export) -> TestClient {
 #[tokio::test]
 async fn an_export_has_the_identity_and_the_pins_but_no_prekeys_and_sessions() {
     let world = World::new();
-    let (user, bob) = (User::new(&world, "alice"), world.published("bob", 1).await);
+    let user = User::new(&world, "alice");
+    let bob = world.published("bob", 1).await;
     let alice = user.device(1).await;
     alice.refresh_device_list(alice.user()).await.unwrap();
     let outgoing = first_message(&alice, "bob").await;
@@ -92,7 +93,8 @@ fn assert_discarded(device: &TestClient, message: &Outgoing) {
 async fn a_restored_device_publishes_new_prekeys_and_opens_nothing_for_the_old_ones() {
     let (world, alice, bob) = alice_and_bob().await;
     let export = bob.export().unwrap();
-    let (read, unread) = (first_message(&alice, "bob").await, first_message(&alice, "bob").await);
+    let read = first_message(&alice, "bob").await;
+    let unread = first_message(&alice, "bob").await;
     open(&bob, &read);
     bob.rotate().await.unwrap();
 

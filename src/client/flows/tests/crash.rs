@@ -19,7 +19,8 @@ async fn a_replayed_message_is_delivered_once_also_after_a_crash() {
     ] {
         let world = World::new();
         let folder = tempfile::tempdir().unwrap();
-        let (alice, bob) = (world.device("alice", 1), world.device_in(folder.path(), "bob"));
+        let alice = world.device("alice", 1);
+        let bob = world.device_in(folder.path(), "bob");
         bob.publish(one_time_prekeys).await.unwrap();
         let outgoing = first_message(&alice, "bob").await;
         assert_eq!(outgoing.session.one_time_prekey.is_some(), one_time_prekeys > 0);
@@ -67,7 +68,8 @@ async fn interrupt(name: &str, store: &SqliteKeyStore, write: impl AsyncFn() -> 
 #[tokio::test]
 async fn the_key_store_changes_whole_or_not_at_all() {
     let world = World::new();
-    let (alice, user) = (world.device("alice", 1), User::new(&world, "bob"));
+    let alice = world.device("alice", 1);
+    let user = User::new(&world, "bob");
     let bob = user.device(1).await;
     let outgoing = first_message(&alice, "bob").await;
     let receive = async || bob.receive_offline(&outgoing.message, b"ad").is_ok();
@@ -75,7 +77,8 @@ async fn the_key_store_changes_whole_or_not_at_all() {
     interrupt("reseal", &bob.store, async || bob.store.change_secret(&unlock()).is_ok()).await;
     interrupt("erase", &bob.store, async || bob.erase_keys(outgoing.session.id).is_ok()).await;
 
-    let (now, lifetimes) = (world.clock.now(), &Lifetimes::default());
+    let now = world.clock.now();
+    let lifetimes = &Lifetimes::default();
     let signing = Signing { now, lifetimes, rng: &mut os_random() };
     let rotation = bob.device.rotate(&bob.store.state().unwrap(), signing).unwrap();
     interrupt("stage", &bob.store, async || bob.store.stage(&rotation).is_ok()).await;
@@ -97,7 +100,8 @@ async fn the_key_store_changes_whole_or_not_at_all() {
     let answer = async || alice.resolve(change, TrustDecision::Accept).is_ok();
     interrupt("answer", &alice.store, answer).await;
 
-    let (export, store) = (alice.export().unwrap(), SqliteKeyStore::in_memory().unwrap());
+    let export = alice.export().unwrap();
+    let store = SqliteKeyStore::in_memory().unwrap();
     interrupt("import", &store, async || store.import(&export, now).is_ok()).await;
 }
 
@@ -114,7 +118,8 @@ async fn an_erased_secret_is_in_no_file_not_even_sealed() {
         let mut pieces = sealed.chunks_exact(PIECE_BYTES);
         pieces.any(|piece| is_in_a_file(folder.path(), piece))
     };
-    let (alice, bob) = (world.device("alice", 1), world.device_in(folder.path(), "bob"));
+    let alice = world.device("alice", 1);
+    let bob = world.device_in(folder.path(), "bob");
     bob.publish(SESSIONS as usize).await.unwrap();
     let mut sessions = Vec::new();
     for id in 1..=SESSIONS {

@@ -13,8 +13,10 @@ use crate::{
 #[tokio::test]
 async fn a_lost_device_is_removed_from_the_list_and_from_the_servers() {
     let world = World::new();
-    let (alice, bob) = (world.published("alice", 1).await, User::new(&world, "bob"));
-    let (kept, lost) = (bob.device(1).await, bob.device(2).await);
+    let alice = world.published("alice", 1).await;
+    let bob = User::new(&world, "bob");
+    let kept = bob.device(1).await;
+    let lost = bob.device(2).await;
     fetch(&alice, "bob").await.unwrap();
     let in_flight = first_message(&lost, "alice").await;
 
@@ -35,8 +37,10 @@ async fn a_lost_device_is_removed_from_the_list_and_from_the_servers() {
 #[tokio::test]
 async fn a_device_is_added_by_one_that_has_the_account_key_and_scans_its_code() {
     let world = World::new();
-    let (alice, bob) = (world.device("alice", 1), User::new(&world, "bob"));
-    let (holder, new) = (bob.device(1).await, world.published("bob", 2).await);
+    let alice = world.device("alice", 1);
+    let bob = User::new(&world, "bob");
+    let holder = bob.device(1).await;
+    let new = world.published("bob", 2).await;
     assert!(fetch(&alice, "bob").await.unwrap().bundles[1].bundle.is_err(), "not listed");
     let seen: PairingCode = new.pairing_code().to_string().parse().unwrap();
     let list = holder.add_paired(&seen).await.unwrap();
@@ -55,7 +59,8 @@ async fn a_device_is_added_by_one_that_has_the_account_key_and_scans_its_code() 
 async fn a_device_continues_from_the_pinned_list_not_from_an_older_one() {
     let world = World::new();
     let bob = User::new(&world, "bob");
-    let (one, _two) = (bob.device(1).await, bob.device(2).await);
+    let one = bob.device(1).await;
+    let _two = bob.device(2).await;
     let shown = world.server.list("bob");
     let removed = one.remove_device(DeviceId(2)).await.unwrap().unwrap();
     assert_eq!(one.pending_trust_changes().unwrap(), []);
@@ -103,9 +108,11 @@ async fn a_user_learns_of_devices_that_others_add_to_the_own_account() {
 async fn two_devices_that_change_the_list_at_once_both_succeed() {
     let world = World::new();
     let bob = User::new(&world, "bob");
-    let (one, two) = (bob.device(1).await, bob.device(2).await);
+    let one = bob.device(1).await;
+    let two = bob.device(2).await;
     for round in 0..5 {
-        let (a, b) = (world.device("bob", 10 + round), world.device("bob", 20 + round));
+        let a = world.device("bob", 10 + round);
+        let b = world.device("bob", 20 + round);
         let (a, b) = tokio::join!(one.add_device(a.listed()), two.add_device(b.listed()));
         a.unwrap();
         b.unwrap();
@@ -131,8 +138,10 @@ async fn reinstalled(
 async fn a_device_that_comes_back_under_its_old_number_is_trusted_as_the_list_says() {
     for has_seen_the_removal in [false, true] {
         let world = World::new();
-        let (alice, bob) = (world.published("alice", 1).await, User::new(&world, "bob"));
-        let (phone, laptop) = (bob.device(1).await, bob.device(2).await);
+        let alice = world.published("alice", 1).await;
+        let bob = User::new(&world, "bob");
+        let phone = bob.device(1).await;
+        let laptop = bob.device(2).await;
         for device in [&alice, &phone] {
             let sent = first_messages(device, "bob").await.unwrap();
             assert!(sent.iter().all(|(_, outgoing)| outgoing.is_ok()));
@@ -165,8 +174,10 @@ async fn a_device_that_comes_back_under_its_old_number_is_trusted_as_the_list_sa
 #[tokio::test]
 async fn a_device_that_writes_before_it_is_listed_again_waits_and_raises_no_alarm() {
     let world = World::new();
-    let (alice, bob) = (world.published("alice", 1).await, User::new(&world, "bob"));
-    let (phone, laptop) = (bob.device(1).await, bob.device(2).await);
+    let alice = world.published("alice", 1).await;
+    let bob = User::new(&world, "bob");
+    let phone = bob.device(1).await;
+    let laptop = bob.device(2).await;
     fetch(&alice, "bob").await.unwrap();
     open(&alice, &first_message(&laptop, "alice").await);
     // By itself, so that the list still names its old keys.
@@ -186,9 +197,11 @@ async fn a_device_that_writes_before_it_is_listed_again_waits_and_raises_no_alar
 #[tokio::test]
 async fn a_question_that_the_device_list_answers_is_closed() {
     let world = World::new();
-    let (alice, bob) = (world.published("alice", 1).await, User::new(&world, "bob"));
+    let alice = world.published("alice", 1).await;
+    let bob = User::new(&world, "bob");
     let phone = bob.device(1).await;
-    let (laptop, other) = (world.device("bob", 2), world.device("bob", 2));
+    let laptop = world.device("bob", 2);
+    let other = world.device("bob", 2);
     phone.add_paired(&laptop.pairing_code()).await.unwrap();
     laptop.publish(5).await.unwrap();
     fetch(&alice, "bob").await.unwrap();
@@ -204,8 +217,10 @@ async fn a_question_that_the_device_list_answers_is_closed() {
 #[tokio::test]
 async fn a_user_who_lost_the_account_key_resets_it_and_everybody_is_asked() {
     let world = World::new();
-    let (alice, bob) = (world.published("alice", 1).await, User::new(&world, "bob"));
-    let (_lost, laptop) = (bob.device(1).await, world.published("bob", 2).await);
+    let alice = world.published("alice", 1).await;
+    let bob = User::new(&world, "bob");
+    let _lost = bob.device(1).await;
+    let laptop = world.published("bob", 2).await;
     bob.device(3).await.add_paired(&laptop.pairing_code()).await.unwrap();
     fetch(&alice, "bob").await.unwrap();
     laptop.refresh_device_list(laptop.user()).await.unwrap();
@@ -246,7 +261,8 @@ async fn a_user_who_lost_the_account_key_resets_it_and_everybody_is_asked() {
 #[tokio::test]
 async fn a_device_that_is_left_takes_over_when_the_account_key_is_lost() {
     let world = World::new();
-    let (alice, bob) = (world.published("alice", 1).await, User::new(&world, "bob"));
+    let alice = world.published("alice", 1).await;
+    let bob = User::new(&world, "bob");
     let laptop = world.published("bob", 2).await;
     bob.device(1).await.add_paired(&laptop.pairing_code()).await.unwrap();
     fetch(&alice, "bob").await.unwrap();
@@ -271,7 +287,8 @@ async fn a_device_that_is_left_takes_over_when_the_account_key_is_lost() {
 async fn a_device_on_the_list_can_object_without_the_account_key() {
     let world = World::new();
     let bob = User::new(&world, "bob");
-    let (phone, laptop) = (bob.device(1).await, world.published("bob", 2).await);
+    let phone = bob.device(1).await;
+    let laptop = world.published("bob", 2).await;
     phone.add_paired(&laptop.pairing_code()).await.unwrap();
     let thief = world.published("bob", 3).await;
     laptop.remove_device(DeviceId(3)).await.unwrap();
@@ -286,7 +303,8 @@ async fn a_device_that_is_left_objects_whichever_device_resets_the_account_key()
     for number in [7, 1, 3] {
         let world = World::new();
         let lost = User::new(&world, "bob").device(1).await;
-        let (laptop, tablet) = (world.published("bob", 2).await, world.published("bob", 3).await);
+        let laptop = world.published("bob", 2).await;
+        let tablet = world.published("bob", 3).await;
         for device in [&laptop, &tablet] {
             lost.add_paired(&device.pairing_code()).await.unwrap();
         }
@@ -310,8 +328,8 @@ async fn a_device_that_is_left_objects_whichever_device_resets_the_account_key()
 #[tokio::test]
 async fn a_device_under_the_number_of_a_lost_one_is_removed_without_the_account_key() {
     let world = World::new();
-    let (lost, laptop) =
-        (User::new(&world, "bob").device(1).await, world.published("bob", 2).await);
+    let lost = User::new(&world, "bob").device(1).await;
+    let laptop = world.published("bob", 2).await;
     lost.add_paired(&laptop.pairing_code()).await.unwrap();
     world.server.remove("bob", 1);
     let thief = world.published("bob", 1).await;

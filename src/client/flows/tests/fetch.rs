@@ -14,7 +14,8 @@ fn fetches(world: &World) -> usize {
 #[tokio::test]
 async fn one_fetch_serves_all_devices_with_a_message_for_each() {
     let world = World::new();
-    let (alice, user) = (world.device("alice", 1), User::new(&world, "bob"));
+    let alice = world.device("alice", 1);
+    let user = User::new(&world, "bob");
     let bobs = [user.device(1).await, user.device(2).await, user.device(3).await];
     let sent = first_messages(&alice, "bob").await.unwrap();
     assert_eq!((fetches(&world), sent.len()), (1, 3));
@@ -32,7 +33,8 @@ async fn one_fetch_serves_all_devices_with_a_message_for_each() {
 #[tokio::test]
 async fn every_device_has_its_own_outcome() {
     let world = World::new();
-    let (alice, user) = (world.device("alice", 1), User::new(&world, "bob"));
+    let alice = world.device("alice", 1);
+    let user = User::new(&world, "bob");
     for device in 1..=5 {
         user.device(device).await;
     }
@@ -83,7 +85,8 @@ async fn many_users_are_fetched_in_one_request_and_a_retry_gets_the_same_keys() 
     assert!(matches!(error, FetchError::Refused { .. }) && !error.is_retryable(), "{error}");
 
     let again = alice.fetch_many(&asked[2..3], false, Some(&idempotency_key)).await.unwrap();
-    let (first, again) = (first[1].outcome.as_ref().unwrap(), again[0].outcome.as_ref().unwrap());
+    let first = first[1].outcome.as_ref().unwrap();
+    let again = again[0].outcome.as_ref().unwrap();
     assert!(again.repeated);
     assert_eq!(again.bundles[0].one_time_prekey, first.bundles[0].one_time_prekey);
 }
@@ -91,7 +94,8 @@ async fn many_users_are_fetched_in_one_request_and_a_retry_gets_the_same_keys() 
 #[tokio::test]
 async fn a_retry_keeps_the_keys_of_devices_that_are_left_and_reports_the_others() {
     let world = World::new();
-    let (alice, bob) = (world.device("alice", 1), user_id("bob"));
+    let alice = world.device("alice", 1);
+    let bob = user_id("bob");
     for device in 1..=3 {
         world.published("bob", device).await;
     }

@@ -18,7 +18,8 @@ async fn two_devices_agree_on_a_session_and_the_payload_arrives_once() {
     let (_, alice, bob) = alice_and_bob().await;
     let outgoing = first_message(&alice, "bob").await;
     let session = open(&bob, &outgoing);
-    let (ours, theirs) = (session.keys.as_ref().unwrap(), outgoing.session.keys.as_ref().unwrap());
+    let ours = session.keys.as_ref().unwrap();
+    let theirs = outgoing.session.keys.as_ref().unwrap();
     assert_eq!(ours.root().as_bytes(), theirs.root().as_bytes());
     assert_eq!(ours.chain().as_bytes(), theirs.chain().as_bytes());
     assert_eq!(session.id, outgoing.session.id);
@@ -39,7 +40,8 @@ async fn a_double_ratchet_starts_from_the_stored_keys_as_the_documentation_says(
         let pair = SignedPreKeyPair::from_secret(SignedPreKeyId(1), Suite::Pqxdh, secret);
         (keys, pair)
     });
-    let (now, rng) = (world.clock.now().to_seconds(), &mut os_random());
+    let now = world.clock.now().to_seconds();
+    let rng = &mut os_random();
     let mut alice = Ratchet::initiator(&ours, our_pair.public(), rng).unwrap();
     let message = alice.encrypt(b"one", rng);
     let (mut bob, text) = Ratchet::responder(&theirs, &their_pair, &message, now, rng).unwrap();
@@ -52,7 +54,8 @@ fn a_receive_can_be_dropped_at_any_point_because_it_stores_only_when_it_returns(
     let runtime = runtime::Builder::new_current_thread().max_blocking_threads(1).build().unwrap();
     runtime.block_on(async {
         let world = World::new();
-        let (alice, bob) = (world.published("alice", 1).await, world.published("bob", 1).await);
+        let alice = world.published("alice", 1).await;
+        let bob = world.published("bob", 1).await;
         let outgoing = first_message(&alice, "bob").await;
         let mut receiving = Box::pin(bob.receive(&outgoing.message, b"ad"));
         for waits in 0.. {
@@ -166,7 +169,8 @@ async fn a_clock_that_no_server_confirms_deletes_no_secret() {
 async fn keys_are_erased_once_and_the_session_stays() {
     let world = World::new();
     let folder = tempfile::tempdir().unwrap();
-    let (alice, bob) = (world.device_in(folder.path(), "alice"), world.published("bob", 1).await);
+    let alice = world.device_in(folder.path(), "alice");
+    let bob = world.published("bob", 1).await;
     let outgoing = first_message(&alice, "bob").await;
     open(&bob, &outgoing);
     let id = outgoing.session.id;

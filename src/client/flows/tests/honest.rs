@@ -91,8 +91,10 @@ proptest! {
 #[tokio::test]
 async fn the_first_user_of_a_log_and_resets_raise_no_alarm() {
     let install = |user, has_account_key| Step::Install { user, has_account_key };
-    let (up, down) = (Step::Witness { is_up: true }, Step::Witness { is_up: false });
-    let (advance, maintain) = (Step::Advance, Step::Maintain { user: 0 });
+    let up = Step::Witness { is_up: true };
+    let down = Step::Witness { is_up: false };
+    let advance = Step::Advance;
+    let maintain = Step::Maintain { user: 0 };
     let write = Step::Write { from: 1, to: 0 };
     let histories: [&[Step]; 5] = [
         &[install(0, false)],
@@ -142,7 +144,8 @@ impl History {
     fn new(preset: Preset) -> Self {
         let world = World::new();
         world.server.approve_new_account_keys(true);
-        let (started, users) = (world.clock.now(), Default::default());
+        let started = world.clock.now();
+        let users = Default::default();
         Self { world, started, preset, is_witness_up: true, users, devices_made: 0 }
     }
 

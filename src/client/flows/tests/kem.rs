@@ -54,7 +54,8 @@ async fn each_handshake_has_its_own_kem_prekey_until_the_last_resort_stands_in()
 #[tokio::test]
 async fn the_pool_is_refilled_when_a_quarter_is_gone_and_every_upload_fits_into_a_request() {
     let world = world(Config::default().one_time_kem_prekeys);
-    let (alice, bob) = (world.device("alice", 1), world.device("bob", 1));
+    let alice = world.device("alice", 1);
+    let bob = world.device("bob", 1);
     bob.publish(32).await.unwrap();
     for (before, after) in [(31, 31), (30, 40)] {
         fetch(&alice, "bob").await.unwrap();
@@ -126,9 +127,11 @@ async fn a_server_cannot_pass_off_the_last_resort_as_a_one_time_kem_prekey() {
     let world = world(1);
     world.published("bob", 1).await;
     let last_resort = world.server.bundle("bob").signed_prekey.unwrap().kem.unwrap();
-    let (key, signature) = (last_resort.key, last_resort.signature);
+    let key = last_resort.key;
+    let signature = last_resort.signature;
     let prekey = Some(OneTimePreKey { id: OneTimePreKeyId(1), key, signature });
-    let (kind, status) = (PreKeyKind::MlKem1024, OneTimePreKeyStatus::Issued);
+    let kind = PreKeyKind::MlKem1024;
+    let status = OneTimePreKeyStatus::Issued;
     change_kem(&world, move |kem| *kem = BundledPreKey { kind, status, prekey: prekey.clone() });
     let refused = refusal(&world.device("alice", 1), "bob").await;
     assert!(matches!(refused, BundleRefused::Invalid(_)), "{refused}");
@@ -137,7 +140,8 @@ async fn a_server_cannot_pass_off_the_last_resort_as_a_one_time_kem_prekey() {
 #[tokio::test]
 async fn the_secret_leaves_the_files_with_the_handshake_and_not_before_also_in_a_crash() {
     for point in [None, Some(CrashPoint::BeforeCommit), Some(CrashPoint::AfterCommit)] {
-        let (world, folder) = (world(1), tempfile::tempdir().unwrap());
+        let world = world(1);
+        let folder = tempfile::tempdir().unwrap();
         let bob = world.device_in(folder.path(), "bob");
         bob.publish(1).await.unwrap();
         // This takes the prekey for X25519, so that the KEM prekey is the only secret to erase.
@@ -163,7 +167,8 @@ async fn the_secret_leaves_the_files_with_the_handshake_and_not_before_also_in_a
 
 #[tokio::test]
 async fn an_upload_without_a_reply_is_sent_again_after_a_restart() {
-    let (world, folder) = (world(2), tempfile::tempdir().unwrap());
+    let world = world(2);
+    let folder = tempfile::tempdir().unwrap();
     world.server.after(1, Fault::LoseReply);
     world.device_in(folder.path(), "bob").publish(2).await.unwrap_err();
     let bob = world.reopen(folder.path());
@@ -177,7 +182,8 @@ async fn an_upload_without_a_reply_is_sent_again_after_a_restart() {
 
 #[tokio::test]
 async fn an_old_copy_that_lacks_only_kem_secrets_is_noticed_and_starts_again() {
-    let (world, folder) = (world(4), tempfile::tempdir().unwrap());
+    let world = world(4);
+    let folder = tempfile::tempdir().unwrap();
     let with_two = Config { one_time_kem_prekeys: 2, ..world.config() };
     world.device_in(folder.path(), "bob").with_config(with_two).publish(9).await.unwrap();
     let copy = copy_of(folder.path());
@@ -201,7 +207,8 @@ async fn an_old_copy_that_lacks_only_kem_secrets_is_noticed_and_starts_again() {
 #[tokio::test]
 async fn a_restored_cluster_gets_new_kem_prekeys() {
     let world = world(2);
-    let (alice, bob) = (world.device("alice", 1), world.published("bob", 1).await);
+    let alice = world.device("alice", 1);
+    let bob = world.published("bob", 1).await;
     world.server.back_up();
     let before = first_message(&alice, "bob").await;
     world.server.restore(Epoch(world.clock.now().0));

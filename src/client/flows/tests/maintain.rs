@@ -20,7 +20,8 @@ async fn a_device_that_is_not_registered_has_nothing_to_do() {
 #[tokio::test]
 async fn keys_are_added_at_the_watermark_and_not_before() {
     let world = World::new();
-    let (alice, bob) = (world.device("alice", 1), device(&world));
+    let alice = world.device("alice", 1);
+    let bob = device(&world);
     bob.publish(12).await.unwrap();
     for (added, count) in [(0, 11), (5, 15)] {
         first_message(&alice, "bob").await;

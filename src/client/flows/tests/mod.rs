@@ -130,7 +130,8 @@ impl World {
 /// Two devices of two users; Bob's is registered, with 9 one-time prekeys.
 async fn alice_and_bob() -> (World, TestClient, TestClient) {
     let world = World::new();
-    let (alice, bob) = (world.device("alice", 1), world.published("bob", 1).await);
+    let alice = world.device("alice", 1);
+    let bob = world.published("bob", 1).await;
     (world, alice, bob)
 }
 

@@ -135,7 +135,8 @@ async fn a_device_is_removed_when_the_server_does_not_know_it() {
 #[tokio::test]
 async fn an_installation_that_was_replaced_learns_of_it_and_does_not_fight() {
     let world = World::new();
-    let (old, new) = (world.published("bob", 1).await, world.device("bob", 1));
+    let old = world.published("bob", 1).await;
+    let new = world.device("bob", 1);
     let refused = new.publish(3).await.unwrap_err();
     assert!(matches!(refused, WriteError::Replaced), "the number is taken: {refused}");
     world.server.remove("bob", 1);

@@ -25,7 +25,8 @@ fn device(world: &World) -> TestClient {
 #[tokio::test]
 async fn a_device_publishes_new_keys_and_none_that_were_issued_before() {
     let world = World::new();
-    let (alice, bob) = (world.device("alice", 1), device(&world));
+    let alice = world.device("alice", 1);
+    let bob = device(&world);
     bob.publish(4).await.unwrap();
     world.server.back_up();
     // Keys 5 to 8 are handed out after the backup, and so is a signed prekey.
@@ -65,7 +66,8 @@ async fn an_upload_without_an_answer_is_not_repeated_to_the_new_servers() {
 #[tokio::test]
 async fn a_device_that_the_backup_does_not_have_registers_again() {
     let world = World::new();
-    let (alice, bob) = (world.device("alice", 1), device(&world));
+    let alice = world.device("alice", 1);
+    let bob = device(&world);
     world.server.back_up();
     bob.publish(4).await.unwrap();
     world.server.restore(EPOCH);
@@ -91,7 +93,8 @@ async fn a_device_that_was_never_registered_is_not_registered_by_a_restore() {
 #[tokio::test]
 async fn of_two_installations_under_a_number_the_one_in_the_backup_keeps_it() {
     let world = World::new();
-    let (first, second) = (device(&world), device(&world));
+    let first = device(&world);
+    let second = device(&world);
     first.publish(2).await.unwrap();
     world.server.back_up();
     world.server.remove("bob", 1);
@@ -107,7 +110,8 @@ async fn of_two_installations_under_a_number_the_one_in_the_backup_keeps_it() {
 #[tokio::test]
 async fn a_device_list_that_is_newer_than_the_backup_is_restored_without_an_alarm() {
     let world = World::new();
-    let (alice, user) = (world.device("alice", 1), User::new(&world, "bob"));
+    let alice = world.device("alice", 1);
+    let user = User::new(&world, "bob");
     let bob = user.device(1).await.with_config(config(&world));
     let tablet = world.device("bob", 2);
     alice.refresh_device_list(bob.user()).await.unwrap();

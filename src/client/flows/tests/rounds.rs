@@ -158,7 +158,8 @@ async fn a_region_that_is_cut_off_waits_for_the_others_only_once() {
 #[tokio::test(start_paused = true)]
 async fn the_nearest_node_is_asked_first_whatever_the_configured_order() {
     let (world, _bob) = world_with_bob().await;
-    let (regions, farthest_first) = (Regions::new(&world.server, Us), [Asia, Eu, Us]);
+    let regions = Regions::new(&world.server, Us);
+    let farthest_first = [Asia, Eu, Us];
     let alice = alice(&world, &regions, Preset::default()).await;
     let alice = alice.with_transport(regions.transport(farthest_first));
     assert!(send(&alice, "bob").await.1 >= Us.round_through(Asia));

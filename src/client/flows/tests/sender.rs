@@ -23,8 +23,8 @@ async fn peer(to: &TestClient, from: &TestClient) -> Peer {
 async fn whoever_claims_the_name_of_another_is_refused_and_leaves_no_trace() {
     let world = World::new();
     let carol = world.published("carol", 1).await;
-    let (alice, anna) =
-        (User::new(&world, "alice").device(1).await, world.published("anna", 1).await);
+    let alice = User::new(&world, "alice").device(1).await;
+    let anna = world.published("anna", 1).await;
     let gone = world.published("gone", 1).await;
     gone.remove().await.unwrap();
     // Each with keys of Eve's; alice has no second device, and nobody is called zed.
@@ -51,8 +51,8 @@ async fn whoever_claims_the_name_of_another_is_refused_and_leaves_no_trace() {
 #[tokio::test]
 async fn a_name_that_was_claimed_offline_stays_free_for_its_owner() {
     let world = World::new();
-    let (dora, alice) =
-        (world.published("dora", 1).await, User::new(&world, "alice").device(1).await);
+    let dora = world.published("dora", 1).await;
+    let alice = User::new(&world, "alice").device(1).await;
     let eve = world.device("alice", 1);
     let forged = open(&dora, &first_message(&eve, "dora").await);
     assert_eq!(forged.peer, claimed(&alice));
@@ -73,7 +73,8 @@ async fn a_name_that_was_claimed_offline_stays_free_for_its_owner() {
 #[tokio::test]
 async fn a_stranger_raises_no_question_about_somebody_known() {
     let world = World::new();
-    let (carol, alice) = (world.published("carol", 1).await, world.published("alice", 1).await);
+    let carol = world.published("carol", 1).await;
+    let alice = world.published("alice", 1).await;
     peer(&carol, &alice).await;
     let forged = first_message(&world.device("alice", 1), "carol").await.message;
     let error = receive_error(&carol, &forged);
@@ -97,8 +98,8 @@ async fn a_stranger_raises_no_question_about_somebody_known() {
 #[tokio::test]
 async fn a_device_that_was_removed_writes_no_more_though_its_key_is_pinned() {
     let world = World::new();
-    let (alice, phone) =
-        (world.published("alice", 1).await, User::new(&world, "bob").device(1).await);
+    let alice = world.published("alice", 1).await;
+    let phone = User::new(&world, "bob").device(1).await;
     let laptop = world.published("bob", 2).await;
     phone.add_device(laptop.listed()).await.unwrap();
     // Its user has no signed device list.

@@ -202,8 +202,10 @@ async fn a_repeated_answer_from_before_the_list_changed_is_no_contradiction() {
 #[tokio::test]
 async fn both_users_see_the_same_safety_number() {
     let world = World::new();
-    let (alice, bob) = (User::new(&world, "alice"), User::new(&world, "bob"));
-    let (a, b) = (alice.device(1).await, bob.device(1).await);
+    let alice = User::new(&world, "alice");
+    let bob = User::new(&world, "bob");
+    let a = alice.device(1).await;
+    let b = bob.device(1).await;
     // A device without the account key takes it from the own list.
     let plain = world.device("bob", 2);
     assert!(matches!(plain.safety_number(&user_id("alice")), Err(SafetyNumberError::OwnAccount)));
@@ -225,7 +227,8 @@ async fn the_safety_number_tells_who_has_the_offered_account_key() {
     for has_session in [false, true] {
         let world = World::new();
         let user = async |name| User::new(&world, name).device(1).await;
-        let (alice, old) = (user("alice").await, user("bob").await);
+        let alice = user("alice").await;
+        let old = user("bob").await;
         alice.refresh_device_list(old.user()).await.unwrap();
         old.refresh_device_list(alice.user()).await.unwrap();
         if has_session {
@@ -256,8 +259,10 @@ async fn the_safety_number_tells_who_has_the_offered_account_key() {
 #[tokio::test]
 async fn sessions_with_a_device_end_when_it_is_removed_or_rejected() {
     let world = World::new();
-    let (alice, bob) = (world.device("alice", 1), User::new(&world, "bob"));
-    let (phone, _laptop) = (bob.device(1).await, bob.device(2).await);
+    let alice = world.device("alice", 1);
+    let bob = User::new(&world, "bob");
+    let phone = bob.device(1).await;
+    let _laptop = bob.device(2).await;
     fetch(&alice, "bob").await.unwrap();
     bob.device(3).await;
     let sent = first_messages(&alice, "bob").await.unwrap().into_iter();
@@ -272,7 +277,8 @@ async fn sessions_with_a_device_end_when_it_is_removed_or_rejected() {
         let session = alice.session(*id).unwrap().unwrap();
         (session.peer.confirmed().is_some(), session.is_ended, session.keys.is_some())
     };
-    let (live, ended) = ((true, false, true), (false, true, false));
+    let live = (true, false, true);
+    let ended = (false, true, false);
     assert_eq!(ids.iter().map(state).collect::<Vec<_>>(), [live, ended, ended]);
     for device in late {
         let error = alice.initiate(device.bundle.unwrap(), b"hello", b"ad").unwrap_err();
@@ -283,7 +289,8 @@ async fn sessions_with_a_device_end_when_it_is_removed_or_rejected() {
 #[tokio::test]
 async fn a_session_with_a_device_that_is_listed_later_goes_on() {
     let world = World::new();
-    let (phone, laptop) = (world.published("bob", 1).await, world.published("bob", 2).await);
+    let phone = world.published("bob", 1).await;
+    let laptop = world.published("bob", 2).await;
     let alice = world.published("alice", 1).await;
     let message = first_message(&laptop, "alice").await.message;
     let id = new_session(alice.receive(&message, b"ad").await.unwrap()).id;

@@ -146,7 +146,8 @@ impl Weeks {
 
     async fn write(&mut self, sender: usize) -> Result<(), TestCaseError> {
         let payload = format!("from {sender}");
-        let (bob, options) = (user_id("bob"), FetchOptions::default());
+        let bob = user_id("bob");
+        let options = FetchOptions::default();
         let alice = &self.senders[sender];
         for fetched in alice.fetch(&bob, &options).await.unwrap().bundles {
             let to = fetched.device.0 as usize - 1;
@@ -166,7 +167,8 @@ impl Weeks {
     }
 
     fn deliver_and_crash(&mut self, message: usize, at: CrashPoint) -> Result<(), TestCaseError> {
-        let (to, bytes) = (self.sent[message].to, self.sent[message].outgoing.message.clone());
+        let to = self.sent[message].to;
+        let bytes = self.sent[message].outgoing.message.clone();
         *self.receivers[to].client.store.crash_at.lock() = Some(at);
         let received = self.receivers[to].client.receive_offline(&bytes, b"ad");
         let died = matches!(received, Err(ReceiveError::Store(_)));
@@ -215,7 +217,8 @@ impl Weeks {
                 prop_assert!(!sent.opened, "opened twice");
                 prop_assert!(payload.as_bytes().starts_with(b"from "));
                 prop_assert_eq!(session.id, ours.id);
-                let (keys, ours) = (session.keys.as_ref().unwrap(), ours.keys.as_ref().unwrap());
+                let keys = session.keys.as_ref().unwrap();
+                let ours = ours.keys.as_ref().unwrap();
                 prop_assert_eq!(keys.root().as_bytes(), ours.root().as_bytes());
                 prop_assert_eq!(keys.chain().as_bytes(), ours.chain().as_bytes());
                 sent.opened = true;

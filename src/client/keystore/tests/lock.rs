@@ -116,7 +116,8 @@ fn a_process_that_opens_a_store_twice_keeps_its_locks() {
         let file = std::fs::File::options().write(true).open(folder.join(FILE_NAME)).unwrap();
         rustix::fs::fcntl_lock(file, rustix::fs::FlockOperation::NonBlockingLockExclusive).is_ok()
     });
-    let (mut other, folder) = (OtherProcess::start(), tempfile::tempdir().unwrap());
+    let mut other = OtherProcess::start();
+    let folder = tempfile::tempdir().unwrap();
     let mut is_unlocked = || {
         other.ask(folder.path());
         other.result()

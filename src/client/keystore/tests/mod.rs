@@ -168,7 +168,8 @@ fn device() -> Device {
 }
 
 fn store() -> (SqliteKeyStore, Device) {
-    let (store, device) = (SqliteKeyStore::in_memory().unwrap(), device());
+    let store = SqliteKeyStore::in_memory().unwrap();
+    let device = device();
     store.create(&device).unwrap();
     (store, device)
 }
@@ -239,7 +240,8 @@ fn the_settings_that_durability_rests_on_are_in_force() {
 #[test]
 fn no_write_is_staged_from_an_old_state_or_while_another_is_pending() {
     let (store, device) = store();
-    let (first, second) = (replenish(&store, &device, 2), replenish(&store, &device, 3));
+    let first = replenish(&store, &device, 2);
+    let second = replenish(&store, &device, 3);
     store.stage(&first).unwrap();
     for refused in [second, replenish(&store, &device, 2)] {
         assert!(matches!(store.stage(&refused), Err(KeyStoreError::Stale)));
@@ -298,7 +300,8 @@ fn the_signed_epoch_never_goes_back() {
 #[test]
 fn over_the_limits_the_oldest_go_first() {
     let (store, _) = store();
-    let (held, used) = (limits::SECRETS_HELD_MAX, limits::TOMBSTONES_MAX);
+    let held = limits::SECRETS_HELD_MAX;
+    let used = limits::TOMBSTONES_MAX;
     let insert = "
         WITH RECURSIVE ids (id) AS (SELECT 1 UNION ALL SELECT id + 1 FROM ids WHERE id < ?2)
         INSERT INTO one_time_prekey (id, sealed, public)

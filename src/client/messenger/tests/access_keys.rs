@@ -29,7 +29,8 @@ async fn introduce(guest: &App, host: &App) {
 #[tokio::test]
 async fn after_a_contact_code_no_device_of_either_user_asks_by_name() {
     let world = World::new();
-    let (alice, bob) = (world.first("alice/1").await, world.first("bob/1").await);
+    let alice = world.first("alice/1").await;
+    let bob = world.first("bob/1").await;
     let code = bob.contact_code().await.unwrap();
     let first = async {
         alice.add_contact(&code).await.unwrap();
@@ -54,7 +55,8 @@ async fn after_a_contact_code_no_device_of_either_user_asks_by_name() {
 #[tokio::test]
 async fn a_stranger_asks_by_name_and_gets_the_key_with_an_answer_but_not_with_a_receipt() {
     let world = World::new();
-    let (alice, bob) = (world.first("alice/1").await, world.first("bob/1").await);
+    let alice = world.first("alice/1").await;
+    let bob = world.first("bob/1").await;
     for (is_answered, is_named) in [(false, true), (false, true), (true, true), (false, false)] {
         world.pass(HOUR);
         assert_eq!(by_name(&world, "bob", world.write(&alice, "bob", "hello")).await > 0, is_named);
@@ -69,10 +71,12 @@ async fn a_stranger_asks_by_name_and_gets_the_key_with_an_answer_but_not_with_a_
 #[tokio::test]
 async fn a_new_key_goes_to_contacts_and_own_devices_but_not_to_who_is_shut_out() {
     let world = World::new();
-    let ((alice, bob), eve) = (world.conversation().await, world.first("eve/1").await);
+    let (alice, bob) = world.conversation().await;
+    let eve = world.first("eve/1").await;
     let laptop = world.pair(&bob, "bob/2").await;
     world.exchange(&eve, &bob).await;
-    let (all, old) = ([&alice, &bob, &laptop, &eve], bob.contact_code().await.unwrap());
+    let all = [&alice, &bob, &laptop, &eve];
+    let old = bob.contact_code().await.unwrap();
     world.settle(&all).await;
     world.write(&eve, "bob", "to both devices").await;
     world.settle(&all).await;
@@ -137,7 +141,8 @@ async fn two_users_who_replace_their_keys_at_once_still_tell_each_other() {
 #[tokio::test]
 async fn a_message_with_a_replaced_key_is_held_until_the_new_one_comes() {
     let world = World::new();
-    let (alice, bob) = (world.first("alice/1").await, world.first("bob/1").await);
+    let alice = world.first("alice/1").await;
+    let bob = world.first("bob/1").await;
     introduce(&alice, &bob).await;
     world.write(&alice, "bob", "hello").await;
     world.post(&alice).await;
@@ -169,11 +174,12 @@ async fn a_restored_cluster_has_the_replaced_key_only_until_the_next_sync() {
 
 #[tokio::test]
 async fn a_contact_code_lets_no_server_pin_other_keys() {
-    let (world, other) = (World::new(), World::new());
+    let world = World::new();
+    let other = World::new();
     let (alice, bob, impostor) =
         (world.first("alice/1").await, world.first("bob/1").await, other.first("bob/1").await);
-    let (code, false_code) =
-        (bob.contact_code().await.unwrap(), impostor.contact_code().await.unwrap());
+    let code = bob.contact_code().await.unwrap();
+    let false_code = impostor.contact_code().await.unwrap();
     world.server.lie(another_world("bob", other.server.clone()));
     let accepted_by_the_liar = ContactCode { access_key: false_code.access_key, ..code.clone() };
     assert!(matches!(alice.add_contact(&accepted_by_the_liar).await, Err(Error::AccountMismatch)));
@@ -250,7 +256,8 @@ async fn a_device_that_has_missed_a_key_does_not_let_a_user_back_in_for_older_ne
 
 #[tokio::test]
 async fn a_contact_code_protects_the_other_devices_of_whoever_has_scanned_it() {
-    let (world, other) = (World::new(), World::new());
+    let world = World::new();
+    let other = World::new();
     let (alice, bob, impostor) =
         (world.first("alice/1").await, world.first("bob/1").await, other.first("bob/1").await);
     let laptop = world.pair(&alice, "alice/2").await;
@@ -271,11 +278,13 @@ async fn a_contact_code_protects_the_other_devices_of_whoever_has_scanned_it() {
 
 #[tokio::test]
 async fn a_forged_envelope_cannot_give_a_device_an_access_key_that_identifies_it() {
-    let (world, other) = (World::new(), World::new());
+    let world = World::new();
+    let other = World::new();
     let ((alice, bob), impostor) = (world.conversation().await, other.first("bob/1").await);
     other.server.lie(another_world("alice", world.server.node()));
     other.write(&impostor, "alice", "hello").await;
-    let (marked, honest) = (impostor.contact_code().await.unwrap().access_key, world.server.node());
+    let marked = impostor.contact_code().await.unwrap().access_key;
+    let honest = world.server.node();
     world.server.lie(Box::new(move |call, reply| {
         if let Credentials::AccessKey(key) = call.credentials {
             let credentials =
@@ -292,8 +301,10 @@ async fn a_forged_envelope_cannot_give_a_device_an_access_key_that_identifies_it
 #[tokio::test]
 async fn the_access_key_of_a_new_account_is_kept_only_if_the_user_accepts_the_account() {
     for decision in [TrustDecision::Accept, TrustDecision::Reject] {
-        let (world, other) = (World::new(), World::new());
-        let ((alice, old), new) = (world.conversation().await, other.first("bob/1").await);
+        let world = World::new();
+        let other = World::new();
+        let (alice, old) = world.conversation().await;
+        let new = other.first("bob/1").await;
         let laptop = world.pair(&alice, "alice/2").await;
         let is_accepted = decision == TrustDecision::Accept;
         let code = if is_accepted { &new } else { &old }.contact_code().await.unwrap();

@@ -13,8 +13,9 @@ use crate::{
 #[tokio::test]
 async fn an_envelope_that_is_cut_changed_misdelivered_or_repeated_leaves_the_true_one_readable() {
     let world = World::new();
-    let (alice, bob, carol) =
-        (world.first("alice/1").await, world.first("bob/1").await, world.first("carol/1").await);
+    let alice = world.first("alice/1").await;
+    let bob = world.first("bob/1").await;
+    let carol = world.first("carol/1").await;
     world.write(&alice, "bob", "hello").await;
     let envelope = alice.outbox().await.unwrap().remove(0).bytes;
     let mut changed = envelope.clone();
@@ -132,7 +133,8 @@ async fn a_token_that_the_servers_refuse_has_an_error_of_its_own() {
 #[tokio::test]
 async fn what_is_confirmed_to_the_wrong_messenger_erases_nothing_there() {
     let world = World::new();
-    let (alice, bob) = (world.first("alice/1").await, world.first("bob/1").await);
+    let alice = world.first("alice/1").await;
+    let bob = world.first("bob/1").await;
     world.write(&alice, "bob", "hello").await;
     world.write(&bob, "alice", "hi").await;
     let to_bob = alice.outbox().await.unwrap().remove(0);
@@ -162,8 +164,9 @@ async fn a_waiting_text_that_is_damaged_or_readdressed_on_disk_goes_nowhere_and_
         ("UPDATE delivery SET user = 'eve' WHERE user = 'bob'", "eve"),
     ] {
         let world = World::new();
-        let (alice, bob, eve) =
-            (world.first("alice/1").await, world.first("bob/1").await, world.first("eve/1").await);
+        let alice = world.first("alice/1").await;
+        let bob = world.first("bob/1").await;
+        let eve = world.first("eve/1").await;
         world.exchange(&alice, &eve).await;
         world.go_offline();
         world.write(&alice, "bob", "secret").await;
@@ -180,7 +183,8 @@ async fn a_waiting_text_that_is_damaged_or_readdressed_on_disk_goes_nowhere_and_
 #[tokio::test]
 async fn a_held_envelope_that_is_damaged_on_disk_comes_again() {
     let world = World::new();
-    let (alice, bob) = (world.first("alice/1").await, world.first("bob/1").await);
+    let alice = world.first("alice/1").await;
+    let bob = world.first("bob/1").await;
     world.write(&alice, "bob", "hello").await;
     world.go_offline();
     world.settle(&[&alice, &bob]).await;
@@ -222,7 +226,8 @@ async fn an_overdue_message_does_not_end_the_wait_after_a_failed_sync() {
 #[tokio::test]
 async fn an_envelope_that_two_tasks_receive_during_an_outage_is_held_for_both() {
     let world = World::new();
-    let (alice, bob) = (world.first("alice/1").await, world.first("bob/1").await);
+    let alice = world.first("alice/1").await;
+    let bob = world.first("bob/1").await;
     world.write(&alice, "bob", "hello").await;
     let envelope = alice.outbox().await.unwrap().remove(0).bytes;
     world.go_offline();
@@ -234,7 +239,8 @@ async fn an_envelope_that_two_tasks_receive_during_an_outage_is_held_for_both() 
 
 #[tokio::test]
 async fn a_folder_of_node_js_gets_no_second_identity() {
-    let (world, folder) = (World::new(), tempfile::tempdir().unwrap());
+    let world = World::new();
+    let folder = tempfile::tempdir().unwrap();
     std::fs::create_dir(folder.path().join("keystore")).unwrap();
     let opened = world.try_open(folder.path(), "bob/1", world.config()).await;
     assert!(matches!(opened, Err(Error::Store(KeyStoreError::OtherPlatform))));

@@ -11,9 +11,11 @@ use crate::{
 #[tokio::test]
 async fn a_text_reaches_all_devices_of_its_recipients_and_the_other_own_ones() {
     let world = World::new();
-    let (alice, bob, carol) =
-        (world.first("alice/1").await, world.first("bob/1").await, world.first("carol/1").await);
-    let (laptop, tablet) = (world.pair(&alice, "alice/2").await, world.pair(&bob, "bob/2").await);
+    let alice = world.first("alice/1").await;
+    let bob = world.first("bob/1").await;
+    let carol = world.first("carol/1").await;
+    let laptop = world.pair(&alice, "alice/2").await;
+    let tablet = world.pair(&bob, "bob/2").await;
     assert_eq!(laptop.send("a", &["carol", "bob"], "hello").await.unwrap(), []);
     world.settle(&[&alice, &laptop, &bob, &tablet, &carol]).await;
 
@@ -42,7 +44,8 @@ async fn a_text_reaches_all_devices_of_its_recipients_and_the_other_own_ones() {
 #[tokio::test]
 async fn both_queues_outlast_a_restart_and_a_repeated_send_adds_nothing() {
     let world = World::new();
-    let (alice, bob) = (world.first("alice/1").await, world.first("bob/1").await);
+    let alice = world.first("alice/1").await;
+    let bob = world.first("bob/1").await;
     alice.send("a", &["bob"], "hello").await.unwrap();
     let before = alice.outbox().await.unwrap().remove(0).bytes;
     let alice = world.restart(alice).await;
@@ -64,7 +67,8 @@ async fn both_queues_outlast_a_restart_and_a_repeated_send_adds_nothing() {
 #[ignore = "slow: sends more than a thousand messages"]
 async fn a_thousand_texts_are_read_with_the_newest_page_first_and_confirmed_in_few_envelopes() {
     let world = World::new();
-    let (alice, bob) = (world.first("alice/1").await, world.first("bob/1").await);
+    let alice = world.first("alice/1").await;
+    let bob = world.first("bob/1").await;
     for number in 0..1_050 {
         world.write(&alice, "bob", &number.to_string()).await;
     }
@@ -116,7 +120,8 @@ async fn an_unknown_user_is_given_up_at_once_and_the_next_owner_of_the_name_gets
 #[tokio::test]
 async fn without_the_servers_a_conversation_goes_on_and_a_first_contact_waits_on_both_sides() {
     let world = World::new();
-    let ((alice, bob), carol) = (world.conversation().await, world.first("carol/1").await);
+    let (alice, bob) = world.conversation().await;
+    let carol = world.first("carol/1").await;
     world.pass(DAY);
     world.go_offline();
     world.exchange(&alice, &bob).await;
@@ -140,7 +145,8 @@ async fn without_the_servers_a_conversation_goes_on_and_a_first_contact_waits_on
 async fn the_largest_text_fits_and_short_ones_look_alike_whether_first_later_or_a_receipt() {
     let world = World::new();
     let name = "a".repeat(255);
-    let (alice, bob) = (world.first(&format!("{name}/1")).await, world.first("bob/1").await);
+    let alice = world.first(&format!("{name}/1")).await;
+    let bob = world.first("bob/1").await;
     let laptop = world.pair(&alice, &format!("{name}/2")).await;
     alice.end_sessions(&name).await.unwrap();
     let users = Vec::from_iter((0..93).map(|number| format!("{number:0255}")));
@@ -167,8 +173,10 @@ async fn the_largest_text_fits_and_short_ones_look_alike_whether_first_later_or_
 #[tokio::test]
 async fn no_call_uses_the_key_store_on_the_thread_of_its_caller() {
     let world = World::new();
-    let (alice, bob) = (world.install("alice/1").await, world.first("bob/1").await);
-    let (caller, (threads, seen)) = (std::thread::current().id(), std::sync::mpsc::channel());
+    let alice = world.install("alice/1").await;
+    let bob = world.first("bob/1").await;
+    let caller = std::thread::current().id();
+    let (threads, seen) = std::sync::mpsc::channel();
     alice.client.store.watch(move || threads.send(std::thread::current().id()).unwrap_or(()));
     world.exchange(&alice, &bob).await;
     world.pair(&alice, "alice/2").await;

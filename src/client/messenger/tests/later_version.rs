@@ -20,7 +20,8 @@ async fn packet(world: &World, from: &App, to: &App) -> Vec<u8> {
 }
 
 async fn deliver(from: &App, to: &App, packet: &[u8]) -> Received {
-    let (local, identity) = (from.client.device.local(), to.client.identity());
+    let local = from.client.device.local();
+    let identity = to.client.identity();
     let sealed = envelope::seal(local, to.address(), identity, packet, &mut os_random());
     to.receive(&sealed.unwrap()).await.unwrap()
 }
@@ -33,7 +34,8 @@ async fn fields_at_the_end_of_a_packet_and_of_its_payload_are_ignored() {
     let mut packet: Packet = decode(&packet(&world, &alice, &bob).await).unwrap();
     let Body::Message { transmission, ciphertext } = &mut packet.body else { panic!() };
 
-    let (user, identity) = (bob.client.user().clone(), *bob.client.identity());
+    let user = bob.client.user().clone();
+    let identity = *bob.client.identity();
     let peer = PeerDevice { user, device: bob.address().device(), identity };
     let session = alice.client.store.transact(Durability::Synced, |tx| tx.current_session(&peer));
     let content = Some(Content { id: "1".into(), body: "hello".into() });

@@ -25,7 +25,8 @@ async fn current(app: &App) -> Vec<([u8; 32], bool)> {
 #[tokio::test]
 async fn every_message_repeats_the_handshake_until_a_receipt_answers_it() {
     let world = World::new();
-    let (alice, bob) = (world.first("alice/1").await, world.first("bob/1").await);
+    let alice = world.first("alice/1").await;
+    let bob = world.first("bob/1").await;
     world.write(&alice, "bob", "one").await;
     world.write(&alice, "bob", "two").await;
     world.post(&alice).await;
@@ -39,7 +40,8 @@ async fn every_message_repeats_the_handshake_until_a_receipt_answers_it() {
 #[tokio::test]
 async fn sessions_that_cross_are_no_replacement_and_each_side_sends_in_its_own() {
     let world = World::new();
-    let (alice, bob) = (world.first("alice/1").await, world.first("bob/1").await);
+    let alice = world.first("alice/1").await;
+    let bob = world.first("bob/1").await;
     for _ in 0..2 {
         world.write(&alice, "bob", "hello").await;
         world.write(&bob, "alice", "hello").await;
@@ -155,8 +157,9 @@ async fn a_message_that_comes_again_takes_only_its_own_report_out_of_the_inbox()
 #[tokio::test]
 async fn the_second_sender_of_a_key_that_was_handed_out_twice_sends_again() {
     let world = World::new();
-    let (alice, bob, carol) =
-        (world.first("alice/1").await, world.first("bob/1").await, world.first("carol/1").await);
+    let alice = world.first("alice/1").await;
+    let bob = world.first("bob/1").await;
+    let carol = world.first("carol/1").await;
     world.server.back_up();
     world.write(&alice, "bob", "first").await;
     world.server.roll_back();
@@ -203,7 +206,8 @@ async fn a_copy_from_before_a_write_is_noticed_and_recovers() {
 async fn a_device_from_a_backup_goes_on_with_its_contacts() {
     let world = World::new();
     let (alice, bob) = world.conversation().await;
-    let (backup, code) = (bob.backup(unlock()).await.unwrap(), bob.contact_code().await.unwrap());
+    let backup = bob.backup(unlock()).await.unwrap();
+    let code = bob.contact_code().await.unwrap();
     let folder = tempfile::tempdir().unwrap();
     let restored = Messenger::restore(
         &folder,

@@ -219,7 +219,8 @@ async fn accepting_a_new_account_key_does_not_pin_an_older_list_that_the_servers
 
 #[tokio::test]
 async fn an_impostor_from_another_cluster_is_refused_and_not_named() {
-    let (world, other) = (World::new(), World::new());
+    let world = World::new();
+    let other = World::new();
     let (alice, bob) = world.conversation().await;
     let impostor = other.first("alice/1").await;
     other.server.lie(crate::fake_server::another_world("bob", world.server.node()));
@@ -269,7 +270,8 @@ async fn a_text_in_the_inbox_is_not_shown_once_its_sender_is_known_to_be_removed
 #[tokio::test]
 async fn a_new_device_believes_no_list_of_somebody_who_has_not_seen_its_code() {
     let world = World::new();
-    let (impostor, laptop) = (world.first("bob/1").await, world.install("bob/2").await);
+    let impostor = world.first("bob/1").await;
+    let laptop = world.install("bob/2").await;
     // The servers learn the device's public keys, but not the secret at the end of its code.
     let mut code = laptop.pairing_code().await.unwrap().to_string();
     code.replace_range(code.len() - 12..code.len() - 4, "AAAAAAAA");
@@ -287,7 +289,8 @@ async fn a_new_device_believes_no_list_of_somebody_who_has_not_seen_its_code() {
 #[tokio::test]
 async fn a_device_cannot_lock_its_user_out_and_a_wrong_number_is_no_success() {
     let world = World::new();
-    let (phone, twin) = (world.first("bob/1").await, world.install("bob/1").await);
+    let phone = world.first("bob/1").await;
+    let twin = world.install("bob/1").await;
     assert!(matches!(
         phone.add_device(&twin.pairing_code().await.unwrap()).await,
         Err(Error::OwnDevice)

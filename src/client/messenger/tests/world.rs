@@ -186,7 +186,8 @@ impl World {
 
     /// Alice and Bob, who have each written once and read it.
     pub(super) async fn conversation(&self) -> (App, App) {
-        let (alice, bob) = (self.first("alice/1").await, self.first("bob/1").await);
+        let alice = self.first("alice/1").await;
+        let bob = self.first("bob/1").await;
         self.exchange(&alice, &bob).await;
         (alice, bob)
     }

@@ -75,7 +75,8 @@ mod tests {
 
     impl Node {
         fn accept(&self, is_anonymous: bool) -> Dialing {
-            let (requests, (here, there)) = (Arc::<Mutex<Vec<_>>>::default(), duplex(1024));
+            let requests = Arc::<Mutex<Vec<_>>>::default();
+            let (here, there) = duplex(1024);
             let noted = Arc::clone(&requests);
             let service = service_fn(move |request: Request<_>| {
                 noted.lock().push(request.headers().clone());

@@ -220,7 +220,8 @@ impl HttpTransport {
     /// Probes the silent nodes in the background. A client that asks for second opinions or is busy measures distances,
     /// too. Probes use the connections of `call`, or an anonymous call would cause traffic on named ones at the same time.
     fn probe(&self, call: &Call, purpose: Purpose) {
-        let (Config { endpoints, attempt_timeout, .. }, shared) = (&*self.config, &self.shared);
+        let Config { endpoints, attempt_timeout, .. } = &*self.config;
+        let shared = &self.shared;
         if self.config.ask_others && endpoints.len() > 1 {
             let is_busy = shared.calls.fetch_add(1, Ordering::Relaxed) >= BUSY_AFTER_CALLS;
             let measures =

@@ -191,7 +191,9 @@ impl Nodes {
             })
         });
         let Some(replied) = replied else { return };
-        let (nodes, pool, endpoint) = (Arc::clone(self), pool.clone(), endpoint.clone());
+        let nodes = Arc::clone(self);
+        let pool = pool.clone();
+        let endpoint = endpoint.clone();
         spawn(async move {
             let mut fastest = Duration::MAX;
             for _ in 0..SAMPLES {

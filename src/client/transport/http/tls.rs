@@ -267,7 +267,8 @@ mod tests {
     async fn without_resumption_a_server_recognizes_no_earlier_connection() {
         use HandshakeKind::{Full, Resumed};
         let shown = certificate();
-        let (server, named) = (server(&shown), Tls::from_pem(shown.cert.pem().as_bytes()).unwrap());
+        let server = server(&shown);
+        let named = Tls::from_pem(shown.cert.pem().as_bytes()).unwrap();
         let anonymous = named.without_resumption();
         for (tls, kind) in
             [(&named, Full), (&named, Resumed), (&anonymous, Full), (&anonymous, Full)]

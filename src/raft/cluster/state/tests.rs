@@ -37,7 +37,8 @@ fn formed() -> ClusterState {
 }
 
 fn announce_with(node: u64, incarnation: u64) -> ClusterCommand {
-    let (member, incarnation) = (Member::default(), Incarnation(incarnation));
+    let member = Member::default();
+    let incarnation = Incarnation(incarnation);
     ClusterCommand::Announce {
         node: NodeId(node),
         announcement: Announcement { member, incarnation, info: node_info(node) },

@@ -21,7 +21,8 @@ fn node(member_state: MemberState, region: &str, zone: &str) -> MemberRecord {
         program: String::new(),
         versions: Default::default(),
     };
-    let (member, incarnation) = (Member::default(), Incarnation(1));
+    let member = Member::default();
+    let incarnation = Incarnation(1);
     MemberRecord { member_state, member, incarnation, info: Some(info), since: 0 }
 }
 
@@ -263,7 +264,8 @@ fn voters_move_away_from_lost_nodes_first_and_not_towards_them() {
 #[test]
 fn a_voter_that_is_lost_during_a_move_leaves_first() {
     let mut state = in_regions(&["a", "b", "c", "d", "e"], 1, &["d", "e", "a"]);
-    let (from, to) = (state.shards[&ShardId(0)].clone(), replicas(&[1, 3, 4], &[2]));
+    let from = state.shards[&ShardId(0)].clone();
+    let to = replicas(&[1, 3, 4], &[2]);
     apply(&mut state, ClusterCommand::Move { shard: ShardId(0), from, to }).unwrap();
     assert_eq!(
         next_move(&state, &health_of(Health::Lost, &[5])),

@@ -129,7 +129,8 @@ fn each_node_of_a_new_shard_needs_room_for_it_and_a_reserve() {
 
 #[test]
 fn the_size_of_a_split_is_its_share_of_the_node_with_the_least_garbage() {
-    let (split, map) = (Split::creating(ShardId(2)).unwrap(), ShardMap::new(2).unwrap());
+    let split = Split::creating(ShardId(2)).unwrap();
+    let map = ShardMap::new(2).unwrap();
     let holding = |node, shards: &[u16], state_bytes| {
         let shards = shards.iter().map(|id| replica(*id, map.range(ShardId(*id)))).collect();
         (node, NodeReport { shards, state_bytes, ..report(node) })

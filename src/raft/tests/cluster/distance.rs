@@ -32,9 +32,11 @@ pub(crate) struct Continents {
 impl Continents {
     /// Starts a cluster with one shard, and round trips of 80, 120 and 150 ms.
     pub(crate) async fn start() -> (Cluster, Arc<Self>) {
-        let (mut cluster, continents) = (Cluster::planned(3, 100_000), Arc::<Self>::default());
+        let mut cluster = Cluster::planned(3, 100_000);
+        let continents = Arc::<Self>::default();
         // Nodes whose wall clocks do not keep up with their timers would give up their leadership.
-        let (wall, began) = (Clock::system().now(), Instant::now());
+        let wall = Clock::system().now();
+        let began = Instant::now();
         let clock = Clock::new(move || wall.plus(began.elapsed()));
         for node in (1..=3).map(NodeId) {
             let mut config = cluster.config(node);

@@ -84,7 +84,9 @@ impl Scene {
         while self.released() == 0 {
             sleep(FETCH_EVERY).await;
         }
-        let (began, mut moving, mut staying) = (Instant::now(), JoinSet::new(), JoinSet::new());
+        let began = Instant::now();
+        let mut moving = JoinSet::new();
+        let mut staying = JoinSet::new();
         for request in (0..).step_by(2).take_while(|_| self.node(0).split_status().is_some()) {
             let next = self.released().min(self.moving.len() - 1);
             moving.spawn(self.fetch(&self.moving[next], request));

@@ -53,7 +53,8 @@ impl PeerSecurity for Claims {
 /// `second`. Returns whether they accept each other.
 async fn accept_each_other(first: u64, second: u64) -> bool {
     let mut cluster = Cluster::planned(2, 1000);
-    let (first, second) = (Claims::to_be(first), Claims::to_be(second));
+    let first = Claims::to_be(first);
+    let second = Claims::to_be(second);
     let mut config = cluster.config(NodeId(1));
     config.environment.peer_security = Arc::<Claims>::clone(&first);
     cluster.start_with(config).await;
@@ -130,7 +131,8 @@ async fn a_node_that_lost_its_disk_comes_back_by_its_certificate() {
         start_certified(&mut cluster, NodeId(id), id).await;
     }
     cluster.formed().await;
-    let (stranger, lost) = (NodeId(4), NodeId(3));
+    let stranger = NodeId(4);
+    let lost = NodeId(3);
     let (member, port) = hold_port();
     cluster.members.insert(stranger, member);
     cluster.ports.push(port);
@@ -144,7 +146,8 @@ async fn a_node_that_lost_its_disk_comes_back_by_its_certificate() {
         .wait("another disk has replaced the lost one", |node| {
             let status = node.status();
             let states = status.members.iter().map(|(id, member)| (id.0, member.member_state));
-            let (active, joining) = (MemberState::Active, MemberState::Joining);
+            let active = MemberState::Active;
+            let joining = MemberState::Joining;
             let expected = [(1, active), (2, active), (4, joining), (1003, active)];
             let is_placed = |replicas: &[NodeId]| replicas == [1, 2, 1003].map(NodeId);
             status.node == stranger

@@ -56,7 +56,8 @@ impl Linked {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_nodes_whose_link_is_cut_talk_through_the_third_until_it_is_repaired() {
-    let (linked, [near, far]) = (Linked::start().await, OTHERS);
+    let linked = Linked::start().await;
+    let [near, far] = OTHERS;
     linked.set(LEADER, far, false);
     linked.set(far, LEADER, false);
     assert_eq!(linked.key(far, 1).await, 1);
@@ -127,8 +128,10 @@ async fn a_leader_whose_entries_never_arrive_gives_up_although_its_pings_do() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_is_behind_in_one_shard_hands_over_the_others() {
-    let (linked, slow) = (Linked::start().await, OTHERS[0]);
-    let (leader, other) = (&linked.cluster.nodes[&LEADER], ShardId(1 - linked.shard.0));
+    let linked = Linked::start().await;
+    let slow = OTHERS[0];
+    let leader = &linked.cluster.nodes[&LEADER];
+    let other = ShardId(1 - linked.shard.0);
     let deadline = Instant::now() + DEADLINE;
     while let Err(error) = leader.transfer_leader(other, slow, deadline).await {
         assert!(Instant::now() < deadline, "{error}");

@@ -111,7 +111,8 @@ async fn a_removal_whose_answer_is_lost_with_its_leader_is_answered_by_the_next(
     submit(&cluster.nodes[&LEADER], register()).await;
     let id = led_by(&cluster, LEADER).await;
     let registration = RegistrationId(1);
-    let (device, by) = (DeviceId(1), Credentials::OPERATOR);
+    let device = DeviceId(1);
+    let by = Credentials::OPERATOR;
     let removal = RemoveDevice { user: bob(), device, seq: None, registration, by };
 
     let answers = &links[&asked].to(&cluster.members[&LEADER]).inbound;

@@ -375,7 +375,8 @@ async fn any_node_pops_each_key_once_and_repeats_its_answers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_lacks_purged_entries_fetches_a_snapshot() {
-    let (mut cluster, late) = (Cluster::start(20).await, NodeId(3));
+    let mut cluster = Cluster::start(20).await;
+    let late = NodeId(3);
     submit(&cluster.nodes[&NodeId(1)], register()).await;
     let id = cluster.nodes[&NodeId(1)].shard_of(&bob());
     let mut requests = 0..KEYS;

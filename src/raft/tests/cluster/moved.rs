@@ -49,7 +49,8 @@ async fn members_with_the_addresses_of_each_other_are_not_confused() {
     for id in ids {
         cluster.stop(id).await;
     }
-    let (second, third) = (cluster.members[&ids[1]].clone(), cluster.members[&ids[2]].clone());
+    let second = cluster.members[&ids[1]].clone();
+    let third = cluster.members[&ids[2]].clone();
     cluster.members.extend([(ids[1], third), (ids[2], second)]);
     for id in ids {
         cluster.start_node(id).await;

@@ -227,7 +227,8 @@ async fn a_node_relays_only_from_a_member_to_another_member() {
     let mut cluster = Cluster::start(1000).await;
     cluster.stop(TAKEN).await;
     let relay = cluster.nodes[&NodeId(1)].peer_addr().to_string();
-    let (member, stranger) = (Speaker::member(&cluster, TAKEN), Speaker::stranger());
+    let member = Speaker::member(&cluster, TAKEN);
+    let stranger = Speaker::stranger();
     let through = |to: u64, target: u64| (purpose::RELAY, 1u64, to, target, DATA);
     let refused = [
         (&stranger, 2, 2),
@@ -328,7 +329,8 @@ async fn a_member_can_send_requests_only_for_itself() {
     let fetched = ask(&mut stream, kind::SUBMIT, submit_bare(shard, &fetch_command(1))).await;
     assert_begins(fetched.as_ref(), reply::COMMITTED, "a fetch");
 
-    let (backup, step) = (BackupId([1; 16]), RestoreStep::Begin(None));
+    let backup = BackupId([1; 16]);
+    let step = RestoreStep::Begin(None);
     let restore = Command::Restore(Restore { backup, epoch: Epoch(9), step });
     let release = Command::Release(Release { adopted: 0, to: 1 });
     for command in [removal(), register(), restore, release] {

@@ -17,8 +17,8 @@ pub(crate) async fn vote_in(node: &Node, regions: &[&str]) -> Result<(), ChangeE
 
 /// Waits until every shard has these `voters` and `learners`, and each of them serves its replica.
 pub(crate) async fn placed(cluster: &Cluster, voters: [u64; 3], learners: &[u64]) {
-    let (voters, learners) =
-        (voters.map(NodeId), Vec::from_iter(learners.iter().copied().map(NodeId)));
+    let voters = voters.map(NodeId);
+    let learners = Vec::from_iter(learners.iter().copied().map(NodeId));
     let is_placed = |node: &Node| {
         let status = node.status();
         let is_as_wanted = |it: &ShardStatus| it.voters == voters && it.learners == learners;
@@ -57,7 +57,8 @@ pub(crate) async fn in_five_regions() -> Cluster {
 #[tokio::test(flavor = "multi_thread")]
 async fn leaders_return_to_the_first_region_and_a_learner_serves_alone() {
     let mut cluster = in_five_regions().await;
-    let (learner, first) = (NodeId(3), NodeId(5));
+    let learner = NodeId(3);
+    let first = NodeId(5);
     vote_in(&cluster.nodes[&learner], &["east", "central", "west"]).await.unwrap();
     placed(&cluster, [2, 4, 5], &[1, 3]).await;
     all_led_by(&cluster, 5).await;

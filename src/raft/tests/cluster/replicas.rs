@@ -123,7 +123,8 @@ impl Joining {
         }
         write(&leader, 30).await;
         cluster.wait("the log is purged", |_| shard(&leader, id).purged > LogIndex(0)).await;
-        let (before, link) = (shard(&leader, id).applied, SlowLink::default());
+        let before = shard(&leader, id).applied;
+        let link = SlowLink::default();
         let allowed = STATE_BYTES / 4 * 3;
         link.0.send_modify(|bulk| bulk.allowed = allowed);
         join_over(&mut cluster, NEW, Arc::new(link.clone())).await;
@@ -201,7 +202,8 @@ async fn the_log_is_kept_for_a_snapshot_only_up_to_its_limit() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_that_moves_away_is_discarded_and_can_come_back() {
-    let (mut cluster, new) = (Cluster::start(1000).await, NodeId(4));
+    let mut cluster = Cluster::start(1000).await;
+    let new = NodeId(4);
     let first = cluster.nodes[&NodeId(1)].clone();
     let id = first.shard_of(&bob());
     submit(&first, register()).await;
@@ -223,7 +225,8 @@ async fn a_replica_that_moves_away_is_discarded_and_can_come_back() {
         |cluster: &Cluster| cluster.nodes[&old].local_replicas().all(|replica| replica.shard != id);
     cluster.wait("the replica is discarded", |_| is_discarded(&cluster)).await;
     cluster.stop(old).await;
-    let (mut config, link) = (cluster.config(old), SlowLink::default());
+    let mut config = cluster.config(old);
+    let link = SlowLink::default();
     link.break_and_allow(|_| usize::MAX);
     config.environment.network = Arc::new(link.clone());
     cluster.start_with(config).await;

@@ -71,7 +71,8 @@ async fn keys_counts_and_retries_follow_their_users_to_new_shards() {
     drop(nodes);
     cluster.stop(NodeId(3)).await;
     cluster.start_node(NodeId(3)).await;
-    let (node, map) = (&cluster.nodes[&NodeId(3)], ShardMap::new(5).unwrap());
+    let node = &cluster.nodes[&NodeId(3)];
+    let map = ShardMap::new(5).unwrap();
     for round in [0, rounds / 2, rounds - 1, rounds] {
         let keys = join_all((0..USERS).map(|it| take(node, round * USERS + it))).await;
         assert_eq!(keys, [round + 1; USERS as usize], "round {round} of {rounds}");
@@ -86,7 +87,8 @@ async fn keys_counts_and_retries_follow_their_users_to_new_shards() {
 
 /// Walks the hashes as a backup does, and counts the users.
 async fn users_in_backup(node: &Node) -> u64 {
-    let (mut last, mut totals) = (Some(u32::MAX), BackupTotals::default());
+    let mut last = Some(u32::MAX);
+    let mut totals = BackupTotals::default();
     while let Some(hash) = last {
         let mut backup = match node.backup(UserHash(hash), Instant::now() + DEADLINE).await {
             Err(BackupError::Moved | BackupError::Peer(..)) => continue,

@@ -43,7 +43,8 @@ async fn a_node_with_a_wrong_clock_uses_the_time_of_the_others_and_leads_no_shar
                 leader.is_some_and(|leader| leader != LEADER)
             })
             .await;
-        let (shown, right) = (leader.environment().clock.now(), Clock::system().now());
+        let shown = leader.environment().clock.now();
+        let right = Clock::system().now();
         assert!(shown.since(right).max(right.since(shown)) < Duration::from_secs(10), "{shown:?}");
     }
 }
@@ -53,7 +54,8 @@ async fn a_node_with_a_wrong_clock_uses_the_time_of_the_others_and_leads_no_shar
 async fn a_replica_that_lags_does_not_claim_to_be_current() {
     // A leader that noticed the cut would send its entries through the third node.
     let (cluster, links) = linked(&[LEADER]).await;
-    let (leader, late) = (&cluster.nodes[&LEADER], &cluster.nodes[&LATE]);
+    let leader = &cluster.nodes[&LEADER];
+    let late = &cluster.nodes[&LATE];
     submit(leader, register()).await;
     let id = led_by(&cluster, LEADER).await;
     let read = || {

@@ -46,8 +46,8 @@ impl Identity {
         check_audience(claims, settings)?;
         let scopes = names.scopes.iter().filter_map(|name| find(claims, name));
         let has = |wanted: &str| scopes.clone().any(|claim| has_scope(claim, wanted));
-        let (is_operator, is_backend) =
-            (has(&settings.operator_scope), has(&settings.backend_scope));
+        let is_operator = has(&settings.operator_scope);
+        let is_backend = has(&settings.backend_scope);
         let may_diagnose = is_operator || has(&settings.support_scope);
         let may_erase = is_operator || has(&settings.erase_scope);
         let user = match find(claims, &names.user) {

@@ -37,7 +37,8 @@ impl<'a> Jwt<'a> {
     /// Splits `token` and checks its header. A key or a URL of keys in the header is ignored.
     pub(crate) fn parse(token: &'a str) -> Result<Self, Problem> {
         if token.len() > limits::TOKEN_MAX_BYTES {
-            let (bytes, max) = (token.len(), limits::TOKEN_MAX_BYTES);
+            let bytes = token.len();
+            let max = limits::TOKEN_MAX_BYTES;
             return Err(invalid(format!(
                 "it has {bytes} bytes, but at most {max} are allowed; let the issuer leave out groups or roles"
             )));

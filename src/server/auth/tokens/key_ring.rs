@@ -108,7 +108,8 @@ impl KeyRing {
             KeySource::Url { url, authorities } => {
                 let client = client::new(Arc::new(Tcp), authorities.as_deref());
                 let client = client.map_err(|error| KeysError(error.to_string()))?;
-                let (url, issuer) = (url.clone(), settings.issuer.clone());
+                let url = url.clone();
+                let issuer = settings.issuer.clone();
                 (Source::Url { url, issuer, client: client.map(Box::new) }, settings.refresh)
             }
         };

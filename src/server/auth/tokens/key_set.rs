@@ -130,7 +130,8 @@ impl Key {
 const MALFORMED: &str = "is malformed";
 
 fn rsa(jwk: &Value, parameters: &'static RsaParameters) -> Result<PublicKey, &'static str> {
-    let (n, e) = (number(&jwk["n"])?, number(&jwk["e"])?);
+    let n = number(&jwk["n"])?;
+    let e = number(&jwk["e"])?;
     if !(2048 / 8..=8192 / 8).contains(&n.len()) {
         return Err("does not have 2048 to 8192 bits");
     }

@@ -20,7 +20,9 @@ pub(crate) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0
 
 /// `GET /metrics`
 pub(crate) async fn metrics(State(app): State<Arc<App>>) -> Response {
-    let (status, report, split) = (app.node.status(), app.node.report(), app.node.split_status());
+    let status = app.node.status();
+    let report = app.node.report();
+    let split = app.node.split_status();
     let scrape = Scrape { app: &app, status, report, split, count: app.node.user_count() };
     let mut text = String::new();
     for metric in GROUPS.iter().flat_map(|(_, metrics)| *metrics) {

@@ -32,8 +32,11 @@ impl Capabilities {
         credential: u16,
     ) -> Result<Self, KeyPackageError> {
         let mut list = || reader.values(Reader::u16);
-        let (versions, suites, extensions) = (list()?, list()?, list()?);
-        let (_proposals, credentials) = (list()?, list()?);
+        let versions = list()?;
+        let suites = list()?;
+        let extensions = list()?;
+        let _proposals = list()?;
+        let credentials = list()?;
         // ts-mls cannot decode a KeyPackage that lists another version.
         if let Some(&other) = versions.iter().find(|version| **version != MLS_1_0) {
             return Err(KeyPackageError::Version(other));
@@ -83,7 +86,8 @@ pub(super) fn read(
     place: Place,
     capabilities: &Capabilities,
 ) -> Result<bool, KeyPackageError> {
-    let (mut seen, mut is_last_resort) = (BTreeSet::new(), false);
+    let mut seen = BTreeSet::new();
+    let mut is_last_resort = false;
     for (number, data) in reader.values(numbered)? {
         if !place.allows(number) {
             return Err(KeyPackageError::MisplacedExtension { place: place.name(), number });

@@ -65,10 +65,12 @@ impl<'a> KeyPackage<'a> {
         // KeyPackage (section 10).
         let package_start = reader.position();
         version(&mut reader)?;
-        let (suite, init_key) = (reader.u16()?, reader.vector()?);
+        let suite = reader.u16()?;
+        let init_key = reader.vector()?;
         // LeafNode (section 7.2).
         let leaf_start = reader.position();
-        let (encryption_key, signature_key) = (reader.vector()?, reader.vector()?);
+        let encryption_key = reader.vector()?;
+        let signature_key = reader.vector()?;
         let signature_kind = check_keys(suite, init_key, encryption_key, signature_key)?;
         let credential = credential(&mut reader)?;
         let capabilities = Capabilities::read(&mut reader, suite, credential)?;
@@ -102,7 +104,8 @@ impl<'a> KeyPackage<'a> {
     pub(crate) fn verify(&self, key: &SignatureKey) -> Result<(), KeyPackageError> {
         for Signed { place, content, signature } in &self.signed {
             let label = format!("MLS 1.0 {}TBS", place.name());
-            let (before, between) = (encode_length(label.len()), encode_length(content.len()));
+            let before = encode_length(label.len());
+            let between = encode_length(content.len());
             if !key.verifies(&[&before, label.as_bytes(), &between, content].concat(), signature) {
                 return Err(KeyPackageError::Signature(place.name()));
             }

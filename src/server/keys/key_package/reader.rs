@@ -72,7 +72,8 @@ impl<'a> Reader<'a> {
         &mut self,
         read: impl Fn(&mut Self) -> Result<T, KeyPackageError>,
     ) -> Result<Vec<T>, KeyPackageError> {
-        let (mut list, mut values) = (self.list()?, Vec::new());
+        let mut list = self.list()?;
+        let mut values = Vec::new();
         while !list.is_at_end() {
             values.push(read(&mut list)?);
         }

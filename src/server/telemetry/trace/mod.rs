@@ -97,7 +97,10 @@ fn parse(header: &str) -> Option<(TraceContext, bool)> {
         let lower = |byte: u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte);
         (part.len() == digits && part.bytes().all(lower)).then_some(part)
     };
-    let (version, trace, span, flags) = (hex(2)?, hex(32)?, hex(16)?, hex(2)?);
+    let version = hex(2)?;
+    let trace = hex(32)?;
+    let span = hex(16)?;
+    let flags = hex(2)?;
     // Version 0 ends here; a later one may go on, and ff is none.
     if version == "ff" || version == "00" && parts.next().is_some() {
         return None;

@@ -98,7 +98,8 @@ async fn a_key_opens_only_the_read_and_the_fetch_of_its_user_and_never_comes_wit
     assert_eq!(fetched.json()["bundles"][0]["one_time_prekeys"][0]["status"], "issued");
     assert!(fetched.header("access-control-allow-origin").is_some());
 
-    let (text, token) = (key(1).to_text(), world.issuer.token("alice"));
+    let text = key(1).to_text();
+    let token = world.issuer.token("alice");
     let many = Request::fetch("/v1/bundles", "b", &json!({"users": [{"user": "bob"}]}));
     let malformed = [
         many.header(HEADER, &text),
@@ -125,7 +126,8 @@ async fn every_invalid_key_gets_the_same_delayed_answer_and_writes_nothing_even_
         node.ok(request).await;
     }
     let index = async || node.ok(read("bob", 2)).await.headers["oncekey-index"].clone();
-    let (before, expected) = (index().await, node.send(read("nobody", 2)).await);
+    let before = index().await;
+    let expected = node.send(read("nobody", 2)).await;
     assert_eq!(expected.problem_code(), "access_key_invalid");
     for (user, number) in [("bob", 9), ("bob", 1), ("bob", 3), ("dave", 2), ("nobody", 2)] {
         for request in [read(user, number), fetch(user, number, "a")] {

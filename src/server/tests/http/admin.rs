@@ -98,7 +98,8 @@ fn bare(method: &'static str, target: &str) -> Request {
 
 #[tokio::test]
 async fn the_description_says_which_operations_need_credentials() {
-    let (clients, operators) = (15, 21);
+    let clients = 15;
+    let operators = 21;
     for (beyond_loopback, tokens, expected) in
         [(true, true, clients + operators), (false, true, clients), (false, false, 0)]
     {

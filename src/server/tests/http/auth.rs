@@ -50,7 +50,8 @@ async fn a_fetch_needs_a_good_token_and_nothing_else() {
 #[tokio::test]
 async fn a_first_registration_needs_the_users_token_and_a_signature_of_the_key_it_brings() {
     let world = World::new().await;
-    let (carol, mallory) = (world.issuer.token("carol"), world.issuer.token("mallory"));
+    let carol = world.issuer.token("carol");
+    let mallory = world.issuer.token("mallory");
     let mut device = Device::new("carol", 1);
     let unsigned = device.register(2);
     let good = unsigned.clone().signed(&device).bearer(&carol);
@@ -123,7 +124,8 @@ async fn a_token_that_names_a_device_is_enough_for_that_device_only() {
 #[tokio::test]
 async fn a_name_in_another_unicode_form_is_refused_wherever_it_is_given() {
     let world = World::new().await;
-    let (one, two) = ("jos\u{e9}", "jose\u{301}");
+    let one = "jos\u{e9}";
+    let two = "jose\u{301}";
     let bobs = world.issuer.token("bob");
     let many = |name: &str| {
         let fetch = Request::fetch(path::BUNDLES, "k", &json!({"users": [{"user": name}]}));
@@ -348,7 +350,8 @@ async fn a_write_that_is_replayed_is_answered_as_before_or_refused_for_its_numbe
     (old.next_signed_prekey, old.next_seq) = (50, 1);
     let stale = old.rotate().signed(&world.bob);
     world.refuse_all(vec![case("a lower seq", stale, "stale_seq")]).await;
-    let (before, upload) = (world.look().await, world.node.send(second).await);
+    let before = world.look().await;
+    let upload = world.node.send(second).await;
     assert_eq!(upload.status, 200);
     assert_eq!(world.look().await, before, "the same upload adds nothing");
 }
@@ -360,9 +363,11 @@ async fn a_device_is_removed_by_itself_by_an_operator_or_by_a_listed_device_when
     let target = world.bob.path("");
     let numbered = |seq: u64| Request::new("DELETE", format!("{target}?seq={seq}"));
     let plain = Request::new("DELETE", target.clone());
-    let (bobs, eve) = (world.issuer.token("bob"), world.issuer.token("eve"));
+    let bobs = world.issuer.token("bob");
+    let eve = world.issuer.token("eve");
     // The thief was registered with Bob's stolen token.
-    let (mut laptop, mut thief) = (Device::new("bob", 2), Device::new("bob", 7));
+    let mut laptop = Device::new("bob", 2);
+    let mut thief = Device::new("bob", 7);
     for device in [&mut laptop, &mut thief] {
         world.node.ok(device.register(0).signed(device).bearer(&bobs)).await;
     }
@@ -431,7 +436,8 @@ async fn a_removal_that_is_replayed_does_not_remove_the_next_installation() {
         let reply = node.ok(phone.register(1).signed(&phone).bearer(&bobs)).await;
         registration(&reply)
     };
-    let (user, device) = (&bob.user, DeviceId(2));
+    let user = &bob.user;
+    let device = DeviceId(2);
     let target = path::remove_other_device(user, device, install().await);
     let removal = Request::new("DELETE", target).signed(&bob);
     for _ in 0..2 {
@@ -452,7 +458,8 @@ async fn a_removal_that_is_replayed_does_not_remove_the_next_installation() {
 async fn in_a_restored_cluster_the_first_device_list_takes_the_same_signature() {
     let issuer = Issuer::new();
     let node = Fixture::start_with(|config| config.auth = issuer.auth()).await;
-    let (backup, epoch) = (BackupId([7; 16]), Epoch(1_800_000_000_000));
+    let backup = BackupId([7; 16]);
+    let epoch = Epoch(1_800_000_000_000);
     let begin = json!({"backup": backup, "epoch": epoch});
     for request in [
         Request::json("POST", path::RESTORE, &begin),

@@ -18,7 +18,8 @@ fn backend(world: &World) -> String {
 #[tokio::test]
 async fn a_backends_fetch_counts_for_its_user_and_needs_the_scope() {
     let world = World::with(20, |config| config.node.policy.per_caller.capacity = 2).await;
-    let (backend, zoe) = (backend(&world), world.issuer.token("auth0|zoë"));
+    let backend = backend(&world);
+    let zoe = world.issuer.token("auth0|zoë");
     let fetch = |key| Request::fetch(world.bob.bundles_path(), key, &json!({}));
     let for_user = |user, key| fetch(key).bearer(&backend).header(ON_BEHALF_OF, user);
     let prekey = async |request| {

@@ -158,7 +158,8 @@ async fn strangers_spend_nothing_of_the_users_at_their_address_on_any_route() {
     .await;
     let forger = Issuer::with(1, "one");
     for (number, route) in routes(&world.node).await.iter().enumerate() {
-        let (user, address) = (format!("user-{number}"), format!("192.0.2.{number}"));
+        let user = format!("user-{number}");
+        let address = format!("192.0.2.{number}");
         let device = new_device(&world, &user).await;
         let mut stranger = Device::new(&user, 1);
         stranger.authentication = Device::new(&user, 7).authentication;
@@ -192,7 +193,8 @@ async fn replays_spend_nothing_of_the_device_on_any_route_and_its_retry_works() 
     let world = World::with(1, |config| budgets(config, 60, 60)).await;
     let routes = routes(&world.node).await;
     for (number, route) in routes.iter().filter(|route| route.is_signed).enumerate() {
-        let (user, home) = (format!("user-{number}"), format!("192.0.2.{number}"));
+        let user = format!("user-{number}");
+        let home = format!("192.0.2.{number}");
         let mut device = new_device(&world, &user).await;
         let request = route.request(&mut device).bearer(&world.issuer.token(&user));
         let captured = request.clone().signed(&device);
@@ -271,7 +273,8 @@ async fn replies_cost_their_bytes_on_every_route() {
     };
     for route in routes(&world.node).await.iter().filter(is_read) {
         let request = route.request(&mut bob).bearer(&world.issuer.token(&route.name));
-        let (began, mut replies) = (Instant::now(), Vec::<Reply>::new());
+        let began = Instant::now();
+        let mut replies = Vec::<Reply>::new();
         while replies.last().is_none_or(|reply| reply.status == 200) {
             replies.push(world.node.send(request.clone()).await);
         }

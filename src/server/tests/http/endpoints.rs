@@ -55,7 +55,8 @@ async fn a_fetch_takes_one_prekey_and_its_retry_gets_the_same() {
 #[tokio::test]
 async fn a_fetch_names_devices_or_gets_all() {
     let node = Fixture::start().await;
-    let (mut one, mut two) = (Device::new("bob", 1), Device::new("bob", 2));
+    let mut one = Device::new("bob", 1);
+    let mut two = Device::new("bob", 2);
     node.register(&mut one, 2).await;
     node.register(&mut two, 2).await;
     for (key, body, expected) in
@@ -123,7 +124,8 @@ async fn a_retry_is_answered_when_its_devices_are_gone_and_takes_no_key_of_a_new
     let named = Request::fetch(one.bundles_path(), "named", &body);
     let many = Request::fetch(path::BUNDLES, "many", &json!({"users": [{"user": "bob"}]}));
     let bundles = async || {
-        let (named, many) = (node.ok(named.clone()).await, node.ok(many.clone()).await);
+        let named = node.ok(named.clone()).await;
+        let many = node.ok(many.clone()).await;
         [named.json()["bundles"].clone(), many.json()["results"][0]["fetched"]["bundles"].clone()]
     };
     let first = bundles().await;

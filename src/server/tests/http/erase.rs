@@ -18,7 +18,8 @@ fn next_owner(world: &World) -> Device {
 #[tokio::test]
 async fn only_an_operator_erases_a_user() {
     let world = World::new().await;
-    let (token, operator) = (world.issuer.token("bob"), world.issuer.operator());
+    let token = world.issuer.token("bob");
+    let operator = world.issuer.operator();
     let long_key = erasure(&world).bearer(&operator).header("Idempotency-Key", &"k".repeat(65));
     let cases = vec![
         case("nobody", erasure(&world), "token_missing"),
@@ -33,7 +34,8 @@ async fn only_an_operator_erases_a_user() {
 #[tokio::test]
 async fn no_old_request_brings_back_an_erased_user_or_harms_the_next_owner() {
     let mut world = World::new().await;
-    let (token, operator) = (world.issuer.token("bob"), world.issuer.operator());
+    let token = world.issuer.token("bob");
+    let operator = world.issuer.operator();
     let mut tablet = Device::new("bob", 2);
     let register = tablet.register(1).signed(&tablet).bearer(&token);
     let list = world.bob.put_first_device_list().signed(&world.bob).bearer(&token);
@@ -71,8 +73,8 @@ async fn no_old_request_brings_back_an_erased_user_or_harms_the_next_owner() {
 #[tokio::test]
 async fn without_an_idempotency_key_each_request_is_a_new_erasure() {
     let world = World::new().await;
-    let (token, erase) =
-        (world.issuer.token("bob"), erasure(&world).bearer(&world.issuer.operator()));
+    let token = world.issuer.token("bob");
+    let erase = erasure(&world).bearer(&world.issuer.operator());
     for _ in 0..2 {
         assert_eq!(world.node.send(erase.clone()).await.status, 204);
     }

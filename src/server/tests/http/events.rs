@@ -146,8 +146,8 @@ async fn a_stream_ends_when_its_device_is_removed_or_the_node_stops() {
     let (mut bob, mut other) = (Device::new("bob", 1), Device::new("bob", 2));
     node.register(&mut bob, 1).await;
     node.register(&mut other, 1).await;
-    let (mut stream, mut kept) =
-        (Stream::open(&node, &bob).await, Stream::open(&node, &other).await);
+    let mut stream = Stream::open(&node, &bob).await;
+    let mut kept = Stream::open(&node, &other).await;
     stream.until("pool_low").await;
     kept.until("pool_low").await;
     node.ok(bob.remove()).await;
@@ -176,7 +176,8 @@ async fn a_stream_ends_when_its_device_is_removed_or_the_node_stops() {
 #[tokio::test]
 async fn a_stream_ends_when_its_user_is_erased() {
     let World { node, issuer, .. } = World::new().await;
-    let (mut phone, token) = (Device::new("carol", 1), issuer.device_token("carol", 1));
+    let mut phone = Device::new("carol", 1);
+    let token = issuer.device_token("carol", 1);
     node.ok(phone.register_for_tokens(1).bearer(&token)).await;
     let header = format!("Authorization: Bearer {token}");
     let mut stream = Stream::open_with(&node, &phone, &header).await;
@@ -192,7 +193,8 @@ async fn a_stream_ends_when_its_token_expires_or_its_device_is_replaced() {
         tokens.skew = Duration::ZERO;
     })
     .await;
-    let (mut phone, token) = (Device::new("carol", 1), issuer.device_token("carol", 1));
+    let mut phone = Device::new("carol", 1);
+    let token = issuer.device_token("carol", 1);
     let reply = node.ok(phone.register_for_tokens(1).bearer(&token)).await;
     phone.registration = Some(registration(&reply));
     // On a busy machine, a token may expire before it arrives.

@@ -16,7 +16,8 @@ async fn node_with_bob() -> (Fixture, Device) {
 }
 
 async fn refuse_all(node: &Fixture, bob: &Device, cases: Vec<Case>) {
-    let (user, status) = (Request::get(bob.user_path()), Request::get(bob.path("/prekeys")));
+    let user = Request::get(bob.user_path());
+    let status = Request::get(bob.path("/prekeys"));
     node.refuse_all(cases, async || look(node, user.clone(), status.clone()).await).await;
 }
 
@@ -48,7 +49,8 @@ fn base64(bytes: &[u8]) -> Value {
 }
 
 fn bad_x25519_keys() -> Vec<(&'static str, Value)> {
-    let (mut high_bit, mut one) = ([9; 32], [0; 32]);
+    let mut high_bit = [9; 32];
+    let mut one = [0; 32];
     (high_bit[31], one[0]) = (0x89, 1);
     let mut p_plus_nine = [0xff; 32];
     (p_plus_nine[0], p_plus_nine[31]) = (0xf6, 0x7f);
@@ -63,7 +65,9 @@ fn bad_x25519_keys() -> Vec<(&'static str, Value)> {
 
 fn bad_ed25519_keys() -> Vec<(&'static str, Value)> {
     // The neutral element, the same encoded as y = p + 1, and no point.
-    let (mut neutral, mut not_canonical, mut off_curve) = ([0; 32], [0xff; 32], [0; 32]);
+    let mut neutral = [0; 32];
+    let mut not_canonical = [0xff; 32];
+    let mut off_curve = [0; 32];
     (neutral[0], off_curve[0]) = (1, 2);
     (not_canonical[0], not_canonical[31]) = (0xee, 0x7f);
     vec![

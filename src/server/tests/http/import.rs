@@ -55,7 +55,8 @@ async fn next_write(
     // A read waits until the node leads, so that it takes the command as it is.
     node.send(Request::get(device.user_path())).await;
     let command = write(node, &request(line)).await.unwrap();
-    let (raft, user) = (node.raft.clone(), device.user.clone());
+    let raft = node.raft.clone();
+    let user = device.user.clone();
     async move {
         let derived = async { Ok(command) };
         raft.write(&user, derived, [].as_slice().into(), Instant::now() + LONG)
@@ -97,7 +98,8 @@ async fn an_import_goes_on_after_any_write_and_brings_back_no_key() {
 
 #[tokio::test]
 async fn an_import_adds_nothing_once_its_device_has_written() {
-    let (node, mut bob) = (Fixture::start().await, Device::new("bob", 1));
+    let node = Fixture::start().await;
+    let mut bob = Device::new("bob", 1);
     let line = line(&mut bob, 5);
     next_write(&node, &bob, &line).await.await;
     let late = next_write(&node, &bob, &line).await;
@@ -113,8 +115,10 @@ async fn an_import_adds_nothing_once_its_device_has_written() {
 
 #[tokio::test]
 async fn no_export_changes_a_device_that_is_there_or_brings_back_one_that_is_gone() {
-    let (node, mut bob) = (Fixture::start().await, Device::new("bob", 1));
-    let (first, newer) = (line(&mut bob, 2), line(&mut bob, 2));
+    let node = Fixture::start().await;
+    let mut bob = Device::new("bob", 1);
+    let first = line(&mut bob, 2);
+    let newer = line(&mut bob, 2);
     assert!(!is_repeated(&node, &first).await);
     assert_eq!(refusal(&node, &newer).await, "import_conflict /device");
     assert_eq!(ids(&node, &bob).await, json!([[1, 2]]));
@@ -134,7 +138,8 @@ async fn no_export_changes_a_device_that_is_there_or_brings_back_one_that_is_gon
 
 #[tokio::test]
 async fn no_import_brings_back_an_erased_user() {
-    let (node, mut bob) = (Fixture::start().await, Device::new("bob", 1));
+    let node = Fixture::start().await;
+    let mut bob = Device::new("bob", 1);
     let first = line(&mut bob, 2);
     assert!(!is_repeated(&node, &first).await);
     node.ok(Request::new("DELETE", bob.user_path())).await;
@@ -146,13 +151,15 @@ async fn no_import_brings_back_an_erased_user() {
 
 #[tokio::test]
 async fn a_refused_line_names_its_item_and_leaves_nothing_behind() {
-    let (node, mut bob) = (Fixture::start().await, Device::new("bob", 1));
+    let node = Fixture::start().await;
+    let mut bob = Device::new("bob", 1);
     let mut line = line(&mut bob, 202);
     let package = bob.largest_key_package(1);
     let packages = json!({"kind": "mls-1", "one_time_prekeys": [{"id": 1, "key": package}]});
     line["pools"].as_array_mut().unwrap().push(packages);
     line["epoch"] = 0.into();
-    let (last, first) = ("/pools/1/one_time_prekeys/201", &line["pools"][1]["one_time_prekeys"][0]);
+    let last = "/pools/1/one_time_prekeys/201";
+    let first = &line["pools"][1]["one_time_prekeys"][0];
     let repeated = json!([{"id": 1, "key": package}]);
     for (item, value, code) in [
         (format!("{last}/signature"), first["signature"].clone(), "invalid_signature"),
@@ -181,7 +188,8 @@ async fn a_refused_line_names_its_item_and_leaves_nothing_behind() {
 
 #[tokio::test]
 async fn a_pool_may_be_larger_than_an_entry_of_the_log() {
-    let (node, mut bob) = (Fixture::start().await, Device::new("bob", 1));
+    let node = Fixture::start().await;
+    let mut bob = Device::new("bob", 1);
     let packages = (1..=400).map(|id| json!({"id": id, "key": bob.largest_key_package(1)}));
     let pools = json!([{"kind": "mls-1", "one_time_prekeys": Vec::from_iter(packages)}]);
     let identity_key = line(&mut bob, 0)["identity_key"].take();

@@ -83,7 +83,8 @@ impl KeyServer {
                 answers.lock().1 += 1;
             }
         });
-        let (folder, ca) = (tempfile::tempdir().unwrap(), Ca::new());
+        let folder = tempfile::tempdir().unwrap();
+        let ca = Ca::new();
         let pem = ca.params.self_signed(&ca.key).unwrap().pem();
         std::fs::write(folder.path().join("ca.pem"), pem).unwrap();
         Self { ca, url, state, folder, serving }
@@ -163,7 +164,8 @@ const UNDECIDED: &str = "keys_unavailable";
 
 #[tokio::test]
 async fn a_node_without_keys_is_not_ready_until_it_has_fetched_them_by_itself() {
-    let (server, issuer) = (KeyServer::start().await, Issuer::new());
+    let server = KeyServer::start().await;
+    let issuer = Issuer::new();
     let Auth::Tokens(mut tokens) = server.auth() else { unreachable!() };
     tokens.refresh = Duration::from_secs(3600);
     let node = Fixture::start_with(|config| config.auth = Auth::Tokens(tokens)).await;
@@ -192,7 +194,8 @@ async fn a_node_without_keys_is_not_ready_until_it_has_fetched_them_by_itself() 
 #[tokio::test]
 async fn keys_stay_in_force_whatever_becomes_of_their_server() {
     let server = KeyServer::start().await;
-    let (old, new) = (Issuer::new(), Issuer::with(8, "two"));
+    let old = Issuer::new();
+    let new = Issuer::with(8, "two");
     let node = Fixture::start_with(|config| config.auth = server.auth()).await;
     assert_eq!(code(&node, &old).await, UNDECIDED, "the node starts without keys");
     server.show(&[&old]);

@@ -28,11 +28,14 @@ async fn register(world: &World, device: &mut Device) {
 #[tokio::test]
 async fn a_listed_device_objects_to_a_thief_who_has_taken_the_number_of_a_lost_one() {
     let world = World::new().await;
-    let (node, lost, bobs) = (&world.node, &world.bob, world.issuer.token("bob"));
+    let node = &world.node;
+    let lost = &world.bob;
+    let bobs = world.issuer.token("bob");
     let approved =
         world.issuer.token_with("bob", |_, it| it["scope"] = "oncekey:reset-account-key".into());
     let put = |list| Request::json("PUT", path::device_list(&lost.user), &list);
-    let (mut left, mut thief) = (Device::new("bob", 2), stranger("bob", 1));
+    let mut left = Device::new("bob", 2);
+    let mut thief = stranger("bob", 1);
     register(&world, &mut left).await;
     let (first, hash) = lost.device_list_of(&[lost, &left], Seq(1), FIRST_PREV_HASH);
     node.ok(put(first).signed(lost).bearer(&bobs)).await;
@@ -68,8 +71,8 @@ async fn a_listed_device_objects_to_a_thief_who_has_taken_the_number_of_a_lost_o
 #[tokio::test]
 async fn a_token_alone_does_nothing_to_a_user_whose_devices_sign() {
     let mut world = World::new().await;
-    let (first, second) =
-        (world.issuer.device_token("bob", 1), world.issuer.device_token("bob", 2));
+    let first = world.issuer.device_token("bob", 1);
+    let second = world.issuer.device_token("bob", 2);
     let mut thief = stranger("bob", 1);
     thief.registration = world.bob.registration;
     let named = |request: Request| request.edit(|body| body["registration"] = 1.into());
@@ -94,7 +97,8 @@ async fn a_token_alone_does_nothing_to_a_user_whose_devices_sign() {
 async fn a_stolen_device_token_does_not_make_its_user_one_whose_devices_sign() {
     let World { node, issuer, bob } = World::new().await;
     let token = issuer.device_token("carol", 1);
-    let (mut phone, mut thief) = (Device::new("carol", 1), stranger("carol", 2));
+    let mut phone = Device::new("carol", 1);
+    let mut thief = stranger("carol", 2);
     let reply = node.ok(phone.register_for_tokens(1).bearer(&token)).await;
     phone.registration = Some(registration(&reply));
     let reply = node.send(thief.put_first_device_list().bearer(&token)).await;
@@ -124,7 +128,8 @@ async fn a_stolen_device_token_does_not_make_its_user_one_whose_devices_sign() {
 #[tokio::test]
 async fn without_a_device_list_the_oldest_device_removes_a_thiefs_with_a_token() {
     let world = World::new().await;
-    let (bobs, mut thief) = (world.issuer.token("bob"), stranger("bob", 2));
+    let bobs = world.issuer.token("bob");
+    let mut thief = stranger("bob", 2);
     register(&world, &mut thief).await;
     let cases = vec![
         case(

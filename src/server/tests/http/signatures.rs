@@ -181,7 +181,8 @@ impl Device {
     }
 
     fn add_key_packages(&mut self) -> Request {
-        let (one_time, last) = (self.key_package(41, &[]), self.key_package(42, &[0, 0x0a, 0]));
+        let one_time = self.key_package(41, &[]);
+        let last = self.key_package(42, &[0, 0x0a, 0]);
         self.upload(
             &json!({"seq": 5, "kind": "mls-1", "one_time_prekeys": [one_time], "last_resort": last}),
         )
@@ -203,7 +204,8 @@ impl Device {
     }
 
     fn signed_prekey(&mut self, id: u8) -> Value {
-        let (created, expires) = (now().0, now().0 + 86_400);
+        let created = now().0;
+        let expires = now().0 + 86_400;
         let fields = [&[0, 0, 0, id][..], &created.to_be_bytes(), &expires.to_be_bytes(), &[0, 2]];
         let mut key = self.prekey("SPK", &fields.concat(), 5, &x25519_key(id));
         (key["id"], key["created"], key["expires"]) = (id.into(), created.into(), expires.into());

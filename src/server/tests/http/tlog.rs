@@ -26,14 +26,16 @@ pub(crate) fn with_log(config: &mut Config) {
     let witness = Cosigner::new("witness.example", &[1; 32]).unwrap();
     let log = secret.policy("keys.example", Epoch::FIRST, None);
     let policy = format!("{log}witness w {} http://127.0.0.1:1\nquorum w\n", witness.public());
-    let (name, every) = ("keys.example".to_owned(), Duration::from_millis(50));
+    let name = "keys.example".to_owned();
+    let every = Duration::from_millis(50);
     config.tlog = Some(Tlog { name, secret, witnesses: Some(policy.parse().unwrap()), every });
 }
 
 #[tokio::test]
 async fn after_a_restore_the_new_log_is_served_only_under_the_urls_of_its_epoch() {
     let node = Fixture::start_with(with_log).await;
-    let (backup, epoch) = (BackupId([7; 16]), Epoch(1_800_000_000_000));
+    let backup = BackupId([7; 16]);
+    let epoch = Epoch(1_800_000_000_000);
     let file = async |epoch, name| {
         node.send(Request::get(format!("{}/{name}", path::tlog("", epoch)))).await
     };

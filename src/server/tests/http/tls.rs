@@ -97,7 +97,8 @@ async fn clients_are_served_over_tls_and_in_no_other_way() {
 
 #[tokio::test]
 async fn tls_12_is_spoken_only_to_clients_and_only_if_the_operator_allows_it() {
-    let (strict, lenient) = (Secure::start().await, Secure::start_with(true).await);
+    let strict = Secure::start().await;
+    let lenient = Secure::start_with(true).await;
     for (secure, address, is_spoken) in [
         (&strict, strict.node.public, false),
         (&lenient, lenient.node.public, true),

@@ -60,7 +60,8 @@ fn a_retry_is_refused_under_a_replaced_key_and_gets_the_same_prekey_under_the_ne
 #[test]
 fn anonymous_callers_take_a_pool_down_to_its_low_watermark_and_no_further_however_long_they_try() {
     for (pool, share) in [(1, 0), (2, 1), (9, 5), (100, 50), (101, 51)] {
-        let (mut shard, mut got) = (shard_with(pool), 0);
+        let mut shard = shard_with(pool);
+        let mut got = 0;
         for _ in 0..60 {
             got += taken(&mut shard, |text| anonymous(1, text));
             shard.time += 24 * 60 * 60 * 1000;

@@ -46,14 +46,16 @@ fn the_seq_of_a_removal_remains_used_for_its_identity_key() {
 
 #[test]
 fn a_used_key_is_recognized_exactly_as_far_back_as_the_documents_say() {
-    let (chunk, chunks) = (CHUNK_TAGS_MAX as u32, CHUNKS_MAX as u32);
+    let chunk = CHUNK_TAGS_MAX as u32;
+    let chunks = CHUNKS_MAX as u32;
     let recognized = (chunks - 1) * chunk;
     let claim = format!("last {},{:03}", recognized / 1000, recognized % 1000);
     assert!(include_str!("../../../../docs/protocol.md").contains(&claim), "{claim}");
     assert!(include_str!("../../../../docs/threat-model.md").contains(&claim), "{claim}");
 
     // The fewest are recognized when a chunk has just become full.
-    let (mut shard, last) = (Shard::new(), chunks * chunk);
+    let mut shard = Shard::new();
+    let last = chunks * chunk;
     // The signed prekey and its KEM prekey are the first two keys.
     shard.register(1, 1, &[]);
     for (seq, ids) in (2..).zip(Vec::from_iter(3..=last).chunks(UPLOAD_MAX)) {

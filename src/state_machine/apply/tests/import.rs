@@ -53,7 +53,9 @@ fn a_dry_run_finds_the_refusal_that_its_writes_would_get() {
     };
     let writes = [PlannedWrite::Register(imported(1, 1)), upload(2, &[1, 2]), upload(3, &[3, 2])];
     let first_refusal = |writes: &[PlannedWrite]| {
-        let (wall, policy, writes) = (TimestampMs(WALL_AHEAD), shard.policy, writes.to_vec());
+        let wall = TimestampMs(WALL_AHEAD);
+        let policy = shard.policy;
+        let writes = writes.to_vec();
         let dry_run = DryRun { user: user(), wall, policy, registration: None, writes };
         query::answer(&shard.state, &Query::DryRun(dry_run.into())).unwrap()
     };

@@ -116,7 +116,8 @@ fn every_record_belongs_to_an_account(state: &MemoryState, bounds: &Bounds) {
         for &DeviceEntry { device, registration, ref pools, .. } in &account.devices {
             owned.insert(DeviceKey(&user, device).to_bytes());
             for pool in pools {
-                let (user, kind) = (digest::user(&user), pool.kind);
+                let user = digest::user(&user);
+                let kind = pool.kind;
                 owned.extend(
                     pool.chunks().map(|number| {
                         PreKeyChunkKey { user, registration, kind, number }.to_bytes()
@@ -139,7 +140,8 @@ fn every_record_belongs_to_an_account(state: &MemoryState, bounds: &Bounds) {
         }
     }
     // Those whose last key was taken are deleted with the idempotency record.
-    let (records, kept) = (idempotency_records(state), meta(state).ownership.kept());
+    let records = idempotency_records(state);
+    let kept = meta(state).ownership.kept();
     // An erasure has deleted those of earlier owners, so only the chain of fetches of the current account counts.
     let has_fetched =
         |(user, account): (UserId, Account)| account.last_fetch.map(|_| digest::user(&user));
@@ -160,7 +162,8 @@ fn every_record_belongs_to_an_account(state: &MemoryState, bounds: &Bounds) {
                 if let OneTimePreKeyResult::Issued(position) = *result
                     && position % chunk_keys(kind) == chunk_keys(kind) - 1
                 {
-                    let (registration, number) = (issued.registration, position / chunk_keys(kind));
+                    let registration = issued.registration;
+                    let number = position / chunk_keys(kind);
                     owned.insert(PreKeyChunkKey { user, registration, kind, number }.to_bytes());
                 }
             }
@@ -272,7 +275,8 @@ pub(super) fn through_snapshot(state: &MemoryState) -> MemoryState {
 
 /// The records that a reader gets from `writer`.
 pub(super) fn records_in(state: &MemoryState, mut writer: Writer, content: Content) -> Vec<Record> {
-    let (mut reader, mut records) = (Reader::of(content), Vec::new());
+    let mut reader = Reader::of(content);
+    let mut records = Vec::new();
     while let Some(chunk) = writer.next_chunk(state).unwrap() {
         records.extend(reader.push(&chunk).unwrap());
     }

@@ -15,7 +15,8 @@ const NEVER: UnixSeconds = UnixSeconds(u64::MAX);
 
 /// KeyPackages of device 1 that have not expired, by its status and its summary.
 fn count(shard: &Shard) -> u32 {
-    let (device, now) = (DeviceId(1), UnixSeconds((shard.time + WALL_AHEAD) / 1000));
+    let device = DeviceId(1);
+    let now = UnixSeconds((shard.time + WALL_AHEAD) / 1000);
     let status = Query::Status { user: user(), device, kind: MLS, now };
     let summary = Query::Summary { user: user(), device, now };
     let answers = [status, summary].map(|query| query::answer(&shard.state, &query).unwrap());

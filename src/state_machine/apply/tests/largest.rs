@@ -174,7 +174,9 @@ impl Largest {
         self.apply_one(Command::ReplaceSignedPreKey(rotate));
         let Command::PutDeviceList(sample) = put(self.list(2, &devices)) else { unreachable!() };
         self.apply_one(Command::PutDeviceList(PutDeviceList { user: longest_user(), ..sample }));
-        let (user, device, registration) = (longest_user(), DeviceId(1), RegistrationId(1));
+        let user = longest_user();
+        let device = DeviceId(1);
+        let registration = RegistrationId(1);
         let key = HashedAccessKey { version: ACCESS_KEY_JUMP_MAX, hash: AccessKeyHash([1; 32]) };
         self.apply_one(Command::PutAccessKey(PutAccessKey { user, device, registration, key }));
     }
@@ -216,7 +218,8 @@ impl Largest {
         self.apply_one(Command::Release(Release { adopted: 0, to: HashRange::ALL.end - 1 }));
         let mut target = Self { shard: Shard::new(), counter: 1 };
         target.shard.state.commit(split::new_target(HashRange::ALL));
-        let (source, mut kinds) = (&self.shard.state, BTreeSet::new());
+        let source = &self.shard.state;
+        let mut kinds = BTreeSet::new();
         let mut export = Export::of(source, LogIndex(1), PART_BYTES).unwrap().unwrap();
         while let Some(part) = export.next_part(source).unwrap() {
             let has_retries = !part.retries.is_empty();
@@ -232,10 +235,8 @@ impl Largest {
     fn check_records(&self) -> BTreeSet<Kind> {
         let state = &self.shard.state;
         assert!(state.records().all(|(_, value)| value.len() <= RECORD_MAX_BYTES));
-        let (mut writer, mut reader) = (
-            Writer::snapshot(state, crate::Checksum::of(state).unwrap()).unwrap(),
-            Reader::of(Content::Snapshot),
-        );
+        let mut writer = Writer::snapshot(state, crate::Checksum::of(state).unwrap()).unwrap();
+        let mut reader = Reader::of(Content::Snapshot);
         let mut copy = Vec::new();
         while let Some(chunk) = writer.next_chunk(state).unwrap() {
             copy.extend(reader.push(&chunk).unwrap());
@@ -258,7 +259,9 @@ fn the_largest_commands_outcomes_and_records_fit_their_formats() {
     // All fetches of an entry share one idempotency record.
     let fetches = (0..BATCH_COMMANDS_MAX).map(|_| largest.fetch()).collect();
     largest.apply(fetches, false);
-    let (user, device, now) = (longest_user(), DeviceId(1), UnixSeconds(0));
+    let user = longest_user();
+    let device = DeviceId(1);
+    let now = UnixSeconds(0);
     largest.answer(&Query::User { user: user.clone() });
     largest.answer(&Query::Peek { user: user.clone(), devices: None });
     largest.answer(&Query::Summary { user: user.clone(), device, now });

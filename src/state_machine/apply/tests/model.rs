@@ -206,9 +206,12 @@ impl Device {
 
 impl Model {
     pub(super) fn new(bounds: Bounds) -> Self {
-        let (users, deficits) = (BTreeMap::new(), BTreeMap::new());
-        let (answers, displaced) = (Vec::new(), None);
-        let (epoch, wall) = (Epoch::FIRST, TimestampMs(0));
+        let users = BTreeMap::new();
+        let deficits = BTreeMap::new();
+        let answers = Vec::new();
+        let displaced = None;
+        let epoch = Epoch::FIRST;
+        let wall = TimestampMs(0);
         Self {
             time: 0,
             wall,
@@ -310,7 +313,8 @@ impl Model {
     fn put_access_key(&mut self, command: &PutAccessKey) -> Result<Outcome, Refusal> {
         signed_for(self.device(&command.user, command.device)?, command.registration)?;
         let user = self.user(&command.user)?;
-        let (given, stored) = (command.key.version, user.access_key.map_or(0, |it| it.version));
+        let given = command.key.version;
+        let stored = user.access_key.map_or(0, |it| it.version);
         let highest = stored + ACCESS_KEY_JUMP_MAX;
         if !user.serves(command.device) {
             return Err(Refusal::DeviceNotListed);

@@ -97,7 +97,8 @@ fn a_silent_device_expires_and_its_next_write_brings_it_back() {
 
 #[test]
 fn the_device_that_has_been_silent_longest_makes_room_once_it_has_expired() {
-    let (mut shard, limit) = (Shard::new(), DEVICES_PER_USER_MAX as u32);
+    let mut shard = Shard::new();
+    let limit = DEVICES_PER_USER_MAX as u32;
     for device in (1..=limit).rev() {
         shard.register(device, 1, &[]);
         shard.time += 1000;

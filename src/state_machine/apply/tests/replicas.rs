@@ -48,7 +48,8 @@ impl Replicas {
         let applied = apply_within(&self.leader, index, batch, bounds, idempotency_index, true);
         let rebuilt = &mut IdempotencyIndex::of(&self.follower).unwrap();
         let followed = apply_within(&self.follower, index, batch, bounds, rebuilt, false);
-        let (applied, followed) = (applied.unwrap(), followed.unwrap());
+        let applied = applied.unwrap();
+        let followed = followed.unwrap();
         assert!(applied.changes == followed.changes, "the replicas write different records");
         self.leader.commit(applied.changes.clone());
         self.follower.commit(followed.changes);

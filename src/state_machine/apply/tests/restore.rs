@@ -39,10 +39,9 @@ fn refused(refusal: Refusal) -> Outcome {
 
 /// The records of a backup of `shard`.
 fn backup(shard: &Shard) -> Vec<RawRecord> {
-    let (mut writer, mut reader) = (
-        Writer::backup(oncekey_types::HashRange::ALL, crate::Checksum::of(&shard.state).unwrap()),
-        Reader::of(Content::Backup),
-    );
+    let mut writer =
+        Writer::backup(oncekey_types::HashRange::ALL, crate::Checksum::of(&shard.state).unwrap());
+    let mut reader = Reader::of(Content::Backup);
     let mut records = Vec::new();
     while let Some(chunk) = writer.next_chunk(&shard.state).unwrap() {
         let read = reader.push(&chunk).unwrap().into_iter();
@@ -213,7 +212,8 @@ fn a_shard_with_the_transparency_log_of_other_shards_is_not_new() {
 fn a_split_goes_on_during_a_restore_and_moves_what_is_restored() {
     let mut old = Shard::new();
     old.apply(register(1, 1, &[1]));
-    let (mut source, mut target) = (Shard::new(), Shard::new());
+    let mut source = Shard::new();
+    let mut target = Shard::new();
     target.state.commit(split::new_target(HashRange::ALL));
     source.apply(step(RestoreStep::Begin(signature())));
     for _ in 0..2 {

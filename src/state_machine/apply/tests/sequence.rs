@@ -141,8 +141,8 @@ impl Run {
     }
 
     fn batch(&mut self, mut policy: Policy, acts: &[Act]) {
-        let (index, mut time) =
-            (LogIndex(self.cluster.index + 1), TimestampMs(self.clock_ms as u64));
+        let index = LogIndex(self.cluster.index + 1);
+        let mut time = TimestampMs(self.clock_ms as u64);
         // As unreliable as wall clocks are.
         let wall = TimestampMs(time.0.wrapping_mul(7) % 1_000_003);
         self.model.tick(time.0, wall);
@@ -185,7 +185,8 @@ impl Run {
         let Some(Adoption { range, index, exported, adopted }) = adoption else { return };
         let moved =
             self.model.move_retries(range, exported, (index, adopted + SPLIT_RETRY_WINDOW_MS));
-        let (shard, epoch) = (self.cluster.len() - 1, self.model.epoch);
+        let shard = self.cluster.len() - 1;
+        let epoch = self.model.epoch;
         self.outcomes.extend(moved.iter().map(|_| format!("a retry moves to shard {shard}")));
         self.outcomes.extend((!epoch.is_first()).then(|| "a split after a restore".to_owned()));
         self.batch(policies()[1], &Vec::from_iter(moved.into_iter().map(Act::Retry)));

@@ -56,7 +56,8 @@ impl Shard {
     pub(super) fn new() -> Self {
         let off = BucketPolicy { capacity: 0, refill_ms: 0 };
         let policy = Policy { per_caller: off, per_target: off, ..Policy::default() };
-        let (state, idempotency_index) = (MemoryState::default(), IdempotencyIndex::default());
+        let state = MemoryState::default();
+        let idempotency_index = IdempotencyIndex::default();
         Self {
             state,
             idempotency_index,

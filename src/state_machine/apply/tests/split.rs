@@ -146,7 +146,8 @@ fn a_source_forgets_only_users_that_it_has_released_and_keeps_some_hashes() {
 
 #[test]
 fn a_round_ends_after_so_many_users_or_at_the_end_of_the_range() {
-    let (users, mut shard) = (users_by_hash(5), Shard::new());
+    let users = users_by_hash(5);
+    let mut shard = Shard::new();
     for user in &users {
         shard.apply(Command::Register(Register::sample(user.clone(), DeviceId(1), []).into()));
     }
@@ -158,7 +159,8 @@ fn a_round_ends_after_so_many_users_or_at_the_end_of_the_range() {
 
 #[test]
 fn a_large_user_moves_alone() {
-    let (users, mut shard) = (users_by_hash(5), Shard::new());
+    let users = users_by_hash(5);
+    let mut shard = Shard::new();
     for (place, user) in users.iter().enumerate() {
         let ids = if place == 2 { 1..101 } else { 1..2 };
         shard.apply(Command::Register(Register::sample(user.clone(), DeviceId(1), ids).into()));
@@ -181,7 +183,8 @@ fn retries_stay_apart_if_one_idempotency_key_was_used_in_both_shards() {
     for (user, ids) in users.iter().zip([1..3, 11..13]) {
         source.apply(Command::Register(Register::sample(user.clone(), DeviceId(1), ids).into()));
     }
-    let (border, mut target) = (hash(&users[1]), new_target());
+    let border = hash(&users[1]);
+    let mut target = new_target();
     let import = |target: &mut Shard, part: Import| target.apply(Command::Import(part.into()));
     import(&mut target, export(&mut source, border).remove(0));
     assert_eq!(issued(&target.apply(fetch_of(&users[0]))), [1]);
@@ -263,7 +266,8 @@ proptest! {
             1..8,
         ),
     ) {
-        let (mut target, sample) = (new_target(), import_of_bob());
+        let mut target = new_target();
+        let sample = import_of_bob();
         for (index, part, (is_last, damage)) in imports {
             let adopt = sample.adopt.filter(|_| is_last);
             let offset = part.saturating_mul(sample.end_offset());

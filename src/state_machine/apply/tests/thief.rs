@@ -165,7 +165,8 @@ impl Theft {
         has_list: bool,
         jump: Jump,
     ) {
-        let (old, users) = (self.device(device), listed(device));
+        let old = self.device(device);
+        let users = listed(device);
         let mut register = self.registration(device, jump.of(0, SEQ_JUMP_MAX), &[]);
         let mut choose = |key, same: Option<&ByteString>, users: &ByteString| match (key, same) {
             (Key::Same, Some(same)) => same.clone(),
@@ -282,7 +283,8 @@ impl Theft {
     }
 
     fn prekey(&mut self, id: u32) -> OneTimePreKey {
-        let (key, signature) = (self.fresh().into(), ByteString::default());
+        let key = self.fresh().into();
+        let signature = ByteString::default();
         OneTimePreKey { id: OneTimePreKeyId(id), key, signature }
     }
 
@@ -341,7 +343,8 @@ proptest! {
         theft.shard.apply(put_list(1, &[1, 2, 3]));
         theft.shard.remove(LOST);
         theft.secrets.extend(has_a_device.then(|| listed(STOLEN).authentication_key));
-        let (left, mut looked) = (theft.device(LEFT), theft.shard.time);
+        let left = theft.device(LEFT);
+        let mut looked = theft.shard.time;
         for next in &moves {
             theft.play(next);
             if theft.shard.time - looked >= theft.shard.policy.account_key_reset_wait_ms * 4 / 10 {
@@ -414,7 +417,8 @@ proptest! {
             prop_assert_eq!(theft.shard.apply(command), Outcome::DeviceRemoved);
         }
         // The device keeps its identity key, and goes on above the numbers that refusals name.
-        let (mut seq, mut id) = (2, 2);
+        let mut seq = 2;
+        let mut id = 2;
         loop {
             match register(&mut theft, seq, id) {
                 Outcome::Registered(_) => break,

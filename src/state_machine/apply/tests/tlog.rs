@@ -134,7 +134,9 @@ impl Leader {
 
     /// What the log proves about bob.
     fn proven(&self) -> Proven {
-        let (log, witness, vrf) = (self.signer.public(), self.witness.public(), self.vrf.public());
+        let log = self.signer.public();
+        let witness = self.witness.public();
+        let vrf = self.vrf.public();
         let policy = format!("# vrf {vrf}\nlog {log}\nwitness w {witness}\nquorum w");
         self.proof().proof.verify(&user(), &policy.parse().unwrap(), NOW).unwrap()
     }
@@ -229,7 +231,8 @@ fn no_proof_is_sent_while_a_list_from_before_a_reset_can_still_enter_the_log() {
     leader.advance();
     leader.shard.apply(put_list(1, &[1]));
     assert!(leader.sends_proof());
-    let (late, earlier_proof) = (leader.read(), leader.proof());
+    let late = leader.read();
+    let earlier_proof = leader.proof();
     leader.reset(9);
     assert!(!leader.sends_proof(), "the log agrees that bob has no list, but it will get one");
     leader.sequence(late);

@@ -20,7 +20,8 @@ fn segment_names(disk: &SimDisk) -> Vec<String> {
 #[test]
 fn a_flipped_bit_is_detected_or_harmless() {
     let (disk, expected) = closed_log();
-    let (mut damaged, mut harmless) = (0, 0);
+    let mut damaged = 0;
+    let mut harmless = 0;
     for name in segment_names(&disk) {
         for byte in 0..disk.content(&name).unwrap().len() {
             let disk = disk.fork();

@@ -34,7 +34,8 @@ fn after_a_failed_operation_nothing_is_retried_and_nothing_acknowledged_is_lost(
 
 #[test]
 fn a_failed_log_does_not_return_entries_that_it_could_not_truncate() {
-    let (disk, group) = (SimDisk::new(), ShardId(1));
+    let disk = SimDisk::new();
+    let group = ShardId(1);
     let (wal, _) = Wal::open(Arc::new(disk.mount()), options(), |_| ()).unwrap();
     let append = |index| result_of(|done| wal.append(group, index, vec![Bytes::from("old")], done));
     append(0).unwrap();
@@ -55,7 +56,8 @@ fn the_node_is_notified_of_a_fault_before_any_caller() {
     disk.fail_at(disk.operations() + 1);
     let (sender, answered) = mpsc::channel();
     for name in ["first", "second"] {
-        let (caller, sender) = (notified.clone(), sender.clone());
+        let caller = notified.clone();
+        let sender = sender.clone();
         let done = move |result: Result<(), WalFault>| {
             caller.lock().unwrap().push(name);
             sender.send(result.is_err()).unwrap();

@@ -181,7 +181,8 @@ impl TestLog {
         let seen = faults.clone();
         let on_fault = move |fault: &WalFault| seen.lock().unwrap().push(fault.to_string());
         let (wal, recovery) = Wal::open(Arc::new(disk.mount()), options, on_fault)?;
-        let (acknowledged, submitted) = (Model::default(), Model::default());
+        let acknowledged = Model::default();
+        let submitted = Model::default();
         Ok((Self { disk: disk.clone(), wal, acknowledged, submitted, faults }, recovery))
     }
 

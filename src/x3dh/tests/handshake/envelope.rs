@@ -19,7 +19,8 @@ fn refusal(me: LocalDevice<'_>, bytes: &[u8]) -> Option<EnvelopeError> {
 
 #[test]
 fn a_body_arrives_with_its_sender_in_the_smallest_size_that_holds_it() {
-    let (alice, bob) = (Party::new("alice", 1), Party::new("bob", 2));
+    let alice = Party::new("alice", 1);
+    let bob = Party::new("bob", 2);
     let room = SIZES.map(|size| size - 136 - "alice".len());
     let full = (0..3).flat_map(|n| [(room[n], SIZES[n]), (room[n] + 1, SIZES[n + 1])]);
     for (len, size) in full.chain([(0, SIZES[0]), (BODY_MAX_BYTES, SIZES[3])]) {
@@ -53,8 +54,8 @@ fn a_handshake_fits_beside_a_short_text_in_the_smallest_size_and_beside_the_long
 {
     for (name, rest, size) in [(40, 150 + 350, SIZES[0]), (USER_ID_MAX_BYTES, 84 * 1024, SIZES[3])]
     {
-        let (mut alice, mut bob) =
-            (Party::new(&"a".repeat(name), 1), Party::new(&"b".repeat(name), 2));
+        let mut alice = Party::new(&"a".repeat(name), 1);
+        let mut bob = Party::new(&"b".repeat(name), 2);
         let handshake = alice.start(bob.bundle(), b"").unwrap().message;
         let body = vec![1; handshake.len() + OVERHEAD_BYTES + rest];
         assert_eq!(seal(&alice, &bob, &body).unwrap().len(), size);
@@ -63,7 +64,8 @@ fn a_handshake_fits_beside_a_short_text_in_the_smallest_size_and_beside_the_long
 
 #[test]
 fn envelopes_of_the_same_body_have_only_their_version_in_common() {
-    let (alice, bob) = (Party::new("alice", 1), Party::new("bob", 2));
+    let alice = Party::new("alice", 1);
+    let bob = Party::new("bob", 2);
     let sealed: Vec<_> = (0..10).map(|_| seal(&alice, &bob, b"hello").unwrap()).collect();
     let constant = |at: &usize| sealed.iter().all(|other| other[*at] == sealed[0][*at]);
     assert_eq!((0..SIZES[0]).filter(constant).collect::<Vec<_>>(), [0]);
@@ -71,7 +73,8 @@ fn envelopes_of_the_same_body_have_only_their_version_in_common() {
 
 #[test]
 fn the_wrong_recipient_is_told_from_damage() {
-    let (alice, bob) = (Party::new("alice", 1), Party::new("bob", 2));
+    let alice = Party::new("alice", 1);
+    let bob = Party::new("bob", 2);
     let sealed = seal(&alice, &bob, b"hello").unwrap();
     for other in [address(b"bob", 2), address(b"carol", 1)] {
         let me = LocalDevice { address: &other, identity: &bob.identity };
@@ -84,7 +87,8 @@ fn the_wrong_recipient_is_told_from_damage() {
 
 #[test]
 fn every_changed_byte_and_every_other_length_is_damage() {
-    let (alice, bob) = (Party::new("alice", 1), Party::new("bob", 2));
+    let alice = Party::new("alice", 1);
+    let bob = Party::new("bob", 2);
     let sealed = seal(&alice, &bob, b"hello").unwrap();
     let damaged = Some(EnvelopeError::Damaged);
     for at in 0..sealed.len() {

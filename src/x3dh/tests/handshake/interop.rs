@@ -85,7 +85,8 @@ impl Side for Ratchet {
 fn converse(mut sides: [&mut dyn Side; 2], rng: &mut StdRng) {
     let mut on_the_way: [Vec<(Vec<u8>, Vec<u8>)>; 2] = Default::default();
     for turn in 0..100 {
-        let (from, to) = (turn % 2, 1 - turn % 2);
+        let from = turn % 2;
+        let to = 1 - turn % 2;
         for _ in 0..rng.random_range(1..8) {
             let text: Vec<u8> = (0..rng.random_range(0..200)).map(|_| rng.random()).collect();
             on_the_way[to].push((sides[from].send(&text), text));
@@ -113,11 +114,14 @@ fn session_with(bob: &mut Party) -> SessionKeys {
 #[test]
 #[ignore = "needs the Python package DoubleRatchet"]
 fn the_package_double_ratchet_answers_our_session() {
-    let (mut bob, rng) = (Party::new("bob", 2), &mut StdRng::seed_from_u64(1));
+    let mut bob = Party::new("bob", 2);
+    let rng = &mut StdRng::seed_from_u64(1);
     let keys = session_with(&mut bob);
-    let (root, transcript) = (keys.root().as_bytes(), keys.transcript().as_bytes());
+    let root = keys.root().as_bytes();
+    let transcript = keys.transcript().as_bytes();
     let mut ours = Ratchet::initiator(&keys, bob.spk.public(), rng).unwrap();
-    let (first, second) = (ours.send(b"first"), ours.send(b"second"));
+    let first = ours.send(b"first");
+    let second = ours.send(b"second");
     let mut theirs = Python::start();
     let text = theirs.call("respond", &[root, transcript, &*bob.spk.to_secret(), &second]);
     assert_eq!((text, theirs.read(&first)), (b"second".to_vec(), b"first".to_vec()));
@@ -127,9 +131,11 @@ fn the_package_double_ratchet_answers_our_session() {
 #[test]
 #[ignore = "needs the Python package DoubleRatchet"]
 fn we_answer_a_session_of_the_package_double_ratchet() {
-    let (mut bob, rng) = (Party::new("bob", 2), &mut StdRng::seed_from_u64(2));
+    let mut bob = Party::new("bob", 2);
+    let rng = &mut StdRng::seed_from_u64(2);
     let keys = session_with(&mut bob);
-    let (root, transcript) = (keys.root().as_bytes(), keys.transcript().as_bytes());
+    let root = keys.root().as_bytes();
+    let transcript = keys.transcript().as_bytes();
     let mut theirs = Python::start();
     let first = theirs.call("initiate", &[root, transcript, bob.spk.public().as_bytes(), b"first"]);
     let second = theirs.send(b"second");
@@ -141,7 +147,8 @@ fn we_answer_a_session_of_the_package_double_ratchet() {
 #[test]
 #[ignore = "needs the Python packages cryptography and PyNaCl"]
 fn another_implementation_of_hpke_opens_our_envelopes() {
-    let (alice, bob) = (Party::new("alice", 1), Party::new("bob", 2));
+    let alice = Party::new("alice", 1);
+    let bob = Party::new("bob", 2);
     let seed = bob.identity.to_seed().unwrap();
     let sender =
         [b"\0\x05alice\0\0\0\x01\x01".as_slice(), alice.identity.public().as_bytes()].concat();

@@ -105,7 +105,8 @@ fn recover(
 
 fn run(ik_seeds: [[u8; 32]; 2], secrets: &Secrets, with_opk: bool, suite: Suite) -> Trace {
     let [ik_a, ik_b] = ik_seeds.map(|seed| IdentityKeyPair::from_seed(&seed));
-    let (alice, bob) = (address(b"alice", 1), address(b"bob", 2));
+    let alice = address(b"alice", 1);
+    let bob = address(b"bob", 2);
     let spk_b = SignedPreKeyPair::from_secret(SignedPreKeyId(1), suite, &secrets.spk_b);
     let opk_b = OneTimePreKeyPair::from_secret(OneTimePreKeyId(1), &secrets.opk_b);
     let kem_b = KemPreKeyPair::from_seed(KemPreKeyId(1), KemPreKeyKind::OneTime, &KEM_B);

@@ -80,11 +80,13 @@ impl Vector {
 
 fn check(vector: &Vector) {
     println!("{}", vector.name);
-    let (alice, bob) =
-        (address(&vector.userA.0, vector.devA), address(&vector.userB.0, vector.devB));
+    let alice = address(&vector.userA.0, vector.devA);
+    let bob = address(&vector.userB.0, vector.devB);
     let ik_a = IdentityKeyPair::from_seed(&vector.ikA_seed.key());
     let ik_b = IdentityKeyPair::from_seed(&vector.ikB_seed.key());
-    let (spk_b, opk_b, kem_b) = (vector.spk(), vector.opk(), vector.kem());
+    let spk_b = vector.spk();
+    let opk_b = vector.opk();
+    let kem_b = vector.kem();
     let trace = Native {
         alice: &alice,
         bob: &bob,

@@ -77,8 +77,10 @@ impl Vector {
 
 fn check(vector: &Vector) {
     println!("{}", vector.name);
-    let (profile, expect) = (vector.profile(), &vector.expect);
-    let (ik_a, ik_b) = (vector.identity(&vector.ik_a), vector.identity(&vector.ik_b));
+    let profile = vector.profile();
+    let expect = &vector.expect;
+    let ik_a = vector.identity(&vector.ik_a);
+    let ik_b = vector.identity(&vector.ik_b);
     let spk = SignedPreKeyPair::from_secret(SignedPreKeyId(0), Suite::X3dh, &vector.spk.key());
     let opk = vector
         .opk

@@ -12,13 +12,15 @@ use crate::party::{NOW, Party};
 
 /// Alice's ratchet after a real handshake, and what Bob needs to start his.
 fn handshake() -> (Ratchet, SessionKeys, Party) {
-    let (mut alice, mut bob) = (Party::new("alice", 1), Party::new("bob", 2));
+    let mut alice = Party::new("alice", 1);
+    let mut bob = Party::new("bob", 2);
     let sealed = alice.start(bob.bundle(), b"").expect("a valid bundle");
     let ratchet = Ratchet::initiator(&sealed.session, bob.spk.public(), &mut alice.rng);
     let accepted = bob.answer(&sealed.message).expect("a valid message");
     let delivered = accepted.commit(|_| Ok::<(), ()>(())).expect("nothing to store");
     let keys = delivered.record.session();
-    let (root, chain) = (*keys.root().as_bytes(), *keys.chain().as_bytes());
+    let root = *keys.root().as_bytes();
+    let chain = *keys.chain().as_bytes();
     let keys = SessionKeys::from_parts(root.into(), chain.into(), *keys.transcript().as_bytes());
     (ratchet.expect("a valid prekey"), keys, bob)
 }

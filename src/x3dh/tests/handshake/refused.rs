@@ -114,7 +114,8 @@ fn an_altered_message_is_refused() {
 
 #[test]
 fn a_message_of_pqxdh_has_exactly_one_encoding() {
-    let (mut alice, mut bob) = (Party::new("alice", 1), Party::new("bob", 2));
+    let mut alice = Party::new("alice", 1);
+    let mut bob = Party::new("bob", 2);
     let message = alice.start(bob.bundle(), b"hello").expect("a good bundle").message;
     let mut valid = 0;
     for position in 0..message.len() {

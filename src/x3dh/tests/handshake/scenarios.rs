@@ -33,7 +33,8 @@ fn keys(session: &SessionKeys) -> [[u8; 32]; 3] {
 #[test]
 fn alice_and_bob_agree_with_and_without_a_one_time_prekey() {
     for with_opk in [true, false] {
-        let (mut alice, mut bob) = (alice(), bob());
+        let mut alice = alice();
+        let mut bob = bob();
         if !with_opk {
             bob.opk = None;
         }
@@ -49,7 +50,8 @@ fn alice_and_bob_agree_with_and_without_a_one_time_prekey() {
 
 #[test]
 fn a_swapped_signed_prekey_is_a_signature_error() {
-    let (mut bob, mut mallory) = (bob(), mallory());
+    let mut bob = bob();
+    let mut mallory = mallory();
     let mut bundle = bob.bundle();
     bundle.signed_prekey = mallory.bundle().signed_prekey;
     let refused = bundle.verify(NOW, &Expectations::default()).unwrap_err();
@@ -59,7 +61,8 @@ fn a_swapped_signed_prekey_is_a_signature_error() {
 
 #[test]
 fn a_swapped_one_time_prekey_is_a_signature_error() {
-    let (mut bob, mut mallory) = (bob(), mallory());
+    let mut bob = bob();
+    let mut mallory = mallory();
     let mut bundle = bob.bundle();
     bundle.one_time_prekey = mallory.bundle().one_time_prekey;
     let refused = bundle.verify(NOW, &Expectations::default()).unwrap_err();
@@ -68,7 +71,8 @@ fn a_swapped_one_time_prekey_is_a_signature_error() {
 
 #[test]
 fn a_swapped_kem_prekey_is_a_signature_error() {
-    let (mut bob, mut mallory) = (bob(), mallory());
+    let mut bob = bob();
+    let mut mallory = mallory();
     let bundle = bob.bundle();
     let mut renamed = bundle.kem_prekey.clone().unwrap();
     renamed.kind = KemPreKeyKind::LastResort;
@@ -81,7 +85,8 @@ fn a_swapped_kem_prekey_is_a_signature_error() {
 
 #[test]
 fn a_server_that_removes_the_kem_prekey_is_refused_on_both_sides() {
-    let (mut alice, mut bob) = (alice(), bob());
+    let mut alice = alice();
+    let mut bob = bob();
     let stripped = Bundle { kem_prekey: None, ..bob.bundle() };
     let refused = stripped.clone().verify(NOW, &Expectations::default()).unwrap_err();
     assert_eq!(refused, BundleError::KemPreKeyMissing);
@@ -101,7 +106,8 @@ fn a_server_that_removes_the_kem_prekey_is_refused_on_both_sides() {
 
 #[test]
 fn a_one_time_kem_prekey_serves_one_handshake_and_the_last_resort_all() {
-    let (mut alice, mut bob) = (alice(), bob());
+    let mut alice = alice();
+    let mut bob = bob();
     let [first, late] = [b"1", b"2"].map(|payload| alice.start(bob.bundle(), payload).unwrap());
     let delivered = bob.answer(&first.message).unwrap().commit(|_| Ok::<_, ()>(())).unwrap();
     let used = delivered.record.one_time_kem_prekey_id();
@@ -119,7 +125,8 @@ fn a_one_time_kem_prekey_serves_one_handshake_and_the_last_resort_all() {
 
 #[test]
 fn keys_swapped_together_fail_at_the_pin_and_at_the_device_list() {
-    let (mut bob, mut mallory) = (bob(), mallory());
+    let mut bob = bob();
+    let mut mallory = mallory();
     let pinned = *bob.identity.public();
     // Mallory signs everything again in Bob's name: all signatures verify.
     mallory.address = bob.address.clone();
@@ -177,7 +184,8 @@ fn one_one_time_prekey_given_to_two_alices_leads_to_two_secrets() {
 
 #[test]
 fn the_dedup_key_needs_only_public_keys_even_when_the_one_time_prekey_is_gone() {
-    let (mut alice, mut bob) = (alice(), bob());
+    let mut alice = alice();
+    let mut bob = bob();
     let sealed = alice.start(bob.bundle(), b"once").unwrap();
     let tombstone = *bob.opk.as_ref().unwrap().public();
     bob.opk = None;
@@ -187,7 +195,8 @@ fn the_dedup_key_needs_only_public_keys_even_when_the_one_time_prekey_is_gone() 
 
 #[test]
 fn a_bad_ciphertext_leaves_the_one_time_prekey_usable() {
-    let (mut alice, mut bob) = (alice(), bob());
+    let mut alice = alice();
+    let mut bob = bob();
     let sealed = alice.start(bob.bundle(), b"hello").unwrap();
     let len = sealed.message.len();
     // The last byte is in the tag; the ciphertext of the KEM ends 26 bytes before the end.
@@ -201,11 +210,14 @@ fn a_bad_ciphertext_leaves_the_one_time_prekey_usable() {
 
 #[test]
 fn a_message_opens_only_with_the_prekeys_that_it_names() {
-    let (mut alice, mut bob) = (alice(), bob());
+    let mut alice = alice();
+    let mut bob = bob();
     let sealed = alice.start(bob.bundle(), b"hello").unwrap();
     let received = ReceivedMessage::parse(&sealed.message, &bob.address).unwrap();
     let other = SignedPreKeyPair::generate(SignedPreKeyId(8), Suite::Pqxdh, &mut bob.rng);
-    let (spk, opk, kem) = (&bob.spk, bob.opk.as_ref(), bob.kem.first());
+    let spk = &bob.spk;
+    let opk = bob.opk.as_ref();
+    let kem = bob.kem.first();
     let wrong =
         [(spk, None, kem), (&other, opk, kem), (spk, opk, None), (spk, opk, bob.kem.last())];
     for (spk, opk, kem) in wrong {
@@ -216,13 +228,15 @@ fn a_message_opens_only_with_the_prekeys_that_it_names() {
 
 #[test]
 fn a_sender_that_is_not_the_pinned_one_is_refused_after_opening() {
-    let (mut mallory, mut bob) = (mallory(), bob());
+    let mut mallory = mallory();
+    let mut bob = bob();
     let pinned = *alice().identity.public();
     // Mallory holds her own identity key and claims to be Alice.
     mallory.address = alice().address;
     let sealed = mallory.start(bob.bundle(), b"it is me").unwrap();
     let received = ReceivedMessage::parse(&sealed.message, &bob.address).unwrap();
-    let (opk, kem) = (bob.opk.as_ref(), bob.kem.first());
+    let opk = bob.opk.as_ref();
+    let kem = bob.kem.first();
     let opened = received.open(bob.local(), &bob.spk, opk, kem, AppAd::default()).ok().unwrap();
     let pin = Expectations { identity: Some(&pinned), ..Expectations::default() };
     assert_eq!(opened.accept(&pin).err(), Some(IdentityError::Changed));
@@ -230,7 +244,8 @@ fn a_sender_that_is_not_the_pinned_one_is_refused_after_opening() {
 
 #[test]
 fn a_failed_transaction_keeps_the_plaintext_back() {
-    let (mut alice, mut bob) = (alice(), bob());
+    let mut alice = alice();
+    let mut bob = bob();
     let sealed = alice.start(bob.bundle(), b"hello").unwrap();
     let crashed = bob.answer(&sealed.message).unwrap().commit(|_| Err("disk full"));
     assert_eq!(crashed.err(), Some("disk full"));
@@ -241,7 +256,8 @@ fn a_failed_transaction_keeps_the_plaintext_back() {
 #[test]
 fn when_ik_b_leaks_and_the_attacker_controls_the_server_it_impersonates_bob_in_full() {
     // The limit of the protocol, stated as a test: with ik_b the server signs an SPK of its own.
-    let (mut alice, bob) = (alice(), bob());
+    let mut alice = alice();
+    let bob = bob();
     let mut server = Party::new("bob", 5);
     server.identity =
         oncekey_x3dh::keys::IdentityKeyPair::from_seed(&bob.identity.to_seed().unwrap());
@@ -254,7 +270,8 @@ fn when_ik_b_leaks_and_the_attacker_controls_the_server_it_impersonates_bob_in_f
 
 #[test]
 fn a_payload_over_the_limit_is_refused_before_the_key_is_used() {
-    let (mut alice, mut bob) = (alice(), bob());
+    let mut alice = alice();
+    let mut bob = bob();
     let limit = oncekey_types::limits::INITIAL_PAYLOAD_MAX_BYTES;
     let sealed = alice.start(bob.bundle(), &vec![7; limit]).unwrap();
     assert!(bob.answer(&sealed.message).is_ok());

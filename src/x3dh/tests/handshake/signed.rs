@@ -80,7 +80,8 @@ fn vector(name: &str) -> Vector {
 #[test]
 fn the_signature_of_a_signed_prekey_matches_the_vector() {
     let vector = vector("signed_prekey");
-    let (owner, identity) = (vector.owner(), vector.identity());
+    let owner = vector.owner();
+    let identity = vector.identity();
     let created = UnixSeconds(vector.created.expect("a time"));
     let expires = UnixSeconds(vector.expires.expect("a time"));
     let min_suite = vector.min_suite.and_then(Suite::from_number).expect("a suite");
@@ -112,7 +113,8 @@ fn the_signature_of_a_signed_prekey_matches_the_vector() {
 #[test]
 fn the_signature_of_a_one_time_prekey_matches_the_vector() {
     let vector = vector("one_time_prekey");
-    let (owner, identity) = (vector.owner(), vector.identity());
+    let owner = vector.owner();
+    let identity = vector.identity();
     let pair = OneTimePreKeyPair::from_secret(OneTimePreKeyId(vector.id()), &vector.secret());
     let opk = pair.sign(&identity, &owner, &mut FixedRng::new([0; 32]));
     assert_hex("signature", &opk.signature.to_bytes(), vector.signature());
@@ -146,13 +148,15 @@ fn the_signatures_of_a_batch_match_the_vector() {
 
 #[test]
 fn the_signatures_of_kem_prekeys_match_the_vectors_and_each_names_its_kind() {
-    let (one_time, last_resort) = (KemPreKeyKind::OneTime, KemPreKeyKind::LastResort);
+    let one_time = KemPreKeyKind::OneTime;
+    let last_resort = KemPreKeyKind::LastResort;
     for (name, kind, other) in [
         ("one_time_kem_prekey", one_time, last_resort),
         ("last_resort_kem_prekey", last_resort, one_time),
     ] {
         let vector = vector(name);
-        let (owner, identity) = (vector.owner(), vector.identity());
+        let owner = vector.owner();
+        let identity = vector.identity();
         let pair = KemPreKeyPair::from_seed(KemPreKeyId(vector.id()), kind, &vector.secret());
         let kem = pair.sign(&identity, &owner, &mut FixedRng::new([0; 32]));
         assert_hex("signature", &kem.signature.to_bytes(), vector.signature());
@@ -174,7 +178,8 @@ fn the_signatures_of_kem_prekeys_match_the_vectors_and_each_names_its_kind() {
 #[test]
 fn the_signature_of_an_authentication_key_matches_the_vector() {
     let vector = vector("authentication_key");
-    let (owner, identity) = (vector.owner(), vector.identity());
+    let owner = vector.owner();
+    let identity = vector.identity();
     let key = AuthenticationPublic::from_bytes(&vector.key.as_ref().expect("a key").0)
         .expect("a valid key");
     let rng = &mut FixedRng::new([0; 32]);
@@ -256,7 +261,8 @@ fn a_device_list_has_exactly_one_encoding() {
 
 #[test]
 fn a_device_list_cannot_be_rolled_back_forked_or_skipped() {
-    let (bob, account) = (address(b"bob", 0), AccountKeyPair::from_seed(&[5; 32]));
+    let bob = address(b"bob", 0);
+    let account = AccountKeyPair::from_seed(&[5; 32]);
     let list = |seq, prev, devices: &[ListedDevice]| {
         let list = DeviceList::new(&bob, Seq(seq), prev, devices.to_vec());
         signed(list.expect("a good list"), &account)

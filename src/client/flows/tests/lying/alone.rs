@@ -117,7 +117,8 @@ async fn one_node_that_lies_stops_no_device_and_changes_nothing_in_it() {
     for (name, lie, before) in first.chain(second) {
         let three = Three { before, ..Three::new().await };
         let name = format!("{name}, {before} nodes before");
-        let (alice, bob) = (three.device("alice"), three.device("bob"));
+        let alice = three.device("alice");
+        let bob = three.device("bob");
         bob.publish(5).await.unwrap();
         first_message(&alice, "bob").await;
         let before = bob.store.state().unwrap();
@@ -133,8 +134,8 @@ async fn one_node_that_lies_stops_no_device_and_changes_nothing_in_it() {
         assert!(three.device("carol").publish(2).await.is_ok(), "{name}");
 
         let after = bob.store.state().unwrap();
-        let (after_it, before_it) =
-            ((after.epoch, after.registration), (before.epoch, before.registration));
+        let after_it = (after.epoch, after.registration);
+        let before_it = (before.epoch, before.registration);
         assert_eq!(after_it, before_it, "{name}");
         assert!(after.seq.0 < before.seq.0 + 5, "{name}: {after:?}");
         assert!(after.highest_one_time_prekey.0 < 500, "{name}: {after:?}");
@@ -224,7 +225,8 @@ async fn a_write_that_only_one_node_acknowledges_stays_pending() {
 
 #[tokio::test]
 async fn false_keys_from_the_only_node_that_answers_are_unverified_and_asked_about_later() {
-    let (three, elsewhere) = (Three::new().await, World::new());
+    let three = Three::new().await;
+    let elsewhere = World::new();
     User::new(&three.world, "bob").device(1).await;
     User::new(&elsewhere, "bob").device(1).await;
     let alice = three.device("alice");
@@ -246,7 +248,8 @@ async fn false_keys_from_the_only_node_that_answers_are_unverified_and_asked_abo
 #[tokio::test]
 async fn one_node_cannot_hide_a_list_that_the_log_proves_while_the_third_is_down() {
     for before in [0, 1] {
-        let (three, elsewhere) = (Three { before, ..Three::new().await }, World::new());
+        let three = Three { before, ..Three::new().await };
+        let elsewhere = World::new();
         let bob = User::new(&three.world, "bob").device(1).await;
         three.world.server.publish_log();
         elsewhere.published("bob", 1).await;
@@ -285,7 +288,8 @@ async fn two_nodes_without_a_quorum_outvote_one_that_claims_it() {
 /// Two calls run at once, and the one to the first node goes on to the liar, which has the other.
 #[tokio::test]
 async fn a_node_that_answers_twice_is_not_two_nodes() {
-    let (three, elsewhere) = (Three { before: 1, ..Three::new().await }, World::new());
+    let three = Three { before: 1, ..Three::new().await };
+    let elsewhere = World::new();
     let bob = User::new(&three.world, "bob").device(1).await;
     User::new(&elsewhere, "bob").device(1).await;
     three.lie(another_world("bob", elsewhere.server.clone()));

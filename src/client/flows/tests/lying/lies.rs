@@ -53,9 +53,12 @@ async fn a_bundle_left_out_is_told_when_the_list_is_signed_and_not_noticed_when_
 
 #[tokio::test]
 async fn two_views_of_a_user_differ_in_the_safety_number_alone() {
-    let (world, elsewhere) = (World::new(), World::new());
+    let world = World::new();
+    let elsewhere = World::new();
     let user = async |name| User::new(&world, name).device(1).await;
-    let (alice, bob, carol) = (user("alice").await, user("bob").await, user("carol").await);
+    let alice = user("alice").await;
+    let bob = user("bob").await;
+    let carol = user("carol").await;
     let mallory = User::new(&elsewhere, "bob").device(1).await;
     let liar = world.server.node();
     liar.lie(another_world("bob", elsewhere.server.clone()));
@@ -71,7 +74,8 @@ async fn two_views_of_a_user_differ_in_the_safety_number_alone() {
     open(&mallory, &first_message(&carol, "bob").await);
     for (client, same) in [(&alice, true), (&carol, false)] {
         bob.refresh_device_list(client.user()).await.unwrap();
-        let (theirs, ours) = (bob.safety_number(client.user()), client.safety_number(bob.user()));
+        let theirs = bob.safety_number(client.user());
+        let ours = client.safety_number(bob.user());
         assert_eq!(
             ours.unwrap().current.matches_code(&theirs.unwrap().current.to_code()),
             Ok(same)
@@ -82,7 +86,8 @@ async fn two_views_of_a_user_differ_in_the_safety_number_alone() {
 #[tokio::test]
 async fn an_old_list_is_a_contradiction_to_who_saw_the_new_one_and_not_noticed_by_others() {
     let world = World::new();
-    let (alice, carol) = (world.device("alice", 1), world.device("carol", 1));
+    let alice = world.device("alice", 1);
+    let carol = world.device("carol", 1);
     let bob = User::new(&world, "bob");
     bob.device(1).await;
     let old = world.server.list("bob");
@@ -137,7 +142,8 @@ async fn a_hidden_opk_is_refused_when_one_is_required_and_told_when_none_is() {
 async fn a_device_added_silently_is_refused_when_the_list_is_signed_and_not_noticed_when_it_is_not()
 {
     for signed in [true, false] {
-        let (world, elsewhere) = (World::new(), World::new());
+        let world = World::new();
+        let elsewhere = World::new();
         let alice = world.device("alice", 1);
         if signed {
             User::new(&world, "bob").device(1).await;
@@ -222,7 +228,8 @@ async fn a_server_that_keeps_a_used_key_in_its_pool_is_found_out_before_the_next
 #[tokio::test]
 async fn a_server_that_says_an_empty_pool_is_full_is_not_noticed_by_its_device() {
     let world = World::new();
-    let (alice, bob) = (world.device("alice", 1), world.device("bob", 1));
+    let alice = world.device("alice", 1);
+    let bob = world.device("bob", 1);
     bob.publish(1).await.unwrap();
     first_message(&alice, "bob").await;
     world.server.lie(status(|status| status.pool.count = 1000));
@@ -235,9 +242,11 @@ async fn a_server_that_says_an_empty_pool_is_full_is_not_noticed_by_its_device()
 
 #[tokio::test]
 async fn safety_numbers_differ_until_the_session_with_false_keys_has_ended() {
-    let (world, elsewhere) = (World::new(), World::new());
+    let world = World::new();
+    let elsewhere = World::new();
     let user = async |name| User::new(&world, name).device(1).await;
-    let (alice, bob) = (user("alice").await, user("bob").await);
+    let alice = user("alice").await;
+    let bob = user("bob").await;
     let mallory = elsewhere.published("bob", 1).await;
     world.server.lie(another_world("bob", elsewhere.server.clone()));
     let id = first_message(&alice, "bob").await.session.id;
@@ -261,9 +270,12 @@ async fn safety_numbers_differ_until_the_session_with_false_keys_has_ended() {
 
 #[tokio::test]
 async fn safety_numbers_differ_if_both_sides_have_a_session_with_the_same_false_key() {
-    let (world, elsewhere) = (World::new(), World::new());
-    let (alice, bob) = (User::new(&world, "alice").device(1).await, User::new(&world, "bob"));
-    let (phone, laptop) = (bob.device(1).await, world.published("bob", 2).await);
+    let world = World::new();
+    let elsewhere = World::new();
+    let alice = User::new(&world, "alice").device(1).await;
+    let bob = User::new(&world, "bob");
+    let phone = bob.device(1).await;
+    let laptop = world.published("bob", 2).await;
     phone.add_device(laptop.listed()).await.unwrap();
     elsewhere.published("bob", 7).await;
     world.server.lie(another_world("bob", elsewhere.server.clone()));
@@ -281,7 +293,8 @@ async fn safety_numbers_differ_if_both_sides_have_a_session_with_the_same_false_
 
 #[tokio::test]
 async fn a_device_with_the_account_key_writes_to_no_own_device_without_a_list() {
-    let (world, elsewhere) = (World::new(), World::new());
+    let world = World::new();
+    let elsewhere = World::new();
     // It has not published yet, so it has pinned no list.
     let new = NewDevice::new(user_id("bob"), 1).with_new_account();
     let bob = world.create(SqliteKeyStore::in_memory().unwrap(), new);

@@ -26,7 +26,8 @@ impl Logged {
 
     /// Shows Bob as `elsewhere` does. Of the log, it can only show the truth.
     fn swap_bob(&self, elsewhere: &World) {
-        let (honest, other) = (self.world.server.node(), elsewhere.server.clone());
+        let honest = self.world.server.node();
+        let other = elsewhere.server.clone();
         self.world.server.lie(another_world("bob", other));
         self.world.server.lie(Box::new(move |call, reply| {
             let truth: Option<Shown> =
@@ -68,7 +69,8 @@ async fn is_refused(client: &TestClient) -> bool {
 
 #[tokio::test]
 async fn keys_swapped_before_the_first_use_contradict_the_log() {
-    let (it, elsewhere) = (Logged::new().await, World::new());
+    let it = Logged::new().await;
+    let elsewhere = World::new();
     let mallory = User::new(&elsewhere, "bob").device(1).await;
     it.swap_bob(&elsewhere);
     for _ in 0..2 {
@@ -97,7 +99,8 @@ async fn keys_swapped_before_the_first_use_contradict_the_log() {
 
 #[tokio::test]
 async fn keys_swapped_without_a_proof_are_refused_or_asked_about_after_a_day() {
-    let (it, elsewhere) = (Logged::new().await, World::new());
+    let it = Logged::new().await;
+    let elsewhere = World::new();
     User::new(&elsewhere, "bob").device(1).await;
     it.world.server.lie(another_world("bob", elsewhere.server.clone()));
     let config = Config {
@@ -128,7 +131,8 @@ async fn keys_swapped_without_a_proof_are_refused_or_asked_about_after_a_day() {
 
 #[tokio::test]
 async fn if_two_clients_get_different_keys_of_bob_one_refuses_them() {
-    let (it, elsewhere) = (Logged::new().await, World::new());
+    let it = Logged::new().await;
+    let elsewhere = World::new();
     let carol =
         logged(&it.world, it.world.device("carol", 1)).with_transport(it.world.server.node());
     User::new(&elsewhere, "bob").device(1).await;
@@ -301,7 +305,8 @@ async fn an_expired_proof_verifies_known_contacts_only() {
 /// Bob's account key is new, so the servers still have a valid proof that he has none.
 #[tokio::test]
 async fn keys_that_the_log_has_contradicted_stay_refused_when_servers_go_back_to_an_old_proof() {
-    let (world, elsewhere) = (World::new(), World::new());
+    let world = World::new();
+    let elsewhere = World::new();
     let bob = world.published("bob", 1).await;
     world.server.publish_log();
     let before = world.server.user("bob").tlog;

@@ -23,7 +23,8 @@ async fn a_passive_eavesdropper_sees_no_secret_go_by() {
         let reply = reply.body.clone().unwrap_or_default();
         tap.lock().extend([call.path.clone().into_bytes(), call.body.to_vec(), reply]);
     }));
-    let (alice, bob) = (world.device("alice", 1), world.published("bob", 1).await);
+    let alice = world.device("alice", 1);
+    let bob = world.published("bob", 1).await;
     let outgoing = first_message(&alice, "bob").await;
     seen.lock().push(outgoing.message.clone());
     let keys = outgoing.session.keys.as_ref().unwrap();
@@ -69,7 +70,8 @@ async fn a_server_that_swaps_spk_or_opk_is_a_signature_error_at_alice() {
 
 #[tokio::test]
 async fn a_server_that_swaps_ik_and_spk_together_fails_at_the_pin() {
-    let (world, elsewhere) = (World::new(), World::new());
+    let world = World::new();
+    let elsewhere = World::new();
     let alice = world.device("alice", 1);
     world.published("bob", 1).await;
     let mallory = elsewhere.published("bob", 1).await;
@@ -86,7 +88,8 @@ async fn a_server_that_swaps_ik_and_spk_together_fails_at_the_pin() {
 async fn a_server_that_swaps_ik_and_spk_together_before_the_first_use_is_not_noticed() {
     // What Alice cannot know: she has never heard of Bob. Safety numbers show it afterwards; see
     // `two_views_of_a_user_differ_in_the_safety_number_alone`.
-    let (world, elsewhere) = (World::new(), World::new());
+    let world = World::new();
+    let elsewhere = World::new();
     let alice = world.device("alice", 1);
     world.published("bob", 1).await;
     let mallory = elsewhere.published("bob", 1).await;
@@ -132,7 +135,8 @@ async fn a_server_that_replays_an_old_spk_is_refused_as_soon_as_it_has_expired()
 async fn the_same_opk_to_two_alices_gives_two_sks_and_bob_accepts_the_first_and_counts_the_second()
 {
     let world = World::new();
-    let (alice, carol) = (world.device("alice", 1), world.device("carol", 1));
+    let alice = world.device("alice", 1);
+    let carol = world.device("carol", 1);
     let bob = world.device("bob", 1);
     bob.publish(1).await.unwrap();
     world.server.reissue();
@@ -174,8 +178,10 @@ fn dh(secret: Key, public: Key) -> Key {
 async fn when_alices_device_is_taken_later_no_ek_a_sk_k_init_or_dh_is_in_its_key_store() {
     let world = World::new();
     let folder = tempfile::tempdir().unwrap();
-    let (alice, bob) = (world.device_in(folder.path(), "alice"), world.published("bob", 1).await);
-    let (spk, opk) = (spk_secret(&bob), opk_secret(&bob));
+    let alice = world.device_in(folder.path(), "alice");
+    let bob = world.published("bob", 1).await;
+    let spk = spk_secret(&bob);
+    let opk = opk_secret(&bob);
     let kem_seed = *bob.store.signed_prekey(SignedPreKeyId(1)).unwrap().unwrap().kem.to_seed();
     let ik_b = SigningKey::from_bytes(&bob.device.identity().to_seed().unwrap()).to_scalar_bytes();
     let ik_a = VerifyingKey::from_bytes(alice.identity().as_bytes()).unwrap();
@@ -187,9 +193,12 @@ async fn when_alices_device_is_taken_later_no_ek_a_sk_k_init_or_dh_is_in_its_key
     let kem = DecapsulationKey1024::from_seed(kem_seed.into());
     let ss: Key = kem.decapsulate(kem_ct.try_into().unwrap()).into();
     let dh1 = dh(spk, ik_a.to_montgomery().to_bytes());
-    let (dh2, dh3, dh4) = (dh(ik_b, ek_a), dh(spk, ek_a), dh(opk, ek_a));
+    let dh2 = dh(ik_b, ek_a);
+    let dh3 = dh(spk, ek_a);
+    let dh4 = dh(opk, ek_a);
     let th = outgoing.session.id.0;
-    let (mut sk, mut keys) = ([0; 32], [0; 96]);
+    let mut sk = [0; 32];
+    let mut keys = [0; 96];
     let ikm = [[0xff; 32], dh1, dh2, dh3, dh4, ss].concat();
     let info = [b"Oncekey v1 SK".as_slice(), &th].concat();
     Hkdf::<Sha256>::new(Some(&[0; 32]), &ikm).expand(&info, &mut sk).unwrap();

@@ -69,7 +69,8 @@ impl Nodes {
         let mut started = Self { nodes: Vec::new(), seen: Arc::default(), _tasks: Vec::new() };
         for (number, script) in scripts.iter().enumerate() {
             let script = Arc::new(Mutex::new(script.iter().cloned().collect()));
-            let (acts, seen) = (Arc::clone(&script), Arc::clone(&started.seen));
+            let acts = Arc::clone(&script);
+            let seen = Arc::clone(&started.seen);
             let (address, tasks) =
                 serve(move |request| act(request, number, Arc::clone(&acts), Arc::clone(&seen)))
                     .await;
@@ -112,7 +113,8 @@ async fn act(
         let value = request.headers().get(name)?;
         value.to_str().ok().map(str::to_owned)
     };
-    let (key, caller) = (text(header::IDEMPOTENCY_KEY), text(header::CALLER));
+    let key = text(header::IDEMPOTENCY_KEY);
+    let caller = text(header::CALLER);
     let path = request.uri().path().to_owned();
     if path == oncekey_api::path::HEALTHZ {
         return HttpResponse::default();
@@ -204,7 +206,8 @@ async fn a_refusal_is_final_when_a_second_node_agrees_or_none_can_be_asked() {
         Act::Problem(Code::IdempotencyKeyReused),
         Act::Status(404),
     ] {
-        let (refuses, closes) = (from_ref(&act), &[const { Act::Close }; 9][..]);
+        let refuses = from_ref(&act);
+        let closes = &[const { Act::Close }; 9][..];
         for (scripts, asked) in [(&[refuses, refuses, &[]][..], &[0, 1][..]), (&[refuses], &[0])] {
             let nodes = Nodes::start(scripts).await;
             let error = call(&nodes.client()).await.unwrap_err();
@@ -339,7 +342,8 @@ async fn a_leader_is_reported_but_not_preferred() {
 #[tokio::test]
 async fn a_busy_client_measures_its_nodes() {
     let nodes = Nodes::start(&[&[], &[]]).await;
-    let (client, deadline) = (nodes.client(), Instant::now() + Duration::from_secs(30));
+    let client = nodes.client();
+    let deadline = Instant::now() + Duration::from_secs(30);
     let measured =
         || serde_json::to_string(&client.measurements()).unwrap().matches("nanos\"").count();
     while measured() < 2 {

@@ -45,7 +45,8 @@ impl Model {
         let Layout { regions, zones, .. } = self.layout;
         let room = NODES_MAX - self.state.active().count();
         for position in (self.state.nodes.len()..).take(count.min(room)) {
-            let (region, zone) = (position % regions, position / regions % zones);
+            let region = position % regions;
+            let zone = position / regions % zones;
             let id = NodeId(u64::try_from(position).unwrap() + 1);
             self.state.nodes.insert(id, node(ACTIVE, &region.to_string(), &zone.to_string()));
         }

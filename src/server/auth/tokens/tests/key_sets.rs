@@ -32,7 +32,8 @@ fn with(mut jwk: Value, member: &str, value: impl Into<Value>) -> Value {
 fn a_key_verifies_tokens_of_its_one_algorithm() {
     let all = Algorithm::NAMES.map(|(name, algorithm)| (Key::of(name), algorithm));
     for (key, algorithm) in &all {
-        let (named, unnamed) = (key.public("one"), with(key.public("one"), "alg", Value::Null));
+        let named = key.public("one");
+        let unnamed = with(key.public("one"), "alg", Value::Null);
         let usual = if named["kty"] == "RSA" { Algorithm::Rs256 } else { *algorithm };
         for (jwk, only, expected) in [
             (&named, None, *algorithm),
@@ -56,7 +57,8 @@ fn a_key_verifies_tokens_of_its_one_algorithm() {
 
 #[test]
 fn keys_that_cannot_be_used_are_skipped_and_explained_if_there_is_no_other() {
-    let (key, ed) = (Key::of("RS256"), Key::ed(1).public("one"));
+    let key = Key::of("RS256");
+    let ed = Key::ed(1).public("one");
     let rsa = || key.public("one");
     for (other, reason) in [
         (with(rsa(), "use", "enc"), "is not for signatures"),

@@ -77,7 +77,8 @@ impl Key {
 
     pub(super) fn sign(&self, header: &[u8], claims: &[u8]) -> String {
         let part = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
-        let (text, rng) = (format!("{}.{}", part(header), part(claims)), SystemRandom::new());
+        let text = format!("{}.{}", part(header), part(claims));
+        let rng = SystemRandom::new();
         let signature = match &self.pair {
             Pair::Ed(key) => part(key.sign(text.as_bytes()).as_ref()),
             Pair::Ec(key) => part(key.sign(&rng, text.as_bytes()).unwrap().as_ref()),

@@ -195,7 +195,8 @@ impl Device {
     }
 
     pub(crate) fn prekeys(&mut self, number: u32) -> Vec<key::OneTimePreKey> {
-        let (first, owner) = (self.next_prekey, self.owner());
+        let first = self.next_prekey;
+        let owner = self.owner();
         self.next_prekey += number;
         let prekey = |id| {
             let id = OneTimePreKeyId(id);

@@ -66,12 +66,14 @@ impl Fixture {
     pub(crate) async fn serve(config: Config, disk: TempDir) -> Self {
         let server = Server::start(config).await.unwrap();
         let raft = server.node().clone();
-        let (public, admin) = (server.public_addr(), server.admin_addr());
+        let public = server.public_addr();
+        let admin = server.admin_addr();
         let (stop, stopped) = oneshot::channel();
         let running = tokio::spawn(server.run_until(async {
             let _ = stopped.await;
         }));
-        let (stop, running) = (Some(stop), Some(running));
+        let stop = Some(stop);
+        let running = Some(running);
         Self { public, admin, raft, stop, running, _disk: disk }
     }
 
@@ -201,7 +203,8 @@ impl World {
 }
 
 pub(crate) async fn look(node: &Fixture, user: Request, status: Request) -> [Value; 2] {
-    let (user, status) = (node.send(user).await, node.send(status).await);
+    let user = node.send(user).await;
+    let status = node.send(status).await;
     assert_eq!((user.status, status.status), (200, 200), "{user:?} {status:?}");
     let mut status = status.json();
     status.as_object_mut().unwrap().remove("signed_prekey_age_ms");

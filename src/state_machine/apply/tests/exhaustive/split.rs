@@ -141,7 +141,8 @@ struct Model<'a> {
 
 impl Model<'_> {
     fn apply(&mut self, world: &World, shard: usize, entry: Entry) -> (World, Rc<[Outcome]>) {
-        let (id, setup) = (world.shards[shard], self.setup);
+        let id = world.shards[shard];
+        let setup = self.setup;
         let (next, outcomes) = self.states.apply(id, entry, |states| match entry {
             // Each fetch has a time of its own, so that they expire one by one.
             Entry::Fetch(number) => (TimestampMs(states[id].time.0 + 1), vec![setup.fetch(number)]),
@@ -151,7 +152,8 @@ impl Model<'_> {
                 (NO_TIME, vec![Command::Release(Release { adopted, to })])
             }
             Entry::Import { view, index, part } => {
-                let (index, part) = (LogIndex(index as u64), states[view].export[part].clone());
+                let index = LogIndex(index as u64);
+                let part = states[view].export[part].clone();
                 (NO_TIME, vec![Command::Import(Import { index, ..part }.into())])
             }
         });
@@ -218,8 +220,8 @@ impl Model<'_> {
 
     fn check_owners(&self, world: &World) {
         let [source, target] = world.shards.map(|id| &self.states[id]);
-        let (Ownership { owned, kept_from }, adopted) =
-            (source.ownership, target.ownership.owned.end);
+        let Ownership { owned, kept_from } = source.ownership;
+        let adopted = target.ownership.owned.end;
         assert!(kept_from <= adopted, "the source forgets users before the target owns them");
         assert!(adopted <= owned.start, "both shards own a hash");
         for (user, &start) in self.bounds.iter().enumerate() {

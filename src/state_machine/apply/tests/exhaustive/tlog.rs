@@ -95,7 +95,8 @@ struct Lists(Vec<TlogList>);
 
 impl Lists {
     fn new() -> Self {
-        let (key, mut shard) = (vrf::SecretKey::from_seed(&[1; 64]), Shard::new());
+        let key = vrf::SecretKey::from_seed(&[1; 64]);
+        let mut shard = Shard::new();
         let lists = changes().map(|commands| {
             shard.batch(commands);
             let view = shard.view().unwrap();
@@ -165,7 +166,8 @@ impl Model<'_> {
 
     /// Sequences and publishes what `round` has read; none if the log refuses it.
     fn sequence(&mut self, world: World, round: Round) -> Option<World> {
-        let (step, versions) = (round.step?, round.queues.map(|queue| queue?.version));
+        let step = round.step?;
+        let versions = round.queues.map(|queue| queue?.version);
         let entry = LogEntry::Sequence { step, versions };
         let (log, outcomes) = self.logs.apply(world.log, entry, |_| {
             // The newer list comes first, so the log must not simply take the last.
@@ -221,10 +223,12 @@ impl Model<'_> {
     }
 
     fn add_slow_steps(&mut self, world: World, steps: &mut Vec<(Step, World)>) {
-        let (slow, step) = (world.slow, self.logs[world.log].step);
+        let slow = world.slow;
+        let step = self.logs[world.log].step;
         steps.push((Step::SlowCrashes, World { slow: Round::default(), ..world }));
         for shard in [SOURCE, TARGET] {
-            let (facts, mut next) = (&self.shards[world.shards[shard]], slow);
+            let facts = &self.shards[world.shards[shard]];
+            let mut next = slow;
             let may_read = slow.step.is_some() || slow == Round::default();
             match next.queues[shard].take() {
                 None if may_read && step < STEPS_MAX && !facts.is_queue_empty => {
@@ -252,7 +256,8 @@ fn the_log_gets_the_last_list_of_a_moving_user_and_never_goes_back() {
     let lists = &Lists::new();
     let inspect_shard = |replicas: &Replicas| lists.inspect_shard(replicas);
     let inspect_log = |replicas: &Replicas| lists.inspect_log(replicas);
-    let (mut shards, mut logs) = (States::new(&inspect_shard), States::new(&inspect_log));
+    let mut shards = States::new(&inspect_shard);
+    let mut logs = States::new(&inspect_log);
     let empty = World {
         shards: [Replicas::default(), Replicas::of_new_target(HashRange::ALL)]
             .map(|it| shards.add(it)),

@@ -81,7 +81,8 @@ impl Model {
         policy: &Policy,
         command: &Fetch,
     ) -> Result<Outcome, Refusal> {
-        let (now, wall) = (self.time, self.wall);
+        let now = self.time;
+        let wall = self.wall;
         let user = self.user(&command.user)?;
         let all: Vec<DeviceId> = user.devices.keys().copied().collect();
         let named = command.devices.as_ref().unwrap_or(&all);

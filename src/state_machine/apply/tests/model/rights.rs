@@ -49,7 +49,8 @@ impl User {
     }
 
     pub(super) fn may_remove(&self, command: &RemoveDevice) -> Result<(), Refusal> {
-        let (by, device) = (&command.by, &self.devices[&command.device]);
+        let by = &command.by;
+        let device = &self.devices[&command.device];
         let is_resetting_account_key =
             self.account_key_reset.is_some_and(|it| it.device == command.device);
         let is_exposed = match self.lists.last() {

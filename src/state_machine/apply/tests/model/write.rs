@@ -65,7 +65,8 @@ impl Model {
             let expired = expired.min_by_key(|it| it.active).map(|it| it.register.device);
             displaced = Some(newest.or(expired).ok_or(Refusal::TooManyDevices { limit })?);
         }
-        let (keys, kind) = (&command.one_time_prekeys, PreKeyKind::X25519);
+        let keys = &command.one_time_prekeys;
+        let kind = PreKeyKind::X25519;
         let signed = command.info.signed_prekey.clone().expect("has one");
         let one_time = used::one_time(keys, None);
         let all = [used::signed(&signed), one_time.clone()].concat();
@@ -153,7 +154,8 @@ impl Model {
         }
         let mut keys = used::signed(new);
         keys.retain(|(.., key)| !device.reusable().contains(key));
-        let (old, bounds) = (device.clone(), self.bounds);
+        let old = device.clone();
+        let bounds = self.bounds;
         let user = self.user(&command.user)?;
         user.check_unused(Some(&old), &keys, &bounds)?;
         user.uploaded.extend(keys);
@@ -167,7 +169,8 @@ impl Model {
 
     pub(super) fn add(&mut self, command: &AddOneTimePreKeys) -> Result<Outcome, Refusal> {
         let limit = self.bounds.pool;
-        let (kind, one_time) = (command.kind, &command.one_time_prekeys);
+        let kind = command.kind;
+        let one_time = &command.one_time_prekeys;
         let keys: &Vec<_> = &one_time
             .iter()
             .chain(command.last_resort.as_ref().map(|it| &it.prekey))
@@ -186,12 +189,15 @@ impl Model {
             return Ok(Outcome::OneTimePreKeysAdded(*answer));
         }
         fresh(device, command.tag.seq)?;
-        let (old, bounds, now) = (device.clone(), self.bounds, self.wall.to_seconds());
+        let old = device.clone();
+        let bounds = self.bounds;
+        let now = self.wall.to_seconds();
         let waiting = if command.replace { Vec::new() } else { old.pool(kind) };
         let new = used::one_time(one_time, command.last_resort.as_ref());
         let user = self.user(&command.user)?;
         user.check_ids((&old.register, Some(&old)), (kind, &new), &waiting, &bounds)?;
-        let (count, given) = (waiting.len() as u32, one_time.len() as u32);
+        let count = waiting.len() as u32;
+        let given = one_time.len() as u32;
         if count + given > limit {
             return Err(Refusal::PoolFull { count, given, limit });
         }

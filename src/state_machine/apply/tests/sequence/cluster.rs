@@ -146,14 +146,19 @@ impl Cluster {
         part_bytes: usize,
     ) -> Option<Adoption> {
         let mut split = self.split.take()?;
-        let (source, range, target) = (split.source, split.range, self.len() - 1);
+        let source = split.source;
+        let range = split.range;
+        let target = self.len() - 1;
         if let Some(part) = split.export.0.pop_front() {
-            let (range, exported, is_last) = (part.range, split.export.1, part.adopt.is_some());
+            let range = part.range;
+            let exported = split.export.1;
+            let is_last = part.adopt.is_some();
             self.send(target, Command::Import(part.into()));
             self.split = Some(split);
             let target = &mut self.shards[target];
             target.time = target.time.max(if is_last { exported } else { 0 });
-            let (index, adopted) = (LogIndex(self.index), target.time);
+            let index = LogIndex(self.index);
+            let adopted = target.time;
             return is_last.then_some(Adoption { range, index, exported, adopted });
         }
         let adopted = self.shards[target].owned().end.max(range.start);
@@ -189,7 +194,8 @@ impl Cluster {
 
     /// Walks the hashes as a backup does; none if it would have to wait for users who are on the way.
     pub(super) fn backup(&self) -> Option<Vec<Record>> {
-        let (mut start, mut records) = (0, Vec::new());
+        let mut start = 0;
+        let mut records = Vec::new();
         while let Ok(hash) = start.try_into() {
             let shard = self.shards.iter().find(|it| it.owned().contains(UserHash(hash)))?;
             records.extend(shard.replicas.backup(HashRange { start, ..shard.owned() }));

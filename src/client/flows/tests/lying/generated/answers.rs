@@ -48,7 +48,8 @@ impl Answers {
     /// Every field at every depth, and the answers as a whole. A field that the API gains is among them.
     pub(super) fn fields(&self) -> Vec<Field> {
         let whole = |kind| Field { kind, pointer: String::new() };
-        let (mut fields, mut next) = (vec![whole(Kind::User), whole(Kind::Bundles)], 0);
+        let mut fields = vec![whole(Kind::User), whole(Kind::Bundles)];
+        let mut next = 0;
         while let Some(Field { kind, pointer }) = fields.get(next).cloned() {
             let names: Vec<String> = match self.of(kind).pointer(&pointer).unwrap() {
                 Value::Object(members) => members.keys().cloned().collect(),

@@ -320,7 +320,8 @@ impl Run<'_> {
     }
 
     async fn is_safety_number_same(&self) -> bool {
-        let (alice, bob) = (&self.alice, &self.scene.bob);
+        let alice = &self.alice;
+        let bob = &self.scene.bob;
         bob.refresh_device_list(alice.user()).await.unwrap();
         match (alice.safety_number(bob.user()), bob.safety_number(alice.user())) {
             (Ok(hers), Ok(his)) => {

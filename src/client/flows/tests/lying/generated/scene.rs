@@ -64,8 +64,8 @@ impl Scene {
         let alice = self.world.create(SqliteKeyStore::in_memory().unwrap(), new);
         alice.publish(if case.act == Act::Receive { 3 } else { 0 }).await.unwrap();
         self.bob.replenish(5).await.unwrap();
-        let (clock, later_ms) =
-            (self.world.clock.clone(), if case.is_proof_fresh { 0 } else { 3_600_000 });
+        let clock = self.world.clock.clone();
+        let later_ms = if case.is_proof_fresh { 0 } else { 3_600_000 };
         let config = Config {
             tlog_policy: case.has_log.then(|| self.world.server.tlog_policy()),
             clock: Box::new(move || TimestampMs(clock.now().0 + later_ms)),
@@ -91,7 +91,8 @@ impl Scene {
         };
         let nodes = self.nodes.iter().enumerate();
         for (_, node) in nodes.filter(|(place, _)| case.only_liar.is_none_or(|it| it == *place)) {
-            let (liar, mut has_shown) = (liar.clone(), false);
+            let liar = liar.clone();
+            let mut has_shown = false;
             node.server.lie(Box::new(move |call, reply| {
                 let (kind, pointer) = match call.path.as_str() {
                     "/v1/users/bob" => (Kind::User, ""),
