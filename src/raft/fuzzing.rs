@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use oncekey_state_machine::{
     Ownership,
-    command::{Caller, Command, Fetch, Import, RawRecord},
+    command::{Caller, Command, Fetch, Ingest, RawRecord},
     outcome::{Outcome, Refusal},
     query::Query,
 };
@@ -160,7 +160,7 @@ fn requests() -> Vec<Vec<u8>> {
         request(PullSnapshot { transfer: 1 << 40, offset: 9000, length: 40, received: 7 }),
         request(ForwardCommands {
             shard: GROUP,
-            commands: vec![command, import()],
+            commands: vec![command, ingest()],
             traces: Vec::new(),
         }),
         request(ReadLeader { shard: GROUP, query: Query::Peek { user, devices: None } }),
@@ -257,8 +257,8 @@ fn fetch() -> Option<Command> {
     }))
 }
 
-fn import() -> Command {
-    Command::Import(Box::new(Import {
+fn ingest() -> Command {
+    Command::Ingest(Box::new(Ingest {
         range: HashRange { start: 0, end: 1 << 20 },
         index: LogIndex(77),
         offset: 1,

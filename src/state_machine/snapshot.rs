@@ -153,7 +153,7 @@ impl Writer {
     }
 }
 
-/// The hashes of the users whose records are part of `state`. That includes those of an unfinished import.
+/// The hashes of the users whose records are part of `state`. That includes those of an unfinished ingest.
 fn kept(state: &impl StateScan) -> Result<HashRange, ApplyFault> {
     Ok(HashRange { start: query::meta(state)?.ownership.kept_from, ..HashRange::ALL })
 }

@@ -6,7 +6,7 @@
 //!    these users. Their records do not change any more, except that a chunk of used keys is deleted when its last
 //!    retry expires.
 //! 2. An [`Export`] reads the records from one view of the source that shows the release.
-//! 3. The target applies each part as an [`Import`]. With the last one it adopts the users: their keys, counts, limits
+//! 3. The target applies each part as an [`Ingest`]. With the last one it adopts the users: their keys, counts, limits
 //!    and retries change owner in one entry.
 //! 4. The next `Release` tells the source that they are adopted, and it forgets them.
 //!
@@ -25,7 +25,7 @@ use oncekey_types::{HashRange, LogIndex, UserId};
 pub use crate::retry::Retry;
 use crate::{
     ApplyFault, codec,
-    command::{Import, Inherited, RawRecord},
+    command::{Ingest, Inherited, RawRecord},
     digest::{self, UserTag},
     ownership::Ownership,
     query::read,
@@ -144,10 +144,10 @@ impl Export {
     /// The next part; none after the last.
     ///
     /// Fails with [`ApplyFault`] when the state cannot be read.
-    pub fn next_part(&mut self, state: &impl StateScan) -> Result<Option<Import>, ApplyFault> {
+    pub fn next_part(&mut self, state: &impl StateScan) -> Result<Option<Ingest>, ApplyFault> {
         let Some(offset) = self.offset else { return Ok(None) };
         let Meta { time, version, origin, is_used, ownership, .. } = self.meta;
-        let mut part = Import {
+        let mut part = Ingest {
             range: ownership.released(),
             index: self.index,
             offset,
@@ -179,7 +179,7 @@ impl Export {
     fn add_record(
         &mut self,
         (key, mut value): Record,
-        part: &mut Import,
+        part: &mut Ingest,
     ) -> Result<usize, ApplyFault> {
         if Kind::of(&key) == Some(Kind::QueuedName) {
             return Ok(0);

@@ -41,8 +41,8 @@ points! {
     BEFORE_INSTALL = "before_install",
     /// After the source of a split has released users, before they are exported.
     AFTER_RELEASE = "after_release",
-    /// After the target of a split has imported a part, before the source's leader goes on.
-    AFTER_IMPORT = "after_import",
+    /// After the target of a split has ingested a part, before the source's leader goes on.
+    AFTER_INGEST = "after_ingest",
     /// After a node has written the first entry of a split's target, before it starts the group.
     BEFORE_TARGET_START = "before_target_start",
     /// After all users of a split have moved, before the membership records that.

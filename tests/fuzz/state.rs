@@ -108,12 +108,12 @@ fn release_bob() -> Command {
 }
 
 /// The parts in which Bob moves to another shard.
-fn imports() -> Vec<Command> {
+fn ingests() -> Vec<Command> {
     let source = after(STATE.clone(), &[batch(vec![release_bob()])]);
     let export = Export::of(&source, LogIndex(4), 500).expect("no faults");
     let mut export = export.expect("Bob is released");
     let parts = std::iter::from_fn(|| export.next_part(&source).expect("no faults"));
-    parts.map(|part| Command::Import(part.into())).collect()
+    parts.map(|part| Command::Ingest(part.into())).collect()
 }
 
 fn tlog_steps() -> Vec<Command> {
@@ -149,15 +149,15 @@ pub(crate) fn run_entry(data: &[u8]) {
     let query = Query::status(bob(), DeviceId(1));
     query::answer(&state, &query).expect("the state can be read");
 
-    // A shard that owns everybody refuses every import. Other commands are left out, because a target trusts its source
+    // A shard that owns everybody refuses every ingest. Other commands are left out, because a target trusts its source
     // that no record is missing.
-    let mut imports = batch;
-    imports.commands.retain(|command| matches!(command, Command::Import(_)));
-    after(new_target(), &[imports]);
+    let mut ingests = batch;
+    ingests.commands.retain(|command| matches!(command, Command::Ingest(_)));
+    after(new_target(), &[ingests]);
 }
 
 pub(crate) fn entries() -> Vec<Vec<u8>> {
-    let others = [vec![release_bob(), fetch("third")], imports(), tlog_steps()].map(batch);
+    let others = [vec![release_bob(), fetch("third")], ingests(), tlog_steps()].map(batch);
     batches().into_iter().chain(others).map(|batch| encode(batch).expect("it is small")).collect()
 }
 
@@ -172,7 +172,7 @@ pub(crate) fn run_record(data: &[u8]) {
 }
 
 pub(crate) fn records() -> Vec<Vec<u8>> {
-    let mut unfinished = imports();
+    let mut unfinished = ingests();
     unfinished.pop();
     let target = after(new_target(), &[batch(unfinished)]);
     let logged = after(STATE.clone(), &[batch(tlog_steps())]);

@@ -307,10 +307,10 @@ impl Started {
     fn needs_no_request(&self, from: NodeId, shard: &Shard, command: &Command) -> bool {
         match command {
             Command::Fetch(_) => true,
-            Command::Import(import) => {
+            Command::Ingest(ingest) => {
                 let pinned = self.groups.pool.identity.pinned_version();
-                let has_known_version = import.adopt.is_none_or(|source| source.version <= pinned);
-                has_known_version && self.may_import(from, shard, import.range)
+                let has_known_version = ingest.adopt.is_none_or(|source| source.version <= pinned);
+                has_known_version && self.may_ingest(from, shard, ingest.range)
             }
             Command::Restore(restore) => !matches!(restore.step, RestoreStep::Begin(_)),
             Command::Tlog(TlogStep::Dequeue { .. }) => self.leads(from, ShardId::FIRST),
@@ -327,7 +327,7 @@ impl Started {
     }
 
     /// Whether a split is running that moves the users in `range` to `target`, and `from` leads its source.
-    fn may_import(&self, from: NodeId, target: &Shard, range: HashRange) -> bool {
+    fn may_ingest(&self, from: NodeId, target: &Shard, range: HashRange) -> bool {
         let Some(split) = self.groups.membership.state().split() else { return false };
         split.target == target.id() && split.range.covers(range) && self.leads(from, split.source)
     }

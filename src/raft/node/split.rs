@@ -18,7 +18,7 @@ use std::{sync::Arc, time::Duration};
 
 use oncekey_state_machine::{
     ApplyFault, Ownership,
-    command::{Command, Import, Release},
+    command::{Command, Ingest, Release},
     outcome::Outcome,
     split::{self, Export, PART_BYTES},
 };
@@ -172,7 +172,7 @@ impl<'a> Mover<'a> {
         let export = export.await?.ok_or("another leader has moved the released users")?;
         let export = Arc::new(Mutex::new(export));
         let read = |bytes| self.read_part(view, Arc::clone(&export), bytes);
-        let outcome = pipeline::send(pace, read, |part| self.import(part)).await?;
+        let outcome = pipeline::send(pace, read, |part| self.ingest(part)).await?;
         let cost = export.lock().cost();
         Ok((advanced(outcome)?, cost))
     }
@@ -182,15 +182,15 @@ impl<'a> Mover<'a> {
         view: &View,
         export: Arc<Mutex<Export>>,
         bytes: usize,
-    ) -> Result<Import, BoxError> {
+    ) -> Result<Ingest, BoxError> {
         export.lock().part_bytes = bytes;
         let part = self.read(view, move |view| export.lock().next_part(&Records(view))).await?;
         Ok(part.ok_or("the export has ended early")?)
     }
 
-    async fn import(&self, part: Arc<Import>) -> Result<Outcome, BoxError> {
+    async fn ingest(&self, part: Arc<Ingest>) -> Result<Outcome, BoxError> {
         let target = self.target;
-        let command = &|| Command::Import(Box::new(Import::clone(&part)));
+        let command = &|| Command::Ingest(Box::new(Ingest::clone(&part)));
         let attempt = move |leader: NodeId, left: Duration| async move {
             loop {
                 let result = if leader == target.group.me {

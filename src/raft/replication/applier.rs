@@ -340,7 +340,7 @@ impl Applier {
         decided: Option<ClusterState>,
     ) -> Result<(), BoxError> {
         let changes_meta = |command: &Command| {
-            matches!(command, Command::Restore(_) | Command::Release(_) | Command::Import(_))
+            matches!(command, Command::Restore(_) | Command::Release(_) | Command::Ingest(_))
         };
         let changes_count = |command: &Command| {
             matches!(command, Command::Register(_) | Command::RemoveDevice(_) | Command::Erase(_))

@@ -155,7 +155,7 @@ impl<S: StateRead> Machine<'_, S> {
         Ok(())
     }
 
-    /// Adds a fetch to the open record. Only an import brings more fetches than fit in one.
+    /// Adds a fetch to the open record. Only an ingest brings more fetches than fit in one.
     fn remember(&mut self, tag: IdempotencyTag, taken: Taken) {
         self.idempotency_index.insert(tag, self.meta.idempotency_queue.tail);
         self.record.tags.push(tag);

@@ -49,7 +49,7 @@ impl<S: StateRead> Machine<'_, S> {
     pub(super) fn check_epoch(&self, command: &Command) -> Result<(), Refusal> {
         let origin = self.meta.origin;
         let goes_on =
-            matches!(command, Command::Restore(_) | Command::Release(_) | Command::Import(_));
+            matches!(command, Command::Restore(_) | Command::Release(_) | Command::Ingest(_));
         if origin.is_being_restored() && !goes_on {
             return Err(Refusal::BeingRestored);
         }

@@ -7,14 +7,14 @@ use oncekey_types::{HashRange, LogIndex, UserHash, UserId};
 use super::{CommandError, Machine};
 use crate::{
     ApplyFault,
-    command::{Import, Inherited, RawRecord, Release},
+    command::{Ingest, Inherited, RawRecord, Release},
     digest,
     outcome::{Malformed, Outcome, Refusal},
     ownership::Ownership,
     record::{
         Kind,
         account::AccountKey,
-        import::{ImportProgress, PendingImport, PendingImportKey},
+        ingest::{IngestProgress, PendingIngest, PendingIngestKey},
         missing,
         scan::hash_in,
     },
@@ -41,7 +41,7 @@ impl<S: StateRead> Machine<'_, S> {
         Ok(Outcome::SplitAdvanced(self.meta.ownership))
     }
 
-    pub(super) fn import(&mut self, command: &Import) -> Result<Outcome, CommandError> {
+    pub(super) fn ingest(&mut self, command: &Ingest) -> Result<Outcome, CommandError> {
         self.check_next_range(command.range)?;
         let arrived = self.progress_of(command.index)?;
         if command.adopt.is_none() && command.end_offset() <= arrived.offset {
@@ -56,7 +56,7 @@ impl<S: StateRead> Machine<'_, S> {
         }
 
         // From here on the command is accepted.
-        for part in arrived.parts..self.meta.import.map_or(0, |abandoned| abandoned.parts) {
+        for part in arrived.parts..self.meta.ingest.map_or(0, |abandoned| abandoned.parts) {
             for key in self.take_pending(part)?.chunks {
                 self.records.delete_raw(key.0);
             }
@@ -64,17 +64,17 @@ impl<S: StateRead> Machine<'_, S> {
         for RawRecord { key, value } in &command.records {
             self.records.write_raw(key, value);
         }
-        let Import { records, retries, queued_for_tlog, .. } = command;
+        let Ingest { records, retries, queued_for_tlog, .. } = command;
         let chunks =
             records.iter().filter(|record| Kind::of(&record.key) == Some(Kind::PreKeyChunk));
-        let pending = PendingImport {
+        let pending = PendingIngest {
             retries: retries.clone(),
             queued_for_tlog: queued_for_tlog.clone(),
             chunks: chunks.map(|chunk| chunk.key.clone().into()).collect(),
         };
-        self.records.write(&PendingImportKey(arrived.parts), &pending);
+        self.records.write(&PendingIngestKey(arrived.parts), &pending);
         let parts = arrived.parts + 1;
-        self.meta.import = Some(ImportProgress { parts, offset: command.end_offset(), ..arrived });
+        self.meta.ingest = Some(IngestProgress { parts, offset: command.end_offset(), ..arrived });
         if let Some(inherited) = command.adopt {
             self.adopt(command.range, parts, inherited)?;
         }
@@ -96,11 +96,11 @@ impl<S: StateRead> Machine<'_, S> {
 
     /// How much has arrived of the source's state at `index`. Parts of different states must not mix, because retries
     /// expire between them. So a newer state starts again, and an older one is refused.
-    fn progress_of(&self, index: LogIndex) -> Result<ImportProgress, Refusal> {
-        match self.meta.import {
+    fn progress_of(&self, index: LogIndex) -> Result<IngestProgress, Refusal> {
+        match self.meta.ingest {
             Some(running) if running.index > index => Err(Refusal::SplitMoved),
             Some(running) if running.index == index => Ok(running),
-            Some(_) | None => Ok(ImportProgress { index, parts: 0, offset: 0 }),
+            Some(_) | None => Ok(IngestProgress { index, parts: 0, offset: 0 }),
         }
     }
 
@@ -114,7 +114,7 @@ impl<S: StateRead> Machine<'_, S> {
         meta.ownership.owned.end = range.end;
         meta.version = meta.version.max(source.version);
         meta.to_adopt.start = range.end;
-        meta.import = None;
+        meta.ingest = None;
         meta.is_used |= source.is_used;
         meta.time = meta.time.max(source.time);
         self.record.expires = meta.time.plus(Duration::from_millis(self.policy.retry_window_ms));
@@ -132,16 +132,16 @@ impl<S: StateRead> Machine<'_, S> {
         Ok(())
     }
 
-    fn take_pending(&mut self, part: u64) -> Result<PendingImport, ApplyFault> {
-        let key = PendingImportKey(part);
-        let pending = self.records.read(&key)?.ok_or_else(|| missing(Kind::PendingImport))?;
+    fn take_pending(&mut self, part: u64) -> Result<PendingIngest, ApplyFault> {
+        let key = PendingIngestKey(part);
+        let pending = self.records.read(&key)?.ok_or_else(|| missing(Kind::PendingIngest))?;
         self.records.delete(&key);
         Ok(pending)
     }
 }
 
-/// Whether the records can be decoded, and everything belongs to users in the range of the import.
-fn is_well_formed(Import { range, records, retries, queued_for_tlog, .. }: &Import) -> bool {
+/// Whether the records can be decoded, and everything belongs to users in the range of the ingest.
+fn is_well_formed(Ingest { range, records, retries, queued_for_tlog, .. }: &Ingest) -> bool {
     let is_record = |RawRecord { key, value }: &RawRecord| {
         hash_in(key).is_some_and(|hash| range.contains(hash))
             && Kind::of(key).is_some_and(|kind| kind.check(key, value).is_ok())

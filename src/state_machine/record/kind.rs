@@ -24,8 +24,8 @@ pub enum Kind {
     TlogListed = 0x0d,
     /// Token buckets of a user's callers that do not fit in the account.
     CallerOverflow = 0x0e,
-    /// What a part of an import has brought besides records, until the last part adopts its users.
-    PendingImport = 0x0f,
+    /// What a part of an ingest has brought besides records, until the last part adopts its users.
+    PendingIngest = 0x0f,
     /// What is remembered of a user's registrations that have ended.
     FormerDevices = 0x10,
     /// The name of a user who is in the queue for the transparency log.
@@ -54,7 +54,7 @@ impl Kind {
         Self::TlogMap,
         Self::TlogListed,
         Self::CallerOverflow,
-        Self::PendingImport,
+        Self::PendingIngest,
         Self::FormerDevices,
         Self::QueuedName,
         Self::Erased,
@@ -82,7 +82,7 @@ impl Kind {
             | Self::TlogTree
             | Self::TlogMap
             | Self::TlogListed
-            | Self::PendingImport
+            | Self::PendingIngest
             | Self::NetCount
             | Self::TlogUnpublished => false,
         }
@@ -112,7 +112,7 @@ impl fmt::Display for Kind {
             Self::TlogMap => "tlog map",
             Self::TlogListed => "tlog listed",
             Self::CallerOverflow => "caller overflow",
-            Self::PendingImport => "pending import",
+            Self::PendingIngest => "pending ingest",
             Self::FormerDevices => "former devices",
             Self::QueuedName => "queued name",
             Self::Erased => "erased users",

@@ -4,7 +4,7 @@ use oncekey_types::{HashRange, TimestampMs};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    BincodeValue, Key, KeyWriter, Kind, idempotency::IdempotencyQueue, import::ImportProgress,
+    BincodeValue, Key, KeyWriter, Kind, idempotency::IdempotencyQueue, ingest::IngestProgress,
     tlog::TlogQueue,
 };
 use crate::{origin::ShardOrigin, ownership::Ownership, version::ClusterVersion};
@@ -23,7 +23,7 @@ pub(crate) struct Meta {
     pub(crate) ownership: Ownership,
     /// The users that this shard has yet to adopt in the split that has created it. It never adopts any others.
     pub(crate) to_adopt: HashRange,
-    pub(crate) import: Option<ImportProgress>,
+    pub(crate) ingest: Option<IngestProgress>,
     /// Whether this shard, or one that it was split from, has ever had a registration, an erasure or an entry for the
     /// transparency log. Then no restore can begin in it.
     pub(crate) is_used: bool,

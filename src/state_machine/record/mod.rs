@@ -21,7 +21,7 @@
 //! | 0x0c | tlog map | depth, prefix | a branch of the map |
 //! | 0x0d | tlog listed | label | what the map commits to, and after how many resets |
 //! | 0x0e | caller overflow | user | the callers' token buckets that do not fit in the account |
-//! | 0x0f | pending import | part | retries and queued users that wait for the last part of an import, and the keys of its chunks |
+//! | 0x0f | pending ingest | part | retries and queued users that wait for the last part of an ingest, and the keys of its chunks |
 //! | 0x10 | former devices | user | the last `seq`, the used prekey ids and the hashes of the identity keys of registrations that have ended |
 //! | 0x11 | queued name | hash, number | the name of the user with this number in the tlog queue |
 //! | 0x12 | erased users | hash | keyed hashes of their keys, and the numbers at which the next owner of a name begins |
@@ -37,7 +37,7 @@ mod encoding;
 pub(crate) mod erased;
 pub(crate) mod former;
 pub(crate) mod idempotency;
-pub(crate) mod import;
+pub(crate) mod ingest;
 mod kind;
 pub(crate) mod meta;
 pub(crate) mod pool;
@@ -77,8 +77,8 @@ impl Kind {
             Self::CallerOverflow => {
                 check::<callers::CallerOverflow>(key, value, |key| key.user().map(drop))
             }
-            Self::PendingImport => {
-                check::<import::PendingImport>(key, value, |key| key.number().map(drop))
+            Self::PendingIngest => {
+                check::<ingest::PendingIngest>(key, value, |key| key.number().map(drop))
             }
             Self::FormerDevices => {
                 check::<former::FormerDevices>(key, value, |key| key.user().map(drop))

@@ -9,7 +9,7 @@ use std::{collections::VecDeque, sync::Arc};
 use futures_util::{StreamExt as _, stream::FuturesOrdered};
 use oncekey_state_machine::{
     codec,
-    command::Import,
+    command::Ingest,
     outcome::{Outcome, Refusal},
 };
 use oncekey_storage::failpoint;
@@ -18,19 +18,19 @@ use tokio::time::{Instant, sleep};
 use super::pace::Pace;
 use crate::environment::fault::BoxError;
 
-/// Has the target `import` the parts that `read` makes in the size that it is given. Returns the outcome of the last
+/// Has the target `ingest` the parts that `read` makes in the size that it is given. Returns the outcome of the last
 /// part, or of the first one that the target refuses for good.
 pub(super) async fn send<Read, Reply>(
     pace: &mut Pace,
     mut read: impl FnMut(usize) -> Read,
-    mut import: impl FnMut(Arc<Import>) -> Reply,
+    mut ingest: impl FnMut(Arc<Ingest>) -> Reply,
 ) -> Result<Outcome, BoxError>
 where
-    Read: Future<Output = Result<Import, BoxError>>,
+    Read: Future<Output = Result<Ingest, BoxError>>,
     Reply: Future<Output = Result<Outcome, BoxError>>,
 {
     // These parts are read and not committed. The first of them are in flight, with one reply to come for each.
-    let mut parts = VecDeque::<Arc<Import>>::new();
+    let mut parts = VecDeque::<Arc<Ingest>>::new();
     let mut replies = FuturesOrdered::new();
     loop {
         let is_all_sent = parts.iter().take(replies.len()).any(|part| part.adopt.is_some());
@@ -55,7 +55,7 @@ where
                 }
                 let part = Arc::clone(&parts[replies.len()]);
                 pace.note_sent(codec::size(&*part), began);
-                replies.push_back(import(part));
+                replies.push_back(ingest(part));
             }
             Some(Outcome::Refused(Refusal::SplitMoved)) if pace.may_have_overtaken() => {
                 replies = FuturesOrdered::new();
@@ -63,7 +63,7 @@ where
             }
             Some(outcome @ Outcome::SplitAdvanced(_)) => {
                 pace.note_committed(Instant::now());
-                failpoint::AFTER_IMPORT.reach();
+                failpoint::AFTER_INGEST.reach();
                 if parts.pop_front().is_some_and(|part| part.adopt.is_some()) {
                     return Ok(outcome);
                 }
@@ -90,14 +90,14 @@ mod tests {
     const REFUSED: Outcome = Outcome::Refused(Refusal::SplitMoved);
 
     /// A part with one record.
-    fn part(offset: u64, bytes: usize) -> Import {
+    fn part(offset: u64, bytes: usize) -> Ingest {
         let inherited = Inherited {
             time: TimestampMs(0),
             version: ClusterVersion::SUPPORTED,
             origin: Default::default(),
             is_used: true,
         };
-        Import {
+        Ingest {
             range: HashRange::ALL,
             index: LogIndex(1),
             offset,
@@ -118,7 +118,7 @@ mod tests {
 
     impl Target {
         /// Holds up every seventh attempt, so that later ones overtake it. Refuses all parts from the offset `end` on.
-        async fn import(&self, part: Arc<Import>, end: u64) -> Result<Outcome, BoxError> {
+        async fn ingest(&self, part: Arc<Ingest>, end: u64) -> Result<Outcome, BoxError> {
             self.attempts.set(self.attempts.get() + 1);
             sleep(if self.attempts.get() % 7 == 6 { 3 * ONE_WAY } else { ONE_WAY }).await;
             let is_accepted = part.offset <= self.offset.get() && part.offset < end;
@@ -134,7 +134,7 @@ mod tests {
         async fn receive(&self, end: u64) -> Outcome {
             let mut offsets = 0..PARTS;
             let read = |bytes| ready(Ok(part(offsets.next().unwrap(), bytes)));
-            send(&mut Pace::default(), read, |part| self.import(part, end)).await.unwrap()
+            send(&mut Pace::default(), read, |part| self.ingest(part, end)).await.unwrap()
         }
     }
 

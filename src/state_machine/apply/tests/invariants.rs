@@ -18,7 +18,7 @@ use crate::{
         callers::CallerOverflowKey,
         device::DeviceKey,
         idempotency::{IdempotencyRecord, IdempotencyRecordKey},
-        import::PendingImportKey,
+        ingest::PendingIngestKey,
         meta::{Meta, MetaKey},
         pool::{PreKeyChunkKey, chunk_keys},
         scan::{self, user_in},
@@ -71,7 +71,7 @@ pub(super) fn check_records(state: &MemoryState, bounds: &Bounds) {
     entries_agree_with_their_devices_and_the_list(state);
     the_idempotency_records_form_a_queue(state, bounds);
     the_buckets_in_a_record_are_unique_and_bounded(state, bounds);
-    only_a_running_import_has_pending_parts(state);
+    only_a_running_ingest_has_pending_parts(state);
 }
 
 /// Every record is encoded in the one valid way, and its key has exactly its parts.
@@ -226,10 +226,10 @@ fn the_buckets_in_a_record_are_unique_and_bounded(state: &MemoryState, bounds: &
     }
 }
 
-fn only_a_running_import_has_pending_parts(state: &MemoryState) {
-    let parts = 0..meta(state).import.map_or(0, |import| import.parts);
-    let keys: Vec<_> = parts.map(|part| PendingImportKey(part).to_bytes()).collect();
-    assert_eq!(of_kind(state, Kind::PendingImport), keys);
+fn only_a_running_ingest_has_pending_parts(state: &MemoryState) {
+    let parts = 0..meta(state).ingest.map_or(0, |ingest| ingest.parts);
+    let keys: Vec<_> = parts.map(|part| PendingIngestKey(part).to_bytes()).collect();
+    assert_eq!(of_kind(state, Kind::PendingIngest), keys);
 }
 
 /// Oldest first.
@@ -249,10 +249,10 @@ fn accounts(state: &MemoryState) -> Vec<(UserId, Account)> {
     users.map(|user| (user.clone(), read(state, &AccountKey(&user)).unwrap())).collect()
 }
 
-/// The keys of one `kind`, without those of users whose import is still running.
+/// The keys of one `kind`, without those of users whose ingest is still running.
 fn of_kind(state: &MemoryState, kind: Kind) -> Vec<Vec<u8>> {
-    let Meta { import, ownership, .. } = meta(state);
-    let end = import.map_or(HashRange::ALL.end, |_| ownership.owned.end);
+    let Meta { ingest, ownership, .. } = meta(state);
+    let end = ingest.map_or(HashRange::ALL.end, |_| ownership.owned.end);
     let keys = scan::keys(kind, HashRange { start: 0, end });
     let records = state.range(&keys.start, &keys.end, usize::MAX).unwrap();
     records.into_iter().map(|(key, _)| key).collect()

@@ -223,7 +223,7 @@ impl Largest {
         let mut export = Export::of(source, LogIndex(1), PART_BYTES).unwrap().unwrap();
         while let Some(part) = export.next_part(source).unwrap() {
             let has_retries = !part.retries.is_empty();
-            target.apply_one(Command::Import(Box::new(part)));
+            target.apply_one(Command::Ingest(Box::new(part)));
             if has_retries || kinds.is_empty() {
                 kinds.extend(target.check_records());
             }

@@ -6,7 +6,7 @@ use super::invariants::{records_in, through_snapshot};
 use crate::{
     Applied, IdempotencyIndex, Ownership,
     apply::{Bounds, apply_within},
-    command::{Batch, Import},
+    command::{Batch, Ingest},
     query::{self, Query, QueryResult},
     snapshot::{Content, Writer, state_digest},
     split::{self, Export},
@@ -76,7 +76,7 @@ impl Replicas {
     }
 
     /// All parts of an export; none if nobody is released.
-    pub(super) fn export(&self, index: LogIndex, part_bytes: usize) -> Vec<Import> {
+    pub(super) fn export(&self, index: LogIndex, part_bytes: usize) -> Vec<Ingest> {
         self.read(|state| {
             let mut export = Export::of(state, index, part_bytes).unwrap();
             std::iter::from_fn(|| export.as_mut()?.next_part(state).unwrap()).collect()

@@ -224,7 +224,7 @@ fn a_split_goes_on_during_a_restore_and_moves_what_is_restored() {
         source.apply(Command::Release(Release { adopted, to }));
         let export = Export::of(&source.state, LogIndex(source.index), split::PART_BYTES);
         let part = export.unwrap().unwrap().next_part(&source.state).unwrap().unwrap();
-        target.apply(Command::Import(Box::new(part)));
+        target.apply(Command::Ingest(Box::new(part)));
     }
     let late = source.apply(step(RestoreStep::Put(backup(&old))));
     assert!(matches!(late, Outcome::Refused(Refusal::NotOwner { .. })), "{late:?}");

@@ -33,12 +33,12 @@ fn new_target() -> Shard {
 }
 
 /// Releases the hashes below `to`, and exports them.
-fn export(source: &mut Shard, to: u64) -> Vec<Import> {
+fn export(source: &mut Shard, to: u64) -> Vec<Ingest> {
     source.apply(Command::Release(Release { adopted: 0, to }));
     parts_of(source, PART_BYTES)
 }
 
-fn parts_of(source: &Shard, part_bytes: usize) -> Vec<Import> {
+fn parts_of(source: &Shard, part_bytes: usize) -> Vec<Ingest> {
     let mut export =
         Export::of(&source.state, LogIndex(source.index), part_bytes).unwrap().unwrap();
     std::iter::from_fn(|| export.next_part(&source.state).unwrap()).collect()
@@ -47,7 +47,7 @@ fn parts_of(source: &Shard, part_bytes: usize) -> Vec<Import> {
 fn moved(mut source: Shard, to: u64) -> Shard {
     let mut target = new_target();
     for part in export(&mut source, to) {
-        let outcome = target.apply(Command::Import(part.into()));
+        let outcome = target.apply(Command::Ingest(part.into()));
         assert!(matches!(outcome, Outcome::SplitAdvanced(_)), "{outcome:?}");
     }
     invariants::check_records(&target.state, &Bounds::STANDARD);
@@ -55,7 +55,7 @@ fn moved(mut source: Shard, to: u64) -> Shard {
 }
 
 /// The only part that moves bob, who has a retry and a device list.
-fn import_of_bob() -> Import {
+fn ingest_of_bob() -> Ingest {
     let mut source = Shard::new();
     source.register(1, 1, &[1, 2]);
     source.apply(put_list(1, &[1]));
@@ -97,12 +97,12 @@ fn a_target_refuses_the_users_of_another_split() {
     source.register(1, 1, &[1]);
     let own = export(&mut source, border).remove(0);
     source.apply(Command::Release(Release { adopted: border, to: border + 1 }));
-    let of_next_split = Command::Import(parts_of(&source, PART_BYTES).remove(0).into());
+    let of_next_split = Command::Ingest(parts_of(&source, PART_BYTES).remove(0).into());
 
     let mut target = Shard::new();
     target.state.commit(split::new_target(own.range));
     assert_eq!(target.apply(of_next_split.clone()), Outcome::Refused(Refusal::SplitMoved));
-    assert!(matches!(target.apply(Command::Import(own.into())), Outcome::SplitAdvanced(_)));
+    assert!(matches!(target.apply(Command::Ingest(own.into())), Outcome::SplitAdvanced(_)));
     assert_eq!(target.apply(of_next_split), Outcome::Refused(Refusal::SplitMoved));
 }
 
@@ -122,7 +122,7 @@ fn two_exports_of_one_state_lose_nothing_although_their_parts_differ_in_size() {
                 let parts =
                     [&first[..interrupted_at], unfinished, &first[interrupted_at..], second];
                 for part in parts.concat() {
-                    target.apply(Command::Import(part.into()));
+                    target.apply(Command::Ingest(part.into()));
                 }
                 invariants::check_records(&target.state, &Bounds::STANDARD);
                 assert_eq!(target.fetch("alice", "new"), [4]);
@@ -185,13 +185,13 @@ fn retries_stay_apart_if_one_idempotency_key_was_used_in_both_shards() {
     }
     let border = hash(&users[1]);
     let mut target = new_target();
-    let import = |target: &mut Shard, part: Import| target.apply(Command::Import(part.into()));
-    import(&mut target, export(&mut source, border).remove(0));
+    let ingest = |target: &mut Shard, part: Ingest| target.apply(Command::Ingest(part.into()));
+    ingest(&mut target, export(&mut source, border).remove(0));
     assert_eq!(issued(&target.apply(fetch_of(&users[0]))), [1]);
     assert_eq!(issued(&source.apply(fetch_of(&users[1]))), [11]);
 
     source.apply(Command::Release(Release { adopted: border, to: border + 1 }));
-    import(&mut target, export(&mut source, border + 1).remove(0));
+    ingest(&mut target, export(&mut source, border + 1).remove(0));
     let retried = users.iter().flat_map(|user| issued(&target.apply(fetch_of(user))));
     assert_eq!(Vec::from_iter(retried), [1, 11]);
 }
@@ -209,16 +209,16 @@ fn a_target_can_be_restored_only_if_its_source_could() {
 }
 
 #[test]
-fn an_import_with_anything_but_well_formed_records_of_its_own_users_is_refused() {
+fn an_ingest_with_anything_but_well_formed_records_of_its_own_users_is_refused() {
     fn stranger() -> UserId {
         users_by_hash(9).into_iter().find(|it| hash(it) > hash(&user())).unwrap()
     }
     fn account(key: Vec<u8>) -> RawRecord {
         RawRecord { key, value: to_bytes(&Account::default()) }
     }
-    let damages: [fn(&mut Import); 13] = [
+    let damages: [fn(&mut Ingest); 13] = [
         |it| it.range.end -= 1,
-        |it| *it = Import { range: HashRange::EMPTY, ..export(&mut Shard::new(), 1).remove(0) },
+        |it| *it = Ingest { range: HashRange::EMPTY, ..export(&mut Shard::new(), 1).remove(0) },
         |it| it.records.push(account(AccountKey(&stranger()).to_bytes())),
         |it| {
             let [own, other] = [user(), stranger()].map(|user| AccountKey(&user).to_bytes());
@@ -242,9 +242,9 @@ fn an_import_with_anything_but_well_formed_records_of_its_own_users_is_refused()
     ];
     let mut target = new_target();
     for (number, damage) in damages.iter().enumerate() {
-        let mut import = import_of_bob();
-        damage(&mut import);
-        let outcome = target.apply(Command::Import(import.into()));
+        let mut ingest = ingest_of_bob();
+        damage(&mut ingest);
+        let outcome = target.apply(Command::Ingest(ingest.into()));
         assert_eq!(
             outcome,
             Outcome::Refused(Refusal::Malformed { what: Malformed::Records }),
@@ -252,7 +252,7 @@ fn an_import_with_anything_but_well_formed_records_of_its_own_users_is_refused()
         );
     }
     assert_eq!(target.state.records().count(), 1, "it has only its meta record");
-    target.apply(Command::Import(import_of_bob().into()));
+    target.apply(Command::Ingest(ingest_of_bob().into()));
     assert_eq!(target.fetch("alice", "a"), [1]);
 }
 
@@ -260,23 +260,23 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
     #[test]
-    fn prop_no_imports_cause_a_fault_or_leave_a_record_that_cannot_be_decoded(
-        imports in prop::collection::vec(
+    fn prop_no_ingests_cause_a_fault_or_leave_a_record_that_cannot_be_decoded(
+        ingests in prop::collection::vec(
             (0..3u64, prop_oneof![4 => 0..3u64, 1 => Just(u64::MAX)], any::<(bool, Option<(Index, Index, u8)>)>()),
             1..8,
         ),
     ) {
         let mut target = new_target();
-        let sample = import_of_bob();
-        for (index, part, (is_last, damage)) in imports {
+        let sample = ingest_of_bob();
+        for (index, part, (is_last, damage)) in ingests {
             let adopt = sample.adopt.filter(|_| is_last);
             let offset = part.saturating_mul(sample.end_offset());
-            let mut import = Import { index: LogIndex(index), offset, adopt, ..sample.clone() };
+            let mut ingest = Ingest { index: LogIndex(index), offset, adopt, ..sample.clone() };
             if let Some((record, byte, bits)) = damage {
-                *byte.get_mut(&mut record.get_mut(&mut import.records).value) ^= bits;
+                *byte.get_mut(&mut record.get_mut(&mut ingest.records).value) ^= bits;
             }
             let owned = query::meta(&target.state).unwrap().ownership.owned;
-            let outcome = target.apply(Command::Import(import.into()));
+            let outcome = target.apply(Command::Ingest(ingest.into()));
             prop_assert!(owned.is_empty() || outcome == Outcome::Refused(Refusal::SplitMoved));
         }
         prop_assert!(invariants::through_snapshot(&target.state) == target.state);

@@ -10,7 +10,7 @@ use oncekey_types::{DeviceId, HashRange, PreKeyKind, UnixSeconds, UserHash, User
 use super::{super::shard::*, *};
 use crate::{
     Kind, Ownership,
-    command::{AddOneTimePreKeys, Fetch, Import, Register, Release},
+    command::{AddOneTimePreKeys, Fetch, Ingest, Register, Release},
     outcome::Refusal,
     query::{self, Query, QueryResult},
     record::scan::user_in,
@@ -48,7 +48,7 @@ enum Entry {
         adopted: u64,
         to: u64,
     },
-    Import {
+    Ingest {
         view: Id,
         index: usize,
         part: usize,
@@ -61,7 +61,7 @@ struct Facts {
     next_expiry: Option<TimestampMs>,
     /// The number of keys of each user; none if the shard refuses queries about the user.
     keys: Vec<Option<u32>>,
-    export: Vec<Import>,
+    export: Vec<Ingest>,
 }
 
 impl Setup {
@@ -151,10 +151,10 @@ impl Model<'_> {
             Entry::Release { adopted, to } => {
                 (NO_TIME, vec![Command::Release(Release { adopted, to })])
             }
-            Entry::Import { view, index, part } => {
+            Entry::Ingest { view, index, part } => {
                 let index = LogIndex(index as u64);
                 let part = states[view].export[part].clone();
-                (NO_TIME, vec![Command::Import(Import { index, ..part }.into())])
+                (NO_TIME, vec![Command::Ingest(Ingest { index, ..part }.into())])
             }
         });
         let mut world = world.clone();
@@ -177,7 +177,7 @@ impl Model<'_> {
         }
         for (index, &view) in world.views.iter().enumerate() {
             let parts = 0..self.states[view].export.len();
-            entries.extend(parts.map(|part| (TARGET, Entry::Import { view, index, part })));
+            entries.extend(parts.map(|part| (TARGET, Entry::Ingest { view, index, part })));
         }
         let mut steps = self.first_attempts(world);
         for (shard, entry) in entries {
@@ -256,7 +256,7 @@ impl Model<'_> {
         assert_eq!(self.states[view].ownership.kept_from, adopted);
         for part in 0..self.states[view].export.len() {
             let index = world.views.len() - 1;
-            (world, _) = self.apply(&world, TARGET, Entry::Import { view, index, part });
+            (world, _) = self.apply(&world, TARGET, Entry::Ingest { view, index, part });
         }
         assert!(self.states[world.shards[TARGET]].ownership.owned.end >= to, "the split is stuck");
     }

@@ -67,7 +67,7 @@ enum Step {
 enum ShardEntry {
     Change(usize),
     Release { adopted: u64 },
-    Import { view: Id },
+    Ingest { view: Id },
     Dequeue { end: u64 },
 }
 
@@ -151,9 +151,9 @@ impl Model<'_> {
                 ShardEntry::Release { adopted } => {
                     vec![Command::Release(Release { adopted, to: END })]
                 }
-                ShardEntry::Import { view } => {
+                ShardEntry::Ingest { view } => {
                     let parts = states.replicas(view).export(LogIndex(1), PART_BYTES);
-                    parts.into_iter().map(|part| Command::Import(part.into())).collect()
+                    parts.into_iter().map(|part| Command::Ingest(part.into())).collect()
                 }
                 ShardEntry::Dequeue { end } => vec![Command::Tlog(TlogStep::Dequeue { end })],
             };
@@ -205,7 +205,7 @@ impl Model<'_> {
         }
         let moved = match owner {
             Some(SOURCE) => self.apply(world, SOURCE, ShardEntry::Release { adopted: 0 }),
-            None => self.apply(world, TARGET, ShardEntry::Import { view: world.shards[SOURCE] }),
+            None => self.apply(world, TARGET, ShardEntry::Ingest { view: world.shards[SOURCE] }),
             Some(_) => self.apply(world, SOURCE, ShardEntry::Release { adopted: END }),
         };
         let mut steps = vec![(Step::Move, moved)];

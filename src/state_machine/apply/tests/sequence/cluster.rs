@@ -38,7 +38,7 @@ struct Split {
     source: usize,
     range: HashRange,
     /// The parts that the leader has yet to send, and the time of its view.
-    export: (VecDeque<Import>, u64),
+    export: (VecDeque<Ingest>, u64),
 }
 
 /// Users have changed their owner.
@@ -153,7 +153,7 @@ impl Cluster {
             let range = part.range;
             let exported = split.export.1;
             let is_last = part.adopt.is_some();
-            self.send(target, Command::Import(part.into()));
+            self.send(target, Command::Ingest(part.into()));
             self.split = Some(split);
             let target = &mut self.shards[target];
             target.time = target.time.max(if is_last { exported } else { 0 });
