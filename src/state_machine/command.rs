@@ -101,7 +101,7 @@ pub enum Command {
     /// Give up users in a split. Only the shard's leader proposes it.
     Release(Release),
     /// Take over users in a split. Only the leader of the source sends it.
-    Import(Box<Import>),
+    Ingest(Box<Ingest>),
     /// Delete all records of a user. Only operators may.
     Erase(Erase),
     /// Set or replace the access key of a user.
@@ -120,7 +120,7 @@ impl Command {
             Self::Fetch(command) => Some(&command.user),
             Self::Erase(command) => Some(&command.user),
             Self::PutAccessKey(command) => Some(&command.user),
-            Self::Restore(_) | Self::Tlog(_) | Self::Release(_) | Self::Import(_) => None,
+            Self::Restore(_) | Self::Tlog(_) | Self::Release(_) | Self::Ingest(_) => None,
         }
     }
 
@@ -128,7 +128,7 @@ impl Command {
     pub fn moving_users(&self) -> Option<HashRange> {
         match self {
             Self::Release(Release { adopted, to }) => Some(HashRange { start: *adopted, end: *to }),
-            Self::Import(import) => import.adopt.map(|_| import.range),
+            Self::Ingest(ingest) => ingest.adopt.map(|_| ingest.range),
             _ => None,
         }
     }
@@ -147,7 +147,7 @@ impl Command {
             | Self::Restore(_)
             | Self::Tlog(_)
             | Self::Release(_)
-            | Self::Import(_) => None,
+            | Self::Ingest(_) => None,
         }
     }
 }
@@ -449,7 +449,7 @@ pub struct Release {
 /// The target's step in a split: a part of what the source has of the users that it has released. An
 /// [`Export`](crate::split::Export) makes the parts.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Import {
+pub struct Ingest {
     /// The hashes of the users. The range must begin where that of the target ends.
     pub range: HashRange,
     /// The index of the source's state that all parts are from.
@@ -466,7 +466,7 @@ pub struct Import {
     pub adopt: Option<Inherited>,
 }
 
-impl Import {
+impl Ingest {
     /// The offset of the next part.
     pub(crate) fn end_offset(&self) -> u64 {
         self.offset.saturating_add((self.records.len() + self.retries.len()) as u64)

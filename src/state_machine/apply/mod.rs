@@ -286,7 +286,7 @@ impl<S: StateRead> Machine<'_, S> {
             Command::Restore(command) => self.restore(command),
             Command::Tlog(step) => self.advance_tlog(step),
             Command::Release(command) => self.release(*command),
-            Command::Import(command) => self.import(command),
+            Command::Ingest(command) => self.ingest(command),
             Command::Erase(command) => self.erase(command),
             Command::PutAccessKey(command) => self.put_access_key(command),
         }

@@ -79,7 +79,7 @@ async fn a_compromised_member_stops_nobody_and_writes_for_no_device() -> Result<
             for request in [
                 submit(Command::RemoveDevice { user: "bob", device: 1 }),
                 submit(Command::Release),
-                submit(Command::Import),
+                submit(Command::Ingest),
                 submit(Command::Dequeue),
                 Request::Write { shard, request: b"a request that bob did not sign" },
                 Request::Vote { shard, candidate: 1, term: 1000 },

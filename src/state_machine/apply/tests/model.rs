@@ -262,7 +262,7 @@ impl Model {
             return Outcome::Refused(Refusal::OtherEpoch { given, current: self.epoch });
         }
         let result = match command {
-            Command::Restore(_) | Command::Tlog(_) | Command::Release(_) | Command::Import(_) => {
+            Command::Restore(_) | Command::Tlog(_) | Command::Release(_) | Command::Ingest(_) => {
                 unreachable!("these are the tests' own")
             }
             Command::Register(command) => self.register(policy, command),
