@@ -19,7 +19,7 @@ pub enum EngineError {
          = \"{found}\", or wipe the data directory and let the node join again under a new node id",
         .dir.display()
     )]
-    OtherEngine { dir: PathBuf, found: &'static str, configured: EngineKind },
+    EngineMismatch { dir: PathBuf, found: &'static str, configured: EngineKind },
     /// The view is too old for an engine without snapshots. The caller can open a new one.
     #[error("the view of the state has expired: too much has changed since it was opened")]
     ViewExpired,

@@ -65,7 +65,7 @@ impl StateEngine {
         for found in ENGINE_DIRECTORIES.into_iter().filter(|name| *name != kind.name()) {
             if dir.join(found).exists() {
                 let dir = dir.to_owned();
-                return Err(EngineError::OtherEngine { dir, found, configured: kind });
+                return Err(EngineError::EngineMismatch { dir, found, configured: kind });
             }
         }
         let dir = dir.join(kind.name());

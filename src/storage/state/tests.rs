@@ -470,5 +470,5 @@ for_every_engine! {
 fn the_state_of_another_engine_is_refused() {
     let test = TestState::new(EngineKind::Fjall);
     let refused = open(test.dir.path(), EngineKind::Sled).err().unwrap();
-    assert!(matches!(refused, EngineError::OtherEngine { found: "fjall", .. }), "{refused}");
+    assert!(matches!(refused, EngineError::EngineMismatch { found: "fjall", .. }), "{refused}");
 }
