@@ -493,7 +493,9 @@ impl HttpTransport {
                 Verdict::Unknown => may_be_done = true,
                 Verdict::NotDone => {}
             }
-            refusals.others_respond |= matches!(failure, AttemptFailure::Problem(_));
+            if matches!(failure, AttemptFailure::Problem(_)) {
+                refusals.undecided.push(endpoint);
+            }
             let pause = self.config.backoff.jittered(attempts.retries());
             let is_enough = alone.is_some() || refusals.are_final();
             if is_enough && !has_others || !budget.plan_next(&attempts, endpoints, pause) {
@@ -537,13 +539,14 @@ struct Refusals<'a> {
     by: Vec<(&'a Endpoint, AttemptFailure)>,
     /// Whether two nodes refuse for the same reason.
     is_confirmed: bool,
-    /// Whether other nodes can be reached but cannot answer yet.
-    others_respond: bool,
+    /// The nodes that can be reached but cannot answer yet, for example because they have no quorum.
+    undecided: Vec<&'a Endpoint>,
 }
 
 impl<'a> Refusals<'a> {
     fn push(&mut self, endpoint: &'a Endpoint, failure: AttemptFailure) {
         self.is_confirmed |= self.by.iter().any(|(_, other)| other.agrees_with(&failure));
+        self.undecided.retain(|undecided| *undecided != endpoint);
         self.by.push((endpoint, failure));
     }
 
@@ -552,7 +555,7 @@ impl<'a> Refusals<'a> {
     }
 
     fn are_final(&self) -> bool {
-        !self.by.is_empty() && (self.is_confirmed || !self.others_respond)
+        !self.by.is_empty() && (self.is_confirmed || self.undecided.is_empty())
     }
 
     fn last(&self) -> Option<AttemptFailure> {

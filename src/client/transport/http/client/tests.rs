@@ -229,6 +229,15 @@ async fn a_refusal_is_final_when_a_second_node_agrees_or_none_can_be_asked() {
 }
 
 #[tokio::test]
+async fn a_refusal_is_final_although_the_same_node_had_no_quorum_before() {
+    let script = [Act::Problem(Code::NoQuorum), Act::Problem(Code::UnknownUser)];
+    let nodes = Nodes::start(&[&script]).await;
+    let error = call(&nodes.client()).await.unwrap_err();
+    assert!(matches!(error, CallError::Refused { .. }), "{error:?}");
+    assert_eq!(nodes.asked(), [0, 0]);
+}
+
+#[tokio::test]
 async fn an_answer_without_a_quorum_is_taken_when_nobody_has_a_better_one() {
     for (second, third, reply, asked) in [
         (Act::Answer, Act::Answer, 7, &[0, 1][..]),
