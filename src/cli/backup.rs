@@ -70,7 +70,7 @@ enum Command {
     ///
     /// It signs backups, and the epoch of a restored cluster. Use one key for all clusters that serve
     /// the same devices, and for no others. Give the public key to the devices (`oncekey device new
-    /// --operator-key`, or `Config::with_operator_key` of the client library).
+    /// --operator-key`, or `HttpConfig::with_operator_key` of the client library).
     Key {
         /// The private key file to create; it must not exist.
         #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use oncekey_client::{
     handshake::{Client, SqliteKeyStore},
-    http::{Config, HttpTransport},
+    http::{HttpConfig, HttpTransport},
 };
 use oncekey_local::Regions;
 use oncekey_types::NodeId;
@@ -19,7 +19,7 @@ async fn a_replica_that_lags_neither_refuses_a_new_device_nor_accepts_a_removed_
     let regions = Regions::new(&[("a", "b", near), ("b", "c", near), ("a", "c", near)])?;
     let cluster = small().shards(1).regions(regions).authenticated().start().await?;
     let through = |node: NodeId, user: &str, deadline_s| -> Result<_> {
-        let mut config = Config::new(vec![cluster.endpoint(node).parse()?], user.parse()?)?;
+        let mut config = HttpConfig::new(vec![cluster.endpoint(node).parse()?], user.parse()?)?;
         config.deadline = Duration::from_secs(deadline_s);
         Ok(HttpTransport::new(cluster.as_user(config, user)))
     };

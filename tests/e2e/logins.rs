@@ -7,7 +7,7 @@ use axum::{Router, response::Html};
 use hyper::{Method, StatusCode};
 use oncekey_admin::http::{Http, Reply};
 use oncekey_api::{header, path};
-use oncekey_client::http::{Config, HttpTransport, Token};
+use oncekey_client::http::{HttpConfig, HttpTransport, Token};
 use oncekey_harness::Cluster;
 use oncekey_local::wait::{self, Seen};
 use oncekey_types::NodeId;
@@ -26,7 +26,7 @@ const BOB: &str = "auth0|bob";
 async fn publish(cluster: &Cluster, provider: &mut Provider) -> Result<()> {
     let token: Token = provider.user_token(BOB).await?.parse()?;
     let endpoints = cluster.endpoints().iter().map(|it| it.parse()).collect::<Result<_, _>>()?;
-    let config = Config::new(endpoints, BOB.parse()?)?.with_tokens(Arc::new(token));
+    let config = HttpConfig::new(endpoints, BOB.parse()?)?.with_tokens(Arc::new(token));
     device(BOB, HttpTransport::new(config))?.publish(20).await?;
     Ok(())
 }

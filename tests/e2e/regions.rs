@@ -9,7 +9,7 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use oncekey_client::{
     handshake::{Client, NewDevice, SqliteKeyStore},
-    http::{Config, HttpTransport, Tls},
+    http::{HttpConfig, HttpTransport, Tls},
 };
 use oncekey_harness::{
     Cluster,
@@ -63,7 +63,7 @@ async fn a_distant_client_uses_tls_and_gets_proofs_of_the_transparency_log() -> 
     let cluster = builder.witnessed(None).set("tlog.publish_every_ms", 20).start().await?;
     let tls = Tls::from_pem(&fs::read(cluster.certs().context("no certificates")?.ca())?)?;
     let endpoint = cluster.endpoints_from("asia")?.remove(0).parse()?;
-    let nodes = HttpTransport::with_tls(Config::new(vec![endpoint], "bob".parse()?)?, tls);
+    let nodes = HttpTransport::with_tls(HttpConfig::new(vec![endpoint], "bob".parse()?)?, tls);
     let device = |name: &str| -> Result<_> {
         let new = NewDevice::new(name.parse()?, 1).with_new_account();
         let config =

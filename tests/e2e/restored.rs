@@ -20,7 +20,7 @@ use oncekey_api::{
 use oncekey_client::{
     config::PoolPlan,
     handshake::{Client, FetchOptions, NewDevice, Received, SqliteKeyStore, error::CallError},
-    http::{Config, HttpTransport},
+    http::{HttpConfig, HttpTransport},
     internal::{AttemptFailure, Attempts, Call, Method, Response, SignedEpoch, Transport},
 };
 use oncekey_harness::{Builder, Cluster, workload::fetch_call};
@@ -62,7 +62,7 @@ impl Wire {
     pub(crate) fn to(cluster: &Cluster, caller: &str) -> Result<Self> {
         let endpoints = cluster.endpoints();
         let endpoints = endpoints.iter().map(|url| url.parse()).collect::<Result<_, _>>()?;
-        let config = Config::new(endpoints, caller.parse::<CallerId>()?)?;
+        let config = HttpConfig::new(endpoints, caller.parse::<CallerId>()?)?;
         let nodes = HttpTransport::new(config.with_operator_key(*OPERATOR.1.public()));
         Ok(Self { nodes, sent: Arc::default(), loses_next: Arc::default() })
     }

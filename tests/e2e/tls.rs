@@ -3,7 +3,7 @@
 use std::{fs, path::Path};
 
 use anyhow::{Context, Result, ensure};
-use oncekey_client::http::{Config, HttpTransport, Tls};
+use oncekey_client::http::{HttpConfig, HttpTransport, Tls};
 use oncekey_harness::Cluster;
 use oncekey_local::{
     Certs,
@@ -21,7 +21,7 @@ const POLL_MS: i64 = 50;
 fn nodes(endpoints: &[String], ca: &Path) -> Result<HttpTransport> {
     let endpoints = endpoints.iter().map(|endpoint| endpoint.parse()).collect::<Result<_, _>>()?;
     let tls = Tls::from_pem(&fs::read(ca)?)?;
-    Ok(HttpTransport::with_tls(Config::new(endpoints, "tls".parse()?)?, tls))
+    Ok(HttpTransport::with_tls(HttpConfig::new(endpoints, "tls".parse()?)?, tls))
 }
 
 /// Whether somebody who trusts `ca` gets through to `node`.

@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result, ensure};
 use oncekey_admin::issuer::Claims;
 use oncekey_api::cluster::UserCount;
-use oncekey_client::http::{Config, HttpTransport};
+use oncekey_client::http::{HttpConfig, HttpTransport};
 use oncekey_harness::Cluster;
 use oncekey_local::wait::{self, Seen};
 use oncekey_types::NodeId;
@@ -23,7 +23,7 @@ fn user(cluster: &Cluster, scope: &str, command: &str) -> Result<Vec<String>> {
 }
 
 async fn register(cluster: &Cluster, name: &str) -> Result<()> {
-    let config = Config::new(vec![cluster.endpoint(ASKED).parse()?], name.parse()?)?;
+    let config = HttpConfig::new(vec![cluster.endpoint(ASKED).parse()?], name.parse()?)?;
     let config = cluster.as_user(config, name);
     device(name, HttpTransport::new(config))?.publish(40).await?;
     Ok(())

@@ -7,7 +7,7 @@ use futures_util::future::try_join_all;
 use oncekey_admin::issuer::Issuer;
 use oncekey_client::{
     handshake::{Client, NewDevice, SqliteKeyStore, error::WriteError},
-    http::{Config, HttpTransport},
+    http::{HttpConfig, HttpTransport},
 };
 use oncekey_types::UserId;
 
@@ -179,9 +179,9 @@ fn recorded(
     endpoints: &[String],
     caller: &str,
     recorder: &Recorder,
-    configure: impl FnOnce(Config) -> Config,
+    configure: impl FnOnce(HttpConfig) -> HttpConfig,
 ) -> Result<Nodes> {
     let endpoints = endpoints.iter().map(|endpoint| endpoint.parse()).collect::<Result<_, _>>()?;
-    let config = Config::new(endpoints, caller.parse()?)?;
+    let config = HttpConfig::new(endpoints, caller.parse()?)?;
     Ok(Recorded::new(HttpTransport::new(configure(config)), recorder.clone(), caller.parse()?))
 }

@@ -19,7 +19,7 @@ pub mod workload;
 use std::fs;
 
 use anyhow::Result;
-use oncekey_client::http::{Config, HttpTransport, Tls};
+use oncekey_client::http::{HttpConfig, HttpTransport, Tls};
 
 pub use recorded::Recorded;
 
@@ -40,7 +40,7 @@ pub fn builder() -> Builder {
 /// The nodes at `endpoints` for `user`, with the token and the authority that the cluster needs.
 pub fn nodes(cluster: &Cluster, endpoints: &[String], user: &str) -> Result<HttpTransport> {
     let endpoints = endpoints.iter().map(|endpoint| endpoint.parse()).collect::<Result<_, _>>()?;
-    let config = cluster.as_user(Config::new(endpoints, user.parse()?)?, user);
+    let config = cluster.as_user(HttpConfig::new(endpoints, user.parse()?)?, user);
     Ok(match cluster.certs() {
         Some(certs) => HttpTransport::with_tls(config, Tls::from_pem(&fs::read(certs.ca())?)?),
         None => HttpTransport::new(config),

@@ -19,7 +19,7 @@ use oncekey_api::{
     path,
 };
 use oncekey_client::{
-    http::{Config, HttpTransport},
+    http::{HttpConfig, HttpTransport},
     internal::{Call, Credentials, Method, Transport as _},
 };
 use oncekey_local::wait::{self, Seen};
@@ -134,9 +134,9 @@ pub fn fetch_call(user: &UserId, request: &IdempotencyKey, fetch: &Fetch) -> Res
     })
 }
 
-fn config(endpoints: &[String], caller: CallerId) -> Result<Config> {
+fn config(endpoints: &[String], caller: CallerId) -> Result<HttpConfig> {
     let endpoints = endpoints.iter().map(|endpoint| endpoint.parse()).collect::<Result<_, _>>()?;
-    let mut config = Config::new(endpoints, caller)?;
+    let mut config = HttpConfig::new(endpoints, caller)?;
     config.attempt_timeout = ATTEMPT_LIMIT;
     // To check the answers of every node, not those of the leader only.
     (config.nearest_first, config.ask_others) = (false, false);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use oncekey_client::http::Config;
+use oncekey_client::http::HttpConfig;
 use oncekey_local::{
     Cluster, Network, Regions,
     continents::{self, LEADING},
@@ -46,7 +46,7 @@ impl Servers {
     }
 
     /// How `caller` in `region` reaches all servers, the nearest first.
-    pub(super) fn config(&self, region: &str, caller: &str) -> Result<Config> {
+    pub(super) fn config(&self, region: &str, caller: &str) -> Result<HttpConfig> {
         let endpoints = match self {
             Self::Oncekey(cluster) => cluster.endpoints_from(region)?,
             Self::Eventual(network, replicas) => {
@@ -58,7 +58,7 @@ impl Servers {
             }
         };
         let endpoints = endpoints.iter().map(|endpoint| endpoint.parse());
-        let mut config = Config::new(endpoints.collect::<Result<_, _>>()?, caller.parse()?)?;
+        let mut config = HttpConfig::new(endpoints.collect::<Result<_, _>>()?, caller.parse()?)?;
         // Oncekey's clients keep the default, and ask a second node whether the first one lies. That would make the
         // eventual store wait for another continent, and so take away its advantage.
         if let Self::Eventual(..) = self {

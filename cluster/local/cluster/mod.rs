@@ -19,7 +19,7 @@ use anyhow::{Context, Result, ensure};
 use hyper::Method;
 use oncekey_admin::{http::Http, issuer::Issuer};
 use oncekey_api::{cluster as api, path};
-use oncekey_client::{config::TlogPolicy, http::Config};
+use oncekey_client::{config::TlogPolicy, http::HttpConfig};
 use oncekey_types::{NodeId, ShardId, ShardMap, UserId};
 
 use crate::{
@@ -73,7 +73,7 @@ impl<R: NodeRecorder> Cluster<R> {
     }
 
     /// Adds tokens of `user` to `config`, if the nodes require them.
-    pub fn as_user(&self, config: Config, user: &str) -> Config {
+    pub fn as_user(&self, config: HttpConfig, user: &str) -> HttpConfig {
         match &self.issuer {
             Some(issuer) => config.with_tokens(issuer.source(user)),
             None => config,

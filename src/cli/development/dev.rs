@@ -13,7 +13,7 @@ use oncekey_cli::{logging, output};
 use oncekey_client::{
     KeyStoreError, StoreKey,
     handshake::{Client, NewDevice, SqliteKeyStore},
-    http::{Config, HttpTransport},
+    http::{HttpConfig, HttpTransport},
 };
 use oncekey_local::{Cluster, Engine, Network, continents};
 use oncekey_server::config::LogFormat;
@@ -133,7 +133,7 @@ async fn publish(cluster: &Cluster) -> Result<UserId> {
     let user: UserId = SAMPLE_USER.parse()?;
     let endpoints =
         cluster.endpoints().iter().map(|endpoint| endpoint.parse()).collect::<Result<_, _>>()?;
-    let config = Config::new(endpoints, format!("{user}/1").parse()?)?;
+    let config = HttpConfig::new(endpoints, format!("{user}/1").parse()?)?;
     let nodes = HttpTransport::new(cluster.as_user(config, user.as_str()));
     let device = open_or_create(&cluster.dir().join(SAMPLE_USER), &nodes, &user)?;
     device.publish(POOL).await.context("the sample device cannot be published")?;

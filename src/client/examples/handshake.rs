@@ -11,7 +11,7 @@ use std::{env, error::Error, time::UNIX_EPOCH};
 
 use oncekey_client::{
     handshake::{Client, FetchOptions, NewDevice, Received, SqliteKeyStore},
-    http::{Config, HttpTransport},
+    http::{HttpConfig, HttpTransport},
 };
 use x25519_dalek::{PublicKey, StaticSecret};
 
@@ -45,7 +45,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
 async fn published(name: &str) -> Result<Client<HttpTransport>, Box<dyn Error>> {
     let user = format!("{name}-{}", UNIX_EPOCH.elapsed()?.as_millis());
     let endpoints = env::args().skip(1).map(|node| node.parse()).collect::<Result<_, _>>()?;
-    let nodes = HttpTransport::new(Config::new(endpoints, user.parse()?)?);
+    let nodes = HttpTransport::new(HttpConfig::new(endpoints, user.parse()?)?);
     let new = NewDevice::new(user.parse()?, 1).with_new_account();
     let client = Client::create(SqliteKeyStore::in_memory()?, nodes, new)?;
     client.publish(20).await?;

@@ -11,7 +11,7 @@ use tokio::{
 };
 
 use super::{FakeServer, serve_connection};
-use crate::transport::http::{Config, Dial, Dialing, HttpTransport, NodeConnection};
+use crate::transport::http::{Dial, Dialing, HttpConfig, HttpTransport, NodeConnection};
 
 const NODES: [&str; 3] = ["one:80", "two:80", "three:80"];
 const PACKET_BYTES: usize = 1400;
@@ -86,7 +86,7 @@ impl Link {
 
     pub(crate) fn transport(&self) -> HttpTransport {
         let endpoints = NODES.map(|node| node.parse().unwrap());
-        let config = Config::new(endpoints.into(), CallerId::new("anyone").unwrap()).unwrap();
+        let config = HttpConfig::new(endpoints.into(), CallerId::new("anyone").unwrap()).unwrap();
         HttpTransport::with_dial(config, Arc::new(self.clone()))
     }
 

@@ -17,7 +17,7 @@ use oncekey_types::{CallerId, TimestampMs};
 use tokio::{io::duplex, time::sleep};
 
 use super::{FakeServer, http::answer};
-use crate::transport::http::{Config, Dial, Dialing, HttpTransport, NodeConnection};
+use crate::transport::http::{Dial, Dialing, HttpConfig, HttpTransport, NodeConnection};
 
 /// The leader's round trip to a quorum.
 const QUORUM: Duration = Duration::from_millis(80);
@@ -81,7 +81,7 @@ impl Regions {
     /// A transport without connections, whose endpoints are in this `order`.
     pub(crate) fn transport(&self, order: [Region; 3]) -> HttpTransport {
         let endpoints = order.map(|region| region.address().parse().unwrap());
-        let config = Config::new(endpoints.into(), CallerId::new("anyone").unwrap()).unwrap();
+        let config = HttpConfig::new(endpoints.into(), CallerId::new("anyone").unwrap()).unwrap();
         HttpTransport::with_dial(config, Arc::new(self.clone()))
     }
 

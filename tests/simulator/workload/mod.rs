@@ -30,7 +30,7 @@ use oncekey_api::{
 use oncekey_client::{
     config::TlogPolicy,
     handshake::error::CallError,
-    http::{Config, HttpTransport},
+    http::{HttpConfig, HttpTransport},
     internal::{Call, Credentials, Method, Transport as _},
 };
 use oncekey_harness::{
@@ -168,7 +168,7 @@ pub(crate) async fn run(
     policy: TlogPolicy,
 ) -> Result<()> {
     let first = format!("{}:{ADMIN}", Host::Node(NodeId(1)));
-    let config = Config::new(vec![first.parse()?], CallerId::new("clients")?)?;
+    let config = HttpConfig::new(vec![first.parse()?], CallerId::new("clients")?)?;
     let transport = || HttpTransport::with_dial(config.clone(), Arc::new(sockets.clone()));
     let clients = Clients {
         plan,
@@ -237,9 +237,9 @@ impl Clients {
         self.shared.stage() != Stage::Faults
     }
 
-    fn config(&self, endpoints: &[String], caller: CallerId) -> Result<Config> {
+    fn config(&self, endpoints: &[String], caller: CallerId) -> Result<HttpConfig> {
         let endpoints = endpoints.iter().map(|it| it.parse()).collect::<Result<_, _>>()?;
-        let mut config = Config::new(endpoints, caller)?;
+        let mut config = HttpConfig::new(endpoints, caller)?;
         config.attempt_timeout = ATTEMPT_TIMEOUT + ATTEMPT_ROUND_TRIPS * self.plan.round_trip_max();
         if !self.shared.registered.load(Ordering::Relaxed) {
             config.attempt_timeout += UPLOAD_TIME;

@@ -16,7 +16,7 @@ use super::world::{World, copy_of, unlock};
 use crate::{
     Error, Messenger, NetworkError,
     fake_server::{Node, serve, serve_connection},
-    http::{Backoff, Config, HttpTransport, Tls},
+    http::{Backoff, HttpConfig, HttpTransport, Tls},
     transport::CallError,
 };
 
@@ -53,8 +53,8 @@ where
     address
 }
 
-fn config(endpoint: &str) -> Config {
-    Config::new(vec![endpoint.parse().unwrap()], "alice".parse().unwrap()).unwrap()
+fn config(endpoint: &str) -> HttpConfig {
+    HttpConfig::new(vec![endpoint.parse().unwrap()], "alice".parse().unwrap()).unwrap()
 }
 
 async fn first_sync(nodes: HttpTransport) -> Result<(), Error> {

@@ -59,7 +59,7 @@ mod tests {
         protocol::Method,
         transport::{
             Call, Credentials, Transport as _,
-            http::{Config, Dial, Dialing, HttpTransport, NodeConnection},
+            http::{Dial, Dialing, HttpConfig, HttpTransport, NodeConnection},
         },
     };
 
@@ -104,7 +104,8 @@ mod tests {
     }
 
     fn connect() -> (Arc<Node>, HttpTransport) {
-        let config = Config::new(vec!["node:80".parse().unwrap()], CallerId::new("alice").unwrap());
+        let config =
+            HttpConfig::new(vec!["node:80".parse().unwrap()], CallerId::new("alice").unwrap());
         let node = Arc::<Node>::default();
         (Arc::clone(&node), HttpTransport::with_dial(config.unwrap(), node))
     }

@@ -26,7 +26,7 @@ use super::Dial;
 #[cfg(feature = "tls")]
 use super::Tls;
 use super::{
-    Config, Connector, Endpoint, Measurements,
+    Connector, Endpoint, HttpConfig, Measurements,
     anonymous::AnonymousPools,
     budget::Budget,
     epochs::Epochs,
@@ -57,7 +57,7 @@ const BUSY_AFTER_CALLS: usize = 16;
 /// An HTTP client that can use every node of a cluster. Cheap to clone; clones share connections.
 #[derive(Clone, Debug)]
 pub struct HttpTransport {
-    pub(super) config: Arc<Config>,
+    pub(super) config: Arc<HttpConfig>,
     shared: Arc<Shared>,
 }
 
@@ -132,23 +132,23 @@ impl Shared {
 impl HttpTransport {
     /// A client with connections of its own. Over `https` it trusts the system's certificate store, or Mozilla's
     /// authorities where it cannot read one.
-    pub fn new(config: Config) -> Self {
+    pub fn new(config: HttpConfig) -> Self {
         Self::over(config, Connector::new())
     }
 
     /// A client with connections of its own that over `https` trusts what `tls` trusts.
     #[cfg(feature = "tls")]
-    pub fn with_tls(config: Config, tls: Tls) -> Self {
+    pub fn with_tls(config: HttpConfig, tls: Tls) -> Self {
         Self::over(config, Connector::with_tls(tls))
     }
 
     /// A client whose connections `dial` makes.
     #[cfg(not(target_family = "wasm"))]
-    pub fn with_dial(config: Config, dial: Arc<dyn Dial>) -> Self {
+    pub fn with_dial(config: HttpConfig, dial: Arc<dyn Dial>) -> Self {
         Self::over(config, Connector::with_dial(dial))
     }
 
-    fn over(config: Config, connector: Connector) -> Self {
+    fn over(config: HttpConfig, connector: Connector) -> Self {
         #[cfg(feature = "tls")]
         if config.endpoints.iter().any(Endpoint::is_https) {
             // No call may block its thread to read the system's store.
@@ -168,7 +168,7 @@ impl HttpTransport {
 
     /// A client with another configuration, such as another caller or order of endpoints, over
     /// the same connections.
-    pub fn with_config(&self, config: impl Into<Arc<Config>>) -> Self {
+    pub fn with_config(&self, config: impl Into<Arc<HttpConfig>>) -> Self {
         Self { config: config.into(), shared: Arc::clone(&self.shared) }
     }
 
@@ -220,7 +220,7 @@ impl HttpTransport {
     /// Probes the silent nodes in the background. A client that asks for second opinions or is busy measures distances,
     /// too. Probes use the connections of `call`, or an anonymous call would cause traffic on named ones at the same time.
     fn probe(&self, call: &Call, purpose: Purpose) {
-        let Config { endpoints, attempt_timeout, .. } = &*self.config;
+        let HttpConfig { endpoints, attempt_timeout, .. } = &*self.config;
         let shared = &self.shared;
         if self.config.ask_others && endpoints.len() > 1 {
             let is_busy = shared.calls.fetch_add(1, Ordering::Relaxed) >= BUSY_AFTER_CALLS;

@@ -10,7 +10,7 @@ use super::{Backoff, Endpoint, TokenSource};
 
 /// Endpoints, credentials and timeouts.
 #[derive(Clone, Debug)]
-pub struct Config {
+pub struct HttpConfig {
     pub(super) endpoints: Vec<Endpoint>,
     pub(super) caller: HeaderValue,
     pub(super) tokens: Option<Arc<dyn TokenSource>>,
@@ -34,10 +34,10 @@ pub struct Config {
     pub ask_others: bool,
 }
 
-/// Why [`Config::new`] refuses its arguments.
+/// Why [`HttpConfig::new`] refuses its arguments.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum ConfigError {
+pub enum HttpConfigError {
     /// There must be 1 to 64 endpoints.
     #[error("{endpoints} endpoints given, allowed are 1 to {limit}",
         limit = limits::ENDPOINTS_MAX)]
@@ -50,14 +50,14 @@ pub enum ConfigError {
     Caller,
 }
 
-impl Config {
+impl HttpConfig {
     /// Asks `endpoints` as `caller`, in this order until their distances are measured.
-    pub fn new(endpoints: Vec<Endpoint>, caller: CallerId) -> Result<Self, ConfigError> {
+    pub fn new(endpoints: Vec<Endpoint>, caller: CallerId) -> Result<Self, HttpConfigError> {
         if !(1..=limits::ENDPOINTS_MAX).contains(&endpoints.len()) {
-            return Err(ConfigError::Endpoints { endpoints: endpoints.len() });
+            return Err(HttpConfigError::Endpoints { endpoints: endpoints.len() });
         }
         let caller =
-            HeaderValue::try_from(String::from(caller)).map_err(|_| ConfigError::Caller)?;
+            HeaderValue::try_from(String::from(caller)).map_err(|_| HttpConfigError::Caller)?;
         Ok(Self {
             endpoints,
             caller,

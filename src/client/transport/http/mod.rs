@@ -42,7 +42,7 @@ mod tls;
 mod watchdog;
 
 pub use client::HttpTransport;
-pub use config::{Config, ConfigError};
+pub use config::{HttpConfig, HttpConfigError};
 #[cfg(not(target_family = "wasm"))]
 use connect::{Connections, Connector, ReplyBody};
 #[cfg(not(target_family = "wasm"))]

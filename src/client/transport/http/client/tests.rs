@@ -80,9 +80,10 @@ impl Nodes {
         started
     }
 
-    fn config(&self) -> Config {
+    fn config(&self) -> HttpConfig {
         let endpoints = self.nodes.iter().map(|node| node.endpoint.clone());
-        let mut config = Config::new(endpoints.collect(), CallerId::new("alice").unwrap()).unwrap();
+        let mut config =
+            HttpConfig::new(endpoints.collect(), CallerId::new("alice").unwrap()).unwrap();
         config.attempt_timeout = Duration::from_millis(200);
         config.backoff.first = Duration::from_millis(1);
         config.backoff.cap = Duration::from_millis(2);
@@ -295,7 +296,7 @@ async fn without_a_reachable_node_nothing_was_changed() {
     let closed = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = closed.local_addr().unwrap().to_string().parse().unwrap();
     drop(closed);
-    let mut config = Config::new(vec![endpoint], CallerId::new("alice").unwrap()).unwrap();
+    let mut config = HttpConfig::new(vec![endpoint], CallerId::new("alice").unwrap()).unwrap();
     // Runs out of attempts, not of time: the outcome of an attempt that times out is unknown.
     config.backoff = Backoff { first: Duration::from_millis(1), cap: Duration::from_millis(1) };
     let error = call(&HttpTransport::new(config)).await.unwrap_err();
@@ -364,7 +365,8 @@ async fn a_busy_client_measures_its_nodes() {
 /// A client with one connection, and the other end of it.
 fn pipe() -> (HttpTransport, DuplexStream) {
     let (connection, node) = duplex(1024);
-    let config = Config::new(vec!["node-1:80".parse().unwrap()], CallerId::new("alice").unwrap());
+    let config =
+        HttpConfig::new(vec!["node-1:80".parse().unwrap()], CallerId::new("alice").unwrap());
     let dial = Arc::new(Pipe(Mutex::new(Some(connection))));
     (HttpTransport::with_dial(config.unwrap(), dial), node)
 }
@@ -404,12 +406,12 @@ fn a_configuration_has_endpoints_and_a_caller_that_fits_a_header() {
     let endpoint: Endpoint = "127.0.0.1:1".parse().unwrap();
     let caller = |name: &str| CallerId::new(name).unwrap();
     let endpoints = |count| vec![endpoint.clone(); count];
-    assert!(Config::new(endpoints(1), caller("ålice")).is_ok());
-    assert_eq!(Config::new(endpoints(1), caller("a\nb")).unwrap_err(), ConfigError::Caller);
+    assert!(HttpConfig::new(endpoints(1), caller("ålice")).is_ok());
+    assert_eq!(HttpConfig::new(endpoints(1), caller("a\nb")).unwrap_err(), HttpConfigError::Caller);
     for count in [0, limits::ENDPOINTS_MAX + 1] {
         assert_eq!(
-            Config::new(endpoints(count), caller("alice")).unwrap_err(),
-            ConfigError::Endpoints { endpoints: count }
+            HttpConfig::new(endpoints(count), caller("alice")).unwrap_err(),
+            HttpConfigError::Endpoints { endpoints: count }
         );
     }
 }
@@ -457,10 +459,11 @@ impl Dial for Busy {
     }
 }
 
-fn without_pauses() -> Config {
-    let config = Config::new(vec!["node-1:80".parse().unwrap()], CallerId::new("alice").unwrap());
+fn without_pauses() -> HttpConfig {
+    let config =
+        HttpConfig::new(vec!["node-1:80".parse().unwrap()], CallerId::new("alice").unwrap());
     let backoff = Backoff { first: Duration::ZERO, cap: Duration::ZERO };
-    Config { backoff, ..config.unwrap() }
+    HttpConfig { backoff, ..config.unwrap() }
 }
 
 #[tokio::test(start_paused = true)]
