@@ -43,7 +43,7 @@ async fn strict_apps_follow_the_log_through_two_restores_and_never_go_back() -> 
     // Without the operator's signature, servers could name another log for each client.
     keyless.sync().await?;
     let refused = keyless.devices("ben").await.err().context("an unsigned epoch chose the log")?;
-    ensure!(matches!(refused, Error::Keys(Reason::Unconfirmed)), "{refused:?}");
+    ensure!(matches!(refused, Error::KeysUnavailable(Reason::Unconfirmed)), "{refused:?}");
 
     let second_disk = cluster.dir().join("second-disk");
     restore_in_place(&mut cluster, &place, &second_disk).await?;
@@ -59,7 +59,7 @@ async fn strict_apps_follow_the_log_through_two_restores_and_never_go_back() -> 
     cluster.restart(NODE).await?;
     let reader = open(&cluster, "reader").await?;
     let refused = reader.devices("ann").await.err().context("the device uses the first log")?;
-    ensure!(matches!(refused, Error::Keys(Reason::Unavailable)), "{refused:?}");
+    ensure!(matches!(refused, Error::KeysUnavailable(Reason::Unavailable)), "{refused:?}");
     cluster.finish().await
 }
 

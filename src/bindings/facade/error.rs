@@ -49,7 +49,7 @@ pub enum OncekeyError {
     /// The trust event was resolved already, or the keys have changed again.
     EventClosed { detail: String },
     /// The call needs a user's keys, and cannot have them for this `reason`.
-    Keys { detail: String, reason: Reason },
+    KeysUnavailable { detail: String, reason: Reason },
     /// This process was forked while a messenger was open, so it can use none. The parent is not affected.
     Forked { detail: String },
     /// The device has logged out. Empty its outbox and close it.
@@ -95,11 +95,11 @@ impl OncekeyError {
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Store { .. } | Self::Unavailable { .. } => true,
-            Self::Keys {
+            Self::KeysUnavailable {
                 reason: Reason::AccessKeyRefused | Reason::AccountRejected | Reason::Undecided,
                 ..
             } => false,
-            Self::Keys { reason, .. } => !reason.is_final(),
+            Self::KeysUnavailable { reason, .. } => !reason.is_final(),
             _ => false,
         }
     }
@@ -121,8 +121,8 @@ impl From<Error> for OncekeyError {
         let network_error = error.network_error().map(NetworkError::from);
         match error {
             Error::Store(error) => error.into(),
-            Error::Name(_)
-            | Error::Size { .. }
+            Error::InvalidUserId(_)
+            | Error::InvalidSize { .. }
             | Error::PairingCode(_)
             | Error::ContactCode(_)
             | Error::UserMismatch
@@ -144,7 +144,9 @@ impl From<Error> for OncekeyError {
             Error::UnknownMessage => Self::UnknownMessage { detail },
             Error::WrongDate => Self::WrongDate { detail },
             Error::Token(_) => Self::Token { detail },
-            Error::Keys(reason) => Self::Keys { detail, reason: reason.into() },
+            Error::KeysUnavailable(reason) => {
+                Self::KeysUnavailable { detail, reason: reason.into() }
+            }
             Error::Servers { is_retryable: true, .. } => {
                 Self::Unavailable { detail, network_error }
             }

@@ -243,7 +243,7 @@ impl Messenger {
     }
 
     /// The number that the own user and another compare in person. It covers all their devices, and changes only when
-    /// one of them resets the account key. It fails with `Keys` if the user's keys cannot be had, or if this device has
+    /// one of them resets the account key. It fails with `KeysUnavailable` if the user's keys cannot be had, or if this device has
     /// not yet received the proof of its pairing.
     pub async fn safety_number(&self, user: String) -> Result<SafetyNumbers, OncekeyError> {
         self.worker.run(async move |own| Ok(own.chat.safety_number(&user).await?.into())).await
@@ -348,7 +348,7 @@ impl Messenger {
         self.worker.run(async |own| Ok(own.chat.reset_account_key().await?.map(time))).await
     }
 
-    /// The devices of a user, as the servers show them now or else as they were last known. It fails with `Keys` if none
+    /// The devices of a user, as the servers show them now or else as they were last known. It fails with `KeysUnavailable` if none
     /// are known.
     pub async fn devices(&self, user: String) -> Result<Vec<DeviceInfo>, OncekeyError> {
         self.worker.run(async move |own| Ok(all(own.chat.devices(&user).await?))).await
@@ -360,7 +360,7 @@ impl Messenger {
     }
 
     /// Verifies the keys of the user who has made this contact code, and returns the user's name. From now on, no request
-    /// about that user has this device's name. It fails with `Keys` or `AccountMismatch` if the code is out of date;
+    /// about that user has this device's name. It fails with `KeysUnavailable` or `AccountMismatch` if the code is out of date;
     /// the code holds nevertheless, and messages wait for a new one.
     pub async fn add_contact(&self, code: String) -> Result<String, OncekeyError> {
         let code: client::ContactCode = parse("the code", &code)?;

@@ -37,7 +37,7 @@ export type ErrorType =
   /** The trust event was resolved already, or the keys have changed again. */
   | "EventClosed"
   /** The call needs a user's keys, and cannot have them for this `reason`. */
-  | "Keys"
+  | "KeysUnavailable"
   /** Only the libraries for other languages report this, after a `fork`. */
   | "Forked"
   /** The device has logged out. Empty its outbox and close it. */
@@ -92,7 +92,7 @@ export class OncekeyError extends Error {
   readonly type: ErrorType;
   /** Whether the same call may succeed later, without a change by the application or its user. */
   readonly isRetryable: boolean;
-  /** For the type `Keys`, why the user's keys cannot be had. */
+  /** For the type `KeysUnavailable`, why the user's keys cannot be had. */
   readonly reason?: Reason;
   /** For the type `Unavailable`, the cause, unless it is a timeout or a browser hides it. */
   readonly networkError?: NetworkError;

@@ -183,7 +183,7 @@ export class Messenger {
 
   /**
    * The number that the own user and another compare in person. It covers all their devices, and changes only when one of
-   * them resets the account key. It fails with `Keys` if the user's keys cannot be had, or if this device has not yet
+   * them resets the account key. It fails with `KeysUnavailable` if the user's keys cannot be had, or if this device has not yet
    * received the proof of its pairing.
    */
   safetyNumber(user: string): Promise<SafetyNumbers> {
@@ -295,7 +295,7 @@ export class Messenger {
   }
 
   /**
-   * The devices of a user, as the servers show them now or else as they were last known. It fails with `Keys` if none are
+   * The devices of a user, as the servers show them now or else as they were last known. It fails with `KeysUnavailable` if none are
    * known.
    */
   devices(user: string): Promise<DeviceInfo[]> {
@@ -310,7 +310,7 @@ export class Messenger {
   /**
    * Verifies the keys of the user who has made this contact code, and returns the user's name. From now on, no request about
    * that user has this device's name, but a browser sends it over a connection with requests that have.
-   * It fails with `Keys` or `AccountMismatch` if the code is out of date;
+   * It fails with `KeysUnavailable` or `AccountMismatch` if the code is out of date;
    * the code holds nevertheless, and messages wait for a new one.
    */
   addContact(code: string): Promise<string> {

@@ -37,10 +37,10 @@ pub enum Error {
     DeviceMismatch,
     /// A user's name has 1 to 255 bytes, and is neither `.` nor `..`.
     #[error("the name of a user is invalid: {0}")]
-    Name(#[from] TextError),
+    InvalidUserId(#[from] TextError),
     /// An argument is empty or over its limit. Nothing was stored.
     #[error("{what} must have {least} to {most} bytes, not {bytes}")]
-    Size {
+    InvalidSize {
         /// The argument, in words.
         what: &'static str,
         /// Its size.
@@ -115,7 +115,7 @@ pub enum Error {
     EventClosed,
     /// The call needs a user's keys, and cannot have them.
     #[error(transparent)]
-    Keys(Reason),
+    KeysUnavailable(Reason),
     /// The servers have not answered, have refused the request, or contradict each other. If they cannot be reached,
     /// [`network_error`](Self::network_error) says why.
     #[error("{error}")]
@@ -143,10 +143,10 @@ impl Error {
         match self {
             Self::Servers { is_retryable, .. } => *is_retryable,
             // A message can wait for the next access key, but an old contact code never works again.
-            Self::Keys(Reason::AccessKeyRefused | Reason::AccountRejected | Reason::Undecided) => {
-                false
-            }
-            Self::Keys(reason) => !reason.is_final(),
+            Self::KeysUnavailable(
+                Reason::AccessKeyRefused | Reason::AccountRejected | Reason::Undecided,
+            ) => false,
+            Self::KeysUnavailable(reason) => !reason.is_final(),
             Self::Store(error) => matches!(error, KeyStoreError::Stale | KeyStoreError::Backend(_)),
             _ => false,
         }
@@ -187,7 +187,7 @@ impl Error {
             ) => Self::Token(error.into()),
             None if error.lacks_token() => Self::Token(error.into()),
             Some(Code::SignatureExpired) => Self::WrongDate,
-            Some(Code::AccessKeyInvalid) => Self::Keys(Reason::AccessKeyRefused),
+            Some(Code::AccessKeyInvalid) => Self::KeysUnavailable(Reason::AccessKeyRefused),
             _ => Self::Servers { is_retryable: error.is_retryable(), error: error.into() },
         }
     }
@@ -195,7 +195,7 @@ impl Error {
     pub(super) fn of_safety_number(error: SafetyNumberError) -> Self {
         match error {
             SafetyNumberError::OwnAccount => Self::NotPaired,
-            SafetyNumberError::OtherAccount => Self::Keys(Reason::UnknownUser),
+            SafetyNumberError::OtherAccount => Self::KeysUnavailable(Reason::UnknownUser),
             SafetyNumberError::Store(error) => error.into(),
         }
     }

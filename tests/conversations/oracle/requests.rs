@@ -77,7 +77,7 @@ impl World {
             Error::WrongDate => install.has_wrong_clock(),
             Error::RestoredCopy => install.restores > 0,
             // The ending checks that these do not last.
-            Error::Keys(_) | Error::AccountMismatch => true,
+            Error::KeysUnavailable(_) | Error::AccountMismatch => true,
             Error::Servers { .. } if self.ledger.lost_resets.contains(install.user) => true,
             Error::Servers { is_retryable, .. } => {
                 is_failing || *is_retryable && self.log == Log::Witnessed

@@ -75,7 +75,7 @@ async function keepInSync() {
         showScreen("chat");
         await sleep(pause);
         // Waiting for the first device is no failure of the servers.
-        if (error.type !== "Keys") pause = Math.min(2 * pause, RETRY_MAX_MS);
+        if (error.type !== "KeysUnavailable") pause = Math.min(2 * pause, RETRY_MAX_MS);
       }
     }
   }

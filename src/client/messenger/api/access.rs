@@ -48,7 +48,7 @@ impl<T: Transport> Messenger<T> {
         self.ensure_paired().await?;
         if self.transaction(|step| step.awaits_contacts()).await? {
             // The new key would go only to the contacts that this device knows so far.
-            return Err(Error::Keys(Reason::AwaitingOwnDevice));
+            return Err(Error::KeysUnavailable(Reason::AwaitingOwnDevice));
         }
         self.transaction_for(&user, |step, user| {
             if !step.tx.trust(user)?.is_blocked() {

@@ -60,7 +60,7 @@ impl<T: Transport> Messenger<T> {
     /// Those of [`sync`](Self::sync) if there was none yet, and [`Reason::AwaitingOwnDevice`].
     pub async fn contact_code(&self) -> Result<ContactCode, Error> {
         self.ensure_published().await?;
-        let waiting = || Error::Keys(Reason::AwaitingOwnDevice);
+        let waiting = || Error::KeysUnavailable(Reason::AwaitingOwnDevice);
         let own = self.client.trust(self.me()).await?;
         Ok(ContactCode {
             user: self.me().clone(),
@@ -87,7 +87,7 @@ impl<T: Transport> Messenger<T> {
     pub async fn add_contact(&self, code: &ContactCode) -> Result<(), Error> {
         let user = self.other_user(code.user.as_str())?;
         if self.client.trust(&user).await?.is_blocked() {
-            return Err(Error::Keys(Reason::Blocked));
+            return Err(Error::KeysUnavailable(Reason::Blocked));
         }
         let code = code.clone();
         self.transaction_for(&user, move |step, user| step.decide(user, Decision::ScanCode(&code)))
@@ -97,7 +97,7 @@ impl<T: Transport> Messenger<T> {
             return Err(Error::AccountMismatch);
         }
         if gate.failure() == Some(Reason::AccessKeyRefused) {
-            return Err(Error::Keys(Reason::AccessKeyRefused));
+            return Err(Error::KeysUnavailable(Reason::AccessKeyRefused));
         }
         Ok(())
     }
@@ -115,7 +115,7 @@ impl<T: Transport> Messenger<T> {
     ///
     /// # Errors
     ///
-    /// [`Error::Keys`] or [`Error::Servers`] if none are known, and those of [`sync`](Self::sync) if there was none yet.
+    /// [`Error::KeysUnavailable`] or [`Error::Servers`] if none are known, and those of [`sync`](Self::sync) if there was none yet.
     pub async fn devices(&self, user: &str) -> Result<Vec<DeviceInfo>, Error> {
         let user = UserId::new(user)?;
         let gate = self.look_up_for_application(&user, Decision::LookUp).await?;
@@ -140,7 +140,7 @@ impl<T: Transport> Messenger<T> {
     ///
     /// # Errors
     ///
-    /// [`Error::Keys`] or [`Error::Servers`] if the user's keys are not known and cannot be read, and [`Reason::AwaitingOwnDevice`] until this
+    /// [`Error::KeysUnavailable`] or [`Error::Servers`] if the user's keys are not known and cannot be read, and [`Reason::AwaitingOwnDevice`] until this
     /// device has the proof of its pairing. Those of [`sync`](Self::sync) if there was none yet.
     pub async fn safety_number(&self, user: &str) -> Result<SafetyNumbers, Error> {
         let user = UserId::new(user)?;
@@ -228,7 +228,7 @@ impl<T: Transport> Messenger<T> {
     /// show one of their own to both sides.
     pub(super) async fn comparison(&self, user: &UserId) -> Result<Comparison, Error> {
         if !self.transaction(|step| step.is_paired()).await? {
-            return Err(Error::Keys(Reason::AwaitingOwnDevice));
+            return Err(Error::KeysUnavailable(Reason::AwaitingOwnDevice));
         }
         let user = user.clone();
         let comparison =
@@ -256,7 +256,7 @@ impl<T: Transport> Messenger<T> {
         let gate = self.refreshed(user).await?;
         if gate.account().is_none() {
             if self.transaction(|step| step.awaits_contacts()).await? {
-                return Err(Error::Keys(Reason::AwaitingOwnDevice));
+                return Err(Error::KeysUnavailable(Reason::AwaitingOwnDevice));
             }
             gate.check_user(Traffic::Payload).map_err(|reason| self.missing_keys(reason))?;
         }

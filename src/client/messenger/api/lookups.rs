@@ -74,7 +74,7 @@ impl<T: Transport> Messenger<T> {
     /// The error for a user whose keys are missing for this `reason`. It keeps the cause of an outage.
     pub(super) fn missing_keys(&self, reason: Reason) -> Error {
         let outage = self.client.transport.outage().filter(|_| reason == Reason::Unavailable);
-        outage.map_or(Error::Keys(reason), Error::of_call)
+        outage.map_or(Error::KeysUnavailable(reason), Error::of_call)
     }
 
     pub(super) async fn refresh_all(&self, users: &[UserId], wait: Wait) -> Result<(), Error> {

@@ -44,7 +44,7 @@ impl<T: Transport> Messenger<T> {
     ///
     /// # Errors
     ///
-    /// After [`Error::Size`], [`Error::Name`] and [`Error::IdUsed`], and after those of the first [`sync`](Self::sync) if
+    /// After [`Error::InvalidSize`], [`Error::InvalidUserId`] and [`Error::IdUsed`], and after those of the first [`sync`](Self::sync) if
     /// there was none yet, nothing is stored. After [`Error::Store`], repeat the call.
     pub async fn send(
         &self,
@@ -260,6 +260,8 @@ fn check_size(
 ) -> Result<(), Error> {
     match allowed.contains(&bytes) {
         true => Ok(()),
-        false => Err(Error::Size { what, bytes, least: *allowed.start(), most: *allowed.end() }),
+        false => {
+            Err(Error::InvalidSize { what, bytes, least: *allowed.start(), most: *allowed.end() })
+        }
     }
 }

@@ -116,7 +116,7 @@ impl<T: Transport> Messenger<T> {
     pub(super) async fn ensure_paired(&self) -> Result<(), Error> {
         self.ensure_published().await?;
         let is_paired = self.transaction(|step| step.is_paired()).await?;
-        if is_paired { Ok(()) } else { Err(Error::Keys(Reason::AwaitingOwnDevice)) }
+        if is_paired { Ok(()) } else { Err(Error::KeysUnavailable(Reason::AwaitingOwnDevice)) }
     }
 
     /// Registers or maintains the device, and returns the time until that is due again.

@@ -90,7 +90,10 @@ async fn a_new_key_goes_to_contacts_and_own_devices_but_not_to_who_is_shut_out()
     // Eve has sessions for ten more minutes, and the receipts must not give her the key.
     world.write(&eve, "bob", "hello").await;
     world.settle(&all).await;
-    assert!(matches!(eve.add_contact(&old).await, Err(Error::Keys(Reason::AccessKeyRefused))));
+    assert!(matches!(
+        eve.add_contact(&old).await,
+        Err(Error::KeysUnavailable(Reason::AccessKeyRefused))
+    ));
     world.pass(HOUR);
     let both = async {
         assert_eq!(world.write(&alice, "bob", "hello").await, []);
@@ -199,7 +202,7 @@ async fn a_new_device_asks_about_nobody_by_name_before_it_has_the_contacts() {
     bob.add_device(&laptop.pairing_code().await.unwrap()).await.unwrap();
     let early = async {
         let devices = laptop.devices("alice").await;
-        assert!(matches!(devices, Err(Error::Keys(Reason::AwaitingOwnDevice))));
+        assert!(matches!(devices, Err(Error::KeysUnavailable(Reason::AwaitingOwnDevice))));
         world.write(&laptop, "alice", "hello").await;
         world.pass(bob.sync().await.unwrap());
         world.settle(&[&bob, &laptop]).await;

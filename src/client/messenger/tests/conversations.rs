@@ -156,7 +156,7 @@ async fn the_largest_text_fits_and_short_ones_look_alike_whether_first_later_or_
     assert_eq!(world.collect(&laptop).await, [Received::Decrypted; 2]);
     assert!(matches!(
         alice.send("b", &["bob"], vec![0; 64 * 1024 + 1]).await,
-        Err(Error::Size { .. })
+        Err(Error::InvalidSize { .. })
     ));
 
     let carol = world.first("carol/1").await;

@@ -140,7 +140,7 @@ async def decisions_can_be_revised(ann: Messenger, ben: Messenger) -> None:
     assert await ben.contact("ann") == ContactInfo(user="ann", verification=Verification.VERIFIED, is_blocked=False)
     await fails(OncekeyError.InvalidArgument, ben.block("ben"))
     await ben.block("ann")
-    assert (await fails(OncekeyError.Keys, ben.add_contact(await ann.contact_code()))).reason == Reason.BLOCKED
+    assert (await fails(OncekeyError.KeysUnavailable, ben.add_contact(await ann.contact_code()))).reason == Reason.BLOCKED
     await ben.unblock("ann")
     assert not (await ben.contact("ann")).is_blocked
 
@@ -152,7 +152,7 @@ async def the_other_calls_arrive(ann: Messenger, ben: Messenger) -> None:
     assert [it.peer for it in await ben.sessions()] == ["ann/1"] and await ben.end_sessions("ann") == 1
     code = await ben.contact_code()
     await ben.rotate_access_key([])
-    assert (await fails(OncekeyError.Keys, ann.add_contact(code))).reason == Reason.ACCESS_KEY_REFUSED
+    assert (await fails(OncekeyError.KeysUnavailable, ann.add_contact(code))).reason == Reason.ACCESS_KEY_REFUSED
     await ann.allow_identified_lookup("ben")
     await ben.recover()
     await ben.wait_for_sync(timedelta(milliseconds=1))

@@ -50,7 +50,7 @@ export async function everyMethod(place) {
   same(await ben.contact(message.sender), { user: message.sender, verification: "Verified", isBlocked: false });
   await ben.waitForSync(100);
   await fails(ben.waitForSync(-1), "InvalidArgument");
-  same((await fails(ann.devices("nobody"), "Keys")).reason.type, "UnknownUser");
+  same((await fails(ann.devices("nobody"), "KeysUnavailable")).reason.type, "UnknownUser");
 
   const second = await open(place, "ben/2");
   await ben.addDevice(await second.pairingCode());
