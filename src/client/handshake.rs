@@ -115,8 +115,8 @@ pub mod error {
 /// The changes of keys that a [`Client`] asks its user about.
 pub mod trust {
     pub use crate::protocol::{
-        AccountChanged, AccountKeyReset, Change, Contradiction, DevicesChanged, IdentityChanged,
-        ListContradiction, LogContradiction, PendingChange, PinnedDeviceList, UnconfirmedList,
-        UnlistedDevices,
+        AccountChanged, AccountKeyReset, Contradiction, DevicesChanged, IdentityChanged,
+        ListContradiction, LogContradiction, PendingTrustChange, PinnedDeviceList, TrustChange,
+        UnconfirmedList, UnlistedDevices,
     };
 }

@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use hyper::{Method, StatusCode};
 use oncekey_admin::http::Http;
 use oncekey_api::path;
-use oncekey_client::{Config, TrustDecision, handshake::trust::Change};
+use oncekey_client::{Config, TrustDecision, handshake::trust::TrustChange};
 use oncekey_harness::Cluster;
 use oncekey_local::wait::{self, Seen};
 use oncekey_types::{ShardId, ShardMap, UserId};
@@ -54,7 +54,7 @@ async fn an_erased_name_is_in_no_byte_of_a_new_backup_and_works_for_its_next_own
     ensure!(contact.fetch(&name, &Default::default()).await.is_err());
     let events = contact.pending_trust_changes()?;
     let [event] = &events[..] else { bail!("{events:?}") };
-    ensure!(matches!(event.change, Change::Account(_)), "{event:?}");
+    ensure!(matches!(event.change, TrustChange::Account(_)), "{event:?}");
     contact.resolve(event, TrustDecision::Accept)?;
     expect_confirmed(&contact, &name).await?;
     next.maintain().await?;

@@ -12,7 +12,7 @@ use super::{
     tombstone,
 };
 use crate::{
-    protocol::{Device, PendingChange, PinnedDeviceList},
+    protocol::{Device, PendingTrustChange, PinnedDeviceList},
     trust::{
         self, BackgroundCheck, Context, DeviceKey, EventFilter, Evidence, Outcome, TrustRecord,
         Vouched,
@@ -80,7 +80,7 @@ impl SqliteKeyStore {
     }
 
     /// The events of all users, in the order in which they were noticed.
-    pub(crate) fn trust_events(&self, filter: EventFilter) -> Result<Vec<PendingChange>> {
+    pub(crate) fn trust_events(&self, filter: EventFilter) -> Result<Vec<PendingTrustChange>> {
         let condition = match filter {
             EventFilter::New => "has_new_events",
             EventFilter::Open => "has_open_events",

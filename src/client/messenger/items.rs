@@ -7,7 +7,7 @@ use oncekey_x3dh::{Address, SafetyNumber};
 
 use crate::{
     keystore::queues::{InboxId, OutboxId},
-    protocol::{Change, Reason},
+    protocol::{Reason, TrustChange},
     trust::{TrustRecord, Verification},
 };
 
@@ -186,7 +186,7 @@ pub struct TrustEvent {
     pub user: UserId,
     /// What has changed.
     pub kind: TrustEventKind,
-    pub(super) change: Box<Change>,
+    pub(super) change: Box<TrustChange>,
     pub(super) is_own: bool,
 }
 

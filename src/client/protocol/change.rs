@@ -15,22 +15,22 @@ use super::{PinnedDeviceList, SessionId, encoding};
 ///
 /// A change is stored when it is noticed, and stays [pending](crate::handshake::Client::pending_trust_changes) until it
 /// is [resolved](crate::handshake::Client::resolve). What contradicts a pin takes no effect before the decision; see
-/// [`Change`]. The same change is one event, however often it is noticed, and a rejected one is not asked
+/// [`TrustChange`]. The same change is one event, however often it is noticed, and a rejected one is not asked
 /// about again.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[must_use = "a change of trust waits for a decision"]
-pub struct PendingChange {
+pub struct PendingTrustChange {
     /// When it was noticed, or noticed last with other keys.
     pub noticed: TimestampMs,
     /// The change that the application should show to its user.
-    pub change: Change,
+    pub change: TrustChange,
 }
 
 /// Something about a user's keys that differs from what this device has trusted. `docs/client-guide.md` says what to
 /// tell the user about each.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
-pub enum Change {
+pub enum TrustChange {
     /// A device shows another identity key than the pinned one, and no signed list names
     /// it. Until it is accepted, nothing is sent to the device or taken from it.
     Identity(IdentityChanged),
@@ -244,7 +244,7 @@ pub enum Contradiction {
     Replaced,
 }
 
-/// The user's decision about a [`PendingChange`].
+/// The user's decision about a [`PendingTrustChange`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TrustDecision {
     /// The change is right: what is offered takes the place of what was pinned.
@@ -264,7 +264,7 @@ pub enum NewDevices {
     AskUser,
 }
 
-impl Change {
+impl TrustChange {
     /// The name of the user whose keys or devices have changed, in UTF-8.
     pub fn user(&self) -> &[u8] {
         match self {

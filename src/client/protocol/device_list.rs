@@ -35,7 +35,7 @@ pub enum DeviceListRefused {
     /// The signed bytes name another user than the one that was asked about.
     #[error("the device list is of another user")]
     OtherUser,
-    /// Another account key has signed the list. The user decides; see [`Change::Account`](crate::handshake::trust::Change::Account).
+    /// Another account key has signed the list. The user decides; see [`TrustChange::Account`](crate::handshake::trust::TrustChange::Account).
     #[error("the account key is not the pinned one")]
     AccountChanged,
     /// The list is older than the pinned one, or does not continue it.
@@ -53,7 +53,7 @@ pub enum DeviceListRefused {
         bundles: Seq,
     },
     /// The proof that came with the list is about another list; see
-    /// [`Change::LogContradiction`](crate::handshake::trust::Change::LogContradiction).
+    /// [`TrustChange::LogContradiction`](crate::handshake::trust::TrustChange::LogContradiction).
     #[error("the transparency log has another device list of the user than the servers show")]
     ContradictsLog,
     /// The proof is wrong in a way that no outage explains.

@@ -33,9 +33,9 @@ mod write;
 
 pub(crate) use backoff::retry_at;
 pub use change::{
-    AccountChanged, AccountKeyReset, Change, Contradiction, DevicesChanged, IdentityChanged,
-    ListContradiction, LogContradiction, NewDevices, PendingChange, TrustDecision, UnconfirmedList,
-    UnlistedDevices,
+    AccountChanged, AccountKeyReset, Contradiction, DevicesChanged, IdentityChanged,
+    ListContradiction, LogContradiction, NewDevices, PendingTrustChange, TrustChange,
+    TrustDecision, UnconfirmedList, UnlistedDevices,
 };
 pub(crate) use change::{DecisionsRevoked, SessionReplaced};
 pub(crate) use clock::{CLOCK_TOLERANCE, Clock, ConfirmedTime, Correction, Expiry, Reading, Time};

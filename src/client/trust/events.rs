@@ -6,14 +6,14 @@ use std::mem::discriminant;
 use oncekey_types::TimestampMs;
 use serde::{Deserialize, Serialize};
 
-use crate::protocol::{Change, PendingChange};
+use crate::protocol::{PendingTrustChange, TrustChange};
 
 #[derive(Clone, PartialEq, Default, Serialize, Deserialize)]
 pub(super) struct Events(Vec<Event>);
 
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 struct Event {
-    change: Change,
+    change: TrustChange,
     noticed: TimestampMs,
     state: EventState,
 }
@@ -39,7 +39,7 @@ pub(crate) enum EventFilter {
 impl Events {
     /// Reports `change` in place of an earlier one with the same subject, unless it was reported already. A later list
     /// of an account key that awaits a decision is no news, so it only updates that event.
-    pub(super) fn raise(&mut self, change: Change, now: TimestampMs) {
+    pub(super) fn raise(&mut self, change: TrustChange, now: TimestampMs) {
         let mut open = self.0.iter_mut().filter(|event| event.state != EventState::Closed);
         if let Some(offer) = open.find(|event| change.continues_offer(&event.change)) {
             offer.change = change;
@@ -49,33 +49,35 @@ impl Events {
     }
 
     /// Reports `change` even if the application has seen the same before.
-    pub(super) fn raise_again(&mut self, change: Change, now: TimestampMs) {
+    pub(super) fn raise_again(&mut self, change: TrustChange, now: TimestampMs) {
         self.delete(|earlier| has_same_subject(earlier, &change));
         self.0.push(Event { change, noticed: now, state: EventState::New });
     }
 
-    pub(super) fn set_state(&mut self, change: &Change, state: EventState) {
+    pub(super) fn set_state(&mut self, change: &TrustChange, state: EventState) {
         if let Some(event) = self.0.iter_mut().find(|event| event.change == *change) {
             event.state = state;
         }
     }
 
-    pub(super) fn delete(&mut self, is_obsolete: impl Fn(&Change) -> bool) {
+    pub(super) fn delete(&mut self, is_obsolete: impl Fn(&TrustChange) -> bool) {
         self.0.retain(|event| !is_obsolete(&event.change));
     }
 
     /// All changes that were reported, also the closed ones.
-    pub(super) fn history(&self) -> impl Iterator<Item = &Change> {
+    pub(super) fn history(&self) -> impl Iterator<Item = &TrustChange> {
         self.0.iter().map(|event| &event.change)
     }
 
-    pub(super) fn changes(&self, filter: EventFilter) -> impl Iterator<Item = &Change> {
+    pub(super) fn changes(&self, filter: EventFilter) -> impl Iterator<Item = &TrustChange> {
         self.matching(filter).map(|event| &event.change)
     }
 
-    pub(super) fn pending(&self, filter: EventFilter) -> Vec<PendingChange> {
-        let pending =
-            |event: &Event| PendingChange { noticed: event.noticed, change: event.change.clone() };
+    pub(super) fn pending(&self, filter: EventFilter) -> Vec<PendingTrustChange> {
+        let pending = |event: &Event| PendingTrustChange {
+            noticed: event.noticed,
+            change: event.change.clone(),
+        };
         self.matching(filter).map(pending).collect()
     }
 
@@ -87,11 +89,11 @@ impl Events {
     }
 }
 
-fn has_same_subject(one: &Change, two: &Change) -> bool {
+fn has_same_subject(one: &TrustChange, two: &TrustChange) -> bool {
     match (one, two) {
-        (Change::Identity(one), Change::Identity(two)) => one.peer == two.peer,
-        (Change::Session(one), Change::Session(two)) => one.device == two.device,
-        (Change::Contradiction(one), Change::Contradiction(two)) => {
+        (TrustChange::Identity(one), TrustChange::Identity(two)) => one.peer == two.peer,
+        (TrustChange::Session(one), TrustChange::Session(two)) => one.device == two.device,
+        (TrustChange::Contradiction(one), TrustChange::Contradiction(two)) => {
             discriminant(&one.kind) == discriminant(&two.kind)
         }
         _ => discriminant(one) == discriminant(two),

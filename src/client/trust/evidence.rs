@@ -10,8 +10,8 @@ use super::{
     user::CheckedUser,
 };
 use crate::protocol::{
-    AccountKeyReset, Change, ContactCode, Device, DeviceListRefused, Fingerprint, NewDevices,
-    PairingProof, PairingSecret, PeerDevice, PinnedDeviceList, SessionId, Statement, TrustDecision,
+    AccountKeyReset, ContactCode, Device, DeviceListRefused, Fingerprint, NewDevices, PairingProof,
+    PairingSecret, PeerDevice, PinnedDeviceList, SessionId, Statement, TrustChange, TrustDecision,
 };
 
 /// Everything that can change what is trusted about a user.
@@ -75,8 +75,8 @@ pub(crate) enum Decision<'a> {
     Verify(&'a AccountPublic),
     Account(&'a AccountPublic, TrustDecision),
     Device(Fingerprint, TrustDecision),
-    Resolve(&'a Change, TrustDecision),
-    Acknowledge(&'a Change),
+    Resolve(&'a TrustChange, TrustDecision),
+    Acknowledge(&'a TrustChange),
 }
 
 /// What every envelope says about its sender's user.

@@ -8,7 +8,7 @@ use std::{ops::Deref, time::Duration};
 use oncekey_types::{Seq, TimestampMs, UserId};
 
 use super::record::{ListPosition, RETRY_MAX, TrustRecord};
-use crate::protocol::{Approval, Change, PeerDevice, Reason};
+use crate::protocol::{Approval, PeerDevice, Reason, TrustChange};
 
 /// A user is looked up again before a message if the last lookup is this old.
 const REFRESH_AFTER: Duration = Duration::from_secs(10 * 60);
@@ -137,7 +137,7 @@ impl Gate {
         if self.is_blocked() {
             return Err(Reason::Blocked);
         }
-        if self.has_open(|change| matches!(change, Change::Account(_))) {
+        if self.has_open(|change| matches!(change, TrustChange::Account(_))) {
             return Err(Reason::Undecided);
         }
         // The user may have reset the key because it was stolen, so a rejection of the new one does not revive it.
@@ -199,7 +199,7 @@ impl Gate {
 
     fn awaits_session_decision(&self, peer: &PeerDevice) -> bool {
         self.has_open(|change| {
-            matches!(change, Change::Session(replaced) if replaced.is_waiting && replaced.device == peer.device)
+            matches!(change, TrustChange::Session(replaced) if replaced.is_waiting && replaced.device == peer.device)
         })
     }
 

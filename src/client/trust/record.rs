@@ -15,8 +15,8 @@ use super::{
     statements::{Statements, Topic},
 };
 use crate::protocol::{
-    Approval, Basis, Change, Fact, Fingerprint, PairingSecret, PeerDevice, PendingChange,
-    PinnedDeviceList, Reason, SessionId, Statement, encoding,
+    Approval, Basis, Fact, Fingerprint, PairingSecret, PeerDevice, PendingTrustChange,
+    PinnedDeviceList, Reason, SessionId, Statement, TrustChange, encoding,
 };
 
 /// The longest pause after a lookup that has failed.
@@ -328,11 +328,11 @@ impl TrustRecord {
     }
 
     /// The events for the application. Those of a blocked user wait until the block ends.
-    pub(crate) fn events(&self, filter: EventFilter) -> Vec<PendingChange> {
+    pub(crate) fn events(&self, filter: EventFilter) -> Vec<PendingTrustChange> {
         if self.is_blocked() { Vec::new() } else { self.events.pending(filter) }
     }
 
-    pub(super) fn has_open(&self, is_wanted: impl FnMut(&Change) -> bool) -> bool {
+    pub(super) fn has_open(&self, is_wanted: impl FnMut(&TrustChange) -> bool) -> bool {
         self.events.changes(EventFilter::Open).any(is_wanted)
     }
 

@@ -7,7 +7,7 @@ use super::safety_number::{Comparison, SafetyNumberError, SafetyNumbers};
 use crate::{
     flows::Client,
     keystore::KeyStoreError,
-    protocol::{AccountKeyReset, PendingChange, TrustDecision},
+    protocol::{AccountKeyReset, PendingTrustChange, TrustDecision},
     transport::Transport,
     trust::{Decision, EventFilter, Evidence, Verification},
 };
@@ -16,7 +16,7 @@ impl<T: Transport> Client<T> {
     /// The changes of trust that wait for a decision, in the order in which they were noticed. Ask
     /// for them after each [`fetch`](Self::fetch), [`receive`](Self::receive) and
     /// [`refresh_device_list`](Self::refresh_device_list).
-    pub fn pending_trust_changes(&self) -> Result<Vec<PendingChange>, KeyStoreError> {
+    pub fn pending_trust_changes(&self) -> Result<Vec<PendingTrustChange>, KeyStoreError> {
         self.store.trust_events(EventFilter::Open)
     }
 
@@ -24,7 +24,7 @@ impl<T: Transport> Client<T> {
     /// is another one by now: read the [pending changes](Self::pending_trust_changes) again.
     pub fn resolve(
         &self,
-        pending: &PendingChange,
+        pending: &PendingTrustChange,
         decision: TrustDecision,
     ) -> Result<(), KeyStoreError> {
         let user = pending.change.user_id().ok_or(KeyStoreError::Stale)?;
@@ -39,7 +39,7 @@ impl<T: Transport> Client<T> {
     /// The numbers that the users of this device and of another compare. Takes a few milliseconds.
     ///
     /// A number covers the devices on the two users' lists. While this device has a session with any other device under
-    /// either name, it matches nobody's, and a [`Change::Unlisted`](crate::handshake::trust::Change::Unlisted) is pending.
+    /// either name, it matches nobody's, and a [`TrustChange::Unlisted`](crate::handshake::trust::TrustChange::Unlisted) is pending.
     ///
     /// The bare handshake has no proof of a pairing, so a device without the account key knows its own user's key only from
     /// the servers. Compare numbers on the device that has the key.

@@ -83,7 +83,7 @@ pub enum BundleRefused {
     #[error(transparent)]
     Malformed(#[from] BundleMalformed),
     /// The bundle has another identity key than the pinned one. [Resolve](crate::handshake::Client::resolve) the pending
-    /// [`Change::Identity`](crate::handshake::trust::Change::Identity) and fetch again.
+    /// [`TrustChange::Identity`](crate::handshake::trust::TrustChange::Identity) and fetch again.
     #[error(transparent)]
     IdentityChanged(Box<IdentityChanged>),
     /// The user of this device has rejected the other one, or has yet to [resolve](crate::handshake::Client::resolve) the change that adds it.

@@ -96,7 +96,7 @@ async fn the_key_store_changes_whole_or_not_at_all() {
     fetch(&alice, "bob").await.unwrap_err();
     let changes = pending_changes(&alice);
     let change = changes.last().unwrap();
-    assert!(matches!(change.change, Change::Account(_)), "{change:?}");
+    assert!(matches!(change.change, TrustChange::Account(_)), "{change:?}");
     let answer = async || alice.resolve(change, TrustDecision::Accept).is_ok();
     interrupt("answer", &alice.store, answer).await;
 

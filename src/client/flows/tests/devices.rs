@@ -84,7 +84,7 @@ async fn a_device_with_the_account_key_refuses_a_list_of_another_key_for_its_use
     assert!(!error.is_retryable(), "{error}");
     assert!(two.store.pinned_device_list(two.user()).unwrap().is_none());
     let event = only_change(&two);
-    let Change::Account(changed) = &event.change else { panic!("{event:?}") };
+    let TrustChange::Account(changed) = &event.change else { panic!("{event:?}") };
     assert_eq!(changed.pinned, *bob.account().public());
     assert_eq!(changed.offered.as_ref().unwrap().account(), eve.account().public());
 }
@@ -165,7 +165,7 @@ async fn a_device_that_comes_back_under_its_old_number_is_trusted_as_the_list_sa
                 open(if to == DeviceId(2) { &laptop } else { &phone }, &outgoing.unwrap());
             }
         }
-        let is_news = |event: &PendingChange| matches!(event.change, Change::Devices(_));
+        let is_news = |event: &PendingTrustChange| matches!(event.change, TrustChange::Devices(_));
         assert!(pending_changes(&alice).iter().all(is_news), "{:?}", pending_changes(&alice));
         assert_eq!(pending_changes(&phone), []);
     }
@@ -237,7 +237,7 @@ async fn a_user_who_lost_the_account_key_resets_it_and_everybody_is_asked() {
     for _ in 0..2 {
         laptop.maintain().await.unwrap();
         let event = only_change(&laptop);
-        assert!(matches!(event.change, Change::AccountKeyReset(_)), "{event:?}");
+        assert!(matches!(event.change, TrustChange::AccountKeyReset(_)), "{event:?}");
     }
     laptop.resolve(&only_change(&laptop), TrustDecision::Accept).unwrap();
     laptop.maintain().await.unwrap();

@@ -240,10 +240,10 @@ impl History {
         let is_day_over = self.world.clock.now().since(self.started).as_secs() >= DAY_S;
         for question in self.users.iter().flatten().flat_map(pending_changes) {
             match question.change {
-                Change::LogContradiction(_) | Change::Contradiction(_) => {
+                TrustChange::LogContradiction(_) | TrustChange::Contradiction(_) => {
                     panic!("the servers are accused: {question:?}")
                 }
-                Change::Unconfirmed(_) => assert!(is_day_over, "too early: {question:?}"),
+                TrustChange::Unconfirmed(_) => assert!(is_day_over, "too early: {question:?}"),
                 _ => {}
             }
         }
@@ -271,7 +271,7 @@ impl History {
         self.check();
         assert_eq!(pending_changes(&stranger), []);
         for question in self.users.iter().flatten().flat_map(pending_changes) {
-            assert!(!matches!(question.change, Change::Unconfirmed(_)), "{question:?}");
+            assert!(!matches!(question.change, TrustChange::Unconfirmed(_)), "{question:?}");
         }
     }
 }

@@ -40,7 +40,8 @@ use crate::{
     fake_server::FakeServer,
     keystore::{Session, SqliteKeyStore, StoreKey, StoreSecret},
     protocol::{
-        Change, Contradiction, DeviceListRefused, DevicesChanged, Method, PendingChange, PoolPlan,
+        Contradiction, DeviceListRefused, DevicesChanged, Method, PendingTrustChange, PoolPlan,
+        TrustChange,
     },
     transport::{Call, Transport},
 };
@@ -218,18 +219,18 @@ fn receive_error<T: Transport>(device: &Client<T>, message: &[u8]) -> ReceiveErr
     device.receive_offline(message, b"ad").unwrap_err()
 }
 
-fn pending_changes<T: Transport>(client: &Client<T>) -> Vec<PendingChange> {
+fn pending_changes<T: Transport>(client: &Client<T>) -> Vec<PendingTrustChange> {
     client.pending_trust_changes().unwrap()
 }
 
-fn only_change<T: Transport>(client: &Client<T>) -> PendingChange {
+fn only_change<T: Transport>(client: &Client<T>) -> PendingTrustChange {
     let mut questions = pending_changes(client);
     assert_eq!(questions.len(), 1, "{questions:#?}");
     questions.remove(0)
 }
 
-fn devices_changed(event: &PendingChange) -> &DevicesChanged {
-    let Change::Devices(changed) = &event.change else { panic!("{event:?}") };
+fn devices_changed(event: &PendingTrustChange) -> &DevicesChanged {
+    let TrustChange::Devices(changed) = &event.change else { panic!("{event:?}") };
     changed
 }
 
@@ -240,7 +241,7 @@ fn numbers(listed: &[ListedDevice]) -> Vec<u32> {
 /// Answers the only question, which is about a contradiction.
 fn contradiction<T: Transport>(client: &Client<T>) -> Contradiction {
     let event = only_change(client);
-    let Change::Contradiction(contradiction) = &event.change else { panic!("{event:?}") };
+    let TrustChange::Contradiction(contradiction) = &event.change else { panic!("{event:?}") };
     // No answer makes it true.
     client.resolve(&event, crate::protocol::TrustDecision::Accept).unwrap();
     contradiction.kind

@@ -128,7 +128,9 @@ async fn a_device_list_that_is_newer_than_the_backup_is_restored_without_an_alar
     assert!(matches!(behind, ListError::Refused(DeviceListRefused::Behind { .. })), "{behind}");
     let is_alarmed = |client: &TestClient| {
         let mut questions = pending_changes(client).into_iter();
-        questions.any(|event| matches!(event.change, Change::Contradiction(_) | Change::Account(_)))
+        questions.any(|event| {
+            matches!(event.change, TrustChange::Contradiction(_) | TrustChange::Account(_))
+        })
     };
     assert!(!is_alarmed(&alice) && !is_alarmed(&bob));
 

@@ -90,7 +90,7 @@ async fn a_stranger_raises_no_question_about_somebody_known() {
     let error = carol.receive(&message, b"ad").await.unwrap_err();
     let ReceiveError::IdentityChanged(changed) = error else { panic!("{error}") };
     let question = only_change(&carol);
-    assert_eq!(question.change, Change::Identity(*changed));
+    assert_eq!(question.change, TrustChange::Identity(*changed));
     carol.resolve(&question, TrustDecision::Accept).unwrap();
     new_session(carol.receive(&message, b"ad").await.unwrap());
 }

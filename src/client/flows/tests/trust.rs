@@ -119,7 +119,7 @@ async fn a_user_who_lost_every_device_is_trusted_again_when_the_answer_is_yes() 
         let refused = list_refusal(fetch(&alice, "bob").await.unwrap_err());
         assert_eq!(refused, DeviceListRefused::AccountChanged);
         let event = only_change(&alice);
-        let Change::Account(changed) = &event.change else { panic!("{event:?}") };
+        let TrustChange::Account(changed) = &event.change else { panic!("{event:?}") };
         assert_eq!(changed.pinned, *before.account().public());
         assert_eq!(changed.offered.as_ref().unwrap().account(), after.account().public());
         alice.resolve(&event, TrustDecision::Accept).unwrap();
@@ -196,7 +196,7 @@ async fn a_repeated_answer_from_before_the_list_changed_is_no_contradiction() {
     assert!(fetched.repeated);
     assert!(fetched.bundles[0].bundle.is_ok());
     assert_eq!(fetched.hidden, [DeviceId(2)], "not registered then");
-    assert!(matches!(only_change(&alice).change, Change::Devices(_)));
+    assert!(matches!(only_change(&alice).change, TrustChange::Devices(_)));
 }
 
 #[tokio::test]
@@ -296,7 +296,7 @@ async fn a_session_with_a_device_that_is_listed_later_goes_on() {
     let id = new_session(alice.receive(&message, b"ad").await.unwrap()).id;
     phone.reset_account_key(1).await.unwrap();
     alice.refresh_device_list(phone.user()).await.unwrap();
-    assert!(matches!(only_change(&alice).change, Change::Unlisted(_)));
+    assert!(matches!(only_change(&alice).change, TrustChange::Unlisted(_)));
     assert_eq!(alice.session(id).unwrap().unwrap().peer.confirmed(), None);
 
     phone.add_device(laptop.listed()).await.unwrap();

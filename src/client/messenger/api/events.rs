@@ -5,7 +5,7 @@ use oncekey_x3dh::SafetyNumber;
 use super::Messenger;
 use crate::{
     messenger::{Error, TrustEvent, TrustEventKind},
-    protocol::{AccountChanged, Change, Contradiction, ListContradiction, TrustDecision},
+    protocol::{AccountChanged, Contradiction, ListContradiction, TrustChange, TrustDecision},
     transport::Transport,
     trust::{Decision, EventFilter},
 };
@@ -50,46 +50,46 @@ impl<T: Transport> Messenger<T> {
     }
 
     /// Whether the servers show the key of an interrupted reset of this device, which the next sync finishes.
-    async fn is_own_reset(&self, change: &Change) -> Result<bool, Error> {
-        let Change::Account(AccountChanged { offered: Some(offered), .. }) = change else {
+    async fn is_own_reset(&self, change: &TrustChange) -> Result<bool, Error> {
+        let TrustChange::Account(AccountChanged { offered: Some(offered), .. }) = change else {
             return Ok(false);
         };
         let next = self.client.run_on_store(|store| store.next_account()).await?;
         Ok(next.is_some_and(|next| next.public() == offered.account()))
     }
 
-    async fn kind_of(&self, change: &Change) -> Result<TrustEventKind, Error> {
+    async fn kind_of(&self, change: &TrustChange) -> Result<TrustEventKind, Error> {
         Ok(match change {
-            Change::Devices(changed) => TrustEventKind::DevicesChanged {
+            TrustChange::Devices(changed) => TrustEventKind::DevicesChanged {
                 added: changed.new_devices().map(|new| new.device).collect(),
                 removed: changed.removed.clone(),
                 are_waiting: !changed.trusted,
             },
-            Change::Account(changed) => TrustEventKind::AccountChanged {
+            TrustChange::Account(changed) => TrustEventKind::AccountChanged {
                 safety_number: self.offered_number(changed).await?,
             },
-            Change::AccountKeyReset(reset) => {
+            TrustChange::AccountKeyReset(reset) => {
                 TrustEventKind::AccountKeyReset { device: reset.device, at: reset.at }
             }
-            Change::Session(replaced) => TrustEventKind::SessionReplaced {
+            TrustChange::Session(replaced) => TrustEventKind::SessionReplaced {
                 device: replaced.device,
                 is_waiting: replaced.is_waiting,
             },
-            Change::DecisionsRevoked(revoked) => TrustEventKind::DecisionsRevoked {
+            TrustChange::DecisionsRevoked(revoked) => TrustEventKind::DecisionsRevoked {
                 was_verified: revoked.was_verified,
                 was_blocked: revoked.was_blocked,
             },
-            Change::AccessKeyRefused(_) => TrustEventKind::AccessKeyRefused,
-            Change::Unreachable(_) => TrustEventKind::Unreachable,
-            Change::Unconfirmed(_) => TrustEventKind::Unconfirmed,
-            Change::Contradiction(ListContradiction { kind: Contradiction::Replaced, .. }) => {
-                TrustEventKind::AccountReplaced
-            }
+            TrustChange::AccessKeyRefused(_) => TrustEventKind::AccessKeyRefused,
+            TrustChange::Unreachable(_) => TrustEventKind::Unreachable,
+            TrustChange::Unconfirmed(_) => TrustEventKind::Unconfirmed,
+            TrustChange::Contradiction(ListContradiction {
+                kind: Contradiction::Replaced, ..
+            }) => TrustEventKind::AccountReplaced,
             // Only the bare handshake uses keys that are on no list.
-            Change::Identity(_)
-            | Change::Unlisted(_)
-            | Change::Contradiction(_)
-            | Change::LogContradiction(_) => TrustEventKind::Contradiction,
+            TrustChange::Identity(_)
+            | TrustChange::Unlisted(_)
+            | TrustChange::Contradiction(_)
+            | TrustChange::LogContradiction(_) => TrustEventKind::Contradiction,
         })
     }
 

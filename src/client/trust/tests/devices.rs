@@ -5,8 +5,8 @@ use oncekey_types::{DeviceId, Epoch, Seq, TimestampMs};
 use super::scene::*;
 use crate::{
     protocol::{
-        Approval, Change, Fact, Fingerprint, NewDevices, PairingSecret, Reason, SessionId,
-        Statement, TrustDecision::*,
+        Approval, Fact, Fingerprint, NewDevices, PairingSecret, Reason, SessionId, Statement,
+        TrustChange, TrustDecision::*,
     },
     trust::{Support::*, Verification::*, *},
 };
@@ -225,7 +225,7 @@ fn own_device_removed() {
     let listed = [phone.fingerprint(), tablet.fingerprint()];
     for device in [&mut phone, &mut tablet] {
         device.apply(Evidence::OwnDevices(&listed)).unwrap();
-        let Change::DecisionsRevoked(revoked) = device.last_change() else { panic!() };
+        let TrustChange::DecisionsRevoked(revoked) = device.last_change() else { panic!() };
         assert!(revoked.was_verified && revoked.was_blocked);
         assert_eq!(device.lookups(), [None]);
         assert!(!device.record.has_access());

@@ -5,8 +5,8 @@ use oncekey_types::{DeviceId, Seq, limits};
 use super::scene::*;
 use crate::{
     protocol::{
-        Change, ContactCode, Fact, Fingerprint, ListChange, NewDevices, PairingSecret, Reason,
-        Statement, TrustDecision::*,
+        ContactCode, Fact, Fingerprint, ListChange, NewDevices, PairingSecret, Reason, Statement,
+        TrustChange, TrustDecision::*,
     },
     trust::{Support::*, *},
 };
@@ -154,7 +154,7 @@ fn a_removal_reports_only_what_it_has_undone() {
     phone.hear(&laptop);
     phone.fail(LookupFailure::AccessKeyRefused);
     phone.apply(Evidence::OwnDevices(&[])).unwrap();
-    let Change::DecisionsRevoked(revoked) = phone.last_change() else { panic!() };
+    let TrustChange::DecisionsRevoked(revoked) = phone.last_change() else { panic!() };
     assert!(!revoked.was_verified && !revoked.was_blocked);
     assert_eq!(phone.record.failure(), Some(Reason::AccessKeyRefused));
     phone.acknowledge();
@@ -249,7 +249,7 @@ fn an_event_about_devices_is_no_longer_than_a_list() {
         alice.agree(bob.shown()).unwrap();
         bob.remove(id);
     }
-    let Change::Devices(changed) = alice.last_change() else { panic!() };
+    let TrustChange::Devices(changed) = alice.last_change() else { panic!() };
     assert_eq!(changed.added.len(), limits::DEVICES_PER_USER_MAX);
 }
 

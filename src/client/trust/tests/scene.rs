@@ -8,8 +8,8 @@ use oncekey_x3dh::keys::{AccountKeyPair, AccountPublic};
 
 use crate::{
     protocol::{
-        Change, ContactCode, Device, Fingerprint, ListChange, NewDevices, PeerDevice,
-        PinnedDeviceList, Reason, TrustDecision, wire,
+        ContactCode, Device, Fingerprint, ListChange, NewDevices, PeerDevice, PinnedDeviceList,
+        Reason, TrustChange, TrustDecision, wire,
     },
     trust::*,
 };
@@ -225,7 +225,7 @@ impl Scene {
         self.apply(Evidence::Decision(decision)).unwrap();
     }
 
-    pub(super) fn last_change(&self) -> Change {
+    pub(super) fn last_change(&self) -> TrustChange {
         self.record.events(EventFilter::Open).pop().unwrap().change
     }
 
@@ -279,16 +279,17 @@ impl Scene {
     /// The open events, in short.
     pub(super) fn events(&self) -> Vec<String> {
         let name = |debug: String| debug.split(['(', ' ']).next().unwrap().to_owned();
-        let events =
-            self.record.events(EventFilter::Open).into_iter().map(|pending| match pending.change {
-                Change::Contradiction(contradiction) => name(format!("{:?}", contradiction.kind)),
-                Change::Devices(changed) => {
-                    let added = changed.new_devices().map(|new| format!("+{}", new.device));
-                    let removed = changed.removed.iter().map(|device| format!("-{device}"));
-                    added.chain(removed).chain((!changed.trusted).then(|| "?".to_owned())).collect()
-                }
-                change => name(format!("{change:?}")),
-            });
+        let events = self.record.events(EventFilter::Open).into_iter().map(|pending| match pending
+            .change
+        {
+            TrustChange::Contradiction(contradiction) => name(format!("{:?}", contradiction.kind)),
+            TrustChange::Devices(changed) => {
+                let added = changed.new_devices().map(|new| format!("+{}", new.device));
+                let removed = changed.removed.iter().map(|device| format!("-{device}"));
+                added.chain(removed).chain((!changed.trusted).then(|| "?".to_owned())).collect()
+            }
+            change => name(format!("{change:?}")),
+        });
         events.collect()
     }
 }

@@ -5,8 +5,8 @@ use oncekey_x3dh::keys::AccountPublic;
 use super::state::Transition;
 use crate::{
     protocol::{
-        Approval, Basis, Change, ContactCode, Contradiction, Fact, Fingerprint, ListContradiction,
-        Reason, SessionReplaced, TrustDecision,
+        Approval, Basis, ContactCode, Contradiction, Fact, Fingerprint, ListContradiction, Reason,
+        SessionReplaced, TrustChange, TrustDecision,
     },
     trust::{
         events::EventState,
@@ -88,7 +88,10 @@ impl Transition<'_> {
         let is_forked = record.events.history().any(|change| {
             matches!(
                 change,
-                Change::Contradiction(ListContradiction { kind: Contradiction::Forked { .. }, .. })
+                TrustChange::Contradiction(ListContradiction {
+                    kind: Contradiction::Forked { .. },
+                    ..
+                })
             )
         });
         Some(code.list) < newest || is_forked
@@ -125,13 +128,13 @@ impl Transition<'_> {
         self.close_decided_devices();
     }
 
-    fn acknowledge(&mut self, change: &Change) -> Result<(), Refusal> {
+    fn acknowledge(&mut self, change: &TrustChange) -> Result<(), Refusal> {
         self.check_open(change)?;
         let state =
             if change.can_be_rejected() { EventState::Acknowledged } else { EventState::Closed };
         self.record.events.set_state(change, state);
         // A name that only a removed device has brought is left to cleanup.
-        if matches!(change, Change::DecisionsRevoked(_))
+        if matches!(change, TrustChange::DecisionsRevoked(_))
             && self.record.statements.facts().next().is_none()
         {
             self.record.is_known = self.is_own();
@@ -139,11 +142,11 @@ impl Transition<'_> {
         Ok(())
     }
 
-    fn resolve(&mut self, change: &Change, decision: TrustDecision) -> Result<(), Refusal> {
+    fn resolve(&mut self, change: &TrustChange, decision: TrustDecision) -> Result<(), Refusal> {
         self.check_open(change)?;
         self.record.events.set_state(change, EventState::Closed);
         match (change, decision) {
-            (Change::Account(changed), _) => match (&changed.offered, decision) {
+            (TrustChange::Account(changed), _) => match (&changed.offered, decision) {
                 (Some(list), _) => self.decide_account(list.account(), decision),
                 (None, TrustDecision::Accept) => self.accept_no_account(),
                 // There is no safety number with which to revise this, so the event stays open.
@@ -151,7 +154,7 @@ impl Transition<'_> {
                     self.record.events.set_state(change, EventState::Acknowledged)
                 }
             },
-            (Change::Devices(changed), _) => {
+            (TrustChange::Devices(changed), _) => {
                 for new in changed.new_devices() {
                     let device = Fingerprint::of(&new.identity);
                     // Removing a rejected device and adding it again must not get it accepted along with others.
@@ -160,28 +163,30 @@ impl Transition<'_> {
                     }
                 }
             }
-            (Change::Session(replaced), TrustDecision::Accept) => self.accept_session(replaced),
-            (Change::Session(replaced), TrustDecision::Reject) => {
+            (TrustChange::Session(replaced), TrustDecision::Accept) => {
+                self.accept_session(replaced)
+            }
+            (TrustChange::Session(replaced), TrustDecision::Reject) => {
                 self.decide_device(Fingerprint::of(&replaced.identity), decision);
             }
-            (Change::Identity(changed), TrustDecision::Accept) => {
+            (TrustChange::Identity(changed), TrustDecision::Accept) => {
                 self.revoke(&(changed.peer.device(), changed.pinned));
                 self.record.identities.push((changed.peer.device(), changed.offered));
                 self.record.events.delete(|event| event == change);
             }
-            (Change::Unlisted(unlisted), _) => {
+            (TrustChange::Unlisted(unlisted), _) => {
                 unlisted.devices.iter().for_each(|key| self.revoke(key));
                 self.record.events.delete(|event| event == change);
             }
-            (Change::Identity(_), TrustDecision::Reject)
+            (TrustChange::Identity(_), TrustDecision::Reject)
             | (
-                Change::AccountKeyReset(_)
-                | Change::Contradiction(_)
-                | Change::LogContradiction(_)
-                | Change::Unconfirmed(_)
-                | Change::AccessKeyRefused(_)
-                | Change::Unreachable(_)
-                | Change::DecisionsRevoked(_),
+                TrustChange::AccountKeyReset(_)
+                | TrustChange::Contradiction(_)
+                | TrustChange::LogContradiction(_)
+                | TrustChange::Unconfirmed(_)
+                | TrustChange::AccessKeyRefused(_)
+                | TrustChange::Unreachable(_)
+                | TrustChange::DecisionsRevoked(_),
                 _,
             ) => {}
         }
@@ -206,7 +211,7 @@ impl Transition<'_> {
     }
 
     /// The user must have seen exactly the keys that the decision is about.
-    fn check_open(&self, change: &Change) -> Result<(), Refusal> {
+    fn check_open(&self, change: &TrustChange) -> Result<(), Refusal> {
         if self.record.has_open(|open| open == change) { Ok(()) } else { Err(Refusal::Stale) }
     }
 }

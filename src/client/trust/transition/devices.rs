@@ -8,9 +8,9 @@ use oncekey_x3dh::keys::{AccountPublic, IdentityPublic};
 use super::state::Transition;
 use crate::{
     protocol::{
-        Basis, Change, Contradiction, DecisionsRevoked, Fact, Fingerprint, NewDevices,
-        PairingProof, PairingSecret, PeerDevice, PinnedDeviceList, SessionId, SessionReplaced,
-        Statement,
+        Basis, Contradiction, DecisionsRevoked, Fact, Fingerprint, NewDevices, PairingProof,
+        PairingSecret, PeerDevice, PinnedDeviceList, SessionId, SessionReplaced, Statement,
+        TrustChange,
     },
     trust::{
         events::EventFilter,
@@ -53,7 +53,7 @@ impl Transition<'_> {
         {
             return;
         }
-        self.raise_again(Change::Session(SessionReplaced {
+        self.raise_again(TrustChange::Session(SessionReplaced {
             user: peer.user.clone(),
             device: peer.device,
             identity: peer.identity,
@@ -113,7 +113,7 @@ impl Transition<'_> {
     fn has_shown_offer_of(&self, account: Option<AccountPublic>) -> bool {
         let is_offered = self.record.offered_list().map(|list| *list.account()) == account;
         let mut unseen = self.record.events.changes(EventFilter::New);
-        is_offered && !unseen.any(|change| matches!(change, Change::Account(_)))
+        is_offered && !unseen.any(|change| matches!(change, TrustChange::Account(_)))
     }
 
     /// Whether servers have shown different account keys to this user's devices, and the user has chosen none.
@@ -141,12 +141,12 @@ impl Transition<'_> {
             was_blocked: before.is_blocked && !after.is_blocked,
         };
         for unseen in self.record.events.changes(EventFilter::New) {
-            if let Change::DecisionsRevoked(unseen) = unseen {
+            if let TrustChange::DecisionsRevoked(unseen) = unseen {
                 revoked.was_verified |= unseen.was_verified;
                 revoked.was_blocked |= unseen.was_blocked;
             }
         }
-        self.raise_again(Change::DecisionsRevoked(revoked));
+        self.raise_again(TrustChange::DecisionsRevoked(revoked));
     }
 
     pub(super) fn on_own_list(

@@ -7,7 +7,7 @@ use oncekey_x3dh::keys::IdentityPublic;
 
 use super::state::Transition;
 use crate::{
-    protocol::{Change, Contradiction, DevicesChanged, Reason},
+    protocol::{Contradiction, DevicesChanged, Reason, TrustChange},
     trust::events::{EventFilter, EventState},
 };
 
@@ -17,9 +17,9 @@ impl Transition<'_> {
         let user = record.user.clone();
         // Honest servers refuse the access key of a forger.
         if record.is_unverified() && record.failure() == Some(Reason::AccessKeyRefused) {
-            self.raise(Change::AccessKeyRefused(user));
+            self.raise(TrustChange::AccessKeyRefused(user));
         } else if record.is_unreachable() && record.has_access() && !self.is_own() {
-            self.raise(Change::Unreachable(user));
+            self.raise(TrustChange::Unreachable(user));
         }
         let history = self.record.events.history();
         let obsolete = Vec::from_iter(history.filter(|change| self.is_obsolete(change)).cloned());
@@ -31,10 +31,10 @@ impl Transition<'_> {
         let is_verified = self.record.verified_account().is_some();
         let is_blocked = self.record.is_blocked();
         let answered = self.record.events.history().filter(|change| match change {
-            Change::DecisionsRevoked(revoked) => {
+            TrustChange::DecisionsRevoked(revoked) => {
                 (is_verified || !revoked.was_verified) && (is_blocked || !revoked.was_blocked)
             }
-            Change::Unconfirmed(_) => is_verified,
+            TrustChange::Unconfirmed(_) => is_verified,
             _ => false,
         });
         for change in Vec::from_iter(answered.cloned()) {
@@ -42,34 +42,34 @@ impl Transition<'_> {
         }
     }
 
-    fn is_obsolete(&self, change: &Change) -> bool {
+    fn is_obsolete(&self, change: &TrustChange) -> bool {
         let record = &self.record;
         match change {
             _ if !record.is_known => true,
-            Change::Devices(changed) => {
+            TrustChange::Devices(changed) => {
                 // A device that has come and gone has read messages meanwhile, so the user must see that.
                 let is_news = !changed.removed.is_empty() && self.is_unseen(change);
                 let is_any_in_use =
                     changed.new_devices().any(|new| self.is_in_use(new.device, &new.identity));
                 !is_news && !is_any_in_use
             }
-            Change::Session(replaced) => {
+            TrustChange::Session(replaced) => {
                 !self.is_in_use(replaced.device, &replaced.identity) && !self.is_unseen(change)
             }
-            Change::Unconfirmed(_) => record.log.unconfirmed_since.is_none(),
-            Change::AccessKeyRefused(_) => {
+            TrustChange::Unconfirmed(_) => record.log.unconfirmed_since.is_none(),
+            TrustChange::AccessKeyRefused(_) => {
                 let is_refused = record.failure() == Some(Reason::AccessKeyRefused);
                 !record.is_unverified() || record.has_offer() && !is_refused
             }
-            Change::Unreachable(_) => !record.is_unreachable() || record.has_offer(),
-            Change::Contradiction(contradiction) => self.is_settled(contradiction.kind),
+            TrustChange::Unreachable(_) => !record.is_unreachable() || record.has_offer(),
+            TrustChange::Contradiction(contradiction) => self.is_settled(contradiction.kind),
             // The transitions that end their reason delete these.
-            Change::Account(_)
-            | Change::AccountKeyReset(_)
-            | Change::DecisionsRevoked(_)
-            | Change::Identity(_)
-            | Change::Unlisted(_) => false,
-            Change::LogContradiction(_) => false,
+            TrustChange::Account(_)
+            | TrustChange::AccountKeyReset(_)
+            | TrustChange::DecisionsRevoked(_)
+            | TrustChange::Identity(_)
+            | TrustChange::Unlisted(_) => false,
+            TrustChange::LogContradiction(_) => false,
         }
     }
 
@@ -87,7 +87,7 @@ impl Transition<'_> {
         }
     }
 
-    fn is_unseen(&self, change: &Change) -> bool {
+    fn is_unseen(&self, change: &TrustChange) -> bool {
         self.record.events.changes(EventFilter::New).any(|unseen| unseen == change)
     }
 

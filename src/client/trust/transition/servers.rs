@@ -9,9 +9,9 @@ use oncekey_x3dh::device_list::{ListedDevice, SuccessionError};
 use super::state::Transition;
 use crate::{
     protocol::{
-        AccountKeyReset, Approval, Basis, Change, Contradiction, DeviceListRefused, DevicesChanged,
-        Fact, Fingerprint, LogContradiction, NewDevices, PinnedDeviceList, Reason, UnconfirmedList,
-        retry_at, wire,
+        AccountKeyReset, Approval, Basis, Contradiction, DeviceListRefused, DevicesChanged, Fact,
+        Fingerprint, LogContradiction, NewDevices, PinnedDeviceList, Reason, TrustChange,
+        UnconfirmedList, retry_at, wire,
     },
     trust::{
         claim::{NodeClaim, ServersClaim, Support},
@@ -99,10 +99,11 @@ impl Transition<'_> {
 
     pub(super) fn on_pending_reset(&mut self, reset: Option<&AccountKeyReset>) {
         match reset {
-            Some(reset) => self.raise(Change::AccountKeyReset(reset.clone())),
-            None => {
-                self.record.events.delete(|change| matches!(change, Change::AccountKeyReset(_)))
-            }
+            Some(reset) => self.raise(TrustChange::AccountKeyReset(reset.clone())),
+            None => self
+                .record
+                .events
+                .delete(|change| matches!(change, TrustChange::AccountKeyReset(_))),
         }
     }
 
@@ -518,7 +519,7 @@ impl Transition<'_> {
         self.record.log.checked = now;
         self.record.log.unconfirmed_since = Some(since);
         if is_day_over(since, now) {
-            self.raise(Change::Unconfirmed(UnconfirmedList {
+            self.raise(TrustChange::Unconfirmed(UnconfirmedList {
                 user: self.record.user.clone(),
                 since,
             }));
@@ -528,7 +529,7 @@ impl Transition<'_> {
     /// Reports that the log contradicts what was `shown`, and keeps the proof for others to verify.
     fn report_log_contradiction(&mut self, shown: Option<Listed>, proof: &Proof) {
         let user = self.record.user.clone();
-        self.raise(Change::LogContradiction(LogContradiction {
+        self.raise(TrustChange::LogContradiction(LogContradiction {
             user,
             shown,
             proof: proof.clone(),

@@ -14,8 +14,8 @@ use oncekey_x3dh::{
 
 use crate::{
     protocol::{
-        AccountChanged, Approval, Change, Contradiction, DevicesChanged, Fact, Fingerprint,
-        IdentityChanged, ListContradiction, PinnedDeviceList, UnlistedDevices,
+        AccountChanged, Approval, Contradiction, DevicesChanged, Fact, Fingerprint,
+        IdentityChanged, ListContradiction, PinnedDeviceList, TrustChange, UnlistedDevices,
     },
     trust::{
         events::EventFilter,
@@ -71,16 +71,16 @@ impl<'a> Transition<'a> {
         !self.is_own() || matches!(fact, Fact::Device(_, Approval::Accepted | Approval::Rejected))
     }
 
-    pub(super) fn raise(&mut self, change: Change) {
+    pub(super) fn raise(&mut self, change: TrustChange) {
         self.record.events.raise(change, self.context.now);
     }
 
-    pub(super) fn raise_again(&mut self, change: Change) {
+    pub(super) fn raise_again(&mut self, change: TrustChange) {
         self.record.events.raise_again(change, self.context.now);
     }
 
-    pub(super) fn contradiction(&self, kind: Contradiction) -> Change {
-        Change::Contradiction(ListContradiction { user: self.record.user.clone(), kind })
+    pub(super) fn contradiction(&self, kind: Contradiction) -> TrustChange {
+        TrustChange::Contradiction(ListContradiction { user: self.record.user.clone(), kind })
     }
 
     /// Ends the offer of another account key, and tells the application that there was one.
@@ -133,7 +133,7 @@ impl<'a> Transition<'a> {
         let Some(pinned) = self.record.pinned_identity(device) else { return };
         if pinned != *offered {
             let peer = Address::new(&self.record.user, device);
-            self.raise(Change::Identity(IdentityChanged { peer, pinned, offered: *offered }));
+            self.raise(TrustChange::Identity(IdentityChanged { peer, pinned, offered: *offered }));
         }
     }
 
@@ -143,7 +143,7 @@ impl<'a> Transition<'a> {
         self.record.identities.retain(|pinned| pinned != key);
         self.record.accepted_sessions.retain(|(device, _)| *device != key.0);
         self.record.events.delete(
-            |change| matches!(change, Change::Session(replaced) if replaced.identity == key.1),
+            |change| matches!(change, TrustChange::Session(replaced) if replaced.identity == key.1),
         );
     }
 
@@ -153,7 +153,7 @@ impl<'a> Transition<'a> {
         self.record.pin.list = Some(list.clone());
         self.record.pin.epoch = epoch;
         self.note_list(list.account(), list.seq());
-        self.record.events.delete(|change| matches!(change, Change::Identity(_)));
+        self.record.events.delete(|change| matches!(change, TrustChange::Identity(_)));
         self.report_unlisted(list);
     }
 
@@ -186,7 +186,7 @@ impl<'a> Transition<'a> {
     fn report_unlisted(&mut self, list: &PinnedDeviceList) {
         let reported =
             self.record.events.changes(EventFilter::Open).flat_map(|change| match change {
-                Change::Unlisted(unlisted) => &unlisted.devices[..],
+                TrustChange::Unlisted(unlisted) => &unlisted.devices[..],
                 _ => &[],
             });
         let mut devices = Vec::new();
@@ -200,9 +200,9 @@ impl<'a> Transition<'a> {
         }
         self.record.identities.retain(|key| !devices.contains(key));
         if devices.is_empty() {
-            self.record.events.delete(|change| matches!(change, Change::Unlisted(_)));
+            self.record.events.delete(|change| matches!(change, TrustChange::Unlisted(_)));
         } else {
-            self.raise(Change::Unlisted(UnlistedDevices {
+            self.raise(TrustChange::Unlisted(UnlistedDevices {
                 user: self.record.user.clone(),
                 devices,
             }));
@@ -213,7 +213,7 @@ impl<'a> Transition<'a> {
     /// and removed again does not go unnoticed.
     pub(super) fn report_devices(&mut self, mut changed: DevicesChanged) {
         for earlier in self.record.events.changes(EventFilter::New) {
-            if let Change::Devices(earlier) = earlier {
+            if let TrustChange::Devices(earlier) = earlier {
                 prepend(&mut changed.added, &earlier.added);
                 prepend(&mut changed.renewed, &earlier.renewed);
                 prepend(&mut changed.removed, &earlier.removed);
@@ -225,7 +225,7 @@ impl<'a> Transition<'a> {
                 changed.added.push(pending);
             }
         }
-        self.raise_again(Change::Devices(changed));
+        self.raise_again(TrustChange::Devices(changed));
     }
 
     /// If the statements have put another account key into use, drops all that rested on the former one.
@@ -242,9 +242,9 @@ impl<'a> Transition<'a> {
         self.record.failure = None;
         if former.is_some() {
             self.record.log.end_dispute();
-            self.record
-                .events
-                .delete(|change| matches!(change, Change::Devices(_) | Change::AccountKeyReset(_)));
+            self.record.events.delete(|change| {
+                matches!(change, TrustChange::Devices(_) | TrustChange::AccountKeyReset(_))
+            });
         }
         let Some(offer) = offer else { return };
         if self.is_own() {
@@ -272,9 +272,9 @@ impl<'a> Transition<'a> {
         match self.expected_account() {
             Some(pinned) if self.record.has_offer() && !is_rejected => {
                 let user = self.record.user.clone();
-                self.raise(Change::Account(AccountChanged { user, pinned, offered }));
+                self.raise(TrustChange::Account(AccountChanged { user, pinned, offered }));
             }
-            _ => self.record.events.delete(|change| matches!(change, Change::Account(_))),
+            _ => self.record.events.delete(|change| matches!(change, TrustChange::Account(_))),
         }
     }
 
@@ -287,7 +287,7 @@ impl<'a> Transition<'a> {
         }
         let is_reported = |pending: &ListedDevice| {
             self.record.has_open(|change| match change {
-                Change::Devices(changed) => {
+                TrustChange::Devices(changed) => {
                     !changed.trusted
                         && changed.new_devices().any(|new| new.identity == pending.identity)
                 }
@@ -309,7 +309,7 @@ impl<'a> Transition<'a> {
             matches!(approval, Some(Approval::Accepted | Approval::Rejected))
         };
         self.record.events.delete(|change| match change {
-            Change::Devices(changed) => {
+            TrustChange::Devices(changed) => {
                 change.can_be_rejected() && changed.new_devices().all(is_decided)
             }
             _ => false,

@@ -239,7 +239,7 @@ async fn false_keys_from_the_only_node_that_answers_are_unverified_and_asked_abo
     three.nodes[1..].iter().for_each(|node| node.server.be_honest());
     fetch(&alice, "bob").await.unwrap_err();
     let pending = only_change(&alice);
-    assert!(matches!(pending.change, Change::Account(_)));
+    assert!(matches!(pending.change, TrustChange::Account(_)));
     alice.resolve(&pending, crate::TrustDecision::Accept).unwrap();
     assert!(alice.session(session.id).unwrap().unwrap().is_ended);
     assert!(first_message(&alice, "bob").await.session.peer.confirmed().is_some());

@@ -257,7 +257,7 @@ async fn safety_numbers_differ_until_the_session_with_false_keys_has_ended() {
     let is_same = || alice.safety_number(bob.user()).unwrap().current.matches_code(&his).unwrap();
 
     let question = only_change(&alice);
-    let Change::Unlisted(unlisted) = &question.change else { panic!("{question:?}") };
+    let TrustChange::Unlisted(unlisted) = &question.change else { panic!("{question:?}") };
     assert_eq!(unlisted.devices, [(DeviceId(1), *mallory.identity())]);
     assert_eq!(alice.session(id).unwrap().unwrap().peer.confirmed(), None);
     assert!(!is_same());

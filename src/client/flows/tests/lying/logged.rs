@@ -45,13 +45,13 @@ fn logged(world: &World, device: TestClient) -> TestClient {
 
 fn log_contradiction(client: &TestClient) -> LogContradiction {
     match only_change(client).change {
-        Change::LogContradiction(contradiction) => contradiction,
+        TrustChange::LogContradiction(contradiction) => contradiction,
         other => panic!("{other:?}"),
     }
 }
 
-fn is_unconfirmed(event: &PendingChange) -> bool {
-    matches!(event.change, Change::Unconfirmed(_))
+fn is_unconfirmed(event: &PendingTrustChange) -> bool {
+    matches!(event.change, TrustChange::Unconfirmed(_))
 }
 
 async fn is_refused(client: &TestClient) -> bool {
@@ -220,7 +220,9 @@ async fn a_day_without_witnesses_costs_no_message_and_raises_no_alarm() {
         }
     }
     assert!(
-        pending_changes(&it.alice).iter().all(|event| matches!(event.change, Change::Devices(_)))
+        pending_changes(&it.alice)
+            .iter()
+            .all(|event| matches!(event.change, TrustChange::Devices(_)))
     );
     it.world.clock.pass_hours(2);
     fetch(&it.alice, "carol").await.unwrap();
@@ -334,7 +336,7 @@ async fn keys_that_the_log_has_contradicted_stay_refused_when_servers_go_back_to
         };
         assert_eq!(why, Unconfirmed::Disputed);
         assert_eq!(alice.confirm_peer(session.id).await.unwrap().unwrap().peer.confirmed(), None);
-        assert!(matches!(only_change(&alice).change, Change::Account(_)));
+        assert!(matches!(only_change(&alice).change, TrustChange::Account(_)));
     }
 }
 

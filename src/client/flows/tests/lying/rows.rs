@@ -81,7 +81,7 @@ async fn a_server_that_swaps_ik_and_spk_together_fails_at_the_pin() {
         panic!("another refusal");
     };
     assert_eq!(changed.offered, *mallory.identity());
-    assert_eq!(only_change(&alice).change, Change::Identity(*changed));
+    assert_eq!(only_change(&alice).change, TrustChange::Identity(*changed));
 }
 
 #[tokio::test]
