@@ -176,11 +176,11 @@ pub struct SessionInfo {
     /// The address of the other device.
     pub peer: String,
     /// When this device started or accepted it.
-    pub began: SystemTime,
+    pub started_at: SystemTime,
     /// Whether messages are sent in it. The other sessions with the peer only receive and repeat messages.
     pub is_current: bool,
     /// Whether the peer is known to have it.
-    pub is_answered: bool,
+    pub is_acknowledged: bool,
 }
 
 redacted!(Envelope, Item, Content, Message, UnsentRecipient { reason }, SessionInfo);
@@ -307,9 +307,9 @@ impl From<client::SessionInfo> for SessionInfo {
         Self {
             id: session.id.into(),
             peer: session.peer.to_string(),
-            began: time(session.began),
+            started_at: time(session.started_at),
             is_current: session.is_current,
-            is_answered: session.is_answered,
+            is_acknowledged: session.is_acknowledged,
         }
     }
 }

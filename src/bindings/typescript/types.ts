@@ -377,11 +377,11 @@ export interface SessionInfo {
   /** The address of the other device. */
   peer: string;
   /** When this device started or accepted it. */
-  began: Date;
+  startedAt: Date;
   /** Whether messages are sent in it. The other sessions with the peer only receive and repeat messages. */
   isCurrent: boolean;
   /** Whether the peer is known to have it. */
-  isAnswered: boolean;
+  isAcknowledged: boolean;
 }
 
 /** Why a message waits, was not delivered, or cannot be read. */

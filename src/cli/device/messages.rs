@@ -125,18 +125,18 @@ pub(super) async fn sessions(chat: &Messenger, output: Output) -> Result<()> {
     let rows = chat.sessions().await?.into_iter().map(|it| {
         let id = hex(&it.id[..8]);
         let peer = it.peer.to_string();
-        let state = match (it.is_current, it.is_answered) {
+        let state = match (it.is_current, it.is_acknowledged) {
             (true, true) => "in use",
             (true, false) => "not answered yet",
             (false, _) => "only for receiving and resending",
         };
-        let age = age(backup::now().since(it.began).as_secs());
+        let age = age(backup::now().since(it.started_at).as_secs());
         let json = json!({
             "id": id,
             "peer": peer,
-            "began_ms": it.began,
+            "began_ms": it.started_at,
             "current": it.is_current,
-            "answered": it.is_answered,
+            "answered": it.is_acknowledged,
         });
         (format!("{id} with {}, {age} old, {state}", peer.escape_debug()), json)
     });

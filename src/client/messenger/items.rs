@@ -321,11 +321,11 @@ pub struct SessionInfo {
     /// The other device.
     pub peer: Address,
     /// When this device started or accepted it.
-    pub began: TimestampMs,
+    pub started_at: TimestampMs,
     /// Whether messages are sent in it. The other sessions with the peer only receive and repeat messages.
     pub is_current: bool,
     /// Whether the peer is known to have it. Until then, every message repeats the handshake.
-    pub is_answered: bool,
+    pub is_acknowledged: bool,
 }
 
 /// Lets the bindings read the number under which something is in its queue. No number is used twice.

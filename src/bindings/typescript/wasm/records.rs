@@ -73,7 +73,7 @@ records! {
     SafetyNumbers { current, offered }
     ContactInfo { user, verification, is_blocked }
     DeviceInfo { device, identity_key, added_at, last_active, unusable }
-    SessionInfo { id, peer, began, is_current, is_answered }
+    SessionInfo { id, peer, started_at, is_current, is_acknowledged }
     UnconfirmedDelivery { user, device, is_sent, reason }
     Lifetimes { rotate_after, valid_for, retain_for }
     Backoff { first, cap }

@@ -140,9 +140,9 @@ impl<T: Transport> Messenger<T> {
                 sessions.push(SessionInfo {
                     id: session.id.0,
                     peer: session.peer.address(),
-                    began: session.began,
+                    started_at: session.began,
                     is_current: current.is_some_and(|current| current.id == session.id),
-                    is_answered: session.handshake.is_none(),
+                    is_acknowledged: session.handshake.is_none(),
                 });
             }
             Ok(sessions)

@@ -19,7 +19,7 @@ async fn repair(world: &World, alice: &App, bob: &App) {
 
 async fn current(app: &App) -> Vec<([u8; 32], bool)> {
     let sessions = app.sessions().await.unwrap().into_iter();
-    sessions.filter(|it| it.is_current).map(|it| (it.id, it.is_answered)).collect()
+    sessions.filter(|it| it.is_current).map(|it| (it.id, it.is_acknowledged)).collect()
 }
 
 #[tokio::test]
