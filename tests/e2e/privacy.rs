@@ -122,7 +122,7 @@ impl Week {
         let endpoints =
             self.cluster.endpoints().iter().map(|it| it.parse()).collect::<Result<_, _>>()?;
         let token = Arc::new(self.tokens[user].parse::<Token>()?);
-        let http = http::Config::new(endpoints, USERS[user].parse()?)?.with_tokens(token);
+        let http = http::HttpConfig::new(endpoints, USERS[user].parse()?)?.with_tokens(token);
         let nodes = HttpTransport::with_dial(http, self.wiretap.clone());
         let hours = Arc::clone(&self.hours);
         let clock = Box::new(move || {

@@ -99,7 +99,7 @@ async fn wait_confirmed(app: &Messenger, user: &str) -> Result<()> {
 
 /// Opens an application that has the operator's key.
 async fn open(cluster: &Cluster, user: &str) -> Result<Messenger> {
-    let config = http::Config::new(vec![cluster.endpoint(NODE).parse()?], user.parse()?)?;
+    let config = http::HttpConfig::new(vec![cluster.endpoint(NODE).parse()?], user.parse()?)?;
     let nodes = HttpTransport::new(config.with_operator_key(*OPERATOR.1.public()));
     open_with(cluster, user, nodes).await
 }

@@ -82,7 +82,7 @@ async fn messenger(devices: usize) -> Result<([Round; 2], [f64; 2])> {
     for name in &names {
         let endpoints =
             cluster.endpoints().iter().map(|it| it.parse()).collect::<Result<_, _>>()?;
-        let nodes = http::HttpTransport::new(http::Config::new(endpoints, name.parse()?)?);
+        let nodes = http::HttpTransport::new(http::HttpConfig::new(endpoints, name.parse()?)?);
         let (unlock, address) =
             (StoreSecret::Key(StoreKey::generate()), format!("{name}/1").parse()?);
         let chat =

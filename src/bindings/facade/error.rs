@@ -29,7 +29,7 @@ pub enum OncekeyError {
     /// The folder or the backup is damaged, or a later version of this library has written it.
     Damaged { detail: String },
     /// `send` was called with this id before, for another body or other users.
-    IdUsed { detail: String },
+    MessageIdReused { detail: String },
     /// The user has other devices, and this one is not on their list. Show its `pairing_code`.
     NotPaired { detail: String },
     /// The folder is an old copy. Make sure that no other copy is in use, and call `recover`.
@@ -57,7 +57,7 @@ pub enum OncekeyError {
     /// No message was sent with this id, or it is so old that it has been forgotten.
     UnknownMessage { detail: String },
     /// The servers refuse requests because this device's clock is wrong. No message is lost meanwhile.
-    WrongDate { detail: String },
+    ClockSkew { detail: String },
     /// The servers have not answered, so the call may or may not have taken effect. Repeat it later.
     /// `network_error` has the cause, unless it is a timeout.
     Unavailable { detail: String, network_error: Option<NetworkError> },
@@ -130,7 +130,7 @@ impl From<Error> for OncekeyError {
             | Error::OwnDevice => Self::InvalidArgument { detail },
             Error::InUse => Self::InUse { detail },
             Error::DeviceMismatch => Self::DeviceMismatch { detail },
-            Error::IdUsed => Self::IdUsed { detail },
+            Error::MessageIdReused => Self::MessageIdReused { detail },
             Error::NotPaired => Self::NotPaired { detail },
             Error::RestoredCopy => Self::RestoredCopy { detail },
             Error::DeviceIdTaken => Self::DeviceIdTaken { detail },
@@ -142,7 +142,7 @@ impl From<Error> for OncekeyError {
             Error::Forked => Self::Forked { detail },
             Error::LoggedOut => Self::LoggedOut { detail },
             Error::UnknownMessage => Self::UnknownMessage { detail },
-            Error::WrongDate => Self::WrongDate { detail },
+            Error::ClockSkew => Self::ClockSkew { detail },
             Error::Token(_) => Self::Token { detail },
             Error::KeysUnavailable(reason) => {
                 Self::KeysUnavailable { detail, reason: reason.into() }

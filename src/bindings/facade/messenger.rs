@@ -86,7 +86,7 @@ impl Messenger {
     /// Publishes keys and does all else that is due. Call it at every start, and again after the time that it returns,
     /// which is at most an hour. Then empty the outbox and the inbox.
     ///
-    /// It fails with `NotPaired`, `RestoredCopy`, `WrongDate` or `Token`. After `Unavailable`, call it again in a
+    /// It fails with `NotPaired`, `RestoredCopy`, `ClockSkew` or `Token`. After `Unavailable`, call it again in a
     /// minute; conversations go on meanwhile.
     pub async fn sync(&self) -> Result<Duration, OncekeyError> {
         self.worker.run(async |own| Ok(own.chat.sync().await?)).await
@@ -113,7 +113,7 @@ impl Messenger {
     /// outbox next.
     ///
     /// `id` names the message, with up to 64 bytes. A call with the same id sends nothing twice, for 90 days; with another
-    /// body it fails with `IdUsed`.
+    /// body it fails with `MessageIdReused`.
     ///
     /// Returns the recipients without an envelope; usually none. The messenger sends the message when it can, and reports
     /// in the inbox when it has arrived, or if it gives up. After its `lifetime`, if it has one, it is neither sent nor shown.

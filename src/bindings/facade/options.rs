@@ -141,7 +141,7 @@ impl Options {
         })
     }
 
-    fn set_retries(&self, config: &mut http::Config) -> Result<(), OncekeyError> {
+    fn set_retries(&self, config: &mut http::HttpConfig) -> Result<(), OncekeyError> {
         if let Some(timeout) = self.attempt_timeout {
             config.attempt_timeout = check_timeout("the attempt timeout", timeout)?;
         }
@@ -161,7 +161,7 @@ impl Options {
         let nodes =
             self.nodes.iter().map(|node| parse("a node", node)).collect::<Result<_, _>>()?;
         let caller = String::from_iter(caller.escape_default().take(limits::CALLER_ID_MAX_BYTES));
-        let mut config = http::Config::new(nodes, parse("the address", &caller)?)
+        let mut config = http::HttpConfig::new(nodes, parse("the address", &caller)?)
             .map_err(|error| OncekeyError::InvalidArgument { detail: error.to_string() })?;
         self.set_retries(&mut config)?;
         if self.tokens.is_some() {

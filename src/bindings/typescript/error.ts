@@ -17,7 +17,7 @@ export type ErrorType =
   /** The folder or the backup is damaged, or a later version of this library has written it. */
   | "Damaged"
   /** `send` was called with this id before, for another body or other users. */
-  | "IdUsed"
+  | "MessageIdReused"
   /** The user has other devices, and this one is not on their list. Show its `pairingCode`. */
   | "NotPaired"
   /** The folder is an old copy. Make sure that no other copy is in use, and call `recover`. */
@@ -45,7 +45,7 @@ export type ErrorType =
   /** No message was sent with this id, or it is so old that it has been forgotten. */
   | "UnknownMessage"
   /** The servers refuse requests because this device's clock is wrong. No message is lost meanwhile. */
-  | "WrongDate"
+  | "ClockSkew"
   /** The servers have not answered, so the call may or may not have taken effect. Repeat it later. */
   | "Unavailable"
   /** The servers have refused the request, or contradict each other. */

@@ -66,7 +66,7 @@ export class Messenger {
    * Publishes keys and does all else that is due. Call it at every start, and again after the milliseconds that it returns,
    * which are at most an hour. Then empty the outbox and the inbox.
    *
-   * It fails with `NotPaired`, `RestoredCopy`, `WrongDate` or `Token`. After `Unavailable`, call it again in a minute;
+   * It fails with `NotPaired`, `RestoredCopy`, `ClockSkew` or `Token`. After `Unavailable`, call it again in a minute;
    * conversations go on meanwhile.
    */
   sync(): Promise<Milliseconds> {
@@ -94,7 +94,7 @@ export class Messenger {
    * as UTF-8. Empty the outbox next.
    *
    * `id` names the message, with up to 64 bytes. A call with the same id sends nothing twice, for 90 days; with another body
-   * it fails with `IdUsed`.
+   * it fails with `MessageIdReused`.
    *
    * Returns the recipients without an envelope; usually none. The messenger sends the message when it can, and reports
    * in the inbox when it has arrived, or if it gives up. After its `lifetime`, if it has one, it is neither sent nor shown.

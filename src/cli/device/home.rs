@@ -181,7 +181,7 @@ impl<'a> Home<'a> {
             .iter()
             .map(|endpoint| endpoint.parse().with_context(|| format!("the endpoint {endpoint:?}")));
         let caller = caller.parse().context("the name of the user is too long to be a caller")?;
-        let mut config = http::Config::new(endpoints.collect::<Result<_>>()?, caller)?;
+        let mut config = http::HttpConfig::new(endpoints.collect::<Result<_>>()?, caller)?;
         if let Some(file) = self.token_file {
             config = config.with_tokens(TokenFile(file.to_owned()));
         } else if let Some(token) = &self.token {

@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// How a client behaves; start from a [`Preset`](crate::Preset). The nodes and timeouts are in
-/// [`http::Config`](crate::http::Config).
+/// [`http::HttpConfig`](crate::http::HttpConfig).
 pub struct Config {
     /// When the signed prekey is replaced, and how long its secret is kept after that.
     pub lifetimes: Lifetimes,
@@ -32,7 +32,7 @@ pub struct Config {
     /// prekey are refused in either case.
     pub require_post_quantum: bool,
     /// The servers' transparency log and its witnesses: the client checks device lists against them. Must come
-    /// with the application, not from the servers. With the [operator's key](crate::http::Config::with_operator_key),
+    /// with the application, not from the servers. With the [operator's key](crate::http::HttpConfig::with_operator_key),
     /// it stays valid when the cluster is restored from a backup and starts a new log.
     pub tlog_policy: Option<TlogPolicy>,
     /// Refuse the keys of a user until two nodes have shown them and, with a [`tlog_policy`](Self::tlog_policy), until the
@@ -44,7 +44,7 @@ pub struct Config {
     /// device within 10 minutes, or within this time if the servers are down or hide the list; after that, messages wait.
     /// The default is 7 days.
     pub max_list_age: Duration,
-    /// The device's wall clock. While it is wrong, messages may wait and [`Error::WrongDate`](crate::Error::WrongDate) says
+    /// The device's wall clock. While it is wrong, messages may wait and [`Error::ClockSkew`](crate::Error::ClockSkew) says
     /// so. Nothing is erased or given up on its word alone, unless it has run on for two weeks.
     pub clock: Box<dyn Fn() -> TimestampMs + Send + Sync>,
 }

@@ -52,7 +52,7 @@ pub enum Error {
     },
     /// [`send`](crate::Messenger::send) was called with this id before, for another message or other users.
     #[error("the id belongs to another message; give each message an id of its own")]
-    IdUsed,
+    MessageIdReused,
     /// [`send`](crate::Messenger::send) was not called with this id on this device in the last 90 days, or the outcome of the
     /// message was [forgotten](crate::Messenger::forget) with its recipient.
     #[error(
@@ -98,7 +98,7 @@ pub enum Error {
     Token(Box<dyn std::error::Error + Send + Sync>),
     /// The servers refuse the device's requests, because its clock differs from theirs. No message is lost meanwhile.
     #[error("this device's date or time differs from that of the servers; set its clock right")]
-    WrongDate,
+    ClockSkew,
     /// The user has reset the account key since the code was made, or the servers lie.
     #[error("the servers show another account key than the contact code; ask for a new code")]
     AccountMismatch,
@@ -186,7 +186,7 @@ impl Error {
                 Code::TokenMissing | Code::TokenInvalid | Code::TokenExpired | Code::OtherUser,
             ) => Self::Token(error.into()),
             None if error.lacks_token() => Self::Token(error.into()),
-            Some(Code::SignatureExpired) => Self::WrongDate,
+            Some(Code::SignatureExpired) => Self::ClockSkew,
             Some(Code::AccessKeyInvalid) => Self::KeysUnavailable(Reason::AccessKeyRefused),
             _ => Self::Servers { is_retryable: error.is_retryable(), error: error.into() },
         }

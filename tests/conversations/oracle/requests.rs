@@ -74,7 +74,7 @@ impl World {
         let install = &self.installs[id];
         let is_failing = !conditions.are_tolerated();
         let has_reason = match error {
-            Error::WrongDate => install.has_wrong_clock(),
+            Error::ClockSkew => install.has_wrong_clock(),
             Error::RestoredCopy => install.restores > 0,
             // The ending checks that these do not last.
             Error::KeysUnavailable(_) | Error::AccountMismatch => true,

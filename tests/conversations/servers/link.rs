@@ -60,7 +60,7 @@ impl Link {
         let endpoints = ENDPOINTS.map(|node| format!("http://{node}").parse().unwrap());
         let token: Token =
             self.servers.issuer.token(self.user, "oncekey:reset-account-key").parse().unwrap();
-        let mut config = http::Config::new(endpoints.into(), self.user.parse().unwrap())
+        let mut config = http::HttpConfig::new(endpoints.into(), self.user.parse().unwrap())
             .unwrap()
             .with_tokens(Arc::new(token))
             .with_operator_key(*self.servers.operator.public());

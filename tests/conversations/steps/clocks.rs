@@ -76,7 +76,7 @@ async fn check_that_user_is_told(world: &mut World, id: Id) {
     let faults = std::mem::take(&mut world.faults);
     let sync = async |messenger: &Messenger| Ok(messenger.sync().await);
     let synced = world.call(id, "syncs", sync).await;
-    if !matches!(synced, Some(Err(Error::WrongDate))) {
+    if !matches!(synced, Some(Err(Error::ClockSkew))) {
         world.violation(id, &format!("does not say that its date is wrong: {synced:?}"));
     }
     world.faults = faults;

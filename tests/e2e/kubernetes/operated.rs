@@ -158,7 +158,7 @@ async fn take_backup(operator: &Operator, region: &str) -> Result<PathBuf> {
 
 /// The first device of a new user.
 fn client(operator: &Operator, name: &str) -> Result<Client<HttpTransport>> {
-    let nodes = http::Config::new(vec![operator.url.parse()?], name.parse()?)?;
+    let nodes = http::HttpConfig::new(vec![operator.url.parse()?], name.parse()?)?;
     let seed = key_file::open(&operator.pods.dir().join("operator.jwk"))?;
     let nodes = nodes.with_operator_key(*OperatorKeyPair::from_seed(&seed).public());
     let nodes = HttpTransport::new(nodes.with_tokens(operator.issuer.source(name)));

@@ -43,7 +43,7 @@ pub(super) async fn run(languages: &[Language]) -> Result<()> {
         device.restart(&cluster).await?;
         device.fails(&["open", "wrong"], "Locked").await?;
         device.call(OPEN).await?;
-        device.fails(&["send", "first", "another text", "rust"], "IdUsed").await
+        device.fails(&["send", "first", "another text", "rust"], "MessageIdReused").await
     }))
     .await?;
     chat.deliver().await?;

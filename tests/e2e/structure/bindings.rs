@@ -1,5 +1,5 @@
 //! The other languages have every variant, option and method of the client. The compiler cannot check that: enums are
-//! `non_exhaustive`, `http::Config` has private fields, and TypeScript's declarations are written by hand.
+//! `non_exhaustive`, `http::HttpConfig` has private fields, and TypeScript's declarations are written by hand.
 
 use std::{collections::BTreeSet, fs};
 

@@ -174,7 +174,7 @@ impl Environment for Messengers {
     fn nodes(&self, user: &str, rng: &mut StdRng) -> Result<HttpTransport> {
         let mut endpoints = self.endpoints.clone();
         endpoints.shuffle(rng);
-        Ok(HttpTransport::new(http::Config::new(endpoints, user.parse()?)?))
+        Ok(HttpTransport::new(http::HttpConfig::new(endpoints, user.parse()?)?))
     }
 
     fn config(&self) -> Config {

@@ -99,11 +99,11 @@ unions! {
     }
     OncekeyError [is_retryable: is_retryable()] {
         InvalidArgument { detail }, Closed { detail }, Locked { detail }, InUse { detail }, DeviceMismatch { detail },
-        Store { detail }, Damaged { detail }, IdUsed { detail }, NotPaired { detail }, RestoredCopy { detail },
+        Store { detail }, Damaged { detail }, MessageIdReused { detail }, NotPaired { detail }, RestoredCopy { detail },
         DeviceIdTaken { detail }, NoAccountKey { detail }, NoSuchDevice { detail }, Token { detail },
         AccountMismatch { detail }, EventClosed { detail }, KeysUnavailable { detail, reason }, Unavailable { detail, network_error },
         SafetyNumberMismatch { detail }, Refused { detail },
-        Forked { detail }, LoggedOut { detail }, UnknownMessage { detail }, WrongDate { detail }
+        Forked { detail }, LoggedOut { detail }, UnknownMessage { detail }, ClockSkew { detail }
     }
 }
 

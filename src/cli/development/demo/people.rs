@@ -155,6 +155,6 @@ pub(super) fn nodes(
     user: &str,
 ) -> Result<HttpTransport> {
     let endpoints = endpoints.into_iter().map(|endpoint| endpoint.parse());
-    let config = http::Config::new(endpoints.collect::<Result<_, _>>()?, user.parse()?)?;
+    let config = http::HttpConfig::new(endpoints.collect::<Result<_, _>>()?, user.parse()?)?;
     Ok(HttpTransport::new(cluster.as_user(config, user)))
 }

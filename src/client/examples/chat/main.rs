@@ -23,7 +23,8 @@ use self::terminal::{Arguments, Result, new_id, say, say_unsent};
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result {
     let Arguments { me, peer, folder, endpoints, passphrase } = Arguments::parse()?;
-    let nodes = http::HttpTransport::new(http::Config::new(endpoints, me.to_string().parse()?)?);
+    let nodes =
+        http::HttpTransport::new(http::HttpConfig::new(endpoints, me.to_string().parse()?)?);
     let chat =
         Messenger::open(folder, StoreSecret::passphrase(passphrase)?, nodes, me, Config::default())
             .await?;

@@ -44,7 +44,7 @@ impl<T: Transport> Messenger<T> {
     ///
     /// # Errors
     ///
-    /// After [`Error::InvalidSize`], [`Error::InvalidUserId`] and [`Error::IdUsed`], and after those of the first [`sync`](Self::sync) if
+    /// After [`Error::InvalidSize`], [`Error::InvalidUserId`] and [`Error::MessageIdReused`], and after those of the first [`sync`](Self::sync) if
     /// there was none yet, nothing is stored. After [`Error::Store`], repeat the call.
     pub async fn send(
         &self,
@@ -92,7 +92,7 @@ impl<T: Transport> Messenger<T> {
             step.store_message(content, &recipients, lifetime)
         });
         if !is_stored.await? {
-            return Err(Error::IdUsed);
+            return Err(Error::MessageIdReused);
         }
         if !to.contains(self.me()) {
             to.push(self.me().clone());

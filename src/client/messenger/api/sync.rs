@@ -28,7 +28,7 @@ impl<T: Transport> Messenger<T> {
     ///
     /// * [`Error::NotPaired`] if the user has other devices: show the [`pairing_code`](Self::pairing_code).
     /// * [`Error::RestoredCopy`]: call [`recover`](Self::recover).
-    /// * [`Error::WrongDate`]: ask the user to set the device's clock.
+    /// * [`Error::ClockSkew`]: ask the user to set the device's clock.
     /// * [`Error::Token`]: log the user in again.
     /// * [`Error::Servers`]: call it again in a minute. Conversations go on meanwhile.
     pub async fn sync(&self) -> Result<Duration, Error> {

@@ -286,7 +286,7 @@ async fn sync_says_that_the_date_is_wrong() {
     let bob = world.first("bob/1").await;
     let refusal = Problem::new(Code::SignatureExpired, "it was made in the future");
     world.server.lie(Box::new(move |_, reply| reply.body = Err(refusal.clone())));
-    assert!(matches!(bob.sync().await, Err(Error::WrongDate)));
+    assert!(matches!(bob.sync().await, Err(Error::ClockSkew)));
 }
 
 #[tokio::test]

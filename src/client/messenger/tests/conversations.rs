@@ -59,8 +59,8 @@ async fn both_queues_outlast_a_restart_and_a_repeated_send_adds_nothing() {
     world.settle(&[&alice, &bob]).await;
     alice.send("a", &["bob"], "hello").await.unwrap();
     assert_eq!(world.post(&alice).await, 0);
-    assert!(matches!(alice.send("a", &["bob"], "other").await, Err(Error::IdUsed)));
-    assert!(matches!(alice.send("a", &["carol"], "hello").await, Err(Error::IdUsed)));
+    assert!(matches!(alice.send("a", &["bob"], "other").await, Err(Error::MessageIdReused)));
+    assert!(matches!(alice.send("a", &["carol"], "hello").await, Err(Error::MessageIdReused)));
 }
 
 #[tokio::test]

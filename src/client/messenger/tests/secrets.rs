@@ -188,7 +188,7 @@ async fn one_of_two_nodes_neither_hides_a_reset_nor_blames_a_listed_device() {
         let nodes =
             [Node::start(world.server.node()).await, Node::start(world.server.node()).await];
         let endpoints = nodes.iter().map(|node| node.endpoint.clone()).collect();
-        let config = http::Config::new(endpoints, CallerId::new("bob").unwrap()).unwrap();
+        let config = http::HttpConfig::new(endpoints, CallerId::new("bob").unwrap()).unwrap();
         let folder = copy_of(&phone);
         let bob = Messenger::open(
             &folder,

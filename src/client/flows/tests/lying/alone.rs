@@ -51,7 +51,7 @@ impl Three {
 
 /// Asks `endpoints`, and retries at once.
 pub(super) fn transport(endpoints: Vec<http::Endpoint>, caller: &str) -> HttpTransport {
-    let mut config = http::Config::new(endpoints, CallerId::new(caller).unwrap()).unwrap();
+    let mut config = http::HttpConfig::new(endpoints, CallerId::new(caller).unwrap()).unwrap();
     config.backoff.first = Duration::from_millis(1);
     config.backoff.cap = config.backoff.first;
     HttpTransport::new(config)
