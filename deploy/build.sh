@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Builds the release's program `oncekey` into FILE: deploy/build.sh FILE
 #
-# Uses profile-guided optimisation: builds the program twice, with a short benchmark in between. docs/performance.md says
+# Uses profile-guided optimisation: builds the program twice, with a short benchmark in between. docs/internals/performance.md says
 # what that brings. Needs the llvm-profdata of the compiler's LLVM: `rustup component add llvm-tools`.
 #
 #   BENCH=…   an existing release build of `oncekey-bench`

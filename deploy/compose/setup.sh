@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Creates certificates for the compose cluster, and a key that signs tokens. For development only; see docs/tls.md
-# and docs/authentication.md for production.
+# Creates certificates for the compose cluster, and a key that signs tokens. For development only; see docs/operate/tls.md
+# and docs/operate/tokens.md for production.
 set -euo pipefail
 cd "$(dirname "$0")"
 image=${ONCEKEY_IMAGE:-oncekey}

@@ -1,4 +1,4 @@
-# The layout "a voter on each continent" of docs/operations.md. Here the regions share no network: each pod has a load
+# The layout "a voter on each continent" of docs/operate/regions.md. Here the regions share no network: each pod has a load
 # balancer, and `networks` has the addresses from which a region's pods reach the internet.
 regions:
   us:
@@ -30,7 +30,7 @@ config:
   auth:
     issuer: https://accounts.example.org
 
-# docs/kubernetes.md has the steps that turn on the transparency log.
+# docs/operate/kubernetes.md has the steps that turn on the transparency log.
 # tlog:
 #   name: keys.example.org
 # witness:

@@ -1,4 +1,4 @@
-# The layout "voters close together" of docs/operations.md: three regions of the US vote, and Europe and Asia have
+# The layout "voters close together" of docs/operate/regions.md: three regions of the US vote, and Europe and Asia have
 # learners. Here the regions share a network that routes the addresses of pods.
 regions:
   us-east:
@@ -41,7 +41,7 @@ config:
   auth:
     issuer: https://accounts.example.org
 
-# docs/kubernetes.md has the steps that turn on the transparency log.
+# docs/operate/kubernetes.md has the steps that turn on the transparency log.
 # tlog:
 #   name: keys.example.org
 # witness:

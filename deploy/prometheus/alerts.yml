@@ -1,5 +1,5 @@
 # Alerts of an Oncekey cluster. `severity: page` needs a person now, `ticket` can wait for the morning.
-# docs/runbook.md says what to do. Test: promtool test rules alerts_test.yml
+# docs/operate/runbook.md says what to do. Test: promtool test rules alerts_test.yml
 groups:
   # The nodes decide what is wrong. These rules only wait until an alarm has lasted, so that an election or a restart
   # wakes nobody. Every node lists the alarms of the whole cluster, and one node is enough.
@@ -11,7 +11,7 @@ groups:
         annotations: &alarm
           summary: '{{ $labels.job }}: {{ $labels.alarm | reReplaceAll "_" " " }}'
           description: "`oncekey cluster status` and the status page have the details."
-          runbook: 'docs/runbook.md#{{ $labels.alarm | reReplaceAll "_" "-" }}'
+          runbook: 'docs/operate/runbook.md#{{ $labels.alarm | reReplaceAll "_" "-" }}'
       - alert: OncekeyTicket
         expr: max by (job, alarm, severity) (oncekey_alarm{severity="ticket"}) > 0
         for: 10m
@@ -27,7 +27,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: no node answers"
           description: "The cluster may be down, and no alarm arrives."
-          runbook: docs/runbook.md#scrape-fails
+          runbook: docs/operate/runbook.md#clock-off
       # If the node is down, the others raise an alarm about it.
       - alert: OncekeyScrapeFails
         expr: up{job=~"oncekey.*"} == 0
@@ -36,7 +36,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: {{ $labels.instance }} does not answer Prometheus"
           description: "What only this node sees is not reported."
-          runbook: docs/runbook.md#scrape-fails
+          runbook: docs/operate/runbook.md#clock-off
       # Nodes do not know the schedule. This is three times the interval of deploy/systemd/oncekey-backup.timer; change
       # both together.
       - alert: OncekeyBackupOverdue
@@ -46,7 +46,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: {{ if gt $value 1e9 }}there is no backup{{ else }}the last backup is {{ $value | humanizeDuration }} old{{ end }}"
           description: "If all nodes are lost, all changes since the last backup are lost."
-          runbook: docs/runbook.md#backup-overdue
+          runbook: docs/operate/runbook.md#clock-off
       # Nodes compare their clocks only with each other, so they do not notice it if all are wrong.
       - alert: OncekeyClockOff
         expr: abs(oncekey_wall_clock_seconds - timestamp(oncekey_wall_clock_seconds)) > 2
@@ -55,4 +55,4 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: the clock of {{ $labels.instance }} is {{ $value | humanizeDuration }} off"
           description: "Certificates may seem expired to this node."
-          runbook: docs/runbook.md#clock-off
+          runbook: docs/operate/runbook.md#clock-off

@@ -1,4 +1,4 @@
-//! Imports a file with one device in each line, as `docs/import.md` describes it.
+//! Imports a file with one device in each line, as `docs/build/migration.md` describes it.
 //!
 //! Nothing is remembered here: the nodes recognize what they have imported before. So an import is resumed by running
 //! it again. They also make all checks, and get each line as it is.

@@ -21,7 +21,7 @@ pub struct Alarm {
     pub summary: String,
     /// The cause or the consequence, and what to do, for people.
     pub detail: String,
-    /// Its section of the runbook, such as `docs/runbook.md#quorum-lost`.
+    /// Its section of the runbook, such as `docs/operate/runbook.md#quorum-lost`.
     pub runbook: String,
 }
 

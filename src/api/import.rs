@@ -1,4 +1,4 @@
-//! Importing devices from another prekey server, on the admin listener. `docs/import.md` is the guide.
+//! Importing devices from another prekey server, on the admin listener. `docs/build/migration.md` is the guide.
 
 use oncekey_types::{
     DeviceId, Epoch, PreKeyKind, SignalRegistrationId, UserId,

@@ -32,7 +32,7 @@ use crate::{
 /// Reads all users through any of the nodes, while they go on serving, and writes them to a new folder
 /// in a place for backups: a folder, or s3://bucket/path (credentials, region and endpoint from the
 /// environment variables of the AWS clients; needs a build with the feature `s3`). A backup contains no
-/// one-time prekeys and no secrets, but it names every user. See docs/backup.md.
+/// one-time prekeys and no secrets, but it names every user. See docs/operate/backup.md.
 #[derive(Debug, Args)]
 #[command(
     args_conflicts_with_subcommands = true,
@@ -96,7 +96,7 @@ enum Command {
 /// To resume an interrupted restore, run the command again.
 ///
 /// The backup must be signed with the operator's key. The signature does not prove that it is the newest
-/// backup: check the cluster and the time before you confirm. See docs/backup.md.
+/// backup: check the cluster and the time before you confirm. See docs/operate/backup.md.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Example:
@@ -111,7 +111,7 @@ pub(crate) struct Restore {
     from: String,
     #[command(flatten)]
     key: OperatorKeyFile,
-    /// The records of all erasures, one in each line; see docs/erasure.md. These users are erased before the
+    /// The records of all erasures, one in each line; see docs/operate/erasure.md. These users are erased before the
     /// cluster serves, and the next owners of their names stay. Without it, users erased since the backup are back.
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     erasures: Option<PathBuf>,

@@ -38,7 +38,7 @@ A cluster of three nodes, each with one certificate for nodes, operators and cli
   oncekey certs ca
   for id in 1 2 3; do oncekey certs node --id $id --name node-$id.example.org; done
 
-Replace the CA without downtime (docs/tls.md):
+Replace the CA without downtime (docs/operate/tls.md):
 
   oncekey certs ca --dir new
   cat certs/ca.pem new/ca.pem > both.pem      # as tls.peer_ca on every node, then

@@ -15,7 +15,7 @@ use crate::{credentials::Nodes, exit::LinesRefused};
 /// The file has one device in each line, as JSON. The other server must have stopped handing out these
 /// keys for good. Each refused line is printed with its number, the item and the reason, and the import
 /// goes on. To resume an interrupted import, run the command again: it never brings back a key or a
-/// device, and changes no device that the cluster has. See docs/import.md.
+/// device, and changes no device that the cluster has. See docs/build/migration.md.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

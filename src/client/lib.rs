@@ -35,7 +35,7 @@
 //! # }
 //! ```
 //!
-//! The mailbox is the application's, and so are the logins. `docs/client-guide.md` has a whole program, and says how to
+//! The mailbox is the application's, and so are the logins. `docs/build/messenger.md` has a whole program, and says how to
 //! pair devices and what to ask users. With a ratchet of your own, use [`handshake`].
 //!
 //! # What you can rely on
@@ -138,5 +138,5 @@ pub mod internal {
 
 /// Compiles the program in the guide.
 #[cfg(doctest)]
-#[doc = include_str!("../../docs/client-guide.md")]
+#[doc = include_str!("../../docs/build/messenger.md")]
 struct Guide;

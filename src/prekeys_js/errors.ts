@@ -1,4 +1,4 @@
-/** The reason for a refusal, as a node gives it (RFC 9457). `docs/openapi.json` lists the codes. */
+/** The reason for a refusal, as a node gives it (RFC 9457). `docs/reference/openapi.json` lists the codes. */
 export interface Problem {
   status: number;
   code: string;

@@ -3,7 +3,7 @@ import { decode, encode, type Bytes } from './encoding.js';
 import type { KeyName } from './publisher.js';
 import type * as wire from './wire.js';
 
-/** The algorithm of a signature key. `docs/protocol.md` lists the cipher suites of each. */
+/** The algorithm of a signature key. `docs/reference/publishing.md` lists the cipher suites of each. */
 export type SignatureKind = 'ed25519' | 'p256' | 'p384' | 'p521' | 'ed448' | 'ml-dsa-44' | 'ml-dsa-65' | 'ml-dsa-87';
 
 /** Names a KeyPackage of this device. */

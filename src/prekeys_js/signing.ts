@@ -1,4 +1,4 @@
-// Signatures of requests, for devices that have an authentication key (docs/authentication.md, "Sign requests").
+// Signatures of requests, for devices that have an authentication key (docs/reference/authentication.md, "Sign requests").
 
 import { base64, decode, encodeUser, unixSeconds, utf8, type Bytes } from './encoding.js';
 
@@ -17,7 +17,7 @@ export async function newAuthenticationKey(): Promise<AuthenticationKey> {
   return { public: x!, secret: d! };
 }
 
-/** What the identity key signs to vouch for the authentication key (docs/protocol.md, "Keys and what they sign"). */
+/** What the identity key signs to vouch for the authentication key (docs/reference/signatures.md, "Keys and what they sign"). */
 export function endorsement(user: string, device: number, identityKey: string, key: AuthenticationKey): Bytes {
   const prefixed = (bytes: Uint8Array) => [bytes.length >> 8, bytes.length & 0xff, ...bytes];
   return Uint8Array.from([

@@ -1,4 +1,4 @@
-// The parts of the bodies in docs/openapi.json that this package uses.
+// The parts of the bodies in docs/reference/openapi.json that this package uses.
 
 import type { Problem } from './errors.js';
 

@@ -119,7 +119,7 @@
 //! - No command spans shards. A request for several users is one command for each.
 //! - Raft does not tolerate a leader that lies. Nodes refuse what no honest peer would send
 //!   (`replication/plausible.rs`), but a compromised node that is elected can write valid entries.
-//!   `docs/threat-model.md` says what clients still notice.
+//!   `docs/security/faulty-nodes.md` says what clients still notice.
 //! - A group that has lost most of its voters for good cannot be forced to go on, because it might hand out keys again.
 //!   The operator restores a backup into a new cluster instead (ADR 13).
 

@@ -109,7 +109,7 @@ mod tests {
 
     use super::*;
 
-    /// The example of `docs/protocol.md`, computed with Python's `hashlib`.
+    /// The example of `docs/reference/access-keys.md`, computed with Python's `hashlib`.
     #[test]
     fn the_hash_follows_its_formula_and_debug_output_shows_neither_key_nor_hash() {
         let key = AccessKey::from_text("AAECAwQFBgcICQoLDA0ODw").unwrap();

@@ -1,5 +1,5 @@
 //! Users talk through the public API of `Messenger`, while generated faults and attackers act between their calls.
-//! `docs/reliability.md` says what a run does and what it checks.
+//! `docs/internals/testing.md` says what a run does and what it checks.
 //!
 //! | module | what |
 //! |---|---|
@@ -7,7 +7,7 @@
 //! | `servers` | a real node behind three endpoints, which can fail and lie |
 //! | `packet`, `forger` | an attacker's own implementation of the packets |
 //! | `ledger`, `world` | the devices, and what has really happened to them |
-//! | `oracle` | the promises of `docs/threat-model.md` |
+//! | `oracle` | the promises of `docs/security/threat-model.md` |
 //! | `calls`, `app` | the application: each call of `Messenger`, with crashes, and its mailbox |
 //! | `steps` | what users, operators and attackers do; add new kinds of steps there |
 //! | `ending` | the attacks stop, and everybody must be able to talk again |

@@ -50,7 +50,7 @@ data: {"later":{},"seq":7}
 "#;
 
 /// Starts a proxy before the listener at `url`, and returns its own URL. It does all that "Later versions" in
-/// `docs/protocol.md` allows, and answers the first request for each path with a temporary problem of a new code.
+/// `docs/reference/http-api.md` allows, and answers the first request for each path with a temporary problem of a new code.
 pub(crate) async fn proxy(url: String) -> Result<String> {
     let seen = Arc::new(Mutex::new(HashSet::new()));
     let answer = move |request: Request| async move {

@@ -1,4 +1,4 @@
-//! A messenger with libsignal moves in from PostgreSQL, with the SQL and the commands of `docs/import.md`.
+//! A messenger with libsignal moves in from PostgreSQL, with the SQL and the commands of `docs/build/migration.md`.
 //!
 //! `clients/migration.mjs` plays the devices, the senders and the old server. This file plays the operator.
 
@@ -169,7 +169,7 @@ impl Operator {
 
 /// The rest of the block of code in the guide that has this `start`.
 fn block(start: &str) -> Result<String> {
-    let guide = fs::read_to_string(file("docs/import.md"))?;
+    let guide = fs::read_to_string(file("docs/build/migration.md"))?;
     let rest = guide.split_once(start).and_then(|(_, rest)| rest.split_once("```"));
     Ok(rest.with_context(|| format!("the guide has no block {start:?}"))?.0.to_owned())
 }

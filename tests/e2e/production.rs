@@ -1,4 +1,4 @@
-//! Follows `docs/production.md`: a shell runs its commands, and then two devices use the cluster.
+//! Follows `docs/operate/production.md`: a shell runs its commands, and then two devices use the cluster.
 //!
 //! Each machine is a folder that has only the files which the page copies there. The test changes nothing but host
 //! names, ports and the folder for data. Hosts become different loopback addresses, so that a certificate must name
@@ -61,7 +61,7 @@ struct Page {
 
 impl Page {
     fn read() -> Result<Self> {
-        let text = fs::read_to_string(file("docs/production.md"))?;
+        let text = fs::read_to_string(file("docs/operate/production.md"))?;
         let mut blocks = text.split("```").skip(1).step_by(2);
         let mut block = || {
             let block = blocks.next().and_then(|block| block.split_once('\n'));

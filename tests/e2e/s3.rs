@@ -100,7 +100,7 @@ struct S3 {
 }
 
 impl S3 {
-    /// Starts a server with an empty bucket. Its keys have only the rights that `docs/backup.md` asks for.
+    /// Starts a server with an empty bucket. Its keys have only the rights that `docs/operate/backup.md` asks for.
     async fn start(dir: &Path) -> Result<Self> {
         let identity = |[name, secret]: [&str; 2], actions: &[&str]| {
             let credentials = json!([{ "accessKey": name, "secretKey": secret }]);
@@ -141,7 +141,7 @@ impl S3 {
         Ok((reply.status != 404).then(|| reply.text()))
     }
 
-    /// Runs the program with the variables of `docs/backup.md` and no others, and returns its output.
+    /// Runs the program with the variables of `docs/operate/backup.md` and no others, and returns its output.
     async fn oncekey(
         &self,
         [id, secret]: [&str; 2],

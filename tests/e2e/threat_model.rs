@@ -1,4 +1,4 @@
-//! `docs/threat-model.md` names tests that exist.
+//! `docs/security/threat-model.md` names tests that exist.
 
 use std::{collections::HashSet, fs};
 
@@ -19,7 +19,7 @@ fn functions() -> Result<HashSet<String>> {
 
 #[test]
 fn every_row_of_the_threat_model_names_tests_that_exist() -> Result<()> {
-    let document = fs::read_to_string(file("docs/threat-model.md"))?;
+    let document = fs::read_to_string(file("docs/security/threat-model.md"))?;
     let functions = functions()?;
     let mut rows = 0;
     for table in document.split("\n\n") {

@@ -26,7 +26,7 @@ def text(data):
 
 
 def signed_key(label, fields):
-    """Returns a new prekey and its signature, as docs/protocol.md describes them."""
+    """Returns a new prekey and its signature, as docs/reference/signatures.md describes them."""
     key = X25519PrivateKey.generate().public_key().public_bytes_raw()
     lp = lambda data: struct.pack(">H", len(data)) + data
     message = lp(label) + lp(BOB.encode()) + struct.pack(">I", 1) + lp(identity_key) + fields + lp(key)
@@ -72,7 +72,7 @@ assert (event.data.kind, event.data.count) == ("x25519", 1), event
 
 assert len(cluster.sync(client=operator).nodes) == 1
 # The paths differ, because an admin listener on loopback needs no credentials.
-with open("docs/openapi.json") as file:
+with open("docs/reference/openapi.json") as file:
     served = openapi.sync(client=operator).to_dict()
     assert served["components"] == json.load(file)["components"], "the node serves other schemas"
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Lets openapi-python-client make a client of docs/openapi.json, and uses it with a real node that wants tokens.
+# Lets openapi-python-client make a client of docs/reference/openapi.json, and uses it with a real node that wants tokens.
 #
 # Needs the program (ONCEKEY=…, else target/debug/oncekey), and the packages of requirements.txt on the path.
 set -euo pipefail
@@ -7,7 +7,7 @@ cd "$(dirname "$0")/../.."
 . tests/external/node.sh
 
 # The generator warns of each operation or schema that it leaves out.
-openapi-python-client generate --path docs/openapi.json --fail-on-warning --meta none --output-path "$folder/oncekey_client"
+openapi-python-client generate --path docs/reference/openapi.json --fail-on-warning --meta none --output-path "$folder/oncekey_client"
 
 "$program" token key --dir "$folder/issuer" > "$folder/printed"
 start tokens "issuer = \"oncekey-dev\"

@@ -89,7 +89,7 @@ mod tests {
             ("src/x3dh/lib.rs", member("oncekey-x3dh", Some("--tests"))),
             ("tests/e2e/main.rs", member("oncekey-e2e", None)),
             ("tests/openmls/lib.rs", None),
-            ("docs/protocol.md", None),
+            ("docs/reference/http-api.md", None),
         ] {
             assert_eq!(crate_of(file), wanted, "{file}");
         }

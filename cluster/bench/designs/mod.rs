@@ -1,7 +1,7 @@
 //! `oncekey-bench designs`: what it costs to hand out each key at most once, and what it costs not to.
 //!
 //! Four designs of a prekey server get the same first contacts from three continents, through `Messenger`.
-//! `docs/designs.md` describes them, and has the results.
+//! `docs/concepts/designs.md` describes them, and has the results.
 
 mod chart;
 mod contacts;

@@ -1,5 +1,5 @@
 # A release runs the nodes of one region, and needs a namespace of its own. All releases of a cluster get the same
-# values, except for `region`. Start from a layout in the folder above, and see docs/kubernetes.md.
+# values, except for `region`. Start from a layout in the folder above, and see docs/operate/kubernetes.md.
 
 # The region of this release: a key of `regions`.
 region: ""
@@ -66,7 +66,7 @@ resources:
 
 # Kubernetes does not let these change after the installation.
 storage:
-  # This is enough for 100,000 post-quantum devices; see docs/performance.md.
+  # This is enough for 100,000 post-quantum devices; see docs/operate/sizing.md.
   size: 20Gi
   # The class must have `volumeBindingMode: WaitForFirstConsumer`, or volumes decide the zones of their pods.
   className: ""
@@ -108,13 +108,13 @@ backup:
   # Where backups go: either s3://BUCKET/PATH, below which each region gets a folder, or a PersistentVolumeClaim of yours.
   bucket: ""
   existingClaim: ""
-  # The credentials for the bucket: a Secret with AWS_ACCESS_KEY_ID and the other variables of docs/backup.md.
+  # The credentials for the bucket: a Secret with AWS_ACCESS_KEY_ID and the other variables of docs/operate/backup.md.
   envSecret: ""
   resources:
     requests: { cpu: 100m, memory: 64Mi }
     limits: { memory: 256Mi }
 
-# The transparency log. docs/kubernetes.md has the steps that turn it on.
+# The transparency log. docs/operate/kubernetes.md has the steps that turn it on.
 tlog:
   # The name of the log, such as keys.example.org. Without it, there is none.
   name: ""

@@ -28,7 +28,7 @@ pub enum ErasuresError {
     /// It does not quote the line, which may have a name.
     #[error(
         "line {0} is not the record of an erasure, such as {{\"user\":\"mia\",\"next_registration\":3}}; see \
-         docs/erasure.md"
+         docs/operate/erasure.md"
     )]
     Line(usize),
 }

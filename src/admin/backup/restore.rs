@@ -41,7 +41,7 @@ pub enum RestoreError {
     /// An earlier run has finished the restore without some of the erasures.
     #[error(
         "the cluster serves already, and was restored without some of these erasures; they are not applied, because \
-         the names may have new owners by now: see \"After a restore\" in docs/erasure.md"
+         the names may have new owners by now: see \"After a restore\" in docs/operate/erasure.md"
     )]
     TooLateToErase,
     #[error(transparent)]

@@ -80,7 +80,7 @@ pub(super) fn conclude(status: &CheckStatus) -> Result<()> {
     if replicas.any(|replica| replica.result == CheckResult::Damaged) {
         bail!(
             "the check has found damage, which the nodes now repair; repeat it to confirm that, and \
-             see docs/runbook.md#replica-damaged"
+             see docs/operate/runbook.md#replica-damaged"
         );
     }
     if !status.has_passed() {

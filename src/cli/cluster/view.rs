@@ -283,7 +283,7 @@ mod tests {
                 node: Some(NodeId(3)),
                 summary: "node 3 does not answer".to_owned(),
                 detail: "start it".to_owned(),
-                runbook: "docs/runbook.md#node-down".to_owned(),
+                runbook: "docs/operate/runbook.md#node-down".to_owned(),
             }],
             survival: Some(Survival {
                 region: false,
@@ -350,7 +350,7 @@ cluster version 1
 
 the cluster does not survive the loss of node 1 or 2
 
-problem: node 3 does not answer: start it; see docs/runbook.md#node-down";
+problem: node 3 does not answer: start it; see docs/operate/runbook.md#node-down";
         assert_eq!(table(&cluster()), want);
     }
 

@@ -37,7 +37,7 @@ enum Command {
 /// Show a user's devices, pools and limits, and say what keeps senders from the user.
 ///
 /// It takes no prekey and changes nothing. It needs a token with the scope oncekey:support, or an operator's.
-/// The exit code is 0 whatever it finds. See docs/runbook.md#a-user-cannot-be-reached.
+/// The exit code is 0 whatever it finds. See docs/operate/support.md#a-user-cannot-be-reached.
 #[derive(Debug, Args)]
 struct Show {
     /// The user, as in the tokens of your account system.
@@ -57,7 +57,7 @@ struct Show {
 ///
 /// First end the user's sessions in your account system. It needs a token with the scope oncekey:erase, or an
 /// operator's. It also succeeds if the user is erased already. It prints a line of JSON, with which a restore
-/// repeats the erasure. See docs/erasure.md.
+/// repeats the erasure. See docs/operate/erasure.md.
 #[derive(Debug, Args)]
 struct Erase {
     /// The user, as in the tokens of your account system.

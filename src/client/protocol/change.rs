@@ -26,7 +26,7 @@ pub struct PendingTrustChange {
     pub change: TrustChange,
 }
 
-/// Something about a user's keys that differs from what this device has trusted. `docs/client-guide.md` says what to
+/// Something about a user's keys that differs from what this device has trusted. `docs/build/contacts.md` says what to
 /// tell the user about each.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]

@@ -10,7 +10,7 @@ use zeroize::Zeroizing;
 
 use crate::platform::run_blocking;
 
-/// A bearer token of the operator's account system (`docs/authentication.md`). Parse it from 1 to 28,672 visible ASCII
+/// A bearer token of the operator's account system (`docs/operate/tokens.md`). Parse it from 1 to 28,672 visible ASCII
 /// characters. It is erased when dropped, and `Debug` does not show it.
 pub struct Token(Zeroizing<String>);
 

@@ -1,4 +1,4 @@
-//! What this device trusts about a user, and why. `docs/trust.md` has the levels and the table of transitions.
+//! What this device trusts about a user, and why. `docs/security/trust-transitions.md` has the levels and the table of transitions.
 //!
 //! There is one [`TrustRecord`] for each user, the device's own included, and one pure function that changes it: [`apply`]
 //! takes the record and a piece of [`Evidence`], and returns the new record with its events. The record's fields are private

@@ -42,7 +42,7 @@ pub(crate) enum OpenError {
     #[error("{0}")]
     Unusable(String),
     #[error(
-        "{} {what}; this node must not vote under its old id; see docs/runbook.md#node-does-not-start",
+        "{} {what}; this node must not vote under its old id; see docs/operate/runbook.md#node-does-not-start",
         .path.display()
     )]
     Damaged { path: PathBuf, what: String },
@@ -91,7 +91,7 @@ impl IdentityFile {
         }
         Err(format!(
             "the data folder needs cluster version {pinned}, but this program supports only versions up to \
-             {supported}: start the later program again; nothing was changed; see docs/operations.md#upgrade"
+             {supported}: start the later program again; nothing was changed; see docs/operate/upgrade.md#upgrade"
         ))
     }
 
@@ -473,7 +473,7 @@ fn parse(
     if version != VERSION {
         return Err(refuse(format!(
             "the data folder has format {version}, this program reads format {VERSION}: start the \
-             version of the program that wrote it; nothing was changed; see docs/runbook.md#node-does-not-start"
+             version of the program that wrote it; nothing was changed; see docs/operate/runbook.md#node-does-not-start"
         )));
     }
     let record: IdentityFile = serde_json::from_slice(bytes).map_err(damaged)?;

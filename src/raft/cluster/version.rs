@@ -44,7 +44,7 @@ pub struct VersionState {
 pub enum VersionRefusal {
     #[error(
         "the program of node {node} supports cluster versions up to {supported}, but {needed} is needed: \
-         upgrade that node; see docs/operations.md#upgrade"
+         upgrade that node; see docs/operate/upgrade.md#upgrade"
     )]
     Unsupported { node: NodeId, supported: ClusterVersion, needed: ClusterVersion },
     #[error(

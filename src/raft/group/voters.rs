@@ -85,7 +85,7 @@ pub enum ChangeError {
     /// The membership group has no leader with a quorum. The change may still be committed.
     #[error(
         "the membership group has no leader with a quorum: start most of the nodes. If their disks are lost, make \
-         a new cluster (docs/backup.md)"
+         a new cluster (docs/operate/backup.md)"
     )]
     NoQuorum,
     /// The leader of the membership group refuses the operator's request.

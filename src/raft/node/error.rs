@@ -18,7 +18,7 @@ pub enum StartError {
     Excluded(String),
     #[error("cannot open the write-ahead log: {0}; see docs/runbook.md#node-does-not-start")]
     Log(String),
-    #[error("cannot open the state: {0}; see docs/runbook.md#node-does-not-start")]
+    #[error("cannot open the state: {0}; see docs/operate/runbook.md#node-does-not-start")]
     State(String),
     /// The listener for other nodes.
     #[error("cannot listen for peers on {address}: {source}")]

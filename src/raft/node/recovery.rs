@@ -45,7 +45,7 @@ pub(crate) async fn open_state(
             unreadable.as_deref().unwrap_or("the state on disk is older than the purged log");
         integrity.mark_damaged(reason);
         if disk.identity.known_peers().is_empty() {
-            let advice = "no other node has a copy, so restore a backup (docs/backup.md)";
+            let advice = "no other node has a copy, so restore a backup (docs/operate/backup.md)";
             return Err(format!("{reason}; {advice}").into());
         }
         if group == MEMBERSHIP_GROUP {

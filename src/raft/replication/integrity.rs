@@ -193,7 +193,7 @@ impl Integrity {
             tracing::error!(
                 shard = %group_name(self.group),
                 reason,
-                "a replica is damaged, and serves nobody until it is repaired; see docs/runbook.md#replica-damaged"
+                "a replica is damaged, and serves nobody until it is repaired; see docs/operate/runbook.md#replica-damaged"
             );
         }
     }
@@ -237,7 +237,7 @@ impl Integrity {
                         %shard,
                         index = own.index,
                         %comparison,
-                        "no majority of the replicas agrees; see docs/runbook.md#replicas-disagree"
+                        "no majority of the replicas agrees; see docs/operate/runbook.md#replicas-disagree"
                     );
                 }
             }

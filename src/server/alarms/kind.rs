@@ -1,4 +1,4 @@
-//! Every kind of alarm. Its name is also the heading of its section in `docs/runbook.md`.
+//! Every kind of alarm. Its name is also the heading of its section in `docs/operate/runbook.md`.
 
 use oncekey_api::alarm::{Alarm, Severity};
 
@@ -77,7 +77,7 @@ impl Kind {
 
     /// The alerts in `deploy/prometheus/alerts.yml` derive the same link from the name.
     pub(super) fn runbook(self) -> String {
-        format!("docs/runbook.md#{}", self.name().replace('_', "-"))
+        format!("docs/operate/runbook.md#{}", self.name().replace('_', "-"))
     }
 
     /// An alarm of this kind that is about no single node.

@@ -11,7 +11,7 @@
 //!
 //! The list describes this moment. Prometheus waits until an alarm has lasted, so that an election wakes nobody.
 //!
-//! To add an alarm, declare it in [`kind`], give it a section in `docs/runbook.md`, and raise it in [`cluster`] or
+//! To add an alarm, declare it in [`kind`], give it a section in `docs/operate/runbook.md`, and raise it in [`cluster`] or
 //! [`local`].
 
 mod cluster;

@@ -90,7 +90,7 @@ impl ClusterView {
 
 #[test]
 fn every_alarm_has_a_section_in_the_runbook_that_names_it() {
-    let runbook = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/runbook.md");
+    let runbook = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/operate/runbook.md");
     let runbook = fs::read_to_string(runbook).unwrap();
     let mut documented = BTreeSet::new();
     for section in runbook.split("\n## ").skip(1) {
@@ -98,7 +98,7 @@ fn every_alarm_has_a_section_in_the_runbook_that_names_it() {
         if let Some((name, _)) = body.strip_prefix("*Alarm `").and_then(|rest| rest.split_once('`'))
         {
             let anchor = title.to_lowercase().replace(' ', "-");
-            documented.insert((name, format!("docs/runbook.md#{anchor}")));
+            documented.insert((name, format!("docs/operate/runbook.md#{anchor}")));
         }
     }
     let declared = Kind::ALL.iter().map(|kind| (kind.name(), kind.runbook())).collect();

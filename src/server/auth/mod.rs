@@ -1,4 +1,4 @@
-//! Authenticates and authorizes requests, as `docs/authentication.md` describes.
+//! Authenticates and authorizes requests, as `docs/reference/authentication.md` describes.
 //!
 //! A client's request is authenticated from its headers, before its body is read. What it may do is added to
 //! its extensions, where the handler expects it: a `DevicePermission` for what belongs to a device, for

@@ -200,7 +200,7 @@ settings! {
         erase_scope: String = "oncekey:erase",
         /// How devices authenticate. signature: they sign every request. token: for users whose devices do not sign,
         /// a token that names the device in auth.device_claim is enough. user_token: any token of the user is
-        /// enough for them. docs/authentication.md says what these two give up.
+        /// enough for them. docs/operate/tokens.md says what these two give up.
         devices: String = "signature",
         /// Names (host or host:port) that clients use besides the public addresses of the nodes, such as a
         /// proxy's. Signed requests to any other host are refused.

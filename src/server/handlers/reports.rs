@@ -57,6 +57,6 @@ fn log_rollback(app: &App) {
     *logged = Some(Instant::now());
     tracing::error!(
         "a device reports that the cluster was rolled back. If the nodes run on old copies of their disks, they hand out \
-         used one-time prekeys: take a backup now and restore it into a new cluster (docs/runbook.md#cluster-rolled-back)"
+         used one-time prekeys: take a backup now and restore it into a new cluster (docs/operate/runbook.md#cluster-rolled-back)"
     );
 }

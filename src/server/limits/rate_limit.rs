@@ -1,6 +1,6 @@
 //! Rate limits.
 //!
-//! They count **units**, each about the work of one commit; `docs/threat-model.md` says what costs how
+//! They count **units**, each about the work of one commit; `docs/reference/limits.md` says what costs how
 //! many. A [`Budget`] is the token bucket of one client, and a [`RateLimit`] is what the budgets of one kind of
 //! client have in common. Each node counts for itself.
 //!

@@ -1,6 +1,6 @@
 //! The OpenAPI 3.1 description of the interface. `tests/external/schemathesis.sh` checks a running node against it.
 //!
-//! `docs/openapi.json` is a copy. Regenerate it with `UPDATE_EXPECT=1 cargo test -p oncekey-server --lib is_current`.
+//! `docs/reference/openapi.json` is a copy. Regenerate it with `UPDATE_EXPECT=1 cargo test -p oncekey-server --lib is_current`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -404,7 +404,7 @@ mod tests {
 
     #[test]
     fn the_description_in_docs_is_current() {
-        expect_test::expect_file!["../../../docs/openapi.json"]
+        expect_test::expect_file!["../../../docs/reference/openapi.json"]
             .assert_eq(&format!("{:#}\n", described()));
     }
 

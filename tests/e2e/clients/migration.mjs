@@ -1,4 +1,4 @@
-// A messenger with libsignal moves from the tables of docs/import.md to Oncekey. This script is its devices, its
+// A messenger with libsignal moves from the tables of docs/build/migration.md to Oncekey. This script is its devices, its
 // senders and its old server. It asks the test for the operator's steps.
 
 import assert from 'node:assert/strict';

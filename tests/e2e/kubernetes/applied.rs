@@ -1,4 +1,4 @@
-//! The commands of `docs/kubernetes.md` install a region on a real control plane, which creates and schedules its pods.
+//! The commands of `docs/operate/kubernetes.md` install a region on a real control plane, which creates and schedules its pods.
 
 use std::{fs, os::unix::fs::symlink};
 
@@ -12,7 +12,7 @@ use super::{
 use crate::support::{file, program};
 
 const ZONE: &str = "topology.kubernetes.io/zone";
-/// What connections and requests can take besides the cache, as `docs/threat-model.md` computes it.
+/// What connections and requests can take besides the cache, as `docs/reference/limits.md` computes it.
 const CONNECTIONS_MAX_BYTES: u64 = 2 << 30;
 const POLICY: &str = "log keys.example.org/0+1+key https://eu.keys.example.org/v1/tlog/0\n";
 
@@ -65,7 +65,7 @@ async fn kubernetes_accepts_the_chart_and_gives_each_node_a_zone() -> Result<()>
 
 /// The first block of commands in the documentation that contains `words`.
 fn documented(words: &str) -> Result<String> {
-    let page = fs::read_to_string(file("docs/kubernetes.md"))?;
+    let page = fs::read_to_string(file("docs/operate/kubernetes.md"))?;
     let mut blocks = page.split("```").filter_map(|block| block.strip_prefix("sh\n"));
     let block = blocks.find(|block| block.contains(words));
     Ok(block.with_context(|| format!("no command has `{words}`"))?.trim().to_owned())

@@ -1,4 +1,4 @@
-//! Does with the [`Pods`] what `docs/kubernetes.md` and the notes of a release tell an operator to do.
+//! Does with the [`Pods`] what `docs/operate/kubernetes.md` and the notes of a release tell an operator to do.
 
 use std::{fmt::Write as _, fs, path::Path, sync::Arc, time::Duration};
 

@@ -26,7 +26,7 @@ async fn the_npm_package_does_what_its_readme_says() -> Result<()> {
     let (folder, mut checks) = (tempfile::tempdir()?, Node.command("checks")?);
     checks.arg(folder.path()).args(cluster.endpoints());
     checks.env("FIXTURES", file("tests/e2e/fixtures")).env("VERSION", env!("CARGO_PKG_VERSION"));
-    checks.env("GUIDE", file("docs/client-guide.md"));
+    checks.env("GUIDE", file("docs/build/files-and-groups.md"));
     let status = timeout(3 * PROGRAM_LIMIT, checks.status()).await??;
     ensure!(status.success(), "a test in checks.mjs has failed");
     cluster.finish().await

@@ -16,7 +16,7 @@ async fn lists(cluster: &Cluster, node: u64, sections: &[&str], text: &str) -> R
     wait::until(LIMIT, &format!("node {node} to list {sections:?} and {text:?}"), async || {
         let status = program::status(&cluster.admin(NodeId(node))).await?;
         let problems = status.lines().filter(|line| line.starts_with("problem: "));
-        let listed = problems.filter_map(|line| Some(line.rsplit_once("docs/runbook.md#")?.1));
+        let listed = problems.filter_map(|line| Some(line.rsplit_once("docs/operate/runbook.md#")?.1));
         // The machine that runs the test may really have a full disk.
         let listed: Vec<_> = listed.filter(|section| *section != "disk-nearly-full").collect();
         Ok(Seen::when(listed == sections && status.contains(text), || status.clone()))

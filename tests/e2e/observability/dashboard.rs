@@ -27,7 +27,7 @@ use crate::support::{Bob, file, installed, small};
 const ALERTS: &str = "deploy/prometheus/alerts.yml";
 const SCRAPE: &str = "deploy/prometheus/prometheus.yml";
 const DASHBOARD: &str = "deploy/grafana/oncekey.json";
-const RUNBOOK: &str = "docs/runbook.md";
+const RUNBOOK: &str = "docs/operate/runbook.md";
 /// Only a node with certificates has it; the tests of TLS look at it.
 const OF_CERTIFICATES: &str = "oncekey_certificate_expiry_timestamp_seconds";
 

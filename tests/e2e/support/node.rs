@@ -21,7 +21,7 @@ use super::{LIMIT, file, installed};
 pub(crate) struct Project(TempDir);
 
 impl Project {
-    /// The program of `docs/{guide}.md` is in it as `guide.mjs`.
+    /// The program of `docs/build/{guide}.md` is in it as `guide.mjs`.
     pub(crate) async fn new(guide: &str) -> Result<Self> {
         static PACKAGE: OnceCell<PathBuf> = OnceCell::const_new();
         let libraries = file("target/clients");
@@ -33,7 +33,7 @@ impl Project {
         // Node.js looks for packages in the folders above a script.
         let dir = tempfile::tempdir_in(&libraries)?;
         npm(dir.path(), &["install", "--prefix", "."], package).await?;
-        fs::write(dir.path().join("guide.mjs"), code_of(&file(&format!("docs/{guide}.md")))?)?;
+        fs::write(dir.path().join("guide.mjs"), code_of(&file(&format!("docs/build/{guide}.md")))?)?;
         Ok(Self(dir))
     }
 

@@ -36,7 +36,7 @@ async fn the_programs_of_the_guides_print_what_the_guides_say_also_with_a_later_
         let output = timeout(LIMIT, run).await.context("the program does not end")??;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         let printed = format!("```text\n{}```", String::from_utf8(output.stdout)?);
-        let page = fs::read_to_string(crate::support::file(&format!("docs/{guide}.md")))?;
+        let page = fs::read_to_string(crate::support::file(&format!("docs/build/{guide}.md")))?;
         ensure!(page.contains(&printed), "the guide for {guide} does not show {printed}");
     }
     cluster.finish().await

@@ -25,7 +25,7 @@ use finding::KEPT_MAX;
 pub use finding::{Finding, Invariant};
 
 const HELP: &str = "\
-docs/history.md describes the format of a history. A call without an answer counts as carried out at any time, or
+docs/internals/histories.md describes the format of a history. A call without an answer counts as carried out at any time, or
 never: no invariant is called violated for what a lost response may explain. What lacks evidence is reported as not
 checked.";
 

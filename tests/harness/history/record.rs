@@ -1,4 +1,4 @@
-//! The lines of a history file, as `docs/history.md` describes them.
+//! The lines of a history file, as `docs/internals/histories.md` describes them.
 
 use std::fmt;
 

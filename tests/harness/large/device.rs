@@ -1,6 +1,6 @@
 //! A device that fills each upload to the limit, with valid keys whose secrets nobody has.
 //!
-//! The client library makes only X25519 prekeys, so the keys here are signed by hand, as `docs/protocol.md` and
+//! The client library makes only X25519 prekeys, so the keys here are signed by hand, as `docs/reference/signatures.md` and
 //! RFC 9420 describe it.
 
 use anyhow::{Context as _, Result};

@@ -56,7 +56,7 @@ fn what_cannot_be_checked_is_exit_code_2() {
 
 #[test]
 fn the_history_in_the_documentation_is_one() {
-    let text = include_str!("../../../docs/history.md");
+    let text = include_str!("../../../docs/internals/histories.md");
     let (_, rest) = text.split_once("```json\n").unwrap();
     let (history, _) = rest.split_once("```").unwrap();
     let (code, out, error) = check(history, &["--require", "unique,linearizability"]);

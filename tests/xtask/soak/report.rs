@@ -1,4 +1,4 @@
-//! The table with which a soak ends. It is Markdown, for `docs/reliability.md`.
+//! The table with which a soak ends. It is Markdown, for `docs/internals/testing.md`.
 
 use std::{
     thread,

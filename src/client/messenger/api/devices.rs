@@ -117,7 +117,7 @@ impl<T: Transport> Messenger<T> {
     }
 
     /// Gives the user a new account key with this device as the only one, because the old key is lost or has leaked. The token
-    /// needs the scope for that (`docs/authentication.md`). Every contact is asked whether to trust the new key.
+    /// needs the scope for that (`docs/operate/account-recovery.md`). Every contact is asked whether to trust the new key.
     ///
     /// While other devices of the user are registered, they may object. Then this returns the time until which they may;
     /// call it again at that time. Once it has returned `None`, the next call begins another reset.

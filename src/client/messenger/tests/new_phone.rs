@@ -1,4 +1,4 @@
-//! The steps of "A new phone" in `docs/client-guide.md`.
+//! The steps of "A new phone" in `docs/build/devices.md`.
 
 use super::world::{HOUR, World, contact_names, copy_of, last_event, read, restore_backup, unlock};
 use crate::{Error, TrustDecision, TrustEventKind};

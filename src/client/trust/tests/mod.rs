@@ -1,4 +1,4 @@
-//! One test for each row of the table of transitions in `docs/trust.md`, and the edge cases of those rows.
+//! One test for each row of the table of transitions in `docs/security/trust-transitions.md`, and the edge cases of those rows.
 
 mod decisions;
 mod devices;

@@ -1,4 +1,4 @@
-//! Says in words what keeps senders from a user. `docs/runbook.md` has a row for each kind of finding.
+//! Says in words what keeps senders from a user. `docs/operate/support.md` has a row for each kind of finding.
 
 use std::time::Duration;
 

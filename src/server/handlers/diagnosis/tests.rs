@@ -126,7 +126,7 @@ const CAUSES: &[Cause] = &[
 
 #[test]
 fn each_cause_gives_one_finding_that_the_runbook_lists() {
-    let runbook = include_str!("../../../../docs/runbook.md");
+    let runbook = include_str!("../../../../docs/operate/support.md");
     let healthy = Case::healthy();
     assert_eq!(findings::of_user(&healthy.diagnosis, &healthy.context), []);
     for (severity, kind, cause) in CAUSES {

@@ -1,6 +1,6 @@
 //! Every metric, declared once: its kind, name, labels and help, and how its values are read.
 //!
-//! `docs/metrics.md` is generated from this file. After a change, regenerate it with
+//! `docs/reference/metrics.md` is generated from this file. After a change, regenerate it with
 //! `UPDATE_EXPECT=1 cargo test -p oncekey-server --lib is_current`.
 
 use std::sync::atomic::Ordering;
@@ -42,7 +42,7 @@ const ALARMS: &[Metric] = &[gauge(
         }
     },
 )
-.advice("`oncekey cluster status` has the details, and the [runbook](runbook.md) a section of the same name.")];
+.advice("`oncekey cluster status` has the details, and the [runbook](../operate/runbook.md) a section of the same name.")];
 
 const BUNDLES_AND_DEVICES: &[Metric] = &[
     gauge("oncekey_users", &[], "Users with a device, in the whole cluster.", |now, out| {
@@ -123,14 +123,14 @@ const BUNDLES_AND_DEVICES: &[Metric] = &[
             out.counters(reasons.map(|reason| (reason.as_str(), now.app.metrics.reported(*reason))));
         },
     )
-    .advice("See the [runbook](runbook.md#first-messages-cannot-be-decrypted)."),
+    .advice("See the [runbook](../operate/runbook.md#requests-fail)."),
     counter(
         "oncekey_rollback_reports_total",
         &[],
         "Reports of devices that the cluster has lost acknowledged writes, or offers used one-time prekeys.",
         |now, out| out.value(now.app.metrics.reported(Reason::ClusterRollback).total()),
     )
-    .advice("See the [runbook](runbook.md#cluster-rolled-back)."),
+    .advice("See the [runbook](../operate/runbook.md#requests-fail)."),
     counter(
         "oncekey_signatures_checked_total",
         &[],
@@ -160,7 +160,7 @@ const REQUESTS: &[Metric] = &[
          stopped waiting. In a fetch for many users, each user counts.",
         |now, out| out.counters(now.app.metrics.client_failures.by_code()),
     )
-    .advice("See the [runbook](runbook.md#requests-fail)."),
+    .advice("See the [runbook](../operate/runbook.md#requests-fail)."),
     histogram(
         "oncekey_http_request_duration_seconds",
         &["endpoint"],
@@ -198,7 +198,7 @@ const REQUESTS: &[Metric] = &[
         |now, out| out.counters(now.app.metrics.limits.iter().map(|it| (it.name, &it.refused))),
     )
     .advice(
-        "`address`, `caller`, `address_anonymous` or `access_key`: users wait; see [limits](operations.md#limits). The others: an \
+        "`address`, `caller`, `address_anonymous` or `access_key`: users wait; see [limits](limits.md). The others: an \
          attack or a broken client.",
     ),
     counter(
@@ -342,7 +342,7 @@ const SHARDS: &[Metric] = &[
     gauge(
         "oncekey_last_backup_timestamp_seconds",
         &[],
-        "Unix time of the last complete [backup](backup.md); 0 if there was none.",
+        "Unix time of the last complete [backup](../operate/backup.md); 0 if there was none.",
         |now, out| out.value(now.status.last_backup.to_seconds().0),
     ),
     histogram(
@@ -370,7 +370,7 @@ const SPLITS: &[Metric] = &[
     gauge(
         "oncekey_shards_wanted",
         &[],
-        "Shards after all [splits](operations.md#grow-a-cluster) that are requested or due.",
+        "Shards after all [splits](../operate/scaling.md) that are requested or due.",
         |now, out| {
             let split = now.split.as_ref();
             out.value(split.map_or(now.status.placement.len(), |it| it.shards_wanted.into()));

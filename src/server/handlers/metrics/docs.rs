@@ -1,4 +1,4 @@
-//! Generates `docs/metrics.md` from the catalog.
+//! Generates `docs/reference/metrics.md` from the catalog.
 
 use super::{catalog::GROUPS, exposition::Metric};
 
@@ -8,8 +8,8 @@ const INTRODUCTION: &str = "\
 # Metrics
 
 Every node serves metrics for Prometheus at `/metrics` on its admin listener, without a token. `deploy/` has a
-[scrape configuration and alerts](../deploy/prometheus) and a [Grafana
-dashboard](../deploy/grafana/oncekey.json). For everything that has an alert, the [runbook](runbook.md) says
+[scrape configuration and alerts](../../deploy/prometheus) and a [Grafana
+dashboard](../../deploy/grafana/oncekey.json). For everything that has an alert, the [runbook](../operate/runbook.md) says
 what to do.
 
 - Sum `oncekey_one_time_prekeys_total` over all nodes: only the shard's leader counts a bundle.
@@ -35,5 +35,5 @@ fn page() -> String {
 /// Regenerate the page with `UPDATE_EXPECT=1 cargo test -p oncekey-server --lib is_current`.
 #[test]
 fn the_page_of_metrics_is_current() {
-    expect_test::expect_file!["../../../../docs/metrics.md"].assert_eq(&page());
+    expect_test::expect_file!["../../../../docs/reference/metrics.md"].assert_eq(&page());
 }

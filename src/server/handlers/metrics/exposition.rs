@@ -17,7 +17,7 @@ pub(super) struct Metric {
     /// `counter`, `gauge` or `histogram`.
     pub(super) kind: &'static str,
     pub(super) labels: &'static [&'static str],
-    /// What the metric means, for Prometheus and for `docs/metrics.md`.
+    /// What the metric means, for Prometheus and for `docs/reference/metrics.md`.
     pub(super) help: &'static str,
     /// What an operator does about a suspicious value; empty if an alert covers it, or there is nothing to do.
     #[cfg_attr(

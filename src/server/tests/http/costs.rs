@@ -302,7 +302,7 @@ async fn the_largest_reply_is_as_long_as_the_threat_model_says_and_clients_can_r
     let body = json!({"users": [{"user": user}], "kinds": kinds});
     let reply = node.ok(Request::fetch(path::BUNDLES, "k", &body)).await;
     assert_eq!(reply.body.matches("issued").count(), 4 * limits::DEVICES_PER_USER_MAX);
-    let page = include_str!("../../../../docs/threat-model.md");
+    let page = include_str!("../../../../docs/reference/limits.md");
     let kib = reply.body.len().div_ceil(10 * 1024) * 10;
     assert!(page.contains(&format!("up to {kib} KiB of JSON")), "it has {kib} KiB");
     assert!(node.ok(Request::get(device.user_path())).await.body.len() < reply.body.len());

@@ -1,4 +1,4 @@
-//! Rate limits: each unit of `docs/threat-model.md`, and who pays it.
+//! Rate limits: each unit of `docs/reference/limits.md`, and who pays it.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The metrics of a node, compared with `docs/metrics.md`.
+//! The metrics of a node, compared with `docs/reference/metrics.md`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,7 +14,7 @@ use crate::support::{Device, Fixture, Request};
 type Metrics = BTreeMap<String, (String, BTreeSet<String>)>;
 
 fn documented() -> Metrics {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/metrics.md");
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/metrics.md");
     let page = fs::read_to_string(page).unwrap();
     let rows = page.lines().filter(|line| line.starts_with("| `"));
     let metrics = rows.map(|row| {
@@ -65,7 +65,7 @@ async fn every_metric_is_documented_and_counts() {
             labels.clear();
         }
     }
-    assert_eq!(documented, exposed(&text), "docs/metrics.md (left) and the node (right) differ");
+    assert_eq!(documented, exposed(&text), "docs/reference/metrics.md (left) and the node (right) differ");
 
     for line in [
         "# HELP oncekey_event_streams Open event streams.",

@@ -1,4 +1,4 @@
-//! `docs/protocol.md` is enough to write a client: its example is accepted as it stands.
+//! `docs/reference/signatures.md` is enough to write a client: its example is accepted as it stands.
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use oncekey_raft::environment::Clock;
@@ -14,7 +14,7 @@ const SIGNED_AT: u64 = 1_790_000_000;
 
 /// The first block of the page in this language.
 fn block(language: &str) -> &'static str {
-    let page = include_str!("../../../../docs/protocol.md");
+    let page = include_str!("../../../../docs/reference/signatures.md");
     let (_, block) = page.split_once(&format!("```{language}\n")).unwrap();
     block.split_once("\n```").unwrap().0
 }

@@ -95,7 +95,7 @@ impl Key {
     }
 }
 
-/// Device 1 of a user, which writes its requests as `docs/protocol.md` says.
+/// Device 1 of a user, which writes its requests as `docs/reference/signatures.md` says.
 #[derive(Clone, Copy)]
 struct Device {
     user: &'static str,

@@ -1,6 +1,6 @@
 """The peer of interop.rs: the ratchet of the package DoubleRatchet, and HPKE of the package cryptography.
 
-This file adds only what docs/protocol.md says beyond their specifications: labels and encodings.
+This file adds only what docs/reference/message-format.md says beyond their specifications: labels and encodings.
 A request is a line with a command and its arguments in hex; the reply is a line with the result in hex.
 """
 

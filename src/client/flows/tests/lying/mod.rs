@@ -1,6 +1,6 @@
 //! What the handshake withstands when the server lies and keys leak.
 //!
-//! `docs/threat-model.md` lists each lie, what happens, and the test that shows it, here or in the
+//! `docs/security/lying-servers.md` lists each lie, what happens, and the test that shows it, here or in the
 //! tests of `oncekey-x3dh`.
 
 mod alone;

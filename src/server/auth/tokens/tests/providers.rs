@@ -1,4 +1,4 @@
-//! The settings in `docs/authentication.md`, with tokens in the shapes that the providers' own documents show.
+//! The settings in `docs/operate/tokens.md`, with tokens in the shapes that the providers' own documents show.
 
 use serde_json::{Value, json};
 
@@ -6,7 +6,7 @@ use super::{World, signing::Key};
 
 /// The first block of TOML after the name of `provider`.
 async fn configured_for(provider: &str) -> World {
-    let guide = include_str!("../../../../../docs/authentication.md");
+    let guide = include_str!("../../../../../docs/operate/tokens.md");
     let (_, rest) = guide.split_once(&format!("**{provider}.**")).unwrap();
     let (settings, _) = rest.split_once("```toml").unwrap().1.split_once("```").unwrap();
     World::with(settings, Key::of("RS256")).await
