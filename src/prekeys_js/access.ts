@@ -14,7 +14,7 @@ const REPLACED_MAX = 32;
 const JUMP_MAX = 2 ** 16;
 
 /** Puts a new random key in place of the `stored` one, and returns it in base64url. */
-export async function replaceAccessKey(outbox: Outbox, stored: wire.AccessKey | undefined): Promise<string> {
+export async function rotateAccessKey(outbox: Outbox, stored: wire.AccessKey | undefined): Promise<string> {
   const key = crypto.getRandomValues(new Uint8Array(16));
   const hashed = Uint8Array.from([...utf8('Oncekey v1 access key'), ...key, ...utf8(outbox.home.user)]);
   const hash = encode(new Uint8Array(await crypto.subtle.digest('SHA-256', hashed)));

@@ -150,7 +150,7 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
    * KeyPackages. One-time prekeys of libsignal stay. `deleteKey` is never called for imported keys.
    *
    * @param nextIds The next unused id of each of your counters. A used one would overwrite a private key.
-   * @throws {@link StateError} `not_imported` or `other_identity` if the cluster does not have this device.
+   * @throws {@link StateError} `not_imported` or `identity_mismatch` if the cluster does not have this device.
    */
   async takeOver(nextIds: Ids): Promise<void> {
     if (this.#plan.sign) throw new TypeError("an imported device needs `authentication: 'token'`");
@@ -215,11 +215,11 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
    * contacts who may ask without a name. The key before it stops working, also if this fails with an
    * {@link UnavailableError}; call it again then.
    */
-  replaceAccessKey(): Promise<string> {
+  rotateAccessKey(): Promise<string> {
     return this.#write({}, async (publisher) => {
       await publisher.resume();
       if (publisher.state.registration === undefined) throw new StateError('not_registered');
-      return publisher.replaceAccessKey();
+      return publisher.rotateAccessKey();
     });
   }
 
@@ -270,7 +270,7 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
     if (!('accessKey' in options)) return undefined;
     const { accessKey } = options;
     if (typeof accessKey !== 'string' || !/^[\w-]{22}$/.test(accessKey)) {
-      throw new TypeError('`accessKey` must be a text that replaceAccessKey() has returned');
+      throw new TypeError('`accessKey` must be a text that rotateAccessKey() has returned');
     }
     if (!this.#anonymousFetch) throw new TypeError('an access key needs the option `anonymousFetch`');
     return { accessKey, fetch: this.#anonymousFetch };
@@ -324,7 +324,7 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
     const run = async () => {
       const state = (await this.#load()) ?? (nextIds && newState(identityKey, { ...nextIds }));
       if (!state) throw new StateError('not_registered');
-      if (state.identityKey !== identityKey && !anyIdentity) throw new StateError('other_identity');
+      if (state.identityKey !== identityKey && !anyIdentity) throw new StateError('identity_mismatch');
       return work(new Publisher(new Outbox(this.#home, state, signal), this.#profile, this.#plan));
     };
     return withStorageLock(storage, name, signal, run);

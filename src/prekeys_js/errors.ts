@@ -79,7 +79,7 @@ const MISMATCH = {
   not_imported:
     'the cluster has no such device that uses tokens: it was not imported, or it was removed since; ' +
     'call register() only after the user has logged in again',
-  other_identity: 'the device was registered with another identity key; pass that key, or call registerAgain()',
+  identity_mismatch: 'the device was registered with another identity key; pass that key, or call registerAgain()',
   authentication_key_lost:
     'the device was registered with an authentication key that the storage does not have; remove the device first, ' +
     'or use another number',

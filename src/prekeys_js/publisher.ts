@@ -5,7 +5,7 @@
 // 3. The requests are saved.
 // 4. They are sent until the cluster has answered (outbox.ts).
 
-import { keepAccessKey, replaceAccessKey } from './access.js';
+import { keepAccessKey, rotateAccessKey } from './access.js';
 import { readOne } from './directory.js';
 import { encode, unixSeconds, type Bytes } from './encoding.js';
 import { DeviceGoneError, StateError, UnavailableError, isMismatch, isRefusal } from './errors.js';
@@ -129,7 +129,7 @@ export class Publisher {
     const { state, profile } = this;
     const { current } = await this.#lookUp();
     if (!current || current.authentication_key) throw new StateError('not_imported');
-    if (current.identity_key.key !== profile.identityKey.key) throw new StateError('other_identity');
+    if (current.identity_key.key !== profile.identityKey.key) throw new StateError('identity_mismatch');
     state.registration = current.registration;
     Object.assign(state.nextIds, nextIds);
     for (const kind of profile.kinds) {
@@ -167,8 +167,8 @@ export class Publisher {
     await this.outbox.save();
   }
 
-  async replaceAccessKey(): Promise<string> {
-    const replace = async () => replaceAccessKey(this.outbox, (await this.#status(this.profile.kinds[0]!)).access_key);
+  async rotateAccessKey(): Promise<string> {
+    const replace = async () => rotateAccessKey(this.outbox, (await this.#status(this.profile.kinds[0]!)).access_key);
     return repeat(replace, (error) => isRefusal(error, 'stale_access_key'));
   }
 

@@ -25,7 +25,7 @@ for (const signs of [false, true]) {
   await step(`a session begins without a name, ${signs ? 'with signatures' : 'with tokens'}`, async () => {
     const user = `zoë (${signs})`;
     const bob = await install(user, { signs });
-    const accessKey = await bob.open().replaceAccessKey();
+    const accessKey = await bob.open().rotateAccessKey();
     await intercepting(() => assert.fail('a shared connection is used'), async () => {
       assert.equal((await reads(user, accessKey)).devices.length, 1);
       const [bundle] = await anonymous({ timeoutMs: 10_000 }).fetchBundles(user, { accessKey });
@@ -39,9 +39,9 @@ for (const signs of [false, true]) {
 await step('a replaced key is refused, and its retry gets the same prekey with the new one', async () => {
   const bob = await install('replaced');
   const fetches = (accessKey) => anonymous().fetchBundles('replaced', { accessKey, idempotencyKey: 'first' });
-  const old = await bob.open().replaceAccessKey();
+  const old = await bob.open().rotateAccessKey();
   const first = await fetches(old);
-  const current = await bob.open().replaceAccessKey();
+  const current = await bob.open().rotateAccessKey();
   for (const asks of [() => fetches(old), () => reads('replaced', old), () => reads('nobody', current)]) {
     await assert.rejects(asks, INVALID);
   }
@@ -50,7 +50,7 @@ await step('a replaced key is refused, and its retry gets the same prekey with t
 
 await step('two senders whose apps choose the same idempotency key get different prekeys', async () => {
   const bob = await install('popular');
-  const options = { accessKey: await bob.open().replaceAccessKey(), idempotencyKey: '1' };
+  const options = { accessKey: await bob.open().rotateAccessKey(), idempotencyKey: '1' };
   const prekeyFor = async (stores) => {
     const [bundle] = await connect(stores, assert.fail, { anonymousFetch }).fetchBundles('popular', options);
     return bundle.preKey.id;
@@ -75,14 +75,14 @@ await step('no mistake in the options leads to a request with the token', async 
 await step('after a restore, any device puts the newest key back, and none overwrites a newer one', async () => {
   const pair = async (user) => [await install(user), await install(user, { device: 2 })];
   const [[phone, tablet], [informed, offline]] = [await pair('restored'), await pair('overtaken')];
-  const old = await phone.open().replaceAccessKey();
+  const old = await phone.open().rotateAccessKey();
   await tablet.open().maintain();
-  await informed.open().replaceAccessKey();
+  await informed.open().rotateAccessKey();
   await ask('backup');
-  const current = await phone.open().replaceAccessKey();
+  const current = await phone.open().rotateAccessKey();
   await tablet.open().maintain();
-  await informed.open().replaceAccessKey();
-  const lost = await informed.open().replaceAccessKey();
+  await informed.open().rotateAccessKey();
+  const lost = await informed.open().rotateAccessKey();
 
   process.env.ONCEKEY_ENDPOINTS = await ask('restore');
   await reads('restored', old);
@@ -90,7 +90,7 @@ await step('after a restore, any device puts the newest key back, and none overw
   await reads('restored', current);
   await assert.rejects(reads('restored', old), INVALID);
 
-  const newest = await offline.open().replaceAccessKey();
+  const newest = await offline.open().rotateAccessKey();
   await informed.open().maintain();
   await reads('overtaken', newest);
   await assert.rejects(reads('overtaken', lost), INVALID);

@@ -181,7 +181,7 @@ await step('a device takes over keys that it has not uploaded', async () => {
   const nextIds = { signed: 8, [CURVE]: 5, [KYBER]: 6 };
   await assert.rejects(bob.open().takeOver(nextIds), mismatch('not_imported'));
   await bob.open({ storage: new Map() }).register({ signed: 7, [CURVE]: 1, [KYBER]: 1 });
-  await assert.rejects((await install('imported')).open().takeOver(nextIds), mismatch('other_identity'));
+  await assert.rejects((await install('imported')).open().takeOver(nextIds), mismatch('identity_mismatch'));
   await assert.rejects(bob.open().maintain(), mismatch('not_registered'));
   for (const _ of [1, 2]) await bob.open({ deleteAfterMs: 0 }).takeOver(nextIds);
   const [{ preKey, signedPreKey }] = await drain(bob);
@@ -207,7 +207,7 @@ await step('a device takes over although an import has overtaken its registratio
 await step('a reinstall takes the place of the old installation only when it is told to', async () => {
   const [old, bob] = [await registered('reinstall'), await install('reinstall')];
   await assert.rejects(bob.open().register(), mismatch('already_registered'));
-  await assert.rejects(bob.open({ storage: old.storage }).maintain(), mismatch('other_identity'));
+  await assert.rejects(bob.open({ storage: old.storage }).maintain(), mismatch('identity_mismatch'));
   await bob.open().registerAgain();
   await assert.rejects(old.open().register(), gone('replaced'));
   await assertFull(bob);
