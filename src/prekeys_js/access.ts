@@ -9,14 +9,14 @@ import type { Outbox } from './outbox.js';
 import type * as wire from './wire.js';
 
 /** A backup is hardly older than so many replacements. */
-const REPLACED_MAX = 32;
+const OLD_HASHES_MAX = 32;
 /** The cluster refuses a version that is more than this above the stored one. */
 const JUMP_MAX = 2 ** 16;
 
 /** Puts a new random key in place of the `stored` one, and returns it in base64url. */
 export async function rotateAccessKey(outbox: Outbox, stored: wire.AccessKey | undefined): Promise<string> {
   const key = crypto.getRandomValues(new Uint8Array(16));
-  const hashed = Uint8Array.from([...utf8('Oncekey v1 access key'), ...key, ...utf8(outbox.home.user)]);
+  const hashed = Uint8Array.from([...utf8('Oncekey v1 access key'), ...key, ...utf8(outbox.context.user)]);
   const hash = encode(new Uint8Array(await crypto.subtle.digest('SHA-256', hashed)));
   // After a restore, other devices still know the version from before.
   const version = Math.max(stored?.version ?? 0, outbox.state.accessKey?.version ?? 0) + 1;
@@ -46,5 +46,5 @@ async function put(outbox: Outbox, key: wire.AccessKey, stored: wire.AccessKey |
 
 function remember({ state }: Outbox, { version, hash }: wire.AccessKey): void {
   const seen = state.accessKey ? [...state.accessKey.replaced, state.accessKey.hash] : [];
-  state.accessKey = { version, hash, replaced: seen.filter((other) => other !== hash).slice(-REPLACED_MAX) };
+  state.accessKey = { version, hash, replaced: seen.filter((other) => other !== hash).slice(-OLD_HASHES_MAX) };
 }

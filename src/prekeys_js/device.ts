@@ -1,11 +1,11 @@
 import { fetchMany, fetchOne, readMany, readOne, userDevices, type Fetch, type UserDevices } from './directory.js';
 import { encodeUser, type Bytes } from './encoding.js';
-import { DeviceGoneError, RefusedError, StateError, UnavailableError, isMismatch } from './errors.js';
+import { DeviceGoneError, RefusedError, StateError, UnavailableError, isStateError } from './errors.js';
 import { eventsOf } from './events.js';
 import { deriveKey, randomKey } from './idempotency.js';
 import { Nodes, backoff, sleep, type AnonymousFetch, type Request, type TokenSource } from './nodes.js';
-import { Outbox, signerOf, type Home } from './outbox.js';
-import { LIFETIME_S, Publisher, type Plan, type Profile } from './publisher.js';
+import { Outbox, signerOf, type DeviceContext } from './outbox.js';
+import { LIFETIME_S, Publisher, type UploadPolicy, type KeySource } from './publisher.js';
 import { SIGNED, newState, parseState, type State } from './state.js';
 import { withLock, withStorageLock, type Storage } from './storage.js';
 import type * as wire from './wire.js';
@@ -91,18 +91,18 @@ export interface WatchOptions {
  * that write also with a {@link DeviceGoneError} or a {@link StateError}. After an error or a crash, call it again.
  */
 export abstract class Device<Bundle, Ids extends Record<string, number>, Options extends FetchOptions> {
-  readonly #home: Home;
-  readonly #profile: Profile;
-  readonly #plan: Plan;
+  readonly #context: DeviceContext;
+  readonly #keySource: KeySource;
+  readonly #policy: UploadPolicy;
   readonly #anonymousFetch?: AnonymousFetch;
 
-  protected constructor(options: DeviceOptions, profile: Profile) {
+  protected constructor(options: DeviceOptions, keySource: KeySource) {
     const { user, device, storage, timeoutMs = 30_000 } = options;
     within('device', device, 0, 2 ** 32 - 1);
     const nodes = new Nodes(options.nodes, options.token, within('timeoutMs', timeoutMs, 1, DAY_MS));
-    this.#home = { nodes, storage, user, device, name: `oncekey/${encodeUser(user)}/${device}` };
-    this.#profile = profile;
-    this.#plan = planOf(options);
+    this.#context = { nodes, storage, user, device, name: `oncekey/${encodeUser(user)}/${device}` };
+    this.#keySource = keySource;
+    this.#policy = policyOf(options);
     this.#anonymousFetch = options.anonymousFetch;
   }
 
@@ -153,12 +153,12 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
    * @throws {@link StateError} `not_imported` or `identity_mismatch` if the cluster does not have this device.
    */
   async takeOver(nextIds: Ids): Promise<void> {
-    if (this.#plan.sign) throw new TypeError("an imported device needs `authentication: 'token'`");
-    const missing = this.#profile.hasSignedPreKey && [SIGNED, ...this.#profile.kinds].find((it) => !(it in nextIds));
+    if (this.#policy.sign) throw new TypeError("an imported device needs `authentication: 'token'`");
+    const missing = this.#keySource.hasSignedPreKey && [SIGNED, ...this.#keySource.kinds].find((it) => !(it in nextIds));
     if (missing) throw new TypeError(`the next id of ${missing} is missing`);
     await this.#write({ nextIds }, async (publisher) => {
       await publisher.resume().catch((error) => {
-        if (!isMismatch(error, 'already_registered')) throw error;
+        if (!isStateError(error, 'already_registered')) throw error;
       });
       if (publisher.state.registration === undefined) await publisher.takeOver(nextIds);
       await publisher.maintain();
@@ -205,7 +205,7 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
         await sleep(Math.max(retryAfterMs, backoff(failures, 1000, pauseMaxMs)), signal);
       }
     };
-    await withLock(`${this.#home.name}/events`, signal, listen).catch((error) => {
+    await withLock(`${this.#context.name}/events`, signal, listen).catch((error) => {
       if (!signal?.aborted) throw error;
     });
   }
@@ -242,7 +242,7 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
     const anonymous = this.#anonymous(options);
     const devices = options?.devices && [...new Set(options.devices)].sort((a, b) => a - b);
     const fetch = await this.#fetch(options, anonymous && user);
-    return this.#usable(await fetchOne(this.#home.nodes, user, { ...fetch, devices, anonymous }));
+    return this.#usable(await fetchOne(this.#context.nodes, user, { ...fetch, devices, anonymous }));
   }
 
   /** Like {@link fetchBundles}, for any number of users in few requests. Each has bundles or an error of their own. */
@@ -251,19 +251,19 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
     options?: Options,
   ): Promise<Map<string, Bundle[] | RefusedError | UnavailableError>> {
     refuseAccessKey(options);
-    const outcomes = [...(await fetchMany(this.#home.nodes, users, await this.#fetch(options)))];
+    const outcomes = [...(await fetchMany(this.#context.nodes, users, await this.#fetch(options)))];
     return new Map(outcomes.map(([user, it]) => [user, it instanceof Error ? it : this.#usable(it)]));
   }
 
   /** Reads the devices of any number of users, and takes no keys. It shows with which devices you lack a session. */
   async readDevices(users: readonly string[], options?: { signal?: AbortSignal }): Promise<Map<string, UserDevices>> {
     refuseAccessKey(options);
-    return readMany(this.#home.nodes, users, options?.signal);
+    return readMany(this.#context.nodes, users, options?.signal);
   }
 
   /** Like {@link readDevices}, for one user, whose access key can stand in for the token. */
   async readDevicesOf(user: string, options?: AnonymousOptions & { signal?: AbortSignal }): Promise<UserDevices> {
-    return userDevices((await readOne(this.#home.nodes, user, options?.signal, this.#anonymous(options))).body);
+    return userDevices((await readOne(this.#context.nodes, user, options?.signal, this.#anonymous(options))).body);
   }
 
   #anonymous(options: AnonymousOptions = {}): Request['anonymous'] {
@@ -279,7 +279,7 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
   async #fetch(options?: Options, accessKeyOwner?: string): Promise<Fetch> {
     const given = options?.idempotencyKey;
     const signal = options?.signal;
-    const idempotencyKey = given == null ? randomKey() : await deriveKey(this.#home, given, accessKeyOwner, signal);
+    const idempotencyKey = given == null ? randomKey() : await deriveKey(this.#context, given, accessKeyOwner, signal);
     return { kinds: this.kindsToFetch(options), idempotencyKey, signal };
   }
 
@@ -290,10 +290,10 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
   /** Maintains the device during one stream. A node ends each stream within an hour. */
   async #listen(signal?: AbortSignal): Promise<void> {
     await this.#maintain(() => false, signal);
-    const { nodes, user, device } = this.#home;
+    const { nodes, user, device } = this.#context;
     const state = await this.#load();
     const path = `/v1/events?user=${encodeUser(user)}&device=${device}`;
-    const stream = await nodes.open({ method: 'GET', path, signer: state && signerOf(this.#home, state), signal });
+    const stream = await nodes.open({ method: 'GET', path, signer: state && signerOf(this.#context, state), signal });
     for await (const { name, data } of eventsOf(stream)) {
       // The event may be about a signed prekey that has been replaced since.
       const isDue = ({ published }: State) => name === 'signed_prekey_due' &&
@@ -319,19 +319,19 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
     { nextIds, anyIdentity, signal }: { nextIds?: object; anyIdentity?: boolean; signal?: AbortSignal },
     work: (publisher: Publisher) => Promise<T>,
   ): Promise<T> {
-    const { name, storage } = this.#home;
-    const identityKey = this.#profile.identityKey.key;
+    const { name, storage } = this.#context;
+    const identityKey = this.#keySource.identityKey.key;
     const run = async () => {
       const state = (await this.#load()) ?? (nextIds && newState(identityKey, { ...nextIds }));
       if (!state) throw new StateError('not_registered');
       if (state.identityKey !== identityKey && !anyIdentity) throw new StateError('identity_mismatch');
-      return work(new Publisher(new Outbox(this.#home, state, signal), this.#profile, this.#plan));
+      return work(new Publisher(new Outbox(this.#context, state, signal), this.#keySource, this.#policy));
     };
     return withStorageLock(storage, name, signal, run);
   }
 
   async #load(): Promise<State | undefined> {
-    const text = await this.#home.storage.get(this.#home.name);
+    const text = await this.#context.storage.get(this.#context.name);
     return text == null ? undefined : parseState(text);
   }
 }
@@ -340,7 +340,7 @@ function refuseAccessKey(options: object = {}): void {
   if ('accessKey' in options) throw new TypeError('an access key is for one user; ask for each user alone');
 }
 
-function planOf(options: DeviceOptions): Plan {
+function policyOf(options: DeviceOptions): UploadPolicy {
   const { poolSize = 100, rotateAfterMs = 7 * DAY_MS, deleteAfterMs = 45 * DAY_MS } = options;
   if (options.authentication !== 'token' && !(options.authentication === 'signature' && options.sign)) {
     throw new TypeError("`authentication` must be 'token', or 'signature' with the function `sign`");

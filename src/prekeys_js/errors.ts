@@ -51,7 +51,7 @@ export class UnavailableError extends OncekeyError {
   }
 }
 
-const GONE = {
+const GONE_MESSAGES = {
   removed: 'the device was removed, or its user was erased',
   erased: 'the user was erased, so this identity key cannot be registered any more; make a new one',
   replaced: 'another installation has taken the place of this device',
@@ -66,12 +66,12 @@ export class DeviceGoneError extends OncekeyError {
   override readonly name = 'DeviceGoneError';
 
   /** With `restored`, the device is newer than the backup, or it was removed while it was offline. */
-  constructor(readonly reason: keyof typeof GONE) {
-    super(`${GONE[reason]}; call registerAgain() only if the user wants this device back`);
+  constructor(readonly reason: keyof typeof GONE_MESSAGES) {
+    super(`${GONE_MESSAGES[reason]}; call registerAgain() only if the user wants this device back`);
   }
 }
 
-const MISMATCH = {
+const STATE_MESSAGES = {
   not_registered: 'the storage has no registration of this device; call register() or takeOver() first',
   already_registered:
     'the cluster has this device, but the storage does not; call takeOver() if you have its private prekeys, ' +
@@ -90,12 +90,12 @@ const MISMATCH = {
 export class StateError extends OncekeyError {
   override readonly name = 'StateError';
 
-  constructor(readonly code: keyof typeof MISMATCH) {
-    super(MISMATCH[code]);
+  constructor(readonly code: keyof typeof STATE_MESSAGES) {
+    super(STATE_MESSAGES[code]);
   }
 }
 
-export function isMismatch(error: unknown, code: StateError['code']): boolean {
+export function isStateError(error: unknown, code: StateError['code']): boolean {
   return error instanceof StateError && error.code === code;
 }
 

@@ -5,7 +5,7 @@
 // counter, but an HMAC of it under a secret of its own.
 
 import { decode, encode, utf8 } from './encoding.js';
-import type { Home } from './outbox.js';
+import type { DeviceContext } from './outbox.js';
 import { withStorageLock } from './storage.js';
 
 const KEY_BYTES = 16;
@@ -20,15 +20,15 @@ export function randomKey(): string {
  * @param accessKeyOwner The user whose access key the fetch has, if any. It changes the result, so that the result
  * links an anonymous fetch neither to one for another user nor to one with the token.
  */
-export async function deriveKey(home: Home, key: string, accessKeyOwner?: string, signal?: AbortSignal): Promise<string> {
-  const secret = decode(await loadOrCreateSecret(home, signal));
+export async function deriveKey(context: DeviceContext, key: string, accessKeyOwner?: string, signal?: AbortSignal): Promise<string> {
+  const secret = decode(await loadOrCreateSecret(context, signal));
   const hmacKey = await crypto.subtle.importKey('raw', secret, { name: 'HMAC', hash: 'SHA-256' }, false, ['sign']);
   const hmac = await crypto.subtle.sign('HMAC', hmacKey, utf8(JSON.stringify([key, accessKeyOwner])));
   return encode(new Uint8Array(hmac, 0, KEY_BYTES));
 }
 
 /** The secret is no part of the device's state, because a fetch needs no registration and must not wait for an upload. */
-async function loadOrCreateSecret({ storage, name }: Home, signal?: AbortSignal): Promise<string> {
+async function loadOrCreateSecret({ storage, name }: DeviceContext, signal?: AbortSignal): Promise<string> {
   const entry = `${name}/idempotency`;
   const create = async () => {
     // Another tab may have had the lock first.

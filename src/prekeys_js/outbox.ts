@@ -9,7 +9,7 @@ import { abandonWrites, acknowledge, continueAbove, retire, type State } from '.
 import type { Storage } from './storage.js';
 
 /** A device, and how it reaches its cluster and its storage. */
-export interface Home {
+export interface DeviceContext {
   nodes: Nodes;
   storage: Storage;
   /** The name of its state in the storage, and of its lock. */
@@ -21,13 +21,13 @@ export interface Home {
 /** It is used only while the lock of the device is held. */
 export class Outbox {
   constructor(
-    readonly home: Home,
+    readonly context: DeviceContext,
     readonly state: State,
     readonly signal?: AbortSignal,
   ) {}
 
   async save(): Promise<void> {
-    await this.home.storage.set(this.home.name, JSON.stringify(this.state));
+    await this.context.storage.set(this.context.name, JSON.stringify(this.state));
   }
 
   /**
@@ -76,9 +76,9 @@ export class Outbox {
 
   /** Sends a request about this device. `path` is what follows the path of the device. */
   async call<T>(method: Request['method'], path: string, body?: string): Promise<T> {
-    const { nodes, user, device } = this.home;
+    const { nodes, user, device } = this.context;
     const request = { method, path: `/v1/users/${encodeUser(user)}/devices/${device}${path}`, body };
-    const signer = signerOf(this.home, this.state);
+    const signer = signerOf(this.context, this.state);
     const isEmpty = method === 'DELETE' || path === '/access-key';
     const field = isEmpty ? undefined : method === 'GET' || path === '' ? 'pool' : 'count';
     try {
@@ -97,9 +97,9 @@ export class Outbox {
   /** Tells the operator that the cluster was rolled back. A failure must not stop the repair, and others report, too. */
   async reportRollback(): Promise<void> {
     const body = JSON.stringify({ cluster_rollback: 1 });
-    const signer = signerOf(this.home, this.state);
+    const signer = signerOf(this.context, this.state);
     const request: Request = { method: 'POST', path: '/v1/reports', body, signer, signal: this.signal };
-    await this.home.nodes.call(request, undefined).catch(() => {});
+    await this.context.nodes.call(request, undefined).catch(() => {});
   }
 
   gone(reason: 'removed' | 'replaced', epoch = this.state.epoch): DeviceGoneError {
@@ -108,12 +108,12 @@ export class Outbox {
 
   /** A signature also fails if a proxy changes the request, and then the device is not gone. */
   async #hasOtherKey(): Promise<boolean> {
-    const { nodes, user, device } = this.home;
+    const { nodes, user, device } = this.context;
     const { devices } = (await readOne(nodes, user, this.signal)).body;
     return devices.some((it) => it.device === device && it.authentication_key !== this.state.authenticationKey?.public);
   }
 }
 
-export function signerOf({ user, device }: Home, { authenticationKey }: State): Request['signer'] {
+export function signerOf({ user, device }: DeviceContext, { authenticationKey }: State): Request['signer'] {
   return authenticationKey && signer(user, device, authenticationKey);
 }

@@ -8,7 +8,7 @@
 import { keepAccessKey, rotateAccessKey } from './access.js';
 import { readOne } from './directory.js';
 import { encode, unixSeconds, type Bytes } from './encoding.js';
-import { DeviceGoneError, StateError, UnavailableError, isMismatch, isRefusal } from './errors.js';
+import { DeviceGoneError, StateError, UnavailableError, isStateError, isRefusal } from './errors.js';
 import type { Outbox } from './outbox.js';
 import { endorsement, newAuthenticationKey } from './signing.js';
 import { SIGNED, abandonWrites, catchUp, confirm, isRolledBack, keepNewest, reserve, tick } from './state.js';
@@ -25,7 +25,7 @@ export interface KeyName {
 }
 
 /** The keys of a device, in the same form for libsignal and MLS. */
-export interface Profile {
+export interface KeySource {
   identityKey: wire.IdentityKey;
   registrationId?: number;
   /** The kinds of its one-time prekeys. */
@@ -36,7 +36,7 @@ export interface Profile {
   delete(key: KeyName): unknown;
 }
 
-export interface Plan {
+export interface UploadPolicy {
   poolSize: number;
   rotateAfterMs: number;
   deleteAfterMs: number;
@@ -60,8 +60,8 @@ export class Publisher {
 
   constructor(
     readonly outbox: Outbox,
-    readonly profile: Profile,
-    readonly plan: Plan,
+    readonly keySource: KeySource,
+    readonly policy: UploadPolicy,
   ) {
     this.state = outbox.state;
   }
@@ -81,7 +81,7 @@ export class Publisher {
   async #noteRollback(): Promise<void> {
     const { state } = this;
     if (state.registration === undefined) return;
-    for (const kind of this.profile.kinds) {
+    for (const kind of this.keySource.kinds) {
       if (!isRolledBack(state, kind, await this.#status(kind))) continue;
       state.renewed = {};
       await this.outbox.save();
@@ -92,12 +92,12 @@ export class Publisher {
   /** Registers the device. Only with `again` does it take the place of an earlier registration. */
   async register(again: boolean): Promise<void> {
     const isOvertaken = (error: unknown) =>
-      isMismatch(error, 'already_registered') || (error instanceof DeviceGoneError && error.reason !== 'erased');
+      isStateError(error, 'already_registered') || (error instanceof DeviceGoneError && error.reason !== 'erased');
     await repeat(() => this.#register(again), (error) => isOutOfDate(error) || (again && isOvertaken(error)));
   }
 
   async #register(again: boolean): Promise<void> {
-    const { state, profile, plan: { sign }, outbox: { home } } = this;
+    const { state, keySource, policy: { sign }, outbox: { context } } = this;
     const { current, epoch } = await this.#lookUp();
     if (current && !again) throw new StateError('already_registered');
     if (current?.authentication_key && current.authentication_key !== state.authenticationKey?.public) {
@@ -108,15 +108,15 @@ export class Publisher {
     }
     abandonWrites(state);
     const key = sign && (state.authenticationKey ?? (await newAuthenticationKey()));
-    const signature = key && (await sign(endorsement(home.user, home.device, profile.identityKey.key, key)));
-    const signed = profile.hasSignedPreKey ? await this.#makeSignedPreKey() : undefined;
-    const identityKey = profile.identityKey.key;
+    const signature = key && (await sign(endorsement(context.user, context.device, keySource.identityKey.key, key)));
+    const signed = keySource.hasSignedPreKey ? await this.#makeSignedPreKey() : undefined;
+    const identityKey = keySource.identityKey.key;
     Object.assign(state, { identityKey, authenticationKey: key, registration: undefined, epoch, renewed: {} });
     if (state.seq >= 2 ** 52) state.seq = 0;
     this.#queue({ method: 'PUT', path: '', keys: signed?.keys ?? [], renews: signed && SIGNED }, {
       follows: current?.registration,
-      identity_key: profile.identityKey,
-      registration_id: profile.registrationId,
+      identity_key: keySource.identityKey,
+      registration_id: keySource.registrationId,
       authentication_key: key?.public,
       authentication_signature: signature && encode(signature),
       signed_prekey: signed?.signed_prekey,
@@ -126,18 +126,18 @@ export class Publisher {
 
   /** Continues a registration that the device has not made itself, and keeps its one-time prekeys. */
   async takeOver(nextIds: Record<string, number>): Promise<void> {
-    const { state, profile } = this;
+    const { state, keySource } = this;
     const { current } = await this.#lookUp();
     if (!current || current.authentication_key) throw new StateError('not_imported');
-    if (current.identity_key.key !== profile.identityKey.key) throw new StateError('identity_mismatch');
+    if (current.identity_key.key !== keySource.identityKey.key) throw new StateError('identity_mismatch');
     state.registration = current.registration;
     Object.assign(state.nextIds, nextIds);
-    for (const kind of profile.kinds) {
+    for (const kind of keySource.kinds) {
       const status = await this.#status(kind);
       Object.assign(state, { epoch: status.epoch, seq: status.seq });
       this.#catchUp(kind, status);
       // The device does not know when KeyPackages expire that it has not uploaded, so they stay due.
-      if (profile.hasSignedPreKey) state.renewed[kind] = Date.now();
+      if (keySource.hasSignedPreKey) state.renewed[kind] = Date.now();
     }
     await this.outbox.save();
   }
@@ -148,9 +148,9 @@ export class Publisher {
       const statuses = await this.#readPools();
       // It comes first, or whoever was shut out could take the new prekeys.
       await keepAccessKey(this.outbox, [...statuses.values()].at(-1)?.access_key);
-      if (this.profile.hasSignedPreKey && this.#isDue(SIGNED)) await this.#rotateSignedPreKey();
+      if (this.keySource.hasSignedPreKey && this.#isDue(SIGNED)) await this.#rotateSignedPreKey();
       for (const [kind, { pool: { count, low_watermark } }] of statuses) {
-        const { poolSize } = this.plan;
+        const { poolSize } = this.policy;
         if (this.#isDue(kind)) await this.#upload(kind, poolSize, true);
         // A pool that was imported may be low although it is larger than planned. Only an upload lifts its limit.
         else if (count <= low_watermark) await this.#upload(kind, Math.max(poolSize - count, poolSize >> 1), false);
@@ -168,7 +168,7 @@ export class Publisher {
   }
 
   async rotateAccessKey(): Promise<string> {
-    const replace = async () => rotateAccessKey(this.outbox, (await this.#status(this.profile.kinds[0]!)).access_key);
+    const replace = async () => rotateAccessKey(this.outbox, (await this.#status(this.keySource.kinds[0]!)).access_key);
     return repeat(replace, (error) => isRefusal(error, 'stale_access_key'));
   }
 
@@ -186,10 +186,10 @@ export class Publisher {
   }
 
   async #lookUp(): Promise<{ current?: wire.Device; epoch: number }> {
-    const { home, signal } = this.outbox;
-    const { body, epoch = 0 } = await readOne(home.nodes, home.user, signal);
+    const { context, signal } = this.outbox;
+    const { body, epoch = 0 } = await readOne(context.nodes, context.user, signal);
     if (body.as_of != null) throw new UnavailableError(new Error('no node has a quorum'), 0);
-    return { current: body.devices.find(({ device }) => device === home.device), epoch };
+    return { current: body.devices.find(({ device }) => device === context.device), epoch };
   }
 
   async #status(kind: string): Promise<wire.Status> {
@@ -204,7 +204,7 @@ export class Publisher {
   async #readPools(): Promise<Map<string, wire.Status>> {
     const { state } = this;
     const statuses = new Map<string, wire.Status>();
-    for (const kind of this.profile.kinds) statuses.set(kind, await this.#status(kind));
+    for (const kind of this.keySource.kinds) statuses.set(kind, await this.#status(kind));
     // Somebody else has written with the device's token, or the storage was put back to an older state.
     const isStorageStale = [...statuses.values()].some(({ seq }) => seq > state.seq);
     const wasRolledBack = [...statuses].some(([kind, status]) => isRolledBack(state, kind, status));
@@ -225,14 +225,14 @@ export class Publisher {
   }
 
   #rotatingKinds(): string[] {
-    return this.profile.hasSignedPreKey ? [SIGNED] : this.profile.kinds;
+    return this.keySource.hasSignedPreKey ? [SIGNED] : this.keySource.kinds;
   }
 
   #isDue(kind: string): boolean {
     const renewed = this.state.renewed[kind];
     if (renewed === undefined) return true;
     // A time far in the future comes from a clock that was wrong.
-    return this.#rotatingKinds().includes(kind) && Math.abs(Date.now() - renewed) >= this.plan.rotateAfterMs;
+    return this.#rotatingKinds().includes(kind) && Math.abs(Date.now() - renewed) >= this.policy.rotateAfterMs;
   }
 
   async #rotateSignedPreKey(): Promise<void> {
@@ -250,7 +250,7 @@ export class Publisher {
 
   /** Uploads `count` new one-time prekeys, in as many requests as they need. */
   async #upload(kind: string, count: number, replace: boolean): Promise<void> {
-    let lastResort = replace && !this.profile.hasSignedPreKey ? await this.#make(kind, true, 1) : [];
+    let lastResort = replace && !this.keySource.hasSignedPreKey ? await this.#make(kind, true, 1) : [];
     const rest = await this.#make(kind, false, count);
     for (; rest.length > 0; replace = false, lastResort = []) {
       const prekeys = rest.splice(0, fitting(rest, lastResort));
@@ -269,7 +269,7 @@ export class Publisher {
     const now = unixSeconds();
     const lifetime = { notBefore: now - SKEW_S, notAfter: now + LIFETIME_S };
     const prekeys = [];
-    for (const id of ids) prekeys.push({ id, ...(await this.profile.make({ kind, id, lastResort }, lifetime)) });
+    for (const id of ids) prekeys.push({ id, ...(await this.keySource.make({ kind, id, lastResort }, lifetime)) });
     return prekeys;
   }
 
@@ -286,11 +286,11 @@ export class Publisher {
 
   async #deleteOldKeys(): Promise<void> {
     const now = tick(this.state);
-    const isOld = ({ at }: { at: number }) => now - at >= this.plan.deleteAfterMs;
+    const isOld = ({ at }: { at: number }) => now - at >= this.policy.deleteAfterMs;
     const { retired } = this.state;
     const old = retired.filter(isOld);
     for (const { kind, lastResort, ids } of old) {
-      for (const id of ids) await this.profile.delete({ kind, id, lastResort });
+      for (const id of ids) await this.keySource.delete({ kind, id, lastResort });
     }
     this.state.retired = retired.filter((keys) => !old.includes(keys));
   }
