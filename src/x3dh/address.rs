@@ -45,15 +45,15 @@ impl Address {
         UserId::new(name).ok()
     }
 
-    /// The number of the device among those of its user.
+    /// The device id, which is unique among the devices of the user.
     pub fn device(&self) -> DeviceId {
         self.device
     }
 }
 
-/// A text is not a user's name, a slash and a number.
+/// A string does not have the form `user/device`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("an address is a user's name, a slash and the number of a device, such as alice/1")]
+#[error("an address is a user's name, a slash and a device id, such as alice/1")]
 pub struct InvalidAddress;
 
 /// `alice/1`. Bytes of the name that are not UTF-8 are replaced.
@@ -68,8 +68,9 @@ impl FromStr for Address {
 
     fn from_str(text: &str) -> Result<Self, InvalidAddress> {
         let (user, device) = text.rsplit_once('/').ok_or(InvalidAddress)?;
-        let parsed = UserId::new(user).ok().zip(device.parse().ok());
-        parsed.map(|(user, device)| Self::new(&user, DeviceId(device))).ok_or(InvalidAddress)
+        let user = UserId::new(user).map_err(|_| InvalidAddress)?;
+        let device = device.parse().map_err(|_| InvalidAddress)?;
+        Ok(Self::new(&user, DeviceId(device)))
     }
 }
 

@@ -10,13 +10,12 @@ use crate::{
     device_list::VerifiedDeviceList,
     keys::{IdentityKind, IdentityPublic, SignatureInvalid},
     prekey::{KemPreKey, OneTimePreKey, SignedPreKey},
-    suite::Suite,
 };
 
 /// An unverified bundle of one device.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Bundle {
-    /// The requested device. Never take it from the server's answer.
+    /// The requested device. Never take it from the server's response.
     pub owner: Address,
     /// Its identity key (IK).
     pub identity: IdentityPublic,
@@ -68,10 +67,10 @@ pub enum BundleError {
     /// The identity key has not signed this KEM prekey, as one of this kind, for this owner.
     #[error("the signature on the KEM prekey is invalid")]
     KemPreKeySignature,
-    /// Only a server can cause this.
+    /// The signed prekey requires PQXDH, but the KEM prekey is missing. Only a server can cause this.
     #[error("the device requires PQXDH, but the bundle has no KEM prekey: ask another server")]
     KemPreKeyMissing,
-    /// The owner has not replaced its signed prekey in time, a server hands out an old one, or the local clock is
+    /// The owner has not rotated its signed prekey in time, a server hands out an old one, or the local clock is
     /// ahead.
     #[error("the signed prekey expired at {expires}")]
     Expired {
@@ -102,7 +101,7 @@ impl Bundle {
             Some(kem) => kem
                 .verify(&self.identity, &self.owner)
                 .map_err(|SignatureInvalid| BundleError::KemPreKeySignature)?,
-            None if self.signed_prekey.min_suite > Suite::X3dh => {
+            None if self.signed_prekey.min_suite.uses_kem() => {
                 return Err(BundleError::KemPreKeyMissing);
             }
             None => {}

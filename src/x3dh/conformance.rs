@@ -24,7 +24,7 @@ pub struct FixedRng<const N: usize> {
 }
 
 impl<const N: usize> FixedRng<N> {
-    /// A generator that gives `bytes` over and over. `N` must not be 0.
+    /// A generator that returns `bytes` over and over. `N` must not be 0.
     pub fn new(bytes: [u8; N]) -> Self {
         Self { bytes, next: 0 }
     }
@@ -161,8 +161,9 @@ impl Native<'_> {
         let rk = *session.root().as_bytes();
         let ck0 = *session.chain().as_bytes();
         let has_same_keys = |other: &SessionKeys| {
-            (other.root().as_bytes(), other.chain().as_bytes(), other.transcript())
-                == (&rk, &ck0, &th)
+            other.root().as_bytes() == &rk
+                && other.chain().as_bytes() == &ck0
+                && other.transcript() == &th
         };
         if !has_same_keys(&sealed.session)
             || !has_same_keys(delivered.record.session())

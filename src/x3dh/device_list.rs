@@ -36,10 +36,10 @@ pub const FIRST_PREV_HASH: DeviceListHash = DeviceListHash([0; 32]);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct DeviceListHash(pub [u8; 32]);
 
-/// One entry of a device list: the keys that the user vouches for under one device number.
+/// One entry of a device list: the keys that the user vouches for under one device id.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ListedDevice {
-    /// The number of the device, which is unique within the list.
+    /// The device id, which is unique within the list.
     pub device: DeviceId,
     /// Its identity key (IK).
     pub identity: IdentityPublic,
@@ -74,7 +74,7 @@ pub enum DeviceListError {
         /// How many devices it has.
         devices: usize,
     },
-    /// The device numbers do not increase, or one occurs twice.
+    /// The device ids do not increase, or one occurs twice.
     #[error("the devices are not in ascending order")]
     Order,
     /// Sequence numbers start at 1, and only the first list has a previous hash of zeros.
@@ -112,8 +112,7 @@ pub enum SuccessionError {
         /// The lower sequence number of this list.
         offered: Seq,
     },
-    /// The list has the sequence number of the pinned one but another content, or it has another
-    /// predecessor.
+    /// The list has the sequence number of the pinned one but different content, or it has a different predecessor.
     #[error("the device list forks at {offered}")]
     Fork {
         /// The sequence number of this list.
@@ -159,7 +158,7 @@ impl DeviceList {
 
     /// Parses a list.
     ///
-    /// Fails with a [`DeviceListError`] for everything except for the output of
+    /// Fails with a [`DeviceListError`] for anything but the output of
     /// [`to_bytes`](Self::to_bytes).
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, DeviceListError> {
         if bytes.len() > limits::DEVICE_LIST_MAX_BYTES {
@@ -243,8 +242,8 @@ impl DeviceList {
         if !self.devices.windows(2).all(|pair| pair[0].device < pair[1].device) {
             return Err(DeviceListError::Order);
         }
-        let first = self.prev_hash == FIRST_PREV_HASH;
-        if self.seq == Seq(0) || first != (self.seq == Seq(1)) {
+        let is_first = self.prev_hash == FIRST_PREV_HASH;
+        if self.seq == Seq(0) || is_first != (self.seq == Seq(1)) {
             return Err(DeviceListError::Start);
         }
         Ok(self)

@@ -20,8 +20,8 @@
 //! the error for an envelope that was delivered to the wrong device, and `check` keeps damage from looking
 //! like that.
 //!
-//! An envelope has no forward secrecy and does not detect replays; its body must provide both. A thief of the
-//! recipient's identity key opens all recorded envelopes, and can forge envelopes from anybody to that recipient.
+//! An envelope has no forward secrecy and does not detect replays; its body must provide both. An attacker with the
+//! recipient's identity key can open all recorded envelopes, and can forge envelopes from anybody to that recipient.
 
 use alloc::vec::Vec;
 
@@ -46,15 +46,15 @@ use crate::{
     schedule::{TAG_BYTES, derive, hmac},
 };
 
-/// The lengths that envelopes have, in bytes. The smallest has room for a PQXDH handshake beside a short text,
+/// The lengths that envelopes have, in bytes. The smallest has room for a PQXDH handshake and a short message,
 /// so that a first message looks like a later one.
 pub const SIZES: [usize; 4] = [2560, 8 * 1024, 32 * 1024, 96 * 1024];
 
-/// The longest body, in bytes. It fits whatever name the sender has.
+/// The longest body, in bytes. It fits even if the sender has the longest possible name.
 pub const BODY_MAX_BYTES: usize =
     SIZES[SIZES.len() - 1] - OVERHEAD_BYTES - limits::USER_ID_MAX_BYTES;
 
-/// Stable, never reuse.
+/// The format version. A number must never be reused.
 const VERSION: u8 = 1;
 const LABEL_HPKE: &[u8] = b"Oncekey v1 envelope";
 const LABEL_MAC: &[u8] = b"Oncekey v1 envelope MAC";
@@ -82,7 +82,7 @@ pub enum SealError {
     NonContributory(#[from] NonContributory),
 }
 
-/// Why an envelope was not opened. The reason follows from bytes that the carrier can choose.
+/// Why an envelope was not opened. The reason is derived from unauthenticated bytes, which the carrier can choose.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum EnvelopeError {
     /// The format is not version 1.
@@ -91,7 +91,7 @@ pub enum EnvelopeError {
         /// The first byte of the envelope.
         version: u8,
     },
-    /// The envelope is cut off or changed, or the identity key in it has not sealed it.
+    /// The envelope is truncated or modified, or the identity key in it has not sealed it.
     #[error("the envelope is damaged or not authentic")]
     Damaged,
     /// The envelope is for another address.
@@ -110,7 +110,7 @@ impl From<Truncated> for EnvelopeError {
 
 /// The content of an envelope.
 pub struct Unsealed {
-    /// Who the sender claims to be. Believe it only if `identity` is the key that you trust for this address.
+    /// Who the sender claims to be. Trust this claim only if `identity` is the key that you trust for this address.
     pub sender: Address,
     /// The identity key whose holder has sealed the envelope.
     pub identity: IdentityPublic,
@@ -129,7 +129,7 @@ pub fn seal<R: CryptoRng + ?Sized>(
     seal_dyn(from, to, to_identity, body, &mut rng)
 }
 
-/// It is not generic, so that HPKE is compiled once in this crate and not in each caller.
+/// The body of [`seal`]. It is not generic, so that HPKE is compiled once in this crate and not in each caller.
 fn seal_dyn(
     from: LocalDevice<'_>,
     to: &Address,
@@ -213,7 +213,7 @@ fn authenticate(me: LocalDevice<'_>, enc: &[u8; 32], content: &[u8]) -> Option<U
     let mut reader = Reader::new(content);
     let sender = Address::from_bytes(reader.lp().ok()?, DeviceId(reader.u32().ok()?)).ok()?;
     let identity = IdentityPublic::from_tagged_bytes(reader.take(33).ok()?).ok()?;
-    let claimed = reader.take(32).ok()?;
+    let claimed_mac = reader.take(32).ok()?;
     let len = usize::try_from(reader.u32().ok()?).ok()?;
     let body = reader.take(len).ok()?;
     let padding = reader.take(reader.remaining()).ok()?;
@@ -221,8 +221,11 @@ fn authenticate(me: LocalDevice<'_>, enc: &[u8; 32], content: &[u8]) -> Option<U
     let secret = me.identity.diffie_hellman(identity.dh()).ok()?;
     let recipient = device_bytes(me.address, me.identity.public());
     let mac = mac(&secret, &device_bytes(&sender, &identity), &recipient, enc, body);
-    let valid = mac.verify_slice(claimed).is_ok() && padding.iter().all(|byte| *byte == 0);
-    valid.then(|| Unsealed { sender, identity, body: Zeroizing::new(body.to_vec()) })
+    mac.verify_slice(claimed_mac).ok()?;
+    if padding.iter().any(|byte| *byte != 0) {
+        return None;
+    }
+    Some(Unsealed { sender, identity, body: Zeroizing::new(body.to_vec()) })
 }
 
 fn mac(
@@ -267,8 +270,14 @@ impl Header {
         }
         let header =
             Self { enc: reader.array()?, address: reader.array()?, identity: reader.array()? };
-        let intact = SIZES.contains(&envelope.len()) && envelope.starts_with(&header.to_bytes());
-        if intact { Ok(header) } else { Err(EnvelopeError::Damaged) }
+        if !SIZES.contains(&envelope.len()) {
+            return Err(EnvelopeError::Damaged);
+        }
+        // Encoding the header again recomputes `check`.
+        if !envelope.starts_with(&header.to_bytes()) {
+            return Err(EnvelopeError::Damaged);
+        }
+        Ok(header)
     }
 
     fn to_bytes(&self) -> Vec<u8> {

@@ -21,7 +21,7 @@ use crate::{
 /// The local device in a handshake.
 #[derive(Clone, Copy)]
 pub struct LocalDevice<'a> {
-    /// The user and the number of the device, to which the shared secret is bound.
+    /// The user and the device id, to which the shared secret is bound.
     pub address: &'a Address,
     /// Its identity key pair (IK).
     pub identity: &'a IdentityKeyPair,
@@ -34,7 +34,7 @@ pub enum KeyAgreementError {
     /// The local identity key is not an Ed25519 key.
     #[error("only the plain profile supports identity keys of kind {kind:?}")]
     IdentityKind {
-        /// The kind that it has.
+        /// The kind of the local key.
         kind: IdentityKind,
     },
     /// A key of the bundle has low order.
@@ -54,7 +54,7 @@ pub struct PayloadTooLong {
 impl VerifiedBundle {
     /// Computes the shared keys.
     ///
-    /// Fails with an [`KeyAgreementError`]; fetch another bundle then.
+    /// Fails with a [`KeyAgreementError`]; in that case, fetch another bundle.
     pub fn initiate<R: CryptoRng + ?Sized>(
         self,
         local: LocalDevice<'_>,
@@ -105,7 +105,7 @@ pub struct Initiated {
 
 /// The first message and the session.
 pub struct Sealed {
-    /// The bytes to store and send, repeatedly until the peer answers.
+    /// The bytes to store, and to resend until the peer replies.
     pub message: Vec<u8>,
     /// The session keys to store.
     pub session: SessionKeys,

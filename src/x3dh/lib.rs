@@ -1,4 +1,4 @@
-//! The handshakes X3DH and PQXDH, the Double Ratchet, and envelopes that hide their sender.
+//! The handshakes X3DH and PQXDH, the Double Ratchet, and sealed sender.
 //!
 //! Two profiles:
 //!

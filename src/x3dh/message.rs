@@ -61,10 +61,10 @@ pub enum MessageError {
     /// The identity key or the ephemeral key is invalid.
     #[error(transparent)]
     Key(#[from] KeyError),
-    /// The ciphertext is shorter than its tag or over the limit, or is not one of the KEM.
+    /// The ciphertext is shorter than its tag or over the limit, or the KEM ciphertext has the wrong length.
     #[error("a ciphertext must not have {}", plural(.bytes, "byte"))]
     CiphertextLength {
-        /// The length that the message gives.
+        /// The length that the message declares.
         bytes: usize,
     },
 }
@@ -91,7 +91,7 @@ pub struct InitialMessage {
 impl InitialMessage {
     /// Parses a message.
     ///
-    /// Fails with a [`MessageError`] for everything except for the output of
+    /// Fails with a [`MessageError`] for anything but the output of
     /// [`to_bytes`](Self::to_bytes).
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, MessageError> {
         let mut reader = Reader::new(bytes);
@@ -102,8 +102,11 @@ impl InitialMessage {
         let suite = reader.u16()?;
         let suite = Suite::from_number(suite).ok_or(MessageError::Suite { suite })?;
         let flags = reader.u8()?;
-        let has_kem = suite == Suite::Pqxdh;
-        if flags & !(FLAG_OPK | FLAG_PQ) != 0 || (flags & FLAG_PQ != 0) != has_kem {
+        let has_kem = suite.uses_kem();
+        if flags & !(FLAG_OPK | FLAG_PQ) != 0 {
+            return Err(MessageError::Flags { flags });
+        }
+        if (flags & FLAG_PQ != 0) != has_kem {
             return Err(MessageError::Flags { flags });
         }
         let sender = address(&mut reader)?;
@@ -129,12 +132,12 @@ impl InitialMessage {
 
     /// Encodes the message. Every message has exactly one encoding.
     pub fn to_bytes(&self) -> Vec<u8> {
-        let flags = if self.opk_id.is_some() { FLAG_OPK } else { 0 }
-            | if self.kem.is_some() { FLAG_PQ } else { 0 };
+        let opk_flag = if self.opk_id.is_some() { FLAG_OPK } else { 0 };
+        let pq_flag = if self.kem.is_some() { FLAG_PQ } else { 0 };
         let writer = Writer::with_capacity(2 * limits::USER_ID_MAX_BYTES + 100 + self.ct.len())
             .u8(VERSION)
             .u16(self.suite().number())
-            .u8(flags)
+            .u8(opk_flag | pq_flag)
             .lp(self.sender.user())
             .u32(self.sender.device().0)
             .lp(self.recipient.user())
@@ -164,7 +167,7 @@ impl InitialMessage {
         &self.sender
     }
 
-    /// The device for which the message claims to be.
+    /// The claimed recipient.
     pub fn recipient(&self) -> &Address {
         &self.recipient
     }

@@ -23,7 +23,7 @@ use crate::{
     },
 };
 
-/// Stable, never reuse.
+/// The format version. A number must never be reused.
 const VERSION: u8 = 1;
 
 /// The public keys of a new device, signed by its identity key.
@@ -118,7 +118,7 @@ impl PairingData {
             .finish()
     }
 
-    /// The new device. Check that it is one of the own user before you add it.
+    /// The new device. Check that it belongs to the local user before you add it.
     pub fn owner(&self) -> &Address {
         &self.owner
     }

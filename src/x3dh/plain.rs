@@ -121,7 +121,7 @@ pub enum Error {
     /// IK_B has not signed the encoded SPK_B.
     #[error(transparent)]
     Signature(#[from] SignatureInvalid),
-    /// The responder has given other prekeys than those that the [`Header`] names.
+    /// The responder's prekey pairs are not those that the [`Header`] names.
     #[error("the prekey pairs do not match the header")]
     WrongPreKeys,
     /// A key has low order.

@@ -43,10 +43,10 @@ const LABEL_PQOPK: &str = "Oncekey v1 PQOPK";
 const LABEL_BATCH: &str = "Oncekey v1 batch";
 const LABEL_AK: &str = "Oncekey v1 AK";
 
-/// A prekey that serves all handshakes of a device until it is replaced, as a bundle has it (X3DH, section 2.4).
+/// A prekey that serves all handshakes of a device until it is rotated, as it appears in a bundle (X3DH, section 2.4).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SignedPreKey {
-    /// The number by which a first message names this key.
+    /// The id by which a first message refers to this key.
     pub id: SignedPreKeyId,
     /// The key (SPK).
     pub key: SignedPreKeyPublic,
@@ -73,10 +73,10 @@ impl SignedPreKey {
     }
 }
 
-/// A prekey that serves one handshake, as a bundle has it (X3DH, section 2.4). Here it is signed, too.
+/// A prekey that serves one handshake, as it appears in a bundle (X3DH, section 2.4). Here it is signed, too.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct OneTimePreKey {
-    /// The number by which a first message names this key.
+    /// The id by which a first message refers to this key.
     pub id: OneTimePreKeyId,
     /// The key (OPK).
     pub key: OneTimePreKeyPublic,
@@ -105,7 +105,7 @@ impl OneTimePreKey {
 /// A prekey that adds post-quantum secrecy to a handshake.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct KemPreKey {
-    /// The number by which a first message names this key.
+    /// The id by which a first message refers to this key.
     pub id: KemPreKeyId,
     /// Whether the key serves one handshake or many. The signature covers it.
     pub kind: KemPreKeyKind,

@@ -35,8 +35,8 @@ use crate::{
     bundle::{Expectations, IdentityError},
     initiator::LocalDevice,
     keys::{
-        IdentityPublic, KemPreKeyId, KemPreKeyKind, KemPreKeyPair, NonContributory,
-        OneTimePreKeyPair, OneTimePreKeyPublic, SignedPreKeyPair, SignedPreKeyPublic,
+        IdentityPublic, KemPreKeyId, KemPreKeyPair, NonContributory, OneTimePreKeyPair,
+        OneTimePreKeyPublic, SignedPreKeyPair, SignedPreKeyPublic,
     },
     message::{InitialMessage, MessageError},
     schedule::{AppAd, Context, DedupKey, Ikm, SessionKeys, SharedKey},
@@ -59,7 +59,7 @@ pub enum MessageRefused {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
-    /// The caller has given another device or other prekeys than those that the message names.
+    /// The local device or the prekey pairs are not those that the message names.
     #[error("the prekey pairs do not match the message")]
     WrongPreKeys,
     /// Somebody removed the KEM prekey from the bundle or the message.
@@ -144,7 +144,7 @@ impl ReceivedMessage {
         let payload = key.open(&message.ct).map_err(|_| OpenError::AeadFailed)?;
         let opk = opk.map(OneTimePreKeyPair::public);
         let dedup = DedupKey::new(&message.identity, &message.ephemeral, spk.public(), opk);
-        let one_time = kem.filter(|(kem, _)| kem.kind() == KemPreKeyKind::OneTime);
+        let one_time = kem.filter(|(kem, _)| kem.kind().is_one_time());
         let kem_id = one_time.map(|(kem, _)| kem.id());
         let suite = message.suite();
         let InitialMessage { sender, identity, spk_id, opk_id, .. } = message;
@@ -280,7 +280,7 @@ mod tests {
     use super::*;
     use crate::{
         bundle::Bundle,
-        keys::{EphemeralKey, IdentityKeyPair, KemCiphertext},
+        keys::{EphemeralKey, IdentityKeyPair, KemCiphertext, KemPreKeyKind},
     };
 
     /// A message and what Bob knows of CTX. The ids of his keys are those in the message.
@@ -360,35 +360,35 @@ mod tests {
     type Change = fn(&mut Handshake, u32);
 
     const CHANGES: &[(&str, Change)] = &[
-        ("userA", |it, value| other_user(&mut it.message.sender, value)),
-        ("devA", |it, value| other_device(&mut it.message.sender, value)),
-        ("userB", |it, value| other_user(&mut it.message.recipient, value)),
-        ("devB", |it, value| other_device(&mut it.message.recipient, value)),
-        ("IK_A", |it, value| {
-            it.message.identity = *IdentityKeyPair::from_seed(&secret(value)).public();
+        ("userA", |inputs, value| other_user(&mut inputs.message.sender, value)),
+        ("devA", |inputs, value| other_device(&mut inputs.message.sender, value)),
+        ("userB", |inputs, value| other_user(&mut inputs.message.recipient, value)),
+        ("devB", |inputs, value| other_device(&mut inputs.message.recipient, value)),
+        ("IK_A", |inputs, value| {
+            inputs.message.identity = *IdentityKeyPair::from_seed(&secret(value)).public();
         }),
-        ("IK_B", |it, value| it.ik_b = secret(value)),
-        ("EK_A", |it, value| {
+        ("IK_B", |inputs, value| inputs.ik_b = secret(value)),
+        ("EK_A", |inputs, value| {
             let rng = &mut StdRng::seed_from_u64(value.into());
-            it.message.ephemeral = *EphemeralKey::generate(rng).public();
+            inputs.message.ephemeral = *EphemeralKey::generate(rng).public();
         }),
-        ("spk_id", |it, value| it.message.spk_id.0 ^= value),
-        ("SPK_B", |it, value| it.spk_b = secret(value)),
-        ("opk_id", |it, value| it.message.opk_id = Some(OneTimePreKeyId(3 ^ value))),
-        ("OPK_B", |it, value| it.opk_b = secret(value)),
-        ("no OPK", |it, _| it.message.opk_id = None),
-        ("kem_id", |it, value| it.message.kem.as_mut().unwrap().0.0 ^= value),
-        ("PQPK_B", |it, value| it.kem_b[..32].copy_from_slice(&secret(value))),
-        ("kem_ct", |it, value| {
-            let (_, ct) = it.message.kem.as_mut().unwrap();
+        ("spk_id", |inputs, value| inputs.message.spk_id.0 ^= value),
+        ("SPK_B", |inputs, value| inputs.spk_b = secret(value)),
+        ("opk_id", |inputs, value| inputs.message.opk_id = Some(OneTimePreKeyId(3 ^ value))),
+        ("OPK_B", |inputs, value| inputs.opk_b = secret(value)),
+        ("no OPK", |inputs, _| inputs.message.opk_id = None),
+        ("kem_id", |inputs, value| inputs.message.kem.as_mut().unwrap().0.0 ^= value),
+        ("PQPK_B", |inputs, value| inputs.kem_b[..32].copy_from_slice(&secret(value))),
+        ("kem_ct", |inputs, value| {
+            let (_, ct) = inputs.message.kem.as_mut().unwrap();
             let mut bytes = ct.as_bytes().to_vec();
             let position = value as usize % bytes.len();
             bytes[position] ^= 1;
             *ct = KemCiphertext::from_bytes(&bytes).unwrap();
         }),
-        ("no KEM prekey", |it, _| it.message.kem = None),
-        ("app_ad", |it, value| it.app_ad = value.to_be_bytes().to_vec()),
-        ("no app_ad", |it, _| it.app_ad = vec![]),
+        ("no KEM prekey", |inputs, _| inputs.message.kem = None),
+        ("app_ad", |inputs, value| inputs.app_ad = value.to_be_bytes().to_vec()),
+        ("no app_ad", |inputs, _| inputs.app_ad = vec![]),
     ];
 
     proptest! {

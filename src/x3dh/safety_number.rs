@@ -78,12 +78,17 @@ impl SafetyNumber {
     pub fn from_code(code: &[u8]) -> Result<Self, InvalidSafetyCode> {
         let half = |start: usize| code.get(start..start + HASH_BYTES)?.try_into().ok();
         let (own, other) = half(6).zip(half(10 + HASH_BYTES)).ok_or(InvalidSafetyCode)?;
-        Some(Self { own, other }).filter(|it| it.to_code() == *code).ok_or(InvalidSafetyCode)
+        let number = Self { own, other };
+        // Encoding it again checks the length, the version and the field tags.
+        if number.to_code() != *code {
+            return Err(InvalidSafetyCode);
+        }
+        Ok(number)
     }
 
     /// Whether the QR code of the other user matches this number.
     ///
-    /// Fails with [`InvalidSafetyCode`]. It does not mean that the keys differ.
+    /// Fails with [`InvalidSafetyCode`] if `scanned` is not a safety number, which does not mean that the keys differ.
     pub fn matches_code(&self, scanned: &[u8]) -> Result<bool, InvalidSafetyCode> {
         Ok(Self::from_code(scanned)? == Self { own: self.other, other: self.own })
     }

@@ -167,7 +167,7 @@ impl DedupKey {
         &self.0
     }
 
-    /// Restores a key from what [`as_bytes`](Self::as_bytes) gave.
+    /// Restores a key from the output of [`as_bytes`](Self::as_bytes).
     pub fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }

@@ -1,7 +1,7 @@
 //! Cipher suites.
 
 /// The algorithms of a handshake, the weakest first. Both suites also use Ed25519, SHA-256 and
-/// ChaCha20-Poly1305. The numbers are stable, never reuse.
+/// ChaCha20-Poly1305. The numbers are stable and must never be reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u16)]
 pub enum Suite {
@@ -15,6 +15,14 @@ impl Suite {
     /// The value that stands for the suite in messages, in signed prekeys and in the key schedule.
     pub fn number(self) -> u16 {
         self as u16
+    }
+
+    /// Whether a handshake in this suite uses a KEM prekey.
+    pub fn uses_kem(self) -> bool {
+        match self {
+            Self::X3dh => false,
+            Self::Pqxdh => true,
+        }
     }
 
     /// The suite with this number, if this version supports it.

@@ -36,7 +36,7 @@ pub struct SignedMessage {
     pub signature: Signature,
 }
 
-/// Verifies the signatures of an upload. Creating it takes a millisecond, so keep it.
+/// Verifies the signatures of an upload. Creating a verifier takes a millisecond, so reuse it.
 pub struct BulkVerifier {
     base_point: Multiples,
 }
@@ -51,12 +51,14 @@ impl BulkVerifier {
     /// The position of the first message for which [`IdentityPublic::verify`] would fail; none if all are valid.
     pub fn first_invalid(&self, key: &IdentityPublic, signed: &[SignedMessage]) -> Option<usize> {
         if signed.len() < SIGNATURES_MIN {
-            return signed.iter().position(|one| key.verify(&one.message, &one.signature).is_err());
+            return signed
+                .iter()
+                .position(|signed| key.verify(&signed.message, &signed.signature).is_err());
         }
         let key_table = KeyTable::of(key);
         let mut validity = signed.chunks(POINTS_PER_INVERSION).flat_map(|chunk| {
             let expected: Vec<_> =
-                chunk.iter().map(|one| self.expected_r(&key_table, one)).collect();
+                chunk.iter().map(|signed| self.expected_r(&key_table, signed)).collect();
             let mut points = [EdwardsPoint::identity(); POINTS_PER_INVERSION];
             for (point, expected) in points.iter_mut().zip(&expected) {
                 *point = expected.unwrap_or(*point);
@@ -271,7 +273,7 @@ mod tests {
             let signed = signatures.iter().map(|(seed, flaw)| sign(secret, kind, *seed, flaw.as_ref()));
             let signed: Vec<_> = signed.collect();
 
-            let refused = signed.iter().position(|one| key.verify(&one.message, &one.signature).is_err());
+            let refused = signed.iter().position(|signed| key.verify(&signed.message, &signed.signature).is_err());
             prop_assert_eq!(refused, signatures.iter().position(|(_, flaw)| flaw.is_some()));
             prop_assert_eq!(VERIFIER.first_invalid(&key, &signed), refused);
         }

@@ -41,8 +41,18 @@ impl KemPreKeyId {
 pub enum KemPreKeyKind {
     /// For one handshake.
     OneTime,
-    /// For all handshakes without a one-time one. Replace it together with the signed prekey.
+    /// For all handshakes that get no one-time KEM prekey. Rotate it together with the signed prekey.
     LastResort,
+}
+
+impl KemPreKeyKind {
+    /// Whether the secret must be deleted after one handshake.
+    pub fn is_one_time(self) -> bool {
+        match self {
+            Self::OneTime => true,
+            Self::LastResort => false,
+        }
+    }
 }
 
 /// The public key of a KEM prekey.
@@ -155,7 +165,7 @@ impl KemPreKeyPair {
         Zeroizing::new(self.secret.to_bytes().0)
     }
 
-    /// The number by which a first message names this key.
+    /// The id by which a first message refers to this key.
     pub fn id(&self) -> KemPreKeyId {
         self.id
     }
@@ -170,7 +180,8 @@ impl KemPreKeyPair {
         &self.public
     }
 
-    /// The secret in `ciphertext`. An invalid ciphertext has a random one, so decryption fails.
+    /// The secret in `ciphertext`. An invalid ciphertext yields a pseudorandom secret (implicit rejection), so
+    /// decryption fails.
     pub(crate) fn decapsulate(&self, ciphertext: &KemCiphertext) -> KemSecret {
         KemSecret::new(self.secret.decapsulate(&ciphertext.0))
     }

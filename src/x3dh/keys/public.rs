@@ -70,7 +70,7 @@ impl Signature {
 
 debug_only!(Signature {});
 
-/// Type of an identity key. The numbers are stable, never reuse.
+/// Type of an identity key. The numbers are stable and must never be reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u8)]
 pub enum IdentityKind {
@@ -178,14 +178,18 @@ impl IdentityPublic {
         signature.verify(&self.ed25519(sign), message)
     }
 
-    /// The sign of the Ed25519 key for which `signature` is, and the signature without it.
+    /// Splits `signature` into the sign of the Ed25519 key that verifies it, and the signature without that bit.
     ///
     /// A Curve25519 key stands for two Edwards points. libsignal stores which one it has used in bit 511, which is
     /// unused in Ed25519. Other XEdDSA signatures have 0 there, because they are made with the positive one.
     pub(super) fn split_sign(&self, signature: &Signature) -> (PointSign, Signature) {
         const SIGN_BIT: u8 = 0x80;
         let mut bytes = signature.0;
-        if self.kind == IdentityKind::Ed25519 || bytes[63] & SIGN_BIT == 0 {
+        let is_negative = match self.kind {
+            IdentityKind::Ed25519 => false,
+            IdentityKind::Curve25519 => bytes[63] & SIGN_BIT != 0,
+        };
+        if !is_negative {
             return (PointSign::Positive, *signature);
         }
         bytes[63] ^= SIGN_BIT;
@@ -215,7 +219,7 @@ impl IdentityPublic {
 
 impl PartialEq for IdentityPublic {
     fn eq(&self, other: &Self) -> bool {
-        (self.kind, self.bytes) == (other.kind, other.bytes)
+        self.kind == other.kind && self.bytes == other.bytes
     }
 }
 

@@ -60,7 +60,7 @@ impl IdentityKeyPair {
         Self { secret: IdentitySecret::Seed(key), public }
     }
 
-    /// The half that peers pin and that verifies the device's prekeys.
+    /// The public key that peers pin and that verifies the device's prekeys.
     pub fn public(&self) -> &IdentityPublic {
         &self.public
     }
@@ -151,7 +151,7 @@ macro_rules! ed25519_pair {
                 Zeroizing::new(self.secret.to_bytes())
             }
 
-            /// The half that verifies the signatures of this pair.
+            /// The public key that verifies the signatures of this pair.
             pub fn public(&self) -> &$public {
                 &self.public
             }
@@ -201,7 +201,7 @@ macro_rules! x25519_pair {
                 Self::from_secret(id, $($field,)? &random_seed(rng))
             }
 
-            /// Restores the key pair from what [`to_secret`](Self::to_secret) gave.
+            /// Restores the key pair from the output of [`to_secret`](Self::to_secret).
             pub fn from_secret(id: $id, $($field: $type,)? secret: &[u8; 32]) -> Self {
                 let secret = StaticSecret::from(*secret);
                 let public = $public::of(x25519_dalek::PublicKey::from(&secret));
@@ -213,7 +213,7 @@ macro_rules! x25519_pair {
                 Zeroizing::new(self.secret.to_bytes())
             }
 
-            /// The number by which a first message names this key.
+            /// The id by which a first message refers to this key.
             pub fn id(&self) -> $id {
                 self.id
             }
@@ -223,7 +223,7 @@ macro_rules! x25519_pair {
                 self.$field
             })?
 
-            /// The half that is signed and goes into a bundle.
+            /// The public key that is signed and goes into a bundle.
             pub fn public(&self) -> &$public {
                 &self.public
             }

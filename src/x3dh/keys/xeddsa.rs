@@ -36,8 +36,12 @@ pub(super) fn sign<R: CryptoRng + ?Sized>(
     let mut a = Scalar::from_bytes_mod_order(*clamped);
     let mut public = EdwardsPoint::mul_base(&a);
     let negative = public.compress().to_bytes()[31] & 0x80 != 0;
-    if negative && kind == IdentityKind::Curve25519 {
+    let must_negate = match kind {
+        IdentityKind::Ed25519 => false,
         // A Curve25519 key has no sign bit; XEdDSA defines it as zero.
+        IdentityKind::Curve25519 => negative,
+    };
+    if must_negate {
         a = -a;
         public = -public;
     }

@@ -40,7 +40,7 @@ pub struct BatchSignature {
 
 debug_only!(BatchSignature {});
 
-/// Bytes cannot be a [`BatchSignature`].
+/// The bytes do not have the length of a [`BatchSignature`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
     "the signature has {}, expected 64 and then up to {PATH_MAX} hashes of {HASH_BYTES}",
@@ -121,8 +121,12 @@ impl Nodes {
         let (left_paths, right_paths) = paths.split_at_mut(middle);
         let left = hash(&self.root(&leaves[..middle], left_paths));
         let right = hash(&self.root(&leaves[middle..], right_paths));
-        left_paths.iter_mut().for_each(|path| path.push(right));
-        right_paths.iter_mut().for_each(|path| path.push(left));
+        for path in left_paths {
+            path.push(right);
+        }
+        for path in right_paths {
+            path.push(left);
+        }
         self.parent(left, right)
     }
 }

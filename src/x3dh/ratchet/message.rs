@@ -13,7 +13,7 @@ use crate::{
     schedule::TAG_BYTES,
 };
 
-/// Stable, never reuse.
+/// The format version. A number must never be reused.
 const VERSION: u8 = 1;
 const HEADER_BYTES: usize = 1 + 32 + 4 + 4;
 

@@ -19,14 +19,15 @@
 //! use oncekey_x3dh::{SessionKeys, Suite, keys::SignedPreKeyPair, ratchet::Ratchet};
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! # let (rng, now) = (&mut rand::rng(), UnixSeconds(1_790_000_000));
+//! # let rng = &mut rand::rng();
+//! # let now = UnixSeconds(1_790_000_000);
 //! # let keys = SessionKeys::from_parts([1; 32].into(), [2; 32].into(), [3; 32]);
 //! # let spk_b = SignedPreKeyPair::generate(SignedPreKeyId(1), Suite::Pqxdh, rng);
 //! let mut alice = Ratchet::initiator(&keys, spk_b.public(), rng)?;
 //! let message = alice.encrypt(b"hello, bob", rng);
 //!
-//! let (mut bob, text) = Ratchet::responder(&keys, &spk_b, &message, now, rng)?;
-//! assert_eq!(*text, b"hello, bob");
+//! let (mut bob, plaintext) = Ratchet::responder(&keys, &spk_b, &message, now, rng)?;
+//! assert_eq!(*plaintext, b"hello, bob");
 //! let reply = bob.encrypt(b"hello, alice", rng);
 //! assert_eq!(*alice.decrypt(&reply, now, rng)?, b"hello, alice");
 //! # Ok(())

@@ -18,19 +18,19 @@ use crate::{
     schedule::SessionKeys,
 };
 
-/// How many messages of a chain one message may overtake, and how many keys of late messages a ratchet
+/// How many messages of a chain may be skipped at once (`MAX_SKIP`), and how many skipped message keys a ratchet
 /// keeps. Beyond that, it erases the oldest keys.
 pub const SKIPPED_MAX: usize = 2000;
 
 /// How many of the peer's earlier chains a ratchet recognizes, to tell a repeated message from a forged one.
 const ENDED_MAX: usize = 100;
 
-/// The version of the stored form. Stable, never reuse.
+/// The version of the stored form. A number must never be reused.
 const VERSION: u8 = 1;
 
 /// Why a message was not decrypted. The ratchet is unchanged.
 ///
-/// The reason follows from a header that nothing has authenticated, unless the message came in an
+/// The reason is derived from an unauthenticated header, unless the message came in an
 /// [`envelope`](crate::envelope).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum RatchetError {
@@ -67,7 +67,7 @@ pub struct Ratchet {
     receiving: Option<Receiving>,
     /// The peer's earlier chains, oldest first.
     ended: Vec<ChainId>,
-    /// The keys of messages that were overtaken, oldest first.
+    /// The keys of skipped messages, oldest first.
     skipped: Vec<Skipped>,
 }
 
@@ -134,13 +134,12 @@ impl Receiving {
         if missing.len() > SKIPPED_MAX {
             return Err(RatchetError::TooFarAhead);
         }
-        let skip = |number| Skipped {
-            chain: self.id,
-            number,
-            since: now,
-            key: Box::new(self.chain.step()),
-        };
-        Ok(missing.map(skip).collect())
+        let mut skipped = Vec::with_capacity(missing.len());
+        for number in missing {
+            let key = Box::new(self.chain.step());
+            skipped.push(Skipped { chain: self.id, number, since: now, key });
+        }
+        Ok(skipped)
     }
 
     fn read(
@@ -160,7 +159,7 @@ impl Receiving {
 }
 
 impl Ratchet {
-    /// Starts the side that began the handshake. `peer` is the signed prekey of the bundle.
+    /// Starts the initiator's side. `peer` is the signed prekey of the bundle.
     pub fn initiator<R: CryptoRng + ?Sized>(
         keys: &SessionKeys,
         peer: &SignedPreKeyPublic,
@@ -171,7 +170,7 @@ impl Ratchet {
         Ok(Self::new(keys, root, sending))
     }
 
-    /// Starts the side that answered the handshake from any message of the initiator's first chain, and
+    /// Starts the responder's side from any message of the initiator's first chain, and
     /// returns the plaintext of that message. So the ratchet never holds the secret of `spk`, and can always send.
     ///
     /// Call it once for a handshake, and then erase `keys`: a second ratchet would accept the same messages again.
@@ -207,8 +206,8 @@ impl Ratchet {
         header.seal(&chain.step(), &self.transcript, plaintext, rng)
     }
 
-    /// Returns the plaintext of `message`, and erases its key. The keys of the messages that it has
-    /// overtaken are kept with the time `now`. After an error, the ratchet is unchanged.
+    /// Returns the plaintext of `message`, and erases its key. The keys of the messages that it skips are kept with the
+    /// time `now`. After an error, the ratchet is unchanged.
     pub fn decrypt<R: CryptoRng + ?Sized>(
         &mut self,
         message: &[u8],
@@ -218,7 +217,7 @@ impl Ratchet {
         let message = Message::parse(message).ok_or(RatchetError::Malformed)?;
         let id = chain_id(&message.header.ratchet_key);
         let number = message.header.number;
-        let late = self.skipped.iter().position(|key| (key.chain, key.number) == (id, number));
+        let late = self.skipped.iter().position(|key| key.chain == id && key.number == number);
         if let Some(index) = late {
             let plaintext = message.open(&self.skipped[index].key, &self.transcript);
             let plaintext = plaintext.ok_or(RatchetError::NotAuthentic)?;
@@ -254,8 +253,11 @@ impl Ratchet {
         let sending = Sending::start(&mut root, &header.ratchet_key, self.sending.chain.next, rng)?;
 
         // Nothing fails from here on.
-        (self.root, self.sending) = (root, sending);
-        self.ended.extend(self.receiving.as_ref().map(|ending| ending.id));
+        self.root = root;
+        self.sending = sending;
+        if let Some(ending) = &self.receiving {
+            self.ended.push(ending.id);
+        }
         keep_newest(&mut self.ended, ENDED_MAX);
         self.skipped.extend(missing);
         Ok(self.accept(read))
@@ -268,23 +270,23 @@ impl Ratchet {
         read.plaintext
     }
 
-    /// Erases the keys of the messages that were overtaken before `time`, and returns whether there were any.
-    /// Until then, a thief of the ratchet can read those messages.
+    /// Erases the keys of the messages that were skipped before `time`, and returns whether there were any.
+    /// Until then, an attacker who steals the ratchet can read those messages.
     pub fn erase_skipped_before(&mut self, time: UnixSeconds) -> bool {
         let before = self.skipped.len();
         self.skipped.retain(|key| key.since >= time);
         self.skipped.len() < before
     }
 
-    /// Treats the messages that were overtaken later than `after` as overtaken `now`. Call it when a wrong clock was put
-    /// right, so that their keys are erased neither too early nor too late.
+    /// Treats the messages that were skipped later than `after` as skipped `now`. Call it when a wrong clock was
+    /// corrected, so that their keys are erased neither too early nor too late.
     pub fn correct_skipped(&mut self, after: UnixSeconds, now: UnixSeconds) {
         for key in self.skipped.iter_mut().filter(|key| key.since > after) {
             key.since = now;
         }
     }
 
-    /// The earliest time at which a message was overtaken whose key is still kept.
+    /// When the oldest of the skipped message keys was stored.
     pub fn oldest_skipped(&self) -> Option<UnixSeconds> {
         self.skipped.iter().map(|key| key.since).min()
     }
@@ -320,7 +322,7 @@ impl Ratchet {
         bytes
     }
 
-    /// Restores what [`to_bytes`](Self::to_bytes) gave. Returns `None` for another version or form. The form
+    /// Parses the output of [`to_bytes`](Self::to_bytes). Returns `None` for another version or form. The form
     /// has no checksum: the store must detect damage.
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let reader = &mut Reader::new(bytes);
@@ -345,8 +347,10 @@ impl Ratchet {
             return None;
         }
         let skipped = (0..count).map(|_| read_skipped(reader).ok()).collect::<Option<_>>()?;
-        let ratchet = Self { transcript, root, sending, receiving, ended: ended.to_vec(), skipped };
-        (reader.remaining() == 0).then_some(ratchet)
+        if reader.remaining() != 0 {
+            return None;
+        }
+        Some(Self { transcript, root, sending, receiving, ended: ended.to_vec(), skipped })
     }
 }
 

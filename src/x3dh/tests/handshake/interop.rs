@@ -56,13 +56,13 @@ impl Drop for Python {
 }
 
 trait Side {
-    fn send(&mut self, text: &[u8]) -> Vec<u8>;
+    fn send(&mut self, plaintext: &[u8]) -> Vec<u8>;
     fn read(&mut self, message: &[u8]) -> Vec<u8>;
 }
 
 impl Side for Python {
-    fn send(&mut self, text: &[u8]) -> Vec<u8> {
-        self.call("encrypt", &[text])
+    fn send(&mut self, plaintext: &[u8]) -> Vec<u8> {
+        self.call("encrypt", &[plaintext])
     }
 
     fn read(&mut self, message: &[u8]) -> Vec<u8> {
@@ -71,8 +71,8 @@ impl Side for Python {
 }
 
 impl Side for Ratchet {
-    fn send(&mut self, text: &[u8]) -> Vec<u8> {
-        self.encrypt(text, &mut rand::rng())
+    fn send(&mut self, plaintext: &[u8]) -> Vec<u8> {
+        self.encrypt(plaintext, &mut rand::rng())
     }
 
     fn read(&mut self, message: &[u8]) -> Vec<u8> {
@@ -88,13 +88,13 @@ fn converse(mut sides: [&mut dyn Side; 2], rng: &mut StdRng) {
         let from = turn % 2;
         let to = 1 - turn % 2;
         for _ in 0..rng.random_range(1..8) {
-            let text: Vec<u8> = (0..rng.random_range(0..200)).map(|_| rng.random()).collect();
-            on_the_way[to].push((sides[from].send(&text), text));
+            let plaintext: Vec<u8> = (0..rng.random_range(0..200)).map(|_| rng.random()).collect();
+            on_the_way[to].push((sides[from].send(&plaintext), plaintext));
         }
         on_the_way[to].shuffle(rng);
         let staying = if turn < 98 { on_the_way[to].len() / 2 } else { 0 };
-        for (message, text) in on_the_way[to].drain(staying..) {
-            assert_eq!(sides[to].read(&message), text, "turn {turn}");
+        for (message, plaintext) in on_the_way[to].drain(staying..) {
+            assert_eq!(sides[to].read(&message), plaintext, "turn {turn}");
         }
     }
     for (from, to) in [(0, 1), (1, 0)] {
@@ -123,8 +123,8 @@ fn the_package_double_ratchet_answers_our_session() {
     let first = ours.send(b"first");
     let second = ours.send(b"second");
     let mut theirs = Python::start();
-    let text = theirs.call("respond", &[root, transcript, &*bob.spk.to_secret(), &second]);
-    assert_eq!((text, theirs.read(&first)), (b"second".to_vec(), b"first".to_vec()));
+    let plaintext = theirs.call("respond", &[root, transcript, &*bob.spk.to_secret(), &second]);
+    assert_eq!((plaintext, theirs.read(&first)), (b"second".to_vec(), b"first".to_vec()));
     converse([&mut ours, &mut theirs], rng);
 }
 
@@ -139,8 +139,8 @@ fn we_answer_a_session_of_the_package_double_ratchet() {
     let mut theirs = Python::start();
     let first = theirs.call("initiate", &[root, transcript, bob.spk.public().as_bytes(), b"first"]);
     let second = theirs.send(b"second");
-    let (mut ours, text) = Ratchet::responder(&keys, &bob.spk, &second, NOW, rng).unwrap();
-    assert_eq!((text.to_vec(), ours.read(&first)), (b"second".to_vec(), b"first".to_vec()));
+    let (mut ours, plaintext) = Ratchet::responder(&keys, &bob.spk, &second, NOW, rng).unwrap();
+    assert_eq!((plaintext.to_vec(), ours.read(&first)), (b"second".to_vec(), b"first".to_vec()));
     converse([&mut theirs, &mut ours], rng);
 }
 

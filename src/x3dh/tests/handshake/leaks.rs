@@ -40,6 +40,13 @@ struct Keys<T> {
     opk_b: T,
 }
 
+/// Whether the handshake has a one-time prekey.
+#[derive(Clone, Copy, PartialEq, Debug)]
+enum Opk {
+    Used,
+    Unused,
+}
+
 type Secrets = Keys<[u8; 32]>;
 type Leaked<'a> = Keys<Option<&'a [u8; 32]>>;
 
@@ -84,7 +91,7 @@ fn decapsulate(trace: &Trace) -> [u8; 32] {
 fn recover(
     leaked: &Leaked<'_>,
     all: &Secrets,
-    with_opk: bool,
+    opk: Opk,
     ss: &[u8],
     trace: &Trace,
 ) -> Option<[u8; 32]> {
@@ -93,7 +100,7 @@ fn recover(
     ikm.extend(dh1?);
     ikm.extend(dh2?);
     ikm.extend(dh3?);
-    if with_opk {
+    if opk == Opk::Used {
         ikm.extend(dh4?);
     }
     ikm.extend(ss);
@@ -103,7 +110,7 @@ fn recover(
     Some(sk)
 }
 
-fn run(ik_seeds: [[u8; 32]; 2], secrets: &Secrets, with_opk: bool, suite: Suite) -> Trace {
+fn run(ik_seeds: [[u8; 32]; 2], secrets: &Secrets, opk: Opk, suite: Suite) -> Trace {
     let [ik_a, ik_b] = ik_seeds.map(|seed| IdentityKeyPair::from_seed(&seed));
     let alice = address(b"alice", 1);
     let bob = address(b"bob", 2);
@@ -117,7 +124,7 @@ fn run(ik_seeds: [[u8; 32]; 2], secrets: &Secrets, with_opk: bool, suite: Suite)
         ek_a: secrets.ek_a,
         ik_b: &ik_b,
         spk_b: &spk_b,
-        opk_b: with_opk.then_some(&opk_b),
+        opk_b: (opk == Opk::Used).then_some(&opk_b),
         kem_b: (suite == Suite::Pqxdh).then_some((&kem_b, [7; 32])),
         app_ad: AppAd::default(),
         payload: b"",
@@ -141,25 +148,24 @@ fn keys() -> ([[u8; 32]; 2], Secrets) {
 
 /// Whether the attacker can compute SK of X3DH when the keys of `subset` leak. Checks the documented
 /// formula and SK itself, and that for PQXDH the secret of the KEM prekey must leak, too.
-fn row(subset: u32, with_opk: bool) -> bool {
+fn row(subset: u32, opk: Opk) -> bool {
     let (ik_seeds, secrets) = keys();
     let leaked = secrets.leak(subset);
     let [ik_a, ek_a, ik_b, spk_b, opk_b] =
         [leaked.ik_a, leaked.ek_a, leaked.ik_b, leaked.spk_b, leaked.opk_b]
             .map(|key| key.is_some());
-    let expected = (ik_a || spk_b) && (ek_a || (ik_b && spk_b && (opk_b || !with_opk)));
-    let row = format!(
-        "ik_a {ik_a}, ek_a {ek_a}, ik_b {ik_b}, spk_b {spk_b}, opk_b {opk_b}, OPK used {with_opk}"
-    );
-    let trace = run(ik_seeds, &secrets, with_opk, Suite::X3dh);
-    let sk = recover(&leaked, &secrets, with_opk, &[], &trace);
+    let expected = (ik_a || spk_b) && (ek_a || (ik_b && spk_b && (opk_b || opk == Opk::Unused)));
+    let row =
+        format!("ik_a {ik_a}, ek_a {ek_a}, ik_b {ik_b}, spk_b {spk_b}, opk_b {opk_b}, OPK {opk:?}");
+    let trace = run(ik_seeds, &secrets, opk, Suite::X3dh);
+    let sk = recover(&leaked, &secrets, opk, &[], &trace);
     assert_eq!(sk, expected.then_some(trace.sk), "{row}");
 
-    let trace = run(ik_seeds, &secrets, with_opk, Suite::Pqxdh);
-    let sk = recover(&leaked, &secrets, with_opk, &decapsulate(&trace), &trace);
+    let trace = run(ik_seeds, &secrets, opk, Suite::Pqxdh);
+    let sk = recover(&leaked, &secrets, opk, &decapsulate(&trace), &trace);
     assert_eq!(sk, expected.then_some(trace.sk), "PQXDH, kem_b leaks, {row}");
     for guess in [[].as_slice(), &[0; 32]] {
-        let sk = recover(&leaked, &secrets, with_opk, guess, &trace);
+        let sk = recover(&leaked, &secrets, opk, guess, &trace);
         assert_ne!(sk, Some(trace.sk), "PQXDH, kem_b does not leak, {row}");
     }
     expected
@@ -172,7 +178,7 @@ const SPK_B: u32 = 1 << 3;
 
 #[test]
 fn sk_is_computable_in_thirty_of_the_64_cases() {
-    let cases = (0..32).flat_map(|subset| [row(subset, true), row(subset, false)]);
+    let cases = (0..32).flat_map(|subset| [row(subset, Opk::Used), row(subset, Opk::Unused)]);
     assert_eq!(cases.filter(|computable| *computable).count(), 30);
 }
 
@@ -185,14 +191,14 @@ fn computable(subset: u32) -> [bool; 4] {
 #[test]
 fn when_spk_b_leaks_later_dh1_and_dh3_are_computable_and_sk_is_not() {
     assert_eq!(computable(SPK_B), [true, false, true, false]);
-    assert!(!row(SPK_B, true));
-    assert!(!row(SPK_B, false));
+    assert!(!row(SPK_B, Opk::Used));
+    assert!(!row(SPK_B, Opk::Unused));
 }
 
 #[test]
 fn when_spk_b_and_ik_b_leak_later_an_erased_opk_alone_protects_sk() {
-    assert!(row(SPK_B | IK_B, false), "without an OPK the attacker can compute SK");
-    assert!(!row(SPK_B | IK_B, true));
+    assert!(row(SPK_B | IK_B, Opk::Unused), "without an OPK the attacker can compute SK");
+    assert!(!row(SPK_B | IK_B, Opk::Used));
     assert_eq!(computable(SPK_B | IK_B), [true, true, true, false], "only DH4 is missing");
 }
 
@@ -200,7 +206,7 @@ fn when_spk_b_and_ik_b_leak_later_an_erased_opk_alone_protects_sk() {
 fn when_ek_a_and_ik_a_or_spk_b_leak_sk_is_recoverable_even_when_opk_b_is_erased() {
     for subset in [EK_A | IK_A, EK_A | SPK_B] {
         assert_eq!(computable(subset), [true; 4]);
-        assert!(row(subset, true) && row(subset, false));
+        assert!(row(subset, Opk::Used) && row(subset, Opk::Unused));
     }
 }
 
@@ -209,8 +215,8 @@ fn who_records_today_and_breaks_every_curve_later_computes_sk_of_x3dh_and_not_of
     let (ik_seeds, secrets) = keys();
     let every_curve = secrets.leak(u32::MAX);
     let broken = [Suite::X3dh, Suite::Pqxdh].map(|suite| {
-        let trace = run(ik_seeds, &secrets, true, suite);
-        recover(&every_curve, &secrets, true, &[], &trace) == Some(trace.sk)
+        let trace = run(ik_seeds, &secrets, Opk::Used, suite);
+        recover(&every_curve, &secrets, Opk::Used, &[], &trace) == Some(trace.sk)
     });
     assert_eq!(broken, [true, false]);
 }

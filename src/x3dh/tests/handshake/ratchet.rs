@@ -37,17 +37,17 @@ fn copy(ratchet: &Ratchet) -> Ratchet {
     Ratchet::from_bytes(&ratchet.to_bytes()).expect("a stored ratchet")
 }
 
-fn send(from: &mut Ratchet, text: &[u8]) -> Vec<u8> {
-    from.encrypt(text, &mut rand::rng())
+fn send(from: &mut Ratchet, plaintext: &[u8]) -> Vec<u8> {
+    from.encrypt(plaintext, &mut rand::rng())
 }
 
-/// Messages whose texts are their positions.
+/// Messages whose plaintexts are their positions.
 fn send_many(from: &mut Ratchet, count: usize) -> Vec<Vec<u8>> {
     (0..count).map(|n| send(from, &n.to_be_bytes())).collect()
 }
 
 fn read(to: &mut Ratchet, message: &[u8]) -> Result<Vec<u8>, RatchetError> {
-    to.decrypt(message, NOW, &mut rand::rng()).map(|text| text.to_vec())
+    to.decrypt(message, NOW, &mut rand::rng()).map(|plaintext| plaintext.to_vec())
 }
 
 fn deliver(from: &mut Ratchet, to: &mut Ratchet) {
@@ -68,8 +68,8 @@ fn the_responder_starts_from_the_newest_message_and_reads_all_others_backwards()
     let messages = send_many(&mut alice, SKIPPED_MAX + 2);
     let mut start = |message| Ratchet::responder(&keys, &bob.spk, message, NOW, &mut bob.rng);
     assert_eq!(start(&messages[SKIPPED_MAX + 1]).err(), Some(RatchetError::TooFarAhead));
-    let (mut bob, text) = start(&messages[SKIPPED_MAX]).unwrap();
-    assert_eq!(*text, SKIPPED_MAX.to_be_bytes());
+    let (mut bob, plaintext) = start(&messages[SKIPPED_MAX]).unwrap();
+    assert_eq!(*plaintext, SKIPPED_MAX.to_be_bytes());
     bob = copy(&bob);
     for n in (0..SKIPPED_MAX).rev() {
         assert_eq!(read(&mut bob, &messages[n]).unwrap(), n.to_be_bytes());
@@ -246,8 +246,8 @@ proptest! {
                 sides[side] = copy(&sides[side]);
             }
             let Some(pick) = pick.filter(|_| !mailboxes[side].is_empty()) else {
-                let text = mailboxes[1 - side].len().to_be_bytes();
-                mailboxes[1 - side].push((sides[side].encrypt(&text, rng), false));
+                let plaintext = mailboxes[1 - side].len().to_be_bytes();
+                mailboxes[1 - side].push((sides[side].encrypt(&plaintext, rng), false));
                 continue;
             };
             let n = pick.index(mailboxes[side].len());

@@ -166,7 +166,9 @@ fn an_expired_signed_prekey_is_refused() {
 
 #[test]
 fn one_one_time_prekey_given_to_two_alices_leads_to_two_secrets() {
-    let (mut alice, mut alicia, mut bob) = (alice(), Party::new("alice", 4), bob());
+    let mut alice = alice();
+    let mut alicia = Party::new("alice", 4);
+    let mut bob = bob();
     let bundle = bob.bundle();
     let first = alice.start(bundle.clone(), b"one").unwrap();
     let second = alicia.start(bundle.clone(), b"two").unwrap();
