@@ -27,7 +27,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: no node answers"
           description: "The cluster may be down, and no alarm arrives."
-          runbook: docs/operate/runbook.md#clock-off
+          runbook: docs/operate/runbook.md#clock-skew
       # If the node is down, the others raise an alarm about it.
       - alert: OncekeyScrapeFails
         expr: up{job=~"oncekey.*"} == 0
@@ -36,7 +36,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: {{ $labels.instance }} does not answer Prometheus"
           description: "What only this node sees is not reported."
-          runbook: docs/operate/runbook.md#clock-off
+          runbook: docs/operate/runbook.md#clock-skew
       # Nodes do not know the schedule. This is three times the interval of deploy/systemd/oncekey-backup.timer; change
       # both together.
       - alert: OncekeyBackupOverdue
@@ -46,13 +46,13 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: {{ if gt $value 1e9 }}there is no backup{{ else }}the last backup is {{ $value | humanizeDuration }} old{{ end }}"
           description: "If all nodes are lost, all changes since the last backup are lost."
-          runbook: docs/operate/runbook.md#clock-off
+          runbook: docs/operate/runbook.md#clock-skew
       # Nodes compare their clocks only with each other, so they do not notice it if all are wrong.
-      - alert: OncekeyClockOff
+      - alert: OncekeyClockSkew
         expr: abs(oncekey_wall_clock_seconds - timestamp(oncekey_wall_clock_seconds)) > 2
         for: 2m
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.job }}: the clock of {{ $labels.instance }} is {{ $value | humanizeDuration }} off"
           description: "Certificates may seem expired to this node."
-          runbook: docs/operate/runbook.md#clock-off
+          runbook: docs/operate/runbook.md#clock-skew

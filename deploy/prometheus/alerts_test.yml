@@ -10,7 +10,7 @@ tests:
       - { series: 'oncekey_alarm{job="oncekey",instance="n1",alarm="quorum_lost",severity="page"}', values: '0x4 1x2 0x4 1x60' }
       - { series: 'oncekey_alarm{job="oncekey",instance="n2",alarm="quorum_lost",severity="page"}', values: '0x12 1x60' }
       - { series: 'oncekey_alarm{job="oncekey",instance="n3",alarm="quorum_lost",severity="page"}', values: '0x80' }
-      - { series: 'oncekey_alarm{job="oncekey",instance="n1",alarm="majority_in_one_place",severity="ticket"}', values: '1x80' }
+      - { series: 'oncekey_alarm{job="oncekey",instance="n1",alarm="majority_in_one_failure_domain",severity="ticket"}', values: '1x80' }
     alert_rule_test:
       - { eval_time: 105s, alertname: OncekeyPage }
       - { eval_time: 9m, alertname: OncekeyTicket }
@@ -25,9 +25,9 @@ tests:
       - eval_time: 11m
         alertname: OncekeyTicket
         exp_alerts:
-          - exp_labels: { severity: ticket, job: oncekey, alarm: majority_in_one_place }
+          - exp_labels: { severity: ticket, job: oncekey, alarm: majority_in_one_failure_domain }
             exp_annotations:
-              summary: "oncekey: majority in one place"
+              summary: "oncekey: majority in one failure domain"
               description: "`oncekey cluster status` and the status page have the details."
               runbook: docs/operate/runbook.md#backup-overdue
 
@@ -62,9 +62,9 @@ tests:
       - { series: 'oncekey_wall_clock_seconds{job="oncekey",instance="n1"}', values: '30+15x120' }
       - { series: 'oncekey_wall_clock_seconds{job="oncekey",instance="n2"}', values: '0+15x120' }
     alert_rule_test:
-      - { eval_time: 1m, alertname: OncekeyClockOff }
+      - { eval_time: 1m, alertname: OncekeyClockSkew }
       - eval_time: 5m
-        alertname: OncekeyClockOff
+        alertname: OncekeyClockSkew
         exp_alerts:
           - exp_labels: { severity: ticket, job: oncekey, instance: n1 }
             exp_annotations:

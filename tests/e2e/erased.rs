@@ -25,7 +25,7 @@ use crate::{
 async fn an_erased_name_is_in_no_byte_of_a_new_backup_and_works_for_its_next_owner() -> Result<()> {
     // Callers have limits, so that the user leaves a token bucket with a contact.
     let builder = small().shards(1).set("policy.per_caller_capacity", 100);
-    let cluster = builder.witnessed(None).set("tlog.publish_every_ms", 20).start().await?;
+    let cluster = builder.witnessed(None).set("tlog.publish_interval_ms", 20).start().await?;
     let map = ShardMap::new(3)?;
     let mut names = (0..).flat_map(|number| UserId::new(format!("b.smith-{number}@example.org")));
     let name = names.find(|name| map.shard_of(name) == ShardId(2)).context("no name")?;

@@ -48,7 +48,7 @@ async fn three_nodes_grow_to_six_under_load_and_clients_do_not_notice() -> Resul
     let builder = small().shards(1).regions(Regions::new(&round_trips)?.with_nodes_in(&HOMES)?);
     // A busy machine must not look like a lost node. A kill is noticed at once, because connections are refused.
     let builder = builder.set("raft.node_timeout_ms", 3000);
-    let mut cluster = builder.witnessed(None).set("tlog.publish_every_ms", 200).start().await?;
+    let mut cluster = builder.witnessed(None).set("tlog.publish_interval_ms", 200).start().await?;
     let policy = cluster.tlog_policy()?.context("there is no policy")?;
     let carol =
         device(&cluster, &policy, NewDevice::new(user_in(LAST, "carol")?, 1).with_new_account())?;

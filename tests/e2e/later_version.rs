@@ -111,7 +111,7 @@ fn extend(value: &mut Value) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_client_library_ignores_what_it_does_not_know() -> Result<()> {
     let cluster =
-        small().nodes(1).witnessed(None).set("tlog.publish_every_ms", 100).start().await?;
+        small().nodes(1).witnessed(None).set("tlog.publish_interval_ms", 100).start().await?;
     let (later, dir) = ([proxy(cluster.endpoint(NodeId(1))).await?], tempfile::tempdir()?);
     let open = async |user: &str, one_time_kem_prekeys| {
         let tlog_policy = cluster.tlog_policy()?;

@@ -41,7 +41,7 @@ async fn until_healthy(command: &str) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn operators_need_a_token_and_trust_and_then_see_change_and_keep_a_cluster() -> Result<()> {
-    let mut cluster = small().exposed().set("tls.poll_ms", 50).start().await?;
+    let mut cluster = small().exposed().set("tls.reload_interval_ms", 50).start().await?;
     let (admin, dir) = (cluster.admin(NodeId(2)), cluster.dir().display().to_string());
     let ca = format!("--ca {}", cluster.certs().context("no certificates")?.ca().display());
     let operator = token(&cluster, &Claims::operator())?;

@@ -72,7 +72,7 @@ async fn clients_go_on(
     let mut cluster = small()
         .tls()
         .authenticated()
-        .set("auth.authorities", vec![port.address().to_string()])
+        .set("auth.allowed_hosts", vec![port.address().to_string()])
         .set("http.trusted_proxies", vec!["127.0.0.1"])
         .start()
         .await?;

@@ -60,7 +60,7 @@ async fn across_regions_keys_flow_while_a_link_is_cut_and_after_the_leader_is_ki
 async fn a_distant_client_uses_tls_and_gets_proofs_of_the_transparency_log() -> Result<()> {
     let regions = Regions::continents()?.with_nodes_in(&["us"])?;
     let builder = oncekey_harness::builder().nodes(1).regions(regions.clone()).tls();
-    let cluster = builder.witnessed(None).set("tlog.publish_every_ms", 20).start().await?;
+    let cluster = builder.witnessed(None).set("tlog.publish_interval_ms", 20).start().await?;
     let tls = Tls::from_pem(&fs::read(cluster.certs().context("no certificates")?.ca())?)?;
     let endpoint = cluster.endpoints_from("asia")?.remove(0).parse()?;
     let nodes = HttpTransport::with_tls(HttpConfig::new(vec![endpoint], "bob".parse()?)?, tls);

@@ -23,7 +23,7 @@ const NODE: NodeId = NodeId(1);
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn strict_apps_follow_the_log_through_two_restores_and_never_go_back() -> Result<()> {
     let builder = small().nodes(1).witnessed(None).operator_key(operator_key());
-    let mut cluster = builder.set("tlog.publish_every_ms", 20).start().await?;
+    let mut cluster = builder.set("tlog.publish_interval_ms", 20).start().await?;
     let ann = open(&cluster, "ann").await?;
     let ben = open(&cluster, "ben").await?;
     let carl = open(&cluster, "carl").await?;

@@ -16,7 +16,7 @@ async fn devices_repair_and_report_a_rollback_of_all_disks() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn devices_repair_a_rollback_also_with_a_transparency_log() -> Result<()> {
-    Box::pin(play(small().nodes(1).witnessed(None).set("tlog.publish_every_ms", 20))).await
+    Box::pin(play(small().nodes(1).witnessed(None).set("tlog.publish_interval_ms", 20))).await
 }
 
 async fn play(builder: Builder) -> Result<()> {

@@ -55,7 +55,7 @@ fn replace(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn certificates_and_authorities_are_replaced_without_a_restart() -> Result<()> {
-    let mut cluster = small().tls().set("tls.poll_ms", POLL_MS).start().await?;
+    let mut cluster = small().tls().set("tls.reload_interval_ms", POLL_MS).start().await?;
     let old = cluster.certs().context("the cluster has no certificates")?.clone();
     let new = old.another("new-certs")?;
     let bob = device("bob", nodes(&cluster.endpoints(), &old.ca())?)?;

@@ -18,7 +18,7 @@ const ROUNDS: usize = 6;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_transparency_log_stays_consistent_while_leaders_are_killed() -> Result<()> {
     let mut cluster =
-        small().shards(2).witnessed(None).set("tlog.publish_every_ms", 20).start().await?;
+        small().shards(2).witnessed(None).set("tlog.publish_interval_ms", 20).start().await?;
     let device = |name: &str| -> Result<_> {
         let device = NewDevice::new(name.parse()?, 1).with_new_account();
         let nodes = nodes(&cluster, &cluster.endpoints(), name)?;
@@ -55,7 +55,7 @@ async fn the_transparency_log_stays_consistent_while_leaders_are_killed() -> Res
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_shard_that_is_down_keeps_no_other_from_the_log_or_from_its_readers() -> Result<()> {
     let builder = small().nodes(5).shards(3).replicas(3).witnessed(None);
-    let builder = builder.set("tlog.publish_every_ms", 20);
+    let builder = builder.set("tlog.publish_interval_ms", 20);
     let mut cluster = builder.start().await?;
     let placement = cluster.status(NodeId(1)).await?.placement;
     let planned = [[1, 2, 3], [1, 4, 5], [2, 3, 4]].map(|nodes| nodes.map(NodeId));

@@ -54,7 +54,7 @@ pub(crate) async fn counts(cluster: &Cluster, users: u64) -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn support_diagnoses_and_erases_users_and_every_node_counts_them() -> Result<()> {
     let builder = small().shards(1).authenticated().witnessed(None);
-    let mut cluster = builder.set("tlog.publish_every_ms", 20).start().await?;
+    let mut cluster = builder.set("tlog.publish_interval_ms", 20).start().await?;
     for name in ["alice", "bob", "carol", "dave", "mia"] {
         register(&cluster, name).await?;
     }

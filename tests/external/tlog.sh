@@ -41,7 +41,7 @@ cat without.toml - > node.toml <<TOML
 name = "keys.example"
 key_file = "tlog.key"
 policy_file = "witnesses"
-publish_every_ms = 100
+publish_interval_ms = 100
 TOML
 log_key=$("$program" config tlog node.toml | grep ^log | cut -d ' ' -f 2)
 aics-witness add-log --origin keys.example/0 --vkey "$log_key"

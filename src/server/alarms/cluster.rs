@@ -31,9 +31,9 @@ pub(crate) fn alarms(view: &ClusterView) -> Vec<Alarm> {
     alarms.extend(shards_without_leader(view));
     alarms.extend(nodes_down(view));
     alarms.extend(too_few_replicas(view));
-    alarms.extend(majority_in_one_place(view));
+    alarms.extend(majority_in_one_failure_domain(view));
     alarms.extend(voters_outside(view));
-    alarms.extend(restore_awaited(view));
+    alarms.extend(restore_pending(view));
     alarms.extend(unreported_and_wrong_clocks(view));
     alarms.extend(replicas_behind(view));
     alarms.extend(differing_settings(view));
@@ -211,7 +211,7 @@ fn fatal_place(view: &ClusterView, group: &GroupView, domain: Domain) -> Option<
     places.iter().find(is_fatal).filter(|_| available.len() > 1).cloned()
 }
 
-fn majority_in_one_place(view: &ClusterView) -> Vec<Alarm> {
+fn majority_in_one_failure_domain(view: &ClusterView) -> Vec<Alarm> {
     let mut groups_by_place = BTreeMap::<_, Vec<_>>::new();
     for group in view.groups.iter().filter(|group| group.voters.len() >= VOTERS_MIN) {
         let in_domain = |domain| Some((domain, fatal_place(view, group, domain)?));
@@ -229,7 +229,8 @@ fn majority_in_one_place(view: &ClusterView) -> Vec<Alarm> {
     }
     let alarm = |((place, advice), ids): ((String, String), Vec<_>)| {
         let detail = format!("without it, {} would have no quorum. {advice}", groups(&ids));
-        Kind::MajorityInOnePlace.alarm(format!("{place} has too many of the voters"), detail)
+        Kind::MajorityInOneFailureDomain
+            .alarm(format!("{place} has too many of the voters"), detail)
     };
     groups_by_place.into_iter().map(alarm).collect()
 }
@@ -250,12 +251,12 @@ fn voters_outside(view: &ClusterView) -> Option<Alarm> {
     let vote = plural(outside.len(), "votes", "vote");
     let summary = format!("{} {vote} outside the voting regions", named("node", &outside));
     let detail = "they have too few nodes that answer, which can slow down every fetch; add or start one there";
-    Some(Kind::VotersOutsideTheVotingRegions.alarm(summary, detail))
+    Some(Kind::VotersOutsideVotingRegions.alarm(summary, detail))
 }
 
-fn restore_awaited(view: &ClusterView) -> Option<Alarm> {
+fn restore_pending(view: &ClusterView) -> Option<Alarm> {
     let detail = "no client is served until `oncekey restore` has finished";
-    Some(Kind::RestoreAwaited.alarm(view.awaits_restore.as_ref()?, detail))
+    Some(Kind::RestorePending.alarm(view.awaits_restore.as_ref()?, detail))
 }
 
 fn unreported_and_wrong_clocks(view: &ClusterView) -> Vec<Alarm> {
@@ -273,7 +274,7 @@ fn unreported_and_wrong_clocks(view: &ClusterView) -> Vec<Alarm> {
         if node.has_wrong_clock {
             let summary = format!("the clock of node {id} is wrong");
             let detail = "it leads no shard while another node can; repair its time service";
-            alarms.push(about(*id, Kind::ClockOff.alarm(summary, detail)));
+            alarms.push(about(*id, Kind::ClockSkew.alarm(summary, detail)));
         }
     }
     alarms
@@ -340,7 +341,7 @@ fn of_report(view: &ClusterView, node: NodeId, report: &NodeReport) -> Vec<Alarm
         let relays = list(&path.relays, "and");
         let summary = format!("node {node} reaches node {peer} only through node {relays}");
         let detail = "clients are served, but more slowly; check the network between them";
-        alarms.push(Kind::LinkCut.alarm(summary, detail));
+        alarms.push(Kind::PartialPartition.alarm(summary, detail));
     }
     if let Some((total, free)) = report.disk
         && free < total / 10
@@ -383,7 +384,7 @@ fn of_server(view: &ClusterView, node: NodeId, reported: &ServerAlarm) -> Option
     // A report is a second old, so this node's own view of a restore overrides it. The report matters only if the other
     // node alone is configured to await one.
     let is_stale = node == view.me || view.awaits_restore.is_some() || view.is_restored;
-    if kind == Kind::RestoreAwaited && is_stale {
+    if kind == Kind::RestorePending && is_stale {
         return None;
     }
     let alarm = kind.alarm(format!("node {node} {}", reported.summary), &reported.detail);

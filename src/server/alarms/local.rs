@@ -71,19 +71,19 @@ impl Watch {
     fn check(&mut self, app: &App) -> Vec<Alarm> {
         let mut alarms = Vec::new();
         alarms.extend(self.not_ready(app));
-        alarms.extend(self.requests_fail(app));
+        alarms.extend(self.requests_failing(app));
         alarms.extend(self.device_reports(app));
         alarms.extend(self.split_stuck(app));
         alarms.extend(self.trends.check(app));
         alarms.extend(transparency_log(app));
         alarms.extend(witnesses_missing(app));
-        alarms.extend(certificates_due(app));
+        alarms.extend(certificate_expiring(app));
         if let Some(alarm) = app.authenticator.keys_failure() {
             alarms.push(Kind::TokenKeysUnavailable.alarm("refuses tokens", alarm.to_string()));
         }
         if app.check_restored().is_err() {
             let detail = "it serves no client until `oncekey restore` has finished";
-            alarms.push(Kind::RestoreAwaited.alarm("waits for a restore", detail));
+            alarms.push(Kind::RestorePending.alarm("waits for a restore", detail));
         }
         if app.node.scrub_age() > SCRUB_AGE_MAX {
             let detail = "damage to records that nobody fetches may go unnoticed";
@@ -107,7 +107,7 @@ impl Watch {
             .then(|| Kind::NodeNotReady.alarm("is not ready", list(reasons, "and")))
     }
 
-    fn requests_fail(&mut self, app: &App) -> Option<Alarm> {
+    fn requests_failing(&mut self, app: &App) -> Option<Alarm> {
         let operations = app.metrics.operations.iter();
         let requests = operations.map(|operation| operation.duration.distribution().total()).sum();
         let new_requests = requests - std::mem::replace(&mut self.requests, requests);
@@ -181,7 +181,7 @@ fn witnesses_missing(app: &App) -> Option<Alarm> {
     })
 }
 
-fn certificates_due(app: &App) -> Vec<Alarm> {
+fn certificate_expiring(app: &App) -> Vec<Alarm> {
     let now = app.now().to_seconds();
     let mut alarms = Vec::new();
     for certificate in &app.certificates {
@@ -195,8 +195,10 @@ fn certificates_due(app: &App) -> Vec<Alarm> {
             _ => continue,
         };
         let detail = format!("its {} certificate {when}; renew it", certificate.label);
-        alarms
-            .push(Alarm { severity, ..Kind::CertificatesDue.alarm("needs a certificate", detail) });
+        alarms.push(Alarm {
+            severity,
+            ..Kind::CertificateExpiring.alarm("needs a certificate", detail)
+        });
     }
     alarms
 }
@@ -225,7 +227,7 @@ impl Failures {
         let is_lasting = series.last - series.first >= FAILURES_URGENT_AFTER;
         let severity = if is_lasting { Severity::Page } else { Severity::Ticket };
         let detail = format!("{} in one second", series.by_kind);
-        Some(Alarm { severity, ..Kind::RequestsFail.alarm("fails requests of clients", detail) })
+        Some(Alarm { severity, ..Kind::RequestsFailing.alarm("fails requests of clients", detail) })
     }
 }
 

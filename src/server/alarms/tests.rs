@@ -158,12 +158,15 @@ fn a_majority_in_one_place_is_an_alarm_unless_there_is_only_one() {
     );
     assert_eq!(
         view.without(&[2, 3, 4]).names(),
-        "membership_without_quorum node_down too_few_replicas majority_in_one_place"
+        "membership_without_quorum node_down too_few_replicas majority_in_one_failure_domain"
     );
 
     let zones = cluster(&["a/x", "a/x", "a/y", "a/z"], &[1, 2, 3], &[1, 3, 4]);
     assert_eq!(alarms(&zones)[0].summary, "zone a/x has too many of the voters");
-    assert_eq!(zones.without(&[4]).names(), "node_down too_few_replicas majority_in_one_place");
+    assert_eq!(
+        zones.without(&[4]).names(),
+        "node_down too_few_replicas majority_in_one_failure_domain"
+    );
 }
 
 #[test]
@@ -178,7 +181,7 @@ fn a_lost_region_pages_until_its_voters_are_rebuilt() {
     assert_eq!(view.survives(), "the cluster does not survive the loss of node 1, 5 or 6");
 
     let rebuilt = cluster(&SEVEN, &[1, 5, 7], &[1, 5, 7]).without(&[2, 3, 4]);
-    assert_eq!(rebuilt.names(), "node_down majority_in_one_place");
+    assert_eq!(rebuilt.names(), "node_down majority_in_one_failure_domain");
     assert_eq!(alarms(&rebuilt)[0].severity, Severity::Ticket);
 }
 
@@ -245,10 +248,10 @@ fn a_cause_is_listed_once_and_hides_what_follows_from_it() {
 #[test]
 fn a_restore_is_awaited_if_any_node_awaits_it_until_it_is_done() {
     let mut view = three_nodes();
-    view.add_server_alarm(2, "restore_awaited");
-    assert_eq!(view.names(), "restore_awaited");
+    view.add_server_alarm(2, "restore_pending");
+    assert_eq!(view.names(), "restore_pending");
     view.awaits_restore = Some("the cluster waits to be restored".to_owned());
-    assert_eq!(view.names(), "restore_awaited");
+    assert_eq!(view.names(), "restore_pending");
     view.awaits_restore = None;
     view.is_restored = true;
     assert_eq!(view.names(), "");
@@ -265,13 +268,13 @@ fn what_another_node_reports_is_an_alarm_here() {
     let log = "transparency_log_behind";
     assert_eq!(names_after(&|view| view.add_server_alarm(3, log)), log);
     assert_eq!(names_after(&|view| view.add_server_alarm(3, "later")), "node_unhealthy");
-    assert_eq!(names_after(&|view| view.node(3).has_wrong_clock = true), "clock_off");
+    assert_eq!(names_after(&|view| view.node(3).has_wrong_clock = true), "clock_skew");
     assert_eq!(names_after(&|view| view.report(3).disk = Some((100, 9))), "disk_nearly_full");
     assert_eq!(names_after(&|view| view.report(3).disk = Some((1 << 40, 50 << 30))), "");
 
     let path = oncekey_raft::Path { round_trip: Duration::ZERO, relays: vec![NodeId(1)] };
     let relay = |view: &mut ClusterView| view.report(3).paths = [(NodeId(2), path.clone())].into();
-    assert_eq!(names_after(&relay), "link_cut");
+    assert_eq!(names_after(&relay), "partial_partition");
     let relay_to_new_node = |view: &mut ClusterView| {
         relay(view);
         view.node(2).owes_report = false;
@@ -294,11 +297,11 @@ fn what_another_node_reports_is_an_alarm_here() {
 fn voters_outside_the_voting_regions_are_an_alarm_unless_they_can_move_inside() {
     let mut one_is_empty = cluster(&["a", "a", "b", "b", "d"], &[1, 3, 5], &[1, 3, 5]);
     one_is_empty.voting_regions = ["a", "b", "c"].map(str::to_owned).to_vec();
-    assert_eq!(one_is_empty.names(), "voters_outside_the_voting_regions");
+    assert_eq!(one_is_empty.names(), "voters_outside_voting_regions");
 
     let voting_regions = vec!["a".to_owned()];
     let view =
         ClusterView { voting_regions, ..cluster(&["a", "a", "b", "a"], &[1, 2, 3], &[1, 2, 3]) };
     assert_eq!(view.names(), "");
-    assert_eq!(view.without(&[4]).names(), "node_down voters_outside_the_voting_regions");
+    assert_eq!(view.without(&[4]).names(), "node_down voters_outside_voting_regions");
 }

@@ -164,7 +164,7 @@ fn between(first: &Sample, last: &Sample) -> Vec<Alarm> {
         let detail = format!(
             "it has won {elections_won} elections within a quarter of an hour, and requests wait during each"
         );
-        alarms.push(Kind::LeadersChange.alarm("keeps gaining and losing leadership", detail));
+        alarms.push(Kind::FrequentElections.alarm("keeps gaining and losing leadership", detail));
     }
     alarms
 }
@@ -199,7 +199,7 @@ mod tests {
             assert_eq!(names(&trends), [""; 0]);
             trends.add(after(minute, 100, 400));
         }
-        let all = "pools_exhausted prekey_depletion signed_prekeys_overdue requests_slow requests_refused disk_slow leaders_change";
+        let all = "pools_exhausted prekey_depletion signed_prekeys_overdue requests_slow requests_refused disk_slow frequent_elections";
         assert_eq!(names(&trends).join(" "), all);
         for _ in 0..15 {
             assert_ne!(names(&trends), [""; 0]);

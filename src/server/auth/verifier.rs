@@ -517,7 +517,7 @@ impl Verifier {
 
     /// Whether `host` is a name of this cluster; signatures for another service are refused.
     fn check_host(&self, host: &str) -> Result<(), String> {
-        let configured = &self.settings.authorities;
+        let configured = &self.settings.allowed_hosts;
         let mine = self.node.member(self.me).map(|member| member.public);
         let bare = without_default_port(host);
         if configured.iter().any(|name| without_default_port(name).eq_ignore_ascii_case(bare))
@@ -536,7 +536,7 @@ impl Verifier {
         let names = [&names[..], configured].concat().join(", ");
         Err(format!(
             "the request was sent to {host:?}, which is not a name of this cluster ({names}); if \
-             clients use another name, such as a proxy's, add it to auth.authorities"
+             clients use another name, such as a proxy's, add it to auth.allowed_hosts"
         ))
     }
 

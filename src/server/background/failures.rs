@@ -49,7 +49,7 @@ pub(crate) async fn watch(app: Arc<App>) {
 fn why(app: &App) -> String {
     let alarms = alarms(&ClusterView::of(app)).into_iter();
     let causes = alarms.filter(|alarm| {
-        alarm.severity == Severity::Page && alarm.name != Kind::RequestsFail.name()
+        alarm.severity == Severity::Page && alarm.name != Kind::RequestsFailing.name()
     });
     let mut reasons: Vec<_> = causes.map(|alarm| alarm.summary).chain(why_not_ready(app)).collect();
     if reasons.is_empty() {

@@ -39,7 +39,7 @@ pub struct Tokens {
     pub erase_scope: String,
     pub devices: DeviceAuth,
     /// The names of this cluster that signed requests may have in `Host`, besides the addresses of the nodes.
-    pub authorities: Vec<String>,
+    pub allowed_hosts: Vec<String>,
 }
 
 /// The claims in which the issuer says what a node needs to know. A dot in a name may lead into a nested object.
@@ -153,7 +153,7 @@ fn tokens(settings: &Settings) -> Result<Tokens, Error> {
         algorithm: algorithm.transpose()?,
         keys: key_source(auth)?,
         refresh: auth.jwks_refresh_ms.milliseconds(10_000..=DAY_MS)?,
-        skew: auth.skew_ms.milliseconds(0..=120_000)?,
+        skew: auth.clock_skew_ms.milliseconds(0..=120_000)?,
         claims: gather!(ClaimNames {
             audience: auth.audience_claim.parsed()?,
             user: auth.user_claim.parsed()?,
@@ -166,7 +166,7 @@ fn tokens(settings: &Settings) -> Result<Tokens, Error> {
         support_scope: scope(&auth.support_scope)?,
         erase_scope: scope(&auth.erase_scope)?,
         devices: auth.devices.one_of(&devices)?,
-        authorities: auth.authorities.list()?,
+        allowed_hosts: auth.allowed_hosts.list()?,
     })
 }
 

@@ -80,7 +80,7 @@ settings! {
         /// Timeout of a TLS handshake.
         handshake_timeout_ms: u64 = 30_000,
         /// How often the files of this section are checked for changes.
-        poll_ms: u64 = 10_000,
+        reload_interval_ms: u64 = 10_000,
         /// Warn in the log, once a day, this many days before a certificate expires.
         expiry_warning_days: u64 = 14,
     }
@@ -187,7 +187,7 @@ settings! {
         scope_claim: Vec<String> = vec!["scope", "scp"],
         /// How far the clocks of issuers and this node may be apart, in whole seconds. Those of devices may be ten
         /// minutes off.
-        skew_ms: u64 = 30_000,
+        clock_skew_ms: u64 = 30_000,
         /// The scope that makes a token an operator's.
         operator_scope: String = "oncekey:operator",
         /// Scope of a token with which a user who lost the account key may reset the account key with a new one.
@@ -204,7 +204,7 @@ settings! {
         devices: String = "signature",
         /// Names (host or host:port) that clients use besides the public addresses of the nodes, such as a
         /// proxy's. Signed requests to any other host are refused.
-        authorities: Vec<String>,
+        allowed_hosts: Vec<String>,
     }
 
     http: struct HttpSettings {
@@ -290,7 +290,7 @@ settings! {
         /// Policy file: the log, the witnesses that cosign it, and a quorum (c2sp.org/tlog-policy).
         policy_file: PathBuf,
         /// How often new device lists are published.
-        publish_every_ms: u64 = 10_000,
+        publish_interval_ms: u64 = 10_000,
     }
 }
 

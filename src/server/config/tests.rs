@@ -98,7 +98,7 @@ fn every_error_names_its_key_and_where_it_came_from() {
         ("auth.audience", "[]", "auth.audience is an empty list"),
         ("auth.backend_scope", "", "auth.backend_scope is empty"),
         ("tls.min_version", "1.1", "tls.min_version must be \"1.3\" or \"1.2\""),
-        ("auth.skew_ms", "120001", "auth.skew_ms is 120001, but must be 0 to 120000"),
+        ("auth.clock_skew_ms", "120001", "auth.clock_skew_ms is 120001, but must be 0 to 120000"),
     ] {
         assert_eq!(load(FILE, &[], &[(key, value)]).expect_err(want), format!("{want} (flag)"));
     }
@@ -134,10 +134,10 @@ fn all_faults_are_reported_at_once_and_each_only_once() {
         ("policy.per_caller_refill_ms", "0"),
         ("policy.per_target_refill_ms", "0"),
         ("tls.certificate", "x.pem"),
-        ("tls.poll_ms", "0"),
+        ("tls.reload_interval_ms", "0"),
         ("listen.admin", "0.0.0.0:9080"),
         ("auth.audience", "[]"),
-        ("auth.skew_ms", "-1"),
+        ("auth.clock_skew_ms", "-1"),
         ("http.body_max_bytes", "1"),
         ("http.idle_timeout_ms", "0"),
         ("http.trusted_proxies", "[\"proxy\"]"),

@@ -35,7 +35,7 @@ pub(super) fn tlog(settings: &Settings) -> Result<Option<Tlog>, Error> {
         name: name(settings)?,
         secret: secret(settings)?,
         witnesses: tlog.policy_file.is_set().then(|| witnesses(settings)).transpose()?,
-        every: tlog.publish_every_ms.milliseconds(10..=DAY_MS)?,
+        every: tlog.publish_interval_ms.milliseconds(10..=DAY_MS)?,
     });
     tlog.map(Some)
 }

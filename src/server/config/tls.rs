@@ -19,7 +19,7 @@ pub(super) fn tls(settings: &Settings) -> Result<Tls, Error> {
         admin: certificate([&tls.admin_certificate, &tls.admin_key])?,
         peer: peer(settings)?,
         handshake_timeout: tls.handshake_timeout_ms.milliseconds(1..=600_000)?,
-        poll_interval: tls.poll_ms.milliseconds(10..=DAY_MS)?,
+        poll_interval: tls.reload_interval_ms.milliseconds(10..=DAY_MS)?,
         expiry_warning: Duration::from_millis(tls.expiry_warning_days.within(0..=10_000)? * DAY_MS),
     })
 }

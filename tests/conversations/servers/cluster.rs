@@ -111,7 +111,7 @@ async fn run_timers() {
 }
 
 fn with_tokens(issuer: &Issuer) -> Overrides {
-    issuer.settings().set("auth.authorities", format!("{ENDPOINTS:?}"))
+    issuer.settings().set("auth.allowed_hosts", format!("{ENDPOINTS:?}"))
 }
 
 impl Servers {

@@ -43,7 +43,7 @@ fn one_node() -> Builder {
 }
 
 pub(super) fn builder(dir: &Path) -> Builder {
-    one_node().dir(dir.join("cluster")).witnessed(None).set("tlog.publish_every_ms", 100)
+    one_node().dir(dir.join("cluster")).witnessed(None).set("tlog.publish_interval_ms", 100)
 }
 
 /// Starts the cluster in `dir` on ports that are free now.

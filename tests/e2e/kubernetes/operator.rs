@@ -55,7 +55,7 @@ impl Operator {
         let tls = Tls::from_pem(&read("certs/ca.pem")?)?;
         let authority = Arc::clone(&pods.network).serve_clients(tls.clone()).await?;
         let flags = format!(
-            r"--set=config.auth.issuer={ISSUER},config.auth.authorities={{{authority}}}
+            r"--set=config.auth.issuer={ISSUER},config.auth.allowed_hosts={{{authority}}}
               --set=config.auth.jwks_file=/etc/oncekey/jwks.json --set-file=files.jwks\.json=issuer/jwks.json
               --set=witness.operatorKey={public_key}"
         );

@@ -16,7 +16,8 @@ async fn lists(cluster: &Cluster, node: u64, sections: &[&str], text: &str) -> R
     wait::until(LIMIT, &format!("node {node} to list {sections:?} and {text:?}"), async || {
         let status = program::status(&cluster.admin(NodeId(node))).await?;
         let problems = status.lines().filter(|line| line.starts_with("problem: "));
-        let listed = problems.filter_map(|line| Some(line.rsplit_once("docs/operate/runbook.md#")?.1));
+        let listed =
+            problems.filter_map(|line| Some(line.rsplit_once("docs/operate/runbook.md#")?.1));
         // The machine that runs the test may really have a full disk.
         let listed: Vec<_> = listed.filter(|section| *section != "disk-nearly-full").collect();
         Ok(Seen::when(listed == sections && status.contains(text), || status.clone()))
@@ -44,7 +45,9 @@ async fn the_status_and_the_metrics_follow_the_loss_of_regions_and_their_return(
     let sections = ["quorum-lost", "membership-without-quorum", "node-down", "node-down"];
     lists(&cluster, 1, &sections, "survives no further loss").await?;
     let metrics = metrics(&cluster, NodeId(1)).await?;
-    for sample in [r#""quorum_lost",severity="page"} 1"#, r#""link_cut",severity="ticket"} 0"#] {
+    for sample in
+        [r#""quorum_lost",severity="page"} 1"#, r#""partial_partition",severity="ticket"} 0"#]
+    {
         ensure!(metrics.contains(&format!("oncekey_alarm{{alarm={sample}")), "{metrics}");
     }
 
@@ -69,6 +72,6 @@ async fn every_node_lists_a_log_that_is_not_published() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_that_is_awaited_is_an_alarm() -> Result<()> {
     let cluster = awaiting_restore(small().nodes(1)).await?;
-    lists(&cluster, 1, &["restore-awaited"], "the cluster waits to be restored").await?;
+    lists(&cluster, 1, &["restore-pending"], "the cluster waits to be restored").await?;
     cluster.finish().await
 }

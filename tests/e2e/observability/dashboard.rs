@@ -121,7 +121,7 @@ async fn in_prometheus_every_panel_has_data_and_an_alert_notices_a_dead_node() -
 
 /// Starts a cluster with a transparency log and callers that keep fetching, so that every metric has a value.
 async fn under_load() -> Result<(Cluster, Workload)> {
-    let cluster = small().witnessed(None).set("tlog.publish_every_ms", 100).start().await?;
+    let cluster = small().witnessed(None).set("tlog.publish_interval_ms", 100).start().await?;
     let bob = Bob::publish(&cluster, "bob", 2, 900).await?;
     let load = Workload::start(&bob.fetcher(&cluster.endpoints())?, &Load::endless("load", 4, 20));
     load.decide(100, LIMIT).await?;

@@ -63,7 +63,7 @@ impl<'a> Round<'a> {
             .engine(options.engine)
             .shards(shards)
             .witnessed(SocketAddr::from((network::HARNESS, WITNESS_PORT)))
-            .set("tlog.publish_every_ms", 100)
+            .set("tlog.publish_interval_ms", 100)
             .ready_limit(READY_LIMIT)
             .set("policy.per_caller_capacity", 0)
             .set("http.address_units_per_s", 0)

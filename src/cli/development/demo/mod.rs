@@ -85,7 +85,7 @@ async fn play(arguments: &Arguments) -> Result<Tally> {
     let builder = builder.engine(arguments.engine).authenticated();
     // By default, the last keys of a pool are kept for later, and no caller may empty it.
     let builder = builder.set("policy.per_target_capacity", 0).set("policy.per_caller_capacity", 0);
-    let mut cluster = builder.witnessed(None).set("tlog.publish_every_ms", 500).prepare()?;
+    let mut cluster = builder.witnessed(None).set("tlog.publish_interval_ms", 500).prepare()?;
     let regions = cluster.network()?.regions().clone();
     clock.say(format_args!("starting a node in each region; round trips: {regions}"));
     cluster.start_all().await?;

@@ -123,14 +123,14 @@ const BUNDLES_AND_DEVICES: &[Metric] = &[
             out.counters(reasons.map(|reason| (reason.as_str(), now.app.metrics.reported(*reason))));
         },
     )
-    .advice("See the [runbook](../operate/runbook.md#requests-fail)."),
+    .advice("See the [runbook](../operate/runbook.md#requests-failing)."),
     counter(
         "oncekey_rollback_reports_total",
         &[],
         "Reports of devices that the cluster has lost acknowledged writes, or offers used one-time prekeys.",
         |now, out| out.value(now.app.metrics.reported(Reason::ClusterRollback).total()),
     )
-    .advice("See the [runbook](../operate/runbook.md#requests-fail)."),
+    .advice("See the [runbook](../operate/runbook.md#requests-failing)."),
     counter(
         "oncekey_signatures_checked_total",
         &[],
@@ -160,7 +160,7 @@ const REQUESTS: &[Metric] = &[
          stopped waiting. In a fetch for many users, each user counts.",
         |now, out| out.counters(now.app.metrics.client_failures.by_code()),
     )
-    .advice("See the [runbook](../operate/runbook.md#requests-fail)."),
+    .advice("See the [runbook](../operate/runbook.md#requests-failing)."),
     histogram(
         "oncekey_http_request_duration_seconds",
         &["endpoint"],

@@ -496,7 +496,7 @@ async fn a_signature_is_good_at_the_cluster_that_it_names_and_at_no_other() {
     };
     let reply = node.send(to("another.example:8080")).await;
     assert_eq!(reply.problem_code(), "request_signature_invalid");
-    for part in ["another.example:8080", "node-1.example:8080", "auth.authorities"] {
+    for part in ["another.example:8080", "node-1.example:8080", "auth.allowed_hosts"] {
         assert!(reply.body.contains(part), "{reply:?}");
     }
     // The public address of its one member.
