@@ -1,6 +1,9 @@
-//! `docs/security/threat-model.md` names tests that exist.
+//! Every numbered row of the threat model has tests in `docs/security/evidence.md`, and they exist.
 
-use std::{collections::HashSet, fs};
+use std::{
+    collections::{BTreeSet, HashSet},
+    fs,
+};
 
 use anyhow::{Result, ensure};
 
@@ -17,25 +20,41 @@ fn functions() -> Result<HashSet<String>> {
     Ok(names)
 }
 
+/// The rows of `page` whose first cell is an id such as `H12`, each as its id and its other cells.
+fn numbered_rows(page: &str) -> impl Iterator<Item = (&str, &str)> {
+    let rows = page.lines().filter_map(|line| line.strip_prefix("| ")?.split_once(" | "));
+    rows.filter(|(id, _)| id.strip_prefix(char::is_uppercase).is_some_and(is_number))
+}
+
+fn is_number(digits: &str) -> bool {
+    digits.parse::<u32>().is_ok()
+}
+
 #[test]
 fn every_row_of_the_threat_model_names_tests_that_exist() -> Result<()> {
-    let document = fs::read_to_string(file("docs/security/threat-model.md"))?;
-    let functions = functions()?;
-    let mut rows = 0;
-    for table in document.split("\n\n") {
-        let mut lines = table.lines();
-        if !lines.next().is_some_and(|head| head.ends_with("| test |")) {
+    let evidence_path = file("docs/security/evidence.md");
+    let mut attacks = BTreeSet::new();
+    for entry in fs::read_dir(file("docs/security"))? {
+        let path = entry?.path();
+        if path == evidence_path {
             continue;
         }
-        for row in lines.skip(1) {
-            let tests = row.trim_end_matches('|').rsplit('|').next().unwrap_or_default();
-            ensure!(tests.contains('`'), "a row without a test: {row}");
-            for test in tests.split('`').skip(1).step_by(2) {
-                ensure!(functions.contains(test), "there is no test {test}");
-            }
-            rows += 1;
+        for (id, _) in numbered_rows(&fs::read_to_string(path)?) {
+            let is_new = attacks.insert(id.to_owned());
+            ensure!(is_new, "two rows have the id {id}");
         }
     }
-    ensure!(rows > 60, "only {rows} rows were found in the document");
+    ensure!(attacks.len() > 150, "only {} rows were found", attacks.len());
+
+    let functions = functions()?;
+    for (id, tests) in numbered_rows(&fs::read_to_string(evidence_path)?) {
+        let is_known = attacks.remove(id);
+        ensure!(is_known, "the threat model has no row {id}");
+        ensure!(tests.contains('`'), "row {id} names no test");
+        for test in tests.split('`').skip(1).step_by(2) {
+            ensure!(functions.contains(test), "row {id}: there is no test {test}");
+        }
+    }
+    ensure!(attacks.is_empty(), "these rows have no evidence: {attacks:?}");
     Ok(())
 }
