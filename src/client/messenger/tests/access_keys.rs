@@ -27,7 +27,7 @@ async fn introduce(guest: &App, host: &App) {
 }
 
 #[tokio::test]
-async fn after_a_contact_code_no_device_of_either_user_asks_by_name() {
+async fn after_a_contact_code_no_device_of_either_user_makes_an_identified_lookup() {
     let world = World::new();
     let alice = world.first("alice/1").await;
     let bob = world.first("bob/1").await;
@@ -53,7 +53,8 @@ async fn after_a_contact_code_no_device_of_either_user_asks_by_name() {
 }
 
 #[tokio::test]
-async fn a_stranger_asks_by_name_and_gets_the_key_with_an_answer_but_not_with_a_receipt() {
+async fn an_unknown_user_makes_identified_lookups_and_gets_the_key_with_a_reply_but_not_with_a_receipt()
+ {
     let world = World::new();
     let alice = world.first("alice/1").await;
     let bob = world.first("bob/1").await;
@@ -69,7 +70,7 @@ async fn a_stranger_asks_by_name_and_gets_the_key_with_an_answer_but_not_with_a_
 }
 
 #[tokio::test]
-async fn a_new_key_goes_to_contacts_and_own_devices_but_not_to_who_is_shut_out() {
+async fn a_new_key_goes_to_contacts_and_own_devices_but_not_to_an_excluded_user() {
     let world = World::new();
     let (alice, bob) = world.conversation().await;
     let eve = world.first("eve/1").await;
@@ -195,7 +196,7 @@ async fn a_contact_code_lets_no_server_pin_other_keys() {
 }
 
 #[tokio::test]
-async fn a_new_device_asks_about_nobody_by_name_before_it_has_the_contacts() {
+async fn a_new_device_makes_no_identified_lookup_before_it_has_the_contacts() {
     let world = World::new();
     let (alice, bob) = world.conversation().await;
     let laptop = world.install("bob/2").await;
@@ -213,7 +214,7 @@ async fn a_new_device_asks_about_nobody_by_name_before_it_has_the_contacts() {
 }
 
 #[tokio::test]
-async fn two_users_who_have_shut_each_other_out_let_each_other_in_by_writing() {
+async fn two_users_who_have_excluded_each_other_let_each_other_in_by_writing() {
     let world = World::new();
     let (alice, bob) = world.conversation().await;
     alice.rotate_access_key(&["bob"]).await.unwrap();
@@ -233,7 +234,7 @@ async fn has_key_of_bob(world: &World, alice: &App, all: &[&App]) -> bool {
 }
 
 #[tokio::test]
-async fn a_user_is_shut_out_by_the_second_try_although_a_text_was_written_after_the_first() {
+async fn a_user_is_excluded_by_the_second_try_although_a_message_was_written_after_the_first() {
     let world = World::new();
     let (alice, bob) = world.conversation().await;
     world.go_offline();

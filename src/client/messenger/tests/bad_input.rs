@@ -32,7 +32,7 @@ async fn an_envelope_that_is_cut_changed_misdelivered_or_repeated_leaves_the_tru
 }
 
 #[tokio::test]
-async fn strangers_can_put_only_a_hundred_reports_into_the_inbox() {
+async fn unknown_users_can_put_only_a_hundred_reports_into_the_inbox() {
     let world = World::new();
     let bob = world.first("bob/1").await;
     for _ in 0..101 {
@@ -78,7 +78,7 @@ async fn a_folder_opens_once_and_only_as_its_device_and_with_its_key() {
 }
 
 #[tokio::test]
-async fn a_text_cannot_forge_a_line_and_neither_files_nor_debug_output_have_it() {
+async fn a_message_cannot_forge_a_line_and_neither_files_nor_debug_output_have_it() {
     let world = World::new();
     let (alice, bob) = world.conversation().await;
     world.write(&alice, "bob", "hi\ncarol: secret").await;
@@ -146,7 +146,7 @@ async fn what_is_confirmed_to_the_wrong_messenger_erases_nothing_there() {
 }
 
 #[tokio::test]
-async fn a_text_that_is_damaged_on_disk_is_reported_and_hides_no_other() {
+async fn a_message_that_is_damaged_on_disk_is_reported_and_hides_no_other() {
     let world = World::new();
     let (alice, bob) = world.conversation().await;
     world.write(&alice, "bob", "first").await;
@@ -158,7 +158,8 @@ async fn a_text_that_is_damaged_on_disk_is_reported_and_hides_no_other() {
 }
 
 #[tokio::test]
-async fn a_waiting_text_that_is_damaged_or_readdressed_on_disk_goes_nowhere_and_stops_no_other() {
+async fn a_waiting_message_that_is_damaged_or_readdressed_on_disk_goes_nowhere_and_stops_no_other()
+{
     for (sql, user) in [
         ("UPDATE message SET payload_sealed = zeroblob(99) WHERE payload_sealed NOT NULL", "bob"),
         ("UPDATE delivery SET user = 'eve' WHERE user = 'bob'", "eve"),

@@ -9,7 +9,7 @@ use crate::{
 };
 
 #[tokio::test]
-async fn a_text_reaches_all_devices_of_its_recipients_and_the_other_own_ones() {
+async fn a_message_reaches_all_devices_of_its_recipients_and_the_other_own_ones() {
     let world = World::new();
     let alice = world.first("alice/1").await;
     let bob = world.first("bob/1").await;
@@ -65,7 +65,7 @@ async fn both_queues_outlast_a_restart_and_a_repeated_send_adds_nothing() {
 
 #[tokio::test]
 #[ignore = "slow: sends more than a thousand messages"]
-async fn a_thousand_texts_are_read_with_the_newest_page_first_and_confirmed_in_few_envelopes() {
+async fn a_thousand_messages_are_read_with_the_newest_page_first_and_confirmed_in_few_envelopes() {
     let world = World::new();
     let alice = world.first("alice/1").await;
     let bob = world.first("bob/1").await;
@@ -81,7 +81,7 @@ async fn a_thousand_texts_are_read_with_the_newest_page_first_and_confirmed_in_f
 }
 
 #[tokio::test]
-async fn a_lost_text_is_sent_again_and_a_lost_receipt_shows_nothing_twice() {
+async fn a_lost_message_is_sent_again_and_a_lost_receipt_shows_nothing_twice() {
     let world = World::new();
     let (alice, bob) = world.conversation().await;
     world.write(&alice, "bob", "again").await;
@@ -142,7 +142,7 @@ async fn without_the_servers_a_conversation_goes_on_and_a_first_contact_waits_on
 }
 
 #[tokio::test]
-async fn the_largest_text_fits_and_short_ones_look_alike_whether_first_later_or_a_receipt() {
+async fn the_largest_message_fits_and_short_ones_look_alike_whether_first_later_or_a_receipt() {
     let world = World::new();
     let name = "a".repeat(255);
     let alice = world.first(&format!("{name}/1")).await;

@@ -173,7 +173,7 @@ async fn the_second_sender_of_a_key_that_was_handed_out_twice_sends_again() {
 }
 
 #[tokio::test]
-async fn a_restored_copy_that_nobody_notices_repeats_no_ciphertext_and_loses_no_text() {
+async fn a_restored_copy_that_nobody_notices_repeats_no_ciphertext_and_loses_no_message() {
     let world = World::new();
     let (alice, bob) = world.conversation().await;
     let copy = copy_of(&bob);
@@ -224,8 +224,8 @@ async fn a_device_from_a_backup_goes_on_with_its_contacts() {
 }
 
 #[tokio::test]
-async fn a_text_that_comes_after_its_key_was_erased_is_asked_for_and_after_its_record_is_too_late()
-{
+async fn a_message_that_comes_after_its_key_was_erased_is_asked_for_and_after_its_record_is_too_late()
+ {
     let world = World::new();
     let (alice, bob) = world.conversation().await;
     world.write(&alice, "bob", "one").await;

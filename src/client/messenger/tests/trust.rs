@@ -20,7 +20,7 @@ async fn three(world: &World) -> (App, App, App) {
 }
 
 #[tokio::test]
-async fn a_removed_device_gets_nothing_from_the_outbox_and_is_not_believed() {
+async fn a_removed_device_gets_nothing_from_the_outbox_and_is_not_trusted() {
     let world = World::new();
     let (alice, phone, laptop) = three(&world).await;
     world.write(&alice, "bob", "secret").await;
@@ -73,7 +73,7 @@ async fn a_list_that_cannot_be_read_again_is_trusted_for_a_week() {
 }
 
 #[tokio::test]
-async fn a_new_device_that_is_rejected_gets_nothing_and_is_not_believed() {
+async fn a_new_device_that_is_rejected_gets_nothing_and_is_not_trusted() {
     let world = World::new();
     let (alice, phone) = world.conversation().await;
     let laptop = world.pair(&phone, "bob/2").await;
@@ -256,7 +256,7 @@ async fn servers_cannot_hide_a_removal_whose_notice_has_arrived() {
 }
 
 #[tokio::test]
-async fn a_text_in_the_inbox_is_not_shown_once_its_sender_is_known_to_be_removed() {
+async fn a_message_in_the_inbox_is_not_shown_once_its_sender_is_known_to_be_removed() {
     let world = World::new();
     let (alice, phone, laptop) = three(&world).await;
     world.write(&laptop, "alice", "send money").await;
