@@ -140,7 +140,7 @@ fn a_healthy_cluster_of_any_layout_has_no_alarm_and_says_what_it_survives() {
 }
 
 #[test]
-fn a_majority_in_one_place_is_an_alarm_unless_there_is_only_one() {
+fn a_majority_in_one_failure_domain_is_an_alarm_unless_there_is_only_one() {
     let two_regions = cluster(&["a", "a", "b"], &[1, 2, 3], &[1, 2, 3]);
     let [alarm] = &alarms(&two_regions)[..] else { panic!("{}", two_regions.names()) };
     assert!(alarm.detail.ends_with("Add or start nodes in another region"), "{alarm}");

@@ -22,7 +22,7 @@ use oncekey_state_machine::{
 use oncekey_types::{AccessKey, AccessKeyHash, UserId, limits};
 use tokio::time::Instant;
 
-use super::screening::{NearestReplica, STRANGERS_READS, delay_refusal};
+use super::screening::{NearestReplica, UNAUTHENTICATED_READS, delay_refusal};
 use crate::{
     config::Http,
     http::{
@@ -45,7 +45,7 @@ pub(crate) struct AccessKeys {
     /// One budget for each key, so that the holders of a replaced key spend nothing that the others need.
     holders: Budgets<AccessKeyHash>,
     /// Pays for the linearizable reads of all strangers together.
-    all_strangers: Arc<Budget>,
+    all_unauthenticated: Arc<Budget>,
     /// Counts the concurrent requests of all holders.
     all_holders: Arc<Budget>,
     http: Http,
@@ -62,12 +62,15 @@ impl AccessKeys {
             rate.per_s = 0;
         }
         let holders = RateLimit::new("access_key", "the holders of access keys have", rate);
-        let unknown =
-            RateLimit::new("unknown_access_keys", "unknown access keys have", STRANGERS_READS);
+        let unknown = RateLimit::new(
+            "unknown_access_keys",
+            "unknown access keys have",
+            UNAUTHENTICATED_READS,
+        );
         let keys = Self {
             node: node.clone(),
             replica: NearestReplica::new(node.clone()),
-            all_strangers: unknown.budget(),
+            all_unauthenticated: unknown.budget(),
             all_holders: holders.budget(),
             holders: Budgets::new(Arc::clone(&holders), limits::CALLERS_REMEMBERED_MAX),
             http,
@@ -115,7 +118,11 @@ impl AccessKeys {
         valid: &QueryResult,
         client: &ClientAddress,
     ) -> Result<(), Problem> {
-        client.strangers().iter().chain([&self.all_strangers]).try_for_each(|it| it.spend(1))?;
+        client
+            .unauthenticated()
+            .iter()
+            .chain([&self.all_unauthenticated])
+            .try_for_each(|it| it.spend(1))?;
         let deadline = Instant::now() + self.http.write_timeout + self.node.distance_time();
         let read = self.node.query(query, deadline).await.map_err(|error| unanswered(&error))?;
         if read.answer != *valid {

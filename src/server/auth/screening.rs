@@ -42,7 +42,7 @@ use crate::{
 };
 
 /// Linearizable reads for all strangers together.
-pub(super) const STRANGERS_READS: UnitRate = UnitRate { per_s: 100, burst: 500 };
+pub(super) const UNAUTHENTICATED_READS: UnitRate = UnitRate { per_s: 100, burst: 500 };
 /// Concurrent reads of the nearest replica, which may be on another node. More wait for their turn.
 const READS_MAX: usize = 128;
 const READ_TIMEOUT: Duration = Duration::from_millis(500);
@@ -81,7 +81,7 @@ pub(super) struct Screening {
     replays: Budgets<(BudgetOwner, Sender)>,
     /// The replays of all signatures that an address has sent first, because one account can make many devices.
     replays_by_address: Budgets<IpPrefix>,
-    all_strangers: Arc<Budget>,
+    all_unauthenticated: Arc<Budget>,
     /// Whose each signature is, and the address that sent it first.
     seen: Cache<SignatureId, (BudgetOwner, IpPrefix)>,
     /// Used in place of the key of an unregistered device, so that the check takes as long.
@@ -116,13 +116,14 @@ impl Screening {
             "replayed requests of the address have",
             http.caller_units,
         );
-        let strangers = RateLimit::new("signatures", "unknown signatures have", STRANGERS_READS);
+        let strangers =
+            RateLimit::new("signatures", "unknown signatures have", UNAUTHENTICATED_READS);
         let screening = Self {
             replica: NearestReplica::new(node),
             callers,
             replays: Budgets::new(Arc::clone(&replays), limits::CALLERS_REMEMBERED_MAX),
             replays_by_address: Budgets::new(Arc::clone(&by_address), limits::ADDRESSES_MAX),
-            all_strangers: strangers.budget(),
+            all_unauthenticated: strangers.budget(),
             seen: Cache::new(limits::SIGNATURES_REMEMBERED_MAX),
             dummy_key: *AuthenticationKeyPair::from_seed(&[0; 32]).public(),
         };
@@ -175,8 +176,11 @@ impl Screening {
     ) -> RequestBudgets {
         let (sender, address) = match first == client.prefix {
             // An address that is exempt has no budget for strangers.
-            true => (Sender::First, client.strangers().map(|_| self.replays_by_address.of(&first))),
-            false => (Sender::Other, client.strangers()),
+            true => (
+                Sender::First,
+                client.unauthenticated().map(|_| self.replays_by_address.of(&first)),
+            ),
+            false => (Sender::Other, client.unauthenticated()),
         };
         RequestBudgets {
             caller: Some(self.replays.of(&(owner, sender))),
@@ -195,7 +199,11 @@ impl Screening {
         if user.is_some_and(|user| self.replays.of(&user).try_spend(1).is_ok()) {
             return Ok(());
         }
-        client.strangers().iter().chain([&self.all_strangers]).try_for_each(|it| it.spend(1))
+        client
+            .unauthenticated()
+            .iter()
+            .chain([&self.all_unauthenticated])
+            .try_for_each(|it| it.spend(1))
     }
 
     /// The device that has signed, as far as the nearest replica knows.

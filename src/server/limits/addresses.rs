@@ -17,7 +17,7 @@ use crate::{
     limits::{
         connections::{Connection, IpPrefix},
         rate_limit::{Budget, RateLimit},
-        strangers::Strangers,
+        unauthenticated::UnauthenticatedLimit,
     },
 };
 
@@ -38,7 +38,7 @@ pub(crate) struct ClientAddress {
 struct AddressBudgets {
     callers: Arc<Budget>,
     anonymous: Arc<Budget>,
-    strangers: Strangers,
+    unauthenticated: UnauthenticatedLimit,
 }
 
 impl ClientAddress {
@@ -57,8 +57,8 @@ impl ClientAddress {
     }
 
     /// The budget of all other requests from there.
-    pub(crate) fn strangers(&self) -> Option<Arc<Budget>> {
-        self.budgets.as_ref().map(|budgets| Arc::clone(&budgets.strangers.budget))
+    pub(crate) fn unauthenticated(&self) -> Option<Arc<Budget>> {
+        self.budgets.as_ref().map(|budgets| Arc::clone(&budgets.unauthenticated.budget))
     }
 }
 
@@ -85,7 +85,7 @@ impl Addresses {
     }
 
     pub(crate) fn limits(&self) -> [Arc<RateLimit>; 3] {
-        [&self.callers, &self.anonymous, &self.strangers].map(Arc::clone)
+        [&self.callers, &self.anonymous, &self.unauthenticated].map(Arc::clone)
     }
 
     /// The number of connections that `address` may have open. A proxy has no limit, because it carries many clients.
@@ -114,7 +114,7 @@ impl Addresses {
         }
         let Ok(budgets) = self.budgets.get_or_insert_with(&client.prefix, || {
             let callers = self.callers.budget();
-            let strangers = Strangers::new(&self.strangers);
+            let strangers = UnauthenticatedLimit::new(&self.unauthenticated);
             let anonymous = self.anonymous.budget();
             Ok::<_, Infallible>(Arc::new(AddressBudgets { callers, anonymous, strangers }))
         });
@@ -125,7 +125,7 @@ impl Addresses {
     pub(crate) async fn refuse(&self, client: &ClientAddress, problem: Problem) -> Problem {
         let Some(budgets) = &client.budgets else { return problem };
         // The connections of a proxy are never replaced, so a refusal must not hold one.
-        budgets.strangers.refuse(problem, !self.is_proxy(client.remote.ip())).await
+        budgets.unauthenticated.refuse(problem, !self.is_proxy(client.remote.ip())).await
     }
 
     /// Finds the client's address. Each proxy appends the address from which it got the request, and only a trusted

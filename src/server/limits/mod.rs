@@ -15,4 +15,4 @@ pub(crate) mod addresses;
 pub(crate) mod connections;
 pub(crate) mod fair_limit;
 pub(crate) mod rate_limit;
-pub(crate) mod strangers;
+pub(crate) mod unauthenticated;

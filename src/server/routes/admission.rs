@@ -8,7 +8,7 @@
 //! | with a token, or with a signature that is new | the caller's, and that of the callers at its address |
 //! | with a signature that this node has seen before | see [`screening`](crate::auth::screening) |
 //! | with a valid access key | that of all its holders, and that of the anonymous requests at its address |
-//! | public, or refused before its handler | that of the [strangers](crate::limits::strangers) at its address |
+//! | public, or refused before its handler | that of the [strangers](crate::limits::unauthenticated) at its address |
 //! | the health check of a load balancer | none, or strangers behind it could make every node look unhealthy |
 //! | the preflight of a browser | none, or strangers could stop every browser at their address |
 //!
@@ -131,7 +131,8 @@ async fn admit(
     body: &mut Body,
 ) -> Result<Admitted, Rejection> {
     let stranger = || {
-        let budgets = RequestBudgets { address: client.strangers(), ..RequestBudgets::default() };
+        let budgets =
+            RequestBudgets { address: client.unauthenticated(), ..RequestBudgets::default() };
         budgets.spend(1)?;
         Ok(Admitted { body: Bytes::new(), budgets, permits: None, _in_use: None })
     };

@@ -44,7 +44,7 @@ use crate::{
         addresses::ClientAddress,
         connections::Connection,
         rate_limit::{RateLimit, RequestBudgets},
-        strangers::Strangers,
+        unauthenticated::UnauthenticatedLimit,
     },
 };
 
@@ -70,7 +70,7 @@ pub struct Witness {
 
 struct Shared {
     logs: Logs,
-    strangers: Strangers,
+    unauthenticated: UnauthenticatedLimit,
     slowed: Counter,
     warned: Throttle,
 }
@@ -95,7 +95,11 @@ impl Witness {
         let client = client.ok_or(StartError::NoAuthorities)?;
         let shared = Arc::new(Shared {
             logs: Logs::open(dir, logs, operator, cosigner, client)?,
-            strangers: Strangers::new(&RateLimit::new("witness", "strangers have", STRANGERS)),
+            unauthenticated: UnauthenticatedLimit::new(&RateLimit::new(
+                "witness",
+                "strangers have",
+                STRANGERS,
+            )),
             slowed: Counter::default(),
             warned: Throttle::default(),
         });
@@ -135,13 +139,13 @@ async fn receive(State(shared): State<Arc<Shared>>, request: Request) -> Respons
         Handled::Extended(cosignature) => return cosignature.into_response(),
         Handled::Other(response) => response,
     };
-    if shared.strangers.budget.try_spend(1).is_err() {
+    if shared.unauthenticated.budget.try_spend(1).is_err() {
         shared.slowed.increment();
         if shared.warned.is_due() {
             let since_start = shared.slowed.total();
             tracing::warn!(since_start, "many requests extend no log; their responses are delayed");
         }
-        shared.strangers.wait_for_turn().await;
+        shared.unauthenticated.wait_for_turn().await;
     }
     response
 }

@@ -158,7 +158,7 @@ async fn response(mut stream: TcpStream) -> (u16, String) {
 }
 
 /// What anyone can send who has seen the last two checkpoints, with the status that it gets.
-fn strangers_requests((old, first): &(Note, String), last: &Note) -> Vec<(u16, String)> {
+fn unauthenticated_requests((old, first): &(Note, String), last: &Note) -> Vec<(u16, String)> {
     let size = last.checkpoint.size;
     let hash = STANDARD.encode([7; 32]);
     let unknown = LogSigner::new("other.example", &[1; 32]).unwrap();
@@ -188,7 +188,7 @@ async fn what_extends_no_log_is_answered_from_memory_also_while_the_log_is_exten
     let stalled = fixture.nodes.stalled.lock().await;
     let extending = fixture.connect(0, &post(&fixture.grow(1).1)).await;
     fixture.wait_for_reads(3).await;
-    for (status, request) in strangers_requests(&first, &second.0) {
+    for (status, request) in unauthenticated_requests(&first, &second.0) {
         assert_eq!(fixture.post(&request).await.0, status, "{request}");
     }
     assert_eq!((fixture.written(), fixture.nodes.reads.load(Ordering::Relaxed)), (written, 3));
@@ -197,7 +197,7 @@ async fn what_extends_no_log_is_answered_from_memory_also_while_the_log_is_exten
 }
 
 #[tokio::test]
-async fn strangers_from_hundreds_of_addresses_do_not_stop_a_log() {
+async fn attackers_from_hundreds_of_addresses_do_not_stop_a_log() {
     let fixture = Fixture::start().await;
     let first = fixture.grow(3);
     let second = fixture.grow(2);
@@ -208,7 +208,7 @@ async fn strangers_from_hundreds_of_addresses_do_not_stop_a_log() {
     let stalled = fixture.nodes.stalled.lock().await;
     let extending = fixture.connect(0, &post(&third.1)).await;
     fixture.wait_for_reads(3).await;
-    let requests = strangers_requests(&first, &second.0).into_iter().map(|(_, it)| post(&it));
+    let requests = unauthenticated_requests(&first, &second.0).into_iter().map(|(_, it)| post(&it));
     // Some send nothing or stop halfway, and some repeat what the node has sent.
     let whole = post(&third.1);
     let others = ["", &whole[..20], &whole[..whole.len() - 1], &whole].map(str::to_owned);

@@ -190,7 +190,7 @@ const REQUESTS: &[Metric] = &[
     counter(
         "oncekey_http_rate_limited_total",
         &["limit"],
-        "Requests refused by a rate limit: `address`, `caller` (a user or device), `strangers` \
+        "Requests refused by a rate limit: `address`, `caller` (a user or device), `unauthenticated` \
          (no valid credentials), `replays` (a signature was sent before), `address_replays` \
          (all of those from one address), `signatures` (unknown signatures of all strangers \
          together), `access_key` (its holders), `address_anonymous` (all valid access keys from one \

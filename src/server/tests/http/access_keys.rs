@@ -90,7 +90,8 @@ async fn a_late_write_with_a_token_does_not_set_the_key_for_the_next_registratio
 }
 
 #[tokio::test]
-async fn a_key_opens_only_the_read_and_the_fetch_of_its_user_and_never_comes_with_a_name() {
+async fn a_key_opens_only_the_read_and_the_fetch_of_its_user_and_never_comes_with_other_credentials()
+ {
     let world = World::with(9, |config| config.allowed_origins = vec!["*".to_owned()]).await;
     world.node.ok(put(&world.bob, 1, 1).signed(&world.bob)).await;
     assert_eq!(world.node.ok(read("bob", 1)).await.json(), world.look().await[0]);
@@ -143,7 +144,7 @@ async fn every_invalid_key_gets_the_same_delayed_answer_and_writes_nothing_even_
 }
 
 #[tokio::test]
-async fn guessers_holders_and_named_callers_at_one_address_do_not_spend_each_others_budgets() {
+async fn guessers_holders_and_identified_callers_at_one_address_do_not_spend_each_others_budgets() {
     let world = World::with(3, |config| {
         (config.addresses.exempt, config.addresses.units) =
             (vec![], UnitRate { per_s: 1, burst: 40 });

@@ -28,7 +28,7 @@ async fn without_tokens_only_names_of_this_machine_lead_to_the_admin_listener() 
 
 /// Such as one that reads a backup.
 #[tokio::test]
-async fn strangers_do_not_end_the_request_of_an_operator() {
+async fn unauthenticated_connections_do_not_end_the_request_of_an_operator() {
     let node = Fixture::start().await;
     let drain = Request::json("POST", path::CLUSTER_DRAIN, &json!({"node": 9}));
     let drain = drain.header("Host", "localhost");

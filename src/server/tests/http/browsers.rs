@@ -43,7 +43,8 @@ async fn only_allowed_origins_may_ask_and_read() {
 }
 
 #[tokio::test]
-async fn a_page_reads_every_header_of_every_response_and_strangers_do_not_stop_its_preflights() {
+async fn a_page_reads_every_header_of_every_response_and_unauthenticated_requests_do_not_stop_its_preflights()
+ {
     let world = World::with(1, |config| {
         config.allowed_origins = vec![APP.to_owned()];
         (config.addresses.exempt, config.addresses.units) =

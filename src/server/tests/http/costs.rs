@@ -150,7 +150,7 @@ async fn limited(node: &Fixture, limit: &str) -> f64 {
 }
 
 #[tokio::test]
-async fn strangers_spend_nothing_of_the_users_at_their_address_on_any_route() {
+async fn unauthenticated_requests_spend_nothing_of_the_users_at_their_address_on_any_route() {
     let world = World::with(1, |config| {
         budgets(config, 30, 30);
         with_log(config);

@@ -74,7 +74,7 @@ async fn a_write_is_checked_again_by_the_node_that_has_to_decide() {
 }
 
 #[tokio::test]
-async fn an_order_of_another_node_needs_its_operators_token() {
+async fn a_forwarded_membership_change_needs_its_operators_token() {
     let any =
         |config: &mut oncekey_server::Config| config.admin = (Ipv4Addr::UNSPECIFIED, 0).into();
     let World { node, issuer, .. } = World::with(0, any).await;
@@ -95,7 +95,7 @@ async fn an_order_of_another_node_needs_its_operators_token() {
 
 /// Where operators have no tokens, a node can make up their requests.
 #[tokio::test]
-async fn without_operators_tokens_a_node_is_believed_that_an_operator_asked() {
+async fn without_operators_tokens_the_leader_trusts_the_node_that_forwards_an_operators_request() {
     let node = Fixture::start().await;
     let drain = Request::json("POST", path::CLUSTER_DRAIN, &json!({"node": 1}));
     assert_eq!(

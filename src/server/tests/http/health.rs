@@ -22,7 +22,7 @@ async fn a_node_of_no_cluster_is_not_healthy() {
 }
 
 #[tokio::test]
-async fn strangers_cannot_make_a_node_look_unhealthy() {
+async fn unauthenticated_requests_cannot_make_a_node_look_unhealthy() {
     let node = Fixture::start_with(|config| {
         config.addresses.exempt.clear();
         config.addresses.units = oncekey_server::config::UnitRate { per_s: 1, burst: 4 };

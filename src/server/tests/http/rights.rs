@@ -26,7 +26,7 @@ async fn register(world: &World, device: &mut Device) {
 }
 
 #[tokio::test]
-async fn a_listed_device_objects_to_a_thief_who_has_taken_the_number_of_a_lost_one() {
+async fn a_listed_device_objects_to_a_thief_who_has_taken_the_id_of_a_lost_one() {
     let world = World::new().await;
     let node = &world.node;
     let lost = &world.bob;

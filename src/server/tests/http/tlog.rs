@@ -60,7 +60,8 @@ async fn after_a_restore_the_new_log_is_served_only_under_the_urls_of_its_epoch(
 }
 
 #[tokio::test]
-async fn the_epoch_of_a_restore_can_be_asked_for_and_a_trial_cannot_be_signed_afterwards() {
+async fn the_epoch_of_a_restore_can_be_asked_for_and_an_unsigned_restore_cannot_be_signed_afterwards()
+ {
     let node = Fixture::start_with(with_log).await;
     let backup = BackupId([7; 16]);
     let begin = async |body| node.ask_admin(Request::json("POST", path::RESTORE, &body)).await;

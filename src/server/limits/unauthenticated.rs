@@ -19,12 +19,12 @@ const PAUSE: Duration = Duration::from_millis(1);
 /// The longest time that a refusal waits: it may be one of an honest client.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
-pub(crate) struct Strangers {
+pub(crate) struct UnauthenticatedLimit {
     pub(crate) budget: Arc<Budget>,
     turn: Mutex<()>,
 }
 
-impl Strangers {
+impl UnauthenticatedLimit {
     pub(crate) fn new(limit: &Arc<RateLimit>) -> Self {
         Self { budget: limit.budget(), turn: Mutex::new(()) }
     }
@@ -63,7 +63,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn refusals_over_the_budget_leave_one_after_the_other_and_wait_a_second_at_most() {
-        let strangers = Strangers::new(&RateLimit::new("", "", UnitRate { per_s: 1, burst: 10 }));
+        let strangers =
+            UnauthenticatedLimit::new(&RateLimit::new("", "", UnitRate { per_s: 1, burst: 10 }));
         let refuse = async |code, count| {
             let began = Instant::now();
             let all = (0..count).map(|_| strangers.refuse(Problem::new(code, ""), true));
