@@ -239,7 +239,7 @@ fn hello_replies() -> Vec<HelloReply> {
         HelloReply::UnknownIncarnation { node, incarnation, progress },
         HelloReply::Reply { node, reply: Bytes::from_static(b"\x00") },
         HelloReply::Refused { reason: "another cluster".to_owned() },
-        HelloReply::OtherIncarnation,
+        HelloReply::IncarnationMismatch,
         HelloReply::DiskRolledBack { before: progress },
         HelloReply::Removed,
     ]

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 #[serde(rename_all = "snake_case")]
 pub enum Exclusion {
     /// The node had another disk before.
-    OtherDisk,
+    DiskMismatch,
     /// It was removed from the cluster.
     Removed,
     /// Its disk is an old copy.
@@ -18,7 +18,7 @@ pub enum Exclusion {
 impl Exclusion {
     pub(crate) fn advice(self, node: NodeId) -> String {
         let advice = match self {
-            Self::OtherDisk => format!(
+            Self::DiskMismatch => format!(
                 "node {node} was a member with another disk. If that disk still exists, mount it. If it is \
                  lost, the node must not vote under its old id: give it an empty disk and a new node id, \
                  and replace node {node} with it"

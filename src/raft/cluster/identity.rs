@@ -186,7 +186,7 @@ impl PeerPositions {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PeerError {
     #[error("node {0} has another disk than before")]
-    OtherIncarnation(NodeId),
+    IncarnationMismatch(NodeId),
     #[error(
         "the log position {now} of node {node} is behind {}, which it reported earlier",
         before.written
@@ -321,7 +321,7 @@ impl Identity {
         let known = self.record.read().peers.get(&node).copied();
         let known = known.map_or_else(|| self.add_peer(node, incarnation), Ok)?;
         if known != incarnation {
-            return Err(PeerError::OtherIncarnation(node));
+            return Err(PeerError::IncarnationMismatch(node));
         }
         if let Some(&before) = self.peer_progress.lock().get(&node)
             && before.run != progress.run

@@ -31,7 +31,7 @@ use crate::cluster::{
 
 /// Whether a node is a member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Lookup {
+pub(crate) enum MemberLookup {
     /// It is a member. Its incarnation is known once the membership group has recorded it.
     Member(Option<Incarnation>),
     Removed,
@@ -206,23 +206,23 @@ impl KnownMembers {
         self.changes.fetch_add(1, Ordering::Release);
     }
 
-    pub(crate) fn lookup(&self, node: NodeId) -> Lookup {
+    pub(crate) fn lookup(&self, node: NodeId) -> MemberLookup {
         let known = self.known.read();
         match known.nodes.get(&node) {
-            _ if known.removed.contains(&node) => Lookup::Removed,
-            Some(entry) => Lookup::Member(entry.incarnation),
-            None => Lookup::Unknown,
+            _ if known.removed.contains(&node) => MemberLookup::Removed,
+            Some(entry) => MemberLookup::Member(entry.incarnation),
+            None => MemberLookup::Unknown,
         }
     }
 
     /// Whether `node` is a member with `incarnation`.
     pub(crate) fn admits(&self, node: NodeId, incarnation: Incarnation) -> bool {
-        let Lookup::Member(decided) = self.lookup(node) else { return false };
+        let MemberLookup::Member(decided) = self.lookup(node) else { return false };
         decided.is_none_or(|decided| decided == incarnation)
     }
 
     pub(crate) fn is_member(&self) -> bool {
-        matches!(self.lookup(self.me), Lookup::Member(_))
+        matches!(self.lookup(self.me), MemberLookup::Member(_))
     }
 
     /// Whether this node is a member by more than the reply to its request to join, which a single
@@ -237,7 +237,7 @@ impl KnownMembers {
     /// Whether this node was removed, according to its replica of the membership. That may come from a
     /// member that only claims to lead.
     pub(crate) fn is_removed(&self) -> bool {
-        self.lookup(self.me) == Lookup::Removed
+        self.lookup(self.me) == MemberLookup::Removed
     }
 
     pub(crate) fn member(&self, node: NodeId) -> Option<Member> {

@@ -188,7 +188,7 @@ pub enum ClusterRefusal {
     #[error("node {0} was removed from the cluster; its id cannot be used again")]
     Removed(NodeId),
     #[error("node id {0} belongs to a node with another data directory")]
-    OtherIncarnation(NodeId),
+    IncarnationMismatch(NodeId),
     #[error("node {0} is the last active node")]
     LastActive(NodeId),
     #[error(
@@ -485,7 +485,7 @@ fn announce(state: &mut ClusterState, id: NodeId, announcement: Announcement) ->
     match state.known(id) {
         Ok(node) if node.is_admitted() => {
             if node.incarnation != incarnation {
-                return Err(ClusterRefusal::OtherIncarnation(id));
+                return Err(ClusterRefusal::IncarnationMismatch(id));
             }
             (node.member, node.info) = (member, Some(info));
         }

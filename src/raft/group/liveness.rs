@@ -21,7 +21,7 @@ use tokio::{sync::Notify, time::Instant};
 use crate::{
     cluster::identity::LogProgress,
     group::{round_trip::RoundTrip, ticks::Ticks},
-    transport::routes::{Neighbours, Route},
+    transport::routes::{Neighbours, RelayRoute},
 };
 
 /// The most that [`Liveness::round_trip`] returns, so that one slow node cannot make clients wait without end.
@@ -152,12 +152,12 @@ struct PeerLiveness {
     last_available: Option<Instant>,
     /// When it last returned from an absence, and for how long it is [suspect](Liveness::is_suspect) after that.
     suspicion: Option<(Instant, Duration)>,
-    route: Route,
+    route: RelayRoute,
     round_trip: RoundTrip,
     leads: Leads,
     cannot_lead: bool,
     /// The route to it according to the last log line; none if it was lost.
-    reported: Option<Route>,
+    reported: Option<RelayRoute>,
 }
 
 impl PeerLiveness {
@@ -299,7 +299,7 @@ impl Liveness {
     pub(super) fn note_reply(
         &self,
         node: NodeId,
-        route: &Route,
+        route: &RelayRoute,
         round_trip: RoundTrip,
         leads: Leads,
         fitness: Fitness,
@@ -397,7 +397,13 @@ mod tests {
     async fn reply_for(liveness: &Liveness, seconds: u32, fitness: Fitness) -> u32 {
         let mut suspect = 0;
         for _ in 0..seconds {
-            liveness.note_reply(NODE, &Route::new(), RoundTrip::default(), Leads::new(), fitness);
+            liveness.note_reply(
+                NODE,
+                &RelayRoute::new(),
+                RoundTrip::default(),
+                Leads::new(),
+                fitness,
+            );
             suspect += u32::from(liveness.is_suspect(NODE));
             advance(Duration::from_secs(1)).await;
         }

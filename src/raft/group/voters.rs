@@ -36,7 +36,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum Change {
+pub(crate) enum GroupChange {
     /// Make these nodes the members of the group, and no others. Old members stay until the `awaited` learners have
     /// caught up or are lost.
     SetMembers { to: Replicas, awaited: BTreeSet<NodeId> },
@@ -48,7 +48,7 @@ pub(crate) enum Change {
 #[derive(Serialize, Deserialize)]
 pub(crate) struct ChangeGroup {
     pub(crate) group: ShardId,
-    pub(crate) change: Change,
+    pub(crate) change: GroupChange,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -120,7 +120,7 @@ impl Group {
     /// progress.
     pub(crate) async fn change(
         &self,
-        change: &Change,
+        change: &GroupChange,
         mut deadline: Instant,
     ) -> Result<(), ChangeError> {
         let patience = deadline.saturating_duration_since(Instant::now());
@@ -128,7 +128,7 @@ impl Group {
         loop {
             let result = match hint.take().or_else(|| self.destination()) {
                 // A transfer replaces the leader itself, and its reply says by which node.
-                Some(leader) if matches!(change, Change::TransferLeadership { .. }) => {
+                Some(leader) if matches!(change, GroupChange::TransferLeadership { .. }) => {
                     self.ask_for(change, leader, deadline).await
                 }
                 Some(leader) => self
@@ -144,7 +144,7 @@ impl Group {
             let is_final = matches!(
                 (&failure, change),
                 (ChangeFailure::NotAVoter { .. }, _)
-                    | (ChangeFailure::Other(_), Change::TransferLeadership { .. })
+                    | (ChangeFailure::Other(_), GroupChange::TransferLeadership { .. })
             );
             // An attempt that the deadline cuts short would hide the reason.
             let is_behind = matches!(failure, ChangeFailure::Behind { .. });
@@ -161,7 +161,7 @@ impl Group {
 
     async fn ask_for(
         &self,
-        change: &Change,
+        change: &GroupChange,
         leader: NodeId,
         deadline: Instant,
     ) -> Result<(), ChangeFailure> {
@@ -192,7 +192,7 @@ impl Group {
     }
 
     /// Makes the change, if this node leads the group.
-    pub(crate) async fn change_as_leader(&self, change: &Change) -> Result<(), ChangeFailure> {
+    pub(crate) async fn change_as_leader(&self, change: &GroupChange) -> Result<(), ChangeFailure> {
         let leader = self.leader();
         if leader != Some(self.me) {
             return Err(ChangeFailure::NotLeader { leader });
@@ -202,8 +202,10 @@ impl Group {
             return Err(ChangeFailure::NotLeader { leader: None });
         }
         match change {
-            Change::SetMembers { to, awaited } => self.set_members_while_planned(to, awaited).await,
-            Change::TransferLeadership { to } => self.transfer_when_ready(*to).await,
+            GroupChange::SetMembers { to, awaited } => {
+                self.set_members_while_planned(to, awaited).await
+            }
+            GroupChange::TransferLeadership { to } => self.transfer_when_ready(*to).await,
         }
     }
 

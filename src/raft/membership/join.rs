@@ -25,7 +25,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use crate::{
     cluster::{
         exclusion::Exclusion,
-        known_members::{Lookup, MemberList},
+        known_members::{MemberList, MemberLookup},
         member::{Announcement, Member, NodeInfo},
         not_a_member::NotAMember,
         state::{ClusterCommand, ClusterRefusal, ClusterState},
@@ -271,19 +271,19 @@ impl MembershipGroup {
         let known_members = &self.group.pool.known_members;
         let refused = |why| Ok(JoinReply::Refused { why, members: known_members.member_list() });
         let not_a_member = match known_members.lookup(from.node) {
-            Lookup::Removed => return refused(Exclusion::Removed),
-            Lookup::Member(Some(known)) if known != from.incarnation => {
-                return refused(Exclusion::OtherDisk);
+            MemberLookup::Removed => return refused(Exclusion::Removed),
+            MemberLookup::Member(Some(known)) if known != from.incarnation => {
+                return refused(Exclusion::DiskMismatch);
             }
-            Lookup::Member(_) => None,
-            Lookup::Unknown if self.state().cluster.is_none() => {
+            MemberLookup::Member(_) => None,
+            MemberLookup::Unknown if self.state().cluster.is_none() => {
                 return Err("it belongs to no cluster yet".to_owned());
             }
-            Lookup::Unknown => match self.consider(from, info).await {
+            MemberLookup::Unknown => match self.consider(from, info).await {
                 Ok(not_a_member) => not_a_member,
                 Err(ClusterRefusal::Removed(_)) => return refused(Exclusion::Removed),
-                Err(ClusterRefusal::OtherIncarnation(_)) => {
-                    return refused(Exclusion::OtherDisk);
+                Err(ClusterRefusal::IncarnationMismatch(_)) => {
+                    return refused(Exclusion::DiskMismatch);
                 }
                 Err(refusal) => return Err(refusal.to_string()),
             },
@@ -298,12 +298,12 @@ impl MembershipGroup {
         from: UnverifiedNode,
         info: NodeInfo,
     ) -> Result<Option<NotAMember>, ClusterRefusal> {
-        let UnverifiedNode { node, is_certified, incarnation, member } = from;
+        let UnverifiedNode { node, is_authenticated, incarnation, member } = from;
         if self.leader().is_none() {
             return Ok(Some(NotAMember::NoLeader(node)));
         }
         let version_check = self.state().version.check_new_member(node, info.versions);
-        let is_enough = is_certified && self.admits_by_certificate && version_check.is_ok();
+        let is_enough = is_authenticated && self.admits_by_certificate && version_check.is_ok();
         let waiting = match version_check {
             Ok(()) => NotAMember::Joining(node),
             // The node pins the version and asks again. It is listed only then, so an operator can admit it at once.

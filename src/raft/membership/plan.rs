@@ -16,8 +16,8 @@ use std::{cmp::Reverse, collections::BTreeSet};
 use oncekey_types::{NodeId, ShardId};
 
 pub(crate) use self::{
-    cache::{Inputs, Plan, PlanCache},
-    leaders::{Leaders, Reason, Transfer, next_transfer},
+    cache::{Inputs, PlanCache, RebalancePlan},
+    leaders::{Leaders, Transfer, TransferReason, next_transfer},
     voters::{Postponed, Purpose},
 };
 use self::{

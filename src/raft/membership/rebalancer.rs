@@ -30,13 +30,15 @@ use crate::{
     },
     group::{
         raft_group::GroupMembers,
-        voters::{Change, ChangeError},
+        voters::{ChangeError, GroupChange},
     },
     membership::{
         group::MembershipGroup,
         groups::Groups,
         health::ClusterHealth,
-        plan::{self, Inputs, Leaders, Plan, PlanCache, Postponed, Reason, Transfer},
+        plan::{
+            self, Inputs, Leaders, PlanCache, Postponed, RebalancePlan, Transfer, TransferReason,
+        },
     },
 };
 
@@ -116,7 +118,7 @@ impl Backoff {
         let transfer = plan::next_transfer(state, leaders, is_ready)?;
         let Transfer { shard, to, reason } = transfer;
         self.note(shard, to);
-        if let (Reason::Balance, Some(&from)) = (reason, leaders.get(&shard)) {
+        if let (TransferReason::Balance, Some(&from)) = (reason, leaders.get(&shard)) {
             self.passed_on.insert(shard, PassedOn { from, to });
         }
         Some(transfer)
@@ -232,7 +234,7 @@ impl Rebalancer {
     /// Proposes the next move of a shard's replicas, if there is one.
     async fn move_replicas(&mut self, membership: &MembershipGroup, inputs: Inputs) {
         let plan = self.plans.get(inputs, &membership.group.blocking).await;
-        let Some(Plan { next_move, postponed }) = plan else { return };
+        let Some(RebalancePlan { next_move, postponed }) = plan else { return };
         self.log_postponed(postponed);
         if let Some(plan::Move { shard, from, to, purpose }) = next_move {
             tracing::info!(shard = shard.0, ?purpose, voters = ?to.voters, learners = ?to.learners, "changing the replicas of a shard");
@@ -306,7 +308,7 @@ impl Rebalancer {
         }
         let groups = Arc::clone(&self.groups);
         self.changes.spawn(async move {
-            let change = Change::SetMembers { to: to.clone(), awaited };
+            let change = GroupChange::SetMembers { to: to.clone(), awaited };
             let result = tokio::select! {
                 result = change_group(&groups, id, change, CHANGE_TIMEOUT) => result,
                 () = outdated(&groups, id, &to) => Err(ClusterRefusal::PlacementConflict(id).into()),
@@ -363,12 +365,12 @@ impl Rebalancer {
         let next = self.backoff.next_transfer(state, &leaders, &ready);
         let Some(Transfer { shard, to, reason }) = next else { return };
         tracing::info!(shard = shard.0, to = to.0, ?reason, "transferring leadership");
-        if reason == Reason::Balance {
+        if reason == TransferReason::Balance {
             self.next_transfer = Instant::now() + TRANSFER_EVERY;
         }
         let groups = Arc::clone(&self.groups);
         self.transfer.spawn(async move {
-            let transfer = Change::TransferLeadership { to };
+            let transfer = GroupChange::TransferLeadership { to };
             let result = change_group(&groups, shard, transfer, TRANSFER_TIMEOUT).await;
             // The next plan must see the new leader, or it would move the same shard again.
             if let Some(group) = groups.get(shard).filter(|_| result.is_ok()) {
@@ -415,7 +417,7 @@ async fn outdated(groups: &Groups, id: ShardId, to: &Replicas) {
 async fn change_group(
     groups: &Groups,
     id: ShardId,
-    change: Change,
+    change: GroupChange,
     limit: Duration,
 ) -> Result<(), ChangeError> {
     groups.get(id).ok_or(ChangeError::UnknownShard)?.change(&change, Instant::now() + limit).await

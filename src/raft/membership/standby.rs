@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use oncekey_types::NodeId;
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::{group::voters::Change, membership::groups::Groups};
+use crate::{group::voters::GroupChange, membership::groups::Groups};
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
@@ -29,7 +29,8 @@ pub(crate) async fn run(groups: Arc<Groups>) {
         for group in groups.all().filter(|group| group.leads()) {
             let voters = group.members().voters.intersection(&able).copied().collect();
             if let Some(to) = group.transfer_target(&voters)
-                && let Err(error) = group.change_as_leader(&Change::TransferLeadership { to }).await
+                && let Err(error) =
+                    group.change_as_leader(&GroupChange::TransferLeadership { to }).await
             {
                 tracing::debug!(shard = %group.name(), ?error, "leadership was not transferred");
             }

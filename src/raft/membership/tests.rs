@@ -18,7 +18,7 @@ use tokio::{
 use crate::{
     EngineKind, Environment, Location, Member, Node, NodeConfig, Protocols, Timing,
     cluster::{placement::Replicas, state::ClusterCommand},
-    group::{raft_group::Group, voters::Change},
+    group::{raft_group::Group, voters::GroupChange},
 };
 
 const VOTER: NodeId = NodeId(1);
@@ -101,7 +101,8 @@ async fn until(condition: impl Fn() -> bool) {
 #[tokio::test]
 async fn a_stalled_change_of_members_does_not_undo_the_next_one() {
     let cluster = Cluster::start().await;
-    let change = Change::SetMembers { to: Replicas::of_voters([VOTER]), awaited: BTreeSet::new() };
+    let change =
+        GroupChange::SetMembers { to: Replicas::of_voters([VOTER]), awaited: BTreeSet::new() };
     let mut stalled = Box::pin(cluster.shard().change_as_leader(&change));
     assert!((&mut stalled).now_or_never().is_none());
     cluster.add_learner().await;

@@ -10,7 +10,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::{
     cluster::state::ClusterState,
     environment::MembershipChange,
-    group::voters::{Change, ChangeError},
+    group::voters::{ChangeError, GroupChange},
     membership::{group::Propose, plan},
     node::{
         growth::SplitStatus,
@@ -162,7 +162,7 @@ impl Node {
     ) -> Result<(), ChangeError> {
         let groups = &self.inner.groups;
         let shard = groups.shards.get(shard).ok_or(ChangeError::UnknownShard)?;
-        let change = Change::TransferLeadership { to };
+        let change = GroupChange::TransferLeadership { to };
         shard.group.change(&change, deadline).await
     }
 }

@@ -24,7 +24,7 @@ use crate::{
     group::raft_group::Group,
     membership::groups::Groups,
     node::{config::NodeConfig, reports::Reporter},
-    replication::{catch_up::Seen, outgoing::SnapshotTransfers},
+    replication::{catch_up::FollowerProgress, outgoing::SnapshotTransfers},
 };
 
 const SEGMENTS_MAX: u64 = 3;
@@ -87,7 +87,7 @@ impl Purger {
             let others = metrics.replication.iter().flatten().filter(|(id, _)| **id != groups.me);
             let seen = others.map(|(node, matched)| {
                 let transfer = transfers.get(&(group.id, *node));
-                let seen = Seen {
+                let seen = FollowerProgress {
                     matched: matched.map(|matched| matched.index),
                     is_alive: transfer.is_some() || groups.liveness.is_alive(*node),
                     has_pulled: transfer == Some(&true),

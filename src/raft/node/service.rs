@@ -26,7 +26,7 @@ use crate::{
         liveness::{Fitness, Leads, Ping, Pong},
         raft_group::Group,
         shard::Shard,
-        voters::{Change, ChangeFailure, ChangeGroup},
+        voters::{ChangeFailure, ChangeGroup, GroupChange},
     },
     membership::{
         bootstrap::{Bootstrap, FormCluster, Probe},
@@ -55,7 +55,7 @@ use crate::{
         link::KeepAlive,
         pool::{ListPeers, PeerPool},
         routes::Neighbours,
-        service::{PendingReply, Received, Service, UnverifiedNode, refuse},
+        service::{PendingReply, RawRequest, Service, UnverifiedNode, refuse},
         wire::Request as _,
     },
 };
@@ -132,7 +132,7 @@ impl PeerService {
 }
 
 impl Service for PeerService {
-    fn answer(self: Arc<Self>, from: NodeId, request: Received) -> PendingReply {
+    fn answer(self: Arc<Self>, from: NodeId, request: RawRequest) -> PendingReply {
         match request.kind {
             Ping::KIND => request.answer(|_: Ping| ready(Ok(self.pong(from)))),
             KeepAlive::KIND => request.answer(|_: KeepAlive| ready(Ok(()))),
@@ -152,7 +152,11 @@ impl Service for PeerService {
         }
     }
 
-    fn answer_non_member(self: Arc<Self>, from: UnverifiedNode, request: Received) -> PendingReply {
+    fn answer_non_member(
+        self: Arc<Self>,
+        from: UnverifiedNode,
+        request: RawRequest,
+    ) -> PendingReply {
         let Some(started) = self.started.get().map(Arc::clone) else {
             return refuse("the node has not started");
         };
@@ -169,7 +173,7 @@ impl Service for PeerService {
 }
 
 impl Started {
-    fn answer(self: Arc<Self>, from: NodeId, request: Received) -> PendingReply {
+    fn answer(self: Arc<Self>, from: NodeId, request: RawRequest) -> PendingReply {
         match request.kind {
             Append::KIND => request.answer(|request| self.append(from, request)),
             Heartbeat::KIND => request.answer(|Heartbeat(request)| self.append(from, request)),
@@ -273,7 +277,7 @@ impl Started {
     ) -> Result<Result<(), ChangeFailure>, String> {
         let groups = &self.groups;
         // The sender may only ask for what the membership group has decided.
-        if let Change::SetMembers { to, .. } = &change
+        if let GroupChange::SetMembers { to, .. } = &change
             && !groups.membership.wants(group, to)
         {
             let what = "the membership group has not decided on these replicas".to_owned();

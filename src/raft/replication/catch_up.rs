@@ -22,7 +22,7 @@ use crate::replication::types::LogId;
 pub(crate) const STALLED_AFTER: Duration = Duration::from_secs(120);
 
 /// What the leader sees of a follower.
-pub(crate) struct Seen {
+pub(crate) struct FollowerProgress {
     /// The last entry that it is known to have.
     pub(crate) matched: Option<u64>,
     /// Whether it responds, or has a snapshot open.
@@ -51,7 +51,7 @@ struct Follower {
 
 impl CatchUp {
     /// Notes what a leader that has `applied` an entry sees of its followers. Forgets all others.
-    pub(crate) fn observe(&self, seen: &BTreeMap<NodeId, Seen>, applied: Option<u64>) {
+    pub(crate) fn observe(&self, seen: &BTreeMap<NodeId, FollowerProgress>, applied: Option<u64>) {
         let mut known = self.known.lock();
         let now = Instant::now();
         for (node, seen) in seen.iter().filter(|(_, seen)| seen.is_alive) {
@@ -127,7 +127,7 @@ mod tests {
             for _ in 0..seconds {
                 advance(Duration::from_secs(1)).await;
                 self.applied += 1;
-                let seen = Seen { matched: Some(0), is_alive, has_pulled };
+                let seen = FollowerProgress { matched: Some(0), is_alive, has_pulled };
                 self.catch_up.observe(&[(NODE, seen)].into(), Some(self.applied));
             }
             self.catch_up.slowest() == Some((NODE, Some(0)))

@@ -16,7 +16,7 @@ use crate::{
         greetings::GREETING_TIMEOUT,
         link::{CallError, Halves, Link, split, unsplit},
         pool::{Attempts, Peer, PeerPool, REDIAL},
-        routes::{self, Route},
+        routes::{self, RelayRoute},
         wire::{self, Class, Hello, HelloReply, Purpose, Request},
     },
 };
@@ -71,7 +71,7 @@ impl PeerPool {
         let peer = self.peer(node);
         // The node closes the old link when it gets the new one. Nobody must take that for a reason to dial.
         let mut attempts = peer.attempts.lock().await;
-        if let Ok(opened) = self.open_member(node, Route::new()).await {
+        if let Ok(opened) = self.open_member(node, RelayRoute::new()).await {
             peer.keep(opened, &mut attempts);
         }
     }
@@ -79,7 +79,7 @@ impl PeerPool {
     /// Connects to the member `node` at another `address` than the known one, which it becomes if that
     /// works. False if the member is not there.
     pub(crate) async fn find_at(&self, node: NodeId, address: &str) -> bool {
-        let Ok(opened) = self.open(node, address, Route::new()).await else { return false };
+        let Ok(opened) = self.open(node, address, RelayRoute::new()).await else { return false };
         self.known_members.note_peer_address(node, address);
         let peer = self.peer(node);
         let mut attempts = peer.attempts.lock().await;
@@ -140,7 +140,7 @@ impl PeerPool {
         if is_cut && let Some(opened) = self.open_relayed(node, attempts).await {
             return Ok(opened);
         }
-        match self.open_member(node, Route::new()).await {
+        match self.open_member(node, RelayRoute::new()).await {
             Err(reason) if !is_cut => self.open_relayed(node, attempts).await.ok_or(reason),
             direct => direct,
         }
@@ -159,7 +159,7 @@ impl PeerPool {
             .ok()
     }
 
-    async fn open_member(&self, node: NodeId, route: Route) -> Result<(Link, Proof), String> {
+    async fn open_member(&self, node: NodeId, route: RelayRoute) -> Result<(Link, Proof), String> {
         self.open(node, &self.address_of(node)?, route).await
     }
 
@@ -168,7 +168,7 @@ impl PeerPool {
         &self,
         node: NodeId,
         address: &str,
-        route: Route,
+        route: RelayRoute,
     ) -> Result<(Link, Proof), String> {
         let open = |class| self.open_connection(node, address, &route, class);
         let ((data, greeted, proof), (heartbeats, second, _), (writes, third, _)) =
@@ -249,8 +249,8 @@ impl PeerPool {
                 Err(format!("node {node} has not connected to this node yet"))
             }
             HelloReply::Refused { reason } => Err(format!("{address} refused: {reason}")),
-            HelloReply::OtherIncarnation => {
-                self.note_refusal(node, Exclusion::OtherDisk);
+            HelloReply::IncarnationMismatch => {
+                self.note_refusal(node, Exclusion::DiskMismatch);
                 Err(format!("node {node} refused: this node had another disk before"))
             }
             HelloReply::Removed => {

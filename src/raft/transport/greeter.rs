@@ -12,14 +12,14 @@ use oncekey_types::{NodeId, limits};
 use crate::{
     cluster::{
         identity::{PeerError, PeerPositions},
-        known_members::Lookup,
+        known_members::MemberLookup,
         member::Incarnation,
     },
     environment::{Proof, SecuredStream, Stream, fault::Fault},
     transport::{
         link::{FrameReader, Halves, split, unsplit},
         pool::PeerPool,
-        service::{Received, Service, UnverifiedNode},
+        service::{RawRequest, Service, UnverifiedNode},
         wire::{self, Class, Hello, HelloReply, Purpose},
         write_queue::FrameWriter,
     },
@@ -99,9 +99,9 @@ impl PeerPool {
                 Purpose::Relayed { .. } => return Err("the relay is not admitted".to_owned()),
                 Purpose::Ask { kind, request } => {
                     let Hello { node, incarnation, member, .. } = hello;
-                    let is_certified = proved.is_some();
-                    let stranger = UnverifiedNode { node, is_certified, incarnation, member };
-                    let request = Received { kind, body: request };
+                    let is_authenticated = proved.is_some();
+                    let stranger = UnverifiedNode { node, is_authenticated, incarnation, member };
+                    let request = RawRequest { kind, body: request };
                     let reply = service.answer_non_member(stranger, request).await;
                     HelloReply::Reply { node: self.identity.node, reply }
                 }
@@ -206,26 +206,28 @@ impl PeerPool {
         let incarnation = self.identity.incarnation;
         let progress = self.identity.progress();
         match self.known_members.lookup(node) {
-            Lookup::Removed => return HelloReply::Removed,
-            Lookup::Unknown => {
+            MemberLookup::Removed => return HelloReply::Removed,
+            MemberLookup::Unknown => {
                 self.known_members.note_unknown_node(node, &hello.member);
                 return refuse(format!("node {me} does not know node {node} as a member"));
             }
-            Lookup::Member(None) if self.identity.incarnation_of(node).is_none() => {
+            MemberLookup::Member(None) if self.identity.incarnation_of(node).is_none() => {
                 return HelloReply::UnknownIncarnation { node: me, incarnation, progress };
             }
-            Lookup::Member(_) if !self.known_members.admits(node, theirs) => {
+            MemberLookup::Member(_) if !self.known_members.admits(node, theirs) => {
                 let reason = format!("node {node} has another disk");
-                return self.reject(&reason, HelloReply::OtherIncarnation);
+                return self.reject(&reason, HelloReply::IncarnationMismatch);
             }
-            Lookup::Member(_) => {}
+            MemberLookup::Member(_) => {}
         }
         let error = match self.identity.check_peer(node, theirs, reported) {
             Ok(()) => return HelloReply::Welcome { protocol, node: me, incarnation, progress },
             Err(error) => error,
         };
         match error {
-            PeerError::OtherIncarnation(_) => self.reject(&error, HelloReply::OtherIncarnation),
+            PeerError::IncarnationMismatch(_) => {
+                self.reject(&error, HelloReply::IncarnationMismatch)
+            }
             PeerError::DiskRolledBack { before, .. } => {
                 self.reject(&error, HelloReply::DiskRolledBack { before })
             }

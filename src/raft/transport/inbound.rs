@@ -25,7 +25,7 @@ use crate::{
         greetings::{GREETING_TIMEOUT, PendingHandshake, PendingHandshakes},
         link::{FrameReader, KEEP_ALIVE_EVERY, KEEP_ALIVE_ID},
         pool::PeerPool,
-        service::{PendingReply, Received, Service},
+        service::{PendingReply, RawRequest, Service},
         wire::{self, Class, ReplyHead, RequestHead},
         write_queue::{FrameWriter, PushError, WriteQueue},
     },
@@ -196,7 +196,7 @@ async fn answer(
         let (RequestHead { id, position, kind }, body) =
             wire::split_head(&frame.freeze()).map_err(|error| error.to_string())?;
         peer.positions.record(position);
-        let answer = Arc::clone(&service).answer(node, Received { kind, body });
+        let answer = Arc::clone(&service).answer(node, RawRequest { kind, body });
         let mut answering = Box::pin(Arc::clone(&replies).send(id, answer, room));
         // The first poll happens here, so that requests start in order.
         if answering.as_mut().now_or_never().is_none() {

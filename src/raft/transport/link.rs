@@ -37,7 +37,7 @@ use crate::{
     cluster::identity::PeerPositions,
     environment::{Layered, ReadHalf, Stream},
     transport::{
-        routes::{Neighbours, Route},
+        routes::{Neighbours, RelayRoute},
         wire::{self, Class, ReplyHead, Request, RequestHead},
         write_queue::{FrameWriter, PushError, WriteQueue},
     },
@@ -88,7 +88,7 @@ pub(crate) type Halves = (FrameReader, FrameWriter);
 
 /// Open connections. They close when this is dropped.
 pub(crate) struct Link {
-    pub(crate) route: Route,
+    pub(crate) route: RelayRoute,
     neighbours: Mutex<Neighbours>,
     calls: Arc<Calls>,
     _tasks: JoinSet<()>,
@@ -113,7 +113,7 @@ impl Link {
     pub(crate) fn new(
         [data, heartbeats, writes]: [Halves; 3],
         positions: Arc<PeerPositions>,
-        route: Route,
+        route: RelayRoute,
         pause: Duration,
     ) -> Self {
         let mut tasks = JoinSet::new();
@@ -388,7 +388,7 @@ mod tests {
                 sleep(KEEP_ALIVE_EVERY).await;
             }
         });
-        Link::new([data, silent(), halves(writes)], positions, Route::new(), Duration::ZERO)
+        Link::new([data, silent(), halves(writes)], positions, RelayRoute::new(), Duration::ZERO)
     }
 
     fn halves(stream: impl AsyncRead + AsyncWrite + Send + 'static) -> Halves {

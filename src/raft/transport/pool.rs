@@ -19,7 +19,7 @@ use crate::{
     cluster::{
         exclusion::Exclusion,
         identity::{Identity, LogProgress},
-        known_members::{KnownMembers, Lookup, MemberList},
+        known_members::{KnownMembers, MemberList, MemberLookup},
         member::{Member, Protocols},
         not_a_member::NotAMember,
     },
@@ -169,7 +169,7 @@ impl PeerPool {
 
     /// Notes that `node` refuses this one, which ends if a quorum does.
     pub(crate) fn note_refusal(&self, node: NodeId, why: Exclusion) {
-        if self.known_members.lookup(node) == Lookup::Removed {
+        if self.known_members.lookup(node) == MemberLookup::Removed {
             return;
         }
         self.refusals.record(node, why);
@@ -180,7 +180,7 @@ impl PeerPool {
         }
         match why {
             Exclusion::Removed => self.exclude(why),
-            Exclusion::OtherDisk | Exclusion::DiskRolledBack => self.end(why, false),
+            Exclusion::DiskMismatch | Exclusion::DiskRolledBack => self.end(why, false),
         }
     }
 

@@ -19,7 +19,7 @@ use oncekey_types::NodeId;
 const RELAYS_MAX: usize = 3;
 
 /// The relays on the way to a node, nearest first. A direct route has none.
-pub(crate) type Route = Vec<NodeId>;
+pub(crate) type RelayRoute = Vec<NodeId>;
 
 /// The nodes that a node reaches directly, each with a round trip.
 pub(crate) type Neighbours = BTreeMap<NodeId, Duration>;
@@ -30,10 +30,10 @@ pub(crate) type Neighbours = BTreeMap<NodeId, Duration>;
 /// this node.
 pub(super) fn to<'a>(
     target: NodeId,
-    links: impl Iterator<Item = (NodeId, &'a Route, Neighbours)>,
-) -> Vec<Route> {
-    let through = |(relay, route, neighbours): (NodeId, &Route, Neighbours)| {
-        let route: Route = route.iter().copied().chain([relay]).collect();
+    links: impl Iterator<Item = (NodeId, &'a RelayRoute, Neighbours)>,
+) -> Vec<RelayRoute> {
+    let through = |(relay, route, neighbours): (NodeId, &RelayRoute, Neighbours)| {
+        let route: RelayRoute = route.iter().copied().chain([relay]).collect();
         let is_usable = route.len() <= RELAYS_MAX && !route.contains(&target);
         Some((*neighbours.get(&target).filter(|_| is_usable)?, route))
     };
@@ -56,7 +56,7 @@ mod tests {
             (5, vec![9], near(9, 1)),
             (6, vec![3, 4, 5], near(9, 1)),
         ];
-        let route = |relays: Vec<u64>| Route::from_iter(relays.into_iter().map(NodeId));
+        let route = |relays: Vec<u64>| RelayRoute::from_iter(relays.into_iter().map(NodeId));
         let links = links.map(|(node, relays, near)| (NodeId(node), route(relays), near));
         let links = links.iter().map(|(node, route, near)| (*node, route, near.clone()));
         assert_eq!(to(NodeId(9), links), [vec![3, 4], vec![2]].map(route));

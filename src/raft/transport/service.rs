@@ -17,28 +17,32 @@ pub(crate) type PendingReply = BoxFuture<'static, Bytes>;
 
 pub(crate) trait Service: Send + Sync + 'static {
     /// Answers a member. What happens before the first await happens in the order of the requests.
-    fn answer(self: Arc<Self>, from: NodeId, request: Received) -> PendingReply;
+    fn answer(self: Arc<Self>, from: NodeId, request: RawRequest) -> PendingReply;
 
     /// Answers a node that need not be a member. The connection closes after the reply.
-    fn answer_non_member(self: Arc<Self>, from: UnverifiedNode, request: Received) -> PendingReply;
+    fn answer_non_member(
+        self: Arc<Self>,
+        from: UnverifiedNode,
+        request: RawRequest,
+    ) -> PendingReply;
 }
 
 /// A node that need not be a member. Its addresses have not been verified.
 pub(crate) struct UnverifiedNode {
     pub(crate) node: NodeId,
     /// Whether it has proved its id.
-    pub(crate) is_certified: bool,
+    pub(crate) is_authenticated: bool,
     pub(crate) incarnation: Incarnation,
     pub(crate) member: Member,
 }
 
 /// A request before it is decoded.
-pub(crate) struct Received {
+pub(crate) struct RawRequest {
     pub(crate) kind: u8,
     pub(crate) body: Bytes,
 }
 
-impl Received {
+impl RawRequest {
     /// Decodes the request, which is an `R`, and encodes the reply of `answer` or its reason to
     /// refuse.
     pub(crate) fn answer<R, F>(self, answer: impl FnOnce(R) -> F) -> PendingReply

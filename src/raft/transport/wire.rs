@@ -95,7 +95,7 @@ pub(crate) enum HelloReply {
     Refused {
         reason: String,
     },
-    OtherIncarnation,
+    IncarnationMismatch,
     /// The dialling node reported `before` earlier, and its log is behind that now.
     DiskRolledBack {
         before: LogProgress,

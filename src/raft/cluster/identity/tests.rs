@@ -19,7 +19,7 @@ fn a_node_with_another_disk_is_refused_even_after_a_restart() {
     assert!(identity.check_peer(NodeId(2), Incarnation(7), first_run(9)).is_ok());
     assert!(matches!(
         identity.check_peer(NodeId(2), Incarnation(8), first_run(9)),
-        Err(PeerError::OtherIncarnation(_))
+        Err(PeerError::IncarnationMismatch(_))
     ));
 }
 

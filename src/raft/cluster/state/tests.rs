@@ -65,7 +65,7 @@ fn another_disk_under_a_known_id_is_refused() {
     let mut state = formed();
     apply(&mut state, announce_with(3, 1)).unwrap();
     let refusal = apply(&mut state, announce_with(3, 2)).unwrap_err();
-    assert_eq!(refusal, ClusterRefusal::OtherIncarnation(NodeId(3)));
+    assert_eq!(refusal, ClusterRefusal::IncarnationMismatch(NodeId(3)));
 }
 
 #[test]

@@ -11,7 +11,7 @@ use crate::{
     cluster::state::ClusterState, environment::Blocking, membership::health::ClusterHealth,
 };
 
-/// Everything that a [`Plan`] depends on.
+/// Everything that a [`RebalancePlan`] depends on.
 #[derive(PartialEq, Eq)]
 pub(crate) struct Inputs {
     pub(crate) state: Arc<ClusterState>,
@@ -20,12 +20,12 @@ pub(crate) struct Inputs {
 }
 
 #[derive(Clone)]
-pub(crate) struct Plan {
+pub(crate) struct RebalancePlan {
     pub(crate) next_move: Option<Move>,
     pub(crate) postponed: BTreeSet<Postponed>,
 }
 
-impl Plan {
+impl RebalancePlan {
     fn new(Inputs { state, health, membership_voters }: &Inputs) -> Self {
         Self {
             next_move: next_move(state, health),
@@ -36,18 +36,22 @@ impl Plan {
 
 #[derive(Default)]
 pub(crate) struct PlanCache {
-    last: Option<(Inputs, Plan)>,
+    last: Option<(Inputs, RebalancePlan)>,
 }
 
 impl PlanCache {
     /// The plan for `inputs`; none if planning panicked.
-    pub(crate) async fn get(&mut self, inputs: Inputs, blocking: &Blocking) -> Option<Plan> {
+    pub(crate) async fn get(
+        &mut self,
+        inputs: Inputs,
+        blocking: &Blocking,
+    ) -> Option<RebalancePlan> {
         if let Some((planned_from, plan)) = &self.last
             && *planned_from == inputs
         {
             return Some(plan.clone());
         }
-        let search = move || (Plan::new(&inputs), inputs);
+        let search = move || (RebalancePlan::new(&inputs), inputs);
         let (plan, inputs) = blocking.compute(search).await.ok()?;
         self.last = Some((inputs, plan.clone()));
         Some(plan)

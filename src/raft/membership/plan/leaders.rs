@@ -18,12 +18,12 @@ pub(crate) type Leaders = BTreeMap<ShardId, NodeId>;
 pub(crate) struct Transfer {
     pub(crate) shard: ShardId,
     pub(crate) to: NodeId,
-    pub(crate) reason: Reason,
+    pub(crate) reason: TransferReason,
 }
 
 /// Why leadership moves. Later ones matter more.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Reason {
+pub(crate) enum TransferReason {
     /// It is a hop of a [`chain`] that evens out the load of nodes whose regions are equally good.
     Balance,
     /// The next leader is in an earlier voting region.
@@ -47,8 +47,8 @@ pub(crate) fn next_transfer(
         for to in staying.filter(|node| *node != from && is_ready(shard, *node)) {
             let hop = Hop { shard, weight: state.weight(shard), from, to };
             match state.rank(to).cmp(&state.rank(from)) {
-                _ if !active.contains(&from) => urgent.push((Reason::Drain, hop)),
-                Ordering::Less => urgent.push((Reason::Region, hop)),
+                _ if !active.contains(&from) => urgent.push((TransferReason::Drain, hop)),
+                Ordering::Less => urgent.push((TransferReason::Region, hop)),
                 // A new leader would start the snapshot of a move again, which balance is not worth. A move may be
                 // stuck for ever, though, so the other reasons do not wait for it.
                 Ordering::Equal if placement.target.is_none() => optional.push(hop),
@@ -61,7 +61,7 @@ pub(crate) fn next_transfer(
     let most_urgent = urgent.into_iter().min_by_key(|(reason, Hop { to, .. })| {
         (Reverse(*reason), state.rank(*to), led.of(*to), held.of(*to))
     });
-    let balance = || Some((Reason::Balance, chain::next_hop(&optional, &led, &held)?));
+    let balance = || Some((TransferReason::Balance, chain::next_hop(&optional, &led, &held)?));
     let (reason, Hop { shard, to, .. }) = most_urgent.or_else(balance)?;
     Some(Transfer { shard, to, reason })
 }

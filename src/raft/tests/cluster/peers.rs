@@ -33,7 +33,7 @@ mod hello_reply {
     pub(super) const WELCOME: u8 = 0;
     pub(super) const ANSWER: u8 = 2;
     pub(super) const REFUSED: u8 = 3;
-    pub(super) const OTHER_INCARNATION: u8 = 4;
+    pub(super) const INCARNATION_MISMATCH: u8 = 4;
     pub(super) const REMOVED: u8 = 6;
 }
 
@@ -199,7 +199,7 @@ async fn a_node_that_is_not_a_member_is_not_served() {
     let stranger = Speaker::stranger();
     let member = Speaker { node: 2, ..stranger.clone() };
     for (speaker, expected) in
-        [(stranger, hello_reply::REFUSED), (member, hello_reply::OTHER_INCARNATION)]
+        [(stranger, hello_reply::REFUSED), (member, hello_reply::INCARNATION_MISMATCH)]
     {
         let (answer, mut stream) = speaker.greet(&address, (purpose::SERVE, 1u64, DATA)).await;
         assert_eq!(answer[0], expected, "{speaker:?}: {answer:?}");

@@ -66,6 +66,6 @@ async fn a_chain_whose_later_transfer_keeps_failing_is_not_undone() {
     // A drain does not wait for the chain.
     let mut draining = state.clone();
     drain(&mut draining, &[3]);
-    let back = Transfer { shard: ShardId(2), to: NodeId(2), reason: Reason::Drain };
+    let back = Transfer { shard: ShardId(2), to: NodeId(2), reason: TransferReason::Drain };
     assert_eq!(backoff.next_transfer(&draining, &leaders, &ids(&[1, 2])), Some(back));
 }
