@@ -62,7 +62,7 @@ impl Point {
     #[cfg(feature = "failpoints")]
     pub fn reach(self) {
         if fail::eval(self.0, |_| ()).is_some() {
-            // A signal to the own process is delivered before the call returns.
+            // A signal that a process sends to itself is delivered before the call returns.
             let _ = rustix::process::kill_process(
                 rustix::process::getpid(),
                 rustix::process::Signal::KILL,

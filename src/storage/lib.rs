@@ -7,12 +7,12 @@
 //! Votes, log ids, entries and records are opaque bytes here. `oncekey-raft` and `oncekey-state-machine` define their
 //! formats.
 //!
-//! # The way of an entry
+//! # Life of an entry
 //!
 //! 1. [`Wal::append`](wal::Wal::append) queues the entry (`wal/shared.rs`). It can be read at once, so Raft sends it to
 //!    the followers while it is being written.
-//! 2. One thread writes all that is queued, for all groups, to the current segment file. It syncs once, and then tells
-//!    each caller that its request is durable (`wal/committer.rs`).
+//! 2. One thread writes all that is queued, for all groups, to the current segment file. It syncs once, and then
+//! notifies each caller that its request is durable (`wal/committer.rs`).
 //! 3. When Raft has committed the entry and the state machine has applied it,
 //!    [`ShardStore::commit`](state::ShardStore::commit) puts the changed records into the shard's memtable
 //!    (`state/memtable.rs`), together with a header that names the entry. A read tries the memtables, then a cache of
@@ -30,7 +30,7 @@
 //! After a split, [`ShardStore::delete_unused`](state::ShardStore::delete_unused) deletes the records of the users who
 //! have left, without a commit.
 //!
-//! # Why it is built so
+//! # Design
 //!
 //! **The log is our own,** because the libraries that we tried lose acknowledged data without saying so, or are several
 //! times slower (ADR 2 in `docs/adr`). All groups share it, so that one sync serves them all.
@@ -44,7 +44,7 @@
 //! **Large values are not in the tables of the engine,** because compactions would copy every prekey again and again
 //! (`state/fjall/store.rs`, ADR 30).
 //!
-//! **The engine can be exchanged.** It only needs ordered keys and atomic batches (`state/engine.rs`). fjall is the
+//! **The engine is pluggable.** It only needs ordered keys and atomic batches (`state/engine.rs`). fjall is the
 //! default, and sled is the alternative (ADR 3). fjall runs without its journal, so that all it has on disk can be
 //! verified (ADR 24).
 //!

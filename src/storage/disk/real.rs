@@ -19,7 +19,7 @@ const DESCRIPTOR_PAUSE: Duration = Duration::from_millis(200);
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum LockError {
-    /// Another process, or another handle of this one, has locked it.
+    /// The directory is locked by another process, or by another handle in this process.
     #[error("{} is in use by another process", .0.display())]
     InUse(PathBuf),
     #[error("cannot lock {}: {source}", .dir.display())]
@@ -129,15 +129,13 @@ fn sync_directory(dir: &Path) -> io::Result<()> {
 
 /// Waits while the process or the machine has no file descriptor left.
 fn with_descriptor(open: impl Fn() -> io::Result<File>) -> io::Result<File> {
-    let has_none = |error: &io::Error| {
-        [Errno::MFILE, Errno::NFILE]
-            .map(|it| Some(it.raw_os_error()))
-            .contains(&error.raw_os_error())
+    let is_out_of_descriptors = |error: &io::Error| {
+        matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
     };
     loop {
         match open() {
-            Err(error) if has_none(&error) => {
-                tracing::warn!(%error, "the log waits for a file descriptor");
+            Err(error) if is_out_of_descriptors(&error) => {
+                tracing::warn!(%error, "out of file descriptors; the write-ahead log is waiting for one");
                 std::thread::sleep(DESCRIPTOR_PAUSE);
             }
             opened => return opened,

@@ -101,7 +101,7 @@ pub(super) trait Keyspace: Reader {
     /// A snapshot of the keyspace; `None` when the engine does not support snapshots.
     fn snapshot(&self) -> Option<Box<dyn Reader>>;
 
-    /// The error that the engine's background work has met, if any. Never waits for the disk.
+    /// The error with which the engine's background work has failed, if any. Never waits for the disk.
     fn background_error(&self) -> Option<EngineError> {
         None
     }

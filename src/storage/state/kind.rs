@@ -18,7 +18,11 @@ pub enum EngineKind {
 impl EngineKind {
     /// Whether a read fails if it meets damage. sled may return an older value instead, or none.
     pub fn detects_damage(self) -> bool {
-        self == Self::Fjall
+        match self {
+            Self::Fjall => true,
+            #[cfg(feature = "sled")]
+            Self::Sled => false,
+        }
     }
 
     pub(super) fn name(self) -> &'static str {

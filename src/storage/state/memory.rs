@@ -13,7 +13,7 @@ use super::{Change, EngineError, Record};
 /// The value is `None` if the record is damaged.
 type Records = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 
-/// The interface of a test to a simulated state. Clones share it.
+/// A simulated state engine, as a test controls it. Clones share it.
 #[derive(Clone, Default)]
 pub struct MemoryState {
     device: Arc<Mutex<Device>>,
@@ -91,7 +91,7 @@ impl Content {
     }
 }
 
-/// The interface of a process to a [`MemoryState`].
+/// A [`MemoryState`], as a process sees it.
 #[derive(Clone)]
 pub(super) struct Memory {
     state: MemoryState,

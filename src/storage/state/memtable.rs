@@ -165,7 +165,10 @@ impl Memtables {
     /// Must not be called before the last flush has ended.
     pub(super) fn begin_flush(&mut self) -> Option<Flush> {
         debug_assert!(self.immutable.is_none(), "two flushes at once");
-        let header = self.header.clone().filter(|_| self.is_dirty)?;
+        if !self.is_dirty {
+            return None;
+        }
+        let header = self.header.clone()?;
         let next = Memtable::with_capacity_of(&self.active);
         let changes = Arc::new(std::mem::replace(&mut self.active, next));
         self.immutable = Some(changes.clone());

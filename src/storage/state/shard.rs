@@ -111,7 +111,7 @@ impl ShardStore {
         error.filter(|_| self.header().is_none())
     }
 
-    /// The error that a compaction has met, if any. Never waits for the disk.
+    /// The error with which a compaction has failed, if any. Never waits for the disk.
     pub fn background_error(&self) -> Option<EngineError> {
         self.shard.generation().keyspace.background_error()
     }
@@ -142,7 +142,7 @@ impl ShardStore {
         Ok(())
     }
 
-    /// Deletes the records in `ranges` behind the back of commits, so nobody may ever read them again: a cached record
+    /// Deletes the records in `ranges` without a commit, so they must never be read again: a cached record
     /// stays, and a crash may bring some back. Everything that was committed before becomes durable first.
     ///
     /// This can take long, but blocks no commit. Returns false if a view still needs the records.

@@ -320,7 +320,7 @@ fn apply(test: &mut TestState, model: &mut Model, step: Step) {
                 };
             }
             *model_header = Some(vec![header]);
-            let change = |(key, value): (u8, Option<u8>)| (vec![key], value.map(|it| vec![it]));
+            let change = |(key, value): (u8, Option<u8>)| (vec![key], value.map(|byte| vec![byte]));
             let changes: Vec<_> = changes.into_iter().map(change).collect();
             test.shard(shard).commit(&changes, &[header]).unwrap();
         }

@@ -91,9 +91,11 @@ impl Committer {
             return false;
         };
         let Work { jobs, committed, erasing, is_closing } = work;
-        let (mut written, mut waiting) = match jobs.is_empty() {
-            true => (self.mark(committed), Vec::new()),
-            false => self.commit(jobs, committed),
+        let mut waiting = Vec::new();
+        let mut written = if jobs.is_empty() {
+            self.mark(committed)
+        } else {
+            self.commit(jobs, committed, &mut waiting)
         };
         if !erasing.is_empty() {
             written = written.and_then(|()| self.erase_purged());
@@ -120,32 +122,32 @@ impl Committer {
         self.write(BatchKind::Mark, &items)
     }
 
-    /// Writes jobs and calls their callbacks. On a fault returns the callbacks that are not called
-    /// yet.
+    /// Writes jobs and calls their callbacks. After a fault, `waiting` holds the callbacks that have not been called.
     fn commit(
         &mut self,
         jobs: Vec<Job>,
         committed: BTreeMap<ShardId, Bytes>,
-    ) -> (Result<(), WalFault>, Vec<Done>) {
+        waiting: &mut Vec<Done>,
+    ) -> Result<(), WalFault> {
         let mut items = Vec::with_capacity(jobs.len() + committed.len());
-        let mut waiting = Vec::with_capacity(jobs.len());
+        waiting.reserve(jobs.len());
         for job in jobs {
             push_items(job.group, job.request, job.ticket, &mut items);
             waiting.extend(job.done);
         }
         items.extend(committed_items(committed));
         failpoint::BEFORE_LOG_WRITE.reach();
-        if let Err(fault) = self.write(BatchKind::Data, &items) {
-            return (Err(fault), waiting);
-        }
+        self.write(BatchKind::Data, &items)?;
         failpoint::BEFORE_LOG_ACK.reach();
-        let mut waiting = waiting.into_iter();
-        for done in waiting.by_ref() {
-            if catch_unwind(AssertUnwindSafe(|| done(Ok(())))).is_err() {
-                return (Err(WalFault::Panicked), waiting.collect());
+        let mut callbacks = std::mem::take(waiting).into_iter();
+        while let Some(done) = callbacks.next() {
+            let called = catch_unwind(AssertUnwindSafe(|| done(Ok(()))));
+            if called.is_err() {
+                waiting.extend(callbacks);
+                return Err(WalFault::Panicked);
             }
         }
-        (self.recycle(), Vec::new())
+        self.recycle()
     }
 
     /// Writes and syncs one batch, then updates the index.
@@ -224,7 +226,9 @@ impl Committer {
         let mut state = self.shared.state.lock();
         for (item, location) in items.iter().zip(locations) {
             state.segments.apply(location.segment, item.group, &item.record);
-            if let (Record::Entry { index, .. }, Some(ticket)) = (&item.record, item.ticket) {
+            if let Record::Entry { index, .. } = &item.record
+                && let Some(ticket) = item.ticket
+            {
                 state.index.written(item.group, *index, ticket, *location);
             }
         }

@@ -151,7 +151,7 @@ impl Index {
         }
     }
 
-    /// Applies a record that is no entry.
+    /// Applies a record that is not an entry.
     pub(super) fn apply(&mut self, id: ShardId, record: &Record) {
         let group = self.groups.entry(id).or_default();
         let before = group.state.entries.clone();

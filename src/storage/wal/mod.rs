@@ -154,7 +154,7 @@ impl Wal {
     }
 
     /// Starts a new segment and deletes the files without existing entries, so that nothing is left on disk of
-    /// what was purged. For when purged entries must not wait until the segment is full.
+    /// what was purged. Use it when purged entries must not stay on disk until their segment is full.
     pub fn erase_purged(&self, done: Done) {
         self.inner.shared.erase_purged(done);
     }
@@ -246,7 +246,9 @@ impl Wal {
             None => Ok(None),
         };
         match read {
-            Ok(Some((of, Record::Entry { index: at, payload }))) if of == group && at == index => {
+            Ok(Some((found_group, Record::Entry { index: found_index, payload })))
+                if found_group == group && found_index == index =>
+            {
                 Ok(Some(payload))
             }
             // The segment may have been reused meanwhile.

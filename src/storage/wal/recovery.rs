@@ -145,7 +145,7 @@ impl Replay<'_> {
             if let Some(active) = &open {
                 // The previous segment has no seal. This is valid only if this segment is the
                 // newest one and has no batches.
-                if Some(&id) != ids.last() || later_batch(&loaded.content, 0, id, 0) {
+                if Some(&id) != ids.last() || has_later_batch(&loaded.content, 0, id, 0) {
                     return Err(damaged(active.id, active.position, "the segment has no seal"));
                 }
                 self.release(id)?;
@@ -199,7 +199,7 @@ impl Replay<'_> {
                 return Ok(None);
             }
         }
-        if later_batch(&content, position, id, self.sequence) {
+        if has_later_batch(&content, position, id, self.sequence) {
             return Err(damaged(id, position as u64, "a batch before the last one is invalid"));
         }
         Ok(Some(Active {
@@ -310,7 +310,7 @@ impl Batch {
 }
 
 /// Whether a batch with a sequence number above `sequence` starts at `from` or later.
-fn later_batch(content: &[u8], from: usize, segment: u64, sequence: u64) -> bool {
+fn has_later_batch(content: &[u8], from: usize, segment: u64, sequence: u64) -> bool {
     (from..content.len()).step_by(ALIGNMENT).any(|at| {
         BatchHeader::decode(&content[at..], segment)
             .is_some_and(|header| header.sequence > sequence)

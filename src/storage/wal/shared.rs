@@ -46,7 +46,7 @@ pub(super) struct Work {
     pub(super) jobs: Vec<Job>,
     /// The committed positions to save.
     pub(super) committed: BTreeMap<ShardId, Bytes>,
-    /// Callers that wait until purged entries are erased, which comes after that.
+    /// Callers that wait for purged entries to be erased, which happens after the jobs are written.
     pub(super) erasing: Vec<Done>,
     /// Whether this is the last work.
     pub(super) is_closing: bool,

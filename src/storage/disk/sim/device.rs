@@ -26,7 +26,7 @@ pub(super) struct Device {
     pub(super) inodes: Vec<Inode>,
     pub(super) names: Names,
     pub(super) durable_names: Names,
-    pub(super) unsynced: Vec<Change>,
+    pub(super) unsynced: Vec<UnsyncedChange>,
     pub(super) operations: u64,
     pub(super) faults: BTreeMap<u64, Fault>,
     pub(super) crashed: bool,
@@ -48,7 +48,9 @@ pub(super) enum Fault {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Stopped {
+    /// The machine had crashed before this operation.
     Before,
+    /// The machine crashes during this operation.
     Crashing,
     /// A planned error.
     Failing,
@@ -64,7 +66,7 @@ impl From<Stopped> for io::Error {
 }
 
 #[derive(Clone)]
-pub(super) enum Change {
+pub(super) enum UnsyncedChange {
     Write {
         inode: usize,
         offset: usize,
@@ -74,7 +76,7 @@ pub(super) enum Change {
     Names(Names),
 }
 
-impl Change {
+impl UnsyncedChange {
     pub(super) fn bytes(&self) -> usize {
         match self {
             Self::Write { bytes, .. } => bytes.len(),
@@ -125,7 +127,7 @@ impl Device {
         if let Some((to, inode)) = to {
             self.names.insert(to.to_owned(), inode);
         }
-        self.unsynced.push(Change::Names(self.names.clone()));
+        self.unsynced.push(UnsyncedChange::Names(self.names.clone()));
     }
 
     pub(super) fn check_space(&self, inode: usize, end: usize) -> io::Result<()> {
@@ -142,18 +144,18 @@ impl Device {
 
     pub(super) fn write(&mut self, inode: usize, offset: usize, bytes: &[u8]) {
         put(&mut self.inodes[inode].visible, offset, bytes);
-        self.unsynced.push(Change::Write { inode, offset, bytes: bytes.to_vec() });
+        self.unsynced.push(UnsyncedChange::Write { inode, offset, bytes: bytes.to_vec() });
     }
 
     /// Makes the unsynced writes durable. A failed sync has removed its writes from that list.
     pub(super) fn make_durable(&mut self, file: usize) {
         let durable = &mut self.inodes[file].durable;
         self.unsynced.retain(|change| match change {
-            Change::Write { inode, offset, bytes } if *inode == file => {
+            UnsyncedChange::Write { inode, offset, bytes } if *inode == file => {
                 put(durable, *offset, bytes);
                 false
             }
-            Change::Write { .. } | Change::Names(_) => true,
+            UnsyncedChange::Write { .. } | UnsyncedChange::Names(_) => true,
         });
     }
 
@@ -163,7 +165,7 @@ impl Device {
         let mut names_end = false;
         for change in std::mem::take(&mut self.unsynced) {
             match change {
-                Change::Write { inode, offset, bytes } => {
+                UnsyncedChange::Write { inode, offset, bytes } => {
                     let durable = &mut self.inodes[inode].durable;
                     match tear {
                         Tear::Nothing => {}
@@ -177,7 +179,7 @@ impl Device {
                         Tear::Sectors(_) => keep_sectors(durable, offset, &bytes, &mut rng),
                     }
                 }
-                Change::Names(names) => {
+                UnsyncedChange::Names(names) => {
                     names_end |= match tear {
                         Tear::Nothing => true,
                         Tear::Everything | Tear::Prefix(_) => false,

@@ -11,16 +11,16 @@ use std::sync::Arc;
 use parking_lot::{Mutex, MutexGuard};
 
 pub use self::device::Tear;
-use self::device::{Change, Device, Fault, Inode, Stopped};
+use self::device::{Device, Fault, Inode, Stopped, UnsyncedChange};
 use super::{Disk, DiskFile};
 
-/// The interface of a test to a simulated disk. Clones share the disk.
+/// A simulated disk, as a test controls it. Clones share the disk.
 #[derive(Clone, Default)]
 pub struct SimDisk {
     device: Arc<Mutex<Device>>,
 }
 
-/// The interface of a process to a [`SimDisk`]. Fails after the process is killed or the power is
+/// A [`SimDisk`], as a process sees it. Fails after the process is killed or the power is
 /// cut.
 #[derive(Clone)]
 pub struct SimMount {
@@ -61,7 +61,7 @@ impl SimDisk {
 
     /// Number of unsynced bytes: the maximum for [`Tear::Prefix`].
     pub fn unsynced_bytes(&self) -> usize {
-        self.device.lock().unsynced.iter().map(Change::bytes).sum()
+        self.device.lock().unsynced.iter().map(UnsyncedChange::bytes).sum()
     }
 
     /// Cuts the power: invalidates all mounts and open files, loses unsynced changes except for
@@ -173,7 +173,7 @@ impl Disk for SimMount {
         let mut device = self.device()?;
         device.begin()?;
         device.durable_names = device.names.clone();
-        device.unsynced.retain(|change| matches!(change, Change::Write { .. }));
+        device.unsynced.retain(|change| matches!(change, UnsyncedChange::Write { .. }));
         Ok(())
     }
 }

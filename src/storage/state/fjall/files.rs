@@ -53,7 +53,8 @@ pub(super) fn verify(path: &Path, checksum: u128) -> Result<u64, EngineError> {
     Ok(size)
 }
 
-/// Tells damage from a lack of memory, descriptors, space or permissions, which a new copy of the state would not mend.
+/// Distinguishes damage from a lack of memory, descriptors, space or permissions, which a new copy of the state would
+/// not fix.
 pub(super) fn read_error(path: &Path, error: io::Error) -> EngineError {
     let is_damage = match Errno::from_io_error(&error) {
         // Disks report a bad sector as EIO, and ZFS and Btrfs a wrong checksum. A seek in a truncated file gives EINVAL.

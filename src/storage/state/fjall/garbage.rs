@@ -31,7 +31,7 @@ const STEP_BYTES: u32 = if cfg!(test) { 64 << 10 } else { 1 << 20 };
 #[derive(Clone, Default)]
 pub(super) struct Reservations(Arc<()>);
 
-/// It counts until it is dropped.
+/// A reservation is counted until it is dropped.
 type Reservation = Weak<()>;
 
 impl Reservations {
@@ -57,12 +57,12 @@ pub(super) struct Count {
 }
 
 pub(super) struct Rewrite {
-    /// The files that wait, with the worst one last.
+    /// The files still to be rewritten, with the worst one last.
     files: Vec<Arc<ValueFile>>,
     current: Option<(Scan, Reservation)>,
-    /// It is alive for as long as a snapshot keeps it.
+    /// The file that was deleted last. It exists for as long as a snapshot uses it.
     last_deleted: Weak<ValueFile>,
-    /// Whether the next file has had no room, which was logged.
+    /// Whether the collection is waiting for disk space, and has logged that.
     is_waiting: bool,
 }
 
@@ -75,7 +75,7 @@ impl Collection {
         (!garbage.is_empty()).then(|| Self::Counting(Count { next_key: Vec::new(), garbage }))
     }
 
-    /// Whether the next step may be taken in `dir`, whose disk has so much `space`. Warns when a wait begins.
+    /// Whether the next step may be taken in `dir`, given the `space` on its disk. Warns when a wait begins.
     pub(super) fn has_room(
         &mut self,
         dir: &Path,

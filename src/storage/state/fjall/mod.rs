@@ -34,8 +34,8 @@ use self::value_log::OpenFiles;
 use super::EngineError;
 use super::engine::{Engine, Keyspace, KeyspaceId};
 
-/// Tables that stay open: a sixteenth of the files that the process may open, and at most this many. As many value
-/// files do, and clients' connections use the rest.
+/// Tables that stay open: a sixteenth of the files that the process may open, and at most this many. The same number of
+/// value files stay open, and the remaining descriptors are left to client connections.
 const OPEN_FILES_MAX: usize = 4096;
 /// The extension of a keyspace's directory while it is deleted. A crash must not leave half of it under its own name.
 const DELETED: &str = "deleted";

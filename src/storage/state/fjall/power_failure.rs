@@ -64,7 +64,7 @@ enum Step {
     /// Gives keys values of these lengths, or removes them.
     Apply(BTreeMap<u8, Option<usize>>),
     Checkpoint,
-    /// Takes so many steps of garbage collection.
+    /// Takes this many steps of garbage collection.
     Collect(usize),
     PowerFailure(Loss),
 }

@@ -23,7 +23,7 @@ use crate::state::{EngineError, Record};
 
 /// Size of a table that a compaction writes. Small ones keep compactions short.
 const TABLE_BYTES: u64 = 16 << 20;
-/// With so many runs in level 0, the compactor has fallen behind, and writers compact before they go on.
+/// With this many runs in level 0, the compactor has fallen behind, and writers compact before they go on.
 const WRITE_STALL_RUNS: usize = 20;
 /// Tables up to this size together are compacted as a whole after a split, which takes seconds.
 const COMPACTED_MAX_BYTES: u64 = 512 << 20;
@@ -81,7 +81,7 @@ struct Inner {
     is_queued: AtomicBool,
     /// Bytes that have changed since the last collection began.
     changed_bytes: AtomicU64,
-    /// Whether a collection is due however little has changed.
+    /// Whether a collection is due regardless of how much has changed.
     is_collection_requested: AtomicBool,
     background_error: OnceLock<EngineError>,
     /// This tree's part of [`Resources::disk_bytes`].
@@ -247,7 +247,8 @@ impl Keyspace for Tree {
         self.after_write()
     }
 
-    /// Reads no value. A record that has come back after [`delete_range`](Self::delete_range) may have none any more.
+    /// Does not read values, because a record that reappears after [`delete_range`](Self::delete_range) and a crash may
+    /// have lost its value.
     fn keys(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Vec<u8>>, EngineError> {
         let pointers = self.inner.store.pointers(from, to, limit)?;
         Ok(pointers.into_iter().map(|(key, _)| key.to_vec()).collect())

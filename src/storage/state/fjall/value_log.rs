@@ -27,7 +27,8 @@ const DIRECTORY: &str = "values";
 pub(super) const FILE_BYTES: u32 = if cfg!(test) { 1 << 20 } else { 64 << 20 };
 /// Size of one read or write of many entries.
 const BUFFER_BYTES: usize = 256 << 10;
-/// So many bytes are written between two syncs, because a larger sync would delay those of the write-ahead log.
+/// At most this many bytes are written between two syncs, because a larger sync would delay those of the write-ahead
+/// log.
 const SYNC_BYTES: usize = 4 << 20;
 const CHECKSUM_BYTES: usize = 8;
 const HEADER_BYTES: usize = CHECKSUM_BYTES + 8;
@@ -376,9 +377,10 @@ impl Appender {
     /// little-endian `u32`.
     pub(super) fn sync(&mut self) -> Result<Option<Vec<u8>>, EngineError> {
         self.sync_head()?;
-        if !std::mem::take(&mut self.is_changed) {
+        if !self.is_changed {
             return Ok(None);
         }
+        self.is_changed = false;
         let files = self.log.files();
         let numbers = files.iter().flat_map(|file| [file.number, file.length()]);
         Ok(Some(numbers.flat_map(u32::to_le_bytes).collect()))
