@@ -159,11 +159,11 @@ impl Error {
         error.downcast_ref::<CallError>()?.network_error()
     }
 
-    pub(super) fn of_write(error: WriteError) -> Self {
+    pub(super) fn from_write(error: WriteError) -> Self {
         match error {
             WriteError::Store(error) => error.into(),
-            WriteError::DeviceList(error) => Self::of_list(error),
-            WriteError::Call(error) => Self::of_call(error),
+            WriteError::DeviceList(error) => Self::from_list(error),
+            WriteError::Call(error) => Self::from_call(error),
             WriteError::NoAccountKey => Self::NoAccountKey,
             WriteError::OtherUser => Self::UserMismatch,
             WriteError::Replaced => Self::DeviceIdTaken,
@@ -172,15 +172,15 @@ impl Error {
         }
     }
 
-    pub(super) fn of_list(error: ListError) -> Self {
+    pub(super) fn from_list(error: ListError) -> Self {
         match error {
             ListError::Store(error) => error.into(),
-            ListError::Call(error) => Self::of_call(error),
+            ListError::Call(error) => Self::from_call(error),
             error => Self::Servers { is_retryable: error.is_retryable(), error: error.into() },
         }
     }
 
-    pub(super) fn of_call(error: CallError) -> Self {
+    pub(super) fn from_call(error: CallError) -> Self {
         match error.refusal().map(|problem| problem.code) {
             Some(
                 Code::TokenMissing | Code::TokenInvalid | Code::TokenExpired | Code::OtherUser,
@@ -192,7 +192,7 @@ impl Error {
         }
     }
 
-    pub(super) fn of_safety_number(error: SafetyNumberError) -> Self {
+    pub(super) fn from_safety_number(error: SafetyNumberError) -> Self {
         match error {
             SafetyNumberError::OwnAccount => Self::NotPaired,
             SafetyNumberError::OtherAccount => Self::KeysUnavailable(Reason::UnknownUser),

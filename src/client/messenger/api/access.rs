@@ -83,7 +83,7 @@ impl<T: Transport> Messenger<T> {
 
     /// Like [`agree_on_access_key`](Self::agree_on_access_key), but an outage only postpones it.
     pub(super) async fn try_to_agree_on_access_key(&self) -> Result<(), Error> {
-        match self.within(Patience::Brief, Box::pin(self.agree_on_access_key())).await {
+        match self.with_patience(Patience::Brief, Box::pin(self.agree_on_access_key())).await {
             Some(Err(Error::Store(error))) => return Err(error.into()),
             Some(Err(error)) => {
                 tracing::debug!(%error, "the access key was not compared with the servers'")
@@ -96,7 +96,7 @@ impl<T: Transport> Messenger<T> {
     /// Makes this device and the servers agree on the user's access key, as far as this device can.
     pub(super) async fn agree_on_access_key(&self) -> Result<(), Error> {
         let _agreeing = self.access_key_lock.lock().await;
-        let on_servers = self.client.access_key_on_servers().await.map_err(Error::of_write)?;
+        let on_servers = self.client.access_key_on_servers().await.map_err(Error::from_write)?;
         let (key, version) = loop {
             match self.transaction(move |step| step.plan_access_key(on_servers)).await? {
                 Action::Generate => self.transaction(|step| step.generate_access_key()).await?,
@@ -118,7 +118,7 @@ impl<T: Transport> Messenger<T> {
                 }
             }
         };
-        self.client.put_access_key(&key, version).await.map_err(Error::of_call)?;
+        self.client.put_access_key(&key, version).await.map_err(Error::from_call)?;
         self.transaction(move |step| step.confirm_access_key(key, version)).await
     }
 }

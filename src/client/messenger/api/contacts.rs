@@ -41,12 +41,12 @@ impl<T: Transport> Messenger<T> {
     /// [`Error::OwnUser`].
     pub async fn forget(&self, user: &str) -> Result<(), Error> {
         let user = self.other_user(user)?;
-        self.with_store(move |local, store| {
-            local.transact(store, |step| {
+        self.with_store(move |context, store| {
+            context.transact(store, |step| {
                 // A block must still reach the user's other devices.
                 step.send_statements()?;
                 step.cancel_waiting_for(&user)?;
-                step.tx.forget_user(&local.device, &user, step.now)
+                step.tx.forget_user(&context.device, &user, step.now)
             })?;
             store.vacuum()
         })
@@ -231,9 +231,9 @@ impl<T: Transport> Messenger<T> {
             return Err(Error::KeysUnavailable(Reason::AwaitingOwnDevice));
         }
         let user = user.clone();
-        let comparison =
-            self.with_store(move |local, store| Ok(Comparison::read(store, &local.device, &user)));
-        comparison.await?.map_err(Error::of_safety_number)
+        let comparison = self
+            .with_store(move |context, store| Ok(Comparison::read(store, &context.device, &user)));
+        comparison.await?.map_err(Error::from_safety_number)
     }
 
     async fn account_of(&self, user: &UserId, digits: &str) -> Result<AccountPublic, Error> {

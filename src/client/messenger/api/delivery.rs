@@ -179,7 +179,7 @@ impl<T: Transport> Messenger<T> {
             Urgency::Now => Patience::UntilOutage,
             Urgency::Routine => Patience::Brief,
         };
-        self.within(patience, Box::pin(self.client.request_bundles(lookup, &options))).await
+        self.with_patience(patience, Box::pin(self.client.request_bundles(lookup, &options))).await
     }
 
     async fn start_sessions(

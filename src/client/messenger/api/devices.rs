@@ -45,8 +45,11 @@ impl<T: Transport> Messenger<T> {
         }
         let pairing = code.clone();
         self.transaction(move |step| step.prepare_pairing(&pairing)).await?;
-        self.client.add_paired(code).await.map_err(Error::of_write)?;
-        self.client.remove_replaced(code.data().owner().device()).await.map_err(Error::of_write)?;
+        self.client.add_paired(code).await.map_err(Error::from_write)?;
+        self.client
+            .remove_replaced(code.data().owner().device())
+            .await
+            .map_err(Error::from_write)?;
         self.refresh_own_user().await
     }
 
@@ -79,7 +82,7 @@ impl<T: Transport> Messenger<T> {
         let agreeing = self.access_key_lock.lock().await;
         self.transaction(|step| step.tx.update_own_state(|own| own.has_removed_device = true))
             .await?;
-        self.client.remove_device(device).await.map_err(Error::of_write)?;
+        self.client.remove_device(device).await.map_err(Error::from_write)?;
         drop(agreeing);
         self.refresh_own_user().await
     }
@@ -103,10 +106,10 @@ impl<T: Transport> Messenger<T> {
             self.transaction(|step| step.tx.wake(None, step.now)).await?;
             Box::pin(self.deliver_due()).await?;
             let _unregistered =
-                Box::pin(self.client.unregister()).await.map_err(Error::of_write)?;
+                Box::pin(self.client.unregister()).await.map_err(Error::from_write)?;
             let last_envelopes = Arc::clone(&self.last_envelopes);
-            self.with_store(move |local, store| {
-                let envelopes = local.transact(store, |step| step.announce_logout())?;
+            self.with_store(move |context, store| {
+                let envelopes = context.transact(store, |step| step.announce_logout())?;
                 store.erase()?;
                 *last_envelopes.lock() = Some(envelopes.into());
                 Ok(())
@@ -126,7 +129,7 @@ impl<T: Transport> Messenger<T> {
             .client
             .reset_account_key(self.client.pool_target())
             .await
-            .map_err(Error::of_write)?;
+            .map_err(Error::from_write)?;
         self.refresh_own_user().await?;
         Ok(waits_until)
     }

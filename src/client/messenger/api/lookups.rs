@@ -60,7 +60,7 @@ impl Asked {
 impl<T: Transport> Messenger<T> {
     /// Runs `requests`, or returns none when the `patience` with the servers is over. Whatever `send`, `receive` and `outbox` ask
     /// of the servers goes through here, so that an outage holds them up only once.
-    pub(super) async fn within<F: Future>(
+    pub(super) async fn with_patience<F: Future>(
         &self,
         patience: Patience,
         requests: Pin<Box<F>>,
@@ -74,7 +74,7 @@ impl<T: Transport> Messenger<T> {
     /// The error for a user whose keys are missing for this `reason`. It keeps the cause of an outage.
     pub(super) fn missing_keys(&self, reason: Reason) -> Error {
         let outage = self.client.transport.outage().filter(|_| reason == Reason::Unavailable);
-        outage.map_or(Error::KeysUnavailable(reason), Error::of_call)
+        outage.map_or(Error::KeysUnavailable(reason), Error::from_call)
     }
 
     pub(super) async fn refresh_all(&self, users: &[UserId], wait: Wait) -> Result<(), Error> {
@@ -130,9 +130,11 @@ impl<T: Transport> Messenger<T> {
         let has_waited = gate.failure() == Some(Reason::Unavailable);
         let asked = match wait {
             Wait::Briefly if can_go_without || has_waited => {
-                self.within(Patience::Brief, asking).await
+                self.with_patience(Patience::Brief, asking).await
             }
-            Wait::Briefly | Wait::UntilOutage => self.within(Patience::UntilOutage, asking).await,
+            Wait::Briefly | Wait::UntilOutage => {
+                self.with_patience(Patience::UntilOutage, asking).await
+            }
             Wait::UntilDeadline => Some(asking.await),
         };
         let asked = asked.unwrap_or(Ok(Asked::Unanswered))?;
@@ -217,7 +219,8 @@ impl<T: Transport> Messenger<T> {
         user: &UserId,
     ) -> Result<Vec<(HeldId, Received)>, Error> {
         let held_for = user.clone();
-        let all = self.with_store(move |local, store| local.process_held(store, &held_for)).await?;
+        let all =
+            self.with_store(move |context, store| context.process_held(store, &held_for)).await?;
         if user == self.me() && !all.is_empty() {
             self.adopt_next_access_key().await?;
         }

@@ -15,7 +15,7 @@ use crate::{
     keystore::{Durability, Export, KeyStoreError, SqliteKeyStore, StoreSecret},
     messenger::{
         Envelope, Error,
-        steps::{Local, Step},
+        steps::{Step, StepContext},
     },
     platform::FolderLock,
     transport::{Transport, http::HttpTransport},
@@ -166,7 +166,7 @@ impl<T: Transport> Messenger<T> {
         &self,
         step: impl FnOnce(&Step<'_>) -> Result<R, KeyStoreError> + Send + 'static,
     ) -> Result<R, Error> {
-        self.with_store(move |local, store| local.transact(store, step)).await
+        self.with_store(move |context, store| context.transact(store, step)).await
     }
 
     /// Runs one transaction that changes no ratchet, and so can do with fewer syncs of the disk.
@@ -175,7 +175,7 @@ impl<T: Transport> Messenger<T> {
         durability: Durability,
         step: impl FnOnce(&Step<'_>) -> Result<R, KeyStoreError> + Send + 'static,
     ) -> Result<R, Error> {
-        self.with_store(move |local, store| local.transact_with(durability, store, step)).await
+        self.with_store(move |context, store| context.transact_with(durability, store, step)).await
     }
 
     /// Runs one transaction about a user.
@@ -191,12 +191,16 @@ impl<T: Transport> Messenger<T> {
     /// Runs code that opens its transactions itself.
     pub(super) async fn with_store<R: Send + 'static>(
         &self,
-        steps: impl FnOnce(&Local, &SqliteKeyStore) -> Result<R, KeyStoreError> + Send + 'static,
+        steps: impl FnOnce(&StepContext, &SqliteKeyStore) -> Result<R, KeyStoreError> + Send + 'static,
     ) -> Result<R, Error> {
         let Config { lifetimes, max_list_age, new_devices, .. } = self.client.config;
-        let local =
-            Local { device: Arc::clone(&self.client.device), lifetimes, max_list_age, new_devices };
-        Ok(self.client.run_on_store(move |store| steps(&local, store)).await?)
+        let context = StepContext {
+            device: Arc::clone(&self.client.device),
+            lifetimes,
+            max_list_age,
+            new_devices,
+        };
+        Ok(self.client.run_on_store(move |store| steps(&context, store)).await?)
     }
 }
 

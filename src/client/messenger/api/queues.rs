@@ -161,7 +161,7 @@ impl<T: Transport> Messenger<T> {
         let envelope = envelope.to_vec();
         let next_key = async || self.transaction(|step| Ok(step.tx.own_state()?.next)).await;
         let next_before = next_key().await?;
-        match self.with_store(move |local, store| local.receive(store, &envelope)).await? {
+        match self.with_store(move |context, store| context.receive(store, &envelope)).await? {
             Admission::NeedsLookup(user, number) => self.receive_after_lookup(&user, number).await,
             Admission::Done(processed) => {
                 if next_key().await? != next_before {

@@ -144,7 +144,7 @@ impl<T: Transport> Messenger<T> {
                 return Err(Error::NotPaired);
             }
         }
-        Err(Error::of_write(error))
+        Err(Error::from_write(error))
     }
 
     async fn register_and_fill(&self) -> Result<Duration, Error> {
@@ -154,7 +154,7 @@ impl<T: Transport> Messenger<T> {
         let (checked, maintained) = join(checking, Box::pin(self.client.maintain())).await;
         let maintained =
             maintained.and_then(|maintained| maintained.ok_or(WriteError::Contradicted));
-        let next_run_after = maintained.map_err(Error::of_write)?.next_run_after;
+        let next_run_after = maintained.map_err(Error::from_write)?.next_run_after;
         checked.map(|()| next_run_after)
     }
 
@@ -165,7 +165,7 @@ impl<T: Transport> Messenger<T> {
             && let Err(ListError::Call(error)) = self.client.read_own_user().await
         {
             // The device's own requests are signed, so this is the first that needs a token.
-            return Err(Error::of_call(error));
+            return Err(Error::from_call(error));
         }
         if !self.transaction(|step| step.is_listed()).await? {
             return Err(Error::NotPaired);
@@ -197,10 +197,10 @@ impl<T: Transport> Messenger<T> {
             Ok(Some(_)) | Err(ListError::Refused(DeviceListRefused::AccountChanged)) => {
                 return Err(Error::NotPaired);
             }
-            Err(error) => return Err(Error::of_list(error)),
+            Err(error) => return Err(Error::from_list(error)),
         }
         let is_returning = self.transaction(|step| step.is_returning()).await?;
-        self.client.register().await.map_err(Error::of_write)?;
+        self.client.register().await.map_err(Error::from_write)?;
         if is_returning {
             self.transaction(|step| step.notify_everybody()).await?;
         }

@@ -13,7 +13,7 @@ use oncekey_x3dh::{
 
 use super::{
     sessions::NewHandshake,
-    step::{DAY, HOUR, Local, Result, Step, WAIT_MAX},
+    step::{DAY, HOUR, Result, Step, StepContext, WAIT_MAX},
 };
 use crate::{
     flows::{ReceiveError, open_handshake},
@@ -34,7 +34,7 @@ use crate::{
 const ENVELOPE_KEYS_MAX: u32 = 4;
 
 /// An envelope that is authentic: it is from the owner of an identity key, who may or may not be who it says.
-struct Arriving {
+struct Incoming {
     from: PeerDevice,
     packet: Packet,
     handshake: Option<NewHandshake>,
@@ -70,7 +70,7 @@ impl From<Received> for Processed {
     }
 }
 
-impl Local {
+impl StepContext {
     /// Reads an envelope that has just arrived, unless the servers must be asked first.
     pub(in crate::messenger) fn receive(
         &self,
@@ -78,9 +78,9 @@ impl Local {
         bytes: &[u8],
     ) -> Result<Admission> {
         match unseal(&self.device, bytes) {
-            Ok(mut arriving) => {
-                self.open_handshake(store, &mut arriving)?;
-                self.transact(store, |step| step.admit(arriving, bytes))
+            Ok(mut incoming) => {
+                self.open_handshake(store, &mut incoming)?;
+                self.transact(store, |step| step.admit(incoming, bytes))
             }
             Err(reason) => self.transact(store, |step| {
                 Ok(Admission::Done(step.refuse(Traffic::Payload, reason)?.into()))
@@ -98,9 +98,9 @@ impl Local {
         for number in self.transact(store, |step| step.tx.held_due(user, step.now))? {
             let Some(held) = self.transact(store, |step| step.tx.held(number))? else { continue };
             let processed = match unseal(&self.device, &held.envelope) {
-                Ok(mut arriving) => {
-                    self.open_handshake(store, &mut arriving)?;
-                    self.transact(store, |step| step.process_held(arriving, &held))?
+                Ok(mut incoming) => {
+                    self.open_handshake(store, &mut incoming)?;
+                    self.transact(store, |step| step.process_held(incoming, &held))?
                 }
                 // It was damaged on disk. Its sender has no receipt, and sends it again.
                 Err(_) => {
@@ -113,26 +113,26 @@ impl Local {
     }
 
     /// Opens the envelope's handshake if that is new. Changes nothing in the key store.
-    fn open_handshake(&self, store: &SqliteKeyStore, arriving: &mut Arriving) -> Result<()> {
-        let Body::Message { ciphertext, .. } = &arriving.packet.body else { return Ok(()) };
+    fn open_handshake(&self, store: &SqliteKeyStore, incoming: &mut Incoming) -> Result<()> {
+        let Body::Message { ciphertext, .. } = &incoming.packet.body else { return Ok(()) };
         let Some(first) = &ciphertext.handshake else { return Ok(()) };
         let now = store.time().now;
         match open_handshake(store, &self.device, self.lifetimes, first, HANDSHAKE_AD, now) {
             Ok(Some((opened, signed_prekey))) => {
                 let Ok(message) = InitialMessage::from_bytes(first) else { return Ok(()) };
                 let prekeys_left = store.prekeys_left_after(&message)?;
-                arriving.handshake =
-                    NewHandshake::check(opened, signed_prekey, prekeys_left, &arriving.from);
+                incoming.handshake =
+                    NewHandshake::check(opened, signed_prekey, prekeys_left, &incoming.from);
             }
             Ok(None) => {}
             Err(ReceiveError::Store(error)) => return Err(error),
-            Err(error) => arriving.failure = error.failure(),
+            Err(error) => incoming.failure = error.failure(),
         }
         Ok(())
     }
 }
 
-impl Arriving {
+impl Incoming {
     fn traffic(&self) -> Traffic {
         match self.packet.body {
             Body::Message { .. } => Traffic::Payload,
@@ -146,7 +146,7 @@ impl Step<'_> {
         let mut held_keys = HeldKeys::default();
         for held in self.tx.held_with_untried_key(user, ENVELOPE_KEYS_MAX)? {
             held_keys.envelopes.push(held.number);
-            if let Ok(Arriving { from, packet: Packet { access_key: Some(key), .. }, .. }) =
+            if let Ok(Incoming { from, packet: Packet { access_key: Some(key), .. }, .. }) =
                 unseal(self.device, &held.envelope)
             {
                 held_keys.keys.push(EnvelopeKey { key, sender: from });
@@ -155,36 +155,36 @@ impl Step<'_> {
         Ok(held_keys)
     }
 
-    fn admit(&self, arriving: Arriving, bytes: &[u8]) -> Result<Admission> {
-        if self.was_forgotten(&arriving)? {
+    fn admit(&self, incoming: Incoming, bytes: &[u8]) -> Result<Admission> {
+        if self.was_forgotten(&incoming)? {
             return Ok(Admission::Done(Received::Duplicate.into()));
         }
-        let before = self.tx.trust(&arriving.from.user)?;
-        let gate = self.apply_header(&arriving)?;
+        let before = self.tx.trust(&incoming.from.user)?;
+        let gate = self.apply_header(&incoming)?;
         if gate.is_blocked() {
             return Ok(Admission::Done(Received::Refused(Reason::Blocked).into()));
         }
         let has_news = *gate != before;
         let is_fresh = !has_news && (!gate.is_stale() || gate.is_paused());
-        let is_trusted = gate.check_device(&arriving.from, arriving.traffic()).is_ok();
+        let is_trusted = gate.check_device(&incoming.from, incoming.traffic()).is_ok();
         if !is_fresh || !is_trusted {
-            return self.hold(&arriving, bytes, &gate);
+            return self.hold(&incoming, bytes, &gate);
         }
-        if !self.admit_session(&arriving)? {
-            return self.hold(&arriving, bytes, &gate);
+        if !self.admit_session(&incoming)? {
+            return self.hold(&incoming, bytes, &gate);
         }
-        self.read_arriving(arriving, &gate).map(Admission::Done)
+        self.read_incoming(incoming, &gate).map(Admission::Done)
     }
 
     /// Whether the envelope has a message that had arrived before its sender was forgotten.
-    fn was_forgotten(&self, Arriving { from, packet, .. }: &Arriving) -> Result<bool> {
+    fn was_forgotten(&self, Incoming { from, packet, .. }: &Incoming) -> Result<bool> {
         let Body::Message { transmission, .. } = &packet.body else { return Ok(false) };
         let tombstone = self.tx.tombstone(&from.user)?;
         Ok(tombstone.is_some_and(|tombstone| tombstone.has_message(from.device, transmission)))
     }
 
     /// Applies what the packet says about its sender's user, and returns that user's gate.
-    fn apply_header(&self, Arriving { from, packet, .. }: &Arriving) -> Result<Gate> {
+    fn apply_header(&self, Incoming { from, packet, .. }: &Incoming) -> Result<Gate> {
         if let Some(proof) = packet.pairing_proof.as_ref().filter(|_| from.user == *self.me()) {
             self.apply(self.me(), Evidence::PairingProof(proof))?;
         }
@@ -196,7 +196,7 @@ impl Step<'_> {
     }
 
     /// Reports it if a trusted device replaces its session with this envelope. False if that waits for a decision.
-    fn admit_session(&self, Arriving { from, packet, handshake, .. }: &Arriving) -> Result<bool> {
+    fn admit_session(&self, Incoming { from, packet, handshake, .. }: &Incoming) -> Result<bool> {
         let Body::Message { ciphertext, .. } = &packet.body else { return Ok(true) };
         let Some(handshake) = handshake else { return Ok(true) };
         // Another task may have accepted the handshake since it was opened.
@@ -208,15 +208,15 @@ impl Step<'_> {
         Ok(self.gate(&from.user)?.check_device(from, Traffic::Payload).is_ok())
     }
 
-    fn hold(&self, arriving: &Arriving, envelope: &[u8], gate: &Gate) -> Result<Admission> {
-        let from = &arriving.from;
+    fn hold(&self, incoming: &Incoming, envelope: &[u8], gate: &Gate) -> Result<Admission> {
+        let from = &incoming.from;
         let user = &from.user;
-        let traffic = arriving.traffic();
+        let traffic = incoming.traffic();
         // A notice may bring the access key that a held message lacks.
         let is_for_message = traffic == Traffic::Payload || self.tx.holds_payload(user)?;
         // A logout may have overtaken a first message, which cannot be read without it. That is no reason to store a
         // forgotten name again.
-        let is_logout = matches!(arriving.packet.body, Body::Logout);
+        let is_logout = matches!(incoming.packet.body, Body::Logout);
         let may_precede_message = is_logout && self.tx.tombstone(user)?.is_none();
         if !is_for_message && !may_precede_message && !gate.is_known() {
             return Ok(Admission::Done(Received::Refused(Reason::UnknownSender).into()));
@@ -224,7 +224,7 @@ impl Step<'_> {
         let is_listed = gate.check_listed(from.device, from.fingerprint()).is_ok();
         let is_offered =
             gate.offered_list().is_some_and(|list| list.has(from.device, &from.identity));
-        let has_access_key = arriving.packet.access_key.is_some();
+        let has_access_key = incoming.packet.access_key.is_some();
         let can_look_up = has_access_key || gate.lookup().is_some();
         let is_pairing = user == self.me() && !self.is_listed()?;
         let new = NewHeld {
@@ -247,23 +247,23 @@ impl Step<'_> {
         Ok(Admission::Done(Received::Held(Reason::Unconfirmed).into()))
     }
 
-    fn process_held(&self, arriving: Arriving, held: &Held) -> Result<Processed> {
+    fn process_held(&self, incoming: Incoming, held: &Held) -> Result<Processed> {
         // The sender may be on the list only since the envelope has arrived.
-        let gate = self.apply_header(&arriving)?;
+        let gate = self.apply_header(&incoming)?;
         if gate.is_blocked() {
             self.tx.release(held.number)?;
             return Ok(Received::Refused(Reason::Blocked).into());
         }
-        if let Err(reason) = gate.check_sender(&arriving.from, arriving.traffic(), held.arrived) {
+        if let Err(reason) = gate.check_sender(&incoming.from, incoming.traffic(), held.arrived) {
             return Ok(self.keep_or_drop(held, &gate, reason)?.into());
         }
-        if !self.admit_session(&arriving)? {
+        if !self.admit_session(&incoming)? {
             return Ok(self.keep_or_drop(held, &gate, Reason::Undecided)?.into());
         }
         if !self.tx.release(held.number)? {
             return Ok(Received::Duplicate.into());
         }
-        self.read_arriving(arriving, &gate)
+        self.read_incoming(incoming, &gate)
     }
 
     fn keep_or_drop(&self, held: &Held, gate: &Gate, mut reason: Reason) -> Result<Received> {
@@ -291,9 +291,9 @@ impl Step<'_> {
         }
     }
 
-    fn read_arriving(
+    fn read_incoming(
         &self,
-        Arriving { from, packet, handshake, failure }: Arriving,
+        Incoming { from, packet, handshake, failure }: Incoming,
         gate: &Gate,
     ) -> Result<Processed> {
         let prekeys_left = handshake.as_ref().map(|handshake| handshake.prekeys_left);
@@ -306,7 +306,7 @@ impl Step<'_> {
     }
 }
 
-fn unseal(device: &Device, bytes: &[u8]) -> std::result::Result<Arriving, Reason> {
+fn unseal(device: &Device, bytes: &[u8]) -> std::result::Result<Incoming, Reason> {
     let unsealed = envelope::open(device.local(), bytes).map_err(|error| match error {
         EnvelopeError::DeviceMismatch => Reason::DeviceMismatch,
         EnvelopeError::InstallationMismatch => Reason::InstallationMismatch,
@@ -323,5 +323,5 @@ fn unseal(device: &Device, bytes: &[u8]) -> std::result::Result<Arriving, Reason
         return Err(Reason::NewerVersion);
     }
     let packet = decode(&unsealed.body).ok_or(Reason::Damaged)?;
-    Ok(Arriving { from, packet, handshake: None, failure: None })
+    Ok(Incoming { from, packet, handshake: None, failure: None })
 }

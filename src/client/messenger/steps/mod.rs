@@ -22,4 +22,4 @@ mod upkeep;
 
 pub(super) use access_key::Action;
 pub(super) use admission::{Admission, HeldKeys, Processed};
-pub(super) use step::{Local, PAGE_MAX, Step};
+pub(super) use step::{PAGE_MAX, Step, StepContext};

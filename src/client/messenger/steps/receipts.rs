@@ -102,7 +102,7 @@ impl Step<'_> {
     pub(super) fn apply_receipts(&self, peer: &PeerDevice, receipts: &[MessageId]) -> Result<()> {
         let receipts = receipts.iter().copied().take(RECEIPTS_MAX);
         for delivery in self.tx.deliveries_to(peer, receipts)? {
-            self.note_answer(peer, &delivery)?;
+            self.note_reply(peer, &delivery)?;
             self.confirm(&delivery)?;
         }
         Ok(())
@@ -121,7 +121,7 @@ impl Step<'_> {
                 continue;
             }
             let Some(session) = delivery.session else { continue };
-            self.note_answer(peer, &delivery)?;
+            self.note_reply(peer, &delivery)?;
             if self.tx.session(session, peer)?.is_some_and(|session| session.retired.is_none()) {
                 self.tx.retire_sessions(peer, self.now)?;
                 self.report_replacement(peer, None)?;

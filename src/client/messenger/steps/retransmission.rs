@@ -132,7 +132,7 @@ impl Step<'_> {
     }
 
     /// Notes that `peer` has answered a delivery, with a receipt or a resend request.
-    pub(super) fn note_answer(&self, peer: &PeerDevice, delivery: &Delivery) -> Result<()> {
+    pub(super) fn note_reply(&self, peer: &PeerDevice, delivery: &Delivery) -> Result<()> {
         self.tx.mark_overtaken(peer, delivery)?;
         self.end_silence(peer)
     }

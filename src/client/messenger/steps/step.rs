@@ -30,7 +30,7 @@ pub(super) const PAGE_MAX_BYTES: usize = 4 * 1024 * 1024;
 
 /// The device and its settings. It owns these, so that a blocking thread can have it.
 #[derive(Clone)]
-pub(in crate::messenger) struct Local {
+pub(in crate::messenger) struct StepContext {
     pub(in crate::messenger) device: Arc<Device>,
     pub(in crate::messenger) lifetimes: Lifetimes,
     pub(in crate::messenger) max_list_age: Duration,
@@ -52,7 +52,7 @@ pub(in crate::messenger) struct Step<'a> {
     pub(super) last_payload: RefCell<Option<Payload>>,
 }
 
-impl Local {
+impl StepContext {
     /// Runs a step with a checkpoint, because nearly every step that writes replaces a ratchet or erases a message.
     pub(in crate::messenger) fn transact<R>(
         &self,

@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// The calls about `user` that have a name, although the device that makes them is another user's.
-async fn by_name(world: &World, user: &str, of_others: impl Future) -> usize {
+async fn identified_requests(world: &World, user: &str, of_others: impl Future) -> usize {
     let before = world.server.calls().len();
     of_others.await;
     let calls = world.server.calls().split_off(before).into_iter();
@@ -37,8 +37,8 @@ async fn after_a_contact_code_no_device_of_either_user_makes_an_identified_looku
         world.write(&alice, "bob", "hello").await;
         world.post(&alice).await
     };
-    assert_eq!(by_name(&world, "bob", first).await, 0);
-    assert_eq!(by_name(&world, "alice", world.collect(&bob)).await, 0);
+    assert_eq!(identified_requests(&world, "bob", first).await, 0);
+    assert_eq!(identified_requests(&world, "alice", world.collect(&bob)).await, 0);
     let later = async {
         let laptop = world.pair(&bob, "bob/2").await;
         world.pass(2 * DAY);
@@ -47,8 +47,8 @@ async fn after_a_contact_code_no_device_of_either_user_makes_an_identified_looku
         laptop.safety_number("alice").await.unwrap();
         world.post(&laptop).await
     };
-    assert_eq!(by_name(&world, "alice", later).await, 0);
-    assert_eq!(by_name(&world, "bob", world.collect(&alice)).await, 0);
+    assert_eq!(identified_requests(&world, "alice", later).await, 0);
+    assert_eq!(identified_requests(&world, "bob", world.collect(&alice)).await, 0);
     assert_eq!(read(&alice).await.last().unwrap(), "bob: hi");
 }
 
@@ -58,9 +58,13 @@ async fn an_unknown_user_makes_identified_lookups_and_gets_the_key_with_a_reply_
     let world = World::new();
     let alice = world.first("alice/1").await;
     let bob = world.first("bob/1").await;
-    for (is_answered, is_named) in [(false, true), (false, true), (true, true), (false, false)] {
+    for (is_answered, is_identified) in [(false, true), (false, true), (true, true), (false, false)]
+    {
         world.pass(HOUR);
-        assert_eq!(by_name(&world, "bob", world.write(&alice, "bob", "hello")).await > 0, is_named);
+        assert_eq!(
+            identified_requests(&world, "bob", world.write(&alice, "bob", "hello")).await > 0,
+            is_identified
+        );
         world.settle(&[&alice, &bob]).await;
         if is_answered {
             world.write(&bob, "alice", "hi").await;
@@ -105,9 +109,12 @@ async fn a_new_key_goes_to_contacts_and_own_devices_but_not_to_an_excluded_user(
         eve.sync().await.unwrap();
         eve.devices("bob").await.unwrap();
     };
-    assert_eq!(by_name(&world, "bob", both).await, 0);
+    assert_eq!(identified_requests(&world, "bob", both).await, 0);
     assert!(
-        by_name(&world, "bob", async { eve.allow_identified_lookup("bob").await.unwrap() }).await
+        identified_requests(&world, "bob", async {
+            eve.allow_identified_lookup("bob").await.unwrap()
+        })
+        .await
             > 0
     );
     read(&bob).await;
@@ -153,7 +160,7 @@ async fn a_message_with_a_replaced_key_is_held_until_the_new_one_comes() {
     alice.rotate_access_key(&[""; 0]).await.unwrap();
     let held =
         async { assert_eq!(world.collect(&bob).await, [Received::Held(Reason::AccessKeyRefused)]) };
-    assert_eq!(by_name(&world, "alice", held).await, 0);
+    assert_eq!(identified_requests(&world, "alice", held).await, 0);
     world.settle(&[&alice, &bob]).await;
     assert_eq!(read(&bob).await, ["alice: hello"]);
 }
@@ -208,7 +215,7 @@ async fn a_new_device_makes_no_identified_lookup_before_it_has_the_contacts() {
         world.pass(bob.sync().await.unwrap());
         world.settle(&[&bob, &laptop]).await;
     };
-    assert_eq!(by_name(&world, "alice", early).await, 0);
+    assert_eq!(identified_requests(&world, "alice", early).await, 0);
     world.collect(&alice).await;
     assert_eq!(read(&alice).await.last().unwrap(), "bob: hello");
 }

@@ -2,7 +2,7 @@
 
 use oncekey_api::{Code, Problem};
 
-use super::world::{App, HOUR, MINUTE, World, read, unlock};
+use super::world::{App, HOUR, MINUTE, World, read, store_secret};
 use crate::{
     keystore::{KeyStoreError, StoreKey, StoreSecret},
     messenger::{Error, Messenger, Received},
@@ -68,7 +68,7 @@ async fn a_folder_opens_once_and_only_as_its_device_and_with_its_key() {
     assert!(matches!(open("bob/1").await, Err(Error::InUse)));
     first.change_secret(StoreSecret::Key(StoreKey::from_bytes(&[8; 32]))).await.unwrap();
     let address = first.address().clone();
-    first.change_secret(unlock()).await.unwrap();
+    first.change_secret(store_secret()).await.unwrap();
     drop(first);
     assert!(matches!(open("bob/2").await, Err(Error::DeviceMismatch)));
     let wrong = StoreSecret::Key(StoreKey::from_bytes(&[8; 32]));
@@ -96,13 +96,13 @@ async fn a_message_cannot_forge_a_line_and_neither_files_nor_debug_output_have_i
 #[test]
 fn tasks_can_share_a_messenger() {
     fn spawn(_: impl Future + Send) {}
-    let _ = |chat: Messenger, question, code, contact| {
+    let _ = |chat: Messenger, event, code, contact| {
         spawn(async move {
             let _ = (chat.sync().await, chat.send("", &[""], "").await, chat.receive(b"").await);
             let _ = (
                 chat.outbox().await,
                 chat.inbox().await,
-                chat.resolve(&question, crate::TrustDecision::Accept).await,
+                chat.resolve(&event, crate::TrustDecision::Accept).await,
             );
             let _ = (
                 chat.add_device(&code).await,

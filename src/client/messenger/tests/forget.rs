@@ -2,7 +2,7 @@
 
 use super::world::{
     App, DAY, HOUR, World, contact_names, files_contain, last_event, read, receive_all,
-    restore_backup, unlock, unsent,
+    restore_backup, store_secret, unsent,
 };
 use crate::{Error, Reason, Received, TrustDecision, Verification, keystore::Export};
 
@@ -33,8 +33,8 @@ async fn a_forgotten_name_is_in_no_file_and_no_backup_and_no_replay_brings_it_ba
     assert_eq!(world.post(&alice).await, 0);
     assert!(read(&alice).await.is_empty());
     assert!(!files_contain(&alice, NAME));
-    let backup = alice.backup(unlock()).await.unwrap();
-    let plaintext = Export::from_bytes(&backup, &unlock()).unwrap().encode().unwrap();
+    let backup = alice.backup(store_secret()).await.unwrap();
+    let plaintext = Export::from_bytes(&backup, &store_secret()).unwrap().encode().unwrap();
     assert!(!String::from_utf8_lossy(&plaintext).contains(NAME));
     assert!(matches!(alice.forget("alice").await, Err(Error::OwnUser)));
 
@@ -110,8 +110,8 @@ async fn contacts_include_blocked_users_and_a_block_outlasts_the_name() {
     assert_eq!(contact_names(&alice).await, [NAME, "zoe"]);
 
     alice.forget(NAME).await.unwrap();
-    alice.change_secret(unlock()).await.unwrap();
-    let alice = restore_backup(&world, alice.backup(unlock()).await.unwrap()).await;
+    alice.change_secret(store_secret()).await.unwrap();
+    let alice = restore_backup(&world, alice.backup(store_secret()).await.unwrap()).await;
     assert_eq!(world.collect(&alice).await, [Received::Refused(Reason::Blocked)]);
     assert_eq!(contact_names(&alice).await, ["zoe"]);
     assert!(!files_contain(&alice, NAME));

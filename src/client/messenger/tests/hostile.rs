@@ -3,7 +3,7 @@
 use oncekey_types::{AccessKey, DeviceId, Seq};
 use oncekey_x3dh::envelope;
 
-use super::world::{App, DAY, HOUR, World, last_event, read, unlock, unsent};
+use super::world::{App, DAY, HOUR, World, last_event, read, store_secret, unsent};
 use crate::{
     Config, Messenger, Reason, Received, TrustDecision, TrustEventKind,
     flows::os_random,
@@ -43,8 +43,8 @@ fn impostor(name: &str) -> Device {
 /// A device with the identity key of `victim`, and with none of its prekeys and sessions.
 async fn clone_of(world: &World, victim: &App) -> App {
     let folder = tempfile::tempdir().unwrap();
-    let backup = (victim.backup(unlock()).await.unwrap(), unlock());
-    Messenger::restore(&folder, unlock(), world.server.clone(), backup, world.config())
+    let backup = (victim.backup(store_secret()).await.unwrap(), store_secret());
+    Messenger::restore(&folder, store_secret(), world.server.clone(), backup, world.config())
         .await
         .unwrap();
     world.open_in(folder, &victim.address().to_string(), world.config()).await

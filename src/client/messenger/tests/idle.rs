@@ -9,7 +9,7 @@ use oncekey_types::UserId;
 use parking_lot::Mutex;
 use tempfile::TempDir;
 
-use super::world::{HOUR, World, restore_backup, unlock};
+use super::world::{HOUR, World, restore_backup, store_secret};
 use crate::{
     Config, Messenger,
     fake_server::{Region, Regions, status},
@@ -24,7 +24,7 @@ async fn open_alice(regions: &Regions, config: Config) -> (Messenger, TempDir) {
     let folder = tempfile::tempdir().unwrap();
     let nodes = regions.transport(regions.nearest_first());
     let address = "alice/1".parse().unwrap();
-    let alice = Messenger::open(&folder, unlock(), nodes, address, config).await.unwrap();
+    let alice = Messenger::open(&folder, store_secret(), nodes, address, config).await.unwrap();
     alice.sync().await.unwrap();
     (alice, folder)
 }
@@ -94,7 +94,7 @@ async fn a_restored_device_checks_its_contacts_in_turn() {
     let world = World::new();
     let regions = Regions::new(&world.server, Region::Eu).without_handshakes();
     let (alice, _folder) = alice_with_contacts(&world, &regions, world.config()).await;
-    let backup = alice.backup(unlock()).await.unwrap();
+    let backup = alice.backup(store_secret()).await.unwrap();
     world.server.take_calls();
     restore_backup(&world, backup).await;
     let calls = world.server.take_calls();

@@ -6,7 +6,7 @@ use oncekey_api::path;
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
-use super::world::{HOUR, MINUTE, World, unlock};
+use super::world::{HOUR, MINUTE, World, store_secret};
 use crate::{
     Config, Messenger, Reason, Received, Verification,
     fake_server::{Link, Queues, Shape},
@@ -40,7 +40,7 @@ async fn request(nodes: &HttpTransport, body_bytes: usize) -> Result<Duration, C
 
 async fn open(folder: &TempDir, nodes: HttpTransport, user: &str, config: Config) -> Messenger {
     let address = format!("{user}/1").parse().unwrap();
-    Messenger::open(folder, unlock(), nodes, address, config).await.unwrap()
+    Messenger::open(folder, store_secret(), nodes, address, config).await.unwrap()
 }
 
 async fn synced(link: &Link, user: &str, config: Config) -> (Messenger, TempDir) {

@@ -1,7 +1,8 @@
 //! A device ends itself.
 
 use super::world::{
-    DAY, HOUR, World, copy_of, files_contain, last_event, read, restore_backup, unlock, unsent,
+    DAY, HOUR, World, copy_of, files_contain, last_event, read, restore_backup, store_secret,
+    unsent,
 };
 use crate::{Error, Reason, TrustDecision};
 
@@ -57,7 +58,7 @@ async fn a_logout_waits_for_the_servers_empties_the_folder_and_allows_a_new_logi
     assert!(!files_contain(&laptop, "bartholomew"));
     assert!(matches!(laptop.sync().await, Err(Error::LoggedOut)));
     assert!(matches!(laptop.send("1", &["bob"], "hello").await, Err(Error::LoggedOut)));
-    assert!(matches!(laptop.backup(unlock()).await, Err(Error::LoggedOut)));
+    assert!(matches!(laptop.backup(store_secret()).await, Err(Error::LoggedOut)));
     world.settle(&[&laptop, &phone]).await;
     assert!(read(&laptop).await.is_empty());
 
@@ -78,7 +79,7 @@ async fn a_logout_waits_for_the_servers_empties_the_folder_and_allows_a_new_logi
 async fn messages_wait_for_a_user_whose_only_device_has_logged_out_until_its_backup_is_restored() {
     let world = World::new();
     let (alice, bob) = world.conversation().await;
-    let backup = bob.backup(unlock()).await.unwrap();
+    let backup = bob.backup(store_secret()).await.unwrap();
     bob.log_out().await.unwrap();
     world.settle(&[&bob, &alice]).await;
     assert_eq!(world.write(&alice, "bob", "there?").await, unsent("bob", Reason::NoDevices));
@@ -115,7 +116,7 @@ async fn a_device_that_is_restored_after_its_logout_says_so_and_misses_no_messag
     let world = World::new();
     let (alice, phone) = world.conversation().await;
     let laptop = world.pair(&phone, "bob/2").await;
-    let backup = laptop.backup(unlock()).await.unwrap();
+    let backup = laptop.backup(store_secret()).await.unwrap();
     laptop.log_out().await.unwrap();
     world.settle(&[&laptop, &alice, &phone]).await;
 

@@ -12,7 +12,7 @@ use tokio::{
 };
 use tokio_rustls::TlsAcceptor;
 
-use super::world::{World, copy_of, unlock};
+use super::world::{World, copy_of, store_secret};
 use crate::{
     Error, Messenger, NetworkError,
     fake_server::{Node, serve, serve_connection},
@@ -60,7 +60,8 @@ fn config(endpoint: &str) -> HttpConfig {
 async fn first_sync(nodes: HttpTransport) -> Result<(), Error> {
     let folder = tempfile::tempdir().unwrap();
     let address = "alice/1".parse().unwrap();
-    let chat = Messenger::open(&folder, unlock(), nodes, address, World::new().config()).await?;
+    let chat =
+        Messenger::open(&folder, store_secret(), nodes, address, World::new().config()).await?;
     chat.sync().await.map(drop)
 }
 
@@ -120,7 +121,7 @@ async fn a_lookup_keeps_the_cause_of_its_failure() {
     config.backoff = Backoff { cap: std::time::Duration::ZERO, ..config.backoff };
     let nodes = HttpTransport::new(config);
     let alice =
-        Messenger::open(&folder, unlock(), nodes, "alice/1".parse().unwrap(), world.config());
+        Messenger::open(&folder, store_secret(), nodes, "alice/1".parse().unwrap(), world.config());
     let error = alice.await.unwrap().devices("bob").await.unwrap_err();
     assert_eq!(error.network_error(), Some(&NetworkError::ConnectionRefused), "{error}");
 }
@@ -173,7 +174,7 @@ async fn behind_proxy() {
     assert!(matches!(refused.network_error(), Some(NetworkError::Proxy(_))), "{refused}");
     assert!(!format!("{refused:?}").contains("secret"), "{refused:?}");
 
-    let local = Node::start(World::new().server).await;
+    let context = Node::start(World::new().server).await;
     first_sync(nodes(&local.endpoint.to_string())).await.unwrap();
 
     // The resolver refuses so long a label without asking a server.

@@ -1,6 +1,8 @@
 //! The steps of "A new phone" in `docs/build/devices.md`.
 
-use super::world::{HOUR, World, contact_names, copy_of, last_event, read, restore_backup, unlock};
+use super::world::{
+    HOUR, World, contact_names, copy_of, last_event, read, restore_backup, store_secret,
+};
 use crate::{Error, TrustDecision, TrustEventKind};
 
 #[tokio::test]
@@ -8,12 +10,12 @@ async fn a_moved_folder_alarms_nobody_and_keeps_the_account_key() {
     let world = World::new();
     let (alice, old) = world.conversation().await;
     world.write(&alice, "bob", "on its way").await;
-    old.change_secret(unlock()).await.unwrap();
+    old.change_secret(store_secret()).await.unwrap();
     let folder = copy_of(&old);
     drop(old);
 
     let new = world.open_in(folder, "bob/1", world.config()).await;
-    new.change_secret(unlock()).await.unwrap();
+    new.change_secret(store_secret()).await.unwrap();
     new.sync().await.unwrap();
     world.settle(&[&alice, &new]).await;
     assert_eq!(read(&new).await, ["alice: on its way"]);
@@ -26,7 +28,7 @@ async fn a_restored_backup_keeps_the_safety_number_even_if_the_old_phone_logs_ou
     let world = World::new();
     let (alice, old) = world.conversation().await;
     let number = alice.safety_number("bob").await.unwrap();
-    let new = restore_backup(&world, old.backup(unlock()).await.unwrap()).await;
+    let new = restore_backup(&world, old.backup(store_secret()).await.unwrap()).await;
     old.log_out().await.unwrap();
     world.post(&old).await;
 

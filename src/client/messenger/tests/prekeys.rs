@@ -11,7 +11,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::world::{App, HOUR, MINUTE, World, copy_of, read, unlock};
+use super::world::{App, HOUR, MINUTE, World, copy_of, read, store_secret};
 use crate::{
     Config, Error, Messenger, Received,
     fake_server::{FakeServer, Region, Regions},
@@ -25,7 +25,7 @@ const FULL: [u32; 2] = [82, 40];
 async fn open<T: Transport>(world: &World, nodes: T, address: &str) -> (Messenger<T>, TempDir) {
     let folder = tempfile::tempdir().unwrap();
     let config = Config { clock: world.config().clock, ..Config::default() };
-    let chat = Messenger::open(&folder, unlock(), nodes, address.parse().unwrap(), config);
+    let chat = Messenger::open(&folder, store_secret(), nodes, address.parse().unwrap(), config);
     (chat.await.unwrap(), folder)
 }
 

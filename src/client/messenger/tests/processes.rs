@@ -11,7 +11,7 @@ use std::{
 use fork::{Fork, fork, waitpid};
 use futures_util::FutureExt as _;
 
-use super::world::{HOUR, World, read, unlock};
+use super::world::{HOUR, World, read, store_secret};
 use crate::{
     Error, Messenger, StoreSecret,
     fake_server::FakeServer,
@@ -92,7 +92,7 @@ fn assert_that_calls_fail_at_once(chat: &Messenger<FakeServer>) {
     assert_forked(chat.remove_device(2));
     assert_forked(chat.reset_account_key());
     assert_forked(chat.safety_number("alice"));
-    assert_forked(chat.backup(unlock()));
+    assert_forked(chat.backup(store_secret()));
     assert_eq!(chat.wait_for_sync(HOUR).now_or_never(), Some(()));
 }
 

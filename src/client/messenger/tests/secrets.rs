@@ -11,7 +11,7 @@ use oncekey_types::{
 use rusqlite::Connection;
 use tokio::time::Instant;
 
-use super::world::{App, DAY, HOUR, MINUTE, World, copy_of, last_event, read, unlock};
+use super::world::{App, DAY, HOUR, MINUTE, World, copy_of, last_event, read, store_secret};
 use crate::{
     fake_server::{Fault, Lie, Node, fetched, status},
     flows::Config,
@@ -192,7 +192,7 @@ async fn one_of_two_nodes_neither_hides_a_reset_nor_blames_a_listed_device() {
         let folder = copy_of(&phone);
         let bob = Messenger::open(
             &folder,
-            unlock(),
+            store_secret(),
             HttpTransport::new(config),
             phone.address().clone(),
             world.config(),
@@ -327,7 +327,7 @@ async fn a_reset_whose_reply_is_lost_makes_one_key_and_the_next_reset_another() 
     // After a backup or a day, a call is no retry: the new key may have leaked, too.
     lose_reply().await;
     bob.sync().await.unwrap();
-    bob.backup(unlock()).await.unwrap();
+    bob.backup(store_secret()).await.unwrap();
     lose_reply().await;
     bob.sync().await.unwrap();
     world.pass(DAY);

@@ -1,6 +1,6 @@
 //! Sessions begin, cross, break and are repaired.
 
-use super::world::{App, DAY, World, copy_of, read, receive_all, unlock};
+use super::world::{App, DAY, World, copy_of, read, receive_all, store_secret};
 use crate::{
     messenger::{Error, Messenger, Received},
     protocol::Reason,
@@ -206,14 +206,14 @@ async fn a_copy_from_before_a_write_is_noticed_and_recovers() {
 async fn a_device_from_a_backup_goes_on_with_its_contacts() {
     let world = World::new();
     let (alice, bob) = world.conversation().await;
-    let backup = bob.backup(unlock()).await.unwrap();
+    let backup = bob.backup(store_secret()).await.unwrap();
     let code = bob.contact_code().await.unwrap();
     let folder = tempfile::tempdir().unwrap();
     let restored = Messenger::restore(
         &folder,
-        unlock(),
+        store_secret(),
         world.server.clone(),
-        (backup, unlock()),
+        (backup, store_secret()),
         world.config(),
     );
     drop(restored.await.unwrap());

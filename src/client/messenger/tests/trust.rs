@@ -104,15 +104,12 @@ async fn messages_to_and_from_a_new_device_wait_for_the_answer_which_done_does_n
     assert_eq!(world.write(&alice, "bob", "to both").await, unsent("bob/2", Reason::Undecided));
     assert_eq!(read(&alice).await, [""; 0]);
 
-    let question = last_event(&alice).await;
-    alice.resolve(&question, TrustDecision::Accept).await.unwrap();
+    let event = last_event(&alice).await;
+    alice.resolve(&event, TrustDecision::Accept).await.unwrap();
     world.settle(&[&alice, &phone, &laptop]).await;
     assert_eq!(read(&alice).await, ["bob: from the laptop"]);
     assert_eq!(read(&laptop).await, ["alice: to both"]);
-    assert!(matches!(
-        alice.resolve(&question, TrustDecision::Reject).await,
-        Err(Error::EventClosed)
-    ));
+    assert!(matches!(alice.resolve(&event, TrustDecision::Reject).await, Err(Error::EventClosed)));
 }
 
 #[tokio::test]
@@ -158,16 +155,16 @@ async fn after_a_reset_of_the_account_key_everything_waits_for_the_answer_and_th
     world.settle(&[&alice, &laptop]).await;
     assert_eq!(world.write(&alice, "bob", "is it?").await, unsent("bob", Reason::Undecided));
 
-    let question = last_event(&alice).await;
-    let TrustEventKind::AccountChanged { safety_number: Some(number) } = &question.kind else {
-        panic!("{question:?}")
+    let event = last_event(&alice).await;
+    let TrustEventKind::AccountChanged { safety_number: Some(number) } = &event.kind else {
+        panic!("{event:?}")
     };
     assert_eq!(
         number.to_string(),
         laptop.safety_number("alice").await.unwrap().current.to_string()
     );
     assert_eq!(alice.inbox().await.unwrap().len(), 1);
-    alice.resolve(&question, TrustDecision::Accept).await.unwrap();
+    alice.resolve(&event, TrustDecision::Accept).await.unwrap();
     world.settle(&[&alice, &laptop]).await;
     assert_eq!(read(&alice).await, ["bob: it is me"]);
     assert_eq!(read(&laptop).await, ["alice: is it?"]);
@@ -183,14 +180,14 @@ async fn a_new_account_key_is_shown_once_however_often_its_list_changes() {
     laptop.reset_account_key().await.unwrap();
     world.write(&laptop, "alice", "it is me").await;
     world.settle(&[&alice, &laptop]).await;
-    let question = last_event(&alice).await;
+    let event = last_event(&alice).await;
     assert_eq!(read(&alice).await.len(), 1);
 
     world.pair(&laptop, "bob/3").await;
     world.settle(&[&alice, &laptop]).await;
     assert_eq!(world.write(&alice, "bob", "is it?").await, unsent("bob", Reason::Undecided));
     assert!(read(&alice).await.is_empty());
-    alice.resolve(&question, TrustDecision::Accept).await.unwrap();
+    alice.resolve(&event, TrustDecision::Accept).await.unwrap();
     assert_eq!(alice.devices("bob").await.unwrap().len(), 2);
 }
 

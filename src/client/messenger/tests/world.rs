@@ -33,7 +33,7 @@ pub(super) struct World {
     pub(super) server: FakeServer,
     clock: Arc<AtomicU64>,
     mailboxes: Mutex<BTreeMap<Address, Vec<Vec<u8>>>>,
-    texts: AtomicU64,
+    message_ids: AtomicU64,
 }
 
 /// A messenger in a folder of its own.
@@ -60,7 +60,7 @@ impl World {
     pub(super) fn new() -> Self {
         let clock = Arc::new(AtomicU64::new(1_790_000_000_000));
         let server = FakeServer::default().with_clock(&clock);
-        Self { server, clock, mailboxes: Mutex::default(), texts: AtomicU64::new(0) }
+        Self { server, clock, mailboxes: Mutex::default(), message_ids: AtomicU64::new(0) }
     }
 
     pub(super) fn now(&self) -> TimestampMs {
@@ -104,8 +104,14 @@ impl World {
         address: &str,
         config: Config,
     ) -> Result<Messenger<FakeServer>, Error> {
-        Messenger::open(folder, unlock(), self.server.clone(), address.parse().unwrap(), config)
-            .await
+        Messenger::open(
+            folder,
+            store_secret(),
+            self.server.clone(),
+            address.parse().unwrap(),
+            config,
+        )
+        .await
     }
 
     /// A device that has not asked any server.
@@ -137,7 +143,7 @@ impl World {
 
     /// Sends a text under a new id, and returns who is left out.
     pub(super) async fn write(&self, from: &App, to: &str, text: &str) -> Vec<(String, Reason)> {
-        let id = self.texts.fetch_add(1, Ordering::Relaxed).to_string();
+        let id = self.message_ids.fetch_add(1, Ordering::Relaxed).to_string();
         from.send(&id, &[to], text).await.unwrap().iter().map(brief).collect()
     }
 
@@ -254,7 +260,7 @@ fn brief(it: &UnsentRecipient) -> (String, Reason) {
     (it.device.map_or(it.user.to_string(), |device| format!("{}/{device}", it.user)), it.reason)
 }
 
-pub(super) fn unlock() -> StoreSecret {
+pub(super) fn store_secret() -> StoreSecret {
     StoreSecret::Key(StoreKey::from_bytes(&[7; 32]))
 }
 
@@ -287,9 +293,9 @@ pub(super) async fn restore_backup(world: &World, backup: Vec<u8>) -> App {
     let folder = tempfile::tempdir().unwrap();
     let chat = Messenger::restore(
         &folder,
-        unlock(),
+        store_secret(),
         world.server.clone(),
-        (backup, unlock()),
+        (backup, store_secret()),
         world.config(),
     );
     let chat = chat.await.unwrap();
