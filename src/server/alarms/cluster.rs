@@ -7,9 +7,9 @@ use oncekey_raft::{GroupAlarm, GroupAlarmReport, NodeReport, NotAMember, ServerA
 use oncekey_types::{NodeId, ShardId};
 
 use super::{
-    kind::Kind,
+    kind::AlarmKind,
     survival::PLACES_MIN,
-    view::{ClusterView, Domain, GroupView, REPORT_AGE_MAX},
+    view::{ClusterView, FailureDomain, GroupView, REPORT_AGE_MAX},
     words::{groups, list, named, plural},
 };
 
@@ -42,7 +42,7 @@ pub(crate) fn alarms(view: &ClusterView) -> Vec<Alarm> {
         alarms.extend(reported.map(|alarm| about(node, alarm)));
     }
     let mut alarms = without_explained(&alarms);
-    alarms.sort_by_key(|alarm| (alarm.severity, Kind::named(&alarm.name)));
+    alarms.sort_by_key(|alarm| (alarm.severity, AlarmKind::named(&alarm.name)));
     alarms
 }
 
@@ -57,18 +57,19 @@ fn ticket(alarm: Alarm) -> Alarm {
 /// That a node is not ready is the alarm of last resort. It is left out if another one gives the cause.
 fn without_explained(alarms: &[Alarm]) -> Vec<Alarm> {
     let is_explained = |unready: &Alarm| {
-        alarms.iter().any(|cause| match Kind::named(&cause.name) {
-            Some(Kind::QuorumLost | Kind::ShardWithoutLeader) => true,
+        alarms.iter().any(|cause| match AlarmKind::named(&cause.name) {
+            Some(AlarmKind::QuorumLost | AlarmKind::ShardWithoutLeader) => true,
             Some(
-                Kind::NodeUnhealthy
-                | Kind::ReplicaDamaged
-                | Kind::ReplicasDisagree
-                | Kind::TokenKeysUnavailable,
+                AlarmKind::NodeUnhealthy
+                | AlarmKind::ReplicaDamaged
+                | AlarmKind::ReplicasDisagree
+                | AlarmKind::TokenKeysUnavailable,
             ) => cause.node == unready.node && cause.severity == Severity::Page,
             _ => false,
         })
     };
-    let is_kept = |alarm: &&Alarm| alarm.name != Kind::NodeNotReady.name() || !is_explained(alarm);
+    let is_kept =
+        |alarm: &&Alarm| alarm.name != AlarmKind::NodeNotReady.name() || !is_explained(alarm);
     alarms.iter().filter(is_kept).cloned().collect()
 }
 
@@ -78,7 +79,7 @@ fn not_a_member(view: &ClusterView) -> Alarm {
         None => "the nodes have not all connected to each other and elected leaders yet".to_owned(),
     };
     let summary = format!("node {} is not a member of a cluster", view.me);
-    let alarm = about(view.me, Kind::NotAMember.alarm(summary, detail));
+    let alarm = about(view.me, AlarmKind::NotAMember.alarm(summary, detail));
     let waits_for_operator = matches!(view.not_a_member, Some(NotAMember::Joining(_)));
     if waits_for_operator { ticket(alarm) } else { alarm }
 }
@@ -101,7 +102,7 @@ fn shards_without_quorum(view: &ClusterView) -> Option<Alarm> {
          if every replica is lost, and cannot upload. Start the nodes, or repair the network",
         view.me
     );
-    Some(Kind::QuorumLost.alarm(summary, detail))
+    Some(AlarmKind::QuorumLost.alarm(summary, detail))
 }
 
 fn membership_without_quorum(view: &ClusterView) -> Option<Alarm> {
@@ -116,7 +117,8 @@ fn membership_without_quorum(view: &ClusterView) -> Option<Alarm> {
     );
     let lacks = if view.has_quorum(membership) { "leader" } else { "quorum" };
     Some(
-        Kind::MembershipWithoutQuorum.alarm(format!("the membership group has no {lacks}"), detail),
+        AlarmKind::MembershipWithoutQuorum
+            .alarm(format!("the membership group has no {lacks}"), detail),
     )
 }
 
@@ -126,24 +128,24 @@ fn shards_without_leader(view: &ClusterView) -> Option<Alarm> {
     let summary = format!("{} {} no leader", groups(&shards), plural(shards.len(), "has", "have"));
     let detail = "most voters answer, but no leader has a quorum. Users get bundles without one-time prekeys, and \
                   cannot upload";
-    Some(Kind::ShardWithoutLeader.alarm(summary, detail))
+    Some(AlarmKind::ShardWithoutLeader.alarm(summary, detail))
 }
 
 /// One alarm for each region of which no node answers, and one for each other node that does not.
 fn nodes_down(view: &ClusterView) -> Vec<Alarm> {
     let mut nodes_by_region = BTreeMap::<_, Vec<NodeId>>::new();
     for id in view.nodes.keys() {
-        nodes_by_region.entry(view.place(*id, Domain::Region)).or_default().push(*id);
+        nodes_by_region.entry(view.place(*id, FailureDomain::Region)).or_default().push(*id);
     }
     let alarm = |summary: String, down: &[NodeId]| {
         let them = plural(down.len(), "it", "them");
         let mut voters = view.groups.iter().flat_map(|group| &group.voters);
         if voters.any(|voter| down.contains(voter)) {
             let detail = format!("start, drain or replace {them} before you stop another node");
-            Kind::NodeDown.alarm(summary, detail)
+            AlarmKind::NodeDown.alarm(summary, detail)
         } else {
             let detail = format!("no quorum depends on {them}; start or drain {them}");
-            ticket(Kind::NodeDown.alarm(summary, detail))
+            ticket(AlarmKind::NodeDown.alarm(summary, detail))
         }
     };
     let mut alarms = Vec::new();
@@ -191,7 +193,7 @@ fn too_few_replicas(view: &ClusterView) -> Option<Alarm> {
         format!("{} {has} {healthy} of {wanted} voters in working order", groups(ids))
     });
     let detail = counts.chain(view.postponed_moves.iter().cloned()).collect::<Vec<_>>().join("; ");
-    let alarm = Kind::TooFewReplicas.alarm("there are too few replicas", detail);
+    let alarm = AlarmKind::TooFewReplicas.alarm("there are too few replicas", detail);
     // If all voters work, nothing has failed: the cluster is growing, or an operator has made it small.
     let all_work = |group: &GroupView| view.healthy_voters(group).len() == group.voters.len();
     Some(if view.groups.iter().all(all_work) { ticket(alarm) } else { alarm })
@@ -199,7 +201,7 @@ fn too_few_replicas(view: &ClusterView) -> Option<Alarm> {
 
 /// The place without whose voters `group` has no quorum. If all nodes that may vote are in one place, the operator has
 /// chosen that, and only the [survival](super::survival) mentions it.
-fn fatal_place(view: &ClusterView, group: &GroupView, domain: Domain) -> Option<String> {
+fn fatal_domain(view: &ClusterView, group: &GroupView, domain: FailureDomain) -> Option<String> {
     let staying = view.nodes.values().filter(|node| !node.is_draining);
     let eligible = staying.filter(|node| view.is_in_voting_region(node));
     let available: BTreeSet<_> = eligible.filter_map(|node| domain.of(&node.location)).collect();
@@ -214,8 +216,9 @@ fn fatal_place(view: &ClusterView, group: &GroupView, domain: Domain) -> Option<
 fn majority_in_one_failure_domain(view: &ClusterView) -> Vec<Alarm> {
     let mut groups_by_place = BTreeMap::<_, Vec<_>>::new();
     for group in view.groups.iter().filter(|group| group.voters.len() >= VOTERS_MIN) {
-        let in_domain = |domain| Some((domain, fatal_place(view, group, domain)?));
-        let Some((domain, name)) = [Domain::Region, Domain::Zone].into_iter().find_map(in_domain)
+        let in_domain = |domain| Some((domain, fatal_domain(view, group, domain)?));
+        let Some((domain, name)) =
+            [FailureDomain::Region, FailureDomain::Zone].into_iter().find_map(in_domain)
         else {
             continue;
         };
@@ -229,7 +232,7 @@ fn majority_in_one_failure_domain(view: &ClusterView) -> Vec<Alarm> {
     }
     let alarm = |((place, advice), ids): ((String, String), Vec<_>)| {
         let detail = format!("without it, {} would have no quorum. {advice}", groups(&ids));
-        Kind::MajorityInOneFailureDomain
+        AlarmKind::MajorityInOneFailureDomain
             .alarm(format!("{place} has too many of the voters"), detail)
     };
     groups_by_place.into_iter().map(alarm).collect()
@@ -238,7 +241,7 @@ fn majority_in_one_failure_domain(view: &ClusterView) -> Vec<Alarm> {
 fn voters_outside(view: &ClusterView) -> Option<Alarm> {
     // With enough nodes inside, the voters are on their way there, unless the cluster would then not survive a region.
     let spreads_enough = view.voting_regions.len() < PLACES_MIN
-        || view.could_spread(view.replicas_wanted, Domain::Region);
+        || view.could_spread(view.replicas_wanted, FailureDomain::Region);
     if view.candidates().count() >= view.replicas_wanted && spreads_enough {
         return None;
     }
@@ -251,12 +254,12 @@ fn voters_outside(view: &ClusterView) -> Option<Alarm> {
     let vote = plural(outside.len(), "votes", "vote");
     let summary = format!("{} {vote} outside the voting regions", named("node", &outside));
     let detail = "they have too few nodes that answer, which can slow down every fetch; add or start one there";
-    Some(Kind::VotersOutsideVotingRegions.alarm(summary, detail))
+    Some(AlarmKind::VotersOutsideVotingRegions.alarm(summary, detail))
 }
 
 fn restore_pending(view: &ClusterView) -> Option<Alarm> {
     let detail = "no client is served until `oncekey restore` has finished";
-    Some(Kind::RestorePending.alarm(view.awaits_restore.as_ref()?, detail))
+    Some(AlarmKind::RestorePending.alarm(view.awaits_restore.as_ref()?, detail))
 }
 
 fn unreported_and_wrong_clocks(view: &ClusterView) -> Vec<Alarm> {
@@ -269,12 +272,12 @@ fn unreported_and_wrong_clocks(view: &ClusterView) -> Vec<Alarm> {
                 view.me,
                 REPORT_AGE_MAX.as_secs()
             );
-            alarms.push(about(*id, Kind::ReportMissing.alarm(summary, detail)));
+            alarms.push(about(*id, AlarmKind::ReportMissing.alarm(summary, detail)));
         }
         if node.has_wrong_clock {
             let summary = format!("the clock of node {id} is wrong");
             let detail = "it leads no shard while another node can; repair its time service";
-            alarms.push(about(*id, Kind::ClockSkew.alarm(summary, detail)));
+            alarms.push(about(*id, AlarmKind::ClockSkew.alarm(summary, detail)));
         }
     }
     alarms
@@ -297,7 +300,7 @@ fn replicas_behind(view: &ClusterView) -> Vec<Alarm> {
     let alarm = |(id, lag)| {
         let detail =
             format!("it lacks {lag} entries, so it cannot take over if another node fails");
-        about(id, Kind::ReplicaBehind.alarm(format!("node {id} is behind"), detail))
+        about(id, AlarmKind::ReplicaBehind.alarm(format!("node {id} is behind"), detail))
     };
     largest_lags.into_iter().map(alarm).collect()
 }
@@ -315,7 +318,7 @@ fn differing_settings(view: &ClusterView) -> Vec<Alarm> {
             let each: Vec<_> =
                 values.iter().map(|(id, value)| format!("{value} on node {id}")).collect();
             let summary = format!("{setting} must be the same on all nodes");
-            Kind::SettingsDiffer.alarm(summary, format!("it is {}", each.join(", ")))
+            AlarmKind::SettingsDiffer.alarm(summary, format!("it is {}", each.join(", ")))
         })
     };
     settings.filter_map(compare).collect()
@@ -331,7 +334,7 @@ fn of_report(view: &ClusterView, node: NodeId, report: &NodeReport) -> Vec<Alarm
             format!("node {node} has repaired its replica of {}", groups(&[repair.shard]));
         let minutes = repair.age.as_secs() / 60;
         let detail = format!("{} ({minutes} min ago). Check its disk and memory", repair.reason);
-        alarms.push(ticket(Kind::ReplicaDamaged.alarm(summary, detail)));
+        alarms.push(ticket(AlarmKind::ReplicaDamaged.alarm(summary, detail)));
     }
     for (peer, path) in report.paths.iter().filter(|(_, path)| !path.relays.is_empty()) {
         // A node that has just joined or started is reached through others for some seconds.
@@ -341,7 +344,7 @@ fn of_report(view: &ClusterView, node: NodeId, report: &NodeReport) -> Vec<Alarm
         let relays = list(&path.relays, "and");
         let summary = format!("node {node} reaches node {peer} only through node {relays}");
         let detail = "clients are served, but more slowly; check the network between them";
-        alarms.push(Kind::PartialPartition.alarm(summary, detail));
+        alarms.push(AlarmKind::PartialPartition.alarm(summary, detail));
     }
     if let Some((total, free)) = report.disk
         && free < total / 10
@@ -349,7 +352,7 @@ fn of_report(view: &ClusterView, node: NodeId, report: &NodeReport) -> Vec<Alarm
     {
         let summary = format!("the disk of node {node} is nearly full");
         let detail = format!("{} MiB are left, and a node whose disk is full stops", free >> 20);
-        alarms.push(Kind::DiskNearlyFull.alarm(summary, detail));
+        alarms.push(AlarmKind::DiskNearlyFull.alarm(summary, detail));
     }
     alarms
 }
@@ -358,21 +361,21 @@ fn of_fault(view: &ClusterView, node: NodeId, reported: &GroupAlarmReport) -> Op
     let shards = reported.shards.iter().copied().map(Some);
     let mut affected: Vec<_> = shards.chain(reported.membership.then_some(None)).collect();
     let (kind, state) = match reported.alarm {
-        GroupAlarm::ReplicaDamaged(_) => (Kind::ReplicaDamaged, "has a damaged replica"),
+        GroupAlarm::ReplicaDamaged(_) => (AlarmKind::ReplicaDamaged, "has a damaged replica"),
         GroupAlarm::ReplicasDisagree => {
-            (Kind::ReplicasDisagree, "disagrees with the other replicas")
+            (AlarmKind::ReplicasDisagree, "disagrees with the other replicas")
         }
-        GroupAlarm::Behind => (Kind::ReplicaBehind, "is behind"),
+        GroupAlarm::Behind => (AlarmKind::ReplicaBehind, "is behind"),
         GroupAlarm::NoQuorum | GroupAlarm::NoLeader => {
             // Every node says this about a group that is down, and the group has an alarm of its own then.
             let working = groups_where(view, |group| view.has_quorum(group) && group.has_leader)?;
             affected.retain(|id| working.contains(id));
-            (Kind::NodeUnhealthy, "is unhealthy")
+            (AlarmKind::NodeUnhealthy, "is unhealthy")
         }
         GroupAlarm::LogStalled
         | GroupAlarm::StateStalled
         | GroupAlarm::Unreachable
-        | GroupAlarm::EntriesRefused(_) => (Kind::NodeUnhealthy, "is unhealthy"),
+        | GroupAlarm::EntriesRefused(_) => (AlarmKind::NodeUnhealthy, "is unhealthy"),
     };
     let detail = format!("in {}, {}", groups(&affected), reported.alarm);
     (!affected.is_empty()).then(|| kind.alarm(format!("node {node} {state}"), detail))
@@ -380,11 +383,11 @@ fn of_fault(view: &ClusterView, node: NodeId, reported: &GroupAlarmReport) -> Op
 
 fn of_server(view: &ClusterView, node: NodeId, reported: &ServerAlarm) -> Option<Alarm> {
     // A node of a later version may have alarms that this one does not know.
-    let kind = Kind::named(&reported.name).unwrap_or(Kind::NodeUnhealthy);
+    let kind = AlarmKind::named(&reported.name).unwrap_or(AlarmKind::NodeUnhealthy);
     // A report is a second old, so this node's own view of a restore overrides it. The report matters only if the other
     // node alone is configured to await one.
     let is_stale = node == view.me || view.awaits_restore.is_some() || view.is_restored;
-    if kind == Kind::RestorePending && is_stale {
+    if kind == AlarmKind::RestorePending && is_stale {
         return None;
     }
     let alarm = kind.alarm(format!("node {node} {}", reported.summary), &reported.detail);

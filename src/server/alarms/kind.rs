@@ -8,11 +8,11 @@ macro_rules! kinds {
     ($($kind:ident = $name:literal, $severity:ident;)*) => {
         /// Causes come before their consequences, because the first alarm is the headline of the status page.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-        pub(crate) enum Kind {
+        pub(crate) enum AlarmKind {
             $($kind,)*
         }
 
-        impl Kind {
+        impl AlarmKind {
             pub(crate) const ALL: &[Self] = &[$(Self::$kind),*];
 
             /// Its name in the API, in metrics and between nodes. Stable, never reuse.
@@ -70,7 +70,7 @@ kinds! {
     SignedPrekeysOverdue = "signed_prekeys_overdue", Ticket;
 }
 
-impl Kind {
+impl AlarmKind {
     pub(super) fn named(name: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|kind| kind.name() == name)
     }

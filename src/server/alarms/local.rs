@@ -11,7 +11,7 @@ use oncekey_api::{
 use oncekey_raft::{ServerAlarm, SplitStatus};
 use tokio::time::{Instant, sleep};
 
-use super::{kind::Kind, trends::Trends, words::list};
+use super::{kind::AlarmKind, trends::Trends, words::list};
 use crate::{
     app::{App, readiness::why_not_ready},
     telemetry::counters::FailureTotals,
@@ -79,16 +79,17 @@ impl Watch {
         alarms.extend(witnesses_missing(app));
         alarms.extend(certificate_expiring(app));
         if let Some(alarm) = app.authenticator.keys_failure() {
-            alarms.push(Kind::TokenKeysUnavailable.alarm("refuses tokens", alarm.to_string()));
+            alarms.push(AlarmKind::TokenKeysUnavailable.alarm("refuses tokens", alarm.to_string()));
         }
         if app.check_restored().is_err() {
             let detail = "it serves no client until `oncekey restore` has finished";
-            alarms.push(Kind::RestorePending.alarm("waits for a restore", detail));
+            alarms.push(AlarmKind::RestorePending.alarm("waits for a restore", detail));
         }
         if app.node.scrub_age() > SCRUB_AGE_MAX {
             let detail = "damage to records that nobody fetches may go unnoticed";
-            alarms
-                .push(Kind::ScrubOverdue.alarm("has not scrubbed its replicas for a day", detail));
+            alarms.push(
+                AlarmKind::ScrubOverdue.alarm("has not scrubbed its replicas for a day", detail),
+            );
         }
         alarms
     }
@@ -104,7 +105,7 @@ impl Watch {
         }
         let since = self.unready_since.get_or_insert_with(Instant::now);
         (since.elapsed() >= UNREADY_MAX)
-            .then(|| Kind::NodeNotReady.alarm("is not ready", list(reasons, "and")))
+            .then(|| AlarmKind::NodeNotReady.alarm("is not ready", list(reasons, "and")))
     }
 
     fn requests_failing(&mut self, app: &App) -> Option<Alarm> {
@@ -122,13 +123,13 @@ impl Watch {
     fn device_reports(&mut self, app: &App) -> Vec<Alarm> {
         let mut alarms = Vec::new();
         if self.reuse_reports.is_recent(app.metrics.reported(Reason::OpkReused).total()) {
-            alarms.push(Kind::PrekeyReused.alarm(
+            alarms.push(AlarmKind::PrekeyReused.alarm(
                 "has heard from a device that a one-time prekey was used twice",
                 "if that is true and no sender is broken, a server has handed out a key twice",
             ));
         }
         if self.rollback_reports.is_recent(app.metrics.reported(Reason::ClusterRollback).total()) {
-            alarms.push(Kind::ClusterRolledBack.alarm(
+            alarms.push(AlarmKind::ClusterRolledBack.alarm(
                 "has heard from a device that the cluster was rolled back",
                 "if the nodes run on old copies of their disks, they hand out used one-time prekeys. Take a backup \
                  now and restore it into a new cluster",
@@ -152,7 +153,7 @@ impl Watch {
             return None;
         }
         let detail = postponed.unwrap_or_else(|| "no users have moved for half an hour".to_owned());
-        Some(Kind::SplitStuck.alarm("cannot finish a split", detail))
+        Some(AlarmKind::SplitStuck.alarm("cannot finish a split", detail))
     }
 }
 
@@ -168,7 +169,7 @@ fn transparency_log(app: &App) -> Option<Alarm> {
         backlog.error.unwrap_or_else(|| "more device lists wait than it can publish".to_owned())
     };
     let detail = format!("{cause}. Strict clients refuse new contacts");
-    Some(Kind::TransparencyLogBehind.alarm("cannot publish the transparency log", detail))
+    Some(AlarmKind::TransparencyLogBehind.alarm("cannot publish the transparency log", detail))
 }
 
 fn witnesses_missing(app: &App) -> Option<Alarm> {
@@ -176,7 +177,7 @@ fn witnesses_missing(app: &App) -> Option<Alarm> {
     (!missing.is_empty() && app.node.leads_tlog()).then(|| {
         let summary =
             format!("has published the transparency log without {}", list(missing, "and"));
-        Kind::WitnessMissing
+        AlarmKind::WitnessMissing
             .alarm(summary, "if more witnesses fail, strict clients may refuse new contacts")
     })
 }
@@ -197,7 +198,7 @@ fn certificate_expiring(app: &App) -> Vec<Alarm> {
         let detail = format!("its {} certificate {when}; renew it", certificate.label);
         alarms.push(Alarm {
             severity,
-            ..Kind::CertificateExpiring.alarm("needs a certificate", detail)
+            ..AlarmKind::CertificateExpiring.alarm("needs a certificate", detail)
         });
     }
     alarms
@@ -227,7 +228,10 @@ impl Failures {
         let is_lasting = series.last - series.first >= FAILURES_URGENT_AFTER;
         let severity = if is_lasting { Severity::Page } else { Severity::Ticket };
         let detail = format!("{} in one second", series.by_kind);
-        Some(Alarm { severity, ..Kind::RequestsFailing.alarm("fails requests of clients", detail) })
+        Some(Alarm {
+            severity,
+            ..AlarmKind::RequestsFailing.alarm("fails requests of clients", detail)
+        })
     }
 }
 

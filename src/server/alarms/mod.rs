@@ -25,6 +25,6 @@ mod view;
 mod words;
 
 pub(crate) use self::{
-    cluster::alarms, kind::Kind, local::watch, survival::survival, view::ClusterView,
+    cluster::alarms, kind::AlarmKind, local::watch, survival::survival, view::ClusterView,
     words::printable,
 };

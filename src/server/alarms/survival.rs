@@ -6,7 +6,7 @@ use oncekey_api::alarm::Survival;
 use oncekey_types::NodeId;
 
 use super::{
-    view::{ClusterView, Domain, GroupView},
+    view::{ClusterView, FailureDomain, GroupView},
     words::{list, printable},
 };
 
@@ -28,8 +28,8 @@ pub(crate) fn survival(view: &ClusterView) -> Option<Survival> {
         let needed = list(needed, "or");
         return Some(nothing(&format!("the cluster does not survive the loss of node {needed}")));
     }
-    let fatal_regions = fatal_places(view, Domain::Region);
-    let fatal_zones = fatal_places(view, Domain::Zone);
+    let fatal_regions = fatal_domains(view, FailureDomain::Region);
+    let fatal_zones = fatal_domains(view, FailureDomain::Zone);
     let region = fatal_regions.is_empty();
     let zone = region || fatal_zones.is_empty();
     let any_nodes =
@@ -37,11 +37,11 @@ pub(crate) fn survival(view: &ClusterView) -> Option<Survival> {
     let losses = if region {
         format!("any one region, or of {any_nodes}")
     } else if zone {
-        let limit = limit(view, Domain::Region, &fatal_regions).unwrap_or_default();
+        let limit = limit(view, FailureDomain::Region, &fatal_regions).unwrap_or_default();
         format!("any one zone, or of {any_nodes}{limit}")
     } else {
-        let of_zones = limit(view, Domain::Zone, &fatal_zones);
-        let limit = of_zones.or_else(|| limit(view, Domain::Region, &fatal_regions));
+        let of_zones = limit(view, FailureDomain::Zone, &fatal_zones);
+        let limit = of_zones.or_else(|| limit(view, FailureDomain::Region, &fatal_regions));
         format!("{any_nodes}{}", limit.unwrap_or_default())
     };
     let summary = printable(&format!("the cluster survives the loss of {losses}"));
@@ -59,7 +59,7 @@ fn spare_voters(view: &ClusterView, group: &GroupView) -> Option<usize> {
 
 /// The places whose loss would leave some group without a quorum. Nodes that do not say where they are may be
 /// anywhere, so they count for every place, and for one without a name.
-fn fatal_places(view: &ClusterView, domain: Domain) -> BTreeSet<Option<String>> {
+fn fatal_domains(view: &ClusterView, domain: FailureDomain) -> BTreeSet<Option<String>> {
     let mut fatal = BTreeSet::new();
     for group in &view.groups {
         let healthy = view.healthy_voters(group);
@@ -80,7 +80,11 @@ fn fatal_places(view: &ClusterView, domain: Domain) -> BTreeSet<Option<String>> 
 
 /// The end of a sentence that names the `fatal` places, if they have names. If no placement would do better, there is
 /// no alarm about them, so this is where the operator learns why.
-fn limit(view: &ClusterView, domain: Domain, fatal: &BTreeSet<Option<String>>) -> Option<String> {
+fn limit(
+    view: &ClusterView,
+    domain: FailureDomain,
+    fatal: &BTreeSet<Option<String>>,
+) -> Option<String> {
     let names: Vec<_> = fatal.iter().flatten().collect();
     if names.is_empty() {
         return None;

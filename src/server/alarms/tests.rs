@@ -8,7 +8,7 @@ use oncekey_raft::{
 use oncekey_types::{HashRange, LogIndex, NodeId, ShardId};
 
 use super::{
-    Kind, alarms, survival,
+    AlarmKind, alarms, survival,
     view::{ClusterView, GroupView, NodeView},
 };
 
@@ -101,7 +101,7 @@ fn every_alarm_has_a_section_in_the_runbook_that_names_it() {
             documented.insert((name, format!("docs/operate/runbook.md#{anchor}")));
         }
     }
-    let declared = Kind::ALL.iter().map(|kind| (kind.name(), kind.runbook())).collect();
+    let declared = AlarmKind::ALL.iter().map(|kind| (kind.name(), kind.runbook())).collect();
     let unmatched: Vec<_> = documented.symmetric_difference(&declared).collect();
     assert!(unmatched.is_empty(), "only in the runbook or only in the code: {unmatched:?}");
 }

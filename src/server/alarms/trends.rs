@@ -8,7 +8,7 @@ use oncekey_api::{Code, alarm::Alarm};
 use oncekey_raft::metrics::Histogram;
 use tokio::time::Instant;
 
-use super::kind::Kind;
+use super::kind::AlarmKind;
 use crate::app::App;
 
 const SAMPLE_EVERY: Duration = Duration::from_secs(60);
@@ -132,39 +132,41 @@ fn between(first: &Sample, last: &Sample) -> Vec<Alarm> {
             "{percent} % of the one-time prekeys that were asked for are missing, because devices do not upload as \
              fast as others fetch"
         );
-        alarms.push(Kind::PoolsExhausted.alarm("finds pools empty", detail));
+        alarms.push(AlarmKind::PoolsExhausted.alarm("finds pools empty", detail));
     }
     if let Some(percent) = last.withheld.percent_since(first.withheld, 20) {
         let detail = format!(
             "callers are over their limits in {percent} % of the fetches. Somebody tries to empty pools, or a client \
              fetches in a loop"
         );
-        alarms.push(Kind::PrekeyDepletion.alarm("withholds many one-time prekeys", detail));
+        alarms.push(AlarmKind::PrekeyDepletion.alarm("withholds many one-time prekeys", detail));
     }
     if let Some(percent) = last.old_signed_prekeys.percent_since(first.old_signed_prekeys, 10) {
         let detail =
             format!("{percent} % are older than two weeks, and clients refuse expired ones");
-        alarms.push(Kind::SignedPrekeysOverdue.alarm("hands out old signed prekeys", detail));
+        alarms.push(AlarmKind::SignedPrekeysOverdue.alarm("hands out old signed prekeys", detail));
     }
     if let Some(percent) = last.slow_requests.percent_since(first.slow_requests, 5) {
         let detail = format!("{percent} % of its requests take more than two seconds");
-        alarms.push(Kind::RequestsSlow.alarm("answers slowly", detail));
+        alarms.push(AlarmKind::RequestsSlow.alarm("answers slowly", detail));
     }
     if let Some(percent) = last.refused_requests.percent_since(first.refused_requests, 25) {
         let detail =
             format!("{percent} % of its requests have no valid credentials or exceed a rate limit");
-        alarms.push(Kind::RequestsRefused.alarm("refuses many requests", detail));
+        alarms.push(AlarmKind::RequestsRefused.alarm("refuses many requests", detail));
     }
     if let Some(percent) = last.slow_syncs.percent_since(first.slow_syncs, 1) {
         let detail = format!("{percent} % of its syncs take more than {} ms", SLOW_SYNC_US / 1000);
-        alarms.push(Kind::DiskSlow.alarm("has a slow disk", detail));
+        alarms.push(AlarmKind::DiskSlow.alarm("has a slow disk", detail));
     }
     let elections_won = last.elections_won.saturating_sub(first.elections_won);
     if elections_won > ELECTIONS_MAX.saturating_mul(last.replicas.max(1)) {
         let detail = format!(
             "it has won {elections_won} elections within a quarter of an hour, and requests wait during each"
         );
-        alarms.push(Kind::FrequentElections.alarm("keeps gaining and losing leadership", detail));
+        alarms.push(
+            AlarmKind::FrequentElections.alarm("keeps gaining and losing leadership", detail),
+        );
     }
     alarms
 }

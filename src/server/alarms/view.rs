@@ -59,12 +59,12 @@ impl GroupView {
 
 /// A kind of place whose nodes may fail together.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Domain {
+pub(super) enum FailureDomain {
     Region,
     Zone,
 }
 
-impl Domain {
+impl FailureDomain {
     /// The name of this kind of place around `location`; none if the node's configuration does not say.
     pub(super) fn of(self, Location { region, zone }: &Location) -> Option<String> {
         match self {
@@ -76,7 +76,7 @@ impl Domain {
     }
 }
 
-impl fmt::Display for Domain {
+impl fmt::Display for FailureDomain {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Region => "region",
@@ -129,7 +129,7 @@ impl ClusterView {
         id != self.me && self.nodes.get(&id).is_none_or(|node| node.is_alive && !node.owes_report)
     }
 
-    pub(super) fn place(&self, id: NodeId, domain: Domain) -> Option<String> {
+    pub(super) fn place(&self, id: NodeId, domain: FailureDomain) -> Option<String> {
         domain.of(&self.nodes.get(&id)?.location)
     }
 
@@ -165,7 +165,7 @@ impl ClusterView {
 
     /// Whether `voters` of the [candidates](Self::candidates) could be chosen so that the loss of any one place
     /// leaves a quorum of them.
-    pub(super) fn could_spread(&self, voters: usize, domain: Domain) -> bool {
+    pub(super) fn could_spread(&self, voters: usize, domain: FailureDomain) -> bool {
         let mut nodes_by_place = BTreeMap::<_, usize>::new();
         for place in self.candidates().filter_map(|node| domain.of(&node.location)) {
             *nodes_by_place.entry(place).or_default() += 1;

@@ -9,7 +9,7 @@ use oncekey_api::alarm::Severity;
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    alarms::{ClusterView, Kind, alarms},
+    alarms::{AlarmKind, ClusterView, alarms},
     app::{App, readiness::why_not_ready},
     telemetry::counters::FailureTotals,
 };
@@ -49,7 +49,7 @@ pub(crate) async fn watch(app: Arc<App>) {
 fn why(app: &App) -> String {
     let alarms = alarms(&ClusterView::of(app)).into_iter();
     let causes = alarms.filter(|alarm| {
-        alarm.severity == Severity::Page && alarm.name != Kind::RequestsFailing.name()
+        alarm.severity == Severity::Page && alarm.name != AlarmKind::RequestsFailing.name()
     });
     let mut reasons: Vec<_> = causes.map(|alarm| alarm.summary).chain(why_not_ready(app)).collect();
     if reasons.is_empty() {

@@ -10,7 +10,7 @@ use oncekey_raft::KINDS;
 
 use super::exposition::{Metric, Samples, Scrape, counter, float, gauge, histogram};
 use crate::{
-    alarms::{ClusterView, Kind, alarms},
+    alarms::{AlarmKind, ClusterView, alarms},
     telemetry::{
         counters::{ClosedConnections, Fetches, SpanCounts},
         process,
@@ -33,7 +33,7 @@ const ALARMS: &[Metric] = &[gauge(
     "1 while this node lists such an alarm about its cluster, with the severity `page` or `ticket`.",
     |now, out| {
         let alarms = alarms(&ClusterView::of(now.app));
-        for name in Kind::ALL.iter().map(|kind| kind.name()) {
+        for name in AlarmKind::ALL.iter().map(|kind| kind.name()) {
             for severity in [Severity::Page, Severity::Ticket] {
                 let is_listed =
                     alarms.iter().any(|alarm| alarm.name == name && alarm.severity == severity);
