@@ -5,14 +5,14 @@
 //!
 //! ```no_run
 //! # use oncekey_client::{StoreSecret, http::HttpTransport};
-//! # async fn story(nodes: HttpTransport, unlock: StoreSecret) -> Result<(), Box<dyn std::error::Error>> {
+//! # async fn example(nodes: HttpTransport, secret: StoreSecret) -> Result<(), Box<dyn std::error::Error>> {
 //! use oncekey_client::handshake::{Client, FetchOptions, NewDevice, Received, SqliteKeyStore};
 //!
 //! // Once for each device. Later: `Client::open`.
 //! let new = NewDevice::new("alice".parse()?, 1).with_new_account();
-//! let alice = Client::create(SqliteKeyStore::open("alice", &unlock)?, nodes.clone(), new)?;
+//! let alice = Client::create(SqliteKeyStore::open("alice", &secret)?, nodes.clone(), new)?;
 //! let new = NewDevice::new("bob".parse()?, 1).with_new_account();
-//! let bob = Client::create(SqliteKeyStore::open("bob", &unlock)?, nodes, new)?;
+//! let bob = Client::create(SqliteKeyStore::open("bob", &secret)?, nodes, new)?;
 //! alice.publish(100).await?;
 //! bob.publish(100).await?;
 //!
@@ -37,11 +37,11 @@
 //!
 //! The [initiator](Role) calls `RatchetInitAlice` with the public half of that pair, and the responder calls
 //! `RatchetInitBob` with the pair. Signal uses the signed prekey there, but its secret serves all sessions and never
-//! leaves the key store. The difference is that whoever steals these keys can also read Alice's first chain; from Bob's
-//! first reply on there is none.
+//! leaves the key store. The difference is that an attacker who steals these keys can also read Alice's first chain;
+//! from Bob's first reply on, there is no difference.
 //!
-//! Store the ratchet, then [erase the keys](Client::erase_keys), and only then encrypt. After a start,
-//! [`sessions_to_continue`](Client::sessions_to_continue) has those that a crash has interrupted.
+//! Store the ratchet, then [erase the keys](Client::erase_keys), and only then encrypt. After a restart,
+//! [`sessions_to_continue`](Client::sessions_to_continue) returns the sessions that a crash has interrupted.
 //!
 //! # What is left to you
 //!
@@ -78,7 +78,7 @@
 //!
 //! # How a receive works
 //!
-//! 1. `flows/sessions/receive.rs` loads the prekeys that the message names, looks whether it is a replay, and decrypts
+//! 1. `flows/sessions/receive.rs` loads the prekeys that the message names, checks whether it is a replay, and decrypts
 //!    it. Nothing has changed so far.
 //! 2. `flows/sessions/sender.rs` asks two nodes whether the sender's identity key is registered for the name that it
 //!    claims, with the same check as for a fetch. If no server answers, the session will be [unverified](Peer::Unverified).
@@ -90,8 +90,8 @@ pub use oncekey_x3dh::SessionKeys;
 
 pub use crate::{
     flows::{
-        CheckedBundle, Client, DeviceBundle, FetchOptions, Fetched, MaintenanceResult, NewDevice,
-        Outgoing, Received, UserFetched,
+        CheckedBundle, Client, DeviceBundle, FetchManyOptions, FetchOptions, Fetched,
+        MaintenanceResult, NewDevice, Outgoing, Received, UserFetched,
     },
     keystore::{Export, Peer, Role, Session, SessionId, SqliteKeyStore},
 };

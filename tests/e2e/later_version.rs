@@ -18,6 +18,7 @@ use oncekey_api::{
 };
 use oncekey_client::{
     Config, Messenger, Reason, StoreKey, StoreSecret,
+    handshake::FetchManyOptions,
     internal::{Call, EventSource as _, Method, Subscribe as _},
 };
 use oncekey_local::wait::{self, Seen};
@@ -135,7 +136,7 @@ async fn the_client_library_ignores_what_it_does_not_know() -> Result<()> {
     let users = ["ann".parse()?, "ben".parse()?];
     wait::until(LIMIT, "proofs of the transparency log", async || {
         let mut is_proven = true;
-        for user in Box::pin(carl.fetch_many(&users, false, None)).await? {
+        for user in Box::pin(carl.fetch_many(&users, &FetchManyOptions::default())).await? {
             is_proven &= user.outcome?.unconfirmed_since.is_none();
         }
         Ok(Seen::when(is_proven, || "a user is unconfirmed".to_owned()))

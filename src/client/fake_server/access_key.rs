@@ -11,7 +11,7 @@ use oncekey_types::{CallerId, HashedAccessKey, IdempotencyKey, UserId};
 use super::{Body, FakeServer, Inner, Owner, parse, user_id};
 use crate::transport::{Call, Credentials};
 
-/// The caller of all fetches with a name.
+/// The caller of all identified fetches.
 pub(super) fn anyone() -> Caller {
     Caller::Identified(CallerId::new("anyone").unwrap())
 }

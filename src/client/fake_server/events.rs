@@ -14,7 +14,7 @@ use crate::transport::{AttemptFailure, Attempts, Call, CallError, EventSource, S
 pub(super) struct Streams {
     newest: Option<UnboundedSender<Event>>,
     opened: watch::Sender<usize>,
-    none: bool,
+    are_refused: bool,
 }
 
 pub(crate) struct FakeEvents(UnboundedReceiver<Event>);
@@ -30,7 +30,7 @@ impl Subscribe for FakeServer {
 
     async fn subscribe(&self, _: &Call) -> Result<FakeEvents, CallError> {
         let streams = &mut self.0.lock().streams;
-        if streams.none {
+        if streams.are_refused {
             let failure = AttemptFailure::Status(404);
             let attempts = Attempts::default();
             return Err(CallError::Refused { failure, attempts });
@@ -43,12 +43,16 @@ impl Subscribe for FakeServer {
 }
 
 impl FakeServer {
-    /// Opens no streams, or does so again.
-    pub(crate) fn refuse_streams(&self, none: bool) {
-        self.0.lock().streams.none = none;
+    /// Refuses to open streams from now on.
+    pub(crate) fn refuse_streams(&self) {
+        self.0.lock().streams.are_refused = true;
     }
 
-    /// Waits until so many streams were opened.
+    pub(crate) fn allow_streams(&self) {
+        self.0.lock().streams.are_refused = false;
+    }
+
+    /// Waits until `opened` streams have been opened.
     pub(crate) async fn streams(&self, opened: usize) {
         let mut seen = self.0.lock().streams.opened.subscribe();
         seen.wait_for(|seen| *seen >= opened).await.unwrap();

@@ -1,4 +1,4 @@
-//! What a node changes in its replies.
+//! Lies: the changes that a dishonest node makes to its replies.
 
 use oncekey_api::{
     Problem,
@@ -7,10 +7,10 @@ use oncekey_api::{
     path,
     user::User,
 };
-use oncekey_types::Epoch;
+use oncekey_types::{Epoch, key::DeviceList};
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::{FakeServer, user_id};
+use super::{FakeServer, linked, user_id};
 use crate::{protocol::Method, transport::Call};
 
 /// A reply on its way out.
@@ -22,6 +22,25 @@ pub(crate) struct Reply {
 
 /// Changes the reply to a call.
 pub(crate) type Lie = Box<dyn FnMut(&Call, &mut Reply) + Send>;
+
+impl FakeServer {
+    /// Sends a lie from now on, after the lies before it.
+    pub(crate) fn lie(&self, lie: Lie) {
+        self.1.lock().push(lie);
+    }
+
+    /// Sends no more lies.
+    pub(crate) fn be_honest(&self) {
+        self.1.lock().clear();
+    }
+
+    /// Shows a device list in place of the stored one.
+    pub(crate) fn show_list(&self, list: Option<DeviceList>) {
+        let seq = list.clone().map(|list| linked(list).seq);
+        self.lie(shown(move |user| user.device_list.clone_from(&list)));
+        self.lie(fetched(move |fetched| fetched.device_list_seq = seq));
+    }
+}
 
 impl Reply {
     pub(crate) fn change<T: Serialize + DeserializeOwned>(&mut self, lie: &mut impl FnMut(&mut T)) {
@@ -66,7 +85,7 @@ pub(crate) fn status(mut lie: impl FnMut(&mut Status) + Send + 'static) -> Lie {
     })
 }
 
-/// Answers whatever is about `user` as `other` does.
+/// Answers all calls about `user` as the server `other` does.
 pub(crate) fn another_world(user: &str, other: FakeServer) -> Lie {
     let about = path::user(&user_id(user));
     Box::new(move |call, reply| {

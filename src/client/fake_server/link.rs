@@ -15,7 +15,7 @@ use crate::transport::http::{Dial, Dialing, HttpConfig, HttpTransport, NodeConne
 
 const NODES: [&str; 3] = ["one:80", "two:80", "three:80"];
 const PACKET_BYTES: usize = 1400;
-/// One packet of so many is lost, and holds up its connection until TCP has repeated it.
+/// One in this many packets is lost, and holds up its connection until TCP has repeated it.
 const LOSS_INTERVAL: usize = 50;
 const RETRANSMISSION_ROUND_TRIPS: u32 = 5;
 
@@ -28,7 +28,7 @@ pub(crate) struct Shape {
     /// The first node has lost its power, so its connections stay open and carry nothing.
     pub(crate) is_first_node_dead: bool,
     pub(crate) queues: Queues,
-    /// The first node sends an endless reply, with so many bytes in each second.
+    /// The first node sends an endless reply, at this many bytes per second.
     pub(crate) drip: Option<usize>,
 }
 
@@ -110,7 +110,7 @@ impl Link {
             arrival += shape.round_trip * RETRANSMISSION_ROUND_TRIPS;
         }
         let is_lost = shape.is_dead || shape.is_first_node_dead && flow.node == 0;
-        (!is_lost).then_some(arrival)
+        if is_lost { None } else { Some(arrival) }
     }
 
     fn carry(&self, flow: Flow, mut from: ReadHalf<DuplexStream>, mut to: WriteHalf<DuplexStream>) {

@@ -87,7 +87,7 @@ struct Inner {
     backup: MemoryState,
     calls: Vec<Call>,
     faults: Vec<Fault>,
-    /// Calls that go well before the faults.
+    /// How many calls succeed before the faults begin.
     spared: usize,
     reissue: bool,
     is_approved: bool,
@@ -113,7 +113,7 @@ impl FakeServer {
         self
     }
 
-    /// The same, after so many calls that go well.
+    /// Injects `fault` after this many `calls` have succeeded.
     pub(crate) fn after(&self, calls: usize, fault: Fault) {
         let mut inner = self.0.lock();
         inner.spared = calls;
@@ -125,28 +125,20 @@ impl FakeServer {
         Self(Arc::clone(&self.0), Arc::default())
     }
 
-    /// Sends a lie from now on, after the lies before it.
-    pub(crate) fn lie(&self, lie: Lie) {
-        self.1.lock().push(lie);
-    }
-
-    /// Sends no more lies.
-    pub(crate) fn be_honest(&self) {
-        self.1.lock().clear();
-    }
-
     /// Hands the same key out for ever.
     pub(crate) fn reissue(&self) {
         self.0.lock().reissue = true;
     }
 
     pub(crate) fn answer(&self, call: &Call) -> Reply {
-        let (body, epoch) = {
+        let mut reply = {
             let mut inner = self.0.lock();
-            (inner.handle(call), inner.epoch())
+            let body = inner.handle(call);
+            Reply { body, epoch: inner.epoch() }
         };
-        let mut reply = Reply { body, epoch };
-        self.1.lock().iter_mut().for_each(|lie| lie(call, &mut reply));
+        for lie in self.1.lock().iter_mut() {
+            lie(call, &mut reply);
+        }
         reply
     }
 
@@ -167,7 +159,8 @@ impl FakeServer {
         status.ids.into_iter().flat_map(|(first, last)| first.0..=last.0).collect()
     }
 
-    /// Another copy of the device writes, this many numbers ahead. Then senders take all one-time prekeys.
+    /// Another copy of the device writes, with ids and sequence numbers this far `ahead`. Then senders take all
+    /// one-time prekeys.
     pub(crate) fn move_on(&self, user: &str, device: u32, ahead: u32) {
         let mut inner = self.0.lock();
         let owner = owner(user, device);
@@ -204,12 +197,12 @@ impl FakeServer {
         inner.spared = 0;
     }
 
-    /// Asks devices to keep more than so many keys.
+    /// Asks devices to keep more than this many keys.
     pub(crate) fn low_watermark(&self, low_watermark: u32) {
         self.0.lock().low_watermark = low_watermark;
     }
 
-    /// Answers as a node without a quorum does, or no longer.
+    /// With `as_of`, answers as a node without a quorum does. `None` restores the quorum.
     pub(crate) fn cut_off(&self, as_of: Option<TimestampMs>) {
         self.0.lock().as_of = as_of;
     }
@@ -231,7 +224,7 @@ impl FakeServer {
         inner.state = inner.backup.clone();
     }
 
-    /// Is another server, made from the backup.
+    /// Becomes a new cluster in `epoch`, restored from the backup.
     pub(crate) fn restore(&self, epoch: Epoch) {
         let mut inner = self.0.lock();
         let kinds = [Kind::Meta, Kind::Account, Kind::DeviceList, Kind::Device];
@@ -253,7 +246,7 @@ impl FakeServer {
         let owner = owner(user, device);
         let shown = inner.user(&owner.0).unwrap().devices.into_iter();
         let signer = shown
-            .map(|it| command::Signer { device: it.device, key: it.authentication_key })
+            .map(|shown| command::Signer { device: shown.device, key: shown.authentication_key })
             .find(|signer| signer.device == owner.1);
         inner
             .remove(owner, None, None, command::Credentials { signer, token: Token::User })
@@ -271,16 +264,13 @@ impl FakeServer {
         }
     }
 
-    /// Lets devices replace the account key of their user, or no longer.
-    pub(crate) fn approve_new_account_keys(&self, is_approved: bool) {
-        self.0.lock().is_approved = is_approved;
+    /// Lets devices reset the account key of their user.
+    pub(crate) fn approve_new_account_keys(&self) {
+        self.0.lock().is_approved = true;
     }
 
-    /// Shows a device list in place of the stored one.
-    pub(crate) fn show_list(&self, list: Option<DeviceList>) {
-        let seq = list.clone().map(|list| linked(list).seq);
-        self.lie(shown(move |user| user.device_list.clone_from(&list)));
-        self.lie(fetched(move |fetched| fetched.device_list_seq = seq));
+    pub(crate) fn refuse_new_account_keys(&self) {
+        self.0.lock().is_approved = false;
     }
 
     /// What an honest node shows of a user.
@@ -301,7 +291,10 @@ impl Inner {
             self.spared -= 1;
             return None;
         }
-        (!self.faults.is_empty()).then(|| self.faults.remove(0))
+        if self.faults.is_empty() {
+            return None;
+        }
+        Some(self.faults.remove(0))
     }
 
     fn handle(&mut self, call: &Call) -> Body {

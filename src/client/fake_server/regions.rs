@@ -91,13 +91,19 @@ impl Regions {
         order
     }
 
-    /// Drops all packets between the client's region and the others, or no longer.
-    pub(crate) fn cut_off(&self, is_cut_off: bool) {
-        self.is_cut_off.store(is_cut_off, Ordering::Relaxed);
-        self.nodes[0].cut_off(is_cut_off.then_some(TimestampMs(1)));
+    /// Drops all packets between the client's region and the others.
+    pub(crate) fn cut_off(&self) {
+        self.is_cut_off.store(true, Ordering::Relaxed);
+        self.nodes[0].cut_off(Some(TimestampMs(1)));
     }
 
-    /// Goes to the node in `to` and back.
+    /// Undoes [`cut_off`](Self::cut_off).
+    pub(crate) fn reconnect(&self) {
+        self.is_cut_off.store(false, Ordering::Relaxed);
+        self.nodes[0].cut_off(None);
+    }
+
+    /// Waits for one round trip to the node in `to`.
     async fn travel(&self, to: Region) {
         if to != self.from && self.is_cut_off.load(Ordering::Relaxed) {
             pending::<()>().await;
@@ -107,10 +113,12 @@ impl Regions {
 
     /// The time in which the node in `region` answers `request`.
     fn work(&self, region: Region, request: &Request<Incoming>) -> Duration {
-        match self.is_cut_off.load(Ordering::Relaxed) {
-            _ if request.uri().path() == path::HEALTHZ => Duration::ZERO,
-            true => OUTAGE,
-            false => region.round_through(region),
+        if request.uri().path() == path::HEALTHZ {
+            Duration::ZERO
+        } else if self.is_cut_off.load(Ordering::Relaxed) {
+            OUTAGE
+        } else {
+            region.round_through(region)
         }
     }
 }

@@ -89,19 +89,21 @@ impl FakeServer {
         format!("{log}witness w {}\nquorum w\n", witness.public()).parse().unwrap()
     }
 
-    /// Takes the next step of a leader: publishes what is sequenced if the witness answers, and sequences the next
-    /// device lists.
-    pub(crate) fn advance_log(&self, is_witness_up: bool) {
+    /// Takes the next step of a leader: publishes what is sequenced, and sequences the next device lists.
+    pub(crate) fn advance_log(&self) {
         let mut inner = self.0.lock();
-        if is_witness_up {
-            inner.publish();
-        }
+        inner.publish();
         inner.sequence(None);
+    }
+
+    /// Takes the next step of a leader whose witness is down, so nothing is published.
+    pub(crate) fn advance_log_without_witness(&self) {
+        self.0.lock().sequence(None);
     }
 
     /// Publishes all new device lists in the log. The witness cosigns it now.
     pub(crate) fn publish_log(&self) {
-        self.advance_log(true);
+        self.advance_log();
         self.0.lock().publish();
     }
 

@@ -3,7 +3,7 @@
 //! While a device can reach two honest nodes, no third one deceives it. A write goes to two nodes too,
 //! because one may acknowledge it and drop it; it is the same write, so it is carried out once.
 //!
-//! Two nodes that lie together are believed, and so is the only node that a device can reach. But a write
+//! Two nodes that collude can deceive a device, and so can the only node that it can reach. But a write
 //! that only one of several nodes acknowledges counts as unknown, so it is sent again later.
 
 use std::{
@@ -27,10 +27,11 @@ use crate::{
     trust::Lookup,
 };
 
-/// Most users that are read at the same time. By default, a node serves one caller twice as many requests at once.
+/// The maximum number of users that are looked up concurrently. By default, a node serves one caller twice as many
+/// requests at once.
 pub(crate) const READS_MAX: usize = 32;
 
-/// What counts after several nodes were asked.
+/// The answer that the client uses after it has asked several nodes.
 pub(super) struct BestAnswer<V> {
     pub(super) value: V,
     /// Two nodes agree, or there is only one.
@@ -47,7 +48,7 @@ impl<T: Transport> Client<T> {
         Call::new(method, path, body, self.user(), credentials)
     }
 
-    /// Reads this device's own user.
+    /// A request that reads this device's own user.
     pub(super) fn own_user_call(&self) -> Call {
         Call::new(
             Method::Get,
@@ -92,9 +93,10 @@ impl<T: Transport> Client<T> {
         // To save a round trip, the second request starts at once, to any node but the one that gets the first.
         let expected = Vec::from_iter(self.transport.first_node(call));
         let mut beside = pin!(maybe_done(async {
-            match expected.is_empty() {
-                true => Ok(None),
-                false => self.transport.call_others::<R>(call, &expected).await,
+            if expected.is_empty() {
+                Ok(None)
+            } else {
+                self.transport.call_others::<R>(call, &expected).await
             }
         }));
         let first = match select(pin!(self.transport.call::<R>(call)), beside.as_mut()).await {
@@ -123,7 +125,8 @@ impl<T: Transport> Client<T> {
                 Ok(Some(next)) => next,
                 Ok(None) => break asked.len() == 1,
                 Err(error) if error.is_by_two() => return view(Err(error)).await.map(confirmed),
-                // The node may have kept the write to itself. Of two nodes, one may be down for long.
+                // The only node that acknowledged the write may have dropped it. A device that knows only two
+                // nodes is exempt, because one of them may be down for a long time.
                 Err(
                     CallError::Unavailable { failure, attempts }
                     | CallError::Unknown { failure, attempts },
@@ -136,8 +139,8 @@ impl<T: Transport> Client<T> {
                 }
             };
         };
-        let place = (0..values.len()).max_by_key(|place| rank(&values[*place])).unwrap_or(0);
-        let value = values.swap_remove(place);
+        let best = (0..values.len()).max_by_key(|index| rank(&values[*index])).unwrap_or(0);
+        let value = values.swap_remove(best);
         let dissent = values.into_iter().map(Ok).chain(refusal.map(Err)).collect();
         Ok(BestAnswer { value, is_agreed: is_only_node, dissent })
     }
@@ -202,7 +205,7 @@ pub(super) fn is_unregistered(error: &CallError) -> bool {
     is_refused_with(error, &[Code::UnknownUser, Code::UnknownDevice])
 }
 
-/// Whether the server knows another key under the device's number, or none.
+/// Whether the server knows a different key under this device id, or none.
 pub(super) fn is_of_another_key(error: &CallError) -> bool {
     is_refused_with(error, &[Code::RequestSignatureInvalid])
 }

@@ -20,7 +20,7 @@ use crate::{
     transport::Transport,
 };
 
-/// The name of a device that [`Client::create`] is to make, and the account key that it gets, if any.
+/// The address of a device that [`Client::create`] is to create, and the account key that it gets, if any.
 pub struct NewDevice {
     user: UserId,
     device: DeviceId,
@@ -28,13 +28,13 @@ pub struct NewDevice {
 }
 
 impl NewDevice {
-    /// A device of `user` without an account key. The application chooses the number `device`, which must differ from
+    /// A device of `user` without an account key. The application chooses the id `device`, which must differ from
     /// those of the user's other devices.
     pub fn new(user: UserId, device: u32) -> Self {
         Self { user, device: DeviceId(device), account: None }
     }
 
-    /// Gives the device a new account key: for the first device of a user.
+    /// Gives the device a new account key. Use it for the first device of a user.
     #[must_use]
     pub fn with_new_account(self) -> Self {
         self.with_account(AccountKeyPair::generate(&mut os_random()))
@@ -128,7 +128,7 @@ impl<T: Transport> Client<T> {
         .await
     }
 
-    /// The same device with another way to reach the servers.
+    /// The same device with another transport.
     #[must_use]
     #[doc(hidden)]
     pub fn with_transport<U: Transport>(self, transport: U) -> Client<U> {
@@ -153,7 +153,7 @@ impl<T: Transport> Client<T> {
         self.device.user()
     }
 
-    /// The user and the number of this device, by which peers know it.
+    /// The user and the id of this device, by which peers know it.
     pub fn address(&self) -> &Address {
         self.device.address()
     }
@@ -164,7 +164,7 @@ impl<T: Transport> Client<T> {
         self.device.identity().public()
     }
 
-    /// This device as a list names it, for [`add_device`](Self::add_device) on another device of the user.
+    /// This device's entry for a device list, for [`add_device`](Self::add_device) on another device of the user.
     #[doc(hidden)]
     pub fn listed(&self) -> ListedDevice {
         self.device.listed(self.now())
@@ -224,7 +224,7 @@ pub(crate) async fn blocking<R: Send + 'static>(
     run_blocking(run).await.unwrap_or(Err(KeyStoreError::ShuttingDown))
 }
 
-/// The generator of the operating system. It panics if the system gives no random bytes,
+/// The random number generator of the operating system. It panics if the system gives no random bytes,
 /// because then no key is safe to make.
 pub(crate) fn os_random() -> UnwrapErr<SysRng> {
     UnwrapErr(SysRng)

@@ -13,7 +13,7 @@ use crate::{
 /// How a client behaves; start from a [`Preset`](crate::Preset). The nodes and timeouts are in
 /// [`http::HttpConfig`](crate::http::HttpConfig).
 pub struct Config {
-    /// When the signed prekey is replaced, and how long its secret is kept after that.
+    /// When the signed prekey is rotated, and how long its secret is kept after that.
     pub lifetimes: Lifetimes,
     /// When [`maintain`](crate::handshake::Client::maintain) uploads one-time prekeys, and how many.
     pub pool: PoolPlan,
@@ -45,7 +45,7 @@ pub struct Config {
     /// The default is 7 days.
     pub max_list_age: Duration,
     /// The device's wall clock. While it is wrong, messages may wait and [`Error::ClockSkew`](crate::Error::ClockSkew) says
-    /// so. Nothing is erased or given up on its word alone, unless it has run on for two weeks.
+    /// so. Nothing is erased or given up based on this clock alone, unless it has kept running for two weeks.
     pub clock: Box<dyn Fn() -> TimestampMs + Send + Sync>,
 }
 

@@ -1,7 +1,7 @@
 //! [`Client`] and its methods. They decide the order in which the key store and the servers are used, so that a crash
 //! between any two steps loses nothing.
 //!
-//! * `contacts/` reads users and asks the user about changes of trust.
+//! * `contacts/` looks up users, and lets the application resolve changes of trust.
 //! * `publish/` keeps this device's keys and its user's device list on the servers.
 //! * `sessions/` fetches bundles, and starts and accepts handshakes.
 //!
@@ -33,8 +33,8 @@ pub use preset::Preset;
 pub use publish::{MaintenanceResult, WriteError};
 pub(crate) use publish::{Refiller, Rotation};
 pub use sessions::{
-    BundleRefused, CheckedBundle, DeviceBundle, FetchError, FetchOptions, Fetched, InitiateError,
-    Outgoing, ReceiveError, Received, UserFetched,
+    BundleRefused, CheckedBundle, DeviceBundle, FetchError, FetchManyOptions, FetchOptions,
+    Fetched, InitiateError, Outgoing, ReceiveError, Received, UserFetched,
 };
 pub(crate) use sessions::{UncheckedFetch, new_idempotency_key, open_handshake};
 

@@ -7,8 +7,8 @@ use oncekey_types::TimestampMs;
 
 use crate::trust::is_day_over;
 
-/// The pauses of an application that syncs every hour. One that calls sooner has a reason, and one that calls later may be
-/// offline for long again, so both get a full maintenance.
+/// The intervals between the calls of an application that syncs every hour. One that calls sooner has a reason, and one
+/// that calls later may be offline for long again, so both get a full maintenance.
 const ROUTINE_PAUSE: Range<Duration> = Duration::from_secs(30 * 60)..Duration::from_secs(90 * 60);
 
 #[derive(Default)]

@@ -16,17 +16,17 @@ const DAY_S: u64 = 24 * 60 * 60;
 /// | a new contact that is not in the transparency log, if [there is one](Config::tlog_policy) | used; unverified without a proof, with a warning after a day | refused until it is |
 /// | devices that an account adds, or that replace a session | written to, and shown | written to when the user says so |
 /// | a device list that cannot be read again is trusted for | 7 days | 1 hour |
-/// | signed prekey replaced after | 7 days | 1 day |
+/// | signed prekey rotated after | 7 days | 1 day |
 /// | signed prekey signed as valid for | 90 days | 21 days |
-/// | its secret kept after it was replaced | 30 days | 7 days |
+/// | its secret kept after it was rotated | 30 days | 7 days |
 /// | pool lasts for an absence of | 14 days | 21 days |
 ///
 /// With `AvailabilityFirst`, a first message may have no one-time prekey. An attacker who later steals both the
-/// identity key and the signed prekey of its receiver can read it. A stolen signed prekey alone is enough to pose as
-/// any user to its owner. The owner holds it for up to 37 days, and longer while it is away.
+/// identity key and the signed prekey of its receiver can read it. A stolen signed prekey alone is enough to
+/// impersonate any user to its owner. The owner holds it for up to 37 days, and longer while it is away.
 ///
 /// With `SecurityFirst`, nobody can start a session with a device whose pool is empty, or while no quorum can be reached.
-/// First messages that arrive more than 7 days after their signed prekey was replaced are lost.
+/// First messages that arrive more than 7 days after their signed prekey was rotated are lost.
 ///
 /// Both refuse a handshake that is not [post-quantum](Config::require_post_quantum).
 ///
@@ -40,7 +40,7 @@ pub enum Preset {
     SecurityFirst,
 }
 
-/// The text is neither `availability-first` nor `security-first`.
+/// The string is neither `availability-first` nor `security-first`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("a preset is availability-first or security-first")]
 pub struct ParsePresetError;

@@ -55,7 +55,7 @@ impl Tally {
         report
     }
 
-    /// Makes the counts of a report that no server has taken count as unreported again.
+    /// Marks the counts of a report that no server has received as unreported again.
     pub(super) fn put_back(&mut self, report: &Report) {
         for (reason, count) in &report.0 {
             let reported = self.reported.entry(*reason).or_default();

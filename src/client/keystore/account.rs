@@ -78,7 +78,7 @@ impl SqliteKeyStore {
         self.read(|db| db.row(sql, [], |row| number("device", row.get(0)?).map(TimestampMs)))
     }
 
-    /// Keeps the next reset from being taken for a retry of the last one.
+    /// Keeps the next reset from being mistaken for a retry of the last one.
     pub(crate) fn forget_reset(&self) -> Result<(), KeyStoreError> {
         let sql = "UPDATE device SET reset_ms = NULL WHERE reset_ms NOT NULL";
         self.write(|db| Ok(db.execute(sql, [])?)).map(drop)

@@ -13,7 +13,7 @@ const SEALED_MAX_BYTES: usize = 1024 * 1024;
 /// The same for identity keys.
 const IDENTITIES_MAX: usize = 1024;
 
-/// A record is found only under the very bytes that it was decoded from. So neither a rollback nor another process can
+/// A record is found only under the exact bytes that it was decoded from. So neither a rollback nor another process can
 /// make it stale, and nothing has to invalidate it.
 #[derive(Default)]
 pub(super) struct TrustCache(RefCell<Entries>);
@@ -58,7 +58,7 @@ pub(super) struct IdentityCache {
 }
 
 impl IdentityCache {
-    /// None if the bytes are no valid key.
+    /// Returns `None` if the bytes are not a valid key.
     pub(super) fn decode(&self, tagged: &[u8]) -> Option<IdentityPublic> {
         let mut valid = self.valid.borrow_mut();
         if let Some(key) = valid.get(tagged) {

@@ -55,7 +55,8 @@ impl StoredClock {
 
     pub(super) fn advance(&mut self, device: TimestampMs, servers: Option<TimestampMs>) -> Time {
         let read = Instant::now();
-        let elapsed = self.last_read.replace(read).map_or(Duration::ZERO, |last| read - last);
+        let elapsed = self.last_read.map_or(Duration::ZERO, |last| read - last);
+        self.last_read = Some(read);
         self.state.advance(Reading { device, servers, elapsed });
         self.state.time()
     }

@@ -12,7 +12,7 @@ use super::{
     seal::Sealer,
 };
 
-/// A connection in a transaction, with what seals its blobs.
+/// A connection in a transaction, with the sealer of its blobs.
 #[derive(Clone, Copy)]
 pub(super) struct Db<'a> {
     pub(super) connection: &'a Connection,

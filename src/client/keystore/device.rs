@@ -52,7 +52,7 @@ impl SqliteKeyStore {
         self.read(state)
     }
 
-    /// Number of the last write that this store has seen, by whichever process.
+    /// The sequence number of the last write that this store has seen, by whichever process.
     pub(crate) fn written(&self) -> Result<Seq, KeyStoreError> {
         let sql = "SELECT written_seq FROM device";
         self.read(|db| number(DEVICE, db.query_row(sql, [], |row| row.get(0))?).map(Seq))
@@ -92,8 +92,8 @@ impl SqliteKeyStore {
         self.write(|db| Ok(db.execute(sql, [registration.0])?)).map(drop)
     }
 
-    /// Stores a write and its new secrets before the write is sent. [`KeyStoreError::Stale`] when the state is no
-    /// longer the one that it was made from.
+    /// Stores a write and its new secrets before the write is sent. Fails with [`KeyStoreError::Stale`] if the
+    /// state has changed since the write was built.
     pub(crate) fn stage(&self, staged: &PreparedWrite) -> Result<(), KeyStoreError> {
         let write = &staged.write;
         let last_opk = staged.one_time_prekeys.last().map_or(0, |pair| pair.id().0);
@@ -150,7 +150,8 @@ impl SqliteKeyStore {
     ) -> Result<(), KeyStoreError> {
         self.write(|db| {
             let sql = "DELETE FROM pending_write WHERE seq = ?1";
-            if db.execute(sql, [int(write.seq.0)])? == 0 {
+            let deleted = db.execute(sql, [int(write.seq.0)])?;
+            if deleted == 0 {
                 return Ok(());
             }
             match outcome {
@@ -202,7 +203,7 @@ impl SqliteKeyStore {
     }
 
     /// Deletes every prekey, the handshakes remembered under them, the keys and ratchets of sessions, the
-    /// pending write and the registration. Ids go on growing; pins stay.
+    /// pending write and the registration. Ids keep increasing, and the pins are kept.
     ///
     /// For a store that is an old copy: it has forgotten which keys were used, so nothing may open or be
     /// sent under them any more.

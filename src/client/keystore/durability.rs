@@ -8,8 +8,8 @@ const FREE_PAGES_MIN: u32 = 64;
 /// What holds when a transaction that has written something returns.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Durability {
-    /// It outlasts the process, and reaches the disk with the next fsync. This is for work that does no harm if a loss
-    /// of power undoes it and it is done again.
+    /// It survives a crash of the process, and reaches the disk with the next fsync. This is for work that does no harm
+    /// if a loss of power undoes it and it is done again.
     Unsynced,
     /// It is on disk, which takes one fsync.
     Synced,

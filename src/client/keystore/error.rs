@@ -25,7 +25,7 @@ pub enum KeyStoreError {
     },
     /// The package for Node.js wraps its key store in a format of its own.
     #[error(
-        "the package for Node.js has made the folder; move the device with `backup` and `restore`"
+        "the folder was created by the package for Node.js; move the device with `backup` and `restore`"
     )]
     OtherPlatform,
     /// A record cannot be decrypted or parsed.
@@ -45,7 +45,7 @@ pub enum KeyStoreError {
     #[error("the key store was erased; open it again for a new device")]
     Erased,
     /// A passphrase must have 1 to 1,024 bytes.
-    #[error("a passphrase of {bytes} bytes is outside the limits")]
+    #[error("a passphrase must have 1 to 1,024 bytes, not {bytes}")]
     Passphrase {
         /// The length of the passphrase in UTF-8.
         bytes: usize,
@@ -59,7 +59,7 @@ pub enum KeyStoreError {
     )]
     Forked,
     /// The async runtime has stopped before the transaction could start.
-    #[error("the runtime shuts down")]
+    #[error("the runtime is shutting down")]
     ShuttingDown,
 }
 

@@ -41,17 +41,17 @@ const RECORD: &str = "export";
 /// * Its passphrase can be guessed without any limit on attempts.
 /// * It cannot be revoked. Changing the passphrase does not change copies that exist; after a theft, create a
 ///   new identity, and a device list without the old one.
-/// * It does not open old messages: each took a prekey's secret that is not in it.
+/// * It does not open old messages: each needs the secret of a prekey, which it does not contain.
 /// * Its length shows about how many peers there are.
 pub struct Export {
     /// The device with its long-term secret keys.
     #[doc(hidden)]
     pub device: Device,
-    /// Number of the last write.
+    /// The sequence number of the last write.
     pub(crate) seq: Seq,
-    /// Highest signed prekey id ever made or heard of.
+    /// Highest signed prekey id that the device has created, or that a server has reported.
     pub(crate) highest_signed_prekey: SignedPreKeyId,
-    /// Highest one-time prekey id ever made or heard of.
+    /// Highest one-time prekey id that the device has created, or that a server has reported.
     pub(crate) highest_one_time_prekey: OneTimePreKeyId,
     pub(crate) trust: Vec<TrustRecord>,
     pub(crate) own: OwnState,
@@ -62,12 +62,13 @@ pub struct Export {
 debug_only!(Export { device });
 
 impl Export {
-    /// The bytes to keep elsewhere, locked.
+    /// Encrypts the backup under a passphrase or key, for storage elsewhere.
     pub fn to_bytes(&self, with: &StoreSecret) -> Result<Vec<u8>, KeyStoreError> {
         export_file::seal(&self.encode()?, with, MIGRATIONS)
     }
 
-    /// Opens what [`to_bytes`](Self::to_bytes) gave. [`KeyStoreError::Locked`] with another passphrase or key.
+    /// Decrypts the output of [`to_bytes`](Self::to_bytes). Fails with [`KeyStoreError::Locked`] if the passphrase or
+    /// key is wrong.
     pub fn from_bytes(bytes: &[u8], with: &StoreSecret) -> Result<Self, KeyStoreError> {
         decode_secret(&export_file::open(bytes, with, MIGRATIONS)?)
     }
@@ -149,7 +150,7 @@ fn parse(secret: &[u8]) -> Option<Export> {
 }
 
 impl SqliteKeyStore {
-    /// What of the device may leave it in a backup.
+    /// Reads the parts of the device's state that belong in a backup.
     pub(crate) fn export(&self) -> Result<Export, KeyStoreError> {
         // The backup can leak, so the next reset must make another account key.
         self.forget_reset()?;

@@ -14,7 +14,7 @@ use zeroize::Zeroizing;
 
 use super::{
     KeyStoreError, MissingPreKey, OneTimePreKeyRecord, Peer, Role, Session, SessionId,
-    SqliteKeyStore, Started,
+    SignedPreKeyRecord, SqliteKeyStore, Started,
     db::{Db, address_of, blob, blob_or_null, int, number},
     prekeys::{erase_kem_prekey, why_gone},
     seal::Record,
@@ -31,12 +31,12 @@ impl SqliteKeyStore {
     pub(crate) fn signed_prekey(
         &self,
         id: SignedPreKeyId,
-    ) -> Result<Result<HeldSignedPreKey, MissingPreKey>, KeyStoreError> {
+    ) -> Result<SignedPreKeyRecord, KeyStoreError> {
         let sql =
             "SELECT sealed, created_s, expires_s, replaced_ms FROM signed_prekey WHERE id = ?1";
         self.read(|db| match db.row(sql, [id.0], |row| signed_prekey(db, id, row))? {
             Some(record) => Ok(record),
-            None => why_gone(db, "spk", id.0).map(Err),
+            None => why_gone(db, "spk", id.0).map(SignedPreKeyRecord::Gone),
         })
     }
 
@@ -60,8 +60,8 @@ impl SqliteKeyStore {
     }
 
     /// Accepts a handshake: remembers it, erases the one-time prekey's secret and leaves a tombstone, and stores the
-    /// session. Pins and verifies the sender if it is `vouched` for. [`KeyStoreError::Stale`] when another task has
-    /// accepted the handshake, erased one of its prekeys or changed the pins since the message was opened.
+    /// session. Pins and verifies the sender if it is `vouched` for. Fails with [`KeyStoreError::Stale`] if another
+    /// task has accepted the handshake, erased one of its prekeys or changed the pins since the message was opened.
     pub(crate) fn accept(
         &self,
         commit: &Commit,
@@ -112,7 +112,7 @@ impl SqliteKeyStore {
         self.read(|db| db.rows(sql, [], |row| stored_session(db, SessionId(row.get(0)?))))
     }
 
-    /// Erases the keys of a session; false when there are none. The row stays, for replays and for the
+    /// Erases the keys of a session, and returns whether there were any. The row stays, for replays and for the
     /// peer's one-time prekey that it names.
     pub(crate) fn erase_keys(&self, id: SessionId) -> Result<bool, KeyStoreError> {
         let sql = "UPDATE session SET sealed = NULL WHERE id = ?1 AND sealed IS NOT NULL";
@@ -131,25 +131,25 @@ fn signed_prekey(
     db: Db<'_>,
     id: SignedPreKeyId,
     row: &Row<'_>,
-) -> Result<Result<HeldSignedPreKey, MissingPreKey>, KeyStoreError> {
+) -> Result<SignedPreKeyRecord, KeyStoreError> {
     let replaced = row.get::<_, Option<i64>>(3)?;
     let replaced = replaced.map(|time| number(SPK, time)).transpose()?.map(TimestampMs);
     let Some(sealed) = blob_or_null(row, 0, SPK)? else {
         let replaced = replaced.ok_or(KeyStoreError::Damaged { record: SPK })?;
-        return Ok(Err(MissingPreKey::Expired { replaced }));
+        return Ok(SignedPreKeyRecord::Gone(MissingPreKey::Expired { replaced }));
     };
     let secrets = db.sealer.open_array::<96>(Record::SignedPreKey(id), sealed)?;
     let mut secret = Zeroizing::new([0; 32]);
     let mut seed = Zeroizing::new([0; 64]);
     secret.copy_from_slice(&secrets[..32]);
     seed.copy_from_slice(&secrets[32..]);
-    Ok(Ok(HeldSignedPreKey {
+    Ok(SignedPreKeyRecord::Held(Box::new(HeldSignedPreKey {
         pair: SignedPreKeyPair::from_secret(id, Suite::Pqxdh, &secret),
         kem: KemPreKeyPair::from_seed(KemPreKeyId(id.0), KemPreKeyKind::LastResort, &seed),
         created: UnixSeconds(number(SPK, row.get(1)?)?),
         expires: UnixSeconds(number(SPK, row.get(2)?)?),
         replaced,
-    }))
+    })))
 }
 
 fn one_time_prekey(
@@ -181,7 +181,8 @@ fn start(
     }
     let peer = session.peer.claimed();
     let user = peer.user_id().ok_or(KeyStoreError::Damaged { record: SESSION })?;
-    if !trust::pin_identity(db, &user, &(peer.device(), session.peer_identity), now)? {
+    let is_pinned = trust::pin_identity(db, &user, &(peer.device(), session.peer_identity), now)?;
+    if !is_pinned {
         return Ok(Started::IdentityChanged);
     }
     insert(db, session, keys, Some(message), now)?;
@@ -228,7 +229,10 @@ pub(super) fn accept(
          WHERE id = ?1 AND sealed IS NOT NULL",
         params![opk.map(|id| id.0), int(now.0)],
     )? > 0;
-    if !is_new || is_erased != opk.is_some() {
+    if !is_new {
+        return Err(KeyStoreError::Stale);
+    }
+    if is_erased != opk.is_some() {
         return Err(KeyStoreError::Stale);
     }
     erase_kem_prekey(db, commit)?;

@@ -49,7 +49,7 @@ impl StoreKey {
         Self(key)
     }
 
-    /// The key of stored bytes. They must be random: nothing is done to slow guesses down.
+    /// Restores a key from its bytes. They must be random, because no key stretching is applied.
     pub fn from_bytes(bytes: &[u8; 32]) -> Self {
         Self(Zeroizing::new(*bytes))
     }
@@ -60,7 +60,7 @@ impl StoreKey {
     }
 }
 
-/// What opens a key store or an export.
+/// The secret that opens a key store or an export.
 pub enum StoreSecret {
     /// A passphrase that someone types. Takes a good part of a second and 64 MiB.
     Passphrase(Passphrase),
@@ -90,11 +90,11 @@ impl From<StoreKey> for StoreSecret {
     }
 }
 
-/// What a box is for; one cannot pass for another. Stable, never reuse.
+/// What a box is for; one kind cannot pass for another. A label must never be reused.
 pub(super) const DATA_KEY: &[u8] = b"Oncekey v1 data key";
 pub(super) const EXPORT: &[u8] = b"Oncekey v1 export";
 
-// Stable, never reuse.
+// These numbers are stable and must never be reused.
 const KIND_PASSPHRASE: u8 = 1;
 const KIND_KEY: u8 = 2;
 
@@ -114,13 +114,13 @@ impl Cost {
     const KEY: Self = Self { memory_kib: 0, passes: 0, lanes: 0 };
 }
 
-/// Locks `secret` under `unlock`.
+/// Locks `secret` under `store_secret`.
 pub(super) fn lock(
-    unlock: &StoreSecret,
+    store_secret: &StoreSecret,
     label: &[u8],
     secret: &[u8],
 ) -> Result<Vec<u8>, KeyStoreError> {
-    let (kind, cost) = match unlock {
+    let (kind, cost) = match store_secret {
         StoreSecret::Passphrase(_) => (KIND_PASSPHRASE, Cost::PASSPHRASE),
         StoreSecret::Key(_) => (KIND_KEY, Cost::KEY),
     };
@@ -130,13 +130,13 @@ pub(super) fn lock(
     }
     let salt = random::<SALT_BYTES>();
     head.extend_from_slice(&salt);
-    let kek = key_encryption_key(unlock, cost, &salt)?;
+    let kek = key_encryption_key(store_secret, cost, &salt)?;
     encrypt(&kek, &[label, &head].concat(), &head, secret).ok_or(KeyStoreError::Locked)
 }
 
 /// Opens what [`lock`] returned.
 pub(super) fn unlock(
-    unlock: &StoreSecret,
+    store_secret: &StoreSecret,
     label: &[u8],
     locked: &[u8],
 ) -> Result<Zeroizing<Vec<u8>>, KeyStoreError> {
@@ -144,23 +144,23 @@ pub(super) fn unlock(
     let number =
         |at: usize| u32::from_be_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
     let cost = Cost { memory_kib: number(1), passes: number(5), lanes: number(9) };
-    let expected = match unlock {
+    let expected = match store_secret {
         StoreSecret::Passphrase(_) => KIND_PASSPHRASE,
         StoreSecret::Key(_) => KIND_KEY,
     };
     if head[0] != expected {
         return Err(KeyStoreError::Locked);
     }
-    let kek = key_encryption_key(unlock, cost, &head[13..])?;
+    let kek = key_encryption_key(store_secret, cost, &head[13..])?;
     decrypt(&kek, &[label, head].concat(), sealed).ok_or(KeyStoreError::Locked)
 }
 
 fn key_encryption_key(
-    unlock: &StoreSecret,
+    store_secret: &StoreSecret,
     cost: Cost,
     salt: &[u8],
 ) -> Result<StoreKey, KeyStoreError> {
-    let passphrase = match unlock {
+    let passphrase = match store_secret {
         StoreSecret::Key(key) => return Ok(StoreKey(key.to_bytes())),
         StoreSecret::Passphrase(passphrase) => passphrase,
     };

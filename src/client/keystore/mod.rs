@@ -43,7 +43,7 @@ pub use export::Export;
 pub use lock::{Passphrase, StoreKey, StoreSecret};
 pub(crate) use prekeys::{KemPreKeyRecord, PreKeysLeft};
 pub use record::{MissingPreKey, Peer, Role, Session};
-pub(crate) use record::{OneTimePreKeyRecord, Started};
+pub(crate) use record::{OneTimePreKeyRecord, SignedPreKeyRecord, Started};
 #[cfg(test)]
 pub(crate) use store::CrashPoint;
 pub use store::SqliteKeyStore;

@@ -85,14 +85,18 @@ pub(super) fn insert_kem_prekeys(
     Ok(())
 }
 
-/// Erases the secret of the one-time KEM prekey of a handshake, if it has one. [`KeyStoreError::Stale`] when another
-/// task has erased it since the message was opened.
+/// Erases the secret of the one-time KEM prekey of a handshake, if it has one. Fails with [`KeyStoreError::Stale`] if
+/// another task has erased it since the message was opened.
 pub(super) fn erase_kem_prekey(db: Db<'_>, commit: &Commit) -> Result<(), KeyStoreError> {
     let Some(id) = commit.one_time_kem_prekey_id().and_then(wire::one_time_kem_id) else {
         return Ok(());
     };
     let sql = "UPDATE one_time_kem_prekey SET sealed = NULL WHERE id = ?1 AND sealed IS NOT NULL";
-    if db.execute(sql, [id.0])? == 0 { Err(KeyStoreError::Stale) } else { Ok(()) }
+    let erased = db.execute(sql, [id.0])?;
+    if erased == 0 {
+        return Err(KeyStoreError::Stale);
+    }
+    Ok(())
 }
 
 /// Why there is no row for a prekey of `kind`.
@@ -100,9 +104,11 @@ pub(super) fn why_gone(db: Db<'_>, kind: &str, id: u32) -> Result<MissingPreKey,
     let sql = format!("SELECT discarded_{kind}, highest_{kind} FROM device");
     let read = |row: &Row<'_>| Ok((row.get::<_, u32>(0)?, row.get::<_, u32>(1)?));
     let (discarded, highest) = db.row(&sql, [], read)?.ok_or(KeyStoreError::NoDevice)?;
-    Ok(match id {
-        _ if id > highest || id == 0 => MissingPreKey::NeverMade,
-        _ if id <= discarded => MissingPreKey::Discarded,
-        _ => MissingPreKey::Forgotten,
+    Ok(if id > highest || id == 0 {
+        MissingPreKey::NeverMade
+    } else if id <= discarded {
+        MissingPreKey::Discarded
+    } else {
+        MissingPreKey::Forgotten
     })
 }

@@ -6,12 +6,12 @@ use oncekey_x3dh::{
     keys::{IdentityPublic, OneTimePreKeyPair, OneTimePreKeyPublic},
 };
 
-use crate::protocol::SessionId;
+use crate::protocol::{HeldSignedPreKey, SessionId};
 
 /// Why a device does not hold the secret of one of its prekeys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum MissingPreKey {
-    /// The signed prekey was replaced longer ago than [`retain_for_s`](crate::config::Lifetimes::retain_for_s).
+    /// The signed prekey was rotated longer ago than [`retain_for_s`](crate::config::Lifetimes::retain_for_s).
     #[error("was deleted after it was replaced at {replaced}")]
     Expired {
         /// When a server accepted the successor of the signed prekey.
@@ -26,6 +26,22 @@ pub enum MissingPreKey {
     /// The prekey was erased for its age or to make room, or its id was skipped.
     #[error("is too old to be remembered")]
     Forgotten,
+}
+
+/// What a device knows of one of its signed prekeys.
+pub(crate) enum SignedPreKeyRecord {
+    Held(Box<HeldSignedPreKey>),
+    Gone(MissingPreKey),
+}
+
+#[cfg(test)]
+impl SignedPreKeyRecord {
+    pub(crate) fn held(self) -> Option<HeldSignedPreKey> {
+        match self {
+            Self::Held(held) => Some(*held),
+            Self::Gone(_) => None,
+        }
+    }
 }
 
 /// What a device knows of one of its one-time prekeys.
@@ -45,13 +61,13 @@ pub(crate) enum Started {
     OneTimePreKeyUsed(SessionId),
 }
 
-/// Which side started a session. The numbers are stable, never reuse.
+/// Which side started a session. The numbers are stable and must never be reused.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum Role {
-    /// This device did.
+    /// This device sent the first message.
     Initiator = 1,
-    /// The peer did.
+    /// The peer sent the first message.
     Responder = 2,
 }
 

@@ -20,7 +20,7 @@ use super::{
 const FIRST_VERSION: u8 = 5;
 /// The steps from the first version to the current one. Never change or remove a released step.
 pub(super) const MIGRATIONS: Migrations<'static> = Migrations(&[]);
-/// "OncK", which no other program's databases have. Stable, never reuse.
+/// "OncK", which no other program's databases have. It must never change.
 const APPLICATION_ID: i64 = 0x4f6e_634b;
 
 pub(super) type Plaintext = Zeroizing<Vec<u8>>;
@@ -101,11 +101,11 @@ impl Unlocked {
     }
 }
 
-/// Unlocks the data key and migrates the file, or creates the schema in an empty one. Without an `unlock` the data key
+/// Unlocks the data key and migrates the file, or creates the schema in an empty one. Without a `secret`, the data key
 /// is not stored.
 pub(super) fn prepare(
     connection: &mut Connection,
-    unlock: Option<&StoreSecret>,
+    secret: Option<&StoreSecret>,
     migrations: Migrations<'_>,
 ) -> Result<Unlocked, KeyStoreError> {
     let version = migrations.version();
@@ -114,17 +114,22 @@ pub(super) fn prepare(
     let steps = match pragma(&transaction, "application_id")? {
         APPLICATION_ID => migrations.since(found)?,
         0 if found == 0 => {
-            let unlocked = create(&transaction, unlock, version)?;
+            let unlocked = create(&transaction, secret, version)?;
             transaction.commit()?;
             return Ok(unlocked);
         }
         _ => return Err(migrations.unsupported(found)),
     };
-    let unlock = unlock.ok_or(KeyStoreError::Locked)?;
+    let secret = secret.ok_or(KeyStoreError::Locked)?;
     let locked = locked_data_key(&transaction)?.ok_or(KeyStoreError::Locked)?;
     // A passphrase takes long, so other processes wait for it only if there is something to migrate.
-    let migration = (!steps.is_empty()).then_some(transaction);
-    let sealer = Sealer::unlock(unlock, &locked)?;
+    let migration = if steps.is_empty() {
+        drop(transaction);
+        None
+    } else {
+        Some(transaction)
+    };
+    let sealer = Sealer::unlock(secret, &locked)?;
     let unlocked = Unlocked::new(sealer, Some(locked), version);
     if let Some(transaction) = migration {
         migrate(unlocked.unchecked_db(&transaction), steps, version)?;
@@ -146,12 +151,12 @@ fn migrate(db: Db<'_>, steps: &[Migration], version: u8) -> Result<(), KeyStoreE
 /// Makes the tables, and stores the data key when there is something to store it under.
 fn create(
     connection: &Connection,
-    unlock: Option<&StoreSecret>,
+    secret: Option<&StoreSecret>,
     version: u8,
 ) -> Result<Unlocked, KeyStoreError> {
     let sealer = Sealer::generate();
     connection.execute_batch(include_str!("schema.sql"))?;
-    let locked = unlock.map(|unlock| sealer.lock(unlock)).transpose()?;
+    let locked = secret.map(|secret| sealer.lock(secret)).transpose()?;
     if let Some(locked) = &locked {
         connection.execute("INSERT INTO lock (only, locked) VALUES (1, ?1)", [locked])?;
     }

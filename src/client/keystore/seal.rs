@@ -18,7 +18,7 @@ use super::{
 };
 use crate::protocol::packet::MessageId;
 
-/// The first byte of a blob that is sealed under the data key. Stable, never reuse.
+/// The first byte of a blob that is sealed under the data key. The number must never be reused.
 const SEALED: u8 = 1;
 
 const LABEL: &[u8] = b"Oncekey v1 record";
@@ -51,7 +51,7 @@ impl Record<'_> {
         self.kind().1
     }
 
-    /// The number and the name of the kind of record. The numbers are stable, never reuse.
+    /// The number and the name of the kind of record. The numbers are stable and must never be reused.
     fn kind(self) -> (u8, &'static str) {
         match self {
             Self::Identity(_) => (1, "device"),
@@ -78,10 +78,10 @@ impl Record<'_> {
         let mut aad = LABEL.to_vec();
         aad.extend_from_slice(&[SEALED, self.kind().0]);
         match self {
-            Self::Identity(of) | Self::Authentication(of) | Self::Account(of) => {
-                let DeviceId(device) = of.device();
+            Self::Identity(owner) | Self::Authentication(owner) | Self::Account(owner) => {
+                let DeviceId(device) = owner.device();
                 aad.extend_from_slice(&device.to_be_bytes());
-                aad.extend_from_slice(of.user());
+                aad.extend_from_slice(owner.user());
             }
             Self::SignedPreKey(id) => aad.extend_from_slice(&id.0.to_be_bytes()),
             Self::NextAccount => {}
@@ -128,7 +128,7 @@ impl Sealer {
         lock(with, DATA_KEY, &*self.data_key.to_bytes())
     }
 
-    /// A sealer with a data key that [`lock`](Self::lock) gave.
+    /// A sealer with a data key that [`lock`](Self::lock) has encrypted.
     pub(super) fn unlock(with: &StoreSecret, locked: &[u8]) -> Result<Self, KeyStoreError> {
         let key = unlock(with, DATA_KEY, locked)?;
         let key: &[u8; 32] = key.as_slice().try_into().map_err(|_| KeyStoreError::Locked)?;

@@ -60,16 +60,16 @@ pub struct SqliteKeyStore {
 }
 
 impl SqliteKeyStore {
-    /// Opens the store in `folder` with what it was created with, creating both when they are not
-    /// there. A passphrase takes a good part of a second.
-    pub fn open(folder: impl AsRef<Path>, unlock: &StoreSecret) -> Result<Self, KeyStoreError> {
+    /// Opens the store in `folder` with the `secret` that it was created with. Creates the folder and the store if
+    /// they do not exist. A passphrase takes a good part of a second.
+    pub fn open(folder: impl AsRef<Path>, secret: &StoreSecret) -> Result<Self, KeyStoreError> {
         let folder = folder.as_ref();
         if folder.join(STORE_OF_NODE_JS).is_dir() {
             return Err(KeyStoreError::OtherPlatform);
         }
         let file = folder.join(FILE_NAME);
         create_private(folder, &file).map_err(|error| KeyStoreError::Backend(error.into()))?;
-        Self::with(Connection::open(file)?, Some(unlock), MIGRATIONS)
+        Self::with(Connection::open(file)?, Some(secret), MIGRATIONS)
     }
 
     /// A store that is gone when it is dropped.
@@ -123,7 +123,7 @@ impl SqliteKeyStore {
 
     pub(super) fn with(
         mut connection: Connection,
-        unlock: Option<&StoreSecret>,
+        secret: Option<&StoreSecret>,
         migrations: Migrations<'_>,
     ) -> Result<Self, KeyStoreError> {
         connection.busy_timeout(BUSY_TIMEOUT)?;
@@ -140,7 +140,7 @@ impl SqliteKeyStore {
              PRAGMA trusted_schema = OFF;",
         )?;
         connection.query_row("PRAGMA secure_delete = ON", [], |_| Ok(()))?;
-        let unlocked = schema::prepare(&mut connection, unlock, migrations)?;
+        let unlocked = schema::prepare(&mut connection, secret, migrations)?;
         connection.execute_batch("PRAGMA foreign_keys = ON")?;
         let store = Self {
             connection: Mutex::new(Some(connection)),
@@ -176,7 +176,7 @@ impl SqliteKeyStore {
         self.clock.lock().state.time()
     }
 
-    /// Runs `read` in a transaction, so that all it reads is of the same moment.
+    /// Runs `read` in a transaction, so that it sees a consistent snapshot.
     pub(super) fn read<R>(
         &self,
         read: impl FnOnce(Db<'_>) -> Result<R, KeyStoreError>,
@@ -211,7 +211,8 @@ impl SqliteKeyStore {
         let result = write(db)?;
         let has_written = db.total_changes() != changes_before;
         if has_written {
-            if db.has_erased.take() || durability::should_shrink(&db)? {
+            let has_erased = db.has_erased.take();
+            if has_erased || durability::should_shrink(&db)? {
                 durability = Durability::Checkpointed;
             }
             let mut state = self.clock.lock().state;
@@ -225,7 +226,9 @@ impl SqliteKeyStore {
         #[cfg(test)]
         self.crash(CrashPoint::AfterCommit)?;
         #[cfg(test)]
-        self.commits.lock().extend(has_written.then_some(durability));
+        if has_written {
+            self.commits.lock().push(durability);
+        }
         if has_written && durability == Durability::Checkpointed {
             durability::checkpoint(&connection);
         }

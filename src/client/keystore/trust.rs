@@ -23,7 +23,8 @@ type Result<T> = std::result::Result<T, KeyStoreError>;
 
 const TRUST: &str = "trust record";
 
-/// Erases all that a session could go on with. Its row stays, so that a replay of its handshake is recognized.
+/// Erases every secret with which a session could continue. Its row stays, so that a replay of its handshake is
+/// recognized.
 pub(super) const END_SESSION: &str =
     "UPDATE session SET ended = 1, peer_confirmed = 0, sealed = NULL,
      ratchet_sealed = NULL, first_message = NULL, skipped_s = NULL";
@@ -52,7 +53,8 @@ impl SqliteKeyStore {
         Ok(self.trust(user)?.list().cloned())
     }
 
-    /// Pins a list of the own user that this device has put. [`KeyStoreError::Stale`] when a later list is pinned.
+    /// Pins a list of the own user that this device has uploaded. Fails with [`KeyStoreError::Stale`] if a later list
+    /// is pinned.
     pub(crate) fn pin_own_device_list(
         &self,
         user: &UserId,
@@ -65,7 +67,7 @@ impl SqliteKeyStore {
         outcome.verdict.map(drop).map_err(|_| KeyStoreError::Stale)
     }
 
-    /// Pins the key and confirms its sessions. False if the record has changed since the check and forbids it.
+    /// Pins the key and confirms its sessions. Returns false if the record has changed since the check and forbids it.
     pub(crate) fn confirm(&self, vouched: &Vouched, now: TimestampMs) -> Result<bool> {
         self.write(|db| confirm(db, vouched, now))
     }
@@ -91,7 +93,7 @@ impl SqliteKeyStore {
         Ok(events)
     }
 
-    /// Users whose lists the log does not confirm, those first that were not checked for the longest time.
+    /// Users whose lists the log does not confirm, the least recently checked first.
     pub(crate) fn users_awaiting_log(&self, limit: u32) -> Result<Vec<UserId>> {
         let sql =
             "SELECT user FROM trust WHERE log_checked_ms NOT NULL ORDER BY log_checked_ms LIMIT ?1";
@@ -183,7 +185,7 @@ pub(super) fn import(
     put(db, &trust::apply(record.clone(), Evidence::Restored, &context).record)
 }
 
-/// Pins an identity key for the bare handshake. False if the record is against it.
+/// Pins an identity key for the bare handshake. Returns false if the trust record forbids it.
 pub(super) fn pin_identity(
     db: Db<'_>,
     user: &UserId,
@@ -201,7 +203,8 @@ pub(super) fn confirm(db: Db<'_>, vouched: &Vouched, now: TimestampMs) -> Result
     if read(db, &user)?.is_disputed() {
         return Ok(false);
     }
-    if !pin_identity(db, &user, &key, now)? {
+    let is_pinned = pin_identity(db, &user, &key, now)?;
+    if !is_pinned {
         return Ok(false);
     }
     update_sessions(db, "UPDATE session SET peer_confirmed = 1", &user, &key)?;

@@ -20,7 +20,7 @@ static OWNERS: Mutex<BTreeMap<PathBuf, Process>> = Mutex::new(BTreeMap::new());
 pub(crate) struct FolderLock {
     file: File,
     folder: PathBuf,
-    taker: Process,
+    owner: Process,
     is_inherited: bool,
 }
 
@@ -37,9 +37,9 @@ impl FolderLock {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(None),
             locked => locked?,
         }
-        let taker = Process::current();
-        let first_owner = *OWNERS.lock().entry(folder.clone()).or_insert(taker);
-        Ok(Some(Self { file, folder, taker, is_inherited: !first_owner.is_current() }))
+        let owner = Process::current();
+        let first_owner = *OWNERS.lock().entry(folder.clone()).or_insert(owner);
+        Ok(Some(Self { file, folder, owner, is_inherited: !first_owner.is_current() }))
     }
 
     /// Whether the folder was open when this process was forked. SQLite shares the locks and the index of a file among the
@@ -52,7 +52,7 @@ impl FolderLock {
 impl Drop for FolderLock {
     fn drop(&mut self) {
         // The child of a fork would release its parent's lock.
-        if !self.taker.is_current() {
+        if !self.owner.is_current() {
             return;
         }
         if !self.is_inherited {

@@ -29,7 +29,7 @@ pub(crate) async fn run_blocking<R: Send + 'static>(
     }
     let result = Arc::new(Mutex::new(None));
     let done = Arc::clone(&result);
-    // With a box, the compiler generates one kind of task instead of one for every closure, which takes it long.
+    // With a box, the compiler generates one kind of task instead of one for every closure, which would slow the build.
     let run: Box<dyn FnOnce() + Send> = Box::new(move || *done.lock() = Some(run()));
     if let Err(error) = tokio::task::spawn_blocking(run).await
         && let Ok(panic) = error.try_into_panic()
@@ -57,7 +57,7 @@ pub(crate) fn create_private(folder: &Path, file: &Path) -> io::Result<()> {
         builder.mode(0o700);
     }
     let folder = std::path::absolute(folder)?;
-    let new_folders = folder.ancestors().take_while(|it| !it.exists()).count();
+    let new_folders = folder.ancestors().take_while(|ancestor| !ancestor.exists()).count();
     builder.create(&folder)?;
     let creating = CREATING.lock();
     match options.open(file) {
@@ -68,7 +68,9 @@ pub(crate) fn create_private(folder: &Path, file: &Path) -> io::Result<()> {
     drop(creating);
     // Without a sync of its folder, a loss of power could lose a new name, and with it every key.
     if cfg!(unix) {
-        folder.ancestors().take(new_folders + 1).try_for_each(|it| File::open(it)?.sync_all())?;
+        for ancestor in folder.ancestors().take(new_folders + 1) {
+            File::open(ancestor)?.sync_all()?;
+        }
     }
     Ok(())
 }

@@ -6,7 +6,7 @@ use std::{
     process::{Child, ChildStderr, Command, Stdio},
 };
 
-/// The current test in another process, which answers questions about folders.
+/// The current test in another process, which runs a check on each folder that it is sent.
 pub(crate) struct OtherProcess {
     child: Child,
     results: Lines<BufReader<ChildStderr>>,

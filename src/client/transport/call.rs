@@ -32,7 +32,7 @@ pub enum Patience {
 
 /// Carries calls to the servers. Applications use [`HttpTransport`](crate::http::HttpTransport); implement this to
 /// record calls or to tunnel them. Only [`call`](Self::call) is required, but without
-/// [`call_others`](Self::call_others) the client has to believe a single node.
+/// [`call_others`](Self::call_others) the client has to trust a single node.
 pub trait Transport: Send + Sync + 'static {
     /// Carries one call, trying as often and at as many nodes as it sees fit. Every attempt is
     /// the same request, byte for byte.
@@ -123,17 +123,17 @@ pub trait EventSource: Send {
 /// A request that is not addressed to a node yet, so that it can be sent to any, and more than once.
 #[derive(Clone, Debug)]
 pub struct Call {
-    /// The same for every attempt.
+    /// The HTTP method, which is the same for every attempt.
     pub method: Method,
     /// Path and query, as [`oncekey_api::path`] makes them.
     pub path: String,
     /// The body in JSON; none when empty.
     pub body: Bytes,
-    /// Names a fetch, so that a retry gets the same answer.
+    /// Identifies a fetch, so that a retry gets the same answer.
     pub idempotency_key: Option<IdempotencyKey>,
     /// The slot of the user, which chooses among nodes that are equally near.
     pub slot: Slot,
-    /// Whether the device signs each attempt, a token alone says who sends it, or the call has no name.
+    /// Whether the device signs each attempt, a token alone says who sends it, or the call is anonymous.
     pub credentials: Credentials,
 }
 
@@ -196,7 +196,7 @@ pub struct Route {
 }
 
 impl Route {
-    /// Whether the answer is one replica's, without a quorum: it is of a shard, and of no log index.
+    /// Whether the answer is one replica's, without a quorum: it names a shard, but no log index.
     pub fn is_without_quorum(&self) -> bool {
         self.shard.is_some() && self.index.is_none()
     }
@@ -218,7 +218,7 @@ pub struct Attempt {
 }
 
 impl Attempts {
-    /// Adds an attempt that `took` so long.
+    /// Adds an attempt with its result and duration.
     pub fn record<R>(
         &mut self,
         endpoint: String,
@@ -304,18 +304,18 @@ pub enum AttemptFailure {
     #[error("the reply has status {0}")]
     Status(u16),
     /// The node belongs to an old cluster; the operator has signed a newer epoch.
-    #[error("the node is in epoch {named}, the cluster is in epoch {current}")]
+    #[error("the node is in epoch {reported}, the cluster is in epoch {current}")]
     OlderEpoch {
         /// The newest epoch that the operator has signed.
         current: Epoch,
         /// The epoch that the node reports.
-        named: Epoch,
+        reported: Epoch,
     },
     /// The node claims to belong to a restored cluster, and cannot prove it.
-    #[error("the node reports epoch {named} without a valid signature by the operator")]
+    #[error("the node reports epoch {reported} without a valid signature by the operator")]
     UnsignedEpoch {
         /// The epoch that the node reports.
-        named: Epoch,
+        reported: Epoch,
     },
 }
 
@@ -334,7 +334,7 @@ pub enum Verdict {
     Refused,
     /// It was not carried out; another attempt may succeed.
     NotDone,
-    /// It may have been carried out; another attempt shows it.
+    /// It may have been carried out; only a retry can find out.
     Unknown,
 }
 
@@ -342,7 +342,7 @@ impl AttemptFailure {
     /// Whether the request may have been carried out, and whether another attempt can help.
     pub fn verdict(&self) -> Verdict {
         match self {
-            // A node may have carried the request out, and only pose as a portal.
+            // A node may have carried the request out, and only pretend to be a portal.
             Self::Network(NetworkError::CaptivePortal) => Verdict::Unknown,
             Self::Network(_) | Self::Connect | Self::NoToken(_) => Verdict::NotDone,
             Self::Lost | Self::Timeout | Self::ReplyTooLarge | Self::ReplyMalformed => {
@@ -378,11 +378,11 @@ impl AttemptFailure {
         }
     }
 
-    /// Whether two nodes refuse a request for the same reason. Texts may differ.
+    /// Whether two nodes refuse a request for the same reason. Their messages may differ.
     pub(crate) fn agrees_with(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Problem(one), Self::Problem(two)) => {
-                (one.code, &one.extensions) == (two.code, &two.extensions)
+                one.code == two.code && one.extensions == two.extensions
             }
             (one, two) => one == two,
         }
@@ -451,7 +451,7 @@ impl CallError {
         self.is_by_two() || self.attempts().nodes() == 1
     }
 
-    /// Whether the call has failed because the source of tokens has.
+    /// Whether the call has failed because the token source has failed.
     pub(crate) fn lacks_token(&self) -> bool {
         let (Self::Refused { failure, .. }
         | Self::Unavailable { failure, .. }
@@ -494,7 +494,7 @@ pub fn decode_reply<R: DeserializeOwned>(status: u16, body: &[u8]) -> Result<R, 
         return serde_json::from_slice(body).map_err(|_| AttemptFailure::ReplyMalformed);
     }
     match serde_json::from_slice::<Problem>(body) {
-        // A code of a later version is judged by the status.
+        // A code of a later version is classified by its HTTP status.
         Ok(Problem { code: Code::Other(_), .. }) | Err(_) => Err(AttemptFailure::Status(status)),
         Ok(problem) => Err(AttemptFailure::Problem(problem)),
     }

@@ -18,7 +18,7 @@ pub struct Token(Zeroizing<String>);
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TokenError {
-    /// The text is empty, is too long, or has characters other than visible ASCII.
+    /// The token is empty, is too long, or has characters other than visible ASCII.
     #[error("the token is malformed")]
     Form,
     /// A [`TokenFile`] cannot be read.

@@ -20,8 +20,8 @@ impl<T: Transport> Client<T> {
         self.store.trust_events(EventFilter::Open)
     }
 
-    /// Stores the user's decision. [`Stale`](KeyStoreError::Stale) when the change was resolved already or
-    /// is another one by now: read the [pending changes](Self::pending_trust_changes) again.
+    /// Stores the user's decision. Fails with [`Stale`](KeyStoreError::Stale) if the change is already resolved or
+    /// has been superseded; in that case, read the [pending changes](Self::pending_trust_changes) again.
     pub fn resolve(
         &self,
         pending: &PendingTrustChange,
@@ -47,8 +47,8 @@ impl<T: Transport> Client<T> {
         Ok(Comparison::read(&self.store, &self.device, with)?.numbers())
     }
 
-    /// Uses the account key whose [safety number](Self::safety_number) has these `digits` as verified, whatever was decided
-    /// about it before. False if neither number has them.
+    /// Marks the account key whose [safety number](Self::safety_number) has these `digits` as verified, whatever was
+    /// decided about it before. Returns false if neither number matches.
     pub fn mark_verified(&self, user: &UserId, digits: &str) -> Result<bool, SafetyNumberError> {
         let comparison = Comparison::read(&self.store, &self.device, user)?;
         let Some(account) = comparison.account_of(digits) else { return Ok(false) };
@@ -56,7 +56,7 @@ impl<T: Transport> Client<T> {
         Ok(true)
     }
 
-    /// Informs the user that another device is about to replace the account key, or that none is any more.
+    /// Informs the user that another device is about to reset the account key, or withdraws that warning.
     pub(crate) async fn report_pending_reset(
         &self,
         shown: Option<device::AccountKeyReset>,

@@ -9,7 +9,7 @@ use crate::{
     trust::{DeviceKey, TrustRecord},
 };
 
-/// What two users compare in person or on the phone. If both see the same number, nobody is between them.
+/// What two users compare in person or on the phone. If both see the same number, there is no man in the middle.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SafetyNumbers {
     /// The number for the account key that is in use.
@@ -36,8 +36,15 @@ pub enum SafetyNumberError {
 
 /// The safety numbers with one user, and the account keys that they stand for.
 pub(crate) struct Comparison {
-    current: (SafetyNumber, AccountPublic),
-    offered: Option<(SafetyNumber, AccountPublic)>,
+    current: Candidate,
+    offered: Option<Candidate>,
+}
+
+/// An account key of the other user, and the safety number that it leads to.
+#[derive(Clone, Copy)]
+struct Candidate {
+    number: SafetyNumber,
+    account: AccountPublic,
 }
 
 impl Comparison {
@@ -58,35 +65,45 @@ impl Comparison {
         // A session with a device that no list covers must spoil the number, so this device's identity key then goes into
         // the hash after each name. The unlisted keys would not do, because an attacker can give the same ones to both sides.
         let spoiler = me.identity().public().to_tagged_bytes();
-        let number = |account: AccountPublic, list: Option<&PinnedDeviceList>| {
+        let candidate = |account: AccountPublic, list: Option<&PinnedDeviceList>| {
             let is_covered = own_unlisted.is_empty() && unlisted.iter().all(|key| is_on(list, key));
             let name =
                 |user: &UserId| [user.as_bytes(), if is_covered { &[] } else { &spoiler }].concat();
-            (SafetyNumber::new((&own_account, &name(me.user())), (&account, &name(with))), account)
+            let number =
+                SafetyNumber::new((&own_account, &name(me.user())), (&account, &name(with)));
+            Candidate { number, account }
         };
         Ok(Self {
-            current: number(other.account().ok_or(SafetyNumberError::OtherAccount)?, other.list()),
-            offered: other.offered_list().map(|list| number(*list.account(), Some(list))),
+            current: candidate(
+                other.account().ok_or(SafetyNumberError::OtherAccount)?,
+                other.list(),
+            ),
+            offered: other.offered_list().map(|list| candidate(*list.account(), Some(list))),
         })
     }
 
     pub(crate) fn numbers(&self) -> SafetyNumbers {
-        SafetyNumbers { current: self.current.0, offered: self.offered.map(|(number, _)| number) }
+        SafetyNumbers {
+            current: self.current.number,
+            offered: self.offered.map(|offered| offered.number),
+        }
     }
 
     pub(crate) fn number_of(&self, account: &AccountPublic) -> Option<SafetyNumber> {
-        self.both().find(|(_, key)| key == account).map(|(number, _)| number)
+        self.candidates()
+            .find(|candidate| candidate.account == *account)
+            .map(|candidate| candidate.number)
     }
 
-    /// The account key whose number has these digits. White space does not count.
+    /// The account key whose number has these digits. White space is ignored.
     pub(crate) fn account_of(&self, digits: &str) -> Option<AccountPublic> {
         let compact = |text: &str| String::from_iter(text.split_whitespace());
-        self.both()
-            .find(|(number, _)| compact(&number.to_string()) == compact(digits))
-            .map(|(_, key)| key)
+        self.candidates()
+            .find(|candidate| compact(&candidate.number.to_string()) == compact(digits))
+            .map(|candidate| candidate.account)
     }
 
-    fn both(&self) -> impl Iterator<Item = (SafetyNumber, AccountPublic)> {
+    fn candidates(&self) -> impl Iterator<Item = Candidate> {
         std::iter::once(self.current).chain(self.offered)
     }
 }

@@ -47,7 +47,7 @@ pub(in crate::flows) enum UserRead {
     ByCaller,
 }
 
-/// Most users that one maintenance checks again.
+/// The maximum number of users that one maintenance run checks again.
 const CHECKS_MAX: u32 = 16;
 
 /// Why a user's device list could not be read, or must not be used.
@@ -61,7 +61,7 @@ pub enum ListError {
     /// [`require_confirmation`](crate::Config::require_confirmation) is set, or the nodes or the log contradict the answer.
     #[error("the user's keys are refused until they are confirmed: {0}")]
     Unconfirmed(Unconfirmed),
-    /// The application has not named the user, so the request would have to be anonymous.
+    /// The application has not allowed an identified lookup of the user, and an anonymous one needs an access key.
     #[error("no access key of the user is known")]
     NoAccessKey,
     /// No node has answered, or the servers do not know the user.
@@ -73,7 +73,7 @@ pub enum ListError {
 }
 
 impl ListError {
-    /// Whether another try may succeed.
+    /// Whether a retry may succeed.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Call(error) => error.is_retryable(),
@@ -83,12 +83,13 @@ impl ListError {
         }
     }
 
-    /// Whether the servers have said nothing that the pins do not know: they cannot be reached, or are behind. A
-    /// malformed answer is no outage.
+    /// Whether the servers are unreachable or behind, so that the pins are the best information there is. A malformed
+    /// answer is not an outage.
     fn is_outage(&self) -> bool {
         match self {
             Self::Call(error) => {
-                let mut failures = error.attempts().iter().filter_map(|it| it.failure.as_ref());
+                let mut failures =
+                    error.attempts().iter().filter_map(|attempt| attempt.failure.as_ref());
                 let is_malformed = |failure: &AttemptFailure| {
                     matches!(
                         failure,
@@ -156,7 +157,7 @@ impl<T: Transport> Client<T> {
             support,
         };
         let parse = |reply: Result<User, _>| {
-            // This very reply may have brought a new epoch.
+            // This reply itself may have brought a new epoch.
             let policy = self.tlog_policy();
             reply.map(|reply| NodeClaim::parse(reply, user, policy.as_ref(), self.now()))
         };
@@ -164,8 +165,8 @@ impl<T: Transport> Client<T> {
             (Ok(one), Ok(two)) => one.is_same(two),
             (one, two) => one.is_err() && two.is_err(),
         };
-        // If no two nodes agree, an answer that contradicts nothing is better than one that does. Best is the newest list:
-        // one node must not be able to hide it.
+        // If no two nodes agree, an answer that contradicts nothing is better than one that does. Among those, the
+        // newest list wins: one node must not be able to hide it.
         let rank = |shown: &Parsed| {
             let outcome = self.dry_run(record, &claim(shown.clone(), Support::Agreed));
             (outcome.verdict.is_ok(), outcome.record.list().map(PinnedDeviceList::seq))
@@ -203,7 +204,7 @@ impl<T: Transport> Client<T> {
         &self,
         lookup: &Lookup,
     ) -> Result<UserRead, ListError> {
-        // Without an answer, the fetch has the same error, or goes by the pins.
+        // Without an answer, the fetch has the same error, or relies on the pins.
         let UserRead::Early(claim) = self.read_user_early(lookup).await else {
             return Ok(UserRead::NotYet);
         };
@@ -227,8 +228,8 @@ impl<T: Transport> Client<T> {
 
     /// Checks the user whose bundles are in `reply`, which came from a node in `epoch`.
     ///
-    /// A reply that names an older device list than the pinned one is no contradiction: the reply to a retry names the
-    /// list of the first attempt. What the servers show now decides.
+    /// A reply that names an older device list than the pinned one is not a contradiction: the reply to a retry names
+    /// the list of the first attempt. What the servers show now decides.
     pub(in crate::flows) async fn recipient(
         &self,
         user: &UserId,

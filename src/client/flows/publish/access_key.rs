@@ -10,7 +10,7 @@ use crate::{
 };
 
 impl<T: Transport> Client<T> {
-    /// Makes `key` the user's access key. The servers get only its hash. The same key and `version` may be put again.
+    /// Makes `key` the user's access key. The servers get only its hash. The same key and `version` may be sent again.
     ///
     /// It is refused with `stale_access_key` if the servers have a higher version, or another key with this one.
     pub(crate) async fn put_access_key(

@@ -26,15 +26,15 @@ pub(super) const AFTER_FAILURE: Backoff =
 const RUN_EVERY: Duration = Duration::from_secs(1);
 
 impl<T: Subscribe> Client<T> {
-    /// [Maintains](Self::maintain) the device now, whenever a server sends an event, and when something is
-    /// due in any case; calls `done` each time. Run it in a task of its own, and drop it to stop.
+    /// [Maintains](Self::maintain) the device now, whenever a server sends an event, and whenever
+    /// something is due. Calls `done` after each run. Run it in a task of its own, and drop it to stop.
     ///
     /// Returns when it finds that the device is not registered. Fails with an error that a retry cannot fix.
     pub async fn run_maintenance(
         &self,
         mut done: impl FnMut(MaintenanceResult),
     ) -> Result<(), WriteError> {
-        let mut events = Events { open: None, lost: 0, again_at: Instant::now() };
+        let mut events = Events { open: None, lost: 0, reopen_at: Instant::now() };
         let mut failed = 0;
         loop {
             let started = Instant::now();
@@ -64,7 +64,7 @@ impl<T: Subscribe> Client<T> {
     pub(crate) async fn wait_until_woken(&self) {
         let pause = self.wakeups.lock().pause_left();
         sleep(pause).await;
-        let mut events = Events { open: None, lost: 0, again_at: Instant::now() };
+        let mut events = Events { open: None, lost: 0, reopen_at: Instant::now() };
         while let Event::DeviceListChanged { seq } = events.next(self).await {
             // If the key store fails, the maintenance that follows reports it.
             let is_known = self.own_list_seq().await.is_ok_and(|pinned| pinned == Some(seq));
@@ -115,9 +115,9 @@ impl<T: Subscribe> Client<T> {
 /// A stream of events that is opened again when it ends.
 struct Events<E> {
     open: Option<(E, Instant)>,
-    /// Streams that were lost, or could not be opened, one after the other.
+    /// How many streams in a row were lost or could not be opened.
     lost: usize,
-    again_at: Instant,
+    reopen_at: Instant,
 }
 
 impl<E: EventSource> Events<E> {
@@ -130,7 +130,7 @@ impl<E: EventSource> Events<E> {
                     None => self.lose(),
                 },
                 None => {
-                    sleep_until(self.again_at).await;
+                    sleep_until(self.reopen_at).await;
                     let path = path::events(client.user(), client.address().device());
                     let call = client.signed_call(Method::Get, path, Bytes::new());
                     match client.transport.subscribe(&call).await {
@@ -147,10 +147,11 @@ impl<E: EventSource> Events<E> {
 
     /// Closes the stream, and opens another after a pause.
     fn lose(&mut self) {
-        if self.open.take().is_some_and(|(_, since)| since.elapsed() >= STABLE_AFTER) {
+        let closed = self.open.take();
+        if closed.is_some_and(|(_, since)| since.elapsed() >= STABLE_AFTER) {
             self.lost = 0;
         }
-        self.again_at = Instant::now() + RECONNECT.jittered(self.lost);
+        self.reopen_at = Instant::now() + RECONNECT.jittered(self.lost);
         self.lost = self.lost.saturating_add(1);
     }
 }

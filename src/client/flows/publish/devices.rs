@@ -1,8 +1,8 @@
 //! Changes the own user's signed device list.
 //!
-//! A device with the account key accepts no list of another key for its own user without an answer, and always
-//! continues from the pinned list. A cluster that was restored from a backup may show an older list; the user's devices
-//! give it their newest one back.
+//! A device with the account key accepts no list of another key for its own user until the user resolves the change,
+//! and always continues from the pinned list. A cluster that was restored from a backup may show an older list; the
+//! user's devices give it their newest one back.
 
 use bytes::Bytes;
 use oncekey_api::{Code, path, user::DeviceListPut};
@@ -23,15 +23,15 @@ use crate::{
 };
 
 impl<T: Transport> Client<T> {
-    /// What this device shows to one of the user's that has the account key; see
+    /// The code that this device shows to another of the user's devices that has the account key; see
     /// [`PairingCode`].
     pub fn pairing_code(&self) -> PairingCode {
         // Only a messenger can be sent the proof that the secret is for.
         PairingCode::new(&self.device, PairingSecret::generate(&mut os_random()), &mut os_random())
     }
 
-    /// Adds the device that showed `code` to the user's signed list, in place of another under its
-    /// number. Needs the account key. May be repeated at will.
+    /// Adds the device that showed `code` to the user's signed list, replacing any device with the same id.
+    /// Needs the account key. The call is idempotent.
     pub async fn add_paired(&self, code: &PairingCode) -> Result<PinnedDeviceList, WriteError> {
         if code.data().owner().user() != self.user().as_bytes() {
             return Err(WriteError::OtherUser);
@@ -39,20 +39,20 @@ impl<T: Transport> Client<T> {
         self.add_device(code.data().listed(self.now().to_seconds())).await
     }
 
-    /// Adds a device to the user's signed list, in place of another under its number. Needs the
-    /// account key. May be repeated at will.
+    /// Adds a device to the user's signed list, replacing any device with the same id.
+    /// Needs the account key. The call is idempotent.
     #[doc(hidden)]
     pub async fn add_device(&self, device: ListedDevice) -> Result<PinnedDeviceList, WriteError> {
         self.change_devices(&ListChange::Add(Box::new(device))).await
     }
 
-    /// Takes a device, such as a lost one, off the user's signed list and then off the servers. Returns the
-    /// list, if the user has one. May be repeated at will.
+    /// Revokes a device, such as a lost one: removes it from the user's signed list and then from the servers. Returns
+    /// the list, if the user has one. The call is idempotent.
     ///
     /// Without the account key, the list stays as it is, and the servers decide: a listed device can remove
     /// one whose keys are not on the list, and one that is about to [reset the account key](Self::reset_account_key). If the user
     /// has no list, the oldest device can remove the others. Fails with [`WriteError::NoAccountKey`] if the
-    /// number stays on the list, even if the registration is removed and its reset is cancelled.
+    /// device id stays on the list, even if the registration is removed and its reset is cancelled.
     ///
     /// Peers end their sessions with it, and start no new ones, when they next see the list. Anyone with
     /// the device keeps its messages and sessions. If it has the account key, it can add itself again; then
@@ -64,7 +64,7 @@ impl<T: Transport> Client<T> {
         let change = ListChange::Remove(device);
         if device == self.address().device() {
             let list = self.change_devices(&change).await?;
-            // Another installation may have the number. It takes another listed device to remove that.
+            // Another installation may have the device id. Only another listed device can remove that one.
             if let Err(replaced @ WriteError::Replaced) = self.own_registration().await {
                 return Err(replaced);
             }
@@ -119,13 +119,13 @@ impl<T: Transport> Client<T> {
         }
     }
 
-    /// Whether the own user has a device with this number, on its list or on the servers.
+    /// Whether the own user has a device with this id, on its list or on the servers.
     pub(crate) async fn has_device(&self, device: DeviceId) -> Result<bool, ListError> {
         Ok(self.read_own_user().await?.has(device))
     }
 
-    /// Removes the registration under a listed number if it has other keys than the list, so that the listed device can
-    /// register.
+    /// Removes the registration under a listed device id if its keys differ from the listed ones, so that the listed
+    /// device can register.
     pub(crate) async fn remove_replaced(&self, device: DeviceId) -> Result<(), WriteError> {
         let is_registered = self.read_own_user().await?.is_registered(device);
         if !is_registered.ok_or(WriteError::Contradicted)? {
@@ -138,7 +138,7 @@ impl<T: Transport> Client<T> {
     async fn remove_other(&self, device: DeviceId) -> Result<(), WriteError> {
         let registration = |answer| {
             let devices = registered_user(answer)?.map(|user| user.devices).unwrap_or_default();
-            Ok(devices.iter().find(|it| it.device == device).map(|it| it.registration))
+            Ok(devices.iter().find(|shown| shown.device == device).map(|shown| shown.registration))
         };
         let call = self.own_user_call();
         let shown = self.ask_two(&call, registration, Option::is_some, PartialEq::eq).await?;
@@ -180,7 +180,7 @@ impl<T: Transport> Client<T> {
         }
     }
 
-    /// Puts the pinned list of the own user again if the cluster was restored from a backup that is older than it.
+    /// Uploads the own user's pinned list again if the cluster was restored from a backup that is older than it.
     pub(super) async fn restore_device_list(&self, epoch: Epoch) -> Result<(), ListError> {
         let user = self.user();
         let Some(pinned) = self.pinned_list(user).await? else { return Ok(()) };
@@ -194,7 +194,7 @@ impl<T: Transport> Client<T> {
         self.put_back_device_list(&pinned, epoch).await.map(drop)
     }
 
-    /// Gives the servers a list that they have lost, and returns whether they have taken it.
+    /// Gives the servers a list that they have lost, and returns whether they have accepted it.
     pub(super) async fn put_back_device_list(
         &self,
         list: &PinnedDeviceList,
@@ -248,7 +248,7 @@ impl<T: Transport> Client<T> {
         Ok(valid_from)
     }
 
-    /// Puts the pinned list again if a restore of the cluster may have lost it.
+    /// Uploads the pinned list again if a restore of the cluster may have lost it.
     async fn ensure_on_servers(&self, pinned: &PinnedDeviceList) -> Result<(), WriteError> {
         let epoch = self.transport.epoch();
         if !self.trust(self.user()).await?.is_from_before(epoch) {
@@ -284,7 +284,7 @@ impl<T: Transport> Client<T> {
             let epoch = self.transport.epoch().unwrap_or_default();
             match self.put_device_list(&next, epoch).await {
                 Ok(None) => return Ok(next),
-                // The servers have another account key, and take the list for a reset.
+                // The servers have another account key, and treat the list as a reset.
                 Ok(Some(_)) => return Err(WriteError::NoAccountKey),
                 Err(ListError::Call(error)) if is_out_of_date(&error) => {}
                 Err(error) => return Err(error.into()),

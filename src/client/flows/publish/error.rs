@@ -20,15 +20,15 @@ pub enum WriteError {
     #[error("this device does not have the account key")]
     NoAccountKey,
     /// A user's list can have only that user's devices.
-    #[error("the pairing code is of another user's device")]
+    #[error("the pairing code belongs to a device of another user")]
     OtherUser,
     /// The write, or its outcome, could not be stored.
     #[error(transparent)]
     Store(#[from] KeyStoreError),
     /// Another installation, with another identity key, has registered under this device's
-    /// number. Publishing over it would lock the other out; [remove](crate::handshake::Client::remove_device) it first
-    /// if that is what the user wants, or register under another number.
-    #[error("another installation has registered under this device's number")]
+    /// id. Publishing over it would lock the other out; [remove](crate::handshake::Client::remove_device) it first
+    /// if that is what the user wants, or register under another device id.
+    #[error("another installation has registered under this device id")]
     Replaced,
     /// The server has accepted writes that the key store does not know, or hands out one-time
     /// prekeys whose secrets are not here: the store is an old copy, or another copy of it is in use.
@@ -45,10 +45,10 @@ pub enum WriteError {
         "no second node confirms the state of this device; check that two nodes can be reached, and try again"
     )]
     Contradicted,
-    /// Another process or device was faster, each time that the write was made again.
+    /// Another process or device was faster, each time the write was retried.
     #[error("the server refused the write as out of date {attempts} times")]
     OutOfDate {
-        /// How often the write was made: [`RESYNCS_MAX`](oncekey_types::limits::RESYNCS_MAX).
+        /// How often the write was attempted: [`RESYNCS_MAX`](oncekey_types::limits::RESYNCS_MAX).
         attempts: usize,
     },
 }

@@ -21,13 +21,21 @@ use crate::{
 /// KEM prekeys in one upload. They take 47 kB of the [64 KiB](limits::BODY_MAX_BYTES) that a request may have.
 const KEM_UPLOAD_MAX: usize = 20;
 
+/// The pool of one-time KEM prekeys on the servers, compared with the key store.
+pub(super) struct KemStatus {
+    pub(super) pool: Pool,
+    /// The key store does not have the secret of the pool's newest key.
+    pub(super) lacks_secret: bool,
+    /// Two nodes agree on it, or there is only one.
+    pub(super) is_agreed: bool,
+}
+
 impl<T: Transport> Client<T> {
-    /// Asks two nodes about the pool, and returns it with whether a secret of it is missing here. None if the device
-    /// keeps no such pool.
+    /// Asks two nodes about the pool. Returns `None` if the device keeps no such pool.
     pub(super) async fn kem_status(
         &self,
         progress: &Progress,
-    ) -> Result<Option<BestAnswer<(Pool, bool)>>, WriteError> {
+    ) -> Result<Option<KemStatus>, WriteError> {
         if self.config.one_time_kem_prekeys == 0 {
             return Ok(None);
         }
@@ -51,7 +59,7 @@ impl<T: Transport> Client<T> {
         let is_same = |one: &_, two: &_| facts(one) == facts(two);
         let BestAnswer { value: (pool, lacks), is_agreed, .. } =
             self.ask_two_async(&call, view, is_expected, is_same).await?;
-        Ok(Some(BestAnswer { value: (pool, lacks?), is_agreed, dissent: Vec::new() }))
+        Ok(Some(KemStatus { pool, lacks_secret: lacks?, is_agreed }))
     }
 
     /// Whether the newest key of the pool has no secret here. The servers do not list the ids in this pool. But they hand

@@ -1,4 +1,4 @@
-//! Takes this device off the servers for good.
+//! Removes this device from the servers permanently.
 
 use tokio::sync::MutexGuard;
 

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     flows::{Client, ListError},
-    keystore::KeyStoreError,
+    keystore::{KeyStoreError, SignedPreKeyRecord},
     protocol::{DeviceState, PoolPlan, Upload},
     transport::Transport,
 };
@@ -20,7 +20,7 @@ use crate::{
 /// Longest time between two polls.
 const POLL_EVERY: Duration = Duration::from_secs(6 * 60 * 60);
 
-/// When the signed prekey is replaced.
+/// When the signed prekey is rotated.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Rotation {
     WhenDue,
@@ -30,7 +30,7 @@ pub(crate) enum Rotation {
 /// What one run of [`Client::maintain`] has done, and when the next one is due.
 #[derive(Debug)]
 pub struct MaintenanceResult {
-    /// The signed prekey that took the place of one that was due.
+    /// The new signed prekey, if this run has rotated it.
     pub rotated: Option<SignedPreKeyId>,
     /// By how many one-time prekeys the pool for X25519 has grown.
     pub added: u32,
@@ -45,7 +45,7 @@ pub struct MaintenanceResult {
 
 impl<T: Transport> Client<T> {
     /// Does what is due: deletes secrets whose time is over, sends a write that was left
-    /// unanswered, replaces prekeys that are old, adds one-time prekeys when the pool
+    /// unanswered, rotates prekeys that are old, adds one-time prekeys when the pool
     /// is at the watermark of the [`PoolPlan`] or of the server, does the same for
     /// [one-time KEM prekeys](crate::Config::one_time_kem_prekeys), checks device lists against the
     /// [transparency log](crate::Config::tlog_policy), and [reports](crate::config::Reports) why
@@ -138,7 +138,11 @@ impl<T: Transport> Client<T> {
         before: &DeviceState,
     ) -> Result<Option<(Status, Option<Pool>)>, WriteError> {
         let mut shown = match self.check_and_repair(before.epoch).await {
-            Ok(None) if Box::pin(self.repair_registration()).await? => {
+            Ok(None) => {
+                let is_back = Box::pin(self.repair_registration()).await?;
+                if !is_back {
+                    return Ok(None);
+                }
                 self.check_and_repair(before.epoch).await?
             }
             Err(WriteError::Forgotten) => {
@@ -179,8 +183,8 @@ impl<T: Transport> Client<T> {
     ) -> Result<Duration, KeyStoreError> {
         let Some(id) = id else { return Ok(Duration::ZERO) };
         Ok(match self.run_on_store(move |store| store.signed_prekey(id)).await? {
-            Ok(spk) => self.config.lifetimes.due_in(&spk, self.now()),
-            Err(_) => Duration::ZERO,
+            SignedPreKeyRecord::Held(spk) => self.config.lifetimes.due_in(&spk, self.now()),
+            SignedPreKeyRecord::Gone(_) => Duration::ZERO,
         })
     }
 

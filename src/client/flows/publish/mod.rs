@@ -2,7 +2,7 @@
 //!
 //! `status` reads what the servers have, `write` changes the device's keys, and `devices` changes the list. `maintain`
 //! refills and rotates keys when that is due, `background` runs it regularly, and `report` reports failed handshakes.
-//! `access_key` sets the key with which contacts ask about the user without a name. `rollback` repairs what the servers
+//! `access_key` sets the key with which contacts look the user up anonymously. `rollback` repairs what the servers
 //! have lost if all of them were started on old disks. `reset` replaces the account key. `upload` sends one-time
 //! prekeys, and `refill` does that in the background when first messages have used them.
 //! `poll` spares an idle device most of its maintenance, and `logout` ends the device.

@@ -1,7 +1,7 @@
-//! Stands in for the hourly maintenance of an idle device, with one request.
+//! Replaces the hourly maintenance of an idle device, with one request.
 //!
-//! The device acts on no such answer: if it differs from the last status that two nodes have shown, a full maintenance follows.
-//! No node is asked twice in a row, so one that lies delays that by one poll.
+//! The device never acts on the answer to a poll: if it differs from the last status that two nodes have shown, a full
+//! maintenance follows. No node is asked twice in a row, so one that lies delays that by one poll.
 
 use std::time::Duration;
 
@@ -47,7 +47,7 @@ impl<T: Transport> Client<T> {
         Ok(Some(due_in))
     }
 
-    /// None after an error, which the full maintenance then meets and reports.
+    /// Returns `None` after an error. The full maintenance then runs into the same error and reports it.
     async fn status_of_another_node(&self, asked: &[String]) -> Option<Response<Status>> {
         let path = path::prekeys(self.user(), self.address().device());
         let call = self.signed_call(Method::Get, path, Bytes::new());

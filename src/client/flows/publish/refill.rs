@@ -1,8 +1,9 @@
 //! Refills the pools when first messages show that they run low.
 //!
-//! A task does that, so that no call waits for an upload. A refill names its device, and the first message before it has
-//! caused an anonymous lookup of its sender. So the task waits for a random time, or a node could pair the two. It stops
-//! waiting in a burst of first messages, which would empty the pools, and in which several senders are looked up.
+//! A task does that, so that no call waits for an upload. A refill identifies its device, and the first message before
+//! it has caused an anonymous lookup of its sender. So the task waits for a random time, or a node could link the two.
+//! It stops waiting in a burst of first messages, which would empty the pools, and in which several senders are looked
+//! up.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
@@ -20,7 +21,7 @@ use crate::{
 const DELAY_MIN: Duration = Duration::from_secs(5);
 /// The random part of the delay. It grows while refills fail.
 const DELAY: Backoff = Backoff { first: Duration::from_secs(25), ..AFTER_FAILURE };
-/// So many first messages end the delay. Fewer missing keys than this are left to the regular maintenance.
+/// This many first messages end the delay. Fewer missing keys than this are left to the regular maintenance.
 const BURST: u32 = 4;
 
 /// Starts its task when that is first needed, and ends it when it is dropped.
@@ -73,7 +74,7 @@ async fn serve<T: Transport>(
             served = *requests.borrow();
             let Err(error) = client.maintain_keys(Rotation::WhenDue).await else { break };
             tracing::debug!(%error, "the prekeys were not refilled");
-            // The next sync meets such an error again, and reports it.
+            // The next sync runs into such an error again, and reports it.
             if !error.is_retryable() || lacks_token(&error) {
                 break;
             }

@@ -11,7 +11,7 @@ use crate::{
 
 impl<T: Transport> Client<T> {
     /// Reports to a server how many handshakes have failed since the last report, by reason. None when
-    /// there is nothing to report, or when reports are [withheld](Reports::Disabled). After an error, the
+    /// there is nothing to report, or when reports are [disabled](Reports::Disabled). After an error, the
     /// counts are reported next time, unless a server may have received them.
     pub(crate) async fn report(&self) -> Result<Option<Report>, CallError> {
         if self.config.reports == Reports::Disabled {
@@ -38,10 +38,12 @@ impl<T: Transport> Client<T> {
         self.report_if_due().await;
     }
 
-    /// Reports at most once an hour. A failed report fails nothing else.
+    /// Reports at most once an hour. A failure is only logged.
     pub(super) async fn report_if_due(&self) {
-        let is_due = self.tally.lock().is_due(self.now());
-        if is_due && let Err(error) = self.report().await {
+        if !self.tally.lock().is_due(self.now()) {
+            return;
+        }
+        if let Err(error) = self.report().await {
             tracing::debug!(%error, "failed handshakes were not reported");
         }
     }

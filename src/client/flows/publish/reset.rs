@@ -1,4 +1,4 @@
-//! Replaces the user's account key.
+//! Resets the user's account key.
 //!
 //! The new key is stored beside the old one before any server sees it. The old one stays in use until the servers have
 //! accepted a list of the new one, so a reset that is refused or interrupted loses nothing.
@@ -52,7 +52,8 @@ impl<T: Transport> Client<T> {
         Ok(None)
     }
 
-    /// Finishes a reset that the servers have accepted, so that the device does not take its own new key for a thief's.
+    /// Finishes a reset that the servers have accepted, so that the device does not mistake its own new key for an
+    /// attacker's.
     pub(super) async fn finish_interrupted_reset(&self, status: &Status) -> Result<(), WriteError> {
         let Some(next) = self.run_on_store(|store| store.next_account()).await? else {
             return Ok(());

@@ -35,8 +35,10 @@ impl<T: Transport> Client<T> {
             return Err(WriteError::Contradicted);
         }
         // The list comes first, because senders write to removed devices until it is back.
-        let was_list_lost =
-            shown.has_older_list && Box::pin(self.repair_device_list(&shown)).await?;
+        let mut was_list_lost = false;
+        if shown.has_older_list {
+            was_list_lost = Box::pin(self.repair_device_list(&shown)).await?;
+        }
         if !shown.is_cluster_rolled_back && !was_list_lost {
             return Ok(Some(shown));
         }
@@ -51,7 +53,7 @@ impl<T: Transport> Client<T> {
             Ok(shown) if shown.is_cluster_rolled_back && shown.is_agreed => {
                 self.distrust_pool(&shown).await
             }
-            // The write will meet the same error.
+            // The write will run into the same error.
             Ok(_) | Err(_) => Ok(()),
         }
     }
@@ -63,8 +65,8 @@ impl<T: Transport> Client<T> {
         Ok(self.run_on_store(move |store| store.note_issued(newest)).await?)
     }
 
-    /// Registers this device again if the servers have lost it, and returns whether it has. It stays out if it or the
-    /// servers know that it was removed.
+    /// Registers this device again if the servers have lost it, and returns whether it has. It stays unregistered if
+    /// it or the servers know that it was removed.
     pub(super) async fn repair_registration(&self) -> Result<bool, WriteError> {
         let Some(registration) = self.state().await?.registration else { return Ok(false) };
         let pinned = self.pinned_list(self.user()).await?;
@@ -93,7 +95,7 @@ impl<T: Transport> Client<T> {
     }
 
     /// Puts back the pinned list if the servers have an older one, and removes the devices again that it has dropped.
-    /// Returns whether the servers have taken the list.
+    /// Returns whether the servers have accepted the list.
     async fn repair_device_list(&self, status: &StatusReport) -> Result<bool, WriteError> {
         let Some(pinned) = self.pinned_list(self.user()).await? else { return Ok(false) };
         let Some(user) = self.unchecked_own_user().await? else { return Ok(false) };
@@ -101,7 +103,9 @@ impl<T: Transport> Client<T> {
         if shown.as_ref().is_some_and(|shown| !is_older(shown, &pinned)) {
             return Ok(false);
         }
-        if !self.put_back_device_list(&pinned, self.state().await?.epoch).await? {
+        let epoch = self.state().await?.epoch;
+        let is_accepted = self.put_back_device_list(&pinned, epoch).await?;
+        if !is_accepted {
             return Ok(false);
         }
         self.distrust_pool(status).await?;
@@ -128,7 +132,10 @@ impl<T: Transport> Client<T> {
         let is_same = |one: &_, two: &_| list(one) == list(two);
         let call = self.own_user_call();
         let answer = self.ask_two(&call, registered_user, |_| false, is_same).await?;
-        answer.is_agreed.then_some(answer.value).ok_or(WriteError::Contradicted)
+        if !answer.is_agreed {
+            return Err(WriteError::Contradicted);
+        }
+        Ok(answer.value)
     }
 
     /// The own user's list as two nodes show it, whichever account key has signed it.

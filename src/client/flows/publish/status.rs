@@ -12,7 +12,7 @@ use oncekey_types::{
 };
 use parking_lot::Mutex;
 
-use super::WriteError;
+use super::{WriteError, kem::KemStatus};
 use crate::{
     flows::{
         Client,
@@ -56,7 +56,7 @@ pub(super) enum PendingReset {
 }
 
 impl PendingReset {
-    /// What counts if the nodes disagree about the status. They may still agree on this part of it.
+    /// Decides when the nodes disagree about the status. They may still agree on this part of it.
     fn among(statuses: &[Status], list: Option<&PinnedDeviceList>) -> Self {
         let is_confirmed =
             |reset| statuses.iter().filter(|status| status.account_key_reset == reset).count() > 1;
@@ -141,7 +141,7 @@ impl<T: Transport> Client<T> {
         Ok(shown)
     }
 
-    /// Asks two nodes what they hold under this device's number, and compares it with the key store. It warns of a
+    /// Asks two nodes what they hold under this device's id, and compares it with the key store. It warns of a
     /// pending reset of the account key at once, so that no later error hides that, and changes nothing else.
     #[doc(hidden)]
     pub async fn status(&self) -> Result<StatusReport, WriteError> {
@@ -175,16 +175,17 @@ impl<T: Transport> Client<T> {
         };
         let is_expected = |(status, missing): &_| {
             let is_cluster_rolled_back = progress.is_ahead_of(status) || has_older_list(status);
-            fits(&state, status) && !is_cluster_rolled_back && matches!(missing, Ok(0))
+            is_consistent(&state, status) && !is_cluster_rolled_back && matches!(missing, Ok(0))
         };
         let is_same = |one: &_, two: &_| facts(one) == facts(two);
         let asked = self.ask_two_async(&call, view, is_expected, is_same);
         let (answer, kem) = join(asked, self.kem_status(&progress)).await;
         let answer = answer?;
         let (server, missing) = answer.value;
-        let reset = match answer.is_agreed {
-            true => server.account_key_reset.map_or(PendingReset::Absent, PendingReset::Shown),
-            false => PendingReset::among(&statuses.lock(), known.list()),
+        let reset = if answer.is_agreed {
+            server.account_key_reset.map_or(PendingReset::Absent, PendingReset::Shown)
+        } else {
+            PendingReset::among(&statuses.lock(), known.list())
         };
         if let PendingReset::Shown(reset) = reset {
             self.report_pending_reset(Some(reset)).await?;
@@ -200,14 +201,13 @@ impl<T: Transport> Client<T> {
             reset,
             server,
         };
-        if let Some(kem) = kem? {
-            let (pool, lacks_secret) = kem.value;
+        if let Some(KemStatus { pool, lacks_secret, is_agreed }) = kem? {
             let is_cluster_rolled_back = progress.is_ahead_of_kem(&pool);
             report.kem_pool = Some(pool);
             report.is_cluster_rolled_back |= is_cluster_rolled_back;
             report.missing_secrets = missing_secrets.saturating_add(lacks_secret.into());
             // A node that differs only about this pool must not hide what two nodes say about the rest.
-            report.is_agreed &= kem.is_agreed || !(lacks_secret || is_cluster_rolled_back);
+            report.is_agreed &= is_agreed || !(lacks_secret || is_cluster_rolled_back);
         }
         Ok(report)
     }
@@ -217,7 +217,7 @@ impl<T: Transport> Client<T> {
         let devices = self.transport.call::<User>(&self.own_user_call()).await?.reply.devices;
         Ok(devices
             .iter()
-            .map(|it| (it.device, TimestampMs(it.last_active.0.saturating_mul(1000))))
+            .map(|shown| (shown.device, TimestampMs(shown.last_active.0.saturating_mul(1000))))
             .collect())
     }
 
@@ -226,33 +226,47 @@ impl<T: Transport> Client<T> {
         &self,
     ) -> Result<Option<HashedAccessKey>, WriteError> {
         let shown = self.own_status().await?;
-        shown.is_agreed.then_some(shown.server.access_key).ok_or(WriteError::Contradicted)
+        if !shown.is_agreed {
+            return Err(WriteError::Contradicted);
+        }
+        Ok(shown.server.access_key)
     }
 
-    /// The registration under this device's number, if any. Fails with
+    /// The registration under this device's id, if any. Fails with
     /// [`Replaced`](WriteError::Replaced) when it has another identity key.
     pub(super) async fn own_registration(&self) -> Result<Option<RegistrationId>, WriteError> {
-        let number = self.address().device();
+        let device = self.address().device();
         let own = wire::identity(self.identity());
         let view = |answer: Result<User, CallError>| {
             let devices = registered_user(answer)?.map(|user| user.devices).unwrap_or_default();
-            let shown = devices.into_iter().find(|shown| shown.device == number);
-            Ok(shown.map(|shown| (shown.registration, shown.identity_key == own)))
+            let shown = devices.into_iter().find(|shown| shown.device == device);
+            Ok(shown.map(|shown| ShownRegistration {
+                id: shown.registration,
+                is_own: shown.identity_key == own,
+            }))
         };
-        let is_own = |shown: &Option<(_, bool)>| shown.is_some_and(|(_, is_own)| is_own);
+        let is_own = |shown: &Option<ShownRegistration>| shown.is_some_and(|shown| shown.is_own);
         let call = self.own_user_call();
         let answer = self.ask_two(&call, view, is_own, |one, two| one == two).await?;
         match answer.value {
-            Some((registration, true)) => Ok(Some(registration)),
+            Some(shown) if shown.is_own => Ok(Some(shown.id)),
             _ if !answer.is_agreed => Err(WriteError::Contradicted),
-            Some((_, false)) => Err(WriteError::Replaced),
+            Some(_) => Err(WriteError::Replaced),
             None => Ok(None),
         }
     }
 }
 
+/// The registration that a node shows under this device's id.
+#[derive(Clone, Copy, PartialEq)]
+struct ShownRegistration {
+    id: RegistrationId,
+    /// It has this device's identity key.
+    is_own: bool,
+}
+
 /// Whether a status is what the device expects.
-fn fits(state: &DeviceState, status: &Status) -> bool {
+fn is_consistent(state: &DeviceState, status: &Status) -> bool {
     status.epoch == state.epoch
         && status.seq <= state.seq
         && Some(status.registration) == state.registration

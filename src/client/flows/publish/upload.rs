@@ -44,6 +44,7 @@ impl<T: Transport> Client<T> {
     /// Reads the status of this device, with its pool of this `kind`.
     pub(super) fn status_call(&self, kind: PreKeyKind) -> Call {
         let mut path = path::prekeys(self.user(), self.address().device());
+        // The servers assume the default kind if the query names none.
         if kind != PreKeyKind::default() {
             path = format!("{path}?kind={kind}");
         }

@@ -30,7 +30,8 @@ use crate::{
     transport::{Call, CallError, Transport},
 };
 
-/// One-time prekeys in the registration of a messenger. It has 6 kB then, which take seconds even on the slowest link.
+/// One-time prekeys in the registration of a messenger. The request then has 6 kB, which takes only seconds even on the
+/// slowest link.
 const FIRST_PREKEYS: usize = 16;
 const DAMAGED: KeyStoreError = KeyStoreError::Damaged { record: "pending write" };
 
@@ -49,7 +50,7 @@ pub(super) struct Registration {
     one_time_prekeys: usize,
     /// The registration that was known when this was decided.
     known: Option<RegistrationId>,
-    /// The registration that the servers are expected to have under this number.
+    /// The registration that the servers are expected to have under this device id.
     follows: Option<RegistrationId>,
     listing: Listing,
 }
@@ -64,13 +65,13 @@ pub(super) enum Listing {
 }
 
 /// What became of a write that was delivered.
-enum Delivery {
+enum Submission {
     Done(Option<Pool>),
     /// The server has moved on, as `code` says. A registration made again follows the `current` one.
     OutOfDate {
         code: Option<Code>,
         current: Option<RegistrationId>,
-        /// The last write of the device, if two nodes have named it.
+        /// The last write of the device, if two nodes have reported it.
         last: Option<Seq>,
     },
 }
@@ -78,7 +79,7 @@ enum Delivery {
 impl<T: Transport> Client<T> {
     /// Registers the device if it is not registered, and fills its pool up to
     /// `one_time_prekeys`, at most [`POOL_MAX`](limits::POOL_MAX). It publishes as many one-time KEM prekeys, but no
-    /// more than [configured](crate::Config::one_time_kem_prekeys). May be repeated at will.
+    /// more than [configured](crate::Config::one_time_kem_prekeys). The call is idempotent.
     pub async fn publish(&self, one_time_prekeys: usize) -> Result<Registered, WriteError> {
         let _writing = self.lock_writes().await?;
         let registered = self.publish_as(one_time_prekeys, Listing::AddToNewest).await?;
@@ -132,7 +133,9 @@ impl<T: Transport> Client<T> {
             Err(error) => return Err(error),
         }
         // In a restored cluster, a new device would otherwise make and upload all its keys twice.
-        if let (None, Some(epoch)) = (known, self.transport.epoch()) {
+        if known.is_none()
+            && let Some(epoch) = self.transport.epoch()
+        {
             self.enter_epoch(epoch).await?;
         }
         let register = Registration { one_time_prekeys, known, follows: None, listing };
@@ -181,16 +184,16 @@ impl<T: Transport> Client<T> {
         self.run_on_store(move |store| store.stage(&prepared)).await?;
         match self.deliver(&state, &write).await {
             // In the second case, another process has registered the device.
-            Ok(Delivery::Done(_) | Delivery::OutOfDate { current: Some(_), .. }) => {
+            Ok(Submission::Done(_) | Submission::OutOfDate { current: Some(_), .. }) => {
                 return Ok(true);
             }
-            Ok(Delivery::OutOfDate { code: Some(Code::StaleSeq), last, .. }) => {
+            Ok(Submission::OutOfDate { code: Some(Code::StaleSeq), last, .. }) => {
                 // A new registration would hide that this key store is an old copy.
                 if last > Some(self.run_on_store(|store| store.written()).await?) {
                     return Err(WriteError::KeyStoreRolledBack);
                 }
             }
-            Ok(Delivery::OutOfDate { .. }) => return Err(WriteError::OutOfDate { attempts: 1 }),
+            Ok(Submission::OutOfDate { .. }) => return Err(WriteError::OutOfDate { attempts: 1 }),
             Err(WriteError::Call(error)) if is_refused_with(&error, &[Code::UserErased]) => {}
             Err(error) => return Err(error),
         }
@@ -198,7 +201,7 @@ impl<T: Transport> Client<T> {
         Ok(false)
     }
 
-    /// Replaces the signed prekey and the last-resort KEM prekey now, as [`maintain`](Self::maintain) does when they are
+    /// Rotates the signed prekey and the last-resort KEM prekey now, as [`maintain`](Self::maintain) does when they are
     /// due. Their secrets are [kept for a while](crate::config::Lifetimes::retain_for_s), for messages that are on their way.
     pub async fn rotate(&self) -> Result<Pool, WriteError> {
         let _writing = self.lock_writes().await?;
@@ -262,7 +265,7 @@ impl<T: Transport> Client<T> {
         let state = self.state().await?;
         let Some(write) = &state.pending else { return Ok(()) };
         match self.deliver(&state, write).await {
-            // The caller who wanted a refused write is gone; what is wanted now comes next.
+            // The caller of this write is gone, so its refusal must not fail the current call.
             Ok(_) | Err(WriteError::Call(CallError::Refused { .. })) => Ok(()),
             Err(error) => Err(error),
         }
@@ -272,7 +275,7 @@ impl<T: Transport> Client<T> {
         self.write(intent).await?.ok_or_else(|| KeyStoreError::Stale.into())
     }
 
-    /// Makes a write, stores it, sends it and settles it; again when it was out of date, or when another
+    /// Builds a write, stores it, sends it and stores its outcome. Retries if it was out of date, or if another
     /// process was faster.
     pub(super) async fn write(&self, mut intent: Intent) -> Result<Option<Pool>, WriteError> {
         let mut attempts = 0;
@@ -307,8 +310,8 @@ impl<T: Transport> Client<T> {
                 staged => staged?,
             }
             match self.deliver(&state, &write).await? {
-                Delivery::Done(pool) => return Ok(pool),
-                Delivery::OutOfDate { current, .. } => {
+                Submission::Done(pool) => return Ok(pool),
+                Submission::OutOfDate { current, .. } => {
                     if let Intent::Register(register) = &mut intent {
                         register.follows = current;
                         if register.listing == Listing::AddToPinned {
@@ -378,7 +381,7 @@ impl<T: Transport> Client<T> {
         &self,
         state: &DeviceState,
         write: &PendingWrite,
-    ) -> Result<Delivery, WriteError> {
+    ) -> Result<Submission, WriteError> {
         let call = self.call_of(write);
         let reply = match write.kind {
             WriteKind::Register => self
@@ -404,7 +407,7 @@ impl<T: Transport> Client<T> {
                     self.pin_registered_list(write).await?;
                 }
                 self.settle(write, outcome).await?;
-                Ok(Delivery::Done(pool))
+                Ok(Submission::Done(pool))
             }
             Err(error) => self.settle_refusal(state, write, error).await,
         }
@@ -432,14 +435,14 @@ impl<T: Transport> Client<T> {
         state: &DeviceState,
         write: &PendingWrite,
         error: CallError,
-    ) -> Result<Delivery, WriteError> {
+    ) -> Result<Submission, WriteError> {
         let CallError::Refused { .. } = error else {
             // The write may be, or become, accepted: it stays.
             return Err(error.into());
         };
-        let unnamed = WriteOutcome::Refused(Resync::default());
+        let unexplained = WriteOutcome::Refused(Resync::default());
         let (outcome, mut is_out_of_date) =
-            error.refusal().map_or((unnamed, false), |problem| refused(state, problem));
+            error.refusal().map_or((unexplained, false), |problem| refused(state, problem));
         let epoch = self.transport.epoch();
         self.settle(write, outcome).await?;
         if let Some(problem) = error.refusal()
@@ -467,7 +470,7 @@ impl<T: Transport> Client<T> {
         let code = error.refusal().map(|problem| problem.code);
         let confirmed = error.refusal().filter(|_| error.is_confirmed_refusal());
         let last = confirmed.and_then(|problem| problem.extensions.seq);
-        Ok(Delivery::OutOfDate { code, current, last })
+        Ok(Submission::OutOfDate { code, current, last })
     }
 
     async fn settle(

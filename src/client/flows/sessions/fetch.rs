@@ -21,7 +21,8 @@ use oncekey_x3dh::{
 use serde::de::DeserializeOwned;
 
 use super::{
-    BundleRefused, CheckedBundle, DeviceBundle, FetchError, FetchOptions, Fetched, UserFetched,
+    BundleRefused, CheckedBundle, DeviceBundle, FetchError, FetchManyOptions, FetchOptions,
+    Fetched, UserFetched,
     idempotency::{self, new_idempotency_key},
 };
 use crate::{
@@ -51,9 +52,9 @@ struct Request {
 }
 
 impl<T: Transport> Client<T> {
-    /// Fetches a bundle for each device of `user`. When a node gives bundles or a device list that must
-    /// not be used, others are asked for theirs, under the same idempotency key. What is wrong with one
-    /// device is in its [`DeviceBundle`].
+    /// Fetches a bundle for each device of `user`. When a node returns bundles or a device list that must
+    /// not be used, others are asked for theirs, under the same idempotency key. An error for one device is reported in
+    /// its [`DeviceBundle`].
     pub async fn fetch(
         &self,
         user: &UserId,
@@ -119,12 +120,11 @@ impl<T: Transport> Client<T> {
 
     /// Fetches a bundle for each device of each of `users`, at most
     /// [`USERS_PER_FETCH_MAX`](limits::USERS_PER_FETCH_MAX), in one request. Each user is a fetch of its own; a retry
-    /// with the same `idempotency_key` may name fewer of them. What is wrong with one user is in its [`UserFetched`].
+    /// with the same idempotency key may name fewer of them. An error for one user is reported in its [`UserFetched`].
     pub async fn fetch_many(
         &self,
         users: &[UserId],
-        require_opk: bool,
-        idempotency_key: Option<&IdempotencyKey>,
+        options: &FetchManyOptions,
     ) -> Result<Vec<UserFetched>, FetchError> {
         let mut users = users.to_vec();
         users.sort_unstable();
@@ -132,7 +132,7 @@ impl<T: Transport> Client<T> {
         if !(1..=limits::USERS_PER_FETCH_MAX).contains(&users.len()) {
             return Err(FetchError::Users { users: users.len() });
         }
-        let idempotency_key = given_or_new(idempotency_key);
+        let idempotency_key = given_or_new(options.idempotency_key.as_ref());
         let mut lookups = Vec::new();
         for user in &users {
             lookups.push(self.allow_lookup(user).await?);
@@ -157,7 +157,7 @@ impl<T: Transport> Client<T> {
             }
         }
         let Some(first) = lookups.first() else { return Ok(refused) };
-        let require_opk = require_opk || self.config.require_opk;
+        let require_opk = options.require_opk || self.config.require_opk;
         let parts =
             lookups.iter().map(|lookup| UserFetch { user: lookup.user().clone(), devices: None });
         let body = FetchMany { users: parts.collect(), kinds: self.kinds_to_fetch(), require_opk };
@@ -202,11 +202,12 @@ impl<T: Transport> Client<T> {
     /// nodes agree on what is wrong with them. `split` takes the answer for each part out of a reply.
     async fn check_parts<R: DeserializeOwned + Send>(
         &self,
-        Request { call, idempotency_key, require_opk, parts }: &Request,
+        request: &Request,
         mut answer: Response<R>,
         mut reads: Vec<UserRead>,
         split: impl Fn(Response<R>) -> Vec<Result<(Route, WireFetched), FetchError>> + Send,
     ) -> Vec<UserFetched> {
+        let Request { call, idempotency_key, parts, .. } = request;
         let mut attempts = Attempts::default();
         let mut asked = Vec::new();
         let mut replies: Vec<Replies> = parts.iter().map(|_| Replies::default()).collect();
@@ -214,15 +215,15 @@ impl<T: Transport> Client<T> {
             asked.extend(answer.attempts.responder().map(str::to_owned));
             attempts.0.append(&mut answer.attempts.0);
             let mut split = split(answer).into_iter();
-            let mut judging = Vec::new();
+            let mut verifications = Vec::new();
             for ((part, replies), read) in parts.iter().zip(&mut replies).zip(&mut reads) {
                 let reply = split.next().unwrap_or(Err(FetchError::OtherAnswer));
                 if replies.is_final {
                     continue;
                 }
                 let attempts = &attempts;
-                judging.push(async move {
-                    let judged = async {
+                verifications.push(async move {
+                    let outcome = async {
                         let (route, reply) = reply?;
                         let fetched = Fetched {
                             idempotency_key: idempotency_key.clone(),
@@ -234,40 +235,41 @@ impl<T: Transport> Client<T> {
                             route,
                             attempts: attempts.clone(),
                         };
-                        self.judge(part, *require_opk, &reply, std::mem::take(read), fetched).await
+                        self.verify_reply(request, part, &reply, std::mem::take(read), fetched)
+                            .await
                     };
-                    replies.push(judged.await);
+                    replies.push(outcome.await);
                 });
             }
-            at_once(judging).await;
+            at_once(verifications).await;
             if replies.iter().all(|replies| replies.is_final) {
                 break;
             }
             answer = match self.transport.call_others(call, &asked).await {
                 Ok(Some(next)) => next,
-                // No other node answers, so the bundles that are there have to do.
+                // No other node answers, so the replies so far decide.
                 Ok(None) | Err(_) => break,
             };
         }
         let mut fetched = Vec::with_capacity(parts.len());
         for (part, replies) in parts.iter().zip(replies) {
-            let outcome = self.concluded(&part.user, replies.conclusion()).await;
+            let outcome = self.record_refusals(&part.user, replies.conclusion()).await;
             fetched.push(UserFetched { user: part.user.clone(), outcome });
         }
         fetched
     }
 
     /// Verifies every bundle of a reply and adds it to `fetched`.
-    async fn judge(
+    async fn verify_reply(
         &self,
+        request: &Request,
         UserFetch { user, devices }: &UserFetch,
-        require_opk: bool,
         reply: &WireFetched,
         read: UserRead,
         mut fetched: Fetched,
     ) -> Result<Fetched, FetchError> {
         let asked = devices.as_deref();
-        if !answers(reply, user, asked) {
+        if !matches_request(reply, user, asked) {
             return Err(FetchError::OtherAnswer);
         }
         let checked = self.recipient(user, reply, fetched.route.epoch, read).await;
@@ -278,7 +280,7 @@ impl<T: Transport> Client<T> {
         let record = self.trust(user).await?;
         for wire in &reply.bundles {
             let bundle = match self.verify(&record, wire, &checked) {
-                Ok(bundle) if require_opk && bundle.bundle().one_time_prekey.is_none() => {
+                Ok(bundle) if request.require_opk && bundle.bundle().one_time_prekey.is_none() => {
                     Err(BundleRefused::NoOneTimePreKey)
                 }
                 Ok(bundle) if require_post_quantum && bundle.bundle().kem_prekey.is_none() => {
@@ -298,21 +300,21 @@ impl<T: Transport> Client<T> {
         Ok(fetched)
     }
 
-    /// Counts what is refused in the end, and stores what the user must be asked about.
-    async fn concluded(
+    /// Counts the bundles that are finally refused, and stores the changes of trust that the user must resolve.
+    async fn record_refusals(
         &self,
         user: &UserId,
-        judged: Result<Fetched, FetchError>,
+        outcome: Result<Fetched, FetchError>,
     ) -> Result<Fetched, FetchError> {
-        let fetched = judged?;
+        let fetched = outcome?;
         if fetched.repeated && fetched.bundles.is_empty() && fetched.hidden.is_empty() {
             return Err(FetchError::DevicesRemoved);
         }
         let refused = fetched.bundles.iter().filter_map(|device| device.bundle.as_ref().err());
         // An honest server leaves out the one-time prekey of a device that has none while another has one, and in a
         // retry if the device has registered again.
-        let may_lack_key =
-            fetched.repeated || fetched.bundles.iter().any(|it| it.one_time_prekey.is_some());
+        let may_lack_key = fetched.repeated
+            || fetched.bundles.iter().any(|device| device.one_time_prekey.is_some());
         for refused in refused {
             if !(may_lack_key && *refused == BundleRefused::NoOneTimePreKey) {
                 self.count(refused.failure());
@@ -381,10 +383,10 @@ fn split_many(
 }
 
 /// Whether the answer of a node is valid. Changes that only the user must confirm count as valid.
-fn is_good(judged: &Result<Fetched, FetchError>) -> bool {
+fn is_valid(outcome: &Result<Fetched, FetchError>) -> bool {
     let is_usable =
         |device: &DeviceBundle| matches!(device.bundle, Ok(_) | Err(BundleRefused::NotAccepted));
-    match judged {
+    match outcome {
         // Honest servers report a user without devices as unknown, so their replies have bundles.
         Ok(Fetched { bundles, hidden, .. }) => {
             hidden.is_empty() && !bundles.is_empty() && bundles.iter().all(is_usable)
@@ -411,18 +413,19 @@ fn is_same(one: &Result<Fetched, FetchError>, two: &Result<Fetched, FetchError>)
     one.hidden == two.hidden && refused(one) == refused(two)
 }
 
-/// What the nodes that were asked gave for one user.
+/// The checked replies of the nodes for one user.
 #[derive(Default)]
 struct Replies {
     given: Vec<Result<Fetched, FetchError>>,
-    /// Whether the last one is valid, or another node gave the same.
+    /// Whether the last one is valid, or another node agrees with it.
     is_final: bool,
 }
 
 impl Replies {
-    fn push(&mut self, judged: Result<Fetched, FetchError>) {
-        self.is_final = is_good(&judged) || self.given.iter().any(|other| is_same(other, &judged));
-        self.given.push(judged);
+    fn push(&mut self, outcome: Result<Fetched, FetchError>) {
+        self.is_final =
+            is_valid(&outcome) || self.given.iter().any(|other| is_same(other, &outcome));
+        self.given.push(outcome);
     }
 
     /// The last one if it is final, else the first.
@@ -448,15 +451,16 @@ fn hidden(
     bundles: &[DeviceBundle],
 ) -> Vec<DeviceId> {
     let listed = list.map_or(&[][..], |list| list.list().devices()).iter();
-    let mut expected = asked.map_or_else(|| listed.map(|it| it.device).collect(), <[_]>::to_vec);
+    let mut expected =
+        asked.map_or_else(|| listed.map(|entry| entry.device).collect(), <[_]>::to_vec);
     expected.retain(|device| bundles.iter().all(|bundle| bundle.device != *device));
     expected
 }
 
 /// Whether the reply is about the user and the devices asked for, each once and in order.
-fn answers(reply: &WireFetched, user: &UserId, asked: Option<&[DeviceId]>) -> bool {
-    let growing = reply.bundles.windows(2).all(|pair| pair[0].device < pair[1].device);
+fn matches_request(reply: &WireFetched, user: &UserId, asked: Option<&[DeviceId]>) -> bool {
+    let is_ascending = reply.bundles.windows(2).all(|pair| pair[0].device < pair[1].device);
     let asked = asked
         .is_none_or(|devices| reply.bundles.iter().all(|bundle| devices.contains(&bundle.device)));
-    reply.user == *user && growing && asked
+    reply.user == *user && is_ascending && asked
 }

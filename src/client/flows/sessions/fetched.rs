@@ -22,9 +22,18 @@ pub struct FetchOptions {
     /// Refuses the bundle of each device that has no one-time prekey to give. If no device has one, the servers refuse
     /// the whole fetch.
     pub require_opk: bool,
-    /// The idempotency key of an earlier fetch of the same user whose outcome is unknown, to be
-    /// given its keys; a new one when absent. It need only be unique on this device, because the servers get a key that
-    /// is derived from it with a secret of the device.
+    /// The idempotency key of an earlier fetch of the same user whose outcome is unknown, to get the
+    /// same prekeys again. If absent, a new key is generated. It need only be unique on this device, because the
+    /// servers get a key that is derived from it with a secret of the device.
+    pub idempotency_key: Option<IdempotencyKey>,
+}
+
+/// The options of [`fetch_many`](crate::handshake::Client::fetch_many). The default is a new fetch.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct FetchManyOptions {
+    /// Like [`FetchOptions::require_opk`], for each of the users.
+    pub require_opk: bool,
+    /// Like [`FetchOptions::idempotency_key`]: set it to retry a fetch whose outcome is unknown.
     pub idempotency_key: Option<IdempotencyKey>,
 }
 
@@ -38,10 +47,10 @@ pub struct Fetched {
     /// Devices that the fetch or the user's signed list names and of which the server gave no bundle: not
     /// registered yet, expired, removed since the first attempt, or hidden.
     pub hidden: Vec<DeviceId>,
-    /// Set while the [transparency log](crate::Config::tlog_policy) does not confirm the user's device list: the time
-    /// since when.
+    /// Since when the [transparency log](crate::Config::tlog_policy) has not confirmed the user's device list; none if
+    /// it is confirmed.
     pub unconfirmed_since: Option<TimestampMs>,
-    /// Whether the server had given this very answer before.
+    /// Whether the server has replayed its answer to an earlier attempt.
     pub repeated: bool,
     /// Set if the node had no quorum: the time as of which its data is current. Then no bundle has a one-time prekey.
     pub as_of: Option<TimestampMs>,
@@ -63,9 +72,9 @@ pub struct UserFetched {
 /// What was fetched for one device.
 #[derive(Debug)]
 pub struct DeviceBundle {
-    /// The number of the device among those of its user.
+    /// The device id, which is unique among the devices of the user.
     pub device: DeviceId,
-    /// Its registration; another one than before means that the device started again from nothing.
+    /// Its registration id. A new one means that the device has registered again from scratch.
     pub registration: RegistrationId,
     /// Whether the server has handed out a one-time prekey, and if not, why.
     pub one_time_prekey_status: OneTimePreKeyStatus,
@@ -119,7 +128,7 @@ impl BundleRefused {
     }
 }
 
-/// Why a fetch has brought no bundles of a user at all.
+/// Why a fetch has returned no bundles of a user at all.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum FetchError {
@@ -141,19 +150,19 @@ pub enum FetchError {
         problem: Problem,
     },
     /// [`fetch_many`](crate::handshake::Client::fetch_many) was given no users or too many. Nothing was sent.
-    #[error("{users} users in one fetch, allowed are 1 to {limit}",
+    #[error("a fetch must name 1 to {limit} users, not {users}",
         limit = limits::USERS_PER_FETCH_MAX)]
     Users {
         /// How many different users were named.
         users: usize,
     },
-    /// This is a retry, and none of the devices that the first attempt got is left.
+    /// This is a retry, and all devices that the first attempt returned have been removed since.
     #[error(
         "the user's devices were removed after the first attempt; fetch with a new idempotency key"
     )]
     DevicesRemoved,
-    /// The reply is about another user or other devices than asked for.
-    #[error("the reply does not answer the request")]
+    /// The reply is about a user or devices that were not requested.
+    #[error("the reply does not match the request")]
     OtherAnswer,
     /// The user's device list could not be read or was refused. If the error is retryable,
     /// fetch again with the same `idempotency_key`.

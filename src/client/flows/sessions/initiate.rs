@@ -29,8 +29,8 @@ impl CheckedBundle {
         self.bundle.bundle()
     }
 
-    /// Whether the session's peer will be [confirmed](Peer::Confirmed). If not, nothing contradicts the keys, but no
-    /// second node or the transparency log has confirmed them.
+    /// Whether the session's peer will be [confirmed](Peer::Confirmed). If not, nothing contradicts the keys, but
+    /// neither a second node nor the transparency log has confirmed them.
     pub fn is_confirmed(&self) -> bool {
         self.vouched.is_some()
     }
@@ -138,7 +138,7 @@ impl<T: Transport> Client<T> {
         self.store.session(id)
     }
 
-    /// Sessions that nothing has continued yet, the oldest first. Ask for them after a start: the process may have
+    /// Sessions that nothing has continued yet, the oldest first. Read them after a restart: the process may have
     /// ended right after it started or received one. Send the [first message](Self::first_message) of those that this
     /// device started again.
     pub fn sessions_to_continue(&self) -> Result<Vec<Session>, KeyStoreError> {
@@ -148,8 +148,8 @@ impl<T: Transport> Client<T> {
     /// Erases the root key and the first chain key of a session. The rest of it stays, so that a replay is
     /// recognized.
     ///
-    /// For a ratchet of your own: make it of [`Session::keys`], store it, then erase the keys, and only then
-    /// encrypt. False when they are erased already: another task was faster, so drop your ratchet.
+    /// For a ratchet of your own: initialize it from [`Session::keys`], store it, then erase the keys, and only then
+    /// encrypt. Returns false if they are already erased: another task was faster, so drop your ratchet.
     pub fn erase_keys(&self, id: SessionId) -> Result<bool, KeyStoreError> {
         self.store.erase_keys(id)
     }

@@ -1,4 +1,4 @@
-//! Chooses the KEM prekey of a handshake: a one-time one if there is one, else the last-resort one.
+//! Chooses the KEM prekey of a handshake: a one-time KEM prekey if there is one, otherwise the last-resort prekey.
 
 use oncekey_types::PreKeyKind;
 use oncekey_x3dh::keys::{KemPreKeyId, KemPreKeyPair};

@@ -13,7 +13,9 @@ mod receive_error;
 mod sender;
 
 pub(crate) use fetch::UncheckedFetch;
-pub use fetched::{BundleRefused, DeviceBundle, FetchError, FetchOptions, Fetched, UserFetched};
+pub use fetched::{
+    BundleRefused, DeviceBundle, FetchError, FetchManyOptions, FetchOptions, Fetched, UserFetched,
+};
 pub(crate) use idempotency::new_idempotency_key;
 pub use initiate::{CheckedBundle, InitiateError, Outgoing};
 pub use receive::Received;

@@ -19,7 +19,10 @@ use super::{
 };
 use crate::{
     flows::Client,
-    keystore::{KeyStoreError, MissingPreKey, OneTimePreKeyRecord, Session, SqliteKeyStore},
+    keystore::{
+        KeyStoreError, MissingPreKey, OneTimePreKeyRecord, Session, SignedPreKeyRecord,
+        SqliteKeyStore,
+    },
     protocol::{Device, HeldSignedPreKey, Lifetimes},
     transport::Transport,
     trust::{Evidence, KeyStatus},
@@ -78,7 +81,7 @@ impl<T: Transport> Client<T> {
             // The servers may have taken seconds to answer.
             Incoming { now: self.now(), ..incoming }.accept(&self.store, opening, &standing)
         };
-        self.counted(accepted.await)
+        self.count_failure(accepted.await)
     }
 
     /// Opens a first message without asking any server, and blocks until the session is on disk. [`Session::peer`] is
@@ -88,8 +91,9 @@ impl<T: Transport> Client<T> {
     pub fn receive_offline(&self, message: &[u8], app_ad: &[u8]) -> Result<Received, ReceiveError> {
         let incoming = self.incoming(message, app_ad);
         let opening = incoming.open(&self.store);
-        let accepted = opening.and_then(|it| incoming.accept(&self.store, it, &KeyStatus::Unknown));
-        self.counted(accepted)
+        let accepted =
+            opening.and_then(|opening| incoming.accept(&self.store, opening, &KeyStatus::Unknown));
+        self.count_failure(accepted)
     }
 
     fn incoming(&self, message: &[u8], app_ad: &[u8]) -> Incoming {
@@ -103,7 +107,10 @@ impl<T: Transport> Client<T> {
     }
 
     /// Counts failures and replays, for the device's report.
-    fn counted(&self, result: Result<Received, ReceiveError>) -> Result<Received, ReceiveError> {
+    fn count_failure(
+        &self,
+        result: Result<Received, ReceiveError>,
+    ) -> Result<Received, ReceiveError> {
         let failure = match &result {
             Ok(Received::New { .. }) => None,
             Ok(Received::Duplicate { .. }) => Some(Failure::Replay),
@@ -241,13 +248,13 @@ impl Incoming {
         id: SignedPreKeyId,
     ) -> Result<HeldSignedPreKey, ReceiveError> {
         let why = match store.signed_prekey(id)? {
-            Ok(spk) => match spk.replaced {
+            SignedPreKeyRecord::Held(spk) => match spk.replaced {
                 Some(replaced) if !self.lifetimes.is_retained(&spk, store.time().confirmed) => {
                     MissingPreKey::Expired { replaced }
                 }
-                Some(_) | None => return Ok(spk),
+                Some(_) | None => return Ok(*spk),
             },
-            Err(why) => why,
+            SignedPreKeyRecord::Gone(why) => why,
         };
         Err(ReceiveError::UnknownSignedPreKey { id, why })
     }

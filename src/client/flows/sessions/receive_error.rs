@@ -58,7 +58,7 @@ pub enum ReceiveError {
         /// What has become of its secret.
         why: MissingPreKey,
     },
-    /// The message does not open. The one-time prekey stays.
+    /// The message cannot be decrypted. The one-time prekey is kept.
     #[error(transparent)]
     Open(#[from] OpenError),
     /// The sender's identity key differs from the pinned one, and the servers confirm the new one.
@@ -75,7 +75,7 @@ pub enum ReceiveError {
         "the sender's identity key differs from the pinned one, and no server confirmed the change"
     )]
     SenderNotConfirmed,
-    /// The sender's device is new in its user's list, and the user of this one has not said yes.
+    /// The sender's device is new in its user's list, and the local user has not accepted it yet.
     /// [Resolve](crate::handshake::Client::resolve) the event and try again.
     #[error("the sender's device is new, and the user has not accepted it yet")]
     NotAccepted,

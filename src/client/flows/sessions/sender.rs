@@ -31,10 +31,11 @@ impl<T: Transport> Client<T> {
         let now = self.now();
         let verify = move |store: &SqliteKeyStore| {
             check_sender(store, &peer, &identity, &standing)?;
-            if let Some(vouched) = standing.vouched()
-                && !store.confirm(vouched, now)?
-            {
-                return Err(ReceiveError::SenderNotConfirmed);
+            if let Some(vouched) = standing.vouched() {
+                let is_confirmed = store.confirm(vouched, now)?;
+                if !is_confirmed {
+                    return Err(ReceiveError::SenderNotConfirmed);
+                }
             }
             Ok(store.session(id)?)
         };

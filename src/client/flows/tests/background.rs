@@ -90,7 +90,7 @@ async fn an_event_makes_the_device_refill_its_pool() {
 #[tokio::test(start_paused = true)]
 async fn without_events_a_pool_is_refilled_at_the_next_poll() {
     let world = World::new();
-    world.server.refuse_streams(true);
+    world.server.refuse_streams();
     let mut bob = Maintained::bob(&world).await;
     assert_eq!(bob.added().await, 0);
     drain(&world, 6).await;
@@ -116,12 +116,12 @@ async fn time_to_refill() -> Duration {
     bob.added().await;
     world.server.streams(1).await;
     world.server.back_up();
-    world.server.refuse_streams(true);
+    world.server.refuse_streams();
     world.server.hang_up();
     tokio::time::sleep(HOUR).await;
 
     world.server.restore(Epoch(1_790_000_000_000));
-    world.server.refuse_streams(false);
+    world.server.allow_streams();
     let restored = Instant::now();
     world.server.streams(2).await;
     // A server sends it when a stream opens, because the pool is empty.

@@ -24,7 +24,7 @@ async fn an_export_has_the_identity_and_the_pins_but_no_prekeys_and_sessions() {
     let alice = user.device(1).await;
     alice.refresh_device_list(alice.user()).await.unwrap();
     let outgoing = first_message(&alice, "bob").await;
-    // One question is rejected, one is pending.
+    // One change is rejected, one is pending.
     for (name, answer) in [("carol", Some(TrustDecision::Reject)), ("dora", None)] {
         world.published(name, 1).await;
         first_message(&alice, name).await;

@@ -168,7 +168,7 @@ async fn no_secret_is_in_the_clear_in_any_file() {
     alice.publish(3).await.unwrap();
     world.published("bob", 1).await;
     let outgoing = first_message(&alice, "bob").await;
-    let spk = alice.store.signed_prekey(SignedPreKeyId(1)).unwrap().unwrap();
+    let spk = alice.store.signed_prekey(SignedPreKeyId(1)).unwrap().held().unwrap();
     let record = alice.store.one_time_prekey(OneTimePreKeyId(2)).unwrap();
     let OneTimePreKeyRecord::Held(opk) = record else { panic!("not held") };
     let keys = outgoing.session.keys.as_ref().unwrap();

@@ -75,7 +75,8 @@ async fn a_device_continues_from_the_pinned_list_not_from_an_older_one() {
 #[tokio::test]
 async fn a_device_with_the_account_key_refuses_a_list_of_another_key_for_its_user() {
     let world = World::new();
-    let (bob, eve) = (User::new(&world, "bob"), User::new(&world, "bob"));
+    let bob = User::new(&world, "bob");
+    let eve = User::new(&world, "bob");
     eve.device(1).await;
     let new = NewDevice::new(user_id("bob"), 2).with_account(bob.account());
     let two = world.create(SqliteKeyStore::in_memory().unwrap(), new);
@@ -232,7 +233,7 @@ async fn a_user_who_lost_the_account_key_resets_it_and_everybody_is_asked() {
     let error = phone.reset_account_key(5).await.unwrap_err();
     assert!(matches!(error, WriteError::Call(_)), "not approved: {error}");
 
-    world.server.approve_new_account_keys(true);
+    world.server.approve_new_account_keys();
     assert!(phone.reset_account_key(5).await.unwrap() > Some(world.clock.now()));
     for _ in 0..2 {
         laptop.maintain().await.unwrap();
@@ -253,7 +254,8 @@ async fn a_user_who_lost_the_account_key_resets_it_and_everybody_is_asked() {
     }
     phone.add_paired(&laptop.pairing_code()).await.unwrap();
     let fetched = fetch(&alice, "bob").await.unwrap();
-    let usable = fetched.bundles.iter().filter(|it| it.bundle.is_ok()).map(|it| it.device.0);
+    let usable =
+        fetched.bundles.iter().filter(|device| device.bundle.is_ok()).map(|device| device.device.0);
     assert_eq!(Vec::from_iter(usable), [2, 4]);
     assert_eq!(phone.store.pinned_device_list(phone.user()).unwrap().unwrap().seq(), Seq(5));
 }
@@ -271,7 +273,7 @@ async fn a_device_that_is_left_takes_over_when_the_account_key_is_lost() {
     let error = laptop.add_device(world.device("bob", 3).listed()).await.unwrap_err();
     assert!(matches!(error, WriteError::NoAccountKey), "not yet the user's: {error}");
 
-    world.server.approve_new_account_keys(true);
+    world.server.approve_new_account_keys();
     assert!(laptop.reset_account_key(5).await.unwrap().is_some(), "the other device may object");
     world.clock.pass_days(3);
     assert_eq!(laptop.reset_account_key(5).await.unwrap(), None);
@@ -311,9 +313,9 @@ async fn a_device_that_is_left_objects_whichever_device_resets_the_account_key()
         let list = world.server.list("bob");
         world.server.remove("bob", 1);
         let thief = if number == 3 { tablet } else { world.device("bob", number) };
-        world.server.approve_new_account_keys(true);
+        world.server.approve_new_account_keys();
         assert!(thief.reset_account_key(1).await.unwrap().is_some());
-        world.server.approve_new_account_keys(false);
+        world.server.refuse_new_account_keys();
 
         let before = world.server.calls().len();
         laptop.remove_device(DeviceId(number)).await.unwrap();
@@ -341,7 +343,8 @@ async fn a_device_under_the_number_of_a_lost_one_is_removed_without_the_account_
 #[tokio::test]
 async fn without_a_device_list_the_oldest_device_removes_the_others() {
     let world = World::new();
-    let (bob, thief) = (world.published("bob", 2).await, world.published("bob", 1).await);
+    let bob = world.published("bob", 2).await;
+    let thief = world.published("bob", 1).await;
     let error = thief.remove_device(DeviceId(2)).await.unwrap_err();
     assert!(matches!(error, WriteError::Call(_)), "{error}");
     for _ in 0..2 {

@@ -49,11 +49,13 @@ async fn every_device_has_its_own_outcome() {
         reply.bundles.remove(3);
     }));
     let fetched = fetch(&alice, "bob").await.unwrap();
-    let outcomes = fetched.bundles.iter().map(|it| match (&it.bundle, it.one_time_prekey_status) {
-        (Ok(_), OneTimePreKeyStatus::Issued) => "whole",
-        (Ok(_), OneTimePreKeyStatus::Exhausted) => "exhausted",
-        (Err(BundleRefused::Invalid(_)), _) => "refused",
-        other => panic!("{other:?}"),
+    let outcomes = fetched.bundles.iter().map(|device| {
+        match (&device.bundle, device.one_time_prekey_status) {
+            (Ok(_), OneTimePreKeyStatus::Issued) => "whole",
+            (Ok(_), OneTimePreKeyStatus::Exhausted) => "exhausted",
+            (Err(BundleRefused::Invalid(_)), _) => "refused",
+            other => panic!("{other:?}"),
+        }
     });
     assert_eq!(Vec::from_iter(outcomes), ["whole", "exhausted", "refused", "whole", "refused"]);
     assert_eq!(fetched.hidden, [DeviceId(4)]);
@@ -69,7 +71,9 @@ async fn many_users_are_fetched_in_one_request_and_a_retry_gets_the_same_keys() 
     let before = world.server.calls().len();
     let asked = ["nobody", "bob", "carol", "bob"].map(user_id);
     let idempotency_key = IdempotencyKey::new("once").unwrap();
-    let first = alice.fetch_many(&asked, false, Some(&idempotency_key)).await.unwrap();
+    let options =
+        FetchManyOptions { idempotency_key: Some(idempotency_key.clone()), require_opk: false };
+    let first = alice.fetch_many(&asked, &options).await.unwrap();
     let calls = world.server.calls().split_off(before);
     let mut paths: Vec<_> = calls.iter().map(|call| call.path.as_str()).collect();
     paths.sort_unstable();
@@ -84,7 +88,7 @@ async fn many_users_are_fetched_in_one_request_and_a_retry_gets_the_same_keys() 
     let error = first[2].outcome.as_ref().unwrap_err();
     assert!(matches!(error, FetchError::Refused { .. }) && !error.is_retryable(), "{error}");
 
-    let again = alice.fetch_many(&asked[2..3], false, Some(&idempotency_key)).await.unwrap();
+    let again = alice.fetch_many(&asked[2..3], &options).await.unwrap();
     let first = first[1].outcome.as_ref().unwrap();
     let again = again[0].outcome.as_ref().unwrap();
     assert!(again.repeated);
@@ -131,7 +135,7 @@ async fn no_users_and_too_many_are_refused_before_anything_is_sent() {
     let alice = world.device("alice", 1);
     let many: Vec<_> = (0..65).map(|number| user_id(&format!("user-{number}"))).collect();
     for asked in [&[][..], &many] {
-        let error = alice.fetch_many(asked, false, None).await.unwrap_err();
+        let error = alice.fetch_many(asked, &FetchManyOptions::default()).await.unwrap_err();
         assert!(matches!(error, FetchError::Users { .. }), "{error}");
     }
     assert_eq!(world.server.calls().len(), 0);

@@ -44,8 +44,9 @@ async fn a_double_ratchet_starts_from_the_stored_keys_as_the_documentation_says(
     let rng = &mut os_random();
     let mut alice = Ratchet::initiator(&ours, our_pair.public(), rng).unwrap();
     let message = alice.encrypt(b"one", rng);
-    let (mut bob, text) = Ratchet::responder(&theirs, &their_pair, &message, now, rng).unwrap();
-    assert_eq!(*text, b"one");
+    let (mut bob, plaintext) =
+        Ratchet::responder(&theirs, &their_pair, &message, now, rng).unwrap();
+    assert_eq!(*plaintext, b"one");
     assert_eq!(*alice.decrypt(&bob.encrypt(b"two", rng), now, rng).unwrap(), b"two");
 }
 
@@ -153,7 +154,7 @@ async fn a_clock_that_no_server_confirms_deletes_no_secret() {
     bob.rotate().await.unwrap();
     world.clock.0.store(right.0, Ordering::Relaxed);
     bob.maintain().await.unwrap();
-    assert!(bob.store.signed_prekey(SignedPreKeyId(1)).unwrap().is_ok(), "it was behind");
+    assert!(bob.store.signed_prekey(SignedPreKeyId(1)).unwrap().held().is_some(), "it was behind");
     world.clock.pass_days(400);
     bob.maintain().await.unwrap();
     world.clock.0.store(right.0, Ordering::Relaxed);
@@ -162,7 +163,7 @@ async fn a_clock_that_no_server_confirms_deletes_no_secret() {
     world.clock.pass_days(31);
     drop(server.with_clock(&world.clock.0));
     bob.maintain().await.unwrap();
-    assert!(bob.store.signed_prekey(SignedPreKeyId(1)).unwrap().is_err());
+    assert!(bob.store.signed_prekey(SignedPreKeyId(1)).unwrap().held().is_none());
 }
 
 #[tokio::test]

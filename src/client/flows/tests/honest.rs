@@ -14,7 +14,7 @@ enum Step {
     /// The operator removes all devices of the user, if there are any, and a new one publishes.
     Install {
         user: usize,
-        has_account_key: bool,
+        account: AccountKey,
     },
     AddDevice {
         user: usize,
@@ -25,7 +25,7 @@ enum Step {
     /// The user gets a new account key, or a first one: on a new device, or on the newest that is left.
     AccountKeyReset {
         user: usize,
-        is_new_device: bool,
+        on: ResetOn,
     },
     Write {
         from: usize,
@@ -47,16 +47,22 @@ enum Step {
     },
 }
 
+#[derive(Clone, Copy, PartialEq, Debug)]
+enum ResetOn {
+    NewDevice,
+    RemainingDevice,
+}
+
 fn step() -> impl Strategy<Value = Step> {
     // Most steps are of one user, so that they build on each other.
     let user = || prop_oneof![3 => Just(0), 1 => 1..NAMES.len()];
     prop_oneof![
-        4 => (user(), prop::bool::weighted(0.7))
-            .prop_map(|(user, has_account_key)| Step::Install { user, has_account_key }),
+        4 => (user(), prop_oneof![7 => Just(AccountKey::Present), 3 => Just(AccountKey::Absent)])
+            .prop_map(|(user, account)| Step::Install { user, account }),
         1 => user().prop_map(|user| Step::AddDevice { user }),
         1 => user().prop_map(|user| Step::RemoveDevice { user }),
-        2 => (user(), any::<bool>())
-            .prop_map(|(user, is_new_device)| Step::AccountKeyReset { user, is_new_device }),
+        2 => (user(), prop_oneof![Just(ResetOn::NewDevice), Just(ResetOn::RemainingDevice)])
+            .prop_map(|(user, on)| Step::AccountKeyReset { user, on }),
         3 => (0..NAMES.len(), 0..NAMES.len()).prop_map(|(from, to)| Step::Write { from, to }),
         3 => user().prop_map(|user| Step::Maintain { user }),
         1 => user().prop_map(|user| Step::Accept { user }),
@@ -90,18 +96,27 @@ proptest! {
 /// fifth, the user comes back without an account key.
 #[tokio::test]
 async fn the_first_user_of_a_log_and_resets_raise_no_alarm() {
-    let install = |user, has_account_key| Step::Install { user, has_account_key };
+    use AccountKey::{Absent, Present};
+    let install = |user, account| Step::Install { user, account };
     let up = Step::Witness { is_up: true };
     let down = Step::Witness { is_up: false };
     let advance = Step::Advance;
     let maintain = Step::Maintain { user: 0 };
     let write = Step::Write { from: 1, to: 0 };
     let histories: [&[Step]; 5] = [
-        &[install(0, false)],
-        &[install(0, true), advance, advance, install(0, true)],
-        &[install(0, true), advance, advance, down, install(0, true), install(1, true)],
-        &[install(1, true), advance, advance, down, install(0, true), advance, install(0, true)],
-        &[install(0, true), install(1, true), write, advance, advance, install(0, false)],
+        &[install(0, Absent)],
+        &[install(0, Present), advance, advance, install(0, Present)],
+        &[install(0, Present), advance, advance, down, install(0, Present), install(1, Present)],
+        &[
+            install(1, Present),
+            advance,
+            advance,
+            down,
+            install(0, Present),
+            advance,
+            install(0, Present),
+        ],
+        &[install(0, Present), install(1, Present), write, advance, advance, install(0, Absent)],
     ];
     for steps in histories {
         let mut history = History::new(Preset::AvailabilityFirst);
@@ -119,7 +134,7 @@ async fn the_first_user_of_a_log_and_resets_raise_no_alarm() {
 async fn a_device_that_registers_again_after_a_reset_does_not_accuse_the_log() {
     let mut history = History::new(Preset::AvailabilityFirst);
     for user in [1, 0] {
-        history.install(user, true).await;
+        history.install(user, AccountKey::Present).await;
         history.world.server.publish_log();
     }
     history.world.server.forget(NAMES[0]);
@@ -143,7 +158,7 @@ struct History {
 impl History {
     fn new(preset: Preset) -> Self {
         let world = World::new();
-        world.server.approve_new_account_keys(true);
+        world.server.approve_new_account_keys();
         let started = world.clock.now();
         let users = Default::default();
         Self { world, started, preset, is_witness_up: true, users, devices_made: 0 }
@@ -162,7 +177,7 @@ impl History {
 
     async fn take(&mut self, step: Step) {
         match step {
-            Step::Install { user, has_account_key } => self.install(user, has_account_key).await,
+            Step::Install { user, account } => self.install(user, account).await,
             Step::AddDevice { user } if !self.users[user].is_empty() => {
                 let device = self.device(NAMES[user]);
                 device.publish(3).await.unwrap();
@@ -178,8 +193,8 @@ impl History {
                 }
                 device.remove().await.unwrap();
             }
-            Step::AccountKeyReset { user, is_new_device } if !self.users[user].is_empty() => {
-                self.account_key_reset(user, is_new_device).await;
+            Step::AccountKeyReset { user, on } if !self.users[user].is_empty() => {
+                self.account_key_reset(user, on).await;
             }
             Step::Write { from, to } if !self.users[from].is_empty() => {
                 self.write(&self.users[from][0], to).await;
@@ -190,27 +205,30 @@ impl History {
                 }
             }
             Step::Accept { user } => self.users[user].iter().for_each(accept_all),
-            Step::Advance => self.world.server.advance_log(self.is_witness_up),
+            Step::Advance if self.is_witness_up => self.world.server.advance_log(),
+            Step::Advance => self.world.server.advance_log_without_witness(),
             Step::Witness { is_up } => self.is_witness_up = is_up,
             Step::Wait { hours } => self.world.clock.pass_hours(hours),
             _ => {}
         }
     }
 
-    async fn install(&mut self, user: usize, has_account_key: bool) {
+    async fn install(&mut self, user: usize, account: AccountKey) {
         if !self.users[user].is_empty() {
             self.world.server.forget(NAMES[user]);
         }
         let device = self.device(NAMES[user]);
-        if has_account_key {
+        if account == AccountKey::Present {
             device.create_account_key().await.unwrap();
         }
         device.publish(3).await.unwrap();
         self.users[user] = vec![device];
     }
 
-    async fn account_key_reset(&mut self, user: usize, is_new_device: bool) {
-        let is_left = |device: &mut TestClient| !is_new_device && device.device.account().is_none();
+    async fn account_key_reset(&mut self, user: usize, on: ResetOn) {
+        let is_left = |device: &mut TestClient| {
+            on == ResetOn::RemainingDevice && device.device.account().is_none()
+        };
         let device = self.users[user].pop_if(is_left).unwrap_or_else(|| self.device(NAMES[user]));
         device.create_account_key().await.unwrap();
         // As its user would, the new device first tries to publish, and sees the old list.
@@ -223,14 +241,14 @@ impl History {
         self.users[user] = vec![device];
     }
 
-    /// Returns the number of sessions that the sender has verified. Open questions and presets may refuse any.
+    /// Returns the number of sessions that the sender has verified. Pending changes and presets may refuse any.
     async fn write(&self, sender: &TestClient, to: usize) -> usize {
         let sent = first_messages(sender, NAMES[to]).await;
         let mut verified = 0;
         for (device, outgoing) in sent.into_iter().flatten() {
             let Ok(outgoing) = outgoing else { continue };
             verified += usize::from(outgoing.session.peer.confirmed().is_some());
-            let receiver = self.users[to].iter().find(|it| it.address().device() == device);
+            let receiver = self.users[to].iter().find(|client| client.address().device() == device);
             let _ = receiver.unwrap().receive(&outgoing.message, b"ad").await;
         }
         verified
@@ -238,26 +256,26 @@ impl History {
 
     fn check(&self) {
         let is_day_over = self.world.clock.now().since(self.started).as_secs() >= DAY_S;
-        for question in self.users.iter().flatten().flat_map(pending_changes) {
-            match question.change {
+        for pending in self.users.iter().flatten().flat_map(pending_changes) {
+            match pending.change {
                 TrustChange::LogContradiction(_) | TrustChange::Contradiction(_) => {
-                    panic!("the servers are accused: {question:?}")
+                    panic!("the servers are accused: {pending:?}")
                 }
-                TrustChange::Unconfirmed(_) => assert!(is_day_over, "too early: {question:?}"),
+                TrustChange::Unconfirmed(_) => assert!(is_day_over, "too early: {pending:?}"),
                 _ => {}
             }
         }
     }
 
-    /// A day later the log has everything: nothing is unconfirmed, and a stranger verifies every device. So do old
-    /// contacts, once they have answered their questions.
+    /// A day later the log has everything: nothing is unconfirmed, and a new contact verifies every device. So do old
+    /// contacts, once they have resolved their pending changes.
     async fn settle(&mut self) {
         self.world.clock.pass_days(1);
         self.world.server.publish_log();
-        let stranger = self.device("stranger");
+        let newcomer = self.device("newcomer");
         for user in 0..NAMES.len() {
             self.take(Step::Maintain { user }).await;
-            assert_eq!(self.write(&stranger, user).await, self.users[user].len(), "{user}");
+            assert_eq!(self.write(&newcomer, user).await, self.users[user].len(), "{user}");
         }
         for contact in self.users[1..].iter().filter_map(|devices| devices.first()) {
             for device in &self.users[0] {
@@ -269,15 +287,15 @@ impl History {
             assert_eq!(self.write(contact, 0).await, self.users[0].len());
         }
         self.check();
-        assert_eq!(pending_changes(&stranger), []);
-        for question in self.users.iter().flatten().flat_map(pending_changes) {
-            assert!(!matches!(question.change, TrustChange::Unconfirmed(_)), "{question:?}");
+        assert_eq!(pending_changes(&newcomer), []);
+        for pending in self.users.iter().flatten().flat_map(pending_changes) {
+            assert!(!matches!(pending.change, TrustChange::Unconfirmed(_)), "{pending:?}");
         }
     }
 }
 
 fn accept_all(device: &TestClient) {
-    while let Some(question) = pending_changes(device).first() {
-        device.resolve(question, TrustDecision::Accept).unwrap();
+    while let Some(pending) = pending_changes(device).first() {
+        device.resolve(pending, TrustDecision::Accept).unwrap();
     }
 }

@@ -46,7 +46,8 @@ async fn each_handshake_has_its_own_kem_prekey_until_the_last_resort_stands_in()
         open_again(&bob, &outgoing);
     }
     bob.replenish(9).await.unwrap();
-    let mut fetched = alice.fetch_many(&[user_id("bob")], false, None).await.unwrap();
+    let mut fetched =
+        alice.fetch_many(&[user_id("bob")], &FetchManyOptions::default()).await.unwrap();
     let bundle = fetched.remove(0).outcome.unwrap().bundles.remove(0).bundle.unwrap();
     assert_eq!(kem_id(&bob, &alice.initiate(bundle, b"hello", b"ad").unwrap()), Some(16));
 }
@@ -225,14 +226,15 @@ async fn a_device_without_a_kem_prekey_is_refused_unless_the_application_allows_
     let (world, alice, bob) = alice_and_bob().await;
     // A device of another implementation signs such a prekey.
     let rng = &mut os_random();
-    let held = bob.store.signed_prekey(SignedPreKeyId(1)).unwrap().unwrap();
+    let held = bob.store.signed_prekey(SignedPreKeyId(1)).unwrap().held().unwrap();
     let classic =
         SignedPreKeyPair::from_secret(held.pair.id(), Suite::X3dh, &held.pair.to_secret());
     let signed =
         classic.sign(bob.device.identity(), bob.address(), held.created, held.expires, rng);
     world.server.lie(fetched(move |fetched| {
         let spk = fetched.bundles[0].signed_prekey.as_mut().unwrap();
-        (spk.kem, spk.signature) = (None, (*signed.signature.as_bytes()).into());
+        spk.kem = None;
+        spk.signature = (*signed.signature.as_bytes()).into();
     }));
     assert_eq!(refusal(&alice, "bob").await, BundleRefused::NotPostQuantum);
 

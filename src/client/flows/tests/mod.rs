@@ -33,8 +33,8 @@ use oncekey_x3dh::{Address, device_list::ListedDevice, keys::AccountKeyPair};
 use tempfile::TempDir;
 
 use super::{
-    BundleRefused, Client, Config, FetchError, FetchOptions, Fetched, ListError, NewDevice,
-    Outgoing, ReceiveError, Received, client::os_random,
+    BundleRefused, Client, Config, FetchError, FetchManyOptions, FetchOptions, Fetched, ListError,
+    NewDevice, Outgoing, ReceiveError, Received, client::os_random,
 };
 use crate::{
     fake_server::FakeServer,
@@ -191,9 +191,10 @@ async fn first_messages(
     user: &str,
 ) -> Result<Vec<(DeviceId, Result<Outgoing, BundleRefused>)>, FetchError> {
     let bundles = fetch(alice, user).await?.bundles.into_iter();
-    let others = bundles.filter(|it| Address::new(&user_id(user), it.device) != *alice.address());
+    let others =
+        bundles.filter(|bundle| Address::new(&user_id(user), bundle.device) != *alice.address());
     let initiate = |bundle| alice.initiate(bundle, b"hello", b"ad").unwrap();
-    Ok(others.map(|it| (it.device, it.bundle.map(initiate))).collect())
+    Ok(others.map(|other| (other.device, other.bundle.map(initiate))).collect())
 }
 
 /// Opens a message for the first time.
@@ -224,9 +225,9 @@ fn pending_changes<T: Transport>(client: &Client<T>) -> Vec<PendingTrustChange> 
 }
 
 fn only_change<T: Transport>(client: &Client<T>) -> PendingTrustChange {
-    let mut questions = pending_changes(client);
-    assert_eq!(questions.len(), 1, "{questions:#?}");
-    questions.remove(0)
+    let mut changes = pending_changes(client);
+    assert_eq!(changes.len(), 1, "{changes:#?}");
+    changes.remove(0)
 }
 
 fn devices_changed(event: &PendingTrustChange) -> &DevicesChanged {
@@ -238,7 +239,7 @@ fn numbers(listed: &[ListedDevice]) -> Vec<u32> {
     listed.iter().map(|listed| listed.device.0).collect()
 }
 
-/// Answers the only question, which is about a contradiction.
+/// Resolves the only pending change, which is about a contradiction.
 fn contradiction<T: Transport>(client: &Client<T>) -> Contradiction {
     let event = only_change(client);
     let TrustChange::Contradiction(contradiction) = &event.change else { panic!("{event:?}") };
@@ -272,4 +273,11 @@ fn is_within(bytes: &[u8], needle: &[u8]) -> bool {
 fn is_in_a_file(folder: &Path, needle: &[u8]) -> bool {
     let mut files = std::fs::read_dir(folder).unwrap();
     files.any(|file| is_within(&std::fs::read(file.unwrap().path()).unwrap(), needle))
+}
+
+/// Whether a user has an account key, and with it a signed device list.
+#[derive(Clone, Copy, PartialEq, Debug)]
+enum AccountKey {
+    Present,
+    Absent,
 }

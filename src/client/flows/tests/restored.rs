@@ -9,7 +9,7 @@ use crate::{
     protocol::DeviceListRefused,
 };
 
-/// Later than the clock of the world, by no more than a device believes.
+/// Later than the clock of the world, by no more than a device accepts.
 const EPOCH: Epoch = Epoch(1_790_000_000_000);
 
 const POOL: PoolPlan = PoolPlan { watermark: 3, batch: 5, target: 8, covers_s: 0 };
@@ -127,8 +127,8 @@ async fn a_device_list_that_is_newer_than_the_backup_is_restored_without_an_alar
     let behind = alice.refresh_device_list(bob.user()).await.unwrap_err();
     assert!(matches!(behind, ListError::Refused(DeviceListRefused::Behind { .. })), "{behind}");
     let is_alarmed = |client: &TestClient| {
-        let mut questions = pending_changes(client).into_iter();
-        questions.any(|event| {
+        let mut changes = pending_changes(client).into_iter();
+        changes.any(|event| {
             matches!(event.change, TrustChange::Contradiction(_) | TrustChange::Account(_))
         })
     };

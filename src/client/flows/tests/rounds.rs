@@ -109,7 +109,8 @@ async fn many_new_contacts_take_few_rounds() {
         (Preset::AvailabilityFirst, users.len(), round + 4 * second_opinion(Asia)),
     ] {
         let alice = alice(&world, &regions, preset).await;
-        let (fetched, took) = timed(alice.fetch_many(&users[..count], false, None)).await;
+        let (fetched, took) =
+            timed(alice.fetch_many(&users[..count], &FetchManyOptions::default())).await;
         let bundle = |user: UserFetched| user.outcome.unwrap().bundles.remove(0);
         let bundles = fetched.unwrap().into_iter().map(|user| bundle(user).bundle.unwrap());
         assert_eq!(bundles.filter(|bundle| bundle.is_confirmed()).count(), count);
@@ -122,8 +123,9 @@ async fn no_key_is_taken_of_one_of_many_users_who_is_not_in_the_log_that_is_requ
     let (world, _bob) = world_with_bob().await;
     User::new(&world, "ann").device(1).await;
     let alice = alice(&world, &Regions::new(&world.server, Eu), Preset::SecurityFirst).await;
-    let fetched = alice.fetch_many(&["bob", "ann"].map(user_id), false, None).await.unwrap();
-    let outcomes = fetched.iter().map(|it| (it.user.as_str(), it.outcome.is_ok()));
+    let fetched =
+        alice.fetch_many(&["bob", "ann"].map(user_id), &FetchManyOptions::default()).await.unwrap();
+    let outcomes = fetched.iter().map(|fetched| (fetched.user.as_str(), fetched.outcome.is_ok()));
     assert_eq!(outcomes.collect::<Vec<_>>(), [("ann", false), ("bob", true)]);
     assert_eq!(world.server.pool("ann", 1).len(), 5);
 }
@@ -139,7 +141,7 @@ async fn a_region_that_is_cut_off_waits_for_the_others_only_once() {
         alice.with_transport(transport.with_measurements(&serde_json::from_str(&stored).unwrap()))
     };
     connect(&alice).await;
-    regions.cut_off(true);
+    regions.cut_off();
     let (is_verified, took) = send(&alice, "bob").await;
     assert!(!is_verified && (3..5).contains(&took.as_secs()), "{took:?}");
     for pause_s in [0, 0, 1, 20, 200] {
@@ -150,7 +152,7 @@ async fn a_region_that_is_cut_off_waits_for_the_others_only_once() {
     alice = restarted(alice);
     assert_eq!(send(&alice, "bob").await, (false, Duration::from_millis(500)), "a new process");
 
-    regions.cut_off(false);
+    regions.reconnect();
     alice = restarted(alice);
     assert!(send(&alice, "bob").await.0, "the first send after the repair has a second opinion");
 }
@@ -187,8 +189,8 @@ async fn a_list_that_was_read_before_the_fetch_and_is_older_raises_no_alarm() {
             regions.node(region).lie(shown(move |user| *user = old.take().unwrap_or(user.clone())));
         }
         let fetched = fetch(&alice, "bob").await.unwrap();
-        let bundles = fetched.bundles.iter().map(|it| it.bundle.as_ref().unwrap());
-        assert_eq!(bundles.filter(|it| it.is_confirmed()).count(), 2, "{preset}");
+        let bundles = fetched.bundles.iter().map(|device| device.bundle.as_ref().unwrap());
+        assert_eq!(bundles.filter(|bundle| bundle.is_confirmed()).count(), 2, "{preset}");
         assert_eq!(fetched.attempts.len(), 1, "{preset}: the bundles were never in doubt");
         assert!(pending_changes(&alice).is_empty(), "{preset}");
     }

@@ -83,15 +83,15 @@ async fn a_stranger_raises_no_question_about_somebody_known() {
     assert!(matches!(error, ReceiveError::SenderNotRegistered), "{error}");
     assert_eq!(pending_changes(&carol), []);
 
-    // The same message is a question once the servers show its key.
+    // The same message raises a trust event once the servers show its key.
     world.server.remove("alice", 1);
     let new = world.published("alice", 1).await;
     let message = first_message(&new, "carol").await.message;
     let error = carol.receive(&message, b"ad").await.unwrap_err();
     let ReceiveError::IdentityChanged(changed) = error else { panic!("{error}") };
-    let question = only_change(&carol);
-    assert_eq!(question.change, TrustChange::Identity(*changed));
-    carol.resolve(&question, TrustDecision::Accept).unwrap();
+    let pending = only_change(&carol);
+    assert_eq!(pending.change, TrustChange::Identity(*changed));
+    carol.resolve(&pending, TrustDecision::Accept).unwrap();
     new_session(carol.receive(&message, b"ad").await.unwrap());
 }
 

@@ -27,7 +27,7 @@ async fn a_rejected_identity_stays_refused_and_is_not_asked_about_again() {
         alice.store.trust(bob.user()).unwrap().pinned_identity(bob.address().device()),
         Some(*bob.identity())
     );
-    // Another key is another question.
+    // Another key is another trust event.
     world.server.forget("bob");
     world.published("bob", 1).await;
     fetch(&alice, "bob").await.unwrap();
@@ -45,7 +45,7 @@ async fn an_answer_is_to_what_was_shown() {
         fetch(&alice, "bob").await.unwrap();
         shown.push(only_change(&alice));
     }
-    // The keys were exchanged while the user looked at the first question.
+    // The keys were exchanged while the user looked at the first trust event.
     let error = alice.resolve(&shown[0], TrustDecision::Accept).unwrap_err();
     assert!(matches!(error, KeyStoreError::Stale), "{error}");
     alice.resolve(&shown[1], TrustDecision::Accept).unwrap();

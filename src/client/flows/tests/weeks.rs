@@ -151,7 +151,10 @@ impl Weeks {
         let alice = &self.senders[sender];
         for fetched in alice.fetch(&bob, &options).await.unwrap().bundles {
             let to = fetched.device.0 as usize - 1;
-            match fetched.bundle.map(|it| alice.initiate(it, payload.as_bytes(), b"ad").unwrap()) {
+            match fetched
+                .bundle
+                .map(|bundle| alice.initiate(bundle, payload.as_bytes(), b"ad").unwrap())
+            {
                 Ok(outgoing) => self.sent.push(Sent { to, outgoing, opened: false }),
                 // Away for longer than its signed prekey is valid.
                 Err(refused) => prop_assert!(refused.to_string().contains("expired"), "{refused}"),
@@ -254,14 +257,14 @@ impl Weeks {
         for id in receiver.current..current {
             receiver.replaced.entry(id).or_insert(now);
         }
-        let held = receiver.client.store.signed_prekey(SignedPreKeyId(current)).unwrap();
-        if held.is_ok_and(|held| held.expires <= now.to_seconds()) {
+        let record = receiver.client.store.signed_prekey(SignedPreKeyId(current)).unwrap();
+        if record.held().is_some_and(|held| held.expires <= now.to_seconds()) {
             receiver.replaced.entry(current).or_insert(now);
         }
         receiver.current = current;
         for (id, replaced) in &receiver.replaced {
             let record = receiver.client.store.signed_prekey(SignedPreKeyId(*id)).unwrap();
-            let held = record.is_ok();
+            let held = record.held().is_some();
             let retained = replaced.0 + RETAINED_MS > now.0;
             prop_assert_eq!(held, retained, "signed prekey {}", id);
         }

@@ -1,4 +1,4 @@
-//! Takes a user out of all tables.
+//! Removes a user from all tables.
 
 use oncekey_types::{DeviceId, TimestampMs, UserId};
 use rusqlite::params;
@@ -12,7 +12,7 @@ use crate::{
     protocol::{Device, packet::MessageId},
 };
 
-/// How many message ids a tombstone takes. Replays of older messages are recognized by their `sent_at`.
+/// How many message ids a tombstone keeps. Replays of older messages are recognized by their `sent_at`.
 const MESSAGES_KEPT_MAX: usize = 1000;
 
 impl Tx<'_> {

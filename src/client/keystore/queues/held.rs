@@ -1,7 +1,7 @@
 //! Envelopes whose sender can be neither trusted nor refused yet.
 //!
-//! Anybody can send them, so their size is bounded and the oldest make room; an honest sender has no receipt and sends them
-//! again. Envelopes from the devices of contacts have a budget of their own, which a forged name cannot use.
+//! Anybody can send them, so their size is bounded and the oldest are evicted; an honest sender has no receipt and
+//! sends them again. Envelopes from the devices of contacts have a budget of their own, which a forged name cannot use.
 
 use oncekey_types::{TimestampMs, UserId};
 use rusqlite::{Row, params};
@@ -36,7 +36,7 @@ pub(crate) struct NewHeld<'a> {
     /// Its sender is a device of this user, or of one whom this user has written to.
     pub(crate) is_from_contact: bool,
     pub(crate) has_access_key: bool,
-    /// Whether the servers are asked about the user for its sake.
+    /// Whether this envelope causes a lookup of the user.
     pub(crate) needs_lookup: bool,
 }
 
@@ -65,7 +65,7 @@ impl Tx<'_> {
         Ok(HeldId(self.0.last_insert_rowid()))
     }
 
-    /// The next envelope that has to make room for `new`, which is held under `number`.
+    /// The next envelope to evict for `new`, which is held under `number`.
     pub(crate) fn held_in_excess(self, new: &NewHeld<'_>, number: HeldId) -> Result<Option<Held>> {
         let sql = "SELECT * FROM held WHERE number = (
              SELECT min(number) FROM held WHERE user = ?1 AND NOT is_from_contact HAVING count(*) > ?2)";
@@ -87,7 +87,7 @@ impl Tx<'_> {
         self.run(sql, params![number.0, *encode(&why), int(time.0)]).map(drop)
     }
 
-    /// False if another task has released the envelope already.
+    /// Returns false if another task has released the envelope already.
     pub(crate) fn release(self, number: HeldId) -> Result<bool> {
         Ok(self.run("DELETE FROM held WHERE number = ?1", [number.0])? > 0)
     }
@@ -104,7 +104,7 @@ impl Tx<'_> {
         self.0.rows(sql, params![user.as_str(), int(now.0)], |row| Ok(HeldId(row.get(0)?)))
     }
 
-    /// None if another task has released the envelope.
+    /// Returns `None` if another task has released the envelope.
     pub(crate) fn held(self, number: HeldId) -> Result<Option<Held>> {
         self.0.row("SELECT * FROM held WHERE number = ?1", [number.0], held)
     }
@@ -129,7 +129,7 @@ impl Tx<'_> {
         self.users(sql, params![int(now.0), limit])
     }
 
-    /// Whether the servers are asked about `user` for the sake of a held envelope.
+    /// Whether a held envelope causes a lookup of `user`.
     pub(crate) fn held_needs_lookup(self, user: &UserId) -> Result<bool> {
         let sql = "SELECT 1 FROM held WHERE user = ?1 AND needs_lookup LIMIT 1";
         Ok(self.0.row(sql, [user.as_str()], |_| Ok(()))?.is_some())

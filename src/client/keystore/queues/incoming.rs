@@ -17,9 +17,9 @@ use crate::{
     },
 };
 
-/// Most reports in the inbox that anybody can cause, by forging an envelope or replaying an old one.
+/// The maximum number of reports in the inbox that anybody can cause, by forging an envelope or replaying an old one.
 const CAPPED_REPORTS_MAX: u32 = 100;
-/// Most old records that are kept because their senders have dated them in the future.
+/// The maximum number of old records that are kept because their senders have dated them in the future.
 const POSTDATED_MAX: u32 = 10_000;
 
 /// A message from a trusted device.
@@ -34,7 +34,7 @@ pub(crate) struct Arrival {
     pub(crate) arrived: TimestampMs,
 }
 
-/// The numbers are stable, never reuse.
+/// The numbers are stable and must never be reused.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum ArrivalState {
     Decrypted = 0,
@@ -42,7 +42,7 @@ pub(crate) enum ArrivalState {
     Reported = 2,
 }
 
-/// The reply that this device owes the sender of a message. The numbers are stable, never reuse.
+/// The reply that this device owes the sender of a message. The numbers are stable and must never be reused.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Owed {
     Receipt = 1,
@@ -81,7 +81,8 @@ pub(crate) enum Entry {
         user: UserId,
         device: DeviceId,
     },
-    /// A message that could not be decrypted, and was asked for again. The entry leaves the inbox if the message comes.
+    /// A message that could not be decrypted, and whose resend was requested. The entry is removed if the message
+    /// arrives.
     Missing {
         user: UserId,
         device: DeviceId,
@@ -156,7 +157,7 @@ impl Tx<'_> {
             .map(drop)
     }
 
-    /// The messages that were asked for again before `time`, and are still missing.
+    /// The messages whose resend was requested before `time`, and are still missing.
     pub(crate) fn missing_since(self, time: ConfirmedTime) -> Result<Vec<Arrival>> {
         let sql = "SELECT * FROM arrival WHERE state = 1 AND arrived_ms < ?1";
         self.0.rows(sql, [int(time.timestamp().0)], |row| arrival(self.0, row))
@@ -190,7 +191,7 @@ impl Tx<'_> {
         self.fill_new_entry(entry)
     }
 
-    /// Adds a report that anybody can cause. False if the inbox has too many of these.
+    /// Adds a report that anybody can cause. Returns false if the inbox has too many of these.
     pub(crate) fn add_capped_to_inbox(self, entry: &Entry) -> Result<bool> {
         let sql = "INSERT INTO inbox (is_capped, sealed) SELECT 1, x''
              WHERE (SELECT count(*) FROM inbox WHERE is_capped) < ?1";
@@ -214,7 +215,7 @@ impl Tx<'_> {
         let sql = "SELECT number, sealed FROM inbox WHERE number > ?1 ORDER BY number LIMIT 1";
         self.0.row(sql, [after.0], |row| {
             let number = row.get(0)?;
-            // An error would hide all other items, and the application could never confirm this one.
+            // An error would hide all other items, and the application could never acknowledge this one.
             let entry =
                 blob(row, 1, QUEUE).and_then(|sealed| self.open(Record::Inbox(number), sealed));
             Ok((

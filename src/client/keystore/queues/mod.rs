@@ -1,9 +1,9 @@
 //! The tables of a messenger. A step of a messenger changes several of them together with its ratchets, so they are
-//! reached through an open transaction, a [`Tx`], and the messenger decides what belongs into one.
+//! reached through an open transaction, a [`Tx`], and the messenger decides what belongs in one.
 //!
 //! `state` has what is known about users, `sessions` the ratchets, `outgoing` the messages that wait for a receipt,
 //! `outbox` their envelopes, `silence` the devices that do not answer, `incoming` the messages that have arrived, and
-//! `held` the envelopes that wait for trust. `forget` takes a user out of all.
+//! `held` the envelopes that wait for trust. `forget` removes a user from all of them.
 
 mod forget;
 mod held;

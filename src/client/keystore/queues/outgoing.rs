@@ -202,21 +202,21 @@ impl<'a> Tx<'a> {
     /// Whether the message of `delivery` may still reach a device of its user.
     pub(crate) fn is_open_for_user(self, delivery: &Delivery) -> Result<bool> {
         let sql = "SELECT 1 FROM delivery WHERE message = ?1 AND +user = ?2 AND NOT failed LIMIT 1";
-        let with = params![delivery.message, delivery.target.user().as_str()];
-        Ok(self.0.row(sql, with, |_| Ok(()))?.is_some())
+        let values = params![delivery.message, delivery.target.user().as_str()];
+        Ok(self.0.row(sql, values, |_| Ok(()))?.is_some())
     }
 
     /// Whether a delivery to `user` is due that has waited for the keys of a device.
     pub(crate) fn awaits_keys(self, user: &UserId, now: TimestampMs) -> Result<bool> {
         let sql = "SELECT 1 FROM delivery WHERE user = ?1 AND due_ms <= ?2 AND reason IN (?3, ?4, ?5) LIMIT 1";
-        let with = params![
+        let values = params![
             user.as_str(),
             int(now.0),
             *encode(&Reason::NoKeys),
             *encode(&Reason::NotRegistered),
             *encode(&Reason::NoDevices)
         ];
-        Ok(self.0.row(sql, with, |_| Ok(()))?.is_some())
+        Ok(self.0.row(sql, values, |_| Ok(()))?.is_some())
     }
 
     /// The delivery of a message to `peer`, also if it has failed.
@@ -237,7 +237,9 @@ impl<'a> Tx<'a> {
     ) -> Result<Vec<Delivery>> {
         let mut deliveries = Vec::new();
         for id in ids {
-            deliveries.extend(self.delivery(id, peer)?);
+            if let Some(delivery) = self.delivery(id, peer)? {
+                deliveries.push(delivery);
+            }
         }
         deliveries.sort_by_key(|delivery| delivery.message);
         deliveries.dedup_by_key(|delivery| delivery.message);
@@ -262,8 +264,8 @@ impl<'a> Tx<'a> {
         let sql = "SELECT created_ms FROM message WHERE number = (
              SELECT min(message) FROM delivery WHERE user = ?1 AND identity IS ?2 AND NOT failed AND reason = ?3)";
         let identity = target.peer().map(|peer| peer.identity.to_tagged_bytes());
-        let with = params![target.user().as_str(), identity, *encode(&why)];
-        self.0.row(sql, with, |row| time(row, "created_ms"))
+        let values = params![target.user().as_str(), identity, *encode(&why)];
+        self.0.row(sql, values, |row| time(row, "created_ms"))
     }
 
     /// Replaces a delivery to a user by one to each of the `devices`.
@@ -305,7 +307,7 @@ impl<'a> Tx<'a> {
         self.run(&sql, params![user.map(UserId::as_str), int(now.0)]).map(drop)
     }
 
-    /// Makes a delivery due that its device could not read, unless it was given up.
+    /// Schedules the retransmission of a delivery that its device could not decrypt, unless it has failed.
     pub(crate) fn repeat(self, delivery: &Delivery, now: TimestampMs) -> Result<()> {
         self.run("DELETE FROM outbox WHERE delivery = ?1", [delivery.number])?;
         let sql = "UPDATE delivery
@@ -326,7 +328,7 @@ impl<'a> Tx<'a> {
         self.erase_if_done(delivery.message)
     }
 
-    /// Gives a delivery up. Its row stays, for the application to look at and for a late receipt.
+    /// Marks a delivery as failed. Its row stays, for the application to look at and for a late receipt.
     pub(crate) fn fail(self, delivery: &Delivery, why: Reason) -> Result<()> {
         self.run("DELETE FROM outbox WHERE delivery = ?1", [delivery.number])?;
         let sql = "UPDATE delivery SET failed = 1, reason = ?2, due_ms = NULL WHERE number = ?1";
@@ -337,7 +339,8 @@ impl<'a> Tx<'a> {
     pub(super) fn erase_if_done(self, message: i64) -> Result<()> {
         let sql = "UPDATE message SET payload_sealed = NULL WHERE number = ?1
              AND NOT EXISTS (SELECT 1 FROM delivery WHERE message = ?1 AND NOT failed)";
-        if self.run(sql, [message])? > 0 {
+        let erased = self.run(sql, [message])?;
+        if erased > 0 {
             self.0.has_erased.set(true);
         }
         Ok(())

@@ -20,7 +20,7 @@ use crate::{
     protocol::{ConfirmedTime, PeerDevice, SessionId, packet::RenewalToken},
 };
 
-/// Most sessions with one device.
+/// The maximum number of sessions with one device.
 pub(crate) const SESSIONS_PER_DEVICE_MAX: usize = 8;
 
 const SELECT: &str =
@@ -98,9 +98,9 @@ impl Tx<'_> {
         peer: &PeerDevice,
     ) -> Result<Option<RatchetSession>> {
         let sql = format!("{SELECT} AND {WITH_PEER} AND id = ?4");
-        let with =
+        let values =
             params![peer.user.as_bytes(), peer.device.0, peer.identity.to_tagged_bytes(), id.0];
-        Ok(self.open_sessions(&sql, with, |_| Ok(peer.clone()))?.pop())
+        Ok(self.open_sessions(&sql, values, |_| Ok(peer.clone()))?.pop())
     }
 
     /// The active sessions with `peer`, and then the retired ones, the most recently used first.
@@ -124,8 +124,8 @@ impl Tx<'_> {
         let sql = format!(
             "SELECT min(predates_pairing) IS 1 FROM session WHERE {WITH_PEER} AND NOT ended"
         );
-        let with = params![peer.user.as_bytes(), peer.device.0, peer.identity.to_tagged_bytes()];
-        Ok(self.0.query_row(&sql, with, |row| row.get(0))?)
+        let values = params![peer.user.as_bytes(), peer.device.0, peer.identity.to_tagged_bytes()];
+        Ok(self.0.query_row(&sql, values, |row| row.get(0))?)
     }
 
     /// Whether this device was paired again since its peer has last used the session `id`.
@@ -180,8 +180,8 @@ impl Tx<'_> {
 
     fn select_sessions(self, peer: &PeerDevice, clause: &str) -> Result<Vec<RatchetSession>> {
         let sql = format!("{SELECT} AND {WITH_PEER} {clause}");
-        let with = params![peer.user.as_bytes(), peer.device.0, peer.identity.to_tagged_bytes()];
-        self.open_sessions(&sql, with, |_| Ok(peer.clone()))
+        let values = params![peer.user.as_bytes(), peer.device.0, peer.identity.to_tagged_bytes()];
+        self.open_sessions(&sql, values, |_| Ok(peer.clone()))
     }
 
     /// Ends the selected sessions that are damaged, so that they are repaired like lost ones. An error would stop the

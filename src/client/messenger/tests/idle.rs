@@ -128,7 +128,7 @@ async fn one_node_hides_a_reset_from_an_idle_device_for_one_sync_at_most() {
     let (alice, _folder) = open_alice(&regions, world.config()).await;
     alice.sync().await.unwrap();
     regions.node(Region::Eu).lie(status(|status| status.account_key_reset = None));
-    world.server.approve_new_account_keys(true);
+    world.server.approve_new_account_keys();
     world.install("alice/2").await.reset_account_key().await.unwrap();
     for _ in 0..2 {
         world.pass(HOUR);

@@ -1,8 +1,7 @@
 //! A device ends itself.
 
 use super::world::{
-    DAY, HOUR, World, copy_of, files_contain, last_event, read, restore_backup, store_secret,
-    unsent,
+    DAY, HOUR, World, copy_of, files_contain, last_event, read, restore_backup, store_secret, unsent,
 };
 use crate::{Error, Reason, TrustDecision};
 
@@ -137,7 +136,7 @@ async fn a_user_who_has_logged_out_without_a_backup_resets_the_account_key_at_on
 
     let bob = world.restart(bob).await;
     assert!(matches!(bob.sync().await, Err(Error::NotPaired)));
-    world.server.approve_new_account_keys(true);
+    world.server.approve_new_account_keys();
     assert_eq!(bob.reset_account_key().await.unwrap(), None);
     assert_eq!(world.write(&bob, "alice", "back").await, []);
     world.settle(&[&bob, &alice]).await;

@@ -1,8 +1,6 @@
 //! The steps of "A new phone" in `docs/build/devices.md`.
 
-use super::world::{
-    HOUR, World, contact_names, copy_of, last_event, read, restore_backup, store_secret,
-};
+use super::world::{HOUR, World, contact_names, copy_of, last_event, read, restore_backup, store_secret};
 use crate::{Error, TrustDecision, TrustEventKind};
 
 #[tokio::test]
@@ -52,7 +50,7 @@ async fn a_reset_asks_the_contacts_and_none_of_the_users_own_devices() {
 
     let new = world.install("bob/3").await;
     assert!(matches!(new.sync().await, Err(Error::NotPaired)));
-    world.server.approve_new_account_keys(true);
+    world.server.approve_new_account_keys();
     let until = new.reset_account_key().await.unwrap().unwrap();
     laptop.sync().await.unwrap();
     world.pass(until.since(world.now()));
@@ -83,7 +81,7 @@ async fn a_device_that_is_paired_again_reports_only_later_replacements_of_its_se
     let world = World::new();
     let phone = world.first("bob/1").await;
     let laptop = world.pair(&phone, "bob/2").await;
-    world.server.approve_new_account_keys(true);
+    world.server.approve_new_account_keys();
     phone.remove_device(2).await.unwrap();
     assert_eq!(phone.reset_account_key().await.unwrap(), None);
     assert!(matches!(laptop.sync().await, Err(Error::NotPaired)));
@@ -103,7 +101,7 @@ async fn a_device_that_is_paired_again_reports_only_later_replacements_of_its_se
 async fn an_objection_closes_the_warning_of_a_reset() {
     let world = World::new();
     let phone = world.first("bob/1").await;
-    world.server.approve_new_account_keys(true);
+    world.server.approve_new_account_keys();
     world.install("bob/2").await.reset_account_key().await.unwrap();
     phone.sync().await.unwrap();
     assert_eq!(phone.trust_events().await.unwrap().len(), 1);

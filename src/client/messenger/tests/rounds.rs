@@ -22,9 +22,8 @@ async fn open(
     let Config { clock, pool, one_time_kem_prekeys, .. } = world.config();
     let config = Config { clock, pool, one_time_kem_prekeys, ..preset.config() };
     let nodes = regions.transport(regions.nearest_first());
-    let chat = Messenger::open(&folder, store_secret(), nodes, address.parse().unwrap(), config)
-        .await
-        .unwrap();
+    let chat =
+        Messenger::open(&folder, store_secret(), nodes, address.parse().unwrap(), config).await.unwrap();
     chat.sync().await.unwrap();
     // The transport measures the distances in the background.
     sleep(Duration::from_secs(20)).await;
@@ -71,7 +70,7 @@ async fn no_device_logs_out_on_the_word_of_one_node_that_it_is_not_registered() 
     let world = World::new();
     let regions = Regions::new(&world.server, Region::Asia);
     let (alice, _folder) = open(&world, &regions, "alice/1", Preset::default()).await;
-    regions.cut_off(true);
+    regions.cut_off();
     regions.node(Region::Asia).lie(another_world("alice", FakeServer::default()));
     assert!(alice.log_out().await.unwrap_err().is_retryable());
 }
@@ -83,13 +82,13 @@ async fn in_a_region_that_is_cut_off_a_first_contact_is_unverified_until_a_later
     let (alice, _folder) = open(&world, &regions, "alice/1", Preset::default()).await;
     let (bob, _folder) = open(&world, &regions, "bob/1", Preset::default()).await;
     let (strict, _folder) = open(&world, &regions, "carol/1", Preset::SecurityFirst).await;
-    regions.cut_off(true);
+    regions.cut_off();
     assert_eq!(strict.send("1", &["bob"], "hello").await.unwrap()[0].reason, Reason::Unconfirmed);
     assert_eq!(alice.send("1", &["bob"], "hello").await.unwrap(), []);
     bob.receive(&alice.outbox().await.unwrap()[0].bytes).await.unwrap();
     assert_eq!(bob.inbox().await.unwrap()[0].to_string(), "[unverified] alice: hello");
 
-    regions.cut_off(false);
+    regions.reconnect();
     sleep(Duration::from_secs(60)).await;
     bob.sync().await.unwrap();
     let [Item::Message(message)] = &bob.inbox().await.unwrap()[..] else { panic!() };

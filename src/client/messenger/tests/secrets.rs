@@ -60,7 +60,7 @@ fn fails(suffix: &'static str, code: Code) -> Lie {
 }
 
 async fn begin_takeover(world: &World) {
-    world.server.approve_new_account_keys(true);
+    world.server.approve_new_account_keys();
     assert!(world.install("bob/7").await.reset_account_key().await.unwrap().is_some());
 }
 
@@ -282,9 +282,9 @@ async fn a_leaked_account_key_is_replaced_after_the_wait_and_erased() {
     // A reset that is not approved leaves the old key in use.
     world.pair(&bob, "bob/2").await;
     world.settle(&[&alice, &bob]).await;
-    world.server.approve_new_account_keys(true);
+    world.server.approve_new_account_keys();
     let valid_from = bob.reset_account_key().await.unwrap().unwrap();
-    world.server.approve_new_account_keys(false);
+    world.server.refuse_new_account_keys();
     world.pass(DAY);
     let bob = world.restart(bob).await;
     bob.sync().await.unwrap();
@@ -306,7 +306,7 @@ async fn a_leaked_account_key_is_replaced_after_the_wait_and_erased() {
 async fn a_reset_whose_reply_is_lost_makes_one_key_and_the_next_reset_another() {
     let world = World::new();
     let bob = world.first("bob/1").await;
-    world.server.approve_new_account_keys(true);
+    world.server.approve_new_account_keys();
     let lose_reply = async || {
         let before = account_key(&world);
         world.server.lie(fails("/device-list", Code::Overloaded));
@@ -339,7 +339,7 @@ async fn a_crash_at_any_point_of_a_reset_leaves_the_device_with_the_valid_accoun
     for spared in 0.. {
         let world = World::new();
         let bob = world.first("bob/1").await;
-        world.server.approve_new_account_keys(true);
+        world.server.approve_new_account_keys();
         bob.client.store.crash_after(spared, Some(CrashPoint::BeforeCommit));
         if bob.reset_account_key().await.is_ok() {
             assert!(spared > 3);
@@ -357,7 +357,7 @@ async fn a_reset_can_be_repeated_on_a_cluster_that_has_lost_it() {
     let world = World::new();
     let bob = world.first("bob/1").await;
     world.server.back_up();
-    world.server.approve_new_account_keys(true);
+    world.server.approve_new_account_keys();
     bob.reset_account_key().await.unwrap();
     bob.reset_account_key().await.unwrap();
     world.server.restore(Epoch(world.now().0));
@@ -372,7 +372,7 @@ async fn a_removal_fails_if_the_device_stays_on_the_list() {
     let phone = world.first("bob/1").await;
     let stolen = world.pair(&phone, "bob/2").await;
     let laptop = world.pair(&phone, "bob/3").await;
-    world.server.approve_new_account_keys(true);
+    world.server.approve_new_account_keys();
     stolen.reset_account_key().await.unwrap().unwrap();
     assert!(matches!(laptop.remove_device(2).await, Err(Error::NoAccountKey)));
     phone.sync().await.unwrap();
@@ -472,7 +472,7 @@ async fn the_wait_for_a_sync_ends_early_for_news_but_does_not_spin() {
     assert!(waited(&world, &bob, 14, Event::DeviceListChanged { seq: Seq(2) }).await < MINUTE);
     assert!(waited(&world, &bob, 15, low).await < MINUTE);
 
-    world.server.refuse_streams(true);
+    world.server.refuse_streams();
     let began = Instant::now();
     bob.wait_for_sync(HOUR).await;
     assert_eq!(began.elapsed().as_secs(), HOUR.as_secs());

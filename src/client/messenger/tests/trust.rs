@@ -109,7 +109,10 @@ async fn messages_to_and_from_a_new_device_wait_for_the_answer_which_done_does_n
     world.settle(&[&alice, &phone, &laptop]).await;
     assert_eq!(read(&alice).await, ["bob: from the laptop"]);
     assert_eq!(read(&laptop).await, ["alice: to both"]);
-    assert!(matches!(alice.resolve(&event, TrustDecision::Reject).await, Err(Error::EventClosed)));
+    assert!(matches!(
+        alice.resolve(&event, TrustDecision::Reject).await,
+        Err(Error::EventClosed)
+    ));
 }
 
 #[tokio::test]
@@ -149,7 +152,7 @@ async fn after_a_reset_of_the_account_key_everything_waits_for_the_answer_and_th
         laptop.safety_number("alice").await.unwrap().current.to_string()
     );
     world.server.remove("bob", 1);
-    world.server.approve_new_account_keys(true);
+    world.server.approve_new_account_keys();
     assert_eq!(laptop.reset_account_key().await.unwrap(), None);
     world.write(&laptop, "alice", "it is me").await;
     world.settle(&[&alice, &laptop]).await;
@@ -176,7 +179,7 @@ async fn a_new_account_key_is_shown_once_however_often_its_list_changes() {
     let world = World::new();
     let (alice, _phone, laptop) = three(&world).await;
     world.server.remove("bob", 1);
-    world.server.approve_new_account_keys(true);
+    world.server.approve_new_account_keys();
     laptop.reset_account_key().await.unwrap();
     world.write(&laptop, "alice", "it is me").await;
     world.settle(&[&alice, &laptop]).await;
@@ -196,7 +199,7 @@ async fn accepting_a_new_account_key_does_not_pin_an_older_list_that_the_servers
     let world = World::new();
     let (alice, _phone, laptop) = three(&world).await;
     world.server.remove("bob", 1);
-    world.server.approve_new_account_keys(true);
+    world.server.approve_new_account_keys();
     laptop.reset_account_key().await.unwrap();
     let older = world.server.user("bob");
     world.pair(&laptop, "bob/3").await;

@@ -1,6 +1,6 @@
 //! The connections of calls with an access key.
 //!
-//! A node sees which requests share a connection or a TLS session. If one of them had a name, it would name them all, and
+//! A node sees which requests share a connection or a TLS session. If one of them were identified, all would be, and
 //! two access keys would show that their users have a contact in common. So each key has connections of its own, which
 //! resume no session.
 
@@ -30,7 +30,7 @@ impl AnonymousPools {
     pub(super) fn of(&self, key: &AccessKey) -> Arc<ConnectionPool> {
         let mut pools = self.pools.lock();
         let known = pools.iter().position(|(other, _)| other == key);
-        let pool = match known.and_then(|place| pools.remove(place)) {
+        let pool = match known.and_then(|index| pools.remove(index)) {
             Some((_, pool)) => pool,
             None => Arc::new(ConnectionPool::keeping(self.connector.clone(), 1, IDLE_TIMEOUT)),
         };
@@ -67,14 +67,20 @@ mod tests {
     #[derive(Default)]
     struct Node(Mutex<Vec<Connection>>);
 
+    #[derive(Clone, Copy, PartialEq, Debug)]
+    enum ConnectionKind {
+        Identified,
+        Anonymous,
+    }
+
     struct Connection {
-        is_anonymous: bool,
+        kind: ConnectionKind,
         requests: Arc<Mutex<Vec<HeaderMap>>>,
         served: JoinHandle<hyper::Result<()>>,
     }
 
     impl Node {
-        fn accept(&self, is_anonymous: bool) -> Dialing {
+        fn accept(&self, kind: ConnectionKind) -> Dialing {
             let requests = Arc::<Mutex<Vec<_>>>::default();
             let (here, there) = duplex(1024);
             let noted = Arc::clone(&requests);
@@ -84,7 +90,7 @@ mod tests {
             });
             let served =
                 tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(there), service));
-            self.0.lock().push(Connection { is_anonymous, requests, served });
+            self.0.lock().push(Connection { kind, requests, served });
             Box::pin(async { Ok(Box::new(here) as Box<dyn NodeConnection>) })
         }
 
@@ -95,11 +101,11 @@ mod tests {
 
     impl Dial for Node {
         fn dial(&self, _: &str) -> Dialing {
-            self.accept(false)
+            self.accept(ConnectionKind::Identified)
         }
 
         fn dial_anonymous(&self, _: &str) -> Dialing {
-            self.accept(true)
+            self.accept(ConnectionKind::Anonymous)
         }
     }
 
@@ -110,7 +116,8 @@ mod tests {
         (Arc::clone(&node), HttpTransport::with_dial(config.unwrap(), node))
     }
 
-    /// Reads a user with the access key of this `number`, or by name. Returns when all other tasks are idle.
+    /// Reads a user with the access key of this `number`, or as an identified caller. Returns when all other tasks are
+    /// idle.
     async fn read(transport: &HttpTransport, number: Option<u8>) {
         let user = UserId::new("bob").unwrap();
         let key = number.map(|number| AccessKey::from_bytes([number; 16]));
@@ -128,12 +135,15 @@ mod tests {
         }
         let connections = node.0.lock();
         assert_eq!(
-            Vec::from_iter(connections.iter().map(|it| it.is_anonymous)),
-            [false, true, true]
+            Vec::from_iter(connections.iter().map(|connection| connection.kind)),
+            [ConnectionKind::Identified, ConnectionKind::Anonymous, ConnectionKind::Anonymous]
         );
-        for Connection { is_anonymous, requests, .. } in connections.iter() {
+        for Connection { kind, requests, .. } in connections.iter() {
             let [first, second] = &requests.lock()[..] else { panic!("not two requests") };
-            let sender = if *is_anonymous { header::ACCESS_KEY } else { header::CALLER };
+            let sender = match kind {
+                ConnectionKind::Identified => header::CALLER,
+                ConnectionKind::Anonymous => header::ACCESS_KEY,
+            };
             assert_eq!(Vec::from_iter(first.keys()), [sender, "host"]);
             assert_eq!(first, second);
         }

@@ -45,7 +45,8 @@ impl Budget {
         self.attempt_timeout.min(self.deadline.max(now) - now)
     }
 
-    /// Plans the next attempt after a `pause`, and returns false if none is worth making. The call has so many `nodes`.
+    /// Plans the next attempt after a `pause`, and returns false if none is worth making. `nodes` is the number of
+    /// nodes to try.
     pub(super) fn plan_next(
         &mut self,
         attempts: &[Attempt],

@@ -31,7 +31,7 @@ use super::{
     budget::Budget,
     epochs::Epochs,
     link::{Link, Subject, UPLOAD_MIN_BYTES},
-    nodes::{Nodes, PROBE_WAIT},
+    nodes::{Nodes, PROBE_WAIT, ProbeWhen},
     outage::CircuitBreaker,
     pool::{self, ConnectionPool, Reply},
     watchdog::Watchdog,
@@ -180,7 +180,7 @@ impl HttpTransport {
         measurements
     }
 
-    /// The same client, which goes on from the measurements of an earlier one.
+    /// The same client, which continues with the measurements of an earlier one.
     #[must_use]
     pub fn with_measurements(self, measurements: &Measurements) -> Self {
         self.shared.nodes.restore(&self.config.endpoints, measurements);
@@ -218,17 +218,20 @@ impl HttpTransport {
     }
 
     /// Probes the silent nodes in the background. A client that asks for second opinions or is busy measures distances,
-    /// too. Probes use the connections of `call`, or an anonymous call would cause traffic on named ones at the same time.
+    /// too. Probes use the connections of `call`, or an anonymous call would cause traffic on identified ones at the
+    /// same time.
     fn probe(&self, call: &Call, purpose: Purpose) {
         let HttpConfig { endpoints, attempt_timeout, .. } = &*self.config;
         let shared = &self.shared;
         if self.config.ask_others && endpoints.len() > 1 {
             let is_busy = shared.calls.fetch_add(1, Ordering::Relaxed) >= BUSY_AFTER_CALLS;
-            let measures =
+            let needs_distances =
                 (purpose == Purpose::SecondOpinion || is_busy) && self.config.nearest_first;
+            let when =
+                if needs_distances { ProbeWhen::SilentOrUnmeasured } else { ProbeWhen::Silent };
             let pool = self.pool(call);
             for endpoint in endpoints {
-                shared.nodes.probe(&pool, endpoint, measures, *attempt_timeout);
+                shared.nodes.probe(&pool, endpoint, when, *attempt_timeout);
             }
         }
     }
@@ -239,12 +242,12 @@ impl HttpTransport {
         let pool = self.pool(call);
         for endpoint in self.config.endpoints.iter().filter(|endpoint| *endpoint != answered) {
             self.shared.nodes.expire_measurement(endpoint);
-            self.shared.nodes.probe(&pool, endpoint, true, OTHERS_LIMIT);
+            self.shared.nodes.probe(&pool, endpoint, ProbeWhen::SilentOrUnmeasured, OTHERS_LIMIT);
         }
     }
 
-    /// Fails if the node is silent and its probe fails, too, unless it is worth asking anyway. It is not for an optional
-    /// answer, nor for an upload, which would take much longer than the probe to time out.
+    /// Fails if the node is silent and its probe fails, too. This applies only to an optional answer, and to an upload,
+    /// which would take much longer than the probe to time out. Other requests are sent to a silent node anyway.
     async fn check_probe(
         &self,
         endpoint: &Endpoint,
@@ -255,7 +258,7 @@ impl HttpTransport {
         let wait = if purpose.is_optional(call) {
             PROBE_WAIT
         } else if call.body.len() >= UPLOAD_MIN_BYTES {
-            nodes.probe(&self.pool(call), endpoint, false, self.config.attempt_timeout);
+            nodes.probe(&self.pool(call), endpoint, ProbeWhen::Silent, self.config.attempt_timeout);
             self.config.attempt_timeout
         } else {
             return Ok(());
@@ -278,7 +281,10 @@ impl HttpTransport {
             return Ok(self.ranked(call).into_iter().find(|other| *other != endpoint).cloned());
         }
         let probed = self.pool(call).check_health(endpoint, budget.silence_limit()).await;
-        probed.inspect_err(|failure| self.shared.nodes.note_silence(endpoint, failure))?;
+        if let Err(failure) = probed {
+            self.shared.nodes.note_silence(endpoint, &failure);
+            return Err(failure);
+        }
         Ok(None)
     }
 
@@ -379,8 +385,9 @@ impl Transport for HttpTransport {
     ) -> Result<Response<R>, CallError> {
         let order = self.order(call).take(limits::ATTEMPTS_MAX);
         let beginning = self.shared.breaker.begin();
-        let result =
-            self.carry(call, order, self.config.endpoints.len(), Purpose::FirstAnswer).await;
+        let result = self
+            .try_endpoints(call, order, self.config.endpoints.len(), Purpose::FirstAnswer)
+            .await;
         if let Err(CallError::Unavailable { failure, .. } | CallError::Unknown { failure, .. }) =
             &result
             && !matches!(failure, AttemptFailure::NoToken(_))
@@ -414,7 +421,9 @@ impl Transport for HttpTransport {
             return Ok(None);
         }
         let endpoints = others.len();
-        self.carry(call, others.into_iter(), endpoints, Purpose::SecondOpinion).await.map(Some)
+        self.try_endpoints(call, others.into_iter(), endpoints, Purpose::SecondOpinion)
+            .await
+            .map(Some)
     }
 }
 
@@ -437,7 +446,7 @@ impl Purpose {
 impl HttpTransport {
     /// Tries the endpoints of `order` until one answers with a quorum, a refusal is final, or the deadline passes.
     /// `order` may repeat itself; its first `endpoints` entries are all different.
-    async fn carry<'a, R: DeserializeOwned + Send>(
+    async fn try_endpoints<'a, R: DeserializeOwned + Send>(
         &self,
         call: &Call,
         order: impl Iterator<Item = &'a Endpoint>,
@@ -447,10 +456,9 @@ impl HttpTransport {
         self.probe(call, purpose);
         let mut budget = Budget::new(&self.config, &self.shared.breaker.begin());
         let mut attempts = Attempts::default();
-        let mut may_be_done = false;
-        let mut last = AttemptFailure::Timeout;
+        let mut failures = Failures { last: AttemptFailure::Timeout, may_be_done: false };
         // An answer without a quorum is kept, in case no node has a better one.
-        let mut alone = None;
+        let mut without_quorum = None;
         let mut refusals = Refusals::default();
         for endpoint in order {
             if refusals.are_by(endpoint) {
@@ -468,9 +476,9 @@ impl HttpTransport {
                     tracing::debug!(%endpoint, number, "an answer without a quorum");
                     budget.deadline = budget.deadline.min(Instant::now() + OTHERS_LIMIT);
                     // The request may have reached a leader all the same.
-                    may_be_done = true;
+                    failures.may_be_done = true;
                     self.probe_all_but(endpoint, call);
-                    alone = Some(answer);
+                    without_quorum = Some(answer);
                     purpose = purpose.max(Purpose::BetterAnswer);
                     continue;
                 }
@@ -479,7 +487,7 @@ impl HttpTransport {
             };
             tracing::debug!(%endpoint, failure = failure.kind(), number, "an attempt failed");
             if number == 1 || !budget.has_cut_short(&failure) {
-                last = failure.clone();
+                failures.last = failure.clone();
             }
             match failure.verdict() {
                 Verdict::Refused => {
@@ -490,14 +498,14 @@ impl HttpTransport {
                     }
                     continue;
                 }
-                Verdict::Unknown => may_be_done = true,
+                Verdict::Unknown => failures.may_be_done = true,
                 Verdict::NotDone => {}
             }
             if matches!(failure, AttemptFailure::Problem(_)) {
                 refusals.undecided.push(endpoint);
             }
             let pause = self.config.backoff.jittered(attempts.retries());
-            let is_enough = alone.is_some() || refusals.are_final();
+            let is_enough = without_quorum.is_some() || refusals.are_final();
             if is_enough && !has_others || !budget.plan_next(&attempts, endpoints, pause) {
                 break;
             }
@@ -505,23 +513,29 @@ impl HttpTransport {
                 sleep(pause).await;
             }
         }
-        conclude(alone, &refusals, may_be_done, last, attempts)
+        conclude(without_quorum, &refusals, failures, attempts)
     }
 }
 
-/// The outcome of a call that got no answer with a quorum. It may have one from a node `alone`.
-fn conclude<R>(
-    alone: Option<Response<R>>,
-    refusals: &Refusals<'_>,
-    may_be_done: bool,
+/// What the attempts of a call without a final answer have shown.
+struct Failures {
     last: AttemptFailure,
+    /// One of the attempts may have been carried out.
+    may_be_done: bool,
+}
+
+/// The outcome of a call that got no answer with a quorum.
+fn conclude<R>(
+    without_quorum: Option<Response<R>>,
+    refusals: &Refusals<'_>,
+    Failures { last, may_be_done }: Failures,
     attempts: Attempts,
 ) -> Result<Response<R>, CallError> {
     // A timeout says less than a cause that another attempt has found.
     let is_vague = matches!(last, AttemptFailure::Timeout | AttemptFailure::Connect);
     let last = attempts.network_failure().filter(|_| is_vague).cloned().unwrap_or(last);
-    let refusal = refusals.are_final().then(|| refusals.last()).flatten();
-    match (alone, refusal) {
+    let refusal = if refusals.are_final() { refusals.last() } else { None };
+    match (without_quorum, refusal) {
         (_, Some(failure)) if !(may_be_done && failure.is_bare_status()) => {
             Err(CallError::Refused { failure, attempts })
         }

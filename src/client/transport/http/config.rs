@@ -39,7 +39,7 @@ pub struct HttpConfig {
 #[non_exhaustive]
 pub enum HttpConfigError {
     /// There must be 1 to 64 endpoints.
-    #[error("{endpoints} endpoints given, allowed are 1 to {limit}",
+    #[error("there must be 1 to {limit} endpoints, not {endpoints}",
         limit = limits::ENDPOINTS_MAX)]
     Endpoints {
         /// How many were given.
@@ -71,8 +71,8 @@ impl HttpConfig {
         })
     }
 
-    /// The same with tokens from `source`, which say who asks. Without, the caller's name does, which
-    /// only nodes that are open to everyone believe.
+    /// Authenticates requests with tokens from `source`. Without tokens, a request carries only the caller's name,
+    /// which only nodes without authentication accept.
     #[must_use]
     pub fn with_tokens(mut self, source: impl TokenSource) -> Self {
         self.tokens = Some(Arc::new(source));

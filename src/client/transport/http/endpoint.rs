@@ -16,11 +16,11 @@ pub struct Endpoint {
     authority: Authority,
 }
 
-/// Why a text is not an [`Endpoint`].
+/// Why a string is not an [`Endpoint`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum EndpointError {
-    /// Both the scheme and the port are missing, or the text has a path, a query or a user name.
+    /// Both the scheme and the port are missing, or the string has a path, a query or a user name.
     #[error("an endpoint has the form https://host[:port], http://host[:port] or host:port")]
     Form,
     /// The scheme is neither `http` nor `https`.

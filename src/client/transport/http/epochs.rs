@@ -17,18 +17,18 @@ pub(super) struct Epochs(Mutex<SeenEpochs>);
 #[derive(Clone, Copy, Debug, Default)]
 struct SeenEpochs {
     /// The epoch of the last reply.
-    named: Option<Epoch>,
+    reported: Option<Epoch>,
     /// The newest that the operator has signed.
     signed: Option<SignedEpoch>,
 }
 
 impl Epochs {
-    /// The cluster's epoch. With the operator's key only the first one, or one that is signed.
+    /// The cluster's epoch. With the operator's key, it is the newest signed epoch, or else the first epoch.
     pub(super) fn current(&self, operator: Option<&OperatorPublic>) -> Option<Epoch> {
         let known = *self.0.lock();
         match operator {
             Some(_) => Some(known.signed.map_or(Epoch::FIRST, |signed| signed.epoch)),
-            None => known.named,
+            None => known.reported,
         }
     }
 
@@ -36,7 +36,7 @@ impl Epochs {
         self.0.lock().signed
     }
 
-    /// Stores an epoch if `operator` has signed it. Returns whether it has.
+    /// Stores an epoch if `operator` has signed it. Returns whether the signature is valid.
     pub(super) fn learn(&self, operator: &OperatorPublic, signed: &SignedEpoch) -> bool {
         let is_signed = operator.verify(&epoch_statement(signed.epoch), &signed.signature).is_ok();
         let mut known = self.0.lock();
@@ -52,20 +52,26 @@ impl Epochs {
         operator: Option<&OperatorPublic>,
         route: &Route,
     ) -> Result<(), AttemptFailure> {
-        let Some(named) = route.epoch else { return Ok(()) };
+        let Some(reported) = route.epoch else { return Ok(()) };
         let Some(operator) = operator else {
-            self.0.lock().named = Some(named);
+            self.0.lock().reported = Some(reported);
             return Ok(());
         };
         let current = self.signed().map_or(Epoch::FIRST, |signed| signed.epoch);
-        if named < current {
-            return Err(AttemptFailure::OlderEpoch { current, named });
+        if reported < current {
+            return Err(AttemptFailure::OlderEpoch { current, reported });
         }
-        let signed = route.epoch_signature.map(|signature| SignedEpoch { epoch: named, signature });
-        if named == current || signed.is_some_and(|signed| self.learn(operator, &signed)) {
+        let signed =
+            route.epoch_signature.map(|signature| SignedEpoch { epoch: reported, signature });
+        if reported == current {
             return Ok(());
         }
-        Err(AttemptFailure::UnsignedEpoch { named })
+        let Some(signed) = signed else { return Err(AttemptFailure::UnsignedEpoch { reported }) };
+        let is_valid = self.learn(operator, &signed);
+        if !is_valid {
+            return Err(AttemptFailure::UnsignedEpoch { reported });
+        }
+        Ok(())
     }
 }
 
@@ -77,7 +83,7 @@ mod tests {
 
     const NEW: Epoch = Epoch(7);
 
-    fn named(epoch: Epoch, signature: Option<Signature>) -> Route {
+    fn route(epoch: Epoch, signature: Option<Signature>) -> Route {
         Route { epoch: Some(epoch), epoch_signature: signature, ..Route::default() }
     }
 
@@ -92,15 +98,15 @@ mod tests {
         for (epoch, signature) in
             [(NEW, None), (NEW, Some(forged)), (Epoch(8), Some(signature)), (Epoch(u64::MAX), None)]
         {
-            let refused = AttemptFailure::UnsignedEpoch { named: epoch };
-            assert_eq!(epochs.check(key, &named(epoch, signature)), Err(refused));
+            let refused = AttemptFailure::UnsignedEpoch { reported: epoch };
+            assert_eq!(epochs.check(key, &route(epoch, signature)), Err(refused));
             assert_eq!(epochs.current(key), Some(Epoch::FIRST));
-            assert_eq!(epochs.check(key, &named(Epoch::FIRST, None)), Ok(()));
+            assert_eq!(epochs.check(key, &route(Epoch::FIRST, None)), Ok(()));
         }
-        assert_eq!(epochs.check(key, &named(NEW, Some(signature))), Ok(()));
-        assert_eq!(epochs.check(key, &named(NEW, None)), Ok(()), "it is known by now");
-        let older = AttemptFailure::OlderEpoch { current: NEW, named: Epoch::FIRST };
-        assert_eq!(epochs.check(key, &named(Epoch::FIRST, None)), Err(older));
+        assert_eq!(epochs.check(key, &route(NEW, Some(signature))), Ok(()));
+        assert_eq!(epochs.check(key, &route(NEW, None)), Ok(()), "it is known by now");
+        let older = AttemptFailure::OlderEpoch { current: NEW, reported: Epoch::FIRST };
+        assert_eq!(epochs.check(key, &route(Epoch::FIRST, None)), Err(older));
         assert_eq!(epochs.current(key), Some(NEW));
     }
 }

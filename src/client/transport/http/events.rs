@@ -11,7 +11,7 @@ use crate::{
     transport::{AttemptFailure, Attempts, Call, CallError, EventSource, Subscribe, Verdict},
 };
 
-/// Silence after which a stream is given up: three signs of life were missed.
+/// Silence after which a stream is given up: three heartbeats were missed.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// Server-sent events from one node. The stream ends when the node has been silent for a minute.
@@ -31,7 +31,7 @@ impl EventSource for EventStream {
             let frame = timeout(SILENCE_MAX, self.body.frame()).await.ok()??.ok()?;
             if let Ok(data) = frame.into_data() {
                 let events = self.reader.push(&data).ok()?;
-                self.ready.extend(events.iter().filter_map(understood));
+                self.ready.extend(events.iter().filter_map(parse_event));
             }
         }
     }
@@ -67,17 +67,17 @@ impl HttpTransport {
         &self,
         endpoint: &Endpoint,
         call: &Call,
-        later: Duration,
+        elapsed: Duration,
     ) -> Result<EventStream, AttemptFailure> {
         let sender = self.sender(call, Instant::now() + self.config.deadline).await?;
-        let request = pool::request(endpoint, call, sender, later)?;
+        let request = pool::request(endpoint, call, sender, elapsed)?;
         let body = self.pool(call).open_events(request, self.config.attempt_timeout).await?;
         Ok(EventStream { body, reader: EventReader::default(), ready: VecDeque::new() })
     }
 }
 
 /// The event, if this version knows it.
-fn understood(raw: &RawEvent) -> Option<Event> {
+fn parse_event(raw: &RawEvent) -> Option<Event> {
     let data: serde_json::Value = serde_json::from_str(&raw.data).ok()?;
     serde_json::from_value(serde_json::json!({ "event": raw.name, "data": data })).ok()
 }

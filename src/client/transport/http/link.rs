@@ -1,4 +1,4 @@
-//! Timeouts that count silence, so that a slow link works and a node that hangs is still left within seconds.
+//! Timeouts that count silence, so that a slow link works and a node that hangs is still abandoned within seconds.
 //!
 //! All requests of a device share one link, so a [`Timer`] looks at all of them:
 //!
@@ -6,7 +6,7 @@
 //!   slowly gains nothing. The bytes of one request count for the others, which may be queued behind it.
 //! * An upload shows no progress, because socket buffers and proxies take it at once. So it gets the time that it would
 //!   take at that rate, unless the [watchdog](super::watchdog) shows that its node hangs.
-//! * Once another node has answered the same request, the link is no excuse, and the timer gets a fixed end.
+//! * Once another node has answered the same request, the link cannot be the cause, and the timer gets a fixed end.
 //! * A long round trip adds [`slack`](Link::slack), because TCP is silent for several round trips after a loss.
 
 use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
@@ -124,7 +124,9 @@ impl Link {
         // The newest sample of another node stays however old it is, or one slow reply would decide alone.
         let newest_of_others = samples.pop();
         samples.retain(|sample| taken - sample.taken < SAMPLE_LIFETIME);
-        samples.extend(newest_of_others);
+        if let Some(sample) = newest_of_others {
+            samples.push(sample);
+        }
         samples.push(Sample { node: node.clone(), round_trip, taken });
     }
 
@@ -171,21 +173,24 @@ impl State {
         }
     }
 
-    /// When to look at a timer again; none if it has expired.
+    /// When to check a timer again; none if it has expired.
     fn next_check(&self, id: u64) -> Option<Instant> {
         let now = Instant::now();
         let timer = self.timers.get(&id)?;
         let ahead = self.timers.values().filter(|other| timer.may_be_behind(other.started, now));
         let uploads: Duration = ahead.map(Countdown::upload_time).sum();
         let expiry = timer.end.min(timer.silent_since + timer.limit + self.slack() + uploads);
+        if now >= expiry {
+            return None;
+        }
         // The expiry comes closer when another request is answered.
-        (now < expiry).then(|| expiry.min(now + timer.limit.max(FAST_ROUND_TRIP)))
+        Some(expiry.min(now + timer.limit.max(FAST_ROUND_TRIP)))
     }
 }
 
 impl Countdown {
     /// Whether this may be waiting for the traffic of a request that has `started` then. Requests that are much younger
-    /// have overtaken it. If they counted, a busy client would never leave a node that hangs.
+    /// have overtaken it. If they counted, a busy client would never abandon a node that hangs.
     fn may_be_behind(&self, started: Instant, now: Instant) -> bool {
         matches!(self.subject, Subject::Permit) || (now - started) * SPREAD >= now - self.started
     }
@@ -193,7 +198,7 @@ impl Countdown {
     fn upload_time(&self) -> Duration {
         let Subject::Reply(exchange) = &self.subject else { return Duration::ZERO };
         let units = u32::try_from(exchange.body_bytes / UPLOAD_MIN_BYTES).unwrap_or(u32::MAX);
-        // Whoever configures a short timeout counts on a fast link.
+        // An application that configures a short timeout expects a fast link.
         transfer_time(UPLOAD_MIN_BYTES).min(self.limit / 3) * units
     }
 

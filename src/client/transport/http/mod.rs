@@ -9,7 +9,7 @@
 //! The nearest node is asked first, and nodes that have just failed last. A read or a fetch that has an answer does not
 //! wait for those again. The users are spread over nodes that are equally near.
 //!
-//! A call with an access key has no name, and goes over connections that carry only that key. A browser chooses
+//! A call with an access key is anonymous, and goes over connections that carry only that key. A browser chooses
 //! its connections itself, so this does not hold there.
 //!
 //! `HTTPS_PROXY`, `HTTP_PROXY`, `ALL_PROXY` and `NO_PROXY` are read when a transport is made. They may name a SOCKS5 proxy, or

@@ -6,7 +6,7 @@
 //! A node that refused a connection or let a request time out is *silent* until it replies again. Each call probes the
 //! silent nodes, and a call that has an answer already asks one of them only if its probe succeeds within
 //! [`PROBE_WAIT`]. So a region that is cut off does not wait for timeouts again and again, and gets its second opinions
-//! again within seconds of the repair. None of this decides what is believed: a node that is left out confirms nothing.
+//! again within seconds of the repair. None of this decides what is trusted: a node that is left out confirms nothing.
 
 use std::{
     collections::BTreeMap,
@@ -34,8 +34,8 @@ pub(super) const PROBE_WAIT: Duration = Duration::from_millis(500);
 const SILENT_FOR: Duration = Duration::from_secs(5 * 60);
 /// Time for which a node that has failed is asked after the others, even if it replies to probes.
 const FAILED_FOR: Duration = Duration::from_secs(10);
-/// Time for which the next process goes on from an outage. It is short, because a short-lived process that is far from the
-/// nodes may never see a retry succeed.
+/// Time for which the next process assumes that an outage continues. It is short, because a short-lived process that is
+/// far from the nodes may never see a retry succeed.
 const OUTAGE_KEPT: Duration = Duration::from_secs(60);
 const MEASURE_EVERY: Duration = Duration::from_secs(60 * 60);
 /// Probes of one measurement. The fastest counts, because the others may have opened a connection.
@@ -94,6 +94,14 @@ struct Node {
     permits: Option<Arc<Semaphore>>,
 }
 
+/// Which nodes are worth a probe.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum ProbeWhen {
+    Silent,
+    /// Also a node whose distance is unknown or out of date.
+    SilentOrUnmeasured,
+}
+
 #[derive(Clone, Debug)]
 struct Probe {
     started: Instant,
@@ -114,8 +122,8 @@ impl Nodes {
                 let distance = node.round_trip.unwrap_or(Duration::MAX).as_millis();
                 let weight = node.round_trip.map(|_| hasher.hash_one((slot, endpoint.to_string())));
                 (
-                    lasts(node.silent_until),
-                    lasts(node.failed_until),
+                    is_in_future(node.silent_until),
+                    is_in_future(node.failed_until),
                     distance / DISTANCE_UNIT_MS,
                     weight,
                 )
@@ -160,35 +168,39 @@ impl Nodes {
         endpoint: &Endpoint,
         wait: Duration,
     ) -> Result<(), AttemptFailure> {
-        let probe =
-            self.with(endpoint, |node| node.probe.clone().filter(|_| lasts(node.silent_until)));
+        let probe = self
+            .with(endpoint, |node| node.probe.clone().filter(|_| is_in_future(node.silent_until)));
         if let Some(Probe { started, mut replies }) = probe {
             // The outcome is in `silent_until`.
             let _ = timeout_at(started + wait, replies.changed()).await;
         }
-        self.with(endpoint, |node| match lasts(node.silent_until) {
-            true => Err(node.cause.clone().unwrap_or(AttemptFailure::Connect)),
-            false => Ok(()),
+        self.with(endpoint, |node| {
+            if !is_in_future(node.silent_until) {
+                return Ok(());
+            }
+            Err(node.cause.clone().unwrap_or(AttemptFailure::Connect))
         })
     }
 
-    /// Starts a probe of the node if it is silent, or if `measures` is set and its distance is due. Each request of it
-    /// has the time `limit`.
+    /// Starts a probe of the node if `when` applies and none is running. `limit` is the timeout of each request.
     pub(super) fn probe(
         self: &Arc<Self>,
         pool: &ConnectionPool,
         endpoint: &Endpoint,
-        measures: bool,
+        when: ProbeWhen,
         limit: Duration,
     ) {
         let replied = self.with(endpoint, |node| {
-            let is_running = node.probe.as_ref().is_some_and(|it| it.replies.has_changed().is_ok());
-            let is_due = lasts(node.silent_until) || measures && !lasts(node.measured_until);
-            (is_due && !is_running).then(|| {
-                let (replied, replies) = watch::channel(());
-                node.probe = Some(Probe { started: Instant::now(), replies });
-                replied
-            })
+            let is_running =
+                node.probe.as_ref().is_some_and(|probe| probe.replies.has_changed().is_ok());
+            let is_due = is_in_future(node.silent_until)
+                || when == ProbeWhen::SilentOrUnmeasured && !is_in_future(node.measured_until);
+            if !is_due || is_running {
+                return None;
+            }
+            let (replied, replies) = watch::channel(());
+            node.probe = Some(Probe { started: Instant::now(), replies });
+            Some(replied)
         });
         let Some(replied) = replied else { return };
         let nodes = Arc::clone(self);
@@ -207,7 +219,8 @@ impl Nodes {
                 nodes.note_reply(&endpoint);
                 // The process may end before the last sample, but the first alone must not replace a measurement.
                 nodes.with(&endpoint, |node| {
-                    node.round_trip = Some(node.round_trip.map_or(fastest, |it| it.min(fastest)));
+                    node.round_trip =
+                        Some(node.round_trip.map_or(fastest, |known| known.min(fastest)));
                 });
                 replied.send_replace(());
             }
@@ -219,7 +232,8 @@ impl Nodes {
     }
 
     pub(super) fn measurements(&self) -> Measurements {
-        let (now, wall) = (Instant::now(), SystemTime::now());
+        let now = Instant::now();
+        let wall = SystemTime::now();
         let by_wall =
             |until: Option<Instant>| wall.checked_add(until?.checked_duration_since(now)?);
         let measurement = |node: &Node| Measurement {
@@ -233,7 +247,8 @@ impl Nodes {
     }
 
     pub(super) fn restore(&self, endpoints: &[Endpoint], measurements: &Measurements) {
-        let (now, wall) = (Instant::now(), SystemTime::now());
+        let now = Instant::now();
+        let wall = SystemTime::now();
         // The clock may have been set back.
         let at_most = |until: Option<SystemTime>, most: Duration| {
             Some(now + until?.duration_since(wall).ok()?.min(most))
@@ -253,7 +268,7 @@ impl Nodes {
     }
 }
 
-fn lasts(until: Option<Instant>) -> bool {
+fn is_in_future(until: Option<Instant>) -> bool {
     until.is_some_and(|until| Instant::now() < until)
 }
 
@@ -275,7 +290,7 @@ mod tests {
     #[test]
     fn users_spread_evenly_over_the_nearest_nodes() {
         let endpoints =
-            ["far:80", "a:80", "b:80", "c:80"].map(|it| it.parse::<Endpoint>().unwrap());
+            ["far:80", "a:80", "b:80", "c:80"].map(|address| address.parse::<Endpoint>().unwrap());
         let nodes = Nodes::default();
         let first_of = |number: u32| {
             let mut order = endpoints.each_ref();
@@ -286,8 +301,12 @@ mod tests {
         for (endpoint, ms) in endpoints.iter().zip([80, 1, 2, 3]) {
             nodes.with(endpoint, |node| node.round_trip = Some(Duration::from_millis(ms)));
         }
-        let users =
-            endpoints.each_ref().map(|it| (0..3000).filter(|user| first_of(*user) == it).count());
-        assert!(users[0] == 0 && users[1..].iter().all(|it| (800..1200).contains(it)), "{users:?}");
+        let users = endpoints
+            .each_ref()
+            .map(|endpoint| (0..3000).filter(|user| first_of(*user) == endpoint).count());
+        assert!(
+            users[0] == 0 && users[1..].iter().all(|count| (800..1200).contains(count)),
+            "{users:?}"
+        );
     }
 }

@@ -20,7 +20,7 @@ use crate::{
 };
 
 const RETRY_WAIT: Duration = Duration::from_millis(500);
-/// The pause after a failed retry is so many times as long as the retry.
+/// The pause after a failed retry is this many times as long as the retry.
 const PAUSE_FACTOR: u32 = 10;
 
 #[derive(Debug, Default)]
@@ -68,7 +68,7 @@ impl CircuitBreaker {
         self.state.lock().outage.as_ref().map(|outage| outage.noticed)
     }
 
-    /// Goes on from an outage that an earlier process has `noticed`.
+    /// Continues an outage that an earlier process has `noticed`.
     pub(super) fn restore(&self, noticed: SystemTime) {
         let now = Instant::now();
         let cause = AttemptFailure::Timeout;

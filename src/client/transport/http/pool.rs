@@ -59,7 +59,7 @@ impl ConnectionPool {
         Self::keeping(connector, limits::IDLE_CONNECTIONS_MAX, IDLE_TIMEOUT)
     }
 
-    /// A pool that keeps so many `idle` connections to each node, for the time `timeout`.
+    /// A pool that keeps up to `idle` connections to each node, and closes them after `timeout`.
     pub(super) fn keeping(connector: Connector, idle: usize, timeout: Duration) -> Self {
         let link = Arc::clone(&connector.link);
         Self { connections: Connections::new(connector, idle, timeout), link }
@@ -73,7 +73,7 @@ impl ConnectionPool {
         let started = Instant::now();
         let is_upload = request.body().size_hint().lower() >= UPLOAD_MIN_BYTES as u64;
         let (head, body) = self.connections.response(request).await?.into_parts();
-        if is_of_portal(&head) {
+        if is_captive_portal(&head) {
             return Err(AttemptFailure::Network(NetworkError::CaptivePortal));
         }
         let route = route(&head.headers);
@@ -107,7 +107,8 @@ impl ConnectionPool {
         let timer = self.link.timer(Subject::Other, limit);
         let (head, body) = timer.limit(self.connections.response(request)).await??.into_parts();
         let kind = head.headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes);
-        if head.status.is_success() && kind.is_some_and(|k| k.starts_with(EVENT_STREAM.as_bytes()))
+        if head.status.is_success()
+            && kind.is_some_and(|kind| kind.starts_with(EVENT_STREAM.as_bytes()))
         {
             return Ok(body);
         }
@@ -117,13 +118,13 @@ impl ConnectionPool {
     }
 }
 
-/// The request of `call` to the node at `endpoint`, so much `later` than the call was made. `sender` is the
+/// The request of `call` to the node at `endpoint`, sent `elapsed` after the call was made. `sender` is the
 /// header with its token, its caller or its access key.
 pub(super) fn request(
     endpoint: &Endpoint,
     call: &Call,
     sender: Option<(HeaderName, HeaderValue)>,
-    later: Duration,
+    elapsed: Duration,
 ) -> Result<Request<Full<Bytes>>, AttemptFailure> {
     let method = match call.method {
         Method::Get => hyper::Method::GET,
@@ -145,7 +146,8 @@ pub(super) fn request(
         headers.insert(name, value);
     }
     if let Credentials::Signature(signer) = &call.credentials {
-        let signed = signer.sign(call.method, endpoint.authority(), &call.path, &call.body, later);
+        let signed =
+            signer.sign(call.method, endpoint.authority(), &call.path, &call.body, elapsed);
         headers.insert(header::CONTENT_DIGEST, value(&signed.content_digest)?);
         headers.insert(header::SIGNATURE_INPUT, value(&signed.signature_input)?);
         headers.insert(header::SIGNATURE, value(&signed.signature)?);
@@ -161,7 +163,7 @@ pub(super) fn request(
     Ok(request)
 }
 
-fn is_of_portal(head: &Parts) -> bool {
+fn is_captive_portal(head: &Parts) -> bool {
     let kind = head.headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes);
     let is_page = kind.is_some_and(|kind| kind.starts_with(b"text/html"));
     // The error page of a load balancer is HTML, too.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// Full jitter: a pause is uniform between nothing and a bound that doubles up to a cap, so that
+/// Full jitter: a pause is uniform between zero and a bound that doubles up to a cap, so that
 /// clients that failed together do not come back together.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Backoff {
@@ -29,7 +29,7 @@ impl Backoff {
         Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
     }
 
-    /// A random pause after retry number `retry`; the whole bound if there is no generator.
+    /// A random pause after retry number `retry`; the whole bound if the system has no random number generator.
     pub(crate) fn jittered(&self, retry: usize) -> Duration {
         self.pause(retry, getrandom::u32().unwrap_or(u32::MAX))
     }

@@ -40,7 +40,7 @@ pub struct Tls {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TlsError {
-    /// The text is malformed, or has no certificate.
+    /// The PEM is malformed, or has no certificate.
     #[error("there are no certificates in PEM: {0}")]
     Pem(pem::Error),
     /// A certificate cannot be parsed as a trust anchor.
@@ -88,13 +88,13 @@ impl Tls {
         Ok(Self::of(builder().with_root_certificates(roots)))
     }
 
-    /// Trusts a server that shows the first certificate in `pem`, whatever it is called there: for a program
+    /// Trusts a server that shows the first certificate in `pem`, whatever host name it is for. This is for a program
     /// that has the node's own files.
     pub fn pinned(pem: &[u8]) -> Result<Self, TlsError> {
         let certificate = CertificateDer::from_pem_slice(pem).map_err(TlsError::Pem)?;
         let algorithms = ring::default_provider().signature_verification_algorithms;
-        let only = Arc::new(Only { certificate, algorithms });
-        Ok(Self::of(builder().dangerous().with_custom_certificate_verifier(only)))
+        let verifier = Arc::new(PinnedCertificate { certificate, algorithms });
+        Ok(Self::of(builder().dangerous().with_custom_certificate_verifier(verifier)))
     }
 
     fn of(builder: ConfigBuilder<ClientConfig, WantsClientCert>) -> Self {
@@ -165,14 +165,14 @@ fn builder() -> ConfigBuilder<ClientConfig, WantsVerifier> {
         .expect("ring supports TLS 1.3")
 }
 
-/// Takes one certificate and no other.
+/// Accepts one certificate and no other.
 #[derive(Debug)]
-struct Only {
+struct PinnedCertificate {
     certificate: CertificateDer<'static>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl ServerCertVerifier for Only {
+impl ServerCertVerifier for PinnedCertificate {
     fn verify_server_cert(
         &self,
         shown: &CertificateDer<'_>,

@@ -328,7 +328,7 @@ async fn one_node_cannot_pass_off_a_removed_device_even_with_a_fresh_proof() {
     };
     let writes_to_laptop = async |name| {
         let bundles = fetch(&device(name), "bob").await.unwrap().bundles;
-        bundles.iter().any(|it| it.device == DeviceId(2) && it.bundle.is_ok())
+        bundles.iter().any(|fetched| fetched.device == DeviceId(2) && fetched.bundle.is_ok())
     };
 
     let carol = device("carol");

@@ -125,7 +125,8 @@ async fn a_hidden_opk_is_refused_when_one_is_required_and_told_when_none_is() {
     let config = Config { require_opk: true, ..world.config() };
     let strict = world.device("carol", 1).with_config(config);
     assert_eq!(refusal(&strict, "bob").await, BundleRefused::NoOneTimePreKey);
-    let mut many = strict.fetch_many(&[user_id("bob")], false, None).await.unwrap();
+    let mut many =
+        strict.fetch_many(&[user_id("bob")], &FetchManyOptions::default()).await.unwrap();
     let bundle = many.remove(0).outcome.unwrap().bundles.remove(0).bundle;
     assert_eq!(bundle.unwrap_err(), BundleRefused::NoOneTimePreKey);
 
@@ -195,7 +196,7 @@ async fn bundles_of_another_user_are_no_answer_and_no_valid_bundles() {
             reply.change(&mut |reply: &mut FetchedMany| reply.results.swap(0, 1));
         }
     }));
-    for fetched in alice.fetch_many(&users, false, None).await.unwrap() {
+    for fetched in alice.fetch_many(&users, &FetchManyOptions::default()).await.unwrap() {
         let error = fetched.outcome.unwrap_err();
         assert!(matches!(error, FetchError::OtherAnswer), "{error}");
     }
@@ -256,12 +257,12 @@ async fn safety_numbers_differ_until_the_session_with_false_keys_has_ended() {
     let his = bob.safety_number(alice.user()).unwrap().current.to_code();
     let is_same = || alice.safety_number(bob.user()).unwrap().current.matches_code(&his).unwrap();
 
-    let question = only_change(&alice);
-    let TrustChange::Unlisted(unlisted) = &question.change else { panic!("{question:?}") };
+    let pending = only_change(&alice);
+    let TrustChange::Unlisted(unlisted) = &pending.change else { panic!("{pending:?}") };
     assert_eq!(unlisted.devices, [(DeviceId(1), *mallory.identity())]);
     assert_eq!(alice.session(id).unwrap().unwrap().peer.confirmed(), None);
     assert!(!is_same());
-    alice.resolve(&question, crate::TrustDecision::Reject).unwrap();
+    alice.resolve(&pending, crate::TrustDecision::Reject).unwrap();
     let session = alice.session(id).unwrap().unwrap();
     assert!(session.is_ended && session.keys.is_none());
     assert_eq!(alice.first_message(id).unwrap(), None);

@@ -69,46 +69,46 @@ async fn is_refused(client: &TestClient) -> bool {
 
 #[tokio::test]
 async fn keys_swapped_before_the_first_use_contradict_the_log() {
-    let it = Logged::new().await;
+    let scene = Logged::new().await;
     let elsewhere = World::new();
     let mallory = User::new(&elsewhere, "bob").device(1).await;
-    it.swap_bob(&elsewhere);
+    scene.swap_bob(&elsewhere);
     for _ in 0..2 {
-        assert!(is_refused(&it.alice).await);
+        assert!(is_refused(&scene.alice).await);
     }
-    let LogContradiction { shown, proof, .. } = log_contradiction(&it.alice);
+    let LogContradiction { shown, proof, .. } = log_contradiction(&scene.alice);
     let key = |device: &TestClient| {
         device.device.account().map(|account| account.public().as_bytes().to_vec())
     };
     assert_eq!(shown.map(|list| list.account_key.0), key(&mallory));
     let proven = proof.verify(
-        it.bob.user(),
-        &it.world.server.tlog_policy(),
-        it.world.clock.now().to_seconds(),
+        scene.bob.user(),
+        &scene.world.server.tlog_policy(),
+        scene.world.clock.now().to_seconds(),
     );
-    assert_eq!(proven.unwrap().listed.map(|list| list.account_key.0), key(&it.bob));
+    assert_eq!(proven.unwrap().listed.map(|list| list.account_key.0), key(&scene.bob));
 
     // Mallory writes to Alice as Bob, too.
-    it.alice.publish(2).await.unwrap();
-    let forged = first_message(&mallory.with_transport(it.world.server.node()), "alice").await;
-    let session = new_session(it.alice.receive(&forged.message, b"ad").await.unwrap());
+    scene.alice.publish(2).await.unwrap();
+    let forged = first_message(&mallory.with_transport(scene.world.server.node()), "alice").await;
+    let session = new_session(scene.alice.receive(&forged.message, b"ad").await.unwrap());
     assert_eq!(session.peer.confirmed(), None, "nobody vouches for the sender");
-    it.world.server.be_honest();
-    assert!(!is_refused(&it.alice).await);
+    scene.world.server.be_honest();
+    assert!(!is_refused(&scene.alice).await);
 }
 
 #[tokio::test]
 async fn keys_swapped_without_a_proof_are_refused_or_asked_about_after_a_day() {
-    let it = Logged::new().await;
+    let scene = Logged::new().await;
     let elsewhere = World::new();
     User::new(&elsewhere, "bob").device(1).await;
-    it.world.server.lie(another_world("bob", elsewhere.server.clone()));
+    scene.world.server.lie(another_world("bob", elsewhere.server.clone()));
     let config = Config {
-        tlog_policy: Some(it.world.server.tlog_policy()),
+        tlog_policy: Some(scene.world.server.tlog_policy()),
         require_confirmation: true,
-        ..it.world.config()
+        ..scene.world.config()
     };
-    let strict = it.world.device("carol", 1).with_config(config);
+    let strict = scene.world.device("carol", 1).with_config(config);
     let pool = elsewhere.server.pool("bob", 1);
     let error = fetch(&strict, "bob").await.unwrap_err();
     assert!(error.is_retryable(), "{error}");
@@ -116,54 +116,54 @@ async fn keys_swapped_without_a_proof_are_refused_or_asked_about_after_a_day() {
     let FetchError::DeviceList { error: ListError::Unconfirmed(why), .. } = error else { panic!() };
     assert_eq!(why, Unconfirmed::NoProof);
 
-    let since = it.world.clock.now();
-    assert_eq!(fetch(&it.alice, "bob").await.unwrap().unconfirmed_since, Some(since));
-    assert_eq!(first_message(&it.alice, "bob").await.session.peer.confirmed(), None);
-    it.world.clock.pass_hours(23);
-    fetch(&it.alice, "bob").await.unwrap();
-    assert_eq!(pending_changes(&it.alice), []);
-    it.world.clock.pass_hours(1);
+    let since = scene.world.clock.now();
+    assert_eq!(fetch(&scene.alice, "bob").await.unwrap().unconfirmed_since, Some(since));
+    assert_eq!(first_message(&scene.alice, "bob").await.session.peer.confirmed(), None);
+    scene.world.clock.pass_hours(23);
+    fetch(&scene.alice, "bob").await.unwrap();
+    assert_eq!(pending_changes(&scene.alice), []);
+    scene.world.clock.pass_hours(1);
     for _ in 0..2 {
-        fetch(&it.alice, "bob").await.unwrap();
-        assert!(is_unconfirmed(&only_change(&it.alice)));
+        fetch(&scene.alice, "bob").await.unwrap();
+        assert!(is_unconfirmed(&only_change(&scene.alice)));
     }
 }
 
 #[tokio::test]
 async fn if_two_clients_get_different_keys_of_bob_one_refuses_them() {
-    let it = Logged::new().await;
+    let scene = Logged::new().await;
     let elsewhere = World::new();
-    let carol =
-        logged(&it.world, it.world.device("carol", 1)).with_transport(it.world.server.node());
+    let carol = logged(&scene.world, scene.world.device("carol", 1))
+        .with_transport(scene.world.server.node());
     User::new(&elsewhere, "bob").device(1).await;
-    it.swap_bob(&elsewhere);
-    assert_eq!([is_refused(&it.alice).await, is_refused(&carol).await], [true, false]);
+    scene.swap_bob(&elsewhere);
+    assert_eq!([is_refused(&scene.alice).await, is_refused(&carol).await], [true, false]);
 }
 
 #[tokio::test]
 async fn an_old_device_list_contradicts_the_log() {
-    let it = Logged::new().await;
-    let old = it.world.server.list("bob");
-    it.bob.add_device(it.world.device("bob", 2).listed()).await.unwrap();
-    it.world.server.publish_log();
-    it.world.server.show_list(old);
-    assert!(is_refused(&it.alice).await);
-    let LogContradiction { shown, proof, .. } = log_contradiction(&it.alice);
+    let scene = Logged::new().await;
+    let old = scene.world.server.list("bob");
+    scene.bob.add_device(scene.world.device("bob", 2).listed()).await.unwrap();
+    scene.world.server.publish_log();
+    scene.world.server.show_list(old);
+    assert!(is_refused(&scene.alice).await);
+    let LogContradiction { shown, proof, .. } = log_contradiction(&scene.alice);
     assert_eq!([shown, proof.listed].map(|list| list.unwrap().seq), [Seq(1), Seq(2)]);
 }
 
 #[tokio::test]
 async fn a_hidden_account_key_contradicts_the_log() {
-    let it = Logged::new().await;
-    it.world.published("dave", 1).await;
-    it.world.server.show_list(None);
-    assert!(is_refused(&it.alice).await);
-    assert_eq!(log_contradiction(&it.alice).shown, None);
+    let scene = Logged::new().await;
+    scene.world.published("dave", 1).await;
+    scene.world.server.show_list(None);
+    assert!(is_refused(&scene.alice).await);
+    assert_eq!(log_contradiction(&scene.alice).shown, None);
     // Dave has none. Once that is proven and his key is pinned, fetches take no further request.
     for requests in [2, 1] {
-        let before = it.world.server.calls().len();
-        assert!(first_message(&it.alice, "dave").await.session.peer.confirmed().is_some());
-        assert_eq!(it.world.server.calls().len() - before, requests);
+        let before = scene.world.server.calls().len();
+        assert!(first_message(&scene.alice, "dave").await.session.peer.confirmed().is_some());
+        assert_eq!(scene.world.server.calls().len() - before, requests);
     }
 }
 
@@ -205,55 +205,59 @@ async fn an_account_key_that_servers_made_up_is_noticed_by_the_users_devices() {
 
 #[tokio::test]
 async fn a_day_without_witnesses_costs_no_message_and_raises_no_alarm() {
-    let it = Logged::new().await;
-    assert_eq!(fetch(&it.alice, "bob").await.unwrap().unconfirmed_since, None);
+    let scene = Logged::new().await;
+    assert_eq!(fetch(&scene.alice, "bob").await.unwrap().unconfirmed_since, None);
     // Nothing is published from now on.
-    it.bob.add_device(it.world.device("bob", 2).listed()).await.unwrap();
-    User::new(&it.world, "carol").device(1).await;
+    scene.bob.add_device(scene.world.device("bob", 2).listed()).await.unwrap();
+    User::new(&scene.world, "carol").device(1).await;
     for hours in [0, 12, 11] {
-        it.world.clock.pass_hours(hours);
-        it.bob.maintain().await.unwrap();
+        scene.world.clock.pass_hours(hours);
+        scene.bob.maintain().await.unwrap();
         for user in ["bob", "carol"] {
-            let fetched = fetch(&it.alice, user).await.unwrap();
+            let fetched = fetch(&scene.alice, user).await.unwrap();
             assert!(fetched.bundles[0].bundle.as_ref().unwrap().is_confirmed());
             assert!(fetched.unconfirmed_since.is_some());
         }
     }
     assert!(
-        pending_changes(&it.alice)
+        pending_changes(&scene.alice)
             .iter()
             .all(|event| matches!(event.change, TrustChange::Devices(_)))
     );
-    it.world.clock.pass_hours(2);
-    fetch(&it.alice, "carol").await.unwrap();
-    assert!(pending_changes(&it.alice).iter().any(is_unconfirmed));
+    scene.world.clock.pass_hours(2);
+    fetch(&scene.alice, "carol").await.unwrap();
+    assert!(pending_changes(&scene.alice).iter().any(is_unconfirmed));
 
-    it.world.server.publish_log();
+    scene.world.server.publish_log();
     for user in ["bob", "carol"] {
-        assert_eq!(fetch(&it.alice, user).await.unwrap().unconfirmed_since, None);
+        assert_eq!(fetch(&scene.alice, user).await.unwrap().unconfirmed_since, None);
     }
-    assert!(!pending_changes(&it.alice).iter().any(is_unconfirmed), "the log has answered it");
-    it.bob.maintain().await.unwrap();
-    assert_eq!(pending_changes(&it.bob), []);
+    assert!(!pending_changes(&scene.alice).iter().any(is_unconfirmed), "the log has answered it");
+    scene.bob.maintain().await.unwrap();
+    assert_eq!(pending_changes(&scene.bob), []);
 }
 
 #[tokio::test]
 async fn a_log_that_is_withheld_is_asked_about_even_if_nobody_fetches_again() {
-    let it = Logged::new().await;
-    it.alice.publish(1).await.unwrap();
-    it.world.server.lie(shown(|user| user.tlog = None));
-    fetch(&it.alice, "bob").await.unwrap();
+    let scene = Logged::new().await;
+    scene.alice.publish(1).await.unwrap();
+    scene.world.server.lie(shown(|user| user.tlog = None));
+    fetch(&scene.alice, "bob").await.unwrap();
     // To Bob, the servers say that they have no quorum.
-    it.world.server.lie(shown(|user| user.as_of = Some(TimestampMs(1))));
+    scene.world.server.lie(shown(|user| user.as_of = Some(TimestampMs(1))));
     for days in [0, 1, 1] {
-        it.world.clock.pass_days(days);
-        it.alice.maintain().await.unwrap();
-        it.bob.maintain().await.unwrap();
+        scene.world.clock.pass_days(days);
+        scene.alice.maintain().await.unwrap();
+        scene.bob.maintain().await.unwrap();
     }
     let asked = |client: &TestClient| {
-        pending_changes(client).iter().filter(|it| is_unconfirmed(it)).count()
+        pending_changes(client).iter().filter(|pending| is_unconfirmed(pending)).count()
     };
-    assert_eq!([asked(&it.alice), asked(&it.bob)], [2, 1], "Alice is asked about herself and Bob");
+    assert_eq!(
+        [asked(&scene.alice), asked(&scene.bob)],
+        [2, 1],
+        "Alice is asked about herself and Bob"
+    );
 }
 
 #[tokio::test]
@@ -276,28 +280,28 @@ async fn an_old_proof_hides_a_new_account_key_for_a_day_at_most() {
 
 #[tokio::test]
 async fn a_user_who_resets_the_account_key_raises_no_alarm_before_the_log_has_the_new_key() {
-    let it = Logged::new().await;
-    it.world.server.approve_new_account_keys(true);
-    it.world.server.remove("bob", 1);
+    let scene = Logged::new().await;
+    scene.world.server.approve_new_account_keys();
+    scene.world.server.remove("bob", 1);
     let new = NewDevice::new(user_id("bob"), 2).with_new_account();
-    let phone = logged(&it.world, it.world.create(SqliteKeyStore::in_memory().unwrap(), new));
+    let phone = logged(&scene.world, scene.world.create(SqliteKeyStore::in_memory().unwrap(), new));
     assert_eq!(phone.reset_account_key(5).await.unwrap(), None);
     phone.maintain().await.unwrap();
     assert_eq!(pending_changes(&phone), []);
-    assert!(!is_refused(&it.alice).await);
-    it.world.server.publish_log();
+    assert!(!is_refused(&scene.alice).await);
+    scene.world.server.publish_log();
     phone.maintain().await.unwrap();
-    assert!(!is_refused(&it.alice).await);
-    assert_eq!((pending_changes(&phone), pending_changes(&it.alice)), (Vec::new(), Vec::new()));
+    assert!(!is_refused(&scene.alice).await);
+    assert_eq!((pending_changes(&phone), pending_changes(&scene.alice)), (Vec::new(), Vec::new()));
 }
 
 #[tokio::test]
 async fn an_expired_proof_verifies_known_contacts_only() {
-    let it = Logged::new().await;
-    let carol = logged(&it.world, it.world.device("carol", 1));
-    fetch(&it.alice, "bob").await.unwrap();
-    it.world.clock.pass_days(2);
-    for (client, is_known) in [(&it.alice, true), (&carol, false)] {
+    let scene = Logged::new().await;
+    let carol = logged(&scene.world, scene.world.device("carol", 1));
+    fetch(&scene.alice, "bob").await.unwrap();
+    scene.world.clock.pass_days(2);
+    for (client, is_known) in [(&scene.alice, true), (&carol, false)] {
         let fetched = fetch(client, "bob").await.unwrap();
         assert!(fetched.unconfirmed_since.is_some());
         assert_eq!(fetched.bundles[0].bundle.as_ref().unwrap().is_confirmed(), is_known);

@@ -159,7 +159,7 @@ async fn the_same_opk_to_two_alices_gives_two_sks_and_bob_accepts_the_first_and_
 
 /// The secret of the first signed prekey of `bob`.
 fn spk_secret(bob: &TestClient) -> Key {
-    *bob.store.signed_prekey(SignedPreKeyId(1)).unwrap().unwrap().pair.to_secret()
+    *bob.store.signed_prekey(SignedPreKeyId(1)).unwrap().held().unwrap().pair.to_secret()
 }
 
 /// The secret of the first one-time prekey of `bob`, which is held.
@@ -182,7 +182,8 @@ async fn when_alices_device_is_taken_later_no_ek_a_sk_k_init_or_dh_is_in_its_key
     let bob = world.published("bob", 1).await;
     let spk = spk_secret(&bob);
     let opk = opk_secret(&bob);
-    let kem_seed = *bob.store.signed_prekey(SignedPreKeyId(1)).unwrap().unwrap().kem.to_seed();
+    let kem_seed =
+        *bob.store.signed_prekey(SignedPreKeyId(1)).unwrap().held().unwrap().kem.to_seed();
     let ik_b = SigningKey::from_bytes(&bob.device.identity().to_seed().unwrap()).to_scalar_bytes();
     let ik_a = VerifyingKey::from_bytes(alice.identity().as_bytes()).unwrap();
     let outgoing = first_message(&alice, "bob").await;

@@ -125,7 +125,7 @@ proptest! {
 /// Plays the cases of `seed`. Returns each broken invariant with the cases that break it.
 #[tokio::main(flavor = "current_thread")]
 async fn play_all(seed: u64) -> BTreeMap<&'static str, Vec<Case>> {
-    let scenes = [Scene::new(false).await, Scene::new(true).await];
+    let scenes = [Scene::new(AccountKey::Absent).await, Scene::new(AccountKey::Present).await];
     let mut violations = BTreeMap::<_, Vec<_>>::new();
     for case in Case::draw_all(&scenes[1].carol.fields(), &mut StdRng::seed_from_u64(seed)) {
         for invariant in play(&scenes[usize::from(case.has_account_key)], &case).await {
@@ -145,10 +145,14 @@ async fn play(scene: &Scene, case: &Case) -> Vec<&'static str> {
     }
     let before = run.sessions.len();
     let is_malformed = scene.lie(case);
-    run.meet(case.forgery.map_or(&scene.bob, |it| &scene.mallories[it.mallory].device)).await;
+    run.meet(case.forgery.map_or(&scene.bob, |forgery| &scene.mallories[forgery.mallory].device))
+        .await;
     // Otherwise Alice reads nothing, and the answer went to an earlier request that she has not waited for.
     let reads = case.is_first_contact || case.act == Act::Receive || case.forgery.is_some();
-    run.check_lie(before, reads && !case.is_only_early && is_malformed.load(Ordering::Relaxed));
+    run.check_lie();
+    if reads && !case.is_only_early && is_malformed.load(Ordering::Relaxed) {
+        run.check_malformed_answer(before);
+    }
     run.check_key_store().await;
 
     if case.is_followed_by_truth {
@@ -159,7 +163,7 @@ async fn play(scene: &Scene, case: &Case) -> Vec<&'static str> {
     if case.is_followed_by_truth {
         run.check_truth().await;
     } else {
-        run.check_lie(run.sessions.len(), false);
+        run.check_lie();
     }
     scene.be_honest();
     run.broken.sort_unstable();
@@ -182,19 +186,25 @@ impl Run<'_> {
         let fetched = match self.case.act {
             Act::Send => fetch(&self.alice, "bob").await,
             Act::SendToMany => {
-                let many = self.alice.fetch_many(&[user_id("bob")], false, None).await;
+                let many =
+                    self.alice.fetch_many(&[user_id("bob")], &FetchManyOptions::default()).await;
                 many.and_then(|mut many| many.remove(0).outcome)
             }
             Act::Receive => {
                 let message = first_message(sender, self.alice.user().as_str()).await.message;
                 let received = self.alice.receive(&message, b"ad").await;
-                return self.sessions.extend(received.map(|it| new_session(it).id));
+                if let Ok(received) = received {
+                    self.sessions.push(new_session(received).id);
+                }
+                return;
             }
         };
         let bundles = fetched.into_iter().flat_map(|fetched| fetched.bundles);
         for bundle in bundles.filter_map(|device| device.bundle.ok()) {
             let outgoing = self.alice.initiate(bundle, b"hello", b"ad");
-            self.sessions.extend(outgoing.map(|it| it.session.id));
+            if let Ok(outgoing) = outgoing {
+                self.sessions.push(outgoing.session.id);
+            }
         }
     }
 
@@ -206,14 +216,14 @@ impl Run<'_> {
         }
     }
 
-    /// What holds while nodes lie. The sessions from place `new` on were started meanwhile.
-    fn check_lie(&mut self, new: usize, is_malformed: bool) {
+    /// What holds while nodes lie.
+    fn check_lie(&mut self) {
         let Case { only_liar, is_first_contact, has_log, has_account_key, .. } = *self.case;
         let is_verified = self.verified().iter().any(|key| self.is_false(key));
         let is_used = self.case.act != Act::Receive && self.has_false_session();
         if only_liar.is_some() {
             self.require("one node cannot pass off false keys", !is_verified && !is_used);
-            self.require("one node raises no question", pending_changes(&self.alice).is_empty());
+            self.require("one node raises no trust event", pending_changes(&self.alice).is_empty());
             let is_bob = self.case.act != Act::Receive || self.case.forgery.is_none();
             let is_reached = self.verified().contains(self.scene.bob.identity());
             self.require("one node cannot keep Bob away", !is_bob || is_reached);
@@ -222,21 +232,26 @@ impl Run<'_> {
             self.require("a pinned list keeps false keys out", !is_verified && !is_used);
         }
         if has_account_key && has_log {
-            let has_proof = self.case.forgery.is_some_and(|it| it.extent == Extent::AllButTheProof);
-            self.require(
-                match has_proof {
-                    true => "keys that the log contradicts are not verified",
-                    false => "false keys are not verified when the proof is withheld",
-                },
-                !is_verified,
-            );
+            let has_proof =
+                self.case.forgery.is_some_and(|forgery| forgery.extent == Extent::AllButTheProof);
+            let invariant = if has_proof {
+                "keys that the log contradicts are not verified"
+            } else {
+                "false keys are not verified when the proof is withheld"
+            };
+            self.require(invariant, !is_verified);
             let is_strict = self.case.preset == Preset::SecurityFirst;
             self.require("security-first writes to no false key", !(is_strict && is_used));
         }
-        if is_malformed && only_liar.is_none() {
-            let is_believed = |it: &Session| self.case.act != Act::Receive || is_named(it);
-            let is_believed = self.run_on_store()[new..].iter().any(is_believed);
-            self.require("nothing comes of a malformed answer", !is_believed);
+    }
+
+    /// What holds after Alice has read a malformed answer. The sessions from index `new` on were started meanwhile.
+    fn check_malformed_answer(&mut self, new: usize) {
+        if self.case.only_liar.is_none() {
+            let is_trusted =
+                |session: &Session| self.case.act != Act::Receive || is_confirmed(session);
+            let is_any_trusted = self.stored_sessions()[new..].iter().any(is_trusted);
+            self.require("nothing comes of a malformed answer", !is_any_trusted);
         }
     }
 
@@ -249,12 +264,16 @@ impl Run<'_> {
             .map(DeviceId)
             .all(|device| self.pinned(device).is_none_or(|key| list.has(device, &key)));
         self.require("every pin is on the pinned list", is_listed);
-        let mut unlisted = self.run_on_store();
-        unlisted.retain(|it| !list.list().lists(it.peer.claimed(), &it.peer_identity));
-        self.require("no session off the pinned list is verified", !unlisted.iter().any(is_named));
+        let mut unlisted = self.stored_sessions();
+        unlisted
+            .retain(|session| !list.list().lists(session.peer.claimed(), &session.peer_identity));
+        self.require(
+            "no session off the pinned list is verified",
+            !unlisted.iter().any(is_confirmed),
+        );
         if unlisted.iter().any(|session| session.keys.is_some()) {
             let is_asked = !pending_changes(&self.alice).is_empty();
-            self.require("a session off the pinned list raises a question", is_asked);
+            self.require("a session off the pinned list raises a trust event", is_asked);
         }
         if self.has_false_session() {
             let is_same = self.is_safety_number_same().await;
@@ -264,7 +283,7 @@ impl Run<'_> {
 
     /// What holds when the nodes are honest again.
     async fn check_truth(&mut self) {
-        // Without a list, a false device under another number looks like one that was removed, and a sender that was
+        // Without a list, a false device under another id looks like one that was removed, and a sender that was
         // never verified has left no pin.
         let is_pinned =
             self.pinned(self.scene.bob.address().device()).is_some_and(|key| self.is_false(&key));
@@ -272,13 +291,16 @@ impl Run<'_> {
         let has_list = self.case.has_account_key
             || self.alice.store.pinned_device_list(self.scene.bob.user()).unwrap().is_some();
         if is_pinned || (has_list && self.has_false_session()) {
-            self.require("the truth raises a question", !pending_changes(&self.alice).is_empty());
+            self.require(
+                "the truth raises a trust event",
+                !pending_changes(&self.alice).is_empty(),
+            );
         }
         if !has_list {
             return;
         }
-        while let Some(question) = pending_changes(&self.alice).first() {
-            self.alice.resolve(question, TrustDecision::Accept).unwrap();
+        while let Some(pending) = pending_changes(&self.alice).first() {
+            self.alice.resolve(pending, TrustDecision::Accept).unwrap();
         }
         self.check_key_store().await;
         self.meet(&self.scene.bob).await;
@@ -298,15 +320,15 @@ impl Run<'_> {
         }
     }
 
-    fn run_on_store(&self) -> Vec<Session> {
+    fn stored_sessions(&self) -> Vec<Session> {
         self.sessions.iter().map(|id| self.alice.session(*id).unwrap().unwrap()).collect()
     }
 
     /// The identity keys of the sessions that Alice would show under Bob's name.
     fn verified(&self) -> Vec<IdentityPublic> {
-        self.run_on_store()
+        self.stored_sessions()
             .into_iter()
-            .filter(is_named)
+            .filter(is_confirmed)
             .map(|session| session.peer_identity)
             .collect()
     }
@@ -316,7 +338,9 @@ impl Run<'_> {
     }
 
     fn has_false_session(&self) -> bool {
-        self.run_on_store().iter().any(|it| it.keys.is_some() && self.is_false(&it.peer_identity))
+        self.stored_sessions()
+            .iter()
+            .any(|session| session.keys.is_some() && self.is_false(&session.peer_identity))
     }
 
     async fn is_safety_number_same(&self) -> bool {
@@ -333,6 +357,6 @@ impl Run<'_> {
     }
 }
 
-fn is_named(session: &Session) -> bool {
+fn is_confirmed(session: &Session) -> bool {
     session.peer.confirmed().is_some()
 }

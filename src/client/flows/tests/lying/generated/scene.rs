@@ -28,27 +28,27 @@ pub(super) struct Scene {
 }
 
 impl Scene {
-    pub(super) async fn new(has_account_key: bool) -> Self {
+    pub(super) async fn new(account: AccountKey) -> Self {
         let world = World::new();
-        let bob = match has_account_key {
-            true => User::new(&world, "bob").device(1).await,
-            false => world.published("bob", 1).await,
+        let bob = match account {
+            AccountKey::Present => User::new(&world, "bob").device(1).await,
+            AccountKey::Absent => world.published("bob", 1).await,
         };
         let laptop = world.published("bob", 2).await;
-        if has_account_key {
+        if account == AccountKey::Present {
             bob.add_device(laptop.listed()).await.unwrap();
         }
         User::new(&world, "carol").device(1).await;
         world.server.publish_log();
         let stale = Answers::record(&world.server, "bob");
-        if has_account_key {
+        if account == AccountKey::Present {
             bob.remove_device(DeviceId(2)).await.unwrap();
         }
         laptop.remove().await.unwrap();
         world.server.publish_log();
 
         let mut mallories = Vec::new();
-        // Her device's number, and how many lists she has signed: none, fewer than Bob, or more.
+        // Her device id, and how many lists she has signed: none, fewer than Bob, or more.
         for (number, lists) in [(1, 0), (7, 0), (1, 1), (7, 4)] {
             mallories.push(Mallory::new(&world, number, lists).await);
         }
@@ -90,7 +90,8 @@ impl Scene {
             is_malformed: Arc::clone(&is_malformed),
         };
         let nodes = self.nodes.iter().enumerate();
-        for (_, node) in nodes.filter(|(place, _)| case.only_liar.is_none_or(|it| it == *place)) {
+        for (_, node) in nodes.filter(|(index, _)| case.only_liar.is_none_or(|liar| liar == *index))
+        {
             let liar = liar.clone();
             let mut has_shown = false;
             node.server.lie(Box::new(move |call, reply| {
@@ -148,7 +149,8 @@ struct Liar {
 impl Liar {
     /// Turns a true answer into the lie, the same at every node.
     fn falsify(&self, kind: Kind, answer: &mut Value) {
-        if let (Some(forgery), Some(forged)) = (self.case.forgery, &self.forged)
+        if let Some(forgery) = self.case.forgery
+            && let Some(forged) = &self.forged
             && (kind == Kind::Bundles || forgery.extent != Extent::Bundles)
         {
             let truth = std::mem::replace(answer, forged.of(kind).clone());
@@ -156,7 +158,8 @@ impl Liar {
                 answer["tlog"] = truth["tlog"].clone();
             }
         }
-        if let Some((field, flaw)) = self.case.flaw.as_ref().filter(|it| it.0.kind == kind) {
+        if let Some((field, flaw)) = self.case.flaw.as_ref().filter(|(field, _)| field.kind == kind)
+        {
             match flaw {
                 Flaw::Missing => field.remove(answer),
                 Flaw::Broken => field.damage(answer, &mut StdRng::seed_from_u64(self.case.seed)),
