@@ -227,9 +227,9 @@ pub enum ClusterRefusal {
     TooFewNodes { nodes: usize, replicas: u16 },
 }
 
-pub(crate) type Verdict = Result<(), ClusterRefusal>;
+pub(crate) type ClusterResult = Result<(), ClusterRefusal>;
 
-pub(crate) fn apply(state: &mut ClusterState, command: ClusterCommand) -> Verdict {
+pub(crate) fn apply(state: &mut ClusterState, command: ClusterCommand) -> ClusterResult {
     // A command for several nodes may be refused at the last of them, and must then have changed nothing.
     let mut next = state.clone();
     apply_command(&mut next, command)?;
@@ -239,7 +239,7 @@ pub(crate) fn apply(state: &mut ClusterState, command: ClusterCommand) -> Verdic
     Ok(())
 }
 
-fn apply_command(state: &mut ClusterState, command: ClusterCommand) -> Verdict {
+fn apply_command(state: &mut ClusterState, command: ClusterCommand) -> ClusterResult {
     match command {
         ClusterCommand::Bootstrap { cluster, nodes, voters, version } => {
             bootstrap(state, cluster, nodes, voters, version)
@@ -380,7 +380,7 @@ impl ClusterState {
         self.nodes.get_mut(&node).ok_or(ClusterRefusal::UnknownNode(node))
     }
 
-    fn activate(&mut self, id: NodeId) -> Verdict {
+    fn activate(&mut self, id: NodeId) -> ClusterResult {
         self.check_version_of(id)?;
         if !self.known(id)?.is_admitted() && self.admitted().count() >= limits::NODES_MAX {
             return Err(ClusterRefusal::TooManyNodes);
@@ -389,7 +389,7 @@ impl ClusterState {
         Ok(())
     }
 
-    fn pause(&mut self, id: NodeId, is_paused: bool) -> Verdict {
+    fn pause(&mut self, id: NodeId, is_paused: bool) -> ClusterResult {
         if !self.known(id)?.is_admitted() {
             return Err(ClusterRefusal::UnknownNode(id));
         }
@@ -401,7 +401,7 @@ impl ClusterState {
         Ok(())
     }
 
-    fn set_voting_regions(&mut self, regions: Vec<String>) -> Verdict {
+    fn set_voting_regions(&mut self, regions: Vec<String>) -> ClusterResult {
         let replicas = self.cluster.as_ref().ok_or(ClusterRefusal::NotFormed)?.replicas;
         let known = self.regions();
         for (position, region) in regions.iter().enumerate() {
@@ -453,7 +453,7 @@ fn bootstrap(
     nodes: BTreeMap<NodeId, (Member, Incarnation)>,
     voters: BTreeSet<NodeId>,
     version: ClusterVersion,
-) -> Verdict {
+) -> ClusterResult {
     if state.cluster.is_some() {
         return Ok(());
     }
@@ -476,7 +476,7 @@ fn bootstrap(
     Ok(())
 }
 
-fn announce(state: &mut ClusterState, id: NodeId, announcement: Announcement) -> Verdict {
+fn announce(state: &mut ClusterState, id: NodeId, announcement: Announcement) -> ClusterResult {
     let Announcement { member, incarnation, info } = announcement;
     if state.cluster.is_none() {
         return Err(ClusterRefusal::NotFormed);
@@ -502,7 +502,7 @@ fn announce(state: &mut ClusterState, id: NodeId, announcement: Announcement) ->
     Ok(())
 }
 
-fn drain(state: &mut ClusterState, id: NodeId, replacement: Option<NodeId>) -> Verdict {
+fn drain(state: &mut ClusterState, id: NodeId, replacement: Option<NodeId>) -> ClusterResult {
     if state.removed.contains(&id) {
         // A repeated command.
         return Ok(());
@@ -518,7 +518,7 @@ fn drain(state: &mut ClusterState, id: NodeId, replacement: Option<NodeId>) -> V
     Ok(())
 }
 
-fn replace(state: &mut ClusterState, old: NodeId, new: NodeId) -> Verdict {
+fn replace(state: &mut ClusterState, old: NodeId, new: NodeId) -> ClusterResult {
     if old == new {
         return Err(ClusterRefusal::SameNode(old));
     }
@@ -541,7 +541,7 @@ fn replace(state: &mut ClusterState, old: NodeId, new: NodeId) -> Verdict {
     drain(state, old, replacement)
 }
 
-fn remove(state: &mut ClusterState, id: NodeId) -> Verdict {
+fn remove(state: &mut ClusterState, id: NodeId) -> ClusterResult {
     if state.removed.contains(&id) {
         return Ok(());
     }

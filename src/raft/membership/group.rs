@@ -23,7 +23,7 @@ use crate::{
     cluster::{
         member::Announcement,
         placement::Replicas,
-        state::{ClusterCommand, ClusterState, Verdict},
+        state::{ClusterCommand, ClusterResult, ClusterState},
     },
     environment::{DeriveCommand, throttle::Throttle},
     group::{batcher::LeaderError, raft_group::Group, voters::ChangeError},
@@ -149,7 +149,7 @@ impl MembershipGroup {
         from: NodeId,
         request: Propose,
         requests: &dyn DeriveCommand,
-    ) -> Result<Result<Verdict, LeaderError>, String> {
+    ) -> Result<Result<ClusterResult, LeaderError>, String> {
         if !self.leads() {
             return Ok(Err(LeaderError::NotLeader { leader: self.group.leader() }));
         }
@@ -168,7 +168,7 @@ impl MembershipGroup {
     }
 
     /// Commits `command`, if this node leads the group. None if the result is unknown.
-    pub(crate) async fn decide(&self, command: &ClusterCommand) -> Option<Verdict> {
+    pub(crate) async fn decide(&self, command: &ClusterCommand) -> Option<ClusterResult> {
         let proposal = match codec::encode(command) {
             Ok(bytes) => Proposal(bytes),
             Err(error) => {

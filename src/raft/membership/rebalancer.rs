@@ -24,8 +24,8 @@ use crate::{
         identity::Identity,
         placement::Replicas,
         state::{
-            Cluster, ClusterCommand, ClusterRefusal, ClusterState, MEMBERSHIP_GROUP, MemberState,
-            Verdict,
+            Cluster, ClusterCommand, ClusterRefusal, ClusterResult, ClusterState, MEMBERSHIP_GROUP,
+            MemberState,
         },
     },
     group::{
@@ -423,7 +423,7 @@ async fn change_group(
     groups.get(id).ok_or(ChangeError::UnknownShard)?.change(&change, Instant::now() + limit).await
 }
 
-async fn decide(membership: &MembershipGroup, command: ClusterCommand) -> Option<Verdict> {
+async fn decide(membership: &MembershipGroup, command: ClusterCommand) -> Option<ClusterResult> {
     let verdict = membership.decide(&command).await;
     if let Some(Err(refusal)) = &verdict {
         // Another rebalancer was faster.

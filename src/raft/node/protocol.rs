@@ -6,7 +6,7 @@ use oncekey_types::LogIndex;
 use openraft::raft::{AppendEntriesResponse, TransferLeaderResponse, VoteResponse};
 
 use crate::{
-    cluster::state::Verdict,
+    cluster::state::ClusterResult,
     group::{
         batcher::LeaderError,
         forwarder::{ForwardCommands, Outcomes},
@@ -79,7 +79,7 @@ requests! {
     10: Data, Probe => FreshNode,
     11: Data, FormCluster => (),
     12: Data, Join => JoinReply,
-    13: Data, Propose => Result<Verdict, LeaderError>,
+    13: Data, Propose => Result<ClusterResult, LeaderError>,
     14: Data, ReadReplica => Option<LocalRead>,
     15: Writes, ForwardRequest => Result<(Outcome, LogIndex), LeaderError>,
     16: Data, ReadLeader => Result<Answer, LeaderError>,

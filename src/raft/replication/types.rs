@@ -8,7 +8,7 @@ use oncekey_types::NodeId;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::cluster::{member::Member, state::Verdict};
+use crate::cluster::{member::Member, state::ClusterResult};
 
 /// An encoded [`Batch`](oncekey_state_machine::command::Batch), or a command of the membership. Cheap to
 /// clone.
@@ -36,7 +36,7 @@ pub(crate) enum EntryResult {
     /// The outcomes of a batch in the order of its commands, and when this node began and finished applying it.
     Outcomes(Vec<Outcome>, #[serde(skip)] Option<(Instant, Instant)>),
     /// Whether the membership group has accepted a command.
-    Decided(Verdict),
+    Decided(ClusterResult),
 }
 
 impl fmt::Display for EntryResult {

@@ -2,7 +2,7 @@
 
 use oncekey_types::{ShardId, ShardMap, Split, limits};
 
-use super::{ClusterRefusal, ClusterState, Verdict};
+use super::{ClusterRefusal, ClusterResult, ClusterState};
 use crate::cluster::placement::{Placement, Replicas};
 
 impl ClusterState {
@@ -55,7 +55,7 @@ impl ClusterState {
         self.cluster.is_some() && self.active().count() > self.growth.nodes
     }
 
-    pub(super) fn request_shards(&mut self, count: Option<u16>) -> Verdict {
+    pub(super) fn request_shards(&mut self, count: Option<u16>) -> ClusterResult {
         self.cluster.as_ref().ok_or(ClusterRefusal::NotFormed)?;
         let has = self.shard_count();
         let wanted = count.unwrap_or(self.shards_that_fit().max(self.growth.shards_wanted));
@@ -76,7 +76,7 @@ impl ClusterState {
         }
     }
 
-    pub(super) fn begin_split(&mut self, target: ShardId, on: Replicas) -> Verdict {
+    pub(super) fn begin_split(&mut self, target: ShardId, on: Replicas) -> ClusterResult {
         let is_next = self.split().is_none()
             && target.0 == self.shard_count()
             && target.0 < self.growth.shards_wanted

@@ -179,7 +179,7 @@ fn request(state: &mut ClusterState, count: Option<u16>) -> Result<u16, ClusterR
     apply(state, ClusterCommand::RequestShards { count }).map(|()| state.growth.shards_wanted)
 }
 
-fn begin(state: &mut ClusterState, target: u16, voters: &[u64]) -> Verdict {
+fn begin(state: &mut ClusterState, target: u16, voters: &[u64]) -> ClusterResult {
     let on = Replicas::of_voters(voters.iter().copied().map(NodeId));
     apply(state, ClusterCommand::BeginSplit { target: ShardId(target), on })
 }

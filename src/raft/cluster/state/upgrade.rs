@@ -3,11 +3,11 @@
 use oncekey_state_machine::ClusterVersion;
 use oncekey_types::NodeId;
 
-use super::{ClusterRefusal, ClusterState, Verdict};
+use super::{ClusterRefusal, ClusterResult, ClusterState};
 use crate::cluster::version::NodeVersions;
 
 impl ClusterState {
-    pub(super) fn finalize(&mut self, version: ClusterVersion) -> Verdict {
+    pub(super) fn finalize(&mut self, version: ClusterVersion) -> ClusterResult {
         self.cluster.as_ref().ok_or(ClusterRefusal::NotFormed)?;
         let members = self.member_versions();
         Ok(self.version.finalize(version, &members)?)
@@ -19,7 +19,7 @@ impl ClusterState {
     }
 
     /// Refuses to admit `node` with an earlier version. A member passes, because it holds the target back instead.
-    pub(super) fn check_version_of(&self, node: NodeId) -> Verdict {
+    pub(super) fn check_version_of(&self, node: NodeId) -> ClusterResult {
         if self.nodes.contains_key(&node) && !self.admits(node) {
             self.version.check_new_member(node, self.versions_of(node))?;
         }
