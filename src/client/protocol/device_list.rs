@@ -34,7 +34,7 @@ pub enum DeviceListRefused {
     List(#[from] DeviceListError),
     /// The signed bytes name another user than the one that was asked about.
     #[error("the device list is of another user")]
-    OtherUser,
+    UserMismatch,
     /// Another account key has signed the list. The user decides; see [`TrustChange::Account`](crate::handshake::trust::TrustChange::Account).
     #[error("the account key is not the pinned one")]
     AccountChanged,
@@ -63,7 +63,7 @@ pub enum DeviceListRefused {
     Proof(ProofError),
     /// The reply does not fit the request.
     #[error("the answer is about another user, or its devices are not in order")]
-    OtherAnswer,
+    ResponseMismatch,
 }
 
 /// A device list with the account key that signed it, as it is pinned.
@@ -86,7 +86,7 @@ impl PinnedDeviceList {
             .verify(&account, &signature)
             .map_err(DeviceListError::from)?;
         if list.list().user() != user.as_bytes() {
-            return Err(DeviceListRefused::OtherUser);
+            return Err(DeviceListRefused::UserMismatch);
         }
         Ok(Self { account, list, signature })
     }

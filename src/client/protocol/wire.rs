@@ -27,7 +27,7 @@ pub enum BundleMalformed {
     Status,
     /// The device's keys are for libsignal or MLS.
     #[error("the device uses another protocol")]
-    OtherProtocol,
+    ProtocolMismatch,
 }
 
 /// What became of the one-time prekey of a bundle.
@@ -49,7 +49,7 @@ pub(crate) fn identity(key: &IdentityPublic) -> key::IdentityKey {
 pub(crate) fn parse_identity(wire: &key::IdentityKey) -> Result<IdentityPublic, BundleMalformed> {
     match wire.kind {
         key::IdentityKind::Ed25519 => Ok(IdentityPublic::from_ed25519(&wire.key.0)?),
-        _ => Err(BundleMalformed::OtherProtocol),
+        _ => Err(BundleMalformed::ProtocolMismatch),
     }
 }
 
@@ -101,7 +101,7 @@ fn batch_signature(bytes: &ByteString) -> Result<BatchSignature, BundleMalformed
 /// Parses the bundle of a device of `user`. A one-time KEM prekey takes the place of the last-resort one.
 pub(crate) fn bundle(user: &UserId, wire: &WireBundle) -> Result<Bundle, BundleMalformed> {
     let identity = parse_identity(&wire.identity_key)?;
-    let spk = wire.signed_prekey.as_ref().ok_or(BundleMalformed::OtherProtocol)?;
+    let spk = wire.signed_prekey.as_ref().ok_or(BundleMalformed::ProtocolMismatch)?;
     let is_contradiction =
         |it: &BundledPreKey| (it.status == OneTimePreKeyStatus::Issued) != it.prekey.is_some();
     if wire.one_time_prekeys.iter().any(is_contradiction) {

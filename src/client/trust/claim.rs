@@ -67,7 +67,7 @@ impl NodeClaim {
         // Without `..`, so that a new field does not compile until it is checked here.
         let User { user: named, devices, device_list, as_of, tlog } = reply;
         if named != *user || !devices.is_sorted_by(|one, two| one.device < two.device) {
-            return Err(DeviceListRefused::OtherAnswer);
+            return Err(DeviceListRefused::ResponseMismatch);
         }
         let list = device_list.map(|list| PinnedDeviceList::from_wire(&list, user)).transpose()?;
         let proof = match policy.zip(tlog) {

@@ -18,9 +18,9 @@ use crate::protocol::{
 #[derive(Clone, Copy)]
 pub(crate) enum Evidence<'a> {
     // From the servers.
-    Answer(&'a ServersClaim, Policy),
+    Response(&'a ServersClaim, Policy),
     /// The user is to be judged by the pins, because no node was asked or none has answered.
-    NoAnswer(Policy),
+    NoResponse(Policy),
     /// A lookup that began at this time has failed.
     LookupFailed(LookupFailure, TimestampMs),
     /// Another device is about to replace the own account key, or none is any more.
@@ -119,7 +119,7 @@ pub(crate) struct Outcome {
     pub(crate) record: TrustRecord,
     /// The sessions with these keys must end in the same transaction.
     pub(crate) ended_sessions: Vec<DeviceKey>,
-    /// [`Evidence::Answer`] and [`Evidence::NoAnswer`] give a checked user.
+    /// [`Evidence::Response`] and [`Evidence::NoResponse`] give a checked user.
     pub(crate) verdict: Result<Option<CheckedUser>, Refusal>,
 }
 

@@ -223,7 +223,7 @@ impl<T: Transport> Client<T> {
     fn dry_run(&self, record: &TrustRecord, claim: &ServersClaim) -> Outcome {
         let context =
             Context { now: self.now(), me: &self.device, sessions: &[], confirmed_sessions: &[] };
-        trust::apply(record.clone(), Evidence::Answer(claim, self.policy()), &context)
+        trust::apply(record.clone(), Evidence::Response(claim, self.policy()), &context)
     }
 
     /// Checks the user whose bundles are in `reply`, which came from a node in `epoch`.
@@ -348,8 +348,8 @@ impl<T: Transport> Client<T> {
         // Once the device has relied on a new log, a restart must not let servers show it the old one.
         self.save_signed_epoch().await?;
         let outcome = self.apply(user, (claim, self.policy()), |(claim, policy)| match claim {
-            Some(claim) => Evidence::Answer(claim, *policy),
-            None => Evidence::NoAnswer(*policy),
+            Some(claim) => Evidence::Response(claim, *policy),
+            None => Evidence::NoResponse(*policy),
         });
         match outcome.await?.verdict {
             Ok(Some(checked)) => Ok(checked),

@@ -31,7 +31,7 @@ fn announced_list() {
     let began = TimestampMs(alice.now.0 - 1);
     let in_flight = ServersClaim { began, ..alice.claim(bob.shown(), Agreed) };
     alice.pass(MINUTE);
-    alice.apply(Evidence::Answer(&in_flight, alice.policy)).unwrap();
+    alice.apply(Evidence::Response(&in_flight, alice.policy)).unwrap();
     assert_eq!(alice.events(), NO_EVENTS);
     alice.agree(bob.shown()).unwrap();
     assert_eq!(alice.events(), ["RolledBack"]);

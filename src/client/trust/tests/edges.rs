@@ -311,7 +311,7 @@ fn one_node_takes_back_no_refusal_of_the_access_key() {
     assert!(!alice.record.is_unreachable());
     let with_key = alice.claim(bob.shown(), OneNode);
     alice.decide(Decision::AllowIdentifiedLookup);
-    alice.apply(Evidence::Answer(&with_key, alice.policy)).unwrap();
+    alice.apply(Evidence::Response(&with_key, alice.policy)).unwrap();
     assert_eq!(alice.check(&bob.peer(1)), Ok(()));
 }
 

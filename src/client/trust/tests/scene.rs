@@ -191,7 +191,7 @@ impl Scene {
     }
 
     pub(super) fn answer(&mut self, shown: NodeClaim, support: Support) -> Result<bool, Refusal> {
-        self.apply(Evidence::Answer(&self.claim(shown, support), self.policy))
+        self.apply(Evidence::Response(&self.claim(shown, support), self.policy))
     }
 
     pub(super) fn agree(&mut self, shown: NodeClaim) -> Result<bool, Refusal> {
@@ -214,7 +214,7 @@ impl Scene {
             shown: Ok(shown),
             support: Support::Agreed,
         };
-        self.apply(Evidence::Answer(&claim, self.policy))
+        self.apply(Evidence::Response(&claim, self.policy))
     }
 
     pub(super) fn fail(&mut self, failure: LookupFailure) {

@@ -21,11 +21,11 @@ fn first_use() {
         assert_eq!(alice.level(), Unverified);
         assert_eq!(alice.check(&bob.peer(1)), Ok(()));
         assert!(alice.gate().is_stale() && alice.is_due_in_background());
-        assert_eq!(alice.apply(Evidence::NoAnswer(alice.policy)), Ok(false));
+        assert_eq!(alice.apply(Evidence::NoResponse(alice.policy)), Ok(false));
     }
     assert_eq!(alice.agree(bob.shown()), Ok(true));
     assert!(alice.has_woken && !alice.gate().is_stale() && !alice.is_due_in_background());
-    assert_eq!(alice.apply(Evidence::NoAnswer(alice.policy)), Ok(true));
+    assert_eq!(alice.apply(Evidence::NoResponse(alice.policy)), Ok(true));
     assert!(!alice.has_woken);
     alice.answer(bob.shown(), OneNode).unwrap();
     assert_eq!(alice.level(), Confirmed);
@@ -41,12 +41,12 @@ fn log_levels() {
     assert_eq!(alice.level(), Unverified);
     assert!(alice.is_due_in_background() && alice.record.awaits_log());
     alice.pass(DAY);
-    alice.apply(Evidence::NoAnswer(alice.policy)).unwrap();
+    alice.apply(Evidence::NoResponse(alice.policy)).unwrap();
     assert_eq!(alice.events(), ["Unconfirmed"]);
     alice.agree(bob.with_proof(None, 0)).unwrap();
     assert_eq!(alice.level(), Confirmed);
     alice.agree(bob.with_proof(Some(&bob), 1)).unwrap();
-    alice.apply(Evidence::NoAnswer(alice.policy)).unwrap();
+    alice.apply(Evidence::NoResponse(alice.policy)).unwrap();
     assert_eq!(alice.level(), Logged);
     assert_eq!(alice.events(), NO_EVENTS);
     assert!(!alice.record.awaits_log());
@@ -181,7 +181,7 @@ fn node_behind() {
     let mut alice = Scene::confirmed(&bob);
     let restored = |alice: &mut Scene, shown, support| {
         let claim = ServersClaim { epoch: Some(Epoch(5)), ..alice.claim(shown, support) };
-        alice.apply(Evidence::Answer(&claim, alice.policy))
+        alice.apply(Evidence::Response(&claim, alice.policy))
     };
     alice.agree(lagging).unwrap_err();
     assert_eq!(alice.record.failure(), Some(Reason::Unavailable));
@@ -211,7 +211,7 @@ fn other_account() {
             Err(Reason::Undecided)
         );
         assert_eq!(alice.events(), ["Account"]);
-        alice.apply(Evidence::NoAnswer(alice.policy)).unwrap_err();
+        alice.apply(Evidence::NoResponse(alice.policy)).unwrap_err();
     }
 }
 

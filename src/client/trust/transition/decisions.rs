@@ -27,7 +27,7 @@ impl Transition<'_> {
             Decision::Exclude => self.add_statement(Fact::Excluded),
             Decision::Block => {
                 self.add_statement(Fact::Blocked);
-                self.close_answered_events();
+                self.close_resolved_events();
             }
             Decision::Unblock => self.add_statement(Fact::Unblocked),
             Decision::ScanCode(code) => self.scan(code),
@@ -105,7 +105,7 @@ impl Transition<'_> {
         }
         self.add_statement(Fact::Account(*key, Basis::Verified));
         self.record.log.end_dispute();
-        self.close_answered_events();
+        self.close_resolved_events();
         if !is_offered && former.is_some_and(|former| former != *key) {
             self.raise_again(self.contradiction(Contradiction::Replaced));
         }

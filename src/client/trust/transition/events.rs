@@ -27,7 +27,7 @@ impl Transition<'_> {
     }
 
     /// Closes the events that ask the user to verify or to block, if the user has just done all of that.
-    pub(super) fn close_answered_events(&mut self) {
+    pub(super) fn close_resolved_events(&mut self) {
         let is_verified = self.record.verified_account().is_some();
         let is_blocked = self.record.is_blocked();
         let answered = self.record.events.history().filter(|change| match change {

@@ -34,8 +34,10 @@ fn dispatch(
     evidence: Evidence<'_>,
 ) -> Result<Option<CheckedUser>, Refusal> {
     match evidence {
-        Evidence::Answer(claim, policy) => return transition.on_answer(claim, policy).map(Some),
-        Evidence::NoAnswer(policy) => return transition.on_no_answer(policy).map(Some),
+        Evidence::Response(claim, policy) => {
+            return transition.on_response(claim, policy).map(Some);
+        }
+        Evidence::NoResponse(policy) => return transition.on_no_response(policy).map(Some),
         Evidence::LookupFailed(failure, began) => transition.on_failure(failure, began),
         Evidence::PendingReset(reset) => transition.on_pending_reset(reset),
         Evidence::Decision(decision) => transition.on_decision(decision)?,

@@ -24,7 +24,7 @@ use crate::{
 };
 
 impl Transition<'_> {
-    pub(super) fn on_answer(
+    pub(super) fn on_response(
         &mut self,
         claim: &ServersClaim,
         policy: Policy,
@@ -61,7 +61,7 @@ impl Transition<'_> {
         verdict
     }
 
-    pub(super) fn on_no_answer(&mut self, policy: Policy) -> Result<CheckedUser, Refusal> {
+    pub(super) fn on_no_response(&mut self, policy: Policy) -> Result<CheckedUser, Refusal> {
         self.drop_dispute_without_log(policy);
         if !self.record.is_in_log(self.context.now) {
             self.note_unconfirmed(policy);
