@@ -1,6 +1,6 @@
 //! Imports a device from another prekey server, with the commands of a device's own writes.
 //!
-//! A request has the whole device, and [`Plan`] splits it into writes. All of them are checked and tried before the
+//! A request has the whole device, and [`ImportPlan`] splits it into writes. All of them are checked and tried before the
 //! first is committed, so a device that is refused leaves nothing behind. A dry run ends there.
 //!
 //! A request may come again at any time, and concurrently with the device's own writes. These rules make that safe:
@@ -26,7 +26,7 @@ use crate::{
         extract::parse_json,
         reply::{Rejection, at, internal, unanswered},
     },
-    keys::import::Plan,
+    keys::import::ImportPlan,
 };
 
 type Shared = State<Arc<App>>;
@@ -95,7 +95,7 @@ pub(crate) async fn dry_run(
     Ok(Json(Imported { repeated: next.is_none() }))
 }
 
-async fn plan(app: &App, request: &WriteRequest) -> Result<Arc<Plan>, Problem> {
+async fn plan(app: &App, request: &WriteRequest) -> Result<Arc<ImportPlan>, Problem> {
     // An admin listener on loopback asks for no token. Then any node could make up a device for any user.
     app.authenticator.operator(&request.head).await?;
     app.check_restored()?;
@@ -104,13 +104,13 @@ async fn plan(app: &App, request: &WriteRequest) -> Result<Arc<Plan>, Problem> {
         return Err(Problem::new(Code::SignatureMissing, detail));
     }
     let body = request.body.clone();
-    app.json.run(body.len(), move || Plan::new(parse_json(&body)?).map(Arc::new)).await
+    app.json.run(body.len(), move || ImportPlan::new(parse_json(&body)?).map(Arc::new)).await
 }
 
 /// Checks the keys of the writes from `first` on, and tries them on the state of the leader.
 async fn try_writes(
     app: &App,
-    plan: &Arc<Plan>,
+    plan: &Arc<ImportPlan>,
     first: Next,
 ) -> Result<Vec<PlannedWrite>, Problem> {
     let writes = checked_writes(app, plan, first.position).await?;
@@ -135,7 +135,7 @@ async fn try_writes(
 /// Checks the keys of the writes from the position `first` on. This sets the pace of an import.
 async fn checked_writes(
     app: &App,
-    plan: &Arc<Plan>,
+    plan: &Arc<ImportPlan>,
     first: usize,
 ) -> Result<Vec<PlannedWrite>, Problem> {
     let positions = first..plan.len();
@@ -149,7 +149,7 @@ async fn checked_writes(
 /// Checks the keys of a forwarded write. The node that has received it has set the pace, and waits with a deadline.
 async fn checked_write(
     app: &App,
-    plan: &Arc<Plan>,
+    plan: &Arc<ImportPlan>,
     position: usize,
 ) -> Result<PlannedWrite, Problem> {
     let plan = Arc::clone(plan);
@@ -159,21 +159,24 @@ async fn checked_write(
 }
 
 /// Reads linearizably what is left of the import.
-async fn read_progress(app: &App, plan: &Plan) -> Result<Option<Next>, Problem> {
+async fn read_progress(app: &App, plan: &ImportPlan) -> Result<Option<Next>, Problem> {
     let user = &plan.given.user;
     let device = plan.given.device;
     progress(plan, StoredRegistration::read(&app.node, user, device, app.write_deadline()).await?)
 }
 
 /// The next write by the leader's own state, which saves a round trip. If that state is old, the write is refused.
-async fn next_at_leader(app: &App, plan: &Plan) -> Result<Next, Problem> {
+async fn next_at_leader(app: &App, plan: &ImportPlan) -> Result<Next, Problem> {
     let local =
         StoredRegistration::read_local(&app.node, &plan.given.user, plan.given.device).await;
     progress(plan, local).ok().flatten().ok_or_else(changed)
 }
 
 /// None if all keys are imported, or if the imported device has written since.
-fn progress(plan: &Plan, stored: Option<StoredRegistration>) -> Result<Option<Next>, Problem> {
+fn progress(
+    plan: &ImportPlan,
+    stored: Option<StoredRegistration>,
+) -> Result<Option<Next>, Problem> {
     let Some(stored) = stored else { return Ok(Some(Next { position: 0, registration: None })) };
     if stored.registered_with != plan.tag(0) {
         let detail = "the device has registered itself, or was imported with other keys; it keeps the keys that it has";

@@ -28,7 +28,7 @@ use crate::http::{
 const PART_MAX_BYTES: usize = limits::ENTRY_MAX_BYTES / 2;
 
 /// The writes that import one device.
-pub(crate) struct Plan {
+pub(crate) struct ImportPlan {
     pub(crate) given: import::Device,
     digest: [u8; 32],
     /// One for each write after the first.
@@ -41,7 +41,7 @@ struct Part {
     keys: Range<usize>,
 }
 
-impl Plan {
+impl ImportPlan {
     /// Checks only what is cheap, and what no single write would show.
     pub(crate) fn new(given: import::Device) -> Result<Self, Problem> {
         if !is_nfc(given.user.as_str()) {
