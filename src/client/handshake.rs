@@ -6,7 +6,7 @@
 //! ```no_run
 //! # use oncekey_client::{StoreSecret, http::HttpTransport};
 //! # async fn example(nodes: HttpTransport, secret: StoreSecret) -> Result<(), Box<dyn std::error::Error>> {
-//! use oncekey_client::handshake::{Client, FetchOptions, NewDevice, Received, SqliteKeyStore};
+//! use oncekey_client::handshake::{Client, FetchOptions, NewDevice, ReceivedHandshake, SqliteKeyStore};
 //!
 //! // Once for each device. Later: `Client::open`.
 //! let new = NewDevice::new("alice".parse()?, 1).with_new_account();
@@ -18,7 +18,7 @@
 //!
 //! for device in alice.fetch(bob.user(), &FetchOptions::default()).await?.bundles {
 //!     let outgoing = alice.initiate(device.bundle?, b"hello", b"")?;
-//!     if let Received::New { payload, session } = bob.receive(&outgoing.message, b"").await? {
+//!     if let ReceivedHandshake::New { payload, session } = bob.receive(&outgoing.message, b"").await? {
 //!         // Anybody can claim to be alice: show a name only when it is confirmed.
 //!         assert_eq!(session.peer.confirmed(), Some(alice.address()));
 //!         assert_eq!((payload.as_bytes(), session.id), (&b"hello"[..], outgoing.session.id));
@@ -91,7 +91,7 @@ pub use oncekey_x3dh::SessionKeys;
 pub use crate::{
     flows::{
         CheckedBundle, Client, DeviceBundle, FetchManyOptions, FetchOptions, Fetched,
-        MaintenanceResult, NewDevice, Outgoing, Received, UserFetched,
+        MaintenanceResult, NewDevice, Outgoing, ReceivedHandshake, UserFetched,
     },
     keystore::{Export, Peer, Role, Session, SessionId, SqliteKeyStore},
 };

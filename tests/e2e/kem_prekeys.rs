@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use futures_util::future::try_join_all;
 use oncekey_client::{
     Config,
-    handshake::{FetchOptions, Received},
+    handshake::{FetchOptions, ReceivedHandshake},
 };
 
 use crate::support::{device, nodes, small};
@@ -39,7 +39,10 @@ async fn each_one_time_kem_prekey_serves_one_sender_and_the_last_resort_the_othe
     ensure!(last_resort == [1, 1], "{last_resort:?}");
     for (kem, message) in &sent {
         let received = bob.receive_offline(message, b"")?;
-        ensure!(matches!(received, Received::New { .. }), "KEM prekey {kem}: {received:?}");
+        ensure!(
+            matches!(received, ReceivedHandshake::New { .. }),
+            "KEM prekey {kem}: {received:?}"
+        );
     }
 
     let count = async || anyhow::Ok(bob.status().await?.kem_pool.map(|pool| pool.count));

@@ -19,7 +19,9 @@ use oncekey_api::{
 };
 use oncekey_client::{
     config::PoolPlan,
-    handshake::{Client, FetchOptions, NewDevice, Received, SqliteKeyStore, error::CallError},
+    handshake::{
+        Client, FetchOptions, NewDevice, ReceivedHandshake, SqliteKeyStore, error::CallError,
+    },
     http::{HttpConfig, HttpTransport},
     internal::{AttemptFailure, Attempts, Call, Method, Response, SignedEpoch, Transport},
 };
@@ -329,7 +331,7 @@ async fn handshake(cluster: &Cluster, bob: &Device, tablet: &Device) -> Result<(
         ensure!(bundle.one_time_prekey.is_some(), "device {} has no key", bundle.device);
         let outgoing = stranger.initiate(bundle.bundle?, b"hello", b"ad")?;
         let received = to.receive(&outgoing.message, b"ad").await?;
-        ensure!(matches!(received, Received::New { .. }), "{received:?}");
+        ensure!(matches!(received, ReceivedHandshake::New { .. }), "{received:?}");
         opened += 1;
     }
     ensure!(opened == 2, "{opened} devices were written to");

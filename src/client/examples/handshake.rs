@@ -10,7 +10,7 @@
 use std::{env, error::Error, time::UNIX_EPOCH};
 
 use oncekey_client::{
-    handshake::{Client, FetchOptions, NewDevice, Received, SqliteKeyStore},
+    handshake::{Client, FetchOptions, NewDevice, ReceivedHandshake, SqliteKeyStore},
     http::{HttpConfig, HttpTransport},
 };
 use x25519_dalek::{PublicKey, StaticSecret};
@@ -22,7 +22,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
     for device in alice.fetch(bob.user(), &FetchOptions::default()).await?.bundles {
         let outgoing = alice.initiate(device.bundle?, b"hello, bob", b"")?;
-        let Received::New { payload, session } = bob.receive(&outgoing.message, b"").await? else {
+        let ReceivedHandshake::New { payload, session } =
+            bob.receive(&outgoing.message, b"").await?
+        else {
             return Err("the message was delivered before".into());
         };
         // Anybody can claim a name.

@@ -34,7 +34,7 @@ pub use publish::{MaintenanceResult, WriteError};
 pub(crate) use publish::{Refiller, Rotation};
 pub use sessions::{
     BundleRefused, CheckedBundle, DeviceBundle, FetchError, FetchManyOptions, FetchOptions,
-    Fetched, InitiateError, Outgoing, ReceiveError, Received, UserFetched,
+    Fetched, InitiateError, Outgoing, ReceiveError, ReceivedHandshake, UserFetched,
 };
 pub(crate) use sessions::{UncheckedFetch, new_idempotency_key, open_handshake};
 

@@ -18,6 +18,6 @@ pub use fetched::{
 };
 pub(crate) use idempotency::new_idempotency_key;
 pub use initiate::{CheckedBundle, InitiateError, Outgoing};
-pub use receive::Received;
+pub use receive::ReceivedHandshake;
 pub(crate) use receive::open_handshake;
 pub use receive_error::ReceiveError;

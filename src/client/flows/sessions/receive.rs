@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// A first message that was accepted, now or earlier.
-pub enum Received {
+pub enum ReceivedHandshake {
     /// The message is delivered, for the first and only time.
     New {
         /// The plaintext that the sender gave to [`initiate`](Client::initiate).
@@ -45,7 +45,7 @@ pub enum Received {
     },
 }
 
-impl fmt::Debug for Received {
+impl fmt::Debug for ReceivedHandshake {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (name, session) = match self {
             Self::New { session, .. } => ("New", session),
@@ -67,7 +67,11 @@ impl<T: Transport> Client<T> {
     ///
     /// Dropping the future loses nothing: the session is stored in the step that returns the payload. For that, this
     /// one transaction runs on the calling thread, and blocks it until the disk has synced.
-    pub async fn receive(&self, message: &[u8], app_ad: &[u8]) -> Result<Received, ReceiveError> {
+    pub async fn receive(
+        &self,
+        message: &[u8],
+        app_ad: &[u8],
+    ) -> Result<ReceivedHandshake, ReceiveError> {
         let incoming = self.incoming(message, app_ad);
         let accepted = async {
             let opening = incoming.clone();
@@ -88,7 +92,11 @@ impl<T: Transport> Client<T> {
     /// unverified, because the device may have been removed since it last wrote. After an error, the message may be
     /// received again.
     #[doc(hidden)]
-    pub fn receive_offline(&self, message: &[u8], app_ad: &[u8]) -> Result<Received, ReceiveError> {
+    pub fn receive_offline(
+        &self,
+        message: &[u8],
+        app_ad: &[u8],
+    ) -> Result<ReceivedHandshake, ReceiveError> {
         let incoming = self.incoming(message, app_ad);
         let opening = incoming.open(&self.store);
         let accepted =
@@ -109,11 +117,11 @@ impl<T: Transport> Client<T> {
     /// Counts failures and replays, for the device's report.
     fn count_failure(
         &self,
-        result: Result<Received, ReceiveError>,
-    ) -> Result<Received, ReceiveError> {
+        result: Result<ReceivedHandshake, ReceiveError>,
+    ) -> Result<ReceivedHandshake, ReceiveError> {
         let failure = match &result {
-            Ok(Received::New { .. }) => None,
-            Ok(Received::Duplicate { .. }) => Some(Failure::Replay),
+            Ok(ReceivedHandshake::New { .. }) => None,
+            Ok(ReceivedHandshake::Duplicate { .. }) => Some(Failure::Replay),
             Err(error) => error.failure(),
         };
         if let Some(failure) = failure {
@@ -197,7 +205,7 @@ impl Incoming {
         store: &SqliteKeyStore,
         opening: Opening,
         standing: &KeyStatus,
-    ) -> Result<Received, ReceiveError> {
+    ) -> Result<ReceivedHandshake, ReceiveError> {
         let accepted = match self.commit(store, opening, standing) {
             // Another task was faster, perhaps with the same message. Opening it again shows what has changed.
             Err(ReceiveError::Store(KeyStoreError::Stale)) => {
@@ -220,10 +228,12 @@ impl Incoming {
         store: &SqliteKeyStore,
         opening: Opening,
         standing: &KeyStatus,
-    ) -> Result<Received, ReceiveError> {
+    ) -> Result<ReceivedHandshake, ReceiveError> {
         let opened = match opening {
             Opening::Decrypted(opened, _) => opened,
-            Opening::Duplicate(session) => return Ok(Received::Duplicate { session: *session }),
+            Opening::Duplicate(session) => {
+                return Ok(ReceivedHandshake::Duplicate { session: *session });
+            }
         };
         let peer = opened.sender().clone();
         let offered = *opened.sender_identity();
@@ -237,7 +247,7 @@ impl Incoming {
             session = Some(store.accept(commit, standing.vouched(), self.now)?);
             Ok::<_, KeyStoreError>(())
         })?;
-        Ok(Received::New { payload, session: session.ok_or(KeyStoreError::Stale)? })
+        Ok(ReceivedHandshake::New { payload, session: session.ok_or(KeyStoreError::Stale)? })
     }
 
     /// The signed prekey, if it is current or still retained. Its secret may be in the key store for longer, until the

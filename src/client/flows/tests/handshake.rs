@@ -119,7 +119,7 @@ async fn a_message_that_arrives_many_times_at_once_is_delivered_once() {
             })
             .collect();
         let received = threads.into_iter().map(|thread| thread.join().unwrap());
-        received.filter(|received| matches!(received, Received::New { .. })).count()
+        received.filter(|received| matches!(received, ReceivedHandshake::New { .. })).count()
     });
     assert_eq!(new, 1);
 }

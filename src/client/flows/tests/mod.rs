@@ -34,7 +34,7 @@ use tempfile::TempDir;
 
 use super::{
     BundleRefused, Client, Config, FetchError, FetchManyOptions, FetchOptions, Fetched, ListError,
-    NewDevice, Outgoing, ReceiveError, Received, client::os_random,
+    NewDevice, Outgoing, ReceiveError, ReceivedHandshake, client::os_random,
 };
 use crate::{
     fake_server::FakeServer,
@@ -202,8 +202,8 @@ fn open<T: Transport>(device: &Client<T>, message: &Outgoing) -> Session {
     new_session(device.receive_offline(&message.message, b"ad").unwrap())
 }
 
-fn new_session(received: Received) -> Session {
-    let Received::New { payload, session } = received else { panic!("delivered twice") };
+fn new_session(received: ReceivedHandshake) -> Session {
+    let ReceivedHandshake::New { payload, session } = received else { panic!("delivered twice") };
     assert_eq!(payload.as_bytes(), b"hello");
     session
 }
@@ -211,8 +211,8 @@ fn new_session(received: Received) -> Session {
 /// Receives a message that was opened before.
 fn open_again<T: Transport>(device: &Client<T>, message: &Outgoing) -> Session {
     match device.receive_offline(&message.message, b"ad").unwrap() {
-        Received::Duplicate { session } => session,
-        Received::New { .. } => panic!("delivered twice"),
+        ReceivedHandshake::Duplicate { session } => session,
+        ReceivedHandshake::New { .. } => panic!("delivered twice"),
     }
 }
 

@@ -196,7 +196,7 @@ impl Weeks {
         garbled[byte] ^= 0x80;
         let received = self.receivers[sent.to].client.receive_offline(&garbled, b"ad");
         // Of a handshake that was accepted, any copy is a duplicate, garbled or not.
-        let is_new = matches!(received, Ok(Received::New { .. }));
+        let is_new = matches!(received, Ok(ReceivedHandshake::New { .. }));
         prop_assert!(!is_new, "byte {} garbled", byte);
         Ok(())
     }
@@ -205,7 +205,7 @@ impl Weeks {
     fn check(
         &mut self,
         message: usize,
-        received: Result<Received, ReceiveError>,
+        received: Result<ReceivedHandshake, ReceiveError>,
     ) -> Result<(), TestCaseError> {
         let now = self.world.clock.now();
         let sent = &mut self.sent[message];
@@ -215,7 +215,7 @@ impl Weeks {
         let replaced = receiver.replaced.get(&spk).copied();
         let retained = replaced.is_none_or(|replaced| replaced.0 + RETAINED_MS > now.0);
         match received {
-            Ok(Received::New { payload, session }) => {
+            Ok(ReceivedHandshake::New { payload, session }) => {
                 prop_assert!(retained, "opened after its time");
                 prop_assert!(!sent.opened, "opened twice");
                 prop_assert!(payload.as_bytes().starts_with(b"from "));
@@ -231,7 +231,7 @@ impl Weeks {
                     prop_assert!(erased, "{id} is not erased");
                 }
             }
-            Ok(Received::Duplicate { session }) => {
+            Ok(ReceivedHandshake::Duplicate { session }) => {
                 prop_assert!(retained && sent.opened, "called a duplicate");
                 prop_assert_eq!(session.id, ours.id);
             }
