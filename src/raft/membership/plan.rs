@@ -17,8 +17,8 @@ use oncekey_types::{NodeId, ShardId};
 
 pub(crate) use self::{
     cache::{Inputs, PlanCache, RebalancePlan},
-    leaders::{Leaders, Transfer, TransferReason, next_transfer},
-    voters::{Postponed, Purpose},
+    leaders::{Leaders, LeadershipTransfer, TransferReason, next_transfer},
+    voters::{MovePurpose, Postponed},
 };
 use self::{
     chain::Hop,
@@ -42,7 +42,7 @@ pub(crate) struct Move {
     /// The placement that it changes.
     pub(crate) from: Placement,
     pub(crate) to: Replicas,
-    pub(crate) purpose: Purpose,
+    pub(crate) purpose: MovePurpose,
 }
 
 /// The next change of placement; none while the maximum number is in progress.
@@ -160,7 +160,8 @@ impl<'a> Planner<'a> {
                 || added.any(|voter| !self.active.contains(voter))
         };
         let (shard, placement) = self.moving().find(|(_, placement)| is_blocked(placement))?;
-        let cancel = || Step { purpose: Purpose::Repair, voters: placement.current.voters.clone() };
+        let cancel =
+            || Step { purpose: MovePurpose::Repair, voters: placement.current.voters.clone() };
         let step = self.step(placement).ok().flatten().unwrap_or_else(cancel);
         Some(self.with_learners(shard, placement, step))
     }
@@ -179,7 +180,7 @@ impl<'a> Planner<'a> {
                 || current.len() < placement.wanted().voters.len()
         };
         let running = match &most_urgent {
-            Some((.., Step { purpose: Purpose::Repair, .. })) => {
+            Some((.., Step { purpose: MovePurpose::Repair, .. })) => {
                 self.moving().filter(|(_, placement)| is_repair(placement)).count()
             }
             Some(_) | None => self.moving().count(),
@@ -212,7 +213,7 @@ impl<'a> Planner<'a> {
         let mut voters = placement.current.voters.clone();
         voters.remove(&from);
         voters.insert(to);
-        Some((shard, placement, Step { purpose: Purpose::Balance, voters }))
+        Some((shard, placement, Step { purpose: MovePurpose::Balance, voters }))
     }
 
     /// One of the `hops` that takes a follower from a node that has more than its share of the work, because it both holds
@@ -266,7 +267,7 @@ impl<'a> Planner<'a> {
                 false => self.learners(shard, voters, now),
             };
             let to = Replicas { voters: voters.clone(), learners };
-            let purpose = Purpose::Balance;
+            let purpose = MovePurpose::Balance;
             (to.learners != *now).then(|| Move { shard, from: from.clone(), to, purpose })
         })
     }

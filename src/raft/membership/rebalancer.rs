@@ -37,7 +37,8 @@ use crate::{
         groups::Groups,
         health::ClusterHealth,
         plan::{
-            self, Inputs, Leaders, PlanCache, Postponed, RebalancePlan, Transfer, TransferReason,
+            self, Inputs, Leaders, LeadershipTransfer, PlanCache, Postponed, RebalancePlan,
+            TransferReason,
         },
     },
 };
@@ -101,7 +102,7 @@ impl Backoff {
         state: &ClusterState,
         leaders: &Leaders,
         ready: &BTreeSet<NodeId>,
-    ) -> Option<Transfer> {
+    ) -> Option<LeadershipTransfer> {
         // A shard may always go back if its leader is leaving.
         let active: BTreeSet<NodeId> = state.active().collect();
         self.passed_on.retain(|shard, PassedOn { to, .. }| {
@@ -116,7 +117,7 @@ impl Backoff {
             ready.contains(&node) && self.allows(shard, node) && !undoes_chain(shard, node)
         };
         let transfer = plan::next_transfer(state, leaders, is_ready)?;
-        let Transfer { shard, to, reason } = transfer;
+        let LeadershipTransfer { shard, to, reason } = transfer;
         self.note(shard, to);
         if let (TransferReason::Balance, Some(&from)) = (reason, leaders.get(&shard)) {
             self.passed_on.insert(shard, PassedOn { from, to });
@@ -363,7 +364,7 @@ impl Rebalancer {
         };
         let ready: BTreeSet<NodeId> = state.active().filter(is_ready).collect();
         let next = self.backoff.next_transfer(state, &leaders, &ready);
-        let Some(Transfer { shard, to, reason }) = next else { return };
+        let Some(LeadershipTransfer { shard, to, reason }) = next else { return };
         tracing::info!(shard = shard.0, to = to.0, ?reason, "transferring leadership");
         if reason == TransferReason::Balance {
             self.next_transfer = Instant::now() + TRANSFER_EVERY;

@@ -15,7 +15,7 @@ pub(crate) type Leaders = BTreeMap<ShardId, NodeId>;
 
 /// A change of a shard's leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Transfer {
+pub(crate) struct LeadershipTransfer {
     pub(crate) shard: ShardId,
     pub(crate) to: NodeId,
     pub(crate) reason: TransferReason,
@@ -37,7 +37,7 @@ pub(crate) fn next_transfer(
     state: &ClusterState,
     leaders: &Leaders,
     is_ready: impl Fn(ShardId, NodeId) -> bool,
-) -> Option<Transfer> {
+) -> Option<LeadershipTransfer> {
     let active: BTreeSet<NodeId> = state.active().collect();
     let mut urgent = Vec::new();
     let mut optional = Vec::new();
@@ -63,7 +63,7 @@ pub(crate) fn next_transfer(
     });
     let balance = || Some((TransferReason::Balance, chain::next_hop(&optional, &led, &held)?));
     let (reason, Hop { shard, to, .. }) = most_urgent.or_else(balance)?;
-    Some(Transfer { shard, to, reason })
+    Some(LeadershipTransfer { shard, to, reason })
 }
 
 /// The most even assignment of leaders among the current voters. It ignores the current leaders.

@@ -171,7 +171,7 @@ fn replicas_go_to_different_regions_then_to_different_zones() {
 fn lead(state: &ClusterState, leaders: &[u64], ready: &[u64]) -> Vec<u64> {
     let mut leaders = (0..).map(ShardId).zip(leaders.iter().copied().map(NodeId)).collect();
     for _ in 0..1000 {
-        let Some(Transfer { shard, to, .. }) =
+        let Some(LeadershipTransfer { shard, to, .. }) =
             next_transfer(state, &leaders, |_, node| ready.contains(&node.0))
         else {
             return leaders.into_values().map(|node| node.0).collect();

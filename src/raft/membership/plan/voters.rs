@@ -33,13 +33,13 @@ const MEMBERSHIP_VOTERS_MAX: usize = 5;
 /// The next voters of a group.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Step {
-    pub(super) purpose: Purpose,
+    pub(super) purpose: MovePurpose,
     pub(super) voters: Nodes,
 }
 
 /// Why voters change. Later ones are more urgent.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Purpose {
+pub(crate) enum MovePurpose {
     /// To even out the number of replicas on the nodes, or to place learners.
     Balance,
     /// To get a better spread over regions and zones, or to drop needless voters.
@@ -151,20 +151,20 @@ impl<'a> Allocator<'a> {
     pub(super) fn next(&self, current: &Nodes, holders: &Nodes) -> Result<Option<Step>, Postponed> {
         let step = |purpose, voters| Some(Step { purpose, voters });
         if let Some(lost) = current.iter().copied().find(|voter| self.health.is_lost(*voter)) {
-            return Ok(step(Purpose::Repair, self.repair(current, lost, holders)?));
+            return Ok(step(MovePurpose::Repair, self.repair(current, lost, holders)?));
         }
         if let Some(leaving) = current.difference(&self.active).next() {
-            return Ok(step(Purpose::Drain, self.drain(current, *leaving, holders)?));
+            return Ok(step(MovePurpose::Drain, self.drain(current, *leaving, holders)?));
         }
         let filled = self.fill(current.clone(), holders);
         if filled != *current {
-            return Ok(step(Purpose::Repair, filled));
+            return Ok(step(MovePurpose::Repair, filled));
         }
         let better = self.trim(current).or_else(|| self.spread(current, holders));
         let spare =
             self.active.difference(current).find(|node| !shares_certificate(current, **node));
         match (better, spare) {
-            (Some(voters), _) => Ok(step(Purpose::Spread, voters)),
+            (Some(voters), _) => Ok(step(MovePurpose::Spread, voters)),
             (None, Some(unusable)) if current.len() < self.size => {
                 Err(self.shortage(current, holders, *unusable))
             }

@@ -96,8 +96,11 @@ fn repairs_do_not_wait_for_moves_that_only_balance() {
     let purposes = |state: &mut ClusterState, health: ClusterHealth| {
         Vec::from_iter(std::iter::from_fn(|| begin_move(state, &health)).map(|next| next.purpose))
     };
-    assert_eq!(purposes(&mut state, ClusterHealth::default()), [Purpose::Balance; MOVES_MAX]);
-    assert_eq!(purposes(&mut state, health_of(Health::Dead, &[6])), [Purpose::Repair; MOVES_MAX]);
+    assert_eq!(purposes(&mut state, ClusterHealth::default()), [MovePurpose::Balance; MOVES_MAX]);
+    assert_eq!(
+        purposes(&mut state, health_of(Health::Dead, &[6])),
+        [MovePurpose::Repair; MOVES_MAX]
+    );
 }
 
 #[test]

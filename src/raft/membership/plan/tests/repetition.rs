@@ -51,8 +51,8 @@ async fn a_chain_whose_later_transfer_keeps_failing_is_not_undone() {
     for _ in 0..3600 {
         backoff.forget(&state);
         match backoff.next_transfer(&state, &leaders, &ids(ALL)) {
-            Some(Transfer { shard: ShardId(0), .. }) => failures += 1,
-            Some(Transfer { shard, to, .. }) => {
+            Some(LeadershipTransfer { shard: ShardId(0), .. }) => failures += 1,
+            Some(LeadershipTransfer { shard, to, .. }) => {
                 leaders.insert(shard, to);
                 succeeded.push((shard, to));
             }
@@ -66,6 +66,7 @@ async fn a_chain_whose_later_transfer_keeps_failing_is_not_undone() {
     // A drain does not wait for the chain.
     let mut draining = state.clone();
     drain(&mut draining, &[3]);
-    let back = Transfer { shard: ShardId(2), to: NodeId(2), reason: TransferReason::Drain };
+    let back =
+        LeadershipTransfer { shard: ShardId(2), to: NodeId(2), reason: TransferReason::Drain };
     assert_eq!(backoff.next_transfer(&draining, &leaders, &ids(&[1, 2])), Some(back));
 }
