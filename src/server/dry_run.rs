@@ -9,7 +9,7 @@ use tokio::{net::lookup_host, time::timeout};
 
 use crate::{
     auth::tokens,
-    config::{Auth, Draft, Listener, Parts, Tlog},
+    config::{Auth, Draft, ListenerConfig, Tlog, ValidParts},
     tls::{CertificateFiles, LoadError, PeerFiles, inspect},
 };
 
@@ -35,7 +35,7 @@ impl Draft {
         if let Err(error) = self.config() {
             report("settings", error.faults.into_iter().map(Err).collect());
         }
-        let Parts {
+        let ValidParts {
             node,
             id_and_cluster,
             public,
@@ -107,7 +107,7 @@ fn log(tlog: &Tlog) -> String {
 
 /// Checks a listener for clients or operators, who connect to `advertised` if that is known.
 fn server(
-    listener: &Listener<CertificateFiles>,
+    listener: &ListenerConfig<CertificateFiles>,
     advertised: Option<&str>,
 ) -> Vec<Result<String, String>> {
     let Some(files) = &listener.files else { return vec![Ok(without_tls(listener.address))] };
@@ -125,7 +125,11 @@ fn server(
 }
 
 /// Checks the listener for nodes. These verify the node's id, and not its address.
-fn peers(listener: &Listener<PeerFiles>, id: NodeId, cluster: &str) -> Vec<Result<String, String>> {
+fn peers(
+    listener: &ListenerConfig<PeerFiles>,
+    id: NodeId,
+    cluster: &str,
+) -> Vec<Result<String, String>> {
     let Some(files) = &listener.files else { return vec![Ok(without_tls(listener.address))] };
     with_tls(listener.address, &files.own, &inspect::peer(files, id, cluster))
 }

@@ -23,12 +23,12 @@ pub struct Draft {
 }
 
 /// The parts of a configuration that refer to something outside it. A part is none if one of its keys has a fault.
-pub(crate) struct Parts {
+pub(crate) struct ValidParts {
     pub(crate) node: Option<NodeConfig>,
     pub(crate) id_and_cluster: Option<(NodeId, String)>,
-    pub(crate) public: Option<Listener<CertificateFiles>>,
-    pub(crate) admin: Option<Listener<CertificateFiles>>,
-    pub(crate) peer: Option<Listener<PeerFiles>>,
+    pub(crate) public: Option<ListenerConfig<CertificateFiles>>,
+    pub(crate) admin: Option<ListenerConfig<CertificateFiles>>,
+    pub(crate) peer: Option<ListenerConfig<PeerFiles>>,
     pub(crate) advertised_public: Option<String>,
     pub(crate) auth: Option<Auth>,
     /// This is also none if the cluster has no log.
@@ -36,7 +36,7 @@ pub(crate) struct Parts {
     pub(crate) join: Vec<String>,
 }
 
-pub(crate) struct Listener<Files> {
+pub(crate) struct ListenerConfig<Files> {
     pub(crate) address: SocketAddr,
     /// The files for TLS, if the listener has it.
     pub(crate) files: Option<Files>,
@@ -121,12 +121,12 @@ impl Draft {
         Ok(tlog::secret(&self.settings)?.policy(&name, epoch, url))
     }
 
-    pub(crate) fn parts(&self) -> Parts {
+    pub(crate) fn parts(&self) -> ValidParts {
         let settings = &self.settings;
         let Settings { listen, tls: files, .. } = settings;
         let public = tls::certificate([&files.certificate, &files.key]);
         let admin = tls::certificate([&files.admin_certificate, &files.admin_key]);
-        Parts {
+        ValidParts {
             node: node(settings, &self.sources).ok(),
             id_and_cluster: both(node_id(settings), cluster_name(&settings.cluster.name)).ok(),
             public: listener(address(&listen.public), public),
@@ -143,6 +143,6 @@ impl Draft {
 fn listener<Files>(
     address: Result<SocketAddr, Error>,
     files: Result<Option<Files>, Error>,
-) -> Option<Listener<Files>> {
-    Some(Listener { address: address.ok()?, files: files.ok()? })
+) -> Option<ListenerConfig<Files>> {
+    Some(ListenerConfig { address: address.ok()?, files: files.ok()? })
 }

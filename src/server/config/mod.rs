@@ -35,7 +35,7 @@ use sources::{DAY_MS, Setting, Sources};
 pub use crate::tls::Tls;
 pub use auth::Auth;
 pub use draft::Draft;
-pub(crate) use draft::{Listener, Parts};
+pub(crate) use draft::{ListenerConfig, ValidParts};
 pub use error::Error;
 pub use http::{AddressLimits, ForwardedHeader, Http, UnitRate};
 pub use settings::example;
