@@ -12,7 +12,7 @@ use crate::{
         fault::{BoxError, chain},
         throttle::Throttle,
     },
-    group::{raft_group::Group, scrub::Pace},
+    group::{raft_group::Group, scrub::ScrubPace},
     replication::{
         applier::Applier,
         comparison::{Origin, Verdict},
@@ -64,7 +64,7 @@ async fn keep_comparing(group: &Arc<Group>) {
         } else if integrity.has_dissenters() && scrub.is_empty() {
             // Two replicas need no third one if one of them finds that its records do not match its checksum.
             let group = Arc::clone(group);
-            scrub.spawn(async move { group.scrub(Pace::Urgent, |_| {}).await });
+            scrub.spawn(async move { group.scrub(ScrubPace::Urgent, |_| {}).await });
         }
         let is_urgent = !integrity.is_confirmed() && group.has_voter(group.me);
         let period = if is_urgent { COMPARE_URGENTLY_EVERY } else { COMPARE_EVERY };

@@ -27,7 +27,7 @@ const REST_MAX: Duration = Duration::from_secs(10);
 
 /// How much of one thread's time a scrub takes. A busy disk slows each step, and so lengthens the rest after it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Pace {
+pub(crate) enum ScrubPace {
     /// A tenth.
     Background,
     /// Half, because somebody waits for the result.
@@ -47,7 +47,7 @@ pub enum ScrubResult {
 
 impl Group {
     /// Scrubs this replica, and calls `progress` with the bytes that each step has read.
-    pub(crate) async fn scrub(&self, pace: Pace, progress: impl Fn(u64)) -> ScrubResult {
+    pub(crate) async fn scrub(&self, pace: ScrubPace, progress: impl Fn(u64)) -> ScrubResult {
         let result = tokio::select! {
             biased;
             reason = self.integrity.damaged() => return ScrubResult::Damaged(reason),
@@ -61,7 +61,7 @@ impl Group {
 
     async fn read_everything(
         &self,
-        pace: Pace,
+        pace: ScrubPace,
         progress: impl Fn(u64),
     ) -> Result<ScrubResult, BoxError> {
         let store = self.store.clone();
@@ -96,14 +96,14 @@ impl Group {
     /// Runs a `step` on a blocking thread, and rests afterwards.
     async fn paced<T: Send + 'static>(
         &self,
-        pace: Pace,
+        pace: ScrubPace,
         step: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, BoxError> {
         let began = Instant::now();
         let result = self.blocking.run(step).await?;
         let rest = match pace {
-            Pace::Background => 9 * began.elapsed(),
-            Pace::Urgent => began.elapsed(),
+            ScrubPace::Background => 9 * began.elapsed(),
+            ScrubPace::Urgent => began.elapsed(),
         };
         sleep(rest.min(REST_MAX)).await;
         Ok(result)

@@ -20,7 +20,7 @@ use crate::{
     cluster::state::shard_of_group,
     group::{
         raft_group::Group,
-        scrub::{Pace, ScrubResult},
+        scrub::{ScrubPace, ScrubResult},
     },
     membership::groups::Groups,
 };
@@ -100,11 +100,11 @@ impl Scrubber {
         loop {
             let in_background = async {
                 sleep(pause).await;
-                self.scrub_all(Pace::Background, &Mutex::default()).await
+                self.scrub_all(ScrubPace::Background, &Mutex::default()).await
             };
             let is_conclusive = tokio::select! {
                 biased;
-                () = self.check_requested.notified() => self.scrub_all(Pace::Urgent, &self.check).await,
+                () = self.check_requested.notified() => self.scrub_all(ScrubPace::Urgent, &self.check).await,
                 is_conclusive = in_background => is_conclusive,
             };
             pause = if is_conclusive { SCRUB_EVERY.saturating_sub(self.age()) } else { soon() };
@@ -112,7 +112,7 @@ impl Scrubber {
     }
 
     /// Returns whether each replica was found to be either intact or damaged.
-    async fn scrub_all(&self, pace: Pace, progress: &Mutex<CheckProgress>) -> bool {
+    async fn scrub_all(&self, pace: ScrubPace, progress: &Mutex<CheckProgress>) -> bool {
         let began = Instant::now();
         let mut is_conclusive = true;
         let groups: Vec<Arc<Group>> = self.groups.all().cloned().collect();
