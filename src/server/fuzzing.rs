@@ -21,7 +21,7 @@ use tokio::{
 use crate::{
     auth::{
         signature::{Expected, SignedRequest, check_body},
-        tokens::{claims::Identity, jwt::Jwt, key_set::KeySet},
+        tokens::{claims::TokenIdentity, jwt::Jwt, key_set::KeySet},
     },
     config::auth,
     http::{
@@ -185,7 +185,7 @@ impl KnownKeys {
     pub fn verify(&self, token: &str, now: TimestampMs) -> Result<(Option<UserId>, bool), Problem> {
         let token = Jwt::parse(token)?;
         let claims = token.verify(&self.keys).map_err(|why| token.refusal(why))?;
-        let identity = Identity::read(&claims, &self.settings)?;
+        let identity = TokenIdentity::read(&claims, &self.settings)?;
         identity.check_time(now)?;
         Ok((identity.user, identity.is_operator))
     }

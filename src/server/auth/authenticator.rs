@@ -12,7 +12,7 @@ use oncekey_types::{CallerId, UserId};
 use super::{
     permission::{
         AccountPermission, Action, Authenticated, DevicePermission, DiagnosePermission,
-        ErasePermission, Proof, RegisterPermission, RemovePermission, ReportPermission,
+        ErasePermission, RegisterPermission, RegistrationProof, RemovePermission, ReportPermission,
     },
     tokens::{KeysError, KeysFailure},
     verifier::Verifier,
@@ -162,7 +162,7 @@ fn accept_unauthenticated(head: &mut Parts, action: Action) -> Result<(), Proble
             head.extensions.insert(DevicePermission { user, device, registered, token_expires });
         }
         Action::Register(user, device) => {
-            let proof = Proof::Open;
+            let proof = RegistrationProof::Open;
             let token = Token::Operator;
             head.extensions.insert(RegisterPermission { user, device, proof, token });
         }

@@ -274,13 +274,13 @@ impl StoredRegistration {
 pub(crate) struct RegisterPermission {
     pub(crate) user: UserId,
     pub(crate) device: DeviceId,
-    pub(super) proof: Proof,
+    pub(super) proof: RegistrationProof,
     pub(super) token: Token,
 }
 
 /// What the head of a registration proves.
 #[derive(Clone)]
-pub(super) enum Proof {
+pub(super) enum RegistrationProof {
     /// The device signed it with its current key.
     Registered(Box<StoredRegistration>),
     /// The user's token came with it. The signature is not verified yet, because the body says which key must have

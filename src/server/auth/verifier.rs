@@ -22,14 +22,14 @@ use tokio::time::Instant;
 
 use super::{
     permission::{
-        AccountPermission, Action, Authenticated, DevicePermission, Proof, RegisterPermission,
-        RemovePermission, ReportPermission, StoredRegistration,
+        AccountPermission, Action, Authenticated, DevicePermission, RegisterPermission,
+        RegistrationProof, RemovePermission, ReportPermission, StoredRegistration,
     },
     screening::{Screened, Screening, delay_refusal},
     signature::{Expected, SignedRequest, wrong_key},
     tokens::{
         Bearer, BudgetOwner, KeysError, TokenVerifier,
-        claims::{Identity, no_scope, no_user},
+        claims::{TokenIdentity, no_scope, no_user},
     },
 };
 use crate::{
@@ -238,7 +238,7 @@ impl Verifier {
         device: DeviceId,
     ) -> Result<Authenticated, Problem> {
         if let Some((authenticated, identity)) = self.by_token(head, &user, device).await? {
-            let proof = Proof::DeviceToken;
+            let proof = RegistrationProof::DeviceToken;
             let token = token_of(&identity);
             head.extensions.insert(RegisterPermission { user, device, proof, token });
             return Ok(authenticated);
@@ -255,16 +255,17 @@ impl Verifier {
                 }
                 let digest = Some(signed.digest.clone());
                 (
-                    Proof::Token(signed),
+                    RegistrationProof::Token(signed),
                     Authenticated { budget: Some(budget), digest, token_left: None },
                 )
             }
             Err(no_token) => {
                 let Ok(signed) = signed else { return Err(no_token) };
                 match self.signer(head, &signed, &user, device).await {
-                    Ok(known) => {
-                        (Proof::Registered(known.into()), self.by_device(&user, device, signed))
-                    }
+                    Ok(known) => (
+                        RegistrationProof::Registered(known.into()),
+                        self.by_device(&user, device, signed),
+                    ),
                     Err(problem) if problem.code.is_retryable() => return Err(problem),
                     // The refusal must not show whether the device is registered.
                     Err(_) => return Err(no_token),
@@ -347,7 +348,7 @@ impl Verifier {
         tag: WriteTag,
     ) -> Result<Credentials, Problem> {
         let RegisterPermission { user, device, proof, token } = registrant;
-        let by_token = matches!(proof, Proof::DeviceToken);
+        let by_token = matches!(proof, RegistrationProof::DeviceToken);
         if by_token && !(body.authentication_key.0.is_empty() && body.device_list.is_none()) {
             let detail =
                 "a registration with an authentication key or a device list must be signed";
@@ -359,26 +360,28 @@ impl Verifier {
         let signed_by = |known: StoredRegistration| (known.signer(device), Some(known));
         let (signer, registered) = match (proof, body.follows) {
             // The state machine refuses it unless the device is not registered.
-            (Proof::Token(signed), None) => {
+            (RegistrationProof::Token(signed), None) => {
                 if !signed.verify(&authentication_key(&body.authentication_key)?) {
                     return Err(wrong_key());
                 }
                 (Some(Signer { device, key: body.authentication_key.clone() }), None)
             }
-            (Proof::Token(signed), Some(_)) => match self.registered(&user, device).await? {
-                // A retry is signed with the key that its first attempt has replaced. It changes nothing.
-                Some(known) if known.registered_with == tag => (None, Some(known)),
-                Some(known) if known.has_signed(&signed) => signed_by(known),
-                Some(_) => return Err(wrong_key()),
-                None => return Err(unknown_device(device)),
-            },
-            (Proof::Registered(_), None) => {
+            (RegistrationProof::Token(signed), Some(_)) => {
+                match self.registered(&user, device).await? {
+                    // A retry is signed with the key that its first attempt has replaced. It changes nothing.
+                    Some(known) if known.registered_with == tag => (None, Some(known)),
+                    Some(known) if known.has_signed(&signed) => signed_by(known),
+                    Some(_) => return Err(wrong_key()),
+                    None => return Err(unknown_device(device)),
+                }
+            }
+            (RegistrationProof::Registered(_), None) => {
                 let detail = "a first registration needs a token of the user";
                 return Err(Problem::new(Code::TokenMissing, detail));
             }
-            (Proof::Registered(registered), Some(_)) => signed_by(*registered),
-            (Proof::DeviceToken, _) => (None, self.registered(&user, device).await?),
-            (Proof::Open, _) => return Err(internal()),
+            (RegistrationProof::Registered(registered), Some(_)) => signed_by(*registered),
+            (RegistrationProof::DeviceToken, _) => (None, self.registered(&user, device).await?),
+            (RegistrationProof::Open, _) => return Err(internal()),
         };
         let current = registered.as_ref().map(|registered| registered.registration);
         // A registration that is sent again follows the one before it.
@@ -404,7 +407,7 @@ impl Verifier {
         head: &Parts,
         user: &UserId,
         device: DeviceId,
-    ) -> Result<Option<(Authenticated, Arc<Identity>)>, Problem> {
+    ) -> Result<Option<(Authenticated, Arc<TokenIdentity>)>, Problem> {
         if !self.relies_on_token(head) {
             return Ok(None);
         }
@@ -578,6 +581,6 @@ impl Verifier {
 }
 
 /// What a token proves about requests for its own user.
-fn token_of(identity: &Identity) -> Token {
+fn token_of(identity: &TokenIdentity) -> Token {
     if identity.may_reset_account_key { Token::AccountKeyReset } else { Token::User }
 }

@@ -14,7 +14,7 @@ use super::jwt::invalid;
 use crate::{config::auth::Tokens, http::extract::NOT_NFC};
 
 /// What a valid token says about its bearer. Its times are checked at each use; see [`check_time`](Self::check_time).
-pub(crate) struct Identity {
+pub(crate) struct TokenIdentity {
     /// None for a program with a scope, whose token has no claim that names a user.
     pub(crate) user: Option<UserId>,
     /// None if the token names no device, or if the claim means something else to its issuer.
@@ -33,7 +33,7 @@ pub(crate) struct Identity {
     pub(crate) valid_until: UnixSeconds,
 }
 
-impl Identity {
+impl TokenIdentity {
     /// Checks that `claims` are from the issuer and for the audience of `settings`, and reads them.
     pub(crate) fn read(claims: &Map<String, Value>, settings: &Tokens) -> Result<Self, Problem> {
         let names = &settings.claims;

@@ -24,7 +24,7 @@ use sha2::{Digest as _, Sha256};
 pub use self::key_ring::KeysError;
 pub(crate) use self::key_ring::KeysFailure;
 
-use self::{claims::Identity, jwt::Jwt, key_ring::KeyRing};
+use self::{claims::TokenIdentity, jwt::Jwt, key_ring::KeyRing};
 use crate::{
     config::auth,
     limits::rate_limit::{Budget, Budgets},
@@ -56,7 +56,7 @@ pub(crate) enum BudgetOwner {
 /// The caller who has shown a valid token.
 #[derive(Clone)]
 pub(crate) struct Bearer {
-    pub(crate) identity: Arc<Identity>,
+    pub(crate) identity: Arc<TokenIdentity>,
     /// The user's budget, which all of that user's tokens share.
     pub(crate) budget: Arc<Budget>,
 }
@@ -96,7 +96,7 @@ impl TokenVerifier {
             return Ok(bearer);
         }
         let (claims, keys) = self.keys.verify(&Jwt::parse(token)?).await?;
-        let identity = Identity::read(&claims, &self.settings).inspect_err(|problem| {
+        let identity = TokenIdentity::read(&claims, &self.settings).inspect_err(|problem| {
             // No stranger can cause this, and mostly a setting is wrong.
             if self.warned.is_due() {
                 tracing::warn!("a token that the issuer has signed is refused: {}", problem.detail);

@@ -58,7 +58,7 @@ impl World {
     }
 
     /// Verifies a good token of Alice in which `claims` replace hers.
-    async fn read(&self, claims: &Value) -> Result<Arc<Identity>, Problem> {
+    async fn read(&self, claims: &Value) -> Result<Arc<TokenIdentity>, Problem> {
         let claims = claims.as_object().unwrap().clone();
         let token = self.key.token(|_, all| all.as_object_mut().unwrap().extend(claims));
         self.tokens.verify(&token).await.map(|bearer| bearer.identity)
