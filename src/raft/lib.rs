@@ -143,7 +143,7 @@ pub use cluster::{
 pub use environment::{Environment, fault::Fault, trace};
 pub use group::{
     alarm::GroupAlarm,
-    liveness::{Path, Timing},
+    liveness::{PeerPath, Timing},
     scrub::ScrubResult,
     voters::ChangeError,
 };

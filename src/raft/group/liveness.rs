@@ -120,7 +120,7 @@ impl Default for Timing {
 
 /// How this node reaches another one.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Path {
+pub struct PeerPath {
     /// The mean round trip of its pings.
     pub round_trip: Duration,
     /// The nodes that relay the connection, nearest first. Empty if it is direct.
@@ -274,10 +274,10 @@ impl Liveness {
     }
 
     /// The nodes that are alive, with the way to each.
-    pub(crate) fn paths(&self) -> BTreeMap<NodeId, Path> {
+    pub(crate) fn paths(&self) -> BTreeMap<NodeId, PeerPath> {
         let peers = self.peers.lock();
         let alive = peers.iter().filter(|(_, peer)| self.counts_as_alive(peer));
-        let path = |peer: &PeerLiveness| Path {
+        let path = |peer: &PeerLiveness| PeerPath {
             round_trip: peer.round_trip.mean,
             relays: peer.route.clone(),
         };

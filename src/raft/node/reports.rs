@@ -26,7 +26,7 @@ use crate::{
     environment::{Clock, Disks, cluster_clock::ClusterClock},
     group::{
         alarm::GroupAlarm,
-        liveness::{Liveness, Path},
+        liveness::{Liveness, PeerPath},
         monitor,
         raft_group::Group,
     },
@@ -66,7 +66,7 @@ pub struct NodeReport {
     /// Its settings that must be the same on all nodes, by name.
     pub shared_settings: BTreeMap<String, i64>,
     /// How it reaches each node that it sees alive.
-    pub paths: BTreeMap<NodeId, Path>,
+    pub paths: BTreeMap<NodeId, PeerPath>,
     pub group_alarms: Vec<GroupAlarmReport>,
     pub server_alarms: Vec<ServerAlarm>,
     /// Its replicas that were repaired in the last day, since it started.

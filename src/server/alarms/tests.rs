@@ -272,7 +272,7 @@ fn what_another_node_reports_is_an_alarm_here() {
     assert_eq!(names_after(&|view| view.report(3).disk = Some((100, 9))), "disk_nearly_full");
     assert_eq!(names_after(&|view| view.report(3).disk = Some((1 << 40, 50 << 30))), "");
 
-    let path = oncekey_raft::Path { round_trip: Duration::ZERO, relays: vec![NodeId(1)] };
+    let path = oncekey_raft::PeerPath { round_trip: Duration::ZERO, relays: vec![NodeId(1)] };
     let relay = |view: &mut ClusterView| view.report(3).paths = [(NodeId(2), path.clone())].into();
     assert_eq!(names_after(&relay), "partial_partition");
     let relay_to_new_node = |view: &mut ClusterView| {

@@ -20,7 +20,7 @@ use oncekey_api::{
 };
 use oncekey_raft::{
     GroupAlarmReport, MemberState, MemberStatus, NodeHealth, NodeReport, NodeStatus, POOL_SIZES,
-    Path, PlacementStatus, RunningSplit, ShardStatus, SplitStatus, UserCount,
+    PeerPath, PlacementStatus, RunningSplit, ShardStatus, SplitStatus, UserCount,
     environment::MembershipChange,
 };
 use oncekey_types::{HashRange, LogIndex, NodeId, limits};
@@ -194,7 +194,7 @@ fn node((id, NodeHealth { alive, report }): (NodeId, NodeHealth)) -> api::NodeSt
     api::NodeState { id, alive, report }
 }
 
-fn path((node, path): (NodeId, Path)) -> api::Path {
+fn path((node, path): (NodeId, PeerPath)) -> api::Path {
     let round_trip_us = u64::try_from(path.round_trip.as_micros()).unwrap_or(u64::MAX);
     api::Path { node, round_trip_us, relays: path.relays }
 }

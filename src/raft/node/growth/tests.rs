@@ -7,7 +7,7 @@ use crate::{
         member::{Incarnation, Location, Member, NodeInfo, Protocols},
         state::MemberRecord,
     },
-    group::liveness::Path,
+    group::liveness::PeerPath,
     node::reports::{GroupAlarmReport, ShardReport, Totals},
 };
 
@@ -47,7 +47,7 @@ fn report(node: NodeId) -> NodeReport {
         shards: Vec::new(),
         shared_settings: BTreeMap::new(),
         paths: others
-            .map(|it| (it, Path { round_trip: Duration::ZERO, relays: Vec::new() }))
+            .map(|it| (it, PeerPath { round_trip: Duration::ZERO, relays: Vec::new() }))
             .collect(),
         group_alarms: Vec::new(),
         server_alarms: Vec::new(),
