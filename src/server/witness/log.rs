@@ -40,9 +40,9 @@ const PAUSE: Duration = Duration::from_secs(1);
 
 /// Why a checkpoint is not cosigned.
 #[derive(Debug)]
-pub(super) enum Refusal {
+pub(super) enum CosignRefusal {
     /// The request does not start from the last checkpoint, which has this size.
-    OtherSize(u64),
+    SizeMismatch(u64),
     Inconsistent(String),
     /// The entries cannot be read or stored now.
     Unavailable(String),
@@ -134,12 +134,12 @@ impl Log {
     }
 
     /// The cosignature, if `request` has the last checkpoint. None if it extends the log.
-    pub(super) fn check(&self, request: &AddCheckpoint) -> Result<Option<String>, Refusal> {
+    pub(super) fn check(&self, request: &AddCheckpoint) -> Result<Option<String>, CosignRefusal> {
         let mut head = self.head.lock();
         let known = &head.checkpoint;
         let new = &request.note.checkpoint;
         if request.old != known.size {
-            return Err(Refusal::OtherSize(known.size));
+            return Err(CosignRefusal::SizeMismatch(known.size));
         }
         if new.size == known.size && new.root != known.root {
             return Err(self.accuse(new, &Refused::NotConsistent));
@@ -148,7 +148,7 @@ impl Log {
             // Nobody signs the proof, so a wrong one is no evidence against the log.
             let why = "the proof does not lead from the last checkpoint to this one";
             self.warn(&format!("{why}; either the log has forked, or a stranger has sent it"));
-            return Err(Refusal::Inconsistent(why.to_owned()));
+            return Err(CosignRefusal::Inconsistent(why.to_owned()));
         }
         Ok((new.size == known.size).then(|| head.cosign(&self.cosigner)))
     }
@@ -160,7 +160,7 @@ impl Log {
         self: &Arc<Self>,
         request: AddCheckpoint,
         begin: impl FnOnce() -> T,
-    ) -> Result<String, Refusal> {
+    ) -> Result<String, CosignRefusal> {
         let mut replay = Arc::clone(&self.replay).lock_owned().await;
         if let Some(cosignature) = self.check(&request)? {
             return Ok(cosignature);
@@ -170,7 +170,7 @@ impl Log {
         // It goes on if the node does not wait: a long log takes a while.
         let extended = tokio::spawn(async move {
             let extended = log.extend_locked(&mut replay, request).await;
-            if let Err(Refusal::Unavailable(why)) = &extended {
+            if let Err(CosignRefusal::Unavailable(why)) = &extended {
                 log.warn(why);
             }
             if extended.is_err() {
@@ -182,20 +182,21 @@ impl Log {
             }
             extended
         });
-        extended.await.map_err(|error| Refusal::Unavailable(error.to_string()))?
+        extended.await.map_err(|error| CosignRefusal::Unavailable(error.to_string()))?
     }
 
     async fn extend_locked(
         self: &Arc<Self>,
         replay: &mut Option<Replay>,
         AddCheckpoint { old, note, .. }: AddCheckpoint,
-    ) -> Result<String, Refusal> {
-        let new = self.download(old, note.checkpoint.size).await.map_err(Refusal::Unavailable)?;
+    ) -> Result<String, CosignRefusal> {
+        let new =
+            self.download(old, note.checkpoint.size).await.map_err(CosignRefusal::Unavailable)?;
         let log = Arc::clone(self);
         let known = replay.take();
         let appended = spawn_blocking(move || log.append(known, old, &new, note.checkpoint)).await;
         let (extended, cosignature) =
-            appended.map_err(|it| Refusal::Unavailable(it.to_string()))??;
+            appended.map_err(|it| CosignRefusal::Unavailable(it.to_string()))??;
         *replay = Some(extended);
         Ok(cosignature)
     }
@@ -207,15 +208,15 @@ impl Log {
         old: u64,
         new: &[Entry],
         checkpoint: Checkpoint,
-    ) -> Result<(Replay, String), Refusal> {
+    ) -> Result<(Replay, String), CosignRefusal> {
         let mut replay =
-            known.map_or_else(|| self.files.read(), Ok).map_err(Refusal::Unavailable)?;
+            known.map_or_else(|| self.files.read(), Ok).map_err(CosignRefusal::Unavailable)?;
         if replay.size() != old {
             // A write has reached the disk although it failed.
             let size = replay.size();
             let root = replay.root();
             self.head.lock().advance(Checkpoint { size, root, ..checkpoint });
-            return Err(Refusal::OtherSize(size));
+            return Err(CosignRefusal::SizeMismatch(size));
         }
         let repeated = new.iter().try_for_each(|entry| replay.repeat(entry));
         repeated.map_err(|refused| self.accuse(&checkpoint, &refused))?;
@@ -223,7 +224,10 @@ impl Log {
             return Err(self.accuse(&checkpoint, &Refused::NotConsistent));
         }
         self.files.write(old, new, &checkpoint).map_err(|error| {
-            Refusal::Unavailable(format!("cannot write {}: {error}", self.files.entries.display()))
+            CosignRefusal::Unavailable(format!(
+                "cannot write {}: {error}",
+                self.files.entries.display()
+            ))
         })?;
         let mut head = self.head.lock();
         head.advance(checkpoint);
@@ -299,11 +303,11 @@ impl Log {
     }
 
     /// Refuses a checkpoint that an honest log would not have signed.
-    fn accuse(&self, checkpoint: &Checkpoint, refused: &Refused) -> Refusal {
+    fn accuse(&self, checkpoint: &Checkpoint, refused: &Refused) -> CosignRefusal {
         if self.accused.is_due() {
             tracing::error!(log = self.origin(), size = checkpoint.size, %refused, "refused");
         }
-        Refusal::Inconsistent(refused.to_string())
+        CosignRefusal::Inconsistent(refused.to_string())
     }
 }
 

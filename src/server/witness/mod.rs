@@ -29,7 +29,7 @@ use tokio::sync::watch;
 
 pub use self::error::StartError;
 use self::{
-    log::{Log, Refusal},
+    log::{CosignRefusal, Log},
     logs::Logs,
 };
 use crate::{
@@ -60,7 +60,7 @@ const TIMEOUTS: Timeouts = Timeouts {
     send: Duration::from_secs(10),
 };
 /// Requests that extend no log, from all addresses together.
-const STRANGERS: UnitRate = UnitRate { per_s: 100, burst: 500 };
+const UNAUTHENTICATED_RATE: UnitRate = UnitRate { per_s: 100, burst: 500 };
 
 /// A witness that listens, and has not begun to serve.
 pub struct Witness {
@@ -98,7 +98,7 @@ impl Witness {
             unauthenticated: UnauthenticatedLimit::new(&RateLimit::new(
                 "witness",
                 "strangers have",
-                STRANGERS,
+                UNAUTHENTICATED_RATE,
             )),
             slowed: Counter::default(),
             warned: Throttle::default(),
@@ -179,12 +179,14 @@ impl Shared {
                 self.logs.drop_predecessors(&log);
                 Handled::Extended(cosignature)
             }
-            Err(Refusal::OtherSize(size)) => {
+            Err(CosignRefusal::SizeMismatch(size)) => {
                 let header = [(CONTENT_TYPE, "text/x.tlog.size")];
                 Handled::Other((StatusCode::CONFLICT, header, format!("{size}\n")).into_response())
             }
-            Err(Refusal::Inconsistent(why)) => refused(StatusCode::UNPROCESSABLE_ENTITY, &why),
-            Err(Refusal::Unavailable(why)) => refused(StatusCode::SERVICE_UNAVAILABLE, &why),
+            Err(CosignRefusal::Inconsistent(why)) => {
+                refused(StatusCode::UNPROCESSABLE_ENTITY, &why)
+            }
+            Err(CosignRefusal::Unavailable(why)) => refused(StatusCode::SERVICE_UNAVAILABLE, &why),
         }
     }
 
