@@ -157,7 +157,7 @@ pub use node::{
     reports::{
         GroupAlarmReport, NodeHealth, NodeReport, RepairReport, ServerAlarm, ShardReport, Totals,
     },
-    requests::{Committed, Read},
+    requests::{Committed, LinearizableRead},
     running::Node,
     scrubber::CheckProgress,
     status::{MemberStatus, MembershipStatus, NodeStatus, PlacementStatus, ShardStatus},

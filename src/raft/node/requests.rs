@@ -42,7 +42,7 @@ pub struct Committed {
 
 /// A linearizable read.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Read {
+pub struct LinearizableRead {
     pub answer: QueryResult,
     pub shard: ShardId,
     /// The index of the last entry in the state.
@@ -166,14 +166,18 @@ impl Node {
 
     /// Reads linearizably from the shard of the query's user. What clients compare between nodes comes from this node's
     /// replica, or from two others that agree.
-    pub async fn query(&self, query: &Query, deadline: Instant) -> Result<Read, SubmitError> {
+    pub async fn query(
+        &self,
+        query: &Query,
+        deadline: Instant,
+    ) -> Result<LinearizableRead, SubmitError> {
         let groups = &self.inner.groups;
         let mut shard = shards_for(groups, query).map_err(SubmitError::NoQuorum)?.0;
         loop {
             let LeaderReply { value: (answer, index), leader, .. } =
                 routing::read(groups, shard, query, deadline).await?;
             let (QueryResult::NotOwner(owned), Some(user)) = (&answer, query.user()) else {
-                return Ok(Read { answer, shard: shard.id(), index, leader });
+                return Ok(LinearizableRead { answer, shard: shard.id(), index, leader });
             };
             let found = routing::find_owner(groups, UserHash::of(user), (shard, *owned), deadline);
             shard = Box::pin(found).await?;

@@ -12,7 +12,7 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use oncekey_api::{Code, Problem, bundle::Route, convert, device, problem::Extensions};
-use oncekey_raft::Read;
+use oncekey_raft::LinearizableRead;
 use oncekey_state_machine::{
     command::{
         AddOneTimePreKeys, Command, PutAccessKey, RemoveDevice, ReplaceSignedPreKey, Token,
@@ -342,7 +342,7 @@ async fn removed_before(
 ) -> Option<Route> {
     let query = Query::status(permission.user, permission.device);
     match app.node.query(&query, deadline.max(app.nearby_deadline())).await {
-        Ok(Read { answer: QueryResult::Status(None), shard, index, leader }) => {
+        Ok(LinearizableRead { answer: QueryResult::Status(None), shard, index, leader }) => {
             Some(app.route(shard, Some(leader), Some(index)))
         }
         Ok(_) | Err(_) => None,
