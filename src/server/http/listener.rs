@@ -44,7 +44,7 @@ use crate::{
         connections::{Connection, Connections, Exceeded, IpPrefix},
     },
     telemetry::counters::ClosedConnections,
-    tls::Current,
+    tls::Reloadable,
 };
 
 /// The pause after an accept has failed, which mostly means that the process has no file descriptors left.
@@ -62,7 +62,7 @@ pub(crate) struct HttpListener {
     pub(crate) timeouts: Timeouts,
     pub(crate) drain_timeout: Duration,
     /// The certificate to show; without it connections are plain.
-    pub(crate) tls: Option<Arc<Current<ServerConfig>>>,
+    pub(crate) tls: Option<Arc<Reloadable<ServerConfig>>>,
     pub(crate) handshake_timeout: Duration,
     /// The limits of each client address; without them, only the total of connections is limited.
     pub(crate) addresses: Option<Arc<Addresses>>,

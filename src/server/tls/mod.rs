@@ -25,7 +25,7 @@ pub use self::{
 };
 pub(crate) use self::{
     name::server_name,
-    reload::{Certificate, Current},
+    reload::{Certificate, Reloadable},
 };
 
 /// The certificates of a node. Where there is none, connections are plain.
@@ -60,9 +60,9 @@ pub fn listener(files: &CertificateFiles) -> Result<ServerConfig, LoadError> {
 
 /// The certificates that a node has loaded.
 pub(crate) struct Certificates {
-    pub(crate) public: Option<Arc<Current<ServerConfig>>>,
-    pub(crate) admin: Option<Arc<Current<ServerConfig>>>,
-    peer: Option<Arc<Current<PeerTls>>>,
+    pub(crate) public: Option<Arc<Reloadable<ServerConfig>>>,
+    pub(crate) admin: Option<Arc<Reloadable<ServerConfig>>>,
+    peer: Option<Arc<Reloadable<PeerTls>>>,
     /// The state of the files behind each of the three, for reloads and metrics.
     pub(crate) all: Vec<Arc<Certificate>>,
     node: NodeId,

@@ -25,7 +25,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use super::{
     files::{self, LoadError, Loaded, Pair, PeerFiles, provider},
     name::{node_of, server_name},
-    reload::Current,
+    reload::Reloadable,
 };
 
 pub(super) struct PeerTls {
@@ -193,7 +193,7 @@ impl ServerCertVerifier for ClusterNodeVerifier {
 
 /// Authenticates both ends of connections between nodes.
 pub(super) struct PeerGuard {
-    pub(super) current: Arc<Current<PeerTls>>,
+    pub(super) current: Arc<Reloadable<PeerTls>>,
     pub(super) node: NodeId,
     pub(super) cluster: String,
 }

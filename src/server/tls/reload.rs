@@ -14,22 +14,22 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 const DAY_S: u64 = 24 * 60 * 60;
 
 /// What was loaded last.
-pub(crate) struct Current<T>(RwLock<Arc<T>>);
+pub(crate) struct Reloadable<T>(RwLock<Arc<T>>);
 
-impl<T> Current<T> {
+impl<T> Reloadable<T> {
     pub(crate) fn get(&self) -> Arc<T> {
         Arc::clone(&self.0.read())
     }
 }
 
-/// Watches the files of one certificate, and updates its [`Current`] when they change.
+/// Watches the files of one certificate, and updates its [`Reloadable`] when they change.
 pub(crate) struct Certificate {
     pub(crate) label: &'static str,
     reload: Reload,
     status: Mutex<Status>,
 }
 
-/// Loads the files. If their digest is another than the given one, updates [`Current`], and returns digest
+/// Loads the files. If their digest is another than the given one, updates [`Reloadable`], and returns digest
 /// and expiry.
 type Reload =
     Box<dyn Fn([u8; 32]) -> Result<Option<([u8; 32], UnixSeconds)>, LoadError> + Send + Sync>;
@@ -48,9 +48,9 @@ struct Status {
 pub(super) fn load<T: Send + Sync + 'static>(
     label: &'static str,
     load: impl Fn() -> Result<Loaded<T>, LoadError> + Send + Sync + 'static,
-) -> Result<(Arc<Current<T>>, Arc<Certificate>), LoadError> {
+) -> Result<(Arc<Reloadable<T>>, Arc<Certificate>), LoadError> {
     let Loaded { value, digest, expires } = load()?;
-    let current = Arc::new(Current(RwLock::new(Arc::new(value))));
+    let current = Arc::new(Reloadable(RwLock::new(Arc::new(value))));
     let updated = Arc::clone(&current);
     let reload = Box::new(move |known| {
         let Loaded { value, digest, expires } = load()?;
