@@ -37,7 +37,7 @@ pub(crate) fn code(error: &anyhow::Error) -> ExitCode {
         || matches!(start, Some(StartError::Certificate(_)));
     ExitCode::from(if is_usage {
         2
-    } else if matches!(error.downcast_ref(), Some(RunError::Fault(it)) if !it.is_over_after_restart)
+    } else if matches!(error.downcast_ref(), Some(RunError::Fault(it)) if !it.is_transient)
         || matches!(error.downcast_ref(), Some(RunError::DiskHangs))
         || start.is_some_and(StartError::is_fault)
     {

@@ -59,7 +59,7 @@ impl Format {
     pub const DISK: &[Self] = &[Self::Entry, Self::Vote, Self::LogId, Self::Header, Self::Identity];
 
     /// Decodes and encodes `bytes`; none when they are refused.
-    pub fn again(self, bytes: &[u8]) -> Option<Vec<u8>> {
+    pub fn reencode(self, bytes: &[u8]) -> Option<Vec<u8>> {
         match self {
             Self::Hello => wire::reencoded::<Hello>(bytes),
             Self::HelloReply => wire::reencoded::<HelloReply>(bytes),

@@ -128,7 +128,7 @@ async fn nodes_are_formed_into_one_cluster_once_and_for_good() -> Result<()> {
 
     // Not with others, and not by others: they are bound, and have data.
     launch(&mut late).await?;
-    let bound = "belongs to a cluster already";
+    let bound = "already belongs to a cluster";
     fails(&init(&first, &[]), &format!("node 1 {bound}")).await?;
     fails(&init(&first, &[two]), &format!("node 1 {bound}")).await?;
     fails(&init(&admin, &[three]), &format!("node 3 {bound}")).await?;
@@ -209,7 +209,7 @@ async fn a_node_that_could_not_form_a_cluster_can_join_one_or_form_another() -> 
     for late in [&mut eight, &mut nine] {
         launch(late).await?;
         for peer in &peers {
-            fails(&init(&late.admin(NodeId(1)), &[peer]), "belongs to a cluster already").await?;
+            fails(&init(&late.admin(NodeId(1)), &[peer]), "already belongs to a cluster").await?;
         }
     }
 

@@ -6,7 +6,7 @@ use crate::target::{choose, chosen, comes_back};
 
 pub(crate) fn run(formats: &[Format], data: &[u8]) {
     if let Some((format, bytes)) = choose(formats, data) {
-        comes_back(bytes, |bytes| format.again(bytes));
+        comes_back(bytes, |bytes| format.reencode(bytes));
     }
 }
 

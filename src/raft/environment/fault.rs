@@ -10,12 +10,12 @@ use tokio::sync::Notify;
 pub struct Fault {
     what: Arc<str>,
     /// Whether the node can go on when it is started again.
-    pub is_over_after_restart: bool,
+    pub is_transient: bool,
 }
 
 impl Fault {
     pub(crate) fn new(what: impl Into<String>) -> Self {
-        Self { what: what.into().into(), is_over_after_restart: false }
+        Self { what: what.into().into(), is_transient: false }
     }
 }
 

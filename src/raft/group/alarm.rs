@@ -73,7 +73,7 @@ impl GroupAlarm {
     }
 
     /// Whether the cause is probably on this node, so that it should neither lead nor get clients.
-    pub fn is_own(&self) -> bool {
+    pub fn is_local(&self) -> bool {
         !matches!(self, Self::NoQuorum | Self::NoLeader | Self::Behind | Self::ReplicasDisagree)
     }
 

@@ -94,7 +94,7 @@ fn may_campaign(group: &Group, metrics: &RaftMetrics<TypeConfig>) -> bool {
         && metrics.membership_config.voter_ids().any(|voter| voter == group.me)
         && group.followed_leader().is_none()
         && group.pool.refused().is_none()
-        && !group.alarm().as_ref().is_some_and(GroupAlarm::is_own)
+        && !group.alarm().as_ref().is_some_and(GroupAlarm::is_local)
 }
 
 /// Starts an election if a quorum would vote for this node, unless another node has started one since the vote `last`.

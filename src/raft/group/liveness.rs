@@ -58,7 +58,7 @@ pub(crate) struct Pong {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Fitness {
     Leader,
-    /// It is starting, is catching up, or has a [local fault](crate::GroupAlarm::is_own).
+    /// It is starting, is catching up, or has a [local fault](crate::GroupAlarm::is_local).
     Follower,
     /// Its disk hangs, so its replicas are as good as gone.
     Stalled,

@@ -168,7 +168,7 @@ impl Monitor {
             false if self.is_without_leader() => Some(GroupAlarm::NoLeader),
             false => self.is_behind().then_some(GroupAlarm::Behind),
         });
-        if alarm.as_ref().is_some_and(GroupAlarm::is_own) {
+        if alarm.as_ref().is_some_and(GroupAlarm::is_local) {
             self.last_alarm = Some(Instant::now());
         }
         *self.group.alarm.lock() = alarm;

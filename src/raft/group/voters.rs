@@ -96,7 +96,7 @@ pub enum ChangeError {
     Unfinished(String),
     /// The node cannot form a cluster.
     #[error("{0}")]
-    NotFresh(String),
+    CannotBootstrap(String),
     /// Only a voter can become the leader.
     #[error("node {0} is not a voter of the shard")]
     NotAVoter(NodeId),

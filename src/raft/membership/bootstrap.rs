@@ -184,7 +184,7 @@ impl Bootstrap {
         let me = self.identity.node;
         let is_used = self.groups.all().any(|group| !group.log.is_pristine());
         if self.identity.initial_members().is_some() || is_used {
-            return Err(format!("node {me} belongs to a cluster already"));
+            return Err(format!("node {me} already belongs to a cluster"));
         }
         if self.groups.pool.known_members.waiting.lock().is_some() {
             return Err(format!(
@@ -241,5 +241,5 @@ async fn wait_until_connected(identity: &Identity, pool: &PeerPool, initial: &In
 }
 
 fn not_fresh(reason: impl Into<String>) -> ChangeError {
-    ChangeError::NotFresh(reason.into())
+    ChangeError::CannotBootstrap(reason.into())
 }

@@ -123,7 +123,7 @@ impl Groups {
         for alarm in self.all().filter_map(|group| group.alarm()) {
             if matches!(alarm, GroupAlarm::LogStalled | GroupAlarm::StateStalled) {
                 return Fitness::Stalled;
-            } else if alarm.is_own() || alarm == GroupAlarm::Behind {
+            } else if alarm.is_local() || alarm == GroupAlarm::Behind {
                 fitness = Fitness::Follower;
             }
         }

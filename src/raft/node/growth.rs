@@ -309,7 +309,7 @@ fn check_nodes(state: &ClusterState, reports: &LiveReports) -> Result<(), Obstac
             return Err(Obstacle::Unconnected(*node, other));
         }
         // A node whose disk hangs still passes requests on, but it could not start the new shard's group for that.
-        if let Some(own) = report.group_alarms.iter().find(|it| it.alarm.is_own()) {
+        if let Some(own) = report.group_alarms.iter().find(|it| it.alarm.is_local()) {
             return Err(Obstacle::Unhealthy(*node, own.alarm.clone()));
         }
         if report.is_being_restored {

@@ -31,7 +31,7 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// [`ChangeError::NotFresh`] with the first reason.
+    /// [`ChangeError::CannotBootstrap`] with the first reason.
     pub async fn bootstrap(
         &self,
         peers: &[String],

@@ -104,7 +104,7 @@ impl Node {
     ///
     /// If its leader changes meanwhile, it needs three round trips to elect the next one and hear of it, and three to
     /// reach that, to wait for its next entry and to commit it.
-    pub fn distance_time(&self) -> Duration {
+    pub fn latency_allowance(&self) -> Duration {
         6 * self.round_trip()
     }
 

@@ -185,9 +185,9 @@ impl PeerPool {
     }
 
     /// Ends this node because the cluster refuses it.
-    pub(crate) fn end(&self, why: Exclusion, is_over_after_restart: bool) {
+    pub(crate) fn end(&self, why: Exclusion, is_transient: bool) {
         let mut fault = Fault::new(why.advice(self.identity.node));
-        fault.is_over_after_restart = is_over_after_restart;
+        fault.is_transient = is_transient;
         self.fault(&fault);
     }
 

@@ -146,7 +146,7 @@ impl ClusterView {
                     Some(shard) => reported.shards.contains(&shard),
                     None => reported.membership,
                 };
-                is_affected && (reported.alarm.is_own() || reported.alarm == GroupAlarm::Behind)
+                is_affected && (reported.alarm.is_local() || reported.alarm == GroupAlarm::Behind)
             })
         };
         let alive = group.voters.iter().copied().filter(|voter| self.is_alive(*voter));

@@ -181,12 +181,12 @@ impl App {
     /// When a fetch stops waiting for its commit and reads a replica. Like the other deadlines, it grows with the
     /// measured distance between the nodes, so that a cluster across regions needs no other settings.
     pub(crate) fn fetch_deadline(&self) -> Instant {
-        Instant::now() + self.http.fetch_timeout + self.node.distance_time()
+        Instant::now() + self.http.fetch_timeout + self.node.latency_allowance()
     }
 
     /// When a write or a linearizable read stops waiting for a quorum.
     pub(crate) fn write_deadline(&self) -> Instant {
-        Instant::now() + self.http.write_timeout + self.node.distance_time()
+        Instant::now() + self.http.write_timeout + self.node.latency_allowance()
     }
 
     /// When a read that needs no quorum stops waiting for a replica on another node.

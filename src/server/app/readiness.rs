@@ -62,7 +62,7 @@ fn unready(status: &NodeStatus) -> Vec<String> {
     let own = status
         .group_alarms
         .iter()
-        .filter(|report| report.alarm.is_own() || report.alarm == GroupAlarm::ReplicasDisagree);
+        .filter(|report| report.alarm.is_local() || report.alarm == GroupAlarm::ReplicasDisagree);
     let own = own.map(|it| it.alarm.to_string());
     // A new shard is without a leader for a moment, which must not make all nodes unready at once.
     let is_needed = |shard| !status.placement.iter().any(|it| it.shard == shard && !it.has_users());

@@ -123,7 +123,7 @@ impl AccessKeys {
             .iter()
             .chain([&self.all_unauthenticated])
             .try_for_each(|it| it.spend(1))?;
-        let deadline = Instant::now() + self.http.write_timeout + self.node.distance_time();
+        let deadline = Instant::now() + self.http.write_timeout + self.node.latency_allowance();
         let read = self.node.query(query, deadline).await.map_err(|error| unanswered(&error))?;
         if read.answer != *valid {
             self.refused.increment();

@@ -569,7 +569,7 @@ impl Verifier {
         user: &UserId,
         device: DeviceId,
     ) -> Result<Option<StoredRegistration>, Problem> {
-        let deadline = Instant::now() + self.http.write_timeout + self.node.distance_time();
+        let deadline = Instant::now() + self.http.write_timeout + self.node.latency_allowance();
         StoredRegistration::read(&self.node, user, device, deadline).await
     }
 

@@ -49,7 +49,7 @@ impl From<ChangeError> for Rejection {
             ChangeError::Refused(ClusterRefusal::UnknownNode { .. }) => Code::UnknownNode,
             ChangeError::Refused(_)
             | ChangeError::NotConnected { .. }
-            | ChangeError::NotFresh { .. } => Code::MembershipConflict,
+            | ChangeError::CannotBootstrap { .. } => Code::MembershipConflict,
             // What remains is a group that did not answer, or is not done yet. The enum is not exhaustive.
             _ => Code::NoQuorum,
         };

@@ -98,7 +98,7 @@ pub(crate) async fn serve(
     // Handlers have their own deadlines, and this timeout only backs them up. A write may wait twice: to read the
     // registration of its device, and to commit.
     let limit = app.http.fetch_timeout.max(2 * app.http.write_timeout)
-        + 2 * app.node.distance_time()
+        + 2 * app.node.latency_allowance()
         + SLACK;
     let served = timeout(limit, handler(Request::from_parts(head, body.into())));
     let is_stranger = permits.is_none();

@@ -96,7 +96,7 @@ fn a_split_waits_for_any_member_that_is_draining_lost_unconnected_or_being_resto
 }
 
 #[test]
-fn a_split_waits_for_a_node_with_an_alarm_of_its_own() {
+fn a_split_waits_for_a_node_with_a_local_alarm() {
     for (alarm, waits) in [(GroupAlarm::LogStalled, true), (GroupAlarm::Behind, false)] {
         let (state, mut reports) = healthy();
         let report = GroupAlarmReport { alarm: alarm.clone(), shards: vec![], membership: true };

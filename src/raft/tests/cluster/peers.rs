@@ -293,7 +293,7 @@ async fn a_node_that_asks_to_join_waits_and_owns_no_id() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_greeting_is_short_and_its_texts_are_printable() {
+async fn a_greeting_is_short_and_its_strings_are_printable() {
     let cluster = Cluster::start(1000).await;
     let address = cluster.nodes[&NodeId(1)].peer_addr().to_string();
     let Protocols { newest, oldest } = Protocols::default();
