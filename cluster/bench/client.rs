@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 use anyhow::{Context as _, Result, bail, ensure};
 use hyper::Method;
 use oncekey_api::{Code, Problem, bundle::OneTimePreKeyStatus, header, path};
-use oncekey_client::internal::{AttemptFailure, Verdict, decode_reply};
+use oncekey_client::internal::{AttemptFailure, AttemptVerdict, decode_reply};
 use oncekey_types::OneTimePreKeyId;
 use serde::{
     Deserialize,
@@ -146,7 +146,7 @@ impl Client {
             let reason = match attempt.unwrap_or(Err(AttemptFailure::Timeout)) {
                 Ok(reply) if is_final(&reply) => return Ok(reply),
                 Ok(_) => "the shard has no quorum".to_owned(),
-                Err(failure) if failure.verdict() == Verdict::Refused => {
+                Err(failure) if failure.verdict() == AttemptVerdict::Refused => {
                     return Err(failure).with_context(|| format!("{} was refused", request.path));
                 }
                 Err(failure) => {

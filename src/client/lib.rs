@@ -129,8 +129,8 @@ pub mod internal {
             Signing,
         },
         transport::{
-            Attempt, AttemptFailure, Attempts, Call, Credentials, EventSource, Patience, Response,
-            Route, SignedEpoch, Subscribe, Transport, Verdict, decode_reply,
+            Attempt, AttemptFailure, AttemptVerdict, Attempts, Call, Credentials, EventSource,
+            Patience, Response, ResponseRoute, SignedEpoch, Subscribe, Transport, decode_reply,
             http::events::EventStream,
         },
     };

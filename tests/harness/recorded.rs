@@ -11,8 +11,8 @@ use oncekey_api::{
 use oncekey_client::{
     handshake::error::CallError,
     internal::{
-        Attempt, AttemptFailure, Call as WireCall, Method, Response, SignedEpoch, Transport,
-        Verdict,
+        Attempt, AttemptFailure, AttemptVerdict, Call as WireCall, Method, Response, SignedEpoch,
+        Transport,
     },
 };
 use oncekey_types::{CallerId, Epoch, PreKeyKind, UserId};
@@ -195,7 +195,7 @@ fn failed(error: &CallError) -> Outcome {
     let why = error.to_string();
     // An attempt without an answer may still arrive, even if a later one was refused.
     let may_arrive = |attempt: &Attempt| {
-        attempt.failure.as_ref().is_some_and(|failure| failure.verdict() == Verdict::Unknown)
+        attempt.failure.as_ref().is_some_and(|failure| failure.verdict() == AttemptVerdict::Unknown)
     };
     match error {
         CallError::Refused { attempts, .. } if !attempts.iter().any(may_arrive) => {

@@ -5,7 +5,8 @@ use serde::de::DeserializeOwned;
 
 use super::{FakeServer, Fault};
 use crate::transport::{
-    AttemptFailure, Attempts, Call, CallError, Response, Route, Transport, Verdict, decode_reply,
+    AttemptFailure, AttemptVerdict, Attempts, Call, CallError, Response, ResponseRoute, Transport,
+    decode_reply,
 };
 
 impl FakeServer {
@@ -45,13 +46,13 @@ impl Transport for FakeServer {
         attempts.record("fake:1".to_owned(), &reply, std::time::Duration::ZERO);
         match reply {
             Ok(reply) => {
-                let route = Route { epoch: self.epoch(), ..Route::default() };
+                let route = ResponseRoute { epoch: self.epoch(), ..ResponseRoute::default() };
                 Ok(Response { reply, route, attempts })
             }
             Err(failure) => Err(match failure.verdict() {
-                Verdict::Refused => CallError::Refused { failure, attempts },
-                Verdict::NotDone => CallError::Unavailable { failure, attempts },
-                Verdict::Unknown => CallError::Unknown { failure, attempts },
+                AttemptVerdict::Refused => CallError::Refused { failure, attempts },
+                AttemptVerdict::NotDone => CallError::Unavailable { failure, attempts },
+                AttemptVerdict::Unknown => CallError::Unknown { failure, attempts },
             }),
         }
     }

@@ -173,14 +173,14 @@ pub struct Response<R> {
     /// The parsed body. Nothing in it is verified.
     pub reply: R,
     /// What the headers say about its origin.
-    pub route: Route,
+    pub route: ResponseRoute,
     /// The attempts of the call, with the one that was answered.
     pub attempts: Attempts,
 }
 
 /// Where an answer came from, as far as the node said.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Route {
+pub struct ResponseRoute {
     /// The shard that holds the user.
     pub shard: Option<ShardId>,
     /// Public address of the node that leads the shard.
@@ -195,7 +195,7 @@ pub struct Route {
     pub epoch_signature: Option<Signature>,
 }
 
-impl Route {
+impl ResponseRoute {
     /// Whether the answer is one replica's, without a quorum: it names a shard, but no log index.
     pub fn is_without_quorum(&self) -> bool {
         self.shard.is_some() && self.index.is_none()
@@ -329,7 +329,7 @@ fn describe_unreachable(code: Option<&str>) -> String {
 
 /// What a failed attempt says about the request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Verdict {
+pub enum AttemptVerdict {
     /// The request is refused. Every honest node would refuse it.
     Refused,
     /// It was not carried out; another attempt may succeed.
@@ -340,23 +340,23 @@ pub enum Verdict {
 
 impl AttemptFailure {
     /// Whether the request may have been carried out, and whether another attempt can help.
-    pub fn verdict(&self) -> Verdict {
+    pub fn verdict(&self) -> AttemptVerdict {
         match self {
             // A node may have carried the request out, and only pretend to be a portal.
-            Self::Network(NetworkError::CaptivePortal) => Verdict::Unknown,
-            Self::Network(_) | Self::Connect | Self::NoToken(_) => Verdict::NotDone,
+            Self::Network(NetworkError::CaptivePortal) => AttemptVerdict::Unknown,
+            Self::Network(_) | Self::Connect | Self::NoToken(_) => AttemptVerdict::NotDone,
             Self::Lost | Self::Timeout | Self::ReplyTooLarge | Self::ReplyMalformed => {
-                Verdict::Unknown
+                AttemptVerdict::Unknown
             }
-            Self::Unreachable(_) => Verdict::Unknown,
+            Self::Unreachable(_) => AttemptVerdict::Unknown,
             // The node may have lied about its epoch and passed the request on.
-            Self::OlderEpoch { .. } | Self::UnsignedEpoch { .. } => Verdict::Unknown,
-            Self::Problem(problem) if problem.code.is_outcome_unknown() => Verdict::Unknown,
-            Self::Problem(problem) if problem.code.is_retryable() => Verdict::NotDone,
-            Self::Problem(_) => Verdict::Refused,
-            Self::Status(408 | 425 | 429) => Verdict::NotDone,
-            Self::Status(status) if *status < 500 => Verdict::Refused,
-            Self::Status(_) => Verdict::Unknown,
+            Self::OlderEpoch { .. } | Self::UnsignedEpoch { .. } => AttemptVerdict::Unknown,
+            Self::Problem(problem) if problem.code.is_outcome_unknown() => AttemptVerdict::Unknown,
+            Self::Problem(problem) if problem.code.is_retryable() => AttemptVerdict::NotDone,
+            Self::Problem(_) => AttemptVerdict::Refused,
+            Self::Status(408 | 425 | 429) => AttemptVerdict::NotDone,
+            Self::Status(status) if *status < 500 => AttemptVerdict::Refused,
+            Self::Status(_) => AttemptVerdict::Unknown,
         }
     }
 

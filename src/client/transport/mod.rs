@@ -11,7 +11,7 @@ mod token;
 
 use call::BRIEF_WAIT;
 pub use call::{
-    Attempt, AttemptFailure, Attempts, Call, CallError, Credentials, EventSource, Patience,
-    Response, Route, SignedEpoch, Subscribe, Transport, Verdict, decode_reply,
+    Attempt, AttemptFailure, AttemptVerdict, Attempts, Call, CallError, Credentials, EventSource,
+    Patience, Response, ResponseRoute, SignedEpoch, Subscribe, Transport, decode_reply,
 };
 pub use network_error::NetworkError;

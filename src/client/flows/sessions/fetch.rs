@@ -32,7 +32,7 @@ use crate::{
         contacts::UserRead,
     },
     protocol::{IdentityChanged, Method, PinnedDeviceList, wire},
-    transport::{Attempts, Call, Response, Route, Transport},
+    transport::{Attempts, Call, Response, ResponseRoute, Transport},
     trust::{CheckedUser, Evidence, KeyStatus, Lookup, TrustRecord},
 };
 
@@ -205,7 +205,7 @@ impl<T: Transport> Client<T> {
         request: &Request,
         mut answer: Response<R>,
         mut reads: Vec<UserRead>,
-        split: impl Fn(Response<R>) -> Vec<Result<(Route, WireFetched), FetchError>> + Send,
+        split: impl Fn(Response<R>) -> Vec<Result<(ResponseRoute, WireFetched), FetchError>> + Send,
     ) -> Vec<UserFetched> {
         let Request { call, idempotency_key, parts, .. } = request;
         let mut attempts = Attempts::default();
@@ -367,13 +367,13 @@ impl<T: Transport> Client<T> {
 fn split_many(
     request: &Request,
     answer: Response<FetchedMany>,
-) -> Vec<Result<(Route, WireFetched), FetchError>> {
+) -> Vec<Result<(ResponseRoute, WireFetched), FetchError>> {
     let results = answer.reply.results.into_iter().zip(&request.parts);
     let split = results.map(|(result, part)| match result.outcome {
         _ if result.user != part.user => Err(FetchError::OtherAnswer),
         UserOutcome::Fetched(reply) => {
             let BundleRoute { shard, leader, index } = result.route;
-            Ok((Route { shard: Some(shard), leader, index, ..answer.route.clone() }, reply))
+            Ok((ResponseRoute { shard: Some(shard), leader, index, ..answer.route.clone() }, reply))
         }
         UserOutcome::Problem(problem) => {
             Err(FetchError::Refused { idempotency_key: request.idempotency_key.clone(), problem })

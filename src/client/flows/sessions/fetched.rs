@@ -11,7 +11,7 @@ use crate::{
     flows::ListError,
     keystore::KeyStoreError,
     protocol::{BundleMalformed, IdentityChanged},
-    transport::{Attempts, CallError, Route},
+    transport::{Attempts, CallError, ResponseRoute},
 };
 
 /// Narrows or repeats a [fetch](crate::handshake::Client::fetch). The default is a new fetch for all devices of the user.
@@ -55,7 +55,7 @@ pub struct Fetched {
     /// Set if the node had no quorum: the time as of which its data is current. Then no bundle has a one-time prekey.
     pub as_of: Option<TimestampMs>,
     /// The shard and the log entry that served the fetch.
-    pub route: Route,
+    pub route: ResponseRoute,
     /// The nodes that were asked for the bundles, in order.
     pub attempts: Attempts,
 }

@@ -39,8 +39,8 @@ use super::{
 use crate::{
     platform::{Instant, sleep, spawn, timeout_at},
     transport::{
-        AttemptFailure, Attempts, Call, CallError, Credentials, Patience, Response, SignedEpoch,
-        Transport, Verdict, decode_reply, token::TokenError,
+        AttemptFailure, AttemptVerdict, Attempts, Call, CallError, Credentials, Patience, Response,
+        SignedEpoch, Transport, decode_reply, token::TokenError,
     },
 };
 
@@ -490,7 +490,7 @@ impl HttpTransport {
                 failures.last = failure.clone();
             }
             match failure.verdict() {
-                Verdict::Refused => {
+                AttemptVerdict::Refused => {
                     refusals.push(endpoint, failure);
                     let is_enough = refusals.is_confirmed || !has_others && refusals.are_final();
                     if is_enough || !self.config.ask_others {
@@ -498,8 +498,8 @@ impl HttpTransport {
                     }
                     continue;
                 }
-                Verdict::Unknown => failures.may_be_done = true,
-                Verdict::NotDone => {}
+                AttemptVerdict::Unknown => failures.may_be_done = true,
+                AttemptVerdict::NotDone => {}
             }
             if matches!(failure, AttemptFailure::Problem(_)) {
                 refusals.undecided.push(endpoint);

@@ -9,7 +9,7 @@ use oncekey_types::Epoch;
 use oncekey_x3dh::keys::OperatorPublic;
 use parking_lot::Mutex;
 
-use crate::transport::{AttemptFailure, Route, SignedEpoch};
+use crate::transport::{AttemptFailure, ResponseRoute, SignedEpoch};
 
 #[derive(Debug, Default)]
 pub(super) struct Epochs(Mutex<SeenEpochs>);
@@ -50,7 +50,7 @@ impl Epochs {
     pub(super) fn check(
         &self,
         operator: Option<&OperatorPublic>,
-        route: &Route,
+        route: &ResponseRoute,
     ) -> Result<(), AttemptFailure> {
         let Some(reported) = route.epoch else { return Ok(()) };
         let Some(operator) = operator else {
@@ -83,8 +83,8 @@ mod tests {
 
     const NEW: Epoch = Epoch(7);
 
-    fn route(epoch: Epoch, signature: Option<Signature>) -> Route {
-        Route { epoch: Some(epoch), epoch_signature: signature, ..Route::default() }
+    fn route(epoch: Epoch, signature: Option<Signature>) -> ResponseRoute {
+        ResponseRoute { epoch: Some(epoch), epoch_signature: signature, ..ResponseRoute::default() }
     }
 
     #[test]
@@ -94,7 +94,7 @@ mod tests {
         let signature = operator.sign(&epoch_statement(NEW));
         let forged = OperatorKeyPair::from_seed(&[2; 32]).sign(&epoch_statement(NEW));
         let epochs = Epochs::default();
-        assert_eq!(epochs.check(key, &Route::default()), Ok(()), "a proxy names no epoch");
+        assert_eq!(epochs.check(key, &ResponseRoute::default()), Ok(()), "a proxy names no epoch");
         for (epoch, signature) in
             [(NEW, None), (NEW, Some(forged)), (Epoch(8), Some(signature)), (Epoch(u64::MAX), None)]
         {

@@ -8,7 +8,9 @@ use oncekey_api::event::{Event, EventReader, RawEvent};
 use super::{Endpoint, HttpTransport, ReplyBody, pool};
 use crate::{
     platform::{Instant, timeout},
-    transport::{AttemptFailure, Attempts, Call, CallError, EventSource, Subscribe, Verdict},
+    transport::{
+        AttemptFailure, AttemptVerdict, Attempts, Call, CallError, EventSource, Subscribe,
+    },
 };
 
 /// Silence after which a stream is given up: three heartbeats were missed.
@@ -51,7 +53,9 @@ impl Subscribe for HttpTransport {
             attempts.record(endpoint.to_string(), &result, started.elapsed());
             match result {
                 Ok(stream) => return Ok(stream),
-                Err(failure) if failure.verdict() == Verdict::Refused => refusal = Some(failure),
+                Err(failure) if failure.verdict() == AttemptVerdict::Refused => {
+                    refusal = Some(failure)
+                }
                 Err(failure) => last = failure,
             }
         }

@@ -25,7 +25,7 @@ use super::{
 use crate::{
     platform::Instant,
     protocol::Method,
-    transport::{AttemptFailure, Call, Credentials, NetworkError, Route, decode_reply},
+    transport::{AttemptFailure, Call, Credentials, NetworkError, ResponseRoute, decode_reply},
 };
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -38,7 +38,7 @@ pub(super) struct ConnectionPool {
 
 /// A whole response, before its body is parsed.
 pub(super) struct Reply {
-    pub(super) route: Route,
+    pub(super) route: ResponseRoute,
     pub(super) status: StatusCode,
     pub(super) body: Bytes,
 }
@@ -185,8 +185,8 @@ fn time_of(date: &str) -> Option<TimestampMs> {
     u64::try_from(since.as_millis()).ok().map(TimestampMs)
 }
 
-fn route(headers: &HeaderMap) -> Route {
-    let mut route = Route::default();
+fn route(headers: &HeaderMap) -> ResponseRoute {
+    let mut route = ResponseRoute::default();
     for (name, value) in headers {
         let Ok(value) = value.to_str() else { continue };
         match name.as_str() {

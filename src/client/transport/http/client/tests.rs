@@ -168,17 +168,17 @@ async fn call(client: &HttpTransport) -> Result<Response<u32>, CallError> {
 #[tokio::test]
 async fn every_failure_leads_to_the_next_node_with_the_same_request() {
     for (act, verdict) in [
-        (Act::Close, Verdict::Unknown),
-        (Act::Stall, Verdict::Unknown),
-        (Act::CloseInsideBody, Verdict::Unknown),
-        (Act::Problem(Code::Overloaded), Verdict::NotDone),
-        (Act::Problem(Code::NoQuorum), Verdict::Unknown),
-        (Act::Problem(Code::Internal), Verdict::Unknown),
-        (Act::Status(429), Verdict::NotDone),
-        (Act::Status(502), Verdict::Unknown),
-        (Act::Garbage, Verdict::Unknown),
-        (Act::OtherJson, Verdict::Unknown),
-        (Act::Huge, Verdict::Unknown),
+        (Act::Close, AttemptVerdict::Unknown),
+        (Act::Stall, AttemptVerdict::Unknown),
+        (Act::CloseInsideBody, AttemptVerdict::Unknown),
+        (Act::Problem(Code::Overloaded), AttemptVerdict::NotDone),
+        (Act::Problem(Code::NoQuorum), AttemptVerdict::Unknown),
+        (Act::Problem(Code::Internal), AttemptVerdict::Unknown),
+        (Act::Status(429), AttemptVerdict::NotDone),
+        (Act::Status(502), AttemptVerdict::Unknown),
+        (Act::Garbage, AttemptVerdict::Unknown),
+        (Act::OtherJson, AttemptVerdict::Unknown),
+        (Act::Huge, AttemptVerdict::Unknown),
     ] {
         let nodes = Nodes::start(&[from_ref(&act), from_ref(&act), &[]]).await;
         let answer = call(&nodes.client()).await;
