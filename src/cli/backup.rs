@@ -121,7 +121,7 @@ pub(crate) struct Restore {
     /// For a trial restore: do not sign the epoch. Devices that have the operator's key then ignore the
     /// new cluster.
     #[arg(long)]
-    trial: bool,
+    drill: bool,
 }
 
 pub(crate) async fn backup(arguments: &Backup) -> Result<()> {
@@ -174,7 +174,7 @@ pub(crate) async fn restore(arguments: &Restore) -> Result<()> {
     if !arguments.yes {
         confirm()?;
     }
-    let signer = (!arguments.trial).then_some(&key);
+    let signer = (!arguments.drill).then_some(&key);
     let now = now();
     let restored =
         backup::restore(&admin, &location, &manifest, &erasures, signer, now, progress()).await?;
@@ -184,7 +184,7 @@ pub(crate) async fn restore(arguments: &Restore) -> Result<()> {
          those with an event stream within five minutes, others that are online within six hours, \
          the rest when they come online."
     ));
-    if !arguments.trial {
+    if !arguments.drill {
         output::line(format_args!(
             "If you run a transparency log, witnesses and clients with the operator's key follow its new \
              log by themselves. Give the others the output of `oncekey config tlog --epoch {epoch}`."

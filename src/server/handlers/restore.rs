@@ -53,7 +53,7 @@ pub(crate) async fn begin(
     }
     let is_signed = matches!(begin.step, RestoreStep::Begin(Some(_)));
     if begun.is_some_and(|begun| is_signed && !begun.is_signed) {
-        let detail = "this cluster was restored as a trial, so clients with the operator's key refuse it; restore into \
+        let detail = "this cluster was restored as a drill, so clients with the operator's key refuse it; restore into \
                       new nodes";
         return Err(Problem::new(Code::ClusterNotNew, detail).into());
     }
