@@ -124,7 +124,9 @@ impl<T: Transport> Client<T> {
             answer = match next {
                 Ok(Some(next)) => next,
                 Ok(None) => break asked.len() == 1,
-                Err(error) if error.is_by_two() => return view(Err(error)).await.map(confirmed),
+                Err(error) if error.is_refused_by_two_nodes() => {
+                    return view(Err(error)).await.map(confirmed);
+                }
                 // The only node that acknowledged the write may have dropped it. A device that knows only two
                 // nodes is exempt, because one of them may be down for a long time.
                 Err(

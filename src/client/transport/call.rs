@@ -440,7 +440,7 @@ impl CallError {
     }
 
     /// Whether two nodes refused the request for the same reason.
-    pub(crate) fn is_by_two(&self) -> bool {
+    pub(crate) fn is_refused_by_two_nodes(&self) -> bool {
         let Self::Refused { failure, attempts } = self else { return false };
         let failures = attempts.iter().filter_map(|attempt| attempt.failure.as_ref());
         failures.filter(|other| other.agrees_with(failure)).count() > 1
@@ -448,7 +448,7 @@ impl CallError {
 
     /// Whether two nodes have refused the request for the same reason, or there is only one.
     pub(crate) fn is_confirmed_refusal(&self) -> bool {
-        self.is_by_two() || self.attempts().nodes() == 1
+        self.is_refused_by_two_nodes() || self.attempts().nodes() == 1
     }
 
     /// Whether the call has failed because the token source has failed.

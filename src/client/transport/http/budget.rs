@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{HttpConfig, TokenError, outage::Beginning};
+use super::{HttpConfig, TokenError, outage::CallStart};
 use crate::{
     platform::Instant,
     transport::{Attempt, AttemptFailure},
@@ -27,7 +27,7 @@ pub(super) struct Budget {
 }
 
 impl Budget {
-    pub(super) fn new(config: &HttpConfig, beginning: &Beginning) -> Self {
+    pub(super) fn new(config: &HttpConfig, beginning: &CallStart) -> Self {
         let called = Instant::now();
         Self {
             called,

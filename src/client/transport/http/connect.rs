@@ -36,7 +36,7 @@ use tower_service::Service;
 #[cfg(feature = "tls")]
 use super::tls::{self, Tls};
 use super::{
-    link::{ConnectedAt, Link},
+    link::{ConnectedAt, LinkMonitor},
     metered::Metered,
 };
 use crate::{
@@ -95,7 +95,7 @@ pub struct Connector {
     /// A proxy is trusted by the system's store, whatever authorities are configured for the nodes.
     #[cfg(feature = "tls")]
     proxy_tls: Tls,
-    pub(super) link: Arc<Link>,
+    pub(super) link: Arc<LinkMonitor>,
 }
 
 type Stream = Box<dyn NodeConnection>;

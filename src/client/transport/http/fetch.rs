@@ -20,7 +20,7 @@ use send_wrapper::SendWrapper;
 use wasm_bindgen::prelude::*;
 use web_sys::{AbortController, Headers, ReadableStreamDefaultReader};
 
-use super::link::Link;
+use super::link::LinkMonitor;
 use crate::{
     platform::Instant,
     transport::{AttemptFailure, NetworkError},
@@ -35,7 +35,7 @@ extern "C" {
 /// `fetch` makes the connections, and decides which authorities it trusts.
 #[derive(Clone, Debug)]
 pub(super) struct Connector {
-    pub(super) link: Arc<Link>,
+    pub(super) link: Arc<LinkMonitor>,
 }
 
 impl Connector {
@@ -55,7 +55,7 @@ impl Connector {
 #[derive(Clone, Debug)]
 pub(super) struct Connections {
     pool: SendWrapper<JsValue>,
-    link: Arc<Link>,
+    link: Arc<LinkMonitor>,
 }
 
 impl Connections {
@@ -154,7 +154,7 @@ pub(super) struct ReplyBody(SendWrapper<Reading>);
 
 #[derive(Debug)]
 struct Reading {
-    link: Arc<Link>,
+    link: Arc<LinkMonitor>,
     requested: Instant,
     /// A reply without content has none.
     reader: Option<ReadableStreamDefaultReader>,

@@ -7,7 +7,7 @@
 //! * An upload shows no progress, because socket buffers and proxies take it at once. So it gets the time that it would
 //!   take at that rate, unless the [watchdog](super::watchdog) shows that its node hangs.
 //! * Once another node has answered the same request, the link cannot be the cause, and the timer gets a fixed end.
-//! * A long round trip adds [`slack`](Link::slack), because TCP is silent for several round trips after a loss.
+//! * A long round trip adds [`slack`](LinkMonitor::slack), because TCP is silent for several round trips after a loss.
 
 use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
 
@@ -40,7 +40,7 @@ const SAMPLE_LIFETIME: Duration = Duration::from_secs(5);
 
 /// The progress of all requests of a transport.
 #[derive(Debug, Default)]
-pub(super) struct Link(Mutex<State>);
+pub(super) struct LinkMonitor(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
@@ -96,7 +96,7 @@ impl Subject {
     }
 }
 
-impl Link {
+impl LinkMonitor {
     /// Starts a timer that expires after silence for the time `limit`.
     pub(super) fn timer(self: &Arc<Self>, subject: Subject, limit: Duration) -> Timer {
         let now = Instant::now();
@@ -214,7 +214,7 @@ fn transfer_time(bytes: usize) -> Duration {
 
 /// A timeout that progress on the link pushes back.
 pub(super) struct Timer {
-    link: Arc<Link>,
+    link: Arc<LinkMonitor>,
     id: u64,
 }
 
@@ -263,7 +263,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn it_takes_two_slow_nodes_to_make_a_fast_link_slow() {
         let nodes = ["a:80", "b:80", "c:80"].map(|node| node.parse::<Endpoint>().unwrap());
-        let link = Link::default();
+        let link = LinkMonitor::default();
         for node in &nodes {
             link.note_round_trip(node, Duration::from_millis(50));
         }

@@ -13,7 +13,7 @@ use futures_util::future::select;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::link::{Link, Subject};
+use super::link::{LinkMonitor, Subject};
 use crate::{
     platform::{Instant, SystemTime, sleep},
     transport::{AttemptFailure, BRIEF_WAIT, Patience},
@@ -44,7 +44,7 @@ struct Outage {
 }
 
 /// The state of the breaker when a call or a wait has begun.
-pub(super) struct Beginning {
+pub(super) struct CallStart {
     at: Instant,
     answers: u64,
     /// Whether somebody waits for a retry. The call then asks each node only once.
@@ -52,11 +52,11 @@ pub(super) struct Beginning {
 }
 
 impl CircuitBreaker {
-    pub(super) fn begin(&self) -> Beginning {
+    pub(super) fn begin(&self) -> CallStart {
         let at = Instant::now();
         let state = self.state.lock();
         let is_retry = state.outage.as_ref().is_some_and(|outage| at < outage.retrying_until);
-        Beginning { at, answers: state.answers, is_retry }
+        CallStart { at, answers: state.answers, is_retry }
     }
 
     /// The latest failure of the current outage, if there is one.
@@ -83,7 +83,12 @@ impl CircuitBreaker {
     }
 
     /// Notes an outage, unless a node has answered since the `beginning`.
-    pub(super) fn note_failure(&self, beginning: &Beginning, cause: AttemptFailure, link: &Link) {
+    pub(super) fn note_failure(
+        &self,
+        beginning: &CallStart,
+        cause: AttemptFailure,
+        link: &LinkMonitor,
+    ) {
         let retry_wait = link.stretch(RETRY_WAIT);
         let now = Instant::now();
         let mut state = self.state.lock();
@@ -100,13 +105,13 @@ impl CircuitBreaker {
     }
 
     /// A wait that ends says less than a call that has failed, so the cause of an outage stays.
-    fn note_end_of_wait(&self, beginning: &Beginning, link: &Link) {
+    fn note_end_of_wait(&self, beginning: &CallStart, link: &LinkMonitor) {
         let cause = self.cause().unwrap_or(AttemptFailure::Timeout);
         self.note_failure(beginning, cause, link);
     }
 
     /// Returns when a caller with this `patience` should go on without the servers.
-    pub(super) async fn give_up(&self, patience: Patience, link: &Arc<Link>) {
+    pub(super) async fn give_up(&self, patience: Patience, link: &Arc<LinkMonitor>) {
         let opened = pin!(self.opened.notified());
         let retry_wait = link.stretch(RETRY_WAIT);
         if let Some(outage) = &mut self.state.lock().outage {
@@ -146,7 +151,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn on_a_slow_link_the_pause_grows_with_the_retry() {
-        let link = Arc::<Link>::default();
+        let link = Arc::<LinkMonitor>::default();
         link.note_round_trip(&"node:80".parse().unwrap(), Duration::from_secs(1));
         let breaker = in_outage();
         breaker.give_up(Patience::Brief, &link).await;

@@ -20,7 +20,7 @@ use serde::de::IgnoredAny;
 
 use super::{
     Connections, Connector, Endpoint, ReplyBody,
-    link::{ConnectedAt, Link, Subject, UPLOAD_MIN_BYTES},
+    link::{ConnectedAt, LinkMonitor, Subject, UPLOAD_MIN_BYTES},
 };
 use crate::{
     platform::Instant,
@@ -33,7 +33,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Clone, Debug)]
 pub(super) struct ConnectionPool {
     connections: Connections,
-    link: Arc<Link>,
+    link: Arc<LinkMonitor>,
 }
 
 /// A whole response, before its body is parsed.

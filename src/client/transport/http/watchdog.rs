@@ -10,12 +10,12 @@
 
 use std::{future::pending, time::Duration};
 
-use super::{Endpoint, link::Link, pool::ConnectionPool};
+use super::{Endpoint, link::LinkMonitor, pool::ConnectionPool};
 use crate::platform::{Instant, sleep, spawn, timeout};
 
 pub(super) struct Watchdog<'a> {
     pub(super) pool: &'a ConnectionPool,
-    pub(super) link: &'a Link,
+    pub(super) link: &'a LinkMonitor,
     /// The longest silence of a request on a fast link.
     pub(super) limit: Duration,
 }
