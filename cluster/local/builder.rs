@@ -320,7 +320,7 @@ fn planned(setup: &Setup, dir: &Path) -> Result<(Plan, BTreeMap<NodeId, Home>)> 
 fn operator(certs: &Certs, issuer: Option<&Issuer>) -> Result<Http> {
     let ca = certs.ca();
     let pem = fs::read(&ca).with_context(|| format!("cannot read {}", ca.display()))?;
-    let http = Http::default().through(Connector::with_tls(Tls::from_pem(&pem)?));
+    let http = Http::default().with_connector(Connector::with_tls(Tls::from_pem(&pem)?));
     let Some(issuer) = issuer else { return Ok(http) };
     let token: Token = issuer.token(&Claims::operator()).parse()?;
     Ok(http.authorized(Some(token.bearer()?)))

@@ -39,13 +39,13 @@ pub struct Reply {
 
 impl Default for Http {
     fn default() -> Self {
-        Self::with_limit(LIMIT)
+        Self::with_timeout(LIMIT)
     }
 }
 
 impl Http {
     /// Requests that may take `limit`, reply included.
-    pub fn with_limit(limit: Duration) -> Self {
+    pub fn with_timeout(limit: Duration) -> Self {
         Self { client: client(Connector::new()), authorization: None, limit }
     }
 
@@ -56,12 +56,12 @@ impl Http {
     }
 
     /// The same through `connector`, which decides which certificates to trust.
-    pub fn through(mut self, connector: Connector) -> Self {
+    pub fn with_connector(mut self, connector: Connector) -> Self {
         self.client = client(connector);
         self
     }
 
-    pub fn within(mut self, limit: Duration) -> Self {
+    pub fn timeout(mut self, limit: Duration) -> Self {
         self.limit = limit;
         self
     }
@@ -105,7 +105,7 @@ impl Http {
     }
 
     /// Sends a request without a body.
-    pub async fn bare(&self, method: Method, url: &str) -> Result<Reply> {
+    pub async fn request(&self, method: Method, url: &str) -> Result<Reply> {
         self.send(Request::builder().method(method).uri(url).body(Full::default())?).await
     }
 

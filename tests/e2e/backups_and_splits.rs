@@ -146,7 +146,7 @@ async fn a_split_waits_for_a_restore_and_its_new_shard_refuses_the_old_epoch() -
         http.json(Method::POST, &format!("{admin}{}", path::RESTORE), &[], &begin).await?;
         for node in new.nodes() {
             let url = format!("{}{}", new.endpoint(node), path::HEALTHZ);
-            let health = http.bare(Method::GET, &url).await?.text();
+            let health = http.request(Method::GET, &url).await?.text();
             if !health.contains("is being restored") {
                 return Ok(Seen::not_yet(format!("node {node}: {health}")));
             }
@@ -167,7 +167,7 @@ async fn a_split_waits_for_a_restore_and_its_new_shard_refuses_the_old_epoch() -
     new.wait_ready().await?;
     for node in new.nodes() {
         let url = format!("{}{}", new.endpoint(node), path::user(devices[0].user()));
-        let headers = http.bare(Method::GET, &url).await?.headers;
+        let headers = http.request(Method::GET, &url).await?.headers;
         let has_epoch = headers.get(header::EPOCH).is_some_and(|it| *it == epoch.to_string());
         ensure!(has_epoch && headers.contains_key(header::EPOCH_SIGNATURE), "{node}: {headers:?}");
     }

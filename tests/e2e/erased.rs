@@ -40,9 +40,9 @@ async fn an_erased_name_is_in_no_byte_of_a_new_backup_and_works_for_its_next_own
     let leader = cluster.leader_of(&name).await?;
     let other = cluster.nodes().into_iter().find(|node| *node != leader).context("one node")?;
     let url = format!("{}{}", cluster.endpoint(other), path::user(&name));
-    let http = Http::with_limit(LIMIT);
-    ensure!(http.bare(Method::DELETE, &url).await?.status == StatusCode::NO_CONTENT);
-    ensure!(http.bare(Method::GET, &url).await?.status == StatusCode::NOT_FOUND);
+    let http = Http::with_timeout(LIMIT);
+    ensure!(http.request(Method::DELETE, &url).await?.status == StatusCode::NO_CONTENT);
+    ensure!(http.request(Method::GET, &url).await?.status == StatusCode::NOT_FOUND);
     expect_refused(&erased).await?;
     let after = Taken::through(&cluster, &cluster.nodes(), false, 1).await?;
     ensure!(!has_name(after.place().as_ref(), &name)?, "the new backup has the name");
@@ -106,7 +106,7 @@ async fn a_restore_repeats_erasures_before_it_serves_and_spares_next_owners() ->
 
     let status = async |name: &str| {
         let url = format!("{}{}", new.endpoints()[0], path::user(&name.parse()?));
-        anyhow::Ok(Http::with_limit(LIMIT).bare(Method::GET, &url).await?.status)
+        anyhow::Ok(Http::with_timeout(LIMIT).request(Method::GET, &url).await?.status)
     };
     ensure!(status("mia").await? == StatusCode::NOT_FOUND, "the erased user is back");
     ensure!(status("noa").await? == StatusCode::OK, "the next owner is erased");

@@ -49,7 +49,7 @@ async fn is_loose(cluster: &Cluster, node: NodeId) -> Result<()> {
 async fn says(cluster: &Cluster, node: NodeId, reason: &str) -> Result<()> {
     let ready = format!("{}{}", cluster.admin(node), path::READYZ);
     wait::until(LIMIT, &format!("the node to say that it {reason}"), async || {
-        let said = Http::default().bare(Method::GET, &ready).await;
+        let said = Http::default().request(Method::GET, &ready).await;
         let said = said.map_or_else(|error| error.to_string(), |reply| reply.text());
         Ok(Seen::when(said.contains(reason), || said.clone()))
     })

@@ -123,7 +123,7 @@ async fn is_proven(cluster: &Cluster, policy: &TlogPolicy, user: &UserId, seq: S
     let auditor =
         device(cluster, policy, NewDevice::new(format!("auditor-{}", seq.0).parse()?, 1))?;
     wait::until(LIMIT, &format!("a proof of list {}", seq.0), async || {
-        let reply = Http::with_limit(LIMIT).bare(Method::GET, &url).await?;
+        let reply = Http::with_timeout(LIMIT).request(Method::GET, &url).await?;
         let proof = reply.parse::<User>().ok().and_then(|user| user.tlog);
         if proof.is_none_or(|proof| proof.list().is_none_or(|list| list.seq != seq)) {
             return Ok(Seen::not_yet(reply.text()));
@@ -167,11 +167,11 @@ async fn split(cluster: &Cluster, options: &[&str]) -> Result<()> {
 
 /// Asks all nodes again and again, and fails as soon as one is not ready.
 async fn stays_ready(cluster: &Cluster) -> Result<()> {
-    let http = Http::with_limit(LIMIT);
+    let http = Http::with_timeout(LIMIT);
     loop {
         for node in cluster.nodes() {
             let url = format!("{}{}", cluster.admin(node), path::READYZ);
-            let reply = http.bare(Method::GET, &url).await?;
+            let reply = http.request(Method::GET, &url).await?;
             reply.expect_success().with_context(|| format!("node {node} is not ready"))?;
         }
     }

@@ -75,7 +75,7 @@ async fn forward(url: &str, request: Request) -> Result<Response> {
     let (mut head, body) = request.into_parts();
     head.uri = format!("{url}{}", head.uri).parse()?;
     let request = Request::from_parts(head, to_bytes(body, usize::MAX).await?.into());
-    let Reply { status, mut headers, mut body } = Http::with_limit(LIMIT).send(request).await?;
+    let Reply { status, mut headers, mut body } = Http::with_timeout(LIMIT).send(request).await?;
     if let Ok(mut reply) = serde_json::from_slice(&body) {
         extend(&mut reply);
         body = reply.to_string().into();

@@ -134,7 +134,7 @@ impl Operator {
         let http = Http::default().authorized(Some(self.token.parse::<Token>()?.bearer()?));
         let node = self.cluster.endpoint(self.cluster.running()[0]);
         let url = format!("{node}{}", path::user(&user.parse()?));
-        http.bare(method, &url).await
+        http.request(method, &url).await
     }
 
     /// Runs the commands that have this `name` in the guide. They must exit with `code`, and print `text`.

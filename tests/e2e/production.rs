@@ -226,12 +226,12 @@ impl Site {
     async fn wait_published(&self, user: &str) -> Result<()> {
         let tls = Tls::from_pem(&fs::read(self.file(OPERATOR, "ca.pem"))?)?;
         let token: Token = self.token(Claims::new(user)).parse()?;
-        let http = Http::default().through(Connector::with_tls(tls));
+        let http = Http::default().with_connector(Connector::with_tls(tls));
         let http = http.authorized(Some(token.bearer()?));
         let url = format!("https://{}:8080{}", NODES[2], path::user(&user.parse()?));
         let url = self.localize(OPERATOR, &url);
         wait::until(LOG_LIMIT, &format!("{user} in the log"), async || {
-            let reply = http.bare(hyper::Method::GET, &url).await?;
+            let reply = http.request(hyper::Method::GET, &url).await?;
             let proof = reply.parse::<User>().ok().and_then(|user| user.tlog);
             Ok(Seen::when(proof.is_some_and(|proof| proof.list().is_some()), || reply.text()))
         })

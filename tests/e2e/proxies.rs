@@ -126,7 +126,7 @@ async fn clients_go_on(
     let health = format!("{proxy}{}", path::HEALTHZ);
     let bundles = format!("{proxy}{}", path::user_bundles(&UserId::new(BOB)?));
     wait::until(LIMIT, "a bundle from a node that is not ready", async || {
-        let health = http.bare(Method::GET, &health).await?.text();
+        let health = http.request(Method::GET, &health).await?.text();
         let key = [("idempotency-key", "without-quorum")];
         let bundle = alice.json(Method::POST, &bundles, &key, &json!({})).await?.text();
         let is_served = health == r#"{"ready":false}"# && bundle.contains("as_of");
@@ -161,7 +161,7 @@ async fn ask(
 /// Sends requests that trust the authority of `cluster`.
 fn http(cluster: &Cluster) -> Result<Http> {
     let ca = cluster.certs().context("no certificates")?.ca();
-    Ok(Http::default().through(Connector::with_tls(Tls::from_pem(&fs::read(ca)?)?)))
+    Ok(Http::default().with_connector(Connector::with_tls(Tls::from_pem(&fs::read(ca)?)?)))
 }
 
 /// A folder with the example as an operator changes it: addresses, names and certificates.

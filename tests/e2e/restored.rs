@@ -437,7 +437,7 @@ async fn old_backups_are_removed_and_every_node_knows_the_time_of_the_last() -> 
 /// When the last backup was completed, by the metrics of `node`.
 async fn last_backup(cluster: &Cluster, node: NodeId) -> Result<u64> {
     let url = format!("{}{}", cluster.admin(node), path::METRICS);
-    let metrics = Http::default().bare(hyper::Method::GET, &url).await?.text();
+    let metrics = Http::default().request(hyper::Method::GET, &url).await?.text();
     let name = "oncekey_last_backup_timestamp_seconds ";
     let value = metrics.lines().find_map(|line| line.strip_prefix(name));
     Ok(value.context("no such metric")?.parse()?)

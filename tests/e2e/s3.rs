@@ -62,7 +62,7 @@ async fn backups_in_a_bucket_are_taken_pruned_verified_and_restored() -> Result<
     ensure!(output.contains(&format!("100%: {USERS} users")), "{output}");
     cluster.wait_ready().await?;
     let url = format!("{}{}", cluster.endpoint(NodeId(1)), path::user(&last.user));
-    let user: User = Http::with_limit(LIMIT).bare(Method::GET, &url).await?.parse()?;
+    let user: User = Http::with_timeout(LIMIT).request(Method::GET, &url).await?.parse()?;
     ensure!(user.devices[0].identity_key == last.identity_key);
     cluster.finish().await
 }
@@ -123,21 +123,21 @@ impl S3 {
         }
         let endpoint = format!("http://{}", ports[0].address());
         let buckets = format!("http://{}/buckets/", ports[1].address());
-        let (log, http) = (dir.join("weed.log"), Http::with_limit(LIMIT));
+        let (log, http) = (dir.join("weed.log"), Http::with_timeout(LIMIT));
         let process = Process::spawn(weed, &log)?;
         wait::until(3 * LIMIT, "SeaweedFS to answer", async || {
-            let answers = http.bare(Method::GET, &endpoint).await.is_ok();
+            let answers = http.request(Method::GET, &endpoint).await.is_ok();
             Ok(Seen::when(answers, || log_tail(&log, 10).unwrap_or_default()))
         })
         .await?;
-        http.bare(Method::POST, &format!("{buckets}backups/")).await?.expect_success()?;
+        http.request(Method::POST, &format!("{buckets}backups/")).await?.expect_success()?;
         Ok(Self { _process: process, _ports: ports, endpoint, buckets })
     }
 
     /// What the server knows of the file with the users in the `folder` of a backup, if it has that file.
     async fn metadata(&self, folder: &str) -> Result<Option<String>> {
         let url = folder.replace("s3://", &self.buckets) + "/users-ffffffff.backup?metadata=true";
-        let reply = Http::with_limit(LIMIT).bare(Method::GET, &url).await?;
+        let reply = Http::with_timeout(LIMIT).request(Method::GET, &url).await?;
         Ok((reply.status != 404).then(|| reply.text()))
     }
 

@@ -65,10 +65,10 @@ async fn a_shard_that_is_down_keeps_no_other_from_the_log_or_from_its_readers() 
     let user =
         names.find(|user| map.shard_of(user) == ShardId(2)).context("shard 2 has no users")?;
     let endpoint = cluster.endpoint(NodeId(3));
-    let (http, url) = (Http::with_limit(LIMIT), format!("{endpoint}{}", path::user(&user)));
+    let (http, url) = (Http::with_timeout(LIMIT), format!("{endpoint}{}", path::user(&user)));
     let shows = async |what: &str, is_wanted: fn(&User) -> bool| {
         wait::until(LIMIT, what, async || {
-            let reply = http.bare(hyper::Method::GET, &url).await?;
+            let reply = http.request(hyper::Method::GET, &url).await?;
             Ok(Seen::when(reply.parse().is_ok_and(|user| is_wanted(&user)), || reply.text()))
         })
         .await

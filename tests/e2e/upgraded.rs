@@ -246,7 +246,7 @@ async fn rules_for(cluster: &Cluster, name: &str) -> Result<Release> {
     let new = Bob::publish(cluster, name, 1, 0).await?;
     let url = format!("{}{}", cluster.endpoint(FIRST), path::user(&new.user));
     let registration = wait::until(LIMIT, "the new user to be read", async || {
-        let user = Http::default().bare(Method::GET, &url).await?.parse::<User>();
+        let user = Http::default().request(Method::GET, &url).await?.parse::<User>();
         let device = user.and_then(|mut user| user.devices.pop().context("there is no device"));
         Ok(device.map(|device| device.registration).into())
     });

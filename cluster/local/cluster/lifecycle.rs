@@ -285,7 +285,7 @@ impl<R: NodeRecorder> Cluster<R> {
         request: &(impl Serialize + Sync),
     ) -> Result<()> {
         let url = format!("{}{path}", self.admin(via));
-        let http = self.http.clone().within(self.ready_limit);
+        let http = self.http.clone().timeout(self.ready_limit);
         self.recorder.record(NodeEvent::Membership, node, &note);
         wait::until(self.ready_limit, &note, async || {
             let reply = http.json(Method::POST, &url, &[], request).await;
@@ -309,7 +309,7 @@ impl<R: NodeRecorder> Cluster<R> {
                     let text = format!("it ended with {}", describe(status));
                     return Err(UnexpectedExit(text).into());
                 }
-                let reply = http.bare(Method::GET, &url).await;
+                let reply = http.request(Method::GET, &url).await;
                 Ok(reply.and_then(|reply| reply.expect_success()).into())
             })
             .await;

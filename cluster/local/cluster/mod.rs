@@ -191,13 +191,13 @@ impl<R: NodeRecorder> Cluster<R> {
     /// The cluster as `node` sees it.
     pub async fn status(&self, node: NodeId) -> Result<api::Cluster> {
         let url = format!("{}{}", self.admin(node), path::CLUSTER);
-        self.http.bare(Method::GET, &url).await?.parse()
+        self.http.request(Method::GET, &url).await?.parse()
     }
 
     /// The same, with a digest of what each replica holds.
     pub async fn states(&self, node: NodeId) -> Result<api::Cluster> {
         let url = format!("{}{}?{}", self.admin(node), path::CLUSTER, api::WITH_STATE);
-        self.http.bare(Method::GET, &url).await?.parse()
+        self.http.request(Method::GET, &url).await?.parse()
     }
 
     /// The shard of `user`, when a split that is running has finished.

@@ -210,7 +210,8 @@ pub(crate) async fn run(arguments: Arguments) -> Result<()> {
     );
     let default = if takes_long { MOVE_TIMEOUT } else { TIMEOUT };
     let timeout = timeout_s.map_or(default, Duration::from_secs);
-    let http = Http::default().through(access.connector()?).authorized(access.authorization()?);
+    let http =
+        Http::default().with_connector(access.connector()?).authorized(access.authorization()?);
     let mut operator = Operator { http, admin: String::new(), json, timeout };
     let before = operator.connect(&access.admin).await?;
     match command {
@@ -375,7 +376,7 @@ impl Operator {
     }
 
     async fn cluster(&self) -> Result<Cluster> {
-        let reply = self.http.bare(Method::GET, &self.url(path::CLUSTER)).await;
+        let reply = self.http.request(Method::GET, &self.url(path::CLUSTER)).await;
         let no_answer = || {
             format!(
                 "no node answers at {}; set --admin, with https:// and --ca if the node has certificates",
@@ -412,7 +413,7 @@ impl Operator {
     }
 
     async fn check(&self) -> Result<()> {
-        let http = self.http.clone().within(REQUEST_TIMEOUT);
+        let http = self.http.clone().timeout(REQUEST_TIMEOUT);
         let status = check::run(&http, &self.url(path::CLUSTER_CHECK), self.timeout).await?;
         output::line(if self.json {
             serde_json::to_string(&status)?
@@ -455,7 +456,7 @@ impl Operator {
         body: &impl Serialize,
         unconfirmed: &RefCell<Option<String>>,
     ) -> Result<()> {
-        let http = self.http.clone().within(REQUEST_TIMEOUT);
+        let http = self.http.clone().timeout(REQUEST_TIMEOUT);
         loop {
             let why = match http.json(Method::POST, &self.url(path), &[], body).await {
                 Ok(reply) => match reply.problem() {

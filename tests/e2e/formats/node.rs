@@ -144,12 +144,12 @@ async fn erase(cluster: &Cluster, dir: &Path, name: &str) -> Result<()> {
     let device = device_to_erase(dir, name)?;
     import(cluster, &device).await?.expect_success()?;
     let (http, url) = caller(cluster, &Claims::operator(), &path::user(&device.user))?;
-    http.bare(Method::DELETE, &url).await?.expect_success()
+    http.request(Method::DELETE, &url).await?.expect_success()
 }
 
 async fn check_erased(cluster: &Cluster, dir: &Path, names: &[&str]) -> Result<()> {
     let url = format!("{}{}", admins(cluster), path::BACKUP);
-    let Plan { epoch, .. } = Http::with_limit(LIMIT).bare(Method::GET, &url).await?.parse()?;
+    let Plan { epoch, .. } = Http::with_timeout(LIMIT).request(Method::GET, &url).await?.parse()?;
     for name in names {
         let device = Device { epoch, ..device_to_erase(dir, name)? };
         let problem = import(cluster, &device).await?.problem()?;
@@ -182,7 +182,7 @@ async fn fetch(cluster: &Cluster, device: &Device, number: usize) -> Result<Bund
 
 async fn user(cluster: &Cluster, name: &str) -> Result<User> {
     let (http, url) = caller(cluster, &Claims::new("sender"), &path::user(&name.parse()?))?;
-    http.bare(Method::GET, &url).await?.parse()
+    http.request(Method::GET, &url).await?.parse()
 }
 
 async fn import(cluster: &Cluster, device: &Device) -> Result<Reply> {
@@ -193,7 +193,7 @@ async fn import(cluster: &Cluster, device: &Device) -> Result<Reply> {
 /// A client with a token of these `claims`, and the URL of `path`.
 fn caller(cluster: &Cluster, claims: &Claims, path: &str) -> Result<(Http, String)> {
     let token = cluster.issuer().context("the cluster has no issuer")?.token(claims);
-    let http = Http::with_limit(LIMIT).authorized(Some(format!("Bearer {token}").parse()?));
+    let http = Http::with_timeout(LIMIT).authorized(Some(format!("Bearer {token}").parse()?));
     Ok((http, format!("{}{path}", cluster.endpoint(NodeId(1)))))
 }
 

@@ -147,7 +147,8 @@ impl Container {
         let tls = Tls::pinned(&fs::read(self.within("/run/oncekey/admin/tls.crt")?)?)?;
         Ok(Some(Probe {
             url: format!("{scheme}://{address}:{port}{}", string(&request["path"])?),
-            http: Http::with_limit(seconds("timeoutSeconds")?).through(Connector::with_tls(tls)),
+            http: Http::with_timeout(seconds("timeoutSeconds")?)
+                .with_connector(Connector::with_tls(tls)),
             period: seconds("periodSeconds")?,
             failures_max: probe["failureThreshold"].as_u64().context("failureThreshold")?,
         }))
@@ -163,7 +164,7 @@ pub(super) struct Probe {
 
 impl Probe {
     pub(super) async fn once(&self) -> Result<()> {
-        self.http.bare(Method::GET, &self.url).await?.expect_success()
+        self.http.request(Method::GET, &self.url).await?.expect_success()
     }
 
     /// Waits for one period, and probes until the first success. Fails after too many failures in a row.

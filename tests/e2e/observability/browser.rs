@@ -52,7 +52,7 @@ impl Browser {
             "goog:chromeOptions": options,
             "goog:loggingPrefs": {"browser": "ALL"},
         }}});
-        let http = Http::with_limit(COMMAND_LIMIT);
+        let http = Http::with_timeout(COMMAND_LIMIT);
         let driver_url = format!("http://127.0.0.1:{port}");
         let reply = http.json(Method::POST, &format!("{driver_url}/session"), &[], &wanted).await?;
         let session = value(&reply.text())?;
@@ -104,7 +104,7 @@ impl Browser {
     }
 
     pub(crate) async fn close(self) -> Result<()> {
-        self.http.bare(Method::DELETE, &self.session).await?.expect_success()
+        self.http.request(Method::DELETE, &self.session).await?.expect_success()
     }
 }
 

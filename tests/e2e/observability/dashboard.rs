@@ -219,7 +219,7 @@ impl Prometheus {
     }
 
     async fn get(&self, path: &str) -> Result<Value> {
-        let reply = self.http.bare(Method::GET, &format!("{}{path}", self.url)).await?;
+        let reply = self.http.request(Method::GET, &format!("{}{path}", self.url)).await?;
         let reply: Value = serde_json::from_str(&reply.text())?;
         ensure!(reply["status"] == "success", "{path}: {reply}");
         Ok(reply["data"].clone())

@@ -22,7 +22,7 @@ const LIMIT: Duration = Duration::from_secs(120);
 /// What `node` serves at `/metrics`.
 pub(crate) async fn metrics(cluster: &Cluster, node: NodeId) -> Result<String> {
     let url = format!("{}{}", cluster.admin(node), oncekey_api::path::METRICS);
-    let reply = Http::default().bare(Method::GET, &url).await?;
+    let reply = Http::default().request(Method::GET, &url).await?;
     reply.expect_success()?;
     Ok(reply.text())
 }

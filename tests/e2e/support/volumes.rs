@@ -30,11 +30,11 @@ pub(crate) async fn roll_back(cluster: &mut Cluster) -> Result<()> {
 
 /// How many rollbacks devices have reported to all nodes since these have started.
 pub(crate) async fn rollback_reports(cluster: &Cluster) -> Result<u64> {
-    let http = Http::with_limit(Duration::from_secs(60));
+    let http = Http::with_timeout(Duration::from_secs(60));
     let mut reports = 0;
     for node in cluster.nodes() {
         let url = format!("{}/metrics", cluster.admin(node));
-        let metrics = http.bare(Method::GET, &url).await?.text();
+        let metrics = http.request(Method::GET, &url).await?.text();
         let value =
             metrics.lines().find_map(|line| line.strip_prefix("oncekey_rollback_reports_total "));
         reports += value.context("the metric is missing")?.parse::<u64>()?;

@@ -36,13 +36,14 @@ pub(super) async fn check(cluster: &Cluster, user: &UserId) -> Result<()> {
 async fn check_node(node: NodeId, read_url: String, status_url: String) -> Result<()> {
     let began = Instant::now();
     loop {
-        let failure = match Http::with_limit(READ_LIMIT).bare(Method::GET, &read_url).await {
+        let failure = match Http::with_timeout(READ_LIMIT).request(Method::GET, &read_url).await {
             Ok(reply) if reply.status.is_server_error() => reply.text(),
             // Any other refusal means that the read is wrong, and would never show anything.
             Ok(reply) => return reply.expect_success(),
             Err(error) => format!("{error:#}"),
         };
-        let Ok(reply) = Http::with_limit(STATUS_LIMIT).bare(Method::GET, &status_url).await else {
+        let Ok(reply) = Http::with_timeout(STATUS_LIMIT).request(Method::GET, &status_url).await
+        else {
             return Ok(());
         };
         if !reply.parse::<Status>()?.alarms.is_empty() {

@@ -301,7 +301,7 @@ impl Round<'_> {
             return Ok(true);
         }
         // It may die just now, and then does not answer.
-        let disarmed = Http::default().bare(Method::DELETE, &self.failpoint(node, point)).await;
+        let disarmed = Http::default().request(Method::DELETE, &self.failpoint(node, point)).await;
         if disarmed.is_err() {
             self.cluster.wait_killed(node, point, FAILPOINT_LIMIT).await?;
         }
@@ -429,7 +429,7 @@ impl Round<'_> {
         self.cluster.wait_intact().await?;
         let node = self.any_node_or_leader().await?;
         let url = format!("{}{}", self.cluster.admin(node), path::DIVERGE);
-        Http::default().bare(Method::POST, &url).await?.expect_success()?;
+        Http::default().request(Method::POST, &url).await?.expect_success()?;
         self.event("divergence", Some(node), "");
         self.await_repair(node).await?;
         Ok(true)

@@ -80,7 +80,7 @@ impl<'a> Round<'a> {
         let clients = Clients::start(&cluster, USERS, rng.next_u64()).await?;
         clients.progress(PROGRESS, READY_LIMIT).await?;
         let url = format!("{}{}", cluster.admin(NodeId(1)), path::FAILPOINTS);
-        let has_failpoints = Http::default().bare(Method::GET, &url).await?.status.is_success();
+        let has_failpoints = Http::default().request(Method::GET, &url).await?.status.is_success();
         Ok(Self { cluster, hosts, clients, faults: Vec::new(), shards, rng, has_failpoints })
     }
 
