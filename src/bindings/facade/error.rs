@@ -163,7 +163,7 @@ impl From<KeyStoreError> for OncekeyError {
         };
         match error {
             KeyStoreError::Locked | KeyStoreError::SecretChanged => Self::Locked { detail },
-            KeyStoreError::Passphrase { .. } | KeyStoreError::OtherPlatform => {
+            KeyStoreError::Passphrase { .. } | KeyStoreError::PlatformMismatch => {
                 Self::InvalidArgument { detail }
             }
             KeyStoreError::DeviceExists => Self::DeviceMismatch { detail },

@@ -27,7 +27,7 @@ pub enum KeyStoreError {
     #[error(
         "the folder was created by the package for Node.js; move the device with `backup` and `restore`"
     )]
-    OtherPlatform,
+    PlatformMismatch,
     /// A record cannot be decrypted or parsed.
     #[error("a record of the key store is damaged: {record}")]
     Damaged {

@@ -65,7 +65,7 @@ impl SqliteKeyStore {
     pub fn open(folder: impl AsRef<Path>, secret: &StoreSecret) -> Result<Self, KeyStoreError> {
         let folder = folder.as_ref();
         if folder.join(STORE_OF_NODE_JS).is_dir() {
-            return Err(KeyStoreError::OtherPlatform);
+            return Err(KeyStoreError::PlatformMismatch);
         }
         let file = folder.join(FILE_NAME);
         create_private(folder, &file).map_err(|error| KeyStoreError::Backend(error.into()))?;

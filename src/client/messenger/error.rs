@@ -165,7 +165,7 @@ impl Error {
             WriteError::DeviceList(error) => Self::from_list(error),
             WriteError::Call(error) => Self::from_call(error),
             WriteError::NoAccountKey => Self::NoAccountKey,
-            WriteError::OtherUser => Self::UserMismatch,
+            WriteError::UserMismatch => Self::UserMismatch,
             WriteError::Replaced => Self::DeviceIdTaken,
             WriteError::KeyStoreRolledBack => Self::RestoredCopy,
             error => Self::Servers { is_retryable: error.is_retryable(), error: error.into() },
@@ -194,8 +194,8 @@ impl Error {
 
     pub(super) fn from_safety_number(error: SafetyNumberError) -> Self {
         match error {
-            SafetyNumberError::OwnAccount => Self::NotPaired,
-            SafetyNumberError::OtherAccount => Self::KeysUnavailable(Reason::UnknownUser),
+            SafetyNumberError::OwnAccountUnknown => Self::NotPaired,
+            SafetyNumberError::PeerAccountUnknown => Self::KeysUnavailable(Reason::UnknownUser),
             SafetyNumberError::Store(error) => error.into(),
         }
     }

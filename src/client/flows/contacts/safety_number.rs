@@ -25,10 +25,10 @@ pub enum SafetyNumberError {
     /// This user has no account key, or its list was never read here:
     /// [refresh](crate::handshake::Client::refresh_device_list) it.
     #[error("this user's account key is not known")]
-    OwnAccount,
+    OwnAccountUnknown,
     /// The other user has no account key, or its list was never read here.
     #[error("the other user's account key is not known")]
-    OtherAccount,
+    PeerAccountUnknown,
     /// The pins could not be read.
     #[error(transparent)]
     Store(#[from] KeyStoreError),
@@ -58,7 +58,7 @@ impl Comparison {
         // Without the list, nothing shows which sessions with this user's devices are covered.
         let held =
             me.account().filter(|_| own_unlisted.is_empty()).map(|account| *account.public());
-        let own_account = own.account().or(held).ok_or(SafetyNumberError::OwnAccount)?;
+        let own_account = own.account().or(held).ok_or(SafetyNumberError::OwnAccountUnknown)?;
         let other = store.trust(with)?;
         let unlisted = unlisted_sessions(store, &other)?;
 
@@ -75,7 +75,7 @@ impl Comparison {
         };
         Ok(Self {
             current: candidate(
-                other.account().ok_or(SafetyNumberError::OtherAccount)?,
+                other.account().ok_or(SafetyNumberError::PeerAccountUnknown)?,
                 other.list(),
             ),
             offered: other.offered_list().map(|list| candidate(*list.account(), Some(list))),

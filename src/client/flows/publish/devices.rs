@@ -34,7 +34,7 @@ impl<T: Transport> Client<T> {
     /// Needs the account key. The call is idempotent.
     pub async fn add_paired(&self, code: &PairingCode) -> Result<PinnedDeviceList, WriteError> {
         if code.data().owner().user() != self.user().as_bytes() {
-            return Err(WriteError::OtherUser);
+            return Err(WriteError::UserMismatch);
         }
         self.add_device(code.data().listed(self.now().to_seconds())).await
     }

@@ -21,7 +21,7 @@ pub enum WriteError {
     NoAccountKey,
     /// A user's list can have only that user's devices.
     #[error("the pairing code belongs to a device of another user")]
-    OtherUser,
+    UserMismatch,
     /// The write, or its outcome, could not be stored.
     #[error(transparent)]
     Store(#[from] KeyStoreError),
@@ -63,7 +63,7 @@ impl WriteError {
             Self::OutOfDate { .. } | Self::Forgotten | Self::Contradicted => true,
             Self::Plan(_)
             | Self::NoAccountKey
-            | Self::OtherUser
+            | Self::UserMismatch
             | Self::Replaced
             | Self::KeyStoreRolledBack => false,
         }

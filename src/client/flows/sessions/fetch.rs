@@ -115,7 +115,7 @@ impl<T: Transport> Client<T> {
     ) -> Result<Fetched, FetchError> {
         let split = |answer: Response<WireFetched>| vec![Ok((answer.route, answer.reply))];
         let mut fetched = self.check_parts(&fetch.request, fetch.answer, vec![read], split).await;
-        fetched.pop().map_or(Err(FetchError::OtherAnswer), |fetched| fetched.outcome)
+        fetched.pop().map_or(Err(FetchError::ReplyMismatch), |fetched| fetched.outcome)
     }
 
     /// Fetches a bundle for each device of each of `users`, at most
@@ -217,7 +217,7 @@ impl<T: Transport> Client<T> {
             let mut split = split(answer).into_iter();
             let mut verifications = Vec::new();
             for ((part, replies), read) in parts.iter().zip(&mut replies).zip(&mut reads) {
-                let reply = split.next().unwrap_or(Err(FetchError::OtherAnswer));
+                let reply = split.next().unwrap_or(Err(FetchError::ReplyMismatch));
                 if replies.is_final {
                     continue;
                 }
@@ -270,7 +270,7 @@ impl<T: Transport> Client<T> {
     ) -> Result<Fetched, FetchError> {
         let asked = devices.as_deref();
         if !matches_request(reply, user, asked) {
-            return Err(FetchError::OtherAnswer);
+            return Err(FetchError::ReplyMismatch);
         }
         let checked = self.recipient(user, reply, fetched.route.epoch, read).await;
         let checked = checked.map_err(list_error(&fetched.idempotency_key))?;
@@ -370,7 +370,7 @@ fn split_many(
 ) -> Vec<Result<(ResponseRoute, WireFetched), FetchError>> {
     let results = answer.reply.results.into_iter().zip(&request.parts);
     let split = results.map(|(result, part)| match result.outcome {
-        _ if result.user != part.user => Err(FetchError::OtherAnswer),
+        _ if result.user != part.user => Err(FetchError::ReplyMismatch),
         UserOutcome::Fetched(reply) => {
             let BundleRoute { shard, leader, index } = result.route;
             Ok((ResponseRoute { shard: Some(shard), leader, index, ..answer.route.clone() }, reply))
@@ -432,7 +432,7 @@ impl Replies {
     fn conclusion(self) -> Result<Fetched, FetchError> {
         let mut given = self.given.into_iter();
         let conclusion = if self.is_final { given.next_back() } else { given.next() };
-        conclusion.unwrap_or(Err(FetchError::OtherAnswer))
+        conclusion.unwrap_or(Err(FetchError::ReplyMismatch))
     }
 }
 

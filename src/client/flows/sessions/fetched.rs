@@ -163,7 +163,7 @@ pub enum FetchError {
     DevicesRemoved,
     /// The reply is about a user or devices that were not requested.
     #[error("the reply does not match the request")]
-    OtherAnswer,
+    ReplyMismatch,
     /// The user's device list could not be read or was refused. If the error is retryable,
     /// fetch again with the same `idempotency_key`.
     #[error("{error}")]
@@ -185,7 +185,9 @@ impl FetchError {
             Self::Call { error, .. } => error.is_retryable(),
             Self::DeviceList { error, .. } => error.is_retryable(),
             Self::Refused { problem, .. } => problem.code.is_retryable(),
-            Self::Users { .. } | Self::DevicesRemoved | Self::OtherAnswer | Self::Store(_) => false,
+            Self::Users { .. } | Self::DevicesRemoved | Self::ReplyMismatch | Self::Store(_) => {
+                false
+            }
         }
     }
 }

@@ -50,7 +50,7 @@ async fn a_device_is_added_by_one_that_has_the_account_key_and_scans_its_code() 
     assert_eq!(again.seq(), list.seq(), "nothing to change");
 
     let error = holder.add_paired(&alice.pairing_code()).await.unwrap_err();
-    assert!(matches!(error, WriteError::OtherUser), "{error}");
+    assert!(matches!(error, WriteError::UserMismatch), "{error}");
     let error = new.add_paired(&world.device("bob", 3).pairing_code()).await.unwrap_err();
     assert!(matches!(error, WriteError::NoAccountKey), "{error}");
 }

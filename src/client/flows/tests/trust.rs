@@ -208,9 +208,15 @@ async fn both_users_see_the_same_safety_number() {
     let b = bob.device(1).await;
     // A device without the account key takes it from the own list.
     let plain = world.device("bob", 2);
-    assert!(matches!(plain.safety_number(&user_id("alice")), Err(SafetyNumberError::OwnAccount)));
+    assert!(matches!(
+        plain.safety_number(&user_id("alice")),
+        Err(SafetyNumberError::OwnAccountUnknown)
+    ));
     plain.refresh_device_list(&user_id("bob")).await.unwrap();
-    assert!(matches!(plain.safety_number(&user_id("alice")), Err(SafetyNumberError::OtherAccount)));
+    assert!(matches!(
+        plain.safety_number(&user_id("alice")),
+        Err(SafetyNumberError::PeerAccountUnknown)
+    ));
     for (client, other) in [(&a, "bob"), (&b, "alice"), (&plain, "alice")] {
         client.refresh_device_list(&user_id(other)).await.unwrap();
     }

@@ -236,7 +236,7 @@ fn reason_of(error: FetchError) -> Result<Reason, Error> {
                 _ => Reason::Unavailable,
             }
         }
-        FetchError::DeviceList { .. } | FetchError::OtherAnswer => Reason::Unconfirmed,
+        FetchError::DeviceList { .. } | FetchError::ReplyMismatch => Reason::Unconfirmed,
         FetchError::Refused { .. } | FetchError::Users { .. } | FetchError::DevicesRemoved => {
             Reason::NoKeys
         }

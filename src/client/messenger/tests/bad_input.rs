@@ -244,7 +244,7 @@ async fn a_folder_of_node_js_gets_no_second_identity() {
     let folder = tempfile::tempdir().unwrap();
     std::fs::create_dir(folder.path().join("keystore")).unwrap();
     let opened = world.try_open(folder.path(), "bob/1", world.config()).await;
-    assert!(matches!(opened, Err(Error::Store(KeyStoreError::OtherPlatform))));
+    assert!(matches!(opened, Err(Error::Store(KeyStoreError::PlatformMismatch))));
 }
 
 fn tamper(app: &App, sql: &str) {

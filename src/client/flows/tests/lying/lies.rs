@@ -180,7 +180,7 @@ async fn bundles_of_another_user_are_no_answer_and_no_valid_bundles() {
         world.server.be_honest();
         world.server.lie(lie);
         let error = fetch(&alice, "bob").await.unwrap_err();
-        assert!(matches!(error, FetchError::OtherAnswer), "{error}");
+        assert!(matches!(error, FetchError::ReplyMismatch), "{error}");
     }
 
     // Carol's bundle under Bob's name: her signatures name her.
@@ -198,7 +198,7 @@ async fn bundles_of_another_user_are_no_answer_and_no_valid_bundles() {
     }));
     for fetched in alice.fetch_many(&users, &FetchManyOptions::default()).await.unwrap() {
         let error = fetched.outcome.unwrap_err();
-        assert!(matches!(error, FetchError::OtherAnswer), "{error}");
+        assert!(matches!(error, FetchError::ReplyMismatch), "{error}");
     }
 }
 
