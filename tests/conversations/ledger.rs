@@ -67,7 +67,7 @@ pub(crate) struct Relation {
     pub(crate) has_refused: bool,
     pub(crate) has_blocked: bool,
     /// The application has named the peer on a device that may lack the peer's access key.
-    pub(crate) may_ask_by_name: bool,
+    pub(crate) may_look_up_identified: bool,
     /// The user's access keys that the peer must not get.
     pub(crate) withheld_keys: Vec<AccessKey>,
 }

@@ -118,7 +118,8 @@ async fn attack(cluster: &Cluster) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn strangers_cannot_use_up_the_descriptors_or_the_memory_of_a_node() -> Result<()> {
+async fn unauthenticated_clients_cannot_use_up_the_descriptors_or_the_memory_of_a_node()
+-> Result<()> {
     // This process needs more than the node.
     let maximum = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })?;

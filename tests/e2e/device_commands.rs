@@ -180,7 +180,7 @@ async fn two_people_write_to_each_other_and_compare_their_number() -> Result<()>
 }
 
 #[tokio::test]
-async fn a_text_outlasts_dead_nodes_a_broken_mailbox_and_a_closed_pipe() -> Result<()> {
+async fn a_message_outlasts_dead_nodes_a_broken_mailbox_and_a_closed_pipe() -> Result<()> {
     let mut cluster = small().start().await?;
     let homes = tempfile::tempdir()?;
     let alice = Terminal::published(&cluster, homes.path().join("alice"), "alice").await?;

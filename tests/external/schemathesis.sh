@@ -40,7 +40,7 @@ device() { "$program" device --home "$folder/bob" "$@" > "$folder/printed"; }
 device new --user bob --endpoints "http://127.0.0.1:$public"
 device sync
 # The transparency log is public.
-try stranger "$public" --include-tag clients --exclude-operation-id events --exclude-path-regex 'tlog|healthz'
+try unauthenticated "$public" --include-tag clients --exclude-operation-id events --exclude-path-regex 'tlog|healthz'
 try bob "$public" --include-tag clients --exclude-operation-id events \
   --header "Authorization: Bearer $ONCEKEY_TOKEN"
 well

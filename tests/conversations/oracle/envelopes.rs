@@ -44,7 +44,7 @@ impl World {
         let relation = self.ledger.relation(self.user(from), peer);
         let is_withheld =
             packet.access_key.is_some_and(|key| relation.withheld_keys.contains(&key));
-        if is_withheld && !self.may_believe_thief(from) {
+        if is_withheld && !self.may_trust_thief(from) {
             self.violation(from, &format!("gives the access key to an excluded user: {peer}"));
         }
         if self.is_blocking(from, peer) {
@@ -73,7 +73,7 @@ impl World {
 
     fn is_blocking(&self, id: Id, peer: User) -> bool {
         let install = &self.installs[id];
-        install.is_honest() && install.memory.blocked.contains(peer) && !self.may_believe_thief(id)
+        install.is_honest() && install.memory.blocked.contains(peer) && !self.may_trust_thief(id)
     }
 
     /// A leaked identity key opens no earlier message, and later ones only after the application was told.
@@ -132,7 +132,7 @@ impl World {
             let may_be_listed = self.installs[posted.from].owner != Owner::Impostor
                 || relation.deceived_up_to.is_some()
                 || relation.has_accepted_false_keys
-                || self.may_believe_thief(id);
+                || self.may_trust_thief(id);
             // A request about the own user tells the servers nothing.
             let may_ask =
                 may_be_listed || peer == self.user(id) || self.ledger.held.contains(&(id, peer));
@@ -179,7 +179,7 @@ impl World {
         });
         let install = &self.installs[id];
         // A thief may have made the sender a contact.
-        let is_contact = self.ledger.relation(install.user, UNKNOWN_SENDER).may_ask_by_name;
+        let is_contact = self.ledger.relation(install.user, UNKNOWN_SENDER).may_look_up_identified;
         if !is_contact && answers.count() > install.screen.from_unknown_sender {
             self.violation(id, "answers an unknown sender without showing anything");
         }

@@ -12,12 +12,12 @@ impl World {
     /// The application is about to name `peer` in a call. Without a code, that is a first contact by name.
     pub(crate) fn note_naming(&mut self, id: Id, peer: User) {
         if !self.installs[id].memory.anonymous.contains(peer) {
-            self.ledger.relation_mut(self.user(id), peer).may_ask_by_name = true;
+            self.ledger.relation_mut(self.user(id), peer).may_look_up_identified = true;
         }
     }
 
     pub(crate) fn allow_name(&mut self, user: User, peer: User) {
-        self.ledger.relation_mut(user, peer).may_ask_by_name = true;
+        self.ledger.relation_mut(user, peer).may_look_up_identified = true;
         for id in self.devices_of(user) {
             self.installs[id].memory.anonymous.remove(peer);
         }
@@ -41,7 +41,7 @@ impl World {
             }
             if self.installs[id].memory.anonymous.contains(peer) {
                 self.violation(id, &format!("asks by name despite a code: {peer}"));
-            } else if !self.ledger.relation(user, peer).may_ask_by_name {
+            } else if !self.ledger.relation(user, peer).may_look_up_identified {
                 self.violation(id, &format!("asks by name of its own accord: {peer}"));
             }
         }

@@ -61,7 +61,7 @@ impl World {
     /// Only the user makes a contact verified or blocked, and only the user ends that.
     pub(crate) fn check_contact(&mut self, id: Id, peer: User, contact: &ContactInfo) {
         self.installs[id].screen.levels.insert(peer, contact.verification);
-        if !self.installs[id].is_honest() || self.may_believe_thief(id) {
+        if !self.installs[id].is_honest() || self.may_trust_thief(id) {
             return;
         }
         let relation = self.ledger.relation(self.user(id), peer);
@@ -127,7 +127,7 @@ impl World {
     }
 
     /// Whether `id` may still believe a stolen device of its own user.
-    pub(crate) fn may_believe_thief(&self, id: Id) -> bool {
+    pub(crate) fn may_trust_thief(&self, id: Id) -> bool {
         let stolen =
             self.select(|install| install.user == self.user(id) && install.owner == Owner::Thief);
         stolen.iter().any(|thief| !self.installs[id].memory.known_removed.contains(thief))
@@ -138,7 +138,7 @@ impl World {
         let peer = self.user(other);
         let memory = &self.installs[id].memory;
         let name = self.name(other);
-        if memory.rejected.contains(&other) && !self.may_believe_thief(id) {
+        if memory.rejected.contains(&other) && !self.may_trust_thief(id) {
             self.violation(id, &format!("trusts a rejected device: {name}"));
         }
         if memory.known_removed.contains(&other) {
@@ -156,7 +156,7 @@ impl World {
     /// False keys work only at a first contact, and only up to the level that the liars can reach.
     pub(crate) fn check_false_keys(&mut self, id: Id, peer: User, level: Verification) {
         let relation = self.ledger.relation(self.user(id), peer);
-        if relation.has_accepted_false_keys || self.may_believe_thief(id) {
+        if relation.has_accepted_false_keys || self.may_trust_thief(id) {
             return;
         }
         if self.installs[id].memory.pinned.contains(peer) {

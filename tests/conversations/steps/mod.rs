@@ -57,7 +57,7 @@ const OPTIONAL: &[Kind] = kinds![
     users::revise_trust: 3,
     users::block: 2,
     users::wait_for_sync: 1,
-    users::ask_by_name: 1,
+    users::allow_identified_lookup: 1,
     users::end_sessions: 1,
     users::change_secret: 1,
     users::save_or_restore: 2,

@@ -93,7 +93,7 @@ pub(super) async fn rotate_access_key(world: &mut World, id: Id, other: Id) {
     world.turn(id).await;
 }
 
-pub(super) async fn ask_by_name(world: &mut World, id: Id, other: Id) {
+pub(super) async fn allow_identified_lookup(world: &mut World, id: Id, other: Id) {
     world.allow_identified_lookup(id, world.user(other)).await;
 }
 
