@@ -191,7 +191,7 @@ impl FakeServer {
     }
 
     /// No more faults.
-    pub(crate) fn clear_up(&self) {
+    pub(crate) fn clear_faults(&self) {
         let mut inner = self.0.lock();
         inner.faults.clear();
         inner.spared = 0;

@@ -180,7 +180,7 @@ fn is_of_another<R>(answer: &Response<R>, asked: &[String]) -> bool {
 }
 
 /// Runs `reads`, [`READS_MAX`] at a time, and returns their results in order.
-pub(crate) async fn at_once<F: Future>(reads: Vec<F>) -> Vec<F::Output> {
+pub(crate) async fn concurrently<F: Future>(reads: Vec<F>) -> Vec<F::Output> {
     stream::iter(reads).buffered(READS_MAX).collect().await
 }
 
@@ -208,7 +208,7 @@ pub(super) fn is_unregistered(error: &CallError) -> bool {
 }
 
 /// Whether the server knows a different key under this device id, or none.
-pub(super) fn is_of_another_key(error: &CallError) -> bool {
+pub(super) fn is_key_mismatch(error: &CallError) -> bool {
     is_refused_with(error, &[Code::RequestSignatureInvalid])
 }
 

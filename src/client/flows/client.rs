@@ -12,7 +12,9 @@ use oncekey_x3dh::{
 use parking_lot::Mutex;
 use rand_core::UnwrapErr;
 
-use super::{Config, config::system_time, polls::Polls, tally::Tally, wakeups::Wakeups};
+use super::{
+    Config, config::system_time, failure_counts::FailureCounts, polls::Polls, wakeups::Wakeups,
+};
 use crate::{
     keystore::{Export, KeyStoreError, SqliteKeyStore},
     platform::run_blocking,
@@ -60,7 +62,7 @@ pub struct Client<T> {
     /// Held until a write is answered, because the key store keeps only one pending write.
     write_lock: tokio::sync::Mutex<()>,
     pub(super) polls: Mutex<Polls>,
-    pub(super) tally: Mutex<Tally>,
+    pub(super) failure_counts: Mutex<FailureCounts>,
     pub(super) wakeups: Mutex<Wakeups>,
 }
 
@@ -101,7 +103,7 @@ impl<T: Transport> Client<T> {
             config: Config::default(),
             write_lock: tokio::sync::Mutex::new(()),
             polls: Mutex::default(),
-            tally: Mutex::default(),
+            failure_counts: Mutex::default(),
             wakeups: Mutex::default(),
         })
     }
@@ -135,7 +137,7 @@ impl<T: Transport> Client<T> {
         if let Some(signed) = self.transport.signed_epoch() {
             transport.expect_epoch(&signed);
         }
-        let Self { device, store, config, write_lock, tally, wakeups, .. } = self;
+        let Self { device, store, config, write_lock, failure_counts, wakeups, .. } = self;
         Client {
             device,
             store,
@@ -143,7 +145,7 @@ impl<T: Transport> Client<T> {
             config,
             write_lock,
             polls: Mutex::default(),
-            tally,
+            failure_counts,
             wakeups,
         }
     }
@@ -178,7 +180,7 @@ impl<T: Transport> Client<T> {
     /// How many handshakes failed since the client was opened, by reason.
     #[cfg(test)]
     pub(crate) fn failures(&self) -> std::collections::BTreeMap<Failure, u64> {
-        self.tally.lock().failures.clone()
+        self.failure_counts.lock().failures.clone()
     }
 
     /// Reads the clocks, and returns the estimate of the time. The confirmed time is in [`SqliteKeyStore::time`].
@@ -193,7 +195,7 @@ impl<T: Transport> Client<T> {
     }
 
     pub(crate) fn count(&self, failure: Failure) {
-        self.tally.lock().count(failure);
+        self.failure_counts.lock().count(failure);
     }
 
     /// Waits until no other task of this client writes to the servers.

@@ -16,14 +16,14 @@ mod ask;
 mod client;
 mod config;
 mod contacts;
+mod failure_counts;
 mod polls;
 mod preset;
 mod publish;
 mod sessions;
-mod tally;
 mod wakeups;
 
-pub(crate) use ask::{READS_MAX, at_once};
+pub(crate) use ask::{READS_MAX, concurrently};
 pub use client::{Client, NewDevice};
 pub(crate) use client::{blocking, os_random};
 pub use config::{Config, Reports};

@@ -23,7 +23,7 @@ use oncekey_types::{Epoch, UserId};
 use crate::{
     flows::{
         Client,
-        ask::{BestAnswer, at_once, call_about},
+        ask::{BestAnswer, call_about, concurrently},
     },
     keystore::KeyStoreError,
     protocol::{DeviceListRefused, Method, PinnedDeviceList, wire},
@@ -284,7 +284,7 @@ impl<T: Transport> Client<T> {
         for user in users {
             reads.push(reread(user));
         }
-        for checked in at_once(reads).await {
+        for checked in concurrently(reads).await {
             // Other errors are pending trust changes, or will be after a day.
             if let Err(ListError::Store(error)) = checked {
                 return Err(error);

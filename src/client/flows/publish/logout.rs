@@ -6,7 +6,7 @@ use super::{WriteError, write::Intent};
 use crate::{
     flows::{
         Client,
-        ask::{is_of_another_key, is_unregistered},
+        ask::{is_key_mismatch, is_unregistered},
     },
     transport::Transport,
 };
@@ -29,9 +29,7 @@ impl<T: Transport> Client<T> {
         }
         let shown = match self.own_status().await {
             Err(WriteError::Replaced) => return Ok(false),
-            Err(WriteError::Call(error))
-                if is_unregistered(&error) || is_of_another_key(&error) =>
-            {
+            Err(WriteError::Call(error)) if is_unregistered(&error) || is_key_mismatch(&error) => {
                 // The key store is erased next, after which nobody could repeat the call.
                 return if error.is_confirmed_refusal() {
                     Ok(false)

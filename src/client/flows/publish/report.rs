@@ -17,14 +17,14 @@ impl<T: Transport> Client<T> {
         if self.config.reports == Reports::Disabled {
             return Ok(None);
         }
-        let report = self.tally.lock().take(self.now());
+        let report = self.failure_counts.lock().take(self.now());
         if report.0.is_empty() {
             return Ok(None);
         }
         let call = self.signed_call(Method::Post, path::REPORTS.to_owned(), json(&report));
         if let Err(error) = self.transport.call::<()>(&call).await {
             if !error.is_outcome_unknown() {
-                self.tally.lock().put_back(&report);
+                self.failure_counts.lock().put_back(&report);
             }
             return Err(error);
         }
@@ -34,13 +34,13 @@ impl<T: Transport> Client<T> {
     /// Reports at once that the servers were rolled back.
     pub(super) async fn report_rollback(&self) {
         tracing::warn!("the servers were rolled back; this device publishes its keys again");
-        self.tally.lock().count_rollback();
+        self.failure_counts.lock().count_rollback();
         self.report_if_due().await;
     }
 
     /// Reports at most once an hour. A failure is only logged.
     pub(super) async fn report_if_due(&self) {
-        if !self.tally.lock().is_due(self.now()) {
+        if !self.failure_counts.lock().is_due(self.now()) {
             return;
         }
         if let Err(error) = self.report().await {

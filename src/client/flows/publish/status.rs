@@ -16,7 +16,7 @@ use super::{WriteError, kem::KemStatus};
 use crate::{
     flows::{
         Client,
-        ask::{is_of_another_key, is_unregistered, registered_user},
+        ask::{is_key_mismatch, is_unregistered, registered_user},
     },
     keystore::KeyStoreError,
     protocol::{DeviceState, PinnedDeviceList, issued_up_to, wire},
@@ -122,7 +122,7 @@ impl<T: Transport> Client<T> {
         let shown = match self.status().await {
             Ok(shown) => shown,
             // A device that was replaced has no key here any more.
-            Err(WriteError::Call(error)) if is_of_another_key(&error) => {
+            Err(WriteError::Call(error)) if is_key_mismatch(&error) => {
                 return Err(match self.own_registration().await {
                     Err(WriteError::Replaced) => WriteError::Replaced,
                     Ok(_) | Err(_) => error.into(),

@@ -19,7 +19,7 @@ use super::WriteError;
 use crate::{
     flows::{
         Client, ListError,
-        ask::{is_of_another_key, is_refused_with, is_unregistered},
+        ask::{is_key_mismatch, is_refused_with, is_unregistered},
         client::{blocking, os_random},
     },
     keystore::KeyStoreError,
@@ -397,7 +397,7 @@ impl<T: Transport> Client<T> {
             }
             WriteKind::Remove => match self.send::<()>(&call).await {
                 // Without a token, a server does not say that there is no device.
-                Err(error) if !is_unregistered(&error) && !is_of_another_key(&error) => Err(error),
+                Err(error) if !is_unregistered(&error) && !is_key_mismatch(&error) => Err(error),
                 Ok(()) | Err(_) => Ok((WriteOutcome::Unregistered, None)),
             },
         };

@@ -28,7 +28,7 @@ use super::{
 use crate::{
     flows::{
         Client, ListError,
-        ask::{READS_MAX, at_once, call_about, json},
+        ask::{READS_MAX, call_about, concurrently, json},
         contacts::UserRead,
     },
     protocol::{IdentityChanged, Method, PinnedDeviceList, wire},
@@ -141,7 +141,7 @@ impl<T: Transport> Client<T> {
         let mut reads = Vec::new();
         if self.config.require_confirmation {
             // The users are checked first, so that a refusal wastes no one-time prekey.
-            let checks = at_once(
+            let checks = concurrently(
                 lookups.iter().map(|lookup| self.check_user_before_fetch(lookup)).collect(),
             )
             .await;
@@ -165,7 +165,8 @@ impl<T: Transport> Client<T> {
         let request = Request { call, idempotency_key, require_opk, parts: body.users };
 
         let fetch = self.send_fetch(&request);
-        let early = at_once(lookups.iter().map(|lookup| self.read_user_early(lookup)).collect());
+        let early =
+            concurrently(lookups.iter().map(|lookup| self.read_user_early(lookup)).collect());
         let (answer, reads) = if self.config.require_confirmation {
             (fetch.await?, reads)
         } else if lookups.len() > READS_MAX {
@@ -241,7 +242,7 @@ impl<T: Transport> Client<T> {
                     replies.push(outcome.await);
                 });
             }
-            at_once(verifications).await;
+            concurrently(verifications).await;
             if replies.iter().all(|replies| replies.is_final) {
                 break;
             }

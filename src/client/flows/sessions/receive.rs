@@ -76,14 +76,14 @@ impl<T: Transport> Client<T> {
         let accepted = async {
             let opening = incoming.clone();
             let opening = self.run_on_store(move |store| Ok(opening.open(store))).await??;
-            let standing = match &opening {
+            let key_status = match &opening {
                 Opening::Decrypted(opened, _) => {
-                    self.sender_standing(opened.sender(), opened.sender_identity()).await?
+                    self.sender_key_status(opened.sender(), opened.sender_identity()).await?
                 }
                 Opening::Duplicate(_) => KeyStatus::Unknown,
             };
             // The servers may have taken seconds to answer.
-            Incoming { now: self.now(), ..incoming }.accept(&self.store, opening, &standing)
+            Incoming { now: self.now(), ..incoming }.accept(&self.store, opening, &key_status)
         };
         self.count_failure(accepted.await)
     }
@@ -204,12 +204,12 @@ impl Incoming {
         &self,
         store: &SqliteKeyStore,
         opening: Opening,
-        standing: &KeyStatus,
+        key_status: &KeyStatus,
     ) -> Result<ReceivedHandshake, ReceiveError> {
-        let accepted = match self.commit(store, opening, standing) {
+        let accepted = match self.commit(store, opening, key_status) {
             // Another task was faster, perhaps with the same message. Opening it again shows what has changed.
             Err(ReceiveError::Store(KeyStoreError::Stale)) => {
-                self.commit(store, self.open(store)?, standing)
+                self.commit(store, self.open(store)?, key_status)
             }
             committed => committed,
         };
@@ -227,7 +227,7 @@ impl Incoming {
         &self,
         store: &SqliteKeyStore,
         opening: Opening,
-        standing: &KeyStatus,
+        key_status: &KeyStatus,
     ) -> Result<ReceivedHandshake, ReceiveError> {
         let opened = match opening {
             Opening::Decrypted(opened, _) => opened,
@@ -237,14 +237,14 @@ impl Incoming {
         };
         let peer = opened.sender().clone();
         let offered = *opened.sender_identity();
-        check_sender(store, &peer, &offered, standing)?;
+        check_sender(store, &peer, &offered, key_status)?;
         let pins = Pins::read(store, &peer)?;
         let accepted = opened
             .accept(&pins.as_expectations())
             .map_err(|error| pins.refusal(error, &peer, &offered))?;
         let mut session = None;
         let Delivered { payload, .. } = accepted.commit(|commit| {
-            session = Some(store.accept(commit, standing.vouched(), self.now)?);
+            session = Some(store.accept(commit, key_status.vouched(), self.now)?);
             Ok::<_, KeyStoreError>(())
         })?;
         Ok(ReceivedHandshake::New { payload, session: session.ok_or(KeyStoreError::Stale)? })

@@ -27,11 +27,11 @@ impl<T: Transport> Client<T> {
         };
         let peer = session.peer.claimed().clone();
         let identity = session.peer_identity;
-        let standing = self.sender_standing(&peer, &identity).await?;
+        let key_status = self.sender_key_status(&peer, &identity).await?;
         let now = self.now();
         let verify = move |store: &SqliteKeyStore| {
-            check_sender(store, &peer, &identity, &standing)?;
-            if let Some(vouched) = standing.vouched() {
+            check_sender(store, &peer, &identity, &key_status)?;
+            if let Some(vouched) = key_status.vouched() {
                 let is_confirmed = store.confirm(vouched, now)?;
                 if !is_confirmed {
                     return Err(ReceiveError::SenderNotConfirmed);
@@ -43,7 +43,7 @@ impl<T: Transport> Client<T> {
     }
 
     /// Asks the servers whether `identity` is the key of `peer`.
-    pub(super) async fn sender_standing(
+    pub(super) async fn sender_key_status(
         &self,
         peer: &Address,
         identity: &IdentityPublic,
@@ -67,10 +67,10 @@ pub(super) fn check_sender(
     store: &SqliteKeyStore,
     peer: &Address,
     identity: &IdentityPublic,
-    standing: &KeyStatus,
+    key_status: &KeyStatus,
 ) -> Result<(), ReceiveError> {
     let pins = Pins::read(store, peer)?;
-    match (pins.as_expectations().check(peer, identity), standing) {
+    match (pins.as_expectations().check(peer, identity), key_status) {
         (Err(IdentityError::Kind { .. }), _) => Err(ReceiveError::IdentityKind),
         (_, KeyStatus::NotRegistered) => Err(ReceiveError::SenderNotRegistered),
         (Err(IdentityError::Changed), KeyStatus::Unknown) => Err(ReceiveError::SenderNotConfirmed),

@@ -81,7 +81,7 @@ proptest! {
                     other => run(&client, other).await,
                 }
             }
-            world.server.clear_up();
+            world.server.clear_faults();
             // The first may find the device removed; the second registers it again.
             let _ = client.replenish(1).await;
             let published = client.publish(5).await.unwrap();

@@ -125,7 +125,7 @@ impl Weeks {
                 // The first call of a device without a pending write is a look; the second writes.
                 self.world.server.after(1, fault);
                 let _ = self.receivers[*device].client.maintain().await;
-                self.world.server.clear_up();
+                self.world.server.clear_faults();
                 self.learn(*device)
             }
             Step::Hours(hours) => {

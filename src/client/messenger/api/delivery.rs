@@ -10,7 +10,7 @@ use oncekey_types::UserId;
 
 use super::{Messenger, lookups::Wait};
 use crate::{
-    flows::{FetchError, FetchOptions, ListError, READS_MAX, UncheckedFetch, at_once},
+    flows::{FetchError, FetchOptions, ListError, READS_MAX, UncheckedFetch, concurrently},
     keystore::{Durability, queues::PlannedFetch},
     messenger::{Error, steps::PAGE_MAX},
     protocol::Reason,
@@ -91,8 +91,9 @@ impl<T: Transport> Messenger<T> {
             self.adopt_next_access_key().await?;
         }
         let FirstRound { stale, fetches } = self.plan_first_round(users.clone(), urgency).await?;
-        let requesting =
-            at_once(fetches.iter().map(|request| self.request_bundles(request, urgency)).collect());
+        let requesting = concurrently(
+            fetches.iter().map(|request| self.request_bundles(request, urgency)).collect(),
+        );
         let (refreshed, replies) =
             Box::pin(join(self.refresh_all(&stale, Wait::Briefly), requesting)).await;
         refreshed?;
@@ -108,7 +109,7 @@ impl<T: Transport> Messenger<T> {
                 urgency,
             ));
         }
-        let started = at_once(fetching).await;
+        let started = concurrently(fetching).await;
         self.rescheduled.notify_waiters();
         started.into_iter().collect()
     }

@@ -247,7 +247,7 @@ async fn a_user_is_excluded_by_the_second_try_although_a_message_was_written_aft
     world.go_offline();
     bob.rotate_access_key(&["alice"]).await.unwrap_err();
     world.write(&bob, "alice", "go away").await;
-    world.server.clear_up();
+    world.server.clear_faults();
     bob.rotate_access_key(&["alice"]).await.unwrap();
     assert!(!has_key_of_bob(&world, &alice, &[&alice, &bob]).await);
 }
@@ -352,6 +352,6 @@ async fn a_new_device_that_has_got_the_access_key_during_an_outage_sends_right_a
     world.post(&bob).await;
     world.go_offline();
     assert_eq!(world.collect(&laptop).await, [Received::Decrypted]);
-    world.server.clear_up();
+    world.server.clear_faults();
     assert_eq!(world.write(&laptop, "alice", "hello").await, []);
 }

@@ -172,7 +172,7 @@ async fn a_waiting_message_that_is_damaged_or_readdressed_on_disk_goes_nowhere_a
         world.go_offline();
         world.write(&alice, "bob", "secret").await;
         tamper(&alice, sql);
-        world.server.clear_up();
+        world.server.clear_faults();
         world.pass(HOUR);
         world.write(&alice, "eve", "hello").await;
         world.settle(&[&alice, &bob, &eve]).await;
@@ -190,7 +190,7 @@ async fn a_held_envelope_that_is_damaged_on_disk_comes_again() {
     world.go_offline();
     world.settle(&[&alice, &bob]).await;
     tamper(&bob, "UPDATE held SET envelope = x''");
-    world.server.clear_up();
+    world.server.clear_faults();
     world.pass(HOUR);
     world.settle(&[&alice, &bob]).await;
     assert_eq!(read(&bob).await, ["unreadable: Damaged", "alice: hello"]);

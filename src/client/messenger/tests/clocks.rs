@@ -99,7 +99,7 @@ async fn a_clock_that_jumps_while_the_servers_are_down_loses_and_repeats_no_mess
         world.stop_server_clock_at(world.now());
         let offsets_ms = [AHEAD, AHEAD, 0, BEHIND, AHEAD, 2 * AHEAD, 0, AHEAD];
         let bob = live_with(world, bob, &offsets_ms, DAY).await;
-        world.server.clear_up();
+        world.server.clear_faults();
         world.restore_server_clock();
         bob
     })
@@ -161,7 +161,7 @@ async fn a_device_that_leaves_the_drawer_with_an_old_date_is_heard() {
     // The age of Bob's list is unknown, so it may have a device that he has removed long ago.
     let waiting = world.write(&tablet, "bob", "on my way").await;
     assert!(waiting.contains(&unsent("bob", Reason::Unavailable)[0]), "{waiting:?}");
-    world.server.clear_up();
+    world.server.clear_faults();
     let tablet = world.restart(tablet).await;
     tablet.sync().await.unwrap();
     world.settle(&[&tablet, &bob]).await;
@@ -213,7 +213,7 @@ async fn a_held_envelope_outlasts_a_clock_that_is_ahead() {
     world.go_offline();
     assert_eq!(receive_all(&bob, &first).await, [Received::Held(Reason::Unavailable)]);
     let bob = live_with(&world, bob, &[AHEAD], MINUTE).await;
-    world.server.clear_up();
+    world.server.clear_faults();
     let bob = world.restart(bob).await;
     bob.sync().await.unwrap();
     assert_eq!(read(&bob).await, ["alice: first"]);

@@ -128,13 +128,13 @@ async fn without_the_servers_a_conversation_goes_on_and_a_first_contact_waits_on
     assert!(alice.sync().await.unwrap_err().is_retryable());
     assert_eq!(world.write(&alice, "carol", "hello").await, unsent("carol", Reason::Unavailable));
 
-    world.server.clear_up();
+    world.server.clear_faults();
     world.pass(alice.sync().await.unwrap());
     world.post(&alice).await;
     world.go_offline();
     assert_eq!(world.collect(&carol).await, [Received::Held(Reason::Unavailable)]);
     assert_eq!(read(&carol).await, [""; 0]);
-    world.server.clear_up();
+    world.server.clear_faults();
     let carol = world.restart(carol).await;
     world.pass(carol.sync().await.unwrap());
     carol.sync().await.unwrap();

@@ -161,7 +161,7 @@ async fn a_sender_that_was_off_for_a_month_does_not_give_up_at_the_first_failure
     world.pass(31 * DAY);
     world.go_offline();
     assert_eq!(world.post(&alice).await, 0);
-    world.server.clear_up();
+    world.server.clear_faults();
     pass_days(&world, 1, &[&alice, &bob]).await;
     assert_eq!(read(&bob).await, ["alice: hello"]);
 }

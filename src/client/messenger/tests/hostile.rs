@@ -206,7 +206,7 @@ async fn forged_envelopes_do_not_hide_the_access_key_in_a_true_one() {
         let key = Some(AccessKey::from_bytes([byte; 16]));
         bob.receive(&seal(&impostor("alice"), &bob, key, garbage(&world, 100))).await.unwrap();
     }
-    world.server.clear_up();
+    world.server.clear_faults();
     for _ in 0..3 {
         world.pass(bob.sync().await.unwrap());
     }

@@ -1,7 +1,8 @@
 //! A device ends itself.
 
 use super::world::{
-    DAY, HOUR, World, copy_of, files_contain, last_event, read, restore_backup, store_secret, unsent,
+    DAY, HOUR, World, copy_of, files_contain, last_event, read, restore_backup, store_secret,
+    unsent,
 };
 use crate::{Error, Reason, TrustDecision};
 
@@ -49,7 +50,7 @@ async fn a_logout_waits_for_the_servers_empties_the_folder_and_allows_a_new_logi
     world.go_offline();
     assert!(laptop.log_out().await.unwrap_err().is_retryable());
     assert!(files_contain(&laptop, "bartholomew"));
-    world.server.clear_up();
+    world.server.clear_faults();
     for _ in 0..2 {
         laptop.log_out().await.unwrap();
     }

@@ -239,7 +239,7 @@ async fn a_refill_is_delayed_outlasts_an_outage_and_holds_up_no_conversation() {
     world.go_offline();
     sleep(HOUR).await;
     assert!((4..100).contains(&world.server.take_calls().len()));
-    world.server.clear_up();
+    world.server.clear_faults();
     sleep(11 * MINUTE).await;
     assert_eq!(link.carries_uploads.receiver_count(), 1, "an upload is on its way");
     talk(&world, &alice, &bob).await;
@@ -307,7 +307,7 @@ async fn wait_beside(world: &World, app: &App, call: impl Future<Output = ()>) {
     timeout(MINUTE, waiting.as_mut()).await.unwrap_err();
     world.go_offline();
     call.await;
-    world.server.clear_up();
+    world.server.clear_faults();
     let began = Instant::now();
     timeout(MINUTE, waiting).await.unwrap();
     world.pass(began.elapsed());

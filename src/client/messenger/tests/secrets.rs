@@ -232,7 +232,7 @@ async fn no_server_keeps_a_device_from_erasing_its_prekeys() {
             let _ = bob.sync().await;
         }
         assert_eq!(on_disk(&bob, &secrets), 0, "attack {number}");
-        world.server.clear_up();
+        world.server.clear_faults();
         world.server.be_honest();
         world.restore_server_clock();
         bob.sync().await.unwrap();

@@ -66,7 +66,7 @@ async fn a_list_that_cannot_be_read_again_is_trusted_for_a_week() {
     assert_eq!(world.write(&alice, "bob", "one").await, []);
     world.pass(MINUTE);
     assert_eq!(world.post(&alice).await, 0, "not even what was encrypted before");
-    world.server.clear_up();
+    world.server.clear_faults();
     world.pass(60 * MINUTE);
     world.settle(&[&alice, &bob]).await;
     assert_eq!(read(&bob).await, ["alice: one"]);
@@ -109,10 +109,7 @@ async fn messages_to_and_from_a_new_device_wait_for_the_answer_which_done_does_n
     world.settle(&[&alice, &phone, &laptop]).await;
     assert_eq!(read(&alice).await, ["bob: from the laptop"]);
     assert_eq!(read(&laptop).await, ["alice: to both"]);
-    assert!(matches!(
-        alice.resolve(&event, TrustDecision::Reject).await,
-        Err(Error::EventClosed)
-    ));
+    assert!(matches!(alice.resolve(&event, TrustDecision::Reject).await, Err(Error::EventClosed)));
 }
 
 #[tokio::test]

@@ -79,7 +79,7 @@ impl World {
         drop(self.server.clone().with_clock(&self.clock));
     }
 
-    /// No request arrives until the server is [cleared up](FakeServer::clear_up).
+    /// No request arrives until the server is [healthy again](FakeServer::clear_faults).
     pub(super) fn go_offline(&self) {
         (0..1000).for_each(|_| self.server.next(Fault::LoseRequest));
     }

@@ -11,7 +11,7 @@ const REPORT_EVERY: Duration = Duration::from_secs(60 * 60);
 
 /// The counts of one client since it was opened.
 #[derive(Default)]
-pub(super) struct Tally {
+pub(super) struct FailureCounts {
     pub(super) failures: BTreeMap<Failure, u64>,
     rollbacks: u64,
     reported: BTreeMap<Reason, u64>,
@@ -19,7 +19,7 @@ pub(super) struct Tally {
     at: Option<TimestampMs>,
 }
 
-impl Tally {
+impl FailureCounts {
     pub(super) fn count(&mut self, failure: Failure) {
         let count = self.failures.entry(failure).or_default();
         *count = count.saturating_add(1);
@@ -98,10 +98,10 @@ mod tests {
 
     #[test]
     fn what_is_over_the_limit_waits_for_the_next_report() {
-        let mut tally = Tally::default();
+        let mut failure_counts = FailureCounts::default();
         let most = limits::REPORT_COUNT_MAX;
-        tally.failures.insert(Failure::Replay, u64::from(most) + 7);
-        assert_eq!(tally.take(NOW).0, BTreeMap::from([(Reason::Replay, most)]));
-        assert_eq!(tally.take(NOW).0, BTreeMap::from([(Reason::Replay, 7)]));
+        failure_counts.failures.insert(Failure::Replay, u64::from(most) + 7);
+        assert_eq!(failure_counts.take(NOW).0, BTreeMap::from([(Reason::Replay, most)]));
+        assert_eq!(failure_counts.take(NOW).0, BTreeMap::from([(Reason::Replay, 7)]));
     }
 }
