@@ -136,7 +136,7 @@ async fn reinstalled(
 }
 
 #[tokio::test]
-async fn a_device_that_comes_back_under_its_old_number_is_trusted_as_the_list_says() {
+async fn a_device_that_comes_back_under_its_old_id_is_trusted_as_the_list_says() {
     for has_seen_the_removal in [false, true] {
         let world = World::new();
         let alice = world.published("alice", 1).await;
@@ -196,7 +196,7 @@ async fn a_device_that_writes_before_it_is_listed_again_waits_and_raises_no_alar
 }
 
 #[tokio::test]
-async fn a_question_that_the_device_list_answers_is_closed() {
+async fn a_trust_event_that_the_device_list_resolves_is_closed() {
     let world = World::new();
     let alice = world.published("alice", 1).await;
     let bob = User::new(&world, "bob");
@@ -328,7 +328,7 @@ async fn a_device_that_is_left_objects_whichever_device_resets_the_account_key()
 }
 
 #[tokio::test]
-async fn a_device_under_the_number_of_a_lost_one_is_removed_without_the_account_key() {
+async fn a_device_under_the_id_of_a_lost_one_is_removed_without_the_account_key() {
     let world = World::new();
     let lost = User::new(&world, "bob").device(1).await;
     let laptop = world.published("bob", 2).await;

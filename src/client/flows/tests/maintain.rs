@@ -45,7 +45,7 @@ async fn a_server_that_wants_more_keys_gets_them_and_no_more_than_a_pool() {
 }
 
 #[tokio::test]
-async fn the_signed_prekey_is_replaced_on_the_seventh_day() {
+async fn the_signed_prekey_is_rotated_on_the_seventh_day() {
     let world = World::new();
     let bob = device(&world);
     assert!(bob.maintain().await.unwrap().is_none(), "not registered");

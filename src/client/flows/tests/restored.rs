@@ -91,7 +91,7 @@ async fn a_device_that_was_never_registered_is_not_registered_by_a_restore() {
 }
 
 #[tokio::test]
-async fn of_two_installations_under_a_number_the_one_in_the_backup_keeps_it() {
+async fn of_two_installations_under_one_device_id_the_one_in_the_backup_keeps_it() {
     let world = World::new();
     let first = device(&world);
     let second = device(&world);
@@ -163,7 +163,7 @@ async fn a_device_makes_keys_for_the_current_epoch_of_its_servers() {
 }
 
 #[tokio::test]
-async fn the_status_shows_that_a_restore_has_brought_back_a_replaced_access_key() {
+async fn the_status_shows_that_a_restore_has_brought_back_a_rotated_access_key() {
     let (world, _, bob) = alice_and_bob().await;
     let [old, new] = [1, 2].map(|number| AccessKey::from_bytes([number; 16]));
     let stored = async || bob.status().await.unwrap().server.access_key;

@@ -71,7 +71,7 @@ async fn a_name_that_was_claimed_offline_stays_free_for_its_owner() {
 }
 
 #[tokio::test]
-async fn a_stranger_raises_no_question_about_somebody_known() {
+async fn an_impostor_raises_no_trust_event_about_a_known_user() {
     let world = World::new();
     let carol = world.published("carol", 1).await;
     let alice = world.published("alice", 1).await;

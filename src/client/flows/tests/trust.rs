@@ -35,7 +35,7 @@ async fn a_rejected_identity_stays_refused_and_is_not_asked_about_again() {
 }
 
 #[tokio::test]
-async fn an_answer_is_to_what_was_shown() {
+async fn a_decision_applies_only_to_the_change_that_was_shown() {
     let (world, alice, _bob) = alice_and_bob().await;
     first_message(&alice, "bob").await;
     let mut shown = Vec::new();
@@ -78,7 +78,7 @@ async fn a_device_that_the_account_key_adds_is_trusted_and_announced() {
 }
 
 #[tokio::test]
-async fn a_device_that_is_questioned_waits_for_its_answer_both_ways() {
+async fn a_device_that_needs_approval_neither_sends_nor_receives_until_it_is_accepted() {
     let world = World::new();
     let config = Config { new_devices: NewDevices::AskUser, ..world.config() };
     let alice = world.published("alice", 1).await.with_config(config);
@@ -102,7 +102,7 @@ async fn a_device_that_is_questioned_waits_for_its_answer_both_ways() {
 }
 
 #[tokio::test]
-async fn a_user_who_lost_every_device_is_trusted_again_when_the_answer_is_yes() {
+async fn a_user_who_lost_every_device_is_trusted_again_when_the_change_is_accepted() {
     // With one device, the new list has the position of the pinned one.
     for devices in [1, 2] {
         let world = World::new();

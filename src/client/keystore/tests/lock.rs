@@ -34,7 +34,7 @@ fn another_handle_neither_reads_nor_writes_after_the_secret_has_changed() {
 }
 
 #[test]
-fn after_a_change_of_the_lock_the_old_one_no_longer_opens() {
+fn after_a_change_of_the_secret_the_old_one_no_longer_opens_the_store() {
     let folder = tempfile::tempdir().unwrap();
     let store = SqliteKeyStore::open(folder.path(), &key()).unwrap();
     let device = device();

@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_the_host_that_was_asked_for_is_greeted_and_only_when_it_is_trusted() {
+    async fn a_handshake_succeeds_only_with_a_trusted_certificate_for_the_requested_host() {
         let shown = certificate();
         let tls = Tls::from_pem(shown.cert.pem().as_bytes()).unwrap();
         assert!(greets(&tls, "node.example", &shown).await);
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_authority_is_refused() {
+    fn a_file_without_a_valid_authority_is_refused() {
         for text in ["", "hello", "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n"]
         {
             assert!(Tls::from_pem(text.as_bytes()).is_err(), "{text:?}");

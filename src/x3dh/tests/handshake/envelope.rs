@@ -50,8 +50,8 @@ fn the_limit_of_a_body_is_the_same_for_every_name() {
 }
 
 #[test]
-fn a_handshake_fits_beside_a_short_text_in_the_smallest_size_and_beside_the_longest_in_the_largest()
-{
+fn a_handshake_fits_beside_a_short_message_in_the_smallest_size_and_beside_the_longest_in_the_largest()
+ {
     for (name, rest, size) in [(40, 150 + 350, SIZES[0]), (USER_ID_MAX_BYTES, 84 * 1024, SIZES[3])]
     {
         let mut alice = Party::new(&"a".repeat(name), 1);
@@ -72,7 +72,7 @@ fn envelopes_of_the_same_body_have_only_their_version_in_common() {
 }
 
 #[test]
-fn the_wrong_recipient_is_told_from_damage() {
+fn the_wrong_recipient_is_distinguished_from_damage() {
     let alice = Party::new("alice", 1);
     let bob = Party::new("bob", 2);
     let sealed = seal(&alice, &bob, b"hello").unwrap();

@@ -211,7 +211,8 @@ fn when_ek_a_and_ik_a_or_spk_b_leak_sk_is_recoverable_even_when_opk_b_is_erased(
 }
 
 #[test]
-fn who_records_today_and_breaks_every_curve_later_computes_sk_of_x3dh_and_not_of_pqxdh() {
+fn an_attacker_who_records_today_and_breaks_every_curve_later_computes_sk_of_x3dh_and_not_of_pqxdh()
+{
     let (ik_seeds, secrets) = keys();
     let every_curve = secrets.leak(u32::MAX);
     let broken = [Suite::X3dh, Suite::Pqxdh].map(|suite| {

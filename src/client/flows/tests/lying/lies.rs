@@ -31,7 +31,7 @@ async fn a_truncated_reply_is_no_reply_and_a_retry_gets_the_same_keys() {
 }
 
 #[tokio::test]
-async fn a_bundle_left_out_is_told_when_the_list_is_signed_and_not_noticed_when_it_is_not() {
+async fn an_omitted_bundle_is_reported_only_when_the_list_is_signed() {
     for signed in [true, false] {
         let world = World::new();
         let alice = world.device("alice", 1);
@@ -84,7 +84,7 @@ async fn two_views_of_a_user_differ_in_the_safety_number_alone() {
 }
 
 #[tokio::test]
-async fn an_old_list_is_a_contradiction_to_who_saw_the_new_one_and_not_noticed_by_others() {
+async fn an_old_list_is_a_contradiction_only_to_clients_that_saw_the_new_one() {
     let world = World::new();
     let alice = world.device("alice", 1);
     let carol = world.device("carol", 1);
@@ -111,7 +111,7 @@ async fn an_old_list_is_a_contradiction_to_who_saw_the_new_one_and_not_noticed_b
 }
 
 #[tokio::test]
-async fn a_hidden_opk_is_refused_when_one_is_required_and_told_when_none_is() {
+async fn a_hidden_opk_is_refused_when_one_is_required_and_reported_otherwise() {
     let (world, alice, bob) = alice_and_bob().await;
     let hide = |reply: &mut Fetched| {
         reply.bundles[0].one_time_prekeys[0].prekey = None;
