@@ -7,7 +7,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::later;
 
-/// Something that makes clients wait, that makes the next failure fatal, or that will come to that if nobody acts.
+/// A condition that makes clients wait or makes the next failure fatal, or that will do so if nobody acts.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Alarm {
@@ -17,9 +17,9 @@ pub struct Alarm {
     pub severity: Severity,
     /// The node that it is about, if it is about one.
     pub node: Option<NodeId>,
-    /// What is wrong, in a few words, for people.
+    /// A short, human-readable summary of what is wrong.
     pub summary: String,
-    /// The cause or the consequence, and what to do, for people.
+    /// A human-readable description of the cause or the consequence, and what to do.
     pub detail: String,
     /// Its section of the runbook, such as `docs/operate/runbook.md#quorum-lost`.
     pub runbook: String,
@@ -68,6 +68,6 @@ pub struct Survival {
     pub zone: bool,
     /// How many nodes may be lost at once, whichever they are.
     pub nodes: usize,
-    /// The same in one sentence, for people.
+    /// The same as one human-readable sentence.
     pub summary: String,
 }

@@ -6,7 +6,7 @@
 //! at any node, until it is 0.
 //!
 //! The reply is a stream of frames, each a `u32` length, big-endian, and a chunk of that many bytes. The last chunk
-//! carries a digest over the others, so a stream that is cut off is found. Without a quorum,
+//! carries a digest over the others, so a truncated stream is detected. Without a quorum,
 //! [`BACKUP_REPLICA`](crate::path::BACKUP_REPLICA) gives the same from one of the [`Plan::replicas`] of a node.
 //!
 //! A restore is a `POST` of [`RESTORE`](crate::path::RESTORE), then of every chunk to
@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{cluster::Member, version::ClusterVersion};
 
-/// Reply to `GET` [`BACKUP`](crate::path::BACKUP): what there is to be backed up.
+/// Reply to `GET` [`BACKUP`](crate::path::BACKUP): what a backup needs to know about the cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Plan {
@@ -66,8 +66,9 @@ pub struct Restore {
     #[serde(default)]
     #[cfg_attr(feature = "openapi", schema(value_type = u64, maximum = 4_294_967_295_u64))]
     pub cluster_version: ClusterVersion,
-    /// The epoch that the cluster is to have; above that of every cluster before. With 0, nothing changes, and the reply
-    /// has the epoch in which this restore has begun, or 0. Ask this way first, so that no other epoch is ever signed.
+    /// The new epoch of the cluster, which must be higher than that of every earlier cluster. With 0, nothing changes,
+    /// and the reply has the epoch in which this restore has begun, or 0. Ask this way first, so that no other epoch is
+    /// ever signed.
     pub epoch: Epoch,
     /// The operator's signature over the epoch; see
     /// [`epoch_statement`](crate::operator::epoch_statement). Without one, devices that know the
@@ -99,16 +100,16 @@ pub struct Erasures {
 }
 
 impl Erasures {
-    /// The most erasures in one request.
+    /// The maximum number of erasures in one request.
     pub const MAX: usize = 64;
 }
 
-/// What became of a step of a restore.
+/// The result of a step of a restore.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Restored {
-    /// The epoch of the cluster: that of the first step, should a restore have been interrupted and
-    /// begun again. It goes into the paths of the steps that follow.
+    /// The epoch of the cluster. A restore that was interrupted and resumed keeps the epoch of its first attempt. It
+    /// goes into the paths of the steps that follow.
     pub epoch: Epoch,
     /// Whether the restore is complete, so that the cluster serves.
     pub is_done: bool,

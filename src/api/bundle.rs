@@ -1,7 +1,7 @@
 //! Fetching bundles.
 //!
-//! A fetch names itself with the header `Idempotency-Key`. The same fetch under the same key gets the same
-//! one-time prekeys, for as long as the operator keeps answers.
+//! A fetch is idempotent: with the same header `Idempotency-Key`, the same fetch gets the same one-time prekeys, for as
+//! long as the operator's retry window lasts.
 //!
 //! [`OneTimePreKeyStatus::Unavailable`] means that no quorum answered in time. The fetch may still have taken
 //! effect: a retry with the same key gets its one-time prekeys.
@@ -31,7 +31,7 @@ pub struct Fetch {
     pub kinds: Vec<PreKeyKind>,
     /// Take keys only from devices that can give a one-time prekey of each kind. The bundles of the others have none,
     /// and if no device can, the answer is a problem. A retry of a fetch that has succeeded is never refused for this.
-    /// Beside `x25519`, `ml-kem-1024` is not required: the last-resort KEM prekey stands in for it.
+    /// If `x25519` is requested too, `ml-kem-1024` is not required: the last-resort KEM prekey stands in for it.
     #[serde(default)]
     pub require_opk: bool,
 }
@@ -64,7 +64,7 @@ pub struct Fetched {
     pub as_of: Option<TimestampMs>,
 }
 
-/// What a sender needs to write to one device.
+/// The keys that a sender needs to start a session with one device.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Bundle {
@@ -101,9 +101,10 @@ fn status<'de, D: Deserializer<'de>>(from: D) -> Result<OneTimePreKeyStatus, D::
 impl Bundle {
     /// The one-time prekey of this `kind` that was issued.
     pub fn issued(&self, kind: PreKeyKind) -> Option<&OneTimePreKey> {
-        let issued =
-            |it: &&BundledPreKey| it.kind == kind && it.status == OneTimePreKeyStatus::Issued;
-        self.one_time_prekeys.iter().find(issued).and_then(|it| it.prekey.as_ref())
+        let is_issued = |bundled: &&BundledPreKey| {
+            bundled.kind == kind && bundled.status == OneTimePreKeyStatus::Issued
+        };
+        self.one_time_prekeys.iter().find(is_issued)?.prekey.as_ref()
     }
 }
 
@@ -123,7 +124,7 @@ pub struct FetchMany {
     #[serde(default = "x25519_only")]
     #[cfg_attr(feature = "openapi", schema(max_items = 8))]
     pub kinds: Vec<PreKeyKind>,
-    /// As in [`Fetch`], for each user apart.
+    /// As in [`Fetch`], for each user separately.
     #[serde(default)]
     pub require_opk: bool,
 }
@@ -151,7 +152,7 @@ pub struct FetchedMany {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct UserResult {
     pub user: UserId,
-    /// Where the answer comes from; what the reply to a single fetch says in its headers.
+    /// Where the result comes from. The reply to a single fetch has this in its headers.
     pub route: Route,
     #[serde(flatten)]
     pub outcome: UserOutcome,

@@ -37,7 +37,7 @@ impl CheckStatus {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NodeCheck {
     pub node: NodeId,
-    /// Why the node has not answered, for people.
+    /// A human-readable reason why the node has not answered.
     pub error: Option<String>,
     pub running: bool,
     pub bytes_read: u64,
@@ -53,7 +53,7 @@ pub struct ReplicaCheck {
     /// None for the replica of the membership.
     pub shard: Option<ShardId>,
     pub result: CheckResult,
-    /// Why it is not intact, for people.
+    /// A human-readable reason why the replica is not intact.
     pub reason: Option<String>,
 }
 

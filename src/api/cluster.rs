@@ -40,7 +40,7 @@ pub struct Cluster {
     pub voting_regions: Vec<String>,
     /// Whether replicas are moving, or will.
     pub rebalancing: bool,
-    /// Why repairs, drains or other moves wait, and what to do about it, for people.
+    /// Human-readable reasons why repairs, drains or other moves wait, and what to do about it.
     pub postponed_moves: Vec<String>,
     /// The number of shards that gives every active node a share of the work.
     pub shards_that_fit: u16,
@@ -71,7 +71,7 @@ pub struct Splitting {
     pub shards: u16,
     pub shards_wanted: u16,
     pub running: Option<RunningSplit>,
-    /// Why no users move at the moment, and what to do, for people.
+    /// A human-readable reason why no users move at the moment, and what to do.
     pub postponed: Option<String>,
 }
 
@@ -102,7 +102,7 @@ pub struct MemberStatus {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub zone: String,
     pub version: Option<String>,
-    /// Whether it answers pings.
+    /// Whether the member answers pings.
     pub alive: bool,
     /// Whether it has not answered for so long that no replica moves to it: 15 seconds by default.
     pub lost: bool,
@@ -143,7 +143,7 @@ pub struct Placement {
     pub learners: Vec<NodeId>,
     /// The replicas that vote after the change that is in progress.
     pub target: Option<Vec<NodeId>>,
-    /// The learners after it.
+    /// The learners after that change.
     pub target_learners: Option<Vec<NodeId>>,
 }
 
@@ -151,7 +151,7 @@ pub struct Placement {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NodeState {
     pub id: NodeId,
-    /// Whether it answers the node that is asked.
+    /// Whether the node is reachable from the one that sends this reply.
     pub alive: bool,
     pub report: Option<NodeReport>,
 }
@@ -183,7 +183,7 @@ pub struct Path {
     pub node: NodeId,
     /// The mean round trip of its pings, in microseconds.
     pub round_trip_us: u64,
-    /// The nodes that pass the connection on because the direct way is cut, nearest first.
+    /// The nodes that relay the connection because the direct link is down, nearest first.
     pub relays: Vec<NodeId>,
 }
 
@@ -194,7 +194,7 @@ pub struct GroupAlarm {
     /// `log_stalled`, `state_stalled`, `unreachable`, `entries_refused`, `no_quorum`, `no_leader`,
     /// `behind`, `replica_damaged` or `replicas_disagree`.
     pub kind: String,
-    /// What is wrong and what to do, for people.
+    /// A human-readable description of what is wrong and what to do.
     pub detail: String,
     /// The shards that are affected.
     pub shards: Vec<ShardId>,
@@ -207,9 +207,9 @@ pub struct GroupAlarm {
 pub struct Totals {
     /// Bundles with a one-time prekey.
     pub issued: u64,
-    /// Bundles without, because the pool was empty.
+    /// Bundles without a one-time prekey, because the pool was empty.
     pub exhausted: u64,
-    /// Bundles without, because of a limit.
+    /// Bundles without a one-time prekey, because of a rate limit.
     pub withheld: u64,
     /// Retries that got their original response.
     pub repeated: u64,
@@ -219,12 +219,12 @@ pub struct Totals {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PoolCount {
-    /// The size; none for all that are larger.
+    /// The upper bound; none in the last bucket.
     pub up_to: Option<u64>,
     pub count: u64,
 }
 
-/// Room on a disk in bytes.
+/// Disk space in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Disk {
@@ -347,7 +347,8 @@ pub struct Join {
 }
 
 /// `POST` [`CLUSTER_DRAIN`](crate::path::CLUSTER_DRAIN): move everything away from nodes, dead or alive, then
-/// remove them. If one is refused, all are. The reply has no body and comes when that is decided; [`Cluster`] shows how far it is.
+/// remove them. If one is refused, all are. The reply has no body and comes when that is decided; [`Cluster`] shows the
+/// progress.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -370,7 +371,7 @@ pub struct Pause {
 }
 
 /// `POST` [`CLUSTER_REGIONS`](crate::path::CLUSTER_REGIONS): choose the regions that vote. Every other region gets a
-/// learner of each shard. The reply has no body and comes when this is committed; [`Cluster`] shows how far it is.
+/// learner of each shard. The reply has no body and comes when this is committed; [`Cluster`] shows the progress.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -379,9 +380,9 @@ pub struct Regions {
     pub voting: Vec<String>,
 }
 
-/// `POST` [`CLUSTER_SPLIT`](crate::path::CLUSTER_SPLIT): split shards until there are so many. It replaces the number
-/// of an earlier request; a split that is running goes on. The reply has no body and comes when this is committed;
-/// [`Cluster`] shows how far it is.
+/// `POST` [`CLUSTER_SPLIT`](crate::path::CLUSTER_SPLIT): split shards until the cluster has the given number. It
+/// replaces the number of an earlier request; a split that is running goes on. The reply has no body and comes when
+/// this is committed; [`Cluster`] shows the progress.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -394,7 +395,7 @@ pub struct Split {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Arm {
-    /// Which time, from 1.
+    /// The node crashes when it reaches the point for the `count`-th time, starting at 1.
     pub count: u32,
 }
 

@@ -1,4 +1,4 @@
-//! Converts answers of the state machine to replies.
+//! Converts outcomes of the state machine to HTTP replies.
 
 use oncekey_state_machine::{
     command::{DeviceInfo, Policy},
@@ -6,7 +6,7 @@ use oncekey_state_machine::{
 };
 use oncekey_types::{
     DeviceId, PreKeyKind, RegistrationId, SignalRegistrationId, TimestampMs, UnixSeconds, UserId,
-    key::{IdentityKind, OneTimePreKey},
+    key::OneTimePreKey,
 };
 
 use crate::{
@@ -69,8 +69,8 @@ fn bundle(
     let registration_id = registration_id(&info, registration);
     let DeviceInfo { identity_key, signed_prekey, last_resort, .. } = info;
     let last_resort = |kind| {
-        let found = last_resort.iter().find(|it| it.kind == kind && it.expires > now);
-        found.map(|it| it.prekey.clone())
+        let found = last_resort.iter().find(|stored| stored.kind == kind && stored.expires > now);
+        found.map(|stored| stored.prekey.clone())
     };
     let one_time_prekeys = one_time.map(|(kind, status, prekey)| bundle::BundledPreKey {
         kind,
@@ -88,14 +88,15 @@ fn bundle(
     }
 }
 
-/// libsignal takes no bundle without a registration id, and after a restore `registration` is too high for one.
+/// libsignal accepts no bundle without a registration id, and after a restore `registration` is too high for one.
 fn registration_id(
     info: &DeviceInfo,
     registration: RegistrationId,
 ) -> Option<SignalRegistrationId> {
-    let needs_one = info.identity_key.kind == IdentityKind::Curve25519;
+    if info.registration_id.is_none() && info.identity_key.kind.is_libsignal() {
+        return Some(SignalRegistrationId::derived_from(registration));
+    }
     info.registration_id
-        .or_else(|| needs_one.then(|| SignalRegistrationId::derived_from(registration)))
 }
 
 /// `low_watermark` is the configured one.
@@ -123,10 +124,10 @@ pub fn status(
         signed_prekey_age_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
         ids: status.ids,
         digest: status.digest.into(),
-        account_key_reset: status.account_key_reset.map(|start| device::AccountKeyReset {
-            device: start.device,
-            registration: start.registration,
-            at: start.date,
+        account_key_reset: status.account_key_reset.map(|reset| device::AccountKeyReset {
+            device: reset.device,
+            registration: reset.registration,
+            at: reset.date,
         }),
         access_key: status.access_key,
         device_list_seq: status.device_list_seq,
@@ -232,9 +233,10 @@ impl From<Refusal> for Problem {
             Refusal::KeyOfErasedUser | Refusal::ImportOfErasedUser => (Code::UserErased, none),
             Refusal::IdempotencyKeyReused => (Code::IdempotencyKeyReused, none),
             Refusal::OneTimePreKeyRequired { device, kind, withheld } => {
-                let status = match withheld {
-                    true => OneTimePreKeyStatus::Withheld,
-                    false => OneTimePreKeyStatus::Exhausted,
+                let status = if withheld {
+                    OneTimePreKeyStatus::Withheld
+                } else {
+                    OneTimePreKeyStatus::Exhausted
                 };
                 let device = Some(device);
                 let kind = Some(kind);

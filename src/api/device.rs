@@ -19,11 +19,11 @@ use serde::{Deserialize, Serialize};
 pub struct Register {
     pub seq: Seq,
     /// The device's current registration, which this one is to replace; absent when the device is
-    /// not registered. A registration that follows another than the current one is refused.
+    /// not registered. The request is refused if this is not the current registration.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub follows: Option<RegistrationId>,
-    /// The device's own registration id of libsignal, which comes back in its bundles. A device of libsignal that
-    /// names none gets one that is derived from its `registration`.
+    /// The device's own registration id of libsignal, which comes back in its bundles. A device of libsignal that sends
+    /// none gets one that is derived from its `registration`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub registration_id: Option<SignalRegistrationId>,
     pub identity_key: IdentityKey,
@@ -86,16 +86,16 @@ pub struct AddOneTimePreKeys {
     pub registration: Option<RegistrationId>,
     #[serde(default)]
     pub kind: PreKeyKind,
-    /// Whether the keys take the place of all that are in the pool of this kind. The last-resort prekey stays.
+    /// Whether the keys replace all those in the pool of this kind. The last-resort prekey stays.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub replace: bool,
     /// At most [`UPLOAD_MAX`](oncekey_types::limits::UPLOAD_MAX), in the order in which they are to be handed out.
-    /// None only with a last-resort prekey, or with `replace`.
+    /// It may be empty only with a last-resort prekey, or with `replace`.
     #[serde(default)]
     #[cfg_attr(feature = "openapi", schema(max_items = 200))]
     pub one_time_prekeys: Vec<OneTimePreKey>,
-    /// The last-resort KeyPackage, handed out when there is no one-time one. Replaces the one before. Its id is
-    /// one of those of this kind.
+    /// The last-resort KeyPackage, which is handed out when the pool gives no key. It replaces the previous one, and
+    /// shares its id space with the one-time prekeys of this kind.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_resort: Option<OneTimePreKey>,
     /// The cluster's epoch. If it is wrong, the write is refused; upload new keys.
@@ -136,10 +136,10 @@ pub struct Pool {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Status {
     pub registration: RegistrationId,
-    /// Number of the last write accepted.
+    /// The sequence number of the last accepted write.
     pub seq: Seq,
-    /// The cluster's epoch. A higher one than the device knows: the cluster was restored, and has
-    /// none of the device's one-time prekeys, and perhaps an older signed prekey.
+    /// The cluster's epoch. If it is higher than the device knows, the cluster was restored from a backup: it has none
+    /// of the device's one-time prekeys, and may have an older signed prekey.
     pub epoch: Epoch,
     pub pool: Pool,
     /// Time since the current signed prekey was accepted, by the server's clock.
@@ -160,8 +160,8 @@ pub struct Status {
     pub device_list_seq: Option<Seq>,
 }
 
-/// A device is about to replace the account key of its user. Another device on the device list can remove it
-/// before.
+/// A device is about to replace the account key of its user. Until then, another device on the device list can object
+/// by removing it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AccountKeyReset {

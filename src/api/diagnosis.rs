@@ -1,4 +1,4 @@
-//! A user as support sees it: all that decides whether senders reach the user, and no key.
+//! The diagnosis of a user for support staff: everything that decides whether senders reach the user, but no keys.
 
 use oncekey_types::{DeviceId, PreKeyKind, Seq, ShardId, TimestampMs, UnixSeconds, UserId};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -36,7 +36,7 @@ pub struct Finding {
     pub kind: String,
     /// The user's device that it is about; none if it is about the user or the sender.
     pub device: Option<DeviceId>,
-    /// What is wrong and what to do, for people.
+    /// A human-readable description of what is wrong and what to do.
     pub detail: String,
 }
 
@@ -56,13 +56,13 @@ pub enum Severity {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DiagnosedDevice {
     pub device: DeviceId,
-    /// Whether it signs its requests. Otherwise it uses tokens.
+    /// Whether the device signs its requests. Otherwise it uses tokens.
     pub signs: bool,
     /// Whether the device list has its keys, or the user has no list.
     pub listed: bool,
-    /// When it has last registered or uploaded a prekey.
+    /// When the device last registered or uploaded a prekey.
     pub last_active: UnixSeconds,
-    /// From when on fetches leave it out. None if the operator lets no device expire.
+    /// When the device expires, so that fetches leave it out. None if device expiry is turned off.
     pub expires: Option<UnixSeconds>,
     pub signed_prekey: Option<DiagnosedSignedPreKey>,
     pub pools: Vec<DiagnosedPool>,
@@ -91,11 +91,11 @@ pub struct DiagnosedPool {
     pub available: u32,
     /// The same for holders of the access key.
     pub available_anonymously: u32,
-    /// When the prekey expires that stands in for the keys of this pool; none without one.
+    /// When the last-resort prekey of this kind expires; none without one.
     pub last_resort_expires: Option<UnixSeconds>,
 }
 
-/// The rate limits of one user. One that is turned off is none.
+/// The rate limits of one user. A limit that is turned off is null.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct UserLimits {
@@ -113,9 +113,9 @@ pub struct UserLimits {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Allowance {
-    /// How many requests it allows at once after a long pause.
+    /// The burst size: how many requests the limit allows at once after a long pause.
     pub capacity: u64,
-    /// How many it allows now.
+    /// How many requests it allows now.
     pub left: u64,
     /// The time in which it regains one request.
     pub refill_ms: u64,
@@ -130,7 +130,7 @@ pub struct Allowance {
 pub enum LogState {
     /// The cluster has no log.
     Off,
-    /// The log has the user's device list, or has none like the user.
+    /// The log agrees with the user's device list, or with its absence.
     Confirmed,
     /// The log does not have the newest change of the device list yet.
     Pending,
@@ -151,7 +151,7 @@ fn log_state<'de, D: Deserializer<'de>>(from: D) -> Result<LogState, D::Error> {
     Ok(later::if_known(from)?.unwrap_or(LogState::Other))
 }
 
-/// Seconds, as people say them.
+/// Formats a number of seconds in the largest fitting unit, such as `5 min`.
 pub fn age(seconds: u64) -> String {
     match seconds {
         ..60 => format!("{seconds} s"),

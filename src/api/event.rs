@@ -23,7 +23,7 @@ pub const KEEP_ALIVE: &str = ":\n\n";
 /// Length of one event in bytes.
 const EVENT_MAX_BYTES: usize = 4 * 1024;
 
-/// Something that a device should look at.
+/// A notification that a device should check its status.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(tag = "event", content = "data", rename_all = "snake_case")]
@@ -75,9 +75,9 @@ impl Event {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct EventTooLong;
 
-/// Takes a stream apart into the name and the data of each event.
+/// Parses a stream into the name and the data of each event.
 ///
-/// Comments, other fields and events without data are passed over, as the format asks for.
+/// Comments, other fields and events without data are skipped, as the format requires.
 #[derive(Default, Debug)]
 pub struct EventReader {
     line: Vec<u8>,
@@ -85,7 +85,7 @@ pub struct EventReader {
     data: String,
 }
 
-/// An event of a stream, not yet understood; a later version may have others.
+/// An event whose data is not parsed yet. A later version may send names that this one does not know.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RawEvent {
     pub name: String,
@@ -98,9 +98,10 @@ impl EventReader {
     pub fn push(&mut self, bytes: &[u8]) -> Result<Vec<RawEvent>, EventTooLong> {
         let mut events = Vec::new();
         for byte in bytes {
-            match byte {
-                b'\n' => events.extend(self.end_of_line()),
-                _ => self.line.push(*byte),
+            if *byte != b'\n' {
+                self.line.push(*byte);
+            } else if let Some(event) = self.end_of_line() {
+                events.push(event);
             }
             if self.line.len() + self.name.len() + self.data.len() > EVENT_MAX_BYTES {
                 return Err(EventTooLong);
@@ -122,7 +123,7 @@ impl EventReader {
         match field {
             "event" => value.clone_into(&mut self.name),
             "data" if self.data.is_empty() => value.clone_into(&mut self.data),
-            // Ours have one line of data.
+            // Oncekey's events have only one line of data.
             _ => {}
         }
         None

@@ -1,9 +1,9 @@
 //! Header names, in lower case.
 
-/// Request: names a fetch, so that a retry gets the same answer. Required on every fetch.
+/// Request: identifies a fetch, so that a retry gets the same response. Required on every fetch.
 pub const IDEMPOTENCY_KEY: &str = "idempotency-key";
-/// Request: who asks, as far as limits and retries are concerned. Read only by a node that is open to
-/// all who can reach it; any other takes the caller from the token.
+/// Request: the caller, for rate limits and idempotency. Only a node without authentication reads it; any other takes
+/// the caller from the token.
 pub const CALLER: &str = "oncekey-caller";
 /// Request: the user on whose behalf a backend acts, percent-encoded as in a path. Limits and retries are that
 /// user's. The token needs the backend scope.

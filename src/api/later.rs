@@ -1,4 +1,5 @@
-//! Reads the names in a reply to which a later version may add, so that one new name does not spoil the whole reply.
+//! Forward compatibility: decodes enums to which a later version may add values, so that an unknown value does not make
+//! the whole reply unreadable.
 //!
 //! The enums themselves stay strict, because a node must refuse such a name in a request and on its disk.
 

@@ -3,7 +3,7 @@
 //! Server and client use the same paths, headers, bodies and error codes. Bytes are base64url without
 //! padding, ids are numbers, times are Unix milliseconds unless a type says seconds, and a user is
 //! percent-encoded in paths. A request with an unknown field is refused. A reply may gain fields and names
-//! within version 1, and these types read it nevertheless; see "Later versions" in `docs/reference/http-api.md`.
+//! within version 1, and these types still decode it; see "Later versions" in `docs/reference/http-api.md`.
 //!
 //! A [`ByteString`](oncekey_types::ByteString) of the wrong length is well-formed here; parsing the key
 //! refuses it.

@@ -63,8 +63,8 @@ pub const IMPORT_DRY_RUN: &str = "/v1/import/dry-run";
 /// `GET`, admin, in a build with failpoints only: the names of the points at which a node can be
 /// made to crash.
 pub const FAILPOINTS: &str = "/failpoints";
-/// `PUT`, admin, in a build with failpoints only: crash the given time that this point is reached.
-/// `DELETE`: do not.
+/// `PUT`, admin, in a build with failpoints only: crash when this point has been reached a given number of times.
+/// `DELETE` disarms the point.
 pub const FAILPOINT: &str = "/failpoints/{name}";
 /// `POST`, admin, in a build with failpoints only: make the replicas of this node differ from all others.
 pub const DIVERGE: &str = "/failpoints/diverge";
@@ -98,7 +98,7 @@ pub fn device(user: &UserId, device: DeviceId) -> String {
     of_device(DEVICE, user, device)
 }
 
-/// Path and query of a removal by the device itself, whose write number is `seq`.
+/// Path and query of a removal by the device itself, with the sequence number `seq`.
 pub fn remove_device(user: &UserId, device: DeviceId, seq: Seq) -> String {
     format!("{}?seq={seq}", self::device(user, device))
 }
@@ -202,9 +202,12 @@ pub fn user_of_segment(text: &str) -> Option<UserId> {
 }
 
 fn parse_device(user: &str, device: &str) -> Option<(UserId, DeviceId)> {
-    let number: DeviceId = device.parse().ok()?;
-    // A number has one spelling.
-    (number.to_string() == device).then_some((user_of_segment(user)?, number))
+    let id: DeviceId = device.parse().ok()?;
+    // Only the canonical spelling of a device id is accepted.
+    if id.to_string() != device {
+        return None;
+    }
+    Some((user_of_segment(user)?, id))
 }
 
 #[cfg(test)]

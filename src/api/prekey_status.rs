@@ -14,6 +14,6 @@ pub enum OneTimePreKeyStatus {
     /// A limit of the caller, the user or the pool is reached, the device lacks another kind that the fetch requires,
     /// or it has registered again since the first attempt.
     Withheld,
-    /// No quorum was within reach, so the fetch may or may not have taken effect; see [`bundle`](crate::bundle).
+    /// No quorum was reachable, so the fetch may or may not have taken effect; see [`bundle`](crate::bundle).
     Unavailable,
 }

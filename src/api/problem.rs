@@ -14,14 +14,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::{later, prekey_status::OneTimePreKeyStatus};
 
-/// What may help after a problem.
+/// Whether a client should retry after a problem.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Retry {
-    /// Nothing but another request.
+    /// The same request will fail again.
     No,
-    /// The same request, here later or at another node now; nothing was changed.
+    /// Nothing was changed. The same request may succeed later, or at another node now.
     Yes,
-    /// The same: but the request may have been carried out. A retry under the same idempotency key
+    /// Like `Yes`, but the request may have been carried out. A retry under the same idempotency key
     /// or `seq` finds out.
     Unknown,
 }
@@ -38,7 +38,7 @@ macro_rules! codes {
         }
 
         impl Code {
-            /// Every code with a name of its own.
+            /// Every code that this version knows.
             pub const ALL: &[Self] = &[$(Self::$name),*];
 
             pub const fn as_str(self) -> &'static str {
@@ -75,120 +75,194 @@ macro_rules! codes {
     };
 }
 
+// The doc comment of each code is its row in the reference of error codes. It says when the error occurs and
+// what to do.
 codes! {
+    /// The body is incomplete or is not valid JSON. Fix the syntax error that `detail` describes.
     MalformedJson = "malformed_json", 400, "The body is not JSON", No;
-    /// A part of the path is not percent-encoded UTF-8, or not an id in its range.
+    /// A segment of the path is not percent-encoded UTF-8, or is not a valid id. Percent-encode the user id, and check
+    /// the range of numeric ids.
     MalformedPath = "malformed_path", 400, "A part of the path is malformed", No;
-    /// The query string has an unknown or malformed parameter.
+    /// The query string has an unknown or malformed parameter. Send only the parameters that the operation defines.
     MalformedQuery = "malformed_query", 400, "The query string is malformed", No;
-    /// A header has a value outside its limits.
+    /// A header has an invalid value, or is not allowed in this request. Correct or remove the header that `detail`
+    /// names.
     MalformedHeader = "malformed_header", 400, "A header is malformed", No;
+    /// The operation requires the header `Idempotency-Key`, and the request has none. Send a random key, and reuse it
+    /// for every retry of this request.
     IdempotencyKeyMissing = "idempotency_key_missing", 400, "The idempotency key is missing", No;
-    /// A fetch with an access key has an idempotency key that is too short to be random.
+    /// An anonymous fetch has an idempotency key that is too short to be random. Use at least 22 characters, such as 16
+    /// random bytes in base64url.
     IdempotencyKeyTooShort = "idempotency_key_too_short", 400, "The idempotency key is too short", No;
-    /// A removal that the device itself asks for, without `seq`.
+    /// A device asks to remove itself, and the query has no `seq`. Add `?seq=` with the device's next sequence number.
     SeqMissing = "seq_missing", 400, "The query parameter seq is missing", No;
 
+    /// The request needs a bearer token and has none. Send one in the header `Authorization`.
     TokenMissing = "token_missing", 401, "A token is required", No;
-    /// The token is not one of the operator's for this service, or not of the form required.
+    /// The token is malformed, its signature does not verify, or it has the wrong issuer, audience or claims. Get a new
+    /// token from the cluster's issuer; `detail` says which check failed.
     TokenInvalid = "token_invalid", 401, "The token is not valid", No;
+    /// The token has expired or is not valid yet. Get a new token; if that fails too, check the clocks of the issuer
+    /// and the nodes.
     TokenExpired = "token_expired", 401, "The token is expired or not yet valid", No;
+    /// The request must be signed by a device, and is either unsigned or signed by a device that may not make it. Sign
+    /// it with the device's authentication key, as the header `Accept-Signature` describes; `detail` says if a
+    /// particular device must sign.
     SignatureMissing = "signature_missing", 401, "The device must sign this request", No;
-    /// The request's signature has another form than required, covers something else, or was not
-    /// made with the device's authentication key.
+    /// The request's signature is malformed, covers the wrong components, or was not made with the device's current
+    /// authentication key. Compare it with the header `Accept-Signature`, and check that no proxy changes the request.
     RequestSignatureInvalid =
         "request_signature_invalid", 401, "The request's signature is not valid", No;
-    /// The request's signature is too old, of the future, or valid for too long.
+    /// The request's signature has expired, was created in the future, or is valid for more than 60 seconds. Check the
+    /// device's clock, and sign the request again.
     SignatureExpired =
         "signature_expired", 401, "The request's signature is expired or not yet valid", No;
 
+    /// The token was issued to a different user than the one in the path. Send a token of that user.
     OtherUser = "other_user", 403, "The token belongs to another user", No;
+    /// The token lacks a scope or a claim that the operation requires. Get a token that has the one named in `detail`.
     ScopeMissing = "scope_missing", 403, "The token lacks a required scope", No;
-    /// The device that has signed may not remove this device.
+    /// The device that signed the request may not remove the other device. Take that device off the device list first,
+    /// and send the request from a listed device. If the user has no device list, send it from the oldest device, with
+    /// a token. An operator can remove any device.
     RemovalNotAllowed = "removal_not_allowed", 403, "The device may not remove that device", No;
-    /// The user's devices authenticate with tokens, so none can have an authentication key or a device list.
+    /// The request has an authentication key or a device list, but the user's devices authenticate with tokens. Leave
+    /// both out, or remove all devices and register with a token that has the account key reset scope.
     AccountUsesTokens = "account_uses_tokens", 403, "The user's devices use tokens", No;
-    /// The access key is wrong or was replaced, or the user has none or does not exist. The reply does not say which.
+    /// The access key is wrong or was rotated, or the user has none or does not exist; the reply does not reveal which.
+    /// Ask the user for the current key. Send a token instead only if the sender agrees to be identified.
     AccessKeyInvalid = "access_key_invalid", 403, "The access key is not valid", No;
-    /// The user has a device list, and the device is not on it.
+    /// A device that is not on its user's device list tried to set the access key. Add the device to the list first.
     DeviceNotListed = "device_not_listed", 403, "The device is not on the device list", No;
-    /// A browser sent the request for a page of another site, or `Host` is not a loopback name.
+    /// A browser sent the request from an origin that is not allowed, or the admin listener got a `Host` that is not a
+    /// loopback name. Ask the operator to add the origin to `http.allowed_origins` (CORS), or reach the admin listener
+    /// under a loopback name.
     OtherSite = "other_site", 403, "Cross-site request refused", No;
 
+    /// This listener has no such path, or the transparency log, checkpoint or tile does not exist. Check the path, and
+    /// whether the operation belongs to the public or the admin listener.
     NotFound = "not_found", 404, "Resource not found", No;
+    /// The user has no registered device, or all requested devices have expired. Check the user id; otherwise the user
+    /// cannot be reached until a device registers or uploads a prekey.
     UnknownUser = "unknown_user", 404, "The user has no registered device", No;
+    /// The user has no registered device with this id. A sender should read the user's devices again. The device itself
+    /// must register before it writes.
     UnknownDevice = "unknown_device", 404, "The device is not registered", No;
+    /// An operator's request names a node that the cluster does not know. Look up the id with `oncekey cluster status`.
     UnknownNode = "unknown_node", 404, "The cluster has no such node", No;
+    /// The path exists, but not with this HTTP method. Use a method that the OpenAPI document lists for it.
     MethodNotAllowed = "method_not_allowed", 405, "The method is not allowed here", No;
+    /// The node did not receive the whole body in time. Nothing was changed; send the request again.
     RequestTimeout = "request_timeout", 408, "The body did not arrive in time", Yes;
 
-    /// The write's `seq` is lower than the last one accepted, or names another write.
+    /// The write's `seq` is not higher than that of the device's last accepted write, and the write is not a retry of
+    /// it. Send the write with a number above the `seq` in the error.
     StaleSeq = "stale_seq", 409, "The write's seq was used before", No;
-    /// The servers have an access key with a higher version, or another key with this version.
+    /// The servers have an access key with a higher version, or a different key with this version, usually because
+    /// another device has rotated it. Use that device's key, or send a version above `access_key_version`.
     StaleAccessKey = "stale_access_key", 409, "The version of the access key was used before", No;
-    /// The write was made for another registration than the device's current one, or the
-    /// registration follows another.
-    RegistrationChanged = "registration_changed", 409, "The device has a newer registration", No;
-    /// A prekey has an id that another prekey of its kind has or had.
+    /// The `registration` of a write, or the `follows` of a registration, is not the device's current registration. The
+    /// error has the current one in `registration`, or none if the device is not registered. Read the device's state,
+    /// then send a new write.
+    RegistrationChanged = "registration_changed", 409, "The device's registration has changed", No;
+    /// A prekey has an id that another prekey of the same kind and device has or had. Generate new prekeys with ids
+    /// above `highest` in place of those in `conflicts`. A new signed prekey needs a different id than `signed_prekey`.
     PreKeyIdUsed = "prekey_id_used", 409, "The id of a prekey was used before", No;
+    /// The upload would take the pool above its `limit`; it has `count` keys now. Upload fewer keys, or set `replace`.
     PoolFull = "pool_full", 409, "The pool is full", No;
+    /// A new device cannot register because the user already has `limit` devices. Remove one first.
     TooManyDevices = "too_many_devices", 409, "The user has too many devices", No;
+    /// The device list's `seq` is below `expected`, usually because another device has published a list first. Read the
+    /// current list, apply the change to it, and sign it again.
     DeviceListOutOfOrder = "device_list_out_of_order", 409, "The device list has the wrong seq", No;
+    /// The device list's previous hash is not the hash of the stored list. Read the current list, apply the change to
+    /// it, and sign it again.
     DeviceListBrokenChain =
         "device_list_broken_chain", 409, "The device list has the wrong previous hash", No;
-    /// The device list is of another account key than the user's first one.
+    /// The device list is not signed by the user's current account key. Publish the list from a device that has that
+    /// key, or reset the account key.
     DeviceListOtherAccount =
-        "device_list_other_account", 409, "The device list is signed by another account key", No;
-    /// The identity key or the account key is that of an erased user who had this name, or an import names such a
-    /// user.
+        "device_list_other_account", 409, "The device list is signed by a different account key", No;
+    /// The identity key or the account key belongs to an erased user who had this user id, or an import names an erased
+    /// user. Register with newly generated keys; an erased user cannot be imported.
     UserErased = "user_erased", 409, "The keys belong to a user who was erased", No;
-    /// One-time prekeys were required and no device can give them; nothing was popped.
+    /// The fetch set `require_opk`, and no device can give a one-time prekey of each required kind;
+    /// `one_time_prekey_status` says why. No key was taken. Fetch again later, or without `require_opk`.
     OneTimePreKeyRequired = "one_time_prekey_required", 409, "No one-time prekey is available", No;
-    /// The write's keys were made for another epoch of the cluster: make new ones.
+    /// The write's keys were made for a different epoch, usually because the cluster was restored from a backup.
+    /// Generate new prekeys, and upload them with the `epoch` in the error. Never upload the old ones again.
     EpochChanged = "epoch_changed", 409, "The cluster is in another epoch", No;
-    /// Only a cluster in which nothing was ever done can be restored.
+    /// A restore was sent to a cluster that is already in use or has a different backup, or one of its steps came
+    /// before the first. Restore into a newly initialized cluster, starting with the first step.
     ClusterNotNew = "cluster_not_new", 409, "The cluster is already in use", No;
-    /// An import would replace a device, or bring back one that is gone.
+    /// The import would replace a registered device, bring back a removed one, or add a device to a user whose devices
+    /// sign their requests. Leave this device out of the import; it can register itself.
     ImportConflict = "import_conflict", 409, "The device cannot be imported", No;
+    /// The cluster's current members, state or version do not allow the operator's request. Follow the advice in
+    /// `detail`, and check `oncekey cluster status`.
     MembershipConflict =
         "membership_conflict", 409, "The cluster membership does not allow this change", No;
 
+    /// The body, or the write that it describes, is over the size limit. Split it into smaller requests, for example
+    /// with fewer prekeys each.
     BodyTooLarge = "body_too_large", 413, "The body is too large", No;
+    /// The body is not declared as JSON. Send the header `Content-Type: application/json`.
     UnsupportedMediaType = "unsupported_media_type", 415, "The body must be application/json", No;
 
-    /// The device has just sent a report; this one was ignored.
+    /// The device has already sent a report in the last minute, so this one was ignored. Add its counts to the next
+    /// report.
     TooManyReports = "too_many_reports", 429, "The device sends reports too often", No;
 
-    /// The client is over its rate limit, or has too many concurrent requests.
+    /// The caller is over a rate limit or has too many concurrent requests, or the user has changed the device list too
+    /// often. Wait for the time in `Retry-After`, then retry.
     TooManyRequests = "too_many_requests", 429, "Rate limit exceeded", Yes;
 
-    /// JSON of another form: a field is missing, unknown, or of the wrong type.
+    /// The body is valid JSON, but a field is missing, unknown or of the wrong type. Correct the field that `detail`
+    /// names.
     InvalidBody = "invalid_body", 422, "The body does not match the schema", No;
-    /// A list has too many or too few members, or is out of order.
+    /// A number, a key or a list is outside its limits, or a list is not in ascending order. Correct the value that
+    /// `detail` names; `limit` has the maximum, if there is one.
     LimitExceeded = "limit_exceeded", 422, "A limit is exceeded", No;
     /// The reply to a fetch for many users has no room for this user's bundles. Their one-time prekeys were taken:
-    /// a retry that names fewer users gets them.
+    /// retry with the same idempotency key and fewer users to get them.
     ReplyTooLarge = "reply_too_large", 422, "The reply would be too large", No;
-    /// A key has the wrong length or a non-canonical encoding, or is a low-order point.
+    /// A public key is malformed, is a low-order point or was uploaded before, or a registration changes both the
+    /// identity key and the authentication key. Correct or regenerate the key at `pointer`. To change both keys, remove
+    /// the device and register it again.
     InvalidKey = "invalid_key", 422, "A public key is not valid", No;
+    /// A signature in the body, such as that of a prekey or a device list, does not verify. Check which key made the
+    /// signature at `pointer`, and which bytes it covers.
     InvalidSignature = "invalid_signature", 422, "A signature does not verify", No;
-    /// A signed prekey is expired, or its times make no sense.
+    /// A signed prekey or a KeyPackage has expired or has an invalid validity period. Check the device's clock, and
+    /// generate a new one.
     InvalidValidity = "invalid_validity", 422, "The validity period of a key is invalid", No;
-    /// The signed device list cannot be parsed, or is of another user.
+    /// The signed device list cannot be parsed, or belongs to a different user. Check its canonical encoding and its
+    /// user id.
     InvalidDeviceList = "invalid_device_list", 422, "The device list is not valid", No;
+    /// The caller has already used this idempotency key for a fetch with different parameters. Use a new key for each
+    /// fetch, and repeat a key only in a retry.
     IdempotencyKeyReused =
         "idempotency_key_reused", 422, "The idempotency key was used for another request", No;
 
-    /// The node has a local fault and stops; another node can answer.
+    /// The node has a local fault, and a write may have been applied. Retry at another node, with the same `seq` or
+    /// idempotency key.
     Internal = "internal", 500, "Internal error", Unknown;
+    /// The node has too many requests or event streams, and did not accept this one. Retry at another node, or later
+    /// with backoff.
     Overloaded = "overloaded", 503, "The node is overloaded", Yes;
-    /// No quorum answered in time; a write may have been applied.
+    /// No quorum of replicas answered in time, and a write may have been applied. Retry with the same `seq` or
+    /// idempotency key.
     NoQuorum = "no_quorum", 503, "No quorum is available", Unknown;
-    /// The node is shutting down and did not take the request; another node can answer.
+    /// The node is shutting down and did not accept the request. Retry at another node.
     ShuttingDown = "shutting_down", 503, "The node is shutting down", Yes;
-    KeysUnavailable = "keys_unavailable", 503, "The token keys are not available", Yes;
+    /// The node cannot load the issuer's key set (JWKS), so it cannot verify the token. Retry at another node or later;
+    /// if the error persists, the operator must check the issuer.
+    KeysUnavailable = "keys_unavailable", 503, "The keys for verifying tokens are not available", Yes;
+    /// The node cannot serve the request yet, for example because it is starting, has not joined a cluster, or a
+    /// restore is running. Retry at another node or later.
     NotReady = "not_ready", 503, "The node is not ready", Yes;
-    /// The node could not answer in time; a write may have been applied.
+    /// The node could not answer in time, and a write may have been applied. Retry with the same `seq` or idempotency
+    /// key.
     Timeout = "timeout", 504, "The node could not answer in time", Unknown;
 }
 
@@ -199,7 +273,7 @@ impl Code {
         !matches!(self.retry(), Retry::No)
     }
 
-    /// Whether the request may have been carried out all the same.
+    /// Whether the request may have been carried out despite the error.
     pub const fn is_outcome_unknown(self) -> bool {
         matches!(self.retry(), Retry::Unknown)
     }
@@ -219,10 +293,9 @@ impl fmt::Display for Code {
 #[serde(into = "Document", from = "Document")]
 pub struct Problem {
     pub code: Code,
-    /// What went wrong this time, for the person who sent the request; may quote it, so it is not
-    /// for logs.
+    /// A human-readable explanation of this occurrence. It may quote the request, so do not log it.
     pub detail: String,
-    /// What went wrong this time, for a program to read.
+    /// Machine-readable details of this occurrence.
     pub extensions: Box<Extensions>,
 }
 
@@ -246,7 +319,7 @@ pub struct Extensions {
     /// The current signed prekey.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signed_prekey: Option<SignedPreKeyId>,
-    /// Number of the last write accepted.
+    /// The sequence number of the last accepted write.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub seq: Option<Seq>,
     /// The version of the stored access key; 0 if there is none.

@@ -1,4 +1,4 @@
-//! Why handshakes fail, as devices count it, and whether they have found the cluster rolled back.
+//! Reports in which devices count their failed handshakes by reason, and the rollbacks of the cluster that they detect.
 //!
 //! A report has no user, device, key, prekey id, message or time, so that nothing in it leads to a contact.
 //! The counts are not exact: a report whose reply was lost may be counted twice, and what a device
@@ -31,18 +31,18 @@ macro_rules! reasons {
 reasons! {
     /// A message names a one-time prekey that the device does not hold and has not used.
     OpkMissing = "opk_missing";
-    /// A second message names a one-time prekey that has served: a server handed it out twice, or
+    /// A second message names a one-time prekey that was already used: a server handed it out twice, or
     /// a sender used a bundle twice.
     OpkReused = "opk_reused";
     /// A message names a signed prekey that the device no longer holds, or never held.
     SpkUnknown = "spk_unknown";
-    /// A server handed out a signed prekey past its time.
+    /// A server handed out an expired signed prekey.
     SpkExpired = "spk_expired";
     /// A signature in a bundle is wrong.
     SignatureInvalid = "signature_invalid";
     /// An identity key is not the one pinned or listed.
     IdentityChanged = "identity_changed";
-    /// A message came again.
+    /// A message was replayed.
     Replay = "replay";
     /// A message does not authenticate.
     AeadFailed = "aead_failed";

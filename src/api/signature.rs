@@ -1,4 +1,4 @@
-//! What a device signs of a request: an HTTP message signature (RFC 9421) with its authentication key.
+//! How a device signs a request: an HTTP message signature (RFC 9421) with its authentication key.
 //!
 //! A signature always covers the same components, in the same order: the method, the authority, the path, the
 //! query and the digest of the body (RFC 9530).
@@ -26,13 +26,13 @@ pub const TAG: &str = "oncekey";
 pub const ALGORITHM: &str = "ed25519";
 /// Longest time from `created` to `expires`.
 pub const LIFETIME_MAX_S: u64 = 60;
-/// What a server answers a request with that lacks its signature.
+/// The value of `Accept-Signature` in the reply to a request that lacks a signature.
 pub const ACCEPT: &str = concat!(
     r#"oncekey=("@method" "@authority" "@path" "@query" "content-digest")"#,
     r#";created;expires;keyid;alg="ed25519";tag="oncekey""#
 );
 
-/// What of a request is signed.
+/// The parts of a request that are signed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Components<'a> {
     /// The method, in upper case.
@@ -51,7 +51,7 @@ pub struct Components<'a> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Parameters<'a> {
     pub created: UnixSeconds,
-    /// When it ends; at most [`LIFETIME_MAX_S`] later.
+    /// When the signature expires; at most [`LIFETIME_MAX_S`] after `created`.
     pub expires: UnixSeconds,
     /// The device; see [`path::key_id`](crate::path::key_id).
     pub key_id: &'a str,
@@ -63,7 +63,7 @@ impl Components<'_> {
     pub fn base(&self, parameters: &str) -> String {
         let Self { method, authority, path, query, content_digest } = self;
         let query = query.unwrap_or_default();
-        // The authority of a URI has no case.
+        // The authority of a URI is case-insensitive.
         let authority = authority.to_ascii_lowercase();
         format!(
             "\"@method\": {method}\n\"@authority\": {authority}\n\"@path\": {path}\n\
@@ -85,7 +85,7 @@ impl fmt::Display for Parameters<'_> {
     }
 }
 
-/// How an authority ends that names the default port of `https` or `http`.
+/// The suffixes of an authority with the default port of `https` or `http`.
 pub const DEFAULT_PORTS: [&str; 2] = [":443", ":80"];
 
 /// `authority` as a signature covers it (RFC 9421, section 2.2.3). The default ports of both schemes are left out,

@@ -22,7 +22,7 @@ pub struct User {
     /// Its devices, in the order of their ids.
     pub devices: Vec<Device>,
     pub device_list: Option<DeviceList>,
-    /// Age of the data when no quorum was within reach: the time at which the answering node was
+    /// Set if no quorum was reachable: the time at which the answering node was
     /// last known to be current; 0 when it has not heard from a leader since it started.
     /// None when the data is current.
     pub as_of: Option<TimestampMs>,
@@ -40,9 +40,10 @@ pub struct Device {
     pub registration: RegistrationId,
     /// The registration id for libsignal, as in its bundles.
     pub registration_id: Option<SignalRegistrationId>,
-    /// When it has last registered or uploaded a prekey.
+    /// When the device last registered or uploaded a prekey.
     pub last_active: UnixSeconds,
-    /// From when on fetches leave it out, unless it uploads a prekey. None if the operator lets no device expire.
+    /// When the device expires unless it uploads a prekey. Fetches leave out expired devices. None if device expiry is
+    /// turned off.
     pub expires: Option<UnixSeconds>,
     #[serde(deserialize_with = "later::identity_key")]
     pub identity_key: IdentityKey,

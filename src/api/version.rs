@@ -19,7 +19,7 @@ pub struct VersionStatus {
     pub available: ClusterVersion,
     /// The members that have not confirmed the target. If all have, those whose programs lack the available version.
     pub held_back_by: Vec<NodeId>,
-    /// The same for people, with what to do next.
+    /// A human-readable summary, with what to do next.
     pub summary: String,
 }
 

@@ -6,7 +6,7 @@
 //!
 //! - Replicas that have applied the same entries have the same checksum. If one has read a wrong record or computed a
 //!   wrong change, its checksum differs from that entry on.
-//! - The records of a replica add up to its checksum. A [`VerifiedScan`] so finds a record that has changed, vanished
+//! - The records of a replica add up to its checksum. So a [`VerifiedScan`] finds a record that has changed, vanished
 //!   or come back on disk, without asking another replica.
 //!
 //! The hash is XXH3. It detects accidents, and is no defence against somebody who can write a node's files.
@@ -56,7 +56,7 @@ impl Checksum {
         self.users_from
     }
 
-    /// Makes the checksum of `state` into that of the state after `changes`.
+    /// Turns the checksum of `state` into that of the state after `changes`.
     ///
     /// Fails with [`ReadFault`] when the state cannot be read; the checksum is then useless.
     pub fn update(&mut self, state: &impl StateRead, changes: &Changes) -> Result<(), ReadFault> {

@@ -41,7 +41,7 @@ pub struct Batch {
 pub struct Policy {
     /// How long an idempotency record is kept, in milliseconds of log time.
     pub retry_window_ms: u64,
-    /// Rate limit per named caller and target user.
+    /// Rate limit per identified caller and target user.
     pub per_caller: BucketPolicy,
     /// Rate limit per target user, over all callers. Anonymous callers together get half of it.
     pub per_target: BucketPolicy,
@@ -102,9 +102,9 @@ pub enum Command {
     Release(Release),
     /// Take over users in a split. Only the leader of the source sends it.
     Ingest(Box<Ingest>),
-    /// Delete all records of a user. Only operators may.
+    /// Delete all records of a user. Only operators may send it.
     Erase(Erase),
-    /// Set or replace the access key of a user.
+    /// Set or rotate the access key of a user.
     PutAccessKey(PutAccessKey),
 }
 
@@ -166,7 +166,7 @@ pub struct WriteTag {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DeviceInfo {
     pub identity_key: IdentityKey,
-    /// None if the device has named none.
+    /// `None` if the device registered without one.
     pub registration_id: Option<SignalRegistrationId>,
     /// None for devices that only have KeyPackages.
     pub signed_prekey: Option<SignedPreKey>,
@@ -201,9 +201,8 @@ pub struct DeviceList {
 }
 
 impl DeviceList {
-    /// Whether a device is *listed*: the list has both of its keys, under its number. This is the only
-    /// definition. A number alone proves nothing, and neither does one key, which another device can name as
-    /// its own.
+    /// Whether a device is *listed*: the list has both of its keys, under its device id. This is the only definition.
+    /// An id alone proves nothing, and neither does one key, which another device can claim as its own.
     pub(crate) fn has(
         &self,
         device: DeviceId,
@@ -218,7 +217,7 @@ impl DeviceList {
     }
 }
 
-/// A device on a device list, with its keys in the form that a registration has them.
+/// A device on a device list, with its keys in the same format as in a registration.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ListedDevice {
     pub device: DeviceId,
@@ -305,10 +304,10 @@ pub struct AddOneTimePreKeys {
     /// The registration whose identity key signed the keys below.
     pub registration: RegistrationId,
     pub kind: PreKeyKind,
-    /// Whether the keys take the place of those that are in the pool.
+    /// Whether the keys replace those that are in the pool.
     pub replace: bool,
     /// At most [`UPLOAD_MAX`](oncekey_types::limits::UPLOAD_MAX) keys, in the order in which they are to be handed
-    /// out. None only with a last-resort prekey, or to empty the pool.
+    /// out. It may be empty only with a last-resort prekey, or to empty the pool.
     pub one_time_prekeys: Vec<OneTimePreKey>,
     /// When each of them expires; empty if they do not.
     pub expires: Vec<UnixSeconds>,
@@ -356,7 +355,7 @@ pub struct PutAccessKey {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Caller {
     Identified(CallerId),
-    /// Somebody who has shown an access key with this hash. All holders of a user's keys are one caller.
+    /// A caller who has presented an access key with this hash. All holders of a user's keys are one caller.
     Anonymous(AccessKeyHash),
 }
 
@@ -373,8 +372,8 @@ pub struct Fetch {
     pub idempotency_key: IdempotencyKey,
     /// Whether this is one user's part of a fetch for several users, which all have the same idempotency key.
     pub is_one_of_many: bool,
-    /// Take keys only from devices that can give one of each kind, and refuse the request if no device can. Beside
-    /// X25519, a one-time KEM prekey is not required.
+    /// Take keys only from devices that can give one of each kind, and refuse the request if no device can. If X25519
+    /// is requested too, a one-time KEM prekey is not required.
     pub require_one_time_prekey: bool,
 }
 
@@ -392,13 +391,13 @@ impl Fetch {
     /// often the smaller one. The last-resort KEM prekey stands in for them, so that this pool does not decide whether
     /// a device can be reached.
     pub(crate) fn requires(&self, kind: PreKeyKind) -> bool {
-        let is_optional = kind == PreKeyKind::MlKem1024 && self.kinds.contains(&PreKeyKind::X25519);
+        let is_optional = kind.is_kem() && self.kinds.contains(&PreKeyKind::X25519);
         self.require_one_time_prekey && !is_optional
     }
 
-    /// Whether it asks for the bundle of `device`.
+    /// Whether the fetch asks for the bundle of `device`.
     pub(crate) fn includes(&self, device: DeviceId) -> bool {
-        self.devices.as_ref().is_none_or(|named| named.binary_search(&device).is_ok())
+        self.devices.as_ref().is_none_or(|requested| requested.binary_search(&device).is_ok())
     }
 }
 
@@ -420,7 +419,7 @@ pub enum RestoreStep {
     Put(Vec<RawRecord>),
     /// Completes the restore and opens the shard.
     End,
-    /// Erases whoever has this name in the backup. It must follow all records.
+    /// Erases the user who has this name in the backup. It must follow all records.
     Erase {
         user: UserId,
         /// The name's next owner gets no lower registration id.

@@ -10,11 +10,11 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
-/// A short hash of a device number and an identity key, which together own the ids of prekeys.
+/// A short hash of a device id and an identity key, which together own the ids of prekeys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct OwnerTag(pub(crate) u64);
 
-/// A short hash that tells a device from others that had its number and its identity key.
+/// A short hash that distinguishes a device from earlier ones with the same device id and identity key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct InstallationTag(pub(crate) u64);
 
@@ -37,15 +37,15 @@ pub(crate) struct KeyTag(pub(crate) [u8; 8]);
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct UserTag(#[serde(with = "oncekey_types::octets")] pub(crate) [u8; 24]);
 
-// Whoever knows a user's name could find the user by the tag.
+// Anyone who knows a user's name could recognize the tag in a log.
 impl core::fmt::Debug for UserTag {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         f.write_str("UserTag")
     }
 }
 
-/// A short keyed hash of something of an erased user. The hashes of public keys are keyed with the name, so a public
-/// key alone does not lead to them.
+/// A short keyed hash of a key, the name or the erasure of an erased user. The hashes of public keys are keyed with the
+/// name, so a public key alone does not lead to them.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub(crate) struct ErasedTag([u8; 8]);
 
@@ -83,6 +83,13 @@ fn keyed(label: &str, key: &[u8], bytes: &[u8]) -> ErasedTag {
     ErasedTag(hash.finish_short().to_be_bytes())
 }
 
+/// What an upload does with the keys that are in the pool.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum UploadMode {
+    Append,
+    Replace,
+}
+
 /// Digest of an upload. Keys that are signed again are the same upload.
 ///
 /// `SHA-256(lp("Oncekey v1 upload") ‖ u32 kind ‖ u32 replace ‖ for each key (u32 id ‖ XXH3-128(key)))`
@@ -91,12 +98,15 @@ fn keyed(label: &str, key: &[u8], bytes: &[u8]) -> ErasedTag {
 /// replace its pool. See [`prekey`] for the choice of the hash.
 pub(crate) fn upload<'a>(
     kind: PreKeyKind,
-    replace: bool,
+    mode: UploadMode,
     keys: impl IntoIterator<Item = &'a OneTimePreKey>,
 ) -> [u8; 32] {
     let mut hash = Hash::new("Oncekey v1 upload");
     hash.u32(kind.number());
-    hash.u32(replace.into());
+    hash.u32(match mode {
+        UploadMode::Append => 0,
+        UploadMode::Replace => 1,
+    });
     for key in keys {
         hash.u32(key.id.0);
         hash.0.update(xxh3_128(&key.key.0).to_be_bytes());

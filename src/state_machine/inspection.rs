@@ -1,4 +1,4 @@
-//! What a shard tells support about a user: all that decides what a fetch would get, and no key.
+//! What a shard reports about a user for support staff: everything that decides what a fetch would get, but no keys.
 
 use oncekey_types::{CallerId, DeviceId, Epoch, PreKeyKind, TimestampMs, UnixSeconds, UserId};
 use serde::{Deserialize, Serialize};
@@ -37,7 +37,7 @@ pub struct InspectedAccount {
     pub devices: Vec<InspectedDevice>,
     /// The device list, as the transparency log should have it.
     pub list: ListVersion,
-    /// The numbers on the device list, whether these devices are registered or not.
+    /// The device ids on the device list, whether these devices are registered or not.
     pub listed_devices: Vec<DeviceId>,
     pub account_key_reset: Option<AccountKeyReset>,
     pub access_key_version: Option<u64>,
@@ -54,9 +54,9 @@ pub struct InspectedAccount {
 /// What is left of a rate limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Allowance {
-    /// How many requests it allows at once after a long pause.
+    /// The burst size: how many requests the limit allows at once after a long pause.
     pub capacity: u64,
-    /// How many it allows now.
+    /// How many requests it allows now.
     pub left: u64,
     /// The time in which it regains one request.
     pub refill_ms: u64,
@@ -67,7 +67,7 @@ pub struct Allowance {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct InspectedDevice {
     pub device: DeviceId,
-    /// Whether it signs its requests. Otherwise it uses tokens.
+    /// Whether the device signs its requests. Otherwise it uses tokens.
     pub signs: bool,
     /// Whether the device list has its keys, or the user has no list.
     pub is_listed: bool,
@@ -94,10 +94,10 @@ pub struct InspectedPool {
     pub expired: u32,
     /// The count right after the last upload.
     pub filled: u32,
-    /// How many keys callers with a name can take now, as far as this pool and its device decide that.
+    /// How many keys identified callers can take now, as far as this pool and its device decide that.
     pub available: u32,
     /// The same for holders of the access key.
     pub available_anonymously: u32,
-    /// When the prekey expires that stands in for the keys of this pool; `None` without one.
+    /// When the last-resort prekey of this kind expires; `None` without one.
     pub last_resort_expires: Option<UnixSeconds>,
 }

@@ -21,7 +21,7 @@
 //! 1. `apply/mod.rs` advances the log time to that of the batch, and runs the commands in order. They write to an
 //!    overlay (`apply/overlay.rs`), so each sees what those before it did.
 //! 2. `apply/fetch.rs` first looks for an earlier attempt with the same caller and idempotency key
-//!    (`apply/idempotency.rs`). A retry gets the keys of that attempt and takes no others. A fetch without a name must
+//!    (`apply/idempotency.rs`). A retry gets the keys of that attempt and takes no others. An anonymous fetch must
 //!    have the user's current access key even for that (`apply/access_key.rs`).
 //! 3. Otherwise it reads the user's account, and moves the cursor of each requested pool by one key. The keys
 //!    themselves are in chunks that a fetch does not rewrite (`record/pool.rs`), so a large pool makes a fetch no
@@ -35,7 +35,7 @@
 //! (`apply/used_ids.rs`). That is why a key that was handed out cannot come back. Then the keys are appended to the
 //! pool, or replace it (`apply/pool.rs`).
 //!
-//! # Why it is built so
+//! # Design
 //!
 //! **It does no I/O and reads no clock.** The leader puts the time and its limits into each batch, so replicas agree
 //! even if their clocks and configurations differ. For the same reason, tests can compare long random histories with a
@@ -47,8 +47,8 @@
 //! this replica. No command can cause one, because it would stop every replica at the same entry, again after each
 //! restart.
 //!
-//! **Every command may arrive twice,** because nodes and clients repeat whatever has no outcome yet. So each command
-//! has something by which its retry is recognized.
+//! **Every command may arrive twice,** because nodes and clients repeat whatever has no outcome yet. So every command
+//! is idempotent.
 //!
 //! **Rights are decided here** (`apply/rights.rs`). The server may have read a stale replica, so it only passes on
 //! which key has signed. What that key may do follows from the state that the command is applied to.
@@ -84,7 +84,7 @@ pub mod split;
 pub mod state;
 mod version;
 
-pub use apply::{Applied, IdempotencyIndex, Observation, apply, apply_next};
+pub use apply::{Applied, BundleMode, IdempotencyIndex, Observation, apply, apply_next};
 pub use checksum::{Checksum, VerifiedScan};
 pub use fault::ApplyFault;
 pub use origin::{EpochSignature, ShardOrigin};

@@ -29,8 +29,8 @@ pub enum Outcome {
     DeviceListPut {
         /// Its position in the chain.
         seq: Seq,
-        /// When it may be put again to take effect, if it has another account key that the user's other
-        /// devices may still object to. Until then, the list before it stays.
+        /// Set if the list has a new account key to which the user's other devices may still object. The list takes
+        /// effect when it is put again after this time; until then, the previous list stays.
         valid_from: Option<TimestampMs>,
     },
     /// Bundles were handed out, now or by an earlier attempt of the same request.
@@ -91,7 +91,7 @@ pub struct PoolState {
     pub highest_accepted: Option<OneTimePreKeyId>,
 }
 
-/// The count at or below which a device is asked to refill a pool that its last upload has `filled` with so many keys.
+/// The count at or below which a device is asked to refill a pool that had `filled` keys after its last upload.
 /// It is at least the `configured` one.
 ///
 /// The limit of a pool withholds keys when less than a quarter is left (`apply/limit.rs`), so the device is asked at
@@ -131,20 +131,20 @@ pub enum Refusal {
     UnknownUser,
     #[error("device {device} is not registered")]
     UnknownDevice { device: DeviceId },
-    #[error("the user already has {limit} devices, the maximum")]
+    #[error("the user already has the maximum of {limit} devices; remove one first")]
     TooManyDevices { limit: u32 },
     #[error("the write has seq {given}, which must be higher than the last accepted seq {last}")]
     StaleSeq { given: Seq, last: Seq },
     /// The command was made for another registration than the device's current one.
     #[error(
-        "the registration of the device has changed; set `follows`, or the write's `registration`, to the \
-         `registration` in this error, and omit `follows` if there is none"
+        "the device's registration has changed; set `follows` (in a registration) or `registration` (in any other \
+         write) to the `registration` in this error, or omit `follows` if this error has none"
     )]
     RegistrationChanged { current: Option<RegistrationId> },
-    #[error("the current signed prekey has the id {id}, too; give the new one another id")]
+    #[error("the current signed prekey already has the id {id}; give the new one a different id")]
     SignedPreKeyIdUsed { id: SignedPreKeyId },
     /// `item` is the first prekey with such an id, and `conflicts` has the ids of all. The ids after `highest` are free.
-    #[error("the {kind} id {id} of {item} {clash}; make new prekeys with ids above {highest}")]
+    #[error("the {kind} id {id} of {item} {clash}; generate new prekeys with ids above {highest}")]
     PreKeyIdsUsed {
         kind: PreKeyKind,
         item: Item,
@@ -154,108 +154,116 @@ pub enum Refusal {
         highest: OneTimePreKeyId,
     },
     /// `item` is the first such prekey, and `ids` has the ids of all, except that of a signed prekey.
-    #[error("the public key of {item} was uploaded before; make a new key for each id")]
+    #[error("the public key of {item} was uploaded before; generate a new key for each id")]
     KeysReused { item: Item, ids: Vec<OneTimePreKeyId> },
     /// A sequence number is so far above the last one that few would be left.
-    #[error("the number {given} is too far above the last one: use at most {highest}")]
+    #[error(
+        "the sequence number, version or epoch {given} is too far ahead; use at most {highest}"
+    )]
     NumberTooHigh { given: u64, highest: u64 },
     #[error("the pool has {}; {given} more would exceed the limit of {limit}", plural(.count, "one-time prekey"))]
     PoolFull { count: u32, given: u32, limit: u32 },
-    #[error("the device already has one-time prekeys of {limit} kinds, the maximum")]
+    #[error("the device already has the maximum of {limit} kinds of one-time prekeys")]
     TooManyKinds { limit: u32 },
     #[error(
-        "one KeyPackage of each cipher suite from each device of the user would have {bytes} bytes, and at most \
-         {limit} are allowed; use smaller credentials or fewer cipher suites, or remove a device"
+        "a fetch of one KeyPackage per cipher suite from each of the user's devices would return {bytes} bytes, over \
+         the limit of {limit}; use smaller credentials or fewer cipher suites, or remove a device"
     )]
     KeyPackagesTooLarge { bytes: u64, limit: u64 },
-    #[error("{what} is empty, over its limit, or out of order")]
+    #[error("{what} is empty, too long, or not in ascending order")]
     Malformed { what: Malformed },
     #[error("the user has changed the device list too often; try again in ten minutes")]
     TooManyDeviceLists,
     /// The device list does not continue the chain.
-    #[error("the device list has seq {given}, expected {expected}")]
+    #[error(
+        "the device list has seq {given}, expected {expected}; read the current list and build on it"
+    )]
     DeviceListOutOfOrder { given: Seq, expected: Seq },
-    /// The device list names another previous list than the stored one.
-    #[error("the device list does not contain the hash of the previous list")]
+    /// The device list's previous hash is not the hash of the stored list.
+    #[error(
+        "the device list does not contain the hash of the previous list; read the current list and build on it"
+    )]
     DeviceListBrokenChain,
     #[error(
-        "the device list is signed by another account key; to replace the key, a registered device must \
-         sign the request and send a token with the scope for resetting the account key; if it has done so before, another \
-         device has objected or the approval has ended"
+        "the device list is not signed by the user's account key; to reset that key, sign the request with a \
+         registered device and send a token with the account key reset scope; if this device has already done so, \
+         another device has objected or the approval has ended"
     )]
     DeviceListOtherAccount,
-    #[error("the idempotency key was used for a different request")]
+    #[error("the idempotency key was used for a different request; use a new key for each request")]
     IdempotencyKeyReused,
-    #[error("device {device} has no one-time prekey of kind {kind} to give")]
+    #[error("no one-time prekey of kind {kind} is available for device {device}")]
     OneTimePreKeyRequired { device: DeviceId, kind: PreKeyKind, withheld: bool },
     /// The keys were made for another epoch, before the cluster was restored from a backup.
-    #[error("the write is for epoch {given}, the cluster is in epoch {current}")]
+    #[error(
+        "the write is for epoch {given}, but the cluster is in epoch {current}; generate new prekeys for that epoch"
+    )]
     OtherEpoch { given: Epoch, current: Epoch },
     /// Another leader has advanced the transparency log.
-    #[error("the transparency log has moved on")]
+    #[error("the step is stale: the transparency log has advanced since it was read")]
     TlogMoved,
     #[error(
-        "the transparency log has entries that were made with another secret: tlog.key_file must stay the same, on all nodes"
+        "the transparency log has entries that were made with another secret; tlog.key_file must be the same on all \
+         nodes and must never change"
     )]
     TlogOtherSecret,
-    #[error("the cluster is being restored from a backup")]
+    #[error("the cluster is being restored from a backup; retry when the restore is complete")]
     BeingRestored,
     /// The shard was used before, or is restored from another backup.
     #[error("the cluster is not new: only an unused cluster can be restored")]
     NotNew,
     /// A later step of a restore came before the first.
-    #[error("no restore has started")]
+    #[error("no restore has started; begin one before sending its other steps")]
     NoRestore,
     #[error(
         "the devices of this user sign their requests, so a token alone is not enough; to change that, remove \
-         all devices and register with a token that has the scope for resetting the account key"
+         all devices and register with a token that has the account key reset scope"
     )]
     AccountSigns,
     #[error(
         "the devices of this user authenticate with tokens, so they have neither authentication keys nor a \
-         device list; to change that, remove all devices and register with a token that has the scope for \
-         resetting the account key"
+         device list; to change that, remove all devices and register with a token that has the account key reset \
+         scope"
     )]
     AccountUsesTokens,
-    #[error("the request is not signed with the authentication key that the device has now")]
+    #[error("the request is not signed with the device's current authentication key")]
     OtherSigner,
     #[error(
         "a registration can change the identity key or the authentication key of a device, but not both; \
          remove the device and register it again"
     )]
     BothKeysChanged,
-    #[error("this request needs a token of the user beside the device's signature")]
+    #[error("this request needs the user's token in addition to the device's signature")]
     TokenRequired,
     #[error(
         "the request with the user's first device list must be signed by the user's oldest device"
     )]
     FirstListByNewerDevice,
     #[error(
-        "to remove another device, a device must be on the user's device list, and the other must not be on \
-         it or be about to reset the account key; without a device list, it must be the user's oldest device and send a \
-         token; an operator can remove any device"
+        "this device may not remove that device: a listed device may remove only devices that are not on the user's \
+         device list or are resetting the account key; without a device list, only the oldest device may remove \
+         others, and it needs a token; an operator can remove any device"
     )]
     RemovalNotAllowed,
     /// The user belongs to another shard, or is on the way there. Nodes follow this refusal, so clients never see it.
     #[error("the user belongs to another shard")]
     NotOwner { owned: HashRange },
     /// The step is a late duplicate, or another leader has taken a later one.
-    #[error("the split has moved on")]
+    #[error("the step is stale: the split has advanced since it was read")]
     SplitMoved,
-    #[error("the devices have been silent for so long that they have expired")]
+    #[error("all requested devices have expired because they were inactive for too long")]
     DevicesExpired,
-    #[error("the user's device with this number was removed, and an import does not bring it back")]
+    #[error("the user's device with this id was removed and cannot be imported again")]
     ImportOfFormerDevice,
     #[error(
-        "the identity key or the account key belongs to a user who had this name and was erased; start again with \
-         new keys"
+        "the identity key or the account key belongs to an erased user who had this name; register with new keys"
     )]
     KeyOfErasedUser,
-    #[error("a user with this name was erased, and an import does not bring the user back")]
+    #[error("a user with this name was erased and cannot be imported again")]
     ImportOfErasedUser,
-    /// It does not say whether the user exists.
+    /// The message does not reveal whether the user exists.
     #[error(
-        "this is not the current access key of such a user; ask the user for it, or send a token instead"
+        "the access key is wrong or the user does not exist; ask the user for the current key, or send a token instead"
     )]
     WrongAccessKey,
     #[error(
@@ -295,14 +303,14 @@ impl core::fmt::Display for Item {
 /// Why a prekey cannot have its id.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 pub enum Clash {
-    #[error("comes twice in this upload")]
+    #[error("appears twice in this upload")]
     Repeated,
     #[error("belongs to the device's last-resort prekey")]
     LastResort,
     #[error("was used by this device before")]
     Used,
     #[error(
-        "was used under this device number and identity key before, too long ago to tell whether the key is new"
+        "was used with this device id and identity key before, too long ago to verify that the key is new"
     )]
     UsedByFormer,
 }
@@ -314,7 +322,7 @@ pub enum Malformed {
     DeviceList,
     Devices,
     Kinds,
-    /// A record that is damaged or does not belong in a backup or an import, or too many records at once.
+    /// A record that is damaged or does not belong in a backup or an ingest, or too many records at once.
     Records,
 }
 
@@ -337,9 +345,9 @@ pub struct AccountKeyReset {
     pub device: DeviceId,
     /// The approval is for this registration, and ends with it.
     pub registration: RegistrationId,
-    /// From when on it may, in log time.
+    /// The log time from which the device may replace the key.
     pub at: TimestampMs,
-    /// The same by wall clocks.
+    /// The same moment as wall-clock time.
     pub date: TimestampMs,
 }
 
@@ -439,7 +447,7 @@ pub struct TlogProof {
 }
 
 impl TlogProof {
-    /// The proof to send with `user`, unless clients would take it for a lie.
+    /// The proof to send with `user`, unless clients would treat it as misbehaviour.
     ///
     /// The user and the log are in different shards, so the proof may be older or newer than the list. It is sent only
     /// if it is from the time of the same account key, and not ahead of the list. Comparing the lists is not enough: a

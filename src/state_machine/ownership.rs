@@ -16,7 +16,7 @@ pub struct Ownership {
     /// Commands and queries about other users are refused.
     pub owned: HashRange,
     /// Users with lower hashes have been adopted by another shard. Their records are no part of the state any
-    /// more: nothing reads them, so each replica deletes them when it likes.
+    /// more: nothing reads them, so each replica may delete them at any time.
     pub kept_from: u64,
 }
 

@@ -58,7 +58,7 @@ pub enum Query {
     DryRun(Box<DryRun>),
     /// The hash of a user's access key. It reads one record, whether the user exists or not.
     AccessKey { user: UserId },
-    /// All that decides what a fetch of a user would get. It changes nothing.
+    /// Everything that decides what a fetch of a user would get. It changes nothing.
     Inspect(Box<Inspect>),
 }
 
@@ -99,9 +99,9 @@ pub enum TlogQuery {
     Head { old: u64 },
     /// What the published log says about the user with this label. `vrf` proves the label.
     Proof { label: Hash, vrf: ByteString },
-    /// A tile (c2sp.org/tlog-tiles) of so many hashes.
+    /// A tile (c2sp.org/tlog-tiles) of `width` hashes.
     Tile { epoch: Epoch, level: u8, index: u64, width: u64 },
-    /// A bundle of so many entries.
+    /// A bundle of `width` entries.
     Entries { epoch: Epoch, index: u64, width: u64 },
 }
 
@@ -151,10 +151,12 @@ pub fn answer(state: &impl StateRead, query: &Query) -> Result<QueryResult, Appl
             QueryResult::Summary(summary(state, user, *device, *now)?)
         }
         Query::AccessKey { user } => QueryResult::AccessKey(
-            read(state, &AccountKey(user))?.and_then(|it| it.access_key_hash()),
+            read(state, &AccountKey(user))?.and_then(|account| account.access_key_hash()),
         ),
         Query::DryRun(writes) => QueryResult::DryRun(dry_run::first_refusal(state, writes)?),
-        Query::Inspect(asked) => QueryResult::Inspection(inspect::inspect(state, asked)?.into()),
+        Query::Inspect(request) => {
+            QueryResult::Inspection(inspect::inspect(state, request)?.into())
+        }
         Query::Tlog(_, query) => match query {
             TlogQuery::Queue { limit } => QueryResult::TlogQueue(tlog::queued(state, *limit)?),
             TlogQuery::Checkpoint => {
@@ -170,10 +172,10 @@ pub fn answer(state: &impl StateRead, query: &Query) -> Result<QueryResult, Appl
                 QueryResult::TlogTile(None)
             }
             TlogQuery::Tile { level, index, width, .. } => {
-                QueryResult::TlogTile(tlog::tile(state, *level, (*index, *width))?.map(ByteString))
+                QueryResult::TlogTile(tlog::tile(state, *level, *index, *width)?.map(ByteString))
             }
             TlogQuery::Entries { index, width, .. } => {
-                QueryResult::TlogTile(tlog::entries(state, (*index, *width))?.map(ByteString))
+                QueryResult::TlogTile(tlog::entries(state, *index, *width)?.map(ByteString))
             }
         },
     })
@@ -272,7 +274,9 @@ fn summary(
     let record = self::device(state, user, device)?;
     let mut pools = Vec::with_capacity(entry.pools.len());
     for &Cursor { kind, .. } in &entry.pools {
-        let (filled, uploads) = record.history(kind).map_or((0, 0), |it| (it.filled, it.uploads));
+        let history = record.history(kind);
+        let filled = history.map_or(0, |history| history.filled);
+        let uploads = history.map_or(0, |history| history.uploads);
         let count = live_count(state, user, entry, kind, now)?;
         pools.push(PoolSummary { kind, count, filled, uploads });
     }
@@ -308,15 +312,15 @@ fn user_view(state: &impl StateRead, user: &UserId) -> Result<Option<UserView>, 
 fn peek(
     state: &impl StateRead,
     user: &UserId,
-    named: Option<&[DeviceId]>,
+    requested: Option<&[DeviceId]>,
 ) -> Result<Option<PeekedBundles>, ApplyFault> {
     let Some(account) = account(state, user)? else { return Ok(None) };
-    if named.is_some_and(|named| !named.iter().all(|device| account.has(*device))) {
+    if requested.is_some_and(|requested| !requested.iter().all(|device| account.has(*device))) {
         return Ok(None);
     }
     let mut devices = Vec::with_capacity(account.devices.len());
     for entry in &account.devices {
-        if named.is_none_or(|named| named.contains(&entry.device)) {
+        if requested.is_none_or(|requested| requested.contains(&entry.device)) {
             devices.push(view(state, user, entry)?);
         }
     }
@@ -362,7 +366,9 @@ fn live_count(
     now: UnixSeconds,
 ) -> Result<u32, ApplyFault> {
     let Some(cursor) = entry.pool(kind) else { return Ok(0) };
-    let PreKeyKind::KeyPackage(_) = kind else { return Ok(cursor.count()) };
+    if !kind.has_expiry() {
+        return Ok(cursor.count());
+    }
     // Lifetimes differ, so an expired key can be anywhere in the pool.
     let mut count = 0;
     for position in cursor.head..cursor.tail {

@@ -60,7 +60,7 @@ pub fn adopted_keys(kept_from: u64) -> Vec<KeyRange> {
     scan::keys_of_users(HashRange { start: 0, end: kept_from }).collect()
 }
 
-/// The hash at which the next round through `range` should end: after so many `users`, or with the range.
+/// The hash at which the next round through `range` should end: after this number of `users`, or with the range.
 ///
 /// Everybody in a round waits until all its parts have arrived. So it ends earlier if it would have more than `bytes`
 /// of one kind of record, and a user who has that much moves alone.
@@ -102,7 +102,7 @@ pub fn end_of_round(
 pub struct Export {
     meta: Meta,
     index: LogIndex,
-    /// A part ends when it has so many bytes. It may change between parts, and must be at most [`PART_BYTES`].
+    /// A part ends when it has this many bytes. It may change between parts, and must be at most [`PART_BYTES`].
     pub part_bytes: usize,
     /// The offset of the next part; none after the last.
     offset: Option<u64>,
@@ -128,12 +128,20 @@ impl Export {
     ) -> Result<Option<Self>, ApplyFault> {
         let meta = read(state, &MetaKey)?.unwrap_or_default();
         let range = meta.ownership.released();
-        let (fetched, linked, retries) = Default::default();
-        let records = Scan::of(scan::keys_of_users(range));
-        let offset = Some(0);
-        let export =
-            Self { meta, index, part_bytes, offset, records, fetched, linked, retries, cost: 0 };
-        Ok((!range.is_empty()).then_some(export))
+        if range.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(Self {
+            meta,
+            index,
+            part_bytes,
+            offset: Some(0),
+            records: Scan::of(scan::keys_of_users(range)),
+            fetched: HashMap::new(),
+            linked: BTreeSet::new(),
+            retries: Vec::new(),
+            cost: 0,
+        }))
     }
 
     /// The work so far, as a number of bytes to move.
@@ -193,7 +201,9 @@ impl Export {
                 bytes += codec::size(&user);
                 part.queued_for_tlog.push(user.clone());
             }
-            if self.follow(account.last_fetch.take()) {
+            let last_fetch = account.last_fetch.take();
+            let has_retries = self.follow(last_fetch);
+            if has_retries {
                 self.fetched.insert(digest::user(&user), user);
             }
             value.clear();
@@ -205,10 +215,12 @@ impl Export {
         Ok(bytes)
     }
 
-    /// Notes that the idempotency record at the end of `link` must be read. False if it was deleted.
+    /// Notes that the idempotency record at the end of `link` must be read. Returns whether that record still exists.
     fn follow(&mut self, link: Option<u64>) -> bool {
         let link = link.filter(|number| *number >= self.meta.idempotency_queue.head);
-        self.linked.extend(link);
+        if let Some(number) = link {
+            self.linked.insert(number);
+        }
         link.is_some()
     }
 

@@ -35,8 +35,8 @@ impl TlogPolicy {
         &self.vrf
     }
 
-    /// The checkpoint of `note`, if the log has signed it and a quorum of the witnesses has cosigned it in the 24 hours
-    /// before `now`.
+    /// Returns the checkpoint of `note` if the log has signed it and a quorum of the witnesses has cosigned it in the
+    /// 24 hours before `now`.
     pub(crate) fn check<'a>(
         &self,
         note: &'a Note,

@@ -8,7 +8,7 @@ use crate::{Hash, hash, vrf};
 
 const VERSION: u8 = 1;
 
-/// A device list as the log has it.
+/// What the log records of a device list.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Listed {
@@ -27,7 +27,7 @@ impl Listed {
         Self { account_key: none.clone(), seq: Seq(0), hash: none }
     }
 
-    /// Itself, unless it says that there is no list.
+    /// Returns `None` if this is [`none`](Self::none), which stands for no list.
     pub fn as_list(&self) -> Option<&Self> {
         Some(self).filter(|listed| **listed != Self::none())
     }
@@ -51,7 +51,7 @@ impl Listed {
 }
 
 /// How a user's device list compares with the one in the log. Servers and clients share this rule: servers send no
-/// proof that would be a contradiction, so clients can take every contradiction for a lie.
+/// proof that would be a contradiction, so clients can treat every contradiction as misbehaviour.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Agreement {
     Same,
@@ -61,7 +61,7 @@ pub enum Agreement {
 }
 
 impl Agreement {
-    /// Compares the list that is `logged` with the one that is `shown`; none is a user without a list.
+    /// Compares the list that is `logged` with the one that is `shown`; `None` stands for a user without a list.
     pub fn between(logged: Option<&Listed>, shown: Option<&Listed>) -> Self {
         match (logged, shown) {
             _ if logged == shown => Self::Same,
@@ -97,7 +97,7 @@ impl Leaf {
         bytes
     }
 
-    /// None if there are not [`BYTES`](Self::BYTES) bytes.
+    /// Returns `None` unless there are exactly [`BYTES`](Self::BYTES) bytes.
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let (label, rest) = bytes.split_first_chunk()?;
         let (count, commitment) = rest.split_first_chunk()?;
@@ -131,11 +131,13 @@ impl Entry {
         bytes
     }
 
-    /// None if `bytes` are no entry of this version.
+    /// Returns `None` if `bytes` are not an entry of this version.
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let (&version, rest) = bytes.split_first()?;
+        if version != VERSION {
+            return None;
+        }
         let (leaf, map_root) = rest.split_at_checked(Leaf::BYTES)?;
-        let entry = Self { leaf: Leaf::from_bytes(leaf)?, map_root: map_root.try_into().ok()? };
-        (version == VERSION).then_some(entry)
+        Some(Self { leaf: Leaf::from_bytes(leaf)?, map_root: map_root.try_into().ok()? })
     }
 }

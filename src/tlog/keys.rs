@@ -1,4 +1,4 @@
-//! The keys of the servers, from one secret that all nodes have.
+//! Derives the keys of the log from one secret that all nodes share.
 
 use hkdf::Hkdf;
 use oncekey_types::{Epoch, debug_only};
@@ -7,7 +7,7 @@ use zeroize::Zeroizing;
 
 use crate::{LogSigner, vrf};
 
-/// What the line with the VRF key begins with. It is a comment, so that witnesses of others can read the text.
+/// The prefix of the line with the VRF key. That line is a comment, so that third-party witnesses can parse the policy.
 pub(crate) const VRF_LINE: &str = "# vrf ";
 
 /// The secret from which the keys of the log are derived. `Debug` does not print it.
@@ -16,9 +16,9 @@ pub struct Secret(Zeroizing<[u8; 32]>);
 
 debug_only!(Secret {});
 
-/// Why a text is no secret.
+/// The string is not a valid [`Secret`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("it must have 64 hexadecimal digits; `openssl rand -hex 32` makes them")]
+#[error("the secret must be 64 hexadecimal digits; generate one with `openssl rand -hex 32`")]
 pub struct InvalidSecret;
 
 impl Secret {
@@ -30,23 +30,25 @@ impl Secret {
             return Err(InvalidSecret);
         }
         for (byte, pair) in secret.iter_mut().zip(digits.chunks(2)) {
-            let digit =
-                |digit: u8| char::from(digit).to_digit(16).and_then(|it| u8::try_from(it).ok());
+            let digit = |digit: u8| {
+                char::from(digit).to_digit(16).and_then(|value| u8::try_from(value).ok())
+            };
             let [high, low] = [pair[0], pair[1]].map(digit);
             *byte = high.ok_or(InvalidSecret)? << 4 | low.ok_or(InvalidSecret)?;
         }
         Ok(Self(secret))
     }
 
-    /// The key that hides users.
+    /// The VRF key, which maps user ids to labels that do not reveal them.
     pub fn vrf(&self) -> vrf::SecretKey {
         let mut seed = Zeroizing::new([0; 64]);
         self.derive(b"vrf", &mut *seed);
         vrf::SecretKey::from_seed(&seed)
     }
 
-    /// Signs the log `origin`; none if that is no name for a log. The logs of all epochs have the key of the first one,
-    /// so that a policy outlasts a restore. A signature covers the origin, so none is valid for another epoch.
+    /// The signer of the log `origin`, or `None` if that is not a valid log name. The logs of all epochs have the key
+    /// of the first one, so that a policy outlasts a restore. A signature covers the origin, so none is valid for
+    /// another epoch.
     pub fn signer(&self, origin: &str) -> Option<LogSigner> {
         let mut seed = Zeroizing::new([0; 32]);
         let name = split_origin(origin).map_or(origin, |(name, _)| name);

@@ -1,9 +1,9 @@
-//! The transparency log of device lists: formats, proofs and their verification.
+//! Key transparency for device lists: formats, proofs and their verification.
 //!
 //! A cluster has one log (RFC 6962, with the formats of c2sp.org). Each publication appends an [`Entry`] for every user
 //! whose device list has changed. An entry also has the root of a [map] from users to their newest lists.
-//! Witnesses cosign the head of the log if the log only grew. So all clients see the same list of a user, and so does
-//! the user.
+//! Witnesses cosign a checkpoint only if it extends the previous one. So all clients see the same list of a user, and
+//! so does the user.
 //!
 //! Names of users are hidden: a [`vrf`] maps each to one label, which only the servers can compute.
 //!
@@ -32,7 +32,7 @@ pub use proof_error::ProofError;
 /// A SHA-256 hash.
 pub type Hash = [u8; 32];
 
-/// The hash of some parts, after a byte that separates domains.
+/// Hashes a domain-separation byte followed by `parts`.
 fn hash(domain: u8, parts: &[&[u8]]) -> Hash {
     use sha2::{Digest as _, Sha256};
     let mut hash = Sha256::new_with_prefix([domain]);

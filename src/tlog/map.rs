@@ -33,7 +33,7 @@ impl Child {
     }
 }
 
-/// Where labels part. The left child has those whose next bit is 0.
+/// An inner node of the tree. The left child has the labels whose next bit is 0.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Branch(pub [Child; 2]);
 
@@ -48,12 +48,12 @@ fn parent(left: &Hash, right: &Hash) -> Hash {
     hash(1, &[left, right])
 }
 
-/// The place of a branch: all labels below it begin with the same bits.
+/// The position of a branch: all labels below it begin with the same bits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Place {
-    /// How many bits that are.
+    /// The length of the common prefix in bits.
     pub depth: u8,
-    /// These bits, followed by zeros.
+    /// The common prefix, padded with zeros.
     pub prefix: Hash,
 }
 
@@ -72,7 +72,7 @@ impl Place {
 pub trait Branches {
     type Error;
 
-    /// None if there is no branch.
+    /// Returns `None` if there is no branch at this position.
     fn branch(&mut self, place: &Place) -> Result<Option<Branch>, Self::Error>;
     fn set_branch(&mut self, place: &Place, branch: &Branch) -> Result<(), Self::Error>;
 }
@@ -92,7 +92,7 @@ pub fn put<B: Branches>(
     for depth in 0..=u8::MAX {
         let place = Place::of(&label, depth);
         let mut branch = branches.branch(&place)?.unwrap_or_default();
-        // A leaf that was here and belongs below this branch now.
+        // If a leaf was at this position, it moves down into the new branch.
         if let Some((_, above)) = path.last_mut()
             && let Child::Leaf(other) = above.0[bit(&label, depth - 1)]
         {
@@ -126,12 +126,12 @@ pub fn put<B: Branches>(
     Ok(Entry { leaf, map_root: below.unwrap_or_default() })
 }
 
-/// What is at the end of the path of a label.
+/// The path from the root to a label, which proves its inclusion or its absence.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Path {
-    /// The hashes beside the path, from the root.
+    /// The hashes of the siblings, starting at the root.
     pub siblings: Vec<Hash>,
-    /// The label's own leaf, or another one that is alone in this place.
+    /// The label's own leaf, or another one that is alone in this subtree.
     pub leaf: Option<Leaf>,
 }
 

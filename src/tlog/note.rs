@@ -1,4 +1,4 @@
-//! Signed heads of logs: c2sp.org/signed-note, c2sp.org/tlog-checkpoint and c2sp.org/tlog-cosignature, with Ed25519.
+//! Signed checkpoints: c2sp.org/signed-note, c2sp.org/tlog-checkpoint and c2sp.org/tlog-cosignature, with Ed25519.
 
 use std::{fmt, str::FromStr};
 
@@ -8,7 +8,7 @@ use oncekey_types::UnixSeconds;
 
 use crate::{Hash, tree::SIZE_MAX};
 
-/// Most bytes of a note. The signatures of 16 witnesses fit.
+/// Maximum length of a note in bytes. The signatures of 16 witnesses fit.
 pub(crate) const NOTE_MAX_BYTES: usize = 8192;
 
 /// Types of signatures.
@@ -17,9 +17,9 @@ const COSIGNATURE: u8 = 0x04;
 
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum NoteError {
-    #[error("it is longer than {NOTE_MAX_BYTES} bytes")]
+    #[error("the signed note is longer than {NOTE_MAX_BYTES} bytes")]
     TooLong,
-    #[error("it is not a checkpoint with signatures: {0}")]
+    #[error("malformed signed checkpoint: {0}")]
     Malformed(&'static str),
     #[error("the signature of {0} is missing or invalid")]
     Unsigned(String),
@@ -30,7 +30,7 @@ pub enum NoteError {
 pub struct Checkpoint {
     /// The name of the log.
     pub origin: String,
-    /// How many entries it has.
+    /// The number of entries in the log.
     pub size: u64,
     /// Root of the tree of all entries.
     pub root: Hash,
@@ -48,17 +48,20 @@ impl FromStr for Checkpoint {
 
     fn from_str(text: &str) -> Result<Self, NoteError> {
         let mut lines = text.split_terminator('\n');
-        let mut line = || lines.next().filter(|line| !line.is_empty());
-        let (Some(origin), Some(size), Some(root)) = (line(), line(), line()) else {
-            return Err(NoteError::Malformed("it has less than three lines"));
+        let mut next_line = || {
+            let line = lines.next().filter(|line| !line.is_empty());
+            line.ok_or(NoteError::Malformed("expected an origin, a tree size and a root hash"))
         };
-        let size: u64 = size.parse().map_err(|_| NoteError::Malformed("the size is no number"))?;
+        let origin = next_line()?;
+        let size = next_line()?;
+        let root = next_line()?;
+        let size: u64 = size.parse().map_err(|_| NoteError::Malformed("invalid tree size"))?;
         let root = STANDARD.decode(root).ok().and_then(|root| root.try_into().ok());
-        let root = root.ok_or(NoteError::Malformed("the root is no hash in base64"))?;
+        let root = root.ok_or(NoteError::Malformed("invalid root hash"))?;
         let checkpoint = Self { origin: origin.to_owned(), size, root };
-        // Also without extension lines, which nobody checks.
+        // This also refuses extension lines, which nobody would check.
         if size > SIZE_MAX || checkpoint.to_string() != text {
-            return Err(NoteError::Malformed("it is not in the canonical form"));
+            return Err(NoteError::Malformed("non-canonical encoding"));
         }
         Ok(checkpoint)
     }
@@ -86,7 +89,7 @@ impl VerifierKey {
         self.kind == COSIGNATURE
     }
 
-    /// The same key under another name; none if that is no name for a log or a witness.
+    /// The same key under another name; `None` if that is not a valid name for a log or a witness.
     pub(crate) fn renamed(&self, name: String) -> Option<Self> {
         is_name(&name).then(|| Self::new(name, self.kind, self.key))
     }
@@ -110,9 +113,9 @@ impl fmt::Display for VerifierKey {
     }
 }
 
-/// Why a text is no verifier key.
+/// The string is not a valid verifier key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("it is not a key of the form NAME+ID+KEY for Ed25519, or the ID does not match")]
+#[error("expected an Ed25519 key of the form NAME+ID+KEY, with an ID that matches the key")]
 pub struct InvalidVerifierKey;
 
 impl FromStr for VerifierKey {
@@ -125,8 +128,13 @@ impl FromStr for VerifierKey {
             let key = STANDARD.decode(rest.split_once('+')?.1).ok()?;
             let (&kind, key) = key.split_first()?;
             let key = VerifyingKey::from_bytes(key.try_into().ok()?).ok()?;
-            let is_known = matches!(kind, ED25519 | COSIGNATURE) && is_name(name) && !key.is_weak();
-            is_known.then(|| Self::new(name.to_owned(), kind, key))
+            if !matches!(kind, ED25519 | COSIGNATURE) || !is_name(name) {
+                return None;
+            }
+            if key.is_weak() {
+                return None;
+            }
+            Some(Self::new(name.to_owned(), kind, key))
         };
         parse().filter(|key| key.to_string() == text).ok_or(InvalidVerifierKey)
     }
@@ -134,7 +142,8 @@ impl FromStr for VerifierKey {
 
 /// Whether logs and witnesses can have this name.
 pub(crate) fn is_name(name: &str) -> bool {
-    let is_valid = |it: char| !it.is_whitespace() && !it.is_control() && it != '+';
+    let is_valid =
+        |character: char| !character.is_whitespace() && !character.is_control() && character != '+';
     !name.is_empty() && name.len() <= 255 && name.chars().all(is_valid)
 }
 
@@ -174,7 +183,7 @@ impl FromStr for SignatureLine {
                 signature: signature.to_vec(),
             })
         };
-        parse().ok_or(NoteError::Malformed("a line is no signature"))
+        parse().ok_or(NoteError::Malformed("invalid signature line"))
     }
 }
 
@@ -193,8 +202,9 @@ impl FromStr for Note {
             return Err(NoteError::TooLong);
         }
         let parts = text.rsplit_once("\n\n").filter(|_| text.ends_with('\n'));
-        let (checkpoint, signatures) =
-            parts.ok_or(NoteError::Malformed("it has no empty line, or no end"))?;
+        let (checkpoint, signatures) = parts.ok_or(NoteError::Malformed(
+            "expected an empty line before the signatures and a newline after them",
+        ))?;
         let signatures = signatures.split_terminator('\n').map(str::parse);
         Ok(Self {
             checkpoint: format!("{checkpoint}\n").parse()?,
@@ -212,32 +222,35 @@ impl Note {
 
     /// Fails if the log with this `key` has not signed.
     pub fn verify(&self, key: &VerifierKey) -> Result<(), NoteError> {
-        let signature = self.signature_of(key).and_then(|it| Signature::from_slice(it).ok());
-        let text = self.checkpoint.to_string();
-        signature
-            .filter(|it| key.key.verify_strict(text.as_bytes(), it).is_ok())
-            .filter(|_| key.kind == ED25519)
-            .map(drop)
-            .ok_or_else(|| NoteError::Unsigned(key.name.clone()))
+        let unsigned = || NoteError::Unsigned(key.name.clone());
+        if key.kind != ED25519 {
+            return Err(unsigned());
+        }
+        let signature = self.signature_of(key).ok_or_else(unsigned)?;
+        let signature = Signature::from_slice(signature).map_err(|_| unsigned())?;
+        let message = self.checkpoint.to_string();
+        key.key.verify_strict(message.as_bytes(), &signature).map_err(|_| unsigned())
     }
 
-    /// When the witness with this `key` has cosigned; none if it has not, or its signature is invalid.
+    /// The time at which the witness with this `key` cosigned; `None` if it has not, or its signature is invalid.
     pub fn cosigned_at(&self, key: &VerifierKey) -> Option<UnixSeconds> {
+        if key.kind != COSIGNATURE {
+            return None;
+        }
         let (time, signature) = self.signature_of(key)?.split_first_chunk()?;
         let time = UnixSeconds(u64::from_be_bytes(*time));
         let signature = Signature::from_slice(signature).ok()?;
-        let text = cosigned_text(&self.checkpoint, time);
-        let is_valid =
-            key.kind == COSIGNATURE && key.key.verify_strict(text.as_bytes(), &signature).is_ok();
-        is_valid.then_some(time)
+        let message = cosigned_message(&self.checkpoint, time);
+        key.key.verify_strict(message.as_bytes(), &signature).ok()?;
+        Some(time)
     }
 
     /// Adds the cosignatures of `key` in the response of a witness. Returns whether there was a valid one.
     pub fn add_cosignature(&mut self, response: &str, key: &VerifierKey) -> bool {
         let id = key.id();
-        let lines = response.split_terminator('\n').filter_map(|line| line.parse().ok());
+        let mut lines = response.split_terminator('\n').filter_map(|line| line.parse().ok());
         let own = |line: &SignatureLine| line.name == key.name && line.id == id;
-        let Some(line) = { lines }.find(own) else { return false };
+        let Some(line) = lines.find(own) else { return false };
         let mut cosigned = self.clone();
         cosigned.signatures.retain(|line| !own(line));
         cosigned.signatures.push(line);
@@ -249,7 +262,7 @@ impl Note {
     }
 }
 
-fn cosigned_text(checkpoint: &Checkpoint, time: UnixSeconds) -> String {
+fn cosigned_message(checkpoint: &Checkpoint, time: UnixSeconds) -> String {
     format!("cosignature/v1\ntime {}\n{checkpoint}", time.0)
 }
 
@@ -260,7 +273,7 @@ pub struct LogSigner {
 }
 
 impl LogSigner {
-    /// The signer of the log `origin`; none if that is no name for a log.
+    /// The signer of the log `origin`; `None` if that is not a valid log name.
     pub fn new(origin: &str, seed: &[u8; 32]) -> Option<Self> {
         let key = SigningKey::from_bytes(seed);
         let public = VerifierKey::new(origin.to_owned(), ED25519, key.verifying_key());
@@ -291,7 +304,7 @@ pub struct Cosigner {
 }
 
 impl Cosigner {
-    /// The witness `name`; none if that is no name for a witness.
+    /// The witness `name`; `None` if that is not a valid witness name.
     pub fn new(name: &str, seed: &[u8; 32]) -> Option<Self> {
         let key = SigningKey::from_bytes(seed);
         let public = VerifierKey::new(name.to_owned(), COSIGNATURE, key.verifying_key());
@@ -302,9 +315,10 @@ impl Cosigner {
         &self.public
     }
 
-    /// The cosignature of `checkpoint`, as a line of a note. The caller has checked that the log only grew.
+    /// The cosignature of `checkpoint`, as a line of a note. The caller must have checked that it extends the previous
+    /// checkpoint.
     pub fn cosign(&self, checkpoint: &Checkpoint, time: UnixSeconds) -> String {
-        let signature = self.key.sign(cosigned_text(checkpoint, time).as_bytes());
+        let signature = self.key.sign(cosigned_message(checkpoint, time).as_bytes());
         let signature = [&time.0.to_be_bytes()[..], &signature.to_bytes()].concat();
         let name = self.public.name.clone();
         let id = self.public.id();

@@ -26,7 +26,7 @@ pub struct Policy {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Party {
     pub key: VerifierKey,
-    /// Where the log has its tiles, or the witness takes checkpoints.
+    /// Where the log serves its tiles, or the witness accepts checkpoints.
     pub url: Option<String>,
 }
 
@@ -44,11 +44,17 @@ impl Party {
     }
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Role {
+    Log,
+    Witness,
+}
+
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Rule {
-    /// The place of a witness.
+    /// The witness with this index must have cosigned.
     Witness(usize),
-    /// At least so many of these.
+    /// At least this many of the rules must hold.
     Group(usize, Vec<Rule>),
 }
 
@@ -59,7 +65,7 @@ pub struct PolicyError {
     pub reason: String,
 }
 
-/// Too few witnesses have cosigned lately.
+/// Too few witnesses have cosigned recently.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
     "too few witnesses have cosigned {log} in the last {} by this clock: {valid} of {known}", plural(.hours, "hour")
@@ -80,7 +86,7 @@ impl Policy {
         &self.witnesses
     }
 
-    /// Whether a quorum of the witnesses has cosigned `note` less than `age_max` before `now`.
+    /// Checks that a quorum of the witnesses has cosigned `note` less than `age_max` before `now`.
     pub fn check_quorum(
         &self,
         note: &Note,
@@ -107,7 +113,7 @@ impl Policy {
 impl Rule {
     const NONE: Self = Self::Group(0, Vec::new());
 
-    /// Whether two sets of witnesses without a common one can satisfy the rule.
+    /// Whether two disjoint sets of witnesses can satisfy the rule.
     fn has_disjoint_quorums(&self) -> bool {
         let Self::Group(least, rules) = self else { return false };
         // Each rule helps one of the two sets, or both.
@@ -117,7 +123,7 @@ impl Rule {
 
     fn holds(&self, valid: &[bool]) -> bool {
         match self {
-            Self::Witness(place) => valid[*place],
+            Self::Witness(index) => valid[*index],
             Self::Group(least, rules) => {
                 rules.iter().filter(|rule| rule.holds(valid)).count() >= *least
             }
@@ -158,13 +164,15 @@ impl Policy {
             if line >= LINES_MAX {
                 return Err(error("there are too many lines".to_owned()));
             }
-            let party = |parties: &mut Vec<Party>, text: &str, is_witness, url: &[&str]| {
-                let key: VerifierKey = text.parse().map_err(|it| error(format!("{text}: {it}")))?;
-                if key.is_witness() != is_witness {
+            let party = |parties: &mut Vec<Party>, text: &str, role: Role, url: &[&str]| {
+                let key: VerifierKey =
+                    text.parse().map_err(|invalid| error(format!("{text}: {invalid}")))?;
+                let role_of_key = if key.is_witness() { Role::Witness } else { Role::Log };
+                if role_of_key != role {
                     return Err(error(format!("{text} is a key of the wrong type")));
                 }
                 if parties.iter().any(|other| other.key.is_same_key(&key)) {
-                    return Err(error(format!("{text} has the key of another one")));
+                    return Err(error(format!("{text} repeats the key of an earlier line")));
                 }
                 if url.iter().any(|url| !url.starts_with("https://") && !url.starts_with("http://"))
                 {
@@ -173,7 +181,7 @@ impl Policy {
                 parties.push(Party { key, url: url.first().map(|url| (*url).to_owned()) });
                 Ok(())
             };
-            // Names groups and witnesses only once, so that none counts twice.
+            // Each group and witness may be used only once, so that none counts twice.
             let mut take = |name: &str| {
                 names.remove(name).ok_or_else(|| error(format!("{name} is unknown or used twice")))
             };
@@ -181,11 +189,11 @@ impl Policy {
                 [] => continue,
                 [first, ..] if first.starts_with('#') => continue,
                 ["log", log, ref url @ ..] if url.len() <= 1 => {
-                    party(&mut logs, log, false, url)?;
+                    party(&mut logs, log, Role::Log, url)?;
                     continue;
                 }
                 ["witness", _, witness, ref url @ ..] if url.len() <= 1 => {
-                    party(&mut witnesses, witness, true, url)?;
+                    party(&mut witnesses, witness, Role::Witness, url)?;
                     Rule::Witness(witnesses.len() - 1)
                 }
                 ["group", _, least, ref members @ ..] if !members.is_empty() => {
@@ -196,7 +204,10 @@ impl Policy {
                     };
                     let least = least.filter(|least| (1..=members.len()).contains(least));
                     let least = least.ok_or_else(|| {
-                        error(format!("say any, all, or a number from 1 to {}", members.len()))
+                        error(format!(
+                            "the threshold must be any, all, or a number from 1 to {}",
+                            members.len()
+                        ))
                     })?;
                     let members = members.iter().map(|member| take(member));
                     Rule::Group(least, members.collect::<Result<_, _>>()?)
@@ -208,12 +219,17 @@ impl Policy {
                     });
                     continue;
                 }
-                _ => return Err(error("it is not a log, witness, group or quorum".to_owned())),
+                _ => {
+                    return Err(error(
+                        "expected a log, a witness, a group or a single quorum".to_owned(),
+                    ));
+                }
             };
             let name = words[1];
-            if name == "none" || names.insert(name, rule).is_some() {
+            if name == "none" || names.contains_key(name) {
                 return Err(error(format!("the name {name} is taken")));
             }
+            names.insert(name, rule);
         }
         Ok(Self { logs, witnesses, quorum: quorum.unwrap_or(Rule::NONE) })
     }
@@ -284,14 +300,14 @@ mod tests {
             ("quorum w5", "line 7 of the policy: w5 is unknown or used twice"),
             (
                 "group g 3 w1 w2\nquorum g",
-                "line 7 of the policy: say any, all, or a number from 1 to 2",
+                "line 7 of the policy: the threshold must be any, all, or a number from 1 to 2",
             ),
             ("group g any w1 w1\nquorum g", "line 7 of the policy: w1 is unknown or used twice"),
             ("group g any w1\nquorum w1", "line 8 of the policy: w1 is unknown or used twice"),
             ("group w2 any w1\nquorum w2", "line 7 of the policy: the name w2 is taken"),
             (
                 "quorum w1\nquorum w2",
-                "line 8 of the policy: it is not a log, witness, group or quorum",
+                "line 8 of the policy: expected a log, a witness, a group or a single quorum",
             ),
         ] {
             assert_eq!(policy(rules).unwrap_err().to_string(), reason);

@@ -84,8 +84,8 @@ impl Proof {
         self.checkpoint.lines().next().unwrap_or_default()
     }
 
-    /// What the proof says about `user`, if it is valid: it is from the log of the policy, and witnesses have
-    /// cosigned it in the 24 hours before `now`.
+    /// Verifies the proof and returns what it says about `user`. A valid proof is from the log of the policy, and
+    /// witnesses have cosigned it in the 24 hours before `now`.
     pub fn verify(
         &self,
         user: &UserId,
@@ -105,8 +105,12 @@ impl Proof {
             }
             (None, None) => None,
             (None, Some(other)) => {
-                let other = Leaf::from_bytes(&other.0).filter(|other| other.label != label);
-                Some(other.ok_or(ProofError::Wrong("other leaf"))?)
+                let other = Leaf::from_bytes(&other.0).ok_or(ProofError::Wrong("other leaf"))?;
+                // The user's own leaf must not pass for a proof of absence.
+                if other.label == label {
+                    return Err(ProofError::Wrong("other leaf"));
+                }
+                Some(other)
             }
             (Some(_), Some(_)) => return Err(ProofError::Wrong("other leaf")),
         };
@@ -115,9 +119,11 @@ impl Proof {
         }
         let index = checkpoint.size.checked_sub(1).ok_or(ProofError::Wrong("empty log"))?;
         let (siblings, rest) = self.map_path.0.as_chunks::<32>();
+        if !rest.is_empty() {
+            return Err(ProofError::Wrong("path in the map"));
+        }
         let map = Path { siblings: siblings.to_vec(), leaf };
-        let map_root = map.root(&label).filter(|_| rest.is_empty());
-        let map_root = map_root.ok_or(ProofError::Wrong("path in the map"))?;
+        let map_root = map.root(&label).ok_or(ProofError::Wrong("path in the map"))?;
         let last = Leaf::from_bytes(&self.last.0);
         let entry = Entry { leaf: last.ok_or(ProofError::Wrong("last entry"))?, map_root };
         let root = checkpoint.root;
@@ -269,7 +275,7 @@ mod tests {
             let Ok(changed) = serde_json::from_slice(&changed) else { continue };
             let said = world.verify("user-4", &changed);
             assert!(
-                said.as_ref().is_ok_and(|it| *it == proven) || said.is_err(),
+                said.as_ref().is_ok_and(|verified| *verified == proven) || said.is_err(),
                 "{place}: {said:?}"
             );
         }

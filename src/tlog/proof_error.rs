@@ -10,8 +10,8 @@ pub enum ProofError {
     #[error(transparent)]
     NoQuorum(#[from] NoQuorum),
     #[error(
-        "the proof is of the log {found}, expected {expected}; only with the operator's key does a client follow a \
-         restored cluster to its new log"
+        "the proof is from the log {found}, expected {expected}; a client follows a restored cluster to its new log \
+         only if it has the operator's key"
     )]
     OtherLog { found: String, expected: String },
     #[error("invalid proof: {0}")]

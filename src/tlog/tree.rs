@@ -8,7 +8,7 @@ use sha2::Sha256;
 
 use crate::{Hash, hash};
 
-/// No log is larger. Proofs are calculated with 64 bits.
+/// The maximum size of a log, which keeps the arithmetic of proofs within 64 bits.
 pub const SIZE_MAX: u64 = 1 << 48;
 
 /// A complete subtree: the entries from `index · 2^level` to before `(index + 1) · 2^level`.
@@ -22,21 +22,21 @@ pub struct Subtree {
 pub trait Subtrees {
     type Error;
 
-    /// The hash of a subtree that was set.
+    /// The hash of a subtree, which must have been stored before.
     fn subtree(&mut self, subtree: Subtree) -> Result<Hash, Self::Error>;
     fn set_subtree(&mut self, subtree: Subtree, hash: Hash) -> Result<(), Self::Error>;
 }
 
 /// Appends an entry to a tree of `size` entries.
 pub fn append<S: Subtrees>(subtrees: &mut S, size: u64, entry: &[u8]) -> Result<(), S::Error> {
-    let mut place = Subtree { level: 0, index: size };
+    let mut node = Subtree { level: 0, index: size };
     let mut hash = hash(0, &[entry]);
-    subtrees.set_subtree(place, hash)?;
-    while place.index % 2 == 1 {
-        let left = subtrees.subtree(Subtree { index: place.index - 1, ..place })?;
+    subtrees.set_subtree(node, hash)?;
+    while node.index % 2 == 1 {
+        let left = subtrees.subtree(Subtree { index: node.index - 1, ..node })?;
         hash = parent(&left, &hash);
-        place = Subtree { level: place.level + 1, index: place.index / 2 };
-        subtrees.set_subtree(place, hash)?;
+        node = Subtree { level: node.level + 1, index: node.index / 2 };
+        subtrees.set_subtree(node, hash)?;
     }
     Ok(())
 }
@@ -82,8 +82,8 @@ pub fn prove_inclusion<S: Subtrees>(
     nodes(subtrees, size, &indices_for_inclusion_proof(size, index))
 }
 
-/// The proof that a tree of `size` entries begins with all entries of one of `old`, which must be at most `size`.
-/// Empty if `old` is 0.
+/// The proof that the tree of `size` entries extends that of the first `old` entries. `old` must be at most `size`; if
+/// it is 0, the proof is empty.
 pub fn prove_consistency<S: Subtrees>(
     subtrees: &mut S,
     old: u64,
@@ -113,7 +113,7 @@ pub fn is_included(root: Hash, size: u64, entry: &[u8], index: u64, proof: &[u8]
         && RootHash::new(root.into(), size).verify_inclusion(&entry, index, &proof).is_ok()
 }
 
-/// Whether `proof` shows that a tree of `size` entries with this `root` only grew since it had `old` entries.
+/// Whether `proof` shows that a tree of `size` entries with this `root` extends the tree of `old` entries.
 pub fn is_consistent(
     (old, old_root): (u64, Hash),
     (size, root): (u64, Hash),

@@ -1,7 +1,7 @@
 //! A verifiable random function: ECVRF-RISTRETTO255-SHA512 of c2sp.org/vrf-r255, which is RFC 9381 with another group.
 //!
-//! With the [secret key](SecretKey), one computes the output for an input and proves it. Nobody else can predict it,
-//! and each input has one output.
+//! The holder of the [secret key](SecretKey) computes the output for an input and proves it. Nobody else can predict
+//! it, and each input has one output.
 
 use std::fmt;
 
@@ -20,7 +20,7 @@ const SUITE: &[u8] = b"\xffc2sp.org/vrf-r255";
 /// Length of a proof: a point, a challenge of 16 bytes, and a scalar.
 pub const PROOF_BYTES: usize = 80;
 
-/// The output for an input, as good as random.
+/// The pseudorandom output for an input.
 pub type Output = [u8; 64];
 
 /// The key that computes outputs. `Debug` does not print it.
@@ -89,7 +89,7 @@ impl PublicKey {
         Self { point, bytes: encode(&point) }
     }
 
-    /// None if `bytes` encode no public key.
+    /// Returns `None` if `bytes` are not a valid public key.
     pub fn from_bytes(bytes: [u8; 32]) -> Option<Self> {
         let point = CompressedRistretto(bytes).decompress()?;
         (point != RistrettoPoint::identity()).then_some(Self { point, bytes })
@@ -104,7 +104,7 @@ impl PublicKey {
         &self.bytes
     }
 
-    /// The output for `input`; none if `proof` does not prove one.
+    /// The output for `input`; `None` if `proof` is invalid.
     pub fn verify(&self, input: &[u8], proof: &[u8; PROOF_BYTES]) -> Option<Output> {
         let (gamma, rest) = proof.split_first_chunk()?;
         let (challenge, response) = rest.split_first_chunk()?;
@@ -117,7 +117,10 @@ impl PublicKey {
             RistrettoPoint::vartime_double_scalar_mul_basepoint(&-c, &self.point, &response),
             RistrettoPoint::vartime_multiscalar_mul([response, -c], [hashed, gamma]),
         ];
-        (self.challenge(&hashed, &gamma, &commitments) == *challenge).then(|| output(&gamma))
+        if self.challenge(&hashed, &gamma, &commitments) != *challenge {
+            return None;
+        }
+        Some(output(&gamma))
     }
 
     fn hash_to_group(&self, input: &[u8]) -> RistrettoPoint {

@@ -10,13 +10,13 @@ use crate::{
     tree::{self, Subtree, Subtrees},
 };
 
-/// Most hashes in a consistency proof.
+/// Maximum number of hashes in a consistency proof.
 const PROOF_MAX: usize = 63;
 
 /// The body of `add-checkpoint`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AddCheckpoint {
-    /// Size of the log when the witness last cosigned it, as the log knows.
+    /// Size of the log when the witness last cosigned it, as far as the log knows.
     pub old: u64,
     /// The consistency proof from that size.
     pub proof: Vec<u8>,
@@ -27,7 +27,9 @@ impl FromStr for AddCheckpoint {
     type Err = NoteError;
 
     fn from_str(body: &str) -> Result<Self, NoteError> {
-        let malformed = || NoteError::Malformed("it does not begin with the old size and a proof");
+        let malformed = || {
+            NoteError::Malformed("the request must begin with the old size and a consistency proof")
+        };
         let (head, note) = body.split_once("\n\n").ok_or_else(malformed)?;
         let mut lines = head.split('\n');
         let old = lines.next().and_then(|line| line.strip_prefix("old ")).ok_or_else(malformed)?;
@@ -43,7 +45,7 @@ impl FromStr for AddCheckpoint {
     }
 }
 
-/// Why a witness does not cosign. The log may have lied.
+/// Why a witness does not cosign. The log may be misbehaving.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Refused {
     #[error("the checkpoint does not extend the log that was cosigned before")]
@@ -79,7 +81,7 @@ impl Replay {
         entry
     }
 
-    /// Appends an entry of the log. After an error, discard `self`.
+    /// Appends an entry of the log, and checks that it follows from the earlier ones. After an error, discard `self`.
     pub fn repeat(&mut self, entry: &Entry) -> Result<(), Refused> {
         let index = self.size();
         let own = self.append(entry.leaf.label, entry.leaf.commitment);

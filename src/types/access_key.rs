@@ -1,12 +1,12 @@
-//! Access keys, with which a user's contacts read its devices and fetch its bundles without saying who they are.
+//! Access keys, with which a user's contacts read its devices and fetch its bundles anonymously.
 
 use sha2::{Digest as _, Sha256};
 
 use crate::{UserId, debug_only};
 
-/// A user's secret that all its contacts know. A request about that user may carry it in place of a token.
+/// A secret that a user shares with all contacts. A request about that user may carry it in place of a token.
 ///
-/// The servers store only its [hash](Self::hash_for). A user shuts a contact out by replacing the key.
+/// The servers store only its [hash](Self::hash_for). A user excludes a contact by rotating the key.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct AccessKey([u8; 16]);
 
@@ -30,20 +30,20 @@ impl AccessKey {
 
 debug_only!(AccessKey {});
 
-/// The hash of an access key and its user. No request is admitted with it, and it does not reveal the key. In JSON it
+/// The hash of an access key and its user. It authorizes no request and does not reveal the key. In JSON it
 /// is base64url without padding.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct AccessKeyHash(pub [u8; 32]);
 
-// It would tell the users in a log apart.
+// In a log, the hash would identify its user.
 debug_only!(AccessKeyHash {});
 
-/// A user's access key as the servers have it.
+/// A user's access key as the servers store it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HashedAccessKey {
-    /// Counts the user's keys, from 1.
+    /// The version of the key. It starts at 1 and rises with each rotation.
     pub version: u64,
     /// The hash of the key and its user.
     pub hash: AccessKeyHash,
@@ -85,9 +85,10 @@ mod encoding {
 
     impl Serialize for AccessKeyHash {
         fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-            match serializer.is_human_readable() {
-                true => ByteString::from(self.0).serialize(serializer),
-                false => octets::serialize(&self.0, serializer),
+            if serializer.is_human_readable() {
+                ByteString::from(self.0).serialize(serializer)
+            } else {
+                octets::serialize(&self.0, serializer)
             }
         }
     }
@@ -98,7 +99,7 @@ mod encoding {
                 return octets::deserialize(from).map(Self);
             }
             let bytes = ByteString::deserialize(from)?.to_array();
-            bytes.map(Self).ok_or_else(|| D::Error::custom("the hash must have 32 bytes"))
+            bytes.map(Self).ok_or_else(|| D::Error::custom("the hash must be 32 bytes long"))
         }
     }
 }

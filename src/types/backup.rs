@@ -6,9 +6,9 @@ use core::{fmt, str::FromStr};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct BackupId(pub [u8; 16]);
 
-/// The text is not the id of a backup.
+/// The string is not a backup id.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("is not the id of a backup: expected 32 hexadecimal digits")]
+#[error("is not a backup id: expected 32 hexadecimal digits")]
 pub struct InvalidBackupId;
 
 impl fmt::Display for BackupId {

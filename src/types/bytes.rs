@@ -50,8 +50,8 @@ mod encoding {
             URL_SAFE_NO_PAD.encode(&self.0)
         }
 
-        /// The bytes that `text` encodes. Each byte string has one text: without padding, and without
-        /// stray bits in the last character.
+        /// The bytes that `text` encodes. Only the canonical encoding is accepted: it has no padding, and no stray bits
+        /// in the last character.
         pub fn from_text(text: &str) -> Option<Self> {
             URL_SAFE_NO_PAD.decode(text).ok().map(Self)
         }
@@ -59,9 +59,10 @@ mod encoding {
 
     impl Serialize for ByteString {
         fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-            match serializer.is_human_readable() {
-                true => serializer.serialize_str(&self.to_text()),
-                false => octets::serialize(&self.0, serializer),
+            if serializer.is_human_readable() {
+                serializer.serialize_str(&self.to_text())
+            } else {
+                octets::serialize(&self.0, serializer)
             }
         }
     }
@@ -71,7 +72,7 @@ mod encoding {
             if !from.is_human_readable() {
                 return octets::deserialize(from).map(Self);
             }
-            // The text itself stays out of the message: it may be a key.
+            // The error does not quote the input, which may be a key.
             from.deserialize_str(StrVisitor(|text| {
                 Self::from_text(text).ok_or("not base64url without padding")
             }))
@@ -99,7 +100,7 @@ mod tests {
     fn there_is_one_text_for_each_byte_string() {
         assert_eq!(serde_json::from_str::<ByteString>("\"-_8\"").unwrap().0, [0xfb, 0xff]);
         for other in ["\"-_8=\"", "\"+/8\"", "\"-_9\"", "\"-_8 \"", "\"-\""] {
-            assert!(serde_json::from_str::<ByteString>(other).is_err(), "{other} was taken");
+            assert!(serde_json::from_str::<ByteString>(other).is_err(), "{other} was accepted");
         }
     }
 

@@ -1,6 +1,6 @@
 //! `Debug` for what must not be in logs.
 
-/// Implements `Debug` for a type that holds secrets or names: shows the fields named here, no others.
+/// Implements `Debug` for a type that holds secrets or names: it shows only the listed fields.
 #[macro_export]
 macro_rules! debug_only {
     ($type:ident { $($field:ident),* }) => {

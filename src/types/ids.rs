@@ -59,14 +59,14 @@ impl SignalRegistrationId {
     /// libsignal's sealed sender has 14 bits for it, and fails a message for a whole group if one id needs more.
     pub const MAX: Self = Self(0x3fff);
 
-    /// The id for a device that has named none.
+    /// The id for a device that registered without one.
     pub fn derived_from(registration: RegistrationId) -> Self {
         Self(registration.0.saturating_sub(1) % Self::MAX.0 + 1)
     }
 }
 
 numeric_id! {
-    /// A signed prekey (SPK) of a device. Each rotation has another one.
+    /// A signed prekey (SPK) of a device. Each rotation uses a new id.
     #[derive(Debug)]
     SignedPreKeyId(u32)
 }
@@ -116,13 +116,13 @@ impl NodeId {
         Self(self.0 % Self::PLACES)
     }
 
-    /// The id of a node with another disk at the same place.
+    /// The id that the node at this place gets after it has lost its disk.
     #[must_use]
     pub fn next(self) -> Self {
         Self(self.0 + Self::PLACES)
     }
 
-    /// Places are below this.
+    /// The number of places. Configured node ids must be lower.
     pub const PLACES: u64 = 1000;
 }
 

@@ -5,8 +5,8 @@ use alloc::{vec, vec::Vec};
 
 use crate::{ByteString, OneTimePreKeyId, SignedPreKeyId, UnixSeconds};
 
-// Binary formats have the position of a variant. Stable, never reuse.
-/// Form of an identity key.
+// Binary formats encode the position of a variant, so never reorder or reuse one.
+/// The algorithm and format of an identity key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[cfg_attr(
     feature = "serde",
@@ -17,14 +17,14 @@ use crate::{ByteString, OneTimePreKeyId, SignedPreKeyId, UnixSeconds};
 pub enum IdentityKind {
     /// Ed25519, converted to X25519 for Diffie-Hellman.
     Ed25519,
-    /// Curve25519, signing with XEdDSA. The device's keys have the form of libsignal; see
+    /// Curve25519, signing with XEdDSA. The device's keys are in libsignal's format; see
     /// [`PreKeyKind`](crate::PreKeyKind).
     Curve25519,
     /// ECDSA over P-256, for MLS. A point, compressed or not, in the form that the device's KeyPackages have.
     P256,
-    /// The same over P-384.
+    /// ECDSA over P-384, for MLS.
     P384,
-    /// The same over P-521.
+    /// ECDSA over P-521, for MLS.
     P521,
     /// Ed448, for MLS.
     Ed448,
@@ -45,14 +45,32 @@ pub enum IdentityKind {
     Other,
 }
 
+impl IdentityKind {
+    /// Whether a device with such an identity key has its keys in libsignal's format.
+    pub fn is_libsignal(self) -> bool {
+        match self {
+            Self::Curve25519 => true,
+            Self::Ed25519
+            | Self::P256
+            | Self::P384
+            | Self::P521
+            | Self::Ed448
+            | Self::MlDsa44
+            | Self::MlDsa65
+            | Self::MlDsa87
+            | Self::Other => false,
+        }
+    }
+}
+
 /// An identity key (IK).
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct IdentityKey {
-    /// Its form.
+    /// The algorithm and format of the key.
     pub kind: IdentityKind,
-    /// The public key; one of libsignal begins with its type byte.
+    /// The public key. In libsignal's format it begins with a type byte.
     pub key: ByteString,
 }
 
@@ -61,13 +79,13 @@ pub struct IdentityKey {
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SignedPreKey {
-    /// Its id, which differs from that of the signed prekey before it.
+    /// The id, which must differ from that of the previous signed prekey.
     pub id: SignedPreKeyId,
-    /// The public key; one of libsignal begins with its type byte.
+    /// The public key. In libsignal's format it begins with a type byte.
     pub key: ByteString,
-    /// When the device made it, in seconds, as signed.
+    /// The creation time in Unix seconds, as it was signed.
     pub created: UnixSeconds,
-    /// When it stops being valid, in seconds, as signed.
+    /// The expiry time in Unix seconds, as it was signed.
     pub expires: UnixSeconds,
     /// The identity key's signature.
     #[cfg_attr(feature = "openapi", schema(value_type = crate::openapi::Signature))]
@@ -78,7 +96,7 @@ pub struct SignedPreKey {
 }
 
 impl SignedPreKey {
-    /// What makes it the same prekey, however often it is signed.
+    /// The ids and public keys, which identify the prekey even if it is signed again.
     pub fn keys(&self) -> (SignedPreKeyId, &ByteString, Option<(OneTimePreKeyId, &ByteString)>) {
         (self.id, &self.key, self.last_resort())
     }
@@ -94,11 +112,11 @@ impl SignedPreKey {
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct KemPreKey {
-    /// Its id; that of the signed prekey if an upload names none. Bundles always have it. With libsignal, it is one
-    /// of the ids of the kind `ml-kem-1024`.
+    /// The id. In an upload it defaults to the id of the signed prekey; bundles always have it. With libsignal, it is
+    /// one of the ids of the kind `ml-kem-1024`.
     #[cfg_attr(feature = "serde", serde(default))]
     pub id: Option<OneTimePreKeyId>,
-    /// The public key, 1,568 bytes; one of libsignal has its type byte before them.
+    /// The public key, 1,568 bytes. In libsignal's format a type byte precedes them.
     pub key: ByteString,
     /// The identity key's signature.
     #[cfg_attr(feature = "openapi", schema(value_type = crate::openapi::Signature))]
@@ -128,7 +146,7 @@ pub struct DeviceList {
     /// The account key.
     #[cfg_attr(feature = "openapi", schema(value_type = crate::openapi::PublicKey))]
     pub account_key: ByteString,
-    /// The canonical bytes of the list: user, position in the chain, hash of the list before,
+    /// The canonical bytes of the list: user, position in the chain, hash of the previous list,
     /// devices.
     pub list: ByteString,
     /// The account key's signature over the canonical bytes.

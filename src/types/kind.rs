@@ -2,7 +2,11 @@
 
 use core::{fmt, str::FromStr};
 
-/// What the one-time prekeys of a pool are for. Serialized by name in JSON and by number in binary formats.
+/// What the one-time prekeys of a pool are for. JSON has the name of a kind, and binary formats its number.
+///
+/// Decide on a kind with an exhaustive `match`, or with one of the methods below. Then the compiler points out every
+/// decision that a new kind needs. It cannot point out the parsers: add the kind to [`from_number`](Self::from_number),
+/// to `from_str` and to the pattern in `openapi.rs` by hand.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub enum PreKeyKind {
     /// `x25519`: for X3DH, and for the elliptic-curve part of PQXDH.
@@ -14,7 +18,7 @@ pub enum PreKeyKind {
     KeyPackage(u16),
 }
 
-/// The text is not the name of a [`PreKeyKind`].
+/// The string is not the name of a [`PreKeyKind`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct UnknownPreKeyKind;
 
@@ -29,7 +33,47 @@ impl core::error::Error for UnknownPreKeyKind {}
 const KEY_PACKAGES: u32 = 1 << 16;
 
 impl PreKeyKind {
-    /// Its number in binary formats.
+    /// Whether the keys are KEM prekeys, for the post-quantum part of PQXDH.
+    pub fn is_kem(self) -> bool {
+        match self {
+            Self::MlKem1024 => true,
+            Self::X25519 | Self::KeyPackage(_) => false,
+        }
+    }
+
+    /// Whether the keys are MLS KeyPackages, which have size limits of their own.
+    pub fn is_key_package(self) -> bool {
+        match self {
+            Self::KeyPackage(_) => true,
+            Self::X25519 | Self::MlKem1024 => false,
+        }
+    }
+
+    /// Whether each key has its own expiry time.
+    pub fn has_expiry(self) -> bool {
+        match self {
+            Self::KeyPackage(_) => true,
+            Self::X25519 | Self::MlKem1024 => false,
+        }
+    }
+
+    /// Whether a sender can use a key only together with a valid signed prekey of its device.
+    pub fn needs_signed_prekey(self) -> bool {
+        match self {
+            Self::X25519 | Self::MlKem1024 => true,
+            Self::KeyPackage(_) => false,
+        }
+    }
+
+    /// Whether the last-resort prekey of this kind is [part of the signed prekey](crate::key::SignedPreKey::kem).
+    pub fn has_last_resort_in_signed_prekey(self) -> bool {
+        match self {
+            Self::MlKem1024 => true,
+            Self::X25519 | Self::KeyPackage(_) => false,
+        }
+    }
+
+    /// The number that stands for the kind in binary formats.
     pub fn number(self) -> u32 {
         match self {
             Self::X25519 => 0,
@@ -63,9 +107,9 @@ impl FromStr for PreKeyKind {
     fn from_str(name: &str) -> Result<Self, UnknownPreKeyKind> {
         let suite = name.strip_prefix("mls-").and_then(|suite| suite.parse().ok());
         let kinds = [Some(Self::X25519), Some(Self::MlKem1024), suite.map(Self::KeyPackage)];
-        // Each kind has one name.
-        let named = |kind: &Self| alloc::format!("{kind}") == name;
-        kinds.into_iter().flatten().find(named).ok_or(UnknownPreKeyKind)
+        // Only the canonical spelling is accepted, so `mls-01` is refused.
+        let has_name = |kind: &Self| alloc::format!("{kind}") == name;
+        kinds.into_iter().flatten().find(has_name).ok_or(UnknownPreKeyKind)
     }
 }
 
@@ -79,9 +123,10 @@ mod encoding {
 
     impl Serialize for PreKeyKind {
         fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-            match serializer.is_human_readable() {
-                true => serializer.collect_str(self),
-                false => self.number().serialize(serializer),
+            if serializer.is_human_readable() {
+                serializer.collect_str(self)
+            } else {
+                self.number().serialize(serializer)
             }
         }
     }

@@ -10,7 +10,7 @@ pub const SHARDS_MAX: u16 = 256;
 
 /// Nodes of a cluster.
 pub const NODES_MAX: usize = 64;
-/// Ids of removed nodes that are stored; beyond, the lowest is dropped.
+/// Ids of removed nodes that are stored. Above this limit, the lowest is dropped.
 pub const NODES_REMOVED_MAX: usize = 4096;
 /// Replicas of a shard.
 pub const REPLICAS_MAX: u16 = 9;
@@ -32,23 +32,23 @@ pub const ANONYMOUS_IDEMPOTENCY_KEY_MIN_BYTES: usize = 22;
 
 /// Devices of one user.
 pub const DEVICES_PER_USER_MAX: usize = 32;
-/// Ended registrations of one user that are stored; beyond, the oldest is dropped. Used prekey ids are stored for as
-/// many devices with two kinds of prekeys.
+/// Ended registrations of one user that are stored. Above this limit, the oldest is dropped. Used prekey ids are stored
+/// for as many devices with two kinds of prekeys.
 pub const REMOVED_DEVICES_MAX: usize = 128;
-/// Identity and account keys of the erased owners of one name that are stored; beyond, the oldest is dropped. The same
-/// limit holds for their prekeys, and for erased names with the same hash.
+/// Identity and account keys of the erased owners of one name that are stored. Above this limit, the oldest is dropped.
+/// The same limit holds for their prekeys, and for erased names with the same hash.
 pub const ERASED_KEYS_MAX: usize = 4096;
-/// Erasures of one name whose retries are recognized; beyond, the oldest is dropped.
+/// Erasures of one name whose retries are recognized. Above this limit, the oldest is dropped.
 pub const ERASURES_REMEMBERED_MAX: usize = 64;
-/// Ranges in which the used ids of one kind of a device are stored; beyond, the two closest are joined.
+/// Ranges in which the used ids of one kind of a device are stored. Above this limit, the two closest are joined.
 pub const ID_RANGES_MAX: usize = 64;
 /// How many positions a device list may skip, so that no write uses them up.
 pub const LIST_JUMP_MAX: u64 = 1 << 28;
-/// The same for the sequence numbers of writes, which clients may take from a clock.
+/// How far the sequence number of a write may jump. Clients may take it from a clock.
 pub const SEQ_JUMP_MAX: u64 = 1 << 62;
-/// The same for the version of an access key. It is so low that versions stay exact in JavaScript.
+/// How far the version of an access key may jump. The limit is so low that versions stay exact in JavaScript.
 pub const ACCESS_KEY_JUMP_MAX: u64 = 1 << 16;
-/// The highest id of a prekey. libsignal for Java takes no higher one, and the native profile marks one-time KEM
+/// The highest id of a prekey. libsignal for Java accepts no higher one, and the native profile marks one-time KEM
 /// prekeys with the next bit.
 pub const PREKEY_ID_MAX: u32 = (1 << 31) - 1;
 /// One-time prekeys in one upload.
@@ -92,11 +92,11 @@ pub const WAL_RECORD_MAX_BYTES: usize = ENTRY_MAX_BYTES + 64 * 1024;
 pub const WAL_APPEND_MAX_BYTES: usize = 64 * 1024 * 1024;
 /// Length of a vote, a committed position or a purge marker in the write-ahead log in bytes.
 pub const GROUP_STATE_MAX_BYTES: usize = 4 * 1024;
-/// Queued commands of one shard on a node; beyond, the node refuses commands.
+/// Queued commands of one shard on a node. Above this limit, the node refuses commands.
 pub const PROPOSAL_QUEUE_MAX: usize = 8 * 1024;
-/// The same for their encoded length in bytes.
+/// Total encoded length of the queued commands of one shard on a node in bytes.
 pub const PROPOSAL_QUEUE_MAX_BYTES: usize = 16 * ENTRY_MAX_BYTES;
-/// Fetches that a shard remembers for retries; beyond, the oldest are forgotten early. Enough for ten minutes
+/// Fetches that a shard remembers for retries. Above this limit, the oldest are forgotten early. Enough for ten minutes
 /// with 28,000 fetches per second.
 pub const IDEMPOTENT_FETCHES_PER_SHARD_MAX: u64 = 1 << 24;
 /// Callers' token buckets in a user's overflow record. Above this limit, those that refill soonest are dropped.
@@ -129,7 +129,7 @@ pub const TOKENS_REMEMBERED_MAX: usize = 32 * 1024;
 pub const KEY_SET_MAX_BYTES: usize = 512 * 1024;
 /// Failed handshakes that one report can count for one reason.
 pub const REPORT_COUNT_MAX: u32 = 10_000;
-/// Devices whose last report a node tracks; beyond, the oldest is dropped.
+/// Devices whose last report a node tracks. Above this limit, the oldest is dropped.
 pub const REPORTERS_MAX: usize = 64 * 1024;
 /// Length of a file of certificates or keys in bytes.
 pub const PEM_MAX_BYTES: usize = 256 * 1024;
@@ -139,7 +139,7 @@ pub const CALLERS_REMEMBERED_MAX: usize = 64 * 1024;
 pub const SIGNATURES_REMEMBERED_MAX: usize = 64 * 1024;
 /// Client addresses whose rate limits a node tracks.
 pub const ADDRESSES_MAX: usize = 64 * 1024;
-/// Length of a text that a node reports about itself, such as its address or region, in bytes.
+/// Length of a string that a node reports about itself, such as its address or region, in bytes.
 pub const NODE_TEXT_MAX_BYTES: usize = 255;
 /// Length of the first frame of a connection between nodes in bytes.
 pub const HELLO_MAX_BYTES: usize = 64 * 1024;
@@ -164,9 +164,9 @@ pub const ATTEMPTS_MAX: usize = 64;
 pub const RESYNCS_MAX: usize = 4;
 /// Ids or sequence numbers that a device skips when a server reports them as used.
 pub const RESYNC_JUMP_MAX: u64 = 1 << 20;
-/// Secrets of one-time prekeys that a device stores; beyond, the oldest are deleted.
+/// Secrets of one-time prekeys that a device stores. Above this limit, the oldest are deleted.
 pub const SECRETS_HELD_MAX: u32 = 16 * 1024;
-/// Used one-time prekeys that a device stores; beyond, the oldest are deleted.
+/// Used one-time prekeys that a device stores. Above this limit, the oldest are deleted.
 pub const TOMBSTONES_MAX: u32 = 64 * 1024;
 /// Deleted signed prekeys that a device stores, to report why a message cannot be opened.
 pub const SPK_TOMBSTONES_MAX: u32 = 256;

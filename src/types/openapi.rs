@@ -1,6 +1,6 @@
 //! OpenAPI schemas of ids, names, times and bytes.
 //!
-//! Bytes: a text that fits is base64url without padding and without stray bits, of the right length for a key
+//! The patterns for bytes match base64url without padding and without stray bits, of the right length for a key
 //! or a signature.
 
 use alloc::format;
@@ -39,7 +39,7 @@ numbers! {
     DeviceId(u32) = "A device of a user.";
     RegistrationId(u32) = "A registration of a device; grows with every new one.";
     SignalRegistrationId(u32) = "The registration id of libsignal, at most 16383. The device chooses it.";
-    SignedPreKeyId(u32) = "A signed prekey of a device. Each rotation has another one.";
+    SignedPreKeyId(u32) = "A signed prekey of a device. Each rotation uses a new id.";
     OneTimePreKeyId(u32) = "A one-time or last-resort prekey. Each kind of each device has its own ids.";
     LogIndex(u64) = "A position in the log of a shard.";
     Epoch(u64) = "The epoch of a cluster; each restore from a backup starts a higher one.";
@@ -105,7 +105,7 @@ pub struct PublicKey;
 /// 64 bytes.
 pub struct Signature;
 
-fn text(pattern: &str, description: &str) -> RefOr<Schema> {
+fn base64url(pattern: &str, description: &str) -> RefOr<Schema> {
     ObjectBuilder::new()
         .schema_type(Type::String)
         .pattern(Some(pattern))
@@ -116,7 +116,7 @@ fn text(pattern: &str, description: &str) -> RefOr<Schema> {
 
 impl PartialSchema for ByteString {
     fn schema() -> RefOr<Schema> {
-        text(
+        base64url(
             "^([A-Za-z0-9_-]{4})*([A-Za-z0-9_-][AQgw]|[A-Za-z0-9_-]{2}[AEIMQUYcgkosw048])?$",
             "Bytes in base64url without padding.",
         )
@@ -127,7 +127,7 @@ impl ToSchema for ByteString {}
 
 impl PartialSchema for PublicKey {
     fn schema() -> RefOr<Schema> {
-        text(
+        base64url(
             "^[A-Za-z0-9_-]{42}[AEIMQUYcgkosw048]$",
             "A public key of 32 bytes in base64url without padding. Its encoding is canonical and \
              its point of full order.",
@@ -139,9 +139,9 @@ impl ToSchema for PublicKey {}
 
 impl PartialSchema for AccessKeyHash {
     fn schema() -> RefOr<Schema> {
-        text(
+        base64url(
             "^[A-Za-z0-9_-]{42}[AEIMQUYcgkosw048]$",
-            "The SHA-256 of the text `Oncekey v1 access key`, the 16 bytes of the key and the user's name, in \
+            "The SHA-256 of the string `Oncekey v1 access key`, the 16 bytes of the key and the user's name, in \
              base64url without padding.",
         )
     }
@@ -151,7 +151,10 @@ impl ToSchema for AccessKeyHash {}
 
 impl PartialSchema for Signature {
     fn schema() -> RefOr<Schema> {
-        text("^[A-Za-z0-9_-]{85}[AQgw]$", "A signature of 64 bytes in base64url without padding.")
+        base64url(
+            "^[A-Za-z0-9_-]{85}[AQgw]$",
+            "A signature of 64 bytes in base64url without padding.",
+        )
     }
 }
 

@@ -9,7 +9,7 @@ use crate::{ShardId, UserId, limits};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct UserHash(pub u32);
 
-// Whoever knows a user's name could find the user by the hash.
+// Anyone who knows a user's name could recognize the hash in a log.
 crate::debug_only!(UserHash {});
 
 impl UserHash {
@@ -58,7 +58,7 @@ impl HashRange {
         self.start <= other.start && other.end <= self.end
     }
 
-    /// The number of hashes in it.
+    /// The number of hashes in the range.
     pub fn width(self) -> u64 {
         self.end.saturating_sub(self.start)
     }
@@ -92,7 +92,7 @@ pub struct ShardMap {
     count: u16,
 }
 
-/// How a shard comes into being.
+/// The split that creates a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Split {
     pub source: ShardId,
@@ -118,7 +118,7 @@ impl ShardMap {
     /// The map of a cluster with `count` shards.
     pub fn new(count: u16) -> Result<Self, InvalidShardCount> {
         let is_valid = (1..=limits::SHARDS_MAX).contains(&count);
-        is_valid.then_some(Self { count }).ok_or(InvalidShardCount(count))
+        if is_valid { Ok(Self { count }) } else { Err(InvalidShardCount(count)) }
     }
 
     /// All shards, in the order of their ids.
@@ -136,7 +136,7 @@ impl ShardMap {
         ShardId(if id < self.count { id } else { id - ids / 2 })
     }
 
-    /// The hashes of `shard`, which must be one of the map.
+    /// The hashes of `shard`, which must be in the map.
     pub fn range(self, shard: ShardId) -> HashRange {
         let id = u64::from(shard.0);
         let count = u64::from(self.count);

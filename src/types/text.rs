@@ -10,14 +10,14 @@ use crate::limits;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TextError {
-    /// The text has no bytes.
+    /// The string is empty.
     #[error("is empty")]
     Empty,
     #[error("has {bytes} bytes, over the limit of {limit}")]
     TooLong { bytes: usize, limit: usize },
     #[error("has a character that is not visible ASCII")]
     NotVisibleAscii,
-    /// A path with such a name means another path.
+    /// A URL path with such a segment would resolve to a different path.
     #[error("must not be `.` or `..`")]
     DotSegment,
 }
@@ -43,7 +43,7 @@ macro_rules! text_id {
     ($(#[$doc:meta])* $name:ident, $limit:expr, $check:expr) => {
         $(#[$doc])*
         ///
-        /// Cloning is cheap: clones share the text.
+        /// Cloning is cheap: clones share the string.
         #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
         pub struct $name(Arc<str>);
 
@@ -64,12 +64,12 @@ macro_rules! text_id {
                 Ok(Self(text.into()))
             }
 
-            /// The text.
+            /// The id as a string.
             pub fn as_str(&self) -> &str {
                 &self.0
             }
 
-            /// The UTF-8 bytes of the text.
+            /// The UTF-8 bytes of the id.
             pub fn as_bytes(&self) -> &[u8] {
                 self.0.as_bytes()
             }

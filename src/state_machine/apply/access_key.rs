@@ -1,8 +1,9 @@
-//! Access keys, with which a user's contacts fetch bundles without a name.
+//! Access keys, with which a user's contacts fetch bundles anonymously.
 //!
 //! The account has the hash of one key, and a version that orders the writes of the user's devices. The key stays when a
-//! device is removed or the user resets the account key, because contacts must be able to read just these changes without a name.
-//! Whoever has lost a device replaces the key. It is deleted when the user has neither a device nor a device list.
+//! device is removed or the user resets the account key, because contacts must be able to read exactly these changes
+//! anonymously. A user who has lost a device rotates the key. It is deleted when the user has neither a device nor a
+//! device list.
 //!
 //! The key is a part of the account, so it moves in a split, is in a backup, and ends with an erasure. After a restore,
 //! the status of a device shows the older version, and the device puts its key again.

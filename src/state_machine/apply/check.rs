@@ -23,9 +23,14 @@ pub(super) fn register(command: &Register) -> Result<(), Refusal> {
         key(&command.authentication_key)?;
         key(&command.authentication_signature)?;
     }
-    command.info.signed_prekey.as_ref().map_or(Ok(()), signed_prekey)?;
+    if let Some(signed) = &command.info.signed_prekey {
+        signed_prekey(signed)?;
+    }
     one_time_prekeys(PreKeyKind::X25519, &command.one_time_prekeys)?;
-    command.device_list.as_ref().map_or(Ok(()), device_list)
+    if let Some(list) = &command.device_list {
+        device_list(list)?;
+    }
+    Ok(())
 }
 
 pub(super) fn signed_prekey(signed: &SignedPreKey) -> Result<(), Refusal> {
@@ -38,7 +43,9 @@ pub(super) fn upload(command: &AddOneTimePreKeys) -> Result<(), Refusal> {
     if command.one_time_prekeys.is_empty() && command.last_resort.is_none() && !command.replace {
         return Err(Refusal::Malformed { what: Malformed::OneTimePreKeys });
     }
-    command.last_resort.as_ref().map_or(Ok(()), |it| one_time_prekey(command.kind, &it.prekey))?;
+    if let Some(last_resort) = &command.last_resort {
+        one_time_prekey(command.kind, &last_resort.prekey)?;
+    }
     one_time_prekeys(command.kind, &command.one_time_prekeys)
 }
 
@@ -75,11 +82,13 @@ pub(super) fn key_package_bytes(
     count: u32,
     command: &AddOneTimePreKeys,
 ) -> Result<(), Refusal> {
-    let PreKeyKind::KeyPackage(_) = command.kind else { return Ok(()) };
-    let all =
-        command.one_time_prekeys.iter().chain(command.last_resort.iter().map(|it| &it.prekey));
-    entry.largest_key_package =
-        all.map(|it| it.key.0.len() as u64).fold(entry.largest_key_package, u64::max);
+    if !command.kind.is_key_package() {
+        return Ok(());
+    }
+    let last_resort = command.last_resort.iter().map(|last_resort| &last_resort.prekey);
+    let packages = command.one_time_prekeys.iter().chain(last_resort);
+    let lengths = packages.map(|package| package.key.0.len() as u64);
+    entry.largest_key_package = lengths.fold(entry.largest_key_package, u64::max);
 
     let given = u32::try_from(command.one_time_prekeys.len()).unwrap_or(u32::MAX);
     let limit =
@@ -98,8 +107,10 @@ pub(super) fn device_list(list: &DeviceList) -> Result<(), Refusal> {
     let bytes = list.signed.list.0.len();
     key(&list.signed.account_key)?;
     key(&list.signed.signature)?;
-    let mut keys =
-        list.devices.iter().flat_map(|it| [&it.identity_key.key, &it.authentication_key]);
+    let mut keys = list
+        .devices
+        .iter()
+        .flat_map(|listed| [&listed.identity_key.key, &listed.authentication_key]);
     keys.try_for_each(key)?;
     if bytes == 0 || bytes > DEVICE_LIST_MAX_BYTES || list.devices.len() > DEVICES_PER_USER_MAX {
         return Err(Refusal::Malformed { what: Malformed::DeviceList });
@@ -119,7 +130,7 @@ pub(super) fn fetch(command: &Fetch) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Whether a fetch could have left `retry`, as far as its size goes. Larger ones might not fit in a record.
+/// Whether `retry` is no larger than one that a fetch can produce. A larger one might not fit in a record.
 pub(super) fn is_within_limits(Retry { params, issued, .. }: &Retry) -> bool {
     issued.len().max(params.devices.as_ref().map_or(0, Vec::len)) <= DEVICES_PER_USER_MAX
         && params.kinds.len() <= PREKEY_KINDS_MAX

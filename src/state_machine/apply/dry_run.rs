@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use oncekey_types::{LogIndex, RegistrationId, TimestampMs, UserId};
 use serde::{Deserialize, Serialize};
 
-use super::{Bounds, IdempotencyIndex, Machine, overlay::Overlay};
+use super::{Bounds, BundleMode, IdempotencyIndex, Machine, overlay::Overlay};
 use crate::{
     ApplyFault,
     command::{AddOneTimePreKeys, Command, Policy, Register},
@@ -14,7 +14,7 @@ use crate::{
     state::StateRead,
 };
 
-/// Writes of one device that are to be tried in order.
+/// The writes of one device for a dry run, in order.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DryRun {
     pub user: UserId,
@@ -82,7 +82,7 @@ impl<'a, S: StateRead> Machine<'a, S> {
             wall,
             bounds: &Bounds::STANDARD,
             idempotency_index,
-            is_awaited: true,
+            bundle_mode: BundleMode::Build,
             record: IdempotencyRecord {
                 expires: meta.time,
                 tags: Vec::new(),

@@ -1,11 +1,12 @@
 //! Erases a user, and keeps the erased keys away from the name's next owner.
 //!
-//! A name is only in records that are under the hash of its user. The two queues that all users of a shard share have
-//! hashes in its place. So an erasure deletes the user's own records, and needs neither a search nor the help of a shard
-//! that the user has left in a split.
+//! A name is only in records that are under the hash of its user. The two queues that all users of a shard share store
+//! hashes instead of names. So an erasure deletes the user's own records, and needs neither a search nor the help of a
+//! shard that the user has left in a split.
 //!
 //! The registration ids of a name only grow, from one owner to the next and across restores. So one id separates the
-//! erased owners from all later ones. An erasure returns it, and a restore uses it to tell which of them a backup has.
+//! erased owners from all later ones. An erasure returns it, and a restore uses it to find out which owner is in a
+//! backup.
 //!
 //! The transparency log is not told of an erasure, because its queue would need the name for that. It gets its next
 //! entry for the name when the next owner registers, as after a reset of the account key.
@@ -42,7 +43,7 @@ impl<S: StateRead> Machine<'_, S> {
         Ok(Outcome::Erased { next_registration })
     }
 
-    /// Erases whoever has the name, unless this `erasure` was applied before.
+    /// Erases the current owner of the name, unless this `erasure` was applied before.
     pub(super) fn erase_once(
         &mut self,
         user: &UserId,
@@ -70,7 +71,7 @@ impl<S: StateRead> Machine<'_, S> {
         Ok(())
     }
 
-    /// What stays of earlier owners of the name; `None` if the name was never erased.
+    /// What remains of earlier owners of the name; `None` if the name was never erased.
     pub(super) fn erased(&mut self, user: &UserId) -> Result<Option<Erased>, ApplyFault> {
         let erased = self.records.read(&ErasedKey(UserHash::of(user)))?;
         Ok(erased.filter(|erased| erased.has_name(user)))
@@ -97,10 +98,10 @@ impl<S: StateRead> Machine<'_, S> {
         key: &ByteString,
     ) -> Result<(), CommandError> {
         let Some(erased) = self.erased(user)? else { return Ok(()) };
-        match erased.identities.contains(digest::erased_key(user, digest::key(&key.0))) {
-            true => Err(Refusal::KeyOfErasedUser.into()),
-            false => Ok(()),
+        if erased.identities.contains(digest::erased_key(user, digest::key(&key.0))) {
+            return Err(Refusal::KeyOfErasedUser.into());
         }
+        Ok(())
     }
 
     /// The identity keys of the user's former and current devices, and the account key.

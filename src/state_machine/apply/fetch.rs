@@ -20,7 +20,7 @@ use crate::{
 impl<S: StateRead> Machine<'_, S> {
     pub(super) fn fetch(&mut self, command: &Fetch) -> Result<Outcome, CommandError> {
         check::fetch(command)?;
-        // A caller who was shut out gets nothing, not even an earlier answer.
+        // A caller whose access key was rotated gets nothing, not even the response to an earlier attempt.
         self.check_access_key(command)?;
         // The idempotency record is checked before the devices. Whatever has become of them, a retry is neither
         // refused nor carried out again.
@@ -53,8 +53,8 @@ impl<S: StateRead> Machine<'_, S> {
         }
     }
 
-    /// Deletes expired keys in the pools that `command` names. The caller writes the account. False if there
-    /// were none.
+    /// Deletes expired keys in the pools that `command` names. The caller writes the account. Returns whether there
+    /// were any.
     fn delete_expired(
         &mut self,
         command: &Fetch,
@@ -112,7 +112,7 @@ impl<S: StateRead> Machine<'_, S> {
         Ok(Outcome::Fetched(self.record_answer(&command.user, tag, taken, account.list)?))
     }
 
-    /// Pops a key from every pool wanted that has one and is within its limit. The caller writes the account.
+    /// Pops a key from every requested pool that has one and is within its limit. The caller writes the account.
     fn issue(&self, command: &Fetch, account: &mut Account) -> Vec<Issued> {
         let mut issued = Vec::with_capacity(account.devices.len());
         for entry in account.devices.iter_mut().filter(|entry| self.is_wanted(command, entry)) {
@@ -120,10 +120,11 @@ impl<S: StateRead> Machine<'_, S> {
             let registration = entry.registration;
             // The sender would refuse a bundle that lacks a required key, and the other keys in it would be lost.
             let mut required = command.kinds.iter().filter(|kind| command.requires(**kind));
-            let is_of_no_use = required.any(|kind| self.offer(command, entry, *kind).is_err());
+            let lacks_required_key =
+                required.any(|kind| self.offer(command, entry, *kind).is_err());
             let pop = |&kind: &PreKeyKind| match self.offer(command, entry, kind) {
                 Err(result) => (kind, result),
-                Ok(_) if is_of_no_use => (kind, OneTimePreKeyResult::Withheld),
+                Ok(_) if lacks_required_key => (kind, OneTimePreKeyResult::Withheld),
                 Ok(full_at) => {
                     let pool = entry.pool_mut(kind);
                     pool.full_at = full_at;
@@ -183,6 +184,7 @@ fn require_keys(command: &Fetch, account: &Account, issued: &[Issued]) -> Result
     if issued.iter().any(|issued| refusal(issued).is_none()) {
         return Ok(());
     }
-    let is_listed = |it: &&Issued| account.entry(it.device).is_some_and(|entry| entry.is_listed);
+    let is_listed =
+        |issued: &&Issued| account.entry(issued.device).is_some_and(|entry| entry.is_listed);
     issued.iter().find(is_listed).or(issued.first()).and_then(refusal).map_or(Ok(()), Err)
 }

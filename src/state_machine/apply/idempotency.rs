@@ -8,7 +8,7 @@ use oncekey_types::{
     LogIndex, Seq, TimestampMs, UserId, key::SignedPreKey, limits::BATCH_COMMANDS_MAX,
 };
 
-use super::{CommandError, Machine, Observation, overlay::Overlay};
+use super::{BundleMode, CommandError, Machine, Observation, overlay::Overlay};
 use crate::{
     ApplyFault,
     command::{Caller, Fetch},
@@ -52,7 +52,7 @@ impl IdempotencyTags {
         Self { alone: tag(None), one_of_many: tag(Some(&command.user)) }
     }
 
-    /// The one to record `command` under.
+    /// The tag to record `command` under.
     pub(super) fn own(&self, command: &Fetch) -> IdempotencyTag {
         if command.is_one_of_many { self.one_of_many } else { self.alone }
     }
@@ -181,7 +181,9 @@ impl<S: StateRead> Machine<'_, S> {
 
     /// Builds the bundles, unless no caller on this node waits for them.
     fn bundles(&mut self, user: &UserId, issued: &[Issued]) -> Result<Vec<Bundle>, ApplyFault> {
-        let issued = if self.is_awaited { issued } else { &[] };
+        if self.bundle_mode == BundleMode::Skip {
+            return Ok(Vec::new());
+        }
         let mut bundles = Vec::with_capacity(issued.len());
         for issued in issued {
             bundles.push(self.bundle(user, issued)?);
@@ -253,9 +255,10 @@ impl<S: StateRead> Machine<'_, S> {
         let queue = self.meta.idempotency_queue;
         let mut link = last_fetch;
         while let Some(number) = link.take().filter(|number| *number >= queue.head) {
-            let fetches = match number == queue.tail {
-                true => self.record.taken.clone(),
-                false => read(&mut self.records, number)?.taken,
+            let fetches = if number == queue.tail {
+                self.record.taken.clone()
+            } else {
+                read(&mut self.records, number)?.taken
             };
             for taken in fetches.iter().filter(|taken| taken.params.user == user) {
                 self.delete_emptied_chunks(taken);

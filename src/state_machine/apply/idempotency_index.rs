@@ -17,7 +17,7 @@ use crate::{
     state::StateScan,
 };
 
-/// Fewest and most tags in a part of the index. A lookup costs a cache miss for each part.
+/// The minimum and maximum capacity of a part of the index, in tags. A lookup costs a cache miss for each part.
 const PART_MIN: usize = if cfg!(test) { 4 } else { 1 << 17 };
 const PART_MAX: usize = (1 << 22) - 1;
 /// Records in one read from the state.
@@ -119,28 +119,28 @@ impl Part {
     }
 
     fn find(&self, hash: u64) -> impl Iterator<Item = u64> {
-        let (place, bits) = self.place(hash);
-        let slots = self.slots[place..].iter().chain(&self.slots[..place]);
+        let (start, bits) = self.first_slot(hash);
+        let slots = self.slots[start..].iter().chain(&self.slots[..start]);
         let used = slots.take_while(|slot| **slot != 0);
         let same = used.filter(move |slot| **slot & !self.record_mask == bits);
         same.map(|slot| self.first_record + u64::from(slot & self.record_mask) - 1)
     }
 
     fn insert(&mut self, hash: u64, number: u64) {
-        let (mut place, bits) = self.place(hash);
-        while self.slots[place] != 0 {
-            place = (place + 1) % self.slots.len();
+        let (mut slot, bits) = self.first_slot(hash);
+        while self.slots[slot] != 0 {
+            slot = (slot + 1) % self.slots.len();
         }
         let record = u32::try_from(number - self.first_record + 1).unwrap_or(self.record_mask);
-        self.slots[place] = bits | record;
+        self.slots[slot] = bits | record;
         self.len += 1;
         self.last_record = number;
     }
 
     /// The first slot for a tag with this hash, and the bits of the hash that are in the slot.
-    fn place(&self, hash: u64) -> (usize, u32) {
+    fn first_slot(&self, hash: u64) -> (usize, u32) {
         let [a, b, c, d, rest @ ..] = hash.to_be_bytes();
-        let place = u32::from_be_bytes([a, b, c, d]) as usize % self.slots.len();
-        (place, u32::from_be_bytes(rest) & !self.record_mask)
+        let start = u32::from_be_bytes([a, b, c, d]) as usize % self.slots.len();
+        (start, u32::from_be_bytes(rest) & !self.record_mask)
     }
 }

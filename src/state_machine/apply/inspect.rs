@@ -1,4 +1,4 @@
-//! Inspects a user for support. It asks the functions that decide a fetch, so that the two cannot disagree.
+//! Inspects a user for support. It calls the functions that decide a fetch, so that the two cannot disagree.
 
 use std::collections::BTreeSet;
 
@@ -23,29 +23,29 @@ use crate::{
     state::StateRead,
 };
 
-pub(crate) fn inspect(state: &impl StateRead, asked: &Inspect) -> Result<Inspection, ApplyFault> {
+pub(crate) fn inspect(state: &impl StateRead, request: &Inspect) -> Result<Inspection, ApplyFault> {
     let mut no_retries = IdempotencyIndex::default();
-    let mut machine = Machine::for_dry_run(state, asked.policy, asked.wall, &mut no_retries)?;
-    machine.meta.time = machine.meta.time.max(asked.log_time);
-    let account = machine.records.read(&AccountKey(&asked.user))?;
-    let account = account.map(|account| machine.inspect_account(asked, &account)).transpose()?;
-    let was_erased = machine.erased(&asked.user)?.is_some();
+    let mut machine = Machine::for_dry_run(state, request.policy, request.wall, &mut no_retries)?;
+    machine.meta.time = machine.meta.time.max(request.log_time);
+    let account = machine.records.read(&AccountKey(&request.user))?;
+    let account = account.map(|account| machine.inspect_account(request, &account)).transpose()?;
+    let was_erased = machine.erased(&request.user)?.is_some();
     Ok(Inspection { account, was_erased, epoch: machine.meta.origin.epoch() })
 }
 
 impl<S: StateRead> Machine<'_, S> {
     fn inspect_account(
         &mut self,
-        asked: &Inspect,
+        request: &Inspect,
         account: &Account,
     ) -> Result<InspectedAccount, ApplyFault> {
-        let user = &asked.user;
+        let user = &request.user;
         let devices = account.devices.iter().map(|entry| self.inspect_device(user, entry));
         let devices = devices.collect::<Result<_, _>>()?;
         let list = self.stored_list(user, account)?;
         let listed = list.as_ref().map_or_else(Listed::none, DeviceList::listed);
         let listed_devices = list.iter().flat_map(|list| &list.devices);
-        let sender = self.caller_allowance(user, account, asked.sender.as_ref())?;
+        let sender = self.caller_allowance(user, account, request.sender.as_ref())?;
         Ok(InspectedAccount {
             devices,
             list: ListVersion { resets: account.resets, listed },
@@ -128,7 +128,9 @@ impl<S: StateRead> Machine<'_, S> {
         entry: &DeviceEntry,
         pool: &Cursor,
     ) -> Result<u32, ApplyFault> {
-        let PreKeyKind::KeyPackage(_) = pool.kind else { return Ok(0) };
+        if !pool.kind.has_expiry() {
+            return Ok(0);
+        }
         let mut expired = 0;
         for position in pool.head..pool.tail {
             let chunk = PreKeyChunkKey::at(user, entry.registration, pool.kind, position);
@@ -143,6 +145,6 @@ impl<S: StateRead> Machine<'_, S> {
 fn last_resort_expires(info: &DeviceInfo, kind: PreKeyKind) -> Option<UnixSeconds> {
     let uploaded = info.last_resort.iter().find(|prekey| prekey.kind == kind);
     let with_kem_prekey = info.signed_prekey.as_ref().filter(|signed| signed.kem.is_some());
-    let of_signed_prekey = with_kem_prekey.filter(|_| kind == PreKeyKind::MlKem1024);
+    let of_signed_prekey = with_kem_prekey.filter(|_| kind.has_last_resort_in_signed_prekey());
     uploaded.map(|prekey| prekey.expires).max(of_signed_prekey.map(|signed| signed.expires))
 }

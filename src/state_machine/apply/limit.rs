@@ -72,7 +72,7 @@ pub(super) struct Charge {
     target: Option<TimestampMs>,
 }
 
-/// How many keys of a pool are kept for named callers, after an upload has `filled` it with so many.
+/// How many keys of a pool are reserved for identified callers after an upload has brought it to `filled` keys.
 pub(super) fn reserved(filled: u32) -> u32 {
     (filled / 2).max(1)
 }
@@ -179,7 +179,7 @@ impl<S: StateRead> Machine<'_, S> {
         Ok(overflow.ok_or_else(|| missing(Kind::CallerOverflow))?)
     }
 
-    /// When the bucket of a pool is full again after one key more; `None` when it has too few tokens, or the key is not
+    /// When the bucket of a pool is full again after one more key; `None` when it has too few tokens, or the key is not
     /// for this `caller`.
     pub(super) fn pool_full_at(&self, pool: &Cursor, caller: CallerClass) -> Option<TimestampMs> {
         if !is_enabled(self.policy.per_target) {
@@ -216,7 +216,8 @@ impl<S: StateRead> Machine<'_, S> {
         if let Some(bucket) = *caller {
             account.callers.put(bucket, now);
         }
-        if account.overflow_full_at.take_if(|at| *at <= now).is_some() {
+        if account.overflow_full_at.is_some_and(|at| at <= now) {
+            account.overflow_full_at = None;
             self.records.delete(&CallerOverflowKey(user));
         }
         if account.callers.len() > self.bounds.callers_in_account {
@@ -242,7 +243,7 @@ fn is_enabled(policy: BucketPolicy) -> bool {
     policy.capacity > 0 && policy.refill_ms > 0
 }
 
-/// What is left of a bucket with an enabled `policy`, for requests that take so many `tokens` each.
+/// What is left of a bucket with an enabled `policy`, for requests that each cost `tokens`.
 fn allowance(
     full_at: TimestampMs,
     tokens: u64,

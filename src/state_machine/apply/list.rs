@@ -24,6 +24,13 @@ use crate::{
     state::StateRead,
 };
 
+/// Whether a new device list may be signed by a different account key than the stored one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum AccountKeyChange {
+    Approved,
+    Forbidden,
+}
+
 impl<S: StateRead> Machine<'_, S> {
     pub(super) fn put_device_list(
         &mut self,
@@ -35,16 +42,20 @@ impl<S: StateRead> Machine<'_, S> {
         let mut account = self.account(user)?;
         self.may_put_list(user, &account, &command.by)?;
         let account_key_reset = self.check_account_key(command, &account)?;
-        self.check_list(user, &account, list, account_key_reset.is_some())?;
+        let key_change = match account_key_reset {
+            Some(_) => AccountKeyChange::Approved,
+            None => AccountKeyChange::Forbidden,
+        };
+        self.check_list(user, &account, list, key_change)?;
 
         // From here on the command is accepted.
-        let waiting = account_key_reset.filter(|it| it.at > self.now());
+        let waiting = account_key_reset.filter(|reset| reset.at > self.now());
         match waiting {
             Some(_) => account.account_key_reset = waiting,
             None => self.put_list(user, &mut account, list)?,
         }
         self.records.write(&AccountKey(user), &account);
-        Ok(Outcome::DeviceListPut { seq: list.seq, valid_from: waiting.map(|it| it.date) })
+        Ok(Outcome::DeviceListPut { seq: list.seq, valid_from: waiting.map(|reset| reset.date) })
     }
 
     /// Puts a list that was checked. The account is left for the caller to write.
@@ -84,7 +95,7 @@ impl<S: StateRead> Machine<'_, S> {
         }
     }
 
-    /// The device that replaces the account key, and from when on it may, if the list has another one.
+    /// If the list is signed by a new account key, returns the reset that allows this, or refuses the command.
     fn check_account_key(
         &mut self,
         command: &PutDeviceList,
@@ -98,24 +109,25 @@ impl<S: StateRead> Machine<'_, S> {
         let signer = self.signer(&command.user, &command.by)?;
         let DeviceEntry { device, registration, .. } =
             signer.ok_or(Refusal::DeviceListOtherAccount)?;
-        let can_object = account.devices.iter().any(|it| it.is_listed && it.device != device);
+        let can_object =
+            account.devices.iter().any(|other| other.is_listed && other.device != device);
         let now = self.now();
-        let mut account_key_reset =
-            match account.account_key_reset.filter(|it| it.registration == registration) {
-                Some(approved) => approved,
-                None if command.by.token == Token::AccountKeyReset => {
-                    let after_wait = |time: TimestampMs| {
-                        TimestampMs(time.0.saturating_add(self.policy.account_key_reset_wait_ms))
-                    };
-                    AccountKeyReset {
-                        device,
-                        registration,
-                        at: after_wait(now),
-                        date: after_wait(self.wall),
-                    }
+        let approved = account.account_key_reset.filter(|reset| reset.registration == registration);
+        let mut account_key_reset = match approved {
+            Some(approved) => approved,
+            None if command.by.token == Token::AccountKeyReset => {
+                let after_wait = |time: TimestampMs| {
+                    TimestampMs(time.0.saturating_add(self.policy.account_key_reset_wait_ms))
+                };
+                AccountKeyReset {
+                    device,
+                    registration,
+                    at: after_wait(now),
+                    date: after_wait(self.wall),
                 }
-                None => return Err(Refusal::DeviceListOtherAccount.into()),
-            };
+            }
+            None => return Err(Refusal::DeviceListOtherAccount.into()),
+        };
         if !can_object {
             account_key_reset.at = now;
         }
@@ -134,26 +146,27 @@ impl<S: StateRead> Machine<'_, S> {
         Ok(Some(stored.ok_or_else(|| missing(Kind::DeviceList))?))
     }
 
-    /// Whether `list` is the next one after the user's last, or the same once more.
+    /// Refuses `list` unless it continues the user's chain or repeats the stored list.
     pub(super) fn check_list(
         &mut self,
         user: &UserId,
         account: &Account,
         list: &DeviceList,
-        may_change_account_key: bool,
+        key_change: AccountKeyChange,
     ) -> Result<(), CommandError> {
         let account_key = &list.signed.account_key;
         self.check_not_erased(user, account_key)?;
         let (expected, prev_hash) = match self.stored_list(user, account)? {
             None => (Seq(1), [0; 32]),
-            // Perhaps signed again.
+            // This is the stored list, possibly with a new signature.
             Some(stored)
                 if stored.hash == list.hash && stored.signed.account_key == *account_key =>
             {
                 return Ok(());
             }
             Some(stored)
-                if stored.signed.account_key != *account_key && !may_change_account_key =>
+                if stored.signed.account_key != *account_key
+                    && key_change == AccountKeyChange::Forbidden =>
             {
                 return Err(Refusal::DeviceListOtherAccount.into());
             }

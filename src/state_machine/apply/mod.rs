@@ -9,7 +9,7 @@
 //! - **Device lists.** Once a user has a device list, a device counts only while the current list has
 //!   its keys. Otherwise its one-time prekeys are not handed out, and it makes room for a listed
 //!   device. So a stolen token harms no listed device. The list is deleted when an operator removes the last device.
-//! - **Silent devices.** A device whose signed prekey has expired keeps the one-time prekeys that need it. One that
+//! - **Inactive devices.** A device whose signed prekey has expired keeps the one-time prekeys that need it. One that
 //!   has not written for [`Policy::device_expiry_ms`] is left out of fetches, and makes room for a new device.
 //!   Nothing else is deleted, so its next write brings it back, and a wrong clock does no lasting harm.
 //! - **Rights.** See `rights`.
@@ -28,8 +28,8 @@
 //! - **Registrations.** A registration names the current one and is refused when that has changed,
 //!   so a late duplicate of an old registration does not replace a newer one. These are not ordered
 //!   by `seq`, because a device that lost its state does not know it. But once a device was removed,
-//!   the same keys need a higher `seq` under its number, so that a late duplicate does not bring it back.
-//! - **Imported devices** are registered like any other, but never under a number that the user has had.
+//!   the same keys need a higher `seq` under its device id, so that a late duplicate does not bring it back.
+//! - **Imported devices** are registered like any other, but never under a device id that the user has had.
 //! - **Removals** name a registration. One that is gone was removed by an earlier attempt.
 //! - **Erasure.** See `erase`.
 //! - **Ownership.** A shard first checks that it owns the command's user, and refuses otherwise. See `split`.
@@ -98,7 +98,7 @@ pub struct Applied {
     pub outcomes: Vec<Outcome>,
     /// Must be committed in one atomic batch, together with the applied index.
     pub changes: Changes,
-    /// What was noticed about the bundles that were handed out, for metrics.
+    /// Facts about the bundles that were handed out, for metrics.
     pub observations: Vec<Observation>,
     /// The log time now.
     pub time: TimestampMs,
@@ -118,6 +118,15 @@ pub enum Observation {
     },
 }
 
+/// Whether the outcomes of fetches contain their bundles. The changes to the state are the same in both modes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum BundleMode {
+    /// A caller on this node waits for the outcomes.
+    Build,
+    /// Nobody waits for the outcomes, as on a follower. Leaving out the bundles saves reading the devices.
+    Skip,
+}
+
 /// Applies the entry at `index` to `state`.
 ///
 /// Fails with [`ApplyFault`] when the state cannot be read or written. Nothing may be committed then.
@@ -126,15 +135,12 @@ pub fn apply(
     index: LogIndex,
     batch: &Batch,
 ) -> Result<Applied, ApplyFault> {
-    apply_next(state, index, batch, &mut IdempotencyIndex::of(state)?, true)
+    apply_next(state, index, batch, &mut IdempotencyIndex::of(state)?, BundleMode::Build)
 }
 
 /// Makes the same changes as [`apply()`], for a node that applies one entry after the other and keeps the
 /// `idempotency_index` between them. Build that with [`IdempotencyIndex::of`] at startup and after installing a
 /// snapshot.
-///
-/// If `is_awaited` is false, as on a follower, nobody waits for the outcomes. Then they have no bundles, which saves
-/// reading the devices.
 ///
 /// Fails like [`apply()`], and with [`ApplyFault::StaleIdempotencyIndex`] when the index has missed a change of the
 /// idempotency records.
@@ -143,9 +149,9 @@ pub fn apply_next(
     index: LogIndex,
     batch: &Batch,
     idempotency_index: &mut IdempotencyIndex,
-    is_awaited: bool,
+    bundle_mode: BundleMode,
 ) -> Result<Applied, ApplyFault> {
-    apply_within(state, index, batch, &Bounds::STANDARD, idempotency_index, is_awaited)
+    apply_within(state, index, batch, &Bounds::STANDARD, idempotency_index, bundle_mode)
 }
 
 /// Limits of what a shard stores. All replicas must use the same; tests use small ones.
@@ -182,7 +188,7 @@ fn apply_within(
     batch: &Batch,
     bounds: &Bounds,
     idempotency_index: &mut IdempotencyIndex,
-    is_awaited: bool,
+    bundle_mode: BundleMode,
 ) -> Result<Applied, ApplyFault> {
     let commands = batch.commands.len();
     // One account per fetch, plus the meta record and the idempotency record.
@@ -210,7 +216,7 @@ fn apply_within(
         wall,
         bounds,
         idempotency_index,
-        is_awaited,
+        bundle_mode,
         record: IdempotencyRecord {
             expires,
             tags: Vec::with_capacity(commands),
@@ -247,8 +253,7 @@ struct Machine<'a, S> {
     wall: TimestampMs,
     bounds: &'a Bounds,
     idempotency_index: &'a mut IdempotencyIndex,
-    /// Whether somebody waits for the outcomes on this node.
-    is_awaited: bool,
+    bundle_mode: BundleMode,
     /// What the fetches of this batch took.
     record: IdempotencyRecord,
     /// Idempotency records that were read for retries, which often come together.
@@ -274,7 +279,9 @@ impl<S: StateRead> Machine<'_, S> {
     }
 
     fn execute(&mut self, command: &Command) -> Result<Outcome, CommandError> {
-        command.user().map_or(Ok(()), |user| self.check_owner(user))?;
+        if let Some(user) = command.user() {
+            self.check_owner(user)?;
+        }
         self.check_epoch(command)?;
         match command {
             Command::Register(command) => self.register(command),
@@ -296,7 +303,7 @@ impl<S: StateRead> Machine<'_, S> {
         self.meta.time
     }
 
-    /// Whether a device has been silent for longer than the operator allows.
+    /// Whether a device has been inactive for longer than the operator allows.
     fn has_expired(&self, entry: &DeviceEntry) -> bool {
         self.policy.has_expired(entry.last_active, self.wall.to_seconds())
     }
@@ -307,7 +314,8 @@ impl<S: StateRead> Machine<'_, S> {
         account.filter(|account| !account.devices.is_empty()).ok_or(Refusal::UnknownUser.into())
     }
 
-    /// Counts that `user` is about to have so many `devices`. Call it before the account is written or deleted.
+    /// Updates the shard's count for `user`, who is about to have this number of `devices`. Call it before the account
+    /// is written or deleted.
     fn count_devices(&mut self, user: &UserId, devices: usize) -> Result<(), ApplyFault> {
         let stored = self.records.read(&AccountKey(user))?;
         let before = stored.map_or(0, |account| account.devices.len());

@@ -20,7 +20,7 @@ use crate::{
     state::StateRead,
 };
 
-/// A KeyPackage that expires within so many seconds may be too old when its sender uses it: the sender's clock may be
+/// A KeyPackage that expires within this many seconds may be too old when its sender uses it: the sender's clock may be
 /// ahead, and by default a retry gets the same one for this long.
 const EXPIRES_SOON_S: u64 = 10 * 60;
 
@@ -53,12 +53,12 @@ impl<S: StateRead> Machine<'_, S> {
         let mut rest = keys;
         while !rest.is_empty() {
             let key = PreKeyChunkKey::at(user, registration, kind, cursor.tail);
-            let place = cursor.tail % chunk_keys(kind);
-            let mut chunk = match place {
+            let offset = cursor.tail % chunk_keys(kind);
+            let mut chunk = match offset {
                 0 => PreKeyChunk { expires: expires.next(), keys: Vec::new() },
                 _ => self.records.read(&key)?.ok_or_else(|| missing(Kind::PreKeyChunk))?,
             };
-            let room = usize::try_from(chunk_keys(kind) - place).unwrap_or(usize::MAX);
+            let room = usize::try_from(chunk_keys(kind) - offset).unwrap_or(usize::MAX);
             let (added, later) = rest.split_at(room.min(rest.len()));
             chunk.keys.extend_from_slice(added);
             self.records.write(&key, &chunk);
@@ -99,7 +99,7 @@ impl<S: StateRead> Machine<'_, S> {
         Ok(())
     }
 
-    /// Passes over expired keys at the start of a pool, and over those that expire soon if the newest does not. The
+    /// Skips expired keys at the start of a pool, and those that expire soon if the newest does not. The
     /// caller deletes their chunks, which are returned.
     pub(super) fn skip_expired(
         &mut self,
@@ -116,7 +116,7 @@ impl<S: StateRead> Machine<'_, S> {
             let expires = self.records.read_with(&chunk, PreKeyChunk::expires_of)?;
             Ok(expires.ok_or_else(|| missing(Kind::PreKeyChunk))?)
         };
-        while matches!(kind, PreKeyKind::KeyPackage(_)) && cursor.count() > 0 {
+        while kind.has_expiry() && cursor.count() > 0 {
             let oldest = expires(cursor.head)?;
             if oldest > soon || (oldest > now && expires(cursor.tail - 1)? <= soon) {
                 break;
@@ -135,8 +135,8 @@ impl<S: StateRead> Machine<'_, S> {
         position: u64,
     ) -> Result<OneTimePreKey, ApplyFault> {
         let chunk = PreKeyChunkKey::at(user, registration, kind, position);
-        let place = position % chunk_keys(kind);
-        let key = self.records.read_with(&chunk, |bytes| PreKeyChunk::key_at(bytes, place))?;
+        let offset = position % chunk_keys(kind);
+        let key = self.records.read_with(&chunk, |bytes| PreKeyChunk::key_at(bytes, offset))?;
         Ok(key.ok_or_else(|| missing(Kind::PreKeyChunk))?)
     }
 

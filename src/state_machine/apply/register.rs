@@ -7,7 +7,9 @@ use oncekey_types::{
 };
 
 use super::{
-    CommandError, Machine, check, pool_state,
+    CommandError, Machine, check,
+    list::AccountKeyChange,
+    pool_state,
     rights::chooses_authentication,
     used_ids::{Uploader, items, last_resort_id},
     used_keys::NewKey,
@@ -16,7 +18,7 @@ use super::{
 use crate::{
     ApplyFault,
     command::{DeviceList, Register, RemoveDevice, Token},
-    digest::{self, InstallationTag},
+    digest::{self, InstallationTag, UploadMode},
     outcome::{Item, Outcome, PoolState, Refusal, Registered},
     record::{
         Kind,
@@ -34,7 +36,7 @@ struct Accepted {
     is_listed: bool,
     /// The device that makes room for it.
     displaced: Option<DeviceId>,
-    /// Whether the user's device list goes, because the account uses tokens from now on.
+    /// Whether the user's device list is deleted, because the account uses tokens from now on.
     ends_list: bool,
 }
 
@@ -52,7 +54,7 @@ impl<S: StateRead> Machine<'_, S> {
             let pool = device.registration_answer;
             return Ok(Outcome::Registered(Registered { registration, pool }));
         }
-        // An export may have devices that this cluster has never seen, so the check is by name.
+        // An export may have devices that this cluster has never seen, so the check is by user id.
         if command.by.token == Token::Import && self.erased(user)?.is_some() {
             return Err(Refusal::ImportOfErasedUser.into());
         }
@@ -61,13 +63,13 @@ impl<S: StateRead> Machine<'_, S> {
             Some(account) => account,
             None => self.new_account(user)?,
         };
-        if command.follows != current && !self.takes_number_back(command, &account)? {
+        if command.follows != current && !self.reclaims_device_id(command, &account)? {
             return Err(Refusal::RegistrationChanged { current }.into());
         }
         let follows = previous.as_ref().filter(|_| command.follows.is_some());
         self.may_register(command, &account, follows.map(|(device, _)| device))?;
         let mut former = self.records.read(&FormerDevicesKey(user))?.unwrap_or_default();
-        // A later export may have other keys for the device, so the check is by device number.
+        // A later export may have other keys for the device, so the check is by device id.
         if command.by.token == Token::Import && former.may_have(command.device) {
             return Err(Refusal::ImportOfFormerDevice.into());
         }
@@ -85,7 +87,7 @@ impl<S: StateRead> Machine<'_, S> {
         let record = self.new_device(command, accepted.registration);
         self.check_keys(command, &account, &former, &record)?;
         if let Some(list) = &command.device_list {
-            self.check_list(user, &account, list, false)?;
+            self.check_list(user, &account, list, AccountKeyChange::Forbidden)?;
         }
 
         // From here on the command is accepted.
@@ -126,18 +128,23 @@ impl<S: StateRead> Machine<'_, S> {
         let limit = self.bounds.devices_per_user;
         let mut displaced = None;
         if !account.has(command.device) && account.devices.len() >= limit as usize {
-            if let Some(list) = list.filter(|_| is_listed) {
+            if !is_listed {
+                return Err(Refusal::TooManyDevices { limit }.into());
+            }
+            if let Some(list) = list {
                 displaced = self.newest_unlisted(user, account, &list)?;
             }
-            displaced = displaced.or(self.longest_expired(account).filter(|_| is_listed));
-            displaced.ok_or(Refusal::TooManyDevices { limit })?;
+            displaced = displaced.or(self.longest_expired(account));
+            if displaced.is_none() {
+                return Err(Refusal::TooManyDevices { limit }.into());
+            }
         }
         let registration =
             account.next_registration.ok_or(Refusal::TooManyDevices { limit: u32::MAX })?;
         Ok(Accepted { registration, is_listed, displaced, ends_list })
     }
 
-    /// Writes a registration that was checked, in place of the `previous` one under its number.
+    /// Writes a registration that was checked, replacing the `previous` one with the same device id.
     fn put_device(
         &mut self,
         command: &Register,
@@ -211,7 +218,7 @@ impl<S: StateRead> Machine<'_, S> {
         let kind = PreKeyKind::X25519;
         let keys = &command.one_time_prekeys;
         if command.info.signed_prekey.is_some() {
-            // Also an empty pool is one to refill.
+            // Creates the pool even without keys, so that the device is asked to fill it.
             entry.pool_mut(kind);
         }
         if let Some(id) = last_resort_id(&command.info, PreKeyKind::MlKem1024) {
@@ -222,16 +229,17 @@ impl<S: StateRead> Machine<'_, S> {
             self.push_keys(&command.user, entry, history, keys, &[])?;
         }
         let pool = pool_state(record, entry, kind);
-        (record.registration_answer, record.signed_prekey_answer) = (pool, pool);
+        record.registration_answer = pool;
+        record.signed_prekey_answer = pool;
         record.upload = upload_digest(command).map(|digest| Upload { digest, answer: pool });
         record.last_outcome =
             Outcome::Registered(Registered { registration: entry.registration, pool });
         self.remember_keys(&command.user, account, &new_keys(command))
     }
 
-    /// Whether `command` registers a device that is listed, or lists itself, and a device that is not listed has
-    /// taken its number.
-    fn takes_number_back(
+    /// Whether `command` registers a device that is listed, or lists itself, and a device that is not listed has taken
+    /// its device id.
+    fn reclaims_device_id(
         &mut self,
         command: &Register,
         account: &Account,
@@ -241,7 +249,8 @@ impl<S: StateRead> Machine<'_, S> {
             return Ok(false);
         }
         let stored = self.stored_list(&command.user, account)?;
-        Ok(command.device_list.as_ref().or(stored.as_ref()).is_some_and(|it| is_on(it, command)))
+        let list = command.device_list.as_ref().or(stored.as_ref());
+        Ok(list.is_some_and(|list| is_on(list, command)))
     }
 
     /// Whether `command` is the device's registration with new signatures.
@@ -277,7 +286,8 @@ impl<S: StateRead> Machine<'_, S> {
         let mut account = self.account(user)?;
         self.may_remove(command, &account, &record, &entry)?;
         // A device must not escape its removal by registering again and again.
-        let is_by_another = command.by.signer.as_ref().is_some_and(|it| it.device != device);
+        let is_by_another =
+            command.by.signer.as_ref().is_some_and(|signer| signer.device != device);
         let own = record.first_registration..=entry.registration;
         if !(is_by_another && own.contains(&command.registration)) {
             check_registration(&entry, command.registration)?;
@@ -287,11 +297,11 @@ impl<S: StateRead> Machine<'_, S> {
         }
 
         // From here on the command is accepted.
-        // The removal is a write, so its number is used, too.
+        // The removal is a write, so it uses up its `seq`, too.
         record.last_tag.seq = command.seq.unwrap_or(record.last_tag.seq);
         self.discard(user, &mut account, device, &record)?;
-        // A user whose account key is lost, or somebody else's, can reset the account key. A `seq` shows that the device
-        // itself asks, at a node without authentication.
+        // This lets an operator reset an account whose account key is lost or belongs to an attacker. At a node without
+        // authentication everybody counts as an operator, so there a `seq` shows that the device removes itself.
         let is_by_operator = command.by.token == Token::Operator && command.seq.is_none();
         if is_by_operator && account.devices.is_empty() {
             account.authentication = None;
@@ -314,8 +324,8 @@ impl<S: StateRead> Machine<'_, S> {
         device: DeviceId,
         record: &Device,
     ) -> Result<(), ApplyFault> {
-        let place = account.place(device).map_err(|_| missing(Kind::Account))?;
-        let mut entry = account.devices.remove(place);
+        let position = account.position(device).map_err(|_| missing(Kind::Account))?;
+        let mut entry = account.devices.remove(position);
         self.end_registration(user, account, record, &mut entry)?;
         self.records.delete(&DeviceKey(user, device));
         Ok(())
@@ -340,7 +350,7 @@ impl<S: StateRead> Machine<'_, S> {
         Ok(())
     }
 
-    /// The expired device that has been silent for longest.
+    /// The expired device that has been inactive for longest.
     fn longest_expired(&self, account: &Account) -> Option<DeviceId> {
         let expired = account.devices.iter().filter(|entry| self.has_expired(entry));
         expired.min_by_key(|entry| entry.last_active).map(|entry| entry.device)
@@ -382,7 +392,7 @@ impl<S: StateRead> Machine<'_, S> {
     }
 }
 
-/// A new device may reuse a number and an identity key, and counts `seq` from 1. So an installation is identified
+/// A new device may reuse a device id and an identity key, and counts `seq` from 1. So an installation is identified
 /// by its authentication key, or else by the signed prekey that it registers with.
 fn installation(command: &Register) -> InstallationTag {
     let own_key = match &command.info.signed_prekey {
@@ -394,14 +404,15 @@ fn installation(command: &Register) -> InstallationTag {
 
 fn new_keys(command: &Register) -> Vec<NewKey> {
     let signed = command.info.signed_prekey.iter().flat_map(NewKey::of_signed);
-    let one_time = items(&command.one_time_prekeys).map(|it| NewKey::of(PreKeyKind::X25519, it));
+    let one_time =
+        items(&command.one_time_prekeys).map(|prekey| NewKey::of(PreKeyKind::X25519, prekey));
     signed.chain(one_time).collect()
 }
 
 /// The digest of the one-time prekeys of a registration, if it has any.
 fn upload_digest(command: &Register) -> Option<[u8; 32]> {
     let keys = &command.one_time_prekeys;
-    (!keys.is_empty()).then(|| digest::upload(PreKeyKind::X25519, false, keys))
+    (!keys.is_empty()).then(|| digest::upload(PreKeyKind::X25519, UploadMode::Append, keys))
 }
 
 /// Whether the device that `command` registers is on `list`.

@@ -18,9 +18,9 @@
 //! Users who were erased after the backup are loaded and then erased again, so that their keys stay refused. A
 //! duplicate of their records may arrive later still, and is ignored.
 //!
-//! It does not refuse the steps of a split. A split pauses once the nodes hear of a restore, but users may be on their
-//! way by then. Nobody owns them, so the restore cannot reach them until the target has adopted them: if the target
-//! refused, each would wait for the other. Restored records move like any others.
+//! A restore does not block the steps of a split. A split pauses once the nodes hear of a restore, but users may be on
+//! their way by then. Nobody owns them, so the restore cannot reach them until the target has adopted them: if the
+//! target refused, each would wait for the other. Restored records move like any others.
 
 use oncekey_types::{Epoch, RegistrationId, UserHash, UserId, limits};
 
@@ -48,9 +48,9 @@ impl<S: StateRead> Machine<'_, S> {
     /// Refuses keys of another epoch and, during a restore, everything but its steps and those of a split.
     pub(super) fn check_epoch(&self, command: &Command) -> Result<(), Refusal> {
         let origin = self.meta.origin;
-        let goes_on =
+        let is_allowed_during_restore =
             matches!(command, Command::Restore(_) | Command::Release(_) | Command::Ingest(_));
-        if origin.is_being_restored() && !goes_on {
+        if origin.is_being_restored() && !is_allowed_during_restore {
             return Err(Refusal::BeingRestored);
         }
         match (command.epoch(), origin.epoch()) {
@@ -116,7 +116,7 @@ impl<S: StateRead> Machine<'_, S> {
 
     fn erase_again(&mut self, user: &UserId, next: RegistrationId) -> Result<(), ApplyFault> {
         self.erase_once(user, digest::erasure_in_restore(user, self.meta.origin.epoch()))?;
-        // The operator's record must not fit the next owner at a later restore.
+        // The operator's record of the erasure must not match the next owner at a later restore.
         let key = ErasedKey(UserHash::of(user));
         let mut erased = self.records.read(&key)?.unwrap_or_default();
         erased.next_registration = erased.next_registration.map(|known| known.max(next));
@@ -137,7 +137,11 @@ impl<S: StateRead> Machine<'_, S> {
             return Err(malformed().into());
         }
         let owned = self.meta.ownership.owned;
-        if !records.iter().filter_map(|it| hash_in(&it.key)).all(|hash| owned.contains(hash)) {
+        if !records
+            .iter()
+            .filter_map(|record| hash_in(&record.key))
+            .all(|hash| owned.contains(hash))
+        {
             return Err(Refusal::NotOwner { owned }.into());
         }
         let parse = |record: &RawRecord| backup::parse(&record.key, &record.value);
@@ -213,7 +217,7 @@ fn restored_account(mut account: Account, epoch: Epoch) -> Account {
     account
 }
 
-/// Where registration ids go on in `epoch` if they were at `next` in the backup.
+/// Where registration ids continue in `epoch` if they were at `next` in the backup.
 fn skip_registrations(next: Option<RegistrationId>, epoch: Epoch) -> Option<RegistrationId> {
     let skipped = next?.0.checked_add(limits::RESTORE_REGISTRATIONS_SKIPPED)?;
     Some(RegistrationId(skipped).max(first_registration(epoch)))

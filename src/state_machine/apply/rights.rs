@@ -4,7 +4,7 @@
 //! allows is decided here, from the state that the command is applied to. So a right ends with the entry that
 //! takes it away, whatever the server has read before.
 //!
-//! Rights follow keys, because anybody with a token of the user can take a device number that is free.
+//! Rights follow keys, because anybody with a token of the user can take a free device id.
 //!
 //! - **Signatures or tokens.** The first device of an account decides how all of them authenticate. That stays
 //!   when the devices remove themselves, because a stolen token can remove a device that uses tokens. It ends
@@ -54,7 +54,8 @@ impl<S: StateRead> Machine<'_, S> {
             check_authentication(account, wanted)?;
         }
         let key = follows.map_or(new_key, |device| &device.authentication_key);
-        if by.signer.as_ref().map_or(&[][..], |signer| &signer.key.0) != key.0 {
+        let signed_with = by.signer.as_ref().map_or(&[][..], |signer| &signer.key.0);
+        if signed_with != key.0 {
             return Err(Refusal::OtherSigner.into());
         }
         // The public keys of a device that is gone, with their signatures, are known to everybody. A device
@@ -127,10 +128,13 @@ impl<S: StateRead> Machine<'_, S> {
         }
         let is_removable = match account.list {
             Some(_) => !entry.is_listed || account.is_resetting_account_key(entry),
-            // As much as the oldest device could do by signing a first list.
+            // The oldest device could achieve the same by signing a first list, which also needs a token.
             None => by.token != Token::Missing,
         };
-        if !(is_removable && self.is_by_device_in_charge(user, account, by)?) {
+        if !is_removable {
+            return Err(Refusal::RemovalNotAllowed.into());
+        }
+        if !self.is_by_device_in_charge(user, account, by)? {
             return Err(Refusal::RemovalNotAllowed.into());
         }
         Ok(())
@@ -158,11 +162,11 @@ impl<S: StateRead> Machine<'_, S> {
         if account.list.is_some() {
             return Ok(signer.is_listed);
         }
-        Ok(self.oldest_first(user, account)?.first().map(|(it, _)| it.device)
-            == Some(signer.device))
+        let devices = self.oldest_first(user, account)?;
+        Ok(devices.first().is_some_and(|(oldest, _)| oldest.device == signer.device))
     }
 
-    /// The devices of an account by their age. A device that registers again keeps its age.
+    /// The devices of an account, oldest first. A device that registers again keeps its age.
     pub(super) fn oldest_first<'a>(
         &mut self,
         user: &UserId,

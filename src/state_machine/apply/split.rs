@@ -104,7 +104,7 @@ impl<S: StateRead> Machine<'_, S> {
         }
     }
 
-    /// Makes this shard the owner of the users in `range`, who came in so many `parts`.
+    /// Makes this shard the owner of the users in `range`, who arrived in this number of `parts`.
     fn adopt(&mut self, range: HashRange, parts: u64, source: Inherited) -> Result<(), ApplyFault> {
         let meta = &mut self.meta;
         if meta.ownership.owned.is_empty() {

@@ -93,7 +93,8 @@ impl<S: StateRead> Machine<'_, S> {
         if tlog.vrf_key != *vrf_key && tlog.vrf_key != Hash::default() {
             return Err(Refusal::TlogOtherSecret.into());
         }
-        (tlog.vrf_key, tlog.step) = (*vrf_key, step + 1);
+        tlog.vrf_key = *vrf_key;
+        tlog.step = step + 1;
         // The users may all be in other shards, but a restore must not continue their log in a new epoch.
         self.meta.is_used |= !lists.is_empty();
         let mut new = Vec::new();
@@ -125,7 +126,8 @@ impl<S: StateRead> Machine<'_, S> {
         if tlog.unpublished > 0 {
             update_map(&mut self.records)?;
         }
-        (tlog.size, tlog.unpublished) = (size, 0);
+        tlog.size = size;
+        tlog.unpublished = 0;
         checkpoint.clone_into(&mut tlog.checkpoint);
         self.records.write(&TlogKey, &tlog);
         Ok(())
@@ -319,18 +321,19 @@ pub(crate) fn proof(
 pub(crate) fn tile(
     state: &impl StateRead,
     level: u8,
-    (index, width): (u64, u64),
+    index: u64,
+    width: u64,
 ) -> Result<Option<Vec<u8>>, ApplyFault> {
     // No log has 2^48 entries.
     let entries = if level < 6 { 1 << (8 * level) } else { return Ok(None) };
-    let Some(places) = places(index, width) else { return Ok(None) };
-    let Some(size) = places.end.checked_mul(entries) else { return Ok(None) };
+    let Some(range) = tile_range(index, width) else { return Ok(None) };
+    let Some(size) = range.end.checked_mul(entries) else { return Ok(None) };
     let (mut records, tlog) = view(state)?;
     if size > tlog.sequenced() {
         return Ok(None);
     }
-    let mut tile = Vec::with_capacity(places.clone().count() * 32);
-    for index in places {
+    let mut tile = Vec::with_capacity(range.clone().count() * 32);
+    for index in range {
         tile.extend(records.subtree(Subtree { level: 8 * level, index })?);
     }
     Ok(Some(tile))
@@ -339,15 +342,16 @@ pub(crate) fn tile(
 /// A bundle of entries, each after its length (c2sp.org/tlog-tiles); none if the log is too short for it.
 pub(crate) fn entries(
     state: &impl StateRead,
-    (index, width): (u64, u64),
+    index: u64,
+    width: u64,
 ) -> Result<Option<Vec<u8>>, ApplyFault> {
-    let Some(places) = places(index, width) else { return Ok(None) };
+    let Some(range) = tile_range(index, width) else { return Ok(None) };
     let (mut records, tlog) = view(state)?;
-    if places.end > tlog.sequenced() {
+    if range.end > tlog.sequenced() {
         return Ok(None);
     }
     let mut bundle = Vec::new();
-    for index in places {
+    for index in range {
         let entry = records.entry(index)?.to_bytes();
         bundle.extend([0, entry.len().to_le_bytes()[0]]);
         bundle.extend(entry);
@@ -355,8 +359,8 @@ pub(crate) fn entries(
     Ok(Some(bundle))
 }
 
-/// The hashes or entries of a tile, if it can have so many.
-fn places(index: u64, width: u64) -> Option<std::ops::Range<u64>> {
+/// The indices of the hashes or entries of a tile; `None` if no tile has this `width`.
+fn tile_range(index: u64, width: u64) -> Option<std::ops::Range<u64>> {
     let first = index.checked_mul(TILE_WIDTH)?;
     let end = first.checked_add(width)?;
     (1..=TILE_WIDTH).contains(&width).then_some(first..end)

@@ -12,10 +12,7 @@
 
 use std::collections::BTreeSet;
 
-use oncekey_types::{
-    DeviceId, OneTimePreKeyId, PreKeyKind, UserId,
-    key::{IdentityKind, OneTimePreKey},
-};
+use oncekey_types::{DeviceId, OneTimePreKeyId, PreKeyKind, UserId, key::OneTimePreKey};
 
 use super::{CommandError, Machine};
 use crate::{
@@ -31,7 +28,7 @@ use crate::{
     state::StateRead,
 };
 
-/// The counters of Signal's apps have so many values. Android leaves out the highest, and iOS leaves out 0.
+/// The counters of Signal's apps have this many values. Android leaves out the highest, and iOS leaves out 0.
 const WRAP: u32 = 1 << 24;
 
 /// The device that wants to use new ids, and what is known of its past.
@@ -58,7 +55,9 @@ impl<S: StateRead> Machine<'_, S> {
         let history = record.history(kind);
         let used = |id| history.filter(|history| history.ids.contains(id));
         let wrapped = |id| {
-            used(id).is_some_and(|it| has_wrapped(it, id) && self.has_hashes_of(account, &it.ids))
+            used(id).is_some_and(|history| {
+                has_wrapped(history, id) && self.has_hashes_of(account, &history.ids)
+            })
         };
         let mut free: BTreeSet<_> =
             new.iter().map(|(_, id)| *id).filter(|id| wrapped(*id)).collect();
@@ -69,18 +68,31 @@ impl<S: StateRead> Machine<'_, S> {
         }
         let last_resort = last_resort_id(&record.info, kind);
         let mut seen = BTreeSet::new();
-        let mut clash = |id| match id {
-            _ if !seen.insert(id) => Some(Clash::Repeated),
-            _ if used(id).is_some() && last_resort == Some(id) => Some(Clash::LastResort),
-            _ if used(id).is_some() && !free.contains(&id) => Some(Clash::Used),
-            _ => former.filter(|ids| ids.contains(id)).map(|_| Clash::UsedByFormer),
-        };
-        let clashes: Vec<_> =
-            new.iter().filter_map(|&(item, id)| Some((item, id, clash(id)?))).collect();
+        let mut clashes = Vec::new();
+        for &(item, id) in new {
+            let is_repeated = !seen.insert(id);
+            let clash = if is_repeated {
+                Clash::Repeated
+            } else if used(id).is_some() && last_resort == Some(id) {
+                Clash::LastResort
+            } else if used(id).is_some() && !free.contains(&id) {
+                Clash::Used
+            } else if former.is_some_and(|ids| ids.contains(id)) {
+                Clash::UsedByFormer
+            } else {
+                continue;
+            };
+            clashes.push((item, id, clash));
+        }
         let Some(&(item, id, clash)) = clashes.first() else { return Ok(()) };
         let mut taken = UsedIds::new(kind, 0);
         taken.insert(new.iter().map(|(_, id)| *id));
-        history.map(|it| &it.ids).into_iter().chain(former).for_each(|ids| taken.merge(ids));
+        if let Some(history) = history {
+            taken.merge(&history.ids);
+        }
+        if let Some(former) = former {
+            taken.merge(former);
+        }
         let highest = taken.before_gap(id, self.bounds.pool);
         let conflicts = clashes.iter().map(|(_, id, _)| *id).collect();
         Err(Refusal::PreKeyIdsUsed { kind, item, id, clash, conflicts, highest }.into())
@@ -94,17 +106,21 @@ fn has_wrapped(history: &History, id: OneTimePreKeyId) -> bool {
 
 /// The id of the device's last-resort prekey, if it is one of the ids of `kind`.
 pub(super) fn last_resort_id(info: &DeviceInfo, kind: PreKeyKind) -> Option<OneTimePreKeyId> {
-    match (kind, info.identity_key.kind) {
-        (PreKeyKind::MlKem1024, IdentityKind::Curve25519) => {
+    match kind {
+        PreKeyKind::MlKem1024 if info.identity_key.kind.is_libsignal() => {
             Some(info.signed_prekey.as_ref()?.last_resort()?.0)
         }
         // In the native profile, a message marks a KEM prekey as one-time or last-resort in the top bit of its id.
-        (PreKeyKind::MlKem1024, _) => None,
-        _ => info.last_resort.iter().find(|it| it.kind == kind).map(|it| it.prekey.id),
+        PreKeyKind::MlKem1024 => None,
+        PreKeyKind::X25519 | PreKeyKind::KeyPackage(_) => {
+            let last_resort =
+                info.last_resort.iter().find(|last_resort| last_resort.kind == kind)?;
+            Some(last_resort.prekey.id)
+        }
     }
 }
 
-/// One-time prekeys with their places in their write.
+/// One-time prekeys with their positions in their write.
 pub(super) fn items(keys: &[OneTimePreKey]) -> impl Iterator<Item = (Item, &OneTimePreKey)> {
     keys.iter().enumerate().map(|(position, key)| (Item::OneTimePreKey(position), key))
 }

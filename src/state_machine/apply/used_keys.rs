@@ -70,10 +70,10 @@ impl<S: StateRead> Machine<'_, S> {
             return Ok(());
         }
         let mut sought = Vec::with_capacity(2 * keys.len());
-        for (place, key) in keys.iter().enumerate() {
-            sought.push((key.tag, place));
+        for (position, key) in keys.iter().enumerate() {
+            sought.push((key.tag, position));
             if current.is_some() || !key.is_signed() {
-                sought.push((key.tag.as_signed(), place));
+                sought.push((key.tag.as_signed(), position));
             }
         }
         sought.sort_unstable();
@@ -81,7 +81,7 @@ impl<S: StateRead> Machine<'_, S> {
         let mut found: Vec<_> = repeated.map(|pair| pair[1].1).collect();
         let find = |tag: KeyTag| {
             let first = sought.partition_point(|(other, _)| *other < tag);
-            sought.get(first).filter(|(other, _)| *other == tag).map(|(_, place)| *place)
+            sought.get(first).filter(|(other, _)| *other == tag).map(|(_, position)| *position)
         };
         // The hashes of these may be gone by now.
         found.extend(current.into_iter().flat_map(reusable).filter_map(find));
@@ -93,17 +93,17 @@ impl<S: StateRead> Machine<'_, S> {
         found.sort_unstable();
         found.dedup();
         let Some(&first) = found.first() else { return Ok(()) };
-        let ids = found.iter().filter_map(|place| keys[*place].id).collect();
+        let ids = found.iter().filter_map(|position| keys[*position].id).collect();
         Err(Refusal::KeysReused { item: keys[first].item, ids }.into())
     }
 
-    /// The places of those `keys` that an erased owner of the name had.
+    /// The positions of those `keys` that an erased owner of the name had.
     fn of_erased_user(&mut self, user: &UserId, keys: &[NewKey]) -> Result<Vec<usize>, ApplyFault> {
         let Some(erased) = self.erased(user)? else { return Ok(Vec::new()) };
         let erased: BTreeSet<_> = erased.prekeys.iter().collect();
         let is_erased = |tag| erased.contains(&digest::erased_key(user, tag));
         let had = |key: &NewKey| is_erased(key.tag) || is_erased(key.tag.as_signed());
-        Ok((0..keys.len()).filter(|place| had(&keys[*place])).collect())
+        Ok((0..keys.len()).filter(|position| had(&keys[*position])).collect())
     }
 
     /// Deletes the hashes of the user's keys, and returns them, oldest first.
@@ -162,7 +162,9 @@ impl<S: StateRead> Machine<'_, S> {
 /// The keys of a device that every sender gets.
 fn reusable(info: &DeviceInfo) -> impl Iterator<Item = KeyTag> {
     let signed = info.signed_prekey.iter().flat_map(NewKey::of_signed).map(|key| key.tag);
-    signed.chain(info.last_resort.iter().map(|it| tag(it.kind, &it.prekey)))
+    signed.chain(
+        info.last_resort.iter().map(|last_resort| tag(last_resort.kind, &last_resort.prekey)),
+    )
 }
 
 fn tag(kind: PreKeyKind, key: &OneTimePreKey) -> KeyTag {
@@ -172,7 +174,8 @@ fn tag(kind: PreKeyKind, key: &OneTimePreKey) -> KeyTag {
     }
 }
 
-/// The init key of a valid KeyPackage. It is what must be used once: a device can sign it again.
+/// The init key of a valid KeyPackage. It identifies the KeyPackage here, because a device can sign the same init key
+/// again.
 fn init_key(message: &[u8]) -> &[u8] {
     // MLSMessage and KeyPackage begin with four numbers of two bytes. The length of the key has one byte, or
     // two if the first one has bit 6 (RFC 9420, section 2.1.2).

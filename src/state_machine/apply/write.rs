@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     command::{AddOneTimePreKeys, DeviceInfo, ReplaceSignedPreKey},
-    digest,
+    digest::{self, UploadMode},
     outcome::{Item, Outcome, Refusal},
     record::{
         account::{Account, AccountKey, DeviceEntry},
@@ -37,7 +37,7 @@ impl<S: StateRead> Machine<'_, S> {
         let old = device.info.signed_prekey.as_ref();
         let is_same_key = old.is_some_and(|old| new.keys() == old.keys());
         let times = old.map(|old| (old.created, old.expires));
-        // Perhaps signed again.
+        // This is the current signed prekey, possibly with a new signature.
         if is_same_key && times == Some((new.created, new.expires)) {
             return Ok(Outcome::SignedPreKeyReplaced(device.signed_prekey_answer));
         }
@@ -48,7 +48,7 @@ impl<S: StateRead> Machine<'_, S> {
         let user = &command.user;
         let kem = PreKeyKind::MlKem1024;
         let mut account = self.account(user)?;
-        // Signal's apps rotate the two keys apart, so either may stay.
+        // Signal's apps rotate the two keys independently, so either may stay.
         let is_same_kem = old.is_some_and(|old| new.last_resort() == old.last_resort());
         let info = DeviceInfo { signed_prekey: Some(new.clone()), ..device.info.clone() };
         let kem_id = last_resort_id(&info, kem).filter(|_| !is_same_kem);
@@ -59,7 +59,7 @@ impl<S: StateRead> Machine<'_, S> {
                 (&device, &entry),
                 kem,
                 &[(Item::KemPreKey, id)],
-                false,
+                UploadMode::Append,
             )?;
         }
         let keys = NewKey::of_signed(new).filter(|key| !key.is_reusable_in(&device.info));
@@ -90,13 +90,14 @@ impl<S: StateRead> Machine<'_, S> {
         check::upload(command)?;
         let AddOneTimePreKeys { ref user, kind, replace, one_time_prekeys: ref keys, .. } =
             *command;
-        let last_resort = command.last_resort.as_ref().map(|it| &it.prekey);
+        let last_resort = command.last_resort.as_ref().map(|last_resort| &last_resort.prekey);
+        let mode = if replace { UploadMode::Replace } else { UploadMode::Append };
         let (mut device, mut entry) = self.device(&command.user, command.device)?;
         check_registration(&entry, command.registration)?;
         if device.last_tag == command.tag {
             return Ok(device.last_outcome);
         }
-        let digest = digest::upload(kind, replace, keys.iter().chain(last_resort));
+        let digest = digest::upload(kind, mode, keys.iter().chain(last_resort));
         if let Some(upload) = &device.upload
             && upload.digest == digest
         {
@@ -107,10 +108,11 @@ impl<S: StateRead> Machine<'_, S> {
         check::kinds(&entry, kind)?;
         let expired = self.skip_expired(user, entry.registration, entry.pool_mut(kind))?;
         let new = items(keys).chain(last_resort.map(|key| (Item::LastResort, key)));
-        let (ids, new): (Vec<_>, Vec<_>) =
-            new.map(|it| ((it.0, it.1.id), NewKey::of(kind, it))).unzip();
-        self.check_ids_of(user, &account, (&device, &entry), kind, &ids, replace)?;
-        let staying = entry.pool(kind).filter(|_| !replace).map_or(0, Cursor::count);
+        let new: Vec<_> = new.collect();
+        let ids: Vec<_> = new.iter().map(|&(item, key)| (item, key.id)).collect();
+        let new: Vec<_> = new.into_iter().map(|prekey| NewKey::of(kind, prekey)).collect();
+        self.check_ids_of(user, &account, (&device, &entry), kind, &ids, mode)?;
+        let staying = if replace { 0 } else { entry.pool(kind).map_or(0, Cursor::count) };
         self.check_room(staying, keys)?;
         check::key_package_bytes(&account, &mut entry, staying, command)?;
         self.check_unused(user, &account, Some(&device.info), &new)?;
@@ -135,7 +137,7 @@ impl<S: StateRead> Machine<'_, S> {
         Ok(self.finish_write(user, account, entry, device))
     }
 
-    /// Checks the new ids of a registered device, which may `replace` its pool of this `kind`.
+    /// Checks the new ids that a registered device uploads to its pool of this `kind`.
     fn check_ids_of(
         &mut self,
         user: &UserId,
@@ -143,11 +145,14 @@ impl<S: StateRead> Machine<'_, S> {
         (record, entry): (&Device, &DeviceEntry),
         kind: PreKeyKind,
         ids: &[(Item, OneTimePreKeyId)],
-        replace: bool,
+        mode: UploadMode,
     ) -> Result<(), CommandError> {
         let former = &self.records.read(&FormerDevicesKey(user))?.unwrap_or_default();
         let device = entry.device;
-        let pools = (!replace).then_some(entry);
+        let pools = match mode {
+            UploadMode::Append => Some(entry),
+            UploadMode::Replace => None,
+        };
         self.check_ids(&Uploader { user, account, former, device, record, pools }, kind, ids)
     }
 

@@ -14,7 +14,7 @@ pub(crate) mod value;
 use bincode::{enc::write::SizeWriter, error::EncodeError};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-/// Something exceeds a limit of its format.
+/// A value exceeds a size limit of its format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("has {size} {unit}, over the limit of {limit}")]
 pub struct TooLarge {

@@ -41,7 +41,7 @@ pub(crate) struct Account {
     pub(crate) lists_full_at: TimestampMs,
     /// The log time at which the user's own bucket is full again.
     pub(crate) full_at: TimestampMs,
-    /// The same for the bucket of all anonymous callers. It outlasts a replacement of the access key.
+    /// The same for the bucket of all anonymous callers. Rotating the access key does not reset it.
     pub(crate) anonymous_full_at: TimestampMs,
     /// Only a [known](Self::is_known) user has one.
     pub(crate) access_key: Option<HashedAccessKey>,
@@ -60,7 +60,7 @@ pub(crate) enum Authentication {
 }
 
 impl Authentication {
-    /// That of a device with this authentication key.
+    /// How a device with this authentication key authenticates.
     pub(crate) fn of(key: &ByteString) -> Self {
         if key.0.is_empty() { Self::Tokens } else { Self::Signatures }
     }
@@ -88,15 +88,14 @@ pub(crate) struct DeviceEntry {
 impl DeviceEntry {
     /// How many bytes of KeyPackages one fetch can take from the device, at most.
     pub(crate) fn key_package_bytes(&self) -> u64 {
-        let suites =
-            self.pools.iter().filter(|pool| matches!(pool.kind, PreKeyKind::KeyPackage(_)));
+        let suites = self.pools.iter().filter(|pool| pool.kind.is_key_package());
         self.largest_key_package.saturating_mul(suites.count() as u64)
     }
 
     /// Whether a sender could use a one-time prekey of this `kind` at the time `now`.
     pub(crate) fn serves(&self, kind: PreKeyKind, now: UnixSeconds) -> bool {
-        let needs_signed_prekey = !matches!(kind, PreKeyKind::KeyPackage(_));
-        self.is_listed && !(needs_signed_prekey && self.signed_prekey_expires <= now)
+        let lacks_signed_prekey = kind.needs_signed_prekey() && self.signed_prekey_expires <= now;
+        self.is_listed && !lacks_signed_prekey
     }
 
     pub(crate) fn pool(&self, kind: PreKeyKind) -> Option<&Cursor> {
@@ -105,18 +104,18 @@ impl DeviceEntry {
 
     /// The pool of this `kind`, which is created if there is none.
     pub(crate) fn pool_mut(&mut self, kind: PreKeyKind) -> &mut Cursor {
-        let place = self.pools.iter().position(|pool| pool.kind == kind);
-        let place = place.unwrap_or_else(|| {
+        let found = self.pools.iter().position(|pool| pool.kind == kind);
+        let position = found.unwrap_or(self.pools.len());
+        if found.is_none() {
             self.pools.push(Cursor::empty(kind));
-            self.pools.len() - 1
-        });
-        &mut self.pools[place]
+        }
+        &mut self.pools[position]
     }
 }
 
 impl Account {
-    /// The lowest registration id of the user's devices; without devices, the id before the next one. It tells this
-    /// owner of the name from earlier and later ones.
+    /// The lowest registration id of the user's devices; without devices, the id before the next one. It distinguishes
+    /// this owner of the name from earlier and later ones.
     pub(crate) fn oldest_registration(&self) -> RegistrationId {
         let last = self.next_registration.map_or(u32::MAX, |next| next.0).saturating_sub(1);
         let oldest = self.devices.iter().map(|entry| entry.registration).min();
@@ -133,21 +132,21 @@ impl Account {
     }
 
     /// The position of `device`, or the position at which to insert it.
-    pub(crate) fn place(&self, device: DeviceId) -> Result<usize, usize> {
+    pub(crate) fn position(&self, device: DeviceId) -> Result<usize, usize> {
         self.devices.binary_search_by_key(&device, |entry| entry.device)
     }
 
     pub(crate) fn entry(&self, device: DeviceId) -> Option<&DeviceEntry> {
-        self.place(device).ok().map(|place| &self.devices[place])
+        self.position(device).ok().map(|position| &self.devices[position])
     }
 
     pub(crate) fn has(&self, device: DeviceId) -> bool {
-        self.place(device).is_ok()
+        self.position(device).is_ok()
     }
 
     /// Whether the device with this `entry` is about to replace the account key.
     pub(crate) fn is_resetting_account_key(&self, entry: &DeviceEntry) -> bool {
-        self.account_key_reset.is_some_and(|it| it.registration == entry.registration)
+        self.account_key_reset.is_some_and(|reset| reset.registration == entry.registration)
     }
 
     /// Whether any device of the user ever had this registration.
@@ -157,9 +156,9 @@ impl Account {
 
     /// Inserts a device or replaces its entry.
     pub(crate) fn set_device(&mut self, entry: DeviceEntry) {
-        match self.place(entry.device) {
-            Ok(place) => self.devices[place] = entry,
-            Err(place) => self.devices.insert(place, entry),
+        match self.position(entry.device) {
+            Ok(position) => self.devices[position] = entry,
+            Err(position) => self.devices.insert(position, entry),
         }
     }
 }

@@ -53,13 +53,13 @@ impl Device {
 
     /// The history of this `kind`. If there is none, it begins with the user's upload number `next_key`.
     pub(crate) fn history_mut(&mut self, kind: PreKeyKind, next_key: u64) -> &mut History {
-        let place = self.histories.iter().position(|history| history.ids.kind == kind);
-        let place = place.unwrap_or_else(|| {
+        let found = self.histories.iter().position(|history| history.ids.kind == kind);
+        let position = found.unwrap_or(self.histories.len());
+        if found.is_none() {
             let ids = UsedIds::new(kind, next_key);
             self.histories.push(History { ids, last_id: None, filled: 0, uploads: 0 });
-            self.histories.len() - 1
-        });
-        &mut self.histories[place]
+        }
+        &mut self.histories[position]
     }
 }
 

@@ -1,4 +1,4 @@
-//! What stays of erased users, so that no old request brings back one of them or one of their keys.
+//! What remains of erased users, so that no old request brings back one of them or one of their keys.
 //!
 //! The record has no name. Its key is the 32-bit hash that places a user in a shard, so it moves in splits like the
 //! records of other users. Names with the same hash share it, which does no harm: its numbers are only lower bounds,

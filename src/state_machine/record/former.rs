@@ -12,7 +12,8 @@ use crate::digest::{self, InstallationTag, KeyTag, OwnerTag};
 /// The most ids of one kind that outlast the registrations of a device that uses tokens. Signal's apps have ids below
 /// 2^24, so a thief cannot use up more than half of theirs.
 const TOKEN_DEVICE_IDS_MAX: u64 = 1 << 23;
-/// The highest such `seq`. Microseconds since 1970 are below it, and JavaScript can count on from it.
+/// The highest `seq` that is remembered for such a device. Microseconds since 1970 are below it, and JavaScript can
+/// count on from it.
 const TOKEN_DEVICE_SEQ_MAX: Seq = Seq(1 << 52);
 
 pub(crate) struct FormerDevicesKey<'a>(pub(crate) &'a UserId);
@@ -23,16 +24,16 @@ pub(crate) struct FormerDevices {
     /// The last `seq` of each installation. A registration without a higher one is a late duplicate.
     seqs: Vec<(InstallationTag, Seq)>,
     ids: Vec<(OwnerTag, UsedIds)>,
-    /// A bit for each device number, modulo 128. Unlike the lists, it never loses a device.
-    numbers: u128,
+    /// A bit for each device id, modulo 128. Unlike the lists, it never loses a device.
+    device_ids: u128,
     /// Their identity keys, which an erasure of the user bars from the name.
     pub(crate) identities: Vec<KeyTag>,
 }
 
 impl FormerDevices {
-    /// Whether a registration under this number may have ended. That is exact for the numbers of libsignal.
+    /// Whether a registration with this device id may have ended. The answer is exact for libsignal's device ids.
     pub(crate) fn may_have(&self, device: DeviceId) -> bool {
-        self.numbers & bit(device) != 0
+        self.device_ids & bit(device) != 0
     }
 
     pub(crate) fn last_seq(&self, installation: InstallationTag) -> Option<Seq> {
@@ -48,7 +49,7 @@ impl FormerDevices {
     /// With a stolen token, a thief can write under the keys of a device that uses tokens, and use up its ids and
     /// sequence numbers. So such amounts are forgotten, and only the hashes of used keys protect.
     pub(crate) fn remember(&mut self, device: DeviceId, record: &Device) {
-        self.numbers |= bit(device);
+        self.device_ids |= bit(device);
         let signs = Authentication::of(&record.authentication_key) == Authentication::Signatures;
         let installation = record.installation;
         let seq = record.last_tag.seq;

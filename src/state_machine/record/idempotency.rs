@@ -4,9 +4,9 @@
 //! first out: one that expires early waits for those before it.
 //!
 //! When a user moves to another shard, the fetches that took keys must move too. They are a linked list that begins
-//! in the account, so they are found without a scan of the queue, and a fetch writes no record more.
+//! in the account, so they are found without a scan of the queue, and a fetch writes no additional record.
 //!
-//! The records have no names, only hashes. So an erasure need not change them, also in a shard that the user has left.
+//! The records have no names, only hashes. So an erasure need not change them, even in a shard that the user has left.
 
 use oncekey_types::{
     LogIndex, TimestampMs,

@@ -30,7 +30,7 @@ pub enum Kind {
     FormerDevices = 0x10,
     /// The name of a user who is in the queue for the transparency log.
     QueuedName = 0x11,
-    /// What stays of erased users.
+    /// What remains of erased users.
     Erased = 0x12,
     /// The shard's part of the number of users and devices.
     NetCount = 0x13,

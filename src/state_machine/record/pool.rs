@@ -24,7 +24,7 @@ const CHUNK_KEYS_MAX: usize = 8;
 /// Keys in a full chunk. Large ones have a chunk each, because a fetch reads a whole chunk.
 pub(crate) fn chunk_keys(kind: PreKeyKind) -> u64 {
     match kind {
-        // Short histories of tests fill smaller ones.
+        // Tests use smaller chunks, so that short histories fill them.
         PreKeyKind::X25519 if cfg!(test) => 3,
         PreKeyKind::X25519 => CHUNK_KEYS_MAX as u64,
         PreKeyKind::MlKem1024 | PreKeyKind::KeyPackage(_) => 1,
@@ -41,7 +41,7 @@ pub(crate) struct Cursor {
     pub(crate) tail: u64,
     /// The log time at which the bucket that limits fetches from this pool is full again. An upload fills it.
     pub(crate) full_at: TimestampMs,
-    /// The last so many keys go only to named callers. An upload sets it; see `apply::limit`.
+    /// How many of the last keys go only to identified callers. An upload sets it; see `apply::limit`.
     pub(crate) reserved: u32,
 }
 
@@ -97,11 +97,11 @@ impl PreKeyChunk {
         Ok(expires.unwrap_or(UnixSeconds(u64::MAX)))
     }
 
-    /// The key at this place of an encoded chunk. Copies no other key.
-    pub(crate) fn key_at(bytes: &[u8], place: u64) -> Result<OneTimePreKey, CorruptRecord> {
+    /// The key at this offset of an encoded chunk. Copies no other key.
+    pub(crate) fn key_at(bytes: &[u8], offset: u64) -> Result<OneTimePreKey, CorruptRecord> {
         type Keys<'a> = Vec<(OneTimePreKeyId, &'a [u8], &'a [u8])>;
         let (_, keys): (Option<UnixSeconds>, Keys<'_>) = first_fields::<Self, _>(bytes)?;
-        let key = usize::try_from(place).ok().and_then(|place| keys.get(place));
+        let key = usize::try_from(offset).ok().and_then(|offset| keys.get(offset));
         let &(id, key, signature) =
             key.ok_or_else(|| corrupt(Self::KIND, "value", "has too few keys"))?;
         Ok(OneTimePreKey { id, key: key.to_vec().into(), signature: signature.to_vec().into() })

@@ -16,9 +16,10 @@ pub(crate) fn keys(kind: Kind, hashes: HashRange) -> KeyRange {
         Ok(hash) => [&[kind as u8][..], &hash.to_be_bytes()].concat(),
         Err(_) => vec![kind as u8 + 1],
     };
-    match kind.is_of_user() {
-        true => bound(hashes.start)..bound(hashes.end),
-        false => vec![kind as u8]..vec![kind as u8 + 1],
+    if kind.is_of_user() {
+        bound(hashes.start)..bound(hashes.end)
+    } else {
+        vec![kind as u8]..vec![kind as u8 + 1]
     }
 }
 

@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct UsedIds {
     pub(crate) kind: PreKeyKind,
-    /// How many keys the user had uploaded before the first of these. It tells whether the hashes of all their keys
-    /// are still stored. `None` after a restore, which lacks the hashes of keys that are newer than the backup.
+    /// How many keys the user had uploaded before the first of these. It determines whether the hashes of all their
+    /// keys are still stored. `None` after a restore, which lacks the hashes of keys that are newer than the backup.
     pub(crate) first_key: Option<u64>,
     /// Inclusive, in ascending order, and with gaps between them.
     ranges: Vec<(u32, u32)>,
@@ -34,9 +34,8 @@ impl UsedIds {
 
     /// The lowest id at or above `from` that `room` unused ids follow.
     pub(crate) fn before_gap(&self, from: OneTimePreKeyId, room: u32) -> OneTimePreKeyId {
-        let pass = |at: u32, &(first, last): &(u32, u32)| match first <= at.saturating_add(room) {
-            true => at.max(last),
-            false => at,
+        let pass = |at: u32, &(first, last): &(u32, u32)| {
+            if first <= at.saturating_add(room) { at.max(last) } else { at }
         };
         OneTimePreKeyId(self.ranges.iter().fold(from.0, pass))
     }
@@ -64,9 +63,9 @@ impl UsedIds {
             touches
         });
         while self.ranges.len() > ID_RANGES_MAX {
-            let gap = |place: &usize| self.ranges[*place].0 - self.ranges[place - 1].1;
-            let Some(place) = (1..self.ranges.len()).min_by_key(gap) else { return };
-            self.ranges[place - 1].1 = self.ranges.remove(place).1;
+            let gap = |index: &usize| self.ranges[*index].0 - self.ranges[index - 1].1;
+            let Some(index) = (1..self.ranges.len()).min_by_key(gap) else { return };
+            self.ranges[index - 1].1 = self.ranges.remove(index).1;
         }
     }
 }

@@ -24,9 +24,9 @@ fn put_key(device: u32, number: u8, version: u64) -> Command {
 }
 
 fn anonymous(number: u8, idempotency_key: &str) -> Command {
-    let Command::Fetch(named) = fetch("nobody", idempotency_key) else { unreachable!() };
+    let Command::Fetch(identified) = fetch("nobody", idempotency_key) else { unreachable!() };
     let caller = Caller::Anonymous(AccessKey::from_bytes([number; 16]).hash_for(&user()));
-    Command::Fetch(Fetch { caller, ..named })
+    Command::Fetch(Fetch { caller, ..identified })
 }
 
 /// A shard with the default limits, whose user has the key 1 and a pool of this size.

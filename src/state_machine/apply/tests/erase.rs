@@ -171,6 +171,7 @@ fn a_backup_has_no_hash_of_a_caller() {
 pub(super) fn next_owner(ids: &[u32]) -> Command {
     let mut register = Register::sample(user(), DeviceId(9), ids.iter().copied());
     let signed = register.info.signed_prekey.as_mut().unwrap();
-    (signed.key, signed.kem) = (ByteString(vec![9; 32]), None);
+    signed.key = ByteString(vec![9; 32]);
+    signed.kem = None;
     Command::Register(Register { device: DeviceId(1), ..register }.into())
 }

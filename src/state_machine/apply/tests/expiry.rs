@@ -7,7 +7,7 @@ use super::{
     shard::{Counted, Shard, fetch, register, remove},
 };
 use crate::{
-    ApplyFault, IdempotencyIndex, apply_next,
+    ApplyFault, BundleMode, IdempotencyIndex, apply_next,
     command::*,
     outcome::{OneTimePreKeyResult, Outcome},
     record::{
@@ -59,13 +59,17 @@ fn is_issued(outcome: &Outcome) -> bool {
 
 /// Applies pops on the leader or a follower. Returns the number of reads and the kinds of the
 /// records that changed.
-fn count(shard: &mut Shard, commands: Vec<Command>, leads: bool) -> (usize, Vec<Option<Kind>>) {
+fn count(
+    shard: &mut Shard,
+    commands: Vec<Command>,
+    mode: BundleMode,
+) -> (usize, Vec<Option<Kind>>) {
     let time = TimestampMs(shard.time);
     let batch =
         Batch { time, wall: time, policy: shard.policy, version: Default::default(), commands };
     let counted = Counted::new(&shard.state);
     let applied =
-        apply_next(&counted, LogIndex(9), &batch, &mut shard.idempotency_index, leads).unwrap();
+        apply_next(&counted, LogIndex(9), &batch, &mut shard.idempotency_index, mode).unwrap();
     assert!(applied.outcomes.iter().all(is_issued));
     let kinds = applied.changes.0.iter().map(|(key, _)| Kind::of(key)).collect();
     let reads = counted.reads.get();
@@ -76,9 +80,11 @@ fn count(shard: &mut Shard, commands: Vec<Command>, leads: bool) -> (usize, Vec<
 #[test]
 fn a_pop_writes_one_record_and_reads_three_or_on_a_follower_one_and_a_batch_adds_some() {
     let mut shard = shard(64);
-    for (pops_of_batch, leads, reads_of_pop) in [(1, true, 3), (16, true, 3), (16, false, 1)] {
-        let commands = pops(pops_of_batch, &format!("of-{pops_of_batch}-{leads}"));
-        let (reads, kinds) = count(&mut shard, commands, leads);
+    for (pops_of_batch, mode, reads_of_pop) in
+        [(1, BundleMode::Build, 3), (16, BundleMode::Build, 3), (16, BundleMode::Skip, 1)]
+    {
+        let commands = pops(pops_of_batch, &format!("of-{pops_of_batch}-{mode:?}"));
+        let (reads, kinds) = count(&mut shard, commands, mode);
         let pops = pops_of_batch as usize;
         assert_eq!(reads, reads_of_pop * pops + 1, "reads of {pops} pops");
         let of_kind = |kind| kinds.iter().filter(|found| **found == Some(kind)).count();
@@ -153,7 +159,12 @@ fn a_missing_record_or_a_stale_index_is_a_fault() {
         version: Default::default(),
         commands: pops(1, "a"),
     };
-    let applied =
-        apply_next(&shard.state, LogIndex(10), &retry, &mut IdempotencyIndex::default(), true);
+    let applied = apply_next(
+        &shard.state,
+        LogIndex(10),
+        &retry,
+        &mut IdempotencyIndex::default(),
+        BundleMode::Build,
+    );
     assert!(matches!(applied, Err(ApplyFault::StaleIdempotencyIndex)), "{applied:?}");
 }

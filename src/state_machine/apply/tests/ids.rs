@@ -10,6 +10,7 @@ use proptest::prelude::*;
 use super::shard::*;
 use crate::{
     command::{AddOneTimePreKeys, Command, Register, ReplaceSignedPreKey},
+    digest::UploadMode::{self, Append, Replace},
     outcome::{Clash, Outcome, Refusal},
     record::used_keys::{CHUNK_TAGS_MAX, CHUNKS_MAX},
 };
@@ -56,13 +57,15 @@ impl App {
         register.tag.digest[..4].copy_from_slice(&self.next().to_be_bytes());
         register.info.identity_key.kind = IdentityKind::Curve25519;
         register.info.signed_prekey = Some(self.signed_prekey(1, 1));
-        (register.authentication_key, register.authentication_signature) = Default::default();
+        register.authentication_key.0.clear();
+        register.authentication_signature.0.clear();
         register.one_time_prekeys = self.keys(ids);
         Command::Register(register.into())
     }
 
     /// Device 1 uploads `keys` under a new `seq`.
-    fn send(&mut self, kind: PreKeyKind, replace: bool, keys: &[OneTimePreKey]) -> Outcome {
+    fn send(&mut self, kind: PreKeyKind, mode: UploadMode, keys: &[OneTimePreKey]) -> Outcome {
+        let replace = mode == Replace;
         let registration = self.shard.registration(1).unwrap().0;
         let Command::AddOneTimePreKeys(sample) = add(registration, self.next().into(), 0, &[])
         else {
@@ -74,7 +77,7 @@ impl App {
 
     fn upload(&mut self, kind: PreKeyKind, ids: &[u32]) -> Outcome {
         let keys = self.keys(ids);
-        self.send(kind, false, &keys)
+        self.send(kind, Append, &keys)
     }
 
     fn rotate(&mut self, signed_prekey: SignedPreKey) -> Outcome {
@@ -90,7 +93,7 @@ impl App {
         for _ in 0..=CHUNK_TAGS_MAX * CHUNKS_MAX as usize / UPLOAD_MAX {
             let first = self.next() * UPLOAD_MAX as u32;
             let keys = self.keys(&Vec::from_iter((first..).take(UPLOAD_MAX)));
-            accepted(&self.send(KYBER, true, &keys));
+            accepted(&self.send(KYBER, Replace, &keys));
         }
     }
 }
@@ -186,12 +189,12 @@ proptest! {
     ) {
         let mut app = App::new();
         let old = app.keys(&[0, 1, 2].map(|step| (start + step) % WRAP));
-        accepted(&app.send(EC, false, &old));
+        accepted(&app.send(EC, Append, &old));
         prop_assert_eq!(app.shard.fetch("alice", "a"), [start]);
         for (step, next) in (10..).zip(history) {
             match next {
                 Meanwhile::Upload => accepted(&app.upload(EC, &[(start + step) % WRAP])),
-                Meanwhile::ReplacePool => accepted(&app.send(EC, true, &[])),
+                Meanwhile::ReplacePool => accepted(&app.send(EC, Replace, &[])),
                 Meanwhile::Wrap => accepted(&app.upload(EC, &[(start + WRAP - step) % WRAP])),
                 Meanwhile::OutlastHashes => app.outlast_hashes(),
                 Meanwhile::Reinstall => {
@@ -200,8 +203,8 @@ proptest! {
                     accepted(&app.shard.apply(register));
                 }
             }
-            for (replace, keys) in [(false, &old[..]), (true, &old[..]), (true, &old[..1])] {
-                let outcome = app.send(EC, replace, keys);
+            for (mode, keys) in [(Append, &old[..]), (Replace, &old[..]), (Replace, &old[..1])] {
+                let outcome = app.send(EC, mode, keys);
                 let is_refused = matches!(
                     outcome,
                     Outcome::Refused(Refusal::KeysReused { .. } | Refusal::PreKeyIdsUsed { .. })

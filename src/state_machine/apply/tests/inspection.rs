@@ -33,12 +33,12 @@ fn inspect(shard: &Shard, sender: Option<&str>) -> InspectedAccount {
 /// Whether a new fetch gets a key. Without a `sender`, it has the access key.
 fn gets_key(shard: &mut Shard, sender: Option<&str>) -> bool {
     let idempotency_key = shard.index.to_string();
-    let Command::Fetch(named) = fetch(sender.unwrap_or("nobody"), &idempotency_key) else {
+    let Command::Fetch(identified) = fetch(sender.unwrap_or("nobody"), &idempotency_key) else {
         unreachable!()
     };
     let command = match sender {
-        Some(_) => named,
-        None => Fetch { caller: Caller::Anonymous(access_key().hash), ..named },
+        Some(_) => identified,
+        None => Fetch { caller: Caller::Anonymous(access_key().hash), ..identified },
     };
     issued(&shard.apply(Command::Fetch(command))) != [0]
 }

@@ -41,9 +41,8 @@ pub(super) struct History {
 
 impl History {
     pub(super) fn record(&mut self, command: &Command, outcome: &Outcome) {
-        let (Command::Fetch(command), Outcome::Fetched(fetched)) = (command, outcome) else {
-            return;
-        };
+        let Command::Fetch(command) = command else { return };
+        let Outcome::Fetched(fetched) = outcome else { return };
         for bundle in fetched.bundles.iter().filter(|_| !fetched.repeated) {
             for (kind, one_time) in &bundle.one_time_prekeys {
                 if let OneTimePreKeyResult::Issued(key) = one_time {
@@ -89,7 +88,7 @@ pub(super) fn every_record_is_well_formed(state: &MemoryState) {
 pub(super) fn name_is_in_no_record(state: &MemoryState, user: &UserId) {
     let released = meta(state).ownership.released();
     let has_name =
-        |bytes: &[u8]| bytes.windows(user.as_bytes().len()).any(|it| it == user.as_bytes());
+        |bytes: &[u8]| bytes.windows(user.as_bytes().len()).any(|window| window == user.as_bytes());
     for (key, value) in state.records() {
         let is_released = scan::hash_in(key).is_some_and(|hash| released.contains(hash));
         assert!(is_released || !has_name(key) && !has_name(value), "{:?}", Kind::of(key));
@@ -203,7 +202,7 @@ fn entries_agree_with_their_devices_and_the_list(state: &MemoryState) {
 fn the_idempotency_records_form_a_queue(state: &MemoryState, bounds: &Bounds) {
     let queue = meta(state).idempotency_queue;
     let records = idempotency_records(state);
-    assert!(records.first().is_none_or(|it| Some(it.expires) == queue.expires));
+    assert!(records.first().is_none_or(|first| Some(first.expires) == queue.expires));
     assert!(records.iter().all(|record| record.tags.len() == record.taken.len()));
     let fetches: usize = records.iter().map(|record| record.tags.len()).sum();
     assert_eq!(fetches as u64, queue.fetches, "{queue:?}");

@@ -27,21 +27,32 @@ fn count(shard: &Shard) -> u32 {
     status.pool.count
 }
 
-/// An upload to a device with the registration 1. The last id is that of the last-resort prekey.
-fn upload(seq: u64, kind: PreKeyKind, ids: &[u32], last_resort: bool) -> Command {
+/// An upload to a device with the registration 1.
+fn upload(seq: u64, kind: PreKeyKind, ids: &[u32]) -> Command {
     let Command::AddOneTimePreKeys(mut upload) = add(1, seq, seq as u8, ids) else {
         unreachable!()
     };
     upload.kind = kind;
-    let last = upload.one_time_prekeys.pop_if(|_| last_resort);
+    Command::AddOneTimePreKeys(upload)
+}
+
+/// Like [`upload`], but the last id is that of the last-resort prekey.
+fn upload_with_last_resort(seq: u64, kind: PreKeyKind, ids: &[u32]) -> Command {
+    let Command::AddOneTimePreKeys(mut upload) = upload(seq, kind, ids) else { unreachable!() };
+    let last = upload.one_time_prekeys.pop();
     upload.last_resort = last.map(|prekey| LastResort { kind, prekey, expires: NEVER });
     Command::AddOneTimePreKeys(upload)
 }
 
-fn fetch_kinds(idempotency_key: &str, kinds: &[PreKeyKind], require: bool) -> Command {
+fn fetch_kinds(idempotency_key: &str, kinds: &[PreKeyKind]) -> Command {
     let Command::Fetch(mut fetch) = fetch("alice", idempotency_key) else { unreachable!() };
     fetch.kinds = kinds.to_vec();
-    fetch.require_one_time_prekey = require;
+    Command::Fetch(fetch)
+}
+
+fn fetch_requiring(idempotency_key: &str, kinds: &[PreKeyKind]) -> Command {
+    let Command::Fetch(mut fetch) = fetch_kinds(idempotency_key, kinds) else { unreachable!() };
+    fetch.require_one_time_prekey = true;
     Command::Fetch(fetch)
 }
 
@@ -49,19 +60,19 @@ fn fetch_kinds(idempotency_key: &str, kinds: &[PreKeyKind], require: bool) -> Co
 fn a_fetch_takes_one_key_of_each_kind_or_none() {
     let mut shard = Shard::new();
     shard.register(1, 1, &[1, 2, 3]);
-    shard.apply(upload(2, MLS, &[10], false));
+    shard.apply(upload(2, MLS, &[10]));
     let both = [PreKeyKind::X25519, MLS];
-    let fetched = shard.apply(fetch_kinds("a", &both, true));
+    let fetched = shard.apply(fetch_requiring("a", &both));
     assert_eq!(issued(&fetched), [1, 10]);
     let refused = Outcome::Refused(Refusal::OneTimePreKeyRequired {
         device: DeviceId(1),
         kind: MLS,
         withheld: false,
     });
-    assert_eq!(shard.apply(fetch_kinds("b", &both, true)), refused);
-    assert_eq!(issued(&shard.apply(fetch_kinds("c", &both, false))), [2, 0]);
-    assert!(issued(&shard.apply(fetch_kinds("d", &[], true))).is_empty());
-    assert_eq!(issued(&shard.apply(fetch_kinds("e", &both[..1], true))), [3]);
+    assert_eq!(shard.apply(fetch_requiring("b", &both)), refused);
+    assert_eq!(issued(&shard.apply(fetch_kinds("c", &both))), [2, 0]);
+    assert!(issued(&shard.apply(fetch_requiring("d", &[]))).is_empty());
+    assert_eq!(issued(&shard.apply(fetch_requiring("e", &both[..1]))), [3]);
 }
 
 #[test]
@@ -76,19 +87,17 @@ fn a_one_time_kem_prekey_is_not_required_beside_one_for_x25519() {
             withheld: false,
         })
     };
-    assert_eq!(issued(&shard.apply(fetch_kinds("a", &both, true))), [1, 0]);
-    assert_eq!(shard.apply(fetch_kinds("b", &both[1..], true)), refused(both[1]));
-    shard.apply(upload(2, PreKeyKind::MlKem1024, &[10, 11], false));
-    assert_eq!(issued(&shard.apply(fetch_kinds("c", &both, true))), [2, 10]);
-    assert_eq!(shard.apply(fetch_kinds("d", &both, true)), refused(both[0]));
-    assert_eq!(issued(&shard.apply(fetch_kinds("e", &both, false))), [0, 11]);
+    assert_eq!(issued(&shard.apply(fetch_requiring("a", &both))), [1, 0]);
+    assert_eq!(shard.apply(fetch_requiring("b", &both[1..])), refused(both[1]));
+    shard.apply(upload(2, PreKeyKind::MlKem1024, &[10, 11]));
+    assert_eq!(issued(&shard.apply(fetch_requiring("c", &both))), [2, 10]);
+    assert_eq!(shard.apply(fetch_requiring("d", &both)), refused(both[0]));
+    assert_eq!(issued(&shard.apply(fetch_kinds("e", &both))), [0, 11]);
 }
 
 /// An upload of KeyPackages that expire so many `seconds` after the start of a new shard.
 fn expires_in(seq: u64, ids: &[u32], seconds: u64) -> Command {
-    let Command::AddOneTimePreKeys(mut upload) = upload(seq, MLS, ids, false) else {
-        unreachable!()
-    };
+    let Command::AddOneTimePreKeys(mut upload) = upload(seq, MLS, ids) else { unreachable!() };
     upload.expires = vec![UnixSeconds((1_000 + WALL_AHEAD) / 1000 + seconds); ids.len()];
     Command::AddOneTimePreKeys(upload)
 }
@@ -98,9 +107,9 @@ fn keys_that_expire_soon_are_passed_over_only_for_better_ones() {
     let mut shard = Shard::new();
     shard.register(1, 1, &[]);
     shard.apply(expires_in(2, &[1, 2, 3], 600));
-    assert_eq!(issued(&shard.apply(fetch_kinds("a", &[MLS], false))), [1]);
+    assert_eq!(issued(&shard.apply(fetch_kinds("a", &[MLS]))), [1]);
     shard.apply(expires_in(3, &[4, 5], 700));
-    assert_eq!(issued(&shard.apply(fetch_kinds("b", &[MLS], false))), [4]);
+    assert_eq!(issued(&shard.apply(fetch_kinds("b", &[MLS]))), [4]);
 }
 
 #[test]
@@ -117,8 +126,9 @@ fn expired_keys_behind_one_with_a_longer_life_do_not_count() {
 /// `upload` from `device`, which is the same number as its registration, with KeyPackages of so many `bytes`.
 fn sized(upload: Command, device: u32, bytes: usize) -> Command {
     let Command::AddOneTimePreKeys(mut upload) = upload else { unreachable!() };
-    (upload.device, upload.registration.0) = (DeviceId(device), device);
-    let last_resort = upload.last_resort.iter_mut().map(|it| &mut it.prekey);
+    upload.device = DeviceId(device);
+    upload.registration.0 = device;
+    let last_resort = upload.last_resort.iter_mut().map(|last_resort| &mut last_resort.prekey);
     for prekey in upload.one_time_prekeys.iter_mut().chain(last_resort) {
         // Without an init key, the whole of it must be new.
         prekey.key = [&prekey.id.0.to_be_bytes()[..], &vec![0xff; bytes - 4]].concat().into();
@@ -134,13 +144,16 @@ fn the_key_packages_that_one_fetch_can_take_from_a_user_have_a_limit() {
     for suite in
         1..=u16::try_from(KEY_PACKAGES_PER_FETCH_MAX_BYTES / KEY_PACKAGE_MAX_BYTES).unwrap()
     {
-        let last_resort =
-            upload(1 + u64::from(suite), PreKeyKind::KeyPackage(suite), &[suite.into()], true);
+        let last_resort = upload_with_last_resort(
+            1 + u64::from(suite),
+            PreKeyKind::KeyPackage(suite),
+            &[suite.into()],
+        );
         let outcome = shard.apply(sized(last_resort, 1, KEY_PACKAGE_MAX_BYTES));
         assert!(matches!(outcome, Outcome::OneTimePreKeysAdded(_)), "{outcome:?}");
     }
     let limit = KEY_PACKAGES_PER_FETCH_MAX_BYTES as u64;
-    let refused = shard.apply(sized(upload(2, MLS, &[100], false), 2, 300));
+    let refused = shard.apply(sized(upload(2, MLS, &[100]), 2, 300));
     assert_eq!(
         refused,
         Outcome::Refused(Refusal::KeyPackagesTooLarge { bytes: limit + 300, limit })
@@ -158,7 +171,7 @@ fn a_pool_has_room_for_fewer_key_packages_if_they_are_large() {
     shard.register(1, 1, &[]);
     let limit = u32::try_from(POOL_MAX_BYTES / KEY_PACKAGE_MAX_BYTES).unwrap();
     let mut add =
-        |id: u32, bytes| shard.apply(sized(upload((id + 1).into(), MLS, &[id], false), 1, bytes));
+        |id: u32, bytes| shard.apply(sized(upload((id + 1).into(), MLS, &[id]), 1, bytes));
     assert!(matches!(
         add(1, KEY_PACKAGE_MAX_BYTES + 1),
         Outcome::Refused(Refusal::Malformed { .. })
@@ -181,7 +194,7 @@ fn expired_keys_are_passed_over_and_deleted() {
     shard.apply(expires_in(2, &first, 100));
     shard.apply(expires_in(3, &[21, 22], 200));
     let fetch = |shard: &mut Shard, idempotency_key| {
-        issued(&shard.apply(fetch_kinds(idempotency_key, &[MLS], false)))
+        issued(&shard.apply(fetch_kinds(idempotency_key, &[MLS])))
     };
     assert_eq!(fetch(&mut shard, "a"), [1]);
     assert_eq!(count(&shard), 21);
@@ -199,7 +212,7 @@ fn expired_keys_are_passed_over_and_deleted() {
 fn a_last_resort_prekey_stays_until_the_next_one() {
     let mut shard = Shard::new();
     shard.register(1, 1, &[]);
-    shard.apply(upload(2, MLS, &[1, 2], true));
+    shard.apply(upload_with_last_resort(2, MLS, &[1, 2]));
     let last_resort = |outcome: &Outcome| {
         let Outcome::Fetched(fetched) = outcome else { panic!("not fetched: {outcome:?}") };
         let [LastResort { kind: MLS, prekey, .. }] = &fetched.bundles[0].info.last_resort[..]
@@ -209,12 +222,12 @@ fn a_last_resort_prekey_stays_until_the_next_one() {
         prekey.id.0
     };
     for (idempotency_key, expected) in [("a", 1), ("b", 0), ("b", 0), ("c", 0)] {
-        let fetched = shard.apply(fetch_kinds(idempotency_key, &[MLS], false));
+        let fetched = shard.apply(fetch_kinds(idempotency_key, &[MLS]));
         assert_eq!(issued(&fetched), [expected]);
         assert_eq!(last_resort(&fetched), 2);
     }
-    shard.apply(upload(3, MLS, &[3], true));
-    let fetched = shard.apply(fetch_kinds("d", &[MLS], false));
+    shard.apply(upload_with_last_resort(3, MLS, &[3]));
+    let fetched = shard.apply(fetch_kinds("d", &[MLS]));
     assert_eq!(last_resort(&fetched), 3);
 }
 
@@ -223,10 +236,13 @@ fn a_device_has_a_limited_number_of_kinds() {
     let mut shard = Shard::new();
     shard.register(1, 1, &[1]);
     let outcomes: Vec<_> = (2..=PREKEY_KINDS_MAX as u32 + 1)
-        .map(|n| shard.apply(upload(n.into(), PreKeyKind::KeyPackage(n as u16), &[n], false)))
+        .map(|n| shard.apply(upload(n.into(), PreKeyKind::KeyPackage(n as u16), &[n])))
         .collect();
     let (last, others) = outcomes.split_last().unwrap();
-    assert!(others.iter().all(|it| matches!(it, Outcome::OneTimePreKeysAdded(_))), "{others:?}");
+    assert!(
+        others.iter().all(|outcome| matches!(outcome, Outcome::OneTimePreKeysAdded(_))),
+        "{others:?}"
+    );
     let limit = PREKEY_KINDS_MAX as u32;
     assert_eq!(*last, Outcome::Refused(Refusal::TooManyKinds { limit }));
 }

@@ -12,7 +12,7 @@ use oncekey_types::{
 
 use super::shard::*;
 use crate::{
-    Kind, apply_next,
+    BundleMode, Kind, apply_next,
     codec::{self, entry},
     command::Release,
     command::*,
@@ -44,15 +44,14 @@ fn kinds() -> Vec<PreKeyKind> {
 
 impl Largest {
     /// Applies `commands` as one entry, after encoding and decoding it.
-    fn apply(&mut self, commands: Vec<Command>, is_awaited: bool) -> Vec<Outcome> {
+    fn apply(&mut self, commands: Vec<Command>, mode: BundleMode) -> Vec<Outcome> {
         let Shard { state, idempotency_index, time, policy, version, index } = &mut self.shard;
         let time = TimestampMs(*time);
         let (batch, bytes) =
             entry::Commands::new(commands).unwrap().encode(time, time, *policy, *version);
         assert!(entry::decode(&bytes).unwrap() == batch);
         *index += 1;
-        let applied =
-            apply_next(state, LogIndex(*index), &batch, idempotency_index, is_awaited).unwrap();
+        let applied = apply_next(state, LogIndex(*index), &batch, idempotency_index, mode).unwrap();
         state.commit(applied.changes);
         for outcome in &applied.outcomes {
             assert!(!matches!(outcome, Outcome::Refused(_)), "{outcome:?}");
@@ -62,7 +61,7 @@ impl Largest {
     }
 
     fn apply_one(&mut self, command: Command) -> Outcome {
-        self.apply(vec![command], true).remove(0)
+        self.apply(vec![command], BundleMode::Build).remove(0)
     }
 
     fn next(&mut self) -> u32 {
@@ -156,7 +155,8 @@ impl Largest {
     /// A user with all devices, each with all kinds of keys. Device 1 sends the largest commands.
     fn publish(&mut self) {
         let keys = |device| if device == 1 { UPLOAD_MAX } else { 1 };
-        let devices: Vec<_> = (1..=DEVICES).map(|it| self.register(it, keys(it))).collect();
+        let devices: Vec<_> =
+            (1..=DEVICES).map(|device| self.register(device, keys(device))).collect();
         for (device, register) in (1..).zip(&devices) {
             let device_list = (device == 1).then(|| self.list(1, &devices));
             let register = Register { device_list, ..register.clone() };
@@ -183,7 +183,7 @@ impl Largest {
 
     /// Another user has had more devices than are remembered, each with more ranges of ids than are stored.
     fn come_and_go(&mut self) {
-        let ids = || (1..=ID_RANGES_MAX as u32 + 1).map(|it| PREKEY_ID_MAX - 2 * it);
+        let ids = || (1..=ID_RANGES_MAX as u32 + 1).map(|step| PREKEY_ID_MAX - 2 * step);
         for device in 1..=2 * REMOVED_DEVICES_MAX as u32 + 1 {
             self.apply_one(register(device, 1, &Vec::from_iter(ids())));
             self.apply_one(remove(device, RegistrationId(device), None));
@@ -258,7 +258,7 @@ fn the_largest_commands_outcomes_and_records_fit_their_formats() {
     }
     // All fetches of an entry share one idempotency record.
     let fetches = (0..BATCH_COMMANDS_MAX).map(|_| largest.fetch()).collect();
-    largest.apply(fetches, false);
+    largest.apply(fetches, BundleMode::Skip);
     let user = longest_user();
     let device = DeviceId(1);
     let now = UnixSeconds(0);

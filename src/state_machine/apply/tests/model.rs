@@ -146,12 +146,16 @@ impl Device {
             count: self.pool(kind).len() as u32,
             filled: self.summary(kind).filled,
             signed_prekey: Some(self.signed.id),
-            highest_accepted: self.uploads.get(&kind).and_then(|it| it.ids.last().copied()),
+            highest_accepted: self
+                .uploads
+                .get(&kind)
+                .and_then(|uploads| uploads.ids.last().copied()),
         }
     }
 
     fn summary(&self, kind: PreKeyKind) -> PoolSummary {
-        let (filled, uploads) = self.uploads.get(&kind).map_or((0, 0), |it| (it.filled, it.count));
+        let filled = self.uploads.get(&kind).map_or(0, |uploads| uploads.filled);
+        let uploads = self.uploads.get(&kind).map_or(0, |uploads| uploads.count);
         PoolSummary { kind, count: self.pool(kind).len() as u32, filled, uploads }
     }
 
@@ -242,11 +246,13 @@ impl Model {
         let skip =
             |last: u32| (last + RESTORE_REGISTRATIONS_SKIPPED).max((epoch.0 / 1000) as u32 - 1);
         for erased in new.erased.values_mut() {
-            (erased.registrations, erased.resets) = (skip(erased.registrations), 0);
+            erased.registrations = skip(erased.registrations);
+            erased.resets = 0;
         }
         for user in new.users.values_mut() {
             user.former_ids.values_mut().for_each(|uploads| uploads.since = None);
-            (user.account_key_reset, user.resets) = (None, 0);
+            user.account_key_reset = None;
+            user.resets = 0;
             user.registrations = skip(user.registrations);
             for device in user.devices.values_mut() {
                 device.pools.values_mut().for_each(VecDeque::clear);
@@ -290,7 +296,7 @@ impl Model {
         user.may_remove(command)?;
         let device = user.devices.get_mut(&command.device).expect("was found");
         let is_by_another =
-            command.by.signer.as_ref().is_some_and(|it| it.device != command.device);
+            command.by.signer.as_ref().is_some_and(|signer| signer.device != command.device);
         if !(is_by_another && (device.first..device.registration()).contains(&command.registration))
         {
             signed_for(device, command.registration)?;
@@ -314,7 +320,7 @@ impl Model {
         signed_for(self.device(&command.user, command.device)?, command.registration)?;
         let user = self.user(&command.user)?;
         let given = command.key.version;
-        let stored = user.access_key.map_or(0, |it| it.version);
+        let stored = user.access_key.map_or(0, |key| key.version);
         let highest = stored + ACCESS_KEY_JUMP_MAX;
         if !user.serves(command.device) {
             return Err(Refusal::DeviceNotListed);
@@ -341,13 +347,17 @@ impl Model {
         user.may_put_list(&command.by)?;
         let account_key_reset = user.account_key_reset_by(command, now, wall, policy)?;
         is_new_key?;
-        chained(&user.lists, &command.list, account_key_reset.is_some())?;
-        let waits = account_key_reset.filter(|it| now < it.at && user.can_object_to(it.device));
+        chained(&user.lists, &command.list, account_key_reset)?;
+        let waits =
+            account_key_reset.filter(|reset| now < reset.at && user.can_object_to(reset.device));
         match waits {
             Some(_) => user.account_key_reset = waits,
             None => user.put(&command.list),
         }
-        Ok(Outcome::DeviceListPut { seq: command.list.seq, valid_from: waits.map(|it| it.date) })
+        Ok(Outcome::DeviceListPut {
+            seq: command.list.seq,
+            valid_from: waits.map(|reset| reset.date),
+        })
     }
 
     fn user(&mut self, user: &UserId) -> Result<&mut User, Refusal> {
@@ -391,7 +401,7 @@ impl Model {
                 }))
             }
             Query::AccessKey { user } => {
-                QueryResult::AccessKey(self.access_key(user).map(|it| it.hash))
+                QueryResult::AccessKey(self.access_key(user).map(|key| key.hash))
             }
             Query::Tlog(..) => unreachable!("the tests of the log ask"),
             Query::Summary { user, device, .. } => {
@@ -409,19 +419,19 @@ impl Model {
             }
             Query::User { user: id } => {
                 let user = self.users.get(id);
-                let user = user.filter(|it| !it.devices.is_empty() || !it.lists.is_empty());
+                let user = user.filter(|user| !user.devices.is_empty() || !user.lists.is_empty());
                 QueryResult::User(user.map(|user| UserView {
                     user: id.clone(),
                     devices: user.devices.values().map(Device::view).collect(),
                     device_list: user.lists.last().cloned(),
                     resets: user.resets,
-                    access_key: user.access_key.map(|it| it.hash),
+                    access_key: user.access_key.map(|key| key.hash),
                 }))
             }
             Query::Peek { user, devices } => QueryResult::Peek(known(user).and_then(|user| {
                 let all = user.devices.keys().copied().collect();
-                let named = devices.clone().unwrap_or(all);
-                let found = named.iter().map(|device| user.devices.get(device));
+                let requested = devices.clone().unwrap_or(all);
+                let found = requested.iter().map(|device| user.devices.get(device));
                 let found = found.collect::<Option<Vec<_>>>()?;
                 let devices = found.iter().map(|device| device.view()).collect();
                 let device_list_seq = user.lists.last().map(|list| list.seq);
@@ -449,10 +459,11 @@ fn is_on(list: &DeviceList, register: &Register) -> bool {
 fn chained(
     lists: &[DeviceList],
     list: &DeviceList,
-    resets_account_key: bool,
+    reset: Option<AccountKeyReset>,
 ) -> Result<(), Refusal> {
+    let resets_account_key = reset.is_some();
     if !resets_account_key
-        && lists.last().is_some_and(|it| it.signed.account_key != list.signed.account_key)
+        && lists.last().is_some_and(|last| last.signed.account_key != list.signed.account_key)
     {
         return Err(Refusal::DeviceListOtherAccount);
     }

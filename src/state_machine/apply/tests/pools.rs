@@ -46,7 +46,7 @@ fn one_write_replaces_a_pool_and_retries_keep_their_keys() {
         let mut shard = Shard::new();
         shard.register(1, 1, &[1, 2, 3, 4, 5, 6, 7]);
         let take = |shard: &mut Shard, caller, count: u32| -> Vec<u32> {
-            (0..count).flat_map(|it| shard.fetch(caller, &it.to_string())).collect()
+            (0..count).flat_map(|number| shard.fetch(caller, &number.to_string())).collect()
         };
         let before = take(&mut shard, "alice", taken);
         assert_eq!(pool(&shard.apply(replace_pool(2, &[11, 12, 13, 14]))).count, 4);

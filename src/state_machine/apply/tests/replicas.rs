@@ -4,7 +4,7 @@ use oncekey_types::{HashRange, LogIndex};
 
 use super::invariants::{records_in, through_snapshot};
 use crate::{
-    Applied, IdempotencyIndex, Ownership,
+    Applied, BundleMode, IdempotencyIndex, Ownership,
     apply::{Bounds, apply_within},
     command::{Batch, Ingest},
     query::{self, Query, QueryResult},
@@ -45,9 +45,11 @@ impl Replicas {
         idempotency_index: &mut IdempotencyIndex,
     ) -> Applied {
         let kept_from = self.ownership().kept_from;
-        let applied = apply_within(&self.leader, index, batch, bounds, idempotency_index, true);
+        let applied =
+            apply_within(&self.leader, index, batch, bounds, idempotency_index, BundleMode::Build);
         let rebuilt = &mut IdempotencyIndex::of(&self.follower).unwrap();
-        let followed = apply_within(&self.follower, index, batch, bounds, rebuilt, false);
+        let followed =
+            apply_within(&self.follower, index, batch, bounds, rebuilt, BundleMode::Skip);
         let applied = applied.unwrap();
         let followed = followed.unwrap();
         assert!(applied.changes == followed.changes, "the replicas write different records");

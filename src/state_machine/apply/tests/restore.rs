@@ -29,8 +29,12 @@ fn step(step: RestoreStep) -> Command {
     Command::Restore(Restore { backup: BACKUP, epoch: EPOCH, step })
 }
 
-fn done(epoch: Epoch, is_done: bool) -> Outcome {
-    Outcome::Restored(Restored { epoch, signature: signature(), is_done })
+fn in_progress(epoch: Epoch) -> Outcome {
+    Outcome::Restored(Restored { epoch, signature: signature(), is_done: false })
+}
+
+fn done(epoch: Epoch) -> Outcome {
+    Outcome::Restored(Restored { epoch, signature: signature(), is_done: true })
 }
 
 fn refused(refusal: Refusal) -> Outcome {
@@ -64,9 +68,9 @@ fn a_restored_shard_has_the_devices_and_none_of_their_one_time_prekeys() {
     old.apply(register(1, 1, &[1, 2, 3]));
     assert_eq!(old.fetch("alice", "a"), [1]);
     let mut new = Shard::new();
-    assert_eq!(new.apply(step(RestoreStep::Begin(signature()))), done(EPOCH, false));
-    assert_eq!(new.apply(step(RestoreStep::Put(backup(&old)))), done(EPOCH, false));
-    assert_eq!(new.apply(step(RestoreStep::End)), done(EPOCH, true));
+    assert_eq!(new.apply(step(RestoreStep::Begin(signature()))), in_progress(EPOCH));
+    assert_eq!(new.apply(step(RestoreStep::Put(backup(&old)))), in_progress(EPOCH));
+    assert_eq!(new.apply(step(RestoreStep::End)), done(EPOCH));
 
     assert_eq!(new.fetch("alice", "a"), [0], "idempotency records are not restored either");
     let late = register(1, 2, &[4, 5]);
@@ -144,14 +148,14 @@ fn a_restore_that_is_started_again_keeps_its_first_epoch() {
         |step| Command::Restore(Restore { backup: BACKUP, epoch: Epoch(EPOCH.0 + 1), step });
     assert_eq!(
         shard.apply(again(RestoreStep::Begin(None))),
-        done(EPOCH, false),
+        in_progress(EPOCH),
         "with its first signature"
     );
     let other = Refusal::OtherEpoch { given: Epoch(EPOCH.0 + 1), current: EPOCH };
     assert_eq!(shard.apply(again(RestoreStep::End)), refused(other));
     shard.apply(step(RestoreStep::End));
-    assert_eq!(shard.apply(again(RestoreStep::Begin(signature()))), done(EPOCH, true));
-    assert_eq!(shard.apply(again(RestoreStep::End)), done(EPOCH, true));
+    assert_eq!(shard.apply(again(RestoreStep::Begin(signature()))), done(EPOCH));
+    assert_eq!(shard.apply(again(RestoreStep::End)), done(EPOCH));
 }
 
 #[test]
@@ -162,7 +166,7 @@ fn records_after_the_end_of_a_restore_change_nothing() {
     shard.apply(step(RestoreStep::Begin(signature())));
     shard.apply(step(RestoreStep::End));
     let before = shard.state.clone();
-    assert_eq!(shard.apply(step(RestoreStep::Put(backup(&old)))), done(EPOCH, true));
+    assert_eq!(shard.apply(step(RestoreStep::Put(backup(&old)))), done(EPOCH));
     assert_eq!(shard.state, before);
 }
 
@@ -228,7 +232,7 @@ fn a_split_goes_on_during_a_restore_and_moves_what_is_restored() {
     }
     let late = source.apply(step(RestoreStep::Put(backup(&old))));
     assert!(matches!(late, Outcome::Refused(Refusal::NotOwner { .. })), "{late:?}");
-    assert_eq!(target.apply(step(RestoreStep::End)), done(EPOCH, true));
+    assert_eq!(target.apply(step(RestoreStep::End)), done(EPOCH));
     assert_eq!(target.fetch("alice", "a"), [0]);
     let queued = crate::apply::tlog::queued(&target.state, 1).unwrap();
     assert_eq!(queued.lists.len(), 1, "the duplicate has hidden bob from the transparency log");
@@ -249,7 +253,7 @@ fn no_duplicate_of_its_records_brings_back_a_user_whom_the_restore_has_erased() 
     new.apply(step(RestoreStep::Begin(signature())));
     let next = u32::MAX - 9;
     for command in [put.clone(), erase_step(next), put.clone(), put] {
-        assert_eq!(new.apply(command), done(EPOCH, false));
+        assert_eq!(new.apply(command), in_progress(EPOCH));
     }
     new.apply(step(RestoreStep::End));
     assert_eq!(new.view(), None);
@@ -263,7 +267,7 @@ fn no_duplicate_of_its_records_brings_back_a_user_whom_the_restore_has_erased() 
     next_owner.info.signed_prekey = Some(SignedPreKey { kem: None, ..SignedPreKey::sample(2) });
     let outcome = new.apply(Command::Register(next_owner));
     assert!(matches!(outcome, Outcome::Registered(_)), "{outcome:?}");
-    assert_eq!(new.apply(erase_step(next)), done(EPOCH, true));
+    assert_eq!(new.apply(erase_step(next)), done(EPOCH));
     assert_eq!(new.registration(2), Some(RegistrationId(next)));
 }
 

@@ -25,10 +25,11 @@ impl Retries {
         (now, policy): (TimestampMs, &Policy),
     ) {
         let Command::Fetch(retry) = command else { return };
-        let key = |it: &Fetch| (it.idempotency_key.clone(), it.user.clone());
-        let is_first = |it: &Fetch| is_same_caller(it, retry) && key(it) == key(retry);
-        let question =
-            |it: &Fetch| (it.devices.clone(), it.kinds.clone(), it.require_one_time_prekey);
+        let key = |fetch: &Fetch| (fetch.idempotency_key.clone(), fetch.user.clone());
+        let is_first = |fetch: &Fetch| is_same_caller(fetch, retry) && key(fetch) == key(retry);
+        let request = |fetch: &Fetch| {
+            (fetch.devices.clone(), fetch.kinds.clone(), fetch.require_one_time_prekey)
+        };
         let mut known = self.first.iter().filter(|(.., expires)| now < *expires);
         match (known.find(|(fetch, ..)| is_first(fetch)), outcome) {
             (None, Outcome::Fetched(fetched)) => {
@@ -49,7 +50,7 @@ impl Retries {
                 );
             }
             (Some((fetch, ..)), _) => {
-                assert_ne!(question(fetch), question(retry), "a retry got {outcome:?}");
+                assert_ne!(request(fetch), request(retry), "a retry got {outcome:?}");
             }
         }
     }
@@ -66,7 +67,8 @@ impl Retries {
 /// The devices of an answer that have a one-time prekey, each with that key.
 fn keys(fetched: &Fetched) -> Vec<(DeviceId, &OneTimePreKeyResult)> {
     let bundles = fetched.bundles.iter();
-    let all = bundles.flat_map(|it| it.one_time_prekeys.iter().map(|(_, key)| (it.device, key)));
+    let all = bundles
+        .flat_map(|bundle| bundle.one_time_prekeys.iter().map(|(_, key)| (bundle.device, key)));
     all.filter(|(_, key)| matches!(key, OneTimePreKeyResult::Issued(_))).collect()
 }
 
@@ -112,12 +114,12 @@ fn change(shard: &mut Shard, change: Change, step: u8) {
     }
 }
 
-/// A fetch of all devices or of named ones, that requires one-time prekeys or not.
-fn questions() -> [Fetch; 4] {
+/// A fetch of all devices or of selected ones, that requires one-time prekeys or not.
+fn requests() -> [Fetch; 4] {
     let Command::Fetch(all) = fetch("alice", "a") else { unreachable!() };
-    let named = Fetch { devices: Some(vec![DeviceId(1), DeviceId(2)]), ..all.clone() };
+    let selected = Fetch { devices: Some(vec![DeviceId(1), DeviceId(2)]), ..all.clone() };
     let required = |fetch: &Fetch| Fetch { require_one_time_prekey: true, ..fetch.clone() };
-    [required(&all), required(&named), all, named]
+    [required(&all), required(&selected), all, selected]
 }
 
 fn shard_with_two_devices() -> Shard {
@@ -131,16 +133,18 @@ fn shard_with_two_devices() -> Shard {
 fn after_any_three_changes_a_retry_gets_what_is_left_of_its_first_answer() {
     let pairs = CHANGES.into_iter().flat_map(|first| CHANGES.map(|second| [first, second]));
     let histories = pairs.flat_map(|[first, second]| CHANGES.map(|third| [first, second, third]));
-    for (changes, question) in histories.flat_map(|it| questions().map(|question| (it, question))) {
+    for (changes, request) in
+        histories.flat_map(|changes| requests().map(|request| (changes, request)))
+    {
         let mut shard = shard_with_two_devices();
-        shard.apply(Command::Fetch(question.clone()));
+        shard.apply(Command::Fetch(request.clone()));
         for (step, next) in (1..).zip(changes) {
             change(&mut shard, next, step);
             let before = shard.state.clone();
             // Every other retry is a part of a fetch for several users.
-            let retry = Fetch { is_one_of_many: step % 2 == 0, ..question.clone() };
+            let retry = Fetch { is_one_of_many: step % 2 == 0, ..request.clone() };
             let outcome = shard.apply(Command::Fetch(retry));
-            let story = format!("{question:?} after {:?}", &changes[..step.into()]);
+            let story = format!("{request:?} after {:?}", &changes[..step.into()]);
             let Outcome::Fetched(again) = &outcome else { panic!("{story}: {outcome:?}") };
             assert_eq!((again.repeated, again.index), (true, LogIndex(3)), "{story}");
             // Devices 1 and 2 began with the registrations 1 and 2, and gave their key 1.
@@ -163,7 +167,7 @@ fn only_a_fetch_for_several_users_shares_its_idempotency_key_with_other_users() 
     let Command::Register(mut of_carol) = register(1, 1, &[7, 8]) else { unreachable!() };
     of_carol.user = carol.clone();
     shard.apply(Command::Register(of_carol));
-    let [.., of_bob, _] = questions();
+    let [.., of_bob, _] = requests();
     let alone = Command::Fetch(Fetch { user: carol.clone(), ..of_bob.clone() });
     let one_of_many = Command::Fetch(Fetch { user: carol, is_one_of_many: true, ..of_bob });
     assert_eq!(shard.fetch("alice", "a"), [1, 1]);

@@ -151,7 +151,7 @@ fn a_new_account_key_waits_for_objections_of_the_other_devices() {
         panic!("no status")
     };
     assert_eq!(
-        status.account_key_reset.map(|it| it.device),
+        status.account_key_reset.map(|reset| reset.device),
         Some(DeviceId(3)),
         "the others see it"
     );
@@ -209,11 +209,11 @@ fn a_listed_device_gets_its_number_back() {
     shard.apply(put_list(1, &[1]));
     shard.apply(remove(1, RegistrationId(1), Some(Seq(2))));
     let registration = |authentication: u8, seq| {
-        let Command::Register(mut it) = register(1, seq, &[9]) else { unreachable!() };
-        it.authentication_key = authentication_key(authentication);
-        it.info.identity_key.key = ByteString(vec![authentication; 32]);
-        it.one_time_prekeys[0].key = ByteString(vec![authentication; 32]);
-        Command::Register(it)
+        let Command::Register(mut command) = register(1, seq, &[9]) else { unreachable!() };
+        command.authentication_key = authentication_key(authentication);
+        command.info.identity_key.key = ByteString(vec![authentication; 32]);
+        command.one_time_prekeys[0].key = ByteString(vec![authentication; 32]);
+        Command::Register(command)
     };
     // Somebody with a stolen token, twice.
     assert!(matches!(shard.apply(registration(7, 1)), Outcome::Registered(_)));

@@ -22,7 +22,8 @@ fn a_retry_gets_the_same_key_and_the_original_index() {
     shard.register(1, 1, &[1, 2]);
     let first = shard.apply(fetch("alice", "a"));
     let again = shard.apply(fetch("alice", "a"));
-    let (Outcome::Fetched(first), Outcome::Fetched(again)) = (first, again) else { panic!() };
+    let Outcome::Fetched(first) = first else { panic!() };
+    let Outcome::Fetched(again) = again else { panic!() };
     assert_eq!(first.index, LogIndex(2));
     assert_eq!(again, Fetched { repeated: true, ..first });
     assert_eq!(shard.fetch("carol", "a"), [2], "the id is unique within the caller only");
@@ -211,7 +212,8 @@ fn no_write_uses_up_the_numbers_above_it() {
 fn callers_get_most_of_a_pool_at_once_and_the_rest_lasts_until_the_device_is_back() {
     let mut shard = Shard::new();
     shard.policy.per_target = Policy::default().per_target;
-    let (small, large): (Vec<u32>, Vec<u32>) = ((1..=12).collect(), (1..=82).collect());
+    let small: Vec<u32> = (1..=12).collect();
+    let large: Vec<u32> = (1..=82).collect();
     shard.register(1, 1, &large);
     shard.register(2, 1, &small);
     let mut callers = 0;
@@ -293,14 +295,14 @@ fn every_bundle_is_observed_once_and_retries_are_not() {
     let observations = apply(&shard.state, LogIndex(9), &batch).unwrap().observations;
     let left: Vec<_> = observations
         .iter()
-        .filter_map(|it| match *it {
+        .filter_map(|observation| match *observation {
             Observation::Pool { kind: PreKeyKind::X25519, left } => Some(left),
             _ => None,
         })
         .collect();
     assert_eq!(left, [1, 0, 0, 0]);
     let expired = Observation::SignedPreKey { age_s: 1, is_expired: true };
-    assert_eq!(observations.iter().filter(|it| **it == expired).count(), 2);
+    assert_eq!(observations.iter().filter(|observation| **observation == expired).count(), 2);
 }
 
 #[test]
@@ -309,17 +311,17 @@ fn the_same_keys_signed_again_are_the_same_write() {
     let signed_again = |mut command: Command| {
         let again = ByteString(vec![99; 64]);
         match &mut command {
-            Command::Register(it) => {
-                it.authentication_signature = again.clone();
-                it.info.signed_prekey.as_mut().unwrap().signature = again.clone();
-                it.one_time_prekeys.iter_mut().for_each(|key| key.signature = again.clone());
+            Command::Register(register) => {
+                register.authentication_signature = again.clone();
+                register.info.signed_prekey.as_mut().unwrap().signature = again.clone();
+                register.one_time_prekeys.iter_mut().for_each(|key| key.signature = again.clone());
             }
-            Command::ReplaceSignedPreKey(it) => {
-                it.signed_prekey.kem.iter_mut().for_each(|kem| kem.signature = again.clone());
-                it.signed_prekey.signature = again;
+            Command::ReplaceSignedPreKey(rotation) => {
+                rotation.signed_prekey.kem.iter_mut().for_each(|kem| kem.signature = again.clone());
+                rotation.signed_prekey.signature = again;
             }
-            Command::AddOneTimePreKeys(it) => {
-                it.one_time_prekeys.iter_mut().for_each(|key| key.signature = again.clone());
+            Command::AddOneTimePreKeys(upload) => {
+                upload.one_time_prekeys.iter_mut().for_each(|key| key.signature = again.clone());
             }
             _ => unreachable!(),
         }

@@ -75,13 +75,20 @@ struct Run {
     fresh: u64,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Splits {
+    Allowed,
+    Never,
+}
+
 struct Backup {
     records: Vec<Record>,
     model: Model,
 }
 
 impl Run {
-    fn new(may_split: bool) -> Self {
+    fn new(splits: Splits) -> Self {
+        let may_split = splits == Splits::Allowed;
         // Each shard has this limit for itself, which the model cannot follow.
         let idempotent_fetches = if may_split { u64::MAX } else { BOUNDS.idempotent_fetches };
         let bounds = Bounds { idempotent_fetches, ..BOUNDS };
@@ -148,7 +155,8 @@ impl Run {
         self.model.tick(time.0, wall);
         if self.may_split {
             // The model has one log time, so no shard may miss the highest.
-            (time.0, policy.retry_window_ms) = (self.model.time, SPLIT_RETRY_WINDOW_MS);
+            time.0 = self.model.time;
+            policy.retry_window_ms = SPLIT_RETRY_WINDOW_MS;
         }
         let mut expected = Vec::new();
         let mut commands = Vec::new();
@@ -188,7 +196,9 @@ impl Run {
         let shard = self.cluster.len() - 1;
         let epoch = self.model.epoch;
         self.outcomes.extend(moved.iter().map(|_| format!("a retry moves to shard {shard}")));
-        self.outcomes.extend((!epoch.is_first()).then(|| "a split after a restore".to_owned()));
+        if !epoch.is_first() {
+            self.outcomes.push("a split after a restore".to_owned());
+        }
         self.batch(policies()[1], &Vec::from_iter(moved.into_iter().map(Act::Retry)));
     }
 
@@ -268,7 +278,7 @@ impl Run {
             }
             Act::Add { owner, seq, kind, keys, last_resort, replace } => {
                 let identity =
-                    self.device(*owner).map(|it| it.register.info.identity_key.key.clone());
+                    self.device(*owner).map(|device| device.register.info.identity_key.key.clone());
                 let mut one_time_prekeys =
                     self.keys(*owner, (&identity.unwrap_or_default(), *kind), keys);
                 Command::AddOneTimePreKeys(AddOneTimePreKeys {
@@ -358,7 +368,8 @@ impl Run {
         register.info.signed_prekey = Some(self.signed_prekey(owner.0, 1));
         holder.give_keys(&mut register);
         let mut device_list = list.map(|list| self.list(owner.0, list, seq as u8));
-        let listed = Some(as_listed(&register)).filter(|it| !it.authentication_key.0.is_empty());
+        let listed =
+            Some(as_listed(&register)).filter(|listed| !listed.authentication_key.0.is_empty());
         device_list.iter_mut().for_each(|list| list.devices.extend(listed.clone()));
         Register { device_list, ..register }
     }
@@ -408,7 +419,8 @@ impl Run {
         let mut ids = Vec::new();
         for step in &keys.steps {
             ids.push(id);
-            (*counter, id) = (id, (id + u32::from(*step)) % WRAP);
+            *counter = id;
+            id = (id + u32::from(*step)) % WRAP;
         }
         let salt = if keys.are_new { self.fresh() } else { [0; 32] };
         let epoch = self.model.epoch.0.to_be_bytes();
@@ -471,7 +483,7 @@ impl Run {
 
     /// How often the name was erased. Each owner has other keys.
     fn erasures(&self, user: usize) -> u8 {
-        self.model.erased.get(&user_id(USERS[user])).map_or(0, |it| it.erasures.len() as u8)
+        self.model.erased.get(&user_id(USERS[user])).map_or(0, |erased| erased.erasures.len() as u8)
     }
 
     fn registration(&self, owner: (usize, u32)) -> RegistrationId {
@@ -532,18 +544,21 @@ const EXPECTED_WITH_SPLITS: &str = "\
     a restore into 2 shards, a retry moves to shard 1, a retry moves to shard 3, on the way, \
     KeyOfErasedUser, AccessKeyPut, WrongAccessKey";
 
-fn check_histories(cases: u32, may_split: bool, expected: &'static str) {
+fn check_histories(cases: u32, splits: Splits, expected: &'static str) {
     let config = ProptestConfig::with_cases(cases);
     // Each round takes its generator from this runner. Runners that start from the same seed would draw the same cases.
     let mut seeded = TestRunner::new(config.clone());
-    let step = if may_split { step_with_splits().boxed() } else { step().boxed() };
+    let step = match splits {
+        Splits::Allowed => step_with_splits().boxed(),
+        Splits::Never => step().boxed(),
+    };
     let seen = RefCell::new(BTreeMap::<&str, u32>::new());
     let histories = (start(), vec(step, 1..60));
     // Some outcomes are rare enough to be missing from one round by chance.
     for _ in 0..24 {
         let mut runner = TestRunner::new_with_rng(config.clone(), seeded.new_rng());
         let result = runner.run(&histories, |(start, steps)| {
-            let mut run = Run::new(may_split);
+            let mut run = Run::new(splits);
             for step in start.iter().chain(&steps) {
                 run.step(step);
             }
@@ -566,10 +581,10 @@ fn check_histories(cases: u32, may_split: bool, expected: &'static str) {
 
 #[test]
 fn prop_every_outcome_is_the_models_and_every_invariant_holds() {
-    check_histories(100, false, EXPECTED_OUTCOMES);
+    check_histories(100, Splits::Never, EXPECTED_OUTCOMES);
 }
 
 #[test]
 fn prop_every_outcome_is_the_models_while_shards_split() {
-    check_histories(34, true, EXPECTED_WITH_SPLITS);
+    check_histories(34, Splits::Allowed, EXPECTED_WITH_SPLITS);
 }

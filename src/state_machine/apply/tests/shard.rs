@@ -10,7 +10,7 @@ use oncekey_types::{
 };
 
 use crate::{
-    ClusterVersion, IdempotencyIndex, apply_next,
+    BundleMode, ClusterVersion, IdempotencyIndex, apply_next,
     command::*,
     outcome::*,
     query::{self, Query, QueryResult},
@@ -79,7 +79,8 @@ impl Shard {
         let batch = Batch { time, wall, policy: self.policy, version: self.version, commands };
         let index = LogIndex(self.index);
         let applied =
-            apply_next(&self.state, index, &batch, &mut self.idempotency_index, true).unwrap();
+            apply_next(&self.state, index, &batch, &mut self.idempotency_index, BundleMode::Build)
+                .unwrap();
         self.state.commit(applied.changes);
         applied.outcomes
     }
@@ -129,7 +130,8 @@ pub(super) fn user() -> UserId {
 
 /// So many users, in the order of their hashes.
 pub(super) fn users_by_hash(count: usize) -> Vec<UserId> {
-    let mut users = Vec::from_iter((0..count).map(|it| UserId::new(format!("user-{it}")).unwrap()));
+    let mut users =
+        Vec::from_iter((0..count).map(|number| UserId::new(format!("user-{number}")).unwrap()));
     users.sort_by_key(UserHash::of);
     users
 }

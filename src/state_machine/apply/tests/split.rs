@@ -210,33 +210,36 @@ fn a_target_can_be_restored_only_if_its_source_could() {
 
 #[test]
 fn an_ingest_with_anything_but_well_formed_records_of_its_own_users_is_refused() {
-    fn stranger() -> UserId {
-        users_by_hash(9).into_iter().find(|it| hash(it) > hash(&user())).unwrap()
+    fn outsider() -> UserId {
+        users_by_hash(9).into_iter().find(|other| hash(other) > hash(&user())).unwrap()
     }
     fn account(key: Vec<u8>) -> RawRecord {
         RawRecord { key, value: to_bytes(&Account::default()) }
     }
     let damages: [fn(&mut Ingest); 13] = [
-        |it| it.range.end -= 1,
-        |it| *it = Ingest { range: HashRange::EMPTY, ..export(&mut Shard::new(), 1).remove(0) },
-        |it| it.records.push(account(AccountKey(&stranger()).to_bytes())),
-        |it| {
-            let [own, other] = [user(), stranger()].map(|user| AccountKey(&user).to_bytes());
-            it.records.push(account([&own[..5], &other[5..]].concat()));
+        |part| part.range.end -= 1,
+        |part| *part = Ingest { range: HashRange::EMPTY, ..export(&mut Shard::new(), 1).remove(0) },
+        |part| part.records.push(account(AccountKey(&outsider()).to_bytes())),
+        |part| {
+            let [own, other] = [user(), outsider()].map(|user| AccountKey(&user).to_bytes());
+            part.records.push(account([&own[..5], &other[5..]].concat()));
         },
-        |it| it.records.push(account(Vec::new())),
-        |it| {
-            it.records
+        |part| part.records.push(account(Vec::new())),
+        |part| {
+            part.records
                 .push(RawRecord { key: MetaKey.to_bytes(), value: to_bytes(&Meta::default()) })
         },
-        |it| it.records[0].value.truncate(3),
-        |it| it.queued_for_tlog.push(stranger()),
-        |it| it.retries[0].user = stranger(),
-        |it| it.retries[0].params.user = crate::digest::user(&stranger()),
-        |it| it.retries[0].params.kinds = vec![PreKeyKind::X25519; PREKEY_KINDS_MAX + 1],
-        |it| it.retries[0].issued = vec![it.retries[0].issued[0].clone(); DEVICES_PER_USER_MAX + 1],
-        |it| {
-            let keys = &mut it.retries[0].issued[0].one_time_prekeys;
+        |part| part.records[0].value.truncate(3),
+        |part| part.queued_for_tlog.push(outsider()),
+        |part| part.retries[0].user = outsider(),
+        |part| part.retries[0].params.user = crate::digest::user(&outsider()),
+        |part| part.retries[0].params.kinds = vec![PreKeyKind::X25519; PREKEY_KINDS_MAX + 1],
+        |part| {
+            part.retries[0].issued =
+                vec![part.retries[0].issued[0].clone(); DEVICES_PER_USER_MAX + 1]
+        },
+        |part| {
+            let keys = &mut part.retries[0].issued[0].one_time_prekeys;
             *keys = vec![keys[0].clone(); PREKEY_KINDS_MAX + 1];
         },
     ];

@@ -132,7 +132,9 @@ impl Theft {
                     Some(signer) => self.credentials(signer),
                     None => self.token_alone(),
                 };
-                if let (Some(by), Some(view)) = (by, self.device(device)) {
+                if let Some(by) = by
+                    && let Some(view) = self.device(device)
+                {
                     let seq = seq.map(|jump| Seq(jump.of(view.last_write.seq.0, SEQ_JUMP_MAX)));
                     let DeviceView { device, registration, .. } = view;
                     let command = RemoveDevice { user: user(), device, seq, registration, by };
@@ -179,11 +181,12 @@ impl Theft {
             }
         };
         let same = old.as_ref().map(keys_of);
-        let same_identity = same.as_ref().map(|it| &it.identity_key.key);
+        let same_identity = same.as_ref().map(|keys| &keys.identity_key.key);
         let identity = choose(identity, same_identity, &users.identity_key.key);
-        let same_key = same.as_ref().map(|it| &it.authentication_key);
+        let same_key = same.as_ref().map(|keys| &keys.authentication_key);
         let key = choose(authentication, same_key, &users.authentication_key);
-        (register.info.identity_key.key, register.authentication_key) = (identity, key);
+        register.info.identity_key.key = identity;
+        register.authentication_key = key;
         let new = as_listed(&register);
         register.device_list = has_list.then(|| self.list(Some(new.clone())));
         let by = if new.authentication_key.0.is_empty() {
@@ -238,7 +241,10 @@ impl Theft {
             seq: Seq(last.as_ref().map_or(1, |last| last.seq.0 + 1)),
             prev_hash: last.map_or([0; 32], |last| last.hash),
             hash: self.fresh(),
-            devices: device.into_iter().filter(|it| !it.authentication_key.0.is_empty()).collect(),
+            devices: device
+                .into_iter()
+                .filter(|device| !device.authentication_key.0.is_empty())
+                .collect(),
             ..of_other_account(device_list(1, &[]))
         }
     }
@@ -298,8 +304,8 @@ impl Theft {
     /// The device that is left removes all others, each under the registration that it has seen before the
     /// thief registers again.
     fn clean_up(&mut self, token: Token) {
-        let is_users = |it: &DeviceView| keys_of(it) == listed(it.device.0);
-        let others = self.devices().into_iter().filter(|it| !is_users(it));
+        let is_users = |view: &DeviceView| keys_of(view) == listed(view.device.0);
+        let others = self.devices().into_iter().filter(|view| !is_users(view));
         for DeviceView { device, registration, .. } in others.collect::<Vec<_>>() {
             self.register(device.0, Key::Same, Key::Same, false, Jump(0));
             let command = removal(device.0, registration, signed_by(&listed(LEFT), token));
@@ -342,7 +348,7 @@ proptest! {
         }
         theft.shard.apply(put_list(1, &[1, 2, 3]));
         theft.shard.remove(LOST);
-        theft.secrets.extend(has_a_device.then(|| listed(STOLEN).authentication_key));
+        if has_a_device { theft.secrets.extend([listed(STOLEN).authentication_key]); }
         let left = theft.device(LEFT);
         let mut looked = theft.shard.time;
         for next in &moves {
@@ -381,11 +387,11 @@ proptest! {
             theft.play(next);
         }
         theft.token = Token::Missing;
-        let registered = theft.devices().iter().map(|it| it.registration).max();
+        let registered = theft.devices().iter().map(|view| view.registration).max();
         for next in &afterwards {
             theft.play(next);
         }
-        prop_assert!(theft.devices().iter().all(|it| Some(it.registration) <= registered));
+        prop_assert!(theft.devices().iter().all(|view| Some(view.registration) <= registered));
         prop_assert_eq!(theft.device(LEFT), left);
         prop_assert_eq!(theft.shard.view().unwrap().device_list, list);
         if has_list {
@@ -397,7 +403,7 @@ proptest! {
         prop_assert_eq!(theft.devices().len(), 2 + usize::from(has_list));
     }
 
-    /// The thief has tokens for every device number.
+    /// The thief has tokens for every device id.
     #[test]
     fn prop_a_device_that_uses_tokens_undoes_a_theft_with_a_fresh_one(moves in moves()) {
         let mut theft = Theft::new(Token::User);
@@ -412,7 +418,7 @@ proptest! {
         for next in &moves {
             theft.play(next);
         }
-        for other in theft.devices().iter().filter(|it| it.device.0 != LEFT) {
+        for other in theft.devices().iter().filter(|view| view.device.0 != LEFT) {
             let command = removal(other.device.0, other.registration, by.clone());
             prop_assert_eq!(theft.shard.apply(command), Outcome::DeviceRemoved);
         }

@@ -120,7 +120,9 @@ impl Setup {
     /// two steps.
     fn check_backups(&self, replicas: &Replicas) {
         let owned = replicas.ownership().owned;
-        for start in self.bounds().into_iter().filter(|it| (owned.start..owned.end).contains(it)) {
+        for start in
+            self.bounds().into_iter().filter(|bound| (owned.start..owned.end).contains(bound))
+        {
             let hashes = HashRange { start, ..owned };
             let records = replicas.backup(hashes);
             for kind in [Kind::Account, Kind::Device] {
@@ -266,7 +268,8 @@ impl Model<'_> {
 fn check(setup: &Setup) -> Option<usize> {
     let inspect = |replicas: &Replicas| setup.inspect(replicas);
     let mut states = States::new(&inspect);
-    let shards = [setup.source(), Replicas::of_new_target(HashRange::ALL)].map(|it| states.add(it));
+    let shards = [setup.source(), Replicas::of_new_target(HashRange::ALL)]
+        .map(|replicas| states.add(replicas));
     let mut model = Model { setup, bounds: setup.bounds(), states };
     let first = World { shards, views: Vec::new(), answered: Vec::new() };
     let worlds = explore(first, |world| model.next(world));

@@ -100,7 +100,8 @@ impl Lists {
         let lists = changes().map(|commands| {
             shard.batch(commands);
             let view = shard.view().unwrap();
-            let listed = view.device_list.map_or(ListVersion::default().listed, |it| it.listed());
+            let listed =
+                view.device_list.map_or(ListVersion::default().listed, |list| list.listed());
             TlogList::new(&key, &user(), ListVersion { resets: view.resets, listed })
         });
         Self(lists.into())
@@ -127,13 +128,18 @@ impl Lists {
     fn inspect_log(&self, replicas: &Replicas) -> LogFacts {
         let proof = TlogQuery::Proof { label: self.0[0].label, vrf: [0; 80].into() };
         let answers =
-            [TlogQuery::Head { old: 0 }, proof].map(|it| replicas.answer(&Query::tlog(it)));
+            [TlogQuery::Head { old: 0 }, proof].map(|query| replicas.answer(&Query::tlog(query)));
         let [QueryResult::TlogHead(head), QueryResult::TlogProof(proof)] = answers else {
             panic!()
         };
-        let version =
-            proof.and_then(|it| Some(ListVersion { resets: it.resets, listed: it.proof.listed? }));
-        LogFacts { step: head.step, size: head.size, version: version.map(|it| self.position(&it)) }
+        let version = proof.and_then(|logged| {
+            Some(ListVersion { resets: logged.resets, listed: logged.proof.listed? })
+        });
+        LogFacts {
+            step: head.step,
+            size: head.size,
+            version: version.map(|version| self.position(&version)),
+        }
     }
 }
 
@@ -159,7 +165,10 @@ impl Model<'_> {
             };
             (NO_TIME, commands)
         });
-        assert!(!outcomes.iter().any(|it| matches!(it, Outcome::Refused(_))), "{outcomes:?}");
+        assert!(
+            !outcomes.iter().any(|outcome| matches!(outcome, Outcome::Refused(_))),
+            "{outcomes:?}"
+        );
         world.shards[shard] = next;
         world
     }
@@ -171,7 +180,7 @@ impl Model<'_> {
         let entry = LogEntry::Sequence { step, versions };
         let (log, outcomes) = self.logs.apply(world.log, entry, |_| {
             // The newer list comes first, so the log must not simply take the last.
-            let lists = versions.iter().rev().flatten().map(|it| self.lists.0[*it].clone());
+            let lists = versions.iter().rev().flatten().map(|id| self.lists.0[*id].clone());
             let sequence = TlogStep::Sequence { vrf_key: [1; 32], step, lists: lists.collect() };
             (NO_TIME, vec![Command::Tlog(sequence)])
         });
@@ -260,7 +269,7 @@ fn the_log_gets_the_last_list_of_a_moving_user_and_never_goes_back() {
     let mut logs = States::new(&inspect_log);
     let empty = World {
         shards: [Replicas::default(), Replicas::of_new_target(HashRange::ALL)]
-            .map(|it| shards.add(it)),
+            .map(|replicas| shards.add(replicas)),
         log: logs.add(Replicas::default()),
         version: 0,
         slow: Round::default(),

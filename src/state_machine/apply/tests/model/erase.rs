@@ -28,10 +28,13 @@ impl Model {
             let stored = user.uploaded.len().div_ceil(size).saturating_sub(8) * size;
             erased.prekeys.extend(user.uploaded.drain(stored..).map(|(.., key)| key));
             user.delete_lists();
-            (erased.registrations, erased.resets) = (user.registrations, user.resets);
+            erased.registrations = user.registrations;
+            erased.resets = user.resets;
         }
         self.deficits.retain(|(user, _), _| user != name);
-        self.answers.iter_mut().for_each(|it| it.is_of_erased |= it.fetch.user == *name);
+        self.answers
+            .iter_mut()
+            .for_each(|answer| answer.is_of_erased |= answer.fetch.user == *name);
         self.erased_outcome(name)
     }
 

@@ -14,8 +14,8 @@ impl Model {
         policy: &Policy,
         command: &Fetch,
     ) -> Result<Outcome, Refusal> {
-        if let Some(named) = &command.devices
-            && (named.is_empty() || !named.is_sorted_by(|a, b| a < b))
+        if let Some(requested) = &command.devices
+            && (requested.is_empty() || !requested.is_sorted_by(|a, b| a < b))
         {
             return Err(Refusal::Malformed { what: Malformed::Devices });
         }
@@ -25,9 +25,10 @@ impl Model {
             return Err(Refusal::WrongAccessKey);
         }
         let now = self.time;
-        let mut answers = self.answers.iter().filter(|it| it.is_of(command) && now < it.due);
-        let of_user = answers.clone().find(|it| it.fetch.user == command.user);
-        let alone = answers.find(|it| !it.fetch.is_one_of_many && !command.is_one_of_many);
+        let mut answers =
+            self.answers.iter().filter(|answer| answer.is_of(command) && now < answer.due);
+        let of_user = answers.clone().find(|answer| answer.fetch.user == command.user);
+        let alone = answers.find(|answer| !answer.fetch.is_one_of_many && !command.is_one_of_many);
         if let Some(before) = of_user.or(alone) {
             let Fetch { is_one_of_many, caller, .. } = before.fetch.clone();
             if before.fetch != (Fetch { is_one_of_many, caller, ..command.clone() }) {
@@ -61,16 +62,19 @@ impl Model {
         exported: u64,
         (index, due): (LogIndex, u64),
     ) -> Vec<Fetch> {
-        let moves = |it: &Answered| range.contains(UserHash::of(&it.fetch.user));
-        let has_key = |it: &Answered| {
-            let mut results = it.fetched.bundles.iter().flat_map(|it| &it.one_time_prekeys);
+        let moves = |answer: &Answered| range.contains(UserHash::of(&answer.fetch.user));
+        let has_key = |answer: &Answered| {
+            let mut results =
+                answer.fetched.bundles.iter().flat_map(|bundle| &bundle.one_time_prekeys);
             results.any(|(_, result)| matches!(result, OneTimePreKeyResult::Issued(_)))
         };
-        self.answers
-            .retain(|it| !moves(it) || has_key(it) && !it.is_of_erased && exported < it.due);
-        let moved = self.answers.iter_mut().filter(|it| moves(it)).map(|it| {
-            (it.fetched.index, it.due) = (index, due);
-            it.fetch.clone()
+        self.answers.retain(|answer| {
+            !moves(answer) || has_key(answer) && !answer.is_of_erased && exported < answer.due
+        });
+        let moved = self.answers.iter_mut().filter(|answer| moves(answer)).map(|answer| {
+            answer.fetched.index = index;
+            answer.due = due;
+            answer.fetch.clone()
         });
         moved.collect()
     }
@@ -85,16 +89,16 @@ impl Model {
         let wall = self.wall;
         let user = self.user(&command.user)?;
         let all: Vec<DeviceId> = user.devices.keys().copied().collect();
-        let named = command.devices.as_ref().unwrap_or(&all);
-        if let Some(&device) = named.iter().find(|device| !all.contains(device)) {
+        let requested = command.devices.as_ref().unwrap_or(&all);
+        if let Some(&device) = requested.iter().find(|device| !all.contains(device)) {
             return Err(Refusal::UnknownDevice { device });
         }
         let is_there = |id: &&DeviceId| !user.devices[*id].has_expired(policy, wall);
-        let named: Vec<DeviceId> = named.iter().filter(is_there).copied().collect();
-        let first = *named
+        let requested: Vec<DeviceId> = requested.iter().filter(is_there).copied().collect();
+        let first = *requested
             .iter()
             .find(|id| user.serves(**id))
-            .or(named.first())
+            .or(requested.first())
             .ok_or(Refusal::DevicesExpired)?;
         let old = user.clone();
         let has = |id: DeviceId, kind: PreKeyKind| {
@@ -111,7 +115,7 @@ impl Model {
         let offers_all = |id| needed.iter().all(|kind| offers(id, *kind));
         let gives =
             |id, kind| offers(id, kind) && (offers_all(id) || !command.require_one_time_prekey);
-        let any = named.iter().any(|id| command.kinds.iter().any(|kind| gives(*id, *kind)));
+        let any = requested.iter().any(|id| command.kinds.iter().any(|kind| gives(*id, *kind)));
         let withheld = any && !self.has_tokens(policy, command);
         let lacking = lacks(first).filter(|_| !withheld);
         let without = lacking.or(command.kinds.first().copied()).filter(|_| withheld || !any);
@@ -124,7 +128,7 @@ impl Model {
         }
         let user = self.user(&command.user)?;
         let mut bundles = Vec::new();
-        for id in named {
+        for id in requested {
             let device = user.devices.get_mut(&id).expect("was found");
             let mut pop = |kind: PreKeyKind| match device.pools.get_mut(&kind) {
                 Some(pool) if gives(id, kind) && !withheld => {

@@ -19,7 +19,8 @@ impl User {
             _ => {}
         }
         let old = command.follows.map_or(command, |_| &self.devices[&command.device].register);
-        if by.signer.clone().map(|it| it.key).unwrap_or_default() != old.authentication_key {
+        if by.signer.clone().map(|signer| signer.key).unwrap_or_default() != old.authentication_key
+        {
             return Err(Refusal::OtherSigner);
         }
         let keeps_a_key = old.authentication_key == command.authentication_key
@@ -52,7 +53,7 @@ impl User {
         let by = &command.by;
         let device = &self.devices[&command.device];
         let is_resetting_account_key =
-            self.account_key_reset.is_some_and(|it| it.device == command.device);
+            self.account_key_reset.is_some_and(|reset| reset.device == command.device);
         let is_exposed = match self.lists.last() {
             Some(_) => !self.serves(command.device) || is_resetting_account_key,
             None => by.token != Token::Missing,
@@ -88,7 +89,7 @@ impl User {
             at: after_wait(now),
             date: after_wait(wall),
         });
-        let begun = self.account_key_reset.filter(|it| it.device == signer.register.device);
+        let begun = self.account_key_reset.filter(|reset| reset.device == signer.register.device);
         begun.or(new).ok_or(Refusal::DeviceListOtherAccount).map(Some)
     }
 
@@ -98,7 +99,9 @@ impl User {
 
     fn signer(&self, by: &Credentials) -> Option<&Device> {
         let signer = by.signer.as_ref()?;
-        self.devices.get(&signer.device).filter(|it| it.register.authentication_key == signer.key)
+        self.devices
+            .get(&signer.device)
+            .filter(|device| device.register.authentication_key == signer.key)
     }
 
     fn is_in_charge(&self, by: &Credentials) -> bool {

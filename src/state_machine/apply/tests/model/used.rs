@@ -20,7 +20,7 @@ pub(super) type Key = (Item, Option<OneTimePreKeyId>, ByteString);
 
 pub(super) fn one_time(keys: &[OneTimePreKey], last_resort: Option<&LastResort>) -> Vec<Key> {
     let keys = keys.iter().enumerate().map(|(place, key)| (Item::OneTimePreKey(place), key));
-    let all = keys.chain(last_resort.map(|it| (Item::LastResort, &it.prekey)));
+    let all = keys.chain(last_resort.map(|last_resort| (Item::LastResort, &last_resort.prekey)));
     all.map(|(item, key)| (item, Some(key.id), key.key.clone())).collect()
 }
 
@@ -33,11 +33,12 @@ fn is_signed(item: Item) -> bool {
     matches!(item, Item::SignedPreKey | Item::KemPreKey)
 }
 
-/// Identifies an installation among those that had the same device number.
+/// Identifies an installation among those that had the same device id.
 pub(super) fn installation(register: &Register) -> Vec<u8> {
-    let own = match register.authentication_key.0.is_empty() {
-        true => &register.info.signed_prekey.as_ref().expect("has one").key,
-        false => &register.authentication_key,
+    let own = if register.authentication_key.0.is_empty() {
+        &register.info.signed_prekey.as_ref().expect("has one").key
+    } else {
+        &register.authentication_key
     };
     [&owner(register)[..], &own.0].concat()
 }
@@ -55,21 +56,25 @@ impl Device {
         let uploads = self.uploads.entry(kind).or_insert(new);
         uploads.ids.extend(keys.iter().filter_map(|(_, id, _)| *id));
         if let Some((_, last, _)) = keys.iter().rfind(|(item, ..)| *item != Item::LastResort) {
-            (uploads.last, uploads.filled, uploads.count) = (*last, filled, uploads.count + 1);
+            uploads.last = *last;
+            uploads.filled = filled;
+            uploads.count += 1;
         }
     }
 
     /// The keys that every sender gets.
     pub(super) fn reusable(&self) -> Vec<ByteString> {
         let signed = signed(&self.signed).into_iter().map(|(.., key)| key);
-        signed.chain(self.last_resort.iter().map(|it| it.prekey.key.clone())).collect()
+        signed
+            .chain(self.last_resort.iter().map(|last_resort| last_resort.prekey.key.clone()))
+            .collect()
     }
 }
 
 impl User {
     pub(super) fn remember(&mut self, gone: &Device) {
         self.former_numbers.push(gone.register.device);
-        self.account_key_reset.take_if(|it| it.registration == gone.registration());
+        self.account_key_reset.take_if(|reset| reset.registration == gone.registration());
         let seq = self.former_seqs.entry(installation(&gone.register)).or_insert(Seq(0));
         *seq = Seq(gone.seq()).max(*seq);
         for (kind, uploads) in &gone.uploads {
@@ -115,9 +120,11 @@ impl User {
         bounds: &Bounds,
     ) -> Result<(), Refusal> {
         let is_recognized = |uploads: &Uploads| uploads.since >= Some(self.recognized_from(bounds));
-        let former = self.former_ids.get(&(owner(register), kind)).filter(|it| !is_recognized(it));
+        let former =
+            self.former_ids.get(&(owner(register), kind)).filter(|former| !is_recognized(former));
         let own = device.and_then(|device| device.uploads.get(&kind));
-        let last_resort = device.and_then(|it| it.last_resort.iter().find(|it| it.kind == kind));
+        let last_resort =
+            device.and_then(|device| device.last_resort.iter().find(|prekey| prekey.kind == kind));
         let ids: Vec<_> = keys.iter().filter_map(|(_, id, _)| *id).collect();
         let clash = |place: usize| {
             let id = ids[place];
@@ -131,20 +138,21 @@ impl User {
             };
             if ids[..place].contains(&id) {
                 Some(Clash::Repeated)
-            } else if last_resort.is_some_and(|it| it.prekey.id == id) {
+            } else if last_resort.is_some_and(|last_resort| last_resort.prekey.id == id) {
                 Some(Clash::LastResort)
             } else if own.is_some_and(|own| own.ids.contains(&id) && !may_return(own)) {
                 Some(Clash::Used)
             } else {
-                former.filter(|it| it.ids.contains(&id)).map(|_| Clash::UsedByFormer)
+                former.filter(|former| former.ids.contains(&id)).map(|_| Clash::UsedByFormer)
             }
         };
-        let clashes: Vec<_> = (0..ids.len()).filter_map(|it| Some((it, clash(it)?))).collect();
+        let clashes: Vec<_> =
+            (0..ids.len()).filter_map(|position| Some((position, clash(position)?))).collect();
         let Some(&(first, clash)) = clashes.first() else { return Ok(()) };
         let is_taken =
-            |id| ids.contains(&id) || own.iter().chain(&former).any(|it| it.ids.contains(&id));
+            |id| ids.contains(&id) || own.iter().chain(&former).any(|used| used.ids.contains(&id));
         let has_room =
-            |from: &u32| (1..=bounds.pool).all(|it| !is_taken(OneTimePreKeyId(from + it)));
+            |from: &u32| (1..=bounds.pool).all(|step| !is_taken(OneTimePreKeyId(from + step)));
         let highest = OneTimePreKeyId((ids[first].0..).find(has_room).expect("few are taken"));
         let conflicts = clashes.iter().map(|(place, _)| ids[*place]).collect();
         Err(Refusal::PreKeyIdsUsed {

@@ -61,8 +61,10 @@ impl Model {
             let unlisted = user.devices.values().filter(|device| !is_listed(&device.register));
             let newest = unlisted.max_by_key(|device| device.first);
             let newest = newest.filter(|_| is_listed(command)).map(|d| d.register.device);
-            let expired = user.devices.values().filter(|it| listed && it.has_expired(policy, now));
-            let expired = expired.min_by_key(|it| it.active).map(|it| it.register.device);
+            let expired =
+                user.devices.values().filter(|device| listed && device.has_expired(policy, now));
+            let expired =
+                expired.min_by_key(|device| device.active).map(|device| device.register.device);
             displaced = Some(newest.or(expired).ok_or(Refusal::TooManyDevices { limit })?);
         }
         let keys = &command.one_time_prekeys;
@@ -78,7 +80,7 @@ impl Model {
         user.check_unused(None, &all, &self.bounds)?;
         if let Some(list) = &command.device_list {
             self.check_not_erased(&command.user, &list.signed.account_key)?;
-            chained(&user.lists, list, false)?;
+            chained(&user.lists, list, None)?;
         }
 
         let old = old.cloned();
@@ -160,7 +162,9 @@ impl Model {
         user.check_unused(Some(&old), &keys, &bounds)?;
         user.uploaded.extend(keys);
         let device = self.device(&command.user, command.device)?;
-        (device.signed, device.signed_at, device.active) = (new.clone(), now, now.to_seconds());
+        device.signed = new.clone();
+        device.signed_at = now;
+        device.active = now.to_seconds();
         device.signed_answer = device.state(PreKeyKind::X25519);
         let outcome = Outcome::SignedPreKeyReplaced(device.signed_answer);
         device.last = (command.tag, outcome.clone());
@@ -173,7 +177,7 @@ impl Model {
         let one_time = &command.one_time_prekeys;
         let keys: &Vec<_> = &one_time
             .iter()
-            .chain(command.last_resort.as_ref().map(|it| &it.prekey))
+            .chain(command.last_resort.as_ref().map(|last_resort| &last_resort.prekey))
             .cloned()
             .collect();
         if keys.is_empty() && !command.replace {

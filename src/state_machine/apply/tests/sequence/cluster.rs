@@ -75,7 +75,8 @@ impl Cluster {
     /// A target without users gets no batch. Its clock stays at zero, so it must take the time from the source.
     pub(super) fn serve(&mut self, batch: &Batch) -> Vec<Option<Outcome>> {
         self.index += 1;
-        let owners: Vec<_> = batch.commands.iter().map(|it| self.owner(it.user()?)).collect();
+        let owners: Vec<_> =
+            batch.commands.iter().map(|command| self.owner(command.user()?)).collect();
         let mut served = vec![None; owners.len()];
         for (number, shard) in self.shards.iter_mut().enumerate() {
             let owned = shard.owned();
@@ -83,9 +84,10 @@ impl Cluster {
             let outcomes = shard.apply(self.index, &Batch { time, ..batch.clone() }, &self.bounds);
             assert_eq!(outcomes.len(), served.len());
             for ((outcome, owner), served) in outcomes.into_iter().zip(&owners).zip(&mut served) {
-                match *owner == Some(number) {
-                    true => *served = Some(outcome),
-                    false => assert_eq!(outcome, Outcome::Refused(Refusal::NotOwner { owned })),
+                if *owner == Some(number) {
+                    *served = Some(outcome);
+                } else {
+                    assert_eq!(outcome, Outcome::Refused(Refusal::NotOwner { owned }));
                 }
             }
         }
@@ -95,7 +97,9 @@ impl Cluster {
     /// Asks all shards, and returns the answer of the owner. The other shards must refuse.
     pub(super) fn answer(&self, query: &Query) -> Option<QueryResult> {
         let owner = self.owner(query.user()?);
-        for (_, other) in self.shards.iter().enumerate().filter(|(it, _)| owner != Some(*it)) {
+        for (_, other) in
+            self.shards.iter().enumerate().filter(|(number, _)| owner != Some(*number))
+        {
             assert_eq!(other.replicas.answer(query), QueryResult::NotOwner(other.owned()));
         }
         Some(self.shards[owner?].replicas.answer(query))
@@ -197,7 +201,7 @@ impl Cluster {
         let mut start = 0;
         let mut records = Vec::new();
         while let Ok(hash) = start.try_into() {
-            let shard = self.shards.iter().find(|it| it.owned().contains(UserHash(hash)))?;
+            let shard = self.shards.iter().find(|shard| shard.owned().contains(UserHash(hash)))?;
             records.extend(shard.replicas.backup(HashRange { start, ..shard.owned() }));
             start = shard.owned().end;
         }

@@ -18,7 +18,7 @@ enum Signs {
     Itself,
     Device(u32),
     /// A key that is not registered.
-    Stranger,
+    UnknownKey,
     Nobody,
 }
 
@@ -61,7 +61,7 @@ pub(super) fn start() -> impl Strategy<Value = Option<Step>> {
 pub(super) fn sender() -> impl Strategy<Value = Sender> {
     let signer = prop_oneof![
         8 => Just(Signs::Itself), 5 => (1..=DEVICES).prop_map(Signs::Device),
-        1 => Just(Signs::Stranger), 1 => Just(Signs::Nobody),
+        1 => Just(Signs::UnknownKey), 1 => Just(Signs::Nobody),
     ];
     let token = prop_oneof![
         4 => Just(Token::User), 4 => Just(Token::AccountKeyReset), 4 => Just(Token::Operator),
@@ -115,7 +115,7 @@ impl Run {
 
     pub(super) fn put_access_key(&self, owner: (usize, u32), ahead: i64, key: u8) -> PutAccessKey {
         let user = user_id(USERS[owner.0]);
-        let stored = self.model.access_key(&user).map_or(0, |it| it.version);
+        let stored = self.model.access_key(&user).map_or(0, |key| key.version);
         let hash = AccessKey::from_bytes([key; 16]).hash_for(&user);
         let key = HashedAccessKey { version: stored.saturating_add_signed(ahead), hash };
         PutAccessKey {
@@ -134,14 +134,22 @@ impl Run {
         new: Option<&Register>,
     ) -> Credentials {
         let registered = |number| self.device((owner.0, number)).map(|device| &device.register);
-        let of = |it: &Register| Signer { device: it.device, key: it.authentication_key.clone() };
+        let of = |register: &Register| Signer {
+            device: register.device,
+            key: register.authentication_key.clone(),
+        };
         let signer = match sender.signer {
             Signs::Itself => new.or(registered(owner.1)).map(of),
             Signs::Device(number) => registered(number).map(of),
-            Signs::Stranger => registered(owner.1).map(|it| Signer { key: [9].into(), ..of(it) }),
+            Signs::UnknownKey => {
+                registered(owner.1).map(|register| Signer { key: [9].into(), ..of(register) })
+            }
             Signs::Nobody => None,
         };
-        Credentials { signer: signer.filter(|it| !it.key.0.is_empty()), token: sender.token }
+        Credentials {
+            signer: signer.filter(|signer| !signer.key.0.is_empty()),
+            token: sender.token,
+        }
     }
 
     /// The registered devices of `user` that sign, and whose bit is set in `members`.
@@ -149,6 +157,6 @@ impl Run {
         let numbers = (1..=DEVICES).filter(|number| members >> (number - 1) & 1 == 1);
         let devices = numbers.filter_map(|number| self.device((user, number)));
         let listed = devices.map(|device| as_listed(&device.register));
-        listed.filter(|it| !it.authentication_key.0.is_empty()).collect()
+        listed.filter(|device| !device.authentication_key.0.is_empty()).collect()
     }
 }
