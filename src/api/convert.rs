@@ -229,7 +229,7 @@ impl From<Refusal> for Problem {
                 (Code::TooManyRequests, Extensions { retry_after_s: Some(600), ..none })
             }
             Refusal::DeviceListBrokenChain => (Code::DeviceListBrokenChain, none),
-            Refusal::DeviceListOtherAccount => (Code::DeviceListOtherAccount, none),
+            Refusal::AccountKeyMismatch => (Code::AccountKeyMismatch, none),
             Refusal::KeyOfErasedUser | Refusal::ImportOfErasedUser => (Code::UserErased, none),
             Refusal::IdempotencyKeyReused => (Code::IdempotencyKeyReused, none),
             Refusal::OneTimePreKeyRequired { device, kind, withheld } => {
@@ -244,14 +244,14 @@ impl From<Refusal> for Problem {
                     Extensions { device, kind, one_time_prekey_status: Some(status), ..none };
                 (Code::OneTimePreKeyRequired, extensions)
             }
-            Refusal::OtherEpoch { given: _, current } => {
+            Refusal::EpochMismatch { given: _, current } => {
                 (Code::EpochChanged, Extensions { epoch: Some(current), ..none })
             }
             Refusal::AccountSigns | Refusal::FirstListByNewerDevice => {
                 (Code::SignatureMissing, none)
             }
             Refusal::AccountUsesTokens => (Code::AccountUsesTokens, none),
-            Refusal::OtherSigner => (Code::RequestSignatureInvalid, none),
+            Refusal::SignerMismatch => (Code::RequestSignatureInvalid, none),
             Refusal::BothKeysChanged => {
                 let pointer = Some("/authentication_key".to_owned());
                 (Code::InvalidKey, Extensions { pointer, ..none })
@@ -270,7 +270,7 @@ impl From<Refusal> for Problem {
             // Clients should never see `NotOwner`, because nodes pass the request on to the new owner.
             Refusal::BeingRestored | Refusal::NotOwner { .. } => (Code::NotReady, none),
             // No client asks for a step of the transparency log.
-            Refusal::TlogMoved | Refusal::TlogOtherSecret => (Code::Internal, none),
+            Refusal::TlogMoved | Refusal::TlogSecretMismatch => (Code::Internal, none),
             Refusal::SplitMoved => (Code::Internal, none),
             Refusal::NotNew | Refusal::NoRestore => (Code::ClusterNotNew, none),
         };

@@ -119,7 +119,7 @@ codes! {
         "signature_expired", 401, "The request's signature is expired or not yet valid", No;
 
     /// The token was issued to a different user than the one in the path. Send a token of that user.
-    OtherUser = "other_user", 403, "The token belongs to another user", No;
+    UserMismatch = "user_mismatch", 403, "The token belongs to another user", No;
     /// The token lacks a scope or a claim that the operation requires. Get a token that has the one named in `detail`.
     ScopeMissing = "scope_missing", 403, "The token lacks a required scope", No;
     /// The device that signed the request may not remove the other device. Take that device off the device list first,
@@ -137,7 +137,7 @@ codes! {
     /// A browser sent the request from an origin that is not allowed, or the admin listener got a `Host` that is not a
     /// loopback name. Ask the operator to add the origin to `http.allowed_origins` (CORS), or reach the admin listener
     /// under a loopback name.
-    OtherSite = "other_site", 403, "Cross-site request refused", No;
+    CrossSiteRequest = "cross_site_request", 403, "Cross-site request refused", No;
 
     /// This listener has no such path, or the transparency log, checkpoint or tile does not exist. Check the path, and
     /// whether the operation belongs to the public or the admin listener.
@@ -181,8 +181,8 @@ codes! {
         "device_list_broken_chain", 409, "The device list has the wrong previous hash", No;
     /// The device list is not signed by the user's current account key. Publish the list from a device that has that
     /// key, or reset the account key.
-    DeviceListOtherAccount =
-        "device_list_other_account", 409, "The device list is signed by a different account key", No;
+    AccountKeyMismatch =
+        "account_key_mismatch", 409, "The device list is signed by a different account key", No;
     /// The identity key or the account key belongs to an erased user who had this user id, or an import names an erased
     /// user. Register with newly generated keys; an erased user cannot be imported.
     UserErased = "user_erased", 409, "The keys belong to a user who was erased", No;

@@ -189,7 +189,7 @@ pub enum Refusal {
          registered device and send a token with the account key reset scope; if this device has already done so, \
          another device has objected or the approval has ended"
     )]
-    DeviceListOtherAccount,
+    AccountKeyMismatch,
     #[error("the idempotency key was used for a different request; use a new key for each request")]
     IdempotencyKeyReused,
     #[error("no one-time prekey of kind {kind} is available for device {device}")]
@@ -198,7 +198,7 @@ pub enum Refusal {
     #[error(
         "the write is for epoch {given}, but the cluster is in epoch {current}; generate new prekeys for that epoch"
     )]
-    OtherEpoch { given: Epoch, current: Epoch },
+    EpochMismatch { given: Epoch, current: Epoch },
     /// Another leader has advanced the transparency log.
     #[error("the step is stale: the transparency log has advanced since it was read")]
     TlogMoved,
@@ -206,7 +206,7 @@ pub enum Refusal {
         "the transparency log has entries that were made with another secret; tlog.key_file must be the same on all \
          nodes and must never change"
     )]
-    TlogOtherSecret,
+    TlogSecretMismatch,
     #[error("the cluster is being restored from a backup; retry when the restore is complete")]
     BeingRestored,
     /// The shard was used before, or is restored from another backup.
@@ -227,7 +227,7 @@ pub enum Refusal {
     )]
     AccountUsesTokens,
     #[error("the request is not signed with the device's current authentication key")]
-    OtherSigner,
+    SignerMismatch,
     #[error(
         "a registration can change the identity key or the authentication key of a device, but not both; \
          remove the device and register it again"

@@ -47,7 +47,7 @@ impl TlogPolicy {
         if checkpoint.origin != log.name() {
             let found = checkpoint.origin.clone();
             let expected = log.name().to_owned();
-            return Err(ProofError::OtherLog { found, expected });
+            return Err(ProofError::LogMismatch { found, expected });
         }
         note.verify(log)?;
         self.policy.check_quorum(note, now, COSIGNATURE_AGE_MAX)?;

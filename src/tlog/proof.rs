@@ -94,9 +94,9 @@ impl Proof {
     ) -> Result<Proven, ProofError> {
         let note: Note = self.checkpoint.parse()?;
         let checkpoint = policy.check(&note, now)?;
-        let proof = self.vrf.to_array().ok_or(ProofError::Wrong("VRF proof"))?;
+        let proof = self.vrf.to_array().ok_or(ProofError::Invalid("VRF proof"))?;
         let output = policy.vrf().verify(user.as_str().as_bytes(), &proof);
-        let output = output.ok_or(ProofError::Wrong("VRF proof"))?;
+        let output = output.ok_or(ProofError::Invalid("VRF proof"))?;
         let proven = Proven { listed: self.listed.clone(), count: self.count };
         let label = label_of(&output);
         let leaf = match (&proven.listed, &self.other) {
@@ -105,31 +105,31 @@ impl Proof {
             }
             (None, None) => None,
             (None, Some(other)) => {
-                let other = Leaf::from_bytes(&other.0).ok_or(ProofError::Wrong("other leaf"))?;
+                let other = Leaf::from_bytes(&other.0).ok_or(ProofError::Invalid("other leaf"))?;
                 // The user's own leaf must not pass for a proof of absence.
                 if other.label == label {
-                    return Err(ProofError::Wrong("other leaf"));
+                    return Err(ProofError::Invalid("other leaf"));
                 }
                 Some(other)
             }
-            (Some(_), Some(_)) => return Err(ProofError::Wrong("other leaf")),
+            (Some(_), Some(_)) => return Err(ProofError::Invalid("other leaf")),
         };
         if proven.listed.is_none() && proven.count > 0 {
-            return Err(ProofError::Wrong("count"));
+            return Err(ProofError::Invalid("count"));
         }
-        let index = checkpoint.size.checked_sub(1).ok_or(ProofError::Wrong("empty log"))?;
+        let index = checkpoint.size.checked_sub(1).ok_or(ProofError::Invalid("empty log"))?;
         let (siblings, rest) = self.map_path.0.as_chunks::<32>();
         if !rest.is_empty() {
-            return Err(ProofError::Wrong("path in the map"));
+            return Err(ProofError::Invalid("path in the map"));
         }
         let map = Path { siblings: siblings.to_vec(), leaf };
-        let map_root = map.root(&label).ok_or(ProofError::Wrong("path in the map"))?;
+        let map_root = map.root(&label).ok_or(ProofError::Invalid("path in the map"))?;
         let last = Leaf::from_bytes(&self.last.0);
-        let entry = Entry { leaf: last.ok_or(ProofError::Wrong("last entry"))?, map_root };
+        let entry = Entry { leaf: last.ok_or(ProofError::Invalid("last entry"))?, map_root };
         let root = checkpoint.root;
         let size = checkpoint.size;
         if !tree::is_included(root, size, &entry.to_bytes(), index, &self.log_path.0) {
-            return Err(ProofError::Wrong("path in the log"));
+            return Err(ProofError::Invalid("path in the log"));
         }
         Ok(Proven { listed: self.list().cloned(), ..proven })
     }
@@ -252,14 +252,14 @@ mod tests {
         assert!(matches!(verify(&world, proof.clone(), 2), ProofError::NoQuorum(_)));
         let other =
             World { signer: LogSigner::new("other.example/0", &[1; 32]).unwrap(), ..World::new() };
-        assert!(matches!(verify(&other, proof.clone(), 0), ProofError::OtherLog { .. }));
+        assert!(matches!(verify(&other, proof.clone(), 0), ProofError::LogMismatch { .. }));
         let other = World { signer: LogSigner::new(ORIGIN, &[9; 32]).unwrap(), ..World::new() };
         assert!(matches!(verify(&other, proof.clone(), 0), ProofError::Note(_)));
         let other =
             World { witness: Cosigner::new("w.example", &[9; 32]).unwrap(), ..World::new() };
         assert!(matches!(verify(&other, proof.clone(), 0), ProofError::NoQuorum(_)));
         let other = World { vrf: vrf::SecretKey::from_seed(&[9; 64]), ..World::new() };
-        assert!(matches!(verify(&other, proof, 0), ProofError::Wrong(_)));
+        assert!(matches!(verify(&other, proof, 0), ProofError::Invalid(_)));
     }
 
     /// A changed byte anywhere makes a proof invalid, or changes nothing that it says.

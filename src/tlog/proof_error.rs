@@ -13,7 +13,7 @@ pub enum ProofError {
         "the proof is from the log {found}, expected {expected}; a client follows a restored cluster to its new log \
          only if it has the operator's key"
     )]
-    OtherLog { found: String, expected: String },
+    LogMismatch { found: String, expected: String },
     #[error("invalid proof: {0}")]
-    Wrong(&'static str),
+    Invalid(&'static str),
 }

@@ -51,7 +51,7 @@ pub enum Refused {
     #[error("the checkpoint does not extend the log that was cosigned before")]
     NotConsistent,
     #[error("entry {0} does not follow from those before it")]
-    WrongEntry(u64),
+    EntryMismatch(u64),
 }
 
 /// A whole log in memory, with about 500 bytes for each user.
@@ -85,7 +85,7 @@ impl Replay {
     pub fn repeat(&mut self, entry: &Entry) -> Result<(), Refused> {
         let index = self.size();
         let own = self.append(entry.leaf.label, entry.leaf.commitment);
-        if own == *entry { Ok(()) } else { Err(Refused::WrongEntry(index)) }
+        if own == *entry { Ok(()) } else { Err(Refused::EntryMismatch(index)) }
     }
 }
 

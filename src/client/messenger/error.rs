@@ -183,7 +183,7 @@ impl Error {
     pub(super) fn from_call(error: CallError) -> Self {
         match error.refusal().map(|problem| problem.code) {
             Some(
-                Code::TokenMissing | Code::TokenInvalid | Code::TokenExpired | Code::OtherUser,
+                Code::TokenMissing | Code::TokenInvalid | Code::TokenExpired | Code::UserMismatch,
             ) => Self::Token(error.into()),
             None if error.lacks_token() => Self::Token(error.into()),
             Some(Code::SignatureExpired) => Self::ClockSkew,

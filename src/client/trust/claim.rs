@@ -76,11 +76,11 @@ impl NodeClaim {
                 Ok(_) => Ok(proof),
                 // Honest servers send these when their witnesses are down, and after a restore that the client cannot
                 // follow because it lacks the operator's key.
-                Err(error @ (ProofError::NoQuorum(_) | ProofError::OtherLog { .. })) => {
+                Err(error @ (ProofError::NoQuorum(_) | ProofError::LogMismatch { .. })) => {
                     tracing::warn!(%error, "the transparency log cannot be checked");
                     Err(Unconfirmed::InvalidProof(error))
                 }
-                Err(error @ (ProofError::Note(_) | ProofError::Wrong(_))) => {
+                Err(error @ (ProofError::Note(_) | ProofError::Invalid(_))) => {
                     return Err(DeviceListRefused::Proof(error));
                 }
             },

@@ -481,7 +481,7 @@ impl Verifier {
         if !bearer.identity.is_of(user) {
             let detail =
                 format!("its claim {} is not the user in the path", self.settings.claims.user);
-            return Err(Problem::new(Code::OtherUser, detail));
+            return Err(Problem::new(Code::UserMismatch, detail));
         }
         Ok(bearer)
     }

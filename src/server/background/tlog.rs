@@ -240,7 +240,7 @@ impl Publisher<'_> {
         let head = self.head(old).await?;
         let vrf_key = *self.settings.secret.vrf().public().as_bytes();
         if head.vrf_key.is_some_and(|fixed| fixed != vrf_key) {
-            return Err(Refusal::TlogOtherSecret.to_string());
+            return Err(Refusal::TlogSecretMismatch.to_string());
         }
         let is_recent = |note: Note| self.witnesses.check_quorum(&note, now, COSIGN_AFTER).is_ok();
         let is_current = old == head.size && published.is_some_and(is_recent);

@@ -69,7 +69,7 @@ impl Origins {
                     origin.to_str().unwrap_or_default().chars().take(100).collect();
                 tracing::warn!(origin, "a request of a browser is refused: {detail}");
             }
-            return Some(Rejection(Problem::new(Code::OtherSite, detail)).into_response());
+            return Some(Rejection(Problem::new(Code::CrossSiteRequest, detail)).into_response());
         }
         let mut allowed = HeaderMap::new();
         allowed.insert(header::ACCESS_CONTROL_ALLOW_METHODS, HeaderValue::from_static(METHODS));

@@ -141,7 +141,7 @@ impl ImportPlan {
                     "the devices of this user sign their requests, and an imported device cannot";
                 return Problem::with(Code::ImportConflict, detail, at("/user"));
             }
-            Refusal::OtherEpoch { current, .. } => {
+            Refusal::EpochMismatch { current, .. } => {
                 let detail = format!(
                     "the cluster is in epoch {current}; one that was restored from a backup may have handed out \
                      these keys before, so set `epoch` only if they were never imported"

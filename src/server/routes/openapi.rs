@@ -210,7 +210,7 @@ fn authentication(access: Access) -> (Vec<SecurityRequirement>, Vec<Code>) {
         Access::Erase => (vec![none().add(ERASE_TOKEN, [""; 0]), operator()], token_codes.into()),
         Access::Fetch | Access::ReadUser => (vec![token(none())], token_codes.into()),
         Access::DeviceList => {
-            (vec![token(none())], [token_codes, SIGNATURE_CODES, &[OtherUser]].concat())
+            (vec![token(none())], [token_codes, SIGNATURE_CODES, &[UserMismatch]].concat())
         }
         Access::Device | Access::Events | Access::Report => {
             (vec![signed(none()), token(none())], [token_codes, SIGNATURE_CODES].concat())
@@ -221,7 +221,7 @@ fn authentication(access: Access) -> (Vec<SecurityRequirement>, Vec<Code>) {
         ),
         Access::Register => (
             vec![signed(token(none())), signed(none()), token(none())],
-            [token_codes, SIGNATURE_CODES, &[OtherUser]].concat(),
+            [token_codes, SIGNATURE_CODES, &[UserMismatch]].concat(),
         ),
         Access::Remove => (
             vec![signed(none()), operator(), token(none())],
@@ -375,7 +375,7 @@ fn problems(operation: &Operation, auth_codes: &[Code]) -> BTreeMap<u16, BTreeSe
         codes.extend([IdempotencyKeyMissing, MalformedHeader]);
     }
     if operation.is_for_operators() {
-        codes.extend([Internal, OtherSite]);
+        codes.extend([Internal, CrossSiteRequest]);
         if operation.query != QueryParams::Any {
             codes.push(MalformedQuery);
         }

@@ -218,7 +218,7 @@ const IMPORT: &[Code] = &[
 const DEVICE_LIST: &[Code] = &[
     DeviceListOutOfOrder,
     DeviceListBrokenChain,
-    DeviceListOtherAccount,
+    AccountKeyMismatch,
     AccountUsesTokens,
     InvalidDeviceList,
     LimitExceeded,

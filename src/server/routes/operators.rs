@@ -61,7 +61,7 @@ pub(super) async fn admit(
 /// loopback name, against DNS rebinding.
 pub(super) fn check_site(head: &Parts, required: RequiredAuth) -> Result<(), Problem> {
     let text = |name| head.headers.get(name).map(|value| value.to_str().unwrap_or_default());
-    let foreign = |detail: String| Err(Problem::new(Code::OtherSite, detail));
+    let foreign = |detail: String| Err(Problem::new(Code::CrossSiteRequest, detail));
     let host = text("host").unwrap_or_default();
     let name = host.parse::<Authority>();
     if !required.operators && !name.is_ok_and(|name| host::is_loopback(name.host())) {

@@ -107,8 +107,7 @@ impl<S: StateRead> Machine<'_, S> {
             return Ok(None);
         }
         let signer = self.signer(&command.user, &command.by)?;
-        let DeviceEntry { device, registration, .. } =
-            signer.ok_or(Refusal::DeviceListOtherAccount)?;
+        let DeviceEntry { device, registration, .. } = signer.ok_or(Refusal::AccountKeyMismatch)?;
         let can_object =
             account.devices.iter().any(|other| other.is_listed && other.device != device);
         let now = self.now();
@@ -126,7 +125,7 @@ impl<S: StateRead> Machine<'_, S> {
                     date: after_wait(self.wall),
                 }
             }
-            None => return Err(Refusal::DeviceListOtherAccount.into()),
+            None => return Err(Refusal::AccountKeyMismatch.into()),
         };
         if !can_object {
             account_key_reset.at = now;
@@ -168,7 +167,7 @@ impl<S: StateRead> Machine<'_, S> {
                 if stored.signed.account_key != *account_key
                     && key_change == AccountKeyChange::Forbidden =>
             {
-                return Err(Refusal::DeviceListOtherAccount.into());
+                return Err(Refusal::AccountKeyMismatch.into());
             }
             Some(stored) => (Seq(stored.seq.0.saturating_add(1)), stored.hash),
         };

@@ -55,7 +55,7 @@ impl<S: StateRead> Machine<'_, S> {
         }
         match (command.epoch(), origin.epoch()) {
             (Some(given), current) if given != current => {
-                Err(Refusal::OtherEpoch { given, current })
+                Err(Refusal::EpochMismatch { given, current })
             }
             (Some(_) | None, _) => Ok(()),
         }
@@ -87,7 +87,7 @@ impl<S: StateRead> Machine<'_, S> {
                 match step {
                     RestoreStep::Begin(_) => {}
                     _ if epoch != current => {
-                        return Err(Refusal::OtherEpoch { given: epoch, current }.into());
+                        return Err(Refusal::EpochMismatch { given: epoch, current }.into());
                     }
                     RestoreStep::Put(records) => self.put(records)?,
                     RestoreStep::Erase { user, next_registration } => {

@@ -56,7 +56,7 @@ impl<S: StateRead> Machine<'_, S> {
         let key = follows.map_or(new_key, |device| &device.authentication_key);
         let signed_with = by.signer.as_ref().map_or(&[][..], |signer| &signer.key.0);
         if signed_with != key.0 {
-            return Err(Refusal::OtherSigner.into());
+            return Err(Refusal::SignerMismatch.into());
         }
         // The public keys of a device that is gone, with their signatures, are known to everybody. A device
         // that could take on both keys without holding either would be listed in its place.
@@ -122,7 +122,7 @@ impl<S: StateRead> Machine<'_, S> {
                 Authentication::Signatures => Err(Refusal::AccountSigns.into()),
             };
         }
-        let signer = self.signer(user, by)?.ok_or(Refusal::OtherSigner)?;
+        let signer = self.signer(user, by)?.ok_or(Refusal::SignerMismatch)?;
         if signer.device == entry.device {
             return Ok(());
         }

@@ -91,7 +91,7 @@ impl<S: StateRead> Machine<'_, S> {
             return Err(Refusal::TlogMoved.into());
         }
         if tlog.vrf_key != *vrf_key && tlog.vrf_key != Hash::default() {
-            return Err(Refusal::TlogOtherSecret.into());
+            return Err(Refusal::TlogSecretMismatch.into());
         }
         tlog.vrf_key = *vrf_key;
         tlog.step = step + 1;

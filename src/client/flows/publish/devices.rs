@@ -209,9 +209,7 @@ impl<T: Transport> Client<T> {
                 Ok(false)
             }
             // The servers are from before a reset of the account key, which the user must repeat.
-            Err(ListError::Call(error))
-                if is_refused_with(&error, &[Code::DeviceListOtherAccount]) =>
-            {
+            Err(ListError::Call(error)) if is_refused_with(&error, &[Code::AccountKeyMismatch]) => {
                 Ok(false)
             }
             result => result.map(|valid_from| valid_from.is_none()),

@@ -22,7 +22,7 @@ async fn without_tokens_only_names_of_this_machine_lead_to_the_admin_listener() 
     for host in
         ["evil.example", "evil.example:9080", "localhost.evil.example", "127.0.0.1.evil", ""]
     {
-        assert_eq!(ask(host).await, (403, "other_site".to_owned()), "{host}");
+        assert_eq!(ask(host).await, (403, "cross_site_request".to_owned()), "{host}");
     }
 }
 
@@ -60,7 +60,7 @@ async fn a_page_of_another_site_neither_reads_nor_changes_a_cluster() {
             ("Sec-Fetch-Site", "same-site"),
         ] {
             let reply = node.ask_admin(request.clone().header(name, value)).await;
-            assert_eq!(reply.problem_code(), "other_site", "{value}");
+            assert_eq!(reply.problem_code(), "cross_site_request", "{value}");
             assert_eq!(reply.header("access-control-allow-origin"), None);
         }
         let own = request.header("Origin", "http://localhost:9080");

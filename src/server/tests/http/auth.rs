@@ -60,8 +60,8 @@ async fn a_first_registration_needs_the_users_token_and_a_signature_of_the_key_i
     let by_other = unsigned.clone().signed_with(&device, by_other).bearer(&carol);
     let operator = good.clone().bearer(&world.issuer.operator());
     let cases = vec![
-        case("of another user", good.clone().bearer(&mallory), "other_user"),
-        case("an operator's token", operator, "other_user"),
+        case("of another user", good.clone().bearer(&mallory), "user_mismatch"),
+        case("an operator's token", operator, "user_mismatch"),
         case("not signed", unsigned.bearer(&carol), "signature_missing"),
         case("another key", by_other, "request_signature_invalid"),
     ];
@@ -85,7 +85,7 @@ async fn a_token_that_names_a_device_is_enough_for_that_device_only() {
             "signature_missing",
         ),
         case("another device", register.clone().bearer(&token("carol", 2)), "signature_missing"),
-        case("another user", register.clone().bearer(&token("bob", 1)), "other_user"),
+        case("another user", register.clone().bearer(&token("bob", 1)), "user_mismatch"),
     ];
     world.refuse_all(refused).await;
     let registered = world.node.ok(register.bearer(&token("carol", 1))).await;
@@ -387,7 +387,7 @@ async fn a_device_is_removed_by_itself_by_an_operator_or_by_a_listed_device_when
         case("another user", plain.clone().bearer(&eve), "scope_missing"),
         case("another device of its user", by(&thief), "removal_not_allowed"),
         case("a list without a token", put(&laptop), "token_missing"),
-        case("a list by another user", put(&laptop).bearer(&eve), "other_user"),
+        case("a list by another user", put(&laptop).bearer(&eve), "user_mismatch"),
         case("a first list by token alone", put(&thief).bearer(&bobs), "signature_missing"),
         case("by a later device", put(&thief).signed(&thief).bearer(&bobs), "signature_missing"),
         case("with a later device", with_list.signed(&another).bearer(&bobs), "signature_missing"),

@@ -66,7 +66,7 @@ async fn a_backend_spends_the_rate_limit_of_each_user_and_writes_for_none() {
     for (request, code) in [
         (Request::new("DELETE", world.bob.path("?registration=1")), "scope_missing"),
         (Request::get(world.bob.path("/prekeys")), "signature_missing"),
-        (Request::json("PUT", path::device_list(&world.bob.user), &json!({})), "other_user"),
+        (Request::json("PUT", path::device_list(&world.bob.user), &json!({})), "user_mismatch"),
     ] {
         assert_eq!(world.node.send(for_user(request, "bob")).await.problem_code(), code);
     }
@@ -94,7 +94,7 @@ async fn with_user_tokens_a_token_is_enough_for_every_device_of_its_user_that_do
     world.node.ok(second.bearer(&carol)).await;
     let cases = vec![
         case("of another user", status("carol").bearer(&bob), "signature_missing"),
-        case("for another user", register("carol", 3).bearer(&bob), "other_user"),
+        case("for another user", register("carol", 3).bearer(&bob), "user_mismatch"),
         case("a device that signs", status("bob").bearer(&bob), "signature_missing"),
         case("beside a device that signs", register("bob", 2).bearer(&bob), "signature_missing"),
     ];

@@ -236,8 +236,8 @@ async fn a_bad_device_list_changes_nothing() {
     let not_chained = put(bob.device_list(Seq(2), DeviceListHash([8; 32])));
     let taken_over = put(other.device_list(Seq(2), hash));
     let cases = vec![
-        case("of another account key", put(of_other), "device_list_other_account"),
-        case("next of another account key", taken_over, "device_list_other_account"),
+        case("of another account key", put(of_other), "account_key_mismatch"),
+        case("next of another account key", taken_over, "account_key_mismatch"),
         case("not chained", not_chained, "device_list_broken_chain"),
     ];
     refuse_all(&node, &bob, cases).await;

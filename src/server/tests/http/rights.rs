@@ -64,7 +64,7 @@ async fn a_listed_device_objects_to_a_thief_who_has_taken_the_id_of_a_lost_one()
     register(&world, &mut thief).await;
     assert_eq!(
         node.send(account_key_reset.bearer(&bobs)).await.problem_code(),
-        "device_list_other_account"
+        "account_key_mismatch"
     );
 }
 

@@ -265,7 +265,7 @@ impl Model {
 
     pub(super) fn apply(&mut self, index: LogIndex, policy: &Policy, command: &Command) -> Outcome {
         if let Some(given) = command.epoch().filter(|given| *given != self.epoch) {
-            return Outcome::Refused(Refusal::OtherEpoch { given, current: self.epoch });
+            return Outcome::Refused(Refusal::EpochMismatch { given, current: self.epoch });
         }
         let result = match command {
             Command::Restore(_) | Command::Tlog(_) | Command::Release(_) | Command::Ingest(_) => {
@@ -465,7 +465,7 @@ fn chained(
     if !resets_account_key
         && lists.last().is_some_and(|last| last.signed.account_key != list.signed.account_key)
     {
-        return Err(Refusal::DeviceListOtherAccount);
+        return Err(Refusal::AccountKeyMismatch);
     }
     // Perhaps signed again.
     if !resets_account_key && lists.last().is_some_and(|last| last.hash == list.hash) {

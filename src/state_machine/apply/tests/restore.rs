@@ -74,7 +74,7 @@ fn a_restored_shard_has_the_devices_and_none_of_their_one_time_prekeys() {
 
     assert_eq!(new.fetch("alice", "a"), [0], "idempotency records are not restored either");
     let late = register(1, 2, &[4, 5]);
-    let other = Refusal::OtherEpoch { given: Epoch::FIRST, current: EPOCH };
+    let other = Refusal::EpochMismatch { given: Epoch::FIRST, current: EPOCH };
     assert_eq!(new.apply(late), refused(other), "the old cluster may have issued them");
     let Outcome::Registered(registered) = new.apply(again(register(1, 3, &[6]))) else {
         panic!("not registered")
@@ -151,7 +151,7 @@ fn a_restore_that_is_started_again_keeps_its_first_epoch() {
         in_progress(EPOCH),
         "with its first signature"
     );
-    let other = Refusal::OtherEpoch { given: Epoch(EPOCH.0 + 1), current: EPOCH };
+    let other = Refusal::EpochMismatch { given: Epoch(EPOCH.0 + 1), current: EPOCH };
     assert_eq!(shard.apply(again(RestoreStep::End)), refused(other));
     shard.apply(step(RestoreStep::End));
     assert_eq!(shard.apply(again(RestoreStep::Begin(signature()))), done(EPOCH));

@@ -114,10 +114,10 @@ fn a_user_resets_the_account_key_when_an_operator_has_removed_all_devices() {
     shard.register(2, 1, &[]);
     shard.apply(put_list(1, &[1, 2]));
     shard.remove(2);
-    assert_eq!(other_account(&mut shard), Outcome::Refused(Refusal::DeviceListOtherAccount));
+    assert_eq!(other_account(&mut shard), Outcome::Refused(Refusal::AccountKeyMismatch));
     shard.apply(remove(1, RegistrationId(1), Some(Seq(2))));
     shard.register(1, 3, &[]);
-    assert_eq!(other_account(&mut shard), Outcome::Refused(Refusal::DeviceListOtherAccount));
+    assert_eq!(other_account(&mut shard), Outcome::Refused(Refusal::AccountKeyMismatch));
     shard.remove(1);
     shard.register(1, 4, &[]);
     assert!(matches!(other_account(&mut shard), Outcome::DeviceListPut { valid_from: None, .. }));
@@ -135,7 +135,7 @@ fn a_new_account_key_waits_for_objections_of_the_other_devices() {
             if is_approved { Token::AccountKeyReset } else { Token::User },
         )
     };
-    let refused = Outcome::Refused(Refusal::DeviceListOtherAccount);
+    let refused = Outcome::Refused(Refusal::AccountKeyMismatch);
     let waits =
         |at| Outcome::DeviceListPut { seq: Seq(2), valid_from: Some(TimestampMs(at + WALL_AHEAD)) };
     for device in 1..=4 {
@@ -199,7 +199,7 @@ fn the_next_list_of_the_account_key_ends_an_approval_to_reset_it() {
     assert!(matches!(shard.apply(put_list(2, &[1, 2, 3])), Outcome::DeviceListPut { .. }));
     shard.time += shard.policy.account_key_reset_wait_ms;
     let later = account_key_reset(&mut shard, 3, 3, Token::User);
-    assert_eq!(later, Outcome::Refused(Refusal::DeviceListOtherAccount));
+    assert_eq!(later, Outcome::Refused(Refusal::AccountKeyMismatch));
 }
 
 #[test]

@@ -530,9 +530,9 @@ const EXPECTED_OUTCOMES: &str = "\
     Fetched, Issued, Exhausted, Withheld, repeated: true, UnknownUser, UnknownDevice, \
     TooManyDevices, displaced: Some, StaleSeq, SignedPreKeyIdUsed, DevicesExpired, \
     clash: Repeated, clash: LastResort, clash: Used, UsedByFormer, KeysReused, PoolFull, what: OneTimePreKeys, \
-    what: Devices, DeviceListOutOfOrder, DeviceListBrokenChain, DeviceListOtherAccount, \
+    what: Devices, DeviceListOutOfOrder, DeviceListBrokenChain, AccountKeyMismatch, \
     IdempotencyKeyReused, withheld: true, withheld: false, registration: RegistrationId(3), \
-    a restore, OtherEpoch, valid_from: Some, AccountSigns, AccountUsesTokens, OtherSigner, \
+    a restore, EpochMismatch, valid_from: Some, AccountSigns, AccountUsesTokens, SignerMismatch, \
     BothKeysChanged, TokenRequired, FirstListByNewerDevice, RemovalNotAllowed, ImportOfFormerDevice, \
     KeyOfErasedUser, ImportOfErasedUser, AccessKeyPut, WrongAccessKey, StaleAccessKey, DeviceNotListed, \
     NumberTooHigh";
@@ -540,7 +540,7 @@ const EXPECTED_OUTCOMES: &str = "\
 /// Every run with splits must produce each of these.
 const EXPECTED_WITH_SPLITS: &str = "\
     Registered, SignedPreKeyReplaced, OneTimePreKeysAdded, DeviceRemoved, DeviceListPut, Issued, \
-    Exhausted, Withheld, KeyPackage, OtherEpoch, a split after a restore, \
+    Exhausted, Withheld, KeyPackage, EpochMismatch, a split after a restore, \
     a restore into 2 shards, a retry moves to shard 1, a retry moves to shard 3, on the way, \
     KeyOfErasedUser, AccessKeyPut, WrongAccessKey";
 

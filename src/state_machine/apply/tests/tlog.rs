@@ -282,7 +282,7 @@ fn a_node_with_another_secret_adds_nothing() {
     leader.advance();
     leader.shard.apply(put_list(1, &[1]));
     let right = std::mem::replace(&mut leader.vrf, vrf::SecretKey::from_seed(&[9; 64]));
-    assert_eq!(leader.sequence(leader.read()), Outcome::Refused(Refusal::TlogOtherSecret));
+    assert_eq!(leader.sequence(leader.read()), Outcome::Refused(Refusal::TlogSecretMismatch));
     leader.vrf = right;
     leader.advance();
 }

@@ -21,7 +21,7 @@ impl User {
         let old = command.follows.map_or(command, |_| &self.devices[&command.device].register);
         if by.signer.clone().map(|signer| signer.key).unwrap_or_default() != old.authentication_key
         {
-            return Err(Refusal::OtherSigner);
+            return Err(Refusal::SignerMismatch);
         }
         let keeps_a_key = old.authentication_key == command.authentication_key
             || old.info.identity_key == command.info.identity_key;
@@ -62,7 +62,7 @@ impl User {
             _ if by.token == Token::Operator => Ok(()),
             None if device.register.authentication_key.0.is_empty() => Ok(()),
             None => Err(Refusal::AccountSigns),
-            Some(_) if self.signer(by).is_none() => Err(Refusal::OtherSigner),
+            Some(_) if self.signer(by).is_none() => Err(Refusal::SignerMismatch),
             Some(signer) if signer.device == command.device => Ok(()),
             Some(_) if is_exposed && self.is_in_charge(by) => Ok(()),
             Some(_) => Err(Refusal::RemovalNotAllowed),
@@ -81,7 +81,7 @@ impl User {
         if self.lists.last().is_none_or(|last| last.signed.account_key == *key) {
             return Ok(None);
         }
-        let signer = self.signer(&command.by).ok_or(Refusal::DeviceListOtherAccount)?;
+        let signer = self.signer(&command.by).ok_or(Refusal::AccountKeyMismatch)?;
         let after_wait = |time: TimestampMs| TimestampMs(time.0 + policy.account_key_reset_wait_ms);
         let new = (command.by.token == Token::AccountKeyReset).then(|| AccountKeyReset {
             device: signer.register.device,
@@ -90,7 +90,7 @@ impl User {
             date: after_wait(wall),
         });
         let begun = self.account_key_reset.filter(|reset| reset.device == signer.register.device);
-        begun.or(new).ok_or(Refusal::DeviceListOtherAccount).map(Some)
+        begun.or(new).ok_or(Refusal::AccountKeyMismatch).map(Some)
     }
 
     pub(super) fn can_object_to(&self, device: DeviceId) -> bool {

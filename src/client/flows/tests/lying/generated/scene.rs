@@ -181,6 +181,6 @@ impl Liar {
         let proof = proof.map(|(proof, log)| proof.verify(&bob, log, self.now));
         shown.user != bob
             || matches!(list, Some(Err(_)))
-            || matches!(proof, Some(Err(ProofError::Wrong(_) | ProofError::Note(_))))
+            || matches!(proof, Some(Err(ProofError::Invalid(_) | ProofError::Note(_))))
     }
 }
