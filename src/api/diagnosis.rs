@@ -31,7 +31,7 @@ pub struct Diagnosis {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Finding {
-    pub severity: Severity,
+    pub severity: FindingSeverity,
     /// A stable name, such as `pool_empty`. The runbook lists them.
     pub kind: String,
     /// The user's device that it is about; none if it is about the user or the sender.
@@ -43,7 +43,7 @@ pub struct Finding {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
-pub enum Severity {
+pub enum FindingSeverity {
     /// First contacts fail: with the device, if the finding names one.
     Error,
     /// First contacts have less forward secrecy, or fail for some senders.

@@ -1,6 +1,6 @@
 //! A diagnosis as text.
 
-use oncekey_api::diagnosis::{Allowance, Diagnosis, Finding, LogState, Severity, age};
+use oncekey_api::diagnosis::{Allowance, Diagnosis, Finding, FindingSeverity, LogState, age};
 use oncekey_cli::table::Table;
 use oncekey_types::{DeviceId, UnixSeconds, UserId};
 
@@ -30,7 +30,8 @@ fn printable(text: &str) -> String {
 
 fn verdict(diagnosis: &Diagnosis) -> &'static str {
     let of = |severity| diagnosis.findings.iter().filter(move |found| found.severity == severity);
-    let fails = |device: DeviceId| of(Severity::Error).any(|error| error.device == Some(device));
+    let fails =
+        |device: DeviceId| of(FindingSeverity::Error).any(|error| error.device == Some(device));
     // A device that lacks the KeyPackages of one cipher suite may have other keys.
     let has_keys = |device: DeviceId| {
         let devices = diagnosis.devices.iter().filter(|other| other.device == device);
@@ -39,11 +40,11 @@ fn verdict(diagnosis: &Diagnosis) -> &'static str {
     let mut devices = diagnosis.devices.iter().map(|device| device.device);
     if devices.all(|device| fails(device) && !has_keys(device)) {
         "cannot be reached"
-    } else if of(Severity::Error).next().is_some() {
+    } else if of(FindingSeverity::Error).next().is_some() {
         "can be reached only in part"
-    } else if of(Severity::Warning).any(|warning| warning.kind.starts_with("sender_")) {
+    } else if of(FindingSeverity::Warning).any(|warning| warning.kind.starts_with("sender_")) {
         "can be reached, but perhaps not by this sender"
-    } else if of(Severity::Warning).next().is_some() {
+    } else if of(FindingSeverity::Warning).next().is_some() {
         "can be reached, but perhaps not by every sender"
     } else {
         "can be reached"
@@ -52,9 +53,9 @@ fn verdict(diagnosis: &Diagnosis) -> &'static str {
 
 fn finding(finding: &Finding) -> String {
     let severity = match finding.severity {
-        Severity::Error => "error",
-        Severity::Warning => "warning",
-        Severity::Note => "note",
+        FindingSeverity::Error => "error",
+        FindingSeverity::Warning => "warning",
+        FindingSeverity::Note => "note",
     };
     let device = finding.device.map(|device| format!("device {device}: ")).unwrap_or_default();
     printable(&format!("{severity}: {device}{} [{}]", finding.detail, finding.kind))

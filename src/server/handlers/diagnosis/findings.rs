@@ -5,9 +5,9 @@ use std::time::Duration;
 use oncekey_api::{
     Code, Problem,
     diagnosis::{
-        Allowance, DiagnosedDevice, DiagnosedPool, Diagnosis, Finding, LogState,
-        Severity::{self, Error, Note, Warning},
-        age,
+        Allowance, DiagnosedDevice, DiagnosedPool, Diagnosis, Finding,
+        FindingSeverity::{self, Error, Note, Warning},
+        LogState, age,
     },
 };
 use oncekey_state_machine::outcome::AccountKeyReset;
@@ -108,7 +108,7 @@ struct FindingsBuilder<'a> {
 }
 
 impl FindingsBuilder<'_> {
-    fn add(&mut self, severity: Severity, kind: &str, detail: impl Into<String>) {
+    fn add(&mut self, severity: FindingSeverity, kind: &str, detail: impl Into<String>) {
         let kind = kind.to_owned();
         let detail = detail.into();
         self.findings.push(Finding { severity, kind, device: self.device, detail });

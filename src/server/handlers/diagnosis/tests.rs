@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use oncekey_api::diagnosis::Severity::{self, Error, Note, Warning};
+use oncekey_api::diagnosis::FindingSeverity::{self, Error, Note, Warning};
 use oncekey_state_machine::outcome::AccountKeyReset;
 use oncekey_types::{DeviceId, PreKeyKind, RegistrationId, Seq, UnixSeconds};
 
@@ -89,7 +89,7 @@ const ACCOUNT_KEY_RESET: AccountKeyReset = AccountKeyReset {
 };
 
 /// A finding, and a change of a healthy user that causes it.
-type Cause = (Severity, &'static str, fn(&mut Case));
+type Cause = (FindingSeverity, &'static str, fn(&mut Case));
 
 const CAUSES: &[Cause] = &[
     (Warning, "no_quorum", |case| case.diagnosis.as_of = Some(TimestampMs(0))),
