@@ -2,7 +2,7 @@
 
 use oncekey_state_machine::{
     command::{DeviceInfo, Policy},
-    outcome::{self, Item, OneTimePreKeyResult, Refusal},
+    outcome::{self, OneTimePreKeyResult, PreKeyRef, Refusal},
 };
 use oncekey_types::{
     DeviceId, PreKeyKind, RegistrationId, SignalRegistrationId, TimestampMs, UnixSeconds, UserId,
@@ -164,12 +164,12 @@ pub fn user(
 }
 
 /// Points to a `field` of a prekey in the body of a write.
-fn at(item: Item, field: &str) -> Extensions {
+fn at(item: PreKeyRef, field: &str) -> Extensions {
     let pointer = match item {
-        Item::SignedPreKey => format!("/signed_prekey/{field}"),
-        Item::KemPreKey => format!("/signed_prekey/kem/{field}"),
-        Item::OneTimePreKey(position) => format!("/one_time_prekeys/{position}/{field}"),
-        Item::LastResort => format!("/last_resort/{field}"),
+        PreKeyRef::SignedPreKey => format!("/signed_prekey/{field}"),
+        PreKeyRef::KemPreKey => format!("/signed_prekey/kem/{field}"),
+        PreKeyRef::OneTimePreKey(position) => format!("/one_time_prekeys/{position}/{field}"),
+        PreKeyRef::LastResort => format!("/last_resort/{field}"),
     };
     Extensions { pointer: Some(pointer), ..Extensions::default() }
 }
@@ -194,7 +194,7 @@ impl From<Refusal> for Problem {
             }
             Refusal::SignedPreKeyIdUsed { id } => (
                 Code::PreKeyIdUsed,
-                Extensions { signed_prekey: Some(id), ..at(Item::SignedPreKey, "id") },
+                Extensions { signed_prekey: Some(id), ..at(PreKeyRef::SignedPreKey, "id") },
             ),
             Refusal::PreKeyIdsUsed { kind, item, conflicts, highest, .. } => (
                 Code::PreKeyIdUsed,

@@ -147,15 +147,15 @@ pub enum Refusal {
     #[error("the {kind} id {id} of {item} {clash}; generate new prekeys with ids above {highest}")]
     PreKeyIdsUsed {
         kind: PreKeyKind,
-        item: Item,
+        item: PreKeyRef,
         id: OneTimePreKeyId,
-        clash: Clash,
+        clash: IdConflict,
         conflicts: Vec<OneTimePreKeyId>,
         highest: OneTimePreKeyId,
     },
     /// `item` is the first such prekey, and `ids` has the ids of all, except that of a signed prekey.
     #[error("the public key of {item} was uploaded before; generate a new key for each id")]
-    KeysReused { item: Item, ids: Vec<OneTimePreKeyId> },
+    KeysReused { item: PreKeyRef, ids: Vec<OneTimePreKeyId> },
     /// A sequence number is so far above the last one that few would be left.
     #[error(
         "the sequence number, version or epoch {given} is too far ahead; use at most {highest}"
@@ -278,7 +278,7 @@ pub enum Refusal {
 
 /// A prekey in a write.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub enum Item {
+pub enum PreKeyRef {
     SignedPreKey,
     /// The last-resort KEM prekey that comes with the signed prekey.
     KemPreKey,
@@ -287,7 +287,7 @@ pub enum Item {
     LastResort,
 }
 
-impl core::fmt::Display for Item {
+impl core::fmt::Display for PreKeyRef {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         match self {
             Self::SignedPreKey => f.write_str("the signed prekey"),
@@ -302,7 +302,7 @@ impl core::fmt::Display for Item {
 
 /// Why a prekey cannot have its id.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
-pub enum Clash {
+pub enum IdConflict {
     #[error("appears twice in this upload")]
     Repeated,
     #[error("belongs to the device's last-resort prekey")]

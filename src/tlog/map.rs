@@ -50,14 +50,14 @@ fn parent(left: &Hash, right: &Hash) -> Hash {
 
 /// The position of a branch: all labels below it begin with the same bits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct Place {
+pub struct BranchPosition {
     /// The length of the common prefix in bits.
     pub depth: u8,
     /// The common prefix, padded with zeros.
     pub prefix: Hash,
 }
 
-impl Place {
+impl BranchPosition {
     fn of(label: &Hash, depth: u8) -> Self {
         let mut prefix = [0; 32];
         let bytes = usize::from(depth / 8);
@@ -73,8 +73,8 @@ pub trait Branches {
     type Error;
 
     /// Returns `None` if there is no branch at this position.
-    fn branch(&mut self, place: &Place) -> Result<Option<Branch>, Self::Error>;
-    fn set_branch(&mut self, place: &Place, branch: &Branch) -> Result<(), Self::Error>;
+    fn branch(&mut self, place: &BranchPosition) -> Result<Option<Branch>, Self::Error>;
+    fn set_branch(&mut self, place: &BranchPosition, branch: &Branch) -> Result<(), Self::Error>;
 }
 
 fn bit(label: &Hash, depth: u8) -> usize {
@@ -87,10 +87,10 @@ pub fn put<B: Branches>(
     label: Hash,
     commitment: Hash,
 ) -> Result<Entry, B::Error> {
-    let mut path: Vec<(Place, Branch)> = Vec::new();
+    let mut path: Vec<(BranchPosition, Branch)> = Vec::new();
     let mut leaf = Leaf { label, count: 1, commitment };
     for depth in 0..=u8::MAX {
-        let place = Place::of(&label, depth);
+        let place = BranchPosition::of(&label, depth);
         let mut branch = branches.branch(&place)?.unwrap_or_default();
         // If a leaf was at this position, it moves down into the new branch.
         if let Some((_, above)) = path.last_mut()
@@ -140,7 +140,7 @@ pub fn path<B: Branches>(branches: &mut B, label: &Hash) -> Result<Path, B::Erro
     let mut siblings = Vec::new();
     let mut leaf = None;
     for depth in 0..=u8::MAX {
-        let branch = branches.branch(&Place::of(label, depth))?.unwrap_or_default();
+        let branch = branches.branch(&BranchPosition::of(label, depth))?.unwrap_or_default();
         let side = bit(label, depth);
         siblings.push(branch.0[1 - side].hash());
         match branch.0[side] {

@@ -6,7 +6,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 
 use crate::{
     Entry, Hash, Log, Note, NoteError,
-    map::{self, Branch, Branches, Place},
+    map::{self, Branch, BranchPosition, Branches},
     tree::{self, Subtree, Subtrees},
 };
 
@@ -57,7 +57,7 @@ pub enum Refused {
 /// A whole log in memory, with about 500 bytes for each user.
 #[derive(Clone, Default)]
 pub struct Replay {
-    branches: HashMap<Place, Branch>,
+    branches: HashMap<BranchPosition, Branch>,
     subtrees: HashMap<Subtree, Hash>,
     entries: Vec<Entry>,
 }
@@ -92,11 +92,11 @@ impl Replay {
 impl Branches for Replay {
     type Error = Infallible;
 
-    fn branch(&mut self, place: &Place) -> Result<Option<Branch>, Infallible> {
+    fn branch(&mut self, place: &BranchPosition) -> Result<Option<Branch>, Infallible> {
         Ok(self.branches.get(place).copied())
     }
 
-    fn set_branch(&mut self, place: &Place, branch: &Branch) -> Result<(), Infallible> {
+    fn set_branch(&mut self, place: &BranchPosition, branch: &Branch) -> Result<(), Infallible> {
         self.branches.insert(*place, *branch);
         Ok(())
     }

@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, ops::Range};
 use oncekey_api::{Code, Problem, device, import};
 use oncekey_state_machine::{
     command::{AddOneTimePreKeys, Credentials, Token, WriteTag},
-    outcome::{Item, Refusal},
+    outcome::{PreKeyRef, Refusal},
     query::PlannedWrite,
 };
 use oncekey_types::{ByteString, RegistrationId, Seq, UnixSeconds, UserId, limits};
@@ -148,8 +148,8 @@ impl ImportPlan {
                 );
                 return Problem::with(Code::EpochChanged, detail, at("/epoch"));
             }
-            Refusal::PreKeyIdsUsed { item: Item::OneTimePreKey(key), .. }
-            | Refusal::KeysReused { item: Item::OneTimePreKey(key), .. } => {
+            Refusal::PreKeyIdsUsed { item: PreKeyRef::OneTimePreKey(key), .. }
+            | Refusal::KeysReused { item: PreKeyRef::OneTimePreKey(key), .. } => {
                 *key += part.map_or(0, |part| part.keys.start);
             }
             _ => {}

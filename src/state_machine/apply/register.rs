@@ -19,7 +19,7 @@ use crate::{
     ApplyFault,
     command::{DeviceList, Register, RemoveDevice, Token},
     digest::{self, InstallationTag, UploadMode},
-    outcome::{Item, Outcome, PoolState, Refusal, Registered},
+    outcome::{Outcome, PoolState, PreKeyRef, Refusal, Registered},
     record::{
         Kind,
         account::{Account, AccountKey, Authentication, DeviceEntry, DeviceListKey},
@@ -105,7 +105,7 @@ impl<S: StateRead> Machine<'_, S> {
         let Register { ref user, device, one_time_prekeys: ref keys, .. } = *command;
         // The last-resort prekey may keep its id, because a registration may keep that prekey.
         let uploader = Uploader { user, account, former, device, record, pools: None };
-        let ids: Vec<(Item, _)> = items(keys).map(|(item, key)| (item, key.id)).collect();
+        let ids: Vec<(PreKeyRef, _)> = items(keys).map(|(item, key)| (item, key.id)).collect();
         self.check_ids(&uploader, PreKeyKind::X25519, &ids)?;
         self.check_room(0, keys)?;
         self.check_unused(user, account, None, &new_keys(command))

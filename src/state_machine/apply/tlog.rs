@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 
 use oncekey_tlog::{
     Entry, Hash, Listed, Log, Proof,
-    map::{self, Branch, Branches, Place},
+    map::{self, Branch, BranchPosition, Branches},
     tree::{self, Subtree, Subtrees},
 };
 use oncekey_types::{ByteString, HashRange, UserHash, UserId, limits::TLOG_BATCH_MAX};
@@ -207,20 +207,20 @@ fn update_map<S: StateRead>(records: &mut Overlay<'_, S>) -> Result<(), ApplyFau
 /// The published map with changes that are not stored. An entry needs the root that the map will have.
 struct DraftMap<'a, 'b, S> {
     records: &'a mut Overlay<'b, S>,
-    changed: BTreeMap<Place, Branch>,
+    changed: BTreeMap<BranchPosition, Branch>,
 }
 
 impl<S: StateRead> Branches for DraftMap<'_, '_, S> {
     type Error = ApplyFault;
 
-    fn branch(&mut self, place: &Place) -> Result<Option<Branch>, ApplyFault> {
+    fn branch(&mut self, place: &BranchPosition) -> Result<Option<Branch>, ApplyFault> {
         match self.changed.get(place) {
             Some(branch) => Ok(Some(*branch)),
             None => self.records.branch(place),
         }
     }
 
-    fn set_branch(&mut self, place: &Place, branch: &Branch) -> Result<(), ApplyFault> {
+    fn set_branch(&mut self, place: &BranchPosition, branch: &Branch) -> Result<(), ApplyFault> {
         self.changed.insert(*place, *branch);
         Ok(())
     }
@@ -229,11 +229,11 @@ impl<S: StateRead> Branches for DraftMap<'_, '_, S> {
 impl<S: StateRead> Branches for Overlay<'_, S> {
     type Error = ApplyFault;
 
-    fn branch(&mut self, place: &Place) -> Result<Option<Branch>, ApplyFault> {
+    fn branch(&mut self, place: &BranchPosition) -> Result<Option<Branch>, ApplyFault> {
         self.read(&TlogMapKey(*place))
     }
 
-    fn set_branch(&mut self, place: &Place, branch: &Branch) -> Result<(), ApplyFault> {
+    fn set_branch(&mut self, place: &BranchPosition, branch: &Branch) -> Result<(), ApplyFault> {
         self.write(&TlogMapKey(*place), branch);
         Ok(())
     }

@@ -18,7 +18,7 @@ use super::{CommandError, Machine};
 use crate::{
     command::DeviceInfo,
     digest,
-    outcome::{Clash, Item, Refusal},
+    outcome::{IdConflict, PreKeyRef, Refusal},
     record::{
         account::{Account, DeviceEntry},
         device::{Device, History},
@@ -47,7 +47,7 @@ impl<S: StateRead> Machine<'_, S> {
         &mut self,
         uploader: &Uploader<'_>,
         kind: PreKeyKind,
-        new: &[(Item, OneTimePreKeyId)],
+        new: &[(PreKeyRef, OneTimePreKeyId)],
     ) -> Result<(), CommandError> {
         let Uploader { user, account, former, device, record, pools } = *uploader;
         let former = former.ids(digest::owner(device, &record.info.identity_key), kind);
@@ -72,13 +72,13 @@ impl<S: StateRead> Machine<'_, S> {
         for &(item, id) in new {
             let is_repeated = !seen.insert(id);
             let clash = if is_repeated {
-                Clash::Repeated
+                IdConflict::Repeated
             } else if used(id).is_some() && last_resort == Some(id) {
-                Clash::LastResort
+                IdConflict::LastResort
             } else if used(id).is_some() && !free.contains(&id) {
-                Clash::Used
+                IdConflict::Used
             } else if former.is_some_and(|ids| ids.contains(id)) {
-                Clash::UsedByFormer
+                IdConflict::UsedByFormer
             } else {
                 continue;
             };
@@ -121,6 +121,6 @@ pub(super) fn last_resort_id(info: &DeviceInfo, kind: PreKeyKind) -> Option<OneT
 }
 
 /// One-time prekeys with their positions in their write.
-pub(super) fn items(keys: &[OneTimePreKey]) -> impl Iterator<Item = (Item, &OneTimePreKey)> {
-    keys.iter().enumerate().map(|(position, key)| (Item::OneTimePreKey(position), key))
+pub(super) fn items(keys: &[OneTimePreKey]) -> impl Iterator<Item = (PreKeyRef, &OneTimePreKey)> {
+    keys.iter().enumerate().map(|(position, key)| (PreKeyRef::OneTimePreKey(position), key))
 }

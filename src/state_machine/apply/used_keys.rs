@@ -13,7 +13,7 @@ use crate::{
     ApplyFault,
     command::DeviceInfo,
     digest::{self, KeyTag},
-    outcome::{Item, Refusal},
+    outcome::{PreKeyRef, Refusal},
     record::{
         account::Account,
         used_ids::UsedIds,
@@ -24,7 +24,7 @@ use crate::{
 
 /// A public key that a write brings.
 pub(super) struct NewKey {
-    item: Item,
+    item: PreKeyRef,
     /// None for a signed prekey, whose id is of another type.
     id: Option<OneTimePreKeyId>,
     tag: KeyTag,
@@ -32,14 +32,14 @@ pub(super) struct NewKey {
 
 impl NewKey {
     /// A one-time prekey, or a last-resort prekey that is uploaded like one.
-    pub(super) fn of(kind: PreKeyKind, (item, key): (Item, &OneTimePreKey)) -> Self {
+    pub(super) fn of(kind: PreKeyKind, (item, key): (PreKeyRef, &OneTimePreKey)) -> Self {
         Self { item, id: Some(key.id), tag: tag(kind, key) }
     }
 
     /// A signed prekey and its KEM prekey.
     pub(super) fn of_signed(signed: &SignedPreKey) -> impl Iterator<Item = Self> {
-        let kem = signed.last_resort().map(|(id, key)| (Item::KemPreKey, Some(id), key));
-        let both = [(Item::SignedPreKey, None, &signed.key)].into_iter().chain(kem);
+        let kem = signed.last_resort().map(|(id, key)| (PreKeyRef::KemPreKey, Some(id), key));
+        let both = [(PreKeyRef::SignedPreKey, None, &signed.key)].into_iter().chain(kem);
         both.map(|(item, id, key)| Self { item, id, tag: digest::prekey(&key.0) })
     }
 
@@ -49,7 +49,7 @@ impl NewKey {
     }
 
     fn is_signed(&self) -> bool {
-        matches!(self.item, Item::SignedPreKey | Item::KemPreKey)
+        matches!(self.item, PreKeyRef::SignedPreKey | PreKeyRef::KemPreKey)
     }
 }
 

@@ -12,7 +12,7 @@ use super::{
 use crate::{
     command::{AddOneTimePreKeys, DeviceInfo, ReplaceSignedPreKey},
     digest::{self, UploadMode},
-    outcome::{Item, Outcome, Refusal},
+    outcome::{Outcome, PreKeyRef, Refusal},
     record::{
         account::{Account, AccountKey, DeviceEntry},
         device::{Device, DeviceKey, Upload},
@@ -58,7 +58,7 @@ impl<S: StateRead> Machine<'_, S> {
                 &account,
                 (&device, &entry),
                 kem,
-                &[(Item::KemPreKey, id)],
+                &[(PreKeyRef::KemPreKey, id)],
                 UploadMode::Append,
             )?;
         }
@@ -107,7 +107,7 @@ impl<S: StateRead> Machine<'_, S> {
         let mut account = self.account(user)?;
         check::kinds(&entry, kind)?;
         let expired = self.skip_expired(user, entry.registration, entry.pool_mut(kind))?;
-        let new = items(keys).chain(last_resort.map(|key| (Item::LastResort, key)));
+        let new = items(keys).chain(last_resort.map(|key| (PreKeyRef::LastResort, key)));
         let new: Vec<_> = new.collect();
         let ids: Vec<_> = new.iter().map(|&(item, key)| (item, key.id)).collect();
         let new: Vec<_> = new.into_iter().map(|prekey| NewKey::of(kind, prekey)).collect();
@@ -144,7 +144,7 @@ impl<S: StateRead> Machine<'_, S> {
         account: &Account,
         (record, entry): (&Device, &DeviceEntry),
         kind: PreKeyKind,
-        ids: &[(Item, OneTimePreKeyId)],
+        ids: &[(PreKeyRef, OneTimePreKeyId)],
         mode: UploadMode,
     ) -> Result<(), CommandError> {
         let former = &self.records.read(&FormerDevicesKey(user))?.unwrap_or_default();

@@ -3,7 +3,7 @@
 
 use oncekey_tlog::{
     Entry, Hash,
-    map::{Branch, Place},
+    map::{Branch, BranchPosition},
     tree::Subtree,
 };
 use oncekey_types::{UserHash, UserId};
@@ -135,7 +135,7 @@ impl Key for TlogTreeKey {
     }
 }
 
-pub(crate) struct TlogMapKey(pub(crate) Place);
+pub(crate) struct TlogMapKey(pub(crate) BranchPosition);
 
 impl BincodeValue for Branch {
     const KIND: Kind = Kind::TlogMap;

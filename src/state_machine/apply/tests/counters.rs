@@ -5,7 +5,7 @@ use oncekey_types::{OneTimePreKeyId, RegistrationId, Seq, key::OneTimePreKey, li
 use super::shard::*;
 use crate::{
     command::Command,
-    outcome::{Clash, Outcome, Refusal},
+    outcome::{IdConflict, Outcome, Refusal},
     record::used_keys::{CHUNK_TAGS_MAX, CHUNKS_MAX},
 };
 
@@ -26,7 +26,7 @@ fn the_last_upload_gets_its_first_answer_under_any_seq_and_an_older_one_is_refus
     let next = shard.apply(add(1, 3, 3, &[3]));
     assert!(matches!(next, Outcome::OneTimePreKeysAdded(_)), "9 was not used up: {next:?}");
     assert_eq!(shard.apply(add(1, 2, 2, &[1, 2])), stale(2, 3));
-    assert_eq!(clash(shard.apply(add(1, 9, 7, &[1, 2]))), (Clash::Used, vec![1, 2], 3));
+    assert_eq!(clash(shard.apply(add(1, 9, 7, &[1, 2]))), (IdConflict::Used, vec![1, 2], 3));
 }
 
 #[test]

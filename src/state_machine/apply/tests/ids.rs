@@ -11,7 +11,7 @@ use super::shard::*;
 use crate::{
     command::{AddOneTimePreKeys, Command, Register, ReplaceSignedPreKey},
     digest::UploadMode::{self, Append, Replace},
-    outcome::{Clash, Outcome, Refusal},
+    outcome::{IdConflict, Outcome, Refusal},
     record::used_keys::{CHUNK_TAGS_MAX, CHUNKS_MAX},
 };
 
@@ -107,15 +107,15 @@ fn accepted(outcome: &Outcome) {
 fn each_kind_has_its_own_ids_and_the_last_resort_has_one_of_the_kem_prekeys() {
     let mut app = App::new();
     accepted(&app.upload(EC, &[1, 2, 3]));
-    assert_eq!(clash(app.upload(KYBER, &[1, 2, 3])), (Clash::LastResort, vec![1], 3));
+    assert_eq!(clash(app.upload(KYBER, &[1, 2, 3])), (IdConflict::LastResort, vec![1], 3));
     accepted(&app.upload(KYBER, &[2, 3]));
     let clashing = app.signed_prekey(2, 3);
-    assert_eq!(clash(app.rotate(clashing)), (Clash::Used, vec![3], 3));
+    assert_eq!(clash(app.rotate(clashing)), (IdConflict::Used, vec![3], 3));
     let next = app.signed_prekey(2, 4);
     accepted(&app.rotate(next));
     assert_eq!(
         clash(app.upload(KYBER, &[1])),
-        (Clash::Used, vec![1], 4),
+        (IdConflict::Used, vec![1], 4),
         "messages may still name it"
     );
 }
@@ -137,9 +137,9 @@ fn an_id_returns_after_a_wrap_but_not_while_a_key_in_the_pool_has_it() {
     let mut app = App::new();
     accepted(&app.upload(EC, &[5, 6]));
     assert_eq!(app.shard.fetch("alice", "a"), [5]);
-    assert_eq!(clash(app.upload(EC, &[5])), (Clash::Used, vec![5], 6));
+    assert_eq!(clash(app.upload(EC, &[5])), (IdConflict::Used, vec![5], 6));
     accepted(&app.upload(EC, &[WRAP - 2, WRAP - 1, 1]));
-    assert_eq!(clash(app.upload(EC, &[5, 6])), (Clash::Used, vec![6], 6));
+    assert_eq!(clash(app.upload(EC, &[5, 6])), (IdConflict::Used, vec![6], 6));
     accepted(&app.upload(EC, &[5]));
     let fetched = ["b", "c", "d", "e", "f"].map(|key| app.shard.fetch("alice", key)[0]);
     assert_eq!(fetched, [6, WRAP - 2, WRAP - 1, 1, 5]);
@@ -160,7 +160,7 @@ fn devices_with_one_identity_key_come_and_go_and_each_counts_from_one() {
     }
     app.outlast_hashes();
     let register = app.installation(2, &[1, 2]);
-    assert_eq!(clash(app.shard.apply(register)), (Clash::UsedByFormer, vec![1, 2], 2));
+    assert_eq!(clash(app.shard.apply(register)), (IdConflict::UsedByFormer, vec![1, 2], 2));
     for (device, ids) in [(2, [3, 4]), (5, [1, 2])] {
         let register = app.installation(device, &ids);
         accepted(&app.shard.apply(register));

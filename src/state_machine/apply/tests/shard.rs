@@ -285,7 +285,7 @@ pub(super) fn reused(outcome: Outcome) -> Vec<u32> {
 }
 
 /// Why ids are refused, which ones, and the id after which others are free.
-pub(super) fn clash(outcome: Outcome) -> (Clash, Vec<u32>, u32) {
+pub(super) fn clash(outcome: Outcome) -> (IdConflict, Vec<u32>, u32) {
     let Outcome::Refused(Refusal::PreKeyIdsUsed { clash, conflicts, highest, .. }) = outcome else {
         panic!("{outcome:?}")
     };

@@ -16,21 +16,22 @@ pub(super) struct Uploads {
 }
 
 /// A public key, with its place in its write and its id.
-pub(super) type Key = (Item, Option<OneTimePreKeyId>, ByteString);
+pub(super) type Key = (PreKeyRef, Option<OneTimePreKeyId>, ByteString);
 
 pub(super) fn one_time(keys: &[OneTimePreKey], last_resort: Option<&LastResort>) -> Vec<Key> {
-    let keys = keys.iter().enumerate().map(|(place, key)| (Item::OneTimePreKey(place), key));
-    let all = keys.chain(last_resort.map(|last_resort| (Item::LastResort, &last_resort.prekey)));
+    let keys = keys.iter().enumerate().map(|(place, key)| (PreKeyRef::OneTimePreKey(place), key));
+    let all =
+        keys.chain(last_resort.map(|last_resort| (PreKeyRef::LastResort, &last_resort.prekey)));
     all.map(|(item, key)| (item, Some(key.id), key.key.clone())).collect()
 }
 
 pub(super) fn signed(signed: &SignedPreKey) -> Vec<Key> {
-    let kem = signed.kem.iter().map(|kem| (Item::KemPreKey, kem.id, kem.key.clone()));
-    [(Item::SignedPreKey, None, signed.key.clone())].into_iter().chain(kem).collect()
+    let kem = signed.kem.iter().map(|kem| (PreKeyRef::KemPreKey, kem.id, kem.key.clone()));
+    [(PreKeyRef::SignedPreKey, None, signed.key.clone())].into_iter().chain(kem).collect()
 }
 
-fn is_signed(item: Item) -> bool {
-    matches!(item, Item::SignedPreKey | Item::KemPreKey)
+fn is_signed(item: PreKeyRef) -> bool {
+    matches!(item, PreKeyRef::SignedPreKey | PreKeyRef::KemPreKey)
 }
 
 /// Identifies an installation among those that had the same device id.
@@ -55,7 +56,7 @@ impl Device {
             Uploads { ids: BTreeSet::new(), since: Some(before), last: None, filled: 0, count: 0 };
         let uploads = self.uploads.entry(kind).or_insert(new);
         uploads.ids.extend(keys.iter().filter_map(|(_, id, _)| *id));
-        if let Some((_, last, _)) = keys.iter().rfind(|(item, ..)| *item != Item::LastResort) {
+        if let Some((_, last, _)) = keys.iter().rfind(|(item, ..)| *item != PreKeyRef::LastResort) {
             uploads.last = *last;
             uploads.filled = filled;
             uploads.count += 1;
@@ -137,13 +138,13 @@ impl User {
                     && waiting.iter().all(|key| key.id != id)
             };
             if ids[..place].contains(&id) {
-                Some(Clash::Repeated)
+                Some(IdConflict::Repeated)
             } else if last_resort.is_some_and(|last_resort| last_resort.prekey.id == id) {
-                Some(Clash::LastResort)
+                Some(IdConflict::LastResort)
             } else if own.is_some_and(|own| own.ids.contains(&id) && !may_return(own)) {
-                Some(Clash::Used)
+                Some(IdConflict::Used)
             } else {
-                former.filter(|former| former.ids.contains(&id)).map(|_| Clash::UsedByFormer)
+                former.filter(|former| former.ids.contains(&id)).map(|_| IdConflict::UsedByFormer)
             }
         };
         let clashes: Vec<_> =
