@@ -1,4 +1,4 @@
-//! The one error of all calls.
+//! The error type of all calls.
 
 use std::{error::Error as _, fmt::Display};
 
@@ -6,82 +6,85 @@ use oncekey_client::{self as client, Error, KeyStoreError};
 
 use crate::Reason;
 
-/// Why a call has failed. Nothing is lost, and every call can be repeated. `detail` says in English what is wrong.
+/// Why a call failed. No data is lost, and every call can be repeated. The error's message explains the problem in
+/// English.
 ///
-/// What goes wrong with one message or one device is no error, but a `Reason` in a result or in the inbox.
+/// A problem with a single message or device is not an error. It is reported as a `Reason` in a result or in the inbox.
 #[derive(Debug, thiserror::Error)]
 #[cfg_attr(feature = "uniffi", derive(uniffi::Error), uniffi::export(Display))]
 #[error("{detail}")]
 #[expect(missing_docs, reason = "the comments of the type and its variants explain the fields")]
 pub enum OncekeyError {
-    /// An argument is malformed or over its limit, or comes from another messenger. Nothing was changed.
+    /// An argument is malformed, exceeds its limit, or comes from another messenger. Nothing was changed.
     InvalidArgument { detail: String },
     /// The messenger is closed. A call that was running may or may not have taken effect.
     Closed { detail: String },
-    /// The passphrase or key is not the one that the folder or the backup was locked with.
+    /// The passphrase or key is not the one that the folder or the backup was encrypted with.
     Locked { detail: String },
     /// Another messenger has the folder open.
     InUse { detail: String },
-    /// The folder belongs to another device, or is not empty for a restore.
+    /// The folder belongs to another device, or `restore` was given a folder that is not empty.
     DeviceMismatch { detail: String },
-    /// The folder cannot be read or written now, as on a full disk. Repeat the call.
+    /// The folder cannot be read or written at the moment, for example because the disk is full. Repeat the call.
     Store { detail: String },
-    /// The folder or the backup is damaged, or a later version of this library has written it.
+    /// The folder or the backup is damaged, or was written by a later version of this library.
     Damaged { detail: String },
-    /// `send` was called with this id before, for another body or other users.
+    /// `send` was called with this id before, with another body or other recipients.
     MessageIdReused { detail: String },
-    /// The user has other devices, and this one is not on their list. Show its `pairing_code`.
+    /// The user has other devices, and this one is not on their device list. Show its `pairing_code`.
     NotPaired { detail: String },
-    /// The folder is an old copy. Make sure that no other copy is in use, and call `recover`.
+    /// The folder was restored from an old copy. Make sure that no other copy is in use, and call `recover`.
     RestoredCopy { detail: String },
-    /// Another installation has registered under this device's number.
+    /// Another installation has registered with this device id.
     DeviceIdTaken { detail: String },
     /// Only the user's first device, or the one that has reset the account key, can add and remove devices.
     NoAccountKey { detail: String },
-    /// The user has no device with that number or identity key.
+    /// The user has no device with that id or identity key.
     NoSuchDevice { detail: String },
-    /// The application gives no token, or the servers refuse it. Log the user in again.
+    /// The application provided no token, or the servers refused it. Log the user in again.
     Token { detail: String },
-    /// The user has reset the account key since the contact code was made, or the servers lie.
+    /// The user has reset the account key since the contact code was made, or the servers show a false key.
     AccountMismatch { detail: String },
-    /// The digits are those of neither the current nor the offered safety number. Nothing was changed.
+    /// The digits match neither the current nor the offered safety number. Nothing was changed.
     SafetyNumberMismatch { detail: String },
-    /// The trust event was resolved already, or the keys have changed again.
+    /// The trust event is already resolved, or the keys have changed again.
     EventClosed { detail: String },
-    /// The call needs a user's keys, and cannot have them for this `reason`.
+    /// The call needs a user's keys, and `reason` says why they are not available.
     KeysUnavailable { detail: String, reason: Reason },
-    /// This process was forked while a messenger was open, so it can use none. The parent is not affected.
+    /// This process was forked while a messenger was open, so it cannot use messengers. The parent is not affected. It
+    /// never occurs in TypeScript.
     Forked { detail: String },
     /// The device has logged out. Empty its outbox and close it.
     LoggedOut { detail: String },
-    /// No message was sent with this id, or it is so old that it has been forgotten.
+    /// No message was sent with this id, or the message is so old that its record was deleted.
     UnknownMessage { detail: String },
-    /// The servers refuse requests because this device's clock is wrong. No message is lost meanwhile.
+    /// The servers refuse requests because this device's clock is wrong. No message is lost in the meantime.
     ClockSkew { detail: String },
-    /// The servers have not answered, so the call may or may not have taken effect. Repeat it later.
-    /// `network_error` has the cause, unless it is a timeout.
+    /// The servers did not respond, so the call may or may not have taken effect. Repeat it later. `network_error` has
+    /// the cause, unless it is a timeout.
     Unavailable { detail: String, network_error: Option<NetworkError> },
-    /// The servers have refused the request, or contradict each other.
+    /// The servers refused the request, or contradict each other.
     Refused { detail: String },
 }
 
-/// What keeps this device from reaching a node.
+/// Why this device cannot reach a node.
 #[derive(Clone, Copy, Debug)]
 #[cfg_attr(feature = "uniffi", derive(uniffi::Enum))]
 pub enum NetworkError {
-    /// No trusted authority has signed the node's certificate. A firewall or a captive portal may have replaced it.
+    /// The node's certificate is not signed by a trusted authority. A firewall or a captive portal may have replaced
+    /// it.
     UnknownAuthority,
     /// The certificate is for another host.
     WrongHostName,
     /// The certificate has expired or is not valid yet, by this device's clock.
     CertificateExpired,
-    /// The TLS handshake has failed for another reason.
+    /// The TLS handshake failed for another reason.
     Tls,
     /// Nothing listens on the port.
     ConnectionRefused,
     /// DNS does not know the host, or cannot be reached.
     NameNotResolved,
-    /// A web page or a redirect has come in place of a response. The user may have to sign in to the network.
+    /// The response was a web page or a redirect. The user may have to sign in to the network.
     CaptivePortal,
     /// The proxy cannot be reached, or does not connect to the node.
     Proxy,
@@ -91,7 +94,7 @@ pub enum NetworkError {
 
 #[cfg_attr(feature = "uniffi", uniffi::export)]
 impl OncekeyError {
-    /// Whether the same call may succeed later, without a change by the application or its user.
+    /// Whether repeating the call later may succeed, without any action by the application or its user.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Store { .. } | Self::Unavailable { .. } => true,
@@ -106,8 +109,8 @@ impl OncekeyError {
 }
 
 impl OncekeyError {
-    pub(crate) fn invalid(argument: &str, why: impl Display) -> Self {
-        Self::InvalidArgument { detail: format!("{argument} is invalid: {why}") }
+    pub(crate) fn invalid(argument: &str, problem: impl Display) -> Self {
+        Self::InvalidArgument { detail: format!("{argument} is invalid: {problem}") }
     }
 
     pub(crate) fn closed() -> Self {

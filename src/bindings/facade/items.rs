@@ -1,4 +1,4 @@
-//! What a messenger gives to its application.
+//! What a messenger returns to its application.
 
 use std::time::SystemTime;
 
@@ -11,175 +11,181 @@ use crate::{
     time::time,
 };
 
-/// Bytes that the application has to put into the mailbox of a device. They hide their sender.
+/// An encrypted message or receipt, which the application delivers to the mailbox of one device. It does not reveal its
+/// sender.
 #[cfg_attr(feature = "uniffi", derive(uniffi::Record), uniffi::export(Debug, Display))]
 pub struct Envelope {
-    /// The device whose mailbox gets the bytes, such as `bob/2`.
+    /// The address of the device whose mailbox gets the bytes, such as `bob/2`.
     pub to: String,
-    /// What that device gives to `receive`.
+    /// The bytes that the recipient passes to `receive`.
     pub bytes: Vec<u8>,
-    /// The id that was given to `send`. Absent for receipts and the like. Do not give it to the mailbox.
+    /// The id that was passed to `send`. Absent for receipts and other control messages. Do not send it to the mailbox.
     pub message_id: Option<String>,
     /// An opaque handle, valid until the messenger is closed.
     pub ticket: String,
 }
 
-/// What `receive` has done with an envelope. In every case, the mailbox may forget it.
+/// What `receive` did with an envelope. In every case, the mailbox can delete the envelope.
 #[cfg_attr(feature = "uniffi", derive(uniffi::Enum))]
 pub enum Received {
-    /// It was decrypted. If it had a message, that is in the inbox.
+    /// The envelope was decrypted. If it contained a message, that is now in the inbox.
     Decrypted,
-    /// It has arrived before.
+    /// The envelope was received before.
     Duplicate,
-    /// It is stored, and is read when its sender can be trusted. After 30 days it may be reported as unreadable.
+    /// The envelope is stored, and will be decrypted once its sender is trusted. After 30 days it may be reported as
+    /// unreadable.
     Held {
-        /// What it waits for.
+        /// What the envelope is waiting for.
         reason: Reason,
     },
-    /// It could not be decrypted, and the outbox asks its sender to send it again.
+    /// The envelope could not be decrypted. The outbox has a request that asks the sender to send it again.
     ResendRequested,
-    /// It will never be read, and is reported as unreadable unless it had no message, its sender is blocked, or it is an
-    /// expired message in a running conversation.
+    /// The envelope will never be read. The inbox reports it as unreadable, unless it contained no message, its sender
+    /// is blocked, or it is an expired message in an existing conversation.
     Refused {
-        /// What is wrong with it.
+        /// What is wrong with the envelope.
         reason: Reason,
     },
 }
 
-/// Something in the inbox.
+/// An entry of the inbox.
 #[cfg_attr(feature = "uniffi", derive(uniffi::Record), uniffi::export(Debug, Display))]
 pub struct Item {
     /// A message, a trust event or a report.
     pub content: Content,
-    /// The content as one English line for the user, such as `ann: hello`. Control characters are escaped.
+    /// The content as one line of English for the user, such as `ann: hello`. Control characters are escaped.
     pub line: String,
     /// An opaque handle, valid until the messenger is closed.
     pub ticket: String,
 }
 
-/// What an item of the inbox is.
+/// The content of an inbox item.
 #[cfg_attr(feature = "uniffi", derive(uniffi::Enum), uniffi::export(Debug, Display))]
 pub enum Content {
-    /// A trusted device has written.
+    /// A message from a trusted device.
     Message {
         /// The message and its sender.
         message: Message,
     },
     /// A user's keys have changed.
     TrustEvent {
-        /// What to ask the user, and to give to `resolve`.
+        /// The event to show to the user, and to pass to `resolve`.
         event: TrustEvent,
     },
-    /// Something has arrived that cannot be read.
+    /// An envelope arrived that cannot be read.
     Unreadable {
         /// The sender's address, if it is a trusted device.
         sender: Option<String>,
-        /// Why it was not read. If it could not be decrypted, it may still come.
+        /// Why the envelope was not read. If it could not be decrypted, the message may still arrive later.
         reason: Reason,
     },
-    /// A message has arrived at the first of a recipient's devices. That does not mean that the user has read it.
+    /// A message was delivered to at least one of a recipient's devices. This is not a read receipt.
     Delivered {
-        /// The id that was given to `send`.
+        /// The id that was passed to `send`.
         id: String,
         /// The recipient.
         user: String,
     },
     /// A device has sent no receipts for a week. This is reported once, not for each message.
     SilentDevice {
-        /// Its address, such as `bob/2`.
+        /// The address of the device, such as `bob/2`.
         device: String,
     },
     /// The messenger has given up sending a message to a user or to a device.
     Undelivered {
-        /// The id that was given to `send`.
+        /// The id that was passed to `send`.
         id: String,
-        /// Who has not got it, and why.
+        /// Who did not get the message, and why.
         to: UnsentRecipient,
     },
 }
 
-/// A message from a device on its user's signed list.
+/// A message from a device on its user's signed device list.
 #[cfg_attr(feature = "uniffi", derive(uniffi::Record), uniffi::export(Debug, Display))]
 pub struct Message {
-    /// The id that the sender has given to `send`.
+    /// The id that the sender passed to `send`.
     pub id: String,
-    /// 16 random bytes. By these and `sender`, recognize a message that you had stored when you crashed before `acknowledge`.
+    /// 16 random bytes. Use them with `sender` to recognize a message that you stored just before a crash, but did not
+    /// `acknowledge`.
     pub unique_id: Vec<u8>,
-    /// The user who wrote it. That is the own user for the copy of what another own device has sent.
+    /// The user who wrote the message. For a copy of what another of this user's devices sent, it is this user.
     pub sender: String,
-    /// The number of the device that has sent it.
+    /// The id of the device that sent the message.
     pub device: u32,
-    /// For such a copy, the users that it was sent to. Otherwise only the own user.
+    /// For a copy from another of this user's devices, the recipients. Otherwise only this user.
     pub to: Vec<String>,
-    /// When it was written, by the sender's clock. Messages can arrive in any order, so sort them by this.
+    /// When the message was written, by the sender's clock. Messages can arrive in any order, so sort them by this
+    /// time.
     pub sent_at: SystemTime,
-    /// What the sender has given to `send`. It need not be UTF-8.
+    /// The bytes that the sender passed to `send`. They need not be UTF-8.
     pub body: Vec<u8>,
-    /// Why the sender's account key is trusted. Mark a message that is `Unverified`: one node could have forged it.
+    /// Why the sender's account key is trusted. Show a warning for `Unverified`, because a single node could have
+    /// forged the message.
     pub verification: Verification,
 }
 
-/// A user, or one of its devices, that has no envelope of a message in the outbox.
+/// A user, or one of the user's devices, for whom the outbox has no envelope of a message.
 #[cfg_attr(feature = "uniffi", derive(uniffi::Record), uniffi::export(Debug, Display))]
 pub struct UnsentRecipient {
-    /// A recipient, or the own user.
+    /// A recipient, or this user.
     pub user: String,
-    /// Absent if it concerns all devices of the user.
+    /// Absent if this applies to all devices of the user.
     pub device: Option<u32>,
     /// Unless the reason is final, the message waits and is sent as soon as it can be.
     pub reason: Reason,
 }
 
-/// A user, or one of its devices, from which no receipt for a message has come.
+/// A user, or one of the user's devices, that has not sent a receipt for a message.
 #[cfg_attr(feature = "uniffi", derive(uniffi::Record), uniffi::export(Debug, Display))]
 pub struct UnconfirmedDelivery {
-    /// A recipient, or the own user.
+    /// A recipient, or this user.
     pub user: String,
-    /// Absent if it concerns all devices of the user.
+    /// Absent if this applies to all devices of the user.
     pub device: Option<u32>,
-    /// Whether the outbox has returned an envelope for it.
+    /// Whether the outbox has returned an envelope for this recipient.
     pub is_sent: bool,
-    /// Why the message waits or was given up, if so.
+    /// If the message is waiting or the messenger has given up, the reason.
     pub reason: Option<Reason>,
 }
 
-/// What `cancel` has achieved.
+/// The outcome of `cancel`.
 #[derive(Clone, Copy, Debug)]
 #[cfg_attr(feature = "uniffi", derive(uniffi::Enum))]
 pub enum Cancellation {
     /// The outbox has never returned an envelope of the message, so nobody will see it.
     NeverSent,
-    /// An envelope may have been carried already. It is not sent again.
+    /// An envelope may already have been delivered. It will not be sent again.
     MayArrive,
 }
 
-/// A device on a user's signed list.
+/// A device on a user's signed device list.
 #[cfg_attr(feature = "uniffi", derive(uniffi::Record))]
 pub struct DeviceInfo {
-    /// Its number.
+    /// The device id.
     pub device: u32,
-    /// The 32 bytes of its public identity key, by which `set_device_trust` names it.
+    /// The public identity key, 32 bytes long. `set_device_trust` takes it.
     pub identity_key: Vec<u8>,
-    /// When it was added, by the clock of the device that added it.
+    /// When the device was added, by the clock of the device that added it.
     pub added_at: SystemTime,
-    /// For an own device: when it has last uploaded keys, which it does every week. One node reports it, unverified.
+    /// For this user's own devices: when the device last uploaded keys, which it does every week. The time comes from
+    /// one node, and is not verified.
     pub last_active: Option<SystemTime>,
-    /// Why it gets no messages now, if so.
+    /// If the device gets no messages at the moment, the reason.
     pub unusable: Option<Reason>,
 }
 
-/// A session that has not ended.
+/// An open session with another device.
 #[cfg_attr(feature = "uniffi", derive(uniffi::Record), uniffi::export(Debug, Display))]
 pub struct SessionInfo {
     /// The hash of the handshake; the same 32 bytes on both sides.
     pub id: Vec<u8>,
     /// The address of the other device.
     pub peer: String,
-    /// When this device started or accepted it.
+    /// When this device started or accepted the session.
     pub started_at: SystemTime,
-    /// Whether messages are sent in it. The other sessions with the peer only receive and repeat messages.
+    /// Whether new messages are sent in this session. Other sessions with the peer only receive and retransmit.
     pub is_current: bool,
-    /// Whether the peer is known to have it.
+    /// Whether the peer is known to have the session.
     pub is_acknowledged: bool,
 }
 

@@ -1,8 +1,9 @@
-//! [`oncekey_client::Messenger`] in types that every language has: texts, bytes, records, enums and one error. It has no
-//! rule of the protocol.
+//! [`oncekey_client::Messenger`] in types that every language has: strings, bytes, records, enums and one error. It contains
+//! no protocol logic.
 //!
-//! UniFFI exports this crate to Python, Kotlin and Swift, and the package for TypeScript wraps it. The doc comments of
-//! public items are copied into those languages, so they have no links and say nothing about Rust.
+//! UniFFI exports this crate to Python, Kotlin and Swift, and `../typescript/codegen` generates the TypeScript API from
+//! its source. The doc comments of public items are copied into all four languages, so they have no links and say nothing
+//! about Rust.
 
 #![deny(missing_docs)]
 

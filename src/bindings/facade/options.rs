@@ -11,12 +11,13 @@ use crate::{
     settings::check_timeout, tokens,
 };
 
-/// What encrypts a folder or a backup: a passphrase, or a key of 32 random bytes for an application that starts unattended.
+/// The secret that encrypts a folder or a backup: a passphrase, or a random key for an application that starts
+/// unattended.
 #[cfg_attr(feature = "uniffi", derive(uniffi::Enum), uniffi::export(Debug, Display))]
 pub enum StoreSecret {
-    /// A text of 1 to 1,024 bytes, which is not normalized. Opening with it takes a good part of a second.
+    /// A string of 1 to 1,024 bytes, which is not normalized. Deriving the key from it takes up to about a second.
     Passphrase(String),
-    /// 32 bytes from a secure random generator, which the application keeps in the system's keychain.
+    /// 32 bytes from a secure random generator. Keep them outside the folder, for example in the system's keychain.
     Key(Vec<u8>),
 }
 
@@ -26,35 +27,40 @@ redacted!(StoreSecret);
 #[derive(Clone, Copy, Debug)]
 #[cfg_attr(feature = "uniffi", derive(uniffi::Enum))]
 pub enum Preset {
-    /// Writes to a device without one-time prekeys, and to new devices of a contact.
+    /// Messages are also sent to devices that have no one-time prekeys left, and to new devices of a contact.
     AvailabilityFirst,
     /// Messages wait for a one-time prekey, for confirmed keys, and until the user accepts a new device or session.
     SecurityFirst,
 }
 
-/// How a messenger reaches the key servers, and what it demands of them. An absent option has the value of the `preset`.
+/// How a messenger reaches the key servers, and what it requires of them. An absent option has the value of the
+/// `preset`.
 #[cfg_attr(feature = "uniffi", derive(uniffi::Record))]
 pub struct Options {
     /// All nodes of the cluster, 1 to 64, as `https://host:port` or, without TLS, `host:port`.
     pub nodes: Vec<String>,
     /// Returns the user's token. It is called for every request, so cache the token. If it keeps throwing until the
-    /// `deadline`, a call that needs a token fails with the error `Token`. Only nodes that are open to everyone need none.
+    /// `deadline`, a call that needs a token fails with the error `Token`. Leave it out only if the nodes require no
+    /// authentication.
     #[cfg_attr(feature = "uniffi", uniffi(default = None))]
     pub tokens: Option<Tokens>,
-    /// The only certificate authorities to trust, in PEM. The default is those of the system.
+    /// The only certificate authorities to trust, in PEM. The default is those of the system. A browser chooses them
+    /// itself, and refuses this option.
     #[cfg_attr(feature = "uniffi", uniffi(default = None))]
     pub ca_certificate: Option<String>,
-    /// By default, availability has priority.
+    /// The default is `AvailabilityFirst`.
     #[cfg_attr(feature = "uniffi", uniffi(default = None))]
     pub preset: Option<Preset>,
-    /// The text of the operator's policy for the transparency log. Ship it with the application; never load it from
-    /// the servers.
+    /// The content of the operator's policy file for the transparency log. Ship it with the application; never load it
+    /// from the servers.
     #[cfg_attr(feature = "uniffi", uniffi(default = None))]
     pub tlog_policy: Option<String>,
-    /// The public key that `oncekey backup key` prints. With it, nodes of a cluster that a restore has replaced are refused.
+    /// The public key that `oncekey backup key` prints. With it, the messenger refuses the old nodes of a cluster that
+    /// was restored from a backup.
     #[cfg_attr(feature = "uniffi", uniffi(default = None))]
     pub operator_key: Option<String>,
-    /// Whether to tell the servers how many handshakes have failed and why, without peers, times or keys.
+    /// Whether to report to the servers how many handshakes failed and why, without peers, times or keys. On by
+    /// default.
     #[cfg_attr(feature = "uniffi", uniffi(default = true))]
     pub reports: bool,
     /// When the signed prekey is rotated, and how long its secret is kept.
@@ -73,31 +79,31 @@ pub struct Options {
     /// Whether a first message waits until its recipient has a one-time prekey.
     #[cfg_attr(feature = "uniffi", uniffi(default = None))]
     pub require_opk: Option<bool>,
-    /// Whether to refuse a bundle without a KEM prekey, as both presets do.
+    /// Whether to refuse a bundle without a KEM prekey. Both presets do.
     #[cfg_attr(feature = "uniffi", uniffi(default = None))]
     pub require_post_quantum: Option<bool>,
     /// Whether messages wait until two nodes, and the transparency log if there is a policy, have confirmed a user's
     /// keys.
     #[cfg_attr(feature = "uniffi", uniffi(default = None))]
     pub require_confirmation: Option<bool>,
-    /// How long a user's device list is trusted while it cannot be read again. After that, messages wait.
+    /// How long a user's device list stays trusted while it cannot be refreshed. After that, messages wait.
     #[cfg_attr(feature = "uniffi", uniffi(default = None))]
     pub max_list_age: Option<Duration>,
-    /// The longest silence in one request to one node; 4 seconds by default, and at most a day.
+    /// How long a node may be silent during one attempt of a request; 4 seconds by default, and at most a day.
     #[cfg_attr(feature = "uniffi", uniffi(default = None))]
     pub attempt_timeout: Option<Duration>,
-    /// The longest time for all attempts of a request, without what a slow link adds; 20 seconds by default, and at most
-    /// a day.
+    /// The time limit for all attempts of a request, not counting the transfer over a slow link; 20 seconds by default,
+    /// and at most a day.
     #[cfg_attr(feature = "uniffi", uniffi(default = None))]
     pub deadline: Option<Duration>,
     /// The pauses between the attempts of a request.
     #[cfg_attr(feature = "uniffi", uniffi(default = None))]
     pub backoff: Option<Backoff>,
-    /// Whether to ask the nearest nodes first, as by default. It needs `ask_others`; otherwise the order of `nodes`
-    /// holds.
+    /// Whether to ask the nearest nodes first. On by default. It needs `ask_others`; otherwise the nodes are asked in
+    /// the order of `nodes`.
     #[cfg_attr(feature = "uniffi", uniffi(default = None))]
     pub nearest_first: Option<bool>,
-    /// Whether to ask other nodes before accepting a refusal or an answer without a quorum, as by default.
+    /// Whether to ask other nodes before accepting a refusal, or a response that has no quorum. On by default.
     #[cfg_attr(feature = "uniffi", uniffi(default = None))]
     pub ask_others: Option<bool>,
 }
@@ -105,7 +111,7 @@ pub struct Options {
 impl StoreSecret {
     pub(crate) fn parse(self) -> Result<client::StoreSecret, OncekeyError> {
         match self {
-            Self::Passphrase(text) => Ok(client::StoreSecret::passphrase(text)?),
+            Self::Passphrase(passphrase) => Ok(client::StoreSecret::passphrase(passphrase)?),
             Self::Key(bytes) => match Zeroizing::new(bytes).as_slice().try_into() {
                 Ok(key) => Ok(client::StoreSecret::Key(client::StoreKey::from_bytes(key))),
                 Err(_) => Err(OncekeyError::invalid("the key", "it must have 32 bytes")),
@@ -156,7 +162,7 @@ impl Options {
         Ok(())
     }
 
-    /// Only nodes that are open to everyone read the name of the `caller`, and they take only ASCII.
+    /// Only nodes without authentication read the name of the `caller`, and they accept only ASCII.
     pub(crate) fn transport(&self, caller: &str) -> Result<http::HttpTransport, OncekeyError> {
         let nodes =
             self.nodes.iter().map(|node| parse("a node", node)).collect::<Result<_, _>>()?;
@@ -171,7 +177,10 @@ impl Options {
             let key = ByteString::from_text(text.trim())
                 .and_then(|bytes| http::OperatorPublic::from_bytes(&bytes.0).ok())
                 .ok_or_else(|| {
-                    OncekeyError::invalid("the operator's key", "it is no public key in base64url")
+                    OncekeyError::invalid(
+                        "the operator's key",
+                        "it must be a public key in base64url",
+                    )
                 })?;
             config = config.with_operator_key(key);
         }
@@ -184,13 +193,13 @@ impl Options {
             #[cfg(target_family = "wasm")]
             Some(_) => Err(OncekeyError::invalid(
                 "the CA certificate",
-                "here the platform chooses the certificate authorities",
+                "this platform chooses the certificate authorities itself; remove the option",
             )),
         }
     }
 }
 
-/// Parses a text of the application. The error names the `argument`.
+/// Parses a string from the application. The error names the `argument`.
 pub(crate) fn parse<T: std::str::FromStr<Err: std::fmt::Display>>(
     argument: &str,
     text: &str,

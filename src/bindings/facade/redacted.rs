@@ -1,6 +1,7 @@
-//! Keeps texts, names and secrets out of the logs of applications.
+//! Keeps message bodies, user names and secrets out of the logs of applications.
 
-/// Makes a type print only its name, and the field in braces. Python, Kotlin and Swift print all fields of a type unless it exports both traits.
+/// Makes a type print only its name, and the field in braces. Python, Kotlin and Swift print all fields of a type unless
+/// it exports both traits.
 macro_rules! redacted {
     ($($name:ident $({ $shown:ident })?),*) => {$(
         impl std::fmt::Debug for $name {

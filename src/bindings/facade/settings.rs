@@ -1,4 +1,4 @@
-//! The types of single options, and the checks of their values.
+//! The types of individual options, and their validation.
 
 use std::time::Duration;
 
@@ -14,11 +14,11 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 #[derive(Clone, Copy, Debug)]
 #[cfg_attr(feature = "uniffi", derive(uniffi::Record))]
 pub struct Lifetimes {
-    /// The age at which a device that is online replaces its signed prekey; at least a second.
+    /// The age at which an online device rotates its signed prekey; at least a second.
     pub rotate_after: Duration,
     /// How long senders accept a signed prekey; longer than `rotate_after`.
     pub valid_for: Duration,
-    /// How long the secret of a replaced signed prekey is kept, for first messages that arrive late.
+    /// How long the private key of a rotated signed prekey is kept, for first messages that arrive late.
     pub retain_for: Duration,
 }
 
@@ -26,20 +26,21 @@ pub struct Lifetimes {
 #[derive(Clone, Copy, Debug)]
 #[cfg_attr(feature = "uniffi", derive(uniffi::Enum))]
 pub enum PoolPlan {
-    /// The pool is sized so that it runs out in less than one of 10,000 absences, but has at most 1,000 prekeys.
+    /// The pool is sized so that it runs out in fewer than one of 10,000 offline periods, but has at most 1,000
+    /// prekeys.
     Demand {
-        /// How many devices a day write to this one for the first time.
+        /// How many devices start a session with this one per day.
         arrivals_per_day: u32,
-        /// The longest absence to prepare for.
+        /// The longest offline period to prepare for.
         offline: Duration,
         /// How often the device should have to upload while it is online.
         upload_every: Duration,
     },
     /// The application chooses the size.
     Fixed {
-        /// At or below this count, the device adds prekeys.
+        /// The device refills the pool when it has this many prekeys or fewer.
         watermark: u32,
-        /// The count up to which it adds them: more than `watermark`, and at most 1,000.
+        /// The size of the refilled pool: more than `watermark`, and at most 1,000.
         target: u32,
     },
 }
@@ -48,13 +49,13 @@ pub enum PoolPlan {
 #[derive(Clone, Copy, Debug)]
 #[cfg_attr(feature = "uniffi", derive(uniffi::Enum))]
 pub enum NewDevices {
-    /// At once, because the contact's account key has signed it. The user is told.
+    /// Immediately, because the contact's account key has signed the device. A trust event informs the user.
     Trusted,
-    /// When the user has accepted its trust event.
+    /// After the user has accepted the trust event about the device.
     AskUser,
 }
 
-/// Each pause is random, below a bound that doubles from one attempt to the next.
+/// Exponential backoff with jitter: each pause is random, below a bound that doubles with every attempt.
 #[derive(Clone, Copy, Debug)]
 #[cfg_attr(feature = "uniffi", derive(uniffi::Record))]
 pub struct Backoff {

@@ -10,7 +10,7 @@ use tokio::sync::{oneshot, watch};
 
 use crate::fork::{OpenMessenger, has_inherited_messenger};
 
-/// Without optimisation, the futures of the client take much stack. What is not used costs no memory.
+/// Without optimisation, the futures of the client need a large stack. Unused pages cost no memory.
 const STACK_BYTES: usize = 8 * 1024 * 1024;
 
 static THREADS: Mutex<Vec<Thread>> = Mutex::new(Vec::new());
@@ -23,24 +23,24 @@ struct Thread {
 }
 
 /// Starts `work`, and drops `alive` when nothing of it is left.
-pub(crate) fn spawn<D>(
+pub(crate) fn spawn<S>(
     alive: watch::Receiver<()>,
-    work: impl AsyncFnOnce() -> Option<D> + Send + 'static,
+    work: impl AsyncFnOnce() -> Option<S> + Send + 'static,
 ) -> io::Result<()> {
     let open = OpenMessenger::new();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (stop, stopped) = oneshot::channel();
     let builder = thread::Builder::new().name("oncekey".to_owned()).stack_size(STACK_BYTES);
     let handle = builder.spawn(move || {
-        let device = runtime.block_on(async {
+        let state = runtime.block_on(async {
             tokio::select! {
-                device = work() => device,
+                state = work() => state,
                 _ = stopped => None,
             }
         });
-        // The device holds the folder's lock, so it must outlive the transactions.
+        // The state holds the folder's lock, so it must outlive the transactions.
         drop(runtime);
-        drop(device);
+        drop(state);
         drop(open);
         drop(alive);
     })?;
@@ -57,9 +57,9 @@ pub fn close_all() {
     if has_inherited_messenger() {
         return;
     }
-    let own =
+    let threads =
         Vec::from_iter(THREADS.lock().extract_if(.., |thread| thread.process == process::id()));
-    for Thread { stop, handle, .. } in own {
+    for Thread { stop, handle, .. } in threads {
         drop(stop);
         handle.join().ok();
     }

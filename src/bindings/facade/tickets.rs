@@ -1,8 +1,8 @@
-//! Recognizes the envelopes, items and events that an application gives back.
+//! Recognizes the envelopes, items and events that an application passes back.
 //!
 //! They are plain data, so that no language has to free them. Each has a *ticket*: its number in its queue, after a random
-//! prefix of the messenger that made it. So a trust event that is given to the wrong messenger is refused, and resolves no other
-//! one there. This guards against mistakes, not against the application.
+//! prefix of the messenger that made it. So a trust event that is passed to the wrong messenger is refused, and cannot
+//! resolve another event there. This guards against mistakes, not against the application.
 
 use std::cell::RefCell;
 
@@ -28,7 +28,7 @@ pub(crate) struct Tickets {
 impl Tickets {
     pub(crate) fn new() -> Result<Self, OncekeyError> {
         let prefix = getrandom::u64().map_err(|error| OncekeyError::Store {
-            detail: format!("the system gives no random numbers: {error}"),
+            detail: format!("the system's random number generator failed: {error}"),
         })?;
         Ok(Self { prefix, events: RefCell::default() })
     }
@@ -39,10 +39,11 @@ impl Tickets {
 
     pub(crate) fn issue_for(&self, event: &client::TrustEvent) -> String {
         let mut events = self.events.borrow_mut();
-        let index = events.iter().position(|known| known == event).unwrap_or_else(|| {
-            events.push(event.clone());
-            events.len() - 1
-        });
+        if let Some(index) = events.iter().position(|known| known == event) {
+            return self.issue(Queue::TrustEvents, index);
+        }
+        let index = events.len();
+        events.push(event.clone());
         self.issue(Queue::TrustEvents, index)
     }
 
@@ -52,16 +53,16 @@ impl Tickets {
         ticket: &str,
     ) -> Result<N, OncekeyError> {
         let number = ticket.strip_prefix(&self.issue(queue, ""));
-        number.and_then(|number| number.parse().ok()).ok_or_else(foreign)
+        number.and_then(|number| number.parse().ok()).ok_or_else(foreign_ticket)
     }
 
     pub(crate) fn event(&self, ticket: &str) -> Result<client::TrustEvent, OncekeyError> {
         let index: usize = self.number(Queue::TrustEvents, ticket)?;
-        self.events.borrow().get(index).cloned().ok_or_else(foreign)
+        self.events.borrow().get(index).cloned().ok_or_else(foreign_ticket)
     }
 }
 
-fn foreign() -> OncekeyError {
-    let detail = "this messenger has not returned the argument since it was opened; read its outbox or inbox again";
+fn foreign_ticket() -> OncekeyError {
+    let detail = "the argument comes from another messenger, or from before this one was opened; read the outbox or inbox again";
     OncekeyError::InvalidArgument { detail: detail.to_owned() }
 }

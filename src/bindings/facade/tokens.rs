@@ -1,6 +1,6 @@
 //! Gets tokens from the application.
 //!
-//! The worker does not call the application itself. It asks the call for which it needs the token, whose future the
+//! The worker does not call the application itself. It sends a request to the call that needs the token, whose future the
 //! application polls. So Python runs the callback on the caller's event loop, and the callback is cancelled with the call.
 
 use std::{convert::Infallible, future, sync::Arc};
@@ -48,17 +48,18 @@ pub(crate) async fn ask_caller() -> Result<Arc<Token>, TokenError> {
     let caller = CALLER.try_with(Clone::clone).map_err(|_| ended())?;
     caller.send(request).await.map_err(|_| ended())?;
     match reply.await.map_err(|_| ended())? {
-        Ok(text) => Zeroizing::new(text).parse().map(Arc::new),
+        Ok(token) => Zeroizing::new(token).parse().map(Arc::new),
         Err(error) => Err(TokenError::Source(error.to_string())),
     }
 }
 
-/// Answers the requests of one job, until it is dropped.
-pub(crate) async fn answer(
+/// Serves the token requests of one job, until it is dropped.
+pub(crate) async fn serve_requests(
     tokens: Option<&Tokens>,
     mut requests: mpsc::Receiver<Request>,
 ) -> Infallible {
-    while let Some((Tokens(source), mut request)) = tokens.zip(requests.recv().await) {
+    while let Some(mut request) = requests.recv().await {
+        let Some(Tokens(source)) = tokens else { break };
         tokio::select! {
             token = source.token() => drop(request.send(token)),
             () = request.closed() => {}

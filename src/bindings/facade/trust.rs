@@ -1,4 +1,4 @@
-//! What a messenger says about the keys of users, and what its user decides about them.
+//! What a messenger reports about the keys of users, and what its user decides about them.
 
 use std::time::SystemTime;
 
@@ -10,13 +10,13 @@ use crate::{OncekeyError, redacted::redacted, tickets::Tickets, time::time};
 #[derive(Clone, Copy, Debug)]
 #[cfg_attr(feature = "uniffi", derive(uniffi::Enum))]
 pub enum Verification {
-    /// Trust on first use: only one of several nodes has answered, or the transparency log has given no proof.
+    /// Trust on first use: only one of several nodes responded, or the transparency log gave no proof.
     Unverified,
-    /// Two nodes have shown the key, each from its own replica; or the only node that is configured has.
+    /// Two nodes returned the key, each from its own replica, or the only configured node did.
     Confirmed,
-    /// A cosigned proof of the transparency log has the key.
+    /// A cosigned proof shows that the key is in the transparency log.
     Logged,
-    /// A contact code, a compared safety number or a pairing has proved the key, whatever the servers say.
+    /// The key was verified independently of the servers, by a contact code, a safety number or a pairing.
     Verified,
 }
 
@@ -27,23 +27,23 @@ pub struct ContactInfo {
     pub user: String,
     /// Absent if no account key of the user is known.
     pub verification: Option<Verification>,
-    /// Whether the user's messages are refused, until `unblock`.
+    /// Whether messages to and from the user are blocked, until `unblock`.
     pub is_blocked: bool,
 }
 
-/// The safety numbers for a user. There are two while the servers show another account key than the one in use.
+/// The safety numbers for a user. There are two while the servers show an account key that differs from the one in use.
 #[cfg_attr(feature = "uniffi", derive(uniffi::Record))]
 pub struct SafetyNumbers {
     /// The number of the account key that is in use.
     pub current: SafetyNumber,
-    /// The number of the other key.
+    /// The number of the other key, which the servers show.
     pub offered: Option<SafetyNumber>,
 }
 
 /// A change of a user's keys.
 #[cfg_attr(feature = "uniffi", derive(uniffi::Record), uniffi::export(Debug, Display))]
 pub struct TrustEvent {
-    /// The user whose keys have changed; it may be the own one.
+    /// The user whose keys have changed. It may be this user.
     pub user: String,
     /// What has changed.
     pub kind: TrustEventKind,
@@ -60,42 +60,44 @@ redacted!(TrustEvent, ContactInfo { verification });
 /// What a trust event is about, and what a decision does.
 #[cfg_attr(feature = "uniffi", derive(uniffi::Enum))]
 pub enum TrustEventKind {
-    /// The user has signed another list of devices. Rejecting refuses the added ones.
+    /// The user has signed a new device list. Rejecting refuses the added devices.
     DevicesChanged {
         /// Devices that are new or reinstalled.
         added: Vec<u32>,
-        /// Devices that get nothing more, and are no longer trusted.
+        /// Devices that get no more messages, and are no longer trusted.
         removed: Vec<u32>,
     },
-    /// The user has reset the account key, or somebody is intercepting. Accepting replaces all devices of the user.
+    /// The user has reset the account key, or an attacker is intercepting. Accepting replaces all devices of the user.
     AccountChanged {
-        /// The safety number after accepting. Accept only if the other user sees the same.
+        /// The safety number after accepting. Accept only if the other user sees the same number.
         safety_number: Option<SafetyNumber>,
     },
-    /// Another device is about to take over the own account. To object, call `remove_device`; a decision changes nothing.
+    /// Another device is about to reset this user's account key. To object, call `remove_device`; a decision has no
+    /// effect.
     AccountKeyReset {
-        /// The number of that device.
+        /// The id of that device.
         device: u32,
-        /// The time from which it may do so.
+        /// The time from which the device can complete the reset.
         at: SystemTime,
     },
-    /// The servers have shown keys that contradict what this device knows. A decision changes nothing.
+    /// The servers have shown keys that contradict what this device knows. A decision has no effect.
     Contradiction,
-    /// The transparency log has not confirmed the user's keys for a day. A decision changes nothing.
+    /// The transparency log has not confirmed the user's keys for a day. A decision has no effect.
     Unconfirmed,
-    /// A device has replaced its session: it was restored, or somebody has its keys. Rejecting refuses the device.
+    /// A device has replaced its session: it was restored, or an attacker has its keys. Rejecting refuses the device.
     SessionReplaced {
-        /// The number of that device.
+        /// The id of that device.
         device: u32,
     },
     /// The servers refuse the access key of an unverified contact, whose messages may be forged. Compare safety
     /// numbers.
     AccessKeyRefused,
-    /// A contact code, a pairing or a decision on another of your devices has replaced the user's account key.
+    /// The user's account key was replaced by a contact code, a pairing, or a decision on another of your devices.
     AccountReplaced,
-    /// The user's account was erased, all its devices have logged out, or its access key has been refused for a day.
+    /// The user's account was erased, all the user's devices have logged out, or the user's access key has been refused
+    /// for a day.
     Unreachable,
-    /// One of your devices was removed, so its decisions about the user no longer hold.
+    /// One of your devices was removed, so its decisions about the user no longer apply.
     DecisionsRevoked {
         /// Whether that device had verified the user.
         was_verified: bool,
@@ -108,28 +110,28 @@ pub enum TrustEventKind {
 #[derive(Clone, Copy, Debug)]
 #[cfg_attr(feature = "uniffi", derive(uniffi::Enum))]
 pub enum Decision {
-    /// The new keys take the place of the pinned ones.
+    /// The new keys replace the pinned ones.
     Accept,
-    /// The pinned keys stay, and the new ones stay refused.
+    /// The pinned keys stay in use, and the new ones are refused.
     Reject,
 }
 
-/// What two users compare. If both see the same, nobody is between them.
+/// The number that two users compare. If both see the same one, there is no man in the middle.
 #[cfg_attr(feature = "uniffi", derive(uniffi::Record))]
 pub struct SafetyNumber {
     /// 60 digits, which are the same for both users.
     pub digits: String,
-    /// The content of this user's QR code, which differs from the other's.
+    /// The content of this user's QR code. The other user's code is different.
     pub code: Vec<u8>,
 }
 
 #[cfg_attr(feature = "uniffi", uniffi::export)]
 impl SafetyNumber {
-    /// Whether the other user's QR code matches this number. It fails with `InvalidArgument` if the code is no safety
-    /// number, which does not mean that the keys differ.
+    /// Whether the QR code that was `scanned` from the other user's screen matches the safety number. Fails with
+    /// `InvalidArgument` if the code is not a safety number, which does not mean that the keys differ.
     pub fn matches_code(&self, scanned: Vec<u8>) -> Result<bool, OncekeyError> {
         client::SafetyNumber::from_code(&self.code)
-            .and_then(move |own| own.matches_code(&scanned))
+            .and_then(move |number| number.matches_code(&scanned))
             .map_err(|error| OncekeyError::InvalidArgument { detail: error.to_string() })
     }
 }
@@ -137,10 +139,10 @@ impl SafetyNumber {
 impl TrustEvent {
     pub(crate) fn new(event: &client::TrustEvent, tickets: &Tickets) -> Self {
         use client::TrustEventKind as Kind;
-        let numbers = |devices: &[DeviceId]| devices.iter().map(|device| device.0).collect();
+        let ids = |devices: &[DeviceId]| devices.iter().map(|device| device.0).collect();
         let kind = match &event.kind {
             Kind::DevicesChanged { added, removed, .. } => {
-                TrustEventKind::DevicesChanged { added: numbers(added), removed: numbers(removed) }
+                TrustEventKind::DevicesChanged { added: ids(added), removed: ids(removed) }
             }
             Kind::AccountChanged { safety_number } => {
                 TrustEventKind::AccountChanged { safety_number: safety_number.map(Into::into) }

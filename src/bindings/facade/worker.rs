@@ -1,6 +1,6 @@
 //! Runs the calls of one messenger, away from the application's event loop.
 //!
-//! Each messenger has a thread with a runtime of its own. A transaction goes on when its call is cancelled, and ending
+//! Each messenger has a thread with a runtime of its own. A transaction continues when its call is cancelled, and ending
 //! the runtime waits for it, so nothing writes to the folder after `close`. WebAssembly has no threads; there the worker
 //! is a task.
 
@@ -13,12 +13,12 @@ use crate::{OncekeyError, Tokens, tickets::Tickets, tokens};
 use crate::{fork::has_inherited_messenger, threads::spawn};
 
 /// What the jobs of a worker share.
-pub(crate) struct Device {
-    pub(crate) chat: client::Messenger,
+pub(crate) struct State {
+    pub(crate) messenger: client::Messenger,
     pub(crate) tickets: Tickets,
 }
 
-type Job = Box<dyn FnOnce(&Device) -> LocalBoxFuture<'_, ()> + Send>;
+type Job = Box<dyn FnOnce(&State) -> LocalBoxFuture<'_, ()> + Send>;
 
 /// The application's end of a worker. Dropping it stops the worker, too, but does not wait for that.
 pub(crate) struct Worker {
@@ -39,11 +39,11 @@ impl Worker {
         let (reply, opened) = oneshot::channel();
         let tickets = Tickets::new()?;
         spawn(stopped.clone(), async move || match open().await {
-            Ok(chat) => {
-                let device = Device { chat, tickets };
+            Ok(messenger) => {
+                let state = State { messenger, tickets };
                 reply.send(Ok(())).ok();
-                serve(&device, queue, stopped).await;
-                Some(device)
+                serve(&state, queue, stopped).await;
+                Some(state)
             }
             Err(error) => {
                 reply.send(Err(error)).ok();
@@ -61,18 +61,18 @@ impl Worker {
         Ok(Self { jobs, stop, tokens })
     }
 
-    /// Runs `call` beside the other calls. Dropping the future cancels it.
+    /// Runs `call` concurrently with the other calls. Dropping the future cancels it.
     pub(crate) async fn run<R: Send + 'static>(
         &self,
-        call: impl AsyncFnOnce(&Device) -> Result<R, OncekeyError> + Send + 'static,
+        call: impl AsyncFnOnce(&State) -> Result<R, OncekeyError> + Send + 'static,
     ) -> Result<R, OncekeyError> {
         refuse_after_fork()?;
         let (mut reply, result) = oneshot::channel();
         let (caller, requests) = mpsc::channel(1);
-        let job: Job = Box::new(move |device| {
+        let job: Job = Box::new(move |state| {
             Box::pin(tokens::CALLER.scope(caller, async move {
                 tokio::select! {
-                    result = Box::pin(call(device)) => drop(reply.send(result)),
+                    result = Box::pin(call(state)) => drop(reply.send(result)),
                     () = reply.closed() => {}
                 }
             }))
@@ -83,7 +83,7 @@ impl Worker {
             result = result => result.map_err(|_| OncekeyError::closed())?,
             // A job that is sent while the worker stops may stay in the queue for ever.
             () = self.jobs.closed() => Err(OncekeyError::closed()),
-            never = tokens::answer(self.tokens.as_ref(), requests) => match never {},
+            never = tokens::serve_requests(self.tokens.as_ref(), requests) => match never {},
         }
     }
 
@@ -109,7 +109,7 @@ impl Drop for Worker {
 
 fn refuse_after_fork() -> Result<(), OncekeyError> {
     if has_inherited_messenger() {
-        let detail = "this process was forked while a messenger was open, so it can use none; \
+        let detail = "this process was forked while a messenger was open, so it cannot use messengers; \
             open messengers only after the fork, or spawn the process instead";
         return Err(OncekeyError::Forked { detail: detail.to_owned() });
     }
@@ -122,11 +122,11 @@ fn has_inherited_messenger() -> bool {
     false
 }
 
-async fn serve(device: &Device, mut queue: mpsc::Receiver<Job>, mut stopped: watch::Receiver<()>) {
+async fn serve(state: &State, mut queue: mpsc::Receiver<Job>, mut stopped: watch::Receiver<()>) {
     let mut running = FuturesUnordered::new();
     loop {
         tokio::select! {
-            Some(job) = queue.recv() => running.push(job(device)),
+            Some(job) = queue.recv() => running.push(job(state)),
             Some(()) = running.next() => {}
             _ = stopped.changed() => return,
         }
@@ -137,7 +137,7 @@ async fn serve(device: &Device, mut queue: mpsc::Receiver<Job>, mut stopped: wat
 #[cfg(target_family = "wasm")]
 fn spawn(
     alive: watch::Receiver<()>,
-    work: impl AsyncFnOnce() -> Option<Device> + 'static,
+    work: impl AsyncFnOnce() -> Option<State> + 'static,
 ) -> std::io::Result<()> {
     wasm_bindgen_futures::spawn_local(async move {
         drop(work().await);

@@ -1,4 +1,4 @@
-//! Edits of a generated file, which fail if they change nothing.
+//! Edits a generated file. An edit fails if it changes nothing.
 
 use std::{fs, path::Path};
 
@@ -28,15 +28,15 @@ impl Code {
         Ok(())
     }
 
-    /// Replaces each line for which `edit` returns another.
+    /// Replaces each line for which `edit` returns a replacement.
     pub(crate) fn map_lines(
         &mut self,
-        what: &str,
+        description: &str,
         edit: impl Fn(&str) -> Option<String>,
     ) -> Result<()> {
         ensure!(
             self.0.lines().any(|line| edit(line).is_some()),
-            "UniFFI no longer generates {what}"
+            "UniFFI no longer generates {description}"
         );
         self.0 = self
             .0
@@ -55,9 +55,11 @@ impl Code {
         self.map_lines("comments", |line| {
             line.trim_start().strip_prefix("* ")?;
             let parts = line.split('`').enumerate().map(|(index, part)| {
-                match index % 2 == 1 && part.contains('_') {
-                    true => heck::AsLowerCamelCase(part).to_string(),
-                    false => part.to_owned(),
+                let is_code = index % 2 == 1;
+                if is_code && part.contains('_') {
+                    heck::AsLowerCamelCase(part).to_string()
+                } else {
+                    part.to_owned()
                 }
             });
             Some(Vec::from_iter(parts).join("`"))

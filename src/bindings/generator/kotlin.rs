@@ -8,7 +8,7 @@ use crate::code::Code;
 const TOKENS: &str = "
 private class FunctionTokens(val function: Tokens) : TokenSource {
     override suspend fun token() =
-        runCatching { function() }.getOrElse { throw OncekeyException.Token(it.toString()) }
+        runCatching { function() }.getOrElse { error -> throw OncekeyException.Token(error.toString()) }
 }
 ";
 
@@ -17,7 +17,7 @@ const CLOSE: &str =
     override fun close() {
         kotlinx.coroutines.runBlocking { closeAndJoin() }";
 
-/// A coroutine without a dispatcher, as in `suspend fun main`, would go on in the messenger's thread and block it.
+/// A coroutine without a dispatcher, as in `suspend fun main`, would resume on the messenger's thread and block it.
 const RESUME: &str = "uniffiContinuationHandleMap.remove(data).run {
             val dispatcher = context[kotlin.coroutines.ContinuationInterceptor] as? kotlinx.coroutines.CoroutineDispatcher
             if (dispatcher?.isDispatchNeeded(context) == true) resume(pollResult)

@@ -46,7 +46,7 @@ pub(crate) fn adapt(code: &mut Code, items: &[Metadata]) -> Result<()> {
     code.append("\n\nimport atexit\natexit.register(close_all)\ndel close_all\n");
     code.replace("    \"close_all\",\n", "")?;
     code.replace_after("\nclass Messenger(", "    async def close(", CONTEXT_MANAGER)?;
-    // Otherwise a text for "ben" would go to the users "b", "e" and "n".
+    // Otherwise a message for "ben" would go to the users "b", "e" and "n".
     code.replace_after(
         "class _UniffiFfiConverterSequenceString(",
         "        for item in value:",
@@ -90,14 +90,15 @@ fn describe(code: &mut Code, item: &Metadata) -> Result<()> {
             let commented = format!("{line}        \"\"\"{}\"\"\"\n", comment.trim());
             code.replace_after(&format!("\nclass {}:", record.name), &line, &commented)
         }),
-        Metadata::Enum(it)
-            if it.shape == EnumShape::Enum
-                && it.variants.iter().any(|variant| !variant.fields.is_empty()) =>
+        Metadata::Enum(enumeration)
+            if enumeration.shape == EnumShape::Enum
+                && enumeration.variants.iter().any(|variant| !variant.fields.is_empty()) =>
         {
-            it.variants.iter().try_for_each(|variant| {
-                let typed = format!(": type[UniffiEnumVariant{}{}]", it.name, variant.name);
+            enumeration.variants.iter().try_for_each(|variant| {
+                let typed =
+                    format!(": type[UniffiEnumVariant{}{}]", enumeration.name, variant.name);
                 code.replace_after(
-                    &format!("\nclass {}:", it.name),
+                    &format!("\nclass {}:", enumeration.name),
                     ": type = None # type: ignore",
                     &typed,
                 )

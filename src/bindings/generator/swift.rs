@@ -33,10 +33,11 @@ pub(crate) fn adapt(code: &mut Code) -> Result<()> {
 /// UniFFI's library can cancel a call, but its code for Swift never asks it to.
 fn cancellation(code: &mut Code) -> Result<()> {
     code.map_lines("async calls", |line| {
-        line.contains("freeFunc: ffi_").then(|| {
-            let cancel = line.replace("freeFunc: ", "cancelFunc: { ").replace("_free_", "_cancel_");
-            format!("{line}\n{}", cancel.replace(',', "($0) },"))
-        })
+        if !line.contains("freeFunc: ffi_") {
+            return None;
+        }
+        let cancel = line.replace("freeFunc: ", "cancelFunc: { ").replace("_free_", "_cancel_");
+        Some(format!("{line}\n{}", cancel.replace(',', "($0) },")))
     })?;
     code.replace(
         "freeFunc: (UInt64) -> (),",

@@ -10,7 +10,7 @@ export class Channel {
 
   constructor(
     private readonly post: (packet: Packet) => void,
-    private readonly answer: (method: string, values: unknown[]) => Promise<unknown>,
+    private readonly handle: (method: string, values: unknown[]) => Promise<unknown>,
   ) {}
 
   get isWaiting(): boolean {
@@ -28,7 +28,7 @@ export class Channel {
   receive(packet: Packet): void {
     const { id } = packet;
     if ("method" in packet) {
-      this.answer(packet.method, packet.values).then(
+      this.handle(packet.method, packet.values).then(
         (value) => this.post({ id, outcome: "resolve", value }),
         (value) => this.post({ id, outcome: "reject", value }),
       );
@@ -38,7 +38,7 @@ export class Channel {
     }
   }
 
-  /** Rejects the calls that wait, because the other side is gone. */
+  /** Rejects the pending calls, because the other side is gone. */
   abandon(reason: unknown): void {
     for (const { reject } of this.#waiting.values()) reject(reason);
     this.#waiting.clear();

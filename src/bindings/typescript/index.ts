@@ -1,3 +1,3 @@
-export { type ErrorType, type NetworkError, OncekeyError } from "./error.js";
-export { Messenger } from "./messenger.js";
-export type * from "./types.js";
+export { OncekeyError } from "./error.js";
+export { Messenger } from "./generated/messenger.js";
+export type * from "./generated/types.js";

@@ -1,27 +1,46 @@
-// The application's end of a worker.
+// The application's end of the channel to a worker. The generated class `Messenger` passes every call to it.
 
 import { Channel, type Packet } from "./channel.js";
 import { type Failure, OncekeyError } from "./error.js";
-import type { Options } from "./types.js";
+import type { Options } from "./generated/types.js";
+import type { Start } from "./serve.js";
 
 const CLOSED: Failure = { type: "Closed", detail: "the messenger is closed; open it again" };
-const NOT_PLAIN: Failure = { type: "InvalidArgument", detail: "an argument is a proxy or has a function; pass plain data" };
+const NOT_PLAIN: Failure = { type: "InvalidArgument", detail: "an argument is a proxy or contains a function; pass plain data" };
 
 export class Remote {
   readonly #thread: Thread;
   readonly #channel: Channel;
+  #address = "";
   #ended?: Failure;
   #closed?: Promise<void>;
 
-  constructor(tokens: Options["tokens"]) {
-    this.#channel = new Channel((packet) => this.#thread.postMessage(packet), () => token(tokens));
-    this.#thread = start(
+  private constructor(tokens: Options["tokens"]) {
+    this.#channel = new Channel((packet) => this.#thread.postMessage(packet), () => getToken(tokens));
+    this.#thread = startThread(
       (packet) => this.#channel.receive(packet),
-      (why) => void this.#end({ type: "Closed", detail: `the messenger's worker has failed: ${why}` }),
+      (cause) => void this.#end({ type: "Closed", detail: `the messenger's worker has failed: ${cause}` }),
     );
   }
 
-  async call<T>(method: string, ...values: unknown[]): Promise<T> {
+  /** Starts a worker, and opens a messenger in it. `values` are the arguments between the folder and the options. */
+  static async start(constructorName: string, folder: string, values: unknown[], { tokens, ...options }: Options) {
+    const remote = new Remote(tokens);
+    const request: Start = { constructorName, folder, values, options, hasTokens: Boolean(tokens) };
+    try {
+      remote.#address = await remote.call("start", [request]);
+      return remote;
+    } catch (error) {
+      await remote.close();
+      throw error;
+    }
+  }
+
+  get address(): string {
+    return this.#address;
+  }
+
+  async call<T>(method: string, values: unknown[]): Promise<T> {
     if (this.#ended) throw new OncekeyError(this.#ended);
     // Only a running call keeps Node.js from exiting.
     this.#thread.ref?.();
@@ -37,13 +56,14 @@ export class Remote {
   close(): Promise<void> {
     // Everything is on disk already, and the end of the worker frees the folder even if the call fails.
     const end = () => this.#end(CLOSED);
-    this.#closed ??= this.call("close").then(end, end);
+    this.#closed ??= this.call("close", []).then(end, end);
     this.#ended ??= CLOSED;
     return this.#closed;
   }
 
   async #end(failure: Failure): Promise<void> {
-    this.#channel.abandon((this.#ended ??= failure));
+    this.#ended ??= failure;
+    this.#channel.abandon(this.#ended);
     await this.#thread.terminate();
   }
 }
@@ -56,7 +76,7 @@ interface Thread {
   unref?(): void;
 }
 
-function start(receive: (packet: Packet) => void, fail: (why: string) => void): Thread {
+function startThread(receive: (packet: Packet) => void, fail: (cause: string) => void): Thread {
   // Bundlers follow neither `getBuiltinModule` nor `resolve`, but they recognize exactly the second form of `new Worker`.
   const threads = globalThis.process?.getBuiltinModule?.("node:worker_threads");
   if (threads) {
@@ -69,8 +89,8 @@ function start(receive: (packet: Packet) => void, fail: (why: string) => void): 
   return worker;
 }
 
-/** Returns or throws a text, because not every value can be sent to the worker. */
-async function token(tokens: Options["tokens"]): Promise<string> {
+/** Returns or throws a string, because not every value can be sent to the worker. */
+async function getToken(tokens: Options["tokens"]): Promise<string> {
   try {
     const token = await tokens?.();
     return typeof token === "string" ? token : "";
@@ -79,7 +99,7 @@ async function token(tokens: Options["tokens"]): Promise<string> {
   }
 }
 
-/** Keeps texts and names in `value` out of what `console.log` prints in Node.js. */
+/** Keeps message bodies and user names in `value` out of what `console.log` prints in Node.js. */
 function redact(value: unknown): unknown {
   if (typeof value !== "object" || !value || ArrayBuffer.isView(value)) return value;
   Object.values(value).forEach(redact);

@@ -1,14 +1,15 @@
-// The worker's end: it holds one folder and one messenger.
+// The worker's end of the channel. A worker holds one folder and one messenger.
 
 import { Channel, type Packet } from "./channel.js";
 import type { Failure } from "./error.js";
 import load, { type Files, Messenger } from "./generated/oncekey.js";
-import type { Options } from "./types.js";
+import { OPTION_NAMES } from "./generated/options.js";
+import type { Options } from "./generated/types.js";
 
 /** What a browser and Node.js do differently. */
 export interface Platform {
   post(packet: Packet): void;
-  /** The WebAssembly, or its address. */
+  /** The WebAssembly, or its URL. */
   wasm: URL | BufferSource;
   /** Returns the function that unlocks `folder`, or nothing if it is in use. The lock must end with the worker. */
   lock(folder: string): Promise<(() => void) | undefined>;
@@ -17,31 +18,37 @@ export interface Platform {
   trustOnly?(pem: string): void;
 }
 
-interface Start {
+/** The first request to a worker, which opens its messenger. */
+export interface Start {
+  /** The name of a static method of `Messenger`. */
+  constructorName: string;
   folder: string;
+  /** The arguments between the folder and the options. */
+  values: unknown[];
+  /** They lack `tokens`, because a function cannot be sent to a worker. */
   options: Options;
   hasTokens: boolean;
-  values: unknown[];
 }
 
-const OPTIONS = Object.keys({
-  nodes: true, tokens: true, caCertificate: true, preset: true, tlogPolicy: true, operatorKey: true, reports: true,
-  lifetimes: true, pool: true, oneTimeKemPrekeys: true, newDevices: true, requireOpk: true, requirePostQuantum: true,
-  requireConfirmation: true, maxListAge: true, attemptTimeout: true, deadline: true, backoff: true,
-  nearestFirst: true, askOthers: true,
-} satisfies Record<keyof Options, true>);
+/** Each messenger has SQLite's file system to itself, so it uses the root. */
+const ROOT_FOLDER = "";
 const IN_USE: Failure = { type: "InUse", detail: "another messenger has the folder open; close it first" };
 
 export function serve(platform: Platform): Channel {
-  let unlock: (() => void) | undefined, files: Files | undefined, messenger: Messenger | undefined;
+  let unlock: (() => void) | undefined;
+  let files: Files | undefined;
+  let messenger: Messenger | undefined;
 
-  async function start(method: "open" | "restore", { folder, options, hasTokens, values }: Start) {
-    // A misspelled option would leave a check off.
-    const unknown = Object.keys(options).find((name) => !OPTIONS.includes(name));
-    if (unknown) throw { type: "InvalidArgument", detail: `${unknown} is no option; use ${OPTIONS.join(", ")}` } satisfies Failure;
+  async function start({ constructorName, folder, values, options, hasTokens }: Start) {
+    // A misspelled option could silently turn a security check off.
+    const unknown = Object.keys(options).find((name) => !OPTION_NAMES.includes(name));
+    if (unknown) {
+      const detail = `unknown option ${unknown}; the options are ${OPTION_NAMES.join(", ")}`;
+      throw { type: "InvalidArgument", detail } satisfies Failure;
+    }
     if (options.caCertificate !== undefined && platform.trustOnly) {
       platform.trustOnly(options.caCertificate);
-      // The library refuses the option unless the platform has taken it.
+      // The WebAssembly refuses this option, so it must not see it once the platform has applied it.
       delete options.caCertificate;
     }
     await load({ module_or_path: platform.wasm }).catch((error) => {
@@ -51,7 +58,7 @@ export function serve(platform: Platform): Channel {
     if (!unlock) throw IN_USE;
     files = await platform.openFiles(folder);
     const tokens = hasTokens ? () => channel.call("token", []) : undefined;
-    messenger = await Messenger[method]({ ...options, tokens }, values);
+    messenger = await Messenger.construct(constructorName, [ROOT_FOLDER, ...values, { ...options, tokens }]);
     return messenger.address();
   }
 
@@ -62,14 +69,16 @@ export function serve(platform: Platform): Channel {
   }
 
   const channel: Channel = new Channel(platform.post, async (method, values) => {
-    if (method === "open" || method === "restore") return start(method, values[0] as Start);
-    return method === "close" ? close() : messenger?.call(method, values);
+    if (method === "start") return start(values[0] as Start);
+    if (method === "close") return close();
+    return messenger?.call(method, values);
   });
   return channel;
 }
 
 /** A platform throws a `TypeError` for a folder that it will never open. */
 function cannotOpen(error: Error): never {
-  const [detail, isRetryable] = [`the folder cannot be opened: ${error.message}`, !(error instanceof TypeError)];
+  const detail = `the folder cannot be opened: ${error.message}`;
+  const isRetryable = !(error instanceof TypeError);
   throw { type: isRetryable ? "Store" : "InvalidArgument", detail, isRetryable } satisfies Failure;
 }

@@ -23,7 +23,8 @@ async fn the_npm_package_does_what_its_readme_says() -> Result<()> {
     run_readme(Node).await?;
     run_checks(Node, "tls").await?;
     let cluster = small().nodes(1).shards(1).set("http.allowed_origins", vec!["*"]).start().await?;
-    let (folder, mut checks) = (tempfile::tempdir()?, Node.command("checks")?);
+    let folder = tempfile::tempdir()?;
+    let mut checks = Node.command("checks")?;
     checks.arg(folder.path()).args(cluster.endpoints());
     checks.env("FIXTURES", file("tests/e2e/fixtures")).env("VERSION", env!("CARGO_PKG_VERSION"));
     checks.env("GUIDE", file("docs/build/files-and-groups.md"));
@@ -87,7 +88,7 @@ async fn every_button_of_the_example_chat_works_although_the_leader_is_killed() 
     ann.decide("device 2", "#reject").await?;
     tablet.submit("add-contact", &[&ann.contact_code().await?]).await?;
     tablet.submit("write", &["From a rejected device"]).await?;
-    let lines = ann.shows("#lines", "was not read").await?;
+    let lines = ann.shows("#lines", "could not be read").await?;
     ensure!(!lines.contains("From a rejected device"), "{lines}");
 
     reset_after_logout(&ben, &tablet).await?;
@@ -215,7 +216,7 @@ impl Window<'_> {
         .await
     }
 
-    /// Answers the trust event that mentions `subject`, and waits until it is gone.
+    /// Resolves the trust event that mentions `subject`, and waits until it is gone.
     async fn decide(&self, subject: &str, button: &str) -> Result<()> {
         self.shows("#event", subject).await?;
         self.click(button).await?;

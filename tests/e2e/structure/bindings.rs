@@ -1,5 +1,5 @@
-//! The other languages have every variant, option and method of the client. The compiler cannot check that: enums are
-//! `non_exhaustive`, `http::HttpConfig` has private fields, and TypeScript's declarations are written by hand.
+//! The facade of the bindings has every variant, option and method of the client. The compiler cannot check that: enums
+//! are `non_exhaustive`, and `HttpConfig` has private fields. The code of all other languages is generated from the facade.
 
 use std::{collections::BTreeSet, fs};
 
@@ -11,25 +11,18 @@ use crate::support::file;
 const MIRRORS: &[(&str, &str, &str)] = &[
     ("Error", "client/messenger/error.rs", "facade/error.rs"),
     ("NetworkError", "client/transport/network_error.rs", "facade/error.rs"),
-    ("NetworkError", "bindings/facade/error.rs", "typescript/error.ts"),
     ("Preset", "client/flows/preset.rs", "facade/options.rs"),
     ("NewDevices", "client/protocol/change.rs", "facade/settings.rs"),
     ("Reason", "client/protocol/reason.rs", "facade/reason.rs"),
     ("TrustEventKind", "client/messenger/items.rs", "facade/trust.rs"),
-    ("Reason", "client/protocol/reason.rs", "typescript/types.ts"),
-    ("TrustEventKind", "bindings/facade/trust.rs", "typescript/types.ts"),
-    ("Content", "bindings/facade/items.rs", "typescript/types.ts"),
-    ("Verification", "bindings/facade/trust.rs", "typescript/types.ts"),
-    ("Received", "bindings/facade/items.rs", "typescript/types.ts"),
-    ("OncekeyError", "bindings/facade/error.rs", "typescript/error.ts"),
 ];
 
 #[test]
 fn the_bindings_have_every_variant() -> Result<()> {
     for (name, source, mirror) in MIRRORS {
         let source = read(source)?;
-        let text = read(&format!("bindings/{mirror}"))?;
-        let known: BTreeSet<_> = words(&text).collect();
+        let mirror_source = read(&format!("bindings/{mirror}"))?;
+        let known: BTreeSet<_> = words(&mirror_source).collect();
         let (_, body) = source.split_once(&format!("\npub enum {name} {{")).context(*name)?;
         let lines = body.lines().take_while(|line| *line != "}");
         let variants = lines.filter_map(|line| words(line.strip_prefix("    ")?).next());
@@ -46,7 +39,6 @@ fn the_bindings_have_every_variant() -> Result<()> {
 #[test]
 fn the_bindings_have_every_option() -> Result<()> {
     let facade = read("bindings/facade/options.rs")?;
-    let typescript = read("bindings/typescript/types.ts")?;
     let transport = read("client/transport/http/config.rs")?;
     let client = read("client/flows/config.rs")?;
     let mut options = names(&client, "    pub ", ':')?;
@@ -56,8 +48,6 @@ fn the_bindings_have_every_option() -> Result<()> {
     options.remove("clock");
     for option in options {
         ensure!(facade.contains(&format!("self.{option}")), "the facade does not apply {option}");
-        let declaration = format!("  {}?: ", camel_case(option));
-        ensure!(typescript.contains(&declaration), "types.ts lacks the option {option}");
     }
     Ok(())
 }
@@ -74,13 +64,6 @@ fn the_bindings_have_every_method() -> Result<()> {
             ["fn ", "."].iter().any(|start| facade.contains(&format!("{start}{method}(")));
         ensure!(is_used, "the facade lacks Messenger::{method}");
     }
-    let wasm = read("bindings/typescript/wasm/lib.rs")?;
-    let typescript = read("bindings/typescript/messenger.ts")?;
-    for method in names(&facade, "    pub async fn ", '(')? {
-        ensure!(wasm.contains(&format!(" {method}(")), "wasm/lib.rs lacks {method}");
-        let declaration = format!(" {}(", camel_case(method));
-        ensure!(typescript.contains(&declaration), "messenger.ts lacks {method}");
-    }
     Ok(())
 }
 
@@ -95,12 +78,6 @@ fn names<'a>(source: &'a str, start: &str, end: char) -> Result<BTreeSet<&'a str
         declarations.map(|(name, _)| name).filter(|name| !name.contains(' ')).collect();
     ensure!(!names.is_empty(), "no line begins with {start:?}");
     Ok(names)
-}
-
-fn camel_case(name: &str) -> String {
-    let mut words = name.split('_');
-    let first = words.next().unwrap_or_default().to_owned();
-    words.fold(first, |name, word| name + &word[..1].to_ascii_uppercase() + &word[1..])
 }
 
 fn words(text: &str) -> impl Iterator<Item = &str> {

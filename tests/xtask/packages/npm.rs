@@ -20,7 +20,8 @@ const SQLITE_FLAGS: &str =
     "-USQLITE_ENABLE_FTS5 -USQLITE_ENABLE_RTREE -USQLITE_ENABLE_SESSION -DSQLITE_OMIT_JSON";
 
 pub(crate) fn build(profile: Profile, into: &Path) -> Result<PathBuf> {
-    let (sources, built) = (root().join(SOURCES), target_dir().join("wasm"));
+    let sources = root().join(SOURCES);
+    let built = target_dir().join("wasm");
     cargo("build")?.args(["--profile", profile.name()]).run()?;
     let generated = empty_folder(sources.join("generated"))?;
     let wasm = built.join(WASM).join(profile.folder()).join("oncekey_wasm.wasm");
@@ -31,7 +32,10 @@ pub(crate) fn build(profile: Profile, into: &Path) -> Result<PathBuf> {
     }
     let draft = empty_folder(built.join("package"))?;
     command("npx --no -- tsc --outDir").arg(draft.join("dist")).current_dir(&sources).run()?;
-    copy_folder(generated, &draft.join("dist/generated"))?;
+    command("cp oncekey.js oncekey.d.ts oncekey_bg.wasm")
+        .arg(draft.join("dist/generated"))
+        .current_dir(generated)
+        .run()?;
     copy_licenses(&draft, into)?;
     command("cp package.json README.md").arg(&draft).current_dir(&sources).run()?;
     command(&format!("npm pkg set version={VERSION}")).current_dir(&draft).run()?;

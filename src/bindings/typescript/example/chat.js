@@ -10,16 +10,19 @@ const DELIVERED = "delivered ✓";
 const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
 const nodes = await (await fetch("/nodes")).json();
-/** The history is the application's. This one is not encrypted. */
+/** The application keeps the chat history itself. This example does not encrypt it. */
 let lines;
-let chat, me, undecided;
+let chat;
+let me;
+let undecided;
 let wantsLogOut = false;
 
 onSubmit("login", async ({ user, device, passphrase }) => {
   me = user.normalize();
   const options = { nodes, newDevices: "AskUser" };
   chat = await Messenger.open(`chat/${me}/${device}`, `${me}/${device}`, { passphrase }, options);
-  document.title = $("me").textContent = `${me} · device ${device}`;
+  document.title = `${me} · device ${device}`;
+  $("me").textContent = document.title;
   lines = JSON.parse(localStorage.getItem(chat.address)) ?? {};
   draw();
   keepInSync();
@@ -74,7 +77,7 @@ async function keepInSync() {
         showProblem(error);
         showScreen("chat");
         await sleep(pause);
-        // Waiting for the first device is no failure of the servers.
+        // Waiting for the first device is not a failure of the servers.
         if (error.type !== "KeysUnavailable") pause = Math.min(2 * pause, RETRY_MAX_MS);
       }
     }
@@ -86,7 +89,7 @@ async function showPairingCode() {
   showScreen("pairing");
 }
 
-/** Gives the messenger what was written and what has arrived, and then empties its two queues. */
+/** Sends the queued messages, receives the envelopes in the mailbox, and then empties the outbox and the inbox. */
 async function exchange() {
   for (const line of Object.values(lines).filter(({ status }) => status === "queued")) {
     await chat.send(line.id, [line.peer], line.text);

@@ -1,6 +1,6 @@
 // Serves the page, and is the mailbox of all devices: `node server.mjs [PORT]`.
 //
-// It sees only envelopes, which hide their text and their sender. A real mailbox also keeps them on disk, and lets only
+// It sees only envelopes, which hide their message and their sender. A real mailbox also keeps them on disk, and lets only
 // their device read and delete them.
 
 import { randomUUID } from "node:crypto";
@@ -16,18 +16,20 @@ const TYPES = { ".html": "text/html", ".css": "text/css", ".js": "text/javascrip
 
 let envelopes = [];
 
-async function answer(request, response) {
+async function respond(request, response) {
   const [, first, ...rest] = new URL(request.url, "http://localhost").pathname.split("/");
   const [to, id] = rest;
   switch (`${request.method} ${first}`) {
     case "POST mailbox": {
       const bytes = [...(await buffer(request))];
-      return void envelopes.push({ to, id: randomUUID(), bytes });
+      envelopes.push({ to, id: randomUUID(), bytes });
+      return;
     }
     case "GET mailbox":
-      return JSON.stringify(envelopes.filter((it) => it.to === to));
+      return JSON.stringify(envelopes.filter((envelope) => envelope.to === to));
     case "DELETE mailbox":
-      return void (envelopes = envelopes.filter((it) => it.id !== id));
+      envelopes = envelopes.filter((envelope) => envelope.id !== id);
+      return;
     case "GET nodes":
       return JSON.stringify(NODES);
     default: {
@@ -39,7 +41,7 @@ async function answer(request, response) {
 }
 
 const server = createServer((request, response) => {
-  answer(request, response).then((body) => response.end(body), () => response.writeHead(404).end());
+  respond(request, response).then((body) => response.end(body), () => response.writeHead(404).end());
 });
 server.listen(process.argv[2] ?? 5173, "127.0.0.1", () => {
   console.log(`With \`oncekey dev --open\` running, open this in two windows: http://localhost:${server.address().port}`);

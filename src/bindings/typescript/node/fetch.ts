@@ -1,5 +1,5 @@
 // The `fetch` that the library calls in Node.js. The built-in one sends all requests over the same connections, which would
-// show a node who has asked with an access key.
+// let a node link anonymous requests to identified ones.
 
 import { X509Certificate } from "node:crypto";
 import { readFileSync } from "node:fs";
@@ -27,7 +27,7 @@ const STORES = ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bun
 /** The agents of each set of connections, by the origin of their node. */
 const pools = new WeakMap<object, Map<string, http.Agent>>();
 let systemTrust: tls.SecureContext | undefined;
-/** It replaces the system's authorities for nodes, but not for a proxy. */
+/** The option `caCertificate`. It replaces the system's authorities for nodes, but not for a proxy. */
 let configuredTrust: tls.SecureContext | undefined;
 
 function readIfPresent(file: string | undefined): string[] {
@@ -64,7 +64,7 @@ function newAgent(node: URL, { idle, timeoutMs }: Options["connections"]): http.
 /** Each messenger has a worker of its own, so this affects no other. */
 export function trustOnly(pem: string): void {
   try {
-    // Node.js would take an empty text for its default authorities.
+    // Node.js would take an empty string for its default authorities.
     new X509Certificate(pem);
   } catch {
     throw { type: "InvalidArgument", detail: "the CA certificate is invalid: it must be in PEM" } satisfies Failure;

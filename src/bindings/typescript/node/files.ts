@@ -20,7 +20,7 @@ export function provideFiles(folder: string): void {
 class Directory {
   constructor(private readonly path: string) {
     const firstNew = fs.mkdirSync(path, { recursive: true, mode: 0o700 }) ?? path;
-    for (let folder = path; folder !== dirname(firstNew); folder = dirname(folder)) syncName(folder);
+    for (let folder = path; folder !== dirname(firstNew); folder = dirname(folder)) syncParent(folder);
   }
 
   async getDirectoryHandle(name: string) {
@@ -36,8 +36,8 @@ class Directory {
   }
 
   async *entries() {
-    // SQLite would take a stray file, such as `.DS_Store`, for a damaged one of its own.
-    const names = fs.readdirSync(this.path).filter((it) => !it.includes("."));
+    // SQLite would mistake a stray file, such as `.DS_Store`, for a damaged database.
+    const names = fs.readdirSync(this.path).filter((name) => !name.includes("."));
     for (const name of names) yield [name, await this.getFileHandle(name)];
   }
 }
@@ -49,7 +49,7 @@ class File {
 
   async createSyncAccessHandle() {
     const descriptor = fs.openSync(this.path, fs.constants.O_RDWR | fs.constants.O_CREAT, 0o600);
-    syncName(this.path);
+    syncParent(this.path);
     return new OpenFile(descriptor);
   }
 }
@@ -65,8 +65,8 @@ class OpenFile {
   close = () => fs.closeSync(this.descriptor);
 }
 
-/** Without a sync of its folder, a loss of power could lose the name of a new file, and with it every key. */
-function syncName(path: string): void {
+/** Without a sync of its folder, a power failure could lose the directory entry of a new file, and with it every key. */
+function syncParent(path: string): void {
   const folder = fs.openSync(dirname(path), "r");
   fs.fsyncSync(folder);
   fs.closeSync(folder);

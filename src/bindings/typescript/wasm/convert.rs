@@ -1,12 +1,11 @@
-//! Converts values to and from those of JavaScript.
+//! Converts the basic types to and from JavaScript values.
 //!
 //! serde would need attributes all over the facade to make a `Date` or a `Uint8Array`, and its errors quote the value,
 //! which may be a passphrase.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use js_sys::{Array, Date, Object, Reflect, Uint8Array};
-use oncekey_facade::OncekeyError;
+use js_sys::{Array, Date, Uint8Array};
 use wasm_bindgen::prelude::*;
 
 pub(crate) trait ToJs {
@@ -18,63 +17,37 @@ pub(crate) trait FromJs: Sized {
     fn from_js(value: JsValue) -> Option<Self>;
 }
 
-/// Converts the argument `name`.
-pub(crate) fn named<T: FromJs>(name: &str, value: JsValue) -> Result<T, OncekeyError> {
-    T::from_js(value).ok_or_else(|| OncekeyError::InvalidArgument {
-        detail: format!("the argument {} does not have its declared type", camel_case(name)),
-    })
-}
-
-pub(crate) fn camel_case(name: &str) -> String {
-    let mut words = name.split('_');
-    let first = words.next().unwrap_or_default().to_owned();
-    words.fold(first, |name, word| name + &word[..1].to_ascii_uppercase() + &word[1..])
-}
-
-pub(crate) fn object(fields: &[(&str, JsValue)]) -> JsValue {
-    let object = Object::new();
-    for (name, value) in fields {
-        // A new object takes every property.
-        Reflect::set(&object, &camel_case(name).into(), value).ok();
-    }
-    object.into()
-}
-
-pub(crate) fn field<T: FromJs>(object: &JsValue, name: &str) -> Option<T> {
-    T::from_js(Reflect::get(object, &camel_case(name).into()).ok()?)
-}
-
 /// Implements both traits, each with one expression.
 macro_rules! convert {
-    ($type:ty, |$it:ident| $to:expr, |$value:ident| $from:expr) => {
+    ($type:ty, |$rust:ident| $to:expr, |$js:ident| $from:expr) => {
         impl ToJs for $type {
             fn to_js(&self) -> JsValue {
-                let $it = self;
+                let $rust = self;
                 JsValue::from($to)
             }
         }
 
         impl FromJs for $type {
-            fn from_js($value: JsValue) -> Option<Self> {
+            fn from_js($js: JsValue) -> Option<Self> {
                 $from
             }
         }
     };
 }
 
-pub(crate) use convert;
-
-convert!(bool, |it| *it, |value| value.as_bool());
-convert!(String, |it| it, |value| value.as_string());
-// A cast would turn -1 or 1.5 into the number of another device.
-convert!(u32, |it| *it, |value| value.as_f64()?.to_string().parse().ok());
-convert!(Vec<u8>, |it| Uint8Array::from(&it[..]), |value| value.dyn_ref().map(Uint8Array::to_vec));
-convert!(Duration, |time| time.as_millis() as f64, |value| {
+convert!(bool, |flag| *flag, |value| value.as_bool());
+convert!(String, |string| string, |value| value.as_string());
+// A cast would turn -1 or 1.5 into the id of another device.
+convert!(u32, |number| *number, |value| value.as_f64()?.to_string().parse().ok());
+convert!(Vec<u8>, |bytes| Uint8Array::from(&bytes[..]), |value| value
+    .dyn_ref()
+    .map(Uint8Array::to_vec));
+convert!(Duration, |duration| duration.as_millis() as f64, |value| {
     Duration::try_from_secs_f64(value.as_f64()? / 1000.0).ok()
 });
 convert!(
     SystemTime,
-    |it| Date::new(&it.duration_since(UNIX_EPOCH).unwrap_or_default().to_js()),
+    |time| Date::new(&time.duration_since(UNIX_EPOCH).unwrap_or_default().to_js()),
     |value| {
         let seconds = value.dyn_ref::<Date>()?.get_time() / 1000.0;
         UNIX_EPOCH.checked_add(Duration::try_from_secs_f64(seconds).ok()?)

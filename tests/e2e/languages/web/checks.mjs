@@ -23,9 +23,9 @@ const page = await openPage(join(folder, "profile"), "scenes.mjs");
 after(page.close);
 
 function readFiles(path) {
-  const files = readdirSync(path, { recursive: true }).map((it) => join(path, it)).filter((it) => statSync(it).isFile());
-  for (const it of [path, ...files]) assert.equal(statSync(it).mode & 0o077, 0, "only the owner has access");
-  return files.map((it) => readFileSync(it));
+  const files = readdirSync(path, { recursive: true }).map((name) => join(path, name)).filter((file) => statSync(file).isFile());
+  for (const entry of [path, ...files]) assert.equal(statSync(entry).mode & 0o077, 0, "only the owner has access");
+  return files.map((file) => readFileSync(file));
 }
 
 async function listen(t, server) {
@@ -39,7 +39,7 @@ for (const [platform, run] of [["Node.js", (name, place) => scenes[name](place, 
 
   test(`a configured device is woken, sees delivery and logs out in ${platform}`, () => run("deliveryAndLogout", place()));
 
-  test(`an erased text is gone from the files in ${platform}`, async () => {
+  test(`an erased message is gone from the files in ${platform}`, async () => {
     const { stored, left } = await run("erasure", place());
     assert(stored > 55_000 && left < 4000, `${stored} bytes were stored, and ${left} are left`);
   });
@@ -47,7 +47,8 @@ for (const [platform, run] of [["Node.js", (name, place) => scenes[name](place, 
   test(`a node can neither redirect, flood nor hold a request in ${platform}`, async (t) => {
     const node = createServer((request, response) => {
       response.setHeader("access-control-allow-origin", "*").setHeader("access-control-allow-headers", "*");
-      request.method === "OPTIONS" ? response.end() : node.emit("call", request, response, once(response, "close"));
+      if (request.method === "OPTIONS") response.end();
+      else node.emit("call", request, response, once(response, "close"));
     });
     const calls = on(node, "call");
     await run("startSync", place({ nodes: await listen(t, node) }));
@@ -66,16 +67,17 @@ test("an access key has connections of its own in Node.js", async (t) => {
   const senders = new Map();
   const proxy = createServer((request, response) => {
     const { socket, method, headers, url } = request;
-    senders.set(socket, [...(senders.get(socket) ?? []), headers["oncekey-access-key"] ?? "name"]);
-    const reply = (it) => it.pipe(response.writeHead(it.statusCode, it.headers));
+    senders.set(socket, [...(senders.get(socket) ?? []), headers["oncekey-access-key"] ?? "identified"]);
+    const reply = (upstream) => upstream.pipe(response.writeHead(upstream.statusCode, upstream.headers));
     request.pipe(forward(nodes[0] + url, { method, headers }, reply));
   });
   const [ann, ben, name] = await scenes.pair(place({ nodes: await listen(t, proxy) }));
   await ann.send("1", [name], "hello");
   await Promise.all([ann.close(), ben.close()]);
   const connections = [...senders.values()];
-  assert(connections.every((it) => new Set(it).size === 1));
-  assert(connections.some((it) => it[0] !== "name") && connections.some((it) => it.length > 1));
+  assert(connections.every((requests) => new Set(requests).size === 1));
+  assert(connections.some((requests) => requests[0] !== "identified"));
+  assert(connections.some((requests) => requests.length > 1));
 });
 
 test("a folder has one process at a time, and survives a kill between its writes in Node.js", async () => {
@@ -85,8 +87,8 @@ test("a folder has one process at a time, and survives a kill between its writes
   await ann.send("1", [name], "hello");
   const [{ bytes }] = await ann.outbox();
   const receive = async (CRASH_AT) => {
-    const script = `import("./scenes.mjs").then((it) => it.open(${JSON.stringify(here)}, "ben/1"))
-      .then((ben) => ben.receive(Uint8Array.of(${bytes}))).catch((it) => it).then((it) => console.log(it.type))`;
+    const script = `import("./scenes.mjs").then((scenes) => scenes.open(${JSON.stringify(here)}, "ben/1"))
+      .then((ben) => ben.receive(Uint8Array.of(${bytes}))).catch((error) => error).then((outcome) => console.log(outcome.type))`;
     const env = { NODE_OPTIONS: "--require ./crash.cjs", CRASH_AT };
     const child = spawn(process.execPath, ["--eval", script], { cwd: import.meta.dirname, env });
     const [said, [, signal]] = await Promise.all([text(child.stdout), once(child, "exit")]);
@@ -94,13 +96,17 @@ test("a folder has one process at a time, and survives a kill between its writes
   };
   assert.equal(await receive(Infinity), "InUse");
   await ben.close();
-  let [crashes, outcome] = [0];
-  while ((outcome = await receive(5 + 11 * crashes)) === "SIGKILL") crashes++;
+  let crashes = 0;
+  let outcome = await receive(5);
+  while (outcome === "SIGKILL") {
+    crashes++;
+    outcome = await receive(5 + 11 * crashes);
+  }
   assert(crashes > 3 && ["Decrypted", "Duplicate"].includes(outcome), `${outcome} after ${crashes} crashes`);
   const again = await scenes.open(here, "ben/1");
   await again.sync();
   const inbox = await again.inbox();
-  assert.deepEqual(inbox.map((it) => it.line), [`${here.prefix}ann: hello`]);
+  assert.deepEqual(inbox.map((item) => item.line), [`${here.prefix}ann: hello`]);
   assert.doesNotMatch(inspect([inbox, inbox[0].content], { depth: null }), /hello|ann/);
   await Promise.all([ann.close(), again.close()]);
 });
@@ -116,10 +122,10 @@ test("the folder of every version opens", async () => {
     await Promise.all([ann.close(), ben.close()]);
     execFileSync("tar", ["-czf", archive(VERSION), "-C", folder, name]);
   }
-  for (const version of readdirSync(FIXTURES).filter((it) => /^\d/.test(it))) {
+  for (const version of readdirSync(FIXTURES).filter((name) => /^\d/.test(name))) {
     execFileSync("tar", ["-xzf", archive(version), "-C", folder]);
     const ben = await scenes.open(place({ prefix: `${version}-` }), "ben/1");
-    assert.deepEqual((await ben.inbox()).map((it) => it.line), [`${version}-ann: hello`]);
+    assert.deepEqual((await ben.inbox()).map((item) => item.line), [`${version}-ann: hello`]);
     await ben.close();
   }
 });
@@ -129,10 +135,10 @@ test("a stray file does no harm, and a damaged one is not worth a retry in Node.
   const reopen = async () => (await scenes.open(here, "ann/1")).close();
   await reopen();
   const entries = readdirSync(join(folder, `${here.prefix}ann`), { recursive: true, withFileTypes: true });
-  const files = entries.filter((it) => it.isFile());
+  const files = entries.filter((entry) => entry.isFile());
   writeFileSync(join(files[0].parentPath, ".DS_Store"), "stray");
   await reopen();
-  for (const it of files) writeFileSync(join(it.parentPath, it.name), Buffer.alloc(600, 255), { flag: "r+" });
+  for (const file of files) writeFileSync(join(file.parentPath, file.name), Buffer.alloc(600, 255), { flag: "r+" });
   await assert.rejects(reopen(), { type: "Damaged", isRetryable: false });
 });
 
@@ -154,7 +160,8 @@ test("the client guide's code sends a large file to a group", async () => {
   assert(!stored[0].includes(file.subarray(0, 32)));
   await scenes.carry(ann, ...recipients);
   for (const recipient of recipients) {
-    const [{ content: { message } }] = await recipient.inbox();
+    const [item] = await recipient.inbox();
+    const { message } = item.content;
     const { content } = guide.readFromGroup(message, new Map([[group.id, group]]));
     assert(file.equals(Buffer.from(await guide.download(content, storage))));
     const withoutAnn = new Map([[group.id, { members: group.members.slice(1) }]]);
@@ -174,7 +181,7 @@ test("a misspelled option is refused", async () => {
 
 // The call is tried again until its deadline, so it runs beside the tests above.
 const tokens = () => Promise.reject(new Error("logged out"));
-const withoutToken = scenes.open(place(), "ann/1", { tokens }).then((it) => it.resetAccountKey()).catch((it) => it);
+const withoutToken = scenes.open(place(), "ann/1", { tokens }).then((chat) => chat.resetAccountKey()).catch((error) => error);
 
 test("the error of the function for tokens reaches the caller", async () => {
   const { type, message } = await withoutToken;

@@ -10,18 +10,18 @@ export async function obey([folder, address, token, ...nodes], line) {
       chat = await Messenger.open(folder, address, { passphrase }, { nodes, tokens: async () => token });
     },
     sync: async () => void (await chat.sync()),
-    receive: async (hex) => void (await chat.receive(Uint8Array.from(hex.match(/../g), (it) => parseInt(it, 16)))),
+    receive: async (hex) => void (await chat.receive(Uint8Array.from(hex.match(/../g), (pair) => parseInt(pair, 16)))),
     add_device: (code) => chat.addDevice(code),
-    send: async (id, text, ...to) => (await chat.send(id, to, text)).map((it) => it.user),
+    send: async (id, body, ...to) => (await chat.send(id, to, body)).map((unsent) => unsent.user),
     async outbox() {
       const envelopes = await chat.outbox();
-      await Promise.all(envelopes.map((it) => chat.markSent(it)));
-      return envelopes.flatMap(({ to, bytes }) => [to, Array.from(bytes, (it) => it.toString(16).padStart(2, 0)).join("")]);
+      await Promise.all(envelopes.map((envelope) => chat.markSent(envelope)));
+      return envelopes.flatMap(({ to, bytes }) => [to, Array.from(bytes, (byte) => byte.toString(16).padStart(2, 0)).join("")]);
     },
     async inbox() {
       const items = await chat.inbox();
-      await Promise.all(items.map((it) => chat.acknowledge(it)));
-      return items.map((it) => it.line);
+      await Promise.all(items.map((item) => chat.acknowledge(item)));
+      return items.map((item) => item.line);
     },
     pairing_code: async () => [await chat.pairingCode()],
     safety_number: async (user) => [(await chat.safetyNumber(user)).current.digits],

@@ -7,13 +7,20 @@ const { parentPort } = require("node:worker_threads");
 
 function before(object, name, act) {
   const original = object[name].bind(object);
-  object[name] = (...values) => (act(...values), original(...values));
+  object[name] = (...values) => {
+    act(...values);
+    return original(...values);
+  };
 }
 
 if (parentPort) {
   const unsynced = new Set();
   let left = Number(process.env.CRASH_AT);
-  before(fs, "writeSync", (file) => (--left > 0 ? unsynced.add(file) : process.kill(process.pid, "SIGKILL")));
+  before(fs, "writeSync", (file) => {
+    left--;
+    if (left > 0) unsynced.add(file);
+    else process.kill(process.pid, "SIGKILL");
+  });
   before(fs, "fsyncSync", (file) => unsynced.delete(file));
   before(parentPort, "postMessage", () => assert.equal(unsynced.size, 0, "a write is not synced"));
   require("node:module").syncBuiltinESMExports();

@@ -36,7 +36,8 @@ export async function everyMethod(place) {
   const [ann, ben, name] = await pair(place);
   same(await ann.send("1", [name], Uint8Array.of(0, 255)), []);
   await carry(ann, ben);
-  const [{ content: { message } }] = await ben.inbox();
+  const [received] = await ben.inbox();
+  const { message } = received.content;
   same([message.id, message.device, [...message.body], Math.abs(Date.now() - message.sentAt) < 600_000], ["1", 1, [0, 255], true]);
   const { type, reason } = await ben.receive(new Uint8Array());
   same([type, reason.type, reason.isFinal], ["Refused", "Damaged", true]);
@@ -54,12 +55,13 @@ export async function everyMethod(place) {
 
   const second = await open(place, "ben/2");
   await ben.addDevice(await second.pairingCode());
-  same((await ann.devices(name)).map((it) => it.device), [1, 2]);
+  same((await ann.devices(name)).map((info) => info.device), [1, 2]);
   const [event] = await ann.trustEvents();
   same(event.kind, { type: "DevicesChanged", added: [2], removed: [] });
   await ann.resolve(event, "Accept");
   await ann.setDeviceTrust(name, (await ann.devices(name))[1].identityKey, "Reject");
   same((await ann.devices(name))[1].unusable.type, "Rejected");
+  await fails(ben.backup({ ...SECRET, passphrase: "both" }), "InvalidArgument");
   await fails(ben.removeDevice(2.5), "InvalidArgument");
   await fails(ben.removeDevice(() => 2), "InvalidArgument");
   await ben.removeDevice(2);
@@ -73,14 +75,15 @@ export async function everyMethod(place) {
   await ann.setAccountTrust(name, hers.digits, "Reject");
   same((await ann.send("3", [name], "waits"))[0].reason.type, "AccountRejected");
 
-  const [other, backup] = [{ key: new Uint8Array(32) }, await ann.backup(SECRET)];
+  const other = { key: new Uint8Array(32) };
+  const backup = await ann.backup(SECRET);
   await ann.changeSecret(other);
   await fails(open(place, "ann/1", {}, other), "InUse");
   await Promise.all([ann.close(), ann.close(), fails(ann.inbox(), "Closed")]);
   await fails(open(place, "ann/1"), "Locked");
   const restored = await Messenger.restore(`${place.folder}/restored`, backup, SECRET, other, { nodes: place.nodes });
   same(restored.address, ann.address);
-  await Promise.all([ben, second, restored].map((it) => it.close()));
+  await Promise.all([ben, second, restored].map((chat) => chat.close()));
 }
 
 export async function deliveryAndLogout(place) {
@@ -124,7 +127,7 @@ export async function deliveryAndLogout(place) {
   await Promise.all([ann.close(), ben.close()]);
 }
 
-/** Secrets are sealed, so they cannot be searched for. But a long text shows in how many bytes are not zero. */
+/** Secrets are sealed, so they cannot be searched for. But a long message shows in how many bytes are not zero. */
 export async function erasure(place, read = readPrivateFiles) {
   const [ann, ben, name] = await pair(place);
   const files = () => read(`${place.folder}/${ben.address}`);
@@ -153,7 +156,14 @@ let syncing;
 
 export async function startSync(place) {
   const chat = await open(place, "ann/1");
-  syncing = { chat, ended: (async () => { while ((await chat.sync().catch((it) => it)).type !== "Closed"); })() };
+  syncing = { chat, ended: syncUntilClosed(chat) };
+}
+
+async function syncUntilClosed(chat) {
+  for (;;) {
+    const outcome = await chat.sync().catch((error) => error);
+    if (outcome.type === "Closed") return;
+  }
 }
 
 export async function stopSync() {
