@@ -1,6 +1,6 @@
-// Sets the access key of the device's user, and keeps a restore from bringing back one that was replaced.
+// Sets the access key of the device's user, and keeps a restore from bringing back one that was rotated out.
 //
-// The cluster has only a hash of the key, and so has the state. Every device remembers the hashes that it has seen, so any
+// The cluster has only a hash of the key, and so does the state. Every device remembers the hashes that it has seen, so any
 // of them can put the current one back, without knowing the key.
 
 import { encode, utf8 } from './encoding.js';
@@ -8,7 +8,7 @@ import { isRefusal } from './errors.js';
 import type { Outbox } from './outbox.js';
 import type * as wire from './wire.js';
 
-/** A backup is hardly older than so many replacements. */
+/** A backup is unlikely to be older than this many rotations. */
 const OLD_HASHES_MAX = 32;
 /** The cluster refuses a version that is more than this above the stored one. */
 const JUMP_MAX = 2 ** 16;
@@ -25,14 +25,14 @@ export async function rotateAccessKey(outbox: Outbox, stored: wire.AccessKey | u
   return encode(key);
 }
 
-/** Notes a newer `stored` key, or puts the known one back if the cluster has lost it. */
+/** Records a newer `stored` key, or puts the known one back if the cluster has lost it. */
 export async function keepAccessKey(outbox: Outbox, stored: wire.AccessKey | undefined): Promise<void> {
   const known = outbox.state.accessKey;
   if (stored && stored.version >= (known?.version ?? 0)) return remember(outbox, stored);
-  // A key that this device has never seen may have been made after the restore, to shut somebody out.
+  // A key that this device has never seen may have been made after the restore, to exclude somebody.
   if (!known || (stored && !known.replaced.includes(stored.hash))) return;
   await put(outbox, known, stored).catch((error) => {
-    // Another device was faster, or is in charge.
+    // Another device was faster, or is responsible for the key.
     if (!isRefusal(error, 'stale_access_key', 'device_not_listed')) throw error;
   });
 }

@@ -12,13 +12,13 @@ import type * as wire from './wire.js';
 
 const DAY_MS = 86_400_000;
 
-/** What devices of libsignal and of MLS both need. */
+/** The options that libsignal and MLS devices have in common. */
 export type DeviceOptions = {
   /** The URLs of the nodes, nearest first, or that of their load balancer. */
   nodes: readonly string[];
   /** The user, exactly as the tokens name them. */
   user: string;
-  /** The number of this device; with libsignal from 1 to 127. */
+  /** The device id; with libsignal from 1 to 127. */
   device: number;
   token: TokenSource;
   storage: Storage;
@@ -27,19 +27,19 @@ export type DeviceOptions = {
    * always filled above the cluster's low watermark, which is 20 by default.
    */
   poolSize?: number;
-  /** The age at which signed prekeys and last-resort keys are replaced, at most six weeks. The default is a week. */
+  /** The age at which signed prekeys and last-resort keys are rotated, at most six weeks. The default is a week. */
   rotateAfterMs?: number;
   /**
-   * How long a private key stays after the cluster has stopped handing out its public key. Choose more than the time
+   * How long a private key is kept after the cluster has stopped handing out its public key. Choose more than the time
    * for which your messenger keeps a message that it cannot deliver. The default is 45 days. Of the time
    * between two calls, at most a week counts.
    */
   deleteAfterMs?: number;
-  /** How long one request is repeated before it fails with an {@link UnavailableError}. The default is 30 seconds. */
+  /** How long one request is retried before it fails with an {@link UnavailableError}. The default is 30 seconds. */
   timeoutMs?: number;
   /**
-   * It sends the requests with an access key, which are refused without it. The global `fetch` would send them over
-   * the connections that carry the user's token, and a node could tell whose they are.
+   * Sends the anonymous requests, and is required for them. The global `fetch` would send them over the connections
+   * that carry the user's token, so a node could link them to the user.
    */
   anonymousFetch?: AnonymousFetch;
 } & (
@@ -51,7 +51,7 @@ export type DeviceOptions = {
       authentication: 'token';
     }
   | {
-      /** The device signs its requests with a key that the package makes, and keeps in the storage. */
+      /** The device signs its requests with a key that the package generates and keeps in the storage. */
       authentication: 'signature';
       /** Signs with the private identity key, which must be that of libsignal or an Ed25519 key. */
       sign(message: Bytes): Uint8Array | Promise<Uint8Array>;
@@ -69,24 +69,25 @@ export interface FetchOptions {
 
 export interface AnonymousOptions {
   /**
-   * The access key of the user whom you ask about. The request then has no token. If the key is wrong or was replaced,
-   * or the user is unknown, it is refused with `access_key_invalid`, and never repeated with the token. To ask by name,
-   * leave the option out: `undefined` is a `TypeError`, so that a missing key does not give your user away.
+   * The access key of the user whom you ask about. The request is then anonymous: it has no token. If the key is wrong
+   * or was rotated, or the user is unknown, the request is refused with `access_key_invalid`, and never retried with the
+   * token. For an identified request, leave the option out. `undefined` is a `TypeError`, so that a missing key cannot
+   * reveal your user.
    */
   accessKey?: string;
 }
 
 export interface WatchOptions {
-  /** It ends the watch. */
+  /** Aborting it ends the watch. */
   signal?: AbortSignal;
-  /** It gets each error after which the watch tries again, such as a lost network or a refused token. Log it. */
+  /** Called with each error after which the watch retries, such as a lost connection or a refused token. Log it. */
   onError(error: unknown): void;
 }
 
 /**
  * One device of one user. It keeps the device's keys published, and fetches those of others.
  *
- * Any number of tabs can have an object for the same device, and calls may overlap: those that write take turns.
+ * Any number of tabs can have an object for the same device, and calls may overlap: those that write are serialized.
  * Every method that uses the network can fail with a {@link RefusedError} or an {@link UnavailableError}, and those
  * that write also with a {@link DeviceGoneError} or a {@link StateError}. After an error or a crash, call it again.
  */
@@ -98,8 +99,9 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
 
   protected constructor(options: DeviceOptions, keySource: KeySource) {
     const { user, device, storage, timeoutMs = 30_000 } = options;
-    within('device', device, 0, 2 ** 32 - 1);
-    const nodes = new Nodes(options.nodes, options.token, within('timeoutMs', timeoutMs, 1, DAY_MS));
+    checkRange('device', device, 0, 2 ** 32 - 1);
+    checkRange('timeoutMs', timeoutMs, 1, DAY_MS);
+    const nodes = new Nodes(options.nodes, options.token, timeoutMs);
     this.#context = { nodes, storage, user, device, name: `oncekey/${encodeUser(user)}/${device}` };
     this.#keySource = keySource;
     this.#policy = policyOf(options);
@@ -121,32 +123,32 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
    * Registers a new device and publishes its keys. Call it at every start: once the storage has the registration, it
    * only does what {@link maintain} does, so it never brings back a device that was removed.
    *
-   * @param nextIds Where the counters of a new device start. The default is a random place.
-   * @throws {@link StateError} `already_registered` if the cluster has a device with this number, and the storage has
+   * @param nextIds Where the counters of a new device start. The default is a random id.
+   * @throws {@link StateError} `already_registered` if the cluster has a device with this id, but the storage does
    * not. Call {@link registerAgain} or {@link takeOver} then.
    */
   register(nextIds?: Partial<Ids>): Promise<void> {
     return this.#write({ nextIds: nextIds ?? {} }, async (publisher) => {
       await publisher.resume();
-      if (publisher.state.registration === undefined) await publisher.register(false);
+      if (publisher.state.registration === undefined) await publisher.register('first');
       await publisher.maintain();
     });
   }
 
   /**
-   * Registers the device with new keys, in place of whatever the cluster has under its number. Call it once after a
-   * reinstall, or when the user wants a device back that is gone. The identity key may be a new one.
+   * Registers the device with new keys, in place of whatever the cluster has under its id. Call it once after a
+   * reinstall, or when the user wants a removed device back. The identity key may be a new one.
    */
   registerAgain(): Promise<void> {
     return this.#write({ nextIds: {}, anyIdentity: true }, async (publisher) => {
-      await publisher.register(true);
+      await publisher.register('replace');
       await publisher.maintain();
     });
   }
 
   /**
-   * Takes charge of a device whose public keys an operator has imported, and whose private keys you have. Like
-   * {@link register}, it can be called at every start. It replaces the signed prekey and the last-resort key, or all
+   * Takes over a device whose public keys an operator has imported, and whose private keys you have. Like
+   * {@link register}, it can be called at every start. It rotates the signed prekey and the last-resort key, or all
    * KeyPackages. One-time prekeys of libsignal stay. `deleteKey` is never called for imported keys.
    *
    * @param nextIds The next unused id of each of your counters. A used one would overwrite a private key.
@@ -154,7 +156,8 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
    */
   async takeOver(nextIds: Ids): Promise<void> {
     if (this.#policy.sign) throw new TypeError("an imported device needs `authentication: 'token'`");
-    const missing = this.#keySource.hasSignedPreKey && [SIGNED, ...this.#keySource.kinds].find((it) => !(it in nextIds));
+    const { hasSignedPreKey, kinds } = this.#keySource;
+    const missing = hasSignedPreKey && [SIGNED, ...kinds].find((kind) => !(kind in nextIds));
     if (missing) throw new TypeError(`the next id of ${missing} is missing`);
     await this.#write({ nextIds }, async (publisher) => {
       await publisher.resume().catch((error) => {
@@ -171,17 +174,17 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
    * calls it for you; an app that cannot stay connected calls it whenever it wakes up.
    */
   maintain(): Promise<void> {
-    return this.#maintain(() => false);
+    return this.#maintain({});
   }
 
-  /** Replaces the signed prekey and the last-resort Kyber prekey, or all KeyPackages, before they are due. */
+  /** Rotates the signed prekey and the last-resort Kyber prekey, or all KeyPackages, before they are due. */
   rotate(): Promise<void> {
-    return this.#maintain(() => true);
+    return this.#maintain({ rotateIf: () => true });
   }
 
   /**
-   * Listens to the cluster, and maintains the device when it is asked to and at least once an hour. It connects again
-   * after every error. Call it in every tab: one listens, and another goes on when that one closes. Of several
+   * Listens to the cluster, and maintains the device when it is asked to and at least once an hour. It reconnects
+   * after every error. Call it in every tab: one listens, and another takes over when that one closes. Of several
    * processes, only one should call it, because a device has only one stream.
    *
    * @returns A promise that is fulfilled when the signal aborts.
@@ -190,7 +193,8 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
   async watch({ signal, onError }: WatchOptions): Promise<void> {
     const listen = async () => {
       for (let failures = 0; !signal?.aborted; ) {
-        let [retryAfterMs, pauseMaxMs] = [0, 60_000];
+        let retryAfterMs = 0;
+        let pauseMaxMs = 60_000;
         try {
           await this.#listen(signal);
           failures = 0;
@@ -212,7 +216,7 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
 
   /**
    * Gives the user a new random access key, and returns it. Store it, and send it to the user's other devices and to the
-   * contacts who may ask without a name. The key before it stops working, also if this fails with an
+   * contacts who may make anonymous requests. The previous key stops working, possibly even if this fails with an
    * {@link UnavailableError}; call it again then.
    */
   rotateAccessKey(): Promise<string> {
@@ -241,21 +245,21 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
   ): Promise<Bundle[]> {
     const anonymous = this.#anonymous(options);
     const devices = options?.devices && [...new Set(options.devices)].sort((a, b) => a - b);
-    const fetch = await this.#fetch(options, anonymous && user);
+    const fetch = await this.#fetchParameters(options, anonymous && user);
     return this.#usable(await fetchOne(this.#context.nodes, user, { ...fetch, devices, anonymous }));
   }
 
-  /** Like {@link fetchBundles}, for any number of users in few requests. Each has bundles or an error of their own. */
+  /** Like {@link fetchBundles}, for any number of users in few requests. Each user gets bundles or an error. */
   async fetchBundlesOfMany(
     users: readonly string[],
     options?: Options,
   ): Promise<Map<string, Bundle[] | RefusedError | UnavailableError>> {
     refuseAccessKey(options);
-    const outcomes = [...(await fetchMany(this.#context.nodes, users, await this.#fetch(options)))];
-    return new Map(outcomes.map(([user, it]) => [user, it instanceof Error ? it : this.#usable(it)]));
+    const outcomes = [...(await fetchMany(this.#context.nodes, users, await this.#fetchParameters(options)))];
+    return new Map(outcomes.map(([user, outcome]) => [user, outcome instanceof Error ? outcome : this.#usable(outcome)]));
   }
 
-  /** Reads the devices of any number of users, and takes no keys. It shows with which devices you lack a session. */
+  /** Reads the devices of any number of users, and takes no keys. Use it to find devices that you have no session with. */
   async readDevices(users: readonly string[], options?: { signal?: AbortSignal }): Promise<Map<string, UserDevices>> {
     refuseAccessKey(options);
     return readMany(this.#context.nodes, users, options?.signal);
@@ -270,13 +274,13 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
     if (!('accessKey' in options)) return undefined;
     const { accessKey } = options;
     if (typeof accessKey !== 'string' || !/^[\w-]{22}$/.test(accessKey)) {
-      throw new TypeError('`accessKey` must be a text that rotateAccessKey() has returned');
+      throw new TypeError('`accessKey` must be a string that rotateAccessKey() returned');
     }
     if (!this.#anonymousFetch) throw new TypeError('an access key needs the option `anonymousFetch`');
     return { accessKey, fetch: this.#anonymousFetch };
   }
 
-  async #fetch(options?: Options, accessKeyOwner?: string): Promise<Fetch> {
+  async #fetchParameters(options?: Options, accessKeyOwner?: string): Promise<Fetch> {
     const given = options?.idempotencyKey;
     const signal = options?.signal;
     const idempotencyKey = given == null ? randomKey() : await deriveKey(this.#context, given, accessKeyOwner, signal);
@@ -289,24 +293,24 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
 
   /** Maintains the device during one stream. A node ends each stream within an hour. */
   async #listen(signal?: AbortSignal): Promise<void> {
-    await this.#maintain(() => false, signal);
+    await this.#maintain({ signal });
     const { nodes, user, device } = this.#context;
     const state = await this.#load();
     const path = `/v1/events?user=${encodeUser(user)}&device=${device}`;
     const stream = await nodes.open({ method: 'GET', path, signer: state && signerOf(this.#context, state), signal });
     for await (const { name, data } of eventsOf(stream)) {
-      // The event may be about a signed prekey that has been replaced since.
+      // The event may be about a signed prekey that has been rotated since.
       const isDue = ({ published }: State) => name === 'signed_prekey_due' &&
         published.some(({ kind, ids }) => kind === SIGNED && ids[0] === data.signed_prekey);
-      await this.#maintain(isDue, signal);
+      await this.#maintain({ rotateIf: isDue, signal });
     }
   }
 
-  #maintain(rotates: (state: State) => boolean, signal?: AbortSignal): Promise<void> {
+  #maintain({ rotateIf, signal }: { rotateIf?: (state: State) => boolean; signal?: AbortSignal }): Promise<void> {
     return this.#write({ signal }, async (publisher) => {
       await publisher.resume();
       if (publisher.state.registration === undefined) throw new StateError('not_registered');
-      if (rotates(publisher.state)) await publisher.expire();
+      if (rotateIf?.(publisher.state)) await publisher.expire();
       await publisher.maintain();
     });
   }
@@ -331,13 +335,13 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
   }
 
   async #load(): Promise<State | undefined> {
-    const text = await this.#context.storage.get(this.#context.name);
-    return text == null ? undefined : parseState(text);
+    const json = await this.#context.storage.get(this.#context.name);
+    return json == null ? undefined : parseState(json);
   }
 }
 
 function refuseAccessKey(options: object = {}): void {
-  if ('accessKey' in options) throw new TypeError('an access key is for one user; ask for each user alone');
+  if ('accessKey' in options) throw new TypeError('an access key belongs to one user; make a separate request for each user');
 }
 
 function policyOf(options: DeviceOptions): UploadPolicy {
@@ -346,14 +350,14 @@ function policyOf(options: DeviceOptions): UploadPolicy {
     throw new TypeError("`authentication` must be 'token', or 'signature' with the function `sign`");
   }
   return {
-    poolSize: within('poolSize', poolSize, 2, 500),
-    rotateAfterMs: within('rotateAfterMs', rotateAfterMs, 1, (LIFETIME_S * 1000) / 2),
-    deleteAfterMs: within('deleteAfterMs', deleteAfterMs, 0, Number.MAX_SAFE_INTEGER),
+    poolSize: checkRange('poolSize', poolSize, 2, 500),
+    rotateAfterMs: checkRange('rotateAfterMs', rotateAfterMs, 1, (LIFETIME_S * 1000) / 2),
+    deleteAfterMs: checkRange('deleteAfterMs', deleteAfterMs, 0, Number.MAX_SAFE_INTEGER),
     sign: options.authentication === 'signature' ? (message) => options.sign(message) : undefined,
   };
 }
 
-function within(option: string, value: number, min: number, max: number): number {
+function checkRange(option: string, value: number, min: number, max: number): number {
   if (Number.isInteger(value) && value >= min && value <= max) return value;
   throw new TypeError(`\`${option}\` must be a whole number from ${min} to ${max}`);
 }

@@ -1,4 +1,4 @@
-// Reads about other users. They need only a token or an access key, and touch no state.
+// Requests about other users. They need only a token or an access key, and touch no state.
 
 import { decode, encodeUser, type Bytes } from './encoding.js';
 import { RefusedError, UnavailableError, isRefusal } from './errors.js';
@@ -10,18 +10,18 @@ export interface DeviceInfo {
   device: number;
   /** The identity key of libsignal, or the signature key of MLS. */
   identityKey: Bytes;
-  /** It changes when the device is installed again, and then your sessions with the device are void. */
+  /** Changes when the device is reinstalled, which invalidates your sessions with it. */
   registration: number;
-  /** When the device has last uploaded a key. */
+  /** When the device last uploaded a key. */
   lastActive: Date;
-  /** From when fetches leave the device out, if the cluster lets silent devices expire. */
+  /** The time from which fetches leave the device out, if the cluster expires inactive devices. */
   expires?: Date;
 }
 
 export interface UserDevices {
-  /** It is empty if the user is unknown. */
+  /** Empty if the user is unknown. */
   devices: DeviceInfo[];
-  /** It is set if no node had a quorum. Changes since then are missing. */
+  /** Set if no node had a quorum. Changes after this time are missing. */
   asOf?: Date;
 }
 
@@ -40,15 +40,16 @@ const USERS_PER_REQUEST = 64;
 
 export async function fetchOne(nodes: Nodes, user: string, fetch: Fetch): Promise<wire.Fetched> {
   const { kinds, devices, idempotencyKey, anonymous, signal } = fetch;
-  const [path, body] = [`/v1/users/${encodeUser(user)}/bundles`, JSON.stringify({ kinds, devices })];
+  const path = `/v1/users/${encodeUser(user)}/bundles`;
+  const body = JSON.stringify({ kinds, devices });
   const request: Request = { method: 'POST', path, body, idempotencyKey, anonymous, signal };
   return (await nodes.call<wire.Fetched>(request, 'bundles')).body;
 }
 
 export function fetchMany(nodes: Nodes, users: readonly string[], fetch: Fetch): Promise<Outcomes<wire.Fetched>> {
   const { kinds, idempotencyKey, signal } = fetch;
-  const request = (some: string[]): Request => {
-    const body = JSON.stringify({ kinds, users: some.map((user) => ({ user })) });
+  const request = (batch: string[]): Request => {
+    const body = JSON.stringify({ kinds, users: batch.map((user) => ({ user })) });
     return { method: 'POST', path: '/v1/bundles', body, idempotencyKey, signal };
   };
   return askForMany(nodes, users, request, 'fetched');
@@ -70,8 +71,8 @@ export async function readOne(
 }
 
 export async function readMany(nodes: Nodes, users: readonly string[], signal?: AbortSignal) {
-  const request = (some: string[]): Request =>
-    ({ method: 'POST', path: '/v1/users', body: JSON.stringify({ users: some }), signal });
+  const request = (batch: string[]): Request =>
+    ({ method: 'POST', path: '/v1/users', body: JSON.stringify({ users: batch }), signal });
   const all = new Map<string, UserDevices>();
   for (const [user, outcome] of await askForMany<'found', wire.User>(nodes, users, request, 'found')) {
     if (outcome instanceof Error && !isRefusal(outcome, 'unknown_user')) throw outcome;
@@ -80,18 +81,18 @@ export async function readMany(nodes: Nodes, users: readonly string[], signal?: 
   return all;
 }
 
-/** Asks for the users in groups, and again alone for each user who may get a better answer that way. */
+/** Requests the users in batches, and retries separately for each user whose result is stale or a temporary error. */
 async function askForMany<Field extends 'fetched' | 'found', T extends wire.Results['results'][0][Field] & {}>(
   nodes: Nodes,
   users: readonly string[],
-  request: (some: string[]) => Request,
+  request: (batch: string[]) => Request,
   field: Field,
 ): Promise<Outcomes<T>> {
   const outcomes: Outcomes<T> = new Map();
   const rest = [...new Set(users)];
   while (rest.length > 0) {
-    const some = rest.splice(0, USERS_PER_REQUEST);
-    const reply = await nodes.call<wire.Results>(request(some), 'results').catch(asOutcome);
+    const batch = rest.splice(0, USERS_PER_REQUEST);
+    const reply = await nodes.call<wire.Results>(request(batch), 'results').catch(asOutcome);
     const settle = async (user: string) => {
       if (reply instanceof Error) return reply;
       const { problem, [field]: value } = reply.body.results.find((result) => result.user === user) ?? {};
@@ -99,7 +100,8 @@ async function askForMany<Field extends 'fetched' | 'found', T extends wire.Resu
       if (problem && !isTemporary(problem) && problem.code !== 'reply_too_large') return new RefusedError(problem);
       return nodes.callForOne<T>(request([user]), user, field).catch(asOutcome);
     };
-    (await Promise.all(some.map(settle))).forEach((outcome, at) => outcomes.set(some[at]!, outcome));
+    const settled = await Promise.all(batch.map(settle));
+    for (const [index, user] of batch.entries()) outcomes.set(user, settled[index]!);
   }
   return outcomes;
 }

@@ -6,7 +6,7 @@ export interface Problem {
   detail: string;
   /** The invalid part of the request, as a JSON pointer. */
   pointer?: string;
-  /** With `prekey_id_used`: the kind whose ids clash, and the id above which its counter can go on. */
+  /** With `prekey_id_used`: the kind whose ids clash, and the id above which its counter can continue. */
   kind?: string;
   highest?: number;
   /** With `stale_seq`: the number of the device's last write. */
@@ -14,7 +14,7 @@ export interface Problem {
 }
 
 /**
- * The base of this package's errors. None of them names a user or contains a secret. What your own functions throw
+ * The base class of this package's errors. None of them names a user or contains a secret. What your own functions throw
  * reaches you unchanged, and invalid options cause a `TypeError`.
  */
 export abstract class OncekeyError extends Error {}
@@ -27,7 +27,7 @@ export class RefusedError extends OncekeyError {
 
   constructor(
     readonly problem: Problem,
-    /** The epoch of the cluster, if the reply has named it. */
+    /** The epoch of the cluster, if the reply has it. */
     readonly epoch?: number,
   ) {
     super(`${problem.code}: ${problem.detail}`);
@@ -82,8 +82,8 @@ const STATE_MESSAGES = {
   identity_mismatch: 'the device was registered with another identity key; pass that key, or call registerAgain()',
   authentication_key_lost:
     'the device was registered with an authentication key that the storage does not have; remove the device first, ' +
-    'or use another number',
-  unknown_format: 'the storage has a state that this version cannot read; update the package',
+    'or use another device id',
+  unknown_format: 'the stored state has a format that this version cannot read; update the package',
 };
 
 /** The call does not fit what the storage or the cluster knows of the device. Nothing was changed. */

@@ -1,4 +1,4 @@
-/** A node writes at least every 20 seconds, so a stream that is silent for so long is broken. */
+/** A node writes at least every 20 seconds, so a stream that is silent for this long is broken. */
 const SILENCE_MS = 50_000;
 
 export interface Event {
@@ -8,7 +8,8 @@ export interface Event {
 
 /** Yields the server-sent events of a stream, and ends when the stream ends, breaks or falls silent. */
 export async function* eventsOf(stream: ReadableStream<Uint8Array>): AsyncGenerator<Event> {
-  const [reader, decoder] = [stream.getReader(), new TextDecoder()];
+  const reader = stream.getReader();
+  const decoder = new TextDecoder();
   const close = () => reader.cancel().catch(() => {});
   try {
     for (let rest = ''; ; ) {
@@ -19,7 +20,8 @@ export async function* eventsOf(stream: ReadableStream<Uint8Array>): AsyncGenera
       const blocks = (rest + decoder.decode(chunk.value, { stream: true })).split('\n\n');
       rest = blocks.pop()!;
       for (const block of blocks) {
-        const [name, data] = [/^event: ?(.*)$/m, /^data: ?(.*)$/m].map((field) => field.exec(block)?.[1]);
+        const name = /^event: ?(.*)$/m.exec(block)?.[1];
+        const data = /^data: ?(.*)$/m.exec(block)?.[1];
         if (name && data) yield { name, data: JSON.parse(data) };
       }
     }

@@ -17,7 +17,7 @@ export function randomKey(): string {
 /**
  * The key that the device sends in place of the application's `key`.
  *
- * @param accessKeyOwner The user whose access key the fetch has, if any. It changes the result, so that the result
+ * @param accessKeyOwner The user whose access key the fetch uses, if any. It changes the result, so that the result
  * links an anonymous fetch neither to one for another user nor to one with the token.
  */
 export async function deriveKey(context: DeviceContext, key: string, accessKeyOwner?: string, signal?: AbortSignal): Promise<string> {
@@ -27,7 +27,7 @@ export async function deriveKey(context: DeviceContext, key: string, accessKeyOw
   return encode(new Uint8Array(hmac, 0, KEY_BYTES));
 }
 
-/** The secret is no part of the device's state, because a fetch needs no registration and must not wait for an upload. */
+/** The secret is not part of the device's state, because a fetch needs no registration and must not wait for an upload. */
 async function loadOrCreateSecret({ storage, name }: DeviceContext, signal?: AbortSignal): Promise<string> {
   const entry = `${name}/idempotency`;
   const create = async () => {

@@ -2,7 +2,7 @@
  * Publishes and fetches the keys of libsignal ({@link SignalDevice}) and MLS ({@link MlsDevice}) at an Oncekey cluster.
  *
  * `device.ts` has the methods that both share. It reads through `directory.ts`, and writes through `publisher.ts`,
- * which decides what to upload, and `state.ts`, which is all that is remembered. `access.ts` sets the access key.
+ * which decides what to upload, and `state.ts`, which is everything that is stored. `access.ts` sets the access key.
  * `nodes.ts` sends every request.
  *
  * @packageDocumentation

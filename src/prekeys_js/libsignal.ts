@@ -23,7 +23,7 @@ export type SignalOptions = DeviceOptions & {
   /** The registration id of libsignal, at most 16,383. */
   registrationId: number;
   /**
-   * Makes a key pair, and has it on disk before it returns. It returns the public key from `serialize()`, and the
+   * Generates a key pair, and stores it durably before it returns. It returns the public key from `serialize()`, and the
    * identity key's signature of these bytes, unless the kind is `x25519`.
    */
   makeKey(key: SignalKey): PublicKey | Promise<PublicKey>;
@@ -44,7 +44,7 @@ export interface SignalBundle {
 
 const KINDS = ['x25519', KYBER];
 
-/** A device whose keys libsignal makes. Creating the object sends no request. */
+/** A device whose keys libsignal generates. Creating the object sends no request. */
 export class SignalDevice extends Device<SignalBundle, SignalIds, FetchOptions> {
   constructor(options: SignalOptions) {
     super(options, {
@@ -67,7 +67,9 @@ export class SignalDevice extends Device<SignalBundle, SignalIds, FetchOptions> 
   protected override parse(bundle: wire.Bundle): SignalBundle | undefined {
     const signed = bundle.signed_prekey;
     if (bundle.identity_key.kind !== 'curve25519' || !signed || signed.expires <= unixSeconds()) return undefined;
-    const [curve, kyber] = KINDS.map((kind) => bundle.one_time_prekeys.find((it) => it.kind === kind)?.prekey);
+    const prekeyOf = (kind: string) => bundle.one_time_prekeys.find((entry) => entry.kind === kind)?.prekey;
+    const curve = prekeyOf('x25519');
+    const kyber = prekeyOf(KYBER);
     return {
       device: bundle.device,
       registrationId: bundle.registration_id,

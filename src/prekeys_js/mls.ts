@@ -24,8 +24,8 @@ export type MlsOptions = DeviceOptions & {
   /** The numbers of the cipher suites for which the device publishes KeyPackages, at most eight. */
   suites: readonly [number, ...number[]];
   /**
-   * Makes a KeyPackage with this lifetime, in Unix seconds, and has its private keys on disk before it returns. It
-   * returns the KeyPackage as an encoded MLSMessage.
+   * Generates a KeyPackage with this lifetime, in Unix seconds, and stores its private keys durably before it returns.
+   * It returns the KeyPackage as an encoded MLSMessage.
    */
   makeKey(key: MlsKey & { notBefore: number; notAfter: number }): Uint8Array | Promise<Uint8Array>;
   /** Deletes private keys that no Welcome can need any more. They may be gone already, or never have been made. */
@@ -47,19 +47,19 @@ export interface MlsBundle {
 
 const PREFIX = 'mls-';
 
-/** A device whose KeyPackages an MLS library makes. Creating the object sends no request. */
+/** A device whose KeyPackages an MLS library generates. Creating the object sends no request. */
 export class MlsDevice extends Device<MlsBundle, MlsIds, MlsFetchOptions> {
   readonly #suite: number;
 
   constructor(options: MlsOptions) {
     if (!options.suites?.length) throw new TypeError('`suites` must have at least one cipher suite');
-    const named = ({ kind, id, lastResort }: KeyName) => ({ suite: Number(kind.slice(PREFIX.length)), id, lastResort });
+    const mlsKey = ({ kind, id, lastResort }: KeyName) => ({ suite: Number(kind.slice(PREFIX.length)), id, lastResort });
     super(options, {
       identityKey: { kind: options.signatureKey.kind, key: encode(options.signatureKey.key) },
       kinds: [...new Set(options.suites)].map((suite) => PREFIX + suite),
       hasSignedPreKey: false,
-      make: async (name, lifetime) => ({ key: encode(await options.makeKey({ ...named(name), ...lifetime })) }),
-      delete: (name) => options.deleteKey(named(name)),
+      make: async (name, lifetime) => ({ key: encode(await options.makeKey({ ...mlsKey(name), ...lifetime })) }),
+      delete: (name) => options.deleteKey(mlsKey(name)),
     });
     this.#suite = options.suites[0];
   }

@@ -23,7 +23,7 @@ export interface Request {
   body?: string;
   idempotencyKey?: string;
   signer?: Signer;
-  /** With it, the request has no token. */
+  /** If set, the request has no token. */
   anonymous?: { accessKey: string; fetch: AnonymousFetch };
   signal?: AbortSignal;
 }
@@ -39,7 +39,7 @@ interface Failure {
   retryAfterMs: number;
 }
 
-/** A node gives up on a quorum earlier, so only a node or a network that hangs takes so long. */
+/** A node gives up on a quorum earlier, so only a node or a network that hangs takes this long. */
 const ATTEMPT_MS = 10_000;
 const PAUSE_MAX_MS = 2_000;
 const RETRY_AFTER_MAX_MS = 3_600_000;
@@ -61,14 +61,14 @@ export class Nodes {
   /**
    * Returns a reply without a quorum only if no node has a better one.
    *
-   * @param field It is in every reply of a node. A success without it is from something else, such as a captive portal.
-   * It is undefined if the reply has no body.
+   * @param field A field that every reply of a node has. A success without it comes from something else, such as a
+   * captive portal. Undefined if the reply has no body.
    */
   call<T>(request: Request, field: string | undefined): Promise<Reply<T>> {
     return this.#repeat(request, async (response) => {
       if (field === undefined && response.status === 204) return {};
       const body = await response.json();
-      if (field === undefined || body?.[field] == null) throw new Error('the reply is not that of an Oncekey node');
+      if (field === undefined || body?.[field] == null) throw new Error('the reply does not come from an Oncekey node');
       return body;
     });
   }
@@ -90,21 +90,25 @@ export class Nodes {
     return (await this.#repeat(request, async (response) => response.body!)).body;
   }
 
-  async #bearer(refresh: boolean): Promise<Record<string, string>> {
-    const token = await this.#token({ refresh });
+  async #bearer(request: { refresh: boolean }): Promise<Record<string, string>> {
+    const token = await this.#token(request);
     // The error of `Headers` would contain the token.
     if (typeof token !== 'string' || !/^[!-~]+$/.test(token)) throw new TypeError('`token` has not returned a token');
     return { authorization: `Bearer ${token}` };
   }
 
   async #repeat<T>(request: Request, read: (response: Response) => Promise<T>): Promise<Reply<T>> {
-    const [deadline, count] = [performance.now() + this.#timeoutMs, this.#origins.length];
-    let [node, refreshed] = [this.#preferred, false];
+    const deadline = performance.now() + this.#timeoutMs;
+    const count = this.#origins.length;
+    let node = this.#preferred;
+    let failures = 0;
+    let refresh = false;
+    let refreshed = false;
     let stale: Reply<T> | undefined;
-    for (let failures = 0, refresh = false; ; ) {
+    for (;;) {
       const { anonymous } = request;
       const credentials: Record<string, string> =
-        anonymous ? { 'oncekey-access-key': anonymous.accessKey } : await this.#bearer(refresh);
+        anonymous ? { 'oncekey-access-key': anonymous.accessKey } : await this.#bearer({ refresh });
       const limitMs = Math.min(ATTEMPT_MS, deadline - performance.now());
       const outcome = await attempt(this.#origins[node]!, request, credentials, limitMs, read);
       request.signal?.throwIfAborted();
@@ -116,10 +120,11 @@ export class Nodes {
         if ((outcome.body as MaybeStale).as_of == null) return outcome;
         stale = outcome;
       }
-      this.#preferred = node = (node + 1) % count;
+      node = (node + 1) % count;
+      this.#preferred = node;
       failures++;
       const failure = 'body' in outcome ? { cause: undefined, retryAfterMs: 0 } : outcome;
-      // Another node may be well, so it is asked at once. But a rate limit is not evaded that way.
+      // Another node may be healthy, so it is asked at once, unless that would evade a rate limit.
       const isLimited = failure.cause instanceof RefusedError && failure.cause.problem.status === 429;
       const pauses = isLimited || failures % count === 0;
       const pauseMs = pauses ? Math.max(failure.retryAfterMs, backoff(failures / count, 100, PAUSE_MAX_MS)) : 0;
@@ -171,8 +176,8 @@ async function attempt<T>(
 }
 
 function numberIn(response: Response, header: string): number | undefined {
-  const text = response.headers.get(header) ?? '';
-  return /^\d+$/.test(text) ? Number(text) : undefined;
+  const value = response.headers.get(header) ?? '';
+  return /^\d+$/.test(value) ? Number(value) : undefined;
 }
 
 function originOf(node: string): string {
@@ -181,7 +186,7 @@ function originOf(node: string): string {
   throw new TypeError('each of `nodes` must be a URL without a path, such as https://keys.example');
 }
 
-/** A pause that doubles with each round. It is partly random, so that devices do not come back all at once. */
+/** Exponential backoff with jitter, so that devices do not all retry at once. */
 export function backoff(round: number, firstMs: number, maxMs: number): number {
   return Math.min(maxMs, firstMs * 2 ** round) * (0.5 + Math.random() / 2);
 }

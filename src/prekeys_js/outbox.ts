@@ -1,4 +1,4 @@
-// Sends the saved writes of a device, and brings its state in line with each answer.
+// Sends the saved writes of a device, and updates its state after each reply.
 
 import { readOne } from './directory.js';
 import { encodeUser } from './encoding.js';
@@ -18,7 +18,7 @@ export interface DeviceContext {
   device: number;
 }
 
-/** It is used only while the lock of the device is held. */
+/** Use it only while holding the lock of the device. */
 export class Outbox {
   constructor(
     readonly context: DeviceContext,
@@ -36,7 +36,8 @@ export class Outbox {
    */
   async flush(): Promise<void> {
     const { state } = this;
-    for (let write; (write = state.writes[0]); ) {
+    while (state.writes.length > 0) {
+      const write = state.writes[0]!;
       try {
         const reply = await this.call<{ registration?: number }>(write.method, write.path, write.body);
         if (state.registration === undefined) {
@@ -94,7 +95,7 @@ export class Outbox {
     }
   }
 
-  /** Tells the operator that the cluster was rolled back. A failure must not stop the repair, and others report, too. */
+  /** Reports to the operator that the cluster was rolled back. A failure must not stop the repair, and other devices report, too. */
   async reportRollback(): Promise<void> {
     const body = JSON.stringify({ cluster_rollback: 1 });
     const signer = signerOf(this.context, this.state);
@@ -110,7 +111,8 @@ export class Outbox {
   async #hasOtherKey(): Promise<boolean> {
     const { nodes, user, device } = this.context;
     const { devices } = (await readOne(nodes, user, this.signal)).body;
-    return devices.some((it) => it.device === device && it.authentication_key !== this.state.authenticationKey?.public);
+    const ownKey = this.state.authenticationKey?.public;
+    return devices.some((entry) => entry.device === device && entry.authentication_key !== ownKey);
   }
 }
 

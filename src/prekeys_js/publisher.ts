@@ -3,7 +3,7 @@
 // 1. Its ids are reserved and saved, so that no id ever names two private keys.
 // 2. The application makes the keys, and stores the private ones.
 // 3. The requests are saved.
-// 4. They are sent until the cluster has answered (outbox.ts).
+// 4. They are sent until the cluster has responded (outbox.ts).
 
 import { keepAccessKey, rotateAccessKey } from './access.js';
 import { readOne } from './directory.js';
@@ -12,25 +12,23 @@ import { DeviceGoneError, StateError, UnavailableError, isStateError, isRefusal 
 import type { Outbox } from './outbox.js';
 import { endorsement, newAuthenticationKey } from './signing.js';
 import { SIGNED, abandonWrites, catchUp, confirm, isRolledBack, keepNewest, reserve, tick } from './state.js';
-import type { Keys, State, Write } from './state.js';
+import type { KeyGroup, Keys, State, Write } from './state.js';
 import type * as wire from './wire.js';
 
 export const KYBER = 'ml-kem-1024';
 
 /** Names one private key of the application. */
-export interface KeyName {
-  kind: string;
+export interface KeyName extends KeyGroup {
   id: number;
-  lastResort: boolean;
 }
 
-/** The keys of a device, in the same form for libsignal and MLS. */
+/** Makes and deletes the keys of a device, in the same way for libsignal and MLS. */
 export interface KeySource {
   identityKey: wire.IdentityKey;
   registrationId?: number;
   /** The kinds of its one-time prekeys. */
   kinds: string[];
-  /** Without a signed prekey, each kind has a last resort of its own, and all keys expire. */
+  /** Without a signed prekey, each kind has its own last-resort key, and all keys expire. */
   hasSignedPreKey: boolean;
   make(key: KeyName, lifetime: { notBefore: number; notAfter: number }): Promise<Omit<wire.PreKey, 'id'>>;
   delete(key: KeyName): unknown;
@@ -40,21 +38,24 @@ export interface UploadPolicy {
   poolSize: number;
   rotateAfterMs: number;
   deleteAfterMs: number;
-  /** It is set if the device signs its requests. */
+  /** Set if the device signs its requests. */
   sign?: (message: Bytes) => Uint8Array | Promise<Uint8Array>;
 }
 
 /** Senders can reach a device that is offline for twelve weeks, the default lifetime in OpenMLS. */
 export const LIFETIME_S = 84 * 86_400;
-/** Clocks of senders and nodes may be so far behind that of the device. */
+/** Clocks of senders and nodes may be this far behind that of the device. */
 const SKEW_S = 3600;
 const UPLOAD_MAX = 200;
-/** A body can have 64 KiB, and its other fields need less than one. */
+/** A request body can have 64 KiB, and its other fields need less than 1 KiB. */
 const UPLOAD_MAX_BYTES = 63 * 1024;
 /** Each kind may clash with its old ids a few times. A cluster that refuses more often has another reason. */
 const ROUNDS_MAX = 12;
 
-/** It is used only while the lock of the device is held. */
+/** Whether a registration may take the place of an earlier one with the same device id. */
+type RegistrationMode = 'first' | 'replace';
+
+/** Use it only while holding the lock of the device. */
 export class Publisher {
   readonly state: State;
 
@@ -77,7 +78,7 @@ export class Publisher {
     abandonWrites(this.state);
   }
 
-  /** Makes all keys due if the cluster was rolled back. Once it has accepted another write, nothing shows that. */
+  /** Marks all keys as due if the cluster was rolled back. Once it has accepted another write, the rollback cannot be detected. */
   async #noteRollback(): Promise<void> {
     const { state } = this;
     if (state.registration === undefined) return;
@@ -89,17 +90,18 @@ export class Publisher {
     }
   }
 
-  /** Registers the device. Only with `again` does it take the place of an earlier registration. */
-  async register(again: boolean): Promise<void> {
+  async register(mode: RegistrationMode): Promise<void> {
     const isOvertaken = (error: unknown) =>
       isStateError(error, 'already_registered') || (error instanceof DeviceGoneError && error.reason !== 'erased');
-    await repeat(() => this.#register(again), (error) => isOutOfDate(error) || (again && isOvertaken(error)));
+    await repeat(() => this.#register(mode), (error) => isOutOfDate(error) || (mode === 'replace' && isOvertaken(error)));
   }
 
-  async #register(again: boolean): Promise<void> {
-    const { state, keySource, policy: { sign }, outbox: { context } } = this;
+  async #register(mode: RegistrationMode): Promise<void> {
+    const { state, keySource } = this;
+    const { sign } = this.policy;
+    const { context } = this.outbox;
     const { current, epoch } = await this.#lookUp();
-    if (current && !again) throw new StateError('already_registered');
+    if (current && mode === 'first') throw new StateError('already_registered');
     if (current?.authentication_key && current.authentication_key !== state.authenticationKey?.public) {
       throw new StateError('authentication_key_lost');
     }
@@ -146,14 +148,17 @@ export class Publisher {
   async maintain(): Promise<void> {
     await repeat(async () => {
       const statuses = await this.#readPools();
-      // It comes first, or whoever was shut out could take the new prekeys.
+      // The access key comes first, or an excluded contact could take the new prekeys.
       await keepAccessKey(this.outbox, [...statuses.values()].at(-1)?.access_key);
       if (this.keySource.hasSignedPreKey && this.#isDue(SIGNED)) await this.#rotateSignedPreKey();
-      for (const [kind, { pool: { count, low_watermark } }] of statuses) {
+      for (const [kind, { pool }] of statuses) {
         const { poolSize } = this.policy;
-        if (this.#isDue(kind)) await this.#upload(kind, poolSize, true);
-        // A pool that was imported may be low although it is larger than planned. Only an upload lifts its limit.
-        else if (count <= low_watermark) await this.#upload(kind, Math.max(poolSize - count, poolSize >> 1), false);
+        if (this.#isDue(kind)) {
+          await this.#upload(kind, poolSize, 'replace');
+        } else if (pool.count <= pool.low_watermark) {
+          // An imported pool may be low although it is larger than `poolSize`. Only an upload lifts its limit.
+          await this.#upload(kind, Math.max(poolSize - pool.count, poolSize >> 1), 'add');
+        }
       }
     }, isOutOfDate).finally(async () => {
       await this.#deleteOldKeys();
@@ -161,15 +166,18 @@ export class Publisher {
     });
   }
 
-  /** Makes the keys due that senders can use more than once. */
+  /** Marks the keys that senders can use more than once as due for rotation. */
   async expire(): Promise<void> {
     for (const kind of this.#rotatingKinds()) delete this.state.renewed[kind];
     await this.outbox.save();
   }
 
   async rotateAccessKey(): Promise<string> {
-    const replace = async () => rotateAccessKey(this.outbox, (await this.#status(this.keySource.kinds[0]!)).access_key);
-    return repeat(replace, (error) => isRefusal(error, 'stale_access_key'));
+    const rotate = async () => {
+      const status = await this.#status(this.keySource.kinds[0]!);
+      return rotateAccessKey(this.outbox, status.access_key);
+    };
+    return repeat(rotate, (error) => isRefusal(error, 'stale_access_key'));
   }
 
   async remove(): Promise<void> {
@@ -177,7 +185,8 @@ export class Publisher {
     try {
       await this.resume();
       await this.#readPools();
-      const query = state.authenticationKey ? `seq=${++state.seq}` : `registration=${state.registration}`;
+      if (state.authenticationKey) state.seq++;
+      const query = state.authenticationKey ? `seq=${state.seq}` : `registration=${state.registration}`;
       state.writes.push({ method: 'DELETE', path: `?${query}`, keys: [] });
       await this.#send();
     } catch (error) {
@@ -194,7 +203,7 @@ export class Publisher {
 
   async #status(kind: string): Promise<wire.Status> {
     const status = await this.outbox.call<wire.Status>('GET', `/prekeys?kind=${kind}`);
-    // Only a thief's write has a `seq` that JavaScript cannot count on from, and only a registration resets it.
+    // Only an attacker writes with a `seq` that is too large for JavaScript to increment, and only a registration resets it.
     if (status.registration !== this.state.registration || status.seq >= 2 ** 52) {
       throw this.outbox.gone('replaced', status.epoch);
     }
@@ -205,7 +214,7 @@ export class Publisher {
     const { state } = this;
     const statuses = new Map<string, wire.Status>();
     for (const kind of this.keySource.kinds) statuses.set(kind, await this.#status(kind));
-    // Somebody else has written with the device's token, or the storage was put back to an older state.
+    // Somebody else has written with the device's token, or the storage was restored to an older state.
     const isStorageStale = [...statuses.values()].some(({ seq }) => seq > state.seq);
     const wasRolledBack = [...statuses].some(([kind, status]) => isRolledBack(state, kind, status));
     if (wasRolledBack) await this.outbox.reportRollback();
@@ -213,7 +222,7 @@ export class Publisher {
       if (isStorageStale) this.#catchUp(kind, status);
       if (isStorageStale || wasRolledBack || status.epoch !== state.epoch) state.renewed = {};
       Object.assign(state, { epoch: status.epoch, seq: Math.max(state.seq, status.seq) });
-      if (!isStorageStale) keepNewest(state, kind, false, status.pool.count);
+      if (!isStorageStale) keepNewest(state, { kind, lastResort: false }, status.pool.count);
       confirm(state, kind, status);
     }
     return statuses;
@@ -242,40 +251,50 @@ export class Publisher {
   }
 
   async #makeSignedPreKey() {
-    const [signed, kem] = [await this.#make(SIGNED, false, 1), await this.#make(KYBER, true, 1)];
+    const signedGroup = { kind: SIGNED, lastResort: false };
+    const kemGroup = { kind: KYBER, lastResort: true };
+    const signed = await this.#make(signedGroup, 1);
+    const kem = await this.#make(kemGroup, 1);
     const created = unixSeconds();
     const signed_prekey = { ...signed[0], created, expires: created + LIFETIME_S, kem: kem[0] };
-    return { signed_prekey, keys: [idsOf(SIGNED, false, signed), idsOf(KYBER, true, kem)] };
+    return { signed_prekey, keys: [idsOf(signedGroup, signed), idsOf(kemGroup, kem)] };
   }
 
   /** Uploads `count` new one-time prekeys, in as many requests as they need. */
-  async #upload(kind: string, count: number, replace: boolean): Promise<void> {
-    let lastResort = replace && !this.keySource.hasSignedPreKey ? await this.#make(kind, true, 1) : [];
-    const rest = await this.#make(kind, false, count);
-    for (; rest.length > 0; replace = false, lastResort = []) {
-      const prekeys = rest.splice(0, fitting(rest, lastResort));
-      const keys = [idsOf(kind, false, prekeys), ...lastResort.map((prekey) => idsOf(kind, true, [prekey]))];
+  async #upload(kind: string, count: number, mode: 'add' | 'replace'): Promise<void> {
+    const oneTimeGroup = { kind, lastResort: false };
+    const lastResortGroup = { kind, lastResort: true };
+    let replace = mode === 'replace';
+    let lastResort = replace && !this.keySource.hasSignedPreKey ? await this.#make(lastResortGroup, 1) : [];
+    const rest = await this.#make(oneTimeGroup, count);
+    while (rest.length > 0) {
+      const prekeys = rest.splice(0, countThatFits(rest, lastResort));
+      const keys = [idsOf(oneTimeGroup, prekeys), ...lastResort.map((prekey) => idsOf(lastResortGroup, [prekey]))];
       this.#queue(
         { method: 'POST', path: '/one-time-prekeys', keys, renews: replace ? kind : undefined },
         { kind, replace, one_time_prekeys: prekeys, last_resort: lastResort[0] },
       );
+      // Only the first request replaces the pool and has the last-resort key.
+      replace = false;
+      lastResort = [];
     }
     await this.#send();
   }
 
-  async #make(kind: string, lastResort: boolean, count: number): Promise<wire.PreKey[]> {
-    const { ids } = reserve(this.state, kind, lastResort, count);
+  async #make(group: KeyGroup, count: number): Promise<wire.PreKey[]> {
+    const { ids } = reserve(this.state, group, count);
     await this.outbox.save();
     const now = unixSeconds();
     const lifetime = { notBefore: now - SKEW_S, notAfter: now + LIFETIME_S };
     const prekeys = [];
-    for (const id of ids) prekeys.push({ id, ...(await this.keySource.make({ kind, id, lastResort }, lifetime)) });
+    for (const id of ids) prekeys.push({ id, ...(await this.keySource.make({ ...group, id }, lifetime)) });
     return prekeys;
   }
 
   #queue(write: Write, fields: object): void {
     const { registration, epoch } = this.state;
-    const body = JSON.stringify({ seq: ++this.state.seq, registration, epoch, ...fields });
+    this.state.seq++;
+    const body = JSON.stringify({ seq: this.state.seq, registration, epoch, ...fields });
     this.state.writes.push({ ...write, body });
   }
 
@@ -296,7 +315,7 @@ export class Publisher {
   }
 }
 
-/** Whether new keys under new numbers would be accepted. */
+/** Whether new keys with new ids and a new `seq` would be accepted. */
 function isOutOfDate(error: unknown): boolean {
   return isRefusal(error, 'stale_seq', 'prekey_id_used', 'epoch_changed');
 }
@@ -311,13 +330,18 @@ async function repeat<T>(work: () => Promise<T>, isWorthRepeating: (error: unkno
   }
 }
 
-function idsOf(kind: string, lastResort: boolean, prekeys: wire.PreKey[]): Keys {
-  return { kind, lastResort, ids: prekeys.map(({ id }) => id) };
+function idsOf(group: KeyGroup, prekeys: wire.PreKey[]): Keys {
+  return { ...group, ids: prekeys.map(({ id }) => id) };
 }
 
-/** How many of `prekeys` fit into one request beside `others`. A key that is too large is sent, to be refused. */
-function fitting(prekeys: wire.PreKey[], others: wire.PreKey[]): number {
+/** How many of `prekeys` fit into one request beside `others`. An oversized key is sent alone, and refused. */
+function countThatFits(prekeys: wire.PreKey[], others: wire.PreKey[]): number {
   let bytes = JSON.stringify(others).length;
-  const tooMany = prekeys.findIndex((prekey) => (bytes += JSON.stringify(prekey).length + 1) > UPLOAD_MAX_BYTES);
-  return Math.min(UPLOAD_MAX, tooMany < 0 ? prekeys.length : Math.max(tooMany, others.length > 0 ? 0 : 1));
+  let count = 0;
+  for (const prekey of prekeys.slice(0, UPLOAD_MAX)) {
+    bytes += JSON.stringify(prekey).length + 1;
+    if (bytes > UPLOAD_MAX_BYTES) break;
+    count++;
+  }
+  return others.length > 0 ? count : Math.max(count, 1);
 }

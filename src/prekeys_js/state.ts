@@ -1,4 +1,4 @@
-// All that a device remembers, and the changes to it that need no I/O.
+// Everything that a device persists, and the changes to it that need no I/O.
 //
 // Each key that the package asks for is first `reserved`, then `published` when the cluster has acknowledged it, and
 // `retired` when the cluster no longer hands it out. Some time later, its private key is deleted.
@@ -16,9 +16,13 @@ const ID_MAX = 2 ** 31 - 1;
 const FORMAT = 1;
 const TICK_MAX_MS = 7 * 86_400_000;
 
-export interface Keys {
+/** The keys of one kind, either the last-resort ones or the others. */
+export interface KeyGroup {
   kind: string;
   lastResort: boolean;
+}
+
+export interface Keys extends KeyGroup {
   ids: number[];
 }
 
@@ -37,7 +41,7 @@ export interface State {
   format: typeof FORMAT;
   identityKey: string;
   authenticationKey?: AuthenticationKey;
-  /** It is missing until the cluster has acknowledged the registration. */
+  /** Absent until the cluster has acknowledged the registration. */
   registration?: number;
   epoch: number;
   /** The number of the last write that was saved. */
@@ -48,7 +52,7 @@ export interface State {
   /** When the keys of each kind were last replaced, in Unix milliseconds. A kind that is missing is due. */
   renewed: Record<string, number>;
   writes: Write[];
-  /** The newest access key that the device has seen, and the hashes of those before it. */
+  /** The newest access key that the device has seen, and the hashes of its predecessors. */
   accessKey?: { version: number; hash: string; replaced: string[] };
   reserved: Keys[];
   published: Keys[];
@@ -67,9 +71,9 @@ export function newState(identityKey: string, nextIds: Record<string, number>): 
   return { format: FORMAT, identityKey, epoch: 0, seq: 0, nextIds: { ...nextIds }, clock, ...empty };
 }
 
-export function parseState(text: string): State {
+export function parseState(json: string): State {
   try {
-    const state: State = JSON.parse(text);
+    const state: State = JSON.parse(json);
     if (state.format === FORMAT) return state;
   } catch {
     // The error of the parser could quote the authentication key.
@@ -78,18 +82,19 @@ export function parseState(text: string): State {
 }
 
 /**
- * Takes the next `count` ids of a kind. A new counter starts anywhere, so a reinstall rarely meets its old ids. Ids whose
- * private keys still exist are passed over, because a node can set the counter back.
+ * Takes the next `count` ids of a kind. A new counter starts at a random id, so a reinstall rarely reuses old ids. Ids
+ * whose private keys still exist are skipped, because a node can set the counter back.
  */
-export function reserve(state: State, kind: string, lastResort: boolean, count: number): Keys {
+export function reserve(state: State, { kind, lastResort }: KeyGroup, count: number): Keys {
   const held = [...state.reserved, ...state.published, ...state.retired].filter((keys) => keys.kind === kind);
   const taken = new Set(held.flatMap(({ ids }) => ids));
-  const ids = Array.from({ length: count }, () => {
+  const ids: number[] = [];
+  while (ids.length < count) {
     let id = state.nextIds[kind] ?? 1 + Math.floor(Math.random() * (WRAP - 1));
     while (taken.has(id)) id = after(id);
     state.nextIds[kind] = after(id);
-    return id;
-  });
+    ids.push(id);
+  }
   state.reserved.push({ kind, lastResort, ids });
   return { kind, lastResort, ids };
 }
@@ -102,7 +107,7 @@ function after(id: number): number {
   return id === WRAP - 1 || id === ID_MAX ? 1 : id + 1;
 }
 
-/** Goes on where the cluster says that ids are free. That is beyond 2^24 if all lower ids are used. */
+/** Continues where the cluster says that ids are free. That is beyond 2^24 if all lower ids are used. */
 export function continueAbove(state: State, kind: string, highest: number): void {
   state.nextIds[kind] = isId(highest) && highest < ID_MAX ? highest + 1 : 1;
 }
@@ -115,7 +120,7 @@ export function catchUp(state: State, kind: string, used: number | null | undefi
   }
 }
 
-/** Notes that the cluster has accepted the first of the saved writes. */
+/** Records that the cluster has accepted the first of the saved writes. */
 export function acknowledge(state: State, write: Write): void {
   state.writes.shift();
   if (write.body) state.confirmed = { seq: JSON.parse(write.body).seq, counts: {} };
@@ -123,7 +128,7 @@ export function acknowledge(state: State, write: Write): void {
   for (const { kind, lastResort, ids } of write.keys) {
     const isSame = (keys: Keys) => keys.kind === kind && keys.lastResort === lastResort;
     for (const keys of state.reserved.filter(isSame)) keys.ids = keys.ids.filter((id) => !ids.includes(id));
-    if (write.renews !== undefined) keepNewest(state, kind, lastResort, 0);
+    if (write.renews !== undefined) keepNewest(state, { kind, lastResort }, 0);
     const published = state.published.find(isSame);
     if (published) published.ids.push(...ids);
     else state.published.push({ kind, lastResort, ids: [...ids] });
@@ -143,12 +148,12 @@ export function confirm(state: State, kind: string, { seq, pool }: wire.Status):
 }
 
 /** Retires all published keys of a kind but the newest `count`, because the cluster hands out the oldest first. */
-export function keepNewest(state: State, kind: string, lastResort: boolean, count: number): void {
+export function keepNewest(state: State, { kind, lastResort }: KeyGroup, count: number): void {
   const ids = state.published.find((keys) => keys.kind === kind && keys.lastResort === lastResort)?.ids ?? [];
   retire(state, [{ kind, lastResort, ids: ids.splice(0, ids.length - count) }]);
 }
 
-/** Gives up the saved writes. Their keys are never sent again, but a sender may have got some, so they are retired. */
+/** Gives up the saved writes. Their keys are never sent again, but a sender may have fetched some, so they are retired. */
 export function abandonWrites(state: State): void {
   state.writes = [];
   retire(state, state.reserved.splice(0));

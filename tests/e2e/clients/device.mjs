@@ -99,7 +99,7 @@ await step('a registration that any version has saved is finished by this one', 
     await assert.rejects(intercepting(loseWrites, () => bob.open().register({ signed: 7 })));
     writeFileSync(file(VERSION), JSON.stringify([...bob.storage]));
   }
-  for (const version of readdirSync(FIXTURES).filter((it) => /^\d/.test(it))) {
+  for (const version of readdirSync(FIXTURES).filter((name) => /^\d/.test(name))) {
     const bob = Object.assign(await device(version), { storage: new Map(JSON.parse(readFileSync(file(version)))) });
     await bob.open().register();
     await bob.open().rotate();
@@ -148,7 +148,7 @@ await step('a clock that is corrected deletes no key early', async () => {
   assert(bob.preKeys.has(preKey.id));
 });
 
-await step('replies of gateways are not believed, and a false refusal overwrites no private key', async () => {
+await step('replies of gateways are not trusted, and a false refusal overwrites no private key', async () => {
   const bob = await install('deceived');
   await bob.open().register({ signed: 100 });
   const first = bob.signedPreKeys.get(100);

@@ -86,7 +86,7 @@ for (const name of Object.keys(mls.ciphersuites)) {
   const certificates = [1, 2, 3].map((byte) => new Uint8Array(2000).fill(byte));
   const withChain = await device.make((_, leaf) => leaf.credential = { credentialType: 'x509', certificates });
   for (const mark of [extension(LAST_RESORT), extension(DICTIONARY, 3, 0, 4, 0)]) {
-    const lastResort = await device.make((it) => it.extensions = [mark]);
+    const lastResort = await device.make((keyPackage) => keyPackage.extensions = [mark]);
     assert.equal((await device.upload([], lastResort)).detail, undefined);
     assert((await device.claim()).equals(lastResort));
   }
@@ -98,7 +98,7 @@ for (const name of Object.keys(mls.ciphersuites)) {
   const damages = [(key) => key.fill(0), (key) => key.fill(0xff, 1, 4), (key) => key.subarray(1)];
   for (const [number, damage] of damages.entries()) {
     for (const [which, change] of [
-      ['init key', (it) => it.initKey = damage(it.initKey)],
+      ['init key', (keyPackage) => keyPackage.initKey = damage(keyPackage.initKey)],
       ['encryption key', (_, leaf) => leaf.hpkePublicKey = damage(leaf.hpkePublicKey)],
     ]) {
       const message = await device.make(change);
@@ -111,10 +111,10 @@ const device = await mlsDevice(Object.keys(mls.ciphersuites)[0]);
 for (const [what, change] of Object.entries({
   'a lifetime that starts in ten minutes': (_, leaf) => leaf.lifetime.notBefore = BigInt(now + 600),
   'a lifetime that is over': (_, leaf) => leaf.lifetime.notAfter = BigInt(now - 1),
-  'one key for both purposes': (it, leaf) => it.initKey = leaf.hpkePublicKey,
+  'one key for both purposes': (keyPackage, leaf) => keyPackage.initKey = leaf.hpkePublicKey,
   'an unlisted extension': (_, leaf) => leaf.extensions = [extension(0xff00)],
   'an unlisted credential type': (_, leaf) => leaf.capabilities.credentials = ['x509'],
-  'another cipher suite': (it) => it.cipherSuite = Object.keys(mls.ciphersuites)[2],
+  'another cipher suite': (keyPackage) => keyPackage.cipherSuite = Object.keys(mls.ciphersuites)[2],
 })) {
   const message = await device.make(change);
   assert(!await succeeds(() => device.add(message)), `ts-mls accepts ${what}`);

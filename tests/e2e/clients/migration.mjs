@@ -72,7 +72,7 @@ const [waiting, handedOut] = [[], new Set()];
 async function write(sender, user, bundle) {
   const to = devices.find(({ address }) => address.name() === user && address.deviceId() === bundle.device);
   assert.equal(bundle.registrationId, to.registrationId);
-  for (const { key } of [bundle.preKey, bundle.kyberPreKey].filter((it) => it && !it.lastResort)) {
+  for (const { key } of [bundle.preKey, bundle.kyberPreKey].filter((prekey) => prekey && !prekey.lastResort)) {
     assert(!handedOut.has(bytea(key)), 'a one-time prekey was handed out twice');
     handedOut.add(bytea(key));
   }

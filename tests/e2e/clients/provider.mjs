@@ -54,7 +54,7 @@ function serveWithNewKeys() {
     (request.url.startsWith('/interaction/') ? logIn(provider, request, response) : serve(request, response)));
 }
 
-// The page for logging in, which believes the user's name.
+// The page for logging in, which accepts any user name.
 async function logIn(provider, request, response) {
   const { params: { login_hint: accountId } } = await provider.interactionDetails(request, response);
   const grant = new provider.Grant({ accountId, clientId: 'app' });

@@ -10,7 +10,7 @@ const answers = createInterface({ input: process.stdin })[Symbol.asyncIterator](
 let waiting = 0;
 process.stdin.unref();
 
-// Has the test do something, and returns its answer. Standard input keeps the script alive only meanwhile.
+// Asks the test to do something, and returns its answer. Standard input keeps the script alive only meanwhile.
 export async function ask(...words) {
   console.log(`ask ${JSON.stringify(words.map(String))}`);
   if (waiting++ === 0) process.stdin.ref();
