@@ -1,14 +1,14 @@
-import { fetchMany, fetchOne, readMany, readOne, userDevices, type Fetch, type UserDevices } from './directory.js';
-import { encodeUser, type Bytes } from './encoding.js';
-import { DeviceGoneError, RefusedError, StateError, UnavailableError, isStateError } from './errors.js';
-import { eventsOf } from './events.js';
-import { deriveKey, randomKey } from './idempotency.js';
-import { Nodes, backoff, sleep, type AnonymousFetch, type Request, type TokenSource } from './nodes.js';
-import { Outbox, signerOf, type DeviceContext } from './outbox.js';
-import { LIFETIME_S, Publisher, type UploadPolicy, type KeySource } from './publisher.js';
-import { SIGNED, newState, parseState, type State } from './state.js';
-import { withLock, withStorageLock, type Storage } from './storage.js';
-import type * as wire from './wire.js';
+import { fetchMany, fetchOne, readMany, readOne, userDevices, type Fetch, type UserDevices } from "./directory.js";
+import { encodeUser, type Bytes } from "./encoding.js";
+import { DeviceGoneError, RefusedError, StateError, UnavailableError, isStateError } from "./errors.js";
+import { eventsOf } from "./events.js";
+import { deriveKey, randomKey } from "./idempotency.js";
+import { Nodes, backoff, sleep, type AnonymousFetch, type Request, type TokenSource } from "./nodes.js";
+import { Outbox, signerOf, type DeviceContext } from "./outbox.js";
+import { LIFETIME_S, Publisher, type UploadPolicy, type KeySource } from "./publisher.js";
+import { SIGNED, newState, parseState, type State } from "./state.js";
+import { withLock, withStorageLock, type Storage } from "./storage.js";
+import type * as wire from "./wire.js";
 
 const DAY_MS = 86_400_000;
 
@@ -48,11 +48,11 @@ export type DeviceOptions = {
        * A token is enough to change the device's keys, and so is a stolen one. The nodes need the setting
        * `auth.devices`. All devices of a user must choose the same, and imported devices use tokens.
        */
-      authentication: 'token';
+      authentication: "token";
     }
   | {
       /** The device signs its requests with a key that the package generates and keeps in the storage. */
-      authentication: 'signature';
+      authentication: "signature";
       /** Signs with the private identity key, which must be that of libsignal or an Ed25519 key. */
       sign(message: Bytes): Uint8Array | Promise<Uint8Array>;
     }
@@ -99,8 +99,8 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
 
   protected constructor(options: DeviceOptions, keySource: KeySource) {
     const { user, device, storage, timeoutMs = 30_000 } = options;
-    checkRange('device', device, 0, 2 ** 32 - 1);
-    checkRange('timeoutMs', timeoutMs, 1, DAY_MS);
+    checkRange("device", device, 0, 2 ** 32 - 1);
+    checkRange("timeoutMs", timeoutMs, 1, DAY_MS);
     const nodes = new Nodes(options.nodes, options.token, timeoutMs);
     this.#context = { nodes, storage, user, device, name: `oncekey/${encodeUser(user)}/${device}` };
     this.#keySource = keySource;
@@ -130,7 +130,7 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
   register(nextIds?: Partial<Ids>): Promise<void> {
     return this.#write({ nextIds: nextIds ?? {} }, async (publisher) => {
       await publisher.resume();
-      if (publisher.state.registration === undefined) await publisher.register('first');
+      if (publisher.state.registration === undefined) await publisher.register("first");
       await publisher.maintain();
     });
   }
@@ -141,7 +141,7 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
    */
   registerAgain(): Promise<void> {
     return this.#write({ nextIds: {}, anyIdentity: true }, async (publisher) => {
-      await publisher.register('replace');
+      await publisher.register("replace");
       await publisher.maintain();
     });
   }
@@ -161,7 +161,7 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
     if (missing) throw new TypeError(`the next id of ${missing} is missing`);
     await this.#write({ nextIds }, async (publisher) => {
       await publisher.resume().catch((error) => {
-        if (!isStateError(error, 'already_registered')) throw error;
+        if (!isStateError(error, "already_registered")) throw error;
       });
       if (publisher.state.registration === undefined) await publisher.takeOver(nextIds);
       await publisher.maintain();
@@ -192,7 +192,7 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
    */
   async watch({ signal, onError }: WatchOptions): Promise<void> {
     const listen = async () => {
-      for (let failures = 0; !signal?.aborted; ) {
+      for (let failures = 0; !signal?.aborted;) {
         let retryAfterMs = 0;
         let pauseMaxMs = 60_000;
         try {
@@ -222,7 +222,7 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
   rotateAccessKey(): Promise<string> {
     return this.#write({}, async (publisher) => {
       await publisher.resume();
-      if (publisher.state.registration === undefined) throw new StateError('not_registered');
+      if (publisher.state.registration === undefined) throw new StateError("not_registered");
       return publisher.rotateAccessKey();
     });
   }
@@ -256,7 +256,9 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
   ): Promise<Map<string, Bundle[] | RefusedError | UnavailableError>> {
     refuseAccessKey(options);
     const outcomes = [...(await fetchMany(this.#context.nodes, users, await this.#fetchParameters(options)))];
-    return new Map(outcomes.map(([user, outcome]) => [user, outcome instanceof Error ? outcome : this.#usable(outcome)]));
+    return new Map(
+      outcomes.map(([user, outcome]) => [user, outcome instanceof Error ? outcome : this.#usable(outcome)]),
+    );
   }
 
   /** Reads the devices of any number of users, and takes no keys. Use it to find devices that you have no session with. */
@@ -270,13 +272,13 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
     return userDevices((await readOne(this.#context.nodes, user, options?.signal, this.#anonymous(options))).body);
   }
 
-  #anonymous(options: AnonymousOptions = {}): Request['anonymous'] {
-    if (!('accessKey' in options)) return undefined;
+  #anonymous(options: AnonymousOptions = {}): Request["anonymous"] {
+    if (!("accessKey" in options)) return undefined;
     const { accessKey } = options;
-    if (typeof accessKey !== 'string' || !/^[\w-]{22}$/.test(accessKey)) {
-      throw new TypeError('`accessKey` must be a string that rotateAccessKey() returned');
+    if (typeof accessKey !== "string" || !/^[\w-]{22}$/.test(accessKey)) {
+      throw new TypeError("`accessKey` must be a string that rotateAccessKey() returned");
     }
-    if (!this.#anonymousFetch) throw new TypeError('an access key needs the option `anonymousFetch`');
+    if (!this.#anonymousFetch) throw new TypeError("an access key needs the option `anonymousFetch`");
     return { accessKey, fetch: this.#anonymousFetch };
   }
 
@@ -297,10 +299,11 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
     const { nodes, user, device } = this.#context;
     const state = await this.#load();
     const path = `/v1/events?user=${encodeUser(user)}&device=${device}`;
-    const stream = await nodes.open({ method: 'GET', path, signer: state && signerOf(this.#context, state), signal });
+    const stream = await nodes.open({ method: "GET", path, signer: state && signerOf(this.#context, state), signal });
     for await (const { name, data } of eventsOf(stream)) {
       // The event may be about a signed prekey that has been rotated since.
-      const isDue = ({ published }: State) => name === 'signed_prekey_due' &&
+      const isDue = ({ published }: State) =>
+        name === "signed_prekey_due" &&
         published.some(({ kind, ids }) => kind === SIGNED && ids[0] === data.signed_prekey);
       await this.#maintain({ rotateIf: isDue, signal });
     }
@@ -309,7 +312,7 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
   #maintain({ rotateIf, signal }: { rotateIf?: (state: State) => boolean; signal?: AbortSignal }): Promise<void> {
     return this.#write({ signal }, async (publisher) => {
       await publisher.resume();
-      if (publisher.state.registration === undefined) throw new StateError('not_registered');
+      if (publisher.state.registration === undefined) throw new StateError("not_registered");
       if (rotateIf?.(publisher.state)) await publisher.expire();
       await publisher.maintain();
     });
@@ -327,8 +330,8 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
     const identityKey = this.#keySource.identityKey.key;
     const run = async () => {
       const state = (await this.#load()) ?? (nextIds && newState(identityKey, { ...nextIds }));
-      if (!state) throw new StateError('not_registered');
-      if (state.identityKey !== identityKey && !anyIdentity) throw new StateError('identity_mismatch');
+      if (!state) throw new StateError("not_registered");
+      if (state.identityKey !== identityKey && !anyIdentity) throw new StateError("identity_mismatch");
       return work(new Publisher(new Outbox(this.#context, state, signal), this.#keySource, this.#policy));
     };
     return withStorageLock(storage, name, signal, run);
@@ -341,19 +344,20 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
 }
 
 function refuseAccessKey(options: object = {}): void {
-  if ('accessKey' in options) throw new TypeError('an access key belongs to one user; make a separate request for each user');
+  if ("accessKey" in options)
+    throw new TypeError("an access key belongs to one user; make a separate request for each user");
 }
 
 function policyOf(options: DeviceOptions): UploadPolicy {
   const { poolSize = 100, rotateAfterMs = 7 * DAY_MS, deleteAfterMs = 45 * DAY_MS } = options;
-  if (options.authentication !== 'token' && !(options.authentication === 'signature' && options.sign)) {
+  if (options.authentication !== "token" && !(options.authentication === "signature" && options.sign)) {
     throw new TypeError("`authentication` must be 'token', or 'signature' with the function `sign`");
   }
   return {
-    poolSize: checkRange('poolSize', poolSize, 2, 500),
-    rotateAfterMs: checkRange('rotateAfterMs', rotateAfterMs, 1, (LIFETIME_S * 1000) / 2),
-    deleteAfterMs: checkRange('deleteAfterMs', deleteAfterMs, 0, Number.MAX_SAFE_INTEGER),
-    sign: options.authentication === 'signature' ? (message) => options.sign(message) : undefined,
+    poolSize: checkRange("poolSize", poolSize, 2, 500),
+    rotateAfterMs: checkRange("rotateAfterMs", rotateAfterMs, 1, (LIFETIME_S * 1000) / 2),
+    deleteAfterMs: checkRange("deleteAfterMs", deleteAfterMs, 0, Number.MAX_SAFE_INTEGER),
+    sign: options.authentication === "signature" ? (message) => options.sign(message) : undefined,
   };
 }
 

@@ -1,9 +1,9 @@
 // Requests about other users. They need only a token or an access key, and touch no state.
 
-import { decode, encodeUser, type Bytes } from './encoding.js';
-import { RefusedError, UnavailableError, isRefusal } from './errors.js';
-import { isTemporary, type Nodes, type Reply, type Request } from './nodes.js';
-import type * as wire from './wire.js';
+import { decode, encodeUser, type Bytes } from "./encoding.js";
+import { RefusedError, UnavailableError, isRefusal } from "./errors.js";
+import { isTemporary, type Nodes, type Reply, type Request } from "./nodes.js";
+import type * as wire from "./wire.js";
 
 /** A device of a user, as the cluster reports it. Nothing in it is signed. */
 export interface DeviceInfo {
@@ -32,7 +32,7 @@ export interface Fetch {
   kinds: string[];
   idempotencyKey: string;
   devices?: number[];
-  anonymous?: Request['anonymous'];
+  anonymous?: Request["anonymous"];
   signal?: AbortSignal;
 }
 
@@ -42,17 +42,17 @@ export async function fetchOne(nodes: Nodes, user: string, fetch: Fetch): Promis
   const { kinds, devices, idempotencyKey, anonymous, signal } = fetch;
   const path = `/v1/users/${encodeUser(user)}/bundles`;
   const body = JSON.stringify({ kinds, devices });
-  const request: Request = { method: 'POST', path, body, idempotencyKey, anonymous, signal };
-  return (await nodes.call<wire.Fetched>(request, 'bundles')).body;
+  const request: Request = { method: "POST", path, body, idempotencyKey, anonymous, signal };
+  return (await nodes.call<wire.Fetched>(request, "bundles")).body;
 }
 
 export function fetchMany(nodes: Nodes, users: readonly string[], fetch: Fetch): Promise<Outcomes<wire.Fetched>> {
   const { kinds, idempotencyKey, signal } = fetch;
   const request = (batch: string[]): Request => {
     const body = JSON.stringify({ kinds, users: batch.map((user) => ({ user })) });
-    return { method: 'POST', path: '/v1/bundles', body, idempotencyKey, signal };
+    return { method: "POST", path: "/v1/bundles", body, idempotencyKey, signal };
   };
-  return askForMany(nodes, users, request, 'fetched');
+  return askForMany(nodes, users, request, "fetched");
 }
 
 /** A user whom the cluster does not know has no devices. */
@@ -60,29 +60,33 @@ export async function readOne(
   nodes: Nodes,
   user: string,
   signal?: AbortSignal,
-  anonymous?: Request['anonymous'],
+  anonymous?: Request["anonymous"],
 ): Promise<Reply<wire.User>> {
   try {
-    return await nodes.call({ method: 'GET', path: `/v1/users/${encodeUser(user)}`, anonymous, signal }, 'devices');
+    return await nodes.call({ method: "GET", path: `/v1/users/${encodeUser(user)}`, anonymous, signal }, "devices");
   } catch (error) {
-    if (isRefusal(error, 'unknown_user')) return { body: { devices: [] }, epoch: error.epoch };
+    if (isRefusal(error, "unknown_user")) return { body: { devices: [] }, epoch: error.epoch };
     throw error;
   }
 }
 
 export async function readMany(nodes: Nodes, users: readonly string[], signal?: AbortSignal) {
-  const request = (batch: string[]): Request =>
-    ({ method: 'POST', path: '/v1/users', body: JSON.stringify({ users: batch }), signal });
+  const request = (batch: string[]): Request => ({
+    method: "POST",
+    path: "/v1/users",
+    body: JSON.stringify({ users: batch }),
+    signal,
+  });
   const all = new Map<string, UserDevices>();
-  for (const [user, outcome] of await askForMany<'found', wire.User>(nodes, users, request, 'found')) {
-    if (outcome instanceof Error && !isRefusal(outcome, 'unknown_user')) throw outcome;
+  for (const [user, outcome] of await askForMany<"found", wire.User>(nodes, users, request, "found")) {
+    if (outcome instanceof Error && !isRefusal(outcome, "unknown_user")) throw outcome;
     all.set(user, userDevices(outcome instanceof Error ? { devices: [] } : outcome));
   }
   return all;
 }
 
 /** Requests the users in batches, and retries separately for each user whose result is stale or a temporary error. */
-async function askForMany<Field extends 'fetched' | 'found', T extends wire.Results['results'][0][Field] & {}>(
+async function askForMany<Field extends "fetched" | "found", T extends wire.Results["results"][0][Field] & {}>(
   nodes: Nodes,
   users: readonly string[],
   request: (batch: string[]) => Request,
@@ -92,12 +96,12 @@ async function askForMany<Field extends 'fetched' | 'found', T extends wire.Resu
   const rest = [...new Set(users)];
   while (rest.length > 0) {
     const batch = rest.splice(0, USERS_PER_REQUEST);
-    const reply = await nodes.call<wire.Results>(request(batch), 'results').catch(asOutcome);
+    const reply = await nodes.call<wire.Results>(request(batch), "results").catch(asOutcome);
     const settle = async (user: string) => {
       if (reply instanceof Error) return reply;
       const { problem, [field]: value } = reply.body.results.find((result) => result.user === user) ?? {};
       if (value && value.as_of == null) return value as T;
-      if (problem && !isTemporary(problem) && problem.code !== 'reply_too_large') return new RefusedError(problem);
+      if (problem && !isTemporary(problem) && problem.code !== "reply_too_large") return new RefusedError(problem);
       return nodes.callForOne<T>(request([user]), user, field).catch(asOutcome);
     };
     const settled = await Promise.all(batch.map(settle));

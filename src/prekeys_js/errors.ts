@@ -21,7 +21,7 @@ export abstract class OncekeyError extends Error {}
 
 /** The cluster has refused a request, and would refuse it again. */
 export class RefusedError extends OncekeyError {
-  override readonly name = 'RefusedError';
+  override readonly name = "RefusedError";
   /** For example `unknown_user`, `token_expired` or `invalid_key`. */
   readonly code: string;
 
@@ -40,7 +40,7 @@ export class RefusedError extends OncekeyError {
  * repeats it. Repeat a fetch with the same `idempotencyKey`.
  */
 export class UnavailableError extends OncekeyError {
-  override readonly name = 'UnavailableError';
+  override readonly name = "UnavailableError";
 
   constructor(
     cause: unknown,
@@ -52,10 +52,10 @@ export class UnavailableError extends OncekeyError {
 }
 
 const GONE_MESSAGES = {
-  removed: 'the device was removed, or its user was erased',
-  erased: 'the user was erased, so this identity key cannot be registered any more; make a new one',
-  replaced: 'another installation has taken the place of this device',
-  restored: 'the cluster was restored from a backup that does not have this registration',
+  removed: "the device was removed, or its user was erased",
+  erased: "the user was erased, so this identity key cannot be registered any more; make a new one",
+  replaced: "another installation has taken the place of this device",
+  restored: "the cluster was restored from a backup that does not have this registration",
 };
 
 /**
@@ -63,7 +63,7 @@ const GONE_MESSAGES = {
  * that would undo a removal or an erasure. Log the user out, or ask them, and then call `registerAgain`.
  */
 export class DeviceGoneError extends OncekeyError {
-  override readonly name = 'DeviceGoneError';
+  override readonly name = "DeviceGoneError";
 
   /** With `restored`, the device is newer than the backup, or it was removed while it was offline. */
   constructor(readonly reason: keyof typeof GONE_MESSAGES) {
@@ -72,30 +72,30 @@ export class DeviceGoneError extends OncekeyError {
 }
 
 const STATE_MESSAGES = {
-  not_registered: 'the storage has no registration of this device; call register() or takeOver() first',
+  not_registered: "the storage has no registration of this device; call register() or takeOver() first",
   already_registered:
-    'the cluster has this device, but the storage does not; call takeOver() if you have its private prekeys, ' +
-    'or registerAgain() after a reinstall',
+    "the cluster has this device, but the storage does not; call takeOver() if you have its private prekeys, " +
+    "or registerAgain() after a reinstall",
   not_imported:
-    'the cluster has no such device that uses tokens: it was not imported, or it was removed since; ' +
-    'call register() only after the user has logged in again',
-  identity_mismatch: 'the device was registered with another identity key; pass that key, or call registerAgain()',
+    "the cluster has no such device that uses tokens: it was not imported, or it was removed since; " +
+    "call register() only after the user has logged in again",
+  identity_mismatch: "the device was registered with another identity key; pass that key, or call registerAgain()",
   authentication_key_lost:
-    'the device was registered with an authentication key that the storage does not have; remove the device first, ' +
-    'or use another device id',
-  unknown_format: 'the stored state has a format that this version cannot read; update the package',
+    "the device was registered with an authentication key that the storage does not have; remove the device first, " +
+    "or use another device id",
+  unknown_format: "the stored state has a format that this version cannot read; update the package",
 };
 
 /** The call does not fit what the storage or the cluster knows of the device. Nothing was changed. */
 export class StateError extends OncekeyError {
-  override readonly name = 'StateError';
+  override readonly name = "StateError";
 
   constructor(readonly code: keyof typeof STATE_MESSAGES) {
     super(STATE_MESSAGES[code]);
   }
 }
 
-export function isStateError(error: unknown, code: StateError['code']): boolean {
+export function isStateError(error: unknown, code: StateError["code"]): boolean {
   return error instanceof StateError && error.code === code;
 }
 

@@ -12,12 +12,12 @@ export async function* eventsOf(stream: ReadableStream<Uint8Array>): AsyncGenera
   const decoder = new TextDecoder();
   const close = () => reader.cancel().catch(() => {});
   try {
-    for (let rest = ''; ; ) {
+    for (let rest = ""; ;) {
       const timer = setTimeout(close, SILENCE_MS);
       const chunk = await reader.read().catch(() => undefined);
       clearTimeout(timer);
       if (!chunk?.value) return;
-      const blocks = (rest + decoder.decode(chunk.value, { stream: true })).split('\n\n');
+      const blocks = (rest + decoder.decode(chunk.value, { stream: true })).split("\n\n");
       rest = blocks.pop()!;
       for (const block of blocks) {
         const name = /^event: ?(.*)$/m.exec(block)?.[1];

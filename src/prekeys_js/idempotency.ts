@@ -4,9 +4,9 @@
 // idempotency key, they would get the same one-time keys. So a device never sends the application's key, which may be a
 // counter, but an HMAC of it under a secret of its own.
 
-import { decode, encode, utf8 } from './encoding.js';
-import type { DeviceContext } from './outbox.js';
-import { withStorageLock } from './storage.js';
+import { decode, encode, utf8 } from "./encoding.js";
+import type { DeviceContext } from "./outbox.js";
+import { withStorageLock } from "./storage.js";
 
 const KEY_BYTES = 16;
 
@@ -20,10 +20,15 @@ export function randomKey(): string {
  * @param accessKeyOwner The user whose access key the fetch uses, if any. It changes the result, so that the result
  * links an anonymous fetch neither to one for another user nor to one with the token.
  */
-export async function deriveKey(context: DeviceContext, key: string, accessKeyOwner?: string, signal?: AbortSignal): Promise<string> {
+export async function deriveKey(
+  context: DeviceContext,
+  key: string,
+  accessKeyOwner?: string,
+  signal?: AbortSignal,
+): Promise<string> {
   const secret = decode(await loadOrCreateSecret(context, signal));
-  const hmacKey = await crypto.subtle.importKey('raw', secret, { name: 'HMAC', hash: 'SHA-256' }, false, ['sign']);
-  const hmac = await crypto.subtle.sign('HMAC', hmacKey, utf8(JSON.stringify([key, accessKeyOwner])));
+  const hmacKey = await crypto.subtle.importKey("raw", secret, { name: "HMAC", hash: "SHA-256" }, false, ["sign"]);
+  const hmac = await crypto.subtle.sign("HMAC", hmacKey, utf8(JSON.stringify([key, accessKeyOwner])));
   return encode(new Uint8Array(hmac, 0, KEY_BYTES));
 }
 

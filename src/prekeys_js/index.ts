@@ -8,12 +8,12 @@
  * @packageDocumentation
  */
 
-export type { Device, DeviceOptions, FetchOptions, AnonymousOptions, WatchOptions } from './device.js';
-export type { DeviceInfo, UserDevices } from './directory.js';
-export { DeviceGoneError, OncekeyError, RefusedError, StateError, UnavailableError, type Problem } from './errors.js';
-export { SignalDevice } from './libsignal.js';
-export type { SignalBundle, SignalIds, SignalKey, SignalOptions } from './libsignal.js';
-export { MlsDevice } from './mls.js';
-export type { MlsBundle, MlsFetchOptions, MlsIds, MlsKey, MlsOptions, SignatureKind } from './mls.js';
-export type { AnonymousFetch, TokenSource } from './nodes.js';
-export type { Storage } from './storage.js';
+export type { Device, DeviceOptions, FetchOptions, AnonymousOptions, WatchOptions } from "./device.js";
+export type { DeviceInfo, UserDevices } from "./directory.js";
+export { DeviceGoneError, OncekeyError, RefusedError, StateError, UnavailableError, type Problem } from "./errors.js";
+export { SignalDevice } from "./libsignal.js";
+export type { SignalBundle, SignalIds, SignalKey, SignalOptions } from "./libsignal.js";
+export { MlsDevice } from "./mls.js";
+export type { MlsBundle, MlsFetchOptions, MlsIds, MlsKey, MlsOptions, SignatureKind } from "./mls.js";
+export type { AnonymousFetch, TokenSource } from "./nodes.js";
+export type { Storage } from "./storage.js";

@@ -1,19 +1,19 @@
-import { Device, type DeviceOptions, type FetchOptions } from './device.js';
-import { decode, encode, unixSeconds, type Bytes } from './encoding.js';
-import { KYBER } from './publisher.js';
-import type * as wire from './wire.js';
+import { Device, type DeviceOptions, type FetchOptions } from "./device.js";
+import { decode, encode, unixSeconds, type Bytes } from "./encoding.js";
+import { KYBER } from "./publisher.js";
+import type * as wire from "./wire.js";
 
 /** Names a private key in one of libsignal's stores. */
 export interface SignalKey {
   /** A one-time prekey, a Kyber prekey or a signed prekey. Each kind has its own ids. */
-  kind: 'x25519' | 'ml-kem-1024' | 'signed';
+  kind: "x25519" | "ml-kem-1024" | "signed";
   id: number;
   /** Whether it is a last-resort Kyber prekey, which your store must keep after a message has used it. */
   lastResort: boolean;
 }
 
 /** The next id of each kind. Last-resort and one-time Kyber prekeys share a counter. */
-export type SignalIds = Record<SignalKey['kind'], number>;
+export type SignalIds = Record<SignalKey["kind"], number>;
 
 type PublicKey = { key: Uint8Array; signature?: Uint8Array };
 
@@ -42,13 +42,13 @@ export interface SignalBundle {
   kyberPreKey: { id: number; key: Bytes; signature: Bytes; lastResort: boolean };
 }
 
-const KINDS = ['x25519', KYBER];
+const KINDS = ["x25519", KYBER];
 
 /** A device whose keys libsignal generates. Creating the object sends no request. */
 export class SignalDevice extends Device<SignalBundle, SignalIds, FetchOptions> {
   constructor(options: SignalOptions) {
     super(options, {
-      identityKey: { kind: 'curve25519', key: encode(options.identityKey) },
+      identityKey: { kind: "curve25519", key: encode(options.identityKey) },
       registrationId: options.registrationId,
       kinds: KINDS,
       hasSignedPreKey: true,
@@ -66,9 +66,9 @@ export class SignalDevice extends Device<SignalBundle, SignalIds, FetchOptions> 
 
   protected override parse(bundle: wire.Bundle): SignalBundle | undefined {
     const signed = bundle.signed_prekey;
-    if (bundle.identity_key.kind !== 'curve25519' || !signed || signed.expires <= unixSeconds()) return undefined;
+    if (bundle.identity_key.kind !== "curve25519" || !signed || signed.expires <= unixSeconds()) return undefined;
     const prekeyOf = (kind: string) => bundle.one_time_prekeys.find((entry) => entry.kind === kind)?.prekey;
-    const curve = prekeyOf('x25519');
+    const curve = prekeyOf("x25519");
     const kyber = prekeyOf(KYBER);
     return {
       device: bundle.device,
@@ -81,6 +81,6 @@ export class SignalDevice extends Device<SignalBundle, SignalIds, FetchOptions> 
   }
 }
 
-function decodeSigned({ id, key, signature = '' }: wire.PreKey) {
+function decodeSigned({ id, key, signature = "" }: wire.PreKey) {
   return { id, key: decode(key), signature: decode(signature) };
 }

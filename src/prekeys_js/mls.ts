@@ -1,10 +1,10 @@
-import { Device, type DeviceOptions, type FetchOptions } from './device.js';
-import { decode, encode, type Bytes } from './encoding.js';
-import type { KeyName } from './publisher.js';
-import type * as wire from './wire.js';
+import { Device, type DeviceOptions, type FetchOptions } from "./device.js";
+import { decode, encode, type Bytes } from "./encoding.js";
+import type { KeyName } from "./publisher.js";
+import type * as wire from "./wire.js";
 
 /** The algorithm of a signature key. `docs/reference/publishing.md` lists the cipher suites of each. */
-export type SignatureKind = 'ed25519' | 'p256' | 'p384' | 'p521' | 'ed448' | 'ml-dsa-44' | 'ml-dsa-65' | 'ml-dsa-87';
+export type SignatureKind = "ed25519" | "p256" | "p384" | "p521" | "ed448" | "ml-dsa-44" | "ml-dsa-65" | "ml-dsa-87";
 
 /** Names a KeyPackage of this device. */
 export interface MlsKey {
@@ -45,15 +45,19 @@ export interface MlsBundle {
   lastResort: boolean;
 }
 
-const PREFIX = 'mls-';
+const PREFIX = "mls-";
 
 /** A device whose KeyPackages an MLS library generates. Creating the object sends no request. */
 export class MlsDevice extends Device<MlsBundle, MlsIds, MlsFetchOptions> {
   readonly #suite: number;
 
   constructor(options: MlsOptions) {
-    if (!options.suites?.length) throw new TypeError('`suites` must have at least one cipher suite');
-    const mlsKey = ({ kind, id, lastResort }: KeyName) => ({ suite: Number(kind.slice(PREFIX.length)), id, lastResort });
+    if (!options.suites?.length) throw new TypeError("`suites` must have at least one cipher suite");
+    const mlsKey = ({ kind, id, lastResort }: KeyName) => ({
+      suite: Number(kind.slice(PREFIX.length)),
+      id,
+      lastResort,
+    });
     super(options, {
       identityKey: { kind: options.signatureKey.kind, key: encode(options.signatureKey.key) },
       kinds: [...new Set(options.suites)].map((suite) => PREFIX + suite),
@@ -70,6 +74,6 @@ export class MlsDevice extends Device<MlsBundle, MlsIds, MlsFetchOptions> {
 
   protected override parse({ device, one_time_prekeys: [taken] }: wire.Bundle): MlsBundle | undefined {
     if (!taken?.prekey) return undefined;
-    return { device, keyPackage: decode(taken.prekey.key), lastResort: taken.status !== 'issued' };
+    return { device, keyPackage: decode(taken.prekey.key), lastResort: taken.status !== "issued" };
   }
 }

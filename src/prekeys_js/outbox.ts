@@ -1,12 +1,12 @@
 // Sends the saved writes of a device, and updates its state after each reply.
 
-import { readOne } from './directory.js';
-import { encodeUser } from './encoding.js';
-import { DeviceGoneError, RefusedError, StateError, isRefusal } from './errors.js';
-import type { Nodes, Request } from './nodes.js';
-import { signer } from './signing.js';
-import { abandonWrites, acknowledge, continueAbove, retire, type State } from './state.js';
-import type { Storage } from './storage.js';
+import { readOne } from "./directory.js";
+import { encodeUser } from "./encoding.js";
+import { DeviceGoneError, RefusedError, StateError, isRefusal } from "./errors.js";
+import type { Nodes, Request } from "./nodes.js";
+import { signer } from "./signing.js";
+import { abandonWrites, acknowledge, continueAbove, retire, type State } from "./state.js";
+import type { Storage } from "./storage.js";
 
 /** A device, and how it reaches its cluster and its storage. */
 export interface DeviceContext {
@@ -48,16 +48,16 @@ export class Outbox {
         acknowledge(state, write);
       } catch (error) {
         // Another registration, or an import, has come first.
-        if (error instanceof DeviceGoneError && error.reason === 'replaced' && state.registration === undefined) {
+        if (error instanceof DeviceGoneError && error.reason === "replaced" && state.registration === undefined) {
           abandonWrites(state);
           await this.save();
-          throw new StateError('already_registered');
+          throw new StateError("already_registered");
         }
         if (!(error instanceof RefusedError) || [401, 403].includes(error.problem.status)) throw error;
         // The cluster remembers the `seq` of a removed device, so that a late registration does not bring it back.
-        if (error.code === 'stale_seq' && state.registration === undefined) {
+        if (error.code === "stale_seq" && state.registration === undefined) {
           state.seq = Math.max(state.seq, error.problem.seq ?? 0);
-          throw new DeviceGoneError('removed');
+          throw new DeviceGoneError("removed");
         }
         this.#giveUp(error);
         await this.save();
@@ -72,24 +72,24 @@ export class Outbox {
     if (kind !== undefined && highest !== undefined) continueAbove(this.state, kind, highest);
     // After `stale_seq`, somebody else has written. After `prekey_id_used`, a new private key may have overwritten
     // one with the same id. Either way, the cluster may have keys that this device cannot use.
-    if (code === 'stale_seq' || code === 'prekey_id_used') this.state.renewed = {};
+    if (code === "stale_seq" || code === "prekey_id_used") this.state.renewed = {};
   }
 
   /** Sends a request about this device. `path` is what follows the path of the device. */
-  async call<T>(method: Request['method'], path: string, body?: string): Promise<T> {
+  async call<T>(method: Request["method"], path: string, body?: string): Promise<T> {
     const { nodes, user, device } = this.context;
     const request = { method, path: `/v1/users/${encodeUser(user)}/devices/${device}${path}`, body };
     const signer = signerOf(this.context, this.state);
-    const isEmpty = method === 'DELETE' || path === '/access-key';
-    const field = isEmpty ? undefined : method === 'GET' || path === '' ? 'pool' : 'count';
+    const isEmpty = method === "DELETE" || path === "/access-key";
+    const field = isEmpty ? undefined : method === "GET" || path === "" ? "pool" : "count";
     try {
       return (await nodes.call<T>({ ...request, signer, signal: this.signal }, field)).body;
     } catch (error) {
-      if (isRefusal(error, 'unknown_device', 'unknown_user')) throw this.gone('removed', error.epoch);
-      if (isRefusal(error, 'user_erased')) throw new DeviceGoneError('erased');
-      if (isRefusal(error, 'registration_changed')) throw this.gone('replaced', error.epoch);
-      if (isRefusal(error, 'request_signature_invalid') && (await this.#hasOtherKey())) {
-        throw this.gone('replaced', error.epoch);
+      if (isRefusal(error, "unknown_device", "unknown_user")) throw this.gone("removed", error.epoch);
+      if (isRefusal(error, "user_erased")) throw new DeviceGoneError("erased");
+      if (isRefusal(error, "registration_changed")) throw this.gone("replaced", error.epoch);
+      if (isRefusal(error, "request_signature_invalid") && (await this.#hasOtherKey())) {
+        throw this.gone("replaced", error.epoch);
       }
       throw error;
     }
@@ -99,12 +99,12 @@ export class Outbox {
   async reportRollback(): Promise<void> {
     const body = JSON.stringify({ cluster_rollback: 1 });
     const signer = signerOf(this.context, this.state);
-    const request: Request = { method: 'POST', path: '/v1/reports', body, signer, signal: this.signal };
+    const request: Request = { method: "POST", path: "/v1/reports", body, signer, signal: this.signal };
     await this.context.nodes.call(request, undefined).catch(() => {});
   }
 
-  gone(reason: 'removed' | 'replaced', epoch = this.state.epoch): DeviceGoneError {
-    return new DeviceGoneError(epoch === this.state.epoch ? reason : 'restored');
+  gone(reason: "removed" | "replaced", epoch = this.state.epoch): DeviceGoneError {
+    return new DeviceGoneError(epoch === this.state.epoch ? reason : "restored");
   }
 
   /** A signature also fails if a proxy changes the request, and then the device is not gone. */
@@ -116,6 +116,6 @@ export class Outbox {
   }
 }
 
-export function signerOf({ user, device }: DeviceContext, { authenticationKey }: State): Request['signer'] {
+export function signerOf({ user, device }: DeviceContext, { authenticationKey }: State): Request["signer"] {
   return authenticationKey && signer(user, device, authenticationKey);
 }

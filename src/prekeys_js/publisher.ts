@@ -5,17 +5,17 @@
 // 3. The requests are saved.
 // 4. They are sent until the cluster has responded (outbox.ts).
 
-import { keepAccessKey, rotateAccessKey } from './access.js';
-import { readOne } from './directory.js';
-import { encode, unixSeconds, type Bytes } from './encoding.js';
-import { DeviceGoneError, StateError, UnavailableError, isStateError, isRefusal } from './errors.js';
-import type { Outbox } from './outbox.js';
-import { endorsement, newAuthenticationKey } from './signing.js';
-import { SIGNED, abandonWrites, catchUp, confirm, isRolledBack, keepNewest, reserve, tick } from './state.js';
-import type { KeyGroup, Keys, State, Write } from './state.js';
-import type * as wire from './wire.js';
+import { keepAccessKey, rotateAccessKey } from "./access.js";
+import { readOne } from "./directory.js";
+import { encode, unixSeconds, type Bytes } from "./encoding.js";
+import { DeviceGoneError, StateError, UnavailableError, isStateError, isRefusal } from "./errors.js";
+import type { Outbox } from "./outbox.js";
+import { endorsement, newAuthenticationKey } from "./signing.js";
+import { SIGNED, abandonWrites, catchUp, confirm, isRolledBack, keepNewest, reserve, tick } from "./state.js";
+import type { KeyGroup, Keys, State, Write } from "./state.js";
+import type * as wire from "./wire.js";
 
-export const KYBER = 'ml-kem-1024';
+export const KYBER = "ml-kem-1024";
 
 /** Names one private key of the application. */
 export interface KeyName extends KeyGroup {
@@ -30,7 +30,7 @@ export interface KeySource {
   kinds: string[];
   /** Without a signed prekey, each kind has its own last-resort key, and all keys expire. */
   hasSignedPreKey: boolean;
-  make(key: KeyName, lifetime: { notBefore: number; notAfter: number }): Promise<Omit<wire.PreKey, 'id'>>;
+  make(key: KeyName, lifetime: { notBefore: number; notAfter: number }): Promise<Omit<wire.PreKey, "id">>;
   delete(key: KeyName): unknown;
 }
 
@@ -53,7 +53,7 @@ const UPLOAD_MAX_BYTES = 63 * 1024;
 const ROUNDS_MAX = 12;
 
 /** Whether a registration may take the place of an earlier one with the same device id. */
-type RegistrationMode = 'first' | 'replace';
+type RegistrationMode = "first" | "replace";
 
 /** Use it only while holding the lock of the device. */
 export class Publisher {
@@ -72,7 +72,7 @@ export class Publisher {
     // If the status fails, so will the write, with the error that callers expect.
     if (this.state.writes.length > 0) await this.#noteRollback().catch(() => {});
     await this.outbox.flush().catch((error) => {
-      if (!isOutOfDate(error) && !isRefusal(error, 'invalid_validity')) throw error;
+      if (!isOutOfDate(error) && !isRefusal(error, "invalid_validity")) throw error;
     });
     // A crash may have left ids that were reserved for no write.
     abandonWrites(this.state);
@@ -92,8 +92,11 @@ export class Publisher {
 
   async register(mode: RegistrationMode): Promise<void> {
     const isOvertaken = (error: unknown) =>
-      isStateError(error, 'already_registered') || (error instanceof DeviceGoneError && error.reason !== 'erased');
-    await repeat(() => this.#register(mode), (error) => isOutOfDate(error) || (mode === 'replace' && isOvertaken(error)));
+      isStateError(error, "already_registered") || (error instanceof DeviceGoneError && error.reason !== "erased");
+    await repeat(
+      () => this.#register(mode),
+      (error) => isOutOfDate(error) || (mode === "replace" && isOvertaken(error)),
+    );
   }
 
   async #register(mode: RegistrationMode): Promise<void> {
@@ -101,9 +104,9 @@ export class Publisher {
     const { sign } = this.policy;
     const { context } = this.outbox;
     const { current, epoch } = await this.#lookUp();
-    if (current && mode === 'first') throw new StateError('already_registered');
+    if (current && mode === "first") throw new StateError("already_registered");
     if (current?.authentication_key && current.authentication_key !== state.authenticationKey?.public) {
-      throw new StateError('authentication_key_lost');
+      throw new StateError("authentication_key_lost");
     }
     if (current?.authentication_key && !sign) {
       throw new TypeError("this device signs its requests; pass `authentication: 'signature'`, or remove it first");
@@ -115,14 +118,17 @@ export class Publisher {
     const identityKey = keySource.identityKey.key;
     Object.assign(state, { identityKey, authenticationKey: key, registration: undefined, epoch, renewed: {} });
     if (state.seq >= 2 ** 52) state.seq = 0;
-    this.#queue({ method: 'PUT', path: '', keys: signed?.keys ?? [], renews: signed && SIGNED }, {
-      follows: current?.registration,
-      identity_key: keySource.identityKey,
-      registration_id: keySource.registrationId,
-      authentication_key: key?.public,
-      authentication_signature: signature && encode(signature),
-      signed_prekey: signed?.signed_prekey,
-    });
+    this.#queue(
+      { method: "PUT", path: "", keys: signed?.keys ?? [], renews: signed && SIGNED },
+      {
+        follows: current?.registration,
+        identity_key: keySource.identityKey,
+        registration_id: keySource.registrationId,
+        authentication_key: key?.public,
+        authentication_signature: signature && encode(signature),
+        signed_prekey: signed?.signed_prekey,
+      },
+    );
     await this.#send();
   }
 
@@ -130,8 +136,8 @@ export class Publisher {
   async takeOver(nextIds: Record<string, number>): Promise<void> {
     const { state, keySource } = this;
     const { current } = await this.#lookUp();
-    if (!current || current.authentication_key) throw new StateError('not_imported');
-    if (current.identity_key.key !== keySource.identityKey.key) throw new StateError('identity_mismatch');
+    if (!current || current.authentication_key) throw new StateError("not_imported");
+    if (current.identity_key.key !== keySource.identityKey.key) throw new StateError("identity_mismatch");
     state.registration = current.registration;
     Object.assign(state.nextIds, nextIds);
     for (const kind of keySource.kinds) {
@@ -154,10 +160,10 @@ export class Publisher {
       for (const [kind, { pool }] of statuses) {
         const { poolSize } = this.policy;
         if (this.#isDue(kind)) {
-          await this.#upload(kind, poolSize, 'replace');
+          await this.#upload(kind, poolSize, "replace");
         } else if (pool.count <= pool.low_watermark) {
           // An imported pool may be low although it is larger than `poolSize`. Only an upload lifts its limit.
-          await this.#upload(kind, Math.max(poolSize - pool.count, poolSize >> 1), 'add');
+          await this.#upload(kind, Math.max(poolSize - pool.count, poolSize >> 1), "add");
         }
       }
     }, isOutOfDate).finally(async () => {
@@ -177,7 +183,7 @@ export class Publisher {
       const status = await this.#status(this.keySource.kinds[0]!);
       return rotateAccessKey(this.outbox, status.access_key);
     };
-    return repeat(rotate, (error) => isRefusal(error, 'stale_access_key'));
+    return repeat(rotate, (error) => isRefusal(error, "stale_access_key"));
   }
 
   async remove(): Promise<void> {
@@ -187,25 +193,25 @@ export class Publisher {
       await this.#readPools();
       if (state.authenticationKey) state.seq++;
       const query = state.authenticationKey ? `seq=${state.seq}` : `registration=${state.registration}`;
-      state.writes.push({ method: 'DELETE', path: `?${query}`, keys: [] });
+      state.writes.push({ method: "DELETE", path: `?${query}`, keys: [] });
       await this.#send();
     } catch (error) {
-      if (!(error instanceof DeviceGoneError && error.reason === 'removed')) throw error;
+      if (!(error instanceof DeviceGoneError && error.reason === "removed")) throw error;
     }
   }
 
   async #lookUp(): Promise<{ current?: wire.Device; epoch: number }> {
     const { context, signal } = this.outbox;
     const { body, epoch = 0 } = await readOne(context.nodes, context.user, signal);
-    if (body.as_of != null) throw new UnavailableError(new Error('no node has a quorum'), 0);
+    if (body.as_of != null) throw new UnavailableError(new Error("no node has a quorum"), 0);
     return { current: body.devices.find(({ device }) => device === context.device), epoch };
   }
 
   async #status(kind: string): Promise<wire.Status> {
-    const status = await this.outbox.call<wire.Status>('GET', `/prekeys?kind=${kind}`);
+    const status = await this.outbox.call<wire.Status>("GET", `/prekeys?kind=${kind}`);
     // Only an attacker writes with a `seq` that is too large for JavaScript to increment, and only a registration resets it.
     if (status.registration !== this.state.registration || status.seq >= 2 ** 52) {
-      throw this.outbox.gone('replaced', status.epoch);
+      throw this.outbox.gone("replaced", status.epoch);
     }
     return status;
   }
@@ -246,7 +252,7 @@ export class Publisher {
 
   async #rotateSignedPreKey(): Promise<void> {
     const { keys, signed_prekey } = await this.#makeSignedPreKey();
-    this.#queue({ method: 'PUT', path: '/signed-prekey', keys, renews: SIGNED }, { signed_prekey });
+    this.#queue({ method: "PUT", path: "/signed-prekey", keys, renews: SIGNED }, { signed_prekey });
     await this.#send();
   }
 
@@ -261,17 +267,17 @@ export class Publisher {
   }
 
   /** Uploads `count` new one-time prekeys, in as many requests as they need. */
-  async #upload(kind: string, count: number, mode: 'add' | 'replace'): Promise<void> {
+  async #upload(kind: string, count: number, mode: "add" | "replace"): Promise<void> {
     const oneTimeGroup = { kind, lastResort: false };
     const lastResortGroup = { kind, lastResort: true };
-    let replace = mode === 'replace';
+    let replace = mode === "replace";
     let lastResort = replace && !this.keySource.hasSignedPreKey ? await this.#make(lastResortGroup, 1) : [];
     const rest = await this.#make(oneTimeGroup, count);
     while (rest.length > 0) {
       const prekeys = rest.splice(0, countThatFits(rest, lastResort));
       const keys = [idsOf(oneTimeGroup, prekeys), ...lastResort.map((prekey) => idsOf(lastResortGroup, [prekey]))];
       this.#queue(
-        { method: 'POST', path: '/one-time-prekeys', keys, renews: replace ? kind : undefined },
+        { method: "POST", path: "/one-time-prekeys", keys, renews: replace ? kind : undefined },
         { kind, replace, one_time_prekeys: prekeys, last_resort: lastResort[0] },
       );
       // Only the first request replaces the pool and has the last-resort key.
@@ -317,7 +323,7 @@ export class Publisher {
 
 /** Whether new keys with new ids and a new `seq` would be accepted. */
 function isOutOfDate(error: unknown): boolean {
-  return isRefusal(error, 'stale_seq', 'prekey_id_used', 'epoch_changed');
+  return isRefusal(error, "stale_seq", "prekey_id_used", "epoch_changed");
 }
 
 async function repeat<T>(work: () => Promise<T>, isWorthRepeating: (error: unknown) => boolean): Promise<T> {

@@ -3,12 +3,12 @@
 // Each key that the package asks for is first `reserved`, then `published` when the cluster has acknowledged it, and
 // `retired` when the cluster no longer hands it out. Some time later, its private key is deleted.
 
-import { StateError } from './errors.js';
-import type { AuthenticationKey } from './signing.js';
-import type * as wire from './wire.js';
+import { StateError } from "./errors.js";
+import type { AuthenticationKey } from "./signing.js";
+import type * as wire from "./wire.js";
 
 /** The kind of signed prekeys, which have a counter like the kinds of one-time prekeys. */
-export const SIGNED = 'signed';
+export const SIGNED = "signed";
 
 /** Signal's apps keep ids in 24 bits. */
 const WRAP = 2 ** 24;
@@ -28,7 +28,7 @@ export interface Keys extends KeyGroup {
 
 /** A request that is saved before it is sent, and repeated unchanged until its outcome is known. */
 export interface Write {
-  method: 'PUT' | 'POST' | 'DELETE';
+  method: "PUT" | "POST" | "DELETE";
   /** What follows the path of the device. It is empty for a registration. */
   path: string;
   body?: string;
@@ -78,7 +78,7 @@ export function parseState(json: string): State {
   } catch {
     // The error of the parser could quote the authentication key.
   }
-  throw new StateError('unknown_format');
+  throw new StateError("unknown_format");
 }
 
 /**
@@ -100,7 +100,7 @@ export function reserve(state: State, { kind, lastResort }: KeyGroup, count: num
 }
 
 function isId(id: unknown): id is number {
-  return typeof id === 'number' && Number.isInteger(id) && id >= 0 && id <= ID_MAX;
+  return typeof id === "number" && Number.isInteger(id) && id >= 0 && id <= ID_MAX;
 }
 
 function after(id: number): number {

@@ -34,7 +34,7 @@ const queues = new Map<string, Promise<unknown>>();
 /** Runs `work` while no other tab of this origin, and nothing else in this process, holds the lock `name`. */
 export async function withLock<T>(name: string, signal: AbortSignal | undefined, work: () => Promise<T>): Promise<T> {
   if (globalThis.navigator?.locks) return navigator.locks.request(name, { signal }, work);
-  if ('document' in globalThis) throw new TypeError('this page has no Web Locks; serve it over HTTPS');
+  if ("document" in globalThis) throw new TypeError("this page has no Web Locks; serve it over HTTPS");
   const before = queues.get(name) ?? Promise.resolve();
   const result = waitForTurn(before, signal).then(work);
   const end = Promise.allSettled([before, result]);
@@ -49,9 +49,9 @@ function waitForTurn(before: Promise<unknown>, signal?: AbortSignal): Promise<vo
   return new Promise((resolve, reject) => {
     signal?.throwIfAborted();
     const abort = () => reject(signal?.reason);
-    signal?.addEventListener('abort', abort);
+    signal?.addEventListener("abort", abort);
     void before.then(() => {
-      signal?.removeEventListener('abort', abort);
+      signal?.removeEventListener("abort", abort);
       resolve();
     });
   });

@@ -1,6 +1,6 @@
 // The parts of the bodies in docs/reference/openapi.json that this package uses.
 
-import type { Problem } from './errors.js';
+import type { Problem } from "./errors.js";
 
 export interface IdentityKey {
   kind: string;

@@ -1,8 +1,7 @@
 // Calls between the application's thread and the worker. They go both ways, since the worker asks for tokens.
 
 export type Packet =
-  | { id: number; method: string; values: unknown[] }
-  | { id: number; outcome: "resolve" | "reject"; value: unknown };
+  { id: number; method: string; values: unknown[] } | { id: number; outcome: "resolve" | "reject"; value: unknown };
 
 export class Channel {
   readonly #waiting = new Map<number, Record<"resolve" | "reject", (value: unknown) => void>>();

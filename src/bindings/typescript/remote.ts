@@ -6,7 +6,10 @@ import type { Options } from "./generated/types.js";
 import type { Start } from "./serve.js";
 
 const CLOSED: Failure = { type: "Closed", detail: "the messenger is closed; open it again" };
-const NOT_PLAIN: Failure = { type: "InvalidArgument", detail: "an argument is a proxy or contains a function; pass plain data" };
+const NOT_PLAIN: Failure = {
+  type: "InvalidArgument",
+  detail: "an argument is a proxy or contains a function; pass plain data",
+};
 
 export class Remote {
   readonly #thread: Thread;
@@ -16,7 +19,10 @@ export class Remote {
   #closed?: Promise<void>;
 
   private constructor(tokens: Options["tokens"]) {
-    this.#channel = new Channel((packet) => this.#thread.postMessage(packet), () => getToken(tokens));
+    this.#channel = new Channel(
+      (packet) => this.#thread.postMessage(packet),
+      () => getToken(tokens),
+    );
     this.#thread = startThread(
       (packet) => this.#channel.receive(packet),
       (cause) => void this.#end({ type: "Closed", detail: `the messenger's worker has failed: ${cause}` }),
@@ -85,7 +91,8 @@ function startThread(receive: (packet: Packet) => void, fail: (cause: string) =>
   }
   const worker = new Worker(new URL("./browser/worker.js", import.meta.url), { type: "module" });
   worker.onmessage = (event) => receive(event.data);
-  worker.onerror = (event) => fail(event.message ?? "its script cannot be loaded; serve it from the origin of the page");
+  worker.onerror = (event) =>
+    fail(event.message ?? "its script cannot be loaded; serve it from the origin of the page");
   return worker;
 }
 

@@ -1,30 +1,35 @@
 // Two users of libsignal write to each other while a leader is killed. Then Bob uploads by hand what the cluster must
 // refuse.
 
-import assert from 'node:assert/strict';
-import * as signal from '@signalapp/libsignal-client';
-import { Stores, connect, decrypt, encrypt, makeKey, toPreKeyBundle } from './guide.mjs';
-import { ask, byHand, encode, nodes, step, tokenOf } from './support.mjs';
+import assert from "node:assert/strict";
+import * as signal from "@signalapp/libsignal-client";
+import { Stores, connect, decrypt, encrypt, makeKey, toPreKeyBundle } from "./guide.mjs";
+import { ask, byHand, encode, nodes, step, tokenOf } from "./support.mjs";
 
-const [CURVE, KYBER] = ['x25519', 'ml-kem-1024'];
-const leader = await ask('leader of', 'bob');
-const [alice, bob] = await Promise.all(['alice', 'bob'].map(async (user) => {
-  const [stores, token] = [new Stores(user), await tokenOf(user)];
-  // The leader comes first, so that a request is likely to be cut off.
-  const device = connect(stores, () => token, { nodes: [...new Set([leader, ...nodes()])], poolSize: 60 });
-  await device.register({ [CURVE]: 1000, [KYBER]: 1000 });
-  return Object.assign(stores, { device, hand: byHand(token, user) });
-}));
+const [CURVE, KYBER] = ["x25519", "ml-kem-1024"];
+const leader = await ask("leader of", "bob");
+const [alice, bob] = await Promise.all(
+  ["alice", "bob"].map(async (user) => {
+    const [stores, token] = [new Stores(user), await tokenOf(user)];
+    // The leader comes first, so that a request is likely to be cut off.
+    const device = connect(stores, () => token, { nodes: [...new Set([leader, ...nodes()])], poolSize: 60 });
+    await device.register({ [CURVE]: 1000, [KYBER]: 1000 });
+    return Object.assign(stores, { device, hand: byHand(token, user) });
+  }),
+);
 const state = () => Promise.all([CURVE, KYBER].map((kind) => bob.hand.status(kind)));
 const counts = async () => (await state()).map(({ pool }) => pool.count);
 const issued = { [CURVE]: new Set(), [KYBER]: new Set() };
 
 async function fetchFromBob(idempotencyKey) {
-  const [bundle, ...others] = await alice.device.fetchBundles('bob', { idempotencyKey });
+  const [bundle, ...others] = await alice.device.fetchBundles("bob", { idempotencyKey });
   assert.equal(others.length, 0);
-  for (const [kind, prekey] of [[CURVE, bundle.preKey], [KYBER, bundle.kyberPreKey]]) {
+  for (const [kind, prekey] of [
+    [CURVE, bundle.preKey],
+    [KYBER, bundle.kyberPreKey],
+  ]) {
     if (!prekey || prekey.lastResort) continue;
-    assert(!issued[kind].has(encode(prekey.key)), 'a one-time prekey was handed out twice');
+    assert(!issued[kind].has(encode(prekey.key)), "a one-time prekey was handed out twice");
     issued[kind].add(encode(prekey.key));
   }
   return bundle;
@@ -32,40 +37,46 @@ async function fetchFromBob(idempotencyKey) {
 
 async function talk(from, to, bundle) {
   await signal.processPreKeyBundle(toPreKeyBundle(bundle), to.address, from.address, from, from);
-  for (const [sender, reader] of [[from, to], [to, from], [from, to], [to, from]]) {
-    assert.equal(await decrypt(reader, sender.address, await encrypt(sender, reader.address, 'text')), 'text');
+  for (const [sender, reader] of [
+    [from, to],
+    [to, from],
+    [from, to],
+    [to, from],
+  ]) {
+    assert.equal(await decrypt(reader, sender.address, await encrypt(sender, reader.address, "text")), "text");
   }
 }
 
-await step('messages both ways', async () => {
+await step("messages both ways", async () => {
   assert.deepEqual(await counts(), [60, 60]);
   await talk(alice, bob, await fetchFromBob());
 });
 
-await step('fetches while the leader is killed, and a retry through the other nodes', async () => {
-  const unfinished = await fetchFromBob('unfinished');
+await step("fetches while the leader is killed, and a retry through the other nodes", async () => {
+  const unfinished = await fetchFromBob("unfinished");
   let isKilled = false;
-  const killed = ask('kill', await ask('leader of', 'bob')).then(() => isKilled = true);
+  const killed = ask("kill", await ask("leader of", "bob")).then(() => (isKilled = true));
   while (!isKilled && issued[CURVE].size < 40) await fetchFromBob();
   await killed;
   await fetchFromBob();
   assert.deepEqual(await counts(), [60 - issued[CURVE].size, 60 - issued[KYBER].size]);
-  const [bundle] = await alice.device.fetchBundles('bob', { idempotencyKey: 'unfinished' });
+  const [bundle] = await alice.device.fetchBundles("bob", { idempotencyKey: "unfinished" });
   assert.deepEqual(bundle, unfinished);
   await talk(alice, bob, bundle);
 });
 
-await step('a session that Bob starts', async () => talk(bob, alice, (await bob.device.fetchBundles('alice'))[0]));
+await step("a session that Bob starts", async () => talk(bob, alice, (await bob.device.fetchBundles("alice"))[0]));
 
-await step('drain the pools, and use the last resort', async () => {
+await step("drain the pools, and use the last resort", async () => {
   let bundle;
-  do bundle = await fetchFromBob(); while (bundle.preKey);
+  do bundle = await fetchFromBob();
+  while (bundle.preKey);
   assert(bundle.kyberPreKey.lastResort);
   assert.deepEqual([await counts(), issued[CURVE].size, issued[KYBER].size], [[0, 0], 60, 60]);
   await talk(alice, bob, bundle);
 });
 
-await step('new keys', async () => {
+await step("new keys", async () => {
   await bob.device.rotate();
   assert.deepEqual(await counts(), [60, 60]);
   await talk(alice, bob, await fetchFromBob());
@@ -75,8 +86,11 @@ let lastId = 5000;
 const ecKey = () => signal.PrivateKey.generate().getPublicKey().serialize();
 const kyberKey = () => signal.KEMKeyPair.generate().getPublicKey().serialize();
 const ec = (key = ecKey(), id = ++lastId) => ({ id, key: encode(key) });
-const kyber = (key = kyberKey(), signed = key) =>
-  ({ id: ++lastId, key: encode(key), signature: encode(bob.identity.privateKey.sign(signed)) });
+const kyber = (key = kyberKey(), signed = key) => ({
+  id: ++lastId,
+  key: encode(key),
+  signature: encode(bob.identity.privateKey.sign(signed)),
+});
 
 // One of two prekeys is invalid: the error names it, and neither is stored.
 async function refused(name, kind, prekeys, expected) {
@@ -88,41 +102,72 @@ async function refused(name, kind, prekeys, expected) {
 }
 
 const key = kyberKey();
-const [{ pool: { highest_accepted: highest } }] = await state();
-await refused('wrong type byte', CURVE, [ec(), ec(ecKey().with(0, 6))],
-  { code: 'invalid_key', pointer: '/one_time_prekeys/1/key', detail: /type byte 0x06, expected 0x05/ });
-await refused('Kyber key of the wrong length', KYBER, [kyber(), kyber(key.slice(0, -1))],
-  { code: 'invalid_key', pointer: '/one_time_prekeys/1/key', detail: /1568 bytes, expected 1569/ });
-await refused('signature over the bare key', KYBER, [kyber(), kyber(key, key.slice(1))],
-  { code: 'invalid_signature', pointer: '/one_time_prekeys/1/signature', detail: /cover the key with its type byte/ });
-await refused('id that was used', CURVE, [ec(ecKey(), highest), ec()],
-  { code: 'prekey_id_used', pointer: '/one_time_prekeys/0/id', conflicts: [highest] });
-const notOneTime = [kyber(), kyber(bob.kyberPreKeys.get(Math.max(...bob.lastResorts)).publicKey().serialize())];
-await refused('last-resort Kyber key as a one-time prekey', KYBER, notOneTime,
-  { code: 'invalid_key', conflicts: [notOneTime[1].id] });
+const [
+  {
+    pool: { highest_accepted: highest },
+  },
+] = await state();
+await refused("wrong type byte", CURVE, [ec(), ec(ecKey().with(0, 6))], {
+  code: "invalid_key",
+  pointer: "/one_time_prekeys/1/key",
+  detail: /type byte 0x06, expected 0x05/,
+});
+await refused("Kyber key of the wrong length", KYBER, [kyber(), kyber(key.slice(0, -1))], {
+  code: "invalid_key",
+  pointer: "/one_time_prekeys/1/key",
+  detail: /1568 bytes, expected 1569/,
+});
+await refused("signature over the bare key", KYBER, [kyber(), kyber(key, key.slice(1))], {
+  code: "invalid_signature",
+  pointer: "/one_time_prekeys/1/signature",
+  detail: /cover the key with its type byte/,
+});
+await refused("id that was used", CURVE, [ec(ecKey(), highest), ec()], {
+  code: "prekey_id_used",
+  pointer: "/one_time_prekeys/0/id",
+  conflicts: [highest],
+});
+const notOneTime = [
+  kyber(),
+  kyber(
+    bob.kyberPreKeys
+      .get(Math.max(...bob.lastResorts))
+      .publicKey()
+      .serialize(),
+  ),
+];
+await refused("last-resort Kyber key as a one-time prekey", KYBER, notOneTime, {
+  code: "invalid_key",
+  conflicts: [notOneTime[1].id],
+});
 for (const [kind, [used]] of Object.entries(issued)) {
   const make = kind === CURVE ? ec : kyber;
-  const prekeys = [make(), make(Buffer.from(used, 'base64url'))];
-  await refused(`used key under another id, ${kind}`, kind, prekeys,
-    { code: 'invalid_key', conflicts: [prekeys[1].id], detail: /uploaded before/ });
+  const prekeys = [make(), make(Buffer.from(used, "base64url"))];
+  await refused(`used key under another id, ${kind}`, kind, prekeys, {
+    code: "invalid_key",
+    conflicts: [prekeys[1].id],
+    detail: /uploaded before/,
+  });
 }
 
-await step('accepted: the Kyber key with the right length and signature', async () => {
+await step("accepted: the Kyber key with the right length and signature", async () => {
   assert.equal((await bob.hand.upload(KYBER, [kyber(), kyber(key)])).count, 61);
 });
 
-await step('the ids 2^24 - 1 and 0, and a new last resort beside the same signed prekey', async () => {
+await step("the ids 2^24 - 1 and 0, and a new last resort beside the same signed prekey", async () => {
   const make = async (kind, id, lastResort) => {
     const { key, signature = [] } = await makeKey(bob, { kind, id, lastResort });
     return { id, key: encode(key), signature: encode(signature) };
   };
   const ids = [2 ** 24 - 1, 0];
-  const { signedPreKey: { id, key, signature } } = await fetchFromBob();
+  const {
+    signedPreKey: { id, key, signature },
+  } = await fetchFromBob();
   await bob.hand.upload(CURVE, [await make(CURVE, ids[0]), await make(CURVE, ids[1])], { replace: true });
   await bob.hand.upload(KYBER, [await make(KYBER, ids[0])], { replace: true });
   const [created, kem] = [Math.floor(Date.now() / 1000), await make(KYBER, ids[1], true)];
   const signed_prekey = { id, key: encode(key), signature: encode(signature), created, expires: created + 3600, kem };
-  await bob.hand.write('PUT', 'signed-prekey', { signed_prekey });
+  await bob.hand.write("PUT", "signed-prekey", { signed_prekey });
   for (const id of ids) {
     const bundle = await fetchFromBob();
     assert.deepEqual([bundle.registrationId, bundle.preKey.id, bundle.kyberPreKey.id], [bob.registrationId, id, id]);

@@ -1,17 +1,17 @@
 // A messenger with libsignal moves from the tables of docs/build/migration.md to Oncekey. This script is its devices, its
 // senders and its old server. It asks the test for the operator's steps.
 
-import assert from 'node:assert/strict';
-import { execFileSync, spawn } from 'node:child_process';
-import { randomInt } from 'node:crypto';
-import { once } from 'node:events';
-import * as signal from '@signalapp/libsignal-client';
-import { connect, decrypt, encrypt, makeKey, Stores, toPreKeyBundle } from './guide.mjs';
-import { ask, tokenOf, until } from './support.mjs';
+import assert from "node:assert/strict";
+import { execFileSync, spawn } from "node:child_process";
+import { randomInt } from "node:crypto";
+import { once } from "node:events";
+import * as signal from "@signalapp/libsignal-client";
+import { connect, decrypt, encrypt, makeKey, Stores, toPreKeyBundle } from "./guide.mjs";
+import { ask, tokenOf, until } from "./support.mjs";
 
 const [WRAP, POOL] = [2 ** 24, 24];
-const [X25519, KYBER] = ['x25519', 'ml-kem-1024'];
-const { users, environment } = JSON.parse(await ask('setting'));
+const [X25519, KYBER] = ["x25519", "ml-kem-1024"];
+const { users, environment } = JSON.parse(await ask("setting"));
 
 async function logIn(stores) {
   const token = await tokenOf(stores.address.name(), stores.address.deviceId());
@@ -20,9 +20,9 @@ async function logIn(stores) {
 
 // The old server.
 Object.assign(process.env, Object.fromEntries(environment));
-const PSQL = ['-XqAt', '-v', 'ON_ERROR_STOP=1', '-U', 'messenger'];
-const sql = (input) => execFileSync('psql', PSQL, { input, encoding: 'utf8', stdio: 'pipe' }).trim();
-const bytea = (bytes) => (bytes ? `'\\x${Buffer.from(bytes).toString('hex')}'` : 'NULL');
+const PSQL = ["-XqAt", "-v", "ON_ERROR_STOP=1", "-U", "messenger"];
+const sql = (input) => execFileSync("psql", PSQL, { input, encoding: "utf8", stdio: "pipe" }).trim();
+const bytea = (bytes) => (bytes ? `'\\x${Buffer.from(bytes).toString("hex")}'` : "NULL");
 const owner = ({ address }) => `'${address.name()}', ${address.deviceId()}`;
 const take = (stores, kind) => `DELETE FROM prekeys WHERE ctid = (SELECT ctid FROM prekeys
   WHERE (user_id, device_id, kind) = (${owner(stores)}, '${kind}') ORDER BY key_id LIMIT 1) RETURNING key_id;`;
@@ -31,7 +31,7 @@ const take = (stores, kind) => `DELETE FROM prekeys WHERE ctid = (SELECT ctid FR
 async function nextKey(stores, kind, lastResort = false) {
   const id = stores.next[kind];
   stores.next[kind] = (id + 1) % (WRAP - 1);
-  return { id, ...await makeKey(stores, { kind, id, lastResort }) };
+  return { id, ...(await makeKey(stores, { kind, id, lastResort })) };
 }
 
 async function upload(stores, kind, count) {
@@ -48,7 +48,7 @@ async function publish(user, number, { next, identity, x25519 = POOL } = {}) {
   const start = () => randomInt(1, WRAP - 1000);
   stores.identity = identity ?? stores.identity;
   stores.next = { signed: start(), [X25519]: start(), [KYBER]: start(), ...next };
-  [stores.signed, stores.kem] = [await nextKey(stores, 'signed'), await nextKey(stores, KYBER, true)];
+  [stores.signed, stores.kem] = [await nextKey(stores, "signed"), await nextKey(stores, KYBER, true)];
   const keys = [stores.signed, stores.kem].map(({ id, key, signature }) => [id, bytea(key), bytea(signature)]);
   const identityKey = bytea(stores.identity.publicKey.serialize());
   sql(`INSERT INTO devices VALUES (${owner(stores)}, ${stores.registrationId}, ${identityKey}, ${keys})`);
@@ -60,8 +60,10 @@ async function publish(user, number, { next, identity, x25519 = POOL } = {}) {
 // The bundle of the old server, with the X25519 prekey that it has taken, if any.
 function oldBundle(stores, id) {
   return {
-    device: stores.address.deviceId(), registrationId: stores.registrationId,
-    identityKey: stores.identity.publicKey.serialize(), signedPreKey: stores.signed,
+    device: stores.address.deviceId(),
+    registrationId: stores.registrationId,
+    identityKey: stores.identity.publicKey.serialize(),
+    signedPreKey: stores.signed,
     preKey: id ? { id: Number(id), key: stores.preKeys.get(Number(id)).publicKey().serialize() } : null,
     kyberPreKey: { ...stores.kem, lastResort: true },
   };
@@ -73,7 +75,7 @@ async function write(sender, user, bundle) {
   const to = devices.find(({ address }) => address.name() === user && address.deviceId() === bundle.device);
   assert.equal(bundle.registrationId, to.registrationId);
   for (const { key } of [bundle.preKey, bundle.kyberPreKey].filter((prekey) => prekey && !prekey.lastResort)) {
-    assert(!handedOut.has(bytea(key)), 'a one-time prekey was handed out twice');
+    assert(!handedOut.has(bytea(key)), "a one-time prekey was handed out twice");
     handedOut.add(bytea(key));
   }
   await signal.processPreKeyBundle(toPreKeyBundle(bundle), to.address, sender.address, sender, sender);
@@ -83,11 +85,15 @@ async function write(sender, user, bundle) {
 
 // All senders write to all users, each so many times.
 function writeToAll(rounds) {
-  return Promise.all(senders.flatMap(({ stores, client }) => users.map(async (user) => {
-    for (let round = 0; round < rounds; round++) {
-      for (const bundle of await client.fetchBundles(user)) await write(stores, user, bundle);
-    }
-  })));
+  return Promise.all(
+    senders.flatMap(({ stores, client }) =>
+      users.map(async (user) => {
+        for (let round = 0; round < rounds; round++) {
+          for (const bundle of await client.fetchBundles(user)) await write(stores, user, bundle);
+        }
+      }),
+    ),
+  );
 }
 
 async function readAll() {
@@ -104,44 +110,44 @@ const devices = [
 ];
 for (const user of users.slice(2)) devices.push(await publish(user, 1));
 const senders = [];
-for (const stores of [new Stores('ann'), new Stores('ben')]) senders.push({ stores, client: await logIn(stores) });
+for (const stores of [new Stores("ann"), new Stores("ben")]) senders.push({ stores, client: await logIn(stores) });
 const [{ stores: ann }] = senders;
 for (const stores of devices) await write(ann, stores.address.name(), oldBundle(stores, sql(take(stores, X25519))));
-await ask('rehearse');
+await ask("rehearse");
 
 // The old server is in the middle of handing out a key when the operator freezes it.
-const slow = spawn('psql', PSQL, { stdio: ['pipe', 'pipe', 'inherit'] });
+const slow = spawn("psql", PSQL, { stdio: ["pipe", "pipe", "inherit"] });
 slow.stdin.write(`BEGIN; ${take(first, X25519)}\n`);
-const [taken] = await once(slow.stdout, 'data');
-const imported = ask('switch over');
-await until('the freeze to wait', () => sql('SELECT count(*) FROM pg_locks WHERE NOT granted') !== '0');
-slow.stdin.end('COMMIT;\n');
+const [taken] = await once(slow.stdout, "data");
+const imported = ask("switch over");
+await until("the freeze to wait", () => sql("SELECT count(*) FROM pg_locks WHERE NOT granted") !== "0");
+slow.stdin.end("COMMIT;\n");
 await write(ann, users[0], oldBundle(first, `${taken}`.trim()));
 await imported;
 await write(ann, users[0], oldBundle(first, sql(take(first, X25519))));
-assert.throws(() => sql('DELETE FROM devices'), /moving to Oncekey/);
+assert.throws(() => sql("DELETE FROM devices"), /moving to Oncekey/);
 
 // Each pool is emptied, so every key must have come from one of the two servers, once.
 const emptied = writeToAll(POOL / 2 + 1);
 const before = waiting.length;
-await until('the first messages', () => waiting.length > before);
-await ask('kill');
+await until("the first messages", () => waiting.length > before);
+await ask("kill");
 await emptied;
-assert.equal(handedOut.size, 2 * POOL * devices.length + 3, 'only the large pool has given more than a pool has');
-await ask('import again');
+assert.equal(handedOut.size, 2 * POOL * devices.length + 3, "only the large pool has given more than a pool has");
+await ask("import again");
 await writeToAll(1);
-assert.equal(handedOut.size, 2 * POOL * devices.length + 5, 'only the large pool has keys left');
+assert.equal(handedOut.size, 2 * POOL * devices.length + 5, "only the large pool has keys left");
 
 await readAll();
 for (const stores of devices) await (await logIn(stores)).takeOver(stores.next);
-await ask('import again');
+await ask("import again");
 handedOut.clear();
 await writeToAll(4);
-assert.equal(handedOut.size, 2 * 8 * devices.length, 'every device has refilled both pools');
-assert(devices[1].kyberPreKeys.has(10), 'a counter has wrapped');
+assert.equal(handedOut.size, 2 * 8 * devices.length, "every device has refilled both pools");
+assert(devices[1].kyberPreKeys.has(10), "a counter has wrapped");
 await readAll();
 
-await ask('erase and go back');
-assert.equal(sql(take(first, X25519)), '');
+await ask("erase and go back");
+assert.equal(sql(take(first, X25519)), "");
 await upload(first, X25519, 1);
-assert.notEqual(sql(take(first, X25519)), '');
+assert.notEqual(sql(take(first, X25519)), "");

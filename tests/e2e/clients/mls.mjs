@@ -1,48 +1,51 @@
 // Three users of ts-mls create groups while a leader is killed. Then Bob uploads by hand what the cluster must refuse.
 
-import assert from 'node:assert/strict';
-import * as mls from 'ts-mls';
-import { signKeyPackage } from 'ts-mls/keyPackage.js';
-import { signLeafNodeKeyPackage } from 'ts-mls/leafNode.js';
-import { claim, connect, createGroup, generate, join, newStores, suite } from './guide.mjs';
-import { ask, byHand, encode, nodes, step, tokenOf, until } from './support.mjs';
+import assert from "node:assert/strict";
+import * as mls from "ts-mls";
+import { signKeyPackage } from "ts-mls/keyPackage.js";
+import { signLeafNodeKeyPackage } from "ts-mls/leafNode.js";
+import { claim, connect, createGroup, generate, join, newStores, suite } from "./guide.mjs";
+import { ask, byHand, encode, nodes, step, tokenOf, until } from "./support.mjs";
 
 const POOL = 30;
 const MARK = { extensionType: 10, extensionData: new Uint8Array() };
 const suite3 = await mls.getCiphersuiteImpl(
-  mls.getCiphersuiteFromName('MLS_128_DHKEMX25519_CHACHA20POLY1305_SHA256_Ed25519'));
-const toMessage = (keyPackage) => mls.encodeMlsMessage({ version: 'mls10', wireformat: 'mls_key_package', keyPackage });
+  mls.getCiphersuiteFromName("MLS_128_DHKEMX25519_CHACHA20POLY1305_SHA256_Ed25519"),
+);
+const toMessage = (keyPackage) => mls.encodeMlsMessage({ version: "mls10", wireformat: "mls_key_package", keyPackage });
 const isLastResort = ({ extensions }) => extensions.length > 0;
 
 // The leader comes first, so that a request is likely to be cut off.
-const leaderFirst = [...new Set([await ask('leader of', 'bob'), ...nodes()])];
+const leaderFirst = [...new Set([await ask("leader of", "bob"), ...nodes()])];
 async function newUser(user, options) {
   const [stores, token] = [await newStores(user), await tokenOf(user)];
   const device = connect(stores, leaderFirst, () => token, { poolSize: 2, ...options?.(stores) });
-  await device.register({ 'mls-1': 1 });
+  await device.register({ "mls-1": 1 });
   return Object.assign(stores, { device, hand: byHand(token, user) });
 }
-const alice = await newUser('alice');
-const bob = await newUser('bob', () => ({ poolSize: POOL }));
-const carol = await newUser('carol', ({ signatureKeys }) =>
-  ({ authentication: 'signature', sign: (message) => suite.signature.sign(signatureKeys.signKey, message) }));
+const alice = await newUser("alice");
+const bob = await newUser("bob", () => ({ poolSize: POOL }));
+const carol = await newUser("carol", ({ signatureKeys }) => ({
+  authentication: "signature",
+  sign: (message) => suite.signature.sign(signatureKeys.signKey, message),
+}));
 
 let lastId = 1000;
 const prekey = (keyPackage) => keyPackage && { id: ++lastId, key: encode(toMessage(keyPackage)) };
 const upload = (user, keyPackages, lastResort, replace) =>
-  user.hand.upload('mls-1', keyPackages.map(prekey), { last_resort: prekey(lastResort), replace });
+  user.hand.upload("mls-1", keyPackages.map(prekey), { last_resort: prekey(lastResort), replace });
 async function lasting(user, seconds, extensions) {
   const now = Math.floor(Date.now() / 1000);
   return (await generate(user, { notBefore: now - 3600, notAfter: now + seconds }, extensions)).publicPackage;
 }
-const count = async (user) => (await user.hand.status('mls-1')).pool.count;
+const count = async (user) => (await user.hand.status("mls-1")).pool.count;
 const issued = new Set();
 
 async function claimFromBob() {
-  const [keyPackage, ...others] = await claim(alice.device, ['bob']);
+  const [keyPackage, ...others] = await claim(alice.device, ["bob"]);
   assert.equal(others.length, 0);
   if (isLastResort(keyPackage)) return keyPackage;
-  assert(!issued.has(encode(keyPackage.initKey)), 'a KeyPackage was handed out twice');
+  assert(!issued.has(encode(keyPackage.initKey)), "a KeyPackage was handed out twice");
   issued.add(encode(keyPackage.initKey));
   return keyPackage;
 }
@@ -50,7 +53,7 @@ async function claimFromBob() {
 // Alice creates a group, and every member reads what every other writes.
 async function talk(keyPackages, others) {
   const { newState, welcome } = await createGroup(alice, keyPackages);
-  const members = [newState, ...await Promise.all(others.map((user) => join(user.device, user, welcome)))];
+  const members = [newState, ...(await Promise.all(others.map((user) => join(user.device, user, welcome))))];
   for (const sender of members.keys()) {
     const sent = await mls.createApplicationMessage(members[sender], Buffer.from(`from ${sender}`), suite);
     members[sender] = sent.newState;
@@ -67,11 +70,11 @@ const stays = await lasting(alice, 86_400);
 await upload(alice, [await lasting(alice, 8), await lasting(alice, 8), stays], await lasting(alice, 8, [MARK]), true);
 
 const first = await claimFromBob();
-await step('claims while the leader is killed, and a group of three', async () => {
-  const fetchFromCarol = () => alice.device.fetchBundles('carol', { idempotencyKey: 'first' });
+await step("claims while the leader is killed, and a group of three", async () => {
+  const fetchFromCarol = () => alice.device.fetchBundles("carol", { idempotencyKey: "first" });
   const before = await fetchFromCarol();
   let isKilled = false;
-  const killed = ask('kill', await ask('leader of', 'bob')).then(() => isKilled = true);
+  const killed = ask("kill", await ask("leader of", "bob")).then(() => (isKilled = true));
   while (!isKilled && issued.size < POOL - 5) await claimFromBob();
   await killed;
   await talk([await claimFromBob()], [bob]);
@@ -81,24 +84,31 @@ await step('claims while the leader is killed, and a group of three', async () =
   await talk([first, mls.decodeMlsMessage(before[0].keyPackage, 0)[0].keyPackage], [bob, carol]);
 });
 
-await step('the last resort makes two groups, and is replaced after its use', async () => {
+await step("the last resort makes two groups, and is replaced after its use", async () => {
   let keyPackage;
-  do keyPackage = await claimFromBob(); while (!isLastResort(keyPackage));
+  do keyPackage = await claimFromBob();
+  while (!isLastResort(keyPackage));
   assert.deepEqual([await count(bob), issued.size], [0, POOL]);
   assert.deepEqual(await claimFromBob(), keyPackage);
-  assert((await alice.device.fetchBundles('bob'))[0].lastResort);
+  assert((await alice.device.fetchBundles("bob"))[0].lastResort);
   for (const _ of [1, 2]) await talk([keyPackage], [bob]);
   assert.equal(await count(bob), POOL);
   await talk([await claimFromBob()], [bob]);
 });
 
-const inSuite = (user, suite, extensions = []) => mls.generateKeyPackageWithKey(
-  { credentialType: 'basic', identity: Buffer.from(user.user) }, { ...mls.defaultCapabilities(), extensions: [10] },
-  mls.defaultLifetime, extensions, user.signatureKeys, suite);
+const inSuite = (user, suite, extensions = []) =>
+  mls.generateKeyPackageWithKey(
+    { credentialType: "basic", identity: Buffer.from(user.user) },
+    { ...mls.defaultCapabilities(), extensions: [10] },
+    mls.defaultLifetime,
+    extensions,
+    user.signatureKeys,
+    suite,
+  );
 
-await step('a device with two cipher suites', async () => {
+await step("a device with two cipher suites", async () => {
   const made = new Map();
-  const dave = await newUser('dave', (stores) => ({
+  const dave = await newUser("dave", (stores) => ({
     suites: [1, 3],
     async makeKey({ suite: number, lastResort }) {
       const keys = await inSuite(stores, number === 1 ? suite : suite3, lastResort ? [MARK] : []);
@@ -106,12 +116,12 @@ await step('a device with two cipher suites', async () => {
       return toMessage(keys.publicPackage);
     },
   }));
-  const fetched = await alice.device.fetchBundlesOfMany(['dave', 'bob'], { suite: 3 });
-  assert.deepEqual(fetched.get('bob'), []);
-  assert.deepEqual([await count(dave), (await dave.hand.status('mls-3')).pool.count], [2, 1]);
-  const [own, daves] = [await inSuite(alice, suite3), made.get(encode(fetched.get('dave')[0].keyPackage))];
-  const state = await mls.createGroup(Buffer.from('group'), own.publicPackage, own.privatePackage, [], suite3);
-  const extraProposals = [{ proposalType: 'add', add: { keyPackage: daves.publicPackage } }];
+  const fetched = await alice.device.fetchBundlesOfMany(["dave", "bob"], { suite: 3 });
+  assert.deepEqual(fetched.get("bob"), []);
+  assert.deepEqual([await count(dave), (await dave.hand.status("mls-3")).pool.count], [2, 1]);
+  const [own, daves] = [await inSuite(alice, suite3), made.get(encode(fetched.get("dave")[0].keyPackage))];
+  const state = await mls.createGroup(Buffer.from("group"), own.publicPackage, own.privatePackage, [], suite3);
+  const extraProposals = [{ proposalType: "add", add: { keyPackage: daves.publicPackage } }];
   const commit = await mls.createCommit({ state, cipherSuite: suite3 }, { extraProposals, ratchetTreeExtension: true });
   await mls.joinGroup(commit.welcome, daves.publicPackage, daves.privatePackage, mls.emptyPskIndex, suite3);
 });
@@ -121,36 +131,53 @@ const valid = await lasting(bob, 86_400);
 // One of two KeyPackages is invalid: the error names it, and neither is stored.
 async function refused(name, invalid, expected, lastResort) {
   await step(`refused: ${name}`, async () => {
-    const before = await bob.hand.status('mls-1');
+    const before = await bob.hand.status("mls-1");
     const uploaded = upload(bob, invalid ? [valid, invalid] : [valid], lastResort);
     await assert.rejects(uploaded, expected(lastId));
-    assert.deepEqual(await bob.hand.status('mls-1'), before);
+    assert.deepEqual(await bob.hand.status("mls-1"), before);
   });
 }
-const invalid = (code, detail, pointer = '/one_time_prekeys/1/key') =>
+const invalid =
+  (code, detail, pointer = "/one_time_prekeys/1/key") =>
   (id) => ({ code, pointer, detail: new RegExp(`the id ${id}: .*${detail}`) });
-const used = (id) => ({ code: 'invalid_key', conflicts: [id], detail: /uploaded before/ });
+const used = (id) => ({ code: "invalid_key", conflicts: [id], detail: /uploaded before/ });
 
-await refused('expired', await lasting(bob, -1), invalid('invalid_validity', 'expired'));
-await refused('signed by another device', await lasting(carol, 3600), invalid('invalid_key', 'its signature key is not'));
-await refused('of another suite', (await inSuite(bob, suite3)).publicPackage, invalid('invalid_key', 'is 3, not 1'));
-await refused('used', first, used);
+await refused("expired", await lasting(bob, -1), invalid("invalid_validity", "expired"));
+await refused(
+  "signed by another device",
+  await lasting(carol, 3600),
+  invalid("invalid_key", "its signature key is not"),
+);
+await refused("of another suite", (await inSuite(bob, suite3)).publicPackage, invalid("invalid_key", "is 3, not 1"));
+await refused("used", first, used);
 const { signKey } = bob.signatureKeys;
 const lifetime = { ...first.leafNode.lifetime, notAfter: first.leafNode.lifetime.notAfter - 1n };
 const leafNode = await signLeafNodeKeyPackage({ ...first.leafNode, lifetime }, signKey, suite.signature);
-await refused('used and signed again', await signKeyPackage({ ...first, leafNode }, signKey, suite.signature), used);
-await refused('last resort without the extension', undefined,
-  invalid('invalid_key', 'needs the extension last_resort', '/last_resort/key'), await lasting(bob, 3600));
+await refused("used and signed again", await signKeyPackage({ ...first, leafNode }, signKey, suite.signature), used);
+await refused(
+  "last resort without the extension",
+  undefined,
+  invalid("invalid_key", "needs the extension last_resort", "/last_resort/key"),
+  await lasting(bob, 3600),
+);
 
-await step('refused under an id that was used, and accepted under a new one', async () => {
-  const { pool: { highest_accepted: highest } } = await bob.hand.status('mls-1');
-  await assert.rejects(bob.hand.upload('mls-1', [{ ...prekey(valid), id: highest }]),
-    { code: 'prekey_id_used', conflicts: [highest], highest });
+await step("refused under an id that was used, and accepted under a new one", async () => {
+  const {
+    pool: { highest_accepted: highest },
+  } = await bob.hand.status("mls-1");
+  await assert.rejects(bob.hand.upload("mls-1", [{ ...prekey(valid), id: highest }]), {
+    code: "prekey_id_used",
+    conflicts: [highest],
+    highest,
+  });
   assert.equal((await upload(bob, [valid])).count, POOL);
 });
 
-await step('expired KeyPackages are passed over', async () => {
-  await until('the KeyPackages to expire', async () => await count(alice) === 1);
-  assert.deepEqual((await claim(bob.device, ['alice'])).map(prekey).map(({ key }) => key), [prekey(stays).key]);
-  await until('the last resort to expire', async () => (await bob.device.fetchBundles('alice')).length === 0);
+await step("expired KeyPackages are passed over", async () => {
+  await until("the KeyPackages to expire", async () => (await count(alice)) === 1);
+  assert.deepEqual(
+    (await claim(bob.device, ["alice"])).map(prekey).map(({ key }) => key),
+    [prekey(stays).key],
+  );
+  await until("the last resort to expire", async () => (await bob.device.fetchBundles("alice")).length === 0);
 });

@@ -1,33 +1,33 @@
 // What a web client does at a node on another origin. A test calls `visit` in a browser, and gets what the page saw.
 
 async function visit(node, token, peer) {
-  const headers = { authorization: `Bearer ${token}`, 'content-type': 'application/json' };
+  const headers = { authorization: `Bearer ${token}`, "content-type": "application/json" };
   const call = (method, path, body, more) =>
     fetch(node + path, { method, headers: { ...headers, ...more }, body: body && JSON.stringify(body) });
-  const device = '/v1/users/alice/devices/1';
+  const device = "/v1/users/alice/devices/1";
 
-  const { publicKey } = await crypto.subtle.generateKey('Ed25519', true, ['sign']);
-  const identity_key = { kind: 'ed25519', key: (await crypto.subtle.exportKey('jwk', publicKey)).x };
-  const registered = await call('PUT', device, { seq: 1, identity_key });
+  const { publicKey } = await crypto.subtle.generateKey("Ed25519", true, ["sign"]);
+  const identity_key = { kind: "ed25519", key: (await crypto.subtle.exportKey("jwk", publicKey)).x };
+  const registered = await call("PUT", device, { seq: 1, identity_key });
   const { registration } = await registered.json();
 
   const bundles = `/v1/users/${encodeURIComponent(peer)}/bundles`;
-  const fetched = await call('POST', bundles, {}, { 'idempotency-key': 'first' });
-  const repeated = await call('POST', bundles, {}, { 'idempotency-key': 'first' });
-  const refused = await call('POST', bundles, {}, { authorization: 'Bearer expired', 'idempotency-key': 'x' });
+  const fetched = await call("POST", bundles, {}, { "idempotency-key": "first" });
+  const repeated = await call("POST", bundles, {}, { "idempotency-key": "first" });
+  const refused = await call("POST", bundles, {}, { authorization: "Bearer expired", "idempotency-key": "x" });
 
-  const events = await call('GET', '/v1/events?user=alice&device=1');
+  const events = await call("GET", "/v1/events?user=alice&device=1");
   const stream = events.body.pipeThrough(new TextDecoderStream()).getReader();
   const first = await stream.read();
-  const removed = await call('DELETE', `${device}?registration=${registration}`);
+  const removed = await call("DELETE", `${device}?registration=${registration}`);
   while (!(await stream.read()).done);
 
   return {
     statuses: [registered, fetched, repeated, refused, events, removed].map(({ status }) => status),
-    epoch: fetched.headers.get('oncekey-epoch'),
+    epoch: fetched.headers.get("oncekey-epoch"),
     repeated: (await repeated.json()).repeated,
     problem: (await refused.json()).code,
-    challenge: refused.headers.has('www-authenticate'),
+    challenge: refused.headers.has("www-authenticate"),
     streamed: first.value.length > 0,
   };
 }

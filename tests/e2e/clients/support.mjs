@@ -1,10 +1,10 @@
 // What the scripts share that tests/e2e/typescript runs. `guide.mjs`, beside them, is the program of a guide.
 
-import { createInterface } from 'node:readline';
-import { setTimeout as sleep } from 'node:timers/promises';
+import { createInterface } from "node:readline";
+import { setTimeout as sleep } from "node:timers/promises";
 
-export const encode = (bytes) => Buffer.from(bytes).toString('base64url');
-export const nodes = () => process.env.ONCEKEY_ENDPOINTS.split(',');
+export const encode = (bytes) => Buffer.from(bytes).toString("base64url");
+export const nodes = () => process.env.ONCEKEY_ENDPOINTS.split(",");
 
 const answers = createInterface({ input: process.stdin })[Symbol.asyncIterator]();
 let waiting = 0;
@@ -19,15 +19,15 @@ export async function ask(...words) {
   return value;
 }
 
-export const tokenOf = (user, device = 1) => ask('token', user, device);
+export const tokenOf = (user, device = 1) => ask("token", user, device);
 
 export async function step(name, run) {
   console.log(`${name} ...`);
-  console.log(`${name}: ${(await run()) ?? 'done'}`);
+  console.log(`${name}: ${(await run()) ?? "done"}`);
 }
 
 export async function until(what, holds) {
-  for (const deadline = Date.now() + 40_000; !await holds(); await sleep(20)) {
+  for (const deadline = Date.now() + 40_000; !(await holds()); await sleep(20)) {
     if (Date.now() > deadline) throw new Error(`waited in vain for ${what}`);
   }
 }
@@ -46,7 +46,7 @@ export async function intercepting(around, work) {
 
 // Sends a request without the package, to look at the cluster or to upload what the package never would.
 export async function call(token, method, path, body) {
-  const headers = { authorization: `Bearer ${token}`, 'content-type': 'application/json' };
+  const headers = { authorization: `Bearer ${token}`, "content-type": "application/json" };
   let reply;
   await until(`an answer to ${method} ${path}`, async () => {
     for (const node of nodes()) {
@@ -65,15 +65,15 @@ export function byHand(token, user, device = 1) {
   return {
     path,
     async status(kind) {
-      const { signed_prekey_age_ms, ...status } = await call(token, 'GET', `${path}/prekeys?kind=${kind}`);
+      const { signed_prekey_age_ms, ...status } = await call(token, "GET", `${path}/prekeys?kind=${kind}`);
       return status;
     },
     async write(method, what, body) {
-      const { seq, registration, epoch } = await this.status('x25519');
+      const { seq, registration, epoch } = await this.status("x25519");
       return call(token, method, `${path}/${what}`, { seq: seq + 1, registration, epoch, ...body });
     },
     upload(kind, one_time_prekeys, more) {
-      return this.write('POST', 'one-time-prekeys', { kind, one_time_prekeys, ...more });
+      return this.write("POST", "one-time-prekeys", { kind, one_time_prekeys, ...more });
     },
   };
 }

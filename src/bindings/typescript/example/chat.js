@@ -130,13 +130,15 @@ function storeItem({ content, line: text }) {
   const isUnconfirmed = sent && sent.status !== DELIVERED;
   if (content.type === "Message") store(lineOf(content.message));
   else if (sent && content.type === "Delivered") store({ ...sent, status: DELIVERED });
-  else if (isUnconfirmed && content.to.user === sent.peer) store({ ...sent, status: `not delivered: ${content.to.reason.description}` });
+  else if (isUnconfirmed && content.to.user === sent.peer)
+    store({ ...sent, status: `not delivered: ${content.to.reason.description}` });
   else store({ text });
 }
 
 async function resetAccountKey() {
   const waitsUntil = await chat.resetAccountKey();
-  if (waitsUntil) throw new Error(`Your other devices may object until ${waitsUntil.toLocaleString()}. Try again then.`);
+  if (waitsUntil)
+    throw new Error(`Your other devices may object until ${waitsUntil.toLocaleString()}. Try again then.`);
   showScreen("chat");
 }
 

@@ -41,8 +41,13 @@ async function respond(request, response) {
 }
 
 const server = createServer((request, response) => {
-  respond(request, response).then((body) => response.end(body), () => response.writeHead(404).end());
+  respond(request, response).then(
+    (body) => response.end(body),
+    () => response.writeHead(404).end(),
+  );
 });
 server.listen(process.argv[2] ?? 5173, "127.0.0.1", () => {
-  console.log(`With \`oncekey dev --open\` running, open this in two windows: http://localhost:${server.address().port}`);
+  console.log(
+    `With \`oncekey dev --open\` running, open this in two windows: http://localhost:${server.address().port}`,
+  );
 });

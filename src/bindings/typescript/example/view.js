@@ -40,7 +40,10 @@ export function watchNodes(nodes) {
   for (const [index, node] of nodes.entries()) {
     const light = $("nodes").appendChild(element("b", { textContent: index + 1, title: node }));
     const check = async () => {
-      light.className = await fetch(`${node}/healthz`).then(() => "up", () => "down");
+      light.className = await fetch(`${node}/healthz`).then(
+        () => "up",
+        () => "down",
+      );
       setTimeout(check, 1000);
     };
     check();

@@ -47,7 +47,9 @@ function systemAuthorities(): string[] {
 }
 
 function systemContext(): tls.SecureContext {
-  systemTrust ??= tls.createSecureContext({ ca: [...systemAuthorities(), ...readIfPresent(process.env.NODE_EXTRA_CA_CERTS)] });
+  systemTrust ??= tls.createSecureContext({
+    ca: [...systemAuthorities(), ...readIfPresent(process.env.NODE_EXTRA_CA_CERTS)],
+  });
   return systemTrust;
 }
 
@@ -55,7 +57,9 @@ function newAgent(node: URL, { idle, timeoutMs }: Options["connections"]): http.
   // A resumed TLS session would link a connection to an earlier one.
   const settings = { keepAlive: true, maxFreeSockets: idle, timeout: timeoutMs, maxCachedSessions: 0 };
   const agent =
-    node.protocol === "https:" ? new https.Agent({ ...settings, secureContext: configuredTrust ?? systemContext() }) : new http.Agent(settings);
+    node.protocol === "https:"
+      ? new https.Agent({ ...settings, secureContext: configuredTrust ?? systemContext() })
+      : new http.Agent(settings);
   const proxy = proxyFor(node);
   if (proxy) connectThrough(agent, proxy, node, systemContext);
   return agent;

@@ -22,7 +22,8 @@ export async function lock(folder: string): Promise<(() => void) | undefined> {
   const name = PREFIX + randomBytes(8).toString("hex");
   const hidden = join(base, `.${name}`);
   const own = join(base, name);
-  if (Buffer.byteLength(hidden) > PATH_MAX_BYTES) throw new TypeError("its path is too long for a socket; use a shorter one");
+  if (Buffer.byteLength(hidden) > PATH_MAX_BYTES)
+    throw new TypeError("its path is too long for a socket; use a shorter one");
   // Until a socket listens, others would mistake it for that of a dead process.
   await once(createServer((socket) => socket.destroy()).listen(hidden), "listening");
   renameSync(hidden, own);

@@ -51,7 +51,13 @@ export function proxyFor(node: URL): URL | undefined {
 
 function openTunnel(proxy: URL, target: string, proxyTrust: () => tls.SecureContext): Promise<Socket> {
   return new Promise((resolve, reject) => {
-    const options = { method: "CONNECT", path: target, headers: { host: target }, agent: false, timeout: TUNNEL_TIMEOUT_MS };
+    const options = {
+      method: "CONNECT",
+      path: target,
+      headers: { host: target },
+      agent: false,
+      timeout: TUNNEL_TIMEOUT_MS,
+    };
     // Node.js would check the proxy's certificate against the header `host`, which names the node.
     const servername = isIP(hostOf(proxy)) ? "" : proxy.hostname;
     const secure = proxy.protocol === "https:" && { ...options, servername, secureContext: proxyTrust() };

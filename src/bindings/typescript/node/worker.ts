@@ -18,7 +18,9 @@ const channel = serve({
   wasm: readFileSync(new URL("../generated/oncekey_bg.wasm", import.meta.url)),
   async lock(folder) {
     if (existsSync(resolve(folder, "keystore.sqlite3"))) {
-      throw new TypeError("it was created by the library for another language; move the device with `backup` and `restore`");
+      throw new TypeError(
+        "it was created by the library for another language; move the device with `backup` and `restore`",
+      );
     }
     provideFiles(resolve(folder));
     return lock(resolve(folder));

@@ -2,9 +2,9 @@
 // sign bit in byte 63.
 //
 //     npm install --no-save @signalapp/libsignal-client && node libsignal.mjs > libsignal.json
-import { PrivateKey } from '@signalapp/libsignal-client';
+import { PrivateKey } from "@signalapp/libsignal-client";
 
-const hex = (bytes) => Buffer.from(bytes).toString('hex');
+const hex = (bytes) => Buffer.from(bytes).toString("hex");
 const vectors = [[], []];
 while (vectors.flat().length < 8) {
   const identity = PrivateKey.generate();

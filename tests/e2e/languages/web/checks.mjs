@@ -23,7 +23,9 @@ const page = await openPage(join(folder, "profile"), "scenes.mjs");
 after(page.close);
 
 function readFiles(path) {
-  const files = readdirSync(path, { recursive: true }).map((name) => join(path, name)).filter((file) => statSync(file).isFile());
+  const files = readdirSync(path, { recursive: true })
+    .map((name) => join(path, name))
+    .filter((file) => statSync(file).isFile());
   for (const entry of [path, ...files]) assert.equal(statSync(entry).mode & 0o077, 0, "only the owner has access");
   return files.map((file) => readFileSync(file));
 }
@@ -34,10 +36,14 @@ async function listen(t, server) {
   return [`127.0.0.1:${server.address().port}`];
 }
 
-for (const [platform, run] of [["Node.js", (name, place) => scenes[name](place, readFiles)], ["Chromium", page.call]]) {
+for (const [platform, run] of [
+  ["Node.js", (name, place) => scenes[name](place, readFiles)],
+  ["Chromium", page.call],
+]) {
   test(`every method takes and gives its types in ${platform}`, () => run("everyMethod", place()));
 
-  test(`a configured device is woken, sees delivery and logs out in ${platform}`, () => run("deliveryAndLogout", place()));
+  test(`a configured device is woken, sees delivery and logs out in ${platform}`, () =>
+    run("deliveryAndLogout", place()));
 
   test(`an erased message is gone from the files in ${platform}`, async () => {
     const { stored, left } = await run("erasure", place());
@@ -106,7 +112,10 @@ test("a folder has one process at a time, and survives a kill between its writes
   const again = await scenes.open(here, "ben/1");
   await again.sync();
   const inbox = await again.inbox();
-  assert.deepEqual(inbox.map((item) => item.line), [`${here.prefix}ann: hello`]);
+  assert.deepEqual(
+    inbox.map((item) => item.line),
+    [`${here.prefix}ann: hello`],
+  );
   assert.doesNotMatch(inspect([inbox, inbox[0].content], { depth: null }), /hello|ann/);
   await Promise.all([ann.close(), again.close()]);
 });
@@ -125,7 +134,10 @@ test("the folder of every version opens", async () => {
   for (const version of readdirSync(FIXTURES).filter((name) => /^\d/.test(name))) {
     execFileSync("tar", ["-xzf", archive(version), "-C", folder]);
     const ben = await scenes.open(place({ prefix: `${version}-` }), "ben/1");
-    assert.deepEqual((await ben.inbox()).map((item) => item.line), [`${version}-ann: hello`]);
+    assert.deepEqual(
+      (await ben.inbox()).map((item) => item.line),
+      [`${version}-ann: hello`],
+    );
     await ben.close();
   }
 });
@@ -181,7 +193,10 @@ test("a misspelled option is refused", async () => {
 
 // The call is tried again until its deadline, so it runs beside the tests above.
 const tokens = () => Promise.reject(new Error("logged out"));
-const withoutToken = scenes.open(place(), "ann/1", { tokens }).then((chat) => chat.resetAccountKey()).catch((error) => error);
+const withoutToken = scenes
+  .open(place(), "ann/1", { tokens })
+  .then((chat) => chat.resetAccountKey())
+  .catch((error) => error);
 
 test("the error of the function for tokens reaches the caller", async () => {
   const { type, message } = await withoutToken;

@@ -16,7 +16,10 @@ export async function obey([folder, address, token, ...nodes], line) {
     async outbox() {
       const envelopes = await chat.outbox();
       await Promise.all(envelopes.map((envelope) => chat.markSent(envelope)));
-      return envelopes.flatMap(({ to, bytes }) => [to, Array.from(bytes, (byte) => byte.toString(16).padStart(2, 0)).join("")]);
+      return envelopes.flatMap(({ to, bytes }) => [
+        to,
+        Array.from(bytes, (byte) => byte.toString(16).padStart(2, 0)).join(""),
+      ]);
     },
     async inbox() {
       const items = await chat.inbox();

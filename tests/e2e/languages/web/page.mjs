@@ -23,20 +23,33 @@ export async function openPage(profile, module) {
     if (request.method === "POST") return server.emit("result", response, await json(request));
     if (request.url === "/") return send("text/html", html(module));
     const type = request.url.endsWith(".wasm") ? "application/wasm" : "text/javascript";
-    readFile(join(import.meta.dirname, request.url)).then((body) => send(type, body), () => response.writeHead(404).end());
+    readFile(join(import.meta.dirname, request.url)).then(
+      (body) => send(type, body),
+      () => response.writeHead(404).end(),
+    );
   });
   await once(server.listen(0, "127.0.0.1"), "listening");
   // Chromium would wait for a browser that was killed, for as long as that is a zombie.
   await rm(join(profile, "SingletonLock"), { force: true });
   const flags = [
-    "--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-dev-shm-usage",
-    "--disable-background-networking", "--disable-component-update", "--disable-sync", `--user-data-dir=${profile}`,
+    "--headless",
+    "--no-sandbox",
+    "--disable-gpu",
+    "--disable-quic",
+    "--no-first-run",
+    "--disable-dev-shm-usage",
+    "--disable-background-networking",
+    "--disable-component-update",
+    "--disable-sync",
+    `--user-data-dir=${profile}`,
     // The keys belong to the origin, which must stay the same although the port does not.
     `--host-resolver-rules=MAP device.localhost 127.0.0.1:${server.address().port}`,
     // Chromium ends when this pipe closes, so it cannot outlive this process.
     "--remote-debugging-pipe",
   ];
-  const browser = spawn("chromium", [...flags, "http://device.localhost"], { stdio: ["ignore", "ignore", "ignore", "pipe", "pipe"] });
+  const browser = spawn("chromium", [...flags, "http://device.localhost"], {
+    stdio: ["ignore", "ignore", "ignore", "pipe", "pipe"],
+  });
   let [waiting, result] = await once(server, "result");
   return {
     async call(name, ...values) {

@@ -27,7 +27,10 @@ function same(found, expected) {
 }
 
 async function fails(call, type) {
-  const error = await call.then(() => "no error", (error) => error);
+  const error = await call.then(
+    () => "no error",
+    (error) => error,
+  );
   same(error instanceof OncekeyError ? error.type : `${error}`, type);
   return error;
 }
@@ -38,7 +41,10 @@ export async function everyMethod(place) {
   await carry(ann, ben);
   const [received] = await ben.inbox();
   const { message } = received.content;
-  same([message.id, message.device, [...message.body], Math.abs(Date.now() - message.sentAt) < 600_000], ["1", 1, [0, 255], true]);
+  same(
+    [message.id, message.device, [...message.body], Math.abs(Date.now() - message.sentAt) < 600_000],
+    ["1", 1, [0, 255], true],
+  );
   const { type, reason } = await ben.receive(new Uint8Array());
   same([type, reason.type, reason.isFinal], ["Refused", "Damaged", true]);
   for (const item of await ben.inbox()) await ben.acknowledge(item);
@@ -55,7 +61,10 @@ export async function everyMethod(place) {
 
   const second = await open(place, "ben/2");
   await ben.addDevice(await second.pairingCode());
-  same((await ann.devices(name)).map((info) => info.device), [1, 2]);
+  same(
+    (await ann.devices(name)).map((info) => info.device),
+    [1, 2],
+  );
   const [event] = await ann.trustEvents();
   same(event.kind, { type: "DevicesChanged", added: [2], removed: [] });
   await ann.resolve(event, "Accept");
@@ -63,7 +72,10 @@ export async function everyMethod(place) {
   same((await ann.devices(name))[1].unusable.type, "Rejected");
   await fails(ben.backup({ ...SECRET, passphrase: "both" }), "InvalidArgument");
   await fails(ben.removeDevice(2.5), "InvalidArgument");
-  await fails(ben.removeDevice(() => 2), "InvalidArgument");
+  await fails(
+    ben.removeDevice(() => 2),
+    "InvalidArgument",
+  );
   await ben.removeDevice(2);
   await ben.rotateAccessKey();
   await ann.allowIdentifiedLookup(name);
@@ -109,7 +121,10 @@ export async function deliveryAndLogout(place) {
 
   await ann.send("2", [name], "regret");
   same(await ann.cancel("2"), "NeverSent");
-  same((await ann.outbox()).map((envelope) => envelope.messageId), ["1"]);
+  same(
+    (await ann.outbox()).map((envelope) => envelope.messageId),
+    ["1"],
+  );
   await carry(ann, ben);
   same(await ann.unconfirmedDeliveries("1"), [{ user: name, device: 1, isSent: true }]);
   await carry(ben, ann);
@@ -119,7 +134,10 @@ export async function deliveryAndLogout(place) {
   await ann.send("3", [name], "stale", 0);
   same(await ann.outbox(), []);
 
-  same((await ann.contacts()).map((contact) => contact.user), [name]);
+  same(
+    (await ann.contacts()).map((contact) => contact.user),
+    [name],
+  );
   await ann.forget(name);
   same(await ann.contacts(), []);
   await ann.logOut();
@@ -147,7 +165,9 @@ async function readPrivateFiles(path) {
   for (const name of path.split("/").filter(Boolean)) folder = await folder.getDirectoryHandle(name);
   const files = [];
   for await (const [name, entry] of folder) {
-    files.push(...(entry.kind === "file" ? [await (await entry.getFile()).bytes()] : await readPrivateFiles(`${path}/${name}`)));
+    files.push(
+      ...(entry.kind === "file" ? [await (await entry.getFile()).bytes()] : await readPrivateFiles(`${path}/${name}`)),
+    );
   }
   return files;
 }
