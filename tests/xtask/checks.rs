@@ -65,6 +65,10 @@ pub(crate) fn typescript() -> Result<NotRun> {
     ensure!(compiler.exists(), "TypeScript is not installed; run `cargo xtask setup`");
     command("npm exec --offline --prefix src/prekeys_js -- tsc --noEmit -p src/prekeys_js")
         .run()?;
+    command("npm exec --offline --prefix src/bindings/typescript -- prettier --check")
+        .arg("{src,cluster,tests}/**/*.{ts,js,mjs,cjs}")
+        .run()
+        .context("the format differs; run the same command with `--write` in place of `--check`")?;
     Ok(Vec::new())
 }
 

@@ -46,7 +46,7 @@ const TASKS: &[Task] = &[
     Task { name: "planted", run: checks::planted,
         about: "Check that the patch with the planted bugs applies" },
     Task { name: "typescript", run: checks::typescript,
-        about: "Check the types of the TypeScript package; the task `ignored` runs its tests" },
+        about: "Check the format of all TypeScript and JavaScript, and the types of @oncekey/prekeys" },
     Task { name: "ignored", run: checks::ignored,
         about: "Run the tests that `cargo test` ignores: they need other programs, root or time" },
     Task { name: "soak-slice", run: soak::run_slice,
