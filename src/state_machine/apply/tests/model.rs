@@ -382,7 +382,7 @@ impl Model {
                 let device = known(user).and_then(|user| user.devices.get(device));
                 let shown = |device: &Device| match kind {
                     PreKeyKind::X25519 => device.pool(*kind),
-                    _ => Vec::new(),
+                    PreKeyKind::MlKem1024 | PreKeyKind::KeyPackage(_) => Vec::new(),
                 };
                 QueryResult::Status(device.map(|device| DeviceStatus {
                     account_key_reset: self.users[user].account_key_reset,

@@ -258,7 +258,7 @@ impl Model<'_> {
         assert_eq!(self.states[view].ownership.kept_from, adopted);
         for part in 0..self.states[view].export.len() {
             let index = world.views.len() - 1;
-            (world, _) = self.apply(&world, TARGET, Entry::Ingest { view, index, part });
+            world = self.apply(&world, TARGET, Entry::Ingest { view, index, part }).0;
         }
         assert!(self.states[world.shards[TARGET]].ownership.owned.end >= to, "the split is stuck");
     }

@@ -103,12 +103,17 @@ impl Model {
         let old = user.clone();
         let has = |id: DeviceId, kind: PreKeyKind| {
             let device = &old.devices[&id];
-            let is_usable = kind != PreKeyKind::X25519 || wall.to_seconds() < device.signed.expires;
+            let is_usable = match kind {
+                PreKeyKind::X25519 | PreKeyKind::MlKem1024 => {
+                    wall.to_seconds() < device.signed.expires
+                }
+                PreKeyKind::KeyPackage(_) => true,
+            };
             is_usable && old.serves(id) && !device.pool(kind).is_empty()
         };
         let mut needed = command.kinds.clone();
         if needed.contains(&PreKeyKind::X25519) {
-            needed.retain(|kind| *kind != PreKeyKind::MlKem1024);
+            needed.retain(|kind| !kind.is_kem());
         }
         let lacks = |id| needed.iter().copied().find(|kind| !has(id, *kind));
         let offers = |id, kind| has(id, kind) && !old.devices[&id].reserves(kind, policy, command);
