@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use criterion::{BenchmarkId, Criterion, Throughput};
 use oncekey_state_machine::{
-    Checksum, IdempotencyIndex, apply_next,
+    BundleMode, Checksum, IdempotencyIndex, apply_next,
     command::{Batch, Caller, Command, Fetch, Policy, Register},
     outcome::Outcome,
     state::{ReadFault, StateRead},
@@ -97,8 +97,9 @@ impl Replica {
         let index = LogIndex(self.fetches.into());
         let began = cpu_time();
         let records = Records(self.shard.read());
-        let (idempotency_index, is_leader) = (&mut self.idempotency_index, self.is_leader);
-        let applied = apply_next(&records, index, &batch, idempotency_index, is_leader).unwrap();
+        let idempotency_index = &mut self.idempotency_index;
+        let mode = if self.is_leader { BundleMode::Build } else { BundleMode::Skip };
+        let applied = apply_next(&records, index, &batch, idempotency_index, mode).unwrap();
         self.checksum.update(&records, &applied.changes).unwrap();
         drop(records);
         self.shard.commit(&applied.changes.0, &[]).unwrap();

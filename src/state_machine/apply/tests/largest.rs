@@ -75,7 +75,7 @@ impl Largest {
 
     fn prekey(&mut self, kind: PreKeyKind) -> OneTimePreKey {
         let mut key = self.key();
-        if let PreKeyKind::KeyPackage(_) = kind {
+        if kind.is_key_package() {
             // This is the length of the init key.
             key.0[8] = 32;
             let suites = DEVICES_PER_USER_MAX * (PREKEY_KINDS_MAX - 2);
