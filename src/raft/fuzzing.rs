@@ -58,7 +58,7 @@ impl Format {
     /// The files of a node.
     pub const DISK: &[Self] = &[Self::Entry, Self::Vote, Self::LogId, Self::Header, Self::Identity];
 
-    /// Decodes and encodes `bytes`; none when they are refused.
+    /// Decodes `bytes` and encodes them again. Returns `None` if they are invalid.
     pub fn reencode(self, bytes: &[u8]) -> Option<Vec<u8>> {
         match self {
             Self::Hello => wire::reencoded::<Hello>(bytes),
@@ -66,7 +66,11 @@ impl Format {
             Self::Request | Self::Reply => {
                 let (head, body) = wire::split_head(&Bytes::copy_from_slice(bytes)).ok()?;
                 let RequestHead { kind, .. } = head;
-                let body = protocol::reencoded(kind, self == Self::Reply, &body)?;
+                let body = if self == Self::Reply {
+                    protocol::reencoded_reply(kind, &body)?
+                } else {
+                    protocol::reencoded_request(kind, &body)?
+                };
                 Some([encoded(&head), body].concat())
             }
             Self::Entry => {
@@ -84,7 +88,7 @@ impl Format {
         }
     }
 
-    /// Real encodings.
+    /// Valid encodings, as seeds for the fuzzer.
     pub fn examples(self) -> Vec<Vec<u8>> {
         match self {
             Self::Hello => purposes().into_iter().map(|purpose| encoded(&hello(purpose))).collect(),
@@ -93,7 +97,7 @@ impl Format {
             Self::Reply => replies(),
             Self::Entry => entries()
                 .iter()
-                .filter_map(|e| codec::encode_entry(e).ok())
+                .filter_map(|entry| codec::encode_entry(entry).ok())
                 .map(Into::into)
                 .collect(),
             Self::Vote => codec::encode_vote(&vote()).ok().map(Into::into).into_iter().collect(),
@@ -146,7 +150,8 @@ fn reply<R: Request>(reply: R::Reply) -> Vec<u8> {
 }
 
 fn requests() -> Vec<Vec<u8>> {
-    let (Some(command), Ok(user)) = (fetch(), UserId::new("bob")) else { return Vec::new() };
+    let Some(command) = fetch() else { return Vec::new() };
+    let Ok(user) = UserId::new("bob") else { return Vec::new() };
     let rpc = AppendEntriesRequest {
         vote: vote(),
         prev_log_id: Some(log_id()),

@@ -38,8 +38,8 @@
 //! # Reads
 //!
 //! [`Node::query`] is linearizable. The leader has a quorum confirm that it still leads, and names its commit index
-//! (Raft's ReadIndex, in `group/leadership.rs`). The asked node answers from its own replica when that has applied the
-//! index, or else from two others that agree (`node/follower_read.rs`, ADR 27). [`Node::query_local`] and
+//! (Raft's ReadIndex, in `group/leadership.rs`). The node that got the query answers from its own replica when that has
+//! applied the index, or else from two others that agree (`node/follower_read.rs`, ADR 27). [`Node::query_local`] and
 //! [`Node::query_any_replica`] read one replica without a quorum, and the result says how stale it may be.
 //!
 //! # Elections
@@ -56,7 +56,7 @@
 //! async runtime do not wait for the state engine: a query moves to a blocking thread when a record is not in memory.
 //!
 //! Many failures are less clean than a crash. A leader whose disk hangs, that nobody can connect to, or whose entries
-//! do not get through notices its own [`GroupAlarm`] and stops saying that it leads, so the others elect
+//! do not get through raises a [`GroupAlarm`] and stops reporting that it leads, so the others elect a new leader
 //! (`group/monitor.rs`). If only the link between two nodes is cut, a third one relays their connections
 //! (`transport/routes.rs`, ADR 16).
 //!
@@ -87,8 +87,8 @@
 //! id on an empty disk or on an old copy (`cluster/identity.rs`, ADRs 6 and 10). Such a node joins again under a new
 //! id.
 //!
-//! The membership also has the cluster version, which leaders put into each entry. It rises only when no member can start
-//! an earlier program any more (`cluster/version.rs`, `membership/upgrade.rs`, ADR 26).
+//! The membership also has the cluster version, which leaders put into each entry. It rises only when no member can
+//! start an earlier program any more (`cluster/version.rs`, `membership/upgrade.rs`, ADR 26).
 //!
 //! # Splits
 //!
@@ -120,7 +120,8 @@
 //! - Raft does not tolerate a leader that lies. Nodes refuse what no honest peer would send
 //!   (`replication/plausible.rs`), but a compromised node that is elected can write valid entries.
 //!   `docs/security/faulty-nodes.md` says what clients still notice.
-//! - A group that has lost most of its voters for good cannot be forced to go on, because it might hand out keys again.
+//! - A group that has lost most of its voters permanently cannot be forced to go on, because it might hand out keys
+//! again.
 //!   The operator restores a backup into a new cluster instead (ADR 13).
 
 mod cluster;

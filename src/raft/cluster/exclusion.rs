@@ -3,15 +3,15 @@
 use oncekey_types::NodeId;
 use serde::{Deserialize, Serialize};
 
-/// Why the cluster refuses a node. Ordinals and names are stable, never reuse.
+/// Why the cluster refuses a node. The ordinals and names are stable; never reuse one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Exclusion {
     /// The node had another disk before.
     DiskMismatch,
-    /// It was removed from the cluster.
+    /// The node was removed from the cluster.
     Removed,
-    /// Its disk is an old copy.
+    /// The node's disk was restored from an old copy.
     DiskRolledBack,
 }
 

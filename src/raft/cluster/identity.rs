@@ -32,7 +32,7 @@ use crate::cluster::{exclusion::Exclusion, initial_members::InitialMembers, memb
 const FILE: &str = "identity.json";
 
 /// Version of the file and of the whole data folder. A program that finds another version does not
-/// start. Stable, never reuse.
+/// start. Never reuse a number.
 const VERSION: u32 = 4;
 
 /// Why a node cannot start with a data folder.
@@ -42,10 +42,10 @@ pub(crate) enum OpenError {
     #[error("{0}")]
     Unusable(String),
     #[error(
-        "{} {what}; this node must not vote under its old id; see docs/operate/runbook.md#node-does-not-start",
+        "{} {problem}; this node must not vote under its old id; see docs/operate/runbook.md#node-does-not-start",
         .path.display()
     )]
-    Damaged { path: PathBuf, what: String },
+    Damaged { path: PathBuf, problem: String },
 }
 
 impl From<String> for OpenError {
@@ -68,13 +68,13 @@ struct IdentityFile {
     progress: BTreeMap<NodeId, LogProgress>,
     /// The progress of this node's own log, as of the last save.
     own_progress: u64,
-    /// Set when it is proved that the node may not take part with this disk any more.
+    /// Set once there is proof that the node must not take part in the cluster with this disk.
     excluded: Option<Exclusion>,
     /// Set when an operator formed the cluster.
     initial_members: Option<InitialMembers>,
     /// Only a program that supports this [cluster version](crate::cluster::version) may use the folder.
     pinned_version: ClusterVersion,
-    /// Covers all other fields. A flipped bit often turns one digit into another.
+    /// Covers all other fields, because JSON in which a flipped bit has changed a digit still parses.
     checksum: u32,
 }
 
@@ -91,7 +91,7 @@ impl IdentityFile {
         }
         Err(format!(
             "the data folder needs cluster version {pinned}, but this program supports only versions up to \
-             {supported}: start the later program again; nothing was changed; see docs/operate/upgrade.md#upgrade"
+             {supported}: start the newer program again; nothing was changed; see docs/operate/upgrade.md#upgrade"
         ))
     }
 
@@ -156,7 +156,7 @@ pub(crate) struct Identity {
     peer_progress: Mutex<BTreeMap<NodeId, LogProgress>>,
     run: u64,
     secret: Secret,
-    /// The last proof, because positions are sent much more often than they change.
+    /// Caches the last proof, because positions are sent much more often than they change.
     proved: Mutex<LogPosition>,
     /// The log, and its position when it was opened.
     log: OnceLock<(Wal, u64)>,
@@ -177,7 +177,7 @@ impl PeerPositions {
         LogPosition { written, proof }
     }
 
-    /// Keeps the position that the member has sent.
+    /// Records the position that the member has sent.
     pub(crate) fn record(&self, LogPosition { written, proof }: LogPosition) {
         self.identity.note_progress(self.peer, LogProgress { written, proof, ..self.greeted });
     }
@@ -229,10 +229,10 @@ impl Identity {
             }
             Err(error) => return Err(format!("cannot read {}: {error}", path.display()).into()),
         };
-        Ok(Self::of(disk, record))
+        Ok(Self::from_record(disk, record))
     }
 
-    fn of(disk: Arc<dyn Disk>, record: IdentityFile) -> Self {
+    fn from_record(disk: Arc<dyn Disk>, record: IdentityFile) -> Self {
         let run = rand::random();
         let secret = record.secret.clone();
         Self {
@@ -254,7 +254,7 @@ impl Identity {
     pub(crate) fn with_next_id(&self) -> io::Result<Self> {
         let mut record = self.record.upgradable_read();
         self.update(&mut record, |record| record.node = self.node.next())?;
-        let next = Self::of(Arc::clone(&self.disk), record.clone());
+        let next = Self::from_record(Arc::clone(&self.disk), record.clone());
         if let Some((log, at_start)) = self.log.get() {
             next.attach_log(log.clone(), *at_start);
         }
@@ -268,8 +268,9 @@ impl Identity {
     }
 
     pub(crate) fn progress(&self) -> LogProgress {
-        let (at_start, written) =
-            self.log.get().map_or((0, 0), |(log, at_start)| (*at_start, log.progress()));
+        let log = self.log.get();
+        let at_start = log.map_or(0, |(_, at_start)| *at_start);
+        let written = log.map_or(0, |(log, _)| log.progress());
         let mut proved = self.proved.lock();
         if proved.written != written {
             *proved = LogPosition { written, proof: self.secret.prove(self.run, written) };
@@ -277,13 +278,14 @@ impl Identity {
         LogProgress { run: self.run, at_start, written, proof: proved.proof }
     }
 
-    /// Whether an earlier run of this node reported `earlier`, and this one found less in the log.
-    /// False when the proof is not this node's own.
+    /// Whether an earlier run of this node reported `earlier`, and the current run found less in the log. Returns false
+    /// if this disk's secret did not make the proof.
     pub(crate) fn is_old_copy(&self, earlier: LogProgress) -> bool {
         let LogProgress { run, at_start, .. } = self.progress();
-        earlier.proof == self.secret.prove(earlier.run, earlier.written)
-            && earlier.run != run
-            && earlier.written > at_start
+        if earlier.proof != self.secret.prove(earlier.run, earlier.written) {
+            return false;
+        }
+        earlier.run != run && earlier.written > at_start
     }
 
     /// Writes the changed record before it takes effect. Readers do not wait for the disk.
@@ -305,10 +307,10 @@ impl Identity {
     }
 
     pub(crate) fn incarnation_of(&self, node: NodeId) -> Option<Incarnation> {
-        match node == self.node {
-            true => Some(self.incarnation),
-            false => self.record.read().peers.get(&node).copied(),
+        if node == self.node {
+            return Some(self.incarnation);
         }
+        self.record.read().peers.get(&node).copied()
     }
 
     /// Checks the member `node` against what is known of it. Blocks for one sync the first time.
@@ -319,7 +321,10 @@ impl Identity {
         progress: LogProgress,
     ) -> Result<(), PeerError> {
         let known = self.record.read().peers.get(&node).copied();
-        let known = known.map_or_else(|| self.add_peer(node, incarnation), Ok)?;
+        let known = match known {
+            Some(known) => known,
+            None => self.add_peer(node, incarnation)?,
+        };
         if known != incarnation {
             return Err(PeerError::IncarnationMismatch(node));
         }
@@ -337,11 +342,13 @@ impl Identity {
     fn add_peer(&self, node: NodeId, incarnation: Incarnation) -> io::Result<Incarnation> {
         let mut record = self.record.upgradable_read();
         let first = record.peers.get(&node).copied().unwrap_or(incarnation);
-        self.update(&mut record, |record| record.peers.extend([(node, first)]))?;
+        self.update(&mut record, |record| {
+            record.peers.insert(node, first);
+        })?;
         Ok(first)
     }
 
-    /// Keeps in memory what `node` reported.
+    /// Records the progress that `node` reported, in memory only.
     pub(crate) fn note_progress(&self, node: NodeId, progress: LogProgress) {
         let mut reported = self.peer_progress.lock();
         let known = reported.entry(node).or_insert(progress);
@@ -380,7 +387,7 @@ impl Identity {
         self.record.read().initial_members.clone()
     }
 
-    /// Stores the nodes with which an operator forms the cluster. False if others were stored before.
+    /// Stores the nodes with which an operator forms the cluster. Returns false if different nodes are stored already.
     pub(crate) fn save_initial_members(
         &self,
         initial_members: &InitialMembers,
@@ -435,7 +442,7 @@ pub(crate) fn check_not_missing(
 ) -> Result<(), OpenError> {
     let is_missing = disk.open(FILE).is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
     if is_missing && log.list().is_ok_and(|segments| !segments.is_empty()) {
-        return Err(OpenError::Damaged { path: dir.join(FILE), what: "is missing".to_owned() });
+        return Err(OpenError::Damaged { path: dir.join(FILE), problem: "is missing".to_owned() });
     }
     Ok(())
 }
@@ -452,7 +459,10 @@ pub(crate) fn has_data(
         Ok(bytes) => {
             let record = parse(&path, &bytes, cluster, node).map_err(|error| error.to_string())?;
             record.check_program(supported)?;
-            record.excluded.map_or(Ok(!record.is_new()), |why| Err(why.advice(node)))
+            if let Some(exclusion) = record.excluded {
+                return Err(exclusion.advice(node));
+            }
+            Ok(!record.is_new())
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         Err(error) => Err(format!("cannot read {}: {error}", path.display())),
@@ -466,8 +476,10 @@ fn parse(
     place: NodeId,
 ) -> Result<IdentityFile, OpenError> {
     let refuse = |why: String| OpenError::Unusable(format!("{}: {why}", path.display()));
-    let damaged =
-        |error| OpenError::Damaged { path: path.to_owned(), what: format!("is damaged ({error})") };
+    let damaged = |error| OpenError::Damaged {
+        path: path.to_owned(),
+        problem: format!("is damaged ({error})"),
+    };
     // The version comes first, because another one may have other fields.
     let AnyVersion { version } = serde_json::from_slice(bytes).map_err(damaged)?;
     if version != VERSION {
@@ -478,8 +490,8 @@ fn parse(
     }
     let record: IdentityFile = serde_json::from_slice(bytes).map_err(damaged)?;
     if record.checksum != record.compute_checksum().map_err(damaged)? {
-        let what = "does not match its checksum".to_owned();
-        return Err(OpenError::Damaged { path: path.to_owned(), what });
+        let problem = "does not match its checksum".to_owned();
+        return Err(OpenError::Damaged { path: path.to_owned(), problem });
     }
     if record.cluster != cluster {
         return Err(refuse(format!(
@@ -496,7 +508,7 @@ fn parse(
     Ok(record)
 }
 
-/// Decodes and encodes an identity file; none when it is refused.
+/// Decodes an identity file and encodes it again. Returns `None` if the file is invalid.
 #[cfg(feature = "fuzzing")]
 pub(crate) fn reencoded(bytes: &[u8]) -> Option<Vec<u8>> {
     let stated: IdentityFile = serde_json::from_slice(bytes).ok()?;

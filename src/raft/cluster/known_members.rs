@@ -9,9 +9,9 @@
 //! newer revision of the membership.
 //!
 //! No node becomes a member by its own claim, nor by that of a single other node: it must have
-//! connected to this node, and another member must name it with the same addresses. Only a node that
-//! joins believes the members that it asks, until its replica has its own admission. A removed node is
-//! no member, whatever the other sources say.
+//! connected to this node, and another member must name it with the same addresses. The exception is a joining node,
+//! which trusts the members that it asks until its own replica shows that it is admitted. A A removed node is not a
+//! member, whatever the other sources say.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -32,7 +32,7 @@ use crate::cluster::{
 /// Whether a node is a member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum MemberLookup {
-    /// It is a member. Its incarnation is known once the membership group has recorded it.
+    /// The node is a member. Its incarnation is known once the membership group has recorded it.
     Member(Option<Incarnation>),
     Removed,
     Unknown,
@@ -70,7 +70,7 @@ struct KnownMember {
     source: Source,
 }
 
-/// Where a member is known from.
+/// How this node learned of a member.
 enum Source {
     /// The operator who formed the cluster.
     Initial,
@@ -115,7 +115,7 @@ impl KnownMembers {
         }
     }
 
-    /// Adds the members that most of the `lists` have, which members sent to this node when it joined.
+    /// Adds the members that appear in a majority of the `lists`, which are the replies to this node's join requests.
     pub(crate) fn add_from_join(&self, lists: &[&MemberList]) {
         for (node, member) in lists.iter().flat_map(|list| &list.members) {
             let same = lists.iter().filter(|list| list.members.get(node) == Some(member));
@@ -155,7 +155,8 @@ impl KnownMembers {
         }
         let mut known = self.known.write();
         let Known { nodes, removed, revision } = &mut *known;
-        (*revision, *removed) = (state.revision, state.removed.clone());
+        *revision = state.revision;
+        removed.clone_from(&state.removed);
         nodes.retain(|node, entry| {
             let is_kept = match entry.source {
                 Source::Initial | Source::Membership(_) => false,
@@ -225,8 +226,7 @@ impl KnownMembers {
         matches!(self.lookup(self.me), MemberLookup::Member(_))
     }
 
-    /// Whether this node is a member by more than the reply to its request to join, which a single
-    /// node can invent.
+    /// Whether this node's membership rests on more than a reply to its join request, which a single node can forge.
     pub(crate) fn is_confirmed(&self) -> bool {
         let known = self.known.read();
         let own = known.nodes.get(&self.me);
@@ -234,8 +234,8 @@ impl KnownMembers {
             || own.is_some_and(|entry| !matches!(entry.source, Source::JoinReply))
     }
 
-    /// Whether this node was removed, according to its replica of the membership. That may come from a
-    /// member that only claims to lead.
+    /// Whether this node was removed, according to its replica of the membership. That replica may have come from a
+    /// member that only claims to be the leader.
     pub(crate) fn is_removed(&self) -> bool {
         self.lookup(self.me) == MemberLookup::Removed
     }
@@ -244,7 +244,7 @@ impl KnownMembers {
         self.known.read().nodes.get(&node).map(|entry| entry.member.clone())
     }
 
-    /// The other members; none before this node is a member itself, as they would refuse it.
+    /// The other members. Empty until this node is a member itself, because they would refuse it.
     pub(crate) fn others(&self) -> BTreeMap<NodeId, Member> {
         let known = self.known.read();
         if !known.nodes.contains_key(&self.me) && !known.removed.contains(&self.me) {

@@ -19,17 +19,18 @@ pub struct Member {
 impl Member {
     /// Refuses addresses that are too long to store or unsafe to print.
     pub(crate) fn check(&self) -> Result<(), String> {
-        check_text([&self.peer, &self.public])
+        check_strings([&self.peer, &self.public])
     }
 }
 
-/// Refuses texts that are too long or have control characters.
-fn check_text<const N: usize>(texts: [&String; N]) -> Result<(), String> {
+/// Refuses strings that are too long or contain control characters.
+fn check_strings<const N: usize>(strings: [&String; N]) -> Result<(), String> {
     const MAX: usize = limits::NODE_TEXT_MAX_BYTES;
-    match texts.iter().all(|text| text.len() <= MAX && !text.chars().any(char::is_control)) {
-        true => Ok(()),
-        false => Err(format!("an address or a label is longer than {MAX} bytes or unprintable")),
+    let is_valid = |string: &&String| string.len() <= MAX && !string.chars().any(char::is_control);
+    if !strings.iter().all(is_valid) {
+        return Err(format!("an address or a label is longer than {MAX} bytes or unprintable"));
     }
+    Ok(())
 }
 
 /// A random number for each data folder; see `identity`.
@@ -55,9 +56,9 @@ pub(crate) struct NodeInfo {
 }
 
 impl NodeInfo {
-    /// Refuses texts that are too long to store or unsafe to print.
+    /// Refuses labels that are too long to store or unsafe to print.
     pub(crate) fn check(&self) -> Result<(), String> {
-        check_text([&self.location.region, &self.location.zone, &self.program])
+        check_strings([&self.location.region, &self.location.zone, &self.program])
     }
 }
 
@@ -70,14 +71,14 @@ pub struct Location {
     pub zone: String,
 }
 
-/// Versions of the peer protocol that a node speaks. Stable, never reuse.
+/// Versions of the peer protocol that a node speaks. Never reuse a number.
 ///
 /// Two nodes connect if their ranges overlap, so that a cluster can be upgraded node by node. A version that only adds
-/// requests can raise `newest` and leave `oldest`, if it sends them only to nodes that speak them. No version has needed
-/// that yet, so nothing checks it today.
+/// requests can raise `newest` and leave `oldest`, if it sends them only to nodes that speak them. No version has
+/// needed that yet, so nothing checks it today.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Protocols {
-    /// The newest. Comes first in every greeting, in all versions.
+    /// This field comes first in every greeting, in all versions.
     pub newest: u32,
     pub oldest: u32,
 }
@@ -98,9 +99,10 @@ impl Default for Protocols {
 
 impl fmt::Display for Protocols {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.newest == self.oldest {
-            true => write!(f, "{}", self.newest),
-            false => write!(f, "{} to {}", self.oldest, self.newest),
+        if self.newest == self.oldest {
+            write!(f, "{}", self.newest)
+        } else {
+            write!(f, "{} to {}", self.oldest, self.newest)
         }
     }
 }

@@ -1,17 +1,17 @@
-//! Why a node is no member of a cluster, and what an operator should do.
+//! Why a node is not a member of a cluster, and what an operator should do.
 
 use oncekey_types::NodeId;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::{exclusion::Exclusion, version::VersionRefusal};
 
-/// The text is for logs and operators. Of several reasons, the last in this order says most.
+/// The messages are for logs and operators. If several reasons apply, the last in this order is the most informative.
 #[derive(
     Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, thiserror::Error,
 )]
 #[non_exhaustive]
 pub enum NotAMember {
-    /// Its disk has never been part of a cluster.
+    /// The node's disk has never been part of a cluster.
     #[error(
         "node {0} belongs to no cluster, and its data directory is empty. To form a new cluster, start \
          its nodes and run `oncekey cluster init` once. If this node should have data, stop it and \
@@ -35,7 +35,7 @@ pub enum NotAMember {
     SameCertificate { node: NodeId, member: NodeId },
     #[error("{0}")]
     Version(VersionRefusal),
-    /// More members refuse it than serve it.
+    /// More members refuse the node than accept it.
     #[error("other nodes refuse this one, and its log names them. If they are right: {advice}", advice = .1.advice(*.0))]
     Refused(NodeId, Exclusion),
 }

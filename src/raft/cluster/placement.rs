@@ -1,4 +1,4 @@
-//! Which nodes hold the replicas of a group, and as what.
+//! Which nodes hold the replicas of a group, as voters or as learners.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +18,7 @@ pub(crate) struct Placement {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Replicas {
     pub(crate) voters: BTreeSet<NodeId>,
-    /// They get the log, but never vote, lead, or count towards a quorum.
+    /// Learners get the log, but never vote, lead, or count towards a quorum.
     pub(crate) learners: BTreeSet<NodeId>,
 }
 
@@ -35,7 +35,7 @@ impl Load {
         self.0.get(&node).copied().unwrap_or_default()
     }
 
-    /// How much more `node` has than `other`.
+    /// The load of `node` minus that of `other`.
     pub(crate) fn gap(&self, node: NodeId, other: NodeId) -> i32 {
         i32::from(self.of(node)) - i32::from(self.of(other))
     }

@@ -1,9 +1,9 @@
 //! The state machine of the membership group: who belongs to the cluster, and which nodes hold
 //! which shard.
 //!
-//! Pure and deterministic. A refusal is a verdict, the same on every replica, and changes nothing.
-//! Every command may come twice. The id of a removed node is never used again. The state only holds
-//! decisions; the [rebalancer](crate::membership::rebalancer) carries them out.
+//! It is pure and deterministic. A refusal is a result like any other: it is the same on every replica, and changes
+//! nothing. Every command is idempotent, because it may arrive twice. The id of a removed node is never used again. The
+//! state only holds decisions; the [rebalancer](crate::membership::rebalancer) carries them out.
 
 mod splits;
 
@@ -25,7 +25,7 @@ use crate::{
 /// The id of the membership group among those of the shards. Stable.
 pub(crate) const MEMBERSHIP_GROUP: ShardId = ShardId(u16::MAX - 1);
 
-/// None for the membership group.
+/// The shard that `group` replicates, or `None` for the membership group.
 pub(crate) fn shard_of_group(group: ShardId) -> Option<ShardId> {
     (group != MEMBERSHIP_GROUP).then_some(group)
 }
@@ -42,13 +42,13 @@ pub(crate) struct ClusterState {
     /// Set when the cluster is formed.
     pub(crate) cluster: Option<Cluster>,
     pub(crate) nodes: BTreeMap<NodeId, MemberRecord>,
-    /// Their ids have no gaps. The target of a running split is the last one.
+    /// Shard ids have no gaps. The target of a running split is the last one.
     pub(crate) shards: BTreeMap<ShardId, Placement>,
     pub(crate) growth: SplitPlan,
     /// The members that an operator has paused. They lead a group only if no other node can.
     pub(crate) paused: BTreeSet<NodeId>,
-    /// The regions that vote, in the order in which they should lead; every other one gets learners. If there are
-    /// none, all regions vote alike.
+    /// The regions that vote, in the order in which they should lead; every other region gets learners. If the list is
+    /// empty, any region may have voters.
     pub(crate) voting_regions: Vec<String>,
     /// Ids that cannot be used again.
     pub(crate) removed: BTreeSet<NodeId>,
@@ -62,13 +62,14 @@ pub(crate) struct ClusterState {
 /// The splits that are decided. One runs at a time, in the order of the [`ShardMap`](oncekey_types::ShardMap).
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct SplitPlan {
-    /// Shards split until there are so many.
+    /// Shards split until there are this many.
     pub(crate) shards_wanted: u16,
     /// The number of active nodes when that was decided. The cluster splits by itself only when it has more, so it
     /// never overrules an operator.
     pub(crate) nodes: usize,
-    /// The last number that an operator has named. Any more are wanted only as long as they fit the nodes.
-    shards_named: u16,
+    /// The last number of shards that an operator has requested. Splits beyond it are wanted only as long as the nodes
+    /// call for them.
+    shards_requested: u16,
     /// Set while a split runs: the first voters of its target. Each of them writes this as the first entry of its log.
     pub(crate) first_voters: Option<BTreeMap<NodeId, Member>>,
 }
@@ -98,7 +99,7 @@ pub(crate) struct MemberRecord {
 }
 
 impl MemberRecord {
-    /// Whether it is a member.
+    /// Whether the node is a member, and no longer waits to join.
     pub(crate) fn is_admitted(&self) -> bool {
         match self.member_state {
             MemberState::Joining => false,
@@ -107,12 +108,12 @@ impl MemberRecord {
     }
 }
 
-/// Whether a node is joining, serving or leaving. Ordinals are stable, never reuse.
+/// Whether a node is joining, serving or leaving. The ordinals are stable; never reuse one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum MemberState {
-    /// It has asked to join and waits for an operator to activate it.
+    /// The node has asked to join and waits for an operator to activate it.
     Joining,
-    /// It holds replicas.
+    /// The node may hold replicas.
     Active,
     /// Its replicas move to other nodes; then it is removed.
     Draining {
@@ -121,10 +122,10 @@ pub enum MemberState {
     },
 }
 
-/// A change of the state. Ordinals are stable, never reuse.
+/// A change of the state. The ordinals are stable; never reuse one.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum ClusterCommand {
-    /// Record how the cluster was formed. Only the first counts.
+    /// Record how the cluster was formed. Only the first such command has an effect.
     Bootstrap {
         cluster: Cluster,
         nodes: BTreeMap<NodeId, (Member, Incarnation)>,
@@ -151,7 +152,7 @@ pub(crate) enum ClusterCommand {
     Remove { node: NodeId },
     /// Record that a backup was completed.
     RecordBackup { at: TimestampMs },
-    /// Split until there are so many shards; without a number, as many as [fit](ClusterState::shards_that_fit).
+    /// Split until there are `count` shards; without a number, as many as [fit](ClusterState::shards_that_fit).
     RequestShards { count: Option<u16> },
     /// Add the next shard on these nodes, and let it take over its users. A split cannot be cancelled.
     BeginSplit { target: ShardId, on: Replicas },
@@ -192,7 +193,7 @@ pub enum ClusterRefusal {
     #[error("node {0} is the last active node")]
     LastActive(NodeId),
     #[error(
-        "node {new} is a member already and cannot replace node {old}; to remove node {old}, drain it"
+        "node {new} is already a member and cannot replace node {old}; to remove node {old}, drain it"
     )]
     AlreadyAMember { old: NodeId, new: NodeId },
     #[error("node {0} cannot replace itself")]
@@ -208,7 +209,7 @@ pub enum ClusterRefusal {
     #[error("the region {0:?} is named twice")]
     RepeatedRegion(String),
     #[error(
-        "each shard has {replicas} voters, but the active nodes in these regions are only {nodes}: name more regions, \
+        "each shard has {replicas} voters, but these regions have only {nodes} active nodes: name more regions, \
          or add nodes first. The number of voters is set by `oncekey cluster init --replicas`"
     )]
     TooFewVoters { nodes: usize, replicas: u16 },
@@ -221,7 +222,7 @@ pub enum ClusterRefusal {
     #[error(transparent)]
     Version(#[from] VersionRefusal),
     #[error(
-        "each shard has {replicas} replicas, but the active nodes would be only {nodes}: add a node first, or use \
+        "each shard has {replicas} replicas, but only {nodes} active nodes would remain: add a node first, or use \
          `oncekey cluster drain --force` to go on with fewer replicas"
     )]
     TooFewNodes { nodes: usize, replicas: u16 },
@@ -259,7 +260,8 @@ fn apply_command(state: &mut ClusterState, command: ClusterCommand) -> ClusterRe
             Ok(())
         }
         ClusterCommand::Replace { old, new } => replace(state, old, new),
-        ClusterCommand::Pause { node, is_paused } => state.pause(node, is_paused),
+        ClusterCommand::Pause { node, is_paused: true } => state.pause(node),
+        ClusterCommand::Pause { node, is_paused: false } => state.resume(node),
         ClusterCommand::SetVotingRegions { regions } => state.set_voting_regions(regions),
         ClusterCommand::Move { shard, from, to } => {
             let conflict = ClusterRefusal::PlacementConflict(shard);
@@ -340,7 +342,7 @@ impl ClusterState {
         self.shards.values().any(|placement| placement.includes(node))
     }
 
-    /// Where `node` is; none until it has announced itself.
+    /// The location of `node`, or `None` until it has announced itself.
     pub(crate) fn location(&self, node: NodeId) -> Option<&Location> {
         Some(&self.nodes.get(&node)?.info.as_ref()?.location)
     }
@@ -355,13 +357,13 @@ impl ClusterState {
         self.active().map(|node| self.region(node)).filter(|region| !region.is_empty()).collect()
     }
 
-    /// The position of the region of `node` among the voting regions; after all of them if it is none. Lower ranks lead
-    /// first.
+    /// The position of the region of `node` among the voting regions; after all of them if it is not a voting region.
+    /// Lower ranks lead first.
     pub(crate) fn rank(&self, node: NodeId) -> usize {
-        self.voting_regions.iter().take_while(|it| *it != self.region(node)).count()
+        self.voting_regions.iter().take_while(|region| *region != self.region(node)).count()
     }
 
-    /// Whether voting regions are named, and that of `node` is not among them.
+    /// Whether voting regions are set, and the region of `node` is not among them.
     pub(crate) fn is_outside(&self, node: NodeId) -> bool {
         !self.voting_regions.is_empty() && self.rank(node) == self.voting_regions.len()
     }
@@ -369,7 +371,7 @@ impl ClusterState {
     /// A node that is being drained, if there is one.
     pub(crate) fn draining(&self) -> Option<NodeId> {
         let is_draining =
-            |it: &MemberRecord| matches!(it.member_state, MemberState::Draining { .. });
+            |node: &MemberRecord| matches!(node.member_state, MemberState::Draining { .. });
         self.nodes.iter().find(|(_, node)| is_draining(node)).map(|(id, _)| *id)
     }
 
@@ -389,15 +391,22 @@ impl ClusterState {
         Ok(())
     }
 
-    fn pause(&mut self, id: NodeId, is_paused: bool) -> ClusterResult {
+    fn check_admitted(&mut self, id: NodeId) -> ClusterResult {
         if !self.known(id)?.is_admitted() {
             return Err(ClusterRefusal::UnknownNode(id));
         }
-        if is_paused {
-            self.paused.insert(id);
-        } else {
-            self.paused.remove(&id);
-        }
+        Ok(())
+    }
+
+    fn pause(&mut self, id: NodeId) -> ClusterResult {
+        self.check_admitted(id)?;
+        self.paused.insert(id);
+        Ok(())
+    }
+
+    fn resume(&mut self, id: NodeId) -> ClusterResult {
+        self.check_admitted(id)?;
+        self.paused.remove(&id);
         Ok(())
     }
 
@@ -413,7 +422,8 @@ impl ClusterState {
                 return Err(ClusterRefusal::UnknownRegion { region: region.clone(), known });
             }
         }
-        let nodes = self.active().filter(|node| regions.iter().any(|it| it == self.region(*node)));
+        let nodes =
+            self.active().filter(|node| regions.iter().any(|region| region == self.region(*node)));
         // Nodes with the same certificate never vote in the same group, so they count as one.
         let nodes = nodes.map(NodeId::place).collect::<BTreeSet<_>>().len();
         if !regions.is_empty() && nodes < usize::from(replicas) {
@@ -424,7 +434,7 @@ impl ClusterState {
     }
 
     /// Removes a node, and remembers its id so that no other node can use it.
-    fn remove_for_good(&mut self, id: NodeId) {
+    fn remove_permanently(&mut self, id: NodeId) {
         self.nodes.remove(&id);
         self.paused.remove(&id);
         self.removed.insert(id);
@@ -487,7 +497,8 @@ fn announce(state: &mut ClusterState, id: NodeId, announcement: Announcement) ->
             if node.incarnation != incarnation {
                 return Err(ClusterRefusal::IncarnationMismatch(id));
             }
-            (node.member, node.info) = (member, Some(info));
+            node.member = member;
+            node.info = Some(info);
         }
         // A waiting node does not own its id yet.
         Ok(_) | Err(ClusterRefusal::UnknownNode(_)) => {
@@ -508,7 +519,7 @@ fn drain(state: &mut ClusterState, id: NodeId, replacement: Option<NodeId>) -> C
         return Ok(());
     }
     if !state.known(id)?.is_admitted() {
-        state.remove_for_good(id);
+        state.remove_permanently(id);
         return Ok(());
     }
     if !state.active().any(|other| other != id) {
@@ -536,7 +547,7 @@ fn replace(state: &mut ClusterState, old: NodeId, new: NodeId) -> ClusterResult 
         return Err(ClusterRefusal::AlreadyAMember { old, new });
     }
     state.check_version_of(new)?;
-    // No check of the maximum: the old node leaves.
+    // The maximum number of nodes is not checked, because the old node leaves.
     state.known(new)?.member_state = MemberState::Active;
     drain(state, old, replacement)
 }
@@ -549,7 +560,7 @@ fn remove(state: &mut ClusterState, id: NodeId) -> ClusterResult {
     if !draining || state.holds_any(id) {
         return Err(ClusterRefusal::StillHolds(id));
     }
-    state.remove_for_good(id);
+    state.remove_permanently(id);
     state.drop_needless_splits();
     Ok(())
 }

@@ -17,18 +17,18 @@ use serde::{Deserialize, Serialize};
 pub struct NodeVersions {
     /// The highest version that its program supports.
     pub supported: ClusterVersion,
-    /// Its data folder refuses programs that do not support this version. It never falls.
+    /// Its data folder refuses programs that do not support this version. It never decreases.
     pub pinned: ClusterVersion,
 }
 
 impl NodeVersions {
-    /// Whether the node has yet to pin `target`, and can.
+    /// Whether the node supports `target` and has not pinned it yet.
     pub(crate) fn should_pin(self, target: ClusterVersion) -> bool {
         self.pinned < target && target <= self.supported
     }
 }
 
-/// The versions of a cluster. Neither ever falls.
+/// The versions of a cluster. Neither ever decreases.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct VersionState {
     /// The version that is in effect. Every member has pinned it.

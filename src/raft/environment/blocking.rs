@@ -12,7 +12,7 @@ use tokio::{
     task::{JoinError, JoinHandle, spawn_blocking},
 };
 
-/// Where work runs that waits for a disk or takes long.
+/// Runs work that waits for a disk or needs a lot of CPU time.
 #[derive(Clone)]
 pub enum Blocking {
     /// On threads for blocking work: the log and each state machine have their own, the rest use tokio's.

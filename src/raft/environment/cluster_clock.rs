@@ -3,7 +3,11 @@
 //! Signatures, tokens and the validity of keys are checked by it, so a node with a wrong clock treats clients as
 //! the others do. It logs that its clock is wrong, and leads no group while another node can.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
 
 use oncekey_types::{NodeId, TimestampMs};
 use parking_lot::Mutex;
@@ -11,7 +15,7 @@ use tokio::time::Instant;
 
 use crate::environment::clock::Clock;
 
-/// A clock that is further off is wrong.
+/// A A clock that differs more from the median counts as wrong.
 const TOLERANCE: Duration = Duration::from_secs(10);
 
 pub(crate) struct ClusterClock {
@@ -19,6 +23,8 @@ pub(crate) struct ClusterClock {
     /// What each node's clock showed, and when. It is assumed to go on from there.
     readings: Mutex<BTreeMap<NodeId, Reading>>,
     me: NodeId,
+    /// Whether this node's clock was wrong according to the last log line.
+    was_wrong: AtomicBool,
 }
 
 #[derive(Clone, Copy)]
@@ -35,7 +41,7 @@ impl Reading {
 
 impl ClusterClock {
     pub(crate) fn new(me: NodeId, own: Clock) -> Self {
-        Self { own, readings: Mutex::default(), me }
+        Self { own, readings: Mutex::default(), me, was_wrong: AtomicBool::new(false) }
     }
 
     /// This node's clock, or the time of the others if it is wrong.
@@ -52,9 +58,10 @@ impl ClusterClock {
 
     /// Whether the clock of `node` differs from that of most others.
     pub(crate) fn is_wrong(&self, node: NodeId) -> bool {
-        let time = match node == self.me {
-            true => Some(self.own.now()),
-            false => self.readings.lock().get(&node).map(|reading| reading.now()),
+        let time = if node == self.me {
+            Some(self.own.now())
+        } else {
+            self.readings.lock().get(&node).map(|reading| reading.now())
         };
         time.is_some_and(|time| !is_near(time, self.median()))
     }
@@ -71,24 +78,27 @@ impl ClusterClock {
         own.clamp(low, high)
     }
 
-    /// Checks this node's clock and logs a change of `was_wrong`. Forgets the nodes that are not among
-    /// `others`.
-    pub(crate) fn check(&self, was_wrong: &mut bool, others: impl Fn(NodeId) -> bool) {
-        self.readings.lock().retain(|node, _| others(*node));
+    /// Forgets the readings of all nodes but the `members`.
+    pub(crate) fn retain(&self, members: impl Fn(NodeId) -> bool) {
+        self.readings.lock().retain(|node, _| members(*node));
+    }
+
+    /// Logs when this node's clock becomes wrong, and when it is right again.
+    pub(crate) fn log_change(&self) {
         let own = self.own.now();
         let median = self.median();
         let is_wrong = !is_near(own, median);
-        if is_wrong && !*was_wrong {
+        let was_wrong = self.was_wrong.swap(is_wrong, Ordering::Relaxed);
+        if is_wrong && !was_wrong {
             let ahead_s = own.to_seconds().0.wrapping_sub(median.to_seconds().0).cast_signed();
             tracing::warn!(
                 ahead_s,
                 "the clock of this node is wrong: set it. Meanwhile the node uses the time of the \
                  others, and they lead its shards"
             );
-        } else if *was_wrong && !is_wrong {
+        } else if was_wrong && !is_wrong {
             tracing::info!("the clock of this node is right again");
         }
-        *was_wrong = is_wrong;
     }
 }
 

@@ -28,11 +28,11 @@ pub trait DeriveCommand: Send + Sync + 'static {
     ) -> BoxFuture<'_, Derived<MembershipChange>>;
 }
 
-/// What a leader makes of a request. The refusal is boxed to keep the futures of all requests small.
+/// The result of checking a forwarded request. The refusal is boxed to keep the futures of all requests small.
 pub type Derived<T> = Result<T, Box<RequestRefusal>>;
 
 /// Why a leader derives no command from a request. Nothing was proposed. It is sent back to the node that has
-/// forwarded the request, which makes a response of it, so its fields are part of the peer protocol.
+/// forwarded the request, which turns it into a response, so its fields are part of the peer protocol.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct RequestRefusal {
     /// One of the stable error codes of the server's interface, such as `invalid_key`.
@@ -56,20 +56,20 @@ pub struct RequestRefusal {
 /// A change of the membership's state that an operator asks for.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum MembershipChange {
-    /// Let nodes hold replicas that have asked to join, or that are draining. If one is refused, all are.
+    /// Let joining or draining nodes hold replicas. If one node is refused, the whole change is.
     Activate { nodes: BTreeSet<NodeId> },
-    /// Move everything away from nodes, then remove them. If one is refused, all are. Only a forced drain may leave
-    /// fewer active nodes than a shard has replicas.
+    /// Move everything away from nodes, then remove them. If one node is refused, the whole change is. Only a forced
+    /// drain may leave fewer active nodes than a shard has replicas.
     Drain { nodes: BTreeSet<NodeId>, is_forced: bool },
-    /// Let a node lead no shard while another can, or no longer.
+    /// Pause or resume a node. A paused node leads a shard only if no other node can.
     Pause { node: NodeId, is_paused: bool },
-    /// Let only these regions vote, and lead in this order. With none, all regions vote alike.
+    /// Let only these regions vote, and lead in this order. If the list is empty, any region may have voters.
     SetVotingRegions { regions: Vec<String> },
     /// Move everything from one node to another, which has asked to join; then remove the first.
     Replace { old: NodeId, new: NodeId },
     /// Record that a backup was completed at this time.
     RecordBackup { at: TimestampMs },
-    /// Split until there are so many shards; without a number, as many as fit the nodes.
+    /// Split until there are this many shards; without a number, as many as fit the nodes.
     Split { shards: Option<u16> },
     /// Raise the cluster version, if the programs of all members support it.
     Finalize { version: ClusterVersion },

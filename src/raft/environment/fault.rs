@@ -1,21 +1,26 @@
-//! Local faults, which end the node.
+//! Local faults, which stop the node.
 
 use std::sync::{Arc, OnceLock};
 
 use tokio::sync::Notify;
 
-/// A disk that failed, a damaged record, a node that was removed from its cluster. The node must stop.
+/// A A reason why the node must stop, such as a failed disk, a damaged record, or its removal from the cluster.
 #[derive(Clone, Debug, thiserror::Error)]
-#[error("{what}")]
+#[error("{message}")]
 pub struct Fault {
-    what: Arc<str>,
-    /// Whether the node can go on when it is started again.
+    message: Arc<str>,
+    /// Whether a restart may clear the fault.
     pub is_transient: bool,
 }
 
 impl Fault {
-    pub(crate) fn new(what: impl Into<String>) -> Self {
-        Self { what: what.into().into(), is_transient: false }
+    pub(crate) fn new(message: impl Into<String>) -> Self {
+        Self { message: message.into().into(), is_transient: false }
+    }
+
+    /// A fault that a restart may clear.
+    pub(crate) fn transient(message: impl Into<String>) -> Self {
+        Self { is_transient: true, ..Self::new(message) }
     }
 }
 
@@ -32,7 +37,7 @@ struct FaultState {
 }
 
 impl FaultSink {
-    /// Logs `fault` and ends the node, if it is the first.
+    /// Stops the node. Only the first fault is kept and logged.
     pub(crate) fn raise(&self, fault: &Fault) {
         if self.inner.fault.set(fault.clone()).is_ok() {
             tracing::error!(%fault, "this node stops");
@@ -42,9 +47,9 @@ impl FaultSink {
 
     /// Raises `error` as a fault and returns it as the type that openraft expects.
     pub(crate) fn raise_io(&self, error: &dyn std::error::Error) -> std::io::Error {
-        let what = chain(error);
-        self.raise(&Fault::new(what.clone()));
-        std::io::Error::other(what)
+        let message = chain(error);
+        self.raise(&Fault::new(message.clone()));
+        std::io::Error::other(message)
     }
 
     pub(crate) fn current(&self) -> Option<Fault> {

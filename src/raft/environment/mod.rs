@@ -1,4 +1,4 @@
-//! What a node uses of its surroundings: network, disks, threads and clock.
+//! A node's access to the outside world: network, disks, threads and clock.
 //!
 //! A simulation replaces the whole [`Environment`]. Timers are tokio's, and randomness is the
 //! operating system's.

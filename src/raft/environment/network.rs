@@ -8,12 +8,12 @@ use tokio::{
     net::{TcpListener, TcpSocket, TcpStream},
 };
 
-/// Connections that wait in the kernel.
+/// The length of the kernel's queue of connections that are not accepted yet.
 const BACKLOG: u32 = 1024;
 
 pub trait Network: Send + Sync + 'static {
     /// Listens on `address`; port 0 means any free port. For each direction of a connection, the
-    /// kernel buffers about `buffer_bytes`, or as much as it likes.
+    /// kernel buffers about `buffer_bytes`, or its default amount.
     fn bind(
         &self,
         address: SocketAddr,
@@ -27,9 +27,9 @@ pub trait Network: Send + Sync + 'static {
 /// A connection and the address that it comes from.
 pub type Accepted = (Box<dyn Stream>, SocketAddr);
 
-/// Takes connections until dropped.
+/// Accepts connections until it is dropped.
 pub trait Listener: Send + Sync + 'static {
-    /// Where it listens.
+    /// The address on which it listens.
     ///
     /// # Errors
     ///
@@ -64,7 +64,7 @@ impl Network for Tcp {
                 SocketAddr::V6(_) => TcpSocket::new_v6(),
             }?;
             socket.set_reuseaddr(true)?;
-            // Connections inherit them.
+            // Accepted connections inherit the buffer sizes.
             if let Some(bytes) = buffer_bytes {
                 socket.set_recv_buffer_size(bytes)?;
                 socket.set_send_buffer_size(bytes)?;

@@ -21,7 +21,7 @@ pub struct SecuredStream {
     pub stream: Box<dyn Stream>,
     /// The [place](NodeId::place) of the node at the other end, if it was authenticated.
     pub node: Option<NodeId>,
-    /// How it proved that.
+    /// Says whether that authentication is still valid.
     pub proof: Proof,
 }
 
@@ -65,7 +65,7 @@ impl PeerSecurity for Plaintext {
     }
 }
 
-/// Makes a [`Stream`] of anything that can be read and written, such as a TLS connection.
+/// Implements [`Stream`] for anything that can be read and written, such as a TLS connection.
 pub struct Layered<T>(pub T);
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Stream for Layered<T> {

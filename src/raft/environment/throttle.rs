@@ -1,4 +1,4 @@
-//! Limits how often something happens that others can cause, such as a log line.
+//! Rate-limits events that others can trigger, such as log lines.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ impl Throttle {
         Self { pause, last: Mutex::default() }
     }
 
-    /// True at most once in each pause.
+    /// Returns true at most once in each pause.
     pub fn is_due(&self) -> bool {
         let mut last = self.last.lock();
         let due = last.is_none_or(|last| last.elapsed() >= self.pause);

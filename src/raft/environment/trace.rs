@@ -6,7 +6,7 @@
 //! entry), `replicate` (until a quorum has it) and `apply`. An entry that serves many requests
 //! appears in the trace of each. Followers record nothing.
 //!
-//! A span contains only numbers and words of this program, never anything from a request.
+//! A span contains only numbers and static strings, never anything from a request.
 
 use std::num::{NonZeroU64, NonZeroU128};
 
@@ -57,7 +57,6 @@ pub struct Span {
     pub kind: SpanKind,
     pub began: Instant,
     pub ended: Instant,
-    /// Details.
     pub attributes: Vec<(&'static str, Attribute)>,
 }
 
@@ -68,11 +67,11 @@ pub enum SpanKind {
     Server,
     /// This node waited for another.
     Client,
-    /// Neither.
+    /// The work stayed within this node.
     Internal,
 }
 
-/// A detail of a span. No variant can carry text of a request.
+/// A The value of a span's attribute. No variant can carry a string from a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Attribute {
     Word(&'static str),

@@ -1,11 +1,11 @@
-//! What can keep a node from serving a group while its process runs and answers pings.
+//! Alarms: what can keep a node from serving a group although its process runs and answers pings.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::replication::backlog::Backlog;
+use crate::replication::backlog::WorkStatus;
 
 /// A partial failure that a node has noticed. While it lasts, the node does not report that it leads the group, so the
 /// other voters elect another leader if they can.
@@ -23,7 +23,7 @@ pub enum GroupAlarm {
         "it reaches the other voters, but they cannot connect to it; check its peer address and the firewall"
     )]
     Unreachable,
-    /// Has the last error of one of the voters.
+    /// Contains the last error that one of the voters returned.
     #[error("it leads, but most voters do not accept its entries ({0}); see their logs")]
     EntriesRefused(String),
     #[error("it leads, but most voters do not answer; check their processes, disks and network")]
@@ -34,7 +34,7 @@ pub enum GroupAlarm {
         "its replica is seconds behind the leader; unless it has just come back, check its disk and the bandwidth to the leader"
     )]
     Behind,
-    /// Has the reason.
+    /// Contains a description of the damage.
     #[error("its replica is damaged ({0}), and it is fetching an intact copy")]
     ReplicaDamaged(String),
     #[error(
@@ -44,32 +44,19 @@ pub enum GroupAlarm {
 }
 
 impl GroupAlarm {
-    /// The values of [`Self::name`].
-    const NAMES: [&str; 9] = [
-        "log_stalled",
-        "state_stalled",
-        "unreachable",
-        "entries_refused",
-        "no_quorum",
-        "no_leader",
-        "behind",
-        "replica_damaged",
-        "replicas_disagree",
-    ];
-
-    /// Its name in logs and in the API.
+    /// The alarm's name in logs and in the API.
     pub fn name(&self) -> &'static str {
-        Self::NAMES[match self {
-            Self::LogStalled => 0,
-            Self::StateStalled => 1,
-            Self::Unreachable => 2,
-            Self::EntriesRefused(_) => 3,
-            Self::NoQuorum => 4,
-            Self::NoLeader => 5,
-            Self::Behind => 6,
-            Self::ReplicaDamaged(_) => 7,
-            Self::ReplicasDisagree => 8,
-        }]
+        match self {
+            Self::LogStalled => "log_stalled",
+            Self::StateStalled => "state_stalled",
+            Self::Unreachable => "unreachable",
+            Self::EntriesRefused(_) => "entries_refused",
+            Self::NoQuorum => "no_quorum",
+            Self::NoLeader => "no_leader",
+            Self::Behind => "behind",
+            Self::ReplicaDamaged(_) => "replica_damaged",
+            Self::ReplicasDisagree => "replicas_disagree",
+        }
     }
 
     /// Whether the cause is probably on this node, so that it should neither lead nor get clients.
@@ -77,9 +64,9 @@ impl GroupAlarm {
         !matches!(self, Self::NoQuorum | Self::NoLeader | Self::Behind | Self::ReplicasDisagree)
     }
 
-    /// Whether a leader with this alarm makes way for another. When replicas disagree, no other would do better, and
+    /// Whether a leader with this alarm steps down. When replicas disagree, no other leader would do better, and
     /// the voter that can break the tie needs a leader to catch up with.
-    pub(crate) fn deposes(&self) -> bool {
+    pub(crate) fn deposes_leader(&self) -> bool {
         *self != Self::ReplicasDisagree
     }
 }
@@ -97,19 +84,16 @@ pub(super) struct Stall {
 }
 
 impl Stall {
-    /// How long the stall has lasted. `progress` is a number that changes whenever some work is done.
-    pub(super) fn check(&mut self, is_waiting: bool, progress: u64) -> Duration {
-        self.lasted = match self.checked.filter(|_| is_waiting && progress == self.progress) {
-            Some(checked) => self.lasted + checked.elapsed().min(GAP_MAX),
-            None => Duration::ZERO,
+    /// Returns how long the stall has lasted.
+    pub(super) fn check(&mut self, work: WorkStatus) -> Duration {
+        let is_stalled = work.is_waiting && work.progress == self.progress;
+        self.lasted = match self.checked {
+            Some(checked) if is_stalled => self.lasted + checked.elapsed().min(GAP_MAX),
+            Some(_) | None => Duration::ZERO,
         };
-        (self.progress, self.checked) = (progress, Some(Instant::now()));
+        self.progress = work.progress;
+        self.checked = Some(Instant::now());
         self.lasted
-    }
-
-    pub(super) fn check_backlog(&mut self, backlog: &Backlog) -> Duration {
-        let (is_waiting, finished) = backlog.read();
-        self.check(is_waiting, finished)
     }
 }
 
@@ -124,7 +108,7 @@ mod tests {
         let mut stall = Stall::default();
         let mut after = async |ms, is_waiting, progress| {
             advance(Duration::from_millis(ms)).await;
-            stall.check(is_waiting, progress).as_millis()
+            stall.check(WorkStatus { is_waiting, progress }).as_millis()
         };
         assert_eq!(after(50, false, 0).await, 0);
         assert_eq!(after(50, true, 0).await, 50);

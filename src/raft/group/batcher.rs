@@ -64,14 +64,14 @@ const GATHER_MAX: Duration = Duration::from_millis(4);
 /// How many entries are replicated at the same time: the minimum within one network, and the maximum at any distance.
 const IN_FLIGHT_MIN: usize = 2;
 const IN_FLIGHT_MAX: usize = 16;
-/// One more entry may be in flight for each such time in the round trip between the voters.
+/// One more entry may be in flight for each multiple of this in the round trip between the voters.
 const ENTRY_EVERY: Duration = Duration::from_millis(5);
 /// How long the uploads that are in flight may delay a fetch.
 const UPLOADS_DELAY_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum LeaderError {
-    /// The asked node does not lead the group, or lost leadership in the meantime. It may know the
+    /// The receiving node does not lead the group, or lost leadership in the meantime. It may know the
     /// leader.
     NotLeader { leader: Option<NodeId> },
     /// Too many commands wait. Nothing was proposed.
@@ -159,7 +159,7 @@ struct InFlight {
 struct Finished {
     commands: usize,
     upload_bytes: usize,
-    /// Its own bytes of uploads, and those of the entries that it had to wait for.
+    /// The bytes of uploads in this entry and in the entries that it had to wait for.
     awaited_bytes: usize,
     took: Duration,
 }
@@ -178,13 +178,12 @@ impl InFlight {
         }
     }
 
-    /// Another upload joins the next entry while that has fewer bytes of uploads than this. One may always be in
-    /// flight.
-    fn room(&self) -> usize {
+    /// The byte budget for uploads in the next entry. Uploads join it while they are below the budget, so one upload
+    /// may always be in flight.
+    fn upload_room(&self) -> usize {
         self.upload_bytes_max.max(1).saturating_sub(self.upload_bytes)
     }
 
-    /// Proposes `gathered`.
     fn propose(&mut self, proposer: &Arc<Proposer>, gathered: Gathered<BatchResult>) {
         let commands = gathered.commands.count();
         let upload_bytes = gathered.upload_bytes;
@@ -231,7 +230,7 @@ impl Proposer {
                 in_flight.next().await;
             }
             let mut gathered = Gathered::default();
-            let upload_room = in_flight.room();
+            let upload_room = in_flight.upload_room();
             queue.gather(&mut gathered, upload_room);
             if gathered.replies.is_empty() {
                 tokio::select! {
@@ -241,14 +240,14 @@ impl Proposer {
                     else => return,
                 }
             }
-            // Clients that get their answers together send again at nearly the same time.
+            // Clients that get their responses together send again at nearly the same time.
             let expected = commands_in_flight[0].max(commands_in_flight[1]) / in_flight_max;
             if !in_flight.entries.is_empty() {
                 queue.gather_until(&mut gathered, upload_room, expected, in_flight.next()).await;
             }
             if in_flight.entries.is_empty() && expected >= GATHER_MIN {
                 let end = sleep((in_flight.took / 2).min(GATHER_MAX));
-                queue.gather_until(&mut gathered, in_flight.room(), expected, end).await;
+                queue.gather_until(&mut gathered, in_flight.upload_room(), expected, end).await;
             }
             in_flight.propose(&proposer, gathered);
             commands_in_flight = [commands_in_flight[1], in_flight.commands];
@@ -262,7 +261,8 @@ impl Proposer {
     fn in_flight_max(&self) -> usize {
         let metrics = self.raft.metrics();
         let voters = Arc::clone(&metrics.borrow_watched().membership_config);
-        let round_trip = self.liveness.round_trip_among(voters.voter_ids(), |it| it.least);
+        let round_trip =
+            self.liveness.round_trip_among(voters.voter_ids(), |round_trip| round_trip.least);
         let more = round_trip.as_micros() / ENTRY_EVERY.as_micros();
         usize::try_from(more)
             .map_or(IN_FLIGHT_MAX, |more| (IN_FLIGHT_MIN + more).min(IN_FLIGHT_MAX))

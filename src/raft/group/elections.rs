@@ -32,9 +32,17 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// How long a campaign waits for a node that says that it leads but has not shown it. Probably this replica is only
 /// behind, but the node may lie.
 const CLAIM_TIME: Duration = Duration::from_secs(1);
-/// How often the time for an election doubles while none succeeds, for example because votes are slow to reach the
-/// disk.
+/// How many times the election timeout doubles while no election succeeds, for example because votes are slow to reach
+/// the disk.
 const DOUBLINGS_MAX: u32 = 3;
+
+/// Where this node stands in the order in which the voters campaign.
+#[derive(Clone, Copy)]
+pub(super) enum ElectionPriority {
+    Normal,
+    /// The node lets all other voters campaign first.
+    Low,
+}
 
 /// Decides when this node campaigns for one group.
 #[derive(Default)]
@@ -49,37 +57,41 @@ pub(super) struct ElectionTimer {
 }
 
 impl ElectionTimer {
-    /// Campaigns if this node votes, sees no live leader, and has its turn. With `yields`, others campaign first.
+    /// Campaigns if this node votes, sees no live leader, and it is its turn.
     pub(super) fn check(
         &mut self,
         group: &Arc<Group>,
         metrics: &RaftMetrics<TypeConfig>,
-        yields: bool,
+        priority: ElectionPriority,
     ) {
         let now = Instant::now();
         if self.pre_vote.try_join_next().is_some() {
             self.turns_from = self.turns_from.max(Some(now + RETRY_PAUSE));
         }
-        let has_voted = self.vote.replace(metrics.vote).is_some_and(|last| last != metrics.vote);
+        let has_voted = self.vote.is_some_and(|last| last != metrics.vote);
+        self.vote = Some(metrics.vote);
         if !may_campaign(group, metrics) {
-            (self.turns_from, self.elections) = (None, 0);
-            return self.pre_vote.abort_all();
+            self.turns_from = None;
+            self.elections = 0;
+            self.pre_vote.abort_all();
+            return;
         }
         // Time for the votes of an election to be given and synced, and for the voters to hear of its result.
         let voters = metrics.membership_config.voter_ids();
-        let round_trip = group.liveness.round_trip_among(voters, |it| it.mean);
+        let round_trip = group.liveness.round_trip_among(voters, |round_trip| round_trip.mean);
         let election = group.node_timeout() / 2 + 3 * round_trip;
         if has_voted {
             self.turns_from = Some(now + election * 2u32.pow(self.elections.min(DOUBLINGS_MAX)));
             self.elections += 1;
         }
-        // After a restart, it has learned the log time only when it has caught up with a leader. The target of a split
+        // After a restart, this node knows the log time only once it has caught up with a leader. The target of a split
         // has no log time before its first term.
-        let yields = yields || group.current_at().is_none() && metrics.current_term > 0;
+        let lacks_log_time = group.current_at().is_none() && metrics.current_term > 0;
+        let priority = if lacks_log_time { ElectionPriority::Low } else { priority };
         // In this time, the request for a vote arrives from a voter whose turn it was.
         let step = election / 2;
-        let mut turn =
-            *self.turns_from.get_or_insert(now) + step * position(group, metrics, yields);
+        let turns_from = *self.turns_from.get_or_insert(now);
+        let mut turn = turns_from + step * position(group, metrics, priority);
         if group.liveness.leader_of(group.id).is_some() {
             turn += CLAIM_TIME;
         }
@@ -119,15 +131,19 @@ async fn campaign(group: Arc<Group>, last: Vote) {
     }
 }
 
-/// This node's position among the live voters, in the order of this group. After all of them if it `yields`.
-fn position(group: &Group, metrics: &RaftMetrics<TypeConfig>, yields: bool) -> u32 {
+/// This node's position among the live voters, in the order of this group. With a low `priority`, it comes after all of
+/// them.
+fn position(group: &Group, metrics: &RaftMetrics<TypeConfig>, priority: ElectionPriority) -> u32 {
     let can_lead = |voter: &NodeId| {
         *voter == group.me || group.liveness.is_alive(*voter) && !group.liveness.cannot_lead(*voter)
     };
     let living = metrics.membership_config.voter_ids().filter(can_lead).collect();
     let living = in_order(living, group.id, |voter| group.rank(voter));
     let turn = living.iter().position(|voter| *voter == group.me).unwrap_or_default();
-    let position = if yields { living.len() + turn } else { turn };
+    let position = match priority {
+        ElectionPriority::Normal => turn,
+        ElectionPriority::Low => living.len() + turn,
+    };
     u32::try_from(position).unwrap_or(u32::MAX)
 }
 

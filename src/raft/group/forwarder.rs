@@ -55,8 +55,8 @@ pub(crate) struct ForwardCommands {
 
 /// The reply to [`ForwardCommands`].
 ///
-/// Its outcomes are encoded apart from the frame, so that both nodes can leave the work on large ones to a blocking
-/// thread. On an async thread, it would delay heartbeats.
+/// Its outcomes are encoded separately from the frame, so that both nodes can leave the work on large ones to a
+/// blocking thread. On an async thread, it would delay heartbeats.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Outcomes {
     /// A `Vec<Option<Outcome>>` with one item for each command; none if it did not fit.
@@ -73,7 +73,7 @@ impl Outcomes {
     ) -> Option<Self> {
         let prekeys = outcomes.iter().map(|outcome| match outcome {
             Outcome::Fetched(fetched) => {
-                fetched.bundles.iter().map(|it| 1 + it.one_time_prekeys.len()).sum()
+                fetched.bundles.iter().map(|bundle| 1 + bundle.one_time_prekeys.len()).sum()
             }
             _ => 0,
         });
@@ -114,8 +114,8 @@ type ForwardResult = Result<(Outcome, LogIndex), LeaderError>;
 #[derive(Clone)]
 pub(crate) struct Forwarder {
     queue: mpsc::UnboundedSender<QueuedCommand>,
-    /// The number of commands without an answer.
-    unanswered: Arc<AtomicUsize>,
+    /// The number of commands that wait for their outcome.
+    pending: Arc<AtomicUsize>,
 }
 
 struct QueuedCommand {
@@ -124,7 +124,7 @@ struct QueuedCommand {
     /// Exactly one command, already measured.
     command: Commands,
     trace: Option<TraceContext>,
-    answer: oneshot::Sender<ForwardResult>,
+    reply: oneshot::Sender<ForwardResult>,
 }
 
 impl Forwarder {
@@ -132,7 +132,7 @@ impl Forwarder {
     pub(crate) fn start(shard: ShardId, pool: Arc<PeerPool>, blocking: Blocking) -> Self {
         let (queue, waiting) = mpsc::unbounded_channel();
         tokio::spawn(run(shard, pool, blocking, waiting));
-        Self { queue, unanswered: Arc::default() }
+        Self { queue, pending: Arc::default() }
     }
 
     /// Sends `command` to `leader` and waits for its outcome.
@@ -144,22 +144,22 @@ impl Forwarder {
         timeout: Duration,
     ) -> ForwardResult {
         let command = Commands::new(vec![*command])?;
-        let _unanswered = Unanswered(&self.unanswered);
-        if self.unanswered.fetch_add(1, Ordering::Relaxed) >= limits::PROPOSAL_QUEUE_MAX {
+        let _pending = PendingGuard(&self.pending);
+        if self.pending.fetch_add(1, Ordering::Relaxed) >= limits::PROPOSAL_QUEUE_MAX {
             return Err(LeaderError::Overloaded);
         }
-        let (answer, outcome) = oneshot::channel();
-        if self.queue.send(QueuedCommand { leader, timeout, command, trace, answer }).is_err() {
+        let (reply, outcome) = oneshot::channel();
+        if self.queue.send(QueuedCommand { leader, timeout, command, trace, reply }).is_err() {
             return Err(LeaderError::Unknown);
         }
         outcome.await.unwrap_or(Err(LeaderError::Unknown))
     }
 }
 
-/// Takes a command off the count of unanswered ones when its caller returns or is cancelled.
-struct Unanswered<'a>(&'a AtomicUsize);
+/// Takes a command off the count of pending ones when its caller returns or is cancelled.
+struct PendingGuard<'a>(&'a AtomicUsize);
 
-impl Drop for Unanswered<'_> {
+impl Drop for PendingGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -175,7 +175,7 @@ async fn run(
     loop {
         if carried.is_none() {
             carried = waiting.recv().await;
-            // Lets requests join that are being read at this moment.
+            // Gives the requests that are being read right now a chance to join the frame.
             tokio::task::yield_now().await;
         }
         let Some(mut first) = carried.take() else { return };
@@ -205,14 +205,15 @@ async fn forward(
     queued: Vec<QueuedCommand>,
 ) {
     let timeout = queued.iter().map(|waiting| waiting.timeout).max().unwrap_or_default();
-    let callers: Vec<_> = queued.into_iter().map(|waiting| waiting.answer).collect();
+    let callers: Vec<_> = queued.into_iter().map(|waiting| waiting.reply).collect();
     let reply = pool.call(leader, request, timeout).await.unwrap_or_else(|error| Err(error.into()));
     let reply = async { reply?.decode(&blocking).await }.await;
     // Callers may have stopped waiting.
     let rejected = match reply {
         Ok((outcomes, index)) if outcomes.len() == callers.len() => {
             for (caller, outcome) in callers.into_iter().zip(outcomes) {
-                let _ = caller.send(outcome.map(|it| (it, index)).ok_or(LeaderError::Unknown));
+                let _ = caller
+                    .send(outcome.map(|outcome| (outcome, index)).ok_or(LeaderError::Unknown));
             }
             return;
         }

@@ -3,7 +3,7 @@
 //! A read needs proof that a quorum followed this leader after the read began, so that no other
 //! leader had been elected. openraft has a round for this, but may count the reply to an earlier
 //! request if the later one carries no entries: a leader that wakes up after a pause could confirm
-//! itself with old replies. Here only replies to the question itself count.
+//! itself with old replies. Here only the replies to heartbeats that were sent for this read count.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -41,7 +41,8 @@ pub(crate) struct GetApplied {
 
 impl Group {
     /// Waits until a quorum has confirmed that this node leads, and until this replica reflects
-    /// everything that was answered before. Returns Raft's read index: any replica that has applied it reflects the same.
+    /// everything that was answered before. Returns Raft's read index: any replica that has applied it reflects the
+    /// same.
     ///
     /// openraft's round carries the commit index to all replicas, so they need not wait for a later heartbeat.
     pub(crate) async fn confirm_leadership(&self) -> Result<LogIndex, LeaderError> {
@@ -55,8 +56,9 @@ impl Group {
                 RaftError::Fatal(_) => LeaderError::Unknown,
             });
         let confirmed = self.is_followed_by_quorum();
-        let confirmed =
-            confirmed.map(|is| is.then_some(()).ok_or(LeaderError::NotLeader { leader: None }));
+        let confirmed = confirmed.map(|is_followed| {
+            if is_followed { Ok(()) } else { Err(LeaderError::NotLeader { leader: None }) }
+        });
         let (read_log_id, ()) = try_join(applied, confirmed).await?;
         // This comes last, because Raft counts the entries that a damaged replica skips as applied.
         if !self.integrity.may_serve().await {
@@ -80,7 +82,7 @@ impl Group {
         is_followed && is_near(applied)
     }
 
-    /// The last entry that `node` has applied; none if it does not say.
+    /// The last entry that `node` has applied, or `None` if it does not reply.
     pub(crate) async fn applied_by(&self, node: NodeId) -> Option<u64> {
         let request = GetApplied { group: self.id };
         self.pool.call(node, request, self.transfer_timeout()).await.ok().flatten()
@@ -112,11 +114,13 @@ impl Group {
         let mut agreeing = BTreeSet::from([self.me]);
         let voters: BTreeSet<NodeId> = quorums.iter().flatten().copied().collect();
         let others = voters.into_iter().filter(|voter| *voter != self.me);
-        let mut answers: FuturesUnordered<_> =
+        let mut replies: FuturesUnordered<_> =
             others.map(|voter| ask(voter).map(move |agrees| (voter, agrees))).collect();
         while !is_quorum(|voter| agreeing.contains(&voter), quorums) {
-            match answers.next().await {
-                Some((voter, true)) => drop(agreeing.insert(voter)),
+            match replies.next().await {
+                Some((voter, true)) => {
+                    agreeing.insert(voter);
+                }
                 Some((_, false)) => {}
                 None => return false,
             }
@@ -133,8 +137,8 @@ impl Group {
             leader_commit: None,
         };
         let heartbeat = Heartbeat(Append { group: self.id, rpc });
-        let answer =
+        let reply =
             self.pool.call(voter, heartbeat, CONFIRM_TIMEOUT + self.liveness.timeout(voter)).await;
-        matches!(answer, Ok(AppendEntriesResponse::Success))
+        matches!(reply, Ok(AppendEntriesResponse::Success))
     }
 }

@@ -26,8 +26,8 @@ use crate::{
 
 /// The most that [`Liveness::round_trip`] returns, so that one slow node cannot make clients wait without end.
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(500);
-/// The most that [`Timing::lost_after`] returns. It is longer than a restart, which should not undo a move that has copied
-/// much already.
+/// The most that [`Timing::lost_after`] returns. It is longer than a restart, which should not undo a move that has
+/// copied much already.
 const LOST_AFTER_MAX: Duration = Duration::from_secs(15);
 
 #[derive(Serialize, Deserialize)]
@@ -54,11 +54,11 @@ pub(crate) struct Pong {
     pub(crate) fitness: Fitness,
 }
 
-/// What a node that answers is good for.
+/// The role that a live node is able to take.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Fitness {
     Leader,
-    /// It is starting, is catching up, or has a [local fault](crate::GroupAlarm::is_local).
+    /// The node is starting, is catching up, or has a [local alarm](crate::GroupAlarm::is_local).
     Follower,
     /// Its disk hangs, so its replicas are as good as gone.
     Stalled,
@@ -163,7 +163,8 @@ struct PeerLiveness {
 impl PeerLiveness {
     fn note_available(&mut self, timing: Timing) {
         let now = Instant::now();
-        let absence = self.last_available.replace(now).map_or(Duration::ZERO, |last| now - last);
+        let absence = self.last_available.map_or(Duration::ZERO, |last| now - last);
+        self.last_available = Some(now);
         if absence < timing.lost_after() {
             return;
         }
@@ -180,8 +181,13 @@ impl PeerLiveness {
 
 impl Liveness {
     pub(crate) fn new(timing: Timing) -> Self {
-        let (peers, round_trip) = Default::default();
-        Self { timing, ticks: Ticks::starting_now(), peers, round_trip, changed: Notify::new() }
+        Self {
+            timing,
+            ticks: Ticks::starting_now(),
+            peers: Mutex::default(),
+            round_trip: AtomicU64::default(),
+            changed: Notify::new(),
+        }
     }
 
     /// The round trip to the farthest node that is alive, up to [`ROUND_TRIP_MAX`]. Timeouts add a multiple of it.
@@ -189,13 +195,14 @@ impl Liveness {
         Duration::from_micros(self.round_trip.load(Ordering::Relaxed))
     }
 
-    /// Like [`Self::round_trip`], but only among `nodes`, and by one of the `figure`s of their estimates.
+    /// Like [`Self::round_trip`], but only among `nodes`, and by the `statistic` of their estimates that the caller
+    /// selects.
     pub(crate) fn round_trip_among(
         &self,
         nodes: impl Iterator<Item = NodeId>,
-        figure: fn(RoundTrip) -> Duration,
+        statistic: fn(RoundTrip) -> Duration,
     ) -> Duration {
-        let each = nodes.filter_map(|node| self.if_alive(node, |peer| figure(peer.round_trip)));
+        let each = nodes.filter_map(|node| self.if_alive(node, |peer| statistic(peer.round_trip)));
         each.max().unwrap_or_default().min(ROUND_TRIP_MAX)
     }
 
@@ -215,7 +222,7 @@ impl Liveness {
         self.timeout(node) + Duration::from_millis(700)
     }
 
-    /// What `read` says about `node`, if that is alive.
+    /// Calls `read` with the state of `node`, if that is alive.
     fn if_alive<T>(&self, node: NodeId, read: impl FnOnce(&PeerLiveness) -> T) -> Option<T> {
         self.peers.lock().get(&node).filter(|peer| self.counts_as_alive(peer)).map(read)
     }
@@ -229,7 +236,7 @@ impl Liveness {
         self.if_alive(node, |_| ()).is_some()
     }
 
-    /// A living node that reports to lead `shard`.
+    /// A A live node that claims to lead `shard`.
     pub(crate) fn leader_of(&self, shard: ShardId) -> Option<NodeId> {
         let peers = self.peers.lock();
         let leads =
@@ -237,7 +244,7 @@ impl Liveness {
         peers.iter().find(|(_, peer)| leads(peer)).map(|(node, _)| *node)
     }
 
-    /// Whether `node` is alive and reports an alarm of its own.
+    /// Whether `node` is alive and reports that it is not fit to lead.
     pub(crate) fn cannot_lead(&self, node: NodeId) -> bool {
         self.if_alive(node, |peer| peer.cannot_lead) == Some(true)
     }
@@ -247,7 +254,7 @@ impl Liveness {
         self.if_alive(node, |peer| peer.found)?.map(|found| found.elapsed())
     }
 
-    /// How long `node` has not replied, at most since this node knows it. Zero for this node itself.
+    /// How long `node` has not replied, counted at most from when this node learned of it. Zero for this node itself.
     pub(crate) fn silent_for(&self, node: NodeId) -> Duration {
         let last_reply = |peer: &PeerLiveness| peer.last_reply.or(peer.since);
         let last = self.peers.lock().get(&node).and_then(last_reply);
@@ -260,8 +267,8 @@ impl Liveness {
         last.map_or(Duration::ZERO, |at| at.elapsed())
     }
 
-    /// Whether `node` has returned from an absence and has not yet stayed for long enough: as long as it was away, up to
-    /// [`Timing::repair_after_ms`], and longer if it flaps.
+    /// Whether `node` has returned from an absence and has not yet stayed for long enough: as long as it was away, up
+    /// to [`Timing::repair_after_ms`], and longer if it flaps.
     pub(crate) fn is_suspect(&self, node: NodeId) -> bool {
         let suspicion = self.peers.lock().get(&node).and_then(|peer| peer.suspicion);
         suspicion.is_some_and(|(returned, time)| returned.elapsed() < time)
@@ -273,7 +280,7 @@ impl Liveness {
         since.map_or(Duration::ZERO, |at| at.elapsed())
     }
 
-    /// The nodes that are alive, with the way to each.
+    /// The nodes that are alive, with the path to each.
     pub(crate) fn paths(&self) -> BTreeMap<NodeId, PeerPath> {
         let peers = self.peers.lock();
         let alive = peers.iter().filter(|(_, peer)| self.counts_as_alive(peer));
@@ -314,11 +321,16 @@ impl Liveness {
             peer.note_available(self.timing);
         }
         let can_lead = fitness == Fitness::Leader;
-        // A node that is starting or with an alarm counts as newly found until that is over. It has sent no pings yet,
+        // A A node that is starting or has an alarm counts as newly found until that is over. It has sent no pings yet,
         // or should not be given groups at once.
-        peer.found = peer.found.filter(|_| can_lead && self.counts_as_alive(peer)).or(Some(now));
-        (peer.last_reply, peer.unreachable) = (Some(now), None);
-        (peer.round_trip, peer.leads, peer.cannot_lead) = (round_trip, leads, !can_lead);
+        if peer.found.is_none() || !can_lead || !self.counts_as_alive(peer) {
+            peer.found = Some(now);
+        }
+        peer.last_reply = Some(now);
+        peer.unreachable = None;
+        peer.round_trip = round_trip;
+        peer.leads = leads;
+        peer.cannot_lead = !can_lead;
         peer.route.clone_from(route);
     }
 
@@ -332,11 +344,12 @@ impl Liveness {
     }
 
     pub(super) fn note_unreachable(&self, node: NodeId, reason: String) {
-        if let Some(peer) = self.peers.lock().get_mut(&node)
-            && peer.unreachable.replace(reason).is_none()
-        {
+        let mut peers = self.peers.lock();
+        let Some(peer) = peers.get_mut(&node) else { return };
+        if peer.unreachable.is_none() {
             self.changed.notify_one();
         }
+        peer.unreachable = Some(reason);
     }
 
     /// Updates [`Self::round_trip`], and logs which nodes were found, lost, or are reached another way.

@@ -1,10 +1,10 @@
-//! The timer of a node's groups, in place of openraft's. It sends heartbeats, starts elections, notices an alarm, and
+//! The timer of a node's groups, in place of openraft's. It sends heartbeats, starts elections, raises alarms, and
 //! keeps track of the leader to which requests go.
 //!
 //! Pings show only that a process runs. A leader whose disk hangs, or whose entries do not get through, would keep its
-//! groups for ever. So each node watches itself, and while it is in [`GroupAlarm`] it stops reporting that it leads. To
+//! groups for ever. So each node watches itself, and while it has a [`GroupAlarm`] it stops reporting that it leads. To
 //! the other voters that looks like a lost leader. Nothing here waits for openraft or for the disk, because these may
-//! be what hangs. If the alarm ends before another leader is elected, the node simply goes on leading.
+//! be what hangs. If the alarm clears before another leader is elected, the node simply goes on leading.
 
 use std::{
     collections::BTreeMap,
@@ -22,12 +22,12 @@ use tokio::{
 use crate::{
     group::{
         alarm::{GroupAlarm, Stall},
-        elections::ElectionTimer,
+        elections::{ElectionPriority, ElectionTimer},
         liveness::Liveness,
         raft_group::{Destination, Group},
         repair,
     },
-    replication::{integrity::Condition, types::TypeConfig},
+    replication::{backlog::WorkStatus, integrity::Condition, types::TypeConfig},
 };
 
 const CHECK_EVERY: Duration = Duration::from_millis(25);
@@ -36,11 +36,11 @@ const HEARTBEAT_EVERY: Duration = Duration::from_secs(1);
 /// How long work may make no progress, besides the node timeout. With the election that follows, clients are served
 /// again within five seconds.
 const STALL_MAX: Duration = Duration::from_secs(2);
-/// How long a node lets others campaign first after an alarm of its own, which might return if it led again.
+/// How long a node lets others campaign first after a local alarm, which might return if it led again.
 const YIELD_AFTER_ALARM: Duration = Duration::from_secs(30);
 
-/// Monitors the groups for as long as the node runs. `groups_after` lists those that have started after so many
-/// others. On standby, this node lets others campaign first.
+/// Monitors the groups for as long as the node runs. `groups_after` lists those that have started after the given
+/// number of others. On standby, this node lets others campaign first.
 pub(crate) async fn run(
     groups_after: impl Fn(usize) -> Vec<Arc<Group>>,
     liveness: Arc<Liveness>,
@@ -63,32 +63,37 @@ pub(crate) async fn run(
             groups.push(group);
         }
         // All groups share one log, so the idle ones need not wait for a write of their own to get stuck.
-        let stalled = monitors.iter_mut().map(Monitor::is_log_stalled).filter(|it| *it).count();
-        let yields = is_on_standby();
+        let mut is_log_stalled = false;
         for monitor in &mut monitors {
-            monitor.check(stalled > 0, liveness_changed, yields);
+            is_log_stalled |= monitor.check_log_stall();
+        }
+        let node =
+            NodeCondition { is_log_stalled, liveness_changed, is_on_standby: is_on_standby() };
+        for monitor in &mut monitors {
+            monitor.check(node);
         }
         log_changes(&groups, &mut logged);
     }
 }
 
-/// The group_alarms of `groups`, each with the groups that have it.
+/// The alarms of `groups`, each with the groups that have it.
 pub(crate) fn group_alarms<'a>(
     groups: impl Iterator<Item = &'a Arc<Group>>,
 ) -> BTreeMap<GroupAlarm, Vec<&'a Group>> {
-    let mut group_alarms = BTreeMap::<_, Vec<&Group>>::new();
+    let mut alarms = BTreeMap::<_, Vec<&Group>>::new();
     for group in groups {
         if let Some(alarm) = group.alarm() {
-            group_alarms.entry(alarm).or_default().push(group);
+            alarms.entry(alarm).or_default().push(group);
         }
     }
-    group_alarms
+    alarms
 }
 
-/// Logs when a kind of alarm begins and ends, in one line for all groups. `logged` has the names of those that last.
+/// Logs when a kind of alarm is raised and cleared, in one line for all groups. `logged` has the names of the active
+/// ones.
 fn log_changes(groups: &[Arc<Group>], logged: &mut Vec<&'static str>) {
-    let group_alarms = group_alarms(groups.iter());
-    for (alarm, groups) in &group_alarms {
+    let alarms = group_alarms(groups.iter());
+    for (alarm, groups) in &alarms {
         if !logged.contains(&alarm.name()) {
             logged.push(alarm.name());
             let shards = groups.iter().map(|group| group.name()).collect::<Vec<_>>().join(", ");
@@ -96,12 +101,21 @@ fn log_changes(groups: &[Arc<Group>], logged: &mut Vec<&'static str>) {
         }
     }
     logged.retain(|name| {
-        let lasts = group_alarms.keys().any(|alarm| alarm.name() == *name);
-        if !lasts {
-            tracing::info!(alarm = name, "the alarm is over");
+        let is_active = alarms.keys().any(|alarm| alarm.name() == *name);
+        if !is_active {
+            tracing::info!(alarm = name, "the alarm has cleared");
         }
-        lasts
+        is_active
     });
+}
+
+/// What one tick finds out about the whole node, for the monitors of all its groups.
+#[derive(Clone, Copy)]
+struct NodeCondition {
+    is_log_stalled: bool,
+    /// Whether another node was found or lost, or leads other groups than before.
+    liveness_changed: bool,
+    is_on_standby: bool,
 }
 
 struct Monitor {
@@ -109,40 +123,37 @@ struct Monitor {
     elections: ElectionTimer,
     writes: Stall,
     applies: Stall,
-    /// It counts only while this node leads.
+    /// Measured only while this node leads.
     commits: Stall,
     uncommitted: Stall,
     lags: Stall,
     /// When a live leader was last seen, or else when the node started.
     leader_seen: Instant,
-    /// Since when this node is a member, as far as it knows.
+    /// When this node became a member, as far as it knows.
     joined: Instant,
     heartbeat_at: Instant,
     /// The last term in which this node led, and when it began.
     led: Option<(u64, Instant)>,
-    /// When this node last had an alarm of its own.
+    /// When this node last had a local alarm.
     last_alarm: Option<Instant>,
 }
 
 impl Monitor {
     fn new(group: Arc<Group>) -> Self {
-        let (elections, writes, applies, commits, uncommitted, lags) = Default::default();
-        let led = None;
-        let last_alarm = None;
-        let [leader_seen, joined, heartbeat_at] = [Instant::now(); 3];
+        let now = Instant::now();
         Self {
             group,
-            elections,
-            writes,
-            applies,
-            commits,
-            uncommitted,
-            lags,
-            leader_seen,
-            joined,
-            heartbeat_at,
-            led,
-            last_alarm,
+            elections: ElectionTimer::default(),
+            writes: Stall::default(),
+            applies: Stall::default(),
+            commits: Stall::default(),
+            uncommitted: Stall::default(),
+            lags: Stall::default(),
+            leader_seen: now,
+            joined: now,
+            heartbeat_at: now,
+            led: None,
+            last_alarm: None,
         }
     }
 
@@ -150,24 +161,27 @@ impl Monitor {
         STALL_MAX + self.group.node_timeout()
     }
 
-    fn is_log_stalled(&mut self) -> bool {
-        self.writes.check_backlog(&self.group.log.writing) > self.stall_max()
+    /// Updates the measurement of the log's writes, and returns whether they have stalled.
+    fn check_log_stall(&mut self) -> bool {
+        self.writes.check(self.group.log.writing.status()) > self.stall_max()
     }
 
-    fn check(&mut self, is_log_stalled: bool, liveness_changed: bool, yields: bool) {
+    fn check(&mut self, node: NodeCondition) {
         let metrics = self.group.raft_metrics();
         let is_elected = metrics.current_leader == Some(self.group.me);
         if is_elected {
-            self.lead(metrics.current_term, liveness_changed);
+            self.lead(metrics.current_term, node);
         }
-        let own = if is_log_stalled { Some(GroupAlarm::LogStalled) } else { self.own_alarm() };
+        let local =
+            if node.is_log_stalled { Some(GroupAlarm::LogStalled) } else { self.local_alarm() };
         let dispute = self.is_disputed().then_some(GroupAlarm::ReplicasDisagree);
-        let alarm = own.or_else(|| match is_elected {
-            true => self.leader_alarm(&metrics).or(dispute),
-            false if dispute.is_some() => dispute,
-            false if self.is_without_leader() => Some(GroupAlarm::NoLeader),
-            false => self.is_behind().then_some(GroupAlarm::Behind),
-        });
+        let alarm = if local.is_some() {
+            local
+        } else if is_elected {
+            self.leader_alarm(&metrics).or(dispute)
+        } else {
+            dispute.or_else(|| self.follower_alarm())
+        };
         if alarm.as_ref().is_some_and(GroupAlarm::is_local) {
             self.last_alarm = Some(Instant::now());
         }
@@ -175,35 +189,40 @@ impl Monitor {
         self.update_is_stuck(&metrics);
         self.update_destination();
         let had_alarm = self.last_alarm.is_some_and(|at| at.elapsed() < YIELD_AFTER_ALARM);
-        self.elections.check(&self.group, &metrics, yields || had_alarm);
+        let priority = if node.is_on_standby || had_alarm {
+            ElectionPriority::Low
+        } else {
+            ElectionPriority::Normal
+        };
+        self.elections.check(&self.group, &metrics, priority);
     }
 
-    /// Sends heartbeats, at once if a node was found.
-    fn lead(&mut self, term: u64, liveness_changed: bool) {
+    /// Sends heartbeats when they are due, and at once if another node's liveness has changed.
+    fn lead(&mut self, term: u64, node: NodeCondition) {
         let now = Instant::now();
         if self.led.is_none_or(|(led, _)| led != term) {
             self.led = Some((term, now));
             self.group.metrics.leader_changes.increment();
             tracing::info!(shard = %self.group.name(), term, "became leader");
         }
-        if liveness_changed || now >= self.heartbeat_at {
+        if node.liveness_changed || now >= self.heartbeat_at {
             self.heartbeat_at = self.group.liveness.ticks.next(HEARTBEAT_EVERY);
             // It is skipped if openraft's queue is full. `maintenance` reports groups that have stopped.
             let _ = self.group.raft.trigger().heartbeat().now_or_never();
         }
     }
 
-    /// The alarm that a follower can have as well.
-    fn own_alarm(&mut self) -> Option<GroupAlarm> {
+    /// The alarms that a node can have in any role.
+    fn local_alarm(&mut self) -> Option<GroupAlarm> {
         if let Condition::Damaged(reason) = self.group.integrity.condition() {
             return Some(GroupAlarm::ReplicaDamaged(reason));
         }
-        if self.applies.check_backlog(&self.group.metrics.applying) > self.stall_max() {
+        if self.applies.check(self.group.metrics.applying.status()) > self.stall_max() {
             return Some(GroupAlarm::StateStalled);
         }
         let group = &self.group;
         let liveness = &self.group.liveness;
-        // A voter may need that long to find a way through other nodes.
+        // A voter may need that long to find a route through other nodes.
         let limit = self.stall_max() + 12 * liveness.round_trip();
         let is_reached = group.has_quorum(|voter| liveness.one_way_for(voter) <= limit);
         (group.has_voter(group.me) && !is_reached).then_some(GroupAlarm::Unreachable)
@@ -213,30 +232,36 @@ impl Monitor {
         let group = &self.group;
         let liveness = &self.group.liveness;
         let limit = self.stall_max() + 2 * liveness.round_trip();
-        let answers = |voter| liveness.silent_for(voter) <= liveness.link_timeout(voter);
+        let is_responsive = |voter| liveness.silent_for(voter) <= liveness.link_timeout(voter);
         // The voters may answer pings while their groups, or this one, hang.
         let acked = metrics.last_quorum_acked.map(|at| at.elapsed());
         let unconfirmed_for = acked.or(self.led.map(|(_, since)| since.elapsed()));
         let is_alone = metrics.membership_config.voter_ids().eq([group.me]);
         let is_confirmed = is_alone || unconfirmed_for <= Some(HEARTBEAT_EVERY + limit);
 
-        let committed = metrics.local_committed.map(|log_id| log_id.index);
-        let is_waiting = metrics.last_log_index > committed;
         // On a slow link an entry may take longer, and another leader would not help. So an append must have failed.
-        let accepts = |voter| answers(voter) && group.followers.failure(voter).is_none();
-        let is_refused = self.commits.check(is_waiting, committed.unwrap_or(0)) > limit
-            && !group.has_quorum(accepts);
+        let accepts = |voter| is_responsive(voter) && group.followers.failure(voter).is_none();
+        let stalled_for = self.commits.check(commit_status(metrics));
+        let is_refused = stalled_for > limit && !group.has_quorum(accepts);
 
-        if !group.has_quorum(answers) {
+        if !group.has_quorum(is_responsive) {
             Some(GroupAlarm::NoQuorum)
         } else if is_refused {
-            let voters = metrics.membership_config.voter_ids().filter(|voter| answers(*voter));
+            let voters =
+                metrics.membership_config.voter_ids().filter(|voter| is_responsive(*voter));
             let failure =
                 |voter| Some(format!("node {voter}: {}", group.followers.failure(voter)?));
             voters.filter_map(failure).next().map(GroupAlarm::EntriesRefused)
         } else {
             (!is_confirmed).then_some(GroupAlarm::NoQuorum)
         }
+    }
+
+    fn follower_alarm(&mut self) -> Option<GroupAlarm> {
+        if self.is_without_leader() {
+            return Some(GroupAlarm::NoLeader);
+        }
+        self.is_behind().then_some(GroupAlarm::Behind)
     }
 
     fn is_disputed(&self) -> bool {
@@ -261,15 +286,14 @@ impl Monitor {
         let is_behind = group.followed_leader().is_some()
             && group.is_member()
             && group.current_at().map_or_else(|| group.has_voter(group.me), is_old);
-        self.lags.check(is_behind, 0) > self.stall_max()
+        self.lags.check(WorkStatus { is_waiting: is_behind, progress: 0 }) > self.stall_max()
     }
 
-    /// A voter that fetches a snapshot answers heartbeats, so a leader can have a quorum and yet commit nothing. That is
-    /// no [`GroupAlarm`], because another leader would only begin the snapshot again. But clients get no keys meanwhile.
+    /// A voter that fetches a snapshot answers heartbeats, so a leader can have a quorum and yet commit nothing. That
+    /// raises no [`GroupAlarm`], because another leader would only begin the snapshot again. But clients get no keys
+    /// meanwhile.
     fn update_is_stuck(&mut self, metrics: &RaftMetrics<TypeConfig>) {
-        let committed = metrics.local_committed.map(|log_id| log_id.index);
-        let is_waiting = metrics.last_log_index > committed;
-        let waited = self.uncommitted.check(is_waiting, committed.unwrap_or(0));
+        let waited = self.uncommitted.check(commit_status(metrics));
         let limit = self.stall_max() + 2 * self.group.liveness.round_trip();
         self.group.is_stuck.store(waited > limit, Ordering::Relaxed);
     }
@@ -291,4 +315,10 @@ impl Monitor {
             .destination
             .send_if_modified(|old| std::mem::replace(old, destination) != destination);
     }
+}
+
+/// Whether entries wait to be committed, and the commit index.
+fn commit_status(metrics: &RaftMetrics<TypeConfig>) -> WorkStatus {
+    let committed = metrics.local_committed.map(|log_id| log_id.index);
+    WorkStatus { is_waiting: metrics.last_log_index > committed, progress: committed.unwrap_or(0) }
 }

@@ -1,9 +1,9 @@
 //! Pings the other nodes, and keeps a link to each.
 //!
 //! A ping does not wait for the reply to the one before. So replies arrive at the same pace from any distance, and it
-//! is their silence that shows a loss, not the time that one of them takes. Connecting is no part of that time.
+//! is their silence that shows a loss, not the time that one of them takes. The time for connecting does not count.
 
-use std::{collections::BTreeMap, mem, pin::pin, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
 
 use futures_util::{
     StreamExt as _,
@@ -86,12 +86,13 @@ impl Pinger {
                 Ok(link) if link.route.is_empty() => {
                     let opened = Instant::now();
                     self.ping(&link).await;
-                    pause = match mem::take(&mut was_relayed)
-                        && opened.elapsed() < TRY_DIRECT_EVERY_MAX
-                    {
-                        true => (2 * pause).min(TRY_DIRECT_EVERY_MAX),
-                        false => TRY_DIRECT_EVERY,
+                    let was_short_lived = opened.elapsed() < TRY_DIRECT_EVERY_MAX;
+                    pause = if was_relayed && was_short_lived {
+                        (2 * pause).min(TRY_DIRECT_EVERY_MAX)
+                    } else {
+                        TRY_DIRECT_EVERY
                     };
+                    was_relayed = false;
                 }
                 Ok(link) => {
                     was_relayed = true;
@@ -118,7 +119,7 @@ impl Pinger {
         }
     }
 
-    /// Pings on `link` until that ends, and ends it if it is silent.
+    /// Pings on `link` until it closes, and closes it if the replies stop.
     async fn ping(&self, link: &Link) {
         let Self { node, pool, liveness, contact } = self;
         let mut ticks = heartbeats(liveness);
@@ -133,8 +134,9 @@ impl Pinger {
                     Ok(Pong { leads, progress, neighbours, fitness }) => {
                         let sample = Instant::elapsed(&sent);
                         let round_trip =
-                            estimate.map_or(RoundTrip::new(sample), |it| it.with(sample));
-                        (estimate, silence) = (Some(round_trip), Duration::ZERO);
+                            estimate.map_or(RoundTrip::new(sample), |last| last.with(sample));
+                        estimate = Some(round_trip);
+                        silence = Duration::ZERO;
                         pool.note_progress(*node, progress);
                         link.note_neighbours(neighbours, round_trip.mean);
                         contact(*node, &leads, sent);

@@ -1,7 +1,8 @@
 //! The commands that wait for the next entry of a shard.
 //!
-//! Uploads wait apart from the small commands, which may overtake them. That is harmless, because a caller who needs an
-//! order waits for the first outcome. Both together are bounded by the number of commands and by their encoded bytes.
+//! Uploads wait separately from the small commands, which may overtake them. That is harmless, because a caller who
+//! needs an order waits for the first outcome. Both together are bounded by the number of commands and by their encoded
+//! bytes.
 
 use std::{collections::VecDeque, pin::pin, sync::Arc};
 
@@ -22,8 +23,9 @@ const SMALL_MAX_BYTES: usize = 2048;
 pub(super) fn new<R>() -> (Sender<R>, Receiver<R>) {
     let (sender, arriving) = mpsc::unbounded_channel();
     let queued = Arc::default();
-    let (small, uploads) = Default::default();
-    (Sender { sender, queued: Arc::clone(&queued) }, Receiver { arriving, queued, small, uploads })
+    let sender = Sender { sender, queued: Arc::clone(&queued) };
+    let receiver = Receiver { arriving, queued, small: VecDeque::new(), uploads: VecDeque::new() };
+    (sender, receiver)
 }
 
 #[derive(Clone)]
@@ -66,8 +68,12 @@ pub(super) struct Gathered<R> {
 
 impl<R> Default for Gathered<R> {
     fn default() -> Self {
-        let (commands, replies, traces) = Default::default();
-        Self { commands, upload_bytes: 0, replies, traces }
+        Self {
+            commands: Commands::default(),
+            upload_bytes: 0,
+            replies: Vec::new(),
+            traces: Vec::new(),
+        }
     }
 }
 
@@ -106,13 +112,16 @@ impl<R> Sender<R> {
 }
 
 impl<R> Receiver<R> {
-    /// Waits until more commands arrive. False when there will be no more.
+    /// Waits until more commands arrive. Returns false when all senders are gone.
     pub(super) async fn receive(&mut self) -> bool {
-        self.arriving.recv().await.map(|next| self.sort_in(next)).is_some()
+        let Some(next) = self.arriving.recv().await else { return false };
+        self.enqueue(next);
+        true
     }
 
-    fn sort_in(&mut self, next: Waiting<R>) {
-        if next.is_upload { &mut self.uploads } else { &mut self.small }.push_back(next);
+    fn enqueue(&mut self, next: Waiting<R>) {
+        let queue = if next.is_upload { &mut self.uploads } else { &mut self.small };
+        queue.push_back(next);
     }
 
     /// Moves waiting commands to `gathered` until it is full; uploads only while it has fewer than `room` bytes of
@@ -121,10 +130,11 @@ impl<R> Receiver<R> {
     /// One upload comes first and the others last, so that neither kind can keep the other out of an entry.
     pub(super) fn gather(&mut self, gathered: &mut Gathered<R>, room: usize) {
         while let Ok(next) = self.arriving.try_recv() {
-            self.sort_in(next);
+            self.enqueue(next);
         }
-        // Its client has given up, and will send it again. On a slow link, such copies would crowd out all others.
-        while self.uploads.front().is_some_and(|it| it.reply.is_closed())
+        // Drops uploads whose clients have given up and will send them again. On a slow link, such copies would crowd
+        // out all others.
+        while self.uploads.front().is_some_and(|upload| upload.reply.is_closed())
             && let Some(Waiting { commands, .. }) = self.uploads.pop_front()
         {
             self.release(commands.count(), commands.bytes());
@@ -174,7 +184,9 @@ impl<R> Gathered<R> {
             queue.push_front(next);
             return false;
         }
-        self.upload_bytes += if next.is_upload { bytes } else { 0 };
+        if next.is_upload {
+            self.upload_bytes += bytes;
+        }
         self.traces.extend(next.traces);
         self.replies.push((count, next.reply));
         true

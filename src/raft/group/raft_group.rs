@@ -1,6 +1,6 @@
 //! One Raft group on this node: that of a shard, or that of the membership.
 //!
-//! A node runs every group of its cluster. Where a node is no member of a group, the group costs
+//! A node runs every group of its cluster. Where a node is not a member of a group, the group costs
 //! memory and no work.
 
 use std::{
@@ -74,7 +74,7 @@ pub(crate) struct Group {
     pub(crate) cluster: watch::Receiver<Arc<ClusterState>>,
     /// The leader that this replica follows, and when that last said that it leads.
     pub(crate) leader_contact: Mutex<Option<(NodeId, Instant)>>,
-    /// When this replica last stopped taking entries, so that another voter can be elected.
+    /// When this replica last stopped accepting entries, so that another voter can be elected.
     pub(crate) log_held_since: Mutex<Option<Instant>>,
     /// Counts the requests for a vote that went to openraft. Its metrics show a vote only when that is on disk.
     pub(crate) vote_requests: AtomicU64,
@@ -109,7 +109,7 @@ impl Destination {
     }
 }
 
-/// How old the state of this replica is at most.
+/// An upper bound on how stale this replica is.
 #[derive(Default)]
 pub(crate) struct Freshness {
     /// The state reflects all requests that were answered before this time.
@@ -149,7 +149,7 @@ pub(crate) struct GroupMembers {
 }
 
 impl Group {
-    /// Its name in logs.
+    /// The group's name in logs.
     pub(crate) fn name(&self) -> String {
         group_name(self.id)
     }
@@ -163,7 +163,7 @@ impl Group {
     pub(crate) fn leads(&self) -> bool {
         self.leader() == Some(self.me)
             && !self.has_transferred_leadership()
-            && !self.alarm.lock().as_ref().is_some_and(GroupAlarm::deposes)
+            && !self.alarm.lock().as_ref().is_some_and(GroupAlarm::deposes_leader)
     }
 
     /// The node that leads and can serve, as far as this one knows now. The claim of another node counts only if
@@ -370,7 +370,7 @@ impl Group {
 
     /// The last time at which this node led the group with a quorum, and the entry that its state had
     /// then. None until a new leader has applied an entry of its term, and with it all earlier ones. Also none
-    /// unless a majority confirms its state, so that no node takes the group for ready while it refuses requests.
+    /// unless a majority confirms its state, so that no node considers the group ready while it refuses requests.
     pub(crate) fn read_point(&self) -> Option<ReadPoint> {
         if !self.integrity.is_confirmed() {
             return None;
@@ -383,7 +383,7 @@ impl Group {
         })?;
         let is_alone = metrics.membership_config.voter_ids().eq([self.me]);
         let ago = match metrics.last_quorum_acked {
-            // openraft records no contact then.
+            // openraft records no acknowledgements for a single voter.
             _ if is_alone => Duration::ZERO,
             acked => acked?.elapsed(),
         };

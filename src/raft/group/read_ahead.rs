@@ -68,20 +68,20 @@ impl ReadAhead {
     /// `next` is the position of the first command that no reader has taken.
     fn spawn_reader(self: &Arc<Self>, batch: &Weak<Batch>, next: &Arc<AtomicUsize>) {
         let Ok(permit) = Arc::clone(&self.disk_reads).try_acquire_owned() else { return };
-        let this = Arc::clone(self);
+        let read_ahead = Arc::clone(self);
         let batch = Weak::clone(batch);
         let next = Arc::clone(next);
         self.blocking.spawn(move || {
             let _permit = permit;
-            this.read(&batch, &next);
+            read_ahead.read(&batch, &next);
         });
     }
 
     /// Reads the records of each fetch in turn, and starts another reader after each slow read.
     fn read(self: &Arc<Self>, batch: &Weak<Batch>, next: &Arc<AtomicUsize>) {
-        while let Some(pending) = batch.upgrade()
-            && let Some(command) = pending.commands.get(next.fetch_add(1, Ordering::Relaxed))
-        {
+        while let Some(pending) = batch.upgrade() {
+            let position = next.fetch_add(1, Ordering::Relaxed);
+            let Some(command) = pending.commands.get(position) else { return };
             let Command::Fetch(fetch) = command else { continue };
             // The read lock blocks the apply thread's writes, so it is released after each fetch.
             let reader = self.store.read();
@@ -166,7 +166,7 @@ mod tests {
                 LogIndex(2),
                 &fetches,
                 idempotency_index,
-                true,
+                oncekey_state_machine::BundleMode::Build,
             )
         };
         apply_from_memory(TIME_PER_ENTRY).await.unwrap_err();

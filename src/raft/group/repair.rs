@@ -22,9 +22,9 @@ use crate::{
 
 /// How often a replica that changes is compared.
 const COMPARE_EVERY: Duration = Duration::from_millis(500);
-/// The same while clients wait for a majority to agree.
+/// How often it is compared while clients wait for a majority to agree.
 const COMPARE_URGENTLY_EVERY: Duration = Duration::from_millis(50);
-/// A replica that is damaged again within this time waits for its end, so that a failing disk or a bug does not keep
+/// A Minimum time between two repairs of a replica, so that a failing disk or a bug does not keep
 /// the other nodes busy with snapshots.
 const REPAIR_EVERY: Duration = Duration::from_secs(5);
 
@@ -76,7 +76,7 @@ async fn keep_comparing(group: &Arc<Group>) {
 async fn repair(group: &Group) -> Result<(), BoxError> {
     let members = group.members().all;
     let mut paths = Vec::from_iter(group.liveness.paths());
-    // The leader comes first, because Raft has to trust it anyway. Nodes that are no members come last, in case the
+    // The leader comes first, because Raft has to trust it anyway. Non-members come last, in case the
     // members have all changed while this node was away.
     let leader = group.leader();
     paths.sort_by_key(|(node, path)| {
@@ -90,8 +90,8 @@ async fn repair(group: &Group) -> Result<(), BoxError> {
     applier.run(|applier| applier.install_for_repair(snapshot)).await?.ok_or(is_damaged_too)?;
     loop {
         let log = log.clone();
-        let goes_on = applier.run(move |applier| applier.replay(&log)).await?;
-        if !goes_on.ok_or(is_damaged_too)? {
+        let has_more = applier.run(move |applier| applier.replay(&log)).await?;
+        if !has_more.ok_or(is_damaged_too)? {
             return Ok(());
         }
     }

@@ -3,7 +3,7 @@
 //! A snapshot is fetched by a task of its own, so it takes as long as it needs and outlives connections. The leader
 //! only asks again and again whether it is done.
 //!
-//! A node that is no member any more *discards* its replica: it installs a snapshot of the leader without the
+//! A A node that is no longer a member *discards* its replica: it installs a snapshot of the leader without the
 //! records. For Raft this is a snapshot like any other, so the node keeps its vote, goes on voting, and knows that it
 //! must not campaign. If it becomes a member again, it refuses appends until it has fetched the records. So nothing
 //! is ever applied to the empty state, and the node cannot be elected with it.
@@ -89,7 +89,7 @@ impl Replica {
         self.fetch.lock().take();
     }
 
-    /// Keeps the replica from being discarded during an append. None if it is too late.
+    /// Keeps the replica from being discarded during an append. Returns `None` if it is being discarded, or has been.
     pub(crate) fn permit_append(&self) -> Option<RwLockReadGuard<'_, ()>> {
         self.appends.try_read().ok().filter(|_| !self.is_discarded())
     }
@@ -97,8 +97,8 @@ impl Replica {
     /// Starts to fetch the records of a discarded replica from `leader`, unless they are on their way.
     pub(crate) fn fetch_again(&self, leader: Vote) {
         let mut fetch = self.fetch.lock();
-        let is_on_its_way = |fetch: &SnapshotFetch| fetch.is_running() && fetch.leader >= leader;
-        if !fetch.as_ref().is_some_and(is_on_its_way) && self.is_discarded() {
+        let is_in_progress = |fetch: &SnapshotFetch| fetch.is_running() && fetch.leader >= leader;
+        if !fetch.as_ref().is_some_and(is_in_progress) && self.is_discarded() {
             *fetch = Some(self.start(leader, None));
         }
     }
@@ -114,20 +114,25 @@ impl Replica {
             let mut slot = self.fetch.lock();
             // Any member can name a high term, so that must not keep the followed leader waiting.
             let is_followed = self.installer.raft.metrics().borrow_watched().vote == leader;
-            let is_newer =
-                |it: &&SnapshotFetch| it.is_running() && it.leader > leader && !is_followed;
+            let is_newer = |fetch: &&SnapshotFetch| {
+                fetch.is_running() && fetch.leader > leader && !is_followed
+            };
             if let Some(newer) = slot.as_ref().filter(is_newer) {
-                return Err(format!("a snapshot is on its way from the leader {}", newer.leader));
+                return Err(format!(
+                    "a snapshot is being fetched from the leader {}",
+                    newer.leader
+                ));
             }
             let same = slot.take().filter(|fetch| {
                 let has_failed = matches!(*fetch.result.borrow(), Some(Err(_)));
-                (fetch.leader, fetch.needed) == (leader, needed) && !has_failed
+                fetch.leader == leader && fetch.needed == needed && !has_failed
             });
-            slot.insert(same.unwrap_or_else(|| self.start(leader, needed))).result.clone()
+            let fetch = same.unwrap_or_else(|| self.start(leader, needed));
+            slot.insert(fetch).result.clone()
         };
         match timeout(INSTALL_HELD_FOR, result.wait_for(Option::is_some)).await {
             Ok(Ok(result)) => result.clone().transpose(),
-            Ok(Err(_)) => Err("the snapshot is no longer fetched".to_owned()),
+            Ok(Err(_)) => Err("the snapshot transfer was cancelled".to_owned()),
             Err(_) => Ok(None),
         }
     }
@@ -167,16 +172,16 @@ impl Replica {
         self.stop_fetching();
         let header = StateHeader { is_discarded: true, ..header };
         let vote = self.installer.install(leader, StagedSnapshot { staging, header }).await?;
-        match self.is_discarded() {
-            true => Ok(()),
-            false => Err(format!("the node's vote {vote} is newer than the leader's")),
+        if !self.is_discarded() {
+            return Err(format!("the node's vote {vote} is newer than the leader's"));
         }
+        Ok(())
     }
 }
 
-/// The leader's `header` may be old, but it is committed. If it does not list the node `me` and is newer than the `last`
-/// entry in that node's log, then the node has acknowledged nothing since it was removed, and no leader can have made it
-/// a voter again.
+/// The leader's `header` may be old, but it is committed. If it does not list the node `me` and is newer than the
+/// `last` entry in that node's log, then the node has acknowledged nothing since it was removed, and no leader can have
+/// made it a voter again.
 fn check_may_discard(me: NodeId, last: Option<LogId>, header: &StateHeader) -> Result<(), String> {
     if header.membership.nodes().any(|(node, _)| *node == me) {
         return Err("the node is still a member of the shard's group".to_owned());
@@ -228,7 +233,9 @@ mod tests {
 
     #[test]
     fn a_replica_may_go_only_if_a_state_newer_than_its_log_does_not_list_its_node() {
-        let [voter, learner, removed] = [1, 2, 3].map(NodeId);
+        let voter = NodeId(1);
+        let learner = NodeId(2);
+        let removed = NodeId(3);
         let entry = |index| Some(LogId::new(Vote::new(1, voter).leader_id, index));
         let nodes = BTreeMap::from([voter, learner].map(|node| (node, Member::default())));
         let members = Membership::new(vec![[voter].into()], nodes).unwrap();

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// Longer samples count as this. It bounds the timeouts of a node that delays its replies on purpose.
+/// Samples are capped at this, which bounds the timeouts for a node that delays its replies on purpose.
 const SAMPLE_MAX: Duration = Duration::from_secs(1);
 
 /// Zero until there is a sample.

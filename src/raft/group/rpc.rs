@@ -3,6 +3,7 @@
 
 use std::{sync::atomic::Ordering, time::Duration};
 
+use oncekey_types::NodeId;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
 use tokio::time::Instant;
 
@@ -34,7 +35,7 @@ impl Group {
         }
     }
 
-    /// Stops taking entries from the current leader for the time of one election.
+    /// Stops accepting entries from the current leader for the time of one election.
     ///
     /// A leader that the voters have lost may still reach them with entries. Each voter's log would then have grown
     /// beyond the candidate's by the time that the request for its vote arrives, and no election would succeed. After
@@ -72,35 +73,44 @@ impl Group {
         }
         let Some(_permit) = self.replica.permit_append() else {
             let own = self.voted_for();
-            let higher = (own > rpc.vote).then_some(AppendEntriesResponse::HigherVote(own));
-            return higher.ok_or_else(|| "the replica is discarded".to_owned());
+            if own > rpc.vote {
+                return Ok(AppendEntriesResponse::HigherVote(own));
+            }
+            return Err("the replica is discarded".to_owned());
         };
         self.note_new_leader(&rpc.vote);
         self.raft.append_entries(rpc).await.map_err(|error| chain(&error))
     }
 
-    /// Responds to a request for a vote, or for a pre-vote, which changes nothing.
-    pub(crate) async fn vote(
-        &self,
-        is_pre_vote: bool,
-        mut rpc: VoteRequest<TypeConfig>,
-    ) -> Result<VoteResponse<TypeConfig>, String> {
+    /// Whether this node grants `candidate` neither a vote nor a pre-vote, whatever its log has.
+    fn refuses_candidate(&self, candidate: NodeId) -> bool {
+        elections::has_other_leader(self, candidate) || self.alarm() == Some(GroupAlarm::LogStalled)
+    }
+
+    /// Responds to a pre-vote, which changes neither the term nor the vote.
+    pub(crate) fn pre_vote(&self, rpc: &VoteRequest<TypeConfig>) -> VoteResponse<TypeConfig> {
         let candidate = rpc.vote.leader_id.node_id;
         let last = self.log.last();
-        let response = |is_granted| Ok(VoteResponse::new(self.voted_for(), last, is_granted));
-        if elections::has_other_leader(self, candidate)
-            || self.alarm() == Some(GroupAlarm::LogStalled)
-        {
+        let response = |is_granted| VoteResponse::new(self.voted_for(), last, is_granted);
+        if self.refuses_candidate(candidate) {
             return response(false);
         }
-        if is_pre_vote {
-            // This node could not forward requests to a leader that it cannot reach.
-            if !self.liveness.is_alive(candidate) {
-                return response(false);
-            }
-            self.hold_log();
-            // Terms are not compared. A candidate that is behind learns the newer one in the election.
-            return response(rpc.last_log_id >= last);
+        // This node could not forward requests to a leader that it cannot reach.
+        if !self.liveness.is_alive(candidate) {
+            return response(false);
+        }
+        self.hold_log();
+        // Terms are not compared. A candidate that is behind learns the newer one in the election.
+        response(rpc.last_log_id >= last)
+    }
+
+    /// Responds to a request for a vote.
+    pub(crate) async fn vote(
+        &self,
+        mut rpc: VoteRequest<TypeConfig>,
+    ) -> Result<VoteResponse<TypeConfig>, String> {
+        if self.refuses_candidate(rpc.vote.leader_id.node_id) {
+            return Ok(VoteResponse::new(self.voted_for(), self.log.last(), false));
         }
         self.vote_requests.fetch_add(1, Ordering::Relaxed);
         // openraft refuses votes during its leader lease, unless the request is marked as a transfer of leadership.

@@ -20,17 +20,17 @@ use crate::{
     },
 };
 
-/// Bytes of records between two rests.
+/// The bytes of records that are read between two pauses.
 const STEP_BYTES: u64 = 4 << 20;
-/// The longest rest. A step that took very long has met a pause of the process or the disk.
-const REST_MAX: Duration = Duration::from_secs(10);
+/// The longest pause. A step that took very long has met a pause of the process or the disk.
+const PAUSE_MAX: Duration = Duration::from_secs(10);
 
-/// How much of one thread's time a scrub takes. A busy disk slows each step, and so lengthens the rest after it.
+/// How much of one thread's time a scrub takes. A busy disk slows each step, and so lengthens the pause after it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ScrubPace {
-    /// A tenth.
+    /// A tenth of the time.
     Background,
-    /// Half, because somebody waits for the result.
+    /// Half of the time, because somebody waits for the result.
     Urgent,
 }
 
@@ -39,9 +39,9 @@ pub(crate) enum ScrubPace {
 pub enum ScrubResult {
     /// Its files and records match their checksums, and a majority of the voters has the same records.
     Intact,
-    /// It is wrong, for this reason, and its repair has begun.
+    /// The replica is damaged for this reason, and its repair has begun.
     Damaged(String),
-    /// Neither could be established, for this reason.
+    /// The scrub could not decide, for this reason.
     Inconclusive(String),
 }
 
@@ -76,7 +76,8 @@ impl Group {
         // This comes first, while the voters still remember the entry.
         let comparison = self.compare(own).await;
         for check in file_checks {
-            progress(self.paced(pace, check).await??);
+            let bytes = self.paced(pace, check).await??;
+            progress(bytes);
         }
         let mut remaining = Some(VerifiedScan::new(own.checksum));
         while let Some(scan) = remaining.take() {
@@ -93,7 +94,7 @@ impl Group {
         })
     }
 
-    /// Runs a `step` on a blocking thread, and rests afterwards.
+    /// Runs a `step` on a blocking thread, and pauses afterwards.
     async fn paced<T: Send + 'static>(
         &self,
         pace: ScrubPace,
@@ -101,11 +102,11 @@ impl Group {
     ) -> Result<T, BoxError> {
         let began = Instant::now();
         let result = self.blocking.run(step).await?;
-        let rest = match pace {
+        let pause = match pace {
             ScrubPace::Background => 9 * began.elapsed(),
             ScrubPace::Urgent => began.elapsed(),
         };
-        sleep(rest.min(REST_MAX)).await;
+        sleep(pause.min(PAUSE_MAX)).await;
         Ok(result)
     }
 }

@@ -85,7 +85,7 @@ impl Shard {
         .map(Option::flatten)
     }
 
-    /// Whether there are idempotency records whose time is over.
+    /// Whether there are idempotency records that have expired.
     pub(crate) async fn has_expired(&self) -> bool {
         let due = self.read(|reader| Ok(query::log_time(&Records(reader))?.1)).await;
         matches!(due, Ok(Some(Some(due))) if due <= self.group.log_clock.now())
@@ -97,7 +97,7 @@ impl Shard {
         &self,
         read: impl Fn(&ShardReader<'_>) -> Result<T, BoxError> + Send + 'static,
     ) -> Result<Option<T>, Fault> {
-        // It checks while it holds the reader, because a repair may install an older state at any other time.
+        // The check happens while the reader is held, because a repair may install an older state at any other time.
         let read = move |group: &Group, reader: &ShardReader<'_>| {
             if group.integrity.is_damaged() {
                 return Ok(None);

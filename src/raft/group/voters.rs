@@ -32,7 +32,8 @@ const CATCH_UP_TIME: Duration = Duration::from_secs(5);
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause before the leader is asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// Time for a node to catch up before it becomes the leader, and then to become it, besides some round trips.
+/// Timeout for each of the two steps of a transfer, in addition to some round trips: the target catches up, and then
+/// wins its election.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -70,9 +71,9 @@ pub(crate) enum ChangeFailure {
     },
     /// The leader tried and failed.
     Other(String),
-    /// The leader did not reply. Never sent.
+    /// The leader did not reply. This variant is never sent to another node.
     #[serde(skip)]
-    NoAnswer(String),
+    NoReply(String),
 }
 
 /// Why members or leaders were not changed. Repeating the request continues where it stopped.
@@ -123,7 +124,7 @@ impl Group {
         change: &GroupChange,
         mut deadline: Instant,
     ) -> Result<(), ChangeError> {
-        let patience = deadline.saturating_duration_since(Instant::now());
+        let time_limit = deadline.saturating_duration_since(Instant::now());
         let mut hint = None;
         loop {
             let result = match hint.take().or_else(|| self.destination()) {
@@ -139,7 +140,7 @@ impl Group {
             };
             let Err(failure) = result else { return Ok(()) };
             if let ChangeFailure::Behind { is_progressing: true, .. } = failure {
-                deadline = Instant::now() + patience;
+                deadline = Instant::now() + time_limit;
             }
             let is_final = matches!(
                 (&failure, change),
@@ -165,15 +166,15 @@ impl Group {
         leader: NodeId,
         deadline: Instant,
     ) -> Result<(), ChangeFailure> {
-        let no_answer = |reason: String| Err(ChangeFailure::NoAnswer(reason));
+        let no_reply = |reason: String| Err(ChangeFailure::NoReply(reason));
         let left = deadline.saturating_duration_since(Instant::now());
         if leader == self.me {
             let changed = timeout(left, self.change_as_leader(change)).await;
-            return changed.unwrap_or_else(|_| no_answer("no quorum in time".to_owned()));
+            return changed.unwrap_or_else(|_| no_reply("no quorum in time".to_owned()));
         }
         let request = ChangeGroup { group: self.id, change: change.clone() };
         let reply = self.pool.call(leader, request, left).await;
-        reply.unwrap_or_else(|error| no_answer(error.to_string()))
+        reply.unwrap_or_else(|error| no_reply(error.to_string()))
     }
 
     fn change_error(&self, failure: ChangeFailure) -> ChangeError {
@@ -184,9 +185,9 @@ impl Group {
             ChangeFailure::NotAVoter { node } => return ChangeError::NotAVoter(node),
             ChangeFailure::NotLeader { .. } => "no leader was found in time".to_owned(),
             ChangeFailure::Behind { node, .. } => {
-                format!("node {node} does not catch up: see its log")
+                format!("node {node} is not catching up: see its log")
             }
-            ChangeFailure::Other(reason) | ChangeFailure::NoAnswer(reason) => reason,
+            ChangeFailure::Other(reason) | ChangeFailure::NoReply(reason) => reason,
         };
         ChangeError::Shard { shard: self.id, reason }
     }
@@ -223,7 +224,7 @@ impl Group {
         tokio::select! {
             biased;
             _ = states.wait_for(|state| is_outdated(state)) => {
-                Err(other(ClusterRefusal::PlacementConflict(self.id)))
+                Err(failed(ClusterRefusal::PlacementConflict(self.id)))
             }
             result = self.set_members(to, awaited) => result,
         }
@@ -245,7 +246,7 @@ impl Group {
                 }
             }
             if !self.members().all.contains(new) {
-                self.raft.add_learner(*new, member(*new)?, false).await.map_err(other)?;
+                self.raft.add_learner(*new, member(*new)?, false).await.map_err(failed)?;
             }
             self.wait_until_caught_up(*new).await?;
             tracing::info!(shard = %self.name(), node = new.0, "a new voter has caught up");
@@ -256,16 +257,16 @@ impl Group {
             }
             let change = ChangeMembers::ReplaceAllVoters(wanted.clone());
             // A voter that becomes a learner keeps its replica, and gets entries all the time.
-            let retains = !current.is_disjoint(learners);
-            self.raft.change_membership(change, retains).await.map_err(other)?;
+            let keeps_as_learners = !current.is_disjoint(learners);
+            self.raft.change_membership(change, keeps_as_learners).await.map_err(failed)?;
             tracing::info!(shard = %self.name(), voters = ?wanted, "the voters have changed");
-            if retains {
+            if keeps_as_learners {
                 self.transfer_unless_among(wanted).await?;
             }
         }
         let nodes = self.members().all;
         for node in learners.difference(&nodes) {
-            self.raft.add_learner(*node, member(*node)?, false).await.map_err(other)?;
+            self.raft.add_learner(*node, member(*node)?, false).await.map_err(failed)?;
         }
         for node in awaited.iter().filter(|node| self.liveness.is_alive(**node)) {
             self.wait_until_caught_up(*node).await?;
@@ -274,16 +275,18 @@ impl Group {
         let removed: BTreeSet<NodeId> = nodes.into_iter().filter(|node| !is_member(node)).collect();
         if !removed.is_empty() {
             let change = ChangeMembers::RemoveNodes(removed);
-            self.raft.change_membership(change, false).await.map_err(other)?;
+            self.raft.change_membership(change, false).await.map_err(failed)?;
         }
         Ok(())
     }
 
-    /// Lets one of the `wanted` voters lead if this node is none of them, and one of them votes already. Then the
-    /// change must go on there.
+    /// Lets one of the `wanted` voters lead if this node is none of them, and one of them votes already. The change
+    /// must then continue on that leader.
     async fn transfer_unless_among(&self, wanted: &BTreeSet<NodeId>) -> Result<(), ChangeFailure> {
-        let target = self.transfer_target(wanted).filter(|_| !wanted.contains(&self.me));
-        let Some(target) = target else { return Ok(()) };
+        if wanted.contains(&self.me) {
+            return Ok(());
+        }
+        let Some(target) = self.transfer_target(wanted) else { return Ok(()) };
         self.transfer_when_ready(target).await?;
         Err(ChangeFailure::NotLeader { leader: Some(target) })
     }
@@ -305,9 +308,10 @@ impl Group {
                 return Err(ChangeFailure::NotLeader { leader });
             }
             if started.elapsed() >= CATCH_UP_TIME {
-                let is_progressing = match has_log {
-                    true => applied > first_applied,
-                    false => self.catch_up.has_progressed_since(node, started),
+                let is_progressing = if has_log {
+                    applied > first_applied
+                } else {
+                    self.catch_up.has_progressed_since(node, started)
                 };
                 return Err(ChangeFailure::Behind { node, is_progressing });
             }
@@ -328,14 +332,16 @@ impl Group {
                 sleep(RETRY_PAUSE).await;
             }
         };
-        let not = |what: &str| ChangeFailure::Other(format!("node {to} {what}"));
+        let failure = |problem: &str| ChangeFailure::Other(format!("node {to} {problem}"));
         let ready = timeout(self.transfer_timeout(), ready).await;
-        ready.map_err(|_| not("cannot take over leadership yet"))?;
-        self.transfer_leadership(to).await.map_err(other)?;
+        ready.map_err(|_| failure("cannot take over leadership yet"))?;
+        self.transfer_leadership(to).await.map_err(failed)?;
         match timeout(self.transfer_timeout(), self.next_leader()).await {
             Ok(leader) if leader == to => Ok(()),
-            Ok(leader) => Err(not(&format!("did not become the leader, but node {leader} did"))),
-            Err(_) => Err(not("did not become the leader in time")),
+            Ok(leader) => {
+                Err(failure(&format!("did not become the leader, but node {leader} did")))
+            }
+            Err(_) => Err(failure("did not become the leader in time")),
         }
     }
 
@@ -350,17 +356,18 @@ impl Group {
         replication.get(&node)?.as_ref().map(|last| last.index)
     }
 
-    /// The voter among `wanted`, other than this node, that should lead next: of those that could at once, the one in
-    /// the best region; else the one that has most of the log. Known only to the leader.
+    /// The voter among `wanted`, other than this node, that should lead next: among those that are alive and up to
+    /// date, the one in the best region; otherwise the one that has most of the log. Known only to the leader.
     pub(crate) fn transfer_target(&self, wanted: &BTreeSet<NodeId>) -> Option<NodeId> {
         let metrics = self.raft_metrics();
         let voters: BTreeSet<NodeId> = metrics.membership_config.voter_ids().collect();
-        let may =
+        let is_eligible =
             |node: &NodeId| *node != self.me && voters.contains(node) && wanted.contains(node);
-        let replicas = metrics.replication.into_iter().flatten().filter(|(node, _)| may(node));
+        let replicas =
+            metrics.replication.into_iter().flatten().filter(|(node, _)| is_eligible(node));
         let last = metrics.last_log_index.unwrap_or(0);
         let fitness = |(node, matched): &(NodeId, Option<LogId>)| {
-            let is_near = last.saturating_sub(matched.map_or(0, |it| it.index)) <= LAG_MAX;
+            let is_near = last.saturating_sub(matched.map_or(0, |log_id| log_id.index)) <= LAG_MAX;
             let is_able = is_near && self.liveness.is_alive(*node);
             (is_able.then(|| Reverse(self.rank(*node))), *matched)
         };
@@ -385,6 +392,6 @@ impl Group {
     }
 }
 
-fn other(error: impl std::error::Error) -> ChangeFailure {
+fn failed(error: impl std::error::Error) -> ChangeFailure {
     ChangeFailure::Other(chain(&error))
 }

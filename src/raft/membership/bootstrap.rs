@@ -38,7 +38,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 const LOG_EVERY: Duration = Duration::from_secs(5);
 
-/// Asks whether the two nodes could form a cluster. Changes nothing on the asked node.
+/// Asks whether the two nodes could form a cluster. Changes nothing on the receiving node.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Probe;
 
@@ -69,16 +69,19 @@ impl Bootstrap {
         let me = self.identity.node;
         let voters = initial.voters();
         let is_first = voters.keys().next() == Some(&me);
-        let mine = [&self.groups.shards.first().group, &self.groups.membership.group];
-        let mine: Vec<_> = mine.into_iter().filter(|it| is_first && it.log.is_pristine()).collect();
-        if mine.is_empty() {
+        if !is_first {
+            return;
+        }
+        let groups = [&self.groups.shards.first().group, &self.groups.membership.group];
+        let pristine: Vec<_> = groups.into_iter().filter(|group| group.log.is_pristine()).collect();
+        if pristine.is_empty() {
             return;
         }
         wait_until_connected(&self.identity, &self.groups.pool, &initial).await;
-        for group in mine {
+        for group in pristine {
             if let Err(error) = group.raft.initialize(voters.clone()).await {
                 // This node has just received the log of another one.
-                tracing::debug!(shard = %group.name(), error = chain(&error), "group exists already");
+                tracing::debug!(shard = %group.name(), error = chain(&error), "the group already exists");
             }
         }
         tracing::info!(node = %me, members = initial.nodes.len(), "the cluster is formed");
@@ -97,23 +100,22 @@ impl Bootstrap {
         let mut nodes = BTreeMap::from([(own, (member, self.identity.incarnation))]);
         let mut version = self.supported_version;
         for address in if peers.is_empty() { self.join.as_slice() } else { peers } {
-            let answer = pool.ask(address, &Probe).await.map_err(not_fresh)?;
-            let (node, FreshNode { incarnation, member, supported_version }) = answer;
+            let reply = pool.ask(address, &Probe).await.map_err(cannot_bootstrap)?;
+            let (node, FreshNode { incarnation, member, supported_version }) = reply;
             version = version.min(supported_version);
-            // Two addresses may be of one node, or of this one.
-            if let Some((_, other)) = nodes.insert(node, (member, incarnation))
-                && other != incarnation
-            {
-                return Err(not_fresh(format!("two nodes have the id {node}")));
+            // Two addresses may lead to the same node, or to this one.
+            let previous = nodes.insert(node, (member, incarnation));
+            if previous.is_some_and(|(_, previous)| previous != incarnation) {
+                return Err(cannot_bootstrap(format!("two nodes have the id {node}")));
             }
         }
         let initial = InitialMembers { nodes, replicas, version };
-        self.check(&initial).map_err(not_fresh)?;
+        self.check(&initial).map_err(cannot_bootstrap)?;
         for (_, (member, _)) in initial.nodes.iter().filter(|(node, _)| **node != own) {
             let asked = pool.ask(&member.peer, &FormCluster(initial.clone())).await;
-            asked.map_err(not_fresh)?;
+            asked.map_err(cannot_bootstrap)?;
         }
-        self.take_part(initial).map_err(not_fresh)
+        self.take_part(initial).map_err(cannot_bootstrap)
     }
 
     /// Answers [`FormCluster`].
@@ -136,7 +138,9 @@ impl Bootstrap {
         let is_repeated = self.identity.initial_members().is_some();
         match self.identity.save_initial_members(&initial) {
             Ok(true) => {}
-            Ok(false) => return Err(format!("node {me} already forms a cluster with other nodes")),
+            Ok(false) => {
+                return Err(format!("node {me} is already forming a cluster with other nodes"));
+            }
             Err(error) => {
                 self.groups.pool.fault(&Fault::new(format!("cannot write identity.json: {error}")));
                 return Err(format!("node {me} is shutting down"));
@@ -196,23 +200,23 @@ impl Bootstrap {
     }
 }
 
-/// Waits until all initial members know that they are such, and have connected to each other.
+/// Waits until all initial members have stored the list of members, and have connected to each other.
 async fn wait_until_connected(identity: &Identity, pool: &PeerPool, initial: &InitialMembers) {
     let all: BTreeSet<NodeId> = initial.nodes.keys().copied().collect();
     let me = identity.node;
     let mut log_at = Instant::now() + LOG_EVERY;
-    let mut told = BTreeSet::new();
+    let mut notified = BTreeSet::new();
     loop {
         let mut missing = BTreeMap::new();
         for (node, (member, _)) in initial.nodes.iter().filter(|(node, _)| **node != me) {
             // The operator's request may have ended before it reached this member. The member would connect all
             // the same, but could still be made part of another cluster.
-            if !told.contains(node) {
+            if !notified.contains(node) {
                 if let Err(error) = pool.ask(&member.peer, &FormCluster(initial.clone())).await {
                     missing.insert(*node, error);
                     continue;
                 }
-                told.insert(*node);
+                notified.insert(*node);
             }
             match pool.call(*node, ListPeers, CALL_TIMEOUT).await {
                 Ok(peers) => {
@@ -240,6 +244,6 @@ async fn wait_until_connected(identity: &Identity, pool: &PeerPool, initial: &In
     }
 }
 
-fn not_fresh(reason: impl Into<String>) -> ChangeError {
+fn cannot_bootstrap(reason: impl Into<String>) -> ChangeError {
     ChangeError::CannotBootstrap(reason.into())
 }

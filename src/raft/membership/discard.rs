@@ -48,7 +48,7 @@ pub(crate) async fn run(groups: Arc<Groups>) {
     let warnings = Throttle::every(WARN_AFTER);
     loop {
         ticks.tick().await;
-        for (shard, group) in groups.shards.iter().map(|it| (&it.group.id, &it.group)) {
+        for (shard, group) in groups.shards.iter().map(|shard| (&shard.group.id, &shard.group)) {
             let has_data = group.log.last().is_some() && !group.replica.is_discarded();
             if groups.is_placed_here(*shard) || !(has_data || group.replica.is_fetching()) {
                 moved_at.remove(shard);
@@ -72,8 +72,8 @@ async fn discard(groups: &Groups, group: &Group) -> Result<(), BoxError> {
     let leader = leader.filter(|leader| *leader != groups.me).ok_or("no other node leads")?;
     let request = GetHeader { shard: group.id };
     let (vote, header) = groups.pool.call(leader, request, CALL_TIMEOUT).await?;
-    let is_its_own = vote.is_committed() && vote.leader_id.node_id == leader;
-    if !is_its_own || !is_plausible(&vote, group.voted_for().leader_id.term) {
+    let is_leaders_vote = vote.is_committed() && vote.leader_id.node_id == leader;
+    if !is_leaders_vote || !is_plausible(&vote, group.voted_for().leader_id.term) {
         return Err(format!("node {leader} does not lead the shard").into());
     }
     Ok(group.replica.discard(groups.me, &group.log, vote, decode_header(&header)?).await?)

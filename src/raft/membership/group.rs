@@ -84,7 +84,7 @@ impl MembershipGroup {
                     return Ok(timeout(left, self.decide(command)).await.unwrap_or_default());
                 }
                 match self.group.pool.call(leader, request.clone(), left).await {
-                    Ok(Ok(verdict)) => Ok(Some(verdict)),
+                    Ok(Ok(result)) => Ok(Some(result)),
                     Ok(Err(LeaderError::Refused(refusal))) => {
                         Err(ChangeError::RefusedByLeader(refusal))
                     }
@@ -97,8 +97,8 @@ impl MembershipGroup {
                 }
                 None => None,
             };
-            if let Some(verdict) = decided {
-                return verdict.map_err(ChangeError::Refused);
+            if let Some(result) = decided {
+                return result.map_err(ChangeError::Refused);
             }
             if Instant::now() + RETRY_PAUSE >= deadline {
                 return Err(ChangeError::NoQuorum);
@@ -116,7 +116,7 @@ impl MembershipGroup {
         loop {
             match self.propose(&command, &request, Instant::now() + ANNOUNCE_TIMEOUT).await {
                 Ok(()) => return,
-                // Only one node says so. This one ends when others refuse its connections, too.
+                // This is the claim of a single node. This node stops only when others refuse its connections, too.
                 Err(ChangeError::Refused(refusal)) if warnings.is_due() => {
                     tracing::warn!(%refusal, "the membership group rejected this node's announcement");
                 }
@@ -179,12 +179,12 @@ impl MembershipGroup {
         // A leader that was idle must contact a quorum before it accepts a write.
         self.group.confirm_leadership().await.ok()?;
         match self.group.raft.client_write(proposal).await.ok()?.data {
-            EntryResult::Decided(verdict) => Some(verdict),
+            EntryResult::Decided(result) => Some(result),
             EntryResult::Outcomes(..) | EntryResult::Nothing => None,
         }
     }
 
-    /// Whether it is decided that the shard `group` gets these replicas.
+    /// Whether the membership group has assigned these replicas to the shard `group`.
     pub(crate) fn wants(&self, group: ShardId, replicas: &Replicas) -> bool {
         let state = self.state();
         state.shards.get(&group).is_some_and(|placement| placement.wanted() == replicas)

@@ -56,8 +56,9 @@ impl Shards {
 
     /// Adds the shard whose id is [`count`](Self::count). Only one task may call it.
     pub(crate) fn push(&self, shard: Shard) {
-        let place = self.added.get(usize::from(self.count() - 1));
-        if place.is_some_and(|place| place.set(Arc::new(shard)).is_ok()) {
+        let slot = self.added.get(usize::from(self.count() - 1));
+        let Some(slot) = slot else { return };
+        if slot.set(Arc::new(shard)).is_ok() {
             self.count.fetch_add(1, Ordering::Release);
         }
     }
@@ -77,7 +78,7 @@ impl Shards {
     pub(crate) fn get(&self, id: ShardId) -> Option<&Arc<Shard>> {
         match id.0.checked_sub(1) {
             None => Some(&self.first),
-            Some(place) => self.added.get(usize::from(place))?.get(),
+            Some(slot) => self.added.get(usize::from(slot))?.get(),
         }
     }
 
@@ -104,7 +105,7 @@ impl Groups {
         self.all().filter(|group| group.leads()).map(|group| (group.id, group.read_point()))
     }
 
-    /// Whether `node` is this one, or answers it.
+    /// Whether `node` is this node, or replies to its pings.
     pub(crate) fn is_alive(&self, node: NodeId) -> bool {
         node == self.me || self.liveness.is_alive(node)
     }
@@ -116,7 +117,7 @@ impl Groups {
         others.filter(|node| self.liveness.unavailable_for(*node) >= lost_after).collect()
     }
 
-    /// This node is fit to lead if it has no local fault, and no replica of it lags. Catching up can fill its link or
+    /// This node is fit to lead if it has no local alarm, and no replica of it lags. Catching up can fill its link or
     /// its disk, and the requests for the groups that it leads would wait behind that.
     pub(crate) fn fitness(&self) -> Fitness {
         let mut fitness = Fitness::Leader;
@@ -163,7 +164,9 @@ impl Groups {
             Some(Placement { current, .. }) if current.learners.contains(&self.me) => {
                 group.has_joined()
             }
-            Some(it) => it.current.voters.contains(&self.me) && it.wanted().contains(self.me),
+            Some(placement) => {
+                placement.current.voters.contains(&self.me) && placement.wanted().contains(self.me)
+            }
             None => group.has_voter(self.me),
         }
     }
@@ -187,7 +190,8 @@ impl Groups {
         nodes.filter(|node| is_wanted(placement, *node)).collect()
     }
 
-    /// Whether `voter` is the only voter of `shard`, and this node has no replica. Then there may be no second one to ask.
+    /// Whether `voter` is the only voter of `shard`, and this node has no replica. Then there may be no second one to
+    /// ask.
     pub(crate) fn depends_on_one_voter(&self, shard: ShardId, voter: NodeId) -> bool {
         let state = self.membership.state();
         let Some(Placement { current, .. }) = state.shards.get(&shard) else { return false };

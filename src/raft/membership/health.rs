@@ -13,13 +13,13 @@ use oncekey_types::NodeId;
 
 use crate::{group::liveness::Timing, membership::groups::Groups};
 
-/// How far a node can be relied on. Later ones are worse. A node is unavailable while it does not answer or its disk
-/// hangs.
+/// How far a node can be relied on. The variants are ordered from best to worst. A node is unavailable while it does
+/// not answer or its disk hangs.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub(crate) enum Health {
     #[default]
     Up,
-    /// It answers, but was lost not long ago. It gets a replica only if no other node can.
+    /// The node responds, but was lost not long ago. It gets a replica only if no other node can.
     Suspect,
     /// It has been unavailable for [`Timing::lost_after`], and gets no replica.
     Lost,
@@ -40,7 +40,7 @@ impl Health {
     }
 }
 
-/// The health of all members at one moment. A node that it does not name is up and has room.
+/// The health of all members at one moment. A A node that is not listed is up and has room.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct ClusterHealth {
     pub(crate) nodes: BTreeMap<NodeId, Health>,
@@ -62,8 +62,8 @@ impl ClusterHealth {
 
     /// Counts nodes as lost rather than dead if their absence has another explanation.
     ///
-    /// A `paused` node is under maintenance. And if most `voters` of the membership group were away as well, then either
-    /// this node was cut off or the whole cluster was down, and the rest deserve time to return.
+    /// A `paused` node is under maintenance. And if most `voters` of the membership group were away as well, then
+    /// either this node was cut off or the whole cluster was down, and the rest deserve time to return.
     fn with_grace(mut self, paused: &BTreeSet<NodeId>, voters: &BTreeSet<NodeId>) -> Self {
         let steady = voters.iter().filter(|voter| self.of(**voter) == Health::Up).count();
         let follows_outage = 2 * steady <= voters.len();

@@ -45,10 +45,10 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 const LOG_EVERY: Duration = Duration::from_secs(60);
 /// How often a member that is refused asks the others whether they refuse it too.
 const CONFIRM_EVERY: Duration = Duration::from_secs(5);
-/// A node that more members refuse than serve ends after this time, even if they are no quorum of the
-/// members that it knows. They may lie, so it can start again.
+/// A node that more members refuse than accept stops after this time, even if they are not a quorum of the members that
+/// it knows. They may lie, so the node may be started again.
 const REFUSED_MAX: Duration = Duration::from_secs(10 * 60);
-/// A node that all known members refuse ends after this shorter time.
+/// A node that all known members refuse stops after this shorter time.
 const ALL_REFUSE_MAX: Duration = Duration::from_secs(10);
 
 /// Minimum time between two log entries caused by nodes that are not members.
@@ -86,7 +86,7 @@ pub(crate) struct Joining {
     pub(crate) blocking: Blocking,
 }
 
-/// What was replied to join requests.
+/// The replies to one round of join requests.
 #[derive(Default)]
 struct Replies {
     /// By [place](NodeId::place), with the node's id: one certificate can answer under several.
@@ -144,7 +144,7 @@ impl Joining {
                     let max =
                         if self.pool.is_refused_by_all() { ALL_REFUSE_MAX } else { REFUSED_MAX };
                     if since.elapsed() >= max {
-                        self.pool.end(why, true);
+                        self.pool.stop_until_restart(why);
                     }
                 }
             }
@@ -165,10 +165,10 @@ impl Joining {
             JoinReply::Refused { why, .. } => Some(*why),
             JoinReply::Members { .. } => None,
         });
-        if let Some(why) =
-            refusal.filter(|_| replies.most(|reply| matches!(reply, JoinReply::Refused { .. })))
+        if let Some(why) = refusal
+            && replies.most(|reply| matches!(reply, JoinReply::Refused { .. }))
         {
-            self.pool.end(why, true);
+            self.pool.stop_until_restart(why);
         }
         // A single node may claim that this one is admitted.
         if replies.most(JoinReply::is_admitted) {
@@ -186,7 +186,8 @@ impl Joining {
             JoinReply::Refused { .. } => None,
         });
         let reason = reasons.max();
-        // Only a new disk believes this, so that no single node can keep a member from being downgraded.
+        // Only a node with a new disk trusts this reply, so that no single node can keep a member from being
+        // downgraded.
         if let Some(NotAMember::Version(VersionRefusal::NotPinned { needed, .. })) = reason
             && self.pool.identity.is_new()
             && self.current_info().versions.should_pin(needed)
@@ -239,12 +240,16 @@ impl Joining {
             (address.clone(), self.pool.ask(address, &Join(self.current_info())).await)
         };
         let mut replies = Replies::default();
-        for (address, answer) in join_all(addresses.iter().map(ask)).await {
-            match answer {
-                // One of the addresses may be its own.
+        for (address, result) in join_all(addresses.iter().map(ask)).await {
+            match result {
+                // One of the addresses may be this node's own.
                 Ok((node, _)) if node == self.pool.identity.node => {}
-                Ok((node, reply)) => drop(replies.by.insert(node.place(), (node, reply))),
-                Err(error) => drop(replies.failures.insert(address, error)),
+                Ok((node, reply)) => {
+                    replies.by.insert(node.place(), (node, reply));
+                }
+                Err(error) => {
+                    replies.failures.insert(address, error);
+                }
             }
         }
         replies
@@ -303,7 +308,8 @@ impl MembershipGroup {
             return Ok(Some(NotAMember::NoLeader(node)));
         }
         let version_check = self.state().version.check_new_member(node, info.versions);
-        let is_enough = is_authenticated && self.admits_by_certificate && version_check.is_ok();
+        let needs_no_operator =
+            is_authenticated && self.admits_by_certificate && version_check.is_ok();
         let waiting = match version_check {
             Ok(()) => NotAMember::Joining(node),
             // The node pins the version and asks again. It is listed only then, so an operator can admit it at once.
@@ -315,19 +321,20 @@ impl MembershipGroup {
         let announcement = Announcement { member, incarnation, info };
         let is_recorded = self.state().nodes.get(&node).is_some_and(|known| {
             let Announcement { member, incarnation, info } = &announcement;
-            (&known.member, &known.incarnation, known.info.as_ref())
-                == (member, incarnation, Some(info))
+            known.member == *member
+                && known.incarnation == *incarnation
+                && known.info.as_ref() == Some(info)
         });
-        if !self.leads() || is_recorded && !is_enough || !self.join_requests.is_due() {
+        if !self.leads() || is_recorded && !needs_no_operator || !self.join_requests.is_due() {
             return Ok(Some(waiting));
         }
         if !is_recorded {
             match self.decide(&ClusterCommand::Announce { node, announcement }).await {
-                Some(verdict) => verdict?,
+                Some(result) => result?,
                 None => return Ok(Some(NotAMember::NoLeader(node))),
             }
         }
-        if !is_enough {
+        if !needs_no_operator {
             return Ok(Some(waiting));
         }
         let liveness = &self.group.liveness;
@@ -339,7 +346,7 @@ impl MembershipGroup {
         };
         tracing::info!(?command, "admitting a node by its certificate");
         match self.decide(&command).await {
-            Some(verdict) => verdict?,
+            Some(result) => result?,
             None => return Ok(Some(NotAMember::NoLeader(node))),
         }
         self.group.pool.known_members.update(&self.state());
@@ -361,9 +368,11 @@ fn admission(
             return Err(NotAMember::SameCertificate { node, member });
         }
         // The active one is replacing the others.
-        old = old.max(Some((state.active().any(|active| active == member), member)));
+        let is_active = state.active().any(|active| active == member);
+        old = old.max(Some((is_active, member)));
     }
-    // Also while another node is replaced: that waits for all voters, and so for this one.
+    // The node is admitted even while another one is being replaced, because that replacement waits for all voters,
+    // including this one.
     Ok(match old {
         Some((_, old)) => ClusterCommand::Replace { old, new: node },
         None => ClusterCommand::Activate { nodes: [node].into() },

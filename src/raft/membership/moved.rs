@@ -54,9 +54,10 @@ impl Search {
             if !failures.is_empty() {
                 self.search(&mut failures).await;
             }
-            pause = match !failures.is_empty() && failures.keys().eq(all_lost.keys()) {
-                true => (pause * 2).min(PAUSE_MAX),
-                false => PAUSE,
+            pause = if !failures.is_empty() && failures.keys().eq(all_lost.keys()) {
+                (pause * 2).min(PAUSE_MAX)
+            } else {
+                PAUSE
             };
             all_lost.retain(|node, _| failures.contains_key(node));
             for (node, reason) in failures {
@@ -86,7 +87,7 @@ impl Search {
         failed.collect()
     }
 
-    /// Looks for the `lost` members, and takes out those that it finds.
+    /// Looks for the `lost` members, and removes from the map those that it finds.
     async fn search(&self, lost: &mut BTreeMap<NodeId, String>) {
         for (node, address) in self.candidates(lost).await {
             if lost.contains_key(&node) && self.pool.find_at(node, &address).await {
@@ -106,12 +107,13 @@ impl Search {
         let mut lists: Vec<_> = lists.into_iter().flatten().map(|peers| peers.members).collect();
 
         let mut candidates = BTreeSet::new();
-        let is_open = |address: &&String| found.values().all(|member| member.peer != **address);
+        let is_unidentified =
+            |address: &&String| found.values().all(|member| member.peer != **address);
         let ask = async |address: &String| {
             (address.clone(), self.pool.ask(address, &Join(self.info.clone())).await)
         };
-        for (address, answer) in join_all(self.join.iter().filter(is_open).map(ask)).await {
-            let Ok((node, reply)) = answer else { continue };
+        for (address, result) in join_all(self.join.iter().filter(is_unidentified).map(ask)).await {
+            let Ok((node, reply)) = result else { continue };
             candidates.insert((node, address));
             match reply {
                 JoinReply::Members { members, .. } => lists.push(members),

@@ -1,9 +1,9 @@
 //! Plans the next change of replicas and leaders. Planning does no I/O.
 //!
-//! A step changes the [`voters`] of a group, the learners of a shard, or one of the [`leaders`]. The goal: every shard has
-//! the configured number of voters, on active nodes that answer, placed as well as the nodes allow, and the load of the
-//! nodes is as even as that permits. If voting regions are named, each region without a voter of a shard has one learner
-//! of it. Every step brings the placement nearer to that, so planning ends. A shard counts by its
+//! A step changes the [`voters`] of a group, the learners of a shard, or one of the [`leaders`]. The goal: every shard
+//! has the configured number of voters, on active nodes that answer, placed as well as the nodes allow, and the load of
+//! the nodes is as even as that permits. If voting regions are named, each region without a voter of a shard has one
+//! learner of it. Every step brings the placement nearer to that, so planning ends. A shard counts by its
 //! [size](ClusterState::weight), however busy it is.
 
 mod cache;
@@ -101,12 +101,14 @@ pub(crate) fn postponed(
     membership: &BTreeSet<NodeId>,
 ) -> BTreeSet<Postponed> {
     let planner = Planner::new(state, health);
-    let of_shards = planner.resting().map(|(_, placement)| planner.step(placement));
+    let of_shards = planner.stable().map(|(_, placement)| planner.step(placement));
     let steps = of_shards.chain([membership_step(state, health, membership)]);
     let mut reasons: BTreeSet<_> = steps.filter_map(Result::err).collect();
     let suspects = health.nodes.iter().filter(|(_, health)| **health == Health::Suspect);
-    for (node, _) in suspects.filter(|_| !is_at_rest(state, health, membership)) {
-        reasons.insert(Postponed::Suspect(*node));
+    for (node, _) in suspects {
+        if !is_at_rest(state, health, membership) {
+            reasons.insert(Postponed::Suspect(*node));
+        }
     }
     reasons
 }
@@ -135,7 +137,7 @@ impl<'a> Planner<'a> {
     }
 
     /// The shards whose voters do not change at the moment.
-    fn resting(&self) -> impl Iterator<Item = (ShardId, &'a Placement)> {
+    fn stable(&self) -> impl Iterator<Item = (ShardId, &'a Placement)> {
         self.shards().filter(|(_, placement)| !placement.changes_voters())
     }
 
@@ -167,7 +169,7 @@ impl<'a> Planner<'a> {
     }
 
     fn move_voters(&self) -> Option<Move> {
-        let steps = self.resting().filter_map(|(shard, placement)| {
+        let steps = self.stable().filter_map(|(shard, placement)| {
             Some((shard, placement, self.step(placement).ok().flatten()?))
         });
         // Of two repairs, that of the shard with fewer voters to spare comes first.
@@ -195,7 +197,7 @@ impl<'a> Planner<'a> {
     /// The next move that evens out the load.
     fn balance(&self) -> Option<(ShardId, &'a Placement, Step)> {
         let mut hops = Vec::new();
-        let placed = self.resting().filter(|(_, placement)| self.step(placement) == Ok(None));
+        let placed = self.stable().filter(|(_, placement)| self.step(placement) == Ok(None));
         for (shard, placement) in placed {
             let weight = self.state.weight(shard);
             let swaps =
@@ -216,11 +218,11 @@ impl<'a> Planner<'a> {
         Some((shard, placement, Step { purpose: MovePurpose::Balance, voters }))
     }
 
-    /// One of the `hops` that takes a follower from a node that has more than its share of the work, because it both holds
-    /// and leads more than another. Leading a shard counts as much as holding it (ADR 25).
+    /// One of the `hops` that takes a follower from a node that has more than its share of the work, because it both
+    /// holds and leads more than another. Leading a shard counts as much as holding it (ADR 25).
     ///
-    /// It looks at the best leaders instead of the current ones, so that no election causes a copy. Each such move makes
-    /// the best leaders better, so these moves end. But the best can be found only if all shards weigh the same.
+    /// It looks at the best leaders instead of the current ones, so that no election causes a copy. Each such move
+    /// makes the best leaders better, so these moves end. But the best can be found only if all shards weigh the same.
     fn follower_to_move(&self, hops: &[Hop]) -> Option<Hop> {
         let state = self.state;
         let count = state.shard_count();
@@ -258,13 +260,15 @@ impl<'a> Planner<'a> {
             placement.target.as_ref().is_some_and(|target| target.all().all(is_active))
         };
         let running = self.shards().filter(|(_, placement)| is_in_progress(placement)).count();
-        self.resting().find_map(|(shard, from)| {
+        self.stable().find_map(|(shard, from)| {
             let Replicas { voters, learners: now } = from.wanted();
-            let learners = match is_in_progress(from) {
-                // It may wait for a learner that is not needed any more.
-                true => self.kept_learners(voters, now),
-                false if running >= MOVES_MAX => return None,
-                false => self.learners(shard, voters, now),
+            let learners = if is_in_progress(from) {
+                // The move may be waiting for a learner that is no longer needed.
+                self.kept_learners(voters, now)
+            } else if running >= MOVES_MAX {
+                return None;
+            } else {
+                self.learners(shard, voters, now)
             };
             let to = Replicas { voters: voters.clone(), learners };
             let purpose = MovePurpose::Balance;

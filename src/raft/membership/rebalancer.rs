@@ -58,7 +58,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(600);
 pub(crate) struct Rebalancer {
     groups: Arc<Groups>,
     identity: Arc<Identity>,
-    /// Tells how the nodes are at the moment.
+    /// Returns the current health of the nodes.
     health: Box<dyn Fn() -> ClusterHealth + Send + Sync>,
     plans: PlanCache,
     /// What was last logged about repairs and drains that wait.
@@ -80,7 +80,8 @@ pub(crate) struct Rebalancer {
 /// stalls the shard for seconds, so the pause before the next one doubles.
 ///
 /// That node may be in the middle of a chain of transfers, and have passed on a shard to make room for the one that it
-/// failed to take. It does not get that shard back during the pause, or each attempt would move it there and back again.
+/// failed to take. It does not get that shard back during the pause, or each attempt would move it there and back
+/// again.
 #[derive(Default)]
 pub(super) struct Backoff {
     /// For a shard and a node, the time of the last transfer and the pause after it.
@@ -119,7 +120,9 @@ impl Backoff {
         let transfer = plan::next_transfer(state, leaders, is_ready)?;
         let LeadershipTransfer { shard, to, reason } = transfer;
         self.note(shard, to);
-        if let (TransferReason::Balance, Some(&from)) = (reason, leaders.get(&shard)) {
+        if reason == TransferReason::Balance
+            && let Some(&from) = leaders.get(&shard)
+        {
             self.passed_on.insert(shard, PassedOn { from, to });
         }
         Some(transfer)
@@ -141,7 +144,7 @@ impl Backoff {
         self.transfers.insert((shard, to), (Instant::now(), pause));
     }
 
-    /// Forgets the transfers that have lasted, and all when the operator has named other regions.
+    /// Forgets the transfers that have held, and all transfers when the operator changes the voting regions.
     pub(super) fn forget(&mut self, state: &ClusterState) {
         self.transfers.retain(|_, (at, pause)| at.elapsed() < *pause + 3 * SETTLE_TIME);
         if self.voting_regions != state.voting_regions {
@@ -162,7 +165,6 @@ impl Rebalancer {
         identity: Arc<Identity>,
         health: impl Fn() -> ClusterHealth + Send + Sync + 'static,
     ) -> Self {
-        let (changes, busy, transfer, backoff) = Default::default();
         let next_transfer = Instant::now() + TRANSFER_EVERY;
         let next_reconciliation = Instant::now() + RECONCILE_EVERY;
         Self {
@@ -171,11 +173,11 @@ impl Rebalancer {
             health: Box::new(health),
             plans: PlanCache::default(),
             postponed: BTreeSet::new(),
-            changes,
-            busy,
-            transfer,
+            changes: JoinSet::new(),
+            busy: BTreeSet::new(),
+            transfer: JoinSet::new(),
             next_transfer,
-            backoff,
+            backoff: Backoff::default(),
             next_reconciliation,
         }
     }
@@ -218,9 +220,11 @@ impl Rebalancer {
         for (shard, placement) in &state.shards {
             if let Some(target) = &placement.target {
                 // A move of voters never waits for a learner.
-                let is_of_learners = target.voters == placement.current.voters;
-                let new = target.learners.difference(&placement.current.learners);
-                let awaited = new.copied().filter(|_| is_of_learners).collect();
+                let awaited = if placement.changes_voters() {
+                    BTreeSet::new()
+                } else {
+                    target.learners.difference(&placement.current.learners).copied().collect()
+                };
                 self.start(*shard, target.clone(), awaited);
             }
         }
@@ -374,11 +378,15 @@ impl Rebalancer {
             let transfer = GroupChange::TransferLeadership { to };
             let result = change_group(&groups, shard, transfer, TRANSFER_TIMEOUT).await;
             // The next plan must see the new leader, or it would move the same shard again.
-            if let Some(group) = groups.get(shard).filter(|_| result.is_ok()) {
+            if result.is_ok()
+                && let Some(group) = groups.get(shard)
+            {
                 let mut destinations = group.destination.subscribe();
-                let _ =
-                    timeout(TRANSFER_EVERY, destinations.wait_for(|it| it.leader() == Some(to)))
-                        .await;
+                let _ = timeout(
+                    TRANSFER_EVERY,
+                    destinations.wait_for(|destination| destination.leader() == Some(to)),
+                )
+                .await;
             }
             (shard, result)
         });
@@ -425,12 +433,12 @@ async fn change_group(
 }
 
 async fn decide(membership: &MembershipGroup, command: ClusterCommand) -> Option<ClusterResult> {
-    let verdict = membership.decide(&command).await;
-    if let Some(Err(refusal)) = &verdict {
+    let result = membership.decide(&command).await;
+    if let Some(Err(refusal)) = &result {
         // Another rebalancer was faster.
         tracing::debug!(%refusal, "the membership group refused a step");
     }
-    verdict
+    result
 }
 
 #[cfg(test)]

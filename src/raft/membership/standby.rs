@@ -1,5 +1,5 @@
 //! A node on standby leads a group only if no other node can. A node is on standby while its clock is wrong, while it
-//! has an alarm of its own or is behind in any group, and while an operator has paused it.
+//! has a local alarm or is behind in any group, and while an operator has paused it.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -14,11 +14,11 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 pub(crate) async fn run(groups: Arc<Groups>) {
     let mut ticks = interval(CHECK_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut was_wrong = false;
     loop {
         ticks.tick().await;
         let others = groups.pool.others();
-        groups.clock.check(&mut was_wrong, |node| others.contains_key(&node));
+        groups.clock.retain(|node| others.contains_key(&node));
+        groups.clock.log_change();
         if !groups.is_on_standby(groups.me) {
             continue;
         }
@@ -28,9 +28,9 @@ pub(crate) async fn run(groups: Arc<Groups>) {
         let able: BTreeSet<NodeId> = state.active().filter(|node| can_lead(*node)).collect();
         for group in groups.all().filter(|group| group.leads()) {
             let voters = group.members().voters.intersection(&able).copied().collect();
-            if let Some(to) = group.transfer_target(&voters)
-                && let Err(error) =
-                    group.change_as_leader(&GroupChange::TransferLeadership { to }).await
+            let Some(to) = group.transfer_target(&voters) else { continue };
+            if let Err(error) =
+                group.change_as_leader(&GroupChange::TransferLeadership { to }).await
             {
                 tracing::debug!(shard = %group.name(), ?error, "leadership was not transferred");
             }

@@ -15,8 +15,9 @@ use crate::{
 /// Time for an announcement to reach this node's replica of the membership, before it is repeated.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Announces this node once it is a member, and again whenever the membership has other versions for it than its real ones. That is so
-/// after it has pinned a new target, and when an announcement of an earlier process is committed late.
+/// Announces this node once it is a member, and again whenever the membership has other versions for it than its real
+/// ones. That happens after it has pinned a new target, and when an announcement of an earlier process is committed
+/// late.
 pub(crate) async fn announce_versions(
     membership: Arc<MembershipGroup>,
     mut announcement: Announcement,

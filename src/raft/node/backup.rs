@@ -128,9 +128,10 @@ impl Node {
     /// Begins a backup for when there is no quorum, from this node's newest replica of the users at the end of
     /// `wanted`. It starts where `wanted` or the replica's range does, and may lack the newest commands.
     pub async fn backup_replica(&self, wanted: HashRange) -> Result<Backup, BackupError> {
-        let has_end =
-            |it: &LocalReplica| it.hashes.start < wanted.end && wanted.end <= it.hashes.end;
-        let newest = self.local_replicas().filter(has_end).max_by_key(|it| it.recency());
+        let has_end = |replica: &LocalReplica| {
+            replica.hashes.start < wanted.end && wanted.end <= replica.hashes.end
+        };
+        let newest = self.local_replicas().filter(has_end).max_by_key(|replica| replica.recency());
         let shard = newest.and_then(|newest| self.inner.groups.shards.get(newest.shard));
         let shard = Arc::clone(shard.ok_or(BackupError::NoReplica)?);
         let replica = ReplicaBackup::open(shard, &self.inner.environment.blocking, wanted).await?;

@@ -27,8 +27,8 @@ pub struct NodeConfig {
     /// Where to listen for other nodes.
     pub peer_listen: SocketAddr,
     pub me: Member,
-    /// Peer addresses of nodes whose cluster the node joins, or with which it forms a new one when an
-    /// operator says so. Its own may be among them.
+    /// The peer addresses of the cluster to join, or of the nodes with which an operator bootstraps a new one. This
+    /// node's own address may be among them.
     pub join: Vec<String>,
     /// Whether a certificate is enough to join, without an operator: for this node, and for others
     /// if this one leads the membership.
@@ -44,7 +44,8 @@ pub struct NodeConfig {
     pub shared_settings: BTreeMap<String, i64>,
     /// Versions of the peer protocol that the node speaks.
     pub protocols: Protocols,
-    /// The highest cluster version that the node supports. Only tests set another than [`ClusterVersion::SUPPORTED`].
+    /// The highest cluster version that the node supports. Only tests set a value other than
+    /// [`ClusterVersion::SUPPORTED`].
     pub supported_version: ClusterVersion,
     /// When a node counts as lost.
     pub timing: Timing,

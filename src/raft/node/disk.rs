@@ -44,7 +44,9 @@ impl OpenedDisk {
             blocking.run(move || open(&config, &faults, wake)).await
         };
         let opened = opened.map_err(|error| StartError::State(error.to_string()))??;
-        if let (Blocking::Inline(pause), Some(wake)) = (blocking, wake) {
+        if let Blocking::Inline(pause) = blocking
+            && let Some(wake) = wake
+        {
             tokio::spawn(write_log(opened.wal.clone(), wake, Arc::clone(pause)));
         }
         Ok(opened)

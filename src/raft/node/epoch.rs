@@ -1,4 +1,4 @@
-//! Tells a node that has no replica with users which epoch its cluster is in.
+//! Finds out the cluster's epoch on a node that has no replica with users.
 //!
 //! Other nodes see that in their replicas. This one needs it too: it names the epoch in each reply, and with
 //! `cluster.starts_from = "backup"` it serves nobody until it knows that the restore is over. It asks the first shard,

@@ -16,16 +16,20 @@ pub enum StartError {
     /// The node may not take part with this disk any more.
     #[error("{0}")]
     Excluded(String),
-    #[error("cannot open the write-ahead log: {0}; see docs/runbook.md#node-does-not-start")]
+    #[error(
+        "cannot open the write-ahead log: {0}; see docs/operate/runbook.md#node-does-not-start"
+    )]
     Log(String),
     #[error("cannot open the state: {0}; see docs/operate/runbook.md#node-does-not-start")]
     State(String),
-    /// The listener for other nodes.
+    /// The listener for other nodes cannot be opened.
     #[error("cannot listen for peers on {address}: {source}")]
     Listen { address: std::net::SocketAddr, source: std::io::Error },
     #[error("{0}")]
     Config(String),
-    #[error("cannot start shard {shard}: {reason}; see docs/runbook.md#node-does-not-start")]
+    #[error(
+        "cannot start shard {shard}: {reason}; see docs/operate/runbook.md#node-does-not-start"
+    )]
     Shard { shard: ShardId, reason: String },
 }
 
@@ -56,7 +60,7 @@ pub enum SubmitError {
     #[error("no quorum of shard {0} answered in time")]
     NoQuorum(ShardId),
     /// The command was not proposed.
-    #[error("too many commands wait for shard {0}")]
+    #[error("too many commands are waiting for shard {0}")]
     Overloaded(ShardId),
     /// The command was not proposed.
     #[error("the request does not fit into a log entry; send its content in smaller parts")]
@@ -82,7 +86,7 @@ impl SubmitError {
     }
 }
 
-/// Why a backup did not begin, or broke off. It may succeed later, or on another node.
+/// Why a backup did not begin, or was interrupted. It may succeed later, or on another node.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BackupError {

@@ -1,8 +1,8 @@
-//! Linearizable reads that take no other node's word for the answer (ADR 27).
+//! Linearizable reads that do not trust any single other node (ADR 27).
 //!
-//! Clients compare the answers of two nodes, which is worth nothing if both repeat what the leader says. So a follower or
-//! learner gets only an index from the leader (Raft's ReadIndex), waits until it has applied that entry, and reads its own
-//! replica. If it has none, or that lags or is damaged, two other replicas must give the same answer.
+//! Clients compare the answers of two nodes, which is worth nothing if both repeat what the leader says. So a follower
+//! or learner gets only an index from the leader (Raft's ReadIndex), waits until it has applied that entry, and reads
+//! its own replica. If it has none, or that lags or is damaged, two other replicas must give the same answer.
 //!
 //! Whatever one node replies, it can only make the read fail, or make it as old as the honest replica that answers.
 
@@ -40,7 +40,7 @@ pub(crate) struct GetReadIndex {
     pub(crate) shard: ShardId,
 }
 
-/// Reads from the asked node's replica, once that has applied the entry at `index`.
+/// Reads from the receiving node's replica, once that has applied the entry at `index`.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct ReadApplied {
     pub(crate) shard: ShardId,
@@ -181,8 +181,8 @@ fn is_compared_by_clients(query: &Query) -> bool {
     }
 }
 
-/// Whether both are the status of a device, and `later` only lacks some one-time prekeys. Any member can fetch those, so
-/// a liar gains little by leaving them out.
+/// Whether both are the status of a device, and `later` only lacks some one-time prekeys. Any member can fetch those,
+/// so a lying node gains little by leaving them out.
 fn differs_only_by_fetches(earlier: &QueryResult, later: &QueryResult) -> bool {
     let QueryResult::Status(Some(earlier)) = earlier else { return false };
     let QueryResult::Status(Some(later)) = later else { return false };

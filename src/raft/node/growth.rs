@@ -74,9 +74,9 @@ pub(crate) enum Obstacle {
     Unconnected(NodeId, NodeId),
     #[error("node {0} has an alarm: {1}")]
     Unhealthy(NodeId, GroupAlarm),
-    #[error("the cluster is being restored; the split goes on after that")]
+    #[error("the cluster is being restored; the split continues afterwards")]
     Restoring,
-    #[error("the replicas of shard {0} are moving; the split goes on after that")]
+    #[error("the replicas of shard {0} are moving; the split continues afterwards")]
     Moving(ShardId),
     #[error("shard {0} has no leader: start its nodes")]
     NoLeader(ShardId),
@@ -115,14 +115,12 @@ impl Growth {
             self.update_hints(&state);
             // The operator can still prevent this split, but not undo it.
             let due_in = self.due_in(&state);
-            if let Some(time) = due_in.filter(|_| !was_due) {
+            if !was_due && let Some(time) = due_in {
                 tracing::info!("{}", Obstacle::NotDue(time.as_secs()));
             }
             was_due = due_in.is_some();
-            let step = match self.groups.membership.leads() {
-                true => self.step(&state).await,
-                false => Ok(()),
-            };
+            let step =
+                if self.groups.membership.leads() { self.step(&state).await } else { Ok(()) };
             let Err(reason) = step else {
                 postponed_since = None;
                 continue;
@@ -152,7 +150,7 @@ impl Growth {
             }
             (None, _) => self.next_split(&state).err(),
         };
-        let obstacle = obstacle.filter(|it| !matches!(it, Obstacle::Electing(_)));
+        let obstacle = obstacle.filter(|obstacle| !matches!(obstacle, Obstacle::Electing(_)));
         let running = split.map(|split| {
             let moved = adopted(&reports, split) - split.range.start;
             let percent = u8::try_from(100 * moved / split.range.width()).unwrap_or(100);
@@ -160,9 +158,12 @@ impl Growth {
         });
         let is_moving_users = running.is_some_and(|running| running.percent < 100);
         let has_no_leader = !is_moving_users && self.groups.membership.leader().is_none();
-        let obstacle = obstacle.or(has_no_leader.then_some(Obstacle::NoMembershipLeader));
+        let obstacle = match obstacle {
+            None if has_no_leader => Some(Obstacle::NoMembershipLeader),
+            obstacle => obstacle,
+        };
         let shards = has - u16::from(split.is_some());
-        let postponed = obstacle.map(|it| it.to_string());
+        let postponed = obstacle.map(|obstacle| obstacle.to_string());
         Some(SplitStatus { shards, shards_wanted, running, postponed })
     }
 
@@ -180,8 +181,8 @@ impl Growth {
                 return self.check_may_release(state, split);
             }
             failpoint::BEFORE_SPLIT_FINISH.reach();
-            let verdict = membership.decide(&ClusterCommand::FinishSplit { target }).await;
-            if verdict == Some(Ok(())) {
+            let result = membership.decide(&ClusterCommand::FinishSplit { target }).await;
+            if result == Some(Ok(())) {
                 tracing::info!(%source, %target, "a split has finished");
             }
         } else if let Some((Split { source, target, .. }, on)) = self.next_split(state)? {
@@ -217,7 +218,9 @@ impl Growth {
         let reports = self.live_reports();
         let on = plan::new_replicas(state);
         check_nodes(state, &reports)?;
-        if let Some((shard, _)) = state.shards.iter().find(|(_, it)| it.target.is_some()) {
+        if let Some((shard, _)) =
+            state.shards.iter().find(|(_, placement)| placement.target.is_some())
+        {
             return Err(Obstacle::Moving(*shard));
         }
         self.check_leader(split.source)?;
@@ -227,8 +230,8 @@ impl Growth {
         Ok(Some((split, on)))
     }
 
-    /// Fails if the running `split` should release no more users now. A lost node is no reason, as long as both shards
-    /// have a quorum.
+    /// Fails if the running `split` should release no more users now. A A lost node does not pause the split, as long
+    /// as both shards have a quorum.
     pub(crate) fn check_may_release(
         &self,
         state: &ClusterState,
@@ -292,25 +295,30 @@ fn adopted(reports: &LiveReports, Split { target, range, .. }: Split) -> u64 {
     ends.max().unwrap_or_default().clamp(range.start, range.end)
 }
 
-/// Fails unless all members stay, answer, work, and reach each other. The last matters for safety too: voters must have
-/// connected to each other before they vote, so that they would recognize another disk under the same id (ADR 6).
+/// Fails if a member is draining, is lost, has a local alarm, or does not reach another one. The last matters for
+/// safety too: voters must have connected to each other before they vote, so that they would recognize another disk
+/// under the same id (ADR 6).
 fn check_nodes(state: &ClusterState, reports: &LiveReports) -> Result<(), Obstacle> {
     if let Some(node) = state.draining() {
         return Err(Obstacle::Draining(node));
     }
     // A node that has not announced itself would be placed without regard to its region.
-    let is_announced = |node: &NodeId| state.nodes.get(node).is_some_and(|it| it.info.is_some());
-    if let Some(node) = state.active().find(|it| !reports.contains_key(it) || !is_announced(it)) {
+    let is_announced =
+        |node: &NodeId| state.nodes.get(node).is_some_and(|record| record.info.is_some());
+    if let Some(node) =
+        state.active().find(|node| !reports.contains_key(node) || !is_announced(node))
+    {
         return Err(Obstacle::Lost(node));
     }
     for (node, report) in reports.iter().filter(|(node, _)| state.admits(**node)) {
-        if let Some(other) = state.active().find(|it| it != node && !report.paths.contains_key(it))
+        if let Some(other) =
+            state.active().find(|other| other != node && !report.paths.contains_key(other))
         {
             return Err(Obstacle::Unconnected(*node, other));
         }
         // A node whose disk hangs still passes requests on, but it could not start the new shard's group for that.
-        if let Some(own) = report.group_alarms.iter().find(|it| it.alarm.is_local()) {
-            return Err(Obstacle::Unhealthy(*node, own.alarm.clone()));
+        if let Some(local) = report.group_alarms.iter().find(|reported| reported.alarm.is_local()) {
+            return Err(Obstacle::Unhealthy(*node, local.alarm.clone()));
         }
         if report.is_being_restored {
             return Err(Obstacle::Restoring);
@@ -319,7 +327,7 @@ fn check_nodes(state: &ClusterState, reports: &LiveReports) -> Result<(), Obstac
     Ok(())
 }
 
-/// Fails unless the nodes of `replicas` have room for so many `bytes`.
+/// Fails unless the nodes of `replicas` have room for this many `bytes`.
 fn check_disks(replicas: &Replicas, reports: &LiveReports, bytes: u64) -> Result<(), Obstacle> {
     let needed = bytes.saturating_add(DISK_RESERVE_BYTES);
     for node in replicas.all() {
@@ -351,9 +359,9 @@ fn bytes_to_move(split: Split, reports: &LiveReports) -> u64 {
     bytes_of(split.source, split.range, reports)
 }
 
-/// Estimates the size of the users of `shard` whose hashes are in `range`. Hashes spread users evenly, so each takes the
-/// same share of a node's state. The smallest estimate counts, because a node may still have records that are waiting to
-/// be deleted.
+/// Estimates the size of the users of `shard` whose hashes are in `range`. Hashes spread users evenly, so each takes
+/// the same share of a node's state. The smallest estimate counts, because a node may still have records that are
+/// waiting to be deleted.
 fn bytes_of(shard: ShardId, range: HashRange, reports: &LiveReports) -> u64 {
     let estimate = |report: &NodeReport| {
         report.shards.iter().find(|replica| replica.shard == shard)?;

@@ -33,7 +33,7 @@ pub struct LocalRead {
     pub is_from_own_leader: bool,
 }
 
-/// Reads from the asked node's replica, if it has one.
+/// Reads from the receiving node's replica, if it has one.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct ReadReplica {
     pub(crate) shard: ShardId,
@@ -76,8 +76,8 @@ impl Node {
         self.query_stale(query, Remote::Nearest, deadline).await
     }
 
-    /// Reads from this node's replica, or from two others that agree if it has none. So a client can count the answer as
-    /// this node's own (ADR 27).
+    /// Reads from this node's replica, or from two others that agree if it has none. So a client can count the answer
+    /// as this node's own (ADR 27).
     ///
     /// # Errors
     ///
@@ -183,7 +183,8 @@ pub(crate) async fn read(
     let is_from_own_leader = shard.group.read_point().is_some();
     let read = shard.query_replica(query).await?;
     let read = read.filter(|(answer, _)| !matches!(answer, QueryResult::NotOwner(_)));
-    let (shard, leader) = (shard.id(), shard.group.destination());
+    let leader = shard.group.destination();
+    let shard = shard.id();
     Ok(read.map(|(answer, index)| LocalRead {
         answer,
         shard,

@@ -65,7 +65,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Writes down how far the logs of this node and the others have come, so that an old copy of one is noticed. It is a
+/// Saves the log positions of this node and the others, so that an old copy of one is noticed. It is a
 /// task of its own, so that no other work can delay it.
 pub(crate) async fn save_progress(identity: Arc<Identity>, faults: FaultSink, blocking: Blocking) {
     loop {

@@ -20,13 +20,13 @@ use crate::{
     },
 };
 
-/// Time for a node to say how far its check is.
+/// Time for a node to report the progress of its check.
 const CHECK_REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Node {
     /// Forms a new cluster of this node and those at the peer addresses `peers`, by default
     /// [`NodeConfig::join`](crate::NodeConfig::join). None of them may belong to a cluster. The cluster begins
-    /// with one shard, which gets so many `replicas`, by default three. Returns when all have agreed; the
+    /// with one shard, which gets this many `replicas`, by default three. Returns when all have agreed; the
     /// shard starts in the background.
     ///
     /// # Errors
@@ -51,7 +51,11 @@ impl Node {
         let formed = async {
             let _ = groups.membership.watch().wait_for(|state| state.cluster.is_some()).await;
             for group in groups.all() {
-                let _ = group.destination.subscribe().wait_for(|it| it.leader().is_some()).await;
+                let _ = group
+                    .destination
+                    .subscribe()
+                    .wait_for(|destination| destination.leader().is_some())
+                    .await;
             }
         };
         let why =
@@ -83,8 +87,8 @@ impl Node {
         Err(ChangeError::Unfinished(format!("node {old} still holds {}", plural(held, "shard"))))
     }
 
-    /// Has every member scrub its replicas now, and returns how far each is, or why it does not say. Call it again with
-    /// the same random `id` until none is running.
+    /// Has every member scrub its replicas now, and returns the progress of each, or why it did not reply. Call it
+    /// again with the same random `id` until none is running.
     pub async fn check(&self, id: u64) -> BTreeMap<NodeId, Result<CheckProgress, String>> {
         let groups = &self.inner.groups;
         let ask = |node| async move {
@@ -95,7 +99,7 @@ impl Node {
         others.into_iter().chain([(groups.me, Ok(self.inner.scrubber.check(id)))]).collect()
     }
 
-    /// Makes this node's replica of `shard` wrong, if it has one.
+    /// Corrupts this node's replica of `shard`, if it has one.
     #[cfg(feature = "test-util")]
     pub async fn corrupt(
         &self,
@@ -138,7 +142,7 @@ impl Node {
         reasons.iter().map(ToString::to_string).collect()
     }
 
-    /// How far the splits are that were decided or are due; none if there are none.
+    /// The progress of the splits that are decided or due, if there are any.
     pub fn split_status(&self) -> Option<SplitStatus> {
         self.inner.growth().status()
     }

@@ -50,21 +50,28 @@ macro_rules! requests {
             type Reply = $reply;
         })*
 
-        /// Decodes and encodes a request or a reply; none when it is refused.
+        /// Decodes a request and encodes it again. Returns `None` if it is invalid.
         #[cfg(feature = "fuzzing")]
-        pub(crate) fn reencoded(kind: u8, is_reply: bool, body: &[u8]) -> Option<Vec<u8>> {
-            use crate::transport::wire::reencoded;
+        pub(crate) fn reencoded_request(kind: u8, body: &[u8]) -> Option<Vec<u8>> {
             match kind {
-                $($kind if is_reply => reencoded::<Result<$reply, String>>(body),
-                $kind => reencoded::<$request>(body),)*
+                $($kind => crate::transport::wire::reencoded::<$request>(body),)*
+                _ => None,
+            }
+        }
+
+        /// Decodes a reply and encodes it again. Returns `None` if it is invalid.
+        #[cfg(feature = "fuzzing")]
+        pub(crate) fn reencoded_reply(kind: u8, body: &[u8]) -> Option<Vec<u8>> {
+            match kind {
+                $($kind => crate::transport::wire::reencoded::<Result<$reply, String>>(body),)*
                 _ => None,
             }
         }
     };
 }
 
-// The numbers are stable, never reuse. `TransferLeader` is data, because it must not overtake the entries that the
-// next leader needs.
+// The numbers are stable; never reuse one. `TransferLeader` uses the data connection, because it must not overtake the
+// entries that the next leader needs.
 requests! {
     0: Data, ListPeers => Peers,
     1: Data, Append => AppendEntriesResponse<TypeConfig>,

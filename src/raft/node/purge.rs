@@ -2,7 +2,7 @@
 //!
 //! There are three reasons to purge:
 //!
-//! - A group has written a checkpoint, which it does after so many entries.
+//! - A group has written a checkpoint, which it does after a configured number of entries.
 //! - A shard with few writes would keep old segments forever. So when the log has more than [`SEGMENTS_MAX`]
 //!   segments, the groups in the oldest one make their state durable and purge.
 //! - The log says who fetched whose keys, so entries older than the retry window are erased.
@@ -42,13 +42,13 @@ pub(crate) struct Purger {
     reporter: Arc<Reporter>,
     /// Entries before a checkpoint that remain for followers that were down for a moment.
     entries_kept: u64,
-    /// An entry is purged after one to two of these.
+    /// An entry is purged when its age is between this and twice this.
     age_max: Duration,
     /// The last entry of each group at some time. It is purged when that is long enough ago.
     marks: BTreeMap<ShardId, (u64, Instant)>,
     /// Whether purged entries are still on disk.
     is_erasing_due: bool,
-    notes: Throttle,
+    info_logs: Throttle,
     warnings: Throttle,
 }
 
@@ -67,7 +67,7 @@ impl Purger {
             age_max: Duration::from_millis(config.policy.retry_window_ms) / 2,
             marks: BTreeMap::new(),
             is_erasing_due: false,
-            notes: Throttle::default(),
+            info_logs: Throttle::default(),
             warnings: Throttle::default(),
         }
     }
@@ -107,10 +107,10 @@ impl Purger {
                 purge(group, last).await;
                 continue;
             };
-            if self.notes.is_due() {
+            if self.info_logs.is_due() {
                 let shard = group.name();
                 let log_bytes = self.wal.stats().bytes;
-                tracing::info!(%shard, node = node.0, log_bytes, "keeping the log for a replica that catches up");
+                tracing::info!(%shard, node = node.0, log_bytes, "keeping the log for a replica that is catching up");
             }
             if let Some(has) = has {
                 purge(group, has).await;
@@ -141,7 +141,8 @@ impl Purger {
         }
         if is_purging {
             self.is_erasing_due = true;
-        } else if std::mem::take(&mut self.is_erasing_due) {
+        } else if self.is_erasing_due {
+            self.is_erasing_due = false;
             self.wal.erase_purged(Box::new(|_| ()));
         }
     }
@@ -171,7 +172,7 @@ impl Purger {
                     shard = %group.name(),
                     node = node.0,
                     log_bytes = log.bytes,
-                    "the log has reached its limit, so a replica that catches up starts again with a new \
+                    "the log has reached its limit, so a replica that is catching up starts again with a new \
                      snapshot: give it a faster link or disk, free space on this node, or raise \
                      storage.wal_segment_bytes"
                 );

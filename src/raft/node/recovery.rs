@@ -1,8 +1,9 @@
 //! Gives a group a state that Raft can start with.
 //!
-//! Raft needs the header of a state, and every entry after it in the log. If the state is lost, unreadable or too old for
-//! that, the node borrows the header of another node's. The group then starts as damaged, votes and appends, and gets its
-//! records in the background (`group/repair.rs`). So a long transfer does not keep the node's other groups waiting.
+//! Raft needs the header of a state, and every entry after it in the log. If the state is lost, unreadable or too old
+//! for that, the node borrows the header from another node. The group then starts as damaged, votes and appends, and
+//! gets its records in the background (`group/repair.rs`). So a long transfer does not keep the node's other groups
+//! waiting.
 
 use oncekey_storage::state::ShardStore;
 use oncekey_types::{NodeId, ShardId};

@@ -31,7 +31,7 @@ const READ_PAUSE: Duration = Duration::from_millis(100);
 /// Pause before a leader that gave no answer is asked again.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// Reads from the asked node's replica when the result differs from `known`, or after a while. None
+/// Reads from the receiving node's replica when the result differs from `known`, or after a while. None
 /// if it has no replica that owns the user, or too many requests wait.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct AwaitChange {
@@ -48,9 +48,8 @@ pub(crate) async fn answer(
 ) -> Result<Option<QueryResult>, Fault> {
     let Ok(_permit) = held.try_acquire() else { return Ok(None) };
     let until = Instant::now() + HELD_FOR;
-    let (Some(shard), Some(user)) = (groups.shards.get(shard), query.user()) else {
-        return Ok(None);
-    };
+    let Some(shard) = groups.shards.get(shard) else { return Ok(None) };
+    let Some(user) = query.user() else { return Ok(None) };
     let mut watch = groups.watchers.watch(user);
     loop {
         let read = local_read::read(groups, shard, &query).await?;

@@ -70,7 +70,7 @@ impl ReplicaBackup {
         blocking: &Blocking,
         OpenBackup { shard, index, wanted }: OpenBackup,
     ) -> Result<Self, BackupError> {
-        let hosted = groups.shards.get(shard).filter(|it| groups.hosts(&it.group));
+        let hosted = groups.shards.get(shard).filter(|shard| groups.hosts(&shard.group));
         let hosted = hosted.ok_or(BackupError::NoReplica)?;
         let caught_up = timeout(CATCH_UP_TIMEOUT, hosted.group.applied_up_to(index)).await;
         caught_up.map_err(|_| BackupError::Behind)?;
@@ -133,10 +133,10 @@ fn observe<T>(shard: &Shard, result: Result<T, impl Into<BoxError>>) -> Result<T
 /// The backups that other nodes pull from this one. Clones share them.
 #[derive(Clone, Default)]
 pub(crate) struct BackupTransfers {
-    open: Arc<Mutex<BTreeMap<(NodeId, u64), Transfer>>>,
+    open: Arc<Mutex<BTreeMap<(NodeId, u64), BackupTransfer>>>,
 }
 
-struct Transfer {
+struct BackupTransfer {
     backup: Box<ReplicaBackup>,
     used: Instant,
 }
@@ -150,7 +150,10 @@ impl BackupTransfers {
         }
         let transfer = rand::random();
         let start = backup.start;
-        open.insert((by, transfer), Transfer { backup: Box::new(backup), used: Instant::now() });
+        open.insert(
+            (by, transfer),
+            BackupTransfer { backup: Box::new(backup), used: Instant::now() },
+        );
         Ok(OpenedBackup { transfer, start })
     }
 
@@ -161,9 +164,9 @@ impl BackupTransfers {
         blocking: &Blocking,
     ) -> Result<Option<Bytes>, BoxError> {
         let open = self.open.lock().remove(&(by, transfer));
-        let Transfer { backup, .. } = open.ok_or("the backup is no longer open")?;
+        let BackupTransfer { backup, .. } = open.ok_or("the backup is no longer open")?;
         let Some((chunk, backup)) = backup.next_chunk(blocking).await? else { return Ok(None) };
-        self.open.lock().insert((by, transfer), Transfer { backup, used: Instant::now() });
+        self.open.lock().insert((by, transfer), BackupTransfer { backup, used: Instant::now() });
         Ok(Some(chunk))
     }
 

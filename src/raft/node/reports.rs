@@ -29,6 +29,7 @@ use crate::{
         liveness::{Liveness, PeerPath},
         monitor,
         raft_group::Group,
+        shard::Shard,
     },
     membership::groups::Groups,
     node::config::NodeConfig,
@@ -93,21 +94,21 @@ fn recent_repair(group: &Arc<Group>) -> Option<RepairReport> {
 /// Something that the server above a node has noticed, and that the other nodes should show as well.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ServerAlarm {
-    /// Its kind. It is a string, so that a later version can add kinds.
+    /// The kind of alarm. It is a string, so that a later version can add kinds.
     pub name: String,
-    /// Whether it needs a person now.
+    /// Whether an operator must act now.
     pub is_urgent: bool,
     /// What is wrong. It continues a sentence that begins with the node.
     pub summary: String,
     pub detail: String,
 }
 
-/// An alarm of a node, and the groups in which it has it.
+/// An alarm of a node, and the groups that it affects.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct GroupAlarmReport {
     pub alarm: GroupAlarm,
     pub shards: Vec<ShardId>,
-    /// Whether the membership group has it.
+    /// Whether it affects the membership group.
     pub membership: bool,
 }
 
@@ -125,9 +126,9 @@ pub(crate) fn group_alarms(groups: &Groups) -> Vec<GroupAlarmReport> {
 pub struct Totals {
     /// Bundles with a one-time prekey.
     pub issued: u64,
-    /// Bundles without, because the pool was empty.
+    /// Bundles without a one-time prekey, because the pool was empty.
     pub exhausted: u64,
-    /// Bundles without, because of a limit.
+    /// Bundles without a one-time prekey, because of a limit.
     pub withheld: u64,
     /// Repeated fetches that got the same answer.
     pub repeated: u64,
@@ -152,7 +153,7 @@ pub struct ShardReport {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NodeHealth {
     pub alive: bool,
-    /// Its last report and the age of that.
+    /// Its last report, and the age of that report.
     pub report: Option<(NodeReport, Duration)>,
 }
 
@@ -192,41 +193,9 @@ impl Reporter {
     }
 
     pub(crate) fn report(&self) -> NodeReport {
-        let mut totals = Totals::default();
-        let shards = self.groups.shards.iter().filter_map(|shard| {
-            let metrics = &shard.group.metrics;
-            for one_time in &metrics.one_time_prekeys {
-                totals.issued += one_time.issued.total();
-                totals.exhausted += one_time.exhausted.total();
-                totals.withheld += one_time.withheld.total();
-            }
-            totals.repeated += metrics.repeated.total();
-            let metrics = shard.group.raft_metrics();
-            if !shard.group.has_voter(metrics.id) && !self.groups.hosts(&shard.group) {
-                return None;
-            }
-            let last_log = metrics.last_log_index.unwrap_or(0);
-            let lags = (metrics.current_leader == Some(metrics.id)).then(|| {
-                let lag = |(node, matched): (NodeId, LogIndex)| {
-                    (node, last_log.saturating_sub(matched.0))
-                };
-                followers(&metrics).into_iter().map(lag).collect()
-            });
-            let is_intact = !shard.group.integrity.is_damaged();
-            Some(ShardReport {
-                shard: shard.id(),
-                last_log: LogIndex(last_log),
-                applied: LogIndex(metrics.last_applied.map_or(0, |log_id| log_id.index)),
-                owned: self
-                    .groups
-                    .metas
-                    .ownership(shard.id())
-                    .map_or(HashRange::EMPTY, |it| it.owned),
-                count: self.groups.metas.count(shard.id()).filter(|_| is_intact),
-                lags,
-            })
-        });
-        let shards = shards.collect();
+        let totals = self.totals();
+        let shards =
+            self.groups.shards.iter().filter_map(|shard| self.shard_report(shard)).collect();
         NodeReport {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             started: self.started,
@@ -243,6 +212,41 @@ impl Reporter {
             server_alarms: self.server_alarms.lock().clone(),
             repairs: self.groups.all().filter_map(recent_repair).collect(),
         }
+    }
+
+    fn totals(&self) -> Totals {
+        let mut totals = Totals::default();
+        for shard in self.groups.shards.iter() {
+            let metrics = &shard.group.metrics;
+            for one_time in &metrics.one_time_prekeys {
+                totals.issued += one_time.issued.total();
+                totals.exhausted += one_time.exhausted.total();
+                totals.withheld += one_time.withheld.total();
+            }
+            totals.repeated += metrics.repeated.total();
+        }
+        totals
+    }
+
+    /// Returns `None` if this node is neither a voter nor a learner of `shard`.
+    fn shard_report(&self, shard: &Shard) -> Option<ShardReport> {
+        let metrics = shard.group.raft_metrics();
+        if !shard.group.has_voter(metrics.id) && !self.groups.hosts(&shard.group) {
+            return None;
+        }
+        let last_log = metrics.last_log_index.unwrap_or(0);
+        let lag = |(node, matched): (NodeId, LogIndex)| (node, last_log.saturating_sub(matched.0));
+        let is_leader = metrics.current_leader == Some(metrics.id);
+        let is_intact = !shard.group.integrity.is_damaged();
+        let ownership = self.groups.metas.ownership(shard.id());
+        Some(ShardReport {
+            shard: shard.id(),
+            last_log: LogIndex(last_log),
+            applied: LogIndex(metrics.last_applied.map_or(0, |log_id| log_id.index)),
+            owned: ownership.map_or(HashRange::EMPTY, |ownership| ownership.owned),
+            count: self.groups.metas.count(shard.id()).filter(|_| is_intact),
+            lags: is_leader.then(|| followers(&metrics).into_iter().map(lag).collect()),
+        })
     }
 
     pub(crate) fn disk_space(&self) -> Option<DiskSpace> {
@@ -287,14 +291,14 @@ pub(crate) async fn gather(
 ) {
     let mut ticks = interval(EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut asked = BTreeSet::new();
-    let mut questions = JoinSet::new();
+    let mut pending = BTreeSet::new();
+    let mut requests = JoinSet::new();
     loop {
         tokio::select! {
             _ = ticks.tick() => {}
-            Some(Ok((node, answer))) = questions.join_next() => {
-                asked.remove(&node);
-                if let Ok::<NodeReport, _>(report) = answer {
+            Some(Ok((node, reply))) = requests.join_next() => {
+                pending.remove(&node);
+                if let Ok::<NodeReport, _>(report) = reply {
                     clock.note(node, report.now);
                     let theirs = report.shared_settings.clone();
                     let last = reports.0.lock().insert(node, (Instant::now(), report));
@@ -305,10 +309,13 @@ pub(crate) async fn gather(
                 continue;
             }
         }
-        for node in pool.others().into_keys().filter(|node| asked.insert(*node)).collect::<Vec<_>>()
-        {
+        for node in pool.others().into_keys() {
+            if pending.contains(&node) {
+                continue;
+            }
+            pending.insert(node);
             let pool = Arc::clone(&pool);
-            questions.spawn(async move { (node, pool.call(node, GetReport, TIMEOUT).await) });
+            requests.spawn(async move { (node, pool.call(node, GetReport, TIMEOUT).await) });
         }
     }
 }

@@ -83,7 +83,8 @@ impl Node {
     }
 
     /// Applies the command of a client's `request` to the shard of `user`, once. Only the leader derives the
-    /// command: this node with `derive`, another from the request; see [`DeriveCommand`](crate::environment::DeriveCommand).
+    /// command: this node with `derive`, another from the request; see
+    /// [`DeriveCommand`](crate::environment::DeriveCommand).
     ///
     /// # Errors
     ///
@@ -111,7 +112,7 @@ impl Node {
             .await
     }
 
-    /// The shard that owns `hash` at some moment of this call, and what it says about itself then.
+    /// The shard that owns `hash` at some moment of this call, and its metadata at that moment.
     pub async fn owner(
         &self,
         hash: UserHash,
@@ -176,11 +177,15 @@ impl Node {
         loop {
             let LeaderReply { value: (answer, index), leader, .. } =
                 routing::read(groups, shard, query, deadline).await?;
-            let (QueryResult::NotOwner(owned), Some(user)) = (&answer, query.user()) else {
+            if let QueryResult::NotOwner(owned) = &answer
+                && let Some(user) = query.user()
+            {
+                let found =
+                    routing::find_owner(groups, UserHash::of(user), shard, *owned, deadline);
+                shard = Box::pin(found).await?;
+            } else {
                 return Ok(LinearizableRead { answer, shard: shard.id(), index, leader });
-            };
-            let found = routing::find_owner(groups, UserHash::of(user), (shard, *owned), deadline);
-            shard = Box::pin(found).await?;
+            }
         }
     }
 
@@ -209,7 +214,7 @@ impl Node {
             let Outcome::Refused(Refusal::NotOwner { owned }) = outcome else {
                 return Ok(Committed { outcome, shard: shard.id(), index, leader: reply.leader });
             };
-            shard = Box::pin(routing::find_owner(groups, hash, (shard, owned), deadline)).await?;
+            shard = Box::pin(routing::find_owner(groups, hash, shard, owned, deadline)).await?;
         }
     }
 
@@ -255,13 +260,12 @@ impl Node {
             }
             Payload::Command(command) => shard.forwarder.submit(leader, command, trace, left).await,
         };
-        let (Some(spans), Some(parent)) = (&self.inner.environment.spans, trace::current()) else {
-            return send(None).await;
-        };
+        let traced = self.inner.environment.spans.as_ref().zip(trace::current());
+        let Some((spans, parent)) = traced else { return send(None).await };
         let context = parent.child();
         let began = Instant::now();
-        let answer = send(Some(context)).await;
-        let word = match &answer {
+        let result = send(Some(context)).await;
+        let label = match &result {
             Ok(_) => "done",
             Err(LeaderError::NotLeader { .. }) => "not_leader",
             Err(LeaderError::Overloaded) => "overloaded",
@@ -279,9 +283,9 @@ impl Node {
             attributes: vec![
                 ("oncekey.shard", Attribute::Number(shard.id().0.into())),
                 ("oncekey.leader", Attribute::Number(leader.0)),
-                ("oncekey.answered", Attribute::Word(word)),
+                ("oncekey.result", Attribute::Word(label)),
             ],
         });
-        answer
+        result
     }
 }

@@ -4,7 +4,7 @@
 //! applies a command or answers a query. So a wrong guess costs time, but is never unsafe.
 //!
 //! The [`ShardMap`](oncekey_types::ShardMap) names the owner, except while that is the target of a running split.
-//! Then the user may still be at the source, or on the way. A node remembers how far the target has come
+//! Then the user may still be at the source, or on the way. A node remembers the target's progress
 //! ([`Shard::adopted`]), and corrects that whenever a shard refuses a user.
 
 use std::{
@@ -35,7 +35,7 @@ pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// Pause before a shard is asked again whether it has adopted a user.
 const TRANSIT_PAUSE: Duration = Duration::from_millis(10);
 
-/// What [`ask_leader`] has got, and under which leader.
+/// The result of [`ask_leader`], and the leader that gave it.
 pub(crate) struct LeaderReply<T> {
     pub(crate) value: T,
     pub(crate) leader: NodeId,
@@ -85,7 +85,7 @@ pub(crate) fn has_users(groups: &Groups, shard: ShardId) -> bool {
     groups
         .shards
         .get(shard)
-        .is_some_and(|it| it.adopted.load(Ordering::Relaxed) > split.range.start)
+        .is_some_and(|shard| shard.adopted.load(Ordering::Relaxed) > split.range.start)
 }
 
 /// The shard that owns `hash` when all splits that this node knows have finished.
@@ -104,7 +104,8 @@ fn source_of<'a>(groups: &'a Groups, target: &Shard) -> &'a Arc<Shard> {
 pub(crate) async fn find_owner<'a>(
     groups: &'a Groups,
     hash: UserHash,
-    (mut refused, mut owned): (&'a Arc<Shard>, HashRange),
+    mut refused: &'a Arc<Shard>,
+    mut owned: HashRange,
     deadline: Instant,
 ) -> Result<&'a Arc<Shard>, SubmitError> {
     let mut released_by = None;
@@ -123,7 +124,8 @@ pub(crate) async fn find_owner<'a>(
             // A released user never comes back, so asking the source again would only cost round trips.
             if released_by == Some(source.id()) { refused } else { source }
         };
-        (refused, owned) = (next, read_meta(groups, next, deadline).await?.ownership.owned);
+        owned = read_meta(groups, next, deadline).await?.ownership.owned;
+        refused = next;
         if owned.contains(hash) {
             return Ok(next);
         }
@@ -134,7 +136,7 @@ pub(crate) async fn find_owner<'a>(
     }
 }
 
-/// Finds the shard that owns `hash`. Also returns what it says about itself in a linearizable read, and the index of
+/// Finds the shard that owns `hash`. Also returns its metadata from a linearizable read, and the index of
 /// the state that was read.
 pub(crate) async fn read_owner(
     groups: &Groups,
@@ -147,11 +149,11 @@ pub(crate) async fn read_owner(
         if meta.ownership.owned.contains(hash) {
             return Ok((shard.id(), meta, index));
         }
-        shard = find_owner(groups, hash, (shard, meta.ownership.owned), deadline).await?;
+        shard = find_owner(groups, hash, shard, meta.ownership.owned, deadline).await?;
     }
 }
 
-/// Reads linearizably what `shard` says about itself.
+/// Reads the metadata of `shard` linearizably.
 pub(crate) async fn read_meta(
     groups: &Groups,
     shard: &Shard,

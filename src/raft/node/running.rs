@@ -122,7 +122,10 @@ impl Node {
     pub fn neighbour_address(&self, node: NodeId) -> Option<String> {
         let groups = &self.inner.groups;
         let state = groups.membership.state();
-        (state.region(node) == state.region(groups.me)).then(|| Some(self.member(node)?.public))?
+        if state.region(node) != state.region(groups.me) {
+            return None;
+        }
+        Some(self.member(node)?.public)
     }
 
     /// What this node knows about itself and its cluster.

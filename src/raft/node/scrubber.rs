@@ -27,26 +27,26 @@ use crate::{
 
 /// Time from the start of one scrub to that of the next.
 const SCRUB_EVERY: Duration = Duration::from_secs(12 * 60 * 60);
-/// Seconds until the first scrub, and until another attempt after an inconclusive one. A node that restarts every day is
-/// scrubbed as well, and nodes that start together do not scrub together.
+/// Seconds until the first scrub, and until another attempt after an inconclusive one. A node that restarts every day
+/// is scrubbed as well, and nodes that start together do not scrub together.
 const FIRST_AFTER_S: Range<u64> = 5 * 60..60 * 60;
 /// The number of checks whose ids are remembered.
 const CHECKS_MAX: usize = 16;
 
-/// Starts a check of the asked node unless it knows this `id`, and asks how far that is.
+/// Starts a check on the receiving node unless it knows this `id`, and asks for its progress.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Check {
     pub(crate) id: u64,
 }
 
-/// How far a node is with a check.
+/// The progress of a check on one node.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct CheckProgress {
     pub is_running: bool,
     pub bytes_read: u64,
     /// An estimate of `bytes_read` at the end.
     pub bytes_expected: u64,
-    /// The replicas that are done, by their shard. That of the membership has none.
+    /// The replicas that are done, by their shard. The key of the membership group's replica is `None`.
     pub replicas: BTreeMap<Option<ShardId>, ScrubResult>,
 }
 

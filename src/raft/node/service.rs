@@ -1,6 +1,6 @@
 //! Answers requests of other nodes.
 //!
-//! A node may only speak for itself: a request in the name of another node, or of a client without
+//! A node may only speak for itself: a request on behalf of another node, or on behalf of a client without
 //! that client's own request, is refused. Only members can send requests; the transport checks
 //! that. Nothing is awaited before an append reaches its Raft group, so appends stay in order.
 
@@ -180,7 +180,7 @@ impl Started {
             RequestVote::KIND => request.answer(move |request: RequestVote| async move {
                 let RequestVote { group, is_pre_vote, rpc } = request;
                 let group = self.group_led_by(from, &rpc.vote, group)?;
-                group.vote(is_pre_vote, rpc).await
+                if is_pre_vote { Ok(group.pre_vote(&rpc)) } else { group.vote(rpc).await }
             }),
             TransferLeader::KIND => request.answer(move |request: TransferLeader| async move {
                 let TransferLeader { group, rpc } = request;
@@ -241,12 +241,17 @@ impl Started {
     /// The group `id`, if `from` speaks for itself and may lead the group or campaign for it.
     fn group_led_by(&self, from: NodeId, vote: &Vote, id: ShardId) -> Result<&Arc<Group>, String> {
         let group = self.groups.get(id).ok_or_else(|| unknown_shard(id))?;
-        let is_possible = is_plausible(vote, group.voted_for().leader_id.term);
-        if vote.leader_id.node_id == from && self.groups.may_lead(from, group) && is_possible {
-            Ok(group)
-        } else {
-            Err(format!("node {from} is not a leader or candidate of shard {id}"))
+        let refusal = || format!("node {from} is not a leader or candidate of shard {id}");
+        if vote.leader_id.node_id != from {
+            return Err(refusal());
         }
+        if !self.groups.may_lead(from, group) {
+            return Err(refusal());
+        }
+        if !is_plausible(vote, group.voted_for().leader_id.term) {
+            return Err(refusal());
+        }
+        Ok(group)
     }
 
     async fn append(
@@ -280,8 +285,8 @@ impl Started {
         if let GroupChange::SetMembers { to, .. } = &change
             && !groups.membership.wants(group, to)
         {
-            let what = "the membership group has not decided on these replicas".to_owned();
-            return Ok(Err(ChangeFailure::Other(what)));
+            let reason = "the membership group has not decided on these replicas".to_owned();
+            return Ok(Err(ChangeFailure::Other(reason)));
         }
         let group = groups.get(group).ok_or_else(|| unknown_shard(group))?;
         Ok(group.change_as_leader(&change).await)
@@ -336,10 +341,12 @@ impl Started {
         split.target == target.id() && split.range.covers(range) && self.leads(from, split.source)
     }
 
-    /// Whether this node takes `node` for the leader of `shard`.
+    /// Whether this node considers `node` the leader of `shard`.
     fn leads(&self, node: NodeId, shard: ShardId) -> bool {
         let group = self.groups.get(shard);
-        group.is_some_and(|it| it.destination() == Some(node) && self.groups.may_lead(node, it))
+        group.is_some_and(|group| {
+            group.destination() == Some(node) && self.groups.may_lead(node, group)
+        })
     }
 
     async fn write(

@@ -1,7 +1,7 @@
 //! Moves the users of a split. Runs on the leader of its source.
 //!
 //! [`oncekey_state_machine::split`] explains the rounds, and why they are safe. The task has no state that matters: it
-//! asks the target how far that has come, and goes on from there. So it may end at any moment, and a new leader needs
+//! asks the target for its progress, and continues from there. So it may end at any moment, and a new leader needs
 //! nothing from the old one.
 //!
 //! Requests for the users of a round wait until it ends, so rounds are short. The size of their records is
@@ -89,8 +89,19 @@ struct Mover<'a> {
     target: &'a Arc<Shard>,
 }
 
-/// The source's records at one moment, and their checksum.
-type View = (Arc<ShardView>, ChecksumAt);
+/// The source's records at one moment.
+struct View {
+    records: Arc<ShardView>,
+    checksum: ChecksumAt,
+}
+
+/// The result of a round.
+struct Exported {
+    /// What the target owns afterwards.
+    target: Ownership,
+    /// See [`Export::cost`].
+    cost: usize,
+}
 
 impl<'a> Mover<'a> {
     /// None unless this node leads the source of a split that has work to do.
@@ -101,7 +112,7 @@ impl<'a> Mover<'a> {
         let mover =
             Self { growth, blocking, split, source, target: groups.shards.get(split.target)? };
         let ownership = groups.metas.ownership(split.source)?;
-        // Users who are on their way must arrive, whatever keeps the next ones from starting.
+        // Users who are in transit must arrive, whatever keeps the next ones from starting.
         let has_work = !ownership.released().is_empty() || mover.may_release();
         (ownership.kept_from < split.range.end && has_work).then_some(mover)
     }
@@ -141,10 +152,11 @@ impl<'a> Mover<'a> {
             }
             failpoint::AFTER_RELEASE.reach();
             view = self.view().await?;
-            let cost;
-            (target, cost) = self.export(&view, &mut pace).await?;
+            let exported = self.export(&view, &mut pace).await?;
+            target = exported.target;
             round_bytes = pace.round_bytes(self.round_trip());
-            users = (users * round_bytes / cost.max(1)).clamp(1, (4 * users).min(USERS_MAX));
+            users =
+                (users * round_bytes / exported.cost.max(1)).clamp(1, (4 * users).min(USERS_MAX));
             sleep(began.elapsed().min(REST_MAX)).await;
         }
     }
@@ -159,22 +171,21 @@ impl<'a> Mover<'a> {
         groups.liveness.round_trip_among(voters, |round_trip| round_trip.least)
     }
 
-    /// Sends the users who are released in `view` to the target. Returns what the target owns then, and the
-    /// [cost](Export::cost).
-    async fn export(&self, view: &View, pace: &mut Pace) -> Result<(Ownership, usize), BoxError> {
+    /// Sends the users who are released in `view` to the target.
+    async fn export(&self, view: &View, pace: &mut Pace) -> Result<Exported, BoxError> {
         // Every replica of the target will agree on what it gets, so damage could never be found there.
-        let comparison = self.source.group.compare(view.1).await;
+        let comparison = self.source.group.compare(view.checksum).await;
         if comparison.verdict() != Verdict::Confirmed {
             return Err(format!("no majority confirms the released users: {comparison}").into());
         }
-        let index = LogIndex(view.1.index);
+        let index = LogIndex(view.checksum.index);
         let export = self.read(view, move |view| Export::of(&Records(view), index, PART_BYTES));
         let export = export.await?.ok_or("another leader has moved the released users")?;
         let export = Arc::new(Mutex::new(export));
         let read = |bytes| self.read_part(view, Arc::clone(&export), bytes);
         let outcome = pipeline::send(pace, read, |part| self.ingest(part)).await?;
         let cost = export.lock().cost();
-        Ok((advanced(outcome)?, cost))
+        Ok(Exported { target: advanced(outcome)?, cost })
     }
 
     async fn read_part(
@@ -216,7 +227,8 @@ impl<'a> Mover<'a> {
             let integrity = &source.group.integrity;
             let view = integrity.observe(source.group.store.view())?;
             let header = integrity.observe(view_header(&view))?;
-            Ok((Arc::new(view), header.checksum_at().ok_or("the source has no state")?))
+            let checksum = header.checksum_at().ok_or("the source has no state")?;
+            Ok(View { records: Arc::new(view), checksum })
         };
         self.blocking.run(open).await?
     }
@@ -224,10 +236,10 @@ impl<'a> Mover<'a> {
     /// Runs `read` on a blocking thread.
     async fn read<T: Send + 'static>(
         &self,
-        (view, _): &View,
+        view: &View,
         read: impl FnOnce(&ShardView) -> Result<T, ApplyFault> + Send + 'static,
     ) -> Result<T, BoxError> {
-        let view = Arc::clone(view);
+        let view = Arc::clone(&view.records);
         self.source.group.integrity.observe(self.blocking.run(move || read(&view)).await?)
     }
 }

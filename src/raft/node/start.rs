@@ -172,7 +172,8 @@ fn peer_pool(config: &NodeConfig, identity: &Arc<Identity>, faults: &FaultSink) 
     PeerPool::new(
         Arc::clone(identity),
         KnownMembers::new(identity.node, identity.initial_members().as_ref()),
-        (config.me.clone(), config.protocols),
+        config.me.clone(),
+        config.protocols,
         Duration::from_millis(config.timing.node_timeout_ms),
         &config.environment,
         faults.clone(),
@@ -199,7 +200,7 @@ fn node_info(config: &NodeConfig, identity: &Identity) -> NodeInfo {
     }
 }
 
-/// Starts what runs as long as the node.
+/// Starts the node's background tasks.
 fn spawn_tasks(
     node: &Inner,
     config: &NodeConfig,

@@ -1,4 +1,4 @@
-//! What a node knows about its cluster. Nobody else is asked, so it may be outdated.
+//! What a node knows about its cluster. No other node is asked, so it may be outdated.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,7 +31,7 @@ pub struct NodeStatus {
     /// A random number that distinguishes clusters of the same name; none until it is formed.
     pub cluster_id: Option<u64>,
     pub node: NodeId,
-    /// Why it is no member, if it is none.
+    /// Why the node is not a member, if it is not.
     pub not_a_member: Option<NotAMember>,
     /// The members of the cluster; empty until it is formed.
     pub members: BTreeMap<NodeId, MemberStatus>,
@@ -44,7 +44,7 @@ pub struct NodeStatus {
     pub replicas_wanted: u16,
     /// The number of shards that gives every active node a share of the work.
     pub shards_that_fit: u16,
-    /// The regions that vote, in the order in which they should lead; none if all vote alike.
+    /// The regions that vote, in the order in which they should lead; empty if any region may have voters.
     pub voting_regions: Vec<String>,
     /// When the last backup was completed; 0 if there was none.
     pub last_backup: TimestampMs,
@@ -52,7 +52,7 @@ pub struct NodeStatus {
     /// The cluster version that its data folder needs. No shard of the cluster has a higher one.
     pub pinned_version: ClusterVersion,
     pub wal: WalStats,
-    /// What keeps it from serving, if anything does.
+    /// The alarms that keep it from serving.
     pub group_alarms: Vec<GroupAlarmReport>,
 }
 
@@ -196,11 +196,12 @@ pub(crate) fn of(groups: &Groups, identity: &Identity, wal: WalStats) -> NodeSta
     }
 }
 
-/// The hashes that `shard` owns. Users who are on their way to the target of a split count for the source.
+/// The hashes that `shard` owns. Users who are in transit to the target of a split count for the source.
 fn owned(groups: &Groups, state: &ClusterState, shard: ShardId) -> HashRange {
     let range = ShardMap::new(state.shard_count()).unwrap_or(ShardMap::ONE).range(shard);
     let Some(split) = state.split() else { return range };
-    let adopted = groups.shards.get(split.target).map(|it| it.adopted.load(Ordering::Relaxed));
+    let adopted =
+        groups.shards.get(split.target).map(|target| target.adopted.load(Ordering::Relaxed));
     let adopted = adopted.unwrap_or_default().clamp(split.range.start, split.range.end);
     if shard == split.target {
         HashRange { end: adopted, ..range }

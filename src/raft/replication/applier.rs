@@ -14,7 +14,7 @@ use std::{
 };
 
 use oncekey_state_machine::{
-    IdempotencyIndex, codec::entry, command::Command, query, split, state::Changes,
+    BundleMode, IdempotencyIndex, codec::entry, command::Command, query, split, state::Changes,
 };
 use oncekey_storage::state::ShardStore;
 use oncekey_types::{HashRange, LogIndex, Split};
@@ -84,7 +84,7 @@ impl ApplyThread {
         Ok(Self { applier: Arc::new(Mutex::new(applier)), thread, is_discarded })
     }
 
-    /// Returns none if `work` has met damage. Any other error stops the node.
+    /// Returns `None` if `work` finds the state damaged. Any other error stops the node.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Applier) -> Result<T, BoxError> + Send + 'static,
@@ -111,7 +111,7 @@ pub(crate) struct Applier {
     idempotency_index: IdempotencyIndex,
     metrics: Arc<ShardMetrics>,
     kind: GroupKind,
-    /// Whether [`ShardMetas`] has that of this shard.
+    /// Whether [`ShardMetas`] has this shard's metadata.
     is_meta_noted: bool,
     is_discarded: Arc<AtomicBool>,
 }
@@ -175,7 +175,7 @@ impl Applier {
                 return Ok(false);
             }
             for entry in &entries {
-                self.apply_entry(entry, false)?;
+                self.apply_entry(entry, None)?;
             }
         }
         if self.header.next_index() < self.next_from_raft {
@@ -241,7 +241,7 @@ impl Applier {
             }
             if index >= self.header.next_index() {
                 self.metrics.applying.begin();
-                let result = self.apply_entry(entry, awaited == Some(index));
+                let result = self.apply_entry(entry, awaited);
                 self.metrics.applying.finish();
                 reply = result?;
             }
@@ -249,7 +249,12 @@ impl Applier {
         Ok(reply)
     }
 
-    fn apply_entry(&mut self, entry: &Entry, is_awaited: bool) -> Result<EntryResult, BoxError> {
+    /// A client waits for the entry with the index `awaited`, if there is one.
+    fn apply_entry(
+        &mut self,
+        entry: &Entry,
+        awaited: Option<u64>,
+    ) -> Result<EntryResult, BoxError> {
         if self.header.is_discarded {
             return Err("there is an entry for a discarded replica".into());
         }
@@ -257,7 +262,7 @@ impl Applier {
         let mut effect = match &entry.payload {
             EntryPayload::Blank => Effect::default(),
             EntryPayload::Normal(proposal) => {
-                self.execute(proposal, LogIndex(entry.log_id.index), is_awaited)?
+                self.execute(proposal, LogIndex(entry.log_id.index), awaited)?
             }
             EntryPayload::Membership(membership) => {
                 self.header.membership =
@@ -294,17 +299,19 @@ impl Applier {
         &mut self,
         proposal: &Proposal,
         index: LogIndex,
-        is_awaited: bool,
+        awaited: Option<u64>,
     ) -> Result<Effect, BoxError> {
         match &self.kind {
             GroupKind::Shard(_, _, clock) => {
+                let is_awaited = awaited == Some(index.0);
                 let batch = entry::decode(&proposal.0)?;
+                let bundle_mode = if is_awaited { BundleMode::Build } else { BundleMode::Skip };
                 let applied = oncekey_state_machine::apply_next(
                     &Records(&self.store.read()),
                     index,
                     &batch,
                     &mut self.idempotency_index,
-                    is_awaited,
+                    bundle_mode,
                 )?;
                 let checksum = &mut self.header.checksum;
                 if applied.owned.start > checksum.users_from() {
@@ -333,7 +340,7 @@ impl Applier {
         }
     }
 
-    /// Tells other tasks about an applied entry, which had these `commands` or has `decided` this state.
+    /// Notifies other tasks of an applied entry, which had these `commands` or has `decided` this state.
     fn notify(
         &mut self,
         commands: &[Command],
@@ -368,13 +375,15 @@ impl Applier {
     }
 }
 
-/// A way in which a test makes a replica wrong. Each adds a record that does no harm to clients.
+/// A A way in which a test corrupts a replica. Each adds a record that does no harm to clients.
 #[cfg(feature = "test-util")]
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Corruption {
-    /// The checksum includes the record, as after a bug in the state machine. Only other replicas can tell.
+    /// The checksum includes the record, as after a bug in the state machine. Only a comparison with other replicas
+    /// detects it.
     Divergence,
-    /// The checksum does not include it, as after damage that the engine has missed. Only reading the record can tell.
+    /// The checksum does not include it, as after damage that the engine has missed. Only reading the record detects
+    /// it.
     Silent,
 }
 

@@ -17,9 +17,17 @@ impl Backlog {
         self.finished.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Whether work is waiting, and how much has been finished.
-    pub(crate) fn read(&self) -> (bool, u64) {
+    pub(crate) fn status(&self) -> WorkStatus {
         let finished = self.finished.load(Ordering::Relaxed);
-        (self.begun.load(Ordering::Relaxed) > finished, finished)
+        let is_waiting = self.begun.load(Ordering::Relaxed) > finished;
+        WorkStatus { is_waiting, progress: finished }
     }
+}
+
+/// The state of a queue of work at one moment.
+#[derive(Clone, Copy)]
+pub(crate) struct WorkStatus {
+    pub(crate) is_waiting: bool,
+    /// Changes whenever some work is finished.
+    pub(crate) progress: u64,
 }

@@ -22,6 +22,7 @@ use crate::replication::types::LogId;
 pub(crate) const STALLED_AFTER: Duration = Duration::from_secs(120);
 
 /// What the leader sees of a follower.
+#[derive(Clone, Copy)]
 pub(crate) struct FollowerProgress {
     /// The last entry that it is known to have.
     pub(crate) matched: Option<u64>,
@@ -70,7 +71,9 @@ impl CatchUp {
             if is_up_to_date || seen.has_pulled || seen.matched > follower.matched {
                 follower.progress_at = now;
             }
-            (follower.matched, follower.goal, follower.alive_at) = (seen.matched, applied, now);
+            follower.matched = seen.matched;
+            follower.goal = applied;
+            follower.alive_at = now;
         }
         known.retain(|node, follower| {
             let Follower { alive_at, behind_since, .. } = *follower;
@@ -88,8 +91,11 @@ impl CatchUp {
     /// The follower that needs the oldest entries, and the last entry that it does not need.
     pub(crate) fn slowest(&self) -> Option<(NodeId, Option<u64>)> {
         let known = self.known.lock();
-        let moving = known.iter().filter(|(_, it)| it.progress_at.elapsed() < STALLED_AFTER);
-        moving.map(|(node, it)| (*node, it.matched.max(it.snapshot))).min_by_key(|(_, has)| *has)
+        let moving =
+            known.iter().filter(|(_, follower)| follower.progress_at.elapsed() < STALLED_AFTER);
+        moving
+            .map(|(node, follower)| (*node, follower.matched.max(follower.snapshot)))
+            .min_by_key(|(_, has)| *has)
     }
 
     pub(crate) fn has_progressed_since(&self, node: NodeId, since: Instant) -> bool {
@@ -114,6 +120,11 @@ mod tests {
 
     const NODE: NodeId = NodeId(2);
 
+    const PULLING: FollowerProgress =
+        FollowerProgress { matched: Some(0), is_alive: true, has_pulled: true };
+    const IDLE: FollowerProgress = FollowerProgress { has_pulled: false, ..PULLING };
+    const DOWN: FollowerProgress = FollowerProgress { is_alive: false, ..IDLE };
+
     /// A leader that applies an entry each second.
     #[derive(Default)]
     struct Leader {
@@ -122,12 +133,11 @@ mod tests {
     }
 
     impl Leader {
-        /// Whether the log is kept for a follower with the first entry, after `seconds` in which it is so.
-        async fn keeps(&mut self, seconds: u64, is_alive: bool, has_pulled: bool) -> bool {
+        /// Whether the log is kept for a follower with the first entry, after it was `seen` so for `seconds`.
+        async fn keeps(&mut self, seconds: u64, seen: FollowerProgress) -> bool {
             for _ in 0..seconds {
                 advance(Duration::from_secs(1)).await;
                 self.applied += 1;
-                let seen = FollowerProgress { matched: Some(0), is_alive, has_pulled };
                 self.catch_up.observe(&[(NODE, seen)].into(), Some(self.applied));
             }
             self.catch_up.slowest() == Some((NODE, Some(0)))
@@ -137,19 +147,19 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_log_is_kept_for_as_long_as_a_follower_makes_progress() {
         let mut leader = Leader::default();
-        assert!(leader.keeps(3600, true, true).await);
-        assert!(leader.keeps(60, false, false).await, "an outage does not waste the transfer");
-        assert!(leader.keeps(1, true, true).await);
-        assert!(!leader.keeps(STALLED_AFTER.as_secs(), true, false).await);
-        assert!(leader.keeps(1, true, true).await);
+        assert!(leader.keeps(3600, PULLING).await);
+        assert!(leader.keeps(60, DOWN).await, "an outage does not waste the transfer");
+        assert!(leader.keeps(1, PULLING).await);
+        assert!(!leader.keeps(STALLED_AFTER.as_secs(), IDLE).await);
+        assert!(leader.keeps(1, PULLING).await);
         leader.catch_up.observe(&BTreeMap::new(), None);
-        assert_eq!(leader.catch_up.slowest(), None, "it is no member any more");
+        assert_eq!(leader.catch_up.slowest(), None, "it is no longer a member");
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_log_is_not_kept_for_a_follower_that_went_down() {
         let mut leader = Leader::default();
-        assert!(leader.keeps(1, true, false).await);
-        assert!(!leader.keeps(1, false, false).await);
+        assert!(leader.keeps(1, IDLE).await);
+        assert!(!leader.keeps(1, DOWN).await);
     }
 }

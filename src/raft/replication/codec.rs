@@ -27,7 +27,7 @@ const DECODE_LIMIT: usize = decode_limit(WAL_RECORD_MAX_BYTES);
 const CONFIG: Configuration<LittleEndian, Varint, Limit<DECODE_LIMIT>> =
     bincode::config::standard().with_limit();
 
-/// Version of every record below. Stable, never reuse.
+/// Version of every record below. Never reuse a number.
 const VERSION: u8 = 2;
 
 #[derive(Debug, thiserror::Error)]
@@ -60,7 +60,7 @@ struct MembershipRecord {
     nodes: BTreeMap<NodeId, Member>,
 }
 
-/// The head of a log entry. A batch follows unchanged. Ordinals are stable, never reuse.
+/// The head of a log entry. A batch follows unchanged. The ordinals are stable; never reuse one.
 #[derive(Serialize, Deserialize)]
 enum EntryHead {
     Blank(LogIdRecord),

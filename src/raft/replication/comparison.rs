@@ -3,10 +3,10 @@
 //! The node that wants to know asks the voters itself and counts their replies. So nobody relays a verdict, and the
 //! leader's checksum counts no more than any other.
 //!
-//! A snapshot has the errors of its source. If a diverged replica is copied while the third voter is down, the two agree
-//! with each other and would later outvote the only right one. So a replica remembers its [`Origin`], and a source and its
-//! copies count as one source until another source, or every voter, has agreed with them. They still form a majority
-//! while nobody contradicts them, because the last intact replica must be able to repair the others.
+//! A snapshot has the errors of its source. If a diverged replica is copied while the third voter is down, the two
+//! agree with each other and would later outvote the only right one. So a replica remembers its [`Origin`], and a
+//! source and its copies count as one source until another source, or every voter, has agreed with them. They still
+//! form a majority while nobody contradicts them, because the last intact replica must be able to repair the others.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,7 +24,7 @@ use crate::{
     transport::pool::PeerPool,
 };
 
-/// How long an asked replica may take to reach the entry.
+/// How long another replica may take to reach the entry.
 pub(crate) const APPLY_WAIT: Duration = Duration::from_secs(1);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -35,7 +35,7 @@ pub(crate) struct ChecksumAt {
     pub(crate) checksum: Checksum,
 }
 
-/// Whose word a replica's state rests on.
+/// Where a replica's state comes from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) enum Origin {
     /// The replica has applied the whole log itself, or has been [corroborated](Comparison::is_corroborated).
@@ -113,7 +113,8 @@ impl Comparison {
         Self { subject, quorums, replies }
     }
 
-    /// Asks the voters of `group` that are `reachable` at once, until all have answered or no reply can change the verdict.
+    /// Asks the voters of `group` that are `reachable` at once, until all have answered or no reply can change the
+    /// verdict.
     pub(crate) async fn ask(
         mut self,
         pool: &PeerPool,
@@ -139,7 +140,7 @@ impl Comparison {
 
     pub(crate) fn verdict(&self) -> Verdict {
         let own = self.subject.checksum;
-        // A single voter is a majority, but its word alone must not make a learner give up its state.
+        // A single voter is a majority, but its checksum alone must not make a learner give up its state.
         let outvotes = |other| other != own && self.has_majority(other) && self.sources(other) >= 2;
         // A voter that is behind or ahead may be intact, and can answer about another entry.
         let lacks_intact_voters = self.has(ChecksumReply::Damaged)
@@ -161,14 +162,14 @@ impl Comparison {
         self.verdict() != Verdict::Confirmed && self.has_dissent()
     }
 
-    /// Whether the replica is more than one node's word: two sources have its checksum, or all voters do.
+    /// Whether the replica rests on more than one node: two sources have its checksum, or all voters do.
     pub(crate) fn is_corroborated(&self) -> bool {
         let own = self.subject.checksum;
         let is_unanimous = self.voters().into_iter().all(|voter| self.has_replied(voter, own));
         is_unanimous || self.sources(own) >= 2
     }
 
-    /// Updates the voters that contradict the replica. One that has not answered stays what it was.
+    /// Updates the voters that contradict the replica. A voter that has not replied keeps its previous status.
     pub(crate) fn update_dissenters(&self, dissenters: &mut BTreeSet<NodeId>) {
         if self.verdict() == Verdict::Confirmed {
             return dissenters.clear();
@@ -264,8 +265,8 @@ mod tests {
 
     use super::*;
 
-    /// The verdict on node 1. Each character is the reply of a node: a checksum, `!` for damaged, `?` for behind, or `>`
-    /// for ahead. A capital letter is the checksum of a copy of node 2.
+    /// The verdict on node 1. Each character is the reply of a node: a checksum, `!` for damaged, `?` for behind, or
+    /// `>` for ahead. A capital letter is the checksum of a copy of node 2.
     fn verdict(replies: &str, quorums: &[&[u64]]) -> Verdict {
         let checksum =
             |name| Checksum::of(&MemoryState::from_iter([(vec![6], vec![name])])).unwrap();

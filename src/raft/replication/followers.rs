@@ -1,4 +1,4 @@
-//! What a leader learns about its followers beside openraft.
+//! What a leader learns about its followers, in addition to what openraft tracks.
 //!
 //! A new leader does not know how much of its log a follower has, and openraft finds out by a binary search. That takes
 //! a round trip for each step, so between continents a long log would add seconds to a failover. But a voter names its
@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use oncekey_types::NodeId;
-use openraft::raft::{AppendEntriesRequest, VoteRequest, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
 use parking_lot::Mutex;
 
 use crate::replication::types::{LogId, TypeConfig, Vote};
@@ -65,19 +65,23 @@ impl Followers {
         append.entries.is_empty()
     }
 
-    /// Notes how an append with entries has ended. After a conflict, nothing is known about the follower's log.
-    pub(super) fn note_append(&self, follower: NodeId, result: Result<bool, String>) {
+    /// Notes the result of an append with entries. After a conflict, nothing is known about the follower's log.
+    pub(super) fn note_append(
+        &self,
+        follower: NodeId,
+        result: Result<&AppendEntriesResponse<TypeConfig>, String>,
+    ) {
         let mut followers = self.0.lock();
         let follower = followers.entry(follower).or_default();
-        if result == Ok(false) {
+        if result.as_ref().is_ok_and(|response| !response.is_success()) {
             follower.granted = None;
         }
-        // The text may be the follower's own, and goes into this node's log and reports.
-        let printable = |text: String| text.escape_debug().take(FAILURE_MAX_CHARS).collect();
+        // The follower may have written the message, which goes into this node's log and reports.
+        let printable = |message: String| message.escape_debug().take(FAILURE_MAX_CHARS).collect();
         follower.failure = result.err().map(printable);
     }
 
-    /// Why `follower` did not take the last entries that this node sent, if it did not.
+    /// Why `follower` did not accept the last entries that this node sent, if it did not.
     pub(crate) fn failure(&self, follower: NodeId) -> Option<String> {
         self.0.lock().get(&follower)?.failure.clone()
     }
@@ -94,16 +98,22 @@ mod tests {
         LogId { leader_id: LeaderId { term, node_id: NodeId(1) }, index }
     }
 
+    #[derive(PartialEq)]
+    enum Ballot {
+        Granted,
+        Denied,
+    }
+
     /// What is left of an append of the entries 5 to 9 in `term`, after a voter with the last entry `theirs` has
     /// answered this node's request in term 3.
-    fn left(theirs: LogId, is_granted: bool, term: u64) -> (bool, Option<u64>, usize) {
+    fn left(theirs: LogId, ballot: Ballot, term: u64) -> (bool, Option<u64>, usize) {
         let followers = Followers::default();
         let vote = Vote::new(3, NodeId(2));
         let request = VoteRequest::new(vote, Some(id(2, 20)));
         followers.note_vote(
             NodeId(7),
             &request,
-            &VoteResponse::new(vote, Some(theirs), is_granted),
+            &VoteResponse::new(vote, Some(theirs), ballot == Ballot::Granted),
         );
         let entry = |index| Entry { log_id: id(2, index), payload: EntryPayload::Blank };
         let mut append = AppendEntriesRequest {
@@ -118,12 +128,20 @@ mod tests {
 
     #[test]
     fn only_entries_that_a_voter_had_when_it_elected_this_leader_are_skipped() {
-        assert_eq!(left(id(2, 15), true, 3), (true, Some(9), 0));
-        assert_eq!(left(id(2, 7), true, 3), (false, Some(7), 2));
+        assert_eq!(left(id(2, 15), Ballot::Granted, 3), (true, Some(9), 0));
+        assert_eq!(left(id(2, 7), Ballot::Granted, 3), (false, Some(7), 2));
         let untouched = (false, Some(4), 5);
-        assert_eq!(left(id(2, 3), true, 3), untouched);
-        assert_eq!(left(id(1, 15), true, 3), untouched, "its entries are another leader's");
-        assert_eq!(left(id(2, 15), false, 3), untouched, "it may still follow an earlier leader");
-        assert_eq!(left(id(2, 15), true, 4), untouched, "that was another election");
+        assert_eq!(left(id(2, 3), Ballot::Granted, 3), untouched);
+        assert_eq!(
+            left(id(1, 15), Ballot::Granted, 3),
+            untouched,
+            "its entries are another leader's"
+        );
+        assert_eq!(
+            left(id(2, 15), Ballot::Denied, 3),
+            untouched,
+            "it may still follow an earlier leader"
+        );
+        assert_eq!(left(id(2, 15), Ballot::Granted, 4), untouched, "that was another election");
     }
 }

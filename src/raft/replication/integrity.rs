@@ -1,7 +1,7 @@
 //! What a node knows about the integrity of its replicas (ADR 24).
 //!
-//! Every error in reading or writing a replica's state ends up in [`Integrity::report`], which tells damage from a
-//! fault of the node. Everything that answers from the state or copies it checks the [`Condition`] first.
+//! Every error in reading or writing a replica's state ends up in [`Integrity::report`], which distinguishes damage
+//! from a fault of the node. Everything that answers from the state or copies it checks the [`Condition`] first.
 //!
 //! After a restart a replica is unconfirmed, so a divergence is found again before it can hand out a key. If it was
 //! damaged, its header says so, and all its records are verified before it starts (`node/recovery.rs`).
@@ -38,12 +38,12 @@ const CONFIRMATION_WAIT: Duration = Duration::from_secs(1);
 pub(crate) enum Condition {
     /// No majority has agreed with the state since it was loaded. It answers only stale reads.
     Unconfirmed,
-    /// A majority of the voters has had the same checksum, and nothing has spoken against the state since.
+    /// A majority of the voters has had the same checksum, and nothing has contradicted the state since.
     Confirmed,
     /// Other voters differ or are damaged, and no checksum has a majority. The state answers only stale reads, and
     /// nothing of it is deleted.
     Disputed,
-    /// The state is wrong, for this reason. It is neither read nor changed until a snapshot has replaced it.
+    /// The state is damaged for this reason. It is neither read nor changed until a snapshot has replaced it.
     Damaged(String),
 }
 
@@ -70,7 +70,7 @@ pub(crate) struct Integrity {
     condition: watch::Sender<Condition>,
     /// The checksums after the last entries, oldest first.
     history: watch::Sender<VecDeque<ChecksumAt>>,
-    /// The state's header has it from the next entry on.
+    /// The next applied entry writes it to the state's header.
     origin: Mutex<Origin>,
     /// The voters that had another checksum when they last answered, unless a majority has agreed since.
     dissenters: Mutex<BTreeSet<NodeId>>,
@@ -184,12 +184,17 @@ impl Integrity {
 
     /// Passes on the `result` of using the state, after it has [reported](Self::report) its error.
     pub(crate) fn observe<T>(&self, result: Result<T, impl Into<BoxError>>) -> Result<T, BoxError> {
-        // A fault stops the node by itself.
-        result.map_err(Into::into).inspect_err(|error| drop(self.report(&**error)))
+        let result: Result<T, BoxError> = result.map_err(Into::into);
+        if let Err(error) = &result {
+            // A fault stops the node by itself.
+            let _ = self.report(&**error);
+        }
+        result
     }
 
     pub(crate) fn mark_damaged(&self, reason: &str) {
-        if self.change_unless_damaged(Condition::Damaged(reason.to_owned())).is_some() {
+        let previous = self.change_unless_damaged(Condition::Damaged(reason.to_owned()));
+        if previous.is_some() {
             tracing::error!(
                 shard = %group_name(self.group),
                 reason,
@@ -202,7 +207,8 @@ impl Integrity {
     pub(crate) fn mark_replaced(&self) {
         self.dissenters.lock().clear();
         self.challenged.notify_one();
-        if let Condition::Damaged(reason) = self.condition.send_replace(Condition::Unconfirmed) {
+        let previous = self.condition.send_replace(Condition::Unconfirmed);
+        if let Condition::Damaged(reason) = previous {
             tracing::warn!(shard = %group_name(self.group), reason, "a damaged replica is repaired");
             *self.last_repair.lock() = Some((Instant::now(), reason));
         }
@@ -221,7 +227,8 @@ impl Integrity {
         let shard = group_name(self.group);
         match comparison.verdict() {
             Verdict::Confirmed => {
-                if self.change_unless_damaged(Condition::Confirmed) == Some(Condition::Disputed) {
+                let previous = self.change_unless_damaged(Condition::Confirmed);
+                if previous == Some(Condition::Disputed) {
                     tracing::info!(%shard, "a majority of the replicas agrees again");
                 }
             }
@@ -230,7 +237,8 @@ impl Integrity {
                 own.index
             )),
             Verdict::Disputed => {
-                if self.change_unless_damaged(Condition::Disputed).is_some() {
+                let previous = self.change_unless_damaged(Condition::Disputed);
+                if previous.is_some() {
                     // The comparison may be that of a scrub or a backup, which will not be repeated.
                     self.challenged.notify_one();
                     tracing::error!(

@@ -1,6 +1,6 @@
 //! The time of a shard's log, by which limits and records expire.
 //!
-//! It goes on with the monotonic clocks of the nodes, and stands still while none of them runs. So a wall clock
+//! It advances with the monotonic clocks of the nodes, and stands still while none of them runs. So a wall clock
 //! that is wrong or jumps has no influence on it.
 
 use oncekey_types::TimestampMs;

@@ -1,4 +1,4 @@
-//! What this node's replicas say about their shards, for tasks that must not wait for the disk. The epoch of the
+//! The metadata of this node's replicas, cached for tasks that must not wait for the disk. The epoch of the
 //! cluster follows from it.
 
 use std::{collections::BTreeMap, iter};
@@ -37,7 +37,8 @@ impl EpochStatus {
     fn update(&mut self, origins: &(impl Iterator<Item = ShardOrigin> + Clone)) {
         let Some(newest) = origins.clone().max_by_key(|origin| origin.epoch()) else { return };
         if self.epoch < Some(newest.epoch()) {
-            (self.epoch, self.signature) = (Some(newest.epoch()), newest.epoch_signature());
+            self.epoch = Some(newest.epoch());
+            self.signature = newest.epoch_signature();
         }
         self.is_being_restored = origins.clone().any(ShardOrigin::is_being_restored);
     }
@@ -49,8 +50,11 @@ impl ShardMetas {
         let mut known = self.known.write();
         known.shards.remove(&shard);
         // The target of a split does not know the epoch before it has users.
-        let meta = meta.filter(|meta| !meta.ownership.owned.is_empty());
-        known.shards.extend(meta.map(|meta| (shard, (meta.origin, meta.ownership))));
+        if let Some(meta) = meta
+            && !meta.ownership.owned.is_empty()
+        {
+            known.shards.insert(shard, (meta.origin, meta.ownership));
+        }
         let Known { shards, status, .. } = &mut *known;
         status.update(&shards.values().map(|(origin, _)| *origin));
     }

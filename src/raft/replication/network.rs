@@ -111,17 +111,17 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
 /// all terms, and the group would never have a leader again.
 const TERMS_AHEAD_MAX: u64 = 1 << 32;
 
-/// Whether a node in `term` may believe `vote` of another one.
+/// Whether a node in `term` may accept the `vote` of another one.
 pub(crate) fn is_plausible(vote: &Vote, term: u64) -> bool {
     vote.leader_id.term <= term.saturating_add(TERMS_AHEAD_MAX)
 }
 
-/// Checks the vote in a response to a request of `term`, which openraft believes.
+/// Checks the vote in a response to a request of `term`, because openraft trusts it.
 fn checked<R>(term: u64, response: R, vote: &Vote) -> Result<R, RpcError> {
     if is_plausible(vote, term) { Ok(response) } else { Err(implausible("term")) }
 }
 
-/// Checks the response to an append after `prev`. openraft panics at a conflict with nothing.
+/// Checks the response to an append after `prev`. openraft panics on a conflict if there is no previous entry.
 fn checked_append(
     term: u64,
     prev: Option<LogId>,
@@ -171,19 +171,19 @@ impl GroupClient {
     }
 
     /// Waits until the follower has a snapshot with the entry `needed`, for as long as it says that it is fetching
-    /// one. After an error openraft would ask for a newer snapshot, so a broken connection is none.
+    /// one. After an error openraft would ask for a newer snapshot, so a broken connection does not count as an error.
     async fn install_snapshot(&self, vote: Vote, needed: Option<LogId>) -> Result<Vote, RpcError> {
-        let mut heard = None;
+        let mut last_reply = None;
         loop {
             self.check_kept_after(needed)?;
             self.catch_up.note_snapshot(self.target, needed);
             let request = InstallSnapshot { group: self.group, vote, needed };
-            let may_go_on = |heard: Instant| heard.elapsed() < transfer::SILENCE_MAX;
+            let is_recent = |last_reply: Instant| last_reply.elapsed() < transfer::SILENCE_MAX;
             match self.pool.call(self.target, request, transfer::SILENCE_MAX).await {
                 Ok(Some(voted)) => return checked(vote.leader_id.term, voted, &voted),
-                Ok(None) => heard = Some(Instant::now()),
+                Ok(None) => last_reply = Some(Instant::now()),
                 Err(error @ CallError::Refused(_)) => return Err(rpc_error(&error)),
-                Err(_) if heard.is_some_and(may_go_on) => {
+                Err(_) if last_reply.is_some_and(is_recent) => {
                     tokio::time::sleep(transfer::RETRY_PAUSE).await
                 }
                 Err(error) => return Err(rpc_error(&error)),
@@ -212,8 +212,7 @@ impl GroupClient {
             Class::Control => link.call(Heartbeat(append), APPEND_TIMEOUT).await,
         };
         if has_entries {
-            let is_success = response.as_ref().map(AppendEntriesResponse::is_success);
-            self.followers.note_append(self.target, is_success.map_err(ToString::to_string));
+            self.followers.note_append(self.target, response.as_ref().map_err(ToString::to_string));
         }
         checked_append(term, prev, response.map_err(|error| rpc_error(&error))?)
     }
@@ -249,7 +248,7 @@ impl RaftNetworkV2<TypeConfig> for GroupClient {
             let mut requests = Box::pin(merge_commits(input).fuse());
             let first = requests.next().await;
             let link = network.link().await?;
-            let answers = stream::iter(first).chain(requests).map(move |(merged, rpc)| {
+            let responses = stream::iter(first).chain(requests).map(move |(merged, rpc)| {
                 let link = Arc::clone(&link);
                 let prev = rpc.prev_log_id;
                 let last = rpc.entries.last().map(|entry| entry.log_id).or(prev);
@@ -262,8 +261,8 @@ impl RaftNetworkV2<TypeConfig> for GroupClient {
                     stream::iter(merged.chain([result]).collect::<Vec<_>>())
                 }
             });
-            let answers = answers.buffered(PIPELINE_MAX).flatten();
-            Ok(Box::pin(until_first_failure(answers)) as AppendResults<'s>)
+            let responses = responses.buffered(PIPELINE_MAX).flatten();
+            Ok(Box::pin(until_first_failure(responses)) as AppendResults<'s>)
         })
     }
 

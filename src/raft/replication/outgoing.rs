@@ -55,10 +55,10 @@ pub(crate) struct PullSnapshot {
 /// Clones share the snapshots.
 #[derive(Clone, Default)]
 pub(crate) struct SnapshotTransfers {
-    open: Arc<Mutex<BTreeMap<u64, Transfer>>>,
+    open: Arc<Mutex<BTreeMap<u64, SnapshotTransfer>>>,
 }
 
-struct Transfer {
+struct SnapshotTransfer {
     shard: ShardId,
     by: NodeId,
     used: Instant,
@@ -98,10 +98,13 @@ impl SnapshotTransfers {
         if open.len() >= OPEN_MAX {
             return Err("too many snapshots are open".into());
         }
-        let number = rand::random();
+        let id = rand::random();
         let source = Arc::new(source.into());
-        open.insert(number, Transfer { shard, by, used: Instant::now(), has_pulled: true, source });
-        Ok(OpenedSnapshot { transfer: number, header: encode_header(&header)? })
+        open.insert(
+            id,
+            SnapshotTransfer { shard, by, used: Instant::now(), has_pulled: true, source },
+        );
+        Ok(OpenedSnapshot { transfer: id, header: encode_header(&header)? })
     }
 
     pub(crate) async fn pull(
@@ -110,12 +113,13 @@ impl SnapshotTransfers {
         pull: PullSnapshot,
         blocking: &Blocking,
     ) -> Result<Bytes, BoxError> {
-        let number = pull.transfer;
+        let id = pull.transfer;
         let source = {
             let mut open = self.open.lock();
-            let transfer = open.get_mut(&number).filter(|transfer| transfer.by == by);
+            let transfer = open.get_mut(&id).filter(|transfer| transfer.by == by);
             let transfer = transfer.ok_or("the snapshot is no longer open")?;
-            (transfer.used, transfer.has_pulled) = (Instant::now(), true);
+            transfer.used = Instant::now();
+            transfer.has_pulled = true;
             Arc::clone(&transfer.source)
         };
         let mut source = source.lock_owned().await;
@@ -123,7 +127,7 @@ impl SnapshotTransfers {
         let (piece, has_all_arrived) = read?;
         // After an error of the view, the stream would lack records.
         if piece.is_err() || has_all_arrived {
-            self.open.lock().remove(&number);
+            self.open.lock().remove(&id);
         }
         piece
     }
@@ -131,8 +135,12 @@ impl SnapshotTransfers {
     /// Who has a snapshot of which shard open, and whether they have pulled since the last call.
     pub(crate) fn take_progress(&self) -> BTreeMap<(ShardId, NodeId), bool> {
         let mut open = self.open.lock();
-        let take = |it: &mut Transfer| ((it.shard, it.by), std::mem::take(&mut it.has_pulled));
-        open.values_mut().map(take).collect()
+        let mut progress = BTreeMap::new();
+        for transfer in open.values_mut() {
+            progress.insert((transfer.shard, transfer.by), transfer.has_pulled);
+            transfer.has_pulled = false;
+        }
+        progress
     }
 
     pub(crate) fn drop_idle(&self) {
@@ -141,7 +149,7 @@ impl SnapshotTransfers {
 }
 
 impl SnapshotStream {
-    /// Blocks.
+    /// Reads the piece that `pull` asks for. Blocks.
     fn read(&mut self, pull: &PullSnapshot) -> Result<Bytes, BoxError> {
         self.integrity.check_may_copy()?;
         let arrived = pull.received.saturating_sub(self.start).min(self.buffer.len());

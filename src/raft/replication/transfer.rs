@@ -16,7 +16,7 @@ use tokio::{
     sync::mpsc,
     time::{Instant, sleep},
 };
-use tokio_util::codec::Decoder as _;
+use tokio_util::codec::{Decoder as _, LengthDelimitedCodec};
 
 use crate::{
     environment::{
@@ -75,7 +75,7 @@ pub(crate) async fn fetch(
     };
     let staging = stage(blocking, store).await?;
     let (pieces, arrived) = mpsc::channel(WAITING_PIECES_MAX);
-    let download = Download { pool, node, shard, transfer, received: 0, heard: began };
+    let download = Download { pool, node, shard, transfer, received: 0, last_piece_at: began };
     let written = write(blocking, shard, staging, arrived);
     let (bytes, staging, origin) = try_join3(download.run(pieces), written, origin).await?;
     let index = header.applied_index();
@@ -131,16 +131,17 @@ struct Download<'a> {
     transfer: u64,
     /// The number of bytes that have arrived.
     received: usize,
-    /// When the last of them did.
-    heard: Instant,
+    /// When the last piece arrived.
+    last_piece_at: Instant,
 }
 
 impl Download<'_> {
     /// Pulls all pieces, and returns the number of their bytes.
     async fn run(mut self, pieces: mpsc::Sender<Bytes>) -> Result<usize, BoxError> {
-        self.heard = Instant::now();
+        self.last_piece_at = Instant::now();
         while let Err(error) = self.pull_rest(&pieces).await {
-            if matches!(error, CallError::Refused(_)) || self.heard.elapsed() >= SILENCE_MAX {
+            if matches!(error, CallError::Refused(_)) || self.last_piece_at.elapsed() >= SILENCE_MAX
+            {
                 let Self { node, received, .. } = self;
                 return Err(format!("node {node}, after {received} bytes: {error}").into());
             }
@@ -159,7 +160,8 @@ impl Download<'_> {
         let mut window = Window::default();
         let mut pulls = FuturesOrdered::new();
         let mut asked_up_to = self.received;
-        let mut reported = (Instant::now(), self.received);
+        let mut reported_at = Instant::now();
+        let mut reported_bytes = self.received;
         loop {
             while let Some(length) = window.next_piece(asked_up_to - self.received) {
                 let request = self.request(asked_up_to, length);
@@ -181,13 +183,15 @@ impl Download<'_> {
             if pieces.send(piece).await.is_err() || is_last {
                 return Ok(());
             }
-            self.heard = Instant::now();
-            if self.heard - reported.0 >= REPORT_EVERY {
+            self.last_piece_at = Instant::now();
+            if self.last_piece_at - reported_at >= REPORT_EVERY {
                 let shard = self.shard;
                 let bytes = self.received;
-                let bytes_per_s = (bytes - reported.1) as u64 / (self.heard - reported.0).as_secs();
+                let bytes_per_s =
+                    (bytes - reported_bytes) as u64 / (self.last_piece_at - reported_at).as_secs();
                 tracing::info!(%shard, from = node.0, bytes, bytes_per_s, "fetching a snapshot");
-                reported = (self.heard, bytes);
+                reported_at = self.last_piece_at;
+                reported_bytes = bytes;
             }
         }
     }
@@ -197,6 +201,15 @@ impl Download<'_> {
     }
 }
 
+/// The state of [`write()`], which moves to a blocking thread and back.
+struct StagingWriter {
+    staging: Staging,
+    decoder: Decoder,
+    frames: LengthDelimitedCodec,
+    /// The start of a chunk that has not arrived completely.
+    buffer: BytesMut,
+}
+
 /// Checks the pieces that arrive, and writes their records.
 async fn write(
     blocking: &Blocking,
@@ -204,12 +217,17 @@ async fn write(
     staging: Staging,
     mut arrived: mpsc::Receiver<Bytes>,
 ) -> Result<Staging, BoxError> {
-    let mut writer = (staging, Decoder::of(shard), chunk_frames(), BytesMut::new());
+    let mut writer = StagingWriter {
+        staging,
+        decoder: Decoder::of(shard),
+        frames: chunk_frames(),
+        buffer: BytesMut::new(),
+    };
     let mut pieces = Vec::new();
     while arrived.recv_many(&mut pieces, WAITING_PIECES_MAX).await > 0 {
         let pieces = std::mem::take(&mut pieces);
         let write = move || {
-            let (staging, decoder, frames, buffer) = &mut writer;
+            let StagingWriter { staging, decoder, frames, buffer } = &mut writer;
             for piece in pieces {
                 buffer.extend_from_slice(&piece);
                 while let Some(chunk) = frames.decode(buffer)? {
@@ -220,8 +238,8 @@ async fn write(
         };
         writer = blocking.run(write).await??;
     }
-    let (staging, decoder, _, rest) = writer;
-    if !rest.is_empty() {
+    let StagingWriter { staging, decoder, buffer, .. } = writer;
+    if !buffer.is_empty() {
         return Err("the snapshot ends within a chunk".into());
     }
     decoder.finish()?;

@@ -1,7 +1,8 @@
 //! Notifies about changes of a user's records on this node.
 //!
 //! Every applied entry that names the user wakes the user's watchers, and so does a snapshot that
-//! replaces the state, and a step of a split that moves the user. No change is missed between two waits, but several may be reported as one.
+//! replaces the state, and a step of a split that moves the user. No change is missed between two waits, but several
+//! may be reported as one.
 
 use std::{
     collections::BTreeMap,

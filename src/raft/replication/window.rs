@@ -1,4 +1,4 @@
-//! How many bytes of a snapshot may be on their way.
+//! How many bytes of a snapshot may be in flight.
 //!
 //! Too few leave a long link idle. Too many wait in buffers, in front of the replies to the fetches that the node
 //! has forwarded to its leader. So the window grows while replies come almost as fast as on an idle link, and shrinks
@@ -71,7 +71,9 @@ mod tests {
     /// the rate that was used, and the longest time that a small reply would have waited in the buffer.
     fn transfer(window: &mut Window, rate: u32, round_trip_ms: u64) -> (usize, Duration) {
         let one_way = Duration::from_millis(round_trip_ms) / 2;
-        let [mut now, mut free_at, mut longest] = [Duration::ZERO; 3];
+        let mut now = Duration::ZERO;
+        let mut free_at = Duration::ZERO;
+        let mut longest = Duration::ZERO;
         let mut pieces = VecDeque::new();
         let mut in_flight = 0;
         let mut received = 0;
@@ -84,7 +86,9 @@ mod tests {
                 in_flight += length;
             }
             let (length, asked, arrived) = pieces.pop_front().unwrap();
-            (now, in_flight, received) = (arrived, in_flight - length, received + length);
+            now = arrived;
+            in_flight -= length;
+            received += length;
             window.note_reply(length, arrived - asked);
         }
         (received * 100 / 60 / rate as usize, longest)

@@ -31,13 +31,26 @@ const STEP_TIMEOUT: Duration = Duration::from_millis(1500);
 struct Dialled {
     reply: HelloReply,
     /// The authenticated node at the other end.
-    proved: Option<NodeId>,
+    authenticated: Option<NodeId>,
     proof: Proof,
     halves: Halves,
 }
 
-/// A connection that a member has accepted, with what it says about its log.
-type Welcomed = (Halves, LogProgress, Proof);
+/// A connection that a member has accepted.
+struct Welcomed {
+    halves: Halves,
+    /// The log progress that the member reported.
+    progress: LogProgress,
+    proof: Proof,
+}
+
+/// A secured connection on which this node has sent its greeting.
+struct GreetingSent {
+    halves: Halves,
+    /// The authenticated node at the other end.
+    authenticated: Option<NodeId>,
+    proof: Proof,
+}
 
 impl PeerPool {
     /// The connection to `node`. Connects if there is none.
@@ -60,24 +73,28 @@ impl PeerPool {
         // Boxed, because it is rare and would make the future of every request large.
         let opened = Box::pin(self.open_any(node, &peer, &mut attempts)).await;
         attempts.last = Some((Instant::now(), opened.as_ref().map(drop).map_err(Clone::clone)));
-        opened.map(|opened| peer.keep(opened, &mut attempts)).map_err(|reason| {
-            tracing::debug!(node = node.0, reason, "peer cannot be reached");
-            CallError::Unreachable(reason)
-        })
+        match opened {
+            Ok(opened) => Ok(peer.keep(opened, &mut attempts)),
+            Err(reason) => {
+                tracing::debug!(node = node.0, reason, "peer cannot be reached");
+                Err(CallError::Unreachable(reason))
+            }
+        }
     }
 
     /// Replaces a link to `node` that goes through other nodes with a direct one, if that works again.
     pub(crate) async fn try_direct(&self, node: NodeId) {
         let peer = self.peer(node);
-        // The node closes the old link when it gets the new one. Nobody must take that for a reason to dial.
+        // The node closes the old link when it gets the new one. The lock keeps other tasks from dialling because of
+        // that.
         let mut attempts = peer.attempts.lock().await;
         if let Ok(opened) = self.open_member(node, RelayRoute::new()).await {
             peer.keep(opened, &mut attempts);
         }
     }
 
-    /// Connects to the member `node` at another `address` than the known one, which it becomes if that
-    /// works. False if the member is not there.
+    /// Connects to the member `node` at a new `address`, and records that address if it works. Returns false if the
+    /// member is not there.
     pub(crate) async fn find_at(&self, node: NodeId, address: &str) -> bool {
         let Ok(opened) = self.open(node, address, RelayRoute::new()).await else { return false };
         self.known_members.note_peer_address(node, address);
@@ -117,7 +134,7 @@ impl PeerPool {
         let refused = |reason| format!("{address} refused: {reason}");
         match greeted.reply {
             HelloReply::Reply { node, reply } => {
-                check_proof(address, node, greeted.proved)?;
+                check_node_id(address, node, greeted.authenticated)?;
                 let reply: Result<R::Reply, String> =
                     wire::decode(&reply).map_err(|error| error.to_string())?;
                 Ok((node, reply.map_err(refused)?))
@@ -155,7 +172,9 @@ impl PeerPool {
         attempts.relayed += 1;
         let opened = self.open_member(node, route).await;
         opened
-            .inspect_err(|reason| tracing::debug!(node = node.0, reason, "no way through a relay"))
+            .inspect_err(|reason| {
+                tracing::debug!(node = node.0, reason, "cannot connect through a relay")
+            })
             .ok()
     }
 
@@ -171,17 +190,19 @@ impl PeerPool {
         route: RelayRoute,
     ) -> Result<(Link, Proof), String> {
         let open = |class| self.open_connection(node, address, &route, class);
-        let ((data, greeted, proof), (heartbeats, second, _), (writes, third, _)) =
+        let (data, heartbeats, writes) =
             try_join3(open(Class::Data), open(Class::Control), open(Class::Writes)).await?;
         // The log positions in replies count for the run that has greeted.
-        if greeted.run != second.run || greeted.run != third.run {
+        let greeted = data.progress;
+        if greeted.run != heartbeats.progress.run || greeted.run != writes.progress.run {
             return Err(format!("node {node} has restarted while this node connected"));
         }
         tracing::debug!(node = node.0, address, ?route, "connected to peer");
         let identity = Arc::clone(&self.identity);
         let positions = PeerPositions { identity, peer: node, greeted };
-        let connections = [data, heartbeats, writes];
-        Ok((Link::new(connections, Arc::new(positions), route, self.node_timeout), proof))
+        let connections = [data.halves, heartbeats.halves, writes.halves];
+        let link = Link::new(connections, Arc::new(positions), route, self.node_timeout);
+        Ok((link, data.proof))
     }
 
     /// Opens one connection to the member `target` at `address`. Each relay of `route` is greeted through those before
@@ -203,7 +224,8 @@ impl PeerPool {
             let relay = self.address_of(by)?;
             let purpose = Purpose::Relay { by, to, target, class };
             let greeted = self.greet(stream, &relay, purpose, limit).await?;
-            stream = unsplit(self.check_welcome(by, &relay, greeted)?.0);
+            let welcomed = self.check_welcome(by, &relay, greeted)?;
+            stream = unsplit(welcomed.halves);
         }
         let purpose = Purpose::Serve { by: target, class };
         let greeted = self.greet(stream, address, purpose, limit).await?;
@@ -211,13 +233,14 @@ impl PeerPool {
     }
 
     /// Connects to the member `node` on behalf of another one. A member chooses its own address, so no byte of the
-    /// other one is passed on before the node there has proved itself. Otherwise a relay would be a way into its
+    /// other one is passed on before the node there is authenticated. Otherwise a relay would be a way into its
     /// network.
     pub(super) async fn connect_as_relay(&self, node: NodeId) -> Result<Box<dyn Stream>, String> {
         let address = self.address_of(node)?;
         let stream = self.connect(&address).await?;
         let purpose = Purpose::Relayed { by: node };
-        Ok(unsplit(self.send_greeting(stream, &address, purpose, STEP_TIMEOUT).await?.0))
+        let sent = self.send_greeting(stream, &address, purpose, STEP_TIMEOUT).await?;
+        Ok(unsplit(sent.halves))
     }
 
     /// Checks that the member `node` has accepted the connection, and acts on a refusal.
@@ -242,7 +265,7 @@ impl PeerPool {
                 tracing::debug!(node = node.0, protocol, "handshake with peer completed");
                 check(found, incarnation, progress)?;
                 self.refusals.withdraw(node);
-                Ok((dialled.halves, progress, dialled.proof))
+                Ok(Welcomed { halves: dialled.halves, progress, proof: dialled.proof })
             }
             HelloReply::UnknownIncarnation { node: found, incarnation, progress } => {
                 check(found, incarnation, progress)?;
@@ -284,25 +307,25 @@ impl PeerPool {
         purpose: Purpose,
         limit: Duration,
     ) -> Result<Dialled, String> {
-        let (mut halves, proved, proof) =
+        let GreetingSent { mut halves, authenticated, proof } =
             self.send_greeting(stream, address, purpose, limit).await?;
         let frame = within(limit, address, halves.0.next()).await?;
         let frame = frame.ok_or_else(|| format!("{address} closed the connection"))?;
         let frame = frame.map_err(|error| error.to_string())?;
         let reply = wire::decode(&frame).map_err(|error| error.to_string())?;
-        Ok(Dialled { reply, proved, proof, halves })
+        Ok(Dialled { reply, authenticated, proof, halves })
     }
 
-    /// Returns the secured connection, with the node that has proved itself there and its proof.
+    /// Secures the connection, checks who is at the other end, and sends the greeting.
     async fn send_greeting(
         &self,
         stream: Box<dyn Stream>,
         address: &str,
         purpose: Purpose,
         limit: Duration,
-    ) -> Result<(Halves, Option<NodeId>, Proof), String> {
+    ) -> Result<GreetingSent, String> {
         let secured = within(limit, address, self.peer_security.dialled(stream)).await?;
-        let SecuredStream { stream, node: proved, proof } =
+        let SecuredStream { stream, node: authenticated, proof } =
             secured.map_err(|error| match error.kind() {
                 ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset => {
                     format!("{address} closed the connection")
@@ -312,8 +335,8 @@ impl PeerPool {
         if let Purpose::Serve { by, .. } | Purpose::Relay { by, .. } | Purpose::Relayed { by } =
             &purpose
         {
-            // Before this node sends anything.
-            check_proof(address, *by, proved)?;
+            // The peer's identity is checked before this node sends anything.
+            check_node_id(address, *by, authenticated)?;
         }
         let (reader, mut writer) = split(stream);
         let hello = Hello {
@@ -327,7 +350,7 @@ impl PeerPool {
         };
         let frame = wire::encode(&hello).map_err(|error| error.to_string())?;
         within(limit, address, writer.send(frame)).await?.map_err(|error| error.to_string())?;
-        Ok(((reader, writer), proved, proof))
+        Ok(GreetingSent { halves: (reader, writer), authenticated, proof })
     }
 
     fn warn(&self, reason: String) -> String {
@@ -345,7 +368,9 @@ impl Peer {
             attempts.relayed = 0;
         }
         let link = Arc::new(link);
-        if let Some((old, _)) = self.current.lock().replace((Arc::clone(&link), proof)) {
+        let mut current = self.current.lock();
+        let previous = current.replace((Arc::clone(&link), proof));
+        if let Some((old, _)) = previous {
             old.close();
         }
         link
@@ -357,16 +382,16 @@ async fn within<T>(
     address: &str,
     step: impl Future<Output = T>,
 ) -> Result<T, String> {
-    let answered = timeout(limit, step).await;
-    answered.map_err(|_| format!("{address} did not answer in {} ms", limit.as_millis()))
+    let result = timeout(limit, step).await;
+    result.map_err(|_| format!("{address} did not answer in {} ms", limit.as_millis()))
 }
 
-/// Refuses the node at `address` if it was authenticated as another one than `node`.
-fn check_proof(address: &str, node: NodeId, proved: Option<NodeId>) -> Result<(), String> {
-    match proved.filter(|proved| *proved != node.place()) {
+/// Refuses the node at `address` if it was authenticated as a node other than `node`.
+fn check_node_id(address: &str, node: NodeId, authenticated: Option<NodeId>) -> Result<(), String> {
+    match authenticated.filter(|authenticated| *authenticated != node.place()) {
         None => Ok(()),
-        Some(proved) => {
-            Err(format!("{address} has the certificate of node {proved}, not of {node}"))
+        Some(authenticated) => {
+            Err(format!("{address} has the certificate of node {authenticated}, not of {node}"))
         }
     }
 }

@@ -36,12 +36,22 @@ pub(super) struct Greeted {
 
 /// A new connection after its first frame.
 struct Greeting {
-    /// With the agreed protocol version, or the refusal.
-    hello: Result<(Hello, u32), HelloReply>,
+    hello: CheckedHello,
     /// The authenticated node at the other end.
-    proved: Option<NodeId>,
+    authenticated: Option<NodeId>,
     proof: Proof,
     halves: Halves,
+}
+
+enum CheckedHello {
+    Valid {
+        hello: Hello,
+        /// The protocol version that both nodes speak.
+        protocol: u32,
+    },
+    Refused {
+        reason: String,
+    },
 }
 
 /// The member at the other end of a connection.
@@ -62,23 +72,23 @@ impl PeerPool {
         service: Arc<impl Service>,
     ) -> Result<Option<Greeted>, String> {
         let mut greeting = self.receive_greeting(stream).await?;
-        if let Ok((hello @ Hello { purpose: Purpose::Relayed { by }, .. }, protocol)) =
-            &greeting.hello
-            && matches!(self.admit(hello, *by, *protocol), HelloReply::Welcome { .. })
+        if let CheckedHello::Valid { hello, protocol } = &greeting.hello
+            && let Purpose::Relayed { by } = hello.purpose
+            && matches!(self.admit(hello, by, *protocol), HelloReply::Welcome { .. })
         {
             greeting = self.receive_greeting(unsplit(greeting.halves)).await?;
         }
-        let Greeting { hello, proved, proof, halves: (mut reader, mut writer) } = greeting;
+        let Greeting { hello, authenticated, proof, halves: (mut reader, mut writer) } = greeting;
         let mut served = None;
         let mut onward = None;
         let reply = match hello {
-            Err(refusal) => refusal,
-            Ok((hello, protocol)) => match hello.purpose {
+            CheckedHello::Refused { reason } => HelloReply::Refused { reason },
+            CheckedHello::Valid { hello, protocol } => match hello.purpose {
                 Purpose::Serve { by: target @ by, class }
                 | Purpose::Relay { by, target, class, .. } => {
                     let mut reply = self.admit(&hello, by, protocol);
-                    if let (HelloReply::Welcome { .. }, &Purpose::Relay { to, .. }) =
-                        (&reply, &hello.purpose)
+                    if matches!(reply, HelloReply::Welcome { .. })
+                        && let Purpose::Relay { to, .. } = hello.purpose
                     {
                         match self.connect_onward(to, target).await {
                             Ok(stream) => onward = Some(stream),
@@ -99,10 +109,10 @@ impl PeerPool {
                 Purpose::Relayed { .. } => return Err("the relay is not admitted".to_owned()),
                 Purpose::Ask { kind, request } => {
                     let Hello { node, incarnation, member, .. } = hello;
-                    let is_authenticated = proved.is_some();
-                    let stranger = UnverifiedNode { node, is_authenticated, incarnation, member };
+                    let is_authenticated = authenticated.is_some();
+                    let sender = UnverifiedNode { node, is_authenticated, incarnation, member };
                     let request = RawRequest { kind, body: request };
-                    let reply = service.answer_non_member(stranger, request).await;
+                    let reply = service.answer_non_member(sender, request).await;
                     HelloReply::Reply { node: self.identity.node, reply }
                 }
             },
@@ -115,14 +125,15 @@ impl PeerPool {
 
     async fn receive_greeting(&self, stream: Box<dyn Stream>) -> Result<Greeting, String> {
         let secured = self.peer_security.accepted(stream).await;
-        let SecuredStream { stream, node: proved, proof } =
+        let SecuredStream { stream, node: authenticated, proof } =
             secured.map_err(|error| error.to_string())?;
         let (mut reader, writer) = split(stream);
         // The sender is still unknown.
         reader.decoder_mut().set_max_frame_length(limits::HELLO_MAX_BYTES);
         let frame = reader.next().await.ok_or("the connection closed before the greeting")?;
-        let hello = self.read_greeting(&frame.map_err(|error| error.to_string())?, proved)?;
-        Ok(Greeting { hello, proved, proof, halves: (reader, writer) })
+        let hello =
+            self.read_greeting(&frame.map_err(|error| error.to_string())?, authenticated)?;
+        Ok(Greeting { hello, authenticated, proof, halves: (reader, writer) })
     }
 
     /// Connects to the node `to`, which is next on a member's way to `target`. That must be another member, so that the
@@ -142,12 +153,12 @@ impl PeerPool {
         proof.holds() && self.known_members.admits(positions.peer, *incarnation)
     }
 
-    /// The greeting in `frame` and the agreed protocol version, or the refusal.
+    /// Decodes and checks the greeting in `frame`. Fails if it is malformed.
     fn read_greeting(
         &self,
         frame: &[u8],
-        proved: Option<NodeId>,
-    ) -> Result<Result<(Hello, u32), HelloReply>, String> {
+        authenticated: Option<NodeId>,
+    ) -> Result<CheckedHello, String> {
         let theirs = wire::protocols_of(frame).map_err(|error| error.to_string())?;
         let Some(protocol) = self.protocols.agree(theirs) else {
             let me = self.identity.node;
@@ -159,31 +170,36 @@ impl PeerPool {
             if self.refusal_warnings.is_due() {
                 tracing::warn!(reason, "rejected a node");
             }
-            return Ok(Err(HelloReply::Refused { reason }));
+            return Ok(CheckedHello::Refused { reason });
         };
         let hello = wire::decode(frame).map_err(|error| error.to_string())?;
-        Ok(match self.check_greeting(&hello, proved) {
-            Ok(()) => Ok((hello, protocol)),
-            Err(reason) => Err(HelloReply::Refused { reason }),
+        Ok(match self.check_greeting(&hello, authenticated) {
+            Ok(()) => CheckedHello::Valid { hello, protocol },
+            Err(reason) => CheckedHello::Refused { reason },
         })
     }
 
-    /// Refuses nodes of another cluster, or with other settings.
-    fn check_greeting(&self, hello: &Hello, proved: Option<NodeId>) -> Result<(), String> {
+    /// Refuses a node that belongs to another cluster, has the certificate of another node, names invalid addresses, or
+    /// uses this node's id.
+    fn check_greeting(&self, hello: &Hello, authenticated: Option<NodeId>) -> Result<(), String> {
         let me = self.identity.node;
         if hello.cluster != self.identity.cluster {
             return Err(format!("node {me} belongs to another cluster"));
         }
-        if let Some(proved) = proved.filter(|proved| *proved != hello.node.place()) {
+        if let Some(authenticated) =
+            authenticated.filter(|authenticated| *authenticated != hello.node.place())
+        {
             if self.refusal_warnings.is_due() {
                 tracing::warn!(
-                    says = hello.node.0,
-                    certificate = %proved,
+                    claimed = hello.node.0,
+                    certificate = %authenticated,
                     "rejected a node that uses the certificate of another"
                 );
             }
-            let says = hello.node;
-            return Err(format!("the certificate is that of node {proved}, not of node {says}"));
+            let claimed = hello.node;
+            return Err(format!(
+                "the certificate is that of node {authenticated}, not of node {claimed}"
+            ));
         }
         hello.member.check()?;
         // The address may be this node's own.
@@ -195,7 +211,7 @@ impl PeerPool {
         Ok(())
     }
 
-    /// Serves a member, or refuses.
+    /// Decides whether the sender of `hello`, which is addressed to the node `by`, is served as a member.
     fn admit(&self, hello: &Hello, by: NodeId, protocol: u32) -> HelloReply {
         let me = self.identity.node;
         let refuse = |reason: String| HelloReply::Refused { reason };

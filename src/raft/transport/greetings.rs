@@ -1,7 +1,7 @@
 //! Limits the connections that have not greeted yet, because anybody can connect to the port.
 //!
 //! At the limit, a new connection replaces the oldest one of the address that has most of them.
-//! Addresses of known members come last.
+//! Connections from the addresses of known members are replaced last.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -120,7 +120,8 @@ async fn no_longer_admitted(peer: &ServedMember, pool: &PeerPool) {
     let mut changes = 0;
     loop {
         ticks.tick().await;
-        let before = mem::replace(&mut changes, pool.known_members.changes());
+        let before = changes;
+        changes = pool.known_members.changes();
         if changes != before && !pool.still_admits(peer) {
             return;
         }

@@ -64,7 +64,7 @@ pub(crate) enum CallError {
     #[error("no reply in time")]
     Timeout,
     /// The request was not sent.
-    #[error("too many bytes wait to be written")]
+    #[error("too many bytes are waiting to be written")]
     Overloaded,
     /// The request was not sent.
     #[error("the request {0}")]
@@ -102,7 +102,7 @@ struct Calls {
     writes: WriteQueue,
     /// `None` once the link has ended.
     waiting: PendingCalls,
-    /// Whether it has ended because nothing arrived.
+    /// Whether the link has ended because nothing arrived.
     is_silent: AtomicBool,
     next_id: AtomicU64,
 }
@@ -195,7 +195,7 @@ impl Calls {
         let position = self.positions.own();
         let frame = wire::encode(&(RequestHead { id, position, kind: R::KIND }, request))
             .map_err(CallError::TooLarge)?;
-        let (sender, answer) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         match self.waiting.lock().as_mut() {
             Some(waiting) => waiting.insert(id, sender),
             None => return Err(CallError::Closed),
@@ -205,9 +205,9 @@ impl Calls {
             PushError::Full => CallError::Overloaded,
             PushError::Closed => CallError::Closed,
         })?;
-        let answer = tokio::time::timeout(timeout, answer).await;
+        let received = tokio::time::timeout(timeout, receiver).await;
         drop(waiter);
-        match answer {
+        match received {
             Ok(Ok(reply)) => match wire::decode::<Result<R::Reply, String>>(&reply) {
                 Ok(reply) => reply.map_err(CallError::Refused),
                 Err(error) => Err(CallError::Decode(error.to_string())),
@@ -278,7 +278,8 @@ impl Calls {
             };
             if let Ok(frame) = wire::encode(&(head, KeepAlive)) {
                 // If the queue is full, its requests do the same.
-                let _ = (self.data.push(frame.clone()), self.writes.push(frame));
+                let _ = self.data.push(frame.clone());
+                let _ = self.writes.push(frame);
             }
         }
     }

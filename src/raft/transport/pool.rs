@@ -2,7 +2,7 @@
 //!
 //! There is at most one [`Link`] to each member, at its last known address or through other members. A node that
 //! does not respond is dialled again after [`REDIAL`] at the earliest. A node with an unexpected incarnation gets no
-//! requests. This node ends only when a quorum refuses it, or one reply proves that its disk is an old copy.
+//! requests. This node stops only when a quorum refuses it, or one reply proves that its disk is an old copy.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -81,7 +81,8 @@ impl PeerPool {
     pub(crate) fn new(
         identity: Arc<Identity>,
         known_members: KnownMembers,
-        (me, protocols): (Member, Protocols),
+        me: Member,
+        protocols: Protocols,
         node_timeout: Duration,
         environment: &Environment,
         faults: FaultSink,
@@ -110,7 +111,7 @@ impl PeerPool {
         self.faults.raise(fault);
     }
 
-    /// Keeps the log progress that `node` reported.
+    /// Records the log progress that `node` reported.
     pub(crate) fn note_progress(&self, node: NodeId, progress: LogProgress) {
         self.identity.note_progress(node, progress);
     }
@@ -140,7 +141,7 @@ impl PeerPool {
         self.known_members.others()
     }
 
-    /// Why this node is no member, if it is none. A member that has just started may not know yet that it
+    /// Why this node is not a member, if it is not. A member that has just started may not know yet that it
     /// is one.
     pub(crate) fn not_a_member(&self) -> Option<NotAMember> {
         let me = self.identity.node;
@@ -167,28 +168,28 @@ impl PeerPool {
         peers.iter().filter_map(|(node, peer)| Some((*node, peer.open_link()?))).collect()
     }
 
-    /// Notes that `node` refuses this one, which ends if a quorum does.
+    /// Notes that `node` refuses this one, which stops if a quorum does.
     pub(crate) fn note_refusal(&self, node: NodeId, why: Exclusion) {
         if self.known_members.lookup(node) == MemberLookup::Removed {
             return;
         }
         self.refusals.record(node, why);
         let refusals = self.refusals.recent().into_values().filter(|other| *other == why).count();
-        // One member can lie, and can make this node believe that there are no others.
+        // One member can lie, and can convince this node that there are no others.
         if refusals < 2 || refusals <= self.other_places().div_ceil(2) {
             return;
         }
         match why {
             Exclusion::Removed => self.exclude(why),
-            Exclusion::DiskMismatch | Exclusion::DiskRolledBack => self.end(why, false),
+            Exclusion::DiskMismatch | Exclusion::DiskRolledBack => {
+                self.fault(&Fault::new(why.advice(self.identity.node)));
+            }
         }
     }
 
-    /// Ends this node because the cluster refuses it.
-    pub(crate) fn end(&self, why: Exclusion, is_transient: bool) {
-        let mut fault = Fault::new(why.advice(self.identity.node));
-        fault.is_transient = is_transient;
-        self.fault(&fault);
+    /// Stops this node because members refuse it. They may be lying, so it may be started again.
+    pub(crate) fn stop_until_restart(&self, why: Exclusion) {
+        self.fault(&Fault::transient(why.advice(self.identity.node)));
     }
 
     /// Whether a member refuses this node, or its replica of the membership does not have it any more.
@@ -233,7 +234,7 @@ impl PeerPool {
         self.exclude(Exclusion::DiskRolledBack);
     }
 
-    /// Ends this node, and makes sure that it does not start with this disk again.
+    /// Stops this node, and makes sure that it does not start with this disk again.
     pub(crate) fn exclude(&self, why: Exclusion) {
         if let Err(error) = self.identity.exclude(why) {
             self.fault(&Fault::new(format!("cannot write identity.json: {error}")));

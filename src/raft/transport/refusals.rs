@@ -1,6 +1,6 @@
 //! The members that refuse this node.
 //!
-//! A node that more members refuse than serve answers no client and does not campaign. It ends only when a
+//! A node that more members refuse than serve answers no client and does not campaign. It stops only when a
 //! quorum refuses it, because a compromised member could do so alone.
 
 use std::{collections::BTreeMap, time::Duration};

@@ -1,10 +1,10 @@
-//! Finds a way to a node through other nodes, when the direct one is cut.
+//! Finds a route to a node through other nodes, when the direct one is cut.
 //!
 //! Networks often fail between two places only, while both still reach a third. Raft has no answer to that: a
 //! follower that does not hear its leader is useless, and the others see no reason for an election. So the transport
 //! hides such a cut. The third node, the *relay*, passes the bytes of a connection on, and the two ends secure and
 //! greet each other through it as if they were connected directly. Everything works as before, only slower. The relay
-//! cannot read or change a request or its reply, and cannot send one in the name of either end.
+//! cannot read or change a request or its reply, and cannot impersonate either end.
 //!
 //! Each node learns from its pings which *neighbours* the others reach directly, and how far away they are. The route
 //! to a neighbour of `w` is the route to `w`, followed by `w`. A node can lie about its neighbours, or drop what it

@@ -1,4 +1,4 @@
-//! The interface between connections and what answers their requests.
+//! The interface between connections and the handlers of their requests.
 
 use std::sync::Arc;
 
@@ -30,7 +30,7 @@ pub(crate) trait Service: Send + Sync + 'static {
 /// A node that need not be a member. Its addresses have not been verified.
 pub(crate) struct UnverifiedNode {
     pub(crate) node: NodeId,
-    /// Whether it has proved its id.
+    /// Whether a certificate has authenticated its id.
     pub(crate) is_authenticated: bool,
     pub(crate) incarnation: Incarnation,
     pub(crate) member: Member,

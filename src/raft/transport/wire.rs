@@ -22,14 +22,14 @@ use crate::cluster::{
 
 /// A request from one node to another.
 pub(crate) trait Request: Serialize + DeserializeOwned + Send + 'static {
-    /// Identifies the request in its frame. Stable, never reuse.
+    /// Identifies the request in its frame. Never reuse a number.
     const KIND: u8;
     /// The connection that carries the request and its reply.
     const CLASS: Class;
     type Reply: Serialize + DeserializeOwned + Send + 'static;
 }
 
-/// Which of the connections to a member it is. Ordinals are stable, never reuse.
+/// Selects one of the three connections to a member. The ordinals are stable; never reuse one.
 ///
 /// TCP delivers in order, so a heartbeat behind megabytes of entries, bundles or snapshot would be late, and its
 /// node would count as lost. A queue with priorities would not help, because most of these bytes already wait in
@@ -136,7 +136,7 @@ pub(crate) fn encode(message: &impl Serialize) -> Result<Bytes, TooLarge> {
     Ok(bytes.into())
 }
 
-/// The encoded reply that says why a request gets no other.
+/// Encodes the reply that refuses a request for this `reason`.
 pub(crate) fn refusal(reason: &str) -> Bytes {
     let mut bytes = Vec::new();
     codec::append(&Err::<(), _>(reason), &mut bytes);
@@ -175,13 +175,14 @@ fn take<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, usize), DecodeError> {
     const LONG: usize = decode_limit(limits::FRAME_MAX_BYTES);
     let config = bincode::config::standard();
     // Anybody can send a greeting, so a length in one must not make this node allocate much.
-    match bytes.len() <= limits::HELLO_MAX_BYTES {
-        true => bincode::serde::borrow_decode_from_slice(bytes, config.with_limit::<SHORT>()),
-        false => bincode::serde::borrow_decode_from_slice(bytes, config.with_limit::<LONG>()),
+    if bytes.len() <= limits::HELLO_MAX_BYTES {
+        bincode::serde::borrow_decode_from_slice(bytes, config.with_limit::<SHORT>())
+    } else {
+        bincode::serde::borrow_decode_from_slice(bytes, config.with_limit::<LONG>())
     }
 }
 
-/// Decodes and encodes a message; none when it is refused.
+/// Decodes a message and encodes it again. Returns `None` if it is invalid.
 #[cfg(feature = "fuzzing")]
 pub(crate) fn reencoded<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Option<Vec<u8>> {
     encode(&decode::<T>(bytes).ok()?).ok().map(Into::into)

@@ -42,9 +42,10 @@ impl ClusterState {
         let voters = self.cluster.as_ref().map_or(nodes, |cluster| cluster.replicas.into());
         let has_learner =
             |region: &&str| !self.voting_regions.iter().take(voters).any(|voting| voting == region);
-        let learners = match self.voting_regions.is_empty() {
-            true => 0,
-            false => self.regions().into_iter().filter(has_learner).count(),
+        let learners = if self.voting_regions.is_empty() {
+            0
+        } else {
+            self.regions().into_iter().filter(has_learner).count()
         };
         let count = if nodes > voters + learners { nodes.next_power_of_two() } else { 1 };
         u16::try_from(count).unwrap_or(u16::MAX).min(limits::SHARDS_MAX)
@@ -63,16 +64,19 @@ impl ClusterState {
         if wanted < has {
             return Err(ClusterRefusal::FewerShards { wanted, has });
         }
-        (self.growth.shards_wanted, self.growth.nodes) = (wanted, self.active().count());
-        self.growth.shards_named = count.unwrap_or(self.growth.shards_named);
+        self.growth.shards_wanted = wanted;
+        self.growth.nodes = self.active().count();
+        self.growth.shards_requested = count.unwrap_or(self.growth.shards_requested);
         Ok(())
     }
 
     /// Drops the splits that were only for nodes that have left, because a split cannot be undone.
     pub(super) fn drop_needless_splits(&mut self) {
-        let needed = self.shards_that_fit().max(self.growth.shards_named).max(self.shard_count());
+        let needed =
+            self.shards_that_fit().max(self.growth.shards_requested).max(self.shard_count());
         if needed < self.growth.shards_wanted {
-            (self.growth.shards_wanted, self.growth.nodes) = (needed, self.active().count());
+            self.growth.shards_wanted = needed;
+            self.growth.nodes = self.active().count();
         }
     }
 
@@ -90,7 +94,8 @@ impl ClusterState {
             Some(voters.map(|(id, node)| (*id, node.member.clone())).collect());
         // The rebalancer adds the learners, as it does for any shard.
         let current = Replicas::of_voters(on.voters.clone());
-        self.shards.insert(target, Placement { target: (on != current).then_some(on), current });
+        let with_learners = (on != current).then_some(on);
+        self.shards.insert(target, Placement { current, target: with_learners });
         Ok(())
     }
 }

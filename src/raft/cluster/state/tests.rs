@@ -56,7 +56,7 @@ fn a_node_that_asks_to_join_waits_until_it_is_activated() {
     assert_eq!(
         state.nodes[&NodeId(4)].member_state,
         MemberState::Active,
-        "a repeated announcement changes no member_state"
+        "a repeated announcement does not change the member's state"
     );
 }
 
@@ -78,8 +78,8 @@ fn a_waiting_node_owns_no_id_and_uses_no_place_of_others() {
         Incarnation(2),
         "the first one was not activated"
     );
-    for stranger in 100..200 {
-        apply(&mut state, announce_with(stranger, 1)).unwrap();
+    for unknown in 100..200 {
+        apply(&mut state, announce_with(unknown, 1)).unwrap();
         assert!(state.nodes.len() <= 3 + WAITING_MAX);
     }
     apply(&mut state, announce_with(4, 2)).unwrap();

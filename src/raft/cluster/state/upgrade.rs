@@ -18,7 +18,8 @@ impl ClusterState {
         self.version.advance(&members);
     }
 
-    /// Refuses to admit `node` with an earlier version. A member passes, because it holds the target back instead.
+    /// Refuses to admit `node` if it has not pinned the target version. An existing member is not checked, because it
+    /// delays the upgrade instead.
     pub(super) fn check_version_of(&self, node: NodeId) -> ClusterResult {
         if self.nodes.contains_key(&node) && !self.admits(node) {
             self.version.check_new_member(node, self.versions_of(node))?;

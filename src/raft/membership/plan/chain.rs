@@ -5,9 +5,9 @@
 //! at its ends. If all shards weigh the same and no chain gains anything, the loads are as even as they can be (Harvey
 //! et al., *Semi-matchings for bipartite graphs and load balancing*, 2006).
 //!
-//! Nobody remembers a chain. Each step takes the last hop of the shortest one among those that gain most. What remains
-//! of that chain is shorter and leads to the same loads, so the next step goes on with it or with a better one, and
-//! planning ends.
+//! The planner does not store chains. Each step takes the last hop of the shortest one among those that gain most. What
+//! remains of that chain is shorter and leads to the same loads, so the next step goes on with it or with a better one,
+//! and planning ends.
 
 use std::{
     cmp::Reverse,

@@ -21,10 +21,10 @@ pub(crate) struct LeadershipTransfer {
     pub(crate) reason: TransferReason,
 }
 
-/// Why leadership moves. Later ones matter more.
+/// Why leadership moves. The variants are ordered from least to most urgent.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum TransferReason {
-    /// It is a hop of a [`chain`] that evens out the load of nodes whose regions are equally good.
+    /// The transfer is a hop of a [`chain`] that evens out the load of nodes whose regions are equally good.
     Balance,
     /// The next leader is in an earlier voting region.
     Region,

@@ -128,7 +128,7 @@ fn a_node_with_a_new_disk_never_votes_beside_the_old_one() {
     // Node 1003 holds nothing yet, and would be the best for the first shard.
     let mut state = cluster(&nodes, &[&[2, 3], ALL]);
     settle(&mut state);
-    assert!(state.shards.values().all(|it| it.current.voters == ids(&[1, 1003])));
+    assert!(state.shards.values().all(|placement| placement.current.voters == ids(&[1, 1003])));
 }
 
 #[test]
@@ -248,7 +248,7 @@ fn voters_move_to_the_voting_regions_and_those_that_leave_stay_as_learners() {
 fn voters_move_away_from_lost_nodes_first_and_not_towards_them() {
     let target = |state: &ClusterState, lost| {
         next_move(state, &health_of(Health::Lost, &[lost]))
-            .map(|it| Vec::from_iter(it.to.voters.iter().map(|node| node.0)))
+            .map(|planned| Vec::from_iter(planned.to.voters.iter().map(|node| node.0)))
     };
     let regions = ["a", "b", "c", "d", "e"];
     assert_eq!(target(&in_regions(&regions, 1, &["d", "e", "a"]), 3), Some(vec![1, 2, 4]));
@@ -292,7 +292,10 @@ fn learners_that_never_catch_up_keep_no_shard_from_its_voters() {
     settle(&mut state);
     state.nodes.insert(NodeId(6), node(ACTIVE, "asia", ""));
     while begin_move(&mut state, &ClusterHealth::default()).is_some() {}
-    assert_eq!(state.shards.values().filter(|it| it.target.is_some()).count(), MOVES_MAX);
+    assert_eq!(
+        state.shards.values().filter(|placement| placement.target.is_some()).count(),
+        MOVES_MAX
+    );
     drain(&mut state, &[1]);
     while let Some(Move { shard, to, .. }) = begin_move(&mut state, &ClusterHealth::default()) {
         if !to.contains(NodeId(6)) {
@@ -352,7 +355,7 @@ proptest! {
         let nodes = (1..).zip(&locations).map(|(id, (region, zone))| (id, ACTIVE, &**region, &**zone));
         let mut state = cluster(&Vec::from_iter(nodes), &[ALL]);
         state.cluster.as_mut().unwrap().replicas = replicas;
-        let regions = voting.into_iter().filter(|it| state.regions().contains(it)).map(str::to_owned).collect();
+        let regions = voting.into_iter().filter(|region| state.regions().contains(region)).map(str::to_owned).collect();
         // If these regions have too few nodes, all regions vote.
         let _ = apply(&mut state, ClusterCommand::SetVotingRegions { regions });
         settle(&mut state);
@@ -367,7 +370,7 @@ proptest! {
             let allocator = Allocator::for_shards(state, &all_up);
             let of_shard = |Placement { current: Replicas { voters, learners }, .. }: &Placement| {
                 let served = learners.iter().chain(voters).map(|node| state.region(*node));
-                let needed = served.filter(|it| !it.is_empty() && !state.voting_regions.is_empty());
+                let needed = served.filter(|region| !region.is_empty() && !state.voting_regions.is_empty());
                 (voters.len(), learners.len(), allocator.cost(voters), needed.collect::<BTreeSet<_>>().len())
             };
             Vec::from_iter(state.shards.values().map(of_shard))
@@ -397,19 +400,19 @@ proptest! {
         let inside_regions: BTreeSet<_> = inside.iter().map(|node| state.region(*node)).collect();
         let is_confined = voting.len() < 3 || inside_regions.len() >= 3;
         let inside = inside.len();
-        let outside = |voters: &BTreeSet<NodeId>| voters.iter().filter(|it| state.is_outside(**it)).count();
+        let outside = |voters: &BTreeSet<NodeId>| voters.iter().filter(|voter| state.is_outside(**voter)).count();
         for Placement { current, .. } in state.shards.values() {
             prop_assert_eq!(current.voters.len(), 3);
             prop_assert!(!is_confined || outside(&current.voters) == 3 - inside.min(3));
             for region in state.regions() {
-                let count = |nodes: &BTreeSet<NodeId>| nodes.iter().filter(|it| state.region(**it) == region).count();
+                let count = |nodes: &BTreeSet<NodeId>| nodes.iter().filter(|node| state.region(**node) == region).count();
                 prop_assert_eq!(count(&current.learners), usize::from(count(&current.voters) == 0));
             }
         }
-        let leaders: Vec<_> = state.shards.values().filter_map(|it| Some(it.current.voters.last()?.0)).collect();
+        let leaders: Vec<_> = state.shards.values().filter_map(|placement| Some(placement.current.voters.last()?.0)).collect();
         let best = active.iter().map(|node| state.rank(*node)).min();
         let ready: Vec<_> = active.iter().map(|node| node.0).collect();
-        prop_assert!(lead(&state, &leaders, &ready).iter().all(|it| Some(state.rank(NodeId(*it))) == best));
+        prop_assert!(lead(&state, &leaders, &ready).iter().all(|leader| Some(state.rank(NodeId(*leader))) == best));
         let settled = membership(&state, &ids(ALL));
         prop_assert!(!is_confined || outside(&settled) == 3 - inside.min(3));
     }

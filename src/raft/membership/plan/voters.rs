@@ -5,7 +5,7 @@
 //! the best of all (M-convexity; Murota, *Discrete Convex Analysis*, chapter 6). So the rule looks only one voter
 //! ahead, and still ends at a placement that survives the loss of a region or zone whenever there is one.
 //!
-//! A new voter must have been met by all voters that stay (ADR 6), which a lost one cannot do. So a group with lost
+//! A All voters that stay must have connected to a new voter (ADR 6), which a lost one cannot do. So a group with lost
 //! voters takes only one kind of step: a repair that replaces all of them at once.
 
 use std::{
@@ -37,7 +37,7 @@ pub(super) struct Step {
     pub(super) voters: Nodes,
 }
 
-/// Why voters change. Later ones are more urgent.
+/// Why voters change. The variants are ordered from least to most urgent.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum MovePurpose {
     /// To even out the number of replicas on the nodes, or to place learners.
@@ -82,7 +82,7 @@ pub(super) struct Cost {
     /// Voters outside the voting regions, if those are too few to survive the loss of one. The operator has then chosen
     /// latency over survival, and the regions are a constraint.
     violations: usize,
-    /// Voters beyond the number that one region may take with it.
+    /// The voters in each region beyond the number whose loss the group tolerates.
     region_excess: usize,
     /// Voters outside the voting regions.
     outside: usize,
@@ -112,7 +112,8 @@ impl<'a> Allocator<'a> {
         let size = replicas.min(state.active_places()).max(1);
         // An even number that only a lack of nodes causes survives no more than the odd one below it.
         let is_cut_to_even = size < replicas && size > FAULT_TOLERANT_MIN && size.is_multiple_of(2);
-        allocator.with_best_size([size].into_iter().chain(is_cut_to_even.then_some(size - 1)))
+        let smallest = if is_cut_to_even { size - 1 } else { size };
+        allocator.with_best_size(smallest..=size)
     }
 
     /// The membership group is small and all members have its data, so load does not count. It has the largest odd
@@ -120,10 +121,11 @@ impl<'a> Allocator<'a> {
     pub(super) fn for_membership(state: &'a ClusterState, health: &'a ClusterHealth) -> Self {
         let allocator = Self { load: Load::default(), ..Self::for_shards(state, health) };
         let most = MEMBERSHIP_VOTERS_MAX.max(allocator.size).min(state.active_places());
-        let odd = (FAULT_TOLERANT_MIN..=most).step_by(2);
-        // Two voters survive the loss of a disk, though not without intervention.
-        let few = (most < FAULT_TOLERANT_MIN).then_some(most.max(1));
-        allocator.with_best_size(odd.chain(few))
+        if most < FAULT_TOLERANT_MIN {
+            // Two voters survive the loss of a disk, though not without intervention.
+            return allocator.with_best_size([most.max(1)].into_iter());
+        }
+        allocator.with_best_size((FAULT_TOLERANT_MIN..=most).step_by(2))
     }
 
     /// Takes the largest of the `sizes` whose best placement is as good as any.
@@ -181,7 +183,7 @@ impl<'a> Allocator<'a> {
         let voters = self.trim(&filled).unwrap_or(filled);
         let shortage = self.shortage(&voters, holders, first);
         if let Some(drained) = lost.difference(&self.active).next() {
-            // The operator has given the node up. It leaves even without a successor, unless one is in sight.
+            // The operator has drained the node. It leaves even without a successor, unless one is expected.
             let is_short = voters.len() < self.size.min(current.len());
             let has_successor =
                 matches!(shortage, Postponed::NoRoom(_)) || self.replacement(*drained).is_some();
@@ -215,7 +217,7 @@ impl<'a> Allocator<'a> {
         }
     }
 
-    /// Replaces a voter that answers. It stays until another node can take over.
+    /// Replaces a live voter. It stays until another node can take over.
     fn drain(&self, current: &Nodes, leaving: NodeId, holders: &Nodes) -> Result<Nodes, Postponed> {
         let rest = self.with_replacements(without(current, leaving), &[leaving].into());
         let voters = self.fill(rest, holders);
@@ -307,7 +309,10 @@ impl<'a> Allocator<'a> {
     /// is made before all nodes have said where they are.
     fn swaps(&self, current: &Nodes, holders: &Nodes) -> impl Iterator<Item = Swap> {
         let mut swaps = Vec::new();
-        for out in current.iter().copied().filter(|_| !self.awaits_locations()) {
+        if self.awaits_locations() {
+            return swaps.into_iter();
+        }
+        for out in current.iter().copied() {
             let rest = without(current, out);
             let others = self.candidates(&rest, holders).filter(|node| *node != out);
             for into in others.filter(|node| self.health.of(*node) == Health::Up) {
@@ -318,7 +323,7 @@ impl<'a> Allocator<'a> {
         swaps.into_iter()
     }
 
-    /// Whether a node that answers has not announced its region and zone yet.
+    /// Whether a live node has not announced its region and zone yet.
     pub(super) fn awaits_locations(&self) -> bool {
         let is_unannounced = |node: &NodeId| self.state.location(*node).is_none();
         self.active.iter().any(|node| is_unannounced(node) && !self.health.is_lost(*node))
@@ -345,7 +350,7 @@ impl<'a> Allocator<'a> {
 
     pub(super) fn cost(&self, voters: &Nodes) -> Cost {
         let state = self.state;
-        let [regions, zones] = self.counts(voters);
+        let VoterCounts { regions, zones } = self.counts(voters);
         let excess = |counts: &[usize]| {
             counts.iter().map(|count| count.saturating_sub(tolerated(self.size))).sum()
         };
@@ -365,8 +370,10 @@ impl<'a> Allocator<'a> {
     /// Whether one region or zone has a greater share of the voters `after` than any had `before`, and the group would
     /// not survive its loss.
     fn concentrates(&self, before: &Nodes, after: &Nodes) -> bool {
-        let largest =
-            |voters| self.counts(voters).map(|counts| counts.into_iter().max().unwrap_or(0));
+        let largest = |voters| {
+            let VoterCounts { regions, zones } = self.counts(voters);
+            [regions, zones].map(|counts| counts.into_iter().max().unwrap_or(0))
+        };
         let mut by_level = largest(before).into_iter().zip(largest(after));
         by_level.any(|(most_before, most_after)| {
             most_after > tolerated(after.len())
@@ -376,7 +383,7 @@ impl<'a> Allocator<'a> {
 
     /// The number of `voters` in each region that has any, and in each zone. Nodes without a label may be in the same
     /// place, and so they count as if they were.
-    fn counts(&self, voters: &Nodes) -> [Vec<usize>; 2] {
+    fn counts(&self, voters: &Nodes) -> VoterCounts {
         let mut regions = BTreeMap::new();
         let mut zones = BTreeMap::new();
         for voter in voters {
@@ -385,8 +392,16 @@ impl<'a> Allocator<'a> {
             *regions.entry(region).or_default() += 1;
             *zones.entry((region, zone)).or_default() += 1;
         }
-        [regions.into_values().collect(), zones.into_values().collect()]
+        VoterCounts {
+            regions: regions.into_values().collect(),
+            zones: zones.into_values().collect(),
+        }
     }
+}
+
+struct VoterCounts {
+    regions: Vec<usize>,
+    zones: Vec<usize>,
 }
 
 /// One voter moves from one node to another.
@@ -398,7 +413,7 @@ pub(super) struct Swap {
     cost: Cost,
 }
 
-/// How many of so many `voters` may be lost.
+/// How many losses a group with this many `voters` tolerates.
 fn tolerated(voters: usize) -> usize {
     voters.saturating_sub(1) / 2
 }

@@ -47,7 +47,7 @@ fn report(node: NodeId) -> NodeReport {
         shards: Vec::new(),
         shared_settings: BTreeMap::new(),
         paths: others
-            .map(|it| (it, PeerPath { round_trip: Duration::ZERO, relays: Vec::new() }))
+            .map(|other| (other, PeerPath { round_trip: Duration::ZERO, relays: Vec::new() }))
             .collect(),
         group_alarms: Vec::new(),
         server_alarms: Vec::new(),
@@ -56,7 +56,10 @@ fn report(node: NodeId) -> NodeReport {
 
 fn healthy() -> (ClusterState, LiveReports) {
     let nodes = NODES.map(|node| (node, member(MemberState::Active))).into();
-    (ClusterState { nodes, ..ClusterState::default() }, NODES.map(|it| (it, report(it))).into())
+    (
+        ClusterState { nodes, ..ClusterState::default() },
+        NODES.map(|node| (node, report(node))).into(),
+    )
 }
 
 fn replica(shard: u16, owned: HashRange) -> ShardReport {

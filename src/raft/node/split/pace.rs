@@ -1,6 +1,6 @@
 //! How fast the parts of a split are sent, and how large its rounds are.
 //!
-//! Too few parts on their way leave a long link idle. Too many wait in buffers and in the target's log, in front of the
+//! Too few parts in flight leave a long link idle. Too many wait in buffers and in the target's log, in front of the
 //! fetches of other users. So the pace follows the rate at which the target commits parts, as that of TCP BBR follows
 //! acknowledgements: what is in flight may take a little longer than a part takes alone, and so finds out whether there
 //! is more bandwidth.
@@ -13,7 +13,7 @@ use std::{collections::VecDeque, time::Duration};
 use oncekey_state_machine::split::PART_BYTES;
 use tokio::time::Instant;
 
-/// The size of the first part, and the least of any.
+/// The size of the first part, and the minimum size of any part.
 const PART_MIN_BYTES: usize = 32 << 10;
 /// The time that a part should take, besides round trips. Nothing overtakes it in a log.
 const PART_TIME: Duration = Duration::from_millis(25);
@@ -140,7 +140,7 @@ impl Pace {
     }
 }
 
-/// The bytes that pass in `time`, if so many `bytes` pass in `period`.
+/// The bytes that pass in `time`, if this many `bytes` pass in `period`.
 fn scale(bytes: usize, time: Duration, period: Duration) -> usize {
     let scaled = bytes as u128 * time.as_micros() / period.as_micros().max(1);
     usize::try_from(scaled).unwrap_or(usize::MAX)
@@ -179,7 +179,8 @@ mod tests {
                 let due = pace.pause(now).filter(|_| bytes > 0).map(|pause| now + pause);
                 if let Some(due) = due.filter(|due| replies.front().is_none_or(|at| due < at)) {
                     let part = pace.part_bytes().min(bytes);
-                    (now, bytes) = (due, bytes - part);
+                    now = due;
+                    bytes -= part;
                     idle_at = idle_at.max(now) + Duration::from_secs(part as u64) / self.rate;
                     delay = delay.max(idle_at - now);
                     pace.note_sent(part, now);

@@ -19,7 +19,7 @@ use super::pace::Pace;
 use crate::environment::fault::BoxError;
 
 /// Has the target `ingest` the parts that `read` makes in the size that it is given. Returns the outcome of the last
-/// part, or of the first one that the target refuses for good.
+/// part, or of the first one that the target refuses permanently.
 pub(super) async fn send<Read, Reply>(
     pace: &mut Pace,
     mut read: impl FnMut(usize) -> Read,
@@ -36,7 +36,7 @@ where
         let is_all_sent = parts.iter().take(replies.len()).any(|part| part.adopt.is_some());
         let pause = pace.pause(Instant::now()).filter(|_| !is_all_sent);
         let is_next_due = async {
-            // A timer would make a millisecond of a pause of zero.
+            // A A timer would round a pause of zero up to a millisecond.
             if let Some(pause) = pause.filter(|pause| !pause.is_zero()) {
                 sleep(pause).await;
             }
@@ -64,7 +64,8 @@ where
             Some(outcome @ Outcome::SplitAdvanced(_)) => {
                 pace.note_committed(Instant::now());
                 failpoint::AFTER_INGEST.reach();
-                if parts.pop_front().is_some_and(|part| part.adopt.is_some()) {
+                let committed = parts.pop_front();
+                if committed.is_some_and(|part| part.adopt.is_some()) {
                     return Ok(outcome);
                 }
             }

@@ -131,12 +131,12 @@ async fn a_node_that_lost_its_disk_comes_back_by_its_certificate() {
         start_certified(&mut cluster, NodeId(id), id).await;
     }
     cluster.formed().await;
-    let stranger = NodeId(4);
+    let newcomer = NodeId(4);
     let lost = NodeId(3);
     let (member, port) = hold_port();
-    cluster.members.insert(stranger, member);
+    cluster.members.insert(newcomer, member);
     cluster.ports.push(port);
-    start_certified(&mut cluster, stranger, 0).await;
+    start_certified(&mut cluster, newcomer, 0).await;
 
     cluster.stop(lost).await;
     let old_disk = cluster.dir.path().join("old disk");
@@ -150,8 +150,9 @@ async fn a_node_that_lost_its_disk_comes_back_by_its_certificate() {
             let joining = MemberState::Joining;
             let expected = [(1, active), (2, active), (4, joining), (1003, active)];
             let is_placed = |replicas: &[NodeId]| replicas == [1, 2, 1003].map(NodeId);
-            status.node == stranger
-                || states.eq(expected) && status.placement.iter().all(|it| is_placed(&it.replicas))
+            status.node == newcomer
+                || states.eq(expected)
+                    && status.placement.iter().all(|placed| is_placed(&placed.replicas))
         })
         .await;
 

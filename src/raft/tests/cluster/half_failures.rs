@@ -27,11 +27,17 @@ impl Linked {
         Self { cluster, links, shard }
     }
 
-    /// Whether the connections that `from` dials to `to` work.
-    fn set(&self, from: NodeId, to: NodeId, works: bool) {
+    /// Blocks the connections that `from` dials to `to`.
+    fn cut(&self, from: NodeId, to: NodeId) {
         let link = self.links[&from].to(&self.cluster.members[&to]);
-        link.outbound.send_replace(works);
-        link.inbound.send_replace(works);
+        link.outbound.send_replace(false);
+        link.inbound.send_replace(false);
+    }
+
+    fn heal(&self, from: NodeId, to: NodeId) {
+        let link = self.links[&from].to(&self.cluster.members[&to]);
+        link.outbound.send_replace(true);
+        link.inbound.send_replace(true);
     }
 
     /// The key that `node` hands out. It is asked again while it finds no quorum.
@@ -58,8 +64,8 @@ impl Linked {
 async fn two_nodes_whose_link_is_cut_talk_through_the_third_until_it_is_repaired() {
     let linked = Linked::start().await;
     let [near, far] = OTHERS;
-    linked.set(LEADER, far, false);
-    linked.set(far, LEADER, false);
+    linked.cut(LEADER, far);
+    linked.cut(far, LEADER);
     assert_eq!(linked.key(far, 1).await, 1);
     assert_eq!(linked.key(LEADER, 1).await, 1, "a retry gets the same key");
     linked.wait_for_relays(far, LEADER, &[near]).await;
@@ -69,8 +75,8 @@ async fn two_nodes_whose_link_is_cut_talk_through_the_third_until_it_is_repaired
     let is_current = |node: &Node| shard(node, linked.shard).applied >= goal;
     linked.cluster.wait("entries are relayed, too", is_current).await;
 
-    linked.set(LEADER, far, true);
-    linked.set(far, LEADER, true);
+    linked.heal(LEADER, far);
+    linked.heal(far, LEADER);
     linked.wait_for_relays(far, LEADER, &[]).await;
     linked.wait_for_relays(LEADER, far, &[]).await;
     assert_eq!(linked.key(far, 3).await, 3);
@@ -80,19 +86,19 @@ async fn two_nodes_whose_link_is_cut_talk_through_the_third_until_it_is_repaired
 async fn a_leader_that_nobody_can_dial_is_replaced_and_says_why() {
     let linked = Linked::start().await;
     for other in OTHERS {
-        linked.set(other, LEADER, false);
+        linked.cut(other, LEADER);
     }
     assert_eq!(linked.key(OTHERS[0], 1).await, 1);
     assert_eq!(linked.key(OTHERS[1], 2).await, 2);
     assert_eq!(linked.key(LEADER, 3).await, 3, "it can still dial the new leader");
     let says_why = |_: &Node| {
-        let group_alarms = linked.cluster.nodes[&LEADER].status().group_alarms;
-        group_alarms.iter().any(|it| it.alarm == GroupAlarm::Unreachable && it.membership)
+        let alarms = linked.cluster.nodes[&LEADER].status().group_alarms;
+        alarms.iter().any(|report| report.alarm == GroupAlarm::Unreachable && report.membership)
     };
     linked.cluster.wait("it knows that it cannot be reached", says_why).await;
 
     for other in OTHERS {
-        linked.set(other, LEADER, true);
+        linked.heal(other, LEADER);
     }
     linked.cluster.wait("the alarm is over", |node| node.status().group_alarms.is_empty()).await;
 }
@@ -144,10 +150,11 @@ async fn a_node_that_is_behind_in_one_shard_hands_over_the_others() {
     }
     let large = Register::sample(bob(), DeviceId(2), 1..=KEYS);
     submit(leader, Command::Register(large.into())).await;
-    let is_led_by_another = |node: &Node| shard(node, other).leader.is_some_and(|it| it != slow);
+    let is_led_by_another =
+        |node: &Node| shard(node, other).leader.is_some_and(|leader| leader != slow);
     linked.cluster.wait("another node leads", is_led_by_another).await;
-    let group_alarms = linked.cluster.nodes[&slow].status().group_alarms;
-    assert!(group_alarms.iter().any(|it| it.alarm == GroupAlarm::Behind), "{group_alarms:?}");
+    let alarms = linked.cluster.nodes[&slow].status().group_alarms;
+    assert!(alarms.iter().any(|report| report.alarm == GroupAlarm::Behind), "{alarms:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

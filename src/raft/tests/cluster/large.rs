@@ -25,7 +25,8 @@ pub(crate) fn register_large(device: u32, keys: u32) -> Command {
     register.one_time_prekeys = (1..=keys).map(prekey).collect();
     register.info.identity_key.key = key(0);
     if let Some(signed) = &mut register.info.signed_prekey {
-        (signed.key, signed.signature) = (key(0), key(0));
+        signed.key = key(0);
+        signed.signature = key(0);
     }
     Command::Register(register.into())
 }

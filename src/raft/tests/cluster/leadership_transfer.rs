@@ -98,8 +98,8 @@ async fn leadership_stays_when_the_target_of_a_transfer_does_not_respond() {
         "{why:?}"
     );
     assert_eq!(issued(&submit(leader, fetch_command(1)).await), 1);
-    let stranger = leader.transfer_leader(id, NodeId(9), Instant::now() + DEADLINE).await;
-    assert!(matches!(stranger, Err(ChangeError::NotAVoter(_))), "{stranger:?}");
+    let to_non_member = leader.transfer_leader(id, NodeId(9), Instant::now() + DEADLINE).await;
+    assert!(matches!(to_non_member, Err(ChangeError::NotAVoter(_))), "{to_non_member:?}");
     let after = shard(leader, id);
     assert_eq!((after.leader, after.term), (Some(LEADER), term));
 }

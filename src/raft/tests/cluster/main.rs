@@ -301,7 +301,7 @@ impl DeriveCommand for AcceptAll {
                 MembershipChange::SetVotingRegions { regions }
             }
             (Some(NodeId(6)), shards, None) => {
-                MembershipChange::Split { shards: shards.map(|it| it.0.try_into().unwrap()) }
+                MembershipChange::Split { shards: shards.map(|count| count.0.try_into().unwrap()) }
             }
             _ => return ready(Err(Box::default())).boxed(),
         };

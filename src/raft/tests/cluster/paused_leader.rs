@@ -37,7 +37,7 @@ async fn a_leader_that_wakes_up_is_not_confirmed_by_replies_from_before_its_paus
             })
             .await;
         assert_eq!(issued(&submit(&cluster.nodes[&others[0]], fetch_command(3)).await), 3);
-        // First the question, then the old replies. The first of them commits the entry; the other
+        // First the read, then the old replies. The first of them commits the entry; the other
         // follower does not know that yet when its reply arrives.
         tokio::join!(keys_left(paused, deadline), async {
             for other in others {

@@ -12,7 +12,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use super::*;
 
-const STRANGER: u64 = 99;
+const OUTSIDER: u64 = 99;
 /// A member that is stopped before an attacker takes its place.
 const TAKEN: NodeId = NodeId(3);
 /// What a run of a node says about its log.
@@ -87,8 +87,8 @@ struct Speaker {
 }
 
 impl Speaker {
-    fn stranger() -> Self {
-        Self { node: STRANGER, incarnation: 7, peer: "127.0.0.1:1".to_owned() }
+    fn outsider() -> Self {
+        Self { node: OUTSIDER, incarnation: 7, peer: "127.0.0.1:1".to_owned() }
     }
 
     /// The member `node`, with the incarnation on its disk.
@@ -196,10 +196,10 @@ async fn a_node_that_is_not_a_member_is_not_served() {
     let shard = led_by(&cluster, NodeId(1)).await;
     let before = std::fs::read(cluster.folder(NodeId(1)).join("identity.json")).unwrap();
     let address = first.peer_addr().to_string();
-    let stranger = Speaker::stranger();
-    let member = Speaker { node: 2, ..stranger.clone() };
+    let outsider = Speaker::outsider();
+    let member = Speaker { node: 2, ..outsider.clone() };
     for (speaker, expected) in
-        [(stranger, hello_reply::REFUSED), (member, hello_reply::INCARNATION_MISMATCH)]
+        [(outsider, hello_reply::REFUSED), (member, hello_reply::INCARNATION_MISMATCH)]
     {
         let (answer, mut stream) = speaker.greet(&address, (purpose::SERVE, 1u64, DATA)).await;
         assert_eq!(answer[0], expected, "{speaker:?}: {answer:?}");
@@ -213,12 +213,12 @@ async fn a_node_that_is_not_a_member_is_not_served() {
         let (reply, _) = speaker.ask(&address, kind::FORM_CLUSTER, initial_members).await;
         assert_begins(reply.as_ref(), reply::REFUSED, "a node that has a cluster");
     }
-    assert!(first.member(NodeId(STRANGER)).is_none(), "it is not dialled");
+    assert!(first.member(NodeId(OUTSIDER)).is_none(), "it is not dialled");
     assert_eq!(first.member(NodeId(2)), Some(cluster.members[&NodeId(2)].clone()), "nor moved");
     let peers =
         |file: &[u8]| serde_json::from_slice::<serde_json::Value>(file).unwrap()["peers"].clone();
     let after = std::fs::read(cluster.folder(NodeId(1)).join("identity.json")).unwrap();
-    assert_eq!(peers(&after), peers(&before), "a stranger left something on the disk");
+    assert_eq!(peers(&after), peers(&before), "an outsider left something on the disk");
     assert_eq!(issued(&submit(first, fetch_command(1)).await), 1, "the device is still there");
 }
 
@@ -228,12 +228,12 @@ async fn a_node_relays_only_from_a_member_to_another_member() {
     cluster.stop(TAKEN).await;
     let relay = cluster.nodes[&NodeId(1)].peer_addr().to_string();
     let member = Speaker::member(&cluster, TAKEN);
-    let stranger = Speaker::stranger();
+    let outsider = Speaker::outsider();
     let through = |to: u64, target: u64| (purpose::RELAY, 1u64, to, target, DATA);
     let refused = [
-        (&stranger, 2, 2),
-        (&member, STRANGER, 2),
-        (&member, 2, STRANGER),
+        (&outsider, 2, 2),
+        (&member, OUTSIDER, 2),
+        (&member, 2, OUTSIDER),
         (&member, 1, 2),
         (&member, TAKEN.0, 2),
     ];
@@ -242,7 +242,7 @@ async fn a_node_relays_only_from_a_member_to_another_member() {
         assert_eq!(answer[0], hello_reply::REFUSED, "{speaker:?} to {to} and {target}");
     }
     // The node at the other end checks the greeting itself, whoever has asked the relay.
-    for (speaker, expected) in [(&member, hello_reply::WELCOME), (&stranger, hello_reply::REFUSED)]
+    for (speaker, expected) in [(&member, hello_reply::WELCOME), (&outsider, hello_reply::REFUSED)]
     {
         let (answer, stream) = member.greet(&relay, through(2, 2)).await;
         assert_eq!(answer[0], hello_reply::WELCOME, "{answer:?}");
@@ -256,7 +256,7 @@ async fn a_node_that_asks_to_join_waits_and_owns_no_id() {
     let mut cluster = Cluster::start(1000).await;
     let Protocols { newest, oldest } = Protocols::default();
     let join = (("", ""), (newest, oldest), "1.0.0", (1u32, 1u32));
-    let impostor = Speaker { node: 4, ..Speaker::stranger() };
+    let impostor = Speaker { node: 4, ..Speaker::outsider() };
     let deadline = Instant::now() + DEADLINE;
     while !cluster.nodes[&NodeId(1)].status().members.contains_key(&NodeId(4)) {
         for node in cluster.nodes.values() {
@@ -299,9 +299,9 @@ async fn a_greeting_is_short_and_its_strings_are_printable() {
     let Protocols { newest, oldest } = Protocols::default();
     for program in ["x".repeat(256), "\u{1b}[2J".to_owned()] {
         let join = (("", ""), (newest, oldest), &program, (1u32, 1u32));
-        let (reply, _) = Speaker::stranger().ask(&address, kind::JOIN, join).await;
+        let (reply, _) = Speaker::outsider().ask(&address, kind::JOIN, join).await;
         assert_begins(reply.as_ref(), reply::REFUSED, &program);
-        let speaker = Speaker { peer: program, ..Speaker::stranger() };
+        let speaker = Speaker { peer: program, ..Speaker::outsider() };
         let (answer, _) = speaker.greet(&address, (purpose::SERVE, 1u64, DATA)).await;
         assert_eq!(answer[0], hello_reply::REFUSED, "{speaker:?}");
     }
@@ -445,7 +445,7 @@ async fn silent_connections_do_not_block_others() {
             silent.push(TcpStream::connect(node.peer_addr()).await.unwrap());
         }
     }
-    let probe = Speaker::stranger();
+    let probe = Speaker::outsider();
     for node in cluster.nodes.values() {
         let asked = Instant::now();
         probe.ask(&node.peer_addr().to_string(), kind::PROBE, ()).await;

@@ -21,10 +21,14 @@ pub(crate) async fn placed(cluster: &Cluster, voters: [u64; 3], learners: &[u64]
     let learners = Vec::from_iter(learners.iter().copied().map(NodeId));
     let is_placed = |node: &Node| {
         let status = node.status();
-        let is_as_wanted = |it: &ShardStatus| it.voters == voters && it.learners == learners;
+        let is_as_wanted =
+            |shard: &ShardStatus| shard.voters == voters && shard.learners == learners;
         let has_replica = voters.contains(&status.node) || learners.contains(&status.node);
         !node.is_rebalancing()
-            && status.placement.iter().all(|it| it.replicas == voters && it.learners == learners)
+            && status
+                .placement
+                .iter()
+                .all(|placed| placed.replicas == voters && placed.learners == learners)
             && status.shards.len() == if has_replica { usize::from(SHARDS) } else { 0 }
             && status.shards.iter().all(is_as_wanted)
     };
@@ -34,8 +38,9 @@ pub(crate) async fn placed(cluster: &Cluster, voters: [u64; 3], learners: &[u64]
 }
 
 async fn all_led_by(cluster: &Cluster, leader: u64) {
-    let leads =
-        |node: &Node| node.status().placement.iter().all(|it| it.leader == Some(NodeId(leader)));
+    let leads = |node: &Node| {
+        node.status().placement.iter().all(|placed| placed.leader == Some(NodeId(leader)))
+    };
     cluster.wait(&format!("node {leader} leads all shards"), leads).await;
 }
 
@@ -117,7 +122,10 @@ async fn a_lost_learner_blocks_nothing_and_a_new_region_of_a_node_costs_no_vote(
         let status = node.status();
         status.members[&NodeId(3)].location == status.members[&NodeId(5)].location
             && !node.is_rebalancing()
-            && status.placement.iter().all(|it| it.replicas.len() == 3 && it.learners.len() == 1)
+            && status
+                .placement
+                .iter()
+                .all(|placed| placed.replicas.len() == 3 && placed.learners.len() == 1)
     };
     cluster.wait("each shard has three voters and one learner", is_whole).await;
     assert_eq!(issued(&submit(&cluster.nodes[&NodeId(5)], fetch_command(1)).await), 1);

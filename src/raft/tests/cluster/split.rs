@@ -28,7 +28,8 @@ fn user(number: u32) -> UserId {
 
 async fn register_all(node: &Node) {
     let register = |number| Register::sample(user(number), DeviceId(1), 1..=KEYS);
-    join_all((0..USERS).map(|it| submit(node, Command::Register(register(it).into())))).await;
+    join_all((0..USERS).map(|number| submit(node, Command::Register(register(number).into()))))
+        .await;
 }
 
 /// The id of the key that `request` gets. Requests go to the users in turn.
@@ -41,7 +42,9 @@ async fn request_shards(node: &Node, shards: u16) -> Result<(), ChangeError> {
 }
 
 fn is_postponed(node: &Node, reason: &str) -> bool {
-    node.split_status().and_then(|it| it.postponed).is_some_and(|it| it.contains(reason))
+    node.split_status()
+        .and_then(|status| status.postponed)
+        .is_some_and(|postponed| postponed.contains(reason))
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -54,7 +57,8 @@ async fn keys_counts_and_retries_follow_their_users_to_new_shards() {
         let mut keys = Vec::new();
         while !is_split.load(Ordering::Relaxed) && keys.len() < (USERS * (KEYS - 1)) as usize {
             let first = u32::try_from(keys.len()).unwrap();
-            let round = (first..first + USERS).map(|it| take(&nodes[it as usize % 3], it));
+            let round =
+                (first..first + USERS).map(|number| take(&nodes[number as usize % 3], number));
             keys.extend(join_all(round).await);
         }
         keys
@@ -65,7 +69,10 @@ async fn keys_counts_and_retries_follow_their_users_to_new_shards() {
     };
     let (keys, ()) = tokio::join!(load, split);
     let rounds = u32::try_from(keys.len()).unwrap() / USERS;
-    assert!(keys.iter().copied().eq((0..rounds * USERS).map(|it| it / USERS + 1)), "{keys:?}");
+    assert!(
+        keys.iter().copied().eq((0..rounds * USERS).map(|number| number / USERS + 1)),
+        "{keys:?}"
+    );
 
     // A restart shows that the groups of the new shards find their logs and states again.
     drop(nodes);
@@ -74,7 +81,7 @@ async fn keys_counts_and_retries_follow_their_users_to_new_shards() {
     let node = &cluster.nodes[&NodeId(3)];
     let map = ShardMap::new(5).unwrap();
     for round in [0, rounds / 2, rounds - 1, rounds] {
-        let keys = join_all((0..USERS).map(|it| take(node, round * USERS + it))).await;
+        let keys = join_all((0..USERS).map(|number| take(node, round * USERS + number))).await;
         assert_eq!(keys, [round + 1; USERS as usize], "round {round} of {rounds}");
     }
     for user in (0..USERS).map(user) {
@@ -112,9 +119,11 @@ async fn every_backup_during_splits_has_every_user_once() {
         // The new users are missing if a backup reads records that their shard has handed over.
         for users in (USERS..).step_by(8) {
             assert_eq!(users_in_backup(node).await, u64::from(users));
-            let names = (users..users + 8).map(|it| UserId::new(format!("new-{it}")).unwrap());
+            let names =
+                (users..users + 8).map(|number| UserId::new(format!("new-{number}")).unwrap());
             let registers = names.map(|name| Register::sample(name, DeviceId(1), []));
-            join_all(registers.map(|it| submit(node, Command::Register(it.into())))).await;
+            join_all(registers.map(|register| submit(node, Command::Register(register.into()))))
+                .await;
         }
     };
     tokio::select! {
@@ -128,7 +137,7 @@ async fn a_watch_outlasts_the_move_of_its_user() {
     let cluster = Cluster::start(1000).await;
     let node = &cluster.nodes[&NodeId(1)];
     register_all(node).await;
-    let moves = |it: &u32| ShardMap::new(3).unwrap().shard_of(&user(*it)) == ShardId(2);
+    let moves = |number: &u32| ShardMap::new(3).unwrap().shard_of(&user(*number)) == ShardId(2);
     let number = (0..USERS).find(moves).unwrap();
     let mut watch = node.watch(&user(number));
     cluster.split(3).await;
@@ -150,7 +159,7 @@ async fn a_split_waits_for_a_lost_node_and_says_so() {
     assert_eq!(node.shards().count(), usize::from(SHARDS));
     cluster.start_node(NodeId(3)).await;
     cluster
-        .wait("it has split", |it| it.shards().count() == 3 && it.split_status().is_none())
+        .wait("it has split", |node| node.shards().count() == 3 && node.split_status().is_none())
         .await;
 }
 
