@@ -1,4 +1,4 @@
-//! What this crate decodes and keeps to itself, opened to the fuzz targets.
+//! Exposes this crate's private decoders to the fuzz targets.
 
 use oncekey_api::bundle::Bundle as WireBundle;
 use oncekey_types::{Epoch, OneTimePreKeyId, Seq, SignedPreKeyId, TimestampMs, UserId};
@@ -10,7 +10,7 @@ use crate::{
     trust::{self, Context, Evidence, TrustRecord},
 };
 
-/// Parses the bundle of a device of `user`, as a reply brings it.
+/// Parses the bundle of a device of `user`, as it comes in a reply.
 pub fn bundle(user: &UserId, wire: &WireBundle) -> Result<Bundle, BundleMalformed> {
     wire::bundle(user, wire)
 }
@@ -29,12 +29,12 @@ pub fn export_of(device: Device, list: &PinnedDeviceList) -> Export {
     }
 }
 
-/// The content of an export, as it is locked.
+/// The plaintext of an export.
 pub fn export_secret(export: &Export) -> Option<Vec<u8>> {
     export.encode().ok().map(|secret| secret.to_vec())
 }
 
-/// The content of an export, decoded and encoded again; none when it is refused.
+/// The plaintext of an export, decoded and encoded again; none when it is refused.
 pub fn export_secret_again(secret: &[u8]) -> Option<Vec<u8>> {
     export_secret(&export::decode_secret(secret).ok()?)
 }
@@ -55,8 +55,10 @@ fn own_record(me: &Device, list: &PinnedDeviceList) -> TrustRecord {
     trust::apply(TrustRecord::new(me.user().clone()), evidence, &context).record
 }
 
-/// What messengers say to each other, decoded and encoded again; none when it is refused as a packet and as a payload.
+/// A packet or a payload, decoded and encoded again; none when the bytes are neither.
 pub fn packet_again(bytes: &[u8]) -> Option<Vec<u8>> {
-    let payload = packet::decode::<packet::Payload>(bytes).map(|it| packet::encode(&it).to_vec());
-    packet::decode::<packet::Packet>(bytes).map(|it| packet::encode(&it).to_vec()).or(payload)
+    let payload: Option<packet::Payload> = packet::decode(bytes);
+    let as_payload = payload.map(|payload| packet::encode(&payload).to_vec());
+    let packet: Option<packet::Packet> = packet::decode(bytes);
+    packet.map(|packet| packet::encode(&packet).to_vec()).or(as_payload)
 }

@@ -1,5 +1,5 @@
-//! The client library of Oncekey: end-to-end encrypted conversations between all devices of users. It treats every
-//! server as one that may crash, be cut off or lie.
+//! The client library of Oncekey: end-to-end encrypted conversations between all devices of users. It assumes that any
+//! server may crash, become unreachable or lie.
 //!
 //! Each device has a [`Messenger`]. It keeps keys, sessions and trust in a folder, and gives the application two queues:
 //!
@@ -10,8 +10,8 @@
 //! #     pub fn list() -> Vec<Vec<u8>> { Vec::new() }
 //! #     pub fn delete(_: &[u8]) {}
 //! # }
-//! # async fn run(unlock: StoreSecret, nodes: HttpTransport) -> Result<(), Box<dyn std::error::Error>> {
-//! let chat = Messenger::open("keys", unlock, nodes, "alice/1".parse()?, Config::default()).await?;
+//! # async fn run(secret: StoreSecret, transport: HttpTransport) -> Result<(), Box<dyn std::error::Error>> {
+//! let chat = Messenger::open("keys", secret, transport, "alice/1".parse()?, Config::default()).await?;
 //! let sync_again_after = chat.sync().await?;
 //! chat.send("message 1", &["bob"], "hello").await?;
 //!
@@ -35,19 +35,21 @@
 //! # }
 //! ```
 //!
-//! The mailbox is the application's, and so are the logins. `docs/build/messenger.md` has a whole program, and says how to
-//! pair devices and what to ask users. With a ratchet of your own, use [`handshake`].
+//! The application provides the mailbox and the logins. `docs/build/messenger.md` has a complete program. The guides
+//! beside it explain how to pair devices and how to handle trust events. If you have your own ratchet, use
+//! [`handshake`].
 //!
 //! # What you can rely on
 //!
-//! * A message reaches each trusted device of its recipients exactly once, or its sender is told. The mailbox may delay,
-//!   reorder, repeat and lose envelopes, and the process may end at any moment.
+//! * A message reaches each trusted device of its recipients exactly once, or its sender gets a report. The mailbox may
+//!   delay, reorder, duplicate and lose envelopes, and the process may end at any moment.
 //! * Only devices on their user's signed list can send and receive messages. A device that is known to be removed gets
 //!   nothing more, and a sender learns of that within a [stated time](Config::max_list_age).
 //! * Every message says how well its sender is [verified](Verification), and no server can replace a key unnoticed.
-//! * Sessions begin with PQXDH and go on with the Double Ratchet. A broken one is repaired, and what could not be read is
-//!   sent again.
-//! * An [`Envelope`] hides its sender. After a [`ContactCode`], no request to the servers names both users.
+//! * Sessions begin with PQXDH and continue with the Double Ratchet. A broken session is repaired, and messages that
+//!   could not be decrypted are sent again.
+//! * An [`Envelope`] hides its sender (sealed sender). If a conversation begins with a [`ContactCode`], no request to
+//!   the servers identifies both users.
 //! * Secrets and messages are encrypted on disk, and erased when they are no longer needed.
 //!
 //! # The folders
@@ -66,11 +68,11 @@
 //!
 //! # How a message travels
 //!
-//! 1. `send` stores it, with a *delivery* to each recipient and to the own user (`messenger/steps/sending.rs`).
+//! 1. `send` stores it, with a *delivery* to each recipient and to this device's own user (`messenger/steps/sending.rs`).
 //! 2. `messenger/api/lookups.rs` asks two nodes for each user whose device list is older than ten minutes. The delivery to
 //!    a user then becomes one to each device that `trust/gate.rs` allows.
-//! 3. `messenger/api/delivery.rs` fetches bundles for the devices without a session, for a first contact beside step 2. One transaction starts the sessions,
-//!    saves their ratchets and fills the outbox.
+//! 3. `messenger/api/delivery.rs` fetches bundles for the devices without a session; for a first contact, it does so
+//!    concurrently with step 2. One transaction starts the sessions, saves their ratchets and fills the outbox.
 //! 4. The recipient opens the envelope, and holds it until it has checked the sender's user in the same way. One
 //!    transaction erases the one-time prekeys, saves the ratchet and fills the inbox (`messenger/steps/receiving.rs`).
 //! 5. The recipient's next outbox has a receipt, which ends the delivery. Without one, the delivery is due again.
@@ -107,7 +109,7 @@ pub use protocol::{
 pub use transport::{NetworkError, http};
 pub use trust::Verification;
 
-/// The types of the fields of [`Config`]. Most applications take a [`Preset`] and need none of them.
+/// The types of the fields of [`Config`]. Most applications use a [`Preset`] and need none of them.
 pub mod config {
     pub use oncekey_tlog::TlogPolicy;
 
@@ -117,8 +119,8 @@ pub mod config {
     };
 }
 
-/// What only Oncekey's own tools and tests use: single calls, other transports, and writes without a key store. It may
-/// change in any version, as may the methods that are hidden from the documentation.
+/// Items that only Oncekey's own tools and tests use: single calls, other transports, and writes without a key store.
+/// It may change in any version, as may the methods that are hidden from the documentation.
 #[doc(hidden)]
 pub mod internal {
     #[cfg(not(target_family = "wasm"))]
@@ -129,8 +131,8 @@ pub mod internal {
             Signing,
         },
         transport::{
-            Attempt, AttemptFailure, AttemptVerdict, Attempts, Call, Credentials, EventSource,
-            Patience, Response, ResponseRoute, SignedEpoch, Subscribe, Transport, decode_reply,
+            Attempt, AttemptFailure, Attempts, Call, Credentials, EventSource, Patience, Response,
+            ResponseRoute, SignedEpoch, Subscribe, Transport, AttemptVerdict, decode_reply,
             http::events::EventStream,
         },
     };

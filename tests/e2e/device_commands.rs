@@ -158,7 +158,7 @@ async fn two_people_write_to_each_other_and_compare_their_number() -> Result<()>
     alice.good(&["send", "bob", "anew"]).await?;
     bob.shows("alice: anew").await?;
     fs::write(bob.mailbox().join("bob/1/junk"), "no envelope")?;
-    bob.run(&["inbox"]).await?.ending(1)?.saying("A message was not read")?;
+    bob.run(&["inbox"]).await?.ending(1)?.saying("A message could not be read")?;
     alice.run(&["send", "nobody", "hello"]).await?.ending(1)?.saying("no such user")?;
     alice.run(&["inbox"]).await?.ending(1)?.saying("was not delivered to nobody")?;
 

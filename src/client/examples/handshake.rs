@@ -17,8 +17,8 @@ use x25519_dalek::{PublicKey, StaticSecret};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let alice = published("alice").await?;
-    let bob = published("bob").await?;
+    let alice = publish_new_user("alice").await?;
+    let bob = publish_new_user("bob").await?;
 
     for device in alice.fetch(bob.user(), &FetchOptions::default()).await?.bundles {
         let outgoing = alice.initiate(device.bundle?, b"hello, bob", b"")?;
@@ -44,12 +44,12 @@ async fn main() -> Result<(), Box<dyn Error>> {
 }
 
 /// The first device of a new user. Its keys are only in memory, so each run needs new names.
-async fn published(name: &str) -> Result<Client<HttpTransport>, Box<dyn Error>> {
+async fn publish_new_user(name: &str) -> Result<Client<HttpTransport>, Box<dyn Error>> {
     let user = format!("{name}-{}", UNIX_EPOCH.elapsed()?.as_millis());
     let endpoints = env::args().skip(1).map(|node| node.parse()).collect::<Result<_, _>>()?;
-    let nodes = HttpTransport::new(HttpConfig::new(endpoints, user.parse()?)?);
+    let transport = HttpTransport::new(HttpConfig::new(endpoints, user.parse()?)?);
     let new = NewDevice::new(user.parse()?, 1).with_new_account();
-    let client = Client::create(SqliteKeyStore::in_memory()?, nodes, new)?;
+    let client = Client::create(SqliteKeyStore::in_memory()?, transport, new)?;
     client.publish(20).await?;
     Ok(client)
 }

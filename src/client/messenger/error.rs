@@ -12,7 +12,7 @@ use crate::{
 
 /// Why a call of a [`Messenger`](crate::Messenger) has failed. Nothing is lost, and the call can be repeated.
 ///
-/// What goes wrong with one message or one device is no error, but a [`Reason`] in a result or in the inbox.
+/// A problem with a single message or device is not an error. It is reported as a [`Reason`], in a result or in the inbox.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -21,108 +21,115 @@ pub enum Error {
     Store(KeyStoreError),
     /// The device has [logged out](crate::Messenger::log_out), and its keys are erased.
     #[error(
-        "this device has logged out; close the messenger, and open the folder again for a new device"
+        "this device has logged out; close the messenger, and open the folder again to create a new device"
     )]
     LoggedOut,
-    /// Two messengers on one folder would each show and send every message.
+    /// Another messenger has the folder open. Two messengers on one folder would each show and send every message.
     #[error("another messenger has the folder open; close it first")]
     InUse,
-    /// The folder was open when this process was forked. The parent can go on using it, but this process never can.
+    /// The folder was open when this process was forked. The parent can still use it, but this process cannot.
     #[error(
         "the messenger was opened before this process was forked; fork first, and then open it"
     )]
     Forked,
     /// The folder was created for another user or device id.
-    #[error("the folder belongs to another device; give its address or another folder")]
+    #[error(
+        "the folder belongs to another device; open it with that device's address, or use another folder"
+    )]
     DeviceMismatch,
-    /// A user's name has 1 to 255 bytes, and is neither `.` nor `..`.
-    #[error("the name of a user is invalid: {0}")]
+    /// A user's name is invalid. It must be 1 to 255 bytes long, and must not be `.` or `..`.
+    #[error("the user's name is invalid: {0}")]
     InvalidUserId(#[from] TextError),
     /// An argument is empty or over its limit. Nothing was stored.
-    #[error("{what} must have {least} to {most} bytes, not {bytes}")]
+    #[error("{what} must be {min} to {max} bytes long, not {bytes}")]
     InvalidSize {
-        /// The argument, in words.
+        /// Which argument it is, such as "the body".
         what: &'static str,
         /// Its size.
         bytes: usize,
         /// The smallest size that is allowed.
-        least: usize,
+        min: usize,
         /// The largest size that is allowed.
-        most: usize,
+        max: usize,
     },
-    /// [`send`](crate::Messenger::send) was called with this id before, for another message or other users.
-    #[error("the id belongs to another message; give each message an id of its own")]
+    /// [`send`](crate::Messenger::send) was called with this id before, with a different body or different recipients.
+    #[error("the id was already used for another message; give each message its own id")]
     MessageIdReused,
     /// [`send`](crate::Messenger::send) was not called with this id on this device in the last 90 days, or the outcome of the
     /// message was [forgotten](crate::Messenger::forget) with its recipient.
     #[error(
-        "this device has sent no message with this id in the last 90 days, or has forgotten its recipient"
+        "this device has not sent a message with this id in the last 90 days, or has forgotten its recipient"
     )]
     UnknownMessage,
     /// The user has other devices, and this one is not on their list: it is new, or was removed.
     #[error(
-        "this device is not on its user's list; pair it with the first device or, if that is lost, reset the account key under a new device id"
+        "this device is not on its user's list; pair it with the first device or, if that one is lost, reset the account key under a new device id"
     )]
     NotPaired,
-    /// The servers know writes or prekeys that the folder does not. Servers that offer a used prekey again look the same.
-    /// Make sure that no other copy is in use, and call [`recover`](crate::Messenger::recover).
+    /// The servers have writes or prekeys of this device that the folder does not know, so the folder is probably an
+    /// old copy. Servers that offer a used prekey again cause the same error. Make sure that no other copy is in use,
+    /// and call [`recover`](crate::Messenger::recover).
     #[error(
-        "the folder is an old copy, or another copy of it is in use; recover it if no other is"
+        "the folder is an old copy, or another copy of it is in use; if no other copy is in use, recover it"
     )]
     RestoredCopy,
     /// Another installation has registered under this device's id.
-    #[error("another installation has this device's id; pair this one, or use another id")]
+    #[error(
+        "another installation is registered under this device id; pair this one, or use another id"
+    )]
     DeviceIdTaken,
-    /// Only the user's first device, or the one that has [reset the account key](crate::Messenger::reset_account_key), signs the list.
+    /// The call needs the account key. Only the user's first device has it, or the device that has
+    /// [reset](crate::Messenger::reset_account_key) it.
     #[error("this device does not have the account key; use the user's first device")]
     NoAccountKey,
-    /// The text is no pairing code.
+    /// The string is not a valid pairing code.
     #[error(transparent)]
     PairingCode(#[from] PairingCodeError),
-    /// The text is no contact code.
+    /// The string is not a valid contact code.
     #[error(transparent)]
     ContactCode(#[from] ContactCodeError),
-    /// The pairing code is that of another user's device.
-    #[error("the pairing code is of another user's device")]
+    /// The pairing code belongs to another user's device.
+    #[error("the pairing code belongs to another user's device")]
     UserMismatch,
-    /// A device can neither remove nor replace itself, because its user would lose the account key.
-    #[error(
-        "that is this device, which cannot remove, replace or reject itself; log out to end it"
-    )]
+    /// The call names this device. A device cannot remove, replace or reject itself, because its user would lose the
+    /// account key.
+    #[error("a device cannot remove, replace or reject itself; log out instead")]
     OwnDevice,
     /// The device is neither listed nor registered: its id is wrong, or it was removed before.
     #[error("the user has no such device; list the devices again")]
     NoSuchDevice,
-    /// The application's source gives no token, or the servers refuse it. Log the user in again.
+    /// The application's token source has failed, or the servers refuse the token. Log the user in again.
     #[error("{0}")]
     Token(Box<dyn std::error::Error + Send + Sync>),
     /// The servers refuse the device's requests, because its clock differs from theirs. No message is lost meanwhile.
-    #[error("this device's date or time differs from that of the servers; set its clock right")]
+    #[error(
+        "this device's clock differs too much from the servers' clocks; correct its date and time"
+    )]
     ClockSkew,
     /// The user has reset the account key since the code was made, or the servers lie.
-    #[error("the servers show another account key than the contact code; ask for a new code")]
+    #[error("the account key on the servers does not match the contact code; ask for a new code")]
     AccountMismatch,
-    /// The digits are not those of a safety number with the user, or the user's keys have changed since they were shown.
+    /// The digits do not match a safety number with the user, or the user's keys have changed since they were shown.
     #[error(
-        "the digits are not the safety number with this user; show the number again and compare it"
+        "the digits do not match the safety number with this user; show the number again and compare it"
     )]
     SafetyNumberMismatch,
-    /// The call is only for contacts. A device gets its own user's keys by pairing.
-    #[error("that is this device's own user; name another one")]
+    /// The call is only for other users. A device gets its own user's keys by pairing.
+    #[error("this call is only for other users, not for this device's own user")]
     OwnUser,
-    /// The event was resolved already, or the keys have changed again.
+    /// The trust event is already resolved, or the keys have changed again.
     #[error("the trust event is no longer open; read the inbox again")]
     EventClosed,
-    /// The call needs a user's keys, and cannot have them.
+    /// The call needs a user's keys, which are unavailable for this reason.
     #[error(transparent)]
     KeysUnavailable(Reason),
-    /// The servers have not answered, have refused the request, or contradict each other. If they cannot be reached,
+    /// The servers have not responded, have refused the request, or contradict each other. If they cannot be reached,
     /// [`network_error`](Self::network_error) says why.
     #[error("{error}")]
     Servers {
         /// Whether the same call may succeed later.
         is_retryable: bool,
-        /// What has happened, for a log.
+        /// The underlying error, for logging.
         error: Box<dyn std::error::Error + Send + Sync>,
     },
 }
@@ -152,8 +159,8 @@ impl Error {
         }
     }
 
-    /// What keeps the device from reaching the servers, such as a certificate or a captive portal. None for a timeout, and for
-    /// all errors but [`Servers`](Self::Servers).
+    /// Why the device cannot reach the servers, such as an invalid certificate or a captive portal. `None` for a
+    /// timeout, and for all errors except [`Servers`](Self::Servers).
     pub fn network_error(&self) -> Option<&NetworkError> {
         let Self::Servers { error, .. } = self else { return None };
         error.downcast_ref::<CallError>()?.network_error()

@@ -1,4 +1,4 @@
-//! What a messenger gives to its application. `Debug` shows neither names nor messages; `Display` does.
+//! The values that a messenger returns to its application. `Debug` shows neither names nor message bodies; `Display` does.
 
 use std::fmt;
 
@@ -13,56 +13,58 @@ use crate::{
 
 /// Bytes that the application has to put into the mailbox of a device.
 ///
-/// They show their carrier nothing but the recipient, and have one of a few sizes. Receipts travel in envelopes, too.
+/// An envelope reveals only its recipient to the mailbox, and is padded to one of a few sizes. Receipts travel in
+/// envelopes, too.
 #[derive(Clone)]
 pub struct Envelope {
     /// The device whose mailbox gets the bytes. Its `Display` is `bob/2`.
     pub to: Address,
-    /// What that device gives to [`receive`](crate::Messenger::receive).
+    /// The bytes that the recipient passes to [`receive`](crate::Messenger::receive).
     pub bytes: Vec<u8>,
-    /// The id that was given to [`send`](crate::Messenger::send), or none for a receipt or other upkeep. Do not give it to
-    /// the mailbox, which could then tell these apart.
+    /// The id that was given to [`send`](crate::Messenger::send), or `None` for a receipt or another control message.
+    /// Do not pass it to the mailbox, which could then tell messages from receipts.
     pub message_id: Option<String>,
     pub(super) number: OutboxId,
 }
 
 debug_only!(Envelope { number });
 
-/// What [`receive`](crate::Messenger::receive) has done with an envelope. In every case, the mailbox may forget it.
+/// What [`receive`](crate::Messenger::receive) has done with an envelope. In every case, the mailbox may delete it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Received {
-    /// It was processed. If it had a message, that is in the inbox.
+    /// The envelope was processed. If it contained a message, the message is in the inbox.
     Decrypted,
-    /// It has arrived before, or another task has just dealt with it.
+    /// The envelope was received before, or another task has just processed it.
     Duplicate,
-    /// It is stored, and is read when its sender can be trusted. After 30 days it may be reported as [`Unreadable`].
+    /// The envelope is stored, and will be decrypted when its sender can be trusted. After 30 days it may be reported
+    /// as [`Unreadable`].
     Held(Reason),
-    /// It could not be decrypted, and the outbox asks its sender to send it again in a new session. If that has not
-    /// happened after a day, it is reported as [`Unreadable`]; at once if this user has never written to its sender.
+    /// The message could not be decrypted, and the outbox has a request to resend it in a new session. It is reported
+    /// as [`Unreadable`] if it has not arrived after a day, or at once if this user has never written to its sender.
     ResendRequested,
-    /// It will never be read, and is reported as [`Unreadable`] unless it had no message, its sender is blocked, or it is an
-    /// expired message in a running conversation.
+    /// The envelope will never be decrypted. It is reported as [`Unreadable`] unless it contained no message, its
+    /// sender is blocked, or it is an expired message in an existing conversation.
     Refused(Reason),
 }
 
-/// Something in the [inbox](crate::Messenger::inbox). `Display` gives a line for the user.
+/// An entry of the [inbox](crate::Messenger::inbox). `Display` gives a line to show to the user.
 #[derive(Clone, Debug)]
 pub enum Item {
     /// A message from a trusted device.
     Message(Message),
     /// A user's keys have changed.
     TrustEvent(TrustEvent),
-    /// Something has arrived that cannot be read.
+    /// An envelope has arrived that cannot be decrypted or trusted.
     Unreadable(Unreadable),
-    /// A message of this device has reached a recipient.
+    /// A message from this device has reached a recipient.
     Delivered(Delivered),
-    /// A message of this device has not reached a recipient.
+    /// A message from this device has not reached a recipient.
     Undelivered(Undelivered),
     /// A device has stopped confirming messages.
     SilentDevice(SilentDevice),
 }
 
-/// A message. Its sender is on the signed device list of `from`.
+/// A decrypted message. The device that sent it is on the signed device list of `from`.
 #[derive(Clone)]
 pub struct Message {
     /// The id that the sender has given to [`send`](crate::Messenger::send), by which later messages can refer to this one.
@@ -70,40 +72,41 @@ pub struct Message {
     /// Random bytes that all copies of the message have. Together with `from`, they let the application recognize a
     /// message that it had stored when it crashed before `acknowledge`.
     pub unique_id: [u8; 16],
-    /// The user who wrote it. That is this device's own user if it is the copy of what another own device has sent.
+    /// The user who wrote it. For the copy of a message that another of this user's devices has sent, it is this
+    /// device's own user.
     pub from: UserId,
     /// The device that has sent it.
     pub device: DeviceId,
-    /// Why the keys of `from` are trusted, when the inbox is read. Mark a message that is unverified: one node may have
-    /// forged it.
+    /// How well the keys of `from` are verified at the time when the inbox is read. Mark unverified messages in the
+    /// user interface, because a single node may have forged them.
     pub verification: Verification,
-    /// For such a copy, the users that it was sent to. Otherwise only this device's user: recipients do not learn of
-    /// each other.
+    /// For the copy of this user's own message, its recipients. Otherwise only this device's user, because recipients
+    /// do not learn of each other.
     pub to: Vec<UserId>,
     /// When it was written, by the sender's clock. Messages can arrive in any order, so sort them by this.
     pub sent_at: TimestampMs,
-    /// What the sender has given to `send`.
+    /// The bytes that the sender passed to `send`.
     pub body: Vec<u8>,
     pub(super) number: InboxId,
 }
 
 debug_only!(Message { number });
 
-/// The report of an envelope that was not read.
+/// The report of an envelope that could not be read.
 #[derive(Clone)]
 pub struct Unreadable {
-    /// The sender, if it is a trusted device. A name that anybody could have claimed is left out.
+    /// The sender, if it is a trusted device. Otherwise `None`, because anybody could have claimed the name.
     pub from: Option<Address>,
-    /// Why it was not read. After [`Reason::Undecryptable`], the message may still come. It then takes the place of this
-    /// report, unless that was acknowledged.
+    /// Why it could not be read. After [`Reason::Undecryptable`], the message may still arrive. It then replaces this
+    /// report, unless the report was acknowledged.
     pub reason: Reason,
     pub(super) number: InboxId,
 }
 
 debug_only!(Unreadable { reason });
 
-/// The report that a message is in the inbox of a recipient, on the first of that user's devices. It can follow an
-/// [`Undelivered`] if the receipt is very late.
+/// The report that a message has reached a recipient. It comes once, when the first of that user's devices confirms it.
+/// It can follow an [`Undelivered`] if the receipt is very late.
 #[derive(Clone)]
 pub struct Delivered {
     /// The id that was given to [`send`](crate::Messenger::send).
@@ -116,7 +119,7 @@ pub struct Delivered {
 debug_only!(Delivered { number });
 
 /// The report that a device has confirmed no message for a week or more. It may be switched off or lost. It still gets
-/// one envelope for each message, and is reported again only after it has been heard from.
+/// one envelope for each message, and is reported again only after it has responded.
 #[derive(Clone)]
 pub struct SilentDevice {
     /// A device of a contact or of this user.
@@ -128,13 +131,14 @@ debug_only!(SilentDevice { number });
 
 /// The report that a messenger has given up sending a message to a user, or to a device that is in use.
 ///
-/// Once a device of the user has the message, another one causes a report only if it cannot decrypt the message or that is damaged.
-/// [`unconfirmed_deliveries`](crate::Messenger::unconfirmed_deliveries) names those, too.
+/// Once a device of the user has the message, the user's other devices cause a report only if they cannot decrypt the
+/// message or it is damaged. [`unconfirmed_deliveries`](crate::Messenger::unconfirmed_deliveries) lists all devices
+/// that lack it.
 #[derive(Clone)]
 pub struct Undelivered {
     /// The id that was given to [`send`](crate::Messenger::send).
     pub id: String,
-    /// Who has not got it, and why.
+    /// Who has not received it, and why.
     pub to: UnsentRecipient,
     pub(super) number: InboxId,
 }
@@ -163,7 +167,7 @@ pub struct UnconfirmedDelivery {
     pub device: Option<DeviceId>,
     /// Whether the [`outbox`](crate::Messenger::outbox) has returned an envelope for it.
     pub is_sent: bool,
-    /// Why it waits or was given up; none if only the outbox or the receipt is outstanding.
+    /// Why it waits or was given up; `None` if it only waits in the outbox or for its receipt.
     pub reason: Option<Reason>,
 }
 
@@ -174,8 +178,8 @@ debug_only!(UnconfirmedDelivery { device, is_sent, reason });
 pub enum Cancellation {
     /// No device will get the message.
     NeverSent,
-    /// The [`outbox`](crate::Messenger::outbox) has returned envelopes with it. Those that the application has carried
-    /// cannot be taken back.
+    /// The [`outbox`](crate::Messenger::outbox) has returned envelopes with it. Those that the application has
+    /// delivered cannot be recalled.
     MayArrive,
 }
 
@@ -196,7 +200,7 @@ debug_only!(TrustEvent { kind });
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum TrustEventKind {
-    /// The user's account key has signed another list of devices. Rejecting stops all messages to and from the added ones.
+    /// The user's account key has signed a new device list. Rejecting stops all messages to and from the added ones.
     DevicesChanged {
         /// Devices that are new or reinstalled.
         added: Vec<DeviceId>,
@@ -205,12 +209,12 @@ pub enum TrustEventKind {
         /// Whether the added devices wait until they are accepted, as with [`Preset::SecurityFirst`](crate::Preset).
         are_waiting: bool,
     },
-    /// The user has reset the account key, or somebody is intercepting. Messages to and from the user
-    /// wait until it is accepted, which replaces all devices of the user, or until the servers show the old key again.
+    /// The user has reset the account key, or somebody is intercepting. Messages to and from the user wait until the
+    /// new key is accepted, which replaces all devices of the user, or until the servers show the old key again.
     ///
     /// For this device's own user it needs no decision, and lasts until this device is paired again.
     AccountChanged {
-        /// The safety number after accepting. Accept only if the other user sees the same.
+        /// The safety number for the new key. Accept only if the other user sees the same.
         safety_number: Option<SafetyNumber>,
     },
     /// A contact code, a pairing or a decision on another device of this user has replaced the user's account key. Unless
@@ -229,23 +233,25 @@ pub enum TrustEventKind {
     Contradiction,
     /// The transparency log has not confirmed the user's keys for a day. A decision changes nothing.
     Unconfirmed,
-    /// A device has given up its session for a new one. It was restored from a backup, could not use a prekey, or somebody
-    /// has its keys: these look the same. Rejecting stops all messages to and from the device.
+    /// A device has replaced its session with a new one. It was restored from a backup, it could not use a prekey, or
+    /// somebody has stolen its keys; these cases cannot be told apart. Rejecting stops all messages to and from the
+    /// device.
     SessionReplaced {
         /// The id of that device.
         device: DeviceId,
         /// Whether its messages wait until this is accepted, as with [`Preset::SecurityFirst`](crate::Preset).
         is_waiting: bool,
     },
-    /// The servers refuse the access key of an [unverified](Verification::Unverified) user, as honest ones do with a forger's.
-    /// The user's messages so far may be forged. A decision changes nothing; get the user's contact code.
+    /// The servers refuse the access key of an [unverified](Verification::Unverified) user, as honest servers would if
+    /// the user were an impostor. The user's messages so far may be forged. A decision changes nothing; get the user's
+    /// contact code.
     AccessKeyRefused,
     /// The user's account was erased, all its devices have logged out, or the servers have refused its access key for a day.
-    /// Messages wait, and `sync` no longer asks about the user. A decision changes nothing: get a new contact code, or
+    /// Messages wait, and `sync` no longer looks the user up. A decision changes nothing: get a new contact code, or
     /// [forget](crate::Messenger::forget) the user.
     Unreachable,
-    /// One of this user's devices was removed, and what only it had decided about the user no longer holds. Verify, block or
-    /// write to the user again if that was right. A decision changes nothing.
+    /// One of this user's devices was removed, and the decisions about the user that only it had made are revoked. If
+    /// they were right, verify, block or write to the user again. A decision changes nothing.
     DecisionsRevoked {
         /// The user is no longer verified.
         was_verified: bool,
@@ -277,9 +283,9 @@ impl TrustEvent {
 /// What a device knows about a user.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ContactInfo {
-    /// The name under which the user is written to.
+    /// The user's name, as it is passed to [`send`](crate::Messenger::send).
     pub user: UserId,
-    /// Why the user's account key is trusted; none if no key of the user is known.
+    /// How well the user's account key is verified; `None` if no key of the user is known.
     pub verification: Option<Verification>,
     /// Whether the user is [blocked](crate::Messenger::block).
     pub is_blocked: bool,
@@ -306,10 +312,10 @@ pub struct DeviceInfo {
     pub identity_key: [u8; 32],
     /// When it was added, by the clock of the device that added it.
     pub added_at: TimestampMs,
-    /// For a device of the own user: when it has last uploaded keys, which it does every week while it is in use. It is
-    /// the word of one node, and none if no node answers.
+    /// For one of this user's devices: when it last uploaded keys, which it does every week while it is in use. The
+    /// time comes from a single node, and is `None` if no node responds.
     pub last_active: Option<TimestampMs>,
-    /// Why it gets no messages now, if so.
+    /// Why no messages are sent to it now; `None` if it is usable.
     pub unusable: Option<Reason>,
 }
 
@@ -322,13 +328,13 @@ pub struct SessionInfo {
     pub peer: Address,
     /// When this device started or accepted it.
     pub started_at: TimestampMs,
-    /// Whether messages are sent in it. The other sessions with the peer only receive and repeat messages.
+    /// Whether messages are sent in it. Other sessions with the peer are only used to receive and to retransmit.
     pub is_current: bool,
-    /// Whether the peer is known to have it. Until then, every message repeats the handshake.
+    /// Whether the peer is known to have the session. Until then, every message repeats the handshake.
     pub is_acknowledged: bool,
 }
 
-/// Lets the bindings read the number under which something is in its queue. No number is used twice.
+/// Lets the bindings read the sequence number of an entry in its queue. No number is used twice.
 macro_rules! numbered {
     ($($name:ident),*) => {$(
         impl $name {
@@ -377,10 +383,14 @@ impl fmt::Display for Item {
             }
             Self::TrustEvent(event) => event.fmt(f),
             Self::Unreadable(Unreadable { from: Some(from), reason, .. }) => {
-                write!(f, "A message of {} was not read: {reason}.", Escaped(&from.to_string()))
+                write!(
+                    f,
+                    "A message from {} could not be read: {reason}.",
+                    Escaped(&from.to_string())
+                )
             }
             Self::Unreadable(Unreadable { reason, .. }) => {
-                write!(f, "A message was not read: {reason}.")
+                write!(f, "A message could not be read: {reason}.")
             }
             Self::Delivered(Delivered { id, user, .. }) => {
                 write!(f, "Message {id} was delivered to {}.", Escaped(user.as_str()))
@@ -456,10 +466,10 @@ impl TrustEvent {
         match &self.kind {
             TrustEventKind::DevicesChanged { added, removed, .. } => {
                 write!(f, "{user} {}.", self.device_changes(added, removed))?;
-                match self.needs_decision() {
-                    true => write!(f, " Ask {user} whether that is right."),
-                    false => Ok(()),
+                if self.needs_decision() {
+                    write!(f, " Ask {user} whether that is right.")?;
                 }
+                Ok(())
             }
             TrustEventKind::AccountChanged { safety_number } => {
                 write!(f, "{user} has new keys, or somebody is intercepting.")?;
@@ -510,19 +520,21 @@ impl TrustEvent {
     }
 }
 
-/// Shows what another user has chosen without the characters that control a terminal or change the direction of text,
-/// with which it could forge a line.
+/// Displays a string that another user has chosen. It escapes control characters and bidirectional overrides, with
+/// which that user could forge a line.
 struct Escaped<'a>(&'a str);
 
 impl fmt::Display for Escaped<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let is_direction =
             |character| matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-        self.0.chars().try_for_each(|character| {
-            match character.is_control() || is_direction(character) {
-                true => character.escape_default().fmt(f),
-                false => character.fmt(f),
+        for character in self.0.chars() {
+            if character.is_control() || is_direction(character) {
+                character.escape_default().fmt(f)?;
+            } else {
+                character.fmt(f)?;
             }
-        })
+        }
+        Ok(())
     }
 }

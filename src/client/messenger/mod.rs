@@ -3,7 +3,7 @@
 //! It follows Signal's Sesame (<https://signal.org/docs/specifications/sesame/>); `docs/adr/0021-messenger.md` has the
 //! differences and their reasons.
 //!
-//! * `api/` has the methods. They ask the servers, and run the steps on a blocking thread.
+//! * `api/` has the methods. They call the servers, and run the steps on a blocking thread.
 //! * `steps/` has the rules. Each step is one transaction and does no other I/O.
 //!
 //! A call never holds state of its own between two steps: whatever is left to do is in the key store, where the next

@@ -1,4 +1,4 @@
-//! When to try again what has failed.
+//! Exponential backoff.
 
 use std::time::Duration;
 
@@ -6,8 +6,8 @@ use oncekey_types::TimestampMs;
 
 const PAUSE_MIN: Duration = Duration::from_secs(2);
 
-/// The time of the next attempt at what has been failing `since` that time. The pauses grow exponentially without a
-/// counter, because each is half as long as the failure has lasted.
+/// The time of the next attempt of an operation that has been failing `since` that time. The pauses grow exponentially
+/// without a counter, because each is half as long as the failure has lasted.
 pub(crate) fn retry_at(since: TimestampMs, now: TimestampMs, longest: Duration) -> TimestampMs {
     now.plus((now.since(since) / 2).clamp(PAUSE_MIN, longest))
 }

@@ -11,10 +11,10 @@ use serde::{Deserialize, Serialize};
 
 use super::{PinnedDeviceList, SessionId, encoding};
 
-/// Something that the application must ask its user about, or at least show.
+/// A change of trust that the application must ask its user about, or at least show.
 ///
 /// A change is stored when it is noticed, and stays [pending](crate::handshake::Client::pending_trust_changes) until it
-/// is [resolved](crate::handshake::Client::resolve). What contradicts a pin takes no effect before the decision; see
+/// is [resolved](crate::handshake::Client::resolve). A key that contradicts a pin has no effect before the decision; see
 /// [`TrustChange`]. The same change is one event, however often it is noticed, and a rejected one is not asked
 /// about again.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -31,20 +31,21 @@ pub struct PendingTrustChange {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum TrustChange {
-    /// A device shows another identity key than the pinned one, and no signed list names
-    /// it. Until it is accepted, nothing is sent to the device or taken from it.
+    /// A device shows a different identity key than the pinned one, and no signed list names it. Until the key is
+    /// accepted, nothing is sent to the device or received from it.
     Identity(IdentityChanged),
     /// The pinned account key has signed a new list. Rejecting blocks the added and renewed devices, and ends their
     /// sessions.
     Devices(DevicesChanged),
     /// This device has trusted keys under the user's name, or has sessions with them, that are not on the user's device
     /// list. The sessions are unverified, and the safety number matches nobody's. Accepting and rejecting both
-    /// [end](crate::handshake::Session::is_ended) them. The event is deleted if the user adds the devices to the list before.
+    /// [end](crate::handshake::Session::is_ended) them. The event is deleted if the user adds the devices to the list
+    /// first.
     Unlisted(UnlistedDevices),
     /// The user has another account key, or none any more. Until that is accepted, the pinned list stays and no
     /// bundle of the user is used. Accepting ends the sessions with all devices that are not on the new list.
     Account(AccountChanged),
-    /// A device of this user is about to replace the account key. To object, [remove] it before; accepting
+    /// A device of this user is about to replace the account key. To object, [remove] it in time; accepting
     /// and rejecting both mean that the user has seen it.
     ///
     /// [remove]: crate::handshake::Client::remove_device
@@ -72,7 +73,7 @@ pub enum TrustChange {
     Unreachable(UserId),
 }
 
-/// A device has given up a working session.
+/// A device has replaced a working session.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SessionReplaced {
     pub(crate) user: UserId,
@@ -84,7 +85,7 @@ pub struct SessionReplaced {
     pub(crate) session: Option<SessionId>,
 }
 
-/// Statements about a user have ended with the device that had made them.
+/// Decisions about a user were revoked together with the device that had made them.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DecisionsRevoked {
     pub(crate) user: UserId,
@@ -109,12 +110,12 @@ pub struct IdentityChanged {
     pub offered: IdentityPublic,
 }
 
-/// A user's account key has signed another list of devices.
+/// A user's account key has signed a new device list.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DevicesChanged {
-    /// The user; this device's own, perhaps.
+    /// The user whose devices have changed; it may be this device's own.
     pub user: UserId,
-    /// Position of the new list.
+    /// The sequence number of the new list.
     pub seq: Seq,
     /// Devices that were not listed before.
     #[serde(with = "encoding")]
@@ -124,8 +125,8 @@ pub struct DevicesChanged {
     pub renewed: Vec<ListedDevice>,
     /// Devices that are no longer listed. Their sessions have ended, and no new ones start.
     pub removed: Vec<DeviceId>,
-    /// Whether added and renewed devices are trusted unless the decision is no
-    /// ([`NewDevices::Trusted`]), or not before the decision is yes ([`NewDevices::AskUser`]).
+    /// Whether added and renewed devices are trusted unless the user rejects them
+    /// ([`NewDevices::Trusted`]), or only after the user accepts them ([`NewDevices::AskUser`]).
     pub trusted: bool,
 }
 
@@ -140,14 +141,14 @@ pub struct UnlistedDevices {
     pub devices: Vec<(DeviceId, IdentityPublic)>,
 }
 
-/// The servers show a device list of another account key than the pinned one, or no list.
+/// The servers show a device list signed by a different account key than the pinned one, or no list.
 ///
 /// The user has lost every device that had the account key, the pinned key was false, or someone is intercepting.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct AccountChanged {
     /// The user whose account key has changed; it may be this device's own.
     pub user: UserId,
-    /// The account key pinned; for the own user, the one that this device has.
+    /// The pinned account key; for this device's own user, the one that this device has.
     #[serde(with = "encoding")]
     pub pinned: AccountPublic,
     /// The list shown, with its account key. None if there is no list, as for a user whom the operator has reset and
@@ -156,7 +157,7 @@ pub struct AccountChanged {
     pub offered: Option<PinnedDeviceList>,
 }
 
-/// The account system lets a device of this user replace the account key.
+/// The account system lets a device of this user reset the account key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct AccountKeyReset {
     /// This device's own user.
@@ -177,7 +178,7 @@ pub struct ListContradiction {
     pub kind: Contradiction,
 }
 
-/// The transparency log has another device list of a user than the servers show, so different people get different
+/// The transparency log has a different device list for a user than the servers show, so different people get different
 /// keys.
 ///
 /// For this device's own user, it can also mean that the log had lists that the user has not signed, even if it is
@@ -202,8 +203,10 @@ impl LogContradiction {
 /// The same lists are the same contradiction, whichever checkpoint proves it.
 impl PartialEq for LogContradiction {
     fn eq(&self, other: &Self) -> bool {
-        let listed = |it: &Self| (it.proof.listed.clone(), it.proof.count);
-        (&self.user, &self.shown, listed(self)) == (&other.user, &other.shown, listed(other))
+        self.user == other.user
+            && self.shown == other.shown
+            && self.proof.listed == other.proof.listed
+            && self.proof.count == other.proof.count
     }
 }
 
@@ -247,9 +250,9 @@ pub enum Contradiction {
 /// The user's decision about a [`PendingTrustChange`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TrustDecision {
-    /// The change is right: what is offered takes the place of what was pinned.
+    /// The change is legitimate: the new keys replace the pinned ones.
     Accept,
-    /// The change is wrong: what was pinned stays, and what is offered stays refused.
+    /// The change is not legitimate: the pinned keys stay, and the new ones are refused.
     Reject,
 }
 
@@ -259,8 +262,8 @@ pub enum NewDevices {
     /// Trust them, because the account key has signed them, and show the change.
     #[default]
     Trusted,
-    /// Trust them when the user has said so: a thief of the account key gains nothing
-    /// silently. People who read on a new device wait for their peers.
+    /// Trust them only after the user accepts them, so that a thief of the account key cannot add a device unnoticed. A
+    /// new device gets no messages until its contacts have accepted it.
     AskUser,
 }
 
@@ -289,7 +292,8 @@ impl TrustChange {
     /// Whether this offers the same account key as the `earlier` change, in place of the same one, and with no older
     /// device list. An older list may have a device that was revoked since, so a decision does not carry over to it.
     pub(crate) fn continues_offer(&self, earlier: &Self) -> bool {
-        let (Self::Account(later), Self::Account(earlier)) = (self, earlier) else { return false };
+        let Self::Account(later) = self else { return false };
+        let Self::Account(earlier) = earlier else { return false };
         let keys = |changed: &AccountChanged| {
             (changed.pinned, changed.offered.as_ref().map(|list| *list.account()))
         };

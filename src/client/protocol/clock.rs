@@ -7,7 +7,7 @@
 //! * by the time that has passed on both the device's clock and its monotonic clock, and
 //! * to an estimate from which the clock has run on for [`PROBATION`], so that no server can keep secrets from being erased.
 //!
-//! What is stamped under a wrong clock would later seem too old, or never grow old. So when the clock is put right, a
+//! What is stamped under a wrong clock would later seem too old, or never grow old. So when the clock is corrected, a
 //! [`Correction`] stamps it again. `docs/adr/0029-confirmed-time.md` gives the reasons.
 
 use std::time::Duration;
@@ -16,7 +16,7 @@ use oncekey_types::TimestampMs;
 use serde::{Deserialize, Serialize};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// How far apart two clocks can be that are both right.
+/// The largest difference between two clocks that both count as correct.
 pub(crate) const CLOCK_TOLERANCE: Duration = Duration::from_secs(10 * 60);
 /// How long a clock must run on from a reading until that is confirmed without the servers.
 const PROBATION: Duration = DAY.saturating_mul(14);
@@ -25,7 +25,7 @@ const STEP_MAX: Duration = DAY.saturating_mul(5);
 /// The coarsest unit in which a timestamp is stored.
 const TICK: Duration = Duration::from_secs(1);
 
-/// A time that has certainly come. It cannot be made from a reading of a clock.
+/// A time that has certainly been reached. It cannot be made from a reading of a clock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct ConfirmedTime(TimestampMs);
 
@@ -115,7 +115,9 @@ impl Clock {
     }
 
     pub(crate) fn finish_correction(&mut self, applied: Option<Correction>) {
-        self.correction.take_if(|pending| Some(*pending) == applied);
+        if self.correction == applied {
+            self.correction = None;
+        }
     }
 
     pub(crate) fn advance(&mut self, Reading { device, servers, elapsed }: Reading) {

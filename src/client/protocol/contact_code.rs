@@ -11,12 +11,12 @@ use super::{
     packet::{decode, encode},
 };
 
-/// What the text of every code begins with.
+/// The prefix of every code.
 const PREFIX: &str = "oncekey-contact:";
 const VERSION: u8 = 1;
 
-/// A user's name, access key and account key, as a link or a QR code. A conversation that begins with it never names
-/// both users in one request, and no server can give false keys for the user.
+/// A user's name, access key and account key, as a link or a QR code. A conversation that begins with it never
+/// identifies both users in one request, and no server can give false keys for the user.
 ///
 /// `Display` gives the link, `oncekey-contact:` and base64url, and `parse` reads it. Everybody who has it can fetch the
 /// user's keys anonymously, until the user [rotates the access key](crate::Messenger::rotate_access_key).
@@ -32,13 +32,13 @@ pub struct ContactCode {
     pub(crate) list: Seq,
 }
 
-/// A text is not a whole [`ContactCode`].
+/// A string is not a valid [`ContactCode`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("the text is not a whole contact code, or it needs a newer version of the application")]
+#[error("the contact code is incomplete or invalid, or needs a newer version of the application")]
 pub struct ContactCodeError;
 
 impl ContactCode {
-    /// The user who invites.
+    /// The user whose code this is.
     pub fn user(&self) -> &UserId {
         &self.user
     }

@@ -33,7 +33,7 @@ use super::{CLOCK_TOLERANCE, ConfirmedTime, Signer, wire};
 /// How long keys live, in seconds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Lifetimes {
-    /// Age at which a device that is online replaces its signed prekey.
+    /// The age at which a device that is online rotates its signed prekey.
     pub rotate_after_s: u64,
     /// How long a signed prekey is signed as valid. One-time prekeys that nobody takes are replaced after this time.
     pub valid_for_s: u64,
@@ -77,7 +77,7 @@ impl Lifetimes {
 #[non_exhaustive]
 pub enum PlanError {
     /// One write cannot carry this many one-time prekeys.
-    #[error("{count} one-time prekeys in one upload, allowed are 1 to {limit}")]
+    #[error("an upload must have 1 to {limit} one-time prekeys, not {count}")]
     UploadSize {
         /// How many were asked for.
         count: usize,
@@ -141,7 +141,7 @@ impl Device {
         &self.user
     }
 
-    /// The user and the number of the device, which every signature over its prekeys covers.
+    /// The user and the device id, which every signature over its prekeys covers.
     pub fn address(&self) -> &Address {
         &self.address
     }
@@ -180,18 +180,19 @@ impl Device {
         follows: Option<RegistrationId>,
         one_time_prekeys: usize,
         device_list: Option<DeviceList>,
-        mut at: Signing<'_>,
+        mut signing: Signing<'_>,
     ) -> Result<PreparedWrite, PlanError> {
         let seq = next_seq(state)?;
-        let pairs = new_one_time_prekeys(state, one_time_prekeys, at.rng)?;
+        let pairs = new_one_time_prekeys(state, one_time_prekeys, signing.rng)?;
         // Each key has a signature of its own. A batch would be longer, and nobody can write to the device before this
         // request has crossed its link.
-        let signed = pairs.iter().map(|pair| pair.sign(&self.identity, &self.address, at.rng));
+        let signed = pairs.iter().map(|pair| pair.sign(&self.identity, &self.address, signing.rng));
         let one_time_prekeys = signed.map(|prekey| wire::one_time_prekey(&prekey)).collect();
-        let (spk, signed_prekey) = self.signed_prekey(state, &mut at)?;
+        let (spk, signed_prekey) = self.signed_prekey(state, &mut signing)?;
         let identity = &self.identity;
         let authentication = self.authentication.public();
-        let signature = identity.sign_authentication_key(&self.address, authentication, at.rng);
+        let signature =
+            identity.sign_authentication_key(&self.address, authentication, signing.rng);
         let body = serde_json::to_vec(&Register {
             seq,
             follows,
@@ -211,10 +212,10 @@ impl Device {
     pub fn rotate(
         &self,
         state: &DeviceState,
-        mut at: Signing<'_>,
+        mut signing: Signing<'_>,
     ) -> Result<PreparedWrite, PlanError> {
         let seq = next_seq(state)?;
-        let (spk, signed_prekey) = self.signed_prekey(state, &mut at)?;
+        let (spk, signed_prekey) = self.signed_prekey(state, &mut signing)?;
         let epoch = state.epoch;
         let body = serde_json::to_vec(&ReplaceSignedPreKey {
             seq,
@@ -284,7 +285,7 @@ impl Device {
         prepared(state, WriteKind::Remove, seq, Ok(Vec::new()), None, Vec::new())
     }
 
-    /// A new signed prekey, and the same for an upload.
+    /// Generates a signed prekey, and returns it with its secrets and in its form for an upload.
     fn signed_prekey(
         &self,
         state: &DeviceState,
@@ -303,7 +304,7 @@ impl Device {
 
 debug_only!(Device { address });
 
-/// So many one-time prekeys for one upload, with the next ids.
+/// Generates `count` one-time prekeys for one upload, with the next ids.
 fn new_one_time_prekeys(
     state: &DeviceState,
     count: usize,
@@ -339,18 +340,18 @@ impl Upload {
     }
 }
 
-/// What making and signing a key takes besides the device.
+/// The inputs for generating and signing a key, besides the device.
 pub struct Signing<'a> {
     /// The time at which a new signed prekey becomes valid.
     pub now: TimestampMs,
-    /// Says when that key expires.
+    /// Determines when that key expires.
     pub lifetimes: &'a Lifetimes,
     /// The source of the new secrets.
     pub rng: &'a mut dyn CryptoRng,
 }
 
 fn next_seq(state: &DeviceState) -> Result<Seq, PlanError> {
-    // SQLite and clients in other languages have only signed numbers of 64 bits.
+    // SQLite and clients in other languages have only signed 64-bit integers.
     match state.seq.0.checked_add(1) {
         Some(next) if next < u64::MAX >> 1 => Ok(Seq(next)),
         _ => Err(PlanError::IdsExhausted),

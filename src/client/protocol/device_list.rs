@@ -1,4 +1,4 @@
-//! The signed device list of a user: which one to believe, and how to make the next.
+//! The signed device list of a user: which one to trust, and how to make the next.
 //!
 //! A pinned list is replaced only by one that the same account key signed, with a higher sequence number.
 //! The direct successor must name its hash. If several changes were missed, the signature alone proves
@@ -32,8 +32,8 @@ pub enum DeviceListRefused {
     /// The list is malformed, or the account key has not signed it.
     #[error(transparent)]
     List(#[from] DeviceListError),
-    /// The signed bytes name another user than the one that was asked about.
-    #[error("the device list is of another user")]
+    /// The signed bytes name a different user than the one that was looked up.
+    #[error("the device list belongs to another user")]
     UserMismatch,
     /// Another account key has signed the list. The user decides; see [`TrustChange::Account`](crate::handshake::trust::TrustChange::Account).
     #[error("the account key is not the pinned one")]
@@ -45,7 +45,7 @@ pub enum DeviceListRefused {
     #[error("the device list has disappeared")]
     Disappeared,
     /// A server shows an older list than the bundles were made under.
-    #[error("the device list is at {shown}, the bundles at {bundles}")]
+    #[error("the device list has the sequence number {shown}, but the bundles need {bundles}")]
     Behind {
         /// The sequence number of the list that the server shows; 0 if it shows none.
         shown: Seq,
@@ -54,15 +54,15 @@ pub enum DeviceListRefused {
     },
     /// The proof that came with the list is about another list; see
     /// [`TrustChange::LogContradiction`](crate::handshake::trust::TrustChange::LogContradiction).
-    #[error("the transparency log has another device list of the user than the servers show")]
+    #[error("the transparency log has a different device list for the user than the servers show")]
     ContradictsLog,
     /// The proof is wrong in a way that no outage explains.
     #[error(
-        "the proof from the transparency log is malformed, or the policy is of other servers: {0}"
+        "the proof from the transparency log is malformed, or the policy is for other servers: {0}"
     )]
     Proof(ProofError),
     /// The reply does not fit the request.
-    #[error("the answer is about another user, or its devices are not in order")]
+    #[error("the response is about another user, or its devices are not sorted")]
     ResponseMismatch,
 }
 
@@ -153,14 +153,14 @@ impl PinnedDeviceList {
     }
 }
 
-/// What the next device list of a user has to say about one device.
+/// A change to one device in a user's device list.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ListChange {
-    /// The device is in it with these keys, in place of others under its number.
+    /// Adds the device with these keys, replacing any others under its device id.
     Add(Box<ListedDevice>),
-    /// The device is not in it.
+    /// Removes the device.
     Remove(DeviceId),
-    /// The device is in it, and its account key takes the place of another with all devices that it listed.
+    /// Lists only this device, under its own account key, which replaces the former one.
     AccountKeyReset(Box<ListedDevice>),
 }
 
@@ -172,8 +172,9 @@ impl ListChange {
     fn is_done_in(&self, devices: &[ListedDevice]) -> bool {
         match self {
             Self::Add(wanted) | Self::AccountKeyReset(wanted) => devices.iter().any(|listed| {
-                (listed.device, listed.identity, listed.authentication)
-                    == (wanted.device, wanted.identity, wanted.authentication)
+                listed.device == wanted.device
+                    && listed.identity == wanted.identity
+                    && listed.authentication == wanted.authentication
             }),
             Self::Remove(device) => devices.iter().all(|listed| listed.device != *device),
         }
@@ -222,15 +223,15 @@ impl Device {
         current: Option<&PinnedDeviceList>,
         change: &ListChange,
     ) -> Result<Option<PinnedDeviceList>, DeviceListRefused> {
-        let is_other = current.is_some_and(|current| current.account != *account.public());
-        if is_other && !matches!(change, ListChange::AccountKeyReset(_)) {
+        let is_other_account = current.is_some_and(|current| current.account != *account.public());
+        if is_other_account && !matches!(change, ListChange::AccountKeyReset(_)) {
             return Err(DeviceListRefused::AccountChanged);
         }
-        let (seq, prev_hash, listed) = match current.map(|current| current.list.list()) {
-            None => (Seq(1), FIRST_PREV_HASH, &[][..]),
-            Some(list) => (Seq(list.seq().0.saturating_add(1)), list.hash(), list.devices()),
-        };
-        let mut devices = if is_other { Vec::new() } else { listed.to_vec() };
+        let previous = current.map(|current| current.list.list());
+        let seq = previous.map_or(Seq(1), |list| Seq(list.seq().0.saturating_add(1)));
+        let prev_hash = previous.map_or(FIRST_PREV_HASH, |list| list.hash());
+        let listed = previous.map_or(&[][..], |list| list.devices());
+        let mut devices = if is_other_account { Vec::new() } else { listed.to_vec() };
         if change.is_done_in(&devices) {
             return Ok(None);
         }

@@ -2,11 +2,11 @@
 //!
 //! * `device` makes the writes of a device, and `write` says what their refusals mean. `pool_plan` says how many
 //!   one-time prekeys to keep on the servers, and `signer` signs requests. `progress` detects a rollback of the servers.
-//! * `clock` decides which time has certainly come.
+//! * `clock` decides which time has certainly been reached.
 //! * `wire` parses bundles, and `device_list` parses, compares and makes signed device lists.
 //! * `change` defines the changes of trust that a user is told about, and `statement` what a user's devices tell each other.
 //!   `encoding` serializes the keys in both.
-//! * `packet` has what messengers say to each other, and `reason` why a message may not arrive.
+//! * `packet` has the formats that messengers exchange, and `reason` why a message may not arrive.
 //! * `pairing`, `contact_code` and `qr` carry keys and safety numbers from one screen to another device.
 //!
 //! Code that needs the key store or a server belongs in `flows`.

@@ -1,12 +1,13 @@
-//! What messengers say to each other, in [postcard](https://postcard.jamesmunns.com/wire-format).
+//! The formats that messengers exchange, encoded with [postcard](https://postcard.jamesmunns.com/wire-format).
 //!
 //! There are three layers. An *envelope* ([`oncekey_x3dh::envelope`]) hides and authenticates the sender. It holds a
 //! [`Packet`], which a device can read even if it has lost its sessions. So receipts and resend requests need no
 //! session, and cannot break with one. Only the innermost layer, a [`Payload`], is protected by the Double Ratchet.
 //!
 //! The order of fields and variants is the format. A reader ignores bytes after the last field of a [`Packet`] and of a
-//! [`Payload`], and confirms the message. So a later version may add there what an earlier one can do without. Any other
-//! change needs another [`VERSION`]. An earlier reader reports such a packet to its user and does not confirm it.
+//! [`Payload`], and confirms the message. So a later version may add there fields that an earlier one does not need.
+//! Any other change needs another [`VERSION`]. An earlier reader reports such a packet to its user and does not confirm
+//! it.
 
 use oncekey_types::{AccessKey, Seq, TimestampMs, UserId};
 use serde::{Deserialize, Serialize};
@@ -29,11 +30,11 @@ pub(crate) const BODY_MAX_BYTES: usize = 64 * 1024;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct MessageId(pub(crate) [u8; 16]);
 
-/// One of the times that a message was sent to a device.
+/// One attempt to send a message to a device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Transmission {
     pub(crate) id: MessageId,
-    /// Counts from 1. It tells a sender who is still waiting from a mailbox that has delivered the same bytes twice.
+    /// Counts from 1. It distinguishes a retransmission from a mailbox that has delivered the same bytes twice.
     pub(crate) number: u32,
     /// When the message was written.
     pub(crate) sent_at: TimestampMs,
@@ -58,16 +59,16 @@ pub(crate) enum Body {
     Message { transmission: Transmission, ciphertext: Ciphertext },
     /// The list or the access key in the packet is new.
     Notice { transmission: Transmission },
-    /// The answer to messages and notices. It gets no answer itself: if it is lost, they are sent again.
+    /// The reply to messages and notices. It gets no reply itself: if it is lost, they are sent again.
     Reply {
         receipts: Vec<MessageId>,
-        /// These transmissions could not be decrypted, and are wanted again in a new session.
+        /// These transmissions could not be decrypted, and must be resent in a new session.
         unreadable: Vec<(MessageId, u32)>,
-        /// [`Acks`] for each session of the receipts. It answers the handshake, and turns the ratchet even if
+        /// [`Acks`] for each session of the receipts. It acknowledges the handshake, and turns the ratchet even if
         /// only one side writes.
         answers: Vec<Ciphertext>,
     },
-    /// The sender has logged out. It gets no answer, and counts only while the servers do not have the sender.
+    /// The sender has logged out. This gets no reply, and counts only while the servers do not have the sender.
     Logout,
 }
 
@@ -75,13 +76,13 @@ pub(crate) enum Body {
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Ciphertext {
     pub(crate) session: SessionId,
-    /// The first message of the handshake, until it is answered. Its payload is a [`RenewalToken`].
+    /// The first message of the handshake, until it is acknowledged. Its payload is a [`RenewalToken`].
     pub(crate) handshake: Option<Vec<u8>>,
     pub(crate) bytes: Vec<u8>,
 }
 
 /// Random bytes that a session shares with the one that renews it. The thief of an identity key does not know them, so
-/// they tell a renewal from a replacement. Both sides erase them when the session is answered.
+/// they tell a renewal from a replacement. Both sides erase them when the session is acknowledged.
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub(crate) struct RenewalToken {
     pub(crate) secret: [u8; 16],
@@ -120,15 +121,15 @@ pub(crate) struct Content {
 
 /// What every ratchet message says about the conversation.
 ///
-/// A sender keeps a message until its receipt, and a later thief of the recipient's keys could ask for it. So a carrier must
-/// not be able to drop only the receipts, and they are repeated until the peer shows that it waits for them no more.
+/// A sender keeps a message until its receipt, and a later thief of the recipient's keys could ask for it. So a mailbox
+/// must not be able to drop only the receipts, and they are repeated until the peer shows that it no longer waits for them.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Acks {
     pub(crate) receipts: Vec<MessageId>,
     /// The sender waits for no receipt of a message that it has written before this time.
     pub(crate) settled_before: TimestampMs,
-    /// Another session that the sender has begun and that is not answered. When its handshake arrives, the recipient knows
-    /// that the two sessions have only crossed.
+    /// Another session that the sender has begun and that is not acknowledged. When its handshake arrives, the
+    /// recipient knows that the two sessions have only crossed.
     pub(crate) crossed_session: Option<SessionId>,
 }
 

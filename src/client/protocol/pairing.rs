@@ -13,7 +13,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::{Device, encoding};
 
-/// What the text of every code begins with.
+/// The prefix of every code.
 const PREFIX: &str = "oncekey-device:";
 
 /// What a new device shows on its screen, so that a device with the account key can scan it and add it to the user's
@@ -41,11 +41,11 @@ pub struct PairingCode {
 
 debug_only!(PairingCode { data });
 
-/// What only a new device and those who have seen its screen know.
+/// A secret that only a new device and those who have seen its screen know.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PairingSecret([u8; 16]);
 
-/// Shows a new device that the device which has scanned its code has this account key.
+/// Proves to a new device that the device which has scanned its code has this account key.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct PairingProof {
     #[serde(with = "encoding")]
@@ -74,11 +74,11 @@ impl PairingSecret {
     }
 }
 
-/// Why a text cannot be used as a [`PairingCode`].
+/// Why a string cannot be used as a [`PairingCode`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PairingCodeError {
-    /// The text does not begin with `oncekey-device:`.
+    /// The string does not begin with `oncekey-device:`.
     #[error("the text is not a pairing code")]
     Prefix,
     /// What follows the prefix is not base64url without padding.

@@ -56,7 +56,7 @@ impl Demand {
 /// target      = W + B, at most 1000
 /// ```
 ///
-/// Fetches of strangers come independently, so their number in T days has a Poisson distribution
+/// Fetches by new contacts are independent, so their number in T days has a Poisson distribution
 /// with mean m and deviation √m. A device that goes away just above the watermark runs dry in less
 /// than one of 10,000 absences of length T: four deviations cover a large m, the constant a small
 /// one. While it is online it adds keys once in U days.
@@ -108,13 +108,13 @@ impl PoolPlan {
     /// The plan for `demand`, with the steps that lead to it.
     #[doc(hidden)]
     pub fn steps(demand: &Demand) -> PoolPlanSteps {
-        let most = u64::try_from(limits::POOL_MAX).unwrap_or(u64::MAX);
-        let upload = u64::try_from(limits::UPLOAD_MAX).unwrap_or(u64::MAX);
+        let pool_max = u64::try_from(limits::POOL_MAX).unwrap_or(u64::MAX);
+        let upload_max = u64::try_from(limits::UPLOAD_MAX).unwrap_or(u64::MAX);
         let expected = demand.arrivals(demand.offline);
         let between_uploads = demand.arrivals(demand.upload_every);
-        let batch = between_uploads.clamp(BATCH_MIN, upload);
+        let batch = between_uploads.clamp(BATCH_MIN, upload_max);
         let wanted = watermark(expected);
-        let watermark = wanted.min(most - batch);
+        let watermark = wanted.min(pool_max - batch);
         let covers_s =
             if watermark == wanted { demand.offline.as_secs() } else { covered(demand, watermark) };
         let count = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);

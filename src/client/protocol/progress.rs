@@ -1,12 +1,13 @@
-//! Tells servers that were rolled back from a key store that was.
+//! Distinguishes a rollback of the servers from a rollback of the key store.
 //!
 //! A status is linearizable, so it reflects all that the device knew before it asked. An old copy of a key store knows
-//! less than the servers, never more, and so it does not take honest servers for being behind.
+//! less than the servers, never more, so it never concludes that honest servers are behind.
 
 use oncekey_api::device::{Pool, Status};
 use oncekey_types::{Epoch, OneTimePreKeyId, Seq};
 
-/// How far a device knows that the servers have come. Read it before asking for the status that it is compared with.
+/// The progress that a device knows the servers to have made. Read it before asking for the status that it is compared
+/// with.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Progress {
     pub(crate) epoch: Epoch,

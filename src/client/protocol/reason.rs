@@ -1,4 +1,4 @@
-//! Why a message has not gone from one device to another.
+//! Why a message waits, was not delivered, or cannot be read.
 
 use std::time::Duration;
 
@@ -13,17 +13,17 @@ const DAY: Duration = HOUR.saturating_mul(24);
 #[non_exhaustive]
 pub enum Reason {
     /// The key servers cannot be reached, or refuse requests for now.
-    #[error("the key servers do not answer")]
+    #[error("the key servers are not responding")]
     Unavailable,
     /// The servers contradict each other, the pinned keys or the transparency log, or
     /// [`Config::require_confirmation`](crate::Config::require_confirmation) is not met yet.
     #[error("the user's keys could not be confirmed")]
     Unconfirmed,
     /// A [`TrustEvent`](crate::TrustEvent) about the user waits for a decision.
-    #[error("a change of the user's keys waits for your decision")]
+    #[error("a change of the user's keys is waiting for your decision")]
     Undecided,
     /// The device is on its user's list but has no usable prekeys: it has been silent for months, or
-    /// has none of the one-time prekeys that [`Config::require_opk`](crate::Config::require_opk) demands.
+    /// has none of the one-time prekeys that [`Config::require_opk`](crate::Config::require_opk) requires.
     #[error("the device has no usable keys on the servers")]
     NoKeys,
     /// The user has rotated the access key or no longer exists. The new key may be in the mailbox; if it does not come,
@@ -32,25 +32,27 @@ pub enum Reason {
     AccessKeyRefused,
     /// This device was just paired, or another device of its user has rotated the access key. It waits for that
     /// device's message. If none comes, pair this device again; if the other one is lost, call [`rotate_access_key`](crate::Messenger::rotate_access_key).
-    #[error("this device waits for the contacts and the access key from another device of yours")]
+    #[error(
+        "this device is waiting for the contacts and the access key from another of your devices"
+    )]
     AwaitingOwnDevice,
-    /// The servers know no such user, or the user has no signed device list and so no messenger.
+    /// The servers know no such user, or the user has no signed device list and so does not use a messenger.
     #[error("there is no such user, or the user has no keys yet")]
     UnknownUser,
     /// The device is not on its user's device list: it was removed or reinstalled, or never was the user's.
     #[error("the device is not on its user's list of devices")]
     NotListed,
-    /// The user of this device has rejected the other one.
+    /// This device's user has rejected the other device.
     #[error("you have rejected the device")]
     Rejected,
     /// No receipt has come for 30 days, or for 7 if the session has ended. The message may have arrived nevertheless,
     /// or may still be in the mailbox.
     #[error("the device has not confirmed the message")]
     NoReceipt,
-    /// The message could not be decrypted, and asking for it again has not helped so far.
+    /// The message could not be decrypted, and resend requests have not helped so far.
     #[error("the message could not be decrypted")]
     Undecryptable,
-    /// The bytes are cut off or changed, or are no message at all.
+    /// The bytes are truncated or corrupted, or are not a message at all.
     #[error("the message is damaged")]
     Damaged,
     /// The message claims a format of a later version of this library. Anybody can make that claim.
@@ -98,8 +100,8 @@ pub enum Reason {
 }
 
 impl Reason {
-    /// Whether the application hears of each message that a device misses for this reason. A logout is no failure of a
-    /// message, because the user reads it on another device.
+    /// Whether the application gets a report for each message that a device misses for this reason. A logout is not a
+    /// delivery failure, because the user reads it on another device.
     pub(crate) fn is_reported(self) -> bool {
         !matches!(self, Self::LoggedOut | Self::NotRegistered)
     }
@@ -112,7 +114,7 @@ impl Reason {
         if is_gone && waited >= DAY { DAY } else { HOUR }
     }
 
-    /// Whether trying again cannot help. Otherwise a messenger keeps trying for 30 days.
+    /// Whether the failure is permanent. Otherwise a messenger keeps trying for 30 days.
     pub fn is_final(self) -> bool {
         !matches!(
             self,

@@ -72,14 +72,15 @@ impl Signer {
         };
         let parameters = parameters.to_string();
         let content_digest = content_digest(body);
-        let (path, query) =
-            target.split_once('?').map_or((target, None), |(path, query)| (path, Some(query)));
+        let split = target.split_once('?');
+        let path = split.map_or(target, |(path, _)| path);
+        let query = split.map(|(_, query)| query);
         let method = method.to_string();
         let components =
             Components { method: &method, authority, path, query, content_digest: &content_digest };
-        let made = self.key.sign(components.base(&parameters).as_bytes());
+        let signed = self.key.sign(components.base(&parameters).as_bytes());
         SignatureFields {
-            signature: signature(made.as_bytes()),
+            signature: signature(signed.as_bytes()),
             signature_input: format!("{}={parameters}", oncekey_api::signature::LABEL),
             content_digest,
         }

@@ -64,7 +64,7 @@ impl Fact {
     }
 }
 
-/// Why a device takes an account key for its contact's.
+/// Why a device trusts a contact's account key.
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Basis {
     /// Trust on first use: it is the first key that servers have shown.

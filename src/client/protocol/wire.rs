@@ -30,10 +30,10 @@ pub enum BundleMalformed {
     ProtocolMismatch,
 }
 
-/// What became of the one-time prekey of a bundle.
+/// The status of the X25519 one-time prekey of a bundle.
 pub(crate) fn one_time_prekey_status(wire: &WireBundle) -> OneTimePreKeyStatus {
-    let one_time = wire.one_time_prekeys.iter().find(|it| it.kind == PreKeyKind::X25519);
-    one_time.map_or(OneTimePreKeyStatus::Exhausted, |it| it.status)
+    let one_time = wire.one_time_prekeys.iter().find(|bundled| bundled.kind == PreKeyKind::X25519);
+    one_time.map_or(OneTimePreKeyStatus::Exhausted, |bundled| bundled.status)
 }
 
 pub(crate) fn identity(key: &IdentityPublic) -> key::IdentityKey {
@@ -87,7 +87,7 @@ pub(crate) fn one_time_kem_prekey(id: OneTimePreKeyId, kem: &KemPreKey) -> key::
 /// The id on the servers of the KEM prekey that a message names; none for a last-resort prekey.
 pub(crate) fn one_time_kem_id(id: KemPreKeyId) -> Option<OneTimePreKeyId> {
     let stored = OneTimePreKeyId(id.0 & limits::PREKEY_ID_MAX);
-    (KemPreKeyId::one_time(stored) == id).then_some(stored)
+    if KemPreKeyId::one_time(stored) == id { Some(stored) } else { None }
 }
 
 pub(crate) fn signature(bytes: &ByteString) -> Option<Signature> {
@@ -102,8 +102,9 @@ fn batch_signature(bytes: &ByteString) -> Result<BatchSignature, BundleMalformed
 pub(crate) fn bundle(user: &UserId, wire: &WireBundle) -> Result<Bundle, BundleMalformed> {
     let identity = parse_identity(&wire.identity_key)?;
     let spk = wire.signed_prekey.as_ref().ok_or(BundleMalformed::ProtocolMismatch)?;
-    let is_contradiction =
-        |it: &BundledPreKey| (it.status == OneTimePreKeyStatus::Issued) != it.prekey.is_some();
+    let is_contradiction = |bundled: &BundledPreKey| {
+        (bundled.status == OneTimePreKeyStatus::Issued) != bundled.prekey.is_some()
+    };
     if wire.one_time_prekeys.iter().any(is_contradiction) {
         return Err(BundleMalformed::Status);
     }

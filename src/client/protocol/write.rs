@@ -15,7 +15,7 @@ use oncekey_types::{
 };
 use oncekey_x3dh::keys::{KemPreKeyPair, OneTimePreKeyPair, SignedPreKeyPair};
 
-/// Counters of a device, and the write whose answer it does not know.
+/// Counters of a device, and the write whose outcome it does not know.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DeviceState {
     /// The id that the servers gave this device when it registered; none while it is not registered.
@@ -30,11 +30,11 @@ pub struct DeviceState {
     pub highest_signed_prekey: SignedPreKeyId,
     /// Highest one-time prekey id ever made or heard of; 0 before the first. X25519 and KEM prekeys share this counter.
     pub highest_one_time_prekey: OneTimePreKeyId,
-    /// The write that was stored and whose answer is not known.
+    /// The write that was stored and whose outcome is not known.
     pub pending: Option<PendingWrite>,
 }
 
-/// What a write does. The numbers are stable, never reuse.
+/// What a write does. The numbers are stored, so never change or reuse one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum WriteKind {
@@ -44,7 +44,7 @@ pub enum WriteKind {
     Rotate = 2,
     /// Adds one-time prekeys to the pool of their kind.
     Replenish = 3,
-    /// Takes the device and its keys off the servers.
+    /// Removes the device and its keys from the servers.
     Remove = 4,
 }
 
@@ -155,8 +155,8 @@ impl Resync {
 
     /// Lowers each number so that the device skips no more than the limit.
     pub(crate) fn bounded(self, state: &DeviceState) -> Self {
-        let most = |from: u64| from.saturating_add(limits::RESYNC_JUMP_MAX);
-        let most_id = |from: u32| {
+        let max_seq = |from: u64| from.saturating_add(limits::RESYNC_JUMP_MAX);
+        let max_id = |from: u32| {
             let are_ids_scarce = from > limits::PREKEY_ID_MAX / 2;
             let jump = if are_ids_scarce {
                 u32::try_from(limits::UPLOAD_MAX)
@@ -168,9 +168,9 @@ impl Resync {
         let spk = state.highest_signed_prekey.0;
         let opk = state.highest_one_time_prekey.0;
         Self {
-            seq: self.seq.map(|seq| Seq(seq.0.min(most(state.seq.0)))),
-            signed_prekey: self.signed_prekey.map(|id| SignedPreKeyId(id.0.min(most_id(spk)))),
-            one_time_prekey: self.one_time_prekey.map(|id| OneTimePreKeyId(id.0.min(most_id(opk)))),
+            seq: self.seq.map(|seq| Seq(seq.0.min(max_seq(state.seq.0)))),
+            signed_prekey: self.signed_prekey.map(|id| SignedPreKeyId(id.0.min(max_id(spk)))),
+            one_time_prekey: self.one_time_prekey.map(|id| OneTimePreKeyId(id.0.min(max_id(opk)))),
         }
     }
 }

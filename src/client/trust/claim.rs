@@ -1,4 +1,4 @@
-//! Parses what one node shows of a user. A part that is there must be valid, or the whole answer is refused.
+//! Parses what one node shows of a user. A part that is there must be valid, or the whole response is refused.
 
 use oncekey_api::{bundle::Fetched, user::User};
 use oncekey_tlog::{Agreement, Proof, ProofError, TlogPolicy};
@@ -11,7 +11,7 @@ use super::{
 };
 use crate::protocol::{DeviceListRefused, PinnedDeviceList};
 
-/// What the servers have answered to a lookup.
+/// The servers' response to a lookup.
 #[derive(Clone)]
 pub(crate) struct ServersClaim {
     pub(crate) lookup: Lookup,
@@ -23,7 +23,7 @@ pub(crate) struct ServersClaim {
     pub(crate) support: Support,
 }
 
-/// What the other nodes say to an answer.
+/// Whether other nodes agree with a node's response.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Support {
     /// A second node says the same, or the device knows only one.
@@ -33,7 +33,7 @@ pub(crate) enum Support {
     Contested,
 }
 
-/// A well-formed answer about a user. It may still be a lie.
+/// A well-formed response about a user. It may still be a lie.
 #[derive(Clone)]
 pub(crate) struct NodeClaim {
     /// The registered devices.
@@ -66,7 +66,10 @@ impl NodeClaim {
     ) -> Result<Self, DeviceListRefused> {
         // Without `..`, so that a new field does not compile until it is checked here.
         let User { user: named, devices, device_list, as_of, tlog } = reply;
-        if named != *user || !devices.is_sorted_by(|one, two| one.device < two.device) {
+        if named != *user {
+            return Err(DeviceListRefused::ResponseMismatch);
+        }
+        if !devices.is_sorted_by(|one, two| one.device < two.device) {
             return Err(DeviceListRefused::ResponseMismatch);
         }
         let list = device_list.map(|list| PinnedDeviceList::from_wire(&list, user)).transpose()?;
@@ -89,7 +92,7 @@ impl NodeClaim {
         Ok(Self { devices, list, proof, is_current: as_of.is_none() })
     }
 
-    /// Whether the user is no older than the bundles of `reply` say, and has all their keys.
+    /// Whether this claim is at least as new as the bundles in `reply`, and has all their identity keys.
     pub(crate) fn covers(&self, reply: &Fetched) -> bool {
         let has = |device: DeviceId, key: &IdentityKey| match &self.list {
             Some(list) => list.has_on_wire(device, key),
@@ -108,8 +111,10 @@ impl NodeClaim {
 
     /// Whether two nodes say the same. Their checkpoints may differ.
     pub(crate) fn is_same(&self, other: &Self) -> bool {
-        (&self.devices, &self.list, self.is_current, self.agreement())
-            == (&other.devices, &other.list, other.is_current, other.agreement())
+        self.devices == other.devices
+            && self.list == other.list
+            && self.is_current == other.is_current
+            && self.agreement() == other.agreement()
     }
 
     /// How the list compares with the one in the log; none without a valid proof.

@@ -1,4 +1,4 @@
-//! The changes that the application is told about. A record has one of each kind, or one for each device, so that no
+//! The trust events of a record. A record has one of each kind, or one for each device, so that no
 //! contact and no server can make them pile up.
 
 use std::mem::discriminant;
@@ -21,7 +21,7 @@ struct Event {
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub(super) enum EventState {
     New,
-    /// It has left the inbox, and can still be decided.
+    /// It has left the inbox, and can still be resolved.
     Acknowledged,
     /// It is kept only so that the same change is not reported again.
     Closed,
@@ -38,7 +38,7 @@ pub(crate) enum EventFilter {
 
 impl Events {
     /// Reports `change` in place of an earlier one with the same subject, unless it was reported already. A later list
-    /// of an account key that awaits a decision is no news, so it only updates that event.
+    /// of an account key that awaits a decision is nothing new, so it only updates that event.
     pub(super) fn raise(&mut self, change: TrustChange, now: TimestampMs) {
         let mut open = self.0.iter_mut().filter(|event| event.state != EventState::Closed);
         if let Some(offer) = open.find(|event| change.continues_offer(&event.change)) {
@@ -64,7 +64,7 @@ impl Events {
         self.0.retain(|event| !is_obsolete(&event.change));
     }
 
-    /// All changes that were reported, also the closed ones.
+    /// All changes that were reported, including the closed ones.
     pub(super) fn history(&self) -> impl Iterator<Item = &TrustChange> {
         self.0.iter().map(|event| &event.change)
     }

@@ -19,11 +19,11 @@ use crate::protocol::{
 pub(crate) enum Evidence<'a> {
     // From the servers.
     Response(&'a ServersClaim, Policy),
-    /// The user is to be judged by the pins, because no node was asked or none has answered.
+    /// The user is to be judged by the pins, because no node was asked or none has responded.
     NoResponse(Policy),
     /// A lookup that began at this time has failed.
     LookupFailed(LookupFailure, TimestampMs),
-    /// Another device is about to replace the own account key, or none is any more.
+    /// Another device is about to reset this user's account key. None if no reset is pending any more.
     PendingReset(Option<&'a AccountKeyReset>),
 
     // From the application.
@@ -43,14 +43,14 @@ pub(crate) enum Evidence<'a> {
     IdentityOffered(DeviceId, &'a IdentityPublic),
 
     // From this device and the other devices of its user.
-    /// `listed` are the devices on the own list.
+    /// `listed` are the devices on this user's list.
     Statements {
         sender: Fingerprint,
         statements: &'a [Statement],
         listed: &'a [Fingerprint],
     },
     StatementsSent,
-    /// The own device list has changed, and has these devices now.
+    /// This user's device list has changed, and has these devices now.
     OwnDevices(&'a [Fingerprint]),
     /// The servers have accepted this list from this device.
     OwnListPublished(&'a PinnedDeviceList, Epoch),
@@ -60,10 +60,10 @@ pub(crate) enum Evidence<'a> {
     Restored,
 }
 
-/// What the application can do about a user.
+/// The application's actions and decisions about a user.
 #[derive(Clone, Copy)]
 pub(crate) enum Decision<'a> {
-    /// It wants the user's keys.
+    /// The application wants the user's keys.
     LookUp,
     AllowIdentifiedLookup,
     Write,
@@ -96,7 +96,7 @@ pub(crate) enum LookupFailure {
     UnknownUser,
 }
 
-/// The client's settings that decide about answers of servers.
+/// The client's settings that decide whether a response of the servers is accepted.
 #[derive(Clone, Copy)]
 pub(crate) struct Policy {
     pub(crate) has_log: bool,
@@ -127,6 +127,6 @@ pub(crate) struct Outcome {
 pub(crate) enum Refusal {
     List(DeviceListRefused),
     Unconfirmed(Unconfirmed),
-    /// The evidence is about an event, a key or a list that the record has left behind.
+    /// The evidence is about an event, a key or a list that is no longer current.
     Stale,
 }

@@ -1,7 +1,8 @@
 //! Which devices a messenger may exchange envelopes with.
 //!
-//! [`Gate::check_device`] is asked before a message or a notice is made, each time that the outbox shows an envelope, and
-//! before one is decrypted. Sessions have no trust of their own that could outlive a change of the record.
+//! [`Gate::check_device`] is called before a message or a notice is made, each time that the outbox returns an
+//! envelope, and before one is decrypted. Sessions have no trust of their own that could outlive a change of the
+//! record.
 
 use std::{ops::Deref, time::Duration};
 
@@ -36,7 +37,7 @@ pub(crate) enum Traffic {
     Control,
 }
 
-/// A record at one moment.
+/// A trust record together with the current time, which decides whether its device list is fresh enough.
 pub(crate) struct Gate {
     record: TrustRecord,
     is_own: bool,
@@ -82,7 +83,7 @@ impl Gate {
         if self.pin.registered.contains(&peer.device) || may_be_pairing {
             return Ok(());
         }
-        // The application is not told of an unregistered device, so the word of one node is not enough for that.
+        // The application is not told of an unregistered device, so the response of a single node is not enough for that.
         Err(if self.failure.is_none() { Reason::NotRegistered } else { Reason::NoKeys })
     }
 
@@ -111,7 +112,7 @@ impl Gate {
         Ok(())
     }
 
-    /// Checks that the pinned list may be taken for the user's devices.
+    /// Checks that the pinned list is fresh and undisputed enough to be used.
     fn check_list(&self, traffic: Traffic) -> Result<(), Reason> {
         self.check_account()?;
         let failure = self.failure();
@@ -132,7 +133,7 @@ impl Gate {
         Ok(())
     }
 
-    /// Checks that nothing speaks against the user or the account key in use.
+    /// Checks that the user is not blocked, and that the account key in use is neither rejected nor disputed.
     pub(crate) fn check_account(&self) -> Result<(), Reason> {
         if self.is_blocked() {
             return Err(Reason::Blocked);
@@ -226,8 +227,8 @@ impl TrustRecord {
         // not be read.
         let last = last.or(self.list().map(|_| TimestampMs(0)));
         let Some(last) = last else { return BackgroundCheck::EachSync };
-        let needs_user = self.has_offer() || self.is_account_rejected();
-        let awaits_confirmation = self.is_unverified() && !needs_user;
+        let needs_decision = self.has_offer() || self.is_account_rejected();
+        let awaits_confirmation = self.is_unverified() && !needs_decision;
         if awaits_confirmation || self.failure() == Some(Reason::Unavailable) {
             BackgroundCheck::EachSync
         } else if self.has_access() || self.is_unverified() {
@@ -254,7 +255,13 @@ impl TrustRecord {
         let announced = self.pin.announced?;
         let is_listed = self.fingerprints().contains(&announced.device);
         let is_rejected = self.statements.approval(announced.device) == Some(Approval::Rejected);
-        (list.seq() < announced.seq && is_listed && !is_rejected).then_some(announced)
+        if !is_listed || is_rejected {
+            return None;
+        }
+        if announced.seq <= list.seq() {
+            return None;
+        }
+        Some(announced)
     }
 
     /// Whether a gate may let something pass with this record that it has held back with `earlier`.
@@ -264,7 +271,7 @@ impl TrustRecord {
             || self.pin.registered != earlier.pin.registered
             || self.pin.logouts != earlier.pin.logouts
             || self.is_disputed() != earlier.is_disputed()
-            || self.failure.is_none() && earlier.failure.is_some()
+            || (self.failure.is_none() && earlier.failure.is_some())
             || earlier.has_open(|change| !self.has_open(|remaining| remaining == change))
     }
 }

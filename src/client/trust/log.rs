@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::protocol::PinnedDeviceList;
 
-/// Time after which a confirmed list is checked again, and after which the user is asked about an unconfirmed one.
+/// Time after which a confirmed list is checked again, and after which an unconfirmed one raises a trust event.
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// Why the nodes or the transparency log do not confirm a device list. A later check may succeed.
@@ -17,7 +17,7 @@ pub enum Unconfirmed {
     /// No second node has shown the same.
     #[error("only one node has shown the user's keys")]
     OneNode,
-    /// One of two nodes lies, and no third has answered.
+    /// One of two nodes lies, and no third node has responded.
     #[error("two nodes show different keys of the user")]
     NodesDisagree,
     /// The user has a device list, and a valid proof shows that the log has none yet.
@@ -119,10 +119,10 @@ impl LogCheck {
             .is_some_and(|proven| proven.list.is_none() && !is_day_over(proven.at, now))
     }
 
-    /// Whether the log has more new entries about the own user than the user has signed lists since the last proof. It
-    /// has at most one for each.
+    /// Whether the log has more new entries about this device's own user than the user has signed lists since the last
+    /// proof. An honest log has at most one entry for each list.
     ///
-    /// The count starts at this device's first proof, and again when its user has replaced or lost the account key.
+    /// The count starts at this device's first proof, and again when its user has reset or lost the account key.
     /// Earlier entries may be of an account that the operator has reset, and no device can tell those from false ones.
     pub(super) fn had_unsigned_lists(&self, proof: &Proof, own: Option<&PinnedDeviceList>) -> bool {
         let is_same_chain = |last: &&Proven| {

@@ -9,7 +9,7 @@ use oncekey_types::{AccessKey, UserId};
 use super::{record::TrustRecord, statements::Topic};
 use crate::protocol::{Fact, PeerDevice};
 
-/// Most access keys from this user's devices that are tried. Each costs a request while the servers refuse them.
+/// The most access keys from this user's devices that are tried. Each costs a request while the servers refuse them.
 const STATED_KEYS_MAX: usize = 3;
 
 /// The permission to ask the servers about a user in one way.
@@ -24,7 +24,7 @@ pub(super) enum Via {
     Token,
     Key(AccessKey),
     EnvelopeKey(Box<EnvelopeKey>),
-    /// The key that has come with another account key than the one in use.
+    /// The access key that came with an account key other than the one in use.
     KeyOfOfferedAccount(AccessKey),
 }
 
@@ -68,10 +68,13 @@ impl TrustRecord {
         let of_offer =
             self.offer.as_ref().and_then(|offer| offer.access_key).map(Via::KeyOfOfferedAccount);
         let offered = offered.iter().map(|key| Via::EnvelopeKey(Box::new(key.clone())));
-        let token = self.allows_identified_lookup().then_some(Via::Token);
+        let mut candidates = Vec::from_iter(known.chain(of_offer).chain(offered));
+        if self.allows_identified_lookup() {
+            candidates.push(Via::Token);
+        }
 
         let mut lookups: Vec<Lookup> = Vec::new();
-        for via in known.chain(of_offer).chain(offered).chain(token) {
+        for via in candidates {
             let lookup = self.via(via);
             if lookups.iter().all(|earlier| earlier.access_key() != lookup.access_key()) {
                 lookups.push(lookup);

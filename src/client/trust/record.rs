@@ -25,20 +25,20 @@ pub(super) const RETRY_MAX: Duration = Duration::from_secs(5 * 60);
 /// A device of the record's user with an identity key.
 pub(crate) type DeviceKey = (DeviceId, IdentityPublic);
 
-/// Why this device takes an account key for its user's. Each level withstands more than the one before it.
+/// How well a user's account key is verified. Each level withstands stronger attackers than the one before it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 pub enum Verification {
-    /// Trust on first use: only one node has shown the key, or the [transparency log](crate::Config::tlog_policy) has not
-    /// backed it. Only a later swap is noticed. Every `sync` checks the key again.
+    /// Trust on first use: only one node has shown the key, or the [transparency log](crate::Config::tlog_policy) has
+    /// not confirmed it. Only a later change of the key is detected. Every `sync` checks the key again.
     #[default]
     Unverified,
-    /// Two nodes have shown the key, each from its own replica. That withstands one node that does not write its lie into
-    /// the shard. A client that is given only one endpoint has to take that one's word.
+    /// Two nodes have shown the key, each from its own replica. This withstands one lying node, unless it writes the
+    /// false key into the replicated state. A client that is configured with only one endpoint has to trust that node.
     Confirmed,
     /// The key is confirmed, and witnesses have cosigned a transparency log that has it. Servers that lie get caught.
     Logged,
-    /// A contact code, a safety number or a pairing has proved the key, on any device of this user. That withstands all
-    /// servers.
+    /// A contact code, a safety number or a pairing has verified the key, on any device of this user. This holds even
+    /// if all servers lie.
     Verified,
 }
 
@@ -53,7 +53,7 @@ pub(crate) struct TrustRecord {
     pub(super) statements: Statements,
     /// What servers have shown under the account key in use.
     pub(super) pin: Pin,
-    /// What they show in place of that key.
+    /// A different account key that servers show, until the user decides about it.
     pub(super) offer: Option<Offer>,
     pub(super) log: LogCheck,
     /// Why the lookups since the last good one have failed.
@@ -66,12 +66,12 @@ pub(crate) struct TrustRecord {
     pub(super) identities: Vec<DeviceKey>,
     /// For each device, the last replacement of a session that the user has accepted.
     pub(super) accepted_sessions: Vec<(DeviceId, SessionId)>,
-    /// For the own user: the secret of the pairing code that this device shows.
+    /// For this device's own user: the secret of the pairing code that this device shows.
     pub(super) pairing_secret: Option<PairingSecret>,
     pub(super) events: Events,
 }
 
-/// All that ends when another account key comes into use.
+/// The state that is discarded when another account key comes into use.
 #[derive(Clone, PartialEq, Default, Serialize, Deserialize)]
 pub(super) struct Pin {
     #[serde(with = "encoding")]
@@ -82,7 +82,7 @@ pub(super) struct Pin {
     pub(super) is_agreed: bool,
     /// How far the servers and the log have backed the account key.
     pub(super) backing: Verification,
-    /// When the lookup began that has last shown the list to be current.
+    /// The start of the last lookup that showed the list to be current.
     pub(super) checked: Option<TimestampMs>,
     /// The listed devices that were registered then.
     pub(super) registered: Vec<DeviceId>,
@@ -92,7 +92,7 @@ pub(super) struct Pin {
     pub(super) logouts: BTreeMap<DeviceId, TimestampMs>,
 }
 
-/// A device's word about which list is its user's current one.
+/// A device's claim about which list is its user's current one.
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub(super) struct ListPosition {
     pub(super) seq: Seq,
@@ -156,7 +156,7 @@ impl TrustRecord {
         self.statements.account().map(|(key, _)| key)
     }
 
-    /// The account key in use, if it rests on no server's word.
+    /// The account key in use, if it is verified independently of the servers.
     pub(crate) fn verified_account(&self) -> Option<AccountPublic> {
         self.account().filter(|_| self.verification() == Some(Verification::Verified))
     }
@@ -283,7 +283,7 @@ impl TrustRecord {
     }
 
     /// Whether this device's user has written to the user, and has not excluded or blocked the user since. Only such a user
-    /// gets the access key, and answers that the application does not see.
+    /// gets the access key, and replies to envelopes that the application does not see.
     pub(crate) fn has_access(&self) -> bool {
         self.statements.latest(Topic::Access) == Some(Fact::Granted) && !self.is_blocked()
     }
@@ -302,7 +302,7 @@ impl TrustRecord {
         self.log.is_disputed()
     }
 
-    /// Whether the log has confirmed today the pinned list, or that there is none.
+    /// Whether the log has confirmed the pinned list, or its absence, in the last day.
     pub(crate) fn is_in_log(&self, now: TimestampMs) -> bool {
         self.log.confirms(self.list(), now)
     }

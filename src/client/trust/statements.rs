@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::protocol::{Approval, Basis, Fact, Fingerprint, Statement, packet::encode};
 
-/// Most statements about one contact that are sent to a device, or kept from one.
+/// The most statements about one contact that are sent to a device, or kept from one.
 const STATEMENTS_MAX: usize = 256;
 /// How far a deliberate decision advances the clock at least, so that it wins even if its device's time is behind.
 const DECISION_STEP: u64 = 1024;
@@ -95,7 +95,7 @@ impl Statements {
         self.current_lists().filter_map(|entry| position(&entry.fact, account)).max()
     }
 
-    /// The same as far as this device has stated it.
+    /// Like [`newest_list`](Self::newest_list), but only from the statements of this device.
     pub(super) fn own_newest_list(&self, account: &AccountPublic) -> Option<Seq> {
         position(&self.own_current_list()?, account)
     }
@@ -176,8 +176,8 @@ impl Statements {
             Fact::List(..) => highest,
             _ => highest + 1,
         };
-        let is_news = !self.entries.iter().any(|entry| entry.fact == fact && entry.clock == clock);
-        self.is_unsynced |= is_news;
+        let is_new = !self.entries.iter().any(|entry| entry.fact == fact && entry.clock == clock);
+        self.is_unsynced |= is_new;
         self.insert(Entry { source: Source::ThisDevice, clock, fact });
     }
 
@@ -245,7 +245,7 @@ impl Statements {
     }
 
     fn insert(&mut self, new: Entry) {
-        // A device can stand by one account key, and by the rejection of any number of others.
+        // A device can state one account key, and reject any number of others.
         let rejected = |entry: &Entry| match entry.fact {
             Fact::AccountRejected(key) => Some(key),
             _ => None,

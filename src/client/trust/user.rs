@@ -1,5 +1,5 @@
-//! Which keys the bare handshake may use for a user. The key store confirms a session only for a [`Vouched`], only a
-//! [`CheckedUser`] gives one, and only a transition makes that.
+//! Which keys the bare handshake may use for a user. The types enforce the order of the checks: only a transition
+//! creates a [`CheckedUser`], only that creates a [`Vouched`], and the key store needs one to confirm a session.
 
 use oncekey_types::{DeviceId, TimestampMs, UserId, key::IdentityKey};
 use oncekey_x3dh::{Address, keys::IdentityPublic};
@@ -12,7 +12,7 @@ pub(crate) struct CheckedUser {
     pub(super) user: UserId,
     pub(super) list: Option<PinnedDeviceList>,
     pub(super) registered: RegisteredDevices,
-    /// The user is more than [unverified](super::Verification::Unverified).
+    /// The user is better verified than [`Unverified`](super::Verification::Unverified).
     pub(super) is_confirmed: bool,
     /// This device knows an account key of the user, and so that there is a list.
     pub(super) must_have_list: bool,
@@ -21,7 +21,7 @@ pub(crate) struct CheckedUser {
 
 /// What is known about the user's registered devices.
 pub(super) enum RegisteredDevices {
-    /// No node has answered now. These keys were confirmed earlier.
+    /// No node has responded this time. These keys were confirmed earlier.
     Earlier(Vec<(DeviceId, IdentityPublic)>),
     NodeClaim {
         devices: Vec<(DeviceId, IdentityKey)>,
@@ -81,7 +81,7 @@ impl CheckedUser {
         Some(shown.zip(self.list()).is_some_and(|((_, key), list)| list.has_on_wire(device, key)))
     }
 
-    /// The standing of the key in a bundle. The device list decides, and without one the servers.
+    /// The status of the key in a bundle. The device list decides, and without one the servers.
     pub(crate) fn recipient(&self, device: DeviceId, identity: &IdentityPublic) -> KeyStatus {
         let is_backed = match (&self.list, &self.registered) {
             (Some(_), _) => true,
@@ -98,13 +98,16 @@ impl CheckedUser {
         };
         let peer = Address::new(&self.user, device);
         let is_listed = self.list.as_ref().is_none_or(|list| list.list().lists(&peer, identity));
-        match is_backed && is_listed && self.is_confirmed {
-            true => KeyStatus::Vouched(Box::new(Vouched { peer, identity: *identity })),
-            false => KeyStatus::Unknown,
+        if !is_listed {
+            return KeyStatus::Unknown;
         }
+        if !is_backed || !self.is_confirmed {
+            return KeyStatus::Unknown;
+        }
+        KeyStatus::Vouched(Box::new(Vouched { peer, identity: *identity }))
     }
 
-    /// The standing of the key in a first message. A removed device can still send, so two nodes with a quorum must
+    /// The status of the key in a first message. A removed device can still send, so two nodes with a quorum must
     /// also show that it is registered.
     pub(crate) fn sender(&self, device: DeviceId, identity: &IdentityPublic) -> KeyStatus {
         let RegisteredDevices::NodeClaim { devices, is_agreed: true, is_current: true } =
@@ -112,10 +115,10 @@ impl CheckedUser {
         else {
             return KeyStatus::Unknown;
         };
-        match devices.contains(&(device, wire::identity(identity))) {
-            true => self.recipient(device, identity),
-            false => KeyStatus::NotRegistered,
+        if !devices.contains(&(device, wire::identity(identity))) {
+            return KeyStatus::NotRegistered;
         }
+        self.recipient(device, identity)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Stands for the application's delivery service: a folder for each device, with a file for each envelope.
+//! A stand-in for the application's delivery service: a folder for each device, with a file for each envelope.
 
 use std::{
     fs, io,
@@ -17,9 +17,10 @@ pub(crate) fn put(to: &Address, bytes: &[u8]) -> io::Result<()> {
 }
 
 /// The envelopes that wait for a device, the oldest first.
-pub(crate) fn list(of: &Address) -> io::Result<Vec<(PathBuf, Vec<u8>)>> {
-    let mut files =
-        fs::read_dir(open(of)?)?.map(|file| Ok(file?.path())).collect::<io::Result<Vec<_>>>()?;
+pub(crate) fn list(device: &Address) -> io::Result<Vec<(PathBuf, Vec<u8>)>> {
+    let mut files = fs::read_dir(open(device)?)?
+        .map(|file| Ok(file?.path()))
+        .collect::<io::Result<Vec<_>>>()?;
     files.retain(|file| file.extension().is_none());
     files.sort();
     files.into_iter().map(|file| fs::read(&file).map(|bytes| (file, bytes))).collect()
@@ -29,7 +30,7 @@ pub(crate) fn delete(file: &Path) -> io::Result<()> {
     fs::remove_file(file)
 }
 
-fn open(of: &Address) -> io::Result<PathBuf> {
-    let folder = folder_of(of).join("mailbox");
+fn open(device: &Address) -> io::Result<PathBuf> {
+    let folder = folder_of(device).join("mailbox");
     fs::create_dir_all(&folder).map(|()| folder)
 }

@@ -23,11 +23,16 @@ use self::terminal::{Arguments, Result, new_id, say, say_unsent};
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result {
     let Arguments { me, peer, folder, endpoints, passphrase } = Arguments::parse()?;
-    let nodes =
+    let transport =
         http::HttpTransport::new(http::HttpConfig::new(endpoints, me.to_string().parse()?)?);
-    let chat =
-        Messenger::open(folder, StoreSecret::passphrase(passphrase)?, nodes, me, Config::default())
-            .await?;
+    let chat = Messenger::open(
+        folder,
+        StoreSecret::passphrase(passphrase)?,
+        transport,
+        me,
+        Config::default(),
+    )
+    .await?;
     receive_mail(&chat).await?;
     let next_sync = sync(&chat).await?;
     tokio::select! {
@@ -44,7 +49,10 @@ async fn keep_in_sync(chat: &Messenger, mut next_sync: Duration) -> Result {
 }
 
 async fn sync(chat: &Messenger) -> Result<Duration> {
-    let next = chat.sync().await.inspect_err(|error| say(error));
+    let next = chat.sync().await;
+    if let Err(error) = &next {
+        say(error);
+    }
     if let Err(Error::NotPaired) = next {
         say(format!("Type at your first device: /add {}", chat.pairing_code().await?));
     }
@@ -54,16 +62,22 @@ async fn sync(chat: &Messenger) -> Result<Duration> {
 async fn converse(chat: &Messenger, peer: &str) -> Result {
     let mut typed = terminal::lines();
     // A decision is about the event that the user has seen last, even if the keys have changed again since.
-    let mut shown = chat.trust_events().await?.pop().inspect(|event| say(event));
+    let mut shown = chat.trust_events().await?.pop();
+    if let Some(event) = &shown {
+        say(event);
+    }
     while let Some(line) = typed.poll().await {
         receive_mail(chat).await?;
-        let outcome = obey(chat, peer, &line, shown.as_ref()).await.map_err(say);
+        let outcome = run_command(chat, peer, &line, shown.as_ref()).await;
+        if let Err(error) = &outcome {
+            say(error);
+        }
         empty_outbox(chat).await?;
         if line.split(' ').next() == Some("/logout") && outcome.is_ok() {
             say("You have logged out.");
             break;
         }
-        // The inbox also says which messages were delivered. The next turn shows its next page.
+        // The inbox also says which messages were delivered. The next iteration shows its next page.
         for item in chat.inbox().await? {
             say(&item);
             chat.acknowledge(&item).await?;
@@ -95,20 +109,30 @@ async fn empty_outbox(chat: &Messenger) -> Result {
     Ok(())
 }
 
-async fn obey(chat: &Messenger, peer: &str, line: &str, shown: Option<&TrustEvent>) -> Result {
-    match (line.split_once(' ').unwrap_or((line, "")), shown) {
-        (("", ""), _) => {}
-        (("/add", code), _) => chat.add_device(&code.parse()?).await?,
-        (("/remove", device), _) => chat.remove_device(device.parse()?).await?,
-        (("/number", _), _) => say(chat.safety_number(peer).await?.current),
-        (("/verify", digits), _) => {
-            chat.mark_verified(peer, digits).await?;
+async fn run_command(
+    chat: &Messenger,
+    peer: &str,
+    line: &str,
+    shown: Option<&TrustEvent>,
+) -> Result {
+    let (command, argument) = line.split_once(' ').unwrap_or((line, ""));
+    match (command, shown) {
+        ("", _) if argument.is_empty() => {}
+        ("/add", _) => chat.add_device(&argument.parse()?).await?,
+        ("/remove", _) => chat.remove_device(argument.parse()?).await?,
+        ("/number", _) => say(chat.safety_number(peer).await?.current),
+        ("/verify", _) => {
+            chat.mark_verified(peer, argument).await?;
             say(format!("You have verified {peer}."));
         }
-        (("/logout", _), _) => chat.log_out().await?,
-        (("/accept", _), Some(shown)) => chat.resolve(shown, TrustDecision::Accept).await?,
-        (("/reject", _), Some(shown)) => chat.resolve(shown, TrustDecision::Reject).await?,
-        _ => chat.send(&new_id(), &[peer], line).await?.iter().for_each(say_unsent),
+        ("/logout", _) => chat.log_out().await?,
+        ("/accept", Some(event)) => chat.resolve(event, TrustDecision::Accept).await?,
+        ("/reject", Some(event)) => chat.resolve(event, TrustDecision::Reject).await?,
+        _ => {
+            for unsent in chat.send(&new_id(), &[peer], line).await? {
+                say_unsent(&unsent);
+            }
+        }
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Stands for the application's user interface.
+//! A stand-in for the application's user interface.
 
 use std::{
     env,

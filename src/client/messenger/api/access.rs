@@ -9,15 +9,16 @@ use crate::{
 };
 
 impl<T: Transport> Messenger<T> {
-    /// Gives the user a new access key. The old contact codes stop working. Empty the outbox next: it gives the new key to
-    /// the user's other devices and to everybody whom this user has written to, except the users in `exclude`. Writing to
-    /// one of these again gives them the key.
+    /// Rotates this user's access key, which invalidates the old contact codes. Empty the outbox next: it gives the new
+    /// key to the user's other devices and to everybody whom this user has written to, except the users in `exclude`.
+    /// Writing to one of these again gives them the key.
     ///
     /// This stops anonymous requests, not messages; [`block`](Self::block) does both. After an error, the next
-    /// [`sync`](Self::sync) finishes it.
+    /// [`sync`](Self::sync) finishes the rotation.
     ///
-    /// On a new device, this also ends the wait for the contacts. It then makes identified lookups for those that it lacks. It
-    /// fails with [`Reason::AwaitingOwnDevice`] if nothing at all has come from the first device; pair it again then.
+    /// On a new device, this also stops waiting for the contacts from the user's other devices, and the device makes
+    /// identified lookups for those that it lacks. The call fails with [`Reason::AwaitingOwnDevice`] if nothing at all
+    /// has arrived from the first device; then pair the device again.
     pub async fn rotate_access_key(&self, exclude: &[impl AsRef<str>]) -> Result<(), Error> {
         let excluded = users(exclude)?;
         self.ensure_paired().await?;
@@ -36,8 +37,8 @@ impl<T: Transport> Messenger<T> {
     /// Once the user is [forgotten](Self::forget), this device no longer passes the block on to a newly paired one.
     ///
     /// The user's envelopes are dropped without a report, the user gets no messages and no receipts, and the access key is
-    /// [rotated](Self::rotate_access_key), which ends the old contact codes. Like anybody with an account, the user can still
-    /// fetch this user's public keys with a token.
+    /// [rotated](Self::rotate_access_key), which invalidates the old contact codes. Like anybody with an account, the
+    /// user can still fetch this user's public keys with a token.
     ///
     /// # Errors
     ///
@@ -61,11 +62,13 @@ impl<T: Transport> Messenger<T> {
         self.agree_on_access_key().await
     }
 
-    /// Ends a [block](Self::block). Empty the outbox next: if this user has written to the other one before, it gives them
-    /// the access key again. Messages that their devices are still repeating then arrive. Asks no server.
+    /// Lifts a [block](Self::block). Empty the outbox next: if this user has written to the other one before, it gives
+    /// them the access key again. Messages that their devices are still retransmitting will then arrive. Makes no
+    /// network request.
     pub async fn unblock(&self, user: &str) -> Result<(), Error> {
         self.transaction_for(&self.other_user(user)?, |step, user| {
-            if step.decide(user, Decision::Unblock)?.record.has_access() {
+            let outcome = step.decide(user, Decision::Unblock)?;
+            if outcome.record.has_access() {
                 step.notify(std::slice::from_ref(user))?;
             }
             Ok(())
@@ -73,7 +76,7 @@ impl<T: Transport> Messenger<T> {
         .await
     }
 
-    /// Asks the servers about the key that another device has just sent, if there is one.
+    /// If another device has just sent a new access key, checks it against the servers.
     pub(super) async fn adopt_next_access_key(&self) -> Result<(), Error> {
         if self.transaction(|step| step.tx.own_state()).await?.next.is_some() {
             self.try_to_agree_on_access_key().await?;
@@ -95,7 +98,7 @@ impl<T: Transport> Messenger<T> {
 
     /// Makes this device and the servers agree on the user's access key, as far as this device can.
     pub(super) async fn agree_on_access_key(&self) -> Result<(), Error> {
-        let _agreeing = self.access_key_lock.lock().await;
+        let _guard = self.access_key_lock.lock().await;
         let on_servers = self.client.access_key_on_servers().await.map_err(Error::from_write)?;
         let (key, version) = loop {
             match self.transaction(move |step| step.plan_access_key(on_servers)).await? {

@@ -14,12 +14,12 @@ use crate::{
 };
 
 impl<T: Transport> Messenger<T> {
-    /// What this device knows about a user. Asks no server.
+    /// What this device knows about a user. Makes no network request.
     pub async fn contact(&self, user: &str) -> Result<ContactInfo, Error> {
         Ok(ContactInfo::of(&self.client.trust(&UserId::new(user)?).await?))
     }
 
-    /// The other users whose keys this device knows or who are blocked, sorted by name. Asks no server.
+    /// The other users whose keys this device knows, or who are blocked, sorted by name. Makes no network request.
     pub async fn contacts(&self) -> Result<Vec<ContactInfo>, Error> {
         let mut records = self.transaction(|step| step.tx.known_users()).await?;
         records.retain(|record| record.user() != self.me());
@@ -28,13 +28,14 @@ impl<T: Transport> Messenger<T> {
     }
 
     /// Erases a user from this device: the name, the keys and all decisions about them, the sessions, and what is in the inbox
-    /// or waits to be sent. A [block](Self::block) stays until `unblock`. Asks no server, and rewrites the key store's file,
-    /// which takes as much memory as the file has bytes. The status of a message no longer names the user. If the user has
-    /// not confirmed it, [`unconfirmed_deliveries`](Self::unconfirmed_deliveries) fails instead of returning an empty list.
+    /// or waits to be sent. A [block](Self::block) stays until `unblock`. Makes no network request, but rewrites the
+    /// key store's file, and holds all of it in memory meanwhile. The status of a message no longer names the
+    /// user. If the user has not confirmed it, [`unconfirmed_deliveries`](Self::unconfirmed_deliveries) fails instead
+    /// of returning an empty list.
     ///
     /// The user's other devices are not told, because a stolen one must not be able to erase what they have verified. A new
-    /// message from or to the user, or a new decision on one of them, makes the user a new contact here. The user is then
-    /// told that the sessions were replaced.
+    /// message from or to the user, or a new decision on one of them, makes the user a new contact here. That user then
+    /// gets a trust event about the replaced sessions.
     ///
     /// # Errors
     ///
@@ -57,33 +58,33 @@ impl<T: Transport> Messenger<T> {
     ///
     /// # Errors
     ///
-    /// Those of [`sync`](Self::sync) if there was none yet, and [`Reason::AwaitingOwnDevice`].
+    /// The errors of [`sync`](Self::sync) if the device has never synced, and [`Reason::AwaitingOwnDevice`].
     pub async fn contact_code(&self) -> Result<ContactCode, Error> {
         self.ensure_published().await?;
         let waiting = || Error::KeysUnavailable(Reason::AwaitingOwnDevice);
         let own = self.client.trust(self.me()).await?;
+        let account = own.verified_account().ok_or_else(waiting)?;
+        let access_key = self.transaction(|step| step.access_key_to_share()).await?;
         Ok(ContactCode {
             user: self.me().clone(),
-            account: own.verified_account().ok_or_else(waiting)?,
-            access_key: self
-                .transaction(|step| step.access_key_to_share())
-                .await?
-                .ok_or_else(waiting)?,
+            account,
+            access_key: access_key.ok_or_else(waiting)?,
             device: Fingerprint::of(self.client.identity()),
             list: own.list().ok_or(Error::NotPaired)?.seq(),
         })
     }
 
-    /// Takes the keys in `code` as [verified](crate::Verification::Verified), whatever was pinned or decided before. From now
-    /// on, requests about that user are anonymous. Empty the outbox next.
+    /// Pins the keys in `code` as [verified](crate::Verification::Verified), whatever was pinned or decided before.
+    /// From now on, requests about that user are anonymous. Empty the outbox next.
     ///
     /// The code must come from its user, in person or over a channel that you trust. It is stored before any request, so this
     /// also works while the servers are down.
     ///
     /// # Errors
     ///
-    /// [`Reason::AccessKeyRefused`] or [`Error::AccountMismatch`] if the code is out of date or the servers lie. The code holds
-    /// nevertheless, and messages wait; ask for a new one. After [`Reason::Blocked`] and [`Error::OwnUser`], nothing is stored.
+    /// [`Reason::AccessKeyRefused`] or [`Error::AccountMismatch`] if the code is out of date or the servers lie. The
+    /// code is stored nevertheless, and messages wait; ask for a new one. After [`Reason::Blocked`] and
+    /// [`Error::OwnUser`], nothing is stored.
     pub async fn add_contact(&self, code: &ContactCode) -> Result<(), Error> {
         let user = self.other_user(code.user.as_str())?;
         if self.client.trust(&user).await?.is_blocked() {
@@ -92,7 +93,7 @@ impl<T: Transport> Messenger<T> {
         let code = code.clone();
         self.transaction_for(&user, move |step, user| step.decide(user, Decision::ScanCode(&code)))
             .await?;
-        let gate = self.refreshed(&user).await?;
+        let gate = self.refreshed_gate(&user).await?;
         if gate.has_offer() {
             return Err(Error::AccountMismatch);
         }
@@ -102,20 +103,21 @@ impl<T: Transport> Messenger<T> {
         Ok(())
     }
 
-    /// Allows requests about a user with this user's token while the servers refuse the access key, which shows them who wants
-    /// to talk to whom. A messenger never does that by itself, because a server could refuse the key to find out. It ends
-    /// when an access key works again.
+    /// Allows identified lookups of `user` while the servers refuse that user's access key. Such a lookup carries this
+    /// user's token, so the servers learn who wants to talk to whom. A messenger never falls back to it by itself,
+    /// because a server could refuse the key in order to find out. The permission ends when an access key works again.
     pub async fn allow_identified_lookup(&self, user: &str) -> Result<(), Error> {
         self.look_up_for_application(&UserId::new(user)?, Decision::AllowIdentifiedLookup)
             .await
             .map(drop)
     }
 
-    /// The devices of a user, also of this device's own, as the servers show them now or else as they were last known.
+    /// The devices of a user, who may be this device's own. If the servers cannot be reached, returns the last known list.
     ///
     /// # Errors
     ///
-    /// [`Error::KeysUnavailable`] or [`Error::Servers`] if none are known, and those of [`sync`](Self::sync) if there was none yet.
+    /// [`Error::KeysUnavailable`] or [`Error::Servers`] if none are known, and the errors of [`sync`](Self::sync) if
+    /// the device has never synced.
     pub async fn devices(&self, user: &str) -> Result<Vec<DeviceInfo>, Error> {
         let user = UserId::new(user)?;
         let gate = self.look_up_for_application(&user, Decision::LookUp).await?;
@@ -135,22 +137,24 @@ impl<T: Transport> Messenger<T> {
         Ok(described.collect())
     }
 
-    /// The numbers that this user and another compare: 60 digits, or a QR code. A number covers all their devices, and changes
-    /// only when one of them resets the account key. If it matches, call [`mark_verified`](Self::mark_verified).
+    /// The safety number that this user and `user` compare, as 60 digits or as a QR code. It covers all their devices,
+    /// and changes only when one of them resets the account key. If it matches, call
+    /// [`mark_verified`](Self::mark_verified).
     ///
     /// # Errors
     ///
-    /// [`Error::KeysUnavailable`] or [`Error::Servers`] if the user's keys are not known and cannot be read, and [`Reason::AwaitingOwnDevice`] until this
-    /// device has the proof of its pairing. Those of [`sync`](Self::sync) if there was none yet.
+    /// [`Error::KeysUnavailable`] or [`Error::Servers`] if the user's keys are not known and cannot be read, and
+    /// [`Reason::AwaitingOwnDevice`] until this device has the proof of its pairing. The errors of [`sync`](Self::sync)
+    /// if the device has never synced.
     pub async fn safety_number(&self, user: &str) -> Result<SafetyNumbers, Error> {
         let user = UserId::new(user)?;
         self.look_up_for_application(&user, Decision::LookUp).await?;
         Ok(self.comparison(&user).await?.numbers())
     }
 
-    /// Takes an account key of `user` as [verified](crate::Verification::Verified), because both users see the same
+    /// Marks an account key of `user` as [verified](crate::Verification::Verified), because both users see the same
     /// [safety number](Self::safety_number). `digits` are those that were compared, of the current or of the offered number;
-    /// white space does not count. Read the inbox and empty the outbox next.
+    /// whitespace is ignored. Read the inbox and empty the outbox next.
     ///
     /// # Errors
     ///
@@ -165,8 +169,9 @@ impl<T: Transport> Messenger<T> {
         self.resume(&user).await
     }
 
-    /// Revises a decision about the account key whose [safety number](Self::safety_number) has these `digits`. Accepting puts
-    /// it into use, but not as verified. After rejecting, messages to and from the user wait while the servers show it.
+    /// Revises a decision about the account key whose [safety number](Self::safety_number) has these `digits`. An
+    /// accepted key is used, but does not count as verified. After rejecting, messages to and from the user wait while
+    /// the servers show it.
     ///
     /// # Errors
     ///
@@ -214,7 +219,7 @@ impl<T: Transport> Messenger<T> {
         self.resume(&user).await
     }
 
-    /// Lets the envelopes go on that have waited for a decision about `user`.
+    /// Releases the envelopes that were waiting for a decision about `user`.
     pub(super) async fn resume(&self, user: &UserId) -> Result<(), Error> {
         if self.transaction_for(user, |step, user| step.gate(user)).await?.is_stale() {
             self.refresh(user, Wait::Briefly).await?;
@@ -224,8 +229,8 @@ impl<T: Transport> Messenger<T> {
         Ok(())
     }
 
-    /// The safety numbers with `user`. They are made only with a proved account key of this user, since the servers could
-    /// show one of their own to both sides.
+    /// The safety numbers with `user`. They are made only once this user's own account key is verified, because the
+    /// servers could show one of their own to both sides.
     pub(super) async fn comparison(&self, user: &UserId) -> Result<Comparison, Error> {
         if !self.transaction(|step| step.is_paired()).await? {
             return Err(Error::KeysUnavailable(Reason::AwaitingOwnDevice));
@@ -240,7 +245,7 @@ impl<T: Transport> Messenger<T> {
         self.comparison(user).await?.account_of(digits).ok_or(Error::SafetyNumberMismatch)
     }
 
-    /// Looks up a user whom the application has named. Fails if no account key of the user is known afterwards.
+    /// Looks up a user whom the application has asked about. Fails if no account key of the user is known afterwards.
     async fn look_up_for_application(
         &self,
         user: &UserId,
@@ -253,7 +258,7 @@ impl<T: Transport> Messenger<T> {
             self.ensure_published().await?;
         }
         self.transaction_for(user, move |step, user| step.decide(user, decision)).await?;
-        let gate = self.refreshed(user).await?;
+        let gate = self.refreshed_gate(user).await?;
         if gate.account().is_none() {
             if self.transaction(|step| step.awaits_contacts()).await? {
                 return Err(Error::KeysUnavailable(Reason::AwaitingOwnDevice));
@@ -263,7 +268,7 @@ impl<T: Transport> Messenger<T> {
         Ok(gate)
     }
 
-    async fn refreshed(&self, user: &UserId) -> Result<Gate, Error> {
+    async fn refreshed_gate(&self, user: &UserId) -> Result<Gate, Error> {
         self.refresh(user, Wait::UntilDeadline).await?;
         self.transaction_for(user, |step, user| step.gate(user)).await
     }

@@ -1,6 +1,7 @@
 //! Gets the messages that are due into the outbox: looks up their recipients, fetches bundles, and starts sessions.
 //!
-//! For a first contact, the bundles are requested beside the lookup and checked after it, so both take one round trip.
+//! For a first contact, the bundles are requested concurrently with the lookup and checked after it, so both take one
+//! round trip.
 
 use std::collections::BTreeMap;
 
@@ -18,12 +19,13 @@ use crate::{
     trust::{Lookup, Traffic},
 };
 
-/// Most fetches that run beside the lookups, so that together they stay within what a node serves one caller at once.
+/// The most fetches that run concurrently with the lookups, so that together they stay within what a node serves one
+/// caller at once.
 const EARLY_FETCHES_MAX: usize = READS_MAX / 2;
-/// Most senders whose held envelopes one call looks at, so that made-up names cannot hold it up.
+/// The most senders whose held envelopes one call processes, so that forged names cannot delay it.
 const HELD_SENDERS_MAX: u32 = 32;
 
-/// Who wants the messages to go.
+/// Whether a user is waiting for the messages to be sent.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Urgency {
     /// The user has just written, so the servers are asked even if they have failed a moment ago.
@@ -49,7 +51,7 @@ type BundleReply = Option<Result<UncheckedFetch, FetchError>>;
 
 impl<T: Transport> Messenger<T> {
     /// Looks at the held envelopes that are due, and puts into the outbox what is due and the replies that are owed.
-    /// Returns the users whose lists it has refreshed if need be, among them those on the first page of the outbox.
+    /// Returns the users whose lists it has refreshed where necessary, including those on the first page of the outbox.
     pub(super) async fn deliver_due(&self) -> Result<Vec<UserId>, Error> {
         self.retry_held().await?;
         let users = self.transaction(|step| {
@@ -64,7 +66,9 @@ impl<T: Transport> Messenger<T> {
         }
         self.deliver(users.clone(), Urgency::Routine).await?;
         self.transaction(move |step| {
-            users.iter().try_for_each(|user| step.reply(user))?;
+            for user in &users {
+                step.reply(user)?;
+            }
             Ok(users)
         })
         .await
@@ -91,9 +95,8 @@ impl<T: Transport> Messenger<T> {
             self.adopt_next_access_key().await?;
         }
         let FirstRound { stale, fetches } = self.plan_first_round(users.clone(), urgency).await?;
-        let requesting = concurrently(
-            fetches.iter().map(|request| self.request_bundles(request, urgency)).collect(),
-        );
+        let requesting =
+            concurrently(fetches.iter().map(|request| self.request_bundles(request, urgency)).collect());
         let (refreshed, replies) =
             Box::pin(join(self.refresh_all(&stale, Wait::Briefly), requesting)).await;
         refreshed?;
@@ -137,7 +140,7 @@ impl<T: Transport> Messenger<T> {
                 let is_stuck =
                     urgency == Urgency::Now && gate.check_user(Traffic::Payload).is_err();
                 let is_due = gate.is_stale() || step.tx.awaits_keys(&user, step.now)?;
-                if is_stuck || is_due && !gate.is_paused() {
+                if is_stuck || (is_due && !gate.is_paused()) {
                     round.stale.push(user);
                 }
             }
@@ -223,7 +226,7 @@ impl<T: Transport> Messenger<T> {
     }
 }
 
-/// Why messages wait after this error, unless it is the key store's.
+/// The reason why messages wait after `error`. An error of the key store is returned as an error.
 fn reason_of(error: FetchError) -> Result<Reason, Error> {
     tracing::warn!(%error, "the bundles of a user could not be fetched");
     Ok(match error {

@@ -14,11 +14,11 @@ use crate::{
 };
 
 impl<T: Transport> Messenger<T> {
-    /// What a new device shows, as text or QR code, to its user's first device, which gives it to
+    /// The code that a new device shows, as a string or a QR code, to its user's first device, which passes it to
     /// [`add_device`](Self::add_device). It must not travel through a server, which could replace it.
     ///
     /// Call it only after [`Error::NotPaired`]: a device that has shown a code does not create an account in `sync`, and
-    /// whoever sees the code can pair the device until one pairing has used it. Asks no server.
+    /// whoever sees the code can pair the device until one pairing has used it. Makes no network request.
     pub async fn pairing_code(&self) -> Result<PairingCode, Error> {
         let fresh = PairingSecret::generate(&mut os_random());
         let outcome = self
@@ -28,9 +28,9 @@ impl<T: Transport> Messenger<T> {
         Ok(PairingCode::new(&self.client.device, secret, &mut os_random()))
     }
 
-    /// Adds the device that shows `code` to the user's signed list, in place of an earlier installation under its id.
-    /// Empty the outbox next. The new device calls [`sync`](Self::sync), and then gets the contacts with this device's
-    /// next outbox.
+    /// Adds the device that shows `code` to the user's signed list, replacing any earlier installation with the same
+    /// device id. Empty the outbox next. The new device calls [`sync`](Self::sync), and then gets the contacts with
+    /// this device's next outbox.
     ///
     /// # Errors
     ///
@@ -57,7 +57,7 @@ impl<T: Transport> Messenger<T> {
     /// it tells the contacts at once. Without that, they learn of it within 10 minutes if the servers answer them; see
     /// [`Config::max_list_age`](crate::Config::max_list_age).
     ///
-    /// All that it has decided about contacts ends on the other devices, with an
+    /// Its decisions about contacts are revoked on the other devices, with an
     /// [event](crate::TrustEventKind::DecisionsRevoked) for each contact for whom that changes something.
     ///
     /// The device keeps what it has read, and knows the access keys of the user and of its contacts. After a theft,
@@ -74,27 +74,28 @@ impl<T: Transport> Messenger<T> {
             return Err(Error::OwnDevice);
         }
         self.client.store.check_process()?;
-        // An objection to a reset of the account key must go on even if this cannot be read.
-        if self.client.has_device(device).await.is_ok_and(|has| !has) {
+        // An objection to a reset of the account key must proceed even if the devices cannot be read.
+        if self.client.has_device(device).await.is_ok_and(|exists| !exists) {
             return Err(Error::NoSuchDevice);
         }
-        // No comparison of the access key may come between the two, or it would take the removal for settled.
-        let agreeing = self.access_key_lock.lock().await;
+        // The access key must not be compared between these two steps, or the comparison would clear the flag too early.
+        let guard = self.access_key_lock.lock().await;
         self.transaction(|step| step.tx.update_own_state(|own| own.has_removed_device = true))
             .await?;
         self.client.remove_device(device).await.map_err(Error::from_write)?;
-        drop(agreeing);
+        drop(guard);
         self.refresh_own_user().await
     }
 
-    /// Unregisters this device and erases its folder, without the help of another device. Read the inbox and empty the outbox
-    /// before, because waiting messages are erased without a report.
+    /// Unregisters this device and erases its folder, without the help of another device. Read the inbox and empty the
+    /// outbox first, because waiting messages are erased without a report.
     /// **Empty the outbox again next:** it tells the contacts and the user's other devices, and is only in memory.
     /// Other calls fail with [`Error::LoggedOut`] from then on. Drop the messenger to wipe its keys from memory; then
     /// [`open`](Self::open) creates a new device in the folder.
     ///
-    /// The device's decisions hold, and it stays on the signed list, until the first device [removes](Self::remove_device) it.
-    /// **If this is the first device, the account key is erased,** and adding or removing a device takes a
+    /// The device's decisions remain valid, and it stays on the signed list, until the first device
+    /// [removes](Self::remove_device) it.
+    /// **If this is the first device, the account key is erased,** and adding or removing a device then requires a
     /// [`backup`](Self::backup) or a [reset](Self::reset_account_key).
     ///
     /// # Errors
@@ -119,11 +120,12 @@ impl<T: Transport> Messenger<T> {
         Ok(self.client.run_on_store(|store| store.vacuum()).await?)
     }
 
-    /// Gives the user a new account key with this device as the only one, because the old key is lost or has leaked. The token
-    /// needs the scope for that (`docs/operate/account-recovery.md`). Every contact is asked whether to trust the new key.
+    /// Replaces the user's account key after it was lost or has leaked, and makes this device the only listed one. The
+    /// token needs the scope for a reset (`docs/operate/account-recovery.md`). Every contact gets a trust event about
+    /// the new key.
     ///
-    /// While other devices of the user are registered, they may object. Then this returns the time until which they may;
-    /// call it again at that time. Once it has returned `None`, the next call begins another reset.
+    /// While other devices of the user are registered, they have some time to object. This call then returns the end of
+    /// that time; call it again then. Once it has returned `None`, the next call begins another reset.
     pub async fn reset_account_key(&self) -> Result<Option<TimestampMs>, Error> {
         let waits_until = self
             .client
@@ -153,8 +155,9 @@ impl<T: Transport> Messenger<T> {
         .await
     }
 
-    /// Erases the keys of all sessions with a user, and returns how many there were. The next message starts new ones, and
-    /// what was on its way in the old ones is asked for again. The user is told that the sessions were replaced.
+    /// Erases the keys of all sessions with a user, and returns how many there were. The next message starts new ones,
+    /// and messages that were in flight in the old ones are requested again. That user gets a trust event about the
+    /// replaced sessions.
     pub async fn end_sessions(&self, user: &str) -> Result<usize, Error> {
         self.transaction_for(&UserId::new(user)?, |step, user| step.tx.end_sessions(user)).await
     }

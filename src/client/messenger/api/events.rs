@@ -1,4 +1,4 @@
-//! The changes of trust that the user is told or asked about.
+//! Lists trust events, and resolves them.
 
 use oncekey_x3dh::SafetyNumber;
 
@@ -11,13 +11,14 @@ use crate::{
 };
 
 impl<T: Transport> Messenger<T> {
-    /// All events that are open, also those that have left the inbox without a decision. Asks no server.
+    /// All open trust events, including those that were acknowledged without a decision. Makes no network request.
     pub async fn trust_events(&self) -> Result<Vec<TrustEvent>, Error> {
         self.list_events(EventFilter::Open).await
     }
 
-    /// Stores the user's decision, and lets the messages go on that have waited for it. Read the inbox and empty the outbox
-    /// next. [`set_account_trust`](Self::set_account_trust) and [`set_device_trust`](Self::set_device_trust) revise it.
+    /// Resolves a trust event with the user's decision, and releases the messages that were waiting for it. Read the
+    /// inbox and empty the outbox next. [`set_account_trust`](Self::set_account_trust) and
+    /// [`set_device_trust`](Self::set_device_trust) can revise the decision later.
     ///
     /// # Errors
     ///

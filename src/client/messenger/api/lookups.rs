@@ -29,23 +29,23 @@ pub(super) enum Wait {
     UntilDeadline,
 }
 
-/// What a refresh reads from the key store before it asks.
-struct Plan {
+/// What a refresh reads from the key store before it calls the servers.
+struct RefreshPlan {
     gate: Gate,
     lookups: Vec<Lookup>,
     held: Vec<HeldId>,
 }
 
 /// How the lookups of a plan have ended.
-enum Asked {
+enum LookupResult {
     Unanswered,
     AllRefused,
     /// The servers have answered the lookup with this access key, or the identified one.
     Answered(Option<AccessKey>),
 }
 
-impl Asked {
-    /// Whether the access keys of the held envelopes have had their turn, and the user's record has adopted none.
+impl LookupResult {
+    /// Whether the access keys of the held envelopes have been tried, and the user's record has adopted none.
     fn has_refused_held_keys(&self, gate: &Gate) -> bool {
         let is_refused = gate.failure() == Some(Reason::AccessKeyRefused);
         let key_in_use = gate.lookup().and_then(|lookup| lookup.access_key());
@@ -58,8 +58,8 @@ impl Asked {
 }
 
 impl<T: Transport> Messenger<T> {
-    /// Runs `requests`, or returns none when the `patience` with the servers is over. Whatever `send`, `receive` and `outbox` ask
-    /// of the servers goes through here, so that an outage holds them up only once.
+    /// Runs `requests`, or returns none when the timeout that `patience` selects is over. All requests of `send`,
+    /// `receive` and `outbox` go through here, so that an outage delays them only once.
     pub(super) async fn with_patience<F: Future>(
         &self,
         patience: Patience,
@@ -78,8 +78,7 @@ impl<T: Transport> Messenger<T> {
     }
 
     pub(super) async fn refresh_all(&self, users: &[UserId], wait: Wait) -> Result<(), Error> {
-        let results =
-            concurrently(users.iter().map(|user| self.refresh(user, wait)).collect()).await;
+        let results = concurrently(users.iter().map(|user| self.refresh(user, wait)).collect()).await;
         results.into_iter().try_for_each(|result| result.map(drop))
     }
 
@@ -103,7 +102,7 @@ impl<T: Transport> Messenger<T> {
     }
 
     /// None if the servers must not be asked now.
-    async fn plan_refresh(&self, user: &UserId) -> Result<Option<Plan>, Error> {
+    async fn plan_refresh(&self, user: &UserId) -> Result<Option<RefreshPlan>, Error> {
         self.transaction_for(user, |step, user| {
             let mut held_keys = HeldKeys::default();
             if user == step.me() {
@@ -117,35 +116,46 @@ impl<T: Transport> Messenger<T> {
             if awaits_contacts {
                 lookups.retain(|lookup| lookup.access_key().is_some());
             }
-            let must_wait = gate.is_blocked() || awaits_contacts && lookups.is_empty();
-            Ok((!must_wait).then_some(Plan { gate, lookups, held: held_keys.envelopes }))
+            if gate.is_blocked() {
+                return Ok(None);
+            }
+            if awaits_contacts && lookups.is_empty() {
+                return Ok(None);
+            }
+            Ok(Some(RefreshPlan { gate, lookups, held: held_keys.envelopes }))
         })
         .await
     }
 
-    async fn look_up(&self, Plan { gate, lookups, held }: Plan, wait: Wait) -> Result<(), Error> {
+    async fn look_up(
+        &self,
+        RefreshPlan { gate, lookups, held }: RefreshPlan,
+        wait: Wait,
+    ) -> Result<(), Error> {
         let began = self.client.now();
         let mut failure = Some(LookupFailure::Unavailable);
-        let asking = Box::pin(self.ask_in_turn(lookups, &mut failure));
+        let requests = Box::pin(self.try_lookups(lookups, &mut failure));
         let can_go_without = gate.check_user(Traffic::Payload).is_ok();
         let has_waited = gate.failure() == Some(Reason::Unavailable);
-        let asked = match wait {
+        let result = match wait {
             Wait::Briefly if can_go_without || has_waited => {
-                self.with_patience(Patience::Brief, asking).await
+                self.with_patience(Patience::Brief, requests).await
             }
             Wait::Briefly | Wait::UntilOutage => {
-                self.with_patience(Patience::UntilOutage, asking).await
+                self.with_patience(Patience::UntilOutage, requests).await
             }
-            Wait::UntilDeadline => Some(asking.await),
+            Wait::UntilDeadline => Some(requests.await),
         };
-        let asked = asked.unwrap_or(Ok(Asked::Unanswered))?;
+        let result = result.unwrap_or(Ok(LookupResult::Unanswered))?;
         self.transaction_for(gate.user(), move |step, user| {
             if let Some(failure) = failure {
                 step.apply(user, Evidence::LookupFailed(failure, began))?;
             }
             let gate = step.gate(user)?;
-            if asked.has_refused_held_keys(&gate) {
-                held.into_iter().try_for_each(|number| step.tx.mark_key_refused(number))?;
+            if result.has_refused_held_keys(&gate) {
+                for number in held {
+                    step.tx.mark_key_refused(number)?;
+                }
             }
             if gate.check_user(Traffic::Payload).is_ok() {
                 step.tx.wake(Some(user), step.now)?;
@@ -157,11 +167,11 @@ impl<T: Transport> Messenger<T> {
 
     /// Tries the `lookups` until the servers do not refuse the access key.
     /// `failure` is kept current, so that a refusal still counts if the caller stops waiting for the next attempt.
-    async fn ask_in_turn(
+    async fn try_lookups(
         &self,
         lookups: Vec<Lookup>,
         failure: &mut Option<LookupFailure>,
-    ) -> Result<Asked, Error> {
+    ) -> Result<LookupResult, Error> {
         for lookup in lookups {
             let key = lookup.access_key();
             let latest = match Box::pin(self.client.look_up(lookup)).await {
@@ -175,19 +185,19 @@ impl<T: Transport> Messenger<T> {
                 }
             };
             if latest == Some(LookupFailure::Unavailable) {
-                return Ok(Asked::Unanswered);
+                return Ok(LookupResult::Unanswered);
             }
             *failure = latest;
             if latest != Some(LookupFailure::AccessKeyRefused) {
-                return Ok(Asked::Answered(key));
+                return Ok(LookupResult::Answered(key));
             }
         }
         *failure = Some(LookupFailure::AccessKeyRefused);
-        Ok(Asked::AllRefused)
+        Ok(LookupResult::AllRefused)
     }
 
     /// Looks up this device's own user, and compares the access key with the servers' in the same round trip.
-    async fn look_up_own_user(&self, plan: Plan, wait: Wait) -> Result<(), Error> {
+    async fn look_up_own_user(&self, plan: RefreshPlan, wait: Wait) -> Result<(), Error> {
         let list_before = plan.gate.list().cloned();
         let is_settled = plan.gate.failure().is_none() && list_before.is_some();
         let mut looking_up = pin!(self.look_up(plan, wait));
@@ -225,7 +235,11 @@ impl<T: Transport> Messenger<T> {
         if user == self.me() && !all.is_empty() {
             self.adopt_next_access_key().await?;
         }
-        Ok(all.iter().map(|(number, processed)| (*number, self.note_outcome(processed))).collect())
+        let mut outcomes = Vec::new();
+        for (number, processed) in &all {
+            outcomes.push((*number, self.note_outcome(processed)));
+        }
+        Ok(outcomes)
     }
 
     /// Counts a failed handshake for the device's report, schedules what the envelope has made due, and returns the outcome for the application.
@@ -242,7 +256,7 @@ impl<T: Transport> Messenger<T> {
 }
 
 fn failure_of(error: &CallError) -> LookupFailure {
-    // Messages to an unknown user are given up, so one node's word is not enough for that.
+    // Messages to an unknown user are given up, so a single node's response is not enough for that.
     let is_confirmed = error.is_confirmed_refusal();
     match error.refusal().map(|problem| problem.code) {
         Some(Code::UnknownUser | Code::MalformedPath) if is_confirmed => LookupFailure::UnknownUser,

@@ -1,4 +1,4 @@
-//! The type, and how it is opened.
+//! The [`Messenger`] type, and how it is opened.
 
 use std::{
     collections::VecDeque,
@@ -25,8 +25,8 @@ use crate::{
 ///
 /// It has two queues. [`send`](Self::send) fills the [`outbox`](Self::outbox), whose envelopes the application carries to
 /// the mailboxes of other devices. [`receive`](Self::receive) takes envelopes from this device's mailbox and fills the
-/// [`inbox`](Self::inbox). An item stays in its queue until the application confirms it, so a crash loses nothing. The
-/// [crate's page](crate) has a whole conversation.
+/// [`inbox`](Self::inbox). An item stays in its queue until the application acknowledges it, so a crash loses nothing. The
+/// [crate's page](crate) shows a complete conversation.
 ///
 /// A call that has failed can be repeated, and its future can be dropped at any time. No call blocks its thread: the key store runs on
 /// the blocking threads of tokio. Tasks may share a messenger. When first messages have used its prekeys, it refills them in a
@@ -37,12 +37,12 @@ pub struct Messenger<T = HttpTransport> {
     pub(in crate::messenger) client: Arc<Client<T>>,
     /// The outbox of a device that has logged out.
     pub(super) last_envelopes: Arc<Mutex<Option<VecDeque<Envelope>>>>,
-    /// Held while the own access key is compared with the servers' or replaced.
+    /// Held while this user's access key is compared with the servers' or rotated.
     pub(super) access_key_lock: tokio::sync::Mutex<()>,
     /// Held while the device registers. Unlike the client's write lock, it is free while the pools are filled.
     pub(super) registration_lock: tokio::sync::Mutex<()>,
     pub(super) refiller: Refiller,
-    /// Says that a message or a held envelope has got a new time for its next attempt.
+    /// Signals that the next attempt for a message or a held envelope was rescheduled.
     pub(super) rescheduled: tokio::sync::Notify,
     /// When the last sync began, if it has failed.
     pub(super) failed_sync: Mutex<Option<TimestampMs>>,
@@ -50,11 +50,11 @@ pub struct Messenger<T = HttpTransport> {
 }
 
 impl<T: Transport> Messenger<T> {
-    /// Opens the device in `folder`, and creates both if they are not there. Asks no server; call [`sync`](Self::sync)
-    /// next.
+    /// Opens the device in `folder`, and creates both if they do not exist. Makes no network request; call
+    /// [`sync`](Self::sync) next.
     ///
     /// The application chooses the device's id in `address`, which must differ from those of the user's other
-    /// devices. `secret` encrypts the folder; a passphrase takes a good part of a second.
+    /// devices. `secret` encrypts the folder; deriving its key from a passphrase can take most of a second.
     ///
     /// # Errors
     ///
@@ -62,7 +62,7 @@ impl<T: Transport> Messenger<T> {
     pub async fn open(
         folder: impl AsRef<Path>,
         secret: StoreSecret,
-        nodes: T,
+        transport: T,
         address: Address,
         config: Config,
     ) -> Result<Self, Error> {
@@ -70,8 +70,8 @@ impl<T: Transport> Messenger<T> {
         let new = NewDevice::new(user, address.device().0);
         let messenger =
             Self::open_with(folder.as_ref(), secret, config, move |store| match store.device() {
-                Err(KeyStoreError::NoDevice) => Client::create(store, nodes, new),
-                _ => Client::open(store, nodes),
+                Err(KeyStoreError::NoDevice) => Client::create(store, transport, new),
+                _ => Client::open(store, transport),
             });
         let messenger = messenger.await?;
         if *messenger.address() != address {
@@ -80,23 +80,24 @@ impl<T: Transport> Messenger<T> {
         Ok(messenger)
     }
 
-    /// Creates the device of a [`backup`](Self::backup) in an empty folder. Call [`sync`](Self::sync) next. Messages that
-    /// were sent to the old folder cannot be read; their senders are asked to send them again.
+    /// Restores a device from a [`backup`](Self::backup) into an empty folder. Call [`sync`](Self::sync) next. Messages
+    /// that were sent to the old folder cannot be read; their senders are asked to send them again.
     ///
     /// # Errors
     ///
-    /// [`KeyStoreError::Locked`] if `backup_secret` is wrong. [`KeyStoreError::DeviceExists`] also follows a restore whose
-    /// future was dropped; [`open`](Self::open) the folder then.
+    /// [`KeyStoreError::Locked`] if `backup_secret` is wrong. [`KeyStoreError::DeviceExists`] if the folder is not
+    /// empty. That also happens after a restore whose future was dropped; in that case, [`open`](Self::open) the
+    /// folder.
     pub async fn restore(
         folder: impl AsRef<Path>,
         secret: StoreSecret,
-        nodes: T,
+        transport: T,
         (backup, backup_secret): (Vec<u8>, StoreSecret),
         config: Config,
     ) -> Result<Self, Error> {
         let export = blocking(move || Export::from_bytes(&backup, &backup_secret)).await?;
         Self::open_with(folder.as_ref(), secret, config, move |store| {
-            Client::import(store, nodes, &export)
+            Client::import(store, transport, &export)
         })
         .await
     }
@@ -137,16 +138,18 @@ impl<T: Transport> Messenger<T> {
         self.client.address()
     }
 
-    /// The device's identity, account key and contacts, encrypted under `secret`, for [`restore`](Self::restore). It has
-    /// no messages and no sessions, so unlike a copy of the folder it repeats no key. Make a new one after
-    /// a decision about a contact, such as a block: a restored device knows later ones only if another device tells it.
-    /// Whoever can open it can act as the device.
+    /// Exports the device's identity, account key and contacts, encrypted under `secret`, for [`restore`](Self::restore).
+    ///
+    /// A backup contains no messages and no sessions, so unlike a copy of the folder it never causes a key to be reused.
+    /// Make a new backup after a decision about a contact, such as a block: a restored device learns of later decisions
+    /// only from the user's other devices. Anyone who can decrypt the backup can act as the device.
     pub async fn backup(&self, secret: StoreSecret) -> Result<Vec<u8>, Error> {
         Ok(self.client.run_on_store(move |store| store.export()?.to_bytes(&secret)).await?)
     }
 
-    /// Locks the folder under another passphrase or key, and encrypts it under a new data key. Whoever can open an earlier
-    /// copy cannot open later ones, but has the keys of the device; so remove a device whose folder was stolen.
+    /// Changes the passphrase or key of the folder, and re-encrypts the folder under a new data key. The old secret
+    /// does not open later copies. But anyone who has opened an earlier copy has the keys of the device, so remove a
+    /// device whose folder was stolen.
     pub async fn change_secret(&self, secret: StoreSecret) -> Result<(), Error> {
         Ok(self.client.run_on_store(move |store| store.change_secret(&secret)).await?)
     }
@@ -155,7 +158,7 @@ impl<T: Transport> Messenger<T> {
         self.client.user()
     }
 
-    /// The user with this name, unless that is this device's own.
+    /// Parses a user's name, and fails if it is this device's own user.
     pub(super) fn other_user(&self, name: &str) -> Result<UserId, Error> {
         let user = UserId::new(name)?;
         if user == *self.me() { Err(Error::OwnUser) } else { Ok(user) }
@@ -169,7 +172,7 @@ impl<T: Transport> Messenger<T> {
         self.with_store(move |context, store| context.transact(store, step)).await
     }
 
-    /// Runs one transaction that changes no ratchet, and so can do with fewer syncs of the disk.
+    /// Runs one transaction that changes no ratchet, and so needs fewer fsyncs.
     pub(super) async fn transaction_with<R: Send + 'static>(
         &self,
         durability: Durability,
@@ -220,7 +223,7 @@ impl<T> std::fmt::Debug for Messenger<T> {
     }
 }
 
-/// The users with these names, sorted and each once.
+/// Parses the names of users, and sorts and deduplicates them.
 pub(super) fn users(names: &[impl AsRef<str>]) -> Result<Vec<UserId>, Error> {
     let mut users = names.iter().map(UserId::new).collect::<Result<Vec<_>, _>>()?;
     users.sort_unstable();

@@ -1,6 +1,6 @@
 //! The methods of [`Messenger`].
 //!
-//! `messenger` has the type, `lookups` asks the servers about users, and `delivery` gets messages into the outbox. The
+//! `messenger` has the type, `lookups` looks users up on the servers, and `delivery` gets messages into the outbox. The
 //! rest is what applications call: `queues`, `sync`, `devices`, `contacts`, `access` and `events`.
 
 mod access;

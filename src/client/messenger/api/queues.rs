@@ -22,30 +22,33 @@ use crate::{
     trust::{Decision, EventFilter},
 };
 
-/// The copy for the own devices names all recipients, and must fit an envelope beside the longest message.
+/// The copy for this user's other devices lists all recipients, and must fit into an envelope together with the longest
+/// body.
 const RECIPIENTS_BYTES: RangeInclusive<usize> = 1..=28 * 1024;
-/// What a recipient counts besides its name, which bounds the number of short names.
+/// The overhead of a recipient in addition to its name. It bounds the number of recipients with short names.
 const BYTES_PER_RECIPIENT: usize = 53;
 
 impl<T: Transport> Messenger<T> {
     /// Sends `body` to all devices of the users `to`, and to this user's other devices. Empty the
     /// [`outbox`](Self::outbox) next.
     ///
-    /// `id` names the message, with up to 64 bytes, and travels with it. Take the key under which the application has
-    /// stored the message: a call with the same id sends nothing twice, for 90 days. `body` has up to 64 KiB. The names in
-    /// `to`, with 53 bytes more for each, have up to 28 KiB; that is about 400 users.
+    /// `id` is an idempotency key of up to 64 bytes, which the recipients see, too. Use the key under which the
+    /// application has stored the message: for 90 days, repeating the call with the same id sends nothing twice. `body`
+    /// may have up to 64 KiB. The names in `to`, plus 53 bytes for each, may have up to 28 KiB, which is about 400
+    /// users.
     ///
-    /// Returns for whom it is not in the outbox yet, and why. From here on the messenger is responsible: it sends the
-    /// message when it can, and again until each device has confirmed it. For each other user, the inbox
-    /// gets a [`Delivered`](crate::Delivered) or an [`Undelivered`](crate::Undelivered).
+    /// Returns the recipients for whom the message is not in the outbox yet, and why. From here on the messenger is
+    /// responsible: it sends the message when it can, and retransmits it until each device has confirmed it. For each
+    /// other user, the inbox gets a [`Delivered`](crate::Delivered) or an [`Undelivered`](crate::Undelivered).
     ///
-    /// The recipients get this user's access key. A user whose own key is not known from a [contact
-    /// code](Self::add_contact) or a message is looked up with this user's token.
+    /// The recipients get this user's access key. If a recipient's access key is not known from a [contact
+    /// code](Self::add_contact) or a message, the lookup is identified: it carries this user's token.
     ///
     /// # Errors
     ///
-    /// After [`Error::InvalidSize`], [`Error::InvalidUserId`] and [`Error::MessageIdReused`], and after those of the first [`sync`](Self::sync) if
-    /// there was none yet, nothing is stored. After [`Error::Store`], repeat the call.
+    /// After [`Error::InvalidSize`], [`Error::InvalidUserId`] and [`Error::MessageIdReused`], nothing is stored. The
+    /// same holds for the errors of [`sync`](Self::sync), which this call can return if the device has never synced.
+    /// After [`Error::Store`], repeat the call.
     pub async fn send(
         &self,
         id: &str,
@@ -62,7 +65,7 @@ impl<T: Transport> Messenger<T> {
     /// has not confirmed it by then is reported with [`Reason::Expired`]. A message that has reached an inbox stays there.
     /// The clocks of two devices differ, so allow a minute or more. A device that has just started or cannot reach the servers
     /// may still show it, so check `sent_at`, too. Repeating the call does not change the lifetime, and a long one does not
-    /// make the messenger try longer than for any other message.
+    /// make the messenger retry longer than for any other message.
     pub async fn send_with_lifetime(
         &self,
         id: &str,
@@ -82,16 +85,19 @@ impl<T: Transport> Messenger<T> {
         lifetime: Option<Duration>,
     ) -> Result<Vec<UnsentRecipient>, Error> {
         let content = Content { id: id.to_owned(), body };
-        let names = to.iter().map(|user| user.as_bytes().len() + BYTES_PER_RECIPIENT).sum();
+        let recipients_bytes =
+            to.iter().map(|user| user.as_bytes().len() + BYTES_PER_RECIPIENT).sum();
         check_size("the id", id.len(), &(1..=ID_MAX_BYTES))?;
         check_size("the body", content.body.len(), &(0..=BODY_MAX_BYTES))?;
-        check_size("the list of recipients", names, &RECIPIENTS_BYTES)?;
+        check_size("the list of recipients", recipients_bytes, &RECIPIENTS_BYTES)?;
         self.ensure_published().await?;
         let recipients = to.clone();
-        let is_stored = self.transaction_with(Durability::Synced, move |step| {
-            step.store_message(content, &recipients, lifetime)
-        });
-        if !is_stored.await? {
+        let is_stored = self
+            .transaction_with(Durability::Synced, move |step| {
+                step.store_message(content, &recipients, lifetime)
+            })
+            .await?;
+        if !is_stored {
             return Err(Error::MessageIdReused);
         }
         if !to.contains(self.me()) {
@@ -102,8 +108,9 @@ impl<T: Transport> Messenger<T> {
         self.transaction(move |step| step.unsent(&id)).await
     }
 
-    /// Stops sending the message `id`, and erases it. Drop the envelopes with that [`message_id`](Envelope::message_id)
-    /// which you still hold. No [`Undelivered`](crate::Undelivered) follows, and the id stays used. Asks no server.
+    /// Stops sending the message `id`, and erases it. Drop any envelopes with that [`message_id`](Envelope::message_id)
+    /// that you still hold. No [`Undelivered`](crate::Undelivered) follows, and the id stays used. Makes no network
+    /// request.
     ///
     /// # Errors
     ///
@@ -113,12 +120,12 @@ impl<T: Transport> Messenger<T> {
         self.transaction(move |step| step.cancel(&id)).await?.ok_or(Error::UnknownMessage)
     }
 
-    /// The devices that have not confirmed the message `id`, also this user's own. Asks no server.
+    /// The devices that have not confirmed the message `id`, including this user's own. Makes no network request.
     ///
     /// # Errors
     ///
-    /// [`Error::UnknownMessage`], also in place of an empty list if a recipient was [forgotten](Self::forget) before it had
-    /// confirmed the message.
+    /// [`Error::UnknownMessage`], which is also returned instead of an empty list if a recipient was
+    /// [forgotten](Self::forget) before it had confirmed the message.
     pub async fn unconfirmed_deliveries(
         &self,
         id: &str,
@@ -127,13 +134,14 @@ impl<T: Transport> Messenger<T> {
         self.transaction(move |step| step.unconfirmed(&id)).await?.ok_or(Error::UnknownMessage)
     }
 
-    /// The oldest envelopes to carry: a page of at most 256, or about 4 MiB. Put each into the mailbox that it names, call
-    /// [`mark_sent`](Self::mark_sent), and ask again until the page is empty. It does no harm to deliver one twice. If one
-    /// mailbox refuses an envelope for long, mark that as sent, too, so that it holds up no others; it is retransmitted.
+    /// The oldest envelopes to deliver: a page of at most 256, or about 4 MiB. Put each into the mailbox that it names,
+    /// call [`mark_sent`](Self::mark_sent), and repeat until the page is empty. Delivering an envelope twice is
+    /// harmless. If a mailbox keeps refusing an envelope, mark it as sent anyway, so that it does not hold up the
+    /// others; it will be retransmitted.
     ///
-    /// Call it after every other call, since receipts and repairs travel in envelopes, too. Do not keep the result for
-    /// later: each call leaves out the devices that are no longer trusted. It may ask the key servers, but does not fail
-    /// if they are down.
+    /// Call this after every other call, because receipts and resend requests travel in envelopes, too. Do not cache
+    /// the result: each call omits the devices that are no longer trusted. It may call the key servers, but does not
+    /// fail if they are down.
     pub async fn outbox(&self) -> Result<Vec<Envelope>, Error> {
         if let Some(envelopes) = &*self.last_envelopes.lock() {
             return Ok(envelopes.iter().take(PAGE_MAX).cloned().collect());
@@ -146,17 +154,17 @@ impl<T: Transport> Messenger<T> {
         }
     }
 
-    /// Takes an envelope out of the outbox, because the mailbox has stored it. It does not wait for the disk, so
-    /// the envelope may come once more after a loss of power.
+    /// Removes an envelope from the outbox after the mailbox has stored it. This does not wait for the disk, so the
+    /// envelope may reappear after a power failure.
     pub async fn mark_sent(&self, envelope: &Envelope) -> Result<(), Error> {
         self.mark_sent_by_number(envelope.number.0).await
     }
 
-    /// Takes an envelope from this device's mailbox. Envelopes may come late, twice and in any order. Empty the
+    /// Processes an envelope from this device's mailbox. Envelopes may arrive late, twice and in any order. Empty the
     /// [`outbox`](Self::outbox) and read the [`inbox`](Self::inbox) after the last one.
     ///
-    /// If this returns `Ok`, whatever it says, the mailbox may forget the envelope. It fails only if the key store does,
-    /// as on a full disk; receive the envelope again then.
+    /// If this returns `Ok`, with any value, the mailbox may delete the envelope. It fails only if the key store fails,
+    /// for example on a full disk; then receive the envelope again later.
     pub async fn receive(&self, envelope: &[u8]) -> Result<Received, Error> {
         let envelope = envelope.to_vec();
         let next_key = async || self.transaction(|step| Ok(step.tx.own_state()?.next)).await;
@@ -187,28 +195,28 @@ impl<T: Transport> Messenger<T> {
         Ok(held.map_or(Received::Duplicate, |held| Received::Held(held.reason)))
     }
 
-    /// What there is to show: all new trust events, then a page of at most 256 other items, or about 4 MiB, in the order in
-    /// which they have arrived. Store or show each item, call [`acknowledge`](Self::acknowledge), and ask again until the
-    /// page is empty. Asks no server.
+    /// The items to show: all new trust events, then a page of at most 256 other items, or about 4 MiB, in the order in
+    /// which they have arrived. Store or show each item, call [`acknowledge`](Self::acknowledge), and repeat until the
+    /// page is empty. Makes no network request.
     pub async fn inbox(&self) -> Result<Vec<Item>, Error> {
         if self.last_envelopes.lock().is_some() {
             return Ok(Vec::new());
         }
-        let mut items = Vec::from_iter(
-            self.list_events(EventFilter::New).await?.into_iter().map(Item::TrustEvent),
-        );
+        let events = self.list_events(EventFilter::New).await?;
+        let mut items = Vec::from_iter(events.into_iter().map(Item::TrustEvent));
         items.extend(self.inbox_after_number(0).await?);
         Ok(items)
     }
 
-    /// The page of the [`inbox`](Self::inbox) that follows the `last` item of another, for a reader that acknowledges nothing.
+    /// The page of the [`inbox`](Self::inbox) that follows `last`, the last item of the previous page. Use it to read
+    /// the inbox without acknowledging anything.
     pub async fn inbox_after(&self, last: &Item) -> Result<Vec<Item>, Error> {
         self.inbox_after_number(last.position().0).await
     }
 
-    /// Takes an item out of the inbox, and erases its message from the key store.
+    /// Removes an item from the inbox, and erases its message from the key store.
     ///
-    /// This accepts no new key or device: such an event stays among the [`trust_events`](Self::trust_events).
+    /// This does not accept a new key or device: such an event stays among the [`trust_events`](Self::trust_events).
     pub async fn acknowledge(&self, item: &Item) -> Result<(), Error> {
         let Item::TrustEvent(event) = item else {
             return self.acknowledge_by_number(item.position().0).await;
@@ -221,7 +229,7 @@ impl<T: Transport> Messenger<T> {
         .await
     }
 
-    /// [`mark_sent`](Self::mark_sent) for the bindings, whose applications cannot hold a value of Rust.
+    /// [`mark_sent`](Self::mark_sent) for the bindings, whose applications cannot hold a Rust value.
     #[doc(hidden)]
     pub async fn mark_sent_by_number(&self, number: i64) -> Result<(), Error> {
         if let Some(envelopes) = &mut *self.last_envelopes.lock() {
@@ -240,7 +248,7 @@ impl<T: Transport> Messenger<T> {
     #[doc(hidden)]
     pub async fn acknowledge_by_number(&self, number: i64) -> Result<(), Error> {
         let number = InboxId(number);
-        // A message to a group has many of these. They hold no secret, and may come twice.
+        // A message to a group causes many delivery reports. They contain no secret, and may be shown twice.
         let is_report = self.transaction(move |step| step.tx.is_delivery_report(number)).await?;
         let durability = if is_report { Durability::Unsynced } else { Durability::Checkpointed };
         self.transaction_with(durability, move |step| step.tx.remove_from_inbox(number)).await
@@ -258,10 +266,8 @@ fn check_size(
     bytes: usize,
     allowed: &RangeInclusive<usize>,
 ) -> Result<(), Error> {
-    match allowed.contains(&bytes) {
-        true => Ok(()),
-        false => {
-            Err(Error::InvalidSize { what, bytes, least: *allowed.start(), most: *allowed.end() })
-        }
+    if !allowed.contains(&bytes) {
+        return Err(Error::InvalidSize { what, bytes, min: *allowed.start(), max: *allowed.end() });
     }
+    Ok(())
 }

@@ -1,4 +1,4 @@
-//! Keeps the device's keys on the servers, and does what is due.
+//! Keeps the device's keys on the servers, and runs the periodic work.
 
 use std::time::Duration;
 
@@ -14,15 +14,15 @@ use crate::{
 };
 
 impl<T: Transport> Messenger<T> {
-    /// Does all that is due, and returns the time after which to call it again: at most an hour. Call it also at every
-    /// start, best after the waiting envelopes are received. Then read the inbox and empty the outbox.
+    /// Runs all periodic work that is due, and returns the time after which to call it again: at most an hour. Also
+    /// call it at every start, ideally after receiving the waiting envelopes. Then read the inbox and empty the outbox.
     ///
     /// It registers the device, refills and rotates its prekeys, and erases old secrets. It checks five idle contacts a
-    /// day and an unverified one each time, reads envelopes that were held, and sends again what has no receipt. The first device of a user creates the
-    /// account key.
+    /// day and an unverified one each time, processes held envelopes, and retransmits messages that have no receipt.
+    /// The first device of a user creates the account key.
     ///
-    /// The first call uploads about 115 kB. After the first 12 kB, the device can be written to, and other calls work beside
-    /// this one, or after it has failed or was dropped.
+    /// The first call uploads about 115 kB. After the first 12 kB, the device can be written to, and other calls work,
+    /// even if this one is still running, has failed or was dropped.
     ///
     /// # Errors
     ///
@@ -30,13 +30,13 @@ impl<T: Transport> Messenger<T> {
     /// * [`Error::RestoredCopy`]: call [`recover`](Self::recover).
     /// * [`Error::ClockSkew`]: ask the user to set the device's clock.
     /// * [`Error::Token`]: log the user in again.
-    /// * [`Error::Servers`]: call it again in a minute. Conversations go on meanwhile.
+    /// * [`Error::Servers`]: call it again in a minute. Conversations continue meanwhile.
     pub async fn sync(&self) -> Result<Duration, Error> {
         // The child of a fork must not wait for the lock of the clock.
         self.client.store.check_process()?;
         let began = self.client.now();
         let result = self.try_sync().await;
-        *self.failed_sync.lock() = result.is_err().then_some(began);
+        *self.failed_sync.lock() = if result.is_err() { Some(began) } else { None };
         result
     }
 
@@ -69,20 +69,20 @@ impl<T: Transport> Messenger<T> {
         Ok(due_in)
     }
 
-    /// Makes a folder usable again that is an old copy: discards its prekeys and sessions, and publishes new keys.
-    /// Senders are asked again for what can no longer be read.
+    /// Recovers a folder that was restored from an old copy: discards its prekeys and sessions, and publishes new keys.
+    /// Senders are asked to resend the messages that can no longer be decrypted.
     pub async fn recover(&self) -> Result<(), Error> {
         self.client.discard_prekeys().await?;
         self.publish().await.map(drop)
     }
 
-    /// Replaces the signed prekey and the last-resort KEM prekey now, as [`sync`](Self::sync) does when they are
-    /// [due](crate::config::Lifetimes::rotate_after_s). Sessions go on, and the old secrets are
+    /// Rotates the signed prekey and the last-resort KEM prekey now, as [`sync`](Self::sync) does when they are
+    /// [due](crate::config::Lifetimes::rotate_after_s). Sessions continue, and the old secrets are
     /// [kept for a while](crate::config::Lifetimes::retain_for_s) for first messages that are on their way.
     ///
     /// # Errors
     ///
-    /// Those of [`sync`](Self::sync). The keys may have been replaced nevertheless; it does no harm to repeat the call.
+    /// Those of [`sync`](Self::sync). The keys may have been rotated nevertheless; repeating the call is harmless.
     pub async fn rotate_signed_prekey(&self) -> Result<(), Error> {
         self.ensure_published().await?;
         match Box::pin(self.client.maintain_keys(Rotation::Now)).await {
@@ -171,7 +171,7 @@ impl<T: Transport> Messenger<T> {
             return Err(Error::NotPaired);
         }
         if !self.transaction(|step| step.tx.own_state()).await?.is_current {
-            // The check has tried this, but has kept quiet about a failure.
+            // The lookup above has tried this, but has ignored any failure.
             self.agree_on_access_key().await?;
         }
         Ok(())

@@ -11,14 +11,14 @@ impl<T: Subscribe> Messenger<T> {
     /// Waits for the time that [`sync`](Self::sync) has returned. Call `sync` next.
     ///
     /// It returns earlier when an unsent message or a held envelope is due for another attempt, even if it came after that
-    /// `sync`. It also does if the servers report that prekeys run low, that the signed prekey is due, or that the user's
-    /// devices have changed.
+    /// `sync`. It also returns earlier if the servers report that prekeys run low, that the signed prekey is due, or
+    /// that the user's devices have changed.
     ///
     /// If events keep coming, the time between two early returns doubles from a second up to five minutes. While the
     /// servers cannot be reached, no event comes. Dropping the future loses no event, but each call opens an event
-    /// stream, so keep the future across the turns of a `select!` loop.
+    /// stream, so keep the future across the iterations of a `select!` loop.
     pub async fn wait_for_sync(&self, after: Duration) {
-        // The child of a fork has no timer that works, and `sync` reports that.
+        // The child of a fork has no working timer, and `sync` reports that.
         if self.client.store.check_process().is_err() {
             return;
         }

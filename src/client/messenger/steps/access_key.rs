@@ -22,7 +22,7 @@ use crate::{
     keystore::queues::{NextAccessKey, OwnState},
 };
 
-/// The keys come with their versions.
+/// What a device does next about the access key. The number is the version of the key.
 #[derive(PartialEq, Debug)]
 pub(in crate::messenger) enum Action {
     Generate,
@@ -33,13 +33,18 @@ pub(in crate::messenger) enum Action {
 }
 
 #[derive(Clone, Copy, PartialEq)]
-enum Role {
+enum DeviceRole {
     OnlyDevice,
     AccountHolder,
     Secondary,
 }
 
-fn plan(own: &OwnState, on_servers: Option<HashedAccessKey>, role: Role, user: &UserId) -> Action {
+fn plan(
+    own: &OwnState,
+    on_servers: Option<HashedAccessKey>,
+    role: DeviceRole,
+    user: &UserId,
+) -> Action {
     let version = on_servers.map_or(0, |shown| shown.version);
     let is_on_servers =
         |key: &AccessKey| on_servers.is_some_and(|shown| shown.hash == key.hash_for(user));
@@ -58,9 +63,9 @@ fn plan(own: &OwnState, on_servers: Option<HashedAccessKey>, role: Role, user: &
         return Action::Reupload(key, own.version.min(highest));
     }
     match (role, on_servers) {
-        (Role::OnlyDevice, _) | (Role::AccountHolder, None) => Action::Generate,
-        (Role::AccountHolder, Some(_)) if own.has_removed_device => Action::Generate,
-        (Role::AccountHolder, Some(_)) | (Role::Secondary, _) => Action::Wait,
+        (DeviceRole::OnlyDevice, _) | (DeviceRole::AccountHolder, None) => Action::Generate,
+        (DeviceRole::AccountHolder, Some(_)) if own.has_removed_device => Action::Generate,
+        (DeviceRole::AccountHolder, Some(_)) | (DeviceRole::Secondary, _) => Action::Wait,
     }
 }
 
@@ -69,15 +74,15 @@ impl Step<'_> {
         &self,
         on_servers: Option<HashedAccessKey>,
     ) -> Result<Action> {
-        // A list that is not proved may be the servers' own, and have only this device.
+        // An unverified list may be the servers' own, and have only this device.
         let role = if !self.is_paired()? {
-            Role::Secondary
+            DeviceRole::Secondary
         } else if self.is_only_device()? {
-            Role::OnlyDevice
+            DeviceRole::OnlyDevice
         } else if self.device.account().is_some() {
-            Role::AccountHolder
+            DeviceRole::AccountHolder
         } else {
-            Role::Secondary
+            DeviceRole::Secondary
         };
         Ok(plan(&self.tx.own_state()?, on_servers, role, self.me()))
     }
@@ -110,8 +115,9 @@ impl Step<'_> {
             own.version = version;
             own.is_current = true;
             own.has_removed_device = false;
-            own.next
-                .take_if(|next| next.key == key || !next.is_made_here() && next.version <= version);
+            own.next.take_if(|next| {
+                next.key == key || (!next.is_made_here() && next.version <= version)
+            });
         })?;
         if !before.is_current {
             self.tx.wake(None, self.now)?;
@@ -145,30 +151,35 @@ mod tests {
             ..settled.clone()
         };
         let rows = [
-            (&with_next(None), shown(current, 5), Role::Secondary, Action::Upload(next, 6)),
-            (&with_next(None), shown(other, 8), Role::Secondary, Action::Upload(next, 9)),
-            (&with_next(None), None, Role::Secondary, Action::Upload(next, 6)),
-            (&with_next(None), shown(next, 6), Role::Secondary, Action::Confirm(next, 6)),
-            (&with_next(laptop), shown(next, 6), Role::Secondary, Action::Confirm(next, 6)),
-            (&with_next(laptop), shown(current, 5), Role::Secondary, Action::Confirm(current, 5)),
-            (&settled, shown(other, 4), Role::OnlyDevice, Action::Reupload(current, 5)),
-            (&settled, shown(other, 5), Role::OnlyDevice, Action::Generate),
-            (&new, None, Role::AccountHolder, Action::Generate),
-            (&settled, shown(other, 6), Role::AccountHolder, Action::Wait),
-            (&settled, shown(current, 1 << 50), Role::Secondary, Action::Confirm(current, 5)),
+            (&with_next(None), shown(current, 5), DeviceRole::Secondary, Action::Upload(next, 6)),
+            (&with_next(None), shown(other, 8), DeviceRole::Secondary, Action::Upload(next, 9)),
+            (&with_next(None), None, DeviceRole::Secondary, Action::Upload(next, 6)),
+            (&with_next(None), shown(next, 6), DeviceRole::Secondary, Action::Confirm(next, 6)),
+            (&with_next(laptop), shown(next, 6), DeviceRole::Secondary, Action::Confirm(next, 6)),
+            (
+                &with_next(laptop),
+                shown(current, 5),
+                DeviceRole::Secondary,
+                Action::Confirm(current, 5),
+            ),
+            (&settled, shown(other, 4), DeviceRole::OnlyDevice, Action::Reupload(current, 5)),
+            (&settled, shown(other, 5), DeviceRole::OnlyDevice, Action::Generate),
+            (&new, None, DeviceRole::AccountHolder, Action::Generate),
+            (&settled, shown(other, 6), DeviceRole::AccountHolder, Action::Wait),
+            (&settled, shown(current, 1 << 50), DeviceRole::Secondary, Action::Confirm(current, 5)),
             (
                 &OwnState { version: 1 << 50, ..with_next(None) },
                 None,
-                Role::Secondary,
+                DeviceRole::Secondary,
                 Action::Upload(next, limits::ACCESS_KEY_JUMP_MAX),
             ),
             (
                 &OwnState { has_removed_device: true, ..settled.clone() },
                 shown(other, 6),
-                Role::AccountHolder,
+                DeviceRole::AccountHolder,
                 Action::Generate,
             ),
-            (&new, None, Role::Secondary, Action::Wait),
+            (&new, None, DeviceRole::Secondary, Action::Wait),
         ];
         for (row, (own, on_servers, role, action)) in rows.into_iter().enumerate() {
             assert_eq!(plan(own, on_servers, role, &user), action, "row {row}");

@@ -30,10 +30,10 @@ use crate::{
     trust::{EnvelopeKey, Evidence, Gate, Header, Traffic},
 };
 
-/// Most access keys from held envelopes that one lookup tries. The others have their turn when these are refused.
+/// The most access keys from held envelopes that one lookup tries. The others are tried when these are refused.
 const ENVELOPE_KEYS_MAX: u32 = 4;
 
-/// An envelope that is authentic: it is from the owner of an identity key, who may or may not be who it says.
+/// An envelope that is authentic: it is from the owner of an identity key, but the name that it claims is not checked yet.
 struct Incoming {
     from: PeerDevice,
     packet: Packet,
@@ -164,13 +164,16 @@ impl Step<'_> {
         if gate.is_blocked() {
             return Ok(Admission::Done(Received::Refused(Reason::Blocked).into()));
         }
-        let has_news = *gate != before;
-        let is_fresh = !has_news && (!gate.is_stale() || gate.is_paused());
-        let is_trusted = gate.check_device(&incoming.from, incoming.traffic()).is_ok();
-        if !is_fresh || !is_trusted {
+        let has_changed = *gate != before;
+        let is_fresh = !has_changed && (!gate.is_stale() || gate.is_paused());
+        if !is_fresh {
             return self.hold(&incoming, bytes, &gate);
         }
-        if !self.admit_session(&incoming)? {
+        if gate.check_device(&incoming.from, incoming.traffic()).is_err() {
+            return self.hold(&incoming, bytes, &gate);
+        }
+        let is_session_admitted = self.admit_session(&incoming)?;
+        if !is_session_admitted {
             return self.hold(&incoming, bytes, &gate);
         }
         self.read_incoming(incoming, &gate).map(Admission::Done)
@@ -192,10 +195,12 @@ impl Step<'_> {
             self.apply(&from.user, Evidence::Logout(from))?;
         }
         let header = Header { sender: from, list: packet.list, access_key: packet.access_key };
-        Ok(self.gate_of(self.apply(&from.user, Evidence::Header(header))?.record))
+        let outcome = self.apply(&from.user, Evidence::Header(header))?;
+        Ok(self.gate_of(outcome.record))
     }
 
-    /// Reports it if a trusted device replaces its session with this envelope. False if that waits for a decision.
+    /// Raises a trust event if the envelope replaces the session of a trusted device. Returns false if the envelope
+    /// must wait until that event is resolved.
     fn admit_session(&self, Incoming { from, packet, handshake, .. }: &Incoming) -> Result<bool> {
         let Body::Message { ciphertext, .. } = &packet.body else { return Ok(true) };
         let Some(handshake) = handshake else { return Ok(true) };
@@ -233,7 +238,7 @@ impl Step<'_> {
             traffic,
             is_from_contact: self.is_contact(gate) && (is_listed || is_offered),
             has_access_key,
-            needs_lookup: is_pairing || can_look_up && (is_for_message || is_listed),
+            needs_lookup: is_pairing || (can_look_up && (is_for_message || is_listed)),
         };
         let number = self.tx.hold(&new, self.now)?;
         while let Some(oldest) = self.tx.held_in_excess(&new, number)? {
@@ -257,10 +262,12 @@ impl Step<'_> {
         if let Err(reason) = gate.check_sender(&incoming.from, incoming.traffic(), held.arrived) {
             return Ok(self.keep_or_drop(held, &gate, reason)?.into());
         }
-        if !self.admit_session(&incoming)? {
+        let is_session_admitted = self.admit_session(&incoming)?;
+        if !is_session_admitted {
             return Ok(self.keep_or_drop(held, &gate, Reason::Undecided)?.into());
         }
-        if !self.tx.release(held.number)? {
+        let was_held = self.tx.release(held.number)?;
+        if !was_held {
             return Ok(Received::Duplicate.into());
         }
         self.read_incoming(incoming, &gate)
@@ -273,7 +280,8 @@ impl Step<'_> {
         }
         let expires = held.arrived.plus(WAIT_MAX);
         let awaits_account_decision = gate.has_offer() && reason == Reason::Undecided;
-        if reason.is_final() || self.confirmed.has_reached(expires) && !awaits_account_decision {
+        let is_expired = self.confirmed.has_reached(expires) && !awaits_account_decision;
+        if reason.is_final() || is_expired {
             return self.drop_held(held, reason);
         }
         // A change of the trust record wakes it in any case.
@@ -284,11 +292,8 @@ impl Step<'_> {
     }
 
     fn drop_held(&self, held: &Held, reason: Reason) -> Result<Received> {
-        if self.tx.release(held.number)? {
-            self.refuse(held.traffic, reason)
-        } else {
-            Ok(Received::Duplicate)
-        }
+        let was_held = self.tx.release(held.number)?;
+        if was_held { self.refuse(held.traffic, reason) } else { Ok(Received::Duplicate) }
     }
 
     fn read_incoming(

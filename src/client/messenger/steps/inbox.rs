@@ -1,4 +1,4 @@
-//! Shows the inbox, page by page.
+//! Reads the inbox, page by page.
 
 use oncekey_x3dh::Address;
 
@@ -25,7 +25,9 @@ impl Step<'_> {
             if let Some(Item::Message(message)) = &item {
                 bytes += message.body.len();
             }
-            page.extend(item);
+            if let Some(item) = item {
+                page.push(item);
+            }
         }
         Ok(page)
     }

@@ -63,7 +63,11 @@ impl Step<'_> {
             bytes += envelope.bytes.len();
             page.push(envelope);
         }
-        Ok((last.is_none() || !page.is_empty()).then_some(page))
+        let is_outbox_empty = last.is_none();
+        if page.is_empty() && !is_outbox_empty {
+            return Ok(None);
+        }
+        Ok(Some(page))
     }
 
     /// The envelopes of a device that is about to erase its keys. They stay in memory, so the application's messages are left
@@ -87,7 +91,8 @@ impl Step<'_> {
                 }
                 continue;
             }
-            // No message may go by a stale list. But idle contacts must learn of the logout, which is no secret.
+            // No message may be sent on the basis of a stale list. But idle contacts must learn of the logout, which is
+            // no secret.
             let verdict = gate.check_device(&queued.to, Traffic::Control);
             if let Queued { number, to, delivery: None, envelope: Some(bytes) } = queued
                 && matches!(verdict, Ok(()) | Err(Reason::Unavailable))
@@ -107,7 +112,7 @@ impl Step<'_> {
         Ok(envelope)
     }
 
-    /// None if the entry must not go now. Then its delivery has been given a new time, or given up.
+    /// None if the entry must not go now. In that case, its delivery was rescheduled or given up.
     fn envelope_of(
         &self,
         Queued { number, to, delivery, mut envelope }: Queued,
@@ -162,7 +167,7 @@ impl Step<'_> {
         Ok(Some(envelope))
     }
 
-    /// What the delivery's user gets, or none if the stored message is damaged.
+    /// The payload for the delivery's user, or none if the stored message is damaged.
     ///
     /// An attacker with write access to the file can change the user of a delivery, because that row is not authenticated.
     /// So this checks the user against the recipients in the sealed payload.
@@ -181,7 +186,10 @@ impl Step<'_> {
             return Ok(Some(payload.clone()));
         }
         let is_recipient = payload.sync.as_ref().is_some_and(|sync| sync.recipients.contains(user));
-        Ok(is_recipient.then(|| payload.without_sync()))
+        if !is_recipient {
+            return Ok(None);
+        }
+        Ok(Some(payload.without_sync()))
     }
 
     pub(super) fn header_for(&self, user: &UserId) -> Result<OwnHeader> {

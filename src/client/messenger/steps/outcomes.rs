@@ -45,7 +45,7 @@ impl Step<'_> {
         let Some(is_sent) = self.tx.is_sent(app_id)? else { return Ok(None) };
         let mut open = self.tx.deliveries_of(app_id)?;
         open.retain(|delivery| !delivery.has_failed);
-        // The copy for the own devices also carries decisions about its recipients, which must still arrive.
+        // The copy for this user's other devices also carries decisions about its recipients, which must still arrive.
         if let Some(copy) = open.iter().find(|delivery| delivery.target.user() == self.me())
             && let Some(sync) = self.payload_for(copy)?.and_then(|payload| payload.sync)
         {
@@ -57,7 +57,8 @@ impl Step<'_> {
         Ok(Some(if is_sent { Cancellation::MayArrive } else { Cancellation::NeverSent }))
     }
 
-    /// Cancels the messages that are only for `user` and have not left, so that the own devices get no copy of them either.
+    /// Cancels the messages that are only for `user` and have not left, so that this user's other devices get no copy
+    /// of them either.
     pub(in crate::messenger) fn cancel_waiting_for(&self, user: &UserId) -> Result<()> {
         for copy in self.tx.never_sent(self.me())? {
             let Some(app_id) = &copy.app_id else { continue };
@@ -95,10 +96,10 @@ impl Step<'_> {
         let is_silent =
             matches!(reason, Reason::NoReceipt | Reason::NoKeys | Reason::NotRegistered);
         // No report names such a message, so this is the only sign that the device has been out of reach for a month.
-        let is_left_out = !reason.is_final() && self.is_failure_harmless(delivery, reason);
+        let is_unreported = !reason.is_final() && self.is_failure_harmless(delivery, reason);
         if let Some(peer) = delivery.target.peer()
             && delivery.traffic == Traffic::Payload
-            && (is_silent || is_left_out)
+            && (is_silent || is_unreported)
         {
             self.report_silence(peer)?;
         }
@@ -109,7 +110,9 @@ impl Step<'_> {
             let mut missed_by = self.other_devices(&self.tx.trust(self.me())?);
             missed_by
                 .retain(|peer| delivery.target.device().is_none_or(|device| device == peer.device));
-            missed_by.iter().try_for_each(|peer| self.mark_lagging(peer))?;
+            for peer in &missed_by {
+                self.mark_lagging(peer)?;
+            }
         }
         Ok(())
     }
@@ -153,7 +156,7 @@ impl Step<'_> {
     }
 }
 
-/// Whether the reason is that the device is switched off or takes no part any more.
+/// Whether the reason is that the device is switched off or no longer in use.
 fn is_absence(reason: Reason) -> bool {
     matches!(
         reason,

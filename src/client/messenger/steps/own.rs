@@ -28,12 +28,12 @@ impl Step<'_> {
         }))
     }
 
-    /// Whether this device knows its user's account key from more than the servers' word.
+    /// Whether this device has verified its user's account key independently of the servers.
     pub(in crate::messenger) fn is_paired(&self) -> Result<bool> {
         Ok(self.tx.trust(self.me())?.verified_account().is_some())
     }
 
-    /// Whether nothing about this device's own user waits for an answer of the servers.
+    /// Whether nothing about this device's own user waits for a response from the servers.
     pub(in crate::messenger) fn is_account_settled(&self) -> Result<bool> {
         let own = self.tx.own_state()?;
         let record = self.tx.trust(self.me())?;
@@ -76,8 +76,9 @@ impl Step<'_> {
         })
     }
 
-    /// If the own device list has changed, sends its devices a snapshot. The device that signs the list also sends notices,
-    /// so that contacts need not wait for their next lookup and a new device gets its proof before it has prekeys.
+    /// If this user's device list has changed, sends its devices a snapshot. The device that signs the list also sends
+    /// notices, so that contacts need not wait for their next lookup and a new device gets its proof before it has
+    /// prekeys.
     pub(in crate::messenger) fn announce_devices(&self) -> Result<()> {
         let own = self.tx.own_state()?;
         let Some(seq) = self.tx.trust(self.me())?.list().map(|list| list.seq()) else {
@@ -92,8 +93,8 @@ impl Step<'_> {
         self.tx.update_own_state(|own| own.announced = Some(seq))
     }
 
-    /// Has the user's other devices and all who may write to this one look the user up. Otherwise they would leave this device
-    /// out until their next lookup.
+    /// Notifies the user's other devices and everybody who may write to this one, so that they look the user up.
+    /// Otherwise they would not send to this device until their next lookup.
     pub(in crate::messenger) fn notify_everybody(&self) -> Result<()> {
         self.notify(std::slice::from_ref(self.me()))?;
         self.notify_contacts(|record| {
@@ -125,9 +126,9 @@ impl Step<'_> {
     /// Whether `update` would only bring back a user whom this device has forgotten.
     fn is_forgotten(&self, update: &ContactUpdate) -> Result<bool> {
         let Some(tombstone) = self.tx.tombstone(&update.user)? else { return Ok(false) };
-        let has_news =
+        let has_new_decision =
             update.statements.iter().any(|statement| tombstone.is_new_decision(statement));
-        Ok(!has_news && !self.tx.trust(&update.user)?.is_known())
+        Ok(!has_new_decision && !self.tx.trust(&update.user)?.is_known())
     }
 
     pub(super) fn notify_contacts(
@@ -161,8 +162,8 @@ impl Step<'_> {
         let contacts = parts.pop().unwrap_or_default();
         let mut other_parts = Vec::new();
         for contacts in parts {
-            other_parts
-                .push(self.store_sync_message(SyncMessage { contacts, ..SyncMessage::default() })?);
+            let id = self.store_sync_message(SyncMessage { contacts, ..SyncMessage::default() })?;
+            other_parts.push(id);
         }
         let version = self.tx.own_state()?.version;
         let snapshot = self.access_key_to_share()?.map(|access_key| Snapshot {
@@ -183,7 +184,7 @@ impl Step<'_> {
         })
     }
 
-    /// Sends a snapshot if `peer`, which has just been heard from, is lagging.
+    /// Sends a snapshot if `peer`, which has just sent something, is lagging.
     pub(super) fn catch_up(&self, peer: &PeerDevice) -> Result<()> {
         if peer.user == *self.me() && self.tx.own_state()?.lagging_devices.contains(&peer.device) {
             self.send_snapshot()?;
@@ -219,7 +220,8 @@ impl Step<'_> {
         if let Some(snapshot) = &sync.snapshot {
             self.apply_snapshot(from, snapshot)?;
         }
-        // If both devices have rotated the key at the same time, this one's may have won and gone to that user.
+        // If both devices have rotated the key at the same time, this device's key may have won, and may have been sent
+        // to that user.
         let own = self.tx.own_state()?;
         if has_denied_access && own.is_made_here && own.is_current && own.next.is_none() {
             self.generate_access_key()?;

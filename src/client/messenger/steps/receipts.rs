@@ -16,12 +16,12 @@ use crate::{
     },
 };
 
-/// Most messages that one reply answers, and most receipts that one ratchet message repeats. A reply with that many for each
-/// session still fits an envelope.
+/// The most messages that one reply confirms, and the most receipts that one ratchet message repeats. A reply with that
+/// many for each session still fits an envelope.
 const RECEIPTS_MAX: usize = 512;
 
 impl Step<'_> {
-    /// What the next message in `session` says about the conversation, beside `payload_bytes` of other things.
+    /// The acks for the next message in `session`, whose payload already has `payload_bytes`.
     pub(super) fn acks_for(&self, session: &RatchetSession, payload_bytes: usize) -> Result<Acks> {
         let peer = &session.peer;
         let room = PAYLOAD_MAX_BYTES.saturating_sub(payload_bytes) / size_of::<MessageId>();
@@ -51,9 +51,9 @@ impl Step<'_> {
     /// envelope answers all that a device has sent.
     pub(in crate::messenger) fn reply(&self, user: &UserId) -> Result<()> {
         let owed = self.tx.owed_replies(user)?;
-        for of_device in owed.chunk_by(|one, two| one.from == two.from) {
-            let peer = &of_device[0].from;
-            for arrivals in of_device.chunks(RECEIPTS_MAX) {
+        for from_device in owed.chunk_by(|one, two| one.from == two.from) {
+            let peer = &from_device[0].from;
+            for arrivals in from_device.chunks(RECEIPTS_MAX) {
                 let reply = self.reply_to(peer, arrivals)?;
                 self.tx.queue_reply(peer, &self.seal(peer, &self.header_for(user)?, reply)?)?;
             }
@@ -83,11 +83,12 @@ impl Step<'_> {
         Ok(Body::Reply { receipts, unreadable, answers })
     }
 
-    /// Decrypts one answer for each session. A false one can cost thousands of hashes.
+    /// Decrypts at most one answer for each session, because a forged one can cost thousands of hashes.
     pub(super) fn apply_answers(&self, peer: &PeerDevice, answers: &[Ciphertext]) -> Result<()> {
         let mut answered = BTreeSet::new();
         for answer in answers.iter().take(SESSIONS_PER_DEVICE_MAX) {
-            if !answered.insert(answer.session) {
+            let is_first = answered.insert(answer.session);
+            if !is_first {
                 continue;
             }
             let plaintext = self.decrypt(peer, answer, None)?;
@@ -133,8 +134,8 @@ impl Step<'_> {
         Ok(())
     }
 
-    /// Whether repeating a message of the `former` session replaces the current one, because the peer has begun that. It is
-    /// no news if the peer has ended the former one while this device was off its user's list.
+    /// Whether repeating a message of the `former` session replaces the current one, because the peer has begun that.
+    /// That is not reported if the peer has ended the former one while this device was off its user's list.
     fn displaces_current_session(&self, peer: &PeerDevice, former: SessionId) -> Result<bool> {
         let current = self.tx.current_session(peer)?;
         let is_begun_by_peer = current.is_some_and(|current| current.role == Role::Responder);

@@ -124,7 +124,7 @@ impl Step<'_> {
         self.owe_receipt(from, transmission, session)
     }
 
-    /// None if no honest device would have sent it.
+    /// Decodes and checks a payload. Returns none if no honest device would have sent it.
     fn parse_payload(
         &self,
         from: &PeerDevice,
@@ -145,7 +145,10 @@ impl Step<'_> {
             }
             None => is_own,
         };
-        is_valid.then_some(payload)
+        if !is_valid {
+            return None;
+        }
+        Some(payload)
     }
 
     fn deliver(
@@ -209,7 +212,7 @@ impl Step<'_> {
         Ok(Received::Duplicate)
     }
 
-    /// Asks for a message that could not be decrypted, unless it was read or asked for before.
+    /// Requests a resend of a message that could not be decrypted, unless it was decrypted or requested before.
     fn request_resend(
         &self,
         gate: &Gate,

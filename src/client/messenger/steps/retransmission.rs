@@ -39,7 +39,7 @@ impl Step<'_> {
         )
     }
 
-    /// Says why a delivery has no time or no attempts left, if so.
+    /// Returns the reason if a delivery has run out of time or attempts.
     pub(super) fn exhaustion(&self, delivery: &Delivery) -> Result<Option<Reason>> {
         if delivery.repairs > REPAIRS_MAX {
             return Ok(Some(Reason::Undecryptable));
@@ -61,7 +61,7 @@ impl Step<'_> {
             |silence: Silence| self.confirmed.has_reached(silence.since.plus(DAY));
         let has_tried =
             unanswered(delivery) > 1 || self.silence_of(delivery)?.is_some_and(has_ignored_probe);
-        Ok(Some(Reason::NoReceipt).filter(|_| has_tried))
+        Ok(if has_tried { Some(Reason::NoReceipt) } else { None })
     }
 
     /// Makes sure that a delivery which is planned for `time` is looked at for its last attempt, and as soon as it can be given up.
@@ -86,17 +86,16 @@ impl Step<'_> {
         }
     }
 
-    /// Suspends a delivery if its device is silent and no probe is due. Returns whether it has.
+    /// Suspends a delivery if its device is silent and no probe is due. Returns whether it was suspended.
     pub(super) fn suspend_if_silent(&self, delivery: &Delivery) -> Result<bool> {
         let silence = self.silence_of(delivery)?.filter(|silence| self.now < silence.next_probe);
-        if let Some(silence) = silence {
-            self.tx.suspend(delivery, self.cap_at_deadline(delivery, silence.next_probe))?;
-        }
-        Ok(silence.is_some())
+        let Some(silence) = silence else { return Ok(false) };
+        self.tx.suspend(delivery, self.cap_at_deadline(delivery, silence.next_probe))?;
+        Ok(true)
     }
 
-    /// Counts the retransmission of a message that may still be in the mailbox as a probe. A notice is none, because only
-    /// contacts answer it.
+    /// Counts the retransmission of a message that may still be in the mailbox as a probe. A notice does not count,
+    /// because only contacts answer it.
     pub(super) fn count_probe(&self, delivery: &Delivery, peer: &PeerDevice) -> Result<()> {
         if !delivery.is_in_flight() || delivery.traffic == Traffic::Control {
             return Ok(());
@@ -120,7 +119,7 @@ impl Step<'_> {
         Ok(())
     }
 
-    /// Tells the application that `peer` is silent, unless it knows.
+    /// Tells the application that `peer` is silent, unless that was reported before.
     pub(super) fn report_silence(&self, peer: &PeerDevice) -> Result<()> {
         let silence = self.silence_or_new(peer)?;
         if silence.is_reported {
@@ -166,7 +165,7 @@ fn receipt_deadline(delivery: &Delivery) -> Option<TimestampMs> {
     delivery.first_sent.map(|first| first.plus(WAIT_MAX))
 }
 
-/// The number of transmissions of which nothing was heard.
+/// The number of transmissions that got no reply.
 fn unanswered(delivery: &Delivery) -> usize {
     delivery.transmissions.saturating_sub(delivery.repairs) as usize
 }

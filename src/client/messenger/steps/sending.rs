@@ -24,7 +24,8 @@ use crate::{
 };
 
 impl Step<'_> {
-    /// Stores a message for `to` and this user's devices, unless it is stored. False if the id is that of another message.
+    /// Stores a message for `to` and this user's devices, unless it is already stored. Returns false if the id belongs
+    /// to another message.
     pub(in crate::messenger) fn store_message(
         &self,
         content: Content,
@@ -46,10 +47,11 @@ impl Step<'_> {
                 // The message would bring the access key, but cannot go if that user has excluded this one, too.
                 self.notify(std::slice::from_ref(user))?;
             }
-            records.push(self.decide(user, Decision::Write)?.record);
+            let outcome = self.decide(user, Decision::Write)?;
+            records.push(outcome.record);
         }
         if lifetime.is_some() {
-            // Decisions about the recipients must not expire with the copy for the own devices.
+            // Decisions about the recipients must not expire with the copy for this user's other devices.
             self.send_statements()?;
         }
         // A device that shows the copy must be able to write to its recipients anonymously.
@@ -90,7 +92,9 @@ impl Step<'_> {
     /// Stores a notice that the device list or the access key is new. It replaces the older ones, because a notice is only a
     /// header that is filled in when it is sent.
     pub(in crate::messenger) fn notify(&self, to: &[UserId]) -> Result<()> {
-        to.iter().try_for_each(|user| self.tx.delete_notices(user))?;
+        for user in to {
+            self.tx.delete_notices(user)?;
+        }
         self.tx.add_message(
             &NewMessage { id: new_id(), payload: None, digest: None, to, lifetime: None },
             self.now,
@@ -121,7 +125,8 @@ impl Step<'_> {
                 self.defer(&delivery, reason)?;
                 continue;
             }
-            if self.suspend_if_silent(&delivery)? {
+            let is_suspended = self.suspend_if_silent(&delivery)?;
+            if is_suspended {
                 continue;
             }
             match self.choose_session(&delivery, peer)? {
@@ -152,7 +157,7 @@ impl Step<'_> {
         Ok(())
     }
 
-    /// Says why a delivery cannot go now, if so.
+    /// Returns the reason if a delivery cannot be sent now.
     pub(super) fn obstacle(&self, gate: &Gate, delivery: &Delivery) -> Result<Option<Reason>> {
         let verdict = match &delivery.target {
             Target::User(_) => gate.check_user(delivery.traffic),
@@ -252,7 +257,10 @@ impl Step<'_> {
             self.apply(user, Evidence::LookupFailed(LookupFailure::AccessKeyRefused, self.now))?;
         }
         self.dispatch(user)?;
-        self.tx.due(user, self.now)?.try_for_each(|delivery| self.defer(&delivery?, reason))
+        for delivery in self.tx.due(user, self.now)? {
+            self.defer(&delivery?, reason)?;
+        }
+        Ok(())
     }
 
     /// The user's access key, if the servers have it and this device knows who must not get it.

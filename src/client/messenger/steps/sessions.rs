@@ -4,8 +4,8 @@
 //! Messaging*, USENIX Security 2023). The thief of an identity key can begin a session and can ask for messages again. So a
 //! message that was sent before never goes into a session that the peer has begun since, and every replacement is reported.
 //!
-//! A session that is never answered rests on prekeys that its peer will erase, and its ratchet never turns. So it is *renewed*,
-//! as in libsignal. That is no replacement, which the peer can tell by the [`RenewalToken`].
+//! A session that is never acknowledged rests on prekeys that its peer will erase, and its ratchet never turns. So it
+//! is *renewed*, as in libsignal. A renewal is not a replacement, and the peer tells them apart by the [`RenewalToken`].
 
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ use crate::{
 
 /// How long after its first transmission a message may still move to another session.
 const REPAIR_WINDOW: Duration = DAY.saturating_mul(7);
-/// How long new messages go into a session that is not answered.
+/// How long new messages go into an unacknowledged session.
 const RENEW_AFTER: Duration = DAY.saturating_mul(30);
 
 /// The decrypted first message of a session that this device does not have yet.
@@ -133,7 +133,8 @@ impl Step<'_> {
         let Ok(ratchet) = Ratchet::initiator(keys, &signed_prekey, &mut os_random()) else {
             return Ok(());
         };
-        if !self.tx.start_handshake(&outgoing.session, self.now)? {
+        let is_started = self.tx.start_handshake(&outgoing.session, self.now)?;
+        if !is_started {
             return Ok(());
         }
         match renewed {
@@ -157,7 +158,8 @@ impl Step<'_> {
     }
 
     /// Whether the session that `peer` begins takes the place of another one. It does not if the two devices have
-    /// begun theirs at the same time: then this device's is not answered yet, or the answer has named the other.
+    /// begun theirs at the same time: then this device's is not acknowledged yet, or the acknowledgement has named the
+    /// other.
     pub(super) fn is_replacement(
         &self,
         peer: &PeerDevice,
@@ -207,8 +209,8 @@ impl Step<'_> {
         handshake: Option<NewHandshake>,
     ) -> Result<Option<Zeroizing<Vec<u8>>>> {
         let Some(mut session) = self.tx.session(ciphertext.session, from)? else {
-            return handshake
-                .map_or(Ok(None), |handshake| self.accept_session(from, ciphertext, &handshake));
+            let Some(handshake) = handshake else { return Ok(None) };
+            return self.accept_session(from, ciphertext, &handshake);
         };
         let decrypted =
             session.ratchet.decrypt(&ciphertext.bytes, self.now.to_seconds(), &mut os_random());
@@ -233,6 +235,7 @@ impl Step<'_> {
         let NewHandshake { commit, signed_prekey, renewal_token, .. } = handshake;
         let id = SessionId::of(commit.session());
         if id != ciphertext.session {
+            // The ciphertext names a different session than the handshake.
             return Ok(None);
         }
         let now = self.now.to_seconds();

@@ -1,4 +1,4 @@
-//! What every step has, and the limits that several of them use.
+//! The context of every step, and the limits that several of them use.
 
 use std::{cell::RefCell, sync::Arc, time::Duration};
 
@@ -24,11 +24,11 @@ pub(super) const RECEIPT_WAITS: [Duration; 5] =
 pub(super) const REPAIRS_MAX: u32 = 8;
 /// The longest payload that fits an envelope beside the longest handshake and all headers.
 pub(super) const PAYLOAD_MAX_BYTES: usize = envelope::BODY_MAX_BYTES - 3 * 1024;
-/// Most entries in a page of the inbox or the outbox, and the size after which a page ends earlier.
+/// The most entries in a page of the inbox or the outbox, and the size after which a page ends earlier.
 pub(in crate::messenger) const PAGE_MAX: usize = 256;
 pub(super) const PAGE_MAX_BYTES: usize = 4 * 1024 * 1024;
 
-/// The device and its settings. It owns these, so that a blocking thread can have it.
+/// The device and its settings. It owns these, so that it can move to a blocking thread.
 #[derive(Clone)]
 pub(in crate::messenger) struct StepContext {
     pub(in crate::messenger) device: Arc<Device>,
@@ -116,8 +116,8 @@ impl Step<'_> {
         self.apply(user, Evidence::Decision(decision))
     }
 
-    /// Whether the record is of this user or of one whom this user has written to. Anybody else gets only answers to what the
-    /// application sees, because an answer shows when the device is awake.
+    /// Whether the record is of this user or of one whom this user has written to. Anybody else gets replies only to
+    /// messages that the application sees, because a reply reveals when the device is online.
     pub(super) fn is_contact(&self, record: &TrustRecord) -> bool {
         record.user() == self.me() || record.has_access()
     }

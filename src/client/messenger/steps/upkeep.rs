@@ -1,4 +1,4 @@
-//! Ends what is too old, and finds what is due.
+//! Expires old keys and records, and schedules the next sync.
 
 use std::time::Duration;
 
@@ -34,7 +34,8 @@ impl Step<'_> {
         self.tx.forget_unknown_senders()
     }
 
-    /// The contacts that this sync looks up: those that wait for an answer, and the idle ones whose turn it is.
+    /// The contacts that this sync looks up: those that wait for a response from the servers, and the idle ones whose
+    /// turn it is.
     pub(in crate::messenger) fn users_to_refresh(&self) -> Result<Vec<UserId>> {
         let yesterday = TimestampMs(self.now.0.saturating_sub(TimestampMs(0).plus(DAY).0));
         let mut checks = self.tx.own_state()?.idle_checks;

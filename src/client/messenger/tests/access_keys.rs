@@ -187,8 +187,9 @@ async fn a_restored_cluster_has_the_replaced_key_only_until_the_next_sync() {
 async fn a_contact_code_lets_no_server_pin_other_keys() {
     let world = World::new();
     let other = World::new();
-    let (alice, bob, impostor) =
-        (world.first("alice/1").await, world.first("bob/1").await, other.first("bob/1").await);
+    let alice = world.first("alice/1").await;
+    let bob = world.first("bob/1").await;
+    let impostor = other.first("bob/1").await;
     let code = bob.contact_code().await.unwrap();
     let false_code = impostor.contact_code().await.unwrap();
     world.server.lie(another_world("bob", other.server.clone()));
@@ -269,8 +270,9 @@ async fn a_device_that_has_missed_a_key_does_not_let_a_user_back_in_for_older_ne
 async fn a_contact_code_protects_the_other_devices_of_whoever_has_scanned_it() {
     let world = World::new();
     let other = World::new();
-    let (alice, bob, impostor) =
-        (world.first("alice/1").await, world.first("bob/1").await, other.first("bob/1").await);
+    let alice = world.first("alice/1").await;
+    let bob = world.first("bob/1").await;
+    let impostor = other.first("bob/1").await;
     let laptop = world.pair(&alice, "alice/2").await;
     introduce(&alice, &bob).await;
     world.settle(&[&alice, &laptop]).await;
@@ -291,7 +293,8 @@ async fn a_contact_code_protects_the_other_devices_of_whoever_has_scanned_it() {
 async fn a_forged_envelope_cannot_give_a_device_an_access_key_that_identifies_it() {
     let world = World::new();
     let other = World::new();
-    let ((alice, bob), impostor) = (world.conversation().await, other.first("bob/1").await);
+    let (alice, bob) = world.conversation().await;
+    let impostor = other.first("bob/1").await;
     other.server.lie(another_world("alice", world.server.node()));
     other.write(&impostor, "alice", "hello").await;
     let marked = impostor.contact_code().await.unwrap().access_key;

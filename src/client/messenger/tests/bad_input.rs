@@ -45,18 +45,18 @@ async fn unknown_users_can_put_only_a_hundred_reports_into_the_inbox() {
 async fn on_a_full_disk_a_call_fails_and_can_be_repeated() {
     let world = World::new();
     let (alice, bob) = world.conversation().await;
-    let text = "x".repeat(60_000);
+    let body = "x".repeat(60_000);
     let is_full = |error| matches!(error, Error::Store(KeyStoreError::Backend(_)));
     alice.client.store.limit_pages(1);
-    assert!(is_full(alice.send("a", &["bob"], &text).await.unwrap_err()));
+    assert!(is_full(alice.send("a", &["bob"], &body).await.unwrap_err()));
     alice.client.store.limit_pages(u32::MAX);
-    alice.send("a", &["bob"], &text).await.unwrap();
+    alice.send("a", &["bob"], &body).await.unwrap();
     let envelope = alice.outbox().await.unwrap().remove(0).bytes;
     bob.client.store.limit_pages(1);
     assert!(is_full(bob.receive(&envelope).await.unwrap_err()));
     bob.client.store.limit_pages(u32::MAX);
     assert_eq!(bob.receive(&envelope).await.unwrap(), Received::Decrypted);
-    assert_eq!(read(&bob).await, [format!("alice: {text}")]);
+    assert_eq!(read(&bob).await, [format!("alice: {body}")]);
 }
 
 #[tokio::test]
@@ -86,8 +86,13 @@ async fn a_message_cannot_forge_a_line_and_neither_files_nor_debug_output_have_i
     world.collect(&bob).await;
     let debug = format!("{:?} {:?}", bob.inbox().await.unwrap(), bob.outbox().await.unwrap());
     assert!(!debug.contains("alice") && !debug.contains("secret"), "{debug}");
-    for file in [&alice, &bob].into_iter().flat_map(|it| std::fs::read_dir(&it.folder).unwrap()) {
-        assert!(!std::fs::read(file.unwrap().path()).unwrap().windows(6).any(|it| it == b"secret"));
+    for file in [&alice, &bob].into_iter().flat_map(|app| std::fs::read_dir(&app.folder).unwrap()) {
+        assert!(
+            !std::fs::read(file.unwrap().path())
+                .unwrap()
+                .windows(6)
+                .any(|window| window == b"secret")
+        );
     }
     assert_eq!(read(&bob).await, ["alice: hi\\ncarol: secret"]);
 }

@@ -29,8 +29,8 @@ async fn restart_with(world: &World, app: App, offset_ms: i64) -> App {
 }
 
 /// Sends a message that the mailbox holds back, and returns its envelopes.
-async fn withhold(world: &World, from: &App, to: &App, text: &str) -> Vec<Vec<u8>> {
-    world.write(from, to.address().user_id().unwrap().as_str(), text).await;
+async fn withhold(world: &World, from: &App, to: &App, body: &str) -> Vec<Vec<u8>> {
+    world.write(from, to.address().user_id().unwrap().as_str(), body).await;
     world.post(from).await;
     world.take(to)
 }

@@ -1,4 +1,4 @@
-//! Texts arrive once, or their sender learns why not.
+//! Messages arrive once, or their sender learns why not.
 
 use oncekey_x3dh::envelope::SIZES;
 
@@ -30,7 +30,7 @@ async fn a_message_reaches_all_devices_of_its_recipients_and_the_other_own_ones(
         };
         assert_eq!((&*message.id, message.from.as_str(), message.device.0), ("a", "alice", 2));
         assert_eq!(message.body, b"hello");
-        assert_eq!(Vec::from_iter(message.to.iter().map(|it| it.as_str())), to);
+        assert_eq!(Vec::from_iter(message.to.iter().map(|user| user.as_str())), to);
     }
     world.pass(40 * DAY);
     laptop.sync().await.unwrap();
@@ -165,7 +165,7 @@ async fn the_largest_message_fits_and_short_ones_look_alike_whether_first_later_
         world.write(from, name, &"x".repeat(200)).await;
         world.post(from).await;
         let envelopes = world.take(to);
-        assert!(envelopes.iter().all(|it| it.len() == SIZES[0]));
+        assert!(envelopes.iter().all(|envelope| envelope.len() == SIZES[0]));
         receive_all(to, &envelopes).await;
     }
 }

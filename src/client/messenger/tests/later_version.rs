@@ -20,7 +20,7 @@ async fn packet(world: &World, from: &App, to: &App) -> Vec<u8> {
 }
 
 async fn deliver(from: &App, to: &App, packet: &[u8]) -> Received {
-    let context = from.client.device.local();
+    let local = from.client.device.local();
     let identity = to.client.identity();
     let sealed = envelope::seal(local, to.address(), identity, packet, &mut os_random());
     to.receive(&sealed.unwrap()).await.unwrap()

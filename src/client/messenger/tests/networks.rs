@@ -174,7 +174,7 @@ async fn behind_proxy() {
     assert!(matches!(refused.network_error(), Some(NetworkError::Proxy(_))), "{refused}");
     assert!(!format!("{refused:?}").contains("secret"), "{refused:?}");
 
-    let context = Node::start(World::new().server).await;
+    let local = Node::start(World::new().server).await;
     first_sync(nodes(&local.endpoint.to_string())).await.unwrap();
 
     // The resolver refuses so long a label without asking a server.

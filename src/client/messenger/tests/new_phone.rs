@@ -1,6 +1,8 @@
 //! The steps of "A new phone" in `docs/build/devices.md`.
 
-use super::world::{HOUR, World, contact_names, copy_of, last_event, read, restore_backup, store_secret};
+use super::world::{
+    HOUR, World, contact_names, copy_of, last_event, read, restore_backup, store_secret,
+};
 use crate::{Error, TrustDecision, TrustEventKind};
 
 #[tokio::test]

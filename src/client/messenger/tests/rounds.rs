@@ -22,8 +22,9 @@ async fn open(
     let Config { clock, pool, one_time_kem_prekeys, .. } = world.config();
     let config = Config { clock, pool, one_time_kem_prekeys, ..preset.config() };
     let nodes = regions.transport(regions.nearest_first());
-    let chat =
-        Messenger::open(&folder, store_secret(), nodes, address.parse().unwrap(), config).await.unwrap();
+    let chat = Messenger::open(&folder, store_secret(), nodes, address.parse().unwrap(), config)
+        .await
+        .unwrap();
     chat.sync().await.unwrap();
     // The transport measures the distances in the background.
     sleep(Duration::from_secs(20)).await;

@@ -19,7 +19,10 @@ async fn repair(world: &World, alice: &App, bob: &App) {
 
 async fn current(app: &App) -> Vec<([u8; 32], bool)> {
     let sessions = app.sessions().await.unwrap().into_iter();
-    sessions.filter(|it| it.is_current).map(|it| (it.id, it.is_acknowledged)).collect()
+    sessions
+        .filter(|session| session.is_current)
+        .map(|session| (session.id, session.is_acknowledged))
+        .collect()
 }
 
 #[tokio::test]
@@ -141,8 +144,8 @@ async fn a_message_that_comes_again_takes_only_its_own_report_out_of_the_inbox()
     let world = World::new();
     let (alice, bob) = world.conversation().await;
     bob.end_sessions("alice").await.unwrap();
-    for text in ["cancelled", "late"] {
-        alice.send(text, &["bob"], text).await.unwrap();
+    for body in ["cancelled", "late"] {
+        alice.send(body, &["bob"], body).await.unwrap();
     }
     world.post(&alice).await;
     world.collect(&bob).await;

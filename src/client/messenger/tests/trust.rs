@@ -1,4 +1,4 @@
-//! A device that is removed or refused gets nothing and is not believed.
+//! A device that is removed or refused gets nothing and is not trusted.
 
 use super::world::{App, DAY, MINUTE, World, last_event, read, unsent};
 use crate::{
@@ -226,7 +226,7 @@ async fn an_impostor_from_another_cluster_is_refused_and_not_named() {
     assert_eq!(bob.receive(&envelope.bytes).await.unwrap(), Received::Refused(Reason::NotListed));
     assert_eq!(
         bob.inbox().await.unwrap()[0].to_string(),
-        "A message was not read: the device is not on its user's list of devices."
+        "A message could not be read: the device is not on its user's list of devices."
     );
     read(&bob).await;
     world.exchange(&bob, &alice).await;
@@ -320,6 +320,6 @@ async fn a_user_sees_since_when_a_device_is_silent() {
     world.pass(20 * DAY);
     phone.sync().await.unwrap();
     let devices = phone.devices("bob").await.unwrap();
-    let silent = devices.iter().map(|it| phone.client.now().since(it.last_active.unwrap()));
+    let silent = devices.iter().map(|device| phone.client.now().since(device.last_active.unwrap()));
     assert_eq!(Vec::from_iter(silent.map(|time| time.as_secs() / DAY.as_secs())), [0, 20]);
 }

@@ -141,10 +141,10 @@ impl World {
         self.open_in(app.close(), &address, self.config()).await
     }
 
-    /// Sends a text under a new id, and returns who is left out.
-    pub(super) async fn write(&self, from: &App, to: &str, text: &str) -> Vec<(String, Reason)> {
+    /// Sends a message under a new id, and returns the unsent recipients.
+    pub(super) async fn write(&self, from: &App, to: &str, body: &str) -> Vec<(String, Reason)> {
         let id = self.message_ids.fetch_add(1, Ordering::Relaxed).to_string();
-        from.send(&id, &[to], text).await.unwrap().iter().map(brief).collect()
+        from.send(&id, &[to], body).await.unwrap().iter().map(brief).collect()
     }
 
     /// Empties the outbox into the mailboxes, and returns how many envelopes it had.
@@ -201,7 +201,7 @@ impl World {
     /// Each writes to the other in turn, and both must read it.
     pub(super) async fn exchange(&self, one: &App, two: &App) {
         for (from, to) in [(one, two), (two, one)] {
-            let [sender, recipient] = [from, to].map(|it| it.address().user_id().unwrap());
+            let [sender, recipient] = [from, to].map(|app| app.address().user_id().unwrap());
             self.write(from, recipient.as_str(), "hello").await;
             self.settle(&[one, two]).await;
             assert_eq!(read(to).await, [format!("{sender}: hello")]);
@@ -256,8 +256,11 @@ pub(super) fn unsent(whom: &str, reason: Reason) -> [(String, Reason); 1] {
     [(whom.to_owned(), reason)]
 }
 
-fn brief(it: &UnsentRecipient) -> (String, Reason) {
-    (it.device.map_or(it.user.to_string(), |device| format!("{}/{device}", it.user)), it.reason)
+fn brief(unsent: &UnsentRecipient) -> (String, Reason) {
+    (
+        unsent.device.map_or(unsent.user.to_string(), |device| format!("{}/{device}", unsent.user)),
+        unsent.reason,
+    )
 }
 
 pub(super) fn store_secret() -> StoreSecret {

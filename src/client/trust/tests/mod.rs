@@ -13,8 +13,9 @@ fn the_table_has_one_row_for_each_test() {
         [include_str!("servers.rs"), include_str!("decisions.rs"), include_str!("devices.rs")];
     let functions = sources.iter().flat_map(|source| source.split("#[test]\nfn ").skip(1));
     let tests = Vec::from_iter(functions.map(|function| function.split('(').next().unwrap()));
-    let (_, table) =
-        include_str!("../../../../docs/trust.md").split_once("## Transitions").unwrap();
+    let (_, table) = include_str!("../../../../docs/security/trust-transitions.md")
+        .split_once("## Evidence")
+        .unwrap();
     let rows = table.lines().filter_map(|row| row.strip_suffix("` |")?.rsplit('`').next());
     assert_eq!(Vec::from_iter(rows), tests);
 }

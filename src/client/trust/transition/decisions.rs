@@ -175,7 +175,9 @@ impl Transition<'_> {
                 self.record.events.delete(|event| event == change);
             }
             (TrustChange::Unlisted(unlisted), _) => {
-                unlisted.devices.iter().for_each(|key| self.revoke(key));
+                for key in &unlisted.devices {
+                    self.revoke(key);
+                }
                 self.record.events.delete(|event| event == change);
             }
             (TrustChange::Identity(_), TrustDecision::Reject)
@@ -196,7 +198,9 @@ impl Transition<'_> {
     /// The pinned list may have been false, so every session ends.
     fn accept_no_account(&mut self) {
         self.forget_account();
-        self.context.sessions.iter().for_each(|key| self.revoke(key));
+        for key in self.context.sessions {
+            self.revoke(key);
+        }
         self.record.events.delete(|_| true);
         if self.is_own() {
             self.record.log.restart_count();

@@ -95,9 +95,13 @@ impl Transition<'_> {
             let involved = [me, sender, statement.author.unwrap_or(sender)];
             let is_about_involved_device =
                 matches!(statement.fact, Fact::Device(device, _) if involved.contains(&device));
-            if self.is_shared(&statement.fact) && !is_about_involved_device {
-                self.record.statements.merge(sender, statement, self.context.now);
+            if is_about_involved_device {
+                continue;
             }
+            if !self.is_shared(&statement.fact) {
+                continue;
+            }
+            self.record.statements.merge(sender, statement, self.context.now);
         }
         self.record.statements.retain_sources(listed);
         let account = self.record.account();
@@ -124,7 +128,7 @@ impl Transition<'_> {
         }
     }
 
-    /// Nobody knows since when a removed device was stolen, so all of its statements end.
+    /// Nobody knows since when a removed device was stolen, so all of its statements are revoked.
     pub(super) fn on_own_devices(&mut self, listed: &[Fingerprint]) {
         let before = Effects::of(&self.record);
         self.record.statements.retain_sources(listed);

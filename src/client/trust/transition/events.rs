@@ -30,14 +30,14 @@ impl Transition<'_> {
     pub(super) fn close_resolved_events(&mut self) {
         let is_verified = self.record.verified_account().is_some();
         let is_blocked = self.record.is_blocked();
-        let answered = self.record.events.history().filter(|change| match change {
+        let resolved = self.record.events.history().filter(|change| match change {
             TrustChange::DecisionsRevoked(revoked) => {
                 (is_verified || !revoked.was_verified) && (is_blocked || !revoked.was_blocked)
             }
             TrustChange::Unconfirmed(_) => is_verified,
             _ => false,
         });
-        for change in Vec::from_iter(answered.cloned()) {
+        for change in Vec::from_iter(resolved.cloned()) {
             self.record.events.set_state(&change, EventState::Closed);
         }
     }
@@ -48,10 +48,10 @@ impl Transition<'_> {
             _ if !record.is_known => true,
             TrustChange::Devices(changed) => {
                 // A device that has come and gone has read messages meanwhile, so the user must see that.
-                let is_news = !changed.removed.is_empty() && self.is_unseen(change);
+                let has_unseen_removal = !changed.removed.is_empty() && self.is_unseen(change);
                 let is_any_in_use =
                     changed.new_devices().any(|new| self.is_in_use(new.device, &new.identity));
-                !is_news && !is_any_in_use
+                !has_unseen_removal && !is_any_in_use
             }
             TrustChange::Session(replaced) => {
                 !self.is_in_use(replaced.device, &replaced.identity) && !self.is_unseen(change)
@@ -59,7 +59,7 @@ impl Transition<'_> {
             TrustChange::Unconfirmed(_) => record.log.unconfirmed_since.is_none(),
             TrustChange::AccessKeyRefused(_) => {
                 let is_refused = record.failure() == Some(Reason::AccessKeyRefused);
-                !record.is_unverified() || record.has_offer() && !is_refused
+                !record.is_unverified() || (record.has_offer() && !is_refused)
             }
             TrustChange::Unreachable(_) => !record.is_unreachable() || record.has_offer(),
             TrustChange::Contradiction(contradiction) => self.is_settled(contradiction.kind),

@@ -32,7 +32,7 @@ impl Transition<'_> {
         self.drop_dispute_without_log(policy);
         let stays_refused = self.stays_refused(claim);
         let verdict = match &claim.shown {
-            Ok(shown) => self.check_answer(shown, claim, policy),
+            Ok(shown) => self.check_response(shown, claim, policy),
             Err(malformed) => {
                 self.note_unconfirmed(policy);
                 Err(Refusal::List(malformed.clone()))
@@ -115,8 +115,8 @@ impl Transition<'_> {
         is_refused && needs_key && self.record.list().is_some() && !claim.is_authoritative()
     }
 
-    /// Checks a well-formed answer against the other nodes, the log, the pins and the policy, and then pins it.
-    fn check_answer(
+    /// Checks a well-formed response against the other nodes, the log, the pins and the policy, and then pins it.
+    fn check_response(
         &mut self,
         shown: &NodeClaim,
         claim: &ServersClaim,
@@ -241,7 +241,7 @@ impl Transition<'_> {
         !self.record.is_known || awaits_proof
     }
 
-    /// An honest node without a quorum may not have the newest list, and neither may a slow answer or a restored cluster.
+    /// An honest node without a quorum may not have the newest list, and neither may a slow response or a restored cluster.
     fn may_be_behind(
         &self,
         refused: &DeviceListRefused,
@@ -261,7 +261,7 @@ impl Transition<'_> {
             return false;
         }
         let is_restored = self.record.is_from_before(claim.epoch);
-        !shown.is_current || is_restored && !is_other_account
+        !shown.is_current || (is_restored && !is_other_account)
     }
 
     fn is_unconfirmed_first_use(&self) -> bool {
@@ -280,7 +280,8 @@ impl Transition<'_> {
         });
     }
 
-    /// Stores the proof that came with a list that fits the pins. Returns why it does not confirm the list, if so.
+    /// Stores the proof that came with a list that fits the pins. Returns the reason if the proof does not confirm the
+    /// list.
     fn record_proof(&mut self, shown: &NodeClaim, policy: Policy) -> Option<Unconfirmed> {
         let doubt = match &shown.proof {
             Ok(proof) if self.record.log.has_newer_than(proof) => Some(Unconfirmed::NoProof),
@@ -384,14 +385,14 @@ impl Transition<'_> {
     fn devices_changed(&self, list: &PinnedDeviceList) -> Option<DevicesChanged> {
         let pinned = self.record.list().filter(|_| self.record.is_known)?;
         let mut changed = DevicesChanged::between(&self.record.user, pinned, list);
-        // That this device was added is no news to its user.
+        // That this device was added need not be reported to its user.
         let is_other = |new: &ListedDevice| {
             !self.is_own() || new.identity != *self.context.me.identity().public()
         };
         changed.added.retain(is_other);
         changed.renewed.retain(is_other);
         changed.removed.retain(|device| !self.record.is_logged_out(*device));
-        (!changed.is_empty()).then_some(changed)
+        if changed.is_empty() { None } else { Some(changed) }
     }
 
     fn compare_identities(&mut self, shown: &NodeClaim) {
@@ -459,8 +460,8 @@ impl Transition<'_> {
         self.note_failure(Reason::Unavailable);
     }
 
-    /// The application takes the devices that had `logged_out` for gone, so one that is back counts as new. Otherwise its
-    /// thief could hide it by logging out.
+    /// The application considers the devices that had `logged_out` to be gone, so one that is back counts as new.
+    /// Otherwise its thief could hide it by logging out.
     fn admit_returning_devices(&mut self, logged_out: &[DeviceId], policy: Policy) {
         let Some(list) = self.record.list() else { return };
         let mut changed = DevicesChanged::none(&self.record.user, list);

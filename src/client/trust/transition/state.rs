@@ -85,7 +85,8 @@ impl<'a> Transition<'a> {
 
     /// Ends the offer of another account key, and tells the application that there was one.
     pub(super) fn withdraw_offer(&mut self) {
-        if self.record.offer.take().is_some() {
+        let withdrawn = self.record.offer.take();
+        if withdrawn.is_some() {
             self.raise_again(self.contradiction(Contradiction::Withdrawn));
         }
     }
@@ -107,9 +108,9 @@ impl<'a> Transition<'a> {
     /// Makes `key` the access key that requests carry.
     pub(super) fn adopt_access_key(&mut self, key: AccessKey) {
         let former = self.record.lookup().and_then(|lookup| lookup.access_key());
-        let is_own_word =
+        let is_stated_here =
             self.record.statements.own_facts().any(|fact| fact == Fact::AccessKey(key));
-        if former == Some(key) && is_own_word {
+        if former == Some(key) && is_stated_here {
             return;
         }
         self.add_statement(Fact::AccessKey(key));
@@ -137,13 +138,14 @@ impl<'a> Transition<'a> {
         }
     }
 
-    /// Ends the sessions with a key, and forgets all that was about them.
+    /// Ends the sessions with a key, and deletes its pin and the events and decisions about those sessions.
     pub(super) fn revoke(&mut self, key: &DeviceKey) {
+        let (device, identity) = key;
         self.ended_sessions.push(*key);
         self.record.identities.retain(|pinned| pinned != key);
-        self.record.accepted_sessions.retain(|(device, _)| *device != key.0);
+        self.record.accepted_sessions.retain(|(accepted, _)| accepted != device);
         self.record.events.delete(
-            |change| matches!(change, TrustChange::Session(replaced) if replaced.identity == key.1),
+            |change| matches!(change, TrustChange::Session(replaced) if replaced.identity == *identity),
         );
     }
 
@@ -191,7 +193,8 @@ impl<'a> Transition<'a> {
             });
         let mut devices = Vec::new();
         for key in reported.chain(&self.record.identities).chain(self.context.sessions) {
-            if !list.has(key.0, &key.1)
+            let (device, identity) = key;
+            if !list.has(*device, identity)
                 && !self.ended_sessions.contains(key)
                 && !devices.contains(key)
             {
@@ -279,8 +282,9 @@ impl<'a> Transition<'a> {
     }
 
     fn reconcile_devices(&mut self) {
-        for key in self.context.sessions {
-            if self.record.statements.approval(Fingerprint::of(&key.1)) == Some(Approval::Rejected)
+        for key @ (_, identity) in self.context.sessions {
+            if self.record.statements.approval(Fingerprint::of(identity))
+                == Some(Approval::Rejected)
             {
                 self.revoke(key);
             }
