@@ -95,8 +95,9 @@ impl<T: Transport> Messenger<T> {
             self.adopt_next_access_key().await?;
         }
         let FirstRound { stale, fetches } = self.plan_first_round(users.clone(), urgency).await?;
-        let requesting =
-            concurrently(fetches.iter().map(|request| self.request_bundles(request, urgency)).collect());
+        let requesting = concurrently(
+            fetches.iter().map(|request| self.request_bundles(request, urgency)).collect(),
+        );
         let (refreshed, replies) =
             Box::pin(join(self.refresh_all(&stale, Wait::Briefly), requesting)).await;
         refreshed?;

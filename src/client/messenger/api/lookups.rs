@@ -78,7 +78,8 @@ impl<T: Transport> Messenger<T> {
     }
 
     pub(super) async fn refresh_all(&self, users: &[UserId], wait: Wait) -> Result<(), Error> {
-        let results = concurrently(users.iter().map(|user| self.refresh(user, wait)).collect()).await;
+        let results =
+            concurrently(users.iter().map(|user| self.refresh(user, wait)).collect()).await;
         results.into_iter().try_for_each(|result| result.map(drop))
     }
 
