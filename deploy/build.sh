@@ -2,7 +2,7 @@
 # Builds the release's program `oncekey` into FILE: deploy/build.sh FILE
 #
 # Uses profile-guided optimisation: builds the program twice, with a short benchmark in between. docs/internals/performance.md says
-# what that brings. Needs the llvm-profdata of the compiler's LLVM: `rustup component add llvm-tools`.
+# what that gains. Needs the llvm-profdata of the compiler's LLVM: `rustup component add llvm-tools`.
 #
 #   BENCH=…   an existing release build of `oncekey-bench`
 set -euo pipefail
@@ -22,7 +22,7 @@ bench=${BENCH:-${CARGO_TARGET_DIR:-target}/release/oncekey-bench}
 
 profile=$(mktemp -d)
 trap 'rm -rf "$profile"' EXIT
-# These two slow down every rebuild and bring little, so other release builds go without them.
+# These two slow down every rebuild and gain little, so other release builds go without them.
 export CARGO_PROFILE_RELEASE_LTO=fat CARGO_PROFILE_RELEASE_CODEGEN_UNITS=1
 # With --target, the flags do not apply to build scripts. Builds with other flags would only fill the usual folder.
 build() {
@@ -32,7 +32,7 @@ program=$profile/target/$host/release/oncekey
 
 build "-Cprofile-generate=$profile"
 export ONCEKEY_BIN=$program LLVM_PROFILE_FILE=$profile/%p.profraw
-# Code that is missing from the profile is optimised for size. So there is enough data for flushes, and an import.
+# Code that is missing from the profile is optimised for size. So the run includes flushes and an import.
 "$bench" --data-mb 100 --workloads steady-state,fetches --import 100 --runs 1 --duration-ms 2000 --clients 1,64,256
 llvm-profdata merge --output "$profile/merged" "$profile"/*.profraw
 build "-Cprofile-use=$profile/merged"

@@ -6,7 +6,7 @@
 #   docker-compose -f deploy/compose/compose.yaml run --rm load
 #
 # Clients reach each node over the network of its region, and the nodes reach each other over `wan`. `load`
-# fetches one-time prekeys. It ends with 0 only if each went to one client, also if you kill a node meanwhile.
+# fetches one-time prekeys. It exits with 0 only if each went to one client, even if you kill a node meanwhile.
 
 x-container: &container
   image: ${ONCEKEY_IMAGE:-oncekey}

@@ -12,7 +12,7 @@ scrape_configs:
     # If listen.admin is a loopback address, use http and no tls_config.
     scheme: https
     tls_config:
-      # The authority of tls.admin_certificate, and a name in that certificate.
+      # The CA of tls.admin_certificate, and a name in that certificate.
       ca_file: /etc/prometheus/oncekey-ca.pem
       server_name: oncekey.example.org
     # The admin listeners of the nodes. Metrics need no token.

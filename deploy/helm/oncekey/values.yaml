@@ -23,7 +23,7 @@ regions: {}
 # the command that applies this. If it is empty, all regions vote.
 votingRegions: []
 
-# Keys of the nodes' configuration, by section; `oncekey config` explains them. A change restarts the nodes, one after
+# The nodes' settings, by section; `oncekey config` explains them. A change restarts the nodes, one after
 # the other. The chart itself sets addresses, ids and the paths of certificates.
 config:
   cluster:
@@ -78,7 +78,7 @@ priorityClassName: ""
 podAnnotations: {}
 
 # A node reads its `node.zone` from a label that Kubernetes copies from the machine to the pod. Kubernetes 1.34 does so
-# only with the feature gate PodTopologyLabelsAdmission: turn that on, and then this.
+# only with the feature gate PodTopologyLabelsAdmission: enable that first, and then this setting.
 topologyLabelsGateEnabled: false
 
 # The Service `oncekey`, for clients.
@@ -98,7 +98,7 @@ networkPolicy:
   enabled: true
 
 backup:
-  # The regions that take backups. Name two, so that backups go on when one is lost.
+  # The regions that take backups. Name two, so that backups continue when one is lost.
   regions: []
   # The alert OncekeyBackupOverdue expects a backup every hour.
   schedule: "17 * * * *"

@@ -1,4 +1,4 @@
-{{/* The keys of the configuration that the chart sets, and `config` must not. */}}
+{{/* The settings that the chart sets, and `config` must not. */}}
 {{- define "oncekey.ownConfig" -}}
 {{- $region := get .Values.regions .Values.region -}}
 node:
@@ -11,7 +11,7 @@ listen:
 advertise:
   public: https://{{ $region.host }}:443
 cluster:
-  # Pods join by themselves, also after their volume was lost.
+  # Pods join by themselves, even after losing their volume.
   admission: certificate
   join:
     {{- range include "oncekey.hosts" . | splitList " " }}

@@ -62,7 +62,7 @@
   {{- fail "before Kubernetes 1.35, nodes would have no zone: turn on the feature gate PodTopologyLabelsAdmission, and set topologyLabelsGateEnabled" }}
 {{- end }}
 
-{{- /* An upgrade that forgets the policy would stop the log without a word. */}}
+{{- /* An upgrade that forgets the policy would stop the log silently. */}}
 {{- $installedPolicy := dig "data" "policy" "" (lookup "v1" "ConfigMap" .Release.Namespace "oncekey") }}
 {{- if and $installedPolicy .Values.tlog.name (not .Values.tlog.policy) }}
   {{- fail "tlog.policy is empty, but the installed release has one: add --set-file tlog.policy=FILE" }}
