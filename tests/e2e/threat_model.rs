@@ -46,15 +46,19 @@ fn every_row_of_the_threat_model_names_tests_that_exist() -> Result<()> {
     }
     ensure!(attacks.len() > 150, "only {} rows were found", attacks.len());
 
-    let functions = functions()?;
-    for (id, tests) in numbered_rows(&fs::read_to_string(evidence_path)?) {
+    let evidence = fs::read_to_string(evidence_path)?;
+    for (id, tests) in numbered_rows(&evidence) {
         let is_known = attacks.remove(id);
         ensure!(is_known, "the threat model has no row {id}");
         ensure!(tests.contains('`'), "row {id} names no test");
-        for test in tests.split('`').skip(1).step_by(2) {
-            ensure!(functions.contains(test), "row {id}: there is no test {test}");
-        }
     }
     ensure!(attacks.is_empty(), "these rows have no evidence: {attacks:?}");
+
+    let functions = functions()?;
+    for row in evidence.lines().filter(|line| line.starts_with('|')) {
+        for test in row.split('`').skip(1).step_by(2) {
+            ensure!(functions.contains(test), "there is no test {test}");
+        }
+    }
     Ok(())
 }

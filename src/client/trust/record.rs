@@ -32,7 +32,7 @@ pub enum Verification {
     /// not confirmed it. Only a later change of the key is detected. Every `sync` checks the key again.
     #[default]
     Unverified,
-    /// Two nodes have shown the key, each from its own replica. This withstands one lying node, unless it writes the
+    /// Two nodes have shown the key independently (ADR 27). This withstands one lying node, unless it writes the
     /// false key into the replicated state. A client that is configured with only one endpoint has to trust that node.
     Confirmed,
     /// The key is confirmed, and witnesses have cosigned a transparency log that has it. Servers that lie get caught.

@@ -3,7 +3,7 @@
 //! A snapshot is fetched by a task of its own, so it takes as long as it needs and outlives connections. The leader
 //! only asks again and again whether it is done.
 //!
-//! A A node that is no longer a member *discards* its replica: it installs a snapshot of the leader without the
+//! A node that is no longer a member *discards* its replica: it installs a snapshot of the leader without the
 //! records. For Raft this is a snapshot like any other, so the node keeps its vote, goes on voting, and knows that it
 //! must not campaign. If it becomes a member again, it refuses appends until it has fetched the records. So nothing
 //! is ever applied to the empty state, and the node cannot be elected with it.
