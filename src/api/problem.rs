@@ -27,12 +27,12 @@ enum Retry {
 }
 
 macro_rules! codes {
-    ($($(#[$doc:meta])* $name:ident = $text:literal, $status:literal, $title:literal, $retry:ident;)*) => {
+    ($($(#[doc = $doc:literal])+ $name:ident = $text:literal, $status:literal, $title:literal, $retry:ident;)*) => {
         /// What went wrong. Stable, never reuse.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
         #[non_exhaustive]
         pub enum Code {
-            $($(#[$doc])* $name,)*
+            $($(#[doc = $doc])+ $name,)*
             /// A code that this version does not know. Its HTTP status decides whether a retry can help.
             Other(u16),
         }
@@ -40,6 +40,10 @@ macro_rules! codes {
         impl Code {
             /// Every code that this version knows.
             pub const ALL: &[Self] = &[$(Self::$name),*];
+
+            /// Every code with its doc comment.
+            #[cfg(test)]
+            const DOCUMENTED: &[(Self, &str)] = &[$((Self::$name, concat!($($doc),+))),*];
 
             pub const fn as_str(self) -> &'static str {
                 match self {
@@ -446,6 +450,42 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    const INTRODUCTION: &str = "\
+<!-- Generated from src/api/problem.rs, which says how to regenerate it. -->
+
+# Error codes
+
+An error response is a problem document (RFC 9457): a JSON object with `type`, `title`, `status`, `code` and `detail`.
+Programs should decide by `code`, which is stable within version 1, and by `status` if they do not know the code. `detail`
+is for people; it may quote the request, so do not log it. The [OpenAPI document](openapi.json) lists the codes of each
+operation, and the further fields that some codes have.
+
+The column *retry* says whether the same request may succeed later or at another node. A request that fails has changed
+nothing, except with `reply_too_large` or where the *outcome is unknown*. In that case, a retry with the same
+[`seq`](publishing.md#counters) or `Idempotency-Key` is safe, and finds out.
+
+| code | status | retry | cause, and what to do |
+|---|---|---|---|
+";
+
+    /// Regenerate the page with `UPDATE_EXPECT=1 cargo test -p oncekey-api --lib is_current`.
+    #[test]
+    fn the_page_of_error_codes_is_current() {
+        let mut codes = Code::DOCUMENTED.to_vec();
+        codes.sort_by_key(|(code, _)| code.status());
+        let mut page = INTRODUCTION.to_owned();
+        for (code, comment) in codes {
+            let retry = match code.retry() {
+                Retry::No => "no",
+                Retry::Yes => "yes",
+                Retry::Unknown => "yes; the outcome is unknown",
+            };
+            assert!(!comment.contains(['|', '<']), "the comment of {code} would break the table");
+            page += &format!("| `{code}` | {} | {retry} |{comment} |\n", code.status());
+        }
+        expect_test::expect_file!["../../docs/reference/errors.md"].assert_eq(&page);
+    }
 
     #[test]
     fn a_code_is_unique_and_comes_back_from_its_text() {

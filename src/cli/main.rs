@@ -9,6 +9,8 @@ mod config;
 mod credentials;
 mod development;
 mod device;
+#[cfg(test)]
+mod docs;
 mod exit;
 mod health;
 mod import;
@@ -36,13 +38,16 @@ Exit codes:
   1  failure; the last line on standard error says why
   2  invalid command line or configuration; nothing was started
   3  the node has a disk or data fault, or was removed from its cluster; do not restart it as it is
-  7  `cluster status` has listed alarms
+  4  `device` needs you to accept or reject someone's changed keys
+  5  `import` read the whole file, but refused some lines
+  6  `device send` stored the message, but could not send it to every device yet
+  7  `cluster status` found alarms
 
-Start with `oncekey demo`.";
+New to Oncekey? Start with `oncekey demo`.";
 
-/// A prekey server for end-to-end encrypted messengers.
+/// A Raft-replicated prekey server for end-to-end encrypted messengers.
 ///
-/// Devices publish public keys. To start an encrypted session, a sender fetches a bundle of them.
+/// Devices publish their public prekeys. To start an encrypted session, a sender fetches a prekey bundle.
 /// Each one-time prekey is handed out at most once, no matter which node is asked, even if nodes
 /// crash, requests are retried or leaders change.
 #[derive(Debug, Parser)]
@@ -71,19 +76,24 @@ enum Command {
     Completions(Completions),
 }
 
-/// Print a script that completes this command line in a shell.
+/// Print a shell completion script.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Example:
   oncekey completions bash > /etc/bash_completion.d/oncekey")]
 struct Completions {
-    /// The shell.
+    /// The shell to generate the script for.
     shell: Shell,
 }
 
 fn main() -> ExitCode {
     let Arguments { command } = Arguments::parse();
-    runtime::disable_core_dumps(matches!(&command, Command::Serve(it) if it.is_child()));
+    runtime::disable_core_dumps();
+    // A node of a local cluster stays readable in `/proc`, where benchmarks measure its resource usage.
+    let is_local_node = matches!(&command, Command::Serve(serve) if serve.is_child());
+    if !is_local_node {
+        runtime::make_undumpable();
+    }
     runtime::raise_open_files_limit();
     match run(command) {
         Ok(()) => ExitCode::SUCCESS,
@@ -171,6 +181,12 @@ mod tests {
             .set("node.data_dir", "x")
             .set("auth.mode", "open");
         Config::from_sources(None, variables, &settings).unwrap();
+    }
+
+    #[test]
+    fn the_page_of_commands_is_current() {
+        let page = docs::page(Arguments::command());
+        expect_test::expect_file!["../../docs/reference/cli.md"].assert_eq(&page);
     }
 
     #[test]

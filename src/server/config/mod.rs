@@ -7,6 +7,8 @@
 
 pub mod auth;
 mod common;
+#[cfg(test)]
+mod docs;
 mod draft;
 mod error;
 pub(crate) mod host;
