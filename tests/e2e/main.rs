@@ -3,6 +3,7 @@
 mod access_keys;
 mod all_killed;
 mod backups_and_splits;
+mod book;
 mod chat;
 mod commands;
 mod compose;

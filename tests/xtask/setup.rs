@@ -36,6 +36,8 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("setpriv", "util-linux"),
     ("lsof", "lsof"),
     ("openssl", "openssl"),
+    ("curl", "curl"),
+    ("jq", "jq"),
     // Debian keeps the server's own programs out of the path.
     ("pg_ctlcluster", "postgresql"),
     ("psql", "postgresql"),
