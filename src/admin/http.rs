@@ -16,7 +16,7 @@ use oncekey_client::internal::Connector;
 use oncekey_types::limits::REPLY_MAX_BYTES;
 use serde::{Serialize, de::DeserializeOwned};
 
-const LIMIT: Duration = Duration::from_secs(10);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The most characters of a body that an error quotes.
 const EXCERPT_MAX: usize = 200;
 
@@ -26,7 +26,7 @@ const EXCERPT_MAX: usize = 200;
 pub struct Http {
     client: Client<Connector, Full<Bytes>>,
     authorization: Option<HeaderValue>,
-    limit: Duration,
+    timeout: Duration,
 }
 
 /// A reply with its whole body.
@@ -39,34 +39,34 @@ pub struct Reply {
 
 impl Default for Http {
     fn default() -> Self {
-        Self::with_timeout(LIMIT)
+        Self::with_timeout(DEFAULT_TIMEOUT)
     }
 }
 
 impl Http {
-    /// Requests that may take `limit`, reply included.
-    pub fn with_timeout(limit: Duration) -> Self {
-        Self { client: client(Connector::new()), authorization: None, limit }
+    /// A client whose requests time out after `timeout`, which includes reading the reply.
+    pub fn with_timeout(timeout: Duration) -> Self {
+        Self { client: client(Connector::new()), authorization: None, timeout }
     }
 
     /// For a caller that retries, and so does not mind that a node may close an idle connection just when it is used.
-    pub(crate) fn reusing_connections(connector: Connector, limit: Duration) -> Self {
+    pub(crate) fn reusing_connections(connector: Connector, timeout: Duration) -> Self {
         let client = Client::builder(TokioExecutor::new()).build(connector);
-        Self { client, authorization: None, limit }
+        Self { client, authorization: None, timeout }
     }
 
-    /// The same through `connector`, which decides which certificates to trust.
+    /// Connects through `connector`, which decides which certificates to trust.
     pub fn with_connector(mut self, connector: Connector) -> Self {
         self.client = client(connector);
         self
     }
 
-    pub fn timeout(mut self, limit: Duration) -> Self {
-        self.limit = limit;
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
         self
     }
 
-    /// The same with `value` in the header `authorization` of every request.
+    /// Sends `value` in the `authorization` header of every request.
     pub fn authorized(mut self, value: Option<HeaderValue>) -> Self {
         self.authorization = value;
         self
@@ -76,7 +76,7 @@ impl Http {
     pub async fn send(&self, request: Request<Full<Bytes>>) -> Result<Reply> {
         let what = format!("{} {}", request.method(), request.uri());
         let exchange = async { self.read(self.open(request).await?).await };
-        self.in_time(exchange).await.context(what)
+        self.with_deadline(exchange).await.context(what)
     }
 
     /// Sends a request and returns as soon as the headers of the reply are there, so that its body can be streamed.
@@ -87,7 +87,7 @@ impl Http {
         if let Some(value) = &self.authorization {
             request.headers_mut().insert(header::AUTHORIZATION, value.clone());
         }
-        self.in_time(async { Ok(self.client.request(request).await?) }).await
+        self.with_deadline(async { Ok(self.client.request(request).await?) }).await
     }
 
     /// Reads the body of a reply that was [opened](Self::open).
@@ -95,13 +95,13 @@ impl Http {
         let (head, body) = response.into_parts();
         let body = Limited::new(body, REPLY_MAX_BYTES).collect();
         let body = async { body.await.map_err(|error| anyhow!("the reply broke off: {error}")) };
-        let body = self.in_time(body).await?.to_bytes();
+        let body = self.with_deadline(body).await?.to_bytes();
         Ok(Reply { status: head.status, headers: head.headers, body })
     }
 
-    async fn in_time<T>(&self, step: impl Future<Output = Result<T>>) -> Result<T> {
-        let result = tokio::time::timeout(self.limit, step).await;
-        result.with_context(|| format!("no reply within {:?}", self.limit))?
+    async fn with_deadline<T>(&self, step: impl Future<Output = Result<T>>) -> Result<T> {
+        let result = tokio::time::timeout(self.timeout, step).await;
+        result.with_context(|| format!("no reply within {:?}", self.timeout))?
     }
 
     /// Sends a request without a body.
@@ -134,11 +134,11 @@ fn client(connector: Connector) -> Client<Connector, Full<Bytes>> {
 }
 
 impl Reply {
-    /// The body of a success.
+    /// Parses the JSON body of a successful reply.
     pub fn parse<T: DeserializeOwned>(&self) -> Result<T> {
         self.expect_success()?;
         serde_json::from_slice(&self.body)
-            .with_context(|| format!("not the form of a reply: {}", self.excerpt()))
+            .with_context(|| format!("the reply is not in the expected format: {}", self.excerpt()))
     }
 
     pub fn expect_success(&self) -> Result<()> {
@@ -158,7 +158,7 @@ impl Reply {
 
     pub fn problem(&self) -> Result<Problem> {
         serde_json::from_slice(&self.body)
-            .with_context(|| format!("no problem: {}", self.excerpt()))
+            .with_context(|| format!("the reply is not a problem document: {}", self.excerpt()))
     }
 
     /// The body as text.
@@ -166,7 +166,8 @@ impl Reply {
         String::from_utf8_lossy(&self.body).into_owned()
     }
 
-    /// The beginning of the body, quoted. The server may be anybody, and the error goes to a terminal.
+    /// The beginning of the body, quoted. It is escaped, because the server is not trusted and the error goes to a
+    /// terminal.
     fn excerpt(&self) -> String {
         format!("{:?}", self.text().chars().take(EXCERPT_MAX).collect::<String>())
     }

@@ -1,7 +1,7 @@
 //! Imports a file with one device in each line, as `docs/build/migration.md` describes it.
 //!
-//! Nothing is remembered here: the nodes recognize what they have imported before. So an import is resumed by running
-//! it again. They also make all checks, and get each line as it is.
+//! The client keeps no state: the nodes recognize lines that they have already imported, so an import is resumed by
+//! running it again. Each line is sent unchanged, and the nodes do all validation.
 
 mod router;
 
@@ -38,12 +38,20 @@ pub enum ImportError {
     Nodes { line: u64, reason: AdminError },
 }
 
-/// What has become of a line.
+/// Whether an import changes the cluster.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ImportMode {
+    Apply,
+    /// Only validates the lines.
+    DryRun,
+}
+
+/// The outcome of one line.
 #[derive(Debug)]
 pub struct LineReport {
-    /// Its number, from 1.
+    /// The line number, starting at 1.
     pub number: u64,
-    /// Its length in the file.
+    /// The length of the line in the file.
     pub bytes: usize,
     pub result: Result<Imported, Problem>,
 }
@@ -51,9 +59,9 @@ pub struct LineReport {
 struct Line {
     number: u64,
     bytes: usize,
-    /// None if the line names no valid one. A node will say what is wrong with it.
+    /// `None` if the line has no valid user id. A node will report what is wrong with it.
     user: Option<UserId>,
-    /// None if it is too long.
+    /// `None` if the line is too long.
     text: Option<Bytes>,
 }
 
@@ -65,10 +73,13 @@ struct Line {
 pub async fn import(
     admin: &Admin,
     file: impl BufRead + Send + 'static,
-    is_dry_run: bool,
+    mode: ImportMode,
     report: impl Fn(LineReport),
 ) -> Result<(), ImportError> {
-    let path = if is_dry_run { path::IMPORT_DRY_RUN } else { path::IMPORT };
+    let path = match mode {
+        ImportMode::Apply => path::IMPORT,
+        ImportMode::DryRun => path::IMPORT_DRY_RUN,
+    };
     let router = &Router::new(admin).await;
     let report = &report;
     let mut queues = Vec::new();
@@ -91,7 +102,8 @@ pub async fn import(
             Ok(())
         });
     }
-    // It is no task of the runtime, which would wait for it at its end, even while a pipe is silent.
+    // The reader is a plain thread, because the runtime would wait for a blocking task at shutdown, even one that is
+    // stuck on an idle pipe.
     let (done, read) = oneshot::channel();
     thread::spawn(move || done.send(distribute(file, &queues)));
     tokio::select! {
@@ -118,15 +130,16 @@ fn distribute(mut file: impl BufRead, queues: &[mpsc::Sender<Line>]) -> io::Resu
     Ok(())
 }
 
-/// Reads the next line, and passes over the rest of one that is too long.
+/// Reads the next line, and skips the rest of one that is too long.
 fn read_line(file: &mut impl BufRead, number: u64) -> io::Result<Option<Line>> {
     let mut text = Vec::new();
     let mut bytes = file.take(IMPORT_LINE_MAX_BYTES as u64 + 1).read_until(b'\n', &mut text)?;
-    let is_too_long = text.pop_if(|last| *last == b'\n').is_none() && bytes > IMPORT_LINE_MAX_BYTES;
+    let newline = text.pop_if(|last| *last == b'\n');
+    let is_too_long = newline.is_none() && bytes > IMPORT_LINE_MAX_BYTES;
     if is_too_long {
         bytes += file.skip_until(b'\n')?;
     }
-    // Tools of Windows begin a file with a byte order mark.
+    // Some Windows tools begin a file with a byte order mark.
     if number == 1 && text.starts_with(BYTE_ORDER_MARK) {
         text.drain(..BYTE_ORDER_MARK.len());
     }
@@ -143,12 +156,10 @@ fn user_in(line: &[u8]) -> Option<UserId> {
     serde_json::from_slice::<Owner>(line).ok().map(|owner| owner.user)
 }
 
-/// The inner error refuses only this line.
-async fn send(
-    admin: &Admin,
-    path: &str,
-    text: Option<Bytes>,
-) -> Result<Result<Imported, Problem>, AdminError> {
+/// A node's answer for one line. Unlike an [`AdminError`], a refusal does not stop the import.
+type LineResult = Result<Imported, Problem>;
+
+async fn send(admin: &Admin, path: &str, text: Option<Bytes>) -> Result<LineResult, AdminError> {
     let Some(text) = text else {
         let detail =
             format!("the line has more than {IMPORT_LINE_MAX_BYTES} bytes; export fewer keys");
@@ -180,12 +191,12 @@ mod tests {
     #[test]
     fn the_lines_of_a_user_stay_in_one_queue_and_in_their_order() {
         let file =
-            String::from_iter((0..300).map(|it| format!("{{\"user\":\"u{}\"}}\n", it % 100)));
+            String::from_iter((0..300).map(|line| format!("{{\"user\":\"u{}\"}}\n", line % 100)));
         let queues = distributed(&file, 4);
         for queue in &queues {
             let numbers = Vec::from_iter(queue.iter().map(|line| line.number));
             assert!(!numbers.is_empty() && numbers.is_sorted());
-            assert!(numbers.iter().all(|it| numbers.contains(&((it + 99) % 300 + 1))));
+            assert!(numbers.iter().all(|number| numbers.contains(&((number + 99) % 300 + 1))));
         }
     }
 

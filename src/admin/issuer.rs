@@ -29,7 +29,7 @@ pub const KEY_FILE: &str = "issuer.jwk";
 /// The file of the public keys, in the folder of an issuer.
 pub const KEY_SET_FILE: &str = "jwks.json";
 
-/// How long the tokens of a [`source`](Issuer::source) live.
+/// The lifetime of the tokens from a [`source`](Issuer::source).
 const LIFETIME: Duration = Duration::from_secs(60 * 60);
 
 pub struct Issuer {
@@ -39,18 +39,18 @@ pub struct Issuer {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Claims {
-    /// Who issues it.
+    /// The `iss` claim.
     pub issuer: String,
-    /// Its audience.
+    /// The `aud` claim.
     pub audience: String,
     pub subject: String,
     /// The one device for which the token is enough, without a signature.
     pub device: Option<DeviceId>,
-    /// Scopes, apart by spaces; none when empty.
+    /// Scopes, separated by spaces. May be empty.
     pub scope: String,
-    /// When it is made.
+    /// The `iat` claim.
     pub issued: SystemTime,
-    /// How long it lives.
+    /// The time from `issued` until the token expires.
     pub lifetime: Duration,
 }
 
@@ -75,22 +75,22 @@ impl Claims {
 }
 
 impl Issuer {
-    /// A new key, kept in `dir` beside the set of keys for nodes.
+    /// Generates a signing key, and writes it to `dir` together with the key set for the nodes.
     pub fn create(dir: &Path) -> Result<Self> {
-        fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
-        let issuer = Self::of(&*key_file::create(&dir.join(KEY_FILE))?);
+        fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
+        let issuer = Self::from_seed(&*key_file::create(&dir.join(KEY_FILE))?);
         let path = dir.join(KEY_SET_FILE);
         fs::write(&path, serde_json::to_vec_pretty(&issuer.key_set())?)
             .with_context(|| format!("cannot write {}", path.display()))?;
         Ok(issuer)
     }
 
-    /// The key in the file `path`.
+    /// Loads the signing key from the file `path`.
     pub fn open(path: &Path) -> Result<Self> {
-        Ok(Self::of(&*key_file::open(path)?))
+        Ok(Self::from_seed(&*key_file::open(path)?))
     }
 
-    /// The issuer of the folder `dir`, which gets one if it has none.
+    /// Loads the signing key in `dir`, or creates one if there is none.
     pub fn open_or_create(dir: &Path) -> Result<Self> {
         let path = dir.join(KEY_FILE);
         match path.try_exists() {
@@ -100,17 +100,17 @@ impl Issuer {
         }
     }
 
-    fn of(seed: &[u8; 32]) -> Self {
+    fn from_seed(seed: &[u8; 32]) -> Self {
         let key = SigningKey::from_bytes(seed);
         let hash = Sha256::digest(key.verifying_key().as_bytes());
         Self { name: URL_SAFE_NO_PAD.encode(&hash[..9]), key }
     }
 
-    /// The set of keys that nodes read.
+    /// The JWK set with which nodes verify tokens.
     pub fn key_set(&self) -> Value {
-        let x = URL_SAFE_NO_PAD.encode(self.key.verifying_key().as_bytes());
+        let public_key = URL_SAFE_NO_PAD.encode(self.key.verifying_key().as_bytes());
         let key = json!({
-            "kty": "OKP", "crv": "Ed25519", "use": "sig", "alg": "EdDSA", "kid": self.name, "x": x
+            "kty": "OKP", "crv": "Ed25519", "use": "sig", "alg": "EdDSA", "kid": self.name, "x": public_key
         });
         json!({ "keys": [key] })
     }
@@ -135,7 +135,7 @@ impl Issuer {
         self.sign(&json!({ "alg": "EdDSA", "typ": "JWT", "kid": self.name }), &body)
     }
 
-    /// A token with this very header and body, whatever they are.
+    /// Signs an arbitrary header and body, without validating them.
     pub fn sign(&self, header: &Value, body: &Value) -> String {
         let part = |value: &Value| URL_SAFE_NO_PAD.encode(value.to_string());
         let signed = format!("{}.{}", part(header), part(body));

@@ -1,6 +1,6 @@
 //! Files with an Ed25519 private key: a JWK (RFC 8037).
 //!
-//! Guarantees: a new file is readable by its owner alone, and no file is written over.
+//! A new file is readable only by its owner, and an existing file is never overwritten.
 
 use std::{fs, io::Write as _, os::unix::fs::OpenOptionsExt as _, path::Path};
 
@@ -16,10 +16,10 @@ struct PrivateKey {
     d: String,
 }
 
-/// Makes a key and writes it to `path`. Gives its seed.
+/// Generates a key, writes it to `path`, and returns its seed.
 pub fn create(path: &Path) -> Result<Zeroizing<[u8; 32]>> {
     let mut seed = Zeroizing::new([0; 32]);
-    getrandom::fill(&mut *seed).context("no randomness")?;
+    getrandom::fill(&mut *seed).context("the system's random number generator failed")?;
     let private = PrivateKey {
         kty: "OKP".to_owned(),
         crv: "Ed25519".to_owned(),
@@ -40,7 +40,7 @@ pub fn create(path: &Path) -> Result<Zeroizing<[u8; 32]>> {
 pub fn open(path: &Path) -> Result<Zeroizing<[u8; 32]>> {
     let text = fs::read(path).map(Zeroizing::new);
     let text = text.with_context(|| format!("cannot read {}", path.display()))?;
-    let what = || format!("{} holds no Ed25519 private key as a JWK", path.display());
+    let what = || format!("{} is not an Ed25519 private key in JWK format", path.display());
     let key: PrivateKey = serde_json::from_slice(&text).with_context(what)?;
     ensure!(key.kty == "OKP" && key.crv == "Ed25519", what());
     let seed = URL_SAFE_NO_PAD.decode(&key.d).map(Zeroizing::new).with_context(what)?;

@@ -1,4 +1,4 @@
-//! What an operator's commands are made of: requests to admin listeners, backups, imports, and the operator's keys.
+//! The library behind the operator's commands: requests to admin listeners, backups, imports, and the operator's keys.
 
 pub mod backup;
 pub mod http;

@@ -124,13 +124,13 @@ impl Admin {
         Self { first: Arc::new(position.into()), ..self.clone() }
     }
 
-    /// Has the cluster record that `backup` is complete.
+    /// Asks the cluster to record that `backup` is complete.
     pub(crate) async fn record(&self, backup: BackupId) -> Result<(), AdminError> {
         let body = serde_json::to_vec(&Completed { backup }).unwrap_or_default().into();
         self.retry(Method::POST, path::BACKUP, ("application/json", body), async |_| Ok(())).await
     }
 
-    /// Has a cluster that is being restored apply `erasures`.
+    /// Asks a cluster that is being restored to apply `erasures`.
     pub(crate) async fn erase_again(
         &self,
         path: &str,
@@ -143,10 +143,11 @@ impl Admin {
     /// Streams the users at `path`, whose hashes are below `end`.
     pub(crate) async fn stream(&self, path: &str, end: u64) -> Result<UserStream, AdminError> {
         let read = async |response: Response<Incoming>| {
-            let start = response.headers().get(names::BACKUP_FROM).and_then(|it| it.to_str().ok());
+            let start =
+                response.headers().get(names::BACKUP_FROM).and_then(|value| value.to_str().ok());
             let hashes =
                 start.and_then(|start| Some(HashRange { start: start.parse().ok()?, end }));
-            let hashes = hashes.filter(|it| !it.is_empty() && HashRange::ALL.covers(*it));
+            let hashes = hashes.filter(|range| !range.is_empty() && HashRange::ALL.covers(*range));
             let hashes = hashes.context("the reply does not say where its users start")?;
             Ok(UserStream { hashes, body: response.into_body() })
         };
@@ -209,7 +210,8 @@ impl Admin {
     ) -> Result<T, AdminError> {
         let started = Instant::now();
         loop {
-            let mut last = (String::new(), String::new());
+            let mut last_endpoint = String::new();
+            let mut last_reason = String::new();
             let in_turn = self.endpoints.iter().enumerate().cycle();
             let first = self.first.load(Ordering::Relaxed);
             for (position, endpoint) in in_turn.skip(first).take(self.endpoints.len()) {
@@ -231,12 +233,18 @@ impl Admin {
                         self.first.store(position, Ordering::Relaxed);
                         return Ok(answer);
                     }
-                    Err(reason) => last = (endpoint.clone(), format!("{reason:#}")),
+                    Err(reason) => {
+                        last_endpoint.clone_from(endpoint);
+                        last_reason = format!("{reason:#}");
+                    }
                 }
             }
             if started.elapsed() >= self.timeout {
-                let (endpoint, reason) = last;
-                return Err(AdminError::Timeout { timeout: self.timeout, endpoint, reason });
+                return Err(AdminError::Timeout {
+                    timeout: self.timeout,
+                    endpoint: last_endpoint,
+                    reason: last_reason,
+                });
             }
             sleep(RETRY_INTERVAL).await;
         }

@@ -12,11 +12,11 @@ use crate::nodes::{Admin, AdminError};
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum UnknownName {
     Refuse,
-    /// No import can bring a user under it afterwards.
+    /// Erases the name anyway, so that no later import can create a user with it.
     Erase,
 }
 
-/// Why senders, and the `sender` in particular, do or do not reach `user`. It changes nothing.
+/// Finds out whether senders, and `sender` in particular, can reach `user`, and if not, why. Changes nothing.
 pub async fn diagnose(
     admin: &Admin,
     user: &UserId,

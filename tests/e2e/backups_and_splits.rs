@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use hyper::Method;
 use oncekey_admin::{
-    backup::{self, Location, Manifest},
+    backup::{self, Location, Manifest, ReadFrom},
     http::Http,
     nodes::Admin,
 };
@@ -51,18 +51,18 @@ pub(crate) struct Taken {
 }
 
 impl Taken {
-    /// Takes a backup through `nodes`, which must have so many `users`.
+    /// Takes a backup through `nodes`, which must have this many `users`.
     pub(crate) async fn through(
         cluster: &Cluster,
         nodes: &[NodeId],
-        without_quorum: bool,
+        read_from: ReadFrom,
         users: u64,
     ) -> Result<Self> {
         let endpoints = Vec::from_iter(nodes.iter().map(|node| cluster.admin(*node)));
         let admin = Admin::new(&endpoints, Connector::new(), LIMIT)?;
         let folder = tempfile::tempdir()?;
         let location = Location::create(&folder.path().display().to_string())?;
-        backup::take(&admin, &location, &OPERATOR.1, now()?, without_quorum, |_| {}).await?;
+        backup::take(&admin, &location, &OPERATOR.1, now()?, read_from, |_| {}).await?;
         let manifest = backup::verify(&location, OPERATOR.1.public()).await?;
         let totals = manifest.totals;
         ensure!((totals.users, totals.devices) == (users, users), "{manifest:?}");
@@ -90,8 +90,11 @@ async fn every_backup_through_one_node_has_each_user_once_while_shards_split() -
     let cluster = small().nodes(4).replicas(3).shards(1).start().await?;
     let devices = register(&Wire::to(&cluster, "devices")?, USERS).await?;
     let asked = [node_without_replica(&cluster).await?];
-    Taken::through(&cluster, &asked, false, USERS).await?;
-    let gap = Taken::through(&cluster, &asked, true, USERS).await.err().context("no gap")?;
+    Taken::through(&cluster, &asked, ReadFrom::Quorum, USERS).await?;
+    let gap = Taken::through(&cluster, &asked, ReadFrom::NewestReplica, USERS)
+        .await
+        .err()
+        .context("no gap")?;
     ensure!(gap.to_string().contains("100% of the users"), "{gap}");
 
     let is_split = Cell::new(false);
@@ -108,7 +111,7 @@ async fn every_backup_through_one_node_has_each_user_once_while_shards_split() -
     let back_up = async {
         let mut ends = BTreeSet::new();
         while !is_split.get() {
-            let taken = Taken::through(&cluster, &asked, false, USERS).await?;
+            let taken = Taken::through(&cluster, &asked, ReadFrom::Quorum, USERS).await?;
             ends.extend(taken.manifest.files.iter().map(|file| file.hashes.end));
         }
         anyhow::Ok(ends)
@@ -116,7 +119,7 @@ async fn every_backup_through_one_node_has_each_user_once_while_shards_split() -
     let ((), (), ends) = tokio::try_join!(split, write, back_up)?;
     ensure!(ends.len() > 1, "no backup has seen a split");
 
-    Taken::through(&cluster, &cluster.nodes(), true, USERS).await?;
+    Taken::through(&cluster, &cluster.nodes(), ReadFrom::NewestReplica, USERS).await?;
     cluster.finish().await
 }
 
@@ -127,7 +130,7 @@ async fn a_split_waits_for_a_restore_and_its_new_shard_refuses_the_old_epoch() -
     let devices = register(&wire, 8).await?;
     let map = ShardMap::new(2)?;
     ensure!(devices.iter().any(|it| map.shard_of(it.user()) == ShardId(1)), "nobody will move");
-    let taken = Taken::through(&old, &old.nodes(), false, 8).await?;
+    let taken = Taken::through(&old, &old.nodes(), ReadFrom::Quorum, 8).await?;
     old.finish().await?;
 
     // The restore is interrupted after its first step. All goes through a node that has no replica.
@@ -181,7 +184,7 @@ async fn a_backup_is_restored_into_more_shards_while_these_are_still_splitting()
     let old = small().nodes(1).start().await?;
     let wire = Wire::to(&old, "devices")?;
     let devices = register(&wire, 24).await?;
-    let taken = Taken::through(&old, &old.nodes(), false, 24).await?;
+    let taken = Taken::through(&old, &old.nodes(), ReadFrom::Quorum, 24).await?;
     old.finish().await?;
 
     let mut new = awaiting_restore(small().nodes(1).shards(3)).await?;
@@ -189,7 +192,7 @@ async fn a_backup_is_restored_into_more_shards_while_these_are_still_splitting()
     succeeds(&restore(&taken.place(), &admins(&new))).await?;
     new.wait_split(LIMIT).await?;
     new.wait_ready().await?;
-    Taken::through(&new, &new.nodes(), false, 24).await?;
+    Taken::through(&new, &new.nodes(), ReadFrom::Quorum, 24).await?;
     counts(&new, 24).await?;
     refuse_all(&Wire::to(&new, "late")?, &wire.writes()).await?;
     expect_restored(devices, &new).await?;
@@ -217,7 +220,7 @@ async fn a_restore_into_a_used_cluster_locks_none_of_its_empty_shards() -> Resul
     };
     // A restore comes to the first shard last.
     publish_in(ShardId::FIRST).await?;
-    let taken = Taken::through(&cluster, &cluster.nodes(), false, 1).await?;
+    let taken = Taken::through(&cluster, &cluster.nodes(), ReadFrom::Quorum, 1).await?;
     fails(&restore(&taken.place(), &admins(&cluster)), "not new").await?;
     publish_in(ShardId(1)).await?;
     cluster.finish().await

@@ -4,7 +4,7 @@ use std::{fs, path::Path};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use hyper::{Method, StatusCode};
-use oncekey_admin::http::Http;
+use oncekey_admin::{backup::ReadFrom, http::Http};
 use oncekey_api::path;
 use oncekey_client::{Config, TrustDecision, handshake::trust::TrustChange};
 use oncekey_harness::Cluster;
@@ -34,7 +34,7 @@ async fn an_erased_name_is_in_no_byte_of_a_new_backup_and_works_for_its_next_own
     expect_confirmed(&erased, contact.user()).await?;
     cluster.split(Some(3)).await?;
     cluster.wait_split(LIMIT).await?;
-    let before = Taken::through(&cluster, &cluster.nodes(), false, 2).await?;
+    let before = Taken::through(&cluster, &cluster.nodes(), ReadFrom::Quorum, 2).await?;
     ensure!(has_name(before.place().as_ref(), &name)?, "a search of a backup finds no names");
 
     let leader = cluster.leader_of(&name).await?;
@@ -44,12 +44,12 @@ async fn an_erased_name_is_in_no_byte_of_a_new_backup_and_works_for_its_next_own
     ensure!(http.request(Method::DELETE, &url).await?.status == StatusCode::NO_CONTENT);
     ensure!(http.request(Method::GET, &url).await?.status == StatusCode::NOT_FOUND);
     expect_refused(&erased).await?;
-    let after = Taken::through(&cluster, &cluster.nodes(), false, 1).await?;
+    let after = Taken::through(&cluster, &cluster.nodes(), ReadFrom::Quorum, 1).await?;
     ensure!(!has_name(after.place().as_ref(), &name)?, "the new backup has the name");
 
     let next = join(&cluster, name.as_str()).await?;
-    let stranger = join(&cluster, "carol").await?;
-    expect_confirmed(&stranger, &name).await?;
+    let newcomer = join(&cluster, "carol").await?;
+    expect_confirmed(&newcomer, &name).await?;
     // The old contact must not mistake the next owner for the erased user.
     ensure!(contact.fetch(&name, &Default::default()).await.is_err());
     let events = contact.pending_trust_changes()?;
@@ -58,7 +58,7 @@ async fn an_erased_name_is_in_no_byte_of_a_new_backup_and_works_for_its_next_own
     contact.resolve(event, TrustDecision::Accept)?;
     expect_confirmed(&contact, &name).await?;
     next.maintain().await?;
-    for device in [&next, &stranger, &contact] {
+    for device in [&next, &newcomer, &contact] {
         let events = device.pending_trust_changes()?;
         ensure!(events.is_empty(), "{}: {events:?}", device.user());
     }
@@ -84,7 +84,7 @@ async fn a_restore_repeats_erasures_before_it_serves_and_spares_next_owners() ->
     join(&old, "olga").await?;
     let mut records = erase("noa").await?;
     let next_noa = join(&old, "noa").await?;
-    let taken = Taken::through(&old, &old.nodes(), false, 3).await?;
+    let taken = Taken::through(&old, &old.nodes(), ReadFrom::Quorum, 3).await?;
     records += &erase("mia").await?;
     let next_mia = join(&old, "mia").await?;
     let forgotten = erase("olga").await?;
@@ -99,7 +99,8 @@ async fn a_restore_repeats_erasures_before_it_serves_and_spares_next_owners() ->
     fs::write(&file, &records)?;
     let output = succeeds(&restore).await?;
     ensure!(
-        output.contains("erase again: 1; next owners of erased names, who stay: 1"),
+        output
+            .contains("erase again: 1; users who registered an erased name later, and are kept: 1"),
         "{output}"
     );
     new.wait_ready().await?;
@@ -119,7 +120,7 @@ async fn a_restore_repeats_erasures_before_it_serves_and_spares_next_owners() ->
     // Once the cluster serves, the command erases nobody any more.
     succeeds(&restore).await?;
     fs::write(&file, records + &forgotten)?;
-    fails(&restore, "the cluster serves already").await?;
+    fails(&restore, "the cluster is already serving").await?;
     for name in ["mia", "noa", "olga"] {
         ensure!(status(name).await? == StatusCode::OK, "{name} is erased");
     }

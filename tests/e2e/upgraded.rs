@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use hyper::Method;
-use oncekey_admin::http::Http;
+use oncekey_admin::{backup::ReadFrom, http::Http};
 use oncekey_api::{cluster as api, path, user::User, version::Finalize};
 use oncekey_harness::{
     Cluster,
@@ -132,7 +132,7 @@ impl Rollout {
         wait_for_summary(&self.cluster, "can be downgraded").await
     }
 
-    /// The membership still believes that the third node has the later program.
+    /// The membership still records that the third node has the later program.
     async fn finalize_beside_a_downgrade(&mut self) -> Result<()> {
         self.cluster.kill(THIRD)?;
         let status = wait_for_status(&self.cluster, "node 3 to be lost", |status| {
@@ -259,7 +259,7 @@ async fn a_backup_is_restored_only_into_a_cluster_that_has_its_version() -> Resu
     let old = small().nodes(1).variable(FIRST, VARIABLE, "next").start().await?;
     let rules = rules_for(&old, "bob").await?;
     ensure!(rules == Release::Later, "a new cluster begins with the earlier version");
-    let taken = Taken::through(&old, &old.nodes(), false, 1).await?;
+    let taken = Taken::through(&old, &old.nodes(), ReadFrom::Quorum, 1).await?;
     old.finish().await?;
 
     let mut new = awaiting_restore(small().nodes(1)).await?;
@@ -272,7 +272,7 @@ async fn a_backup_is_restored_only_into_a_cluster_that_has_its_version() -> Resu
     succeeds(&finalize(&new)).await?;
     succeeds(&restore(&place, &admin)).await?;
     new.wait_ready().await?;
-    Taken::through(&new, &new.nodes(), false, 1).await?;
+    Taken::through(&new, &new.nodes(), ReadFrom::Quorum, 1).await?;
     new.finish().await
 }
 

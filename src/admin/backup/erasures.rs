@@ -1,7 +1,8 @@
 //! Finds out which of the operator's recorded erasures a backup lacks.
 //!
-//! A record has a name and the registration id that separates its erased owners from later ones. So the result depends
-//! on no clock, and not on the order of the records. It does no harm if records repeat or are older than the backup.
+//! A record holds a user name and the registration id that separates the name's erased owners from later ones. So the
+//! result depends neither on a clock nor on the order of the records. Duplicate records, and records that are older
+//! than the backup, are harmless.
 
 use std::{
     collections::BTreeMap,
@@ -23,9 +24,9 @@ use crate::backup::{
 /// Why a file of erasures is refused.
 #[derive(Debug, thiserror::Error)]
 pub enum ErasuresError {
-    #[error("cannot read it")]
+    #[error("cannot read the file")]
     Read(#[from] io::Error),
-    /// It does not quote the line, which may have a name.
+    /// The message does not quote the line, which may contain a user name.
     #[error(
         "line {0} is not the record of an erasure, such as {{\"user\":\"mia\",\"next_registration\":3}}; see \
          docs/operate/erasure.md"
@@ -40,11 +41,11 @@ pub struct RecordedErasures(BTreeMap<UserId, RegistrationId>);
 /// What a restore does about the recorded erasures.
 #[derive(Default)]
 pub struct ErasurePlan {
-    /// It includes names that nobody has in the backup, so that no import brings their users back.
+    /// Includes names that are not in the backup, so that no import brings their users back.
     pub(crate) erasures: Vec<Erasure>,
     /// Users in the backup who were erased since.
     pub erased_users: usize,
-    /// Users in the backup who have an erased name as its next owner, and who stay.
+    /// Users in the backup who registered a name after it was erased. They are kept.
     pub next_owners: usize,
 }
 
@@ -59,7 +60,7 @@ impl RecordedErasures {
             }
             let Erasure { user, next_registration } =
                 serde_json::from_slice(&line).map_err(|_| ErasuresError::Line(number))?;
-            // Ids begin at 1, so no cluster has returned this, and it would erase nobody.
+            // Registration ids begin at 1, so no cluster can have returned 0, and it would erase nobody.
             if next_registration == RegistrationId(0) {
                 return Err(ErasuresError::Line(number));
             }

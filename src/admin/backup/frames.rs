@@ -17,7 +17,7 @@ pub enum StreamError {
     FrameTooLong(usize),
     #[error("the stream is truncated")]
     Truncated,
-    #[error("it has a user from outside its range of hashes")]
+    #[error("the stream contains a user outside its hash range")]
     OutOfRange,
     #[error(transparent)]
     Content(#[from] snapshot::ReadError),

@@ -35,14 +35,15 @@ pub enum LocationError {
 pub struct Location {
     store: Arc<dyn ObjectStore>,
     root: Path,
-    text: String,
+    /// The location as the operator wrote it, for messages.
+    name: String,
 }
 
 impl Location {
     /// A location for new backups. Creates the folder if necessary.
     pub fn create(text: &str) -> Result<Self, LocationError> {
         if let Some(dir) = folder_of(text) {
-            // Backups name every user.
+            // Only the owner may read the folder, because backups contain every user name.
             let mut folder = DirBuilder::new();
             folder
                 .recursive(true)
@@ -56,7 +57,7 @@ impl Location {
     /// The location of existing backups.
     pub fn open(text: &str) -> Result<Self, LocationError> {
         if let Some(dir) = folder_of(text) {
-            // A folder goes with its last file.
+            // Automatic cleanup removes a folder when its last file is deleted.
             let store = LocalFileSystem::new_with_prefix(dir)?;
             let store = store.with_fsync(true).with_automatic_cleanup(true);
             return Ok(Self::within(Arc::new(store), Path::default(), text));
@@ -72,13 +73,13 @@ impl Location {
     }
 
     /// The location `root` in an open store.
-    pub fn within(store: Arc<dyn ObjectStore>, root: Path, text: &str) -> Self {
-        Self { store, root, text: text.to_owned() }
+    pub fn within(store: Arc<dyn ObjectStore>, root: Path, name: &str) -> Self {
+        Self { store, root, name: name.to_owned() }
     }
 
     pub fn folder(&self, name: &str) -> Self {
-        let text = format!("{}/{name}", self.text.trim_end_matches('/'));
-        Self { store: Arc::clone(&self.store), root: self.root.clone().join(name), text }
+        let full_name = format!("{}/{name}", self.name.trim_end_matches('/'));
+        Self { store: Arc::clone(&self.store), root: self.root.clone().join(name), name: full_name }
     }
 
     /// The folders in this location, in the order of their names.
@@ -177,7 +178,7 @@ impl Location {
 
 impl fmt::Display for Location {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.text)
+        f.write_str(&self.name)
     }
 }
 

@@ -23,10 +23,10 @@ pub struct Manifest {
     pub epoch: Epoch,
     /// When the backup was started, by the clock of the machine that took it.
     pub taken_ms: TimestampMs,
-    /// Whether it was taken from what single nodes had, and so may lack their newest writes.
+    /// Whether the backup was read from individual replicas without a quorum, and so may lack the newest writes.
     pub without_quorum: bool,
     pub program: String,
-    /// Only a cluster with at least this version can be restored from it.
+    /// The backup can only be restored into a cluster with at least this version.
     pub cluster_version: ClusterVersion,
     /// The cluster's nodes at the time, for information.
     pub members: Vec<Member>,
@@ -80,7 +80,7 @@ impl Manifest {
         mut self,
         operator: &OperatorKeyPair,
     ) -> Result<(Self, Vec<u8>), serde_json::Error> {
-        let checksum = self.computed()?;
+        let checksum = self.compute_checksum()?;
         self.checksum = checksum.into();
         self.signature = (*operator.sign(&backup_statement(&checksum)).as_bytes()).into();
         let bytes = serde_json::to_vec_pretty(&self)?;
@@ -99,13 +99,14 @@ impl Manifest {
             return Err(ManifestError::Format(format));
         }
         let manifest: Self = serde_json::from_slice(bytes).map_err(ManifestError::Malformed)?;
-        let checksum = manifest.computed().map_err(ManifestError::Malformed)?;
+        let checksum = manifest.compute_checksum().map_err(ManifestError::Malformed)?;
         if manifest.checksum != checksum.into() {
             return Err(ManifestError::Checksum);
         }
-        let signature = manifest.signature.to_array().map(Signature::from_bytes);
-        let statement = backup_statement(&checksum);
-        if signature.is_none_or(|signature| operator.verify(&statement, &signature).is_err()) {
+        let Some(signature) = manifest.signature.to_array().map(Signature::from_bytes) else {
+            return Err(ManifestError::Signature);
+        };
+        if operator.verify(&backup_statement(&checksum), &signature).is_err() {
             return Err(ManifestError::Signature);
         }
         if manifest.cluster_version > ClusterVersion::READABLE {
@@ -120,7 +121,7 @@ impl Manifest {
         Ok(manifest)
     }
 
-    fn computed(&self) -> Result<[u8; 32], serde_json::Error> {
+    fn compute_checksum(&self) -> Result<[u8; 32], serde_json::Error> {
         let checksum = ByteString::default();
         let signature = ByteString::default();
         let without = Self { checksum, signature, ..self.clone() };
@@ -144,7 +145,7 @@ pub(crate) mod tests {
         Manifest {
             format: FORMAT,
             backup: BackupId([9; 16]),
-            cluster: "trial".into(),
+            cluster: "test".into(),
             cluster_id: "c1".into(),
             epoch: Epoch::FIRST,
             taken_ms: TimestampMs(1_790_000_000_000),
@@ -204,7 +205,7 @@ pub(crate) mod tests {
         let none = Manifest { signature: ByteString::default(), ..signed.clone() };
         // The signature of one backup under the content of another.
         let mut other = Manifest { cluster: "other".into(), ..signed };
-        other.checksum = other.computed().unwrap().into();
+        other.checksum = other.compute_checksum().unwrap().into();
         let encoded = |manifest: &Manifest| serde_json::to_vec(manifest).unwrap();
         for bytes in [bytes, encoded(&forged), encoded(&none), encoded(&other)] {
             let refused = Manifest::decode(&bytes, operator().public());
@@ -229,7 +230,8 @@ pub(crate) mod tests {
                 other => other.map(|_| true).unwrap(),
             }
         };
-        let all = [Vec::new()].into_iter().chain(ranges.iter().map(|it| vec![*it])).chain(pairs);
+        let all =
+            [Vec::new()].into_iter().chain(ranges.iter().map(|range| vec![*range])).chain(pairs);
         assert_eq!(
             Vec::from_iter(all.filter(is_accepted)),
             [vec![(0, END)], vec![(0, 5), (5, END)]]

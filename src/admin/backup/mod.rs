@@ -7,7 +7,7 @@
 //!
 //! A backup has the users, their devices with identity keys and signed prekeys, and their device
 //! lists. It has no one-time prekeys: the old cluster may hand them out after the backup, so
-//! another cluster must not. It contains no keys that are secret, but all user names.
+//! another cluster must not. A backup contains no secret keys, but it does contain every user name.
 //!
 //! Each user's data is consistent; different files may be from different times.
 
@@ -30,5 +30,5 @@ pub use manifest::{BackupFile, Manifest, ManifestError};
 pub use oncekey_state_machine::BackupTotals;
 pub use restore::{RestoreError, restore};
 pub use retention::prune;
-pub use take::{TakeError, take};
+pub use take::{ReadFrom, TakeError, take};
 pub use verify::{VerifyError, verify};

@@ -11,12 +11,13 @@ use crate::nodes::{Admin, UserStream};
 pub(crate) struct Replicas<Node = Admin>(Vec<(Node, Replica)>);
 
 impl Replicas {
-    /// Asks each node once what it has.
+    /// Asks each node once for its replicas.
     pub(crate) async fn ask(admin: &Admin) -> Self {
         let mut replicas = Vec::new();
         for node in admin.each_node() {
             match node.plan().await {
-                Ok(plan) => replicas.extend(plan.replicas.into_iter().map(|it| (node.clone(), it))),
+                Ok(plan) => replicas
+                    .extend(plan.replicas.into_iter().map(|replica| (node.clone(), replica))),
                 Err(error) => tracing::warn!(%error, "the backup leaves out a node"),
             }
         }
@@ -26,25 +27,26 @@ impl Replicas {
     /// Streams users below the hash `to`, from the newest replica that can still be read, if any can.
     pub(crate) async fn stream(&mut self, to: u64) -> Option<UserStream> {
         loop {
-            let (place, hashes) = self.newest(to)?;
-            match self.0[place].0.stream(&path::backup_replica(hashes), to).await {
+            let (position, hashes) = self.newest(to)?;
+            match self.0[position].0.stream(&path::backup_replica(hashes), to).await {
                 Ok(stream) => return Some(stream),
                 Err(error) => tracing::warn!(%error, "the backup leaves out a replica"),
             }
-            self.0.swap_remove(place);
+            self.0.swap_remove(position);
         }
     }
 }
 
 impl<Node> Replicas<Node> {
-    /// The place of the newest replica of the hash before `to`, and the hashes up to there for which no other is newer.
+    /// The position of the newest replica that covers the hash `to - 1`, and the range below `to` in which no other
+    /// replica is newer.
     fn newest(&self, to: u64) -> Option<(usize, HashRange)> {
-        let all = self.0.iter().map(|(_, it)| it).enumerate();
-        let candidates = all.filter(|(_, it)| it.from < to && to <= it.to);
-        let (place, newest) = candidates.max_by_key(|(_, it)| it.recency)?;
-        let newer = self.below(to).filter(|it| it.recency > newest.recency);
-        let start = newer.map(|it| it.to).fold(newest.from, u64::max);
-        Some((place, HashRange { start, end: to }))
+        let all = self.0.iter().map(|(_, replica)| replica).enumerate();
+        let candidates = all.filter(|(_, replica)| replica.from < to && to <= replica.to);
+        let (position, newest) = candidates.max_by_key(|(_, replica)| replica.recency)?;
+        let newer = self.below(to).filter(|replica| replica.recency > newest.recency);
+        let start = newer.map(|replica| replica.to).fold(newest.from, u64::max);
+        Some((position, HashRange { start, end: to }))
     }
 
     /// The hashes that no replica has.
@@ -55,7 +57,7 @@ impl<Node> Replicas<Node> {
             end = if let Some((_, hashes)) = self.newest(end) {
                 hashes.start
             } else {
-                let start = self.below(end).map(|it| it.to).fold(0, u64::max);
+                let start = self.below(end).map(|replica| replica.to).fold(0, u64::max);
                 gaps.insert(0, HashRange { start, end });
                 start
             };
@@ -65,7 +67,7 @@ impl<Node> Replicas<Node> {
 
     /// The replicas that end below `hash`.
     fn below(&self, hash: u64) -> impl Iterator<Item = &Replica> {
-        self.0.iter().map(|(_, it)| it).filter(move |it| it.to < hash)
+        self.0.iter().map(|(_, replica)| replica).filter(move |replica| replica.to < hash)
     }
 }
 
@@ -92,12 +94,16 @@ mod tests {
             let mut reading = None::<(usize, HashRange)>;
             for hash in (0..8).rev().map(|step| step * STEP) {
                 reading = reading
-                    .filter(|(_, it)| it.start <= hash)
+                    .filter(|(_, hashes)| hashes.start <= hash)
                     .or_else(|| replicas.newest(hash + STEP));
-                let having = replicas.0.iter().filter(|(_, it)| it.from <= hash && hash < it.to);
-                let newest = having.max_by_key(|(_, it)| it.recency).map(|(node, _)| node);
+                let having = replicas
+                    .0
+                    .iter()
+                    .filter(|(_, replica)| replica.from <= hash && hash < replica.to);
+                let newest =
+                    having.max_by_key(|(_, replica)| replica.recency).map(|(node, _)| node);
                 assert_eq!(
-                    reading.map(|(place, _)| &replicas.0[place].0),
+                    reading.map(|(position, _)| &replicas.0[position].0),
                     newest,
                     "{hash} of {:?}",
                     replicas.0

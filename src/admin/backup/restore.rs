@@ -35,13 +35,13 @@ pub enum RestoreError {
     /// A node claims an epoch that no earlier run of this restore can have chosen.
     #[error(
         "a node says that the restore has begun in epoch {0}, which does not fit this backup and this machine's clock: \
-         check the clock, and that no other restore is running; otherwise the node lies, so restore into new nodes"
+         check the clock, and that no other restore is running; otherwise the node is lying, so restore into new nodes"
     )]
     ImplausibleEpoch(Epoch),
     /// An earlier run has finished the restore without some of the erasures.
     #[error(
-        "the cluster serves already, and was restored without some of these erasures; they are not applied, because \
-         the names may have new owners by now: see \"After a restore\" in docs/operate/erasure.md"
+        "the cluster is already serving, and was restored without some of these erasures; they are not applied, \
+         because the names may have new owners by now: see \"After a restore\" in docs/operate/erasure.md"
     )]
     TooLateToErase,
     #[error(transparent)]
@@ -84,7 +84,7 @@ pub async fn restore(
             progress(file);
         }
     }
-    // A cluster that serves already accepts only the erasures that it has applied.
+    // A cluster that is already serving accepts only the erasures that it has applied.
     for part in erasures.erasures.chunks(Erasures::MAX) {
         let part = Erasures { erasures: part.to_vec() };
         match admin.erase_again(&path::restore_erasures(backup, epoch), &part).await {
@@ -101,7 +101,7 @@ pub async fn restore(
 /// The one epoch that this run signs: that of an interrupted restore if one has `begun`, and otherwise the time `now`.
 ///
 /// Clients and witnesses follow the highest epoch that the operator has signed, and never go back. So nothing is signed
-/// before the cluster has said that it takes the restore, and no node can have an epoch signed that a later restore
+/// before the cluster has accepted the restore, and no node can obtain a signature for an epoch that a later restore
 /// would not exceed.
 fn choose_epoch(begun: Epoch, earliest: Epoch, now: TimestampMs) -> Result<Epoch, RestoreError> {
     match begun {

@@ -4,16 +4,16 @@ use oncekey_x3dh::keys::OperatorPublic;
 
 use crate::backup::{location::Location, manifest::Manifest};
 
-/// Removes the oldest backups in the folders of `place`, until `keep` are left, and returns what it
+/// Removes the oldest backups in the folders of `root`, until `keep` are left, and returns what it
 /// has removed. Removes only complete backups of the cluster of `newest` that `operator` has
 /// signed, and never `newest`.
 pub async fn prune(
-    place: &Location,
+    root: &Location,
     operator: &OperatorPublic,
     newest: &Manifest,
     keep: usize,
 ) -> Result<Vec<Location>, object_store::Error> {
-    let mut others = place.backups(operator).await?;
+    let mut others = root.backups(operator).await?;
     others.retain(|(_, other)| {
         other.cluster_id == newest.cluster_id && other.backup != newest.backup
     });
@@ -38,7 +38,7 @@ mod tests {
 
     /// Writes the backup number `taken`, of that time, to the folder `name`.
     async fn put(
-        place: &Location,
+        root: &Location,
         name: &str,
         cluster: &str,
         taken: u8,
@@ -51,25 +51,25 @@ mod tests {
             ..manifest()
         };
         let (manifest, bytes) = manifest.encode(key).unwrap();
-        place.folder(name).write_manifest(bytes).await.unwrap();
+        root.folder(name).write_manifest(bytes).await.unwrap();
         manifest
     }
 
     #[tokio::test]
     async fn only_the_oldest_complete_backups_of_the_same_cluster_are_removed() {
         let dir = tempfile::tempdir().unwrap();
-        let place = Location::create(dir.path().to_str().unwrap()).unwrap();
+        let root = Location::create(dir.path().to_str().unwrap()).unwrap();
         let operator = operator();
         for (name, taken) in [("a", 1), ("b", 2), ("c", 3)] {
-            put(&place, name, "c1", taken, &operator).await;
+            put(&root, name, "c1", taken, &operator).await;
         }
-        put(&place, "another-cluster", "c2", 1, &operator).await;
-        put(&place, "another-operator", "c1", 1, &OperatorKeyPair::from_seed(&[2; 32])).await;
+        put(&root, "another-cluster", "c2", 1, &operator).await;
+        put(&root, "another-operator", "c1", 1, &OperatorKeyPair::from_seed(&[2; 32])).await;
         let incomplete = dir.path().join("incomplete");
         fs::create_dir(&incomplete).unwrap();
         fs::write(incomplete.join("users-00000000.backup"), "half").unwrap();
         // The clock has been set back since.
-        let newest = put(&place, "newest", "c1", 0, &operator).await;
+        let newest = put(&root, "newest", "c1", 0, &operator).await;
 
         let left = || {
             let entries = fs::read_dir(dir.path()).unwrap();
@@ -80,7 +80,7 @@ mod tests {
             names
         };
         let prune =
-            async |keep| prune(&place, operator.public(), &newest, keep).await.unwrap().len();
+            async |keep| prune(&root, operator.public(), &newest, keep).await.unwrap().len();
         assert_eq!(
             (prune(4).await, left()),
             (0, vec!["a".into(), "b".into(), "c".into(), "newest".into()])
@@ -94,12 +94,12 @@ mod tests {
     async fn the_newest_complete_backup_of_a_place_is_found() {
         let dir = tempfile::tempdir().unwrap();
         let text = dir.path().to_str().unwrap();
-        let place = Location::create(text).unwrap();
-        assert_eq!(place.clone().newest().await.unwrap().to_string(), text, "there is none");
-        put(&place, "2026-11-23", "c1", 1, &operator()).await;
-        put(&place, "2026-11-24", "c1", 2, &operator()).await;
+        let root = Location::create(text).unwrap();
+        assert_eq!(root.clone().newest().await.unwrap().to_string(), text, "there is none");
+        put(&root, "2026-11-23", "c1", 1, &operator()).await;
+        put(&root, "2026-11-24", "c1", 2, &operator()).await;
         fs::create_dir(dir.path().join("2026-11-25")).unwrap();
-        let newest = place.newest().await.unwrap();
+        let newest = root.newest().await.unwrap();
         assert_eq!(newest.to_string(), format!("{text}/2026-11-24"));
         assert_eq!(newest.clone().newest().await.unwrap().to_string(), newest.to_string());
     }

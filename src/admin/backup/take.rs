@@ -1,4 +1,4 @@
-//! Taking a backup: one file after the other, each with the users below those of the last one.
+//! Takes a backup one file at a time, going down the range of user hashes.
 
 use std::io;
 
@@ -20,6 +20,15 @@ use crate::{
 
 /// Attempts per file: a node may stop while it streams.
 const ATTEMPTS: usize = 5;
+
+/// Where a backup reads the users.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ReadFrom {
+    /// Reads that a quorum confirms, which include every acknowledged write.
+    Quorum,
+    /// The newest replica of each user that the reachable nodes have, which may lack the latest writes.
+    NewestReplica,
+}
 
 #[derive(Debug, thiserror::Error)]
 pub enum TakeError {
@@ -50,17 +59,15 @@ pub enum TakeError {
 
 /// Takes a backup of the cluster of `admin`, signs it with the key of `operator` and writes it to
 /// `location`, which must be new. Calls `progress` after each file.
-///
-/// With `without_quorum`, it reads of each user the newest replica that the nodes have.
 pub async fn take(
     admin: &Admin,
     location: &Location,
     operator: &OperatorKeyPair,
     now: TimestampMs,
-    without_quorum: bool,
+    read_from: ReadFrom,
     progress: impl FnMut(&BackupFile),
 ) -> Result<Manifest, TakeError> {
-    let manifest = match write(admin, location, operator, now, without_quorum, progress).await {
+    let manifest = match write(admin, location, operator, now, read_from, progress).await {
         Ok(manifest) => manifest,
         Err(error) => {
             if let Err(error) = location.remove().await {
@@ -69,7 +76,7 @@ pub async fn take(
             return Err(error);
         }
     };
-    if !without_quorum {
+    if read_from == ReadFrom::Quorum {
         admin.record(manifest.backup).await.map_err(TakeError::Unrecorded)?;
     }
     Ok(manifest)
@@ -80,11 +87,14 @@ async fn write(
     location: &Location,
     operator: &OperatorKeyPair,
     now: TimestampMs,
-    without_quorum: bool,
+    read_from: ReadFrom,
     mut progress: impl FnMut(&BackupFile),
 ) -> Result<Manifest, TakeError> {
     let plan = admin.plan().await?;
-    let mut replicas = if without_quorum { Some(Replicas::ask(admin).await) } else { None };
+    let mut replicas = match read_from {
+        ReadFrom::Quorum => None,
+        ReadFrom::NewestReplica => Some(Replicas::ask(admin).await),
+    };
     if let Some(gaps) = replicas.as_ref().map(Replicas::gaps).filter(|gaps| !gaps.is_empty()) {
         return Err(TakeError::NoReplicas(gaps));
     }
@@ -108,7 +118,7 @@ async fn write(
         cluster_id: plan.cluster_id,
         epoch: plan.epoch,
         taken_ms: now,
-        without_quorum,
+        without_quorum: read_from == ReadFrom::NewestReplica,
         program: env!("CARGO_PKG_VERSION").to_owned(),
         cluster_version,
         members: plan.members,
@@ -119,7 +129,7 @@ async fn write(
     };
     let (manifest, bytes) = manifest.encode(operator)?;
     location.write_manifest(bytes).await.map_err(|error| TakeError::Store(error.into()))?;
-    // Older backups may be removed on the strength of this one.
+    // Reads the manifest back, because the caller may delete older backups once this one has succeeded.
     location.read_manifest(operator.public()).await.map_err(TakeError::Unreadable)?;
     Ok(manifest)
 }
@@ -156,7 +166,7 @@ async fn take_file(
 }
 
 enum CopyError {
-    /// The node's stream broke off or was damaged, and another one may be whole.
+    /// The node's stream was interrupted or damaged. Another attempt may succeed.
     Stream(String),
     /// The client of the store has already retried what can be retried.
     Store(io::Error),

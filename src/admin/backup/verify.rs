@@ -19,7 +19,7 @@ pub enum VerifyError {
     #[error("the file {0} is damaged")]
     Stream(String, #[source] StreamError),
     #[error("the file {0} does not belong to this backup")]
-    OtherFile(String),
+    FileMismatch(String),
 }
 
 /// Reads and checks the whole backup at `location`, which `operator` must have signed. Returns its
@@ -53,8 +53,8 @@ pub(crate) async fn read_file<E: From<VerifyError>>(
         }
     }
     let Summary { sha256, bytes, totals } = frames.finish().map_err(damaged)?;
-    if (sha256, bytes, totals) != (file.sha256.clone(), file.bytes, file.totals) {
-        return Err(VerifyError::OtherFile(file.name.clone()).into());
+    if sha256 != file.sha256 || bytes != file.bytes || totals != file.totals {
+        return Err(VerifyError::FileMismatch(file.name.clone()).into());
     }
     Ok(())
 }
@@ -77,12 +77,11 @@ mod tests {
     use super::*;
     use crate::backup::manifest::tests::{manifest, operator};
 
-    /// Gives `register` keys that cannot be compressed, of their real length, with or without a KEM prekey.
-    fn randomize(register: &mut Register, has_kem: bool, rng: &mut StdRng) {
+    /// Gives `register` keys that cannot be compressed, of their real length.
+    fn randomize(register: &mut Register, rng: &mut StdRng) {
         let signed = register.info.signed_prekey.as_mut().unwrap();
-        signed.kem = signed.kem.take().filter(|_| has_kem);
         let kem =
-            signed.kem.iter_mut().flat_map(|it| [(&mut it.key, 1568), (&mut it.signature, 64)]);
+            signed.kem.iter_mut().flat_map(|kem| [(&mut kem.key, 1568), (&mut kem.signature, 64)]);
         let keys = [
             (&mut register.info.identity_key.key, 32),
             (&mut register.authentication_key, 32),
@@ -123,7 +122,7 @@ mod tests {
     const FIRST: &str = "users-00000000.backup";
     const SECOND: &str = "users-80000000.backup";
 
-    /// Writes a backup of so many `users`, in two files.
+    /// Writes a backup of this many `users`, in two files.
     async fn back_up(store: &Arc<InMemory>, users: u64) -> Location {
         let store: Arc<dyn ObjectStore> = store.clone();
         let location = Location::within(store, Path::from("a/backup"), "memory");
@@ -157,10 +156,16 @@ mod tests {
     #[tokio::test]
     #[ignore = "writes a backup of many users for cluster/sizing.sh"]
     async fn many_users() {
-        let [place, users] = ["PLACE", "USERS"].map(|name| std::env::var(name).unwrap());
+        let place = std::env::var("PLACE").unwrap();
+        let users = std::env::var("USERS").unwrap();
         let has_kem = std::env::var_os("X3DH").is_none();
         let mut rng = StdRng::seed_from_u64(1);
-        let edit = |register: &mut Register| randomize(register, has_kem, &mut rng);
+        let edit = |register: &mut Register| {
+            if !has_kem {
+                register.info.signed_prekey.as_mut().unwrap().kem = None;
+            }
+            randomize(register, &mut rng);
+        };
         let state = state(users.parse().unwrap(), edit);
         write(&Location::create(&place).unwrap(), &state, &[HashRange::ALL]).await;
     }
@@ -200,7 +205,7 @@ mod tests {
         let location = back_up(&store, 40).await;
         store.put(&second, older.into()).await.unwrap();
         let other = verify(&location, operator().public()).await.unwrap_err();
-        assert!(matches!(&other, VerifyError::OtherFile(file) if file == SECOND), "{other}");
+        assert!(matches!(&other, VerifyError::FileMismatch(file) if file == SECOND), "{other}");
 
         let location = back_up(&store, 20).await;
         let whole = store.get(&second).await.unwrap().bytes().await.unwrap();

@@ -1,7 +1,7 @@
 //! Sends each line to the node that leads the shard of its user.
 //!
-//! Any node takes any line. But a leader trusts no other node, so it parses and checks a forwarded line again. And each
-//! node paces only the imports that it has received itself.
+//! Any node accepts any line. But a leader trusts no other node, so it parses and checks a forwarded line again. And
+//! each node paces only the imports that it has received itself.
 
 use std::{collections::BTreeMap, convert::Infallible, time::Duration};
 
@@ -18,7 +18,7 @@ use crate::nodes::Admin;
 /// An admin listener takes 32 connections. This leaves some to probes and operators.
 const REQUESTS_PER_LEADER: usize = 24;
 const REFRESH_INTERVAL: Duration = Duration::from_secs(3);
-/// A node that takes longer to say what it leads gets no lines as a leader.
+/// A node that takes longer than this to report its shards is not treated as a leader.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct Router<'a> {
