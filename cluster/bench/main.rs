@@ -48,7 +48,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    runtime::disable_core_dumps(true);
+    runtime::disable_core_dumps();
     runtime::raise_open_files_limit();
     let result = logging::start("error", LogFormat::Text).and_then(|()| match &arguments.command {
         None => run(&arguments),

@@ -10,7 +10,9 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand, ValueHint};
 use oncekey_admin::{
-    backup::{self, BackupFile, BackupTotals, ErasurePlan, Location, Manifest, RecordedErasures},
+    backup::{
+        self, BackupFile, BackupTotals, ErasurePlan, Location, Manifest, ReadFrom, RecordedErasures,
+    },
     key_file,
 };
 use oncekey_cli::{logging, output};
@@ -24,15 +26,17 @@ use crate::{
     exit::Usage,
 };
 
-/// Take a backup of a running cluster, or check one.
+/// Back up a running cluster, or verify a backup.
 ///
-/// The operator's key signs each backup, so `oncekey restore` detects forged ones. `oncekey backup key`
-/// creates the key; keep it away from the nodes.
+/// Reads all users through any of the nodes, which keep serving meanwhile, and writes them to a new folder under
+/// --to. That can be a local folder or s3://bucket/path. S3 needs a build with the `s3` feature, and takes its
+/// credentials, region and endpoint from the usual AWS environment variables.
 ///
-/// Reads all users through any of the nodes, while they go on serving, and writes them to a new folder
-/// in a place for backups: a folder, or s3://bucket/path (credentials, region and endpoint from the
-/// environment variables of the AWS clients; needs a build with the feature `s3`). A backup contains no
-/// one-time prekeys and no secrets, but it names every user. See docs/operate/backup.md.
+/// Each backup is signed with the operator key, so that `oncekey restore` detects a forged one. Create the key
+/// with `oncekey backup key`, and keep it off the nodes.
+///
+/// A backup contains no one-time prekeys and no secrets, but it does contain every user name. See
+/// docs/operate/backup.md.
 #[derive(Debug, Args)]
 #[command(
     args_conflicts_with_subcommands = true,
@@ -50,53 +54,54 @@ pub(crate) struct Backup {
     command: Option<Command>,
     #[command(flatten)]
     nodes: Nodes,
-    /// The place for backups: a folder, file://… or s3://bucket/….
-    #[arg(long, value_name = "PLACE", required = true)]
+    /// Where backups are stored: a folder, file://… or s3://bucket/….
+    #[arg(long, value_name = "LOCATION", required = true)]
     to: Option<String>,
     #[command(flatten)]
     key: OperatorKeyFile,
-    /// Then delete the oldest complete backups of this cluster in the same place, until N are left.
+    /// After a successful backup, delete this cluster's oldest backups in the same location until N are left.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     keep: Option<u16>,
-    /// When most disks are lost: back up what the nodes at --admin still have, without a quorum. The
-    /// newest writes may be missing.
+    /// Back up a cluster that has lost its quorum, by reading the newest replicas that the nodes in --admin still have.
+    /// The latest writes may be missing.
     #[arg(long, conflicts_with = "keep")]
     without_quorum: bool,
 }
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Create an operator's key and print its public key.
+    /// Generate an operator key and print its public key.
     ///
-    /// It signs backups, and the epoch of a restored cluster. Use one key for all clusters that serve
+    /// The operator key signs backups and the epoch of a restored cluster. Use one key for all clusters that serve
     /// the same devices, and for no others. Give the public key to the devices (`oncekey device new
     /// --operator-key`, or `HttpConfig::with_operator_key` of the client library).
     Key {
-        /// The private key file to create; it must not exist.
+        /// File to write the private key to. It must not exist yet.
         #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
         out: PathBuf,
     },
-    /// Verify a backup: the operator's signature and every file.
+    /// Verify a backup's signature and the checksum of every file.
     Verify {
-        /// The folder of a backup, or a place with several, of which the newest is checked.
-        #[arg(value_name = "PLACE")]
-        place: String,
+        /// The backup to verify. If the location contains several backups, the newest is used.
+        #[arg(value_name = "LOCATION")]
+        location: String,
         #[command(flatten)]
         operator: OperatorKeyArgument,
     },
 }
 
-/// Fill a new cluster from a backup.
+/// Restore a backup into a new, empty cluster, for disaster recovery.
 ///
-/// Stop all nodes of the old cluster first. Start the new nodes with `starts_from = "backup"` in the
-/// section `cluster`, so that they serve no clients before the restore, and run `oncekey cluster init`.
-/// The new cluster has a new epoch: it hands out no one-time prekey of the old one, and devices publish
-/// new ones when they next connect.
-/// If you change `cluster.name`, the nodes need new peer certificates (`oncekey certs node`).
-/// To resume an interrupted restore, run the command again.
+/// First stop all nodes of the old cluster. Start the new nodes with `starts_from = "backup"` in the `[cluster]`
+/// section, so that they serve no clients before the restore, and run `oncekey cluster init`. If you change
+/// `cluster.name`, the nodes need new peer certificates (`oncekey certs node`). To resume an interrupted restore,
+/// run the command again.
 ///
-/// The backup must be signed with the operator's key. The signature does not prove that it is the newest
-/// backup: check the cluster and the time before you confirm. See docs/operate/backup.md.
+/// The restored cluster starts a new epoch: it never hands out a one-time prekey of the old cluster, and devices
+/// publish new ones when they next connect.
+///
+/// The backup must be signed with the operator key. A valid signature does not prove that the backup is the newest
+/// one, so check its cluster name and date before you confirm. See docs/operate/backup.md.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Example:
@@ -105,21 +110,22 @@ Example:
 pub(crate) struct Restore {
     #[command(flatten)]
     nodes: Nodes,
-    /// The folder of a backup, or a place with several, of which the newest is restored: a folder,
-    /// file://… or s3://bucket/….
-    #[arg(long, value_name = "PLACE")]
+    /// The backup to restore: a folder, file://… or s3://bucket/…. If the location contains several backups, the newest
+    /// is used.
+    #[arg(long, value_name = "LOCATION")]
     from: String,
     #[command(flatten)]
     key: OperatorKeyFile,
-    /// The records of all erasures, one in each line; see docs/operate/erasure.md. These users are erased before the
-    /// cluster serves, and the next owners of their names stay. Without it, users erased since the backup are back.
+    /// File with the records that `oncekey user erase` has printed, one per line. These users are erased again before
+    /// the cluster starts serving; anyone who registered one of their names later is kept. Without this file, users who
+    /// were erased after the backup was taken come back. See docs/operate/erasure.md.
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     erasures: Option<PathBuf>,
     /// Restore without asking for confirmation.
     #[arg(long)]
     yes: bool,
-    /// For a trial restore: do not sign the epoch. Devices that have the operator's key then ignore the
-    /// new cluster.
+    /// Restore as a disaster recovery drill. The new epoch is not signed, so devices and witnesses that know the
+    /// operator key ignore the restored cluster.
     #[arg(long)]
     drill: bool,
 }
@@ -133,29 +139,30 @@ pub(crate) async fn backup(arguments: &Backup) -> Result<()> {
             output::line(ByteString(key.public().as_bytes().to_vec()).to_text());
             return Ok(());
         }
-        Some(Command::Verify { place, operator }) => {
+        Some(Command::Verify { location, operator }) => {
             let missing =
                 "the operator's public key is missing: set --operator-key or ONCEKEY_OPERATOR_KEY";
             let operator_key =
                 operator.operator_key.as_ref().ok_or_else(|| Usage(missing.to_owned()))?;
-            let location = Location::open(place)?.newest().await?;
+            let location = Location::open(location)?.newest().await?;
             let manifest = backup::verify(&location, &operator_key.0).await?;
             describe(&manifest, &location);
             output::line("the backup is complete and signed with this key");
             return Ok(());
         }
     }
-    let to = arguments.to.as_deref().context("--to PLACE is required")?;
+    let to = arguments.to.as_deref().context("--to LOCATION is required")?;
     let key = arguments.key.open()?;
-    let place = Location::create(to)?;
+    let root = Location::create(to)?;
     let admin = arguments.nodes.open()?;
     let now = now();
-    let location = place.folder(&folder(now));
-    let is_alone = arguments.without_quorum;
-    let manifest = backup::take(&admin, &location, &key, now, is_alone, progress()).await?;
+    let location = root.folder(&folder(now));
+    let read_from =
+        if arguments.without_quorum { ReadFrom::NewestReplica } else { ReadFrom::Quorum };
+    let manifest = backup::take(&admin, &location, &key, now, read_from, progress()).await?;
     describe(&manifest, &location);
     if let Some(keep) = arguments.keep {
-        for removed in backup::prune(&place, key.public(), &manifest, keep.into()).await? {
+        for removed in backup::prune(&root, key.public(), &manifest, keep.into()).await? {
             output::line(format_args!("removed {removed}"));
         }
     }
@@ -174,7 +181,7 @@ pub(crate) async fn restore(arguments: &Restore) -> Result<()> {
     if !arguments.yes {
         confirm()?;
     }
-    let signer = (!arguments.drill).then_some(&key);
+    let signer = if arguments.drill { None } else { Some(&key) };
     let now = now();
     let restored =
         backup::restore(&admin, &location, &manifest, &erasures, signer, now, progress()).await?;
@@ -198,7 +205,7 @@ fn read_erasures(path: &Path) -> Result<RecordedErasures> {
     RecordedErasures::read(BufReader::new(file)).with_context(|| path.display().to_string())
 }
 
-/// Also says what will happen, so that the operator can still refuse.
+/// Works out which erasures to repeat, and prints that while the operator can still cancel.
 async fn plan_erasures(
     recorded: Option<RecordedErasures>,
     location: &Location,
@@ -212,13 +219,13 @@ async fn plan_erasures(
     };
     let plan = recorded.plan(location, manifest).await?;
     output::line(format_args!(
-        "users to erase again: {}; next owners of erased names, who stay: {}",
+        "users to erase again: {}; users who registered an erased name later, and are kept: {}",
         plan.erased_users, plan.next_owners
     ));
     Ok(plan)
 }
 
-/// Asks to confirm the backup, as an older one has a valid signature, too.
+/// Asks the operator to confirm the choice of backup, because an outdated one has a valid signature, too.
 fn confirm() -> Result<()> {
     ensure!(
         io::stdin().is_terminal(),

@@ -21,31 +21,32 @@ use time::{Duration, OffsetDateTime};
 /// How much clocks may differ.
 const SKEW: Duration = Duration::hours(1);
 
-/// Create a private CA and certificates.
+/// Create a private certificate authority (CA) and TLS certificates.
 ///
-/// Nodes on several machines need certificates: one each to prove to the others which node it is,
-/// and one, or one each, to show to clients. Every command writes a certificate and its key into
-/// --dir, in PEM, and prints the lines for the configuration of the node. No file is ever replaced:
-/// to renew a certificate, copy ca.pem and ca-key.pem to another folder, create it there and move both files
-/// into place; a node loads them within seconds, without a restart.
+/// Nodes on different machines authenticate each other with mutual TLS (mTLS), so each needs a certificate of its own.
+/// They also need a server certificate for clients, which they may share. Each subcommand writes a certificate and its
+/// private key to --dir, in PEM, and prints the lines to add to the node's configuration.
 ///
-/// Anyone with ca-key.pem can impersonate any node. Keep it off the nodes: they need ca.pem, their own
-/// certificate and their own key, and nothing else.
+/// Existing files are never overwritten. To renew a certificate, copy ca.pem and ca-key.pem to another folder, create
+/// the certificate there, and move both new files into place. A node reloads them within seconds, without a restart.
+///
+/// Anyone with ca-key.pem can impersonate any node, so keep it off the nodes. A node needs only ca.pem, its own
+/// certificate and its own key.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-A cluster of three nodes, each with one certificate for nodes, operators and clients:
+Set up three nodes, each with a single certificate for peers, operators and clients:
 
   oncekey certs ca
   for id in 1 2 3; do oncekey certs node --id $id --name node-$id.example.org; done
 
-Replace the CA without downtime (docs/operate/tls.md):
+Rotate the CA without downtime (docs/operate/tls.md):
 
   oncekey certs ca --dir new
   cat certs/ca.pem new/ca.pem > both.pem      # as tls.peer_ca on every node, then
-  oncekey certs node --dir new --id 1                     # for every node, then
+  oncekey certs node --dir new --id 1         # for every node, then
   # new/ca.pem alone as tls.peer_ca on every node")]
 pub(crate) struct Arguments {
-    /// Directory of the CA and of the new files. Created if missing.
+    /// Directory that holds the CA and receives the new files. Created if missing.
     #[arg(long, value_name = "DIR", global = true, default_value = "./certs",
           value_hint = ValueHint::DirPath)]
     dir: PathBuf,
@@ -57,39 +58,39 @@ pub(crate) struct Arguments {
 enum Command {
     /// Create a CA: ca.pem and ca-key.pem.
     Ca {
-        /// Days until it expires.
-        #[arg(long, value_name = "N", default_value = "3650",
+        /// Number of days until the certificate expires.
+        #[arg(long, value_name = "DAYS", default_value = "3650",
               value_parser = clap::value_parser!(u16).range(1..=36500))]
         days: u16,
     },
-    /// Create the certificate by which other nodes know a node: node-ID.pem and node-ID-key.pem.
+    /// Create a node's certificate for mTLS with its peers: node-ID.pem and node-ID-key.pem.
     Node {
-        /// The node, as node.id has it.
+        /// The node's id, as in its node.id setting.
         #[arg(long, value_name = "N",
               value_parser = clap::value_parser!(u64).range(1..NodeId::PLACES))]
         id: u64,
-        /// The cluster, as cluster.name has it.
+        /// The cluster's name, as in the cluster.name setting.
         #[arg(long, value_name = "NAME", default_value = "oncekey")]
         cluster: String,
-        /// A host name or an address under which operators or clients reach the node; may be given several
-        /// times. The certificate then serves these, too.
+        /// A host name or IP address at which operators or clients reach the node, so that the certificate is valid for
+        /// their connections, too. May be repeated.
         #[arg(long = "name", value_name = "HOST")]
         hosts: Vec<String>,
-        /// Days until it expires.
-        #[arg(long, value_name = "N", default_value = "365",
+        /// Number of days until the certificate expires.
+        #[arg(long, value_name = "DAYS", default_value = "365",
               value_parser = clap::value_parser!(u16).range(1..=36500))]
         days: u16,
     },
-    /// Create a certificate for clients: server.pem and server-key.pem.
+    /// Create a server certificate that nodes present to clients: server.pem and server-key.pem.
     Server {
-        /// A host name or an address under which clients reach the node; may be given several times.
+        /// A host name or IP address at which clients reach the nodes. May be repeated.
         #[arg(long = "name", value_name = "HOST", required = true)]
         names: Vec<String>,
-        /// Name of the files, without `.pem` and `-key.pem`.
-        #[arg(long = "as", value_name = "FILE", default_value = "server", value_parser = file_name)]
+        /// Base name of the two files: NAME.pem and NAME-key.pem.
+        #[arg(long = "file-name", value_name = "NAME", default_value = "server", value_parser = file_name)]
         file: String,
-        /// Days until it expires.
-        #[arg(long, value_name = "N", default_value = "365",
+        /// Number of days until the certificate expires.
+        #[arg(long, value_name = "DAYS", default_value = "365",
               value_parser = clap::value_parser!(u16).range(1..=36500))]
         days: u16,
     },
@@ -115,7 +116,7 @@ fn ca(dir: &Path, days: u16) -> Result<()> {
     let files = Files::new(dir, "ca");
     files.write(&certificate.pem(), &key)?;
     output::line(format_args!(
-        "A CA until {}, in {files}.\n\n\
+        "Created a CA, valid until {}, in {files}.\n\n\
          For the configuration of every node:\n\n  [tls]\n  peer_ca = {:?}",
         params.not_after.date(),
         files.certificate,
@@ -131,7 +132,7 @@ fn node(dir: &Path, id: u64, cluster: &str, hosts: &[String], days: u16) -> Resu
     let files = Files::new(dir, &format!("node-{id}"));
     let until = issue(dir, params, &name, &files)?;
     output::line(format_args!(
-        "{name} until {until}, in {files}.\n\n\
+        "Created a certificate for {name}, valid until {until}, in {files}.\n\n\
          For the configuration of node {id} of {cluster:?}:\n\n  \
          [tls]\n  peer_certificate = {:?}\n  peer_key = {:?}\n  peer_ca = {:?}",
         files.certificate,
@@ -154,7 +155,7 @@ fn server(dir: &Path, names: &[String], file: &str, days: u16) -> Result<()> {
     let first = names.first().map_or("", String::as_str);
     let until = issue(dir, params, first, &files)?;
     output::line(format_args!(
-        "{} until {until}, in {files}.\n\n\
+        "Created a certificate for {}, valid until {until}, in {files}.\n\n\
          For the configuration of the nodes:\n\n  \
          [tls]\n  certificate = {:?}\n  key = {:?}\n\n\
          Clients need the CA: --ca {:?}",
@@ -176,9 +177,9 @@ fn issue(dir: &Path, mut params: CertificateParams, name: &str, files: &Files) -
     };
     let certificate = read(&ca.certificate)?;
     let key = KeyPair::from_pem(&read(&ca.key)?)
-        .with_context(|| format!("{} has no key", ca.key.display()))?;
-    let end = end_of(&certificate)
-        .with_context(|| format!("{} has no certificate", ca.certificate.display()))?;
+        .with_context(|| format!("{} does not contain a private key", ca.key.display()))?;
+    let end = expiry_of(&certificate)
+        .with_context(|| format!("{} does not contain a certificate", ca.certificate.display()))?;
     ensure!(end > params.not_before, "the CA in {} has expired", dir.display());
     params.not_after = params.not_after.min(end);
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -192,7 +193,7 @@ fn issue(dir: &Path, mut params: CertificateParams, name: &str, files: &Files) -
 }
 
 /// When the certificate in `text` expires.
-fn end_of(text: &str) -> Result<OffsetDateTime> {
+fn expiry_of(text: &str) -> Result<OffsetDateTime> {
     let (_, pem) = x509_parser::pem::parse_x509_pem(text.as_bytes())?;
     Ok(pem.parse_x509()?.validity().not_after.to_datetime())
 }
@@ -225,7 +226,11 @@ impl Files {
             made.with_context(|| format!("cannot create {}", dir.display()))?;
         }
         for file in [&self.certificate, &self.key] {
-            ensure!(!file.exists(), "{} exists; it is not replaced", file.display());
+            ensure!(
+                !file.exists(),
+                "{} already exists and will not be overwritten",
+                file.display()
+            );
         }
         output::file(&self.key, 0o600, key.serialize_pem().as_bytes())?;
         output::file(&self.certificate, 0o644, certificate.as_bytes())
@@ -241,7 +246,9 @@ impl fmt::Display for Files {
 fn file_name(text: &str) -> Result<String, String> {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     if text.is_empty() || !text.bytes().all(plain) || text.starts_with('.') {
-        return Err(format!("{text:?} is not letters, digits, '-', '_' and '.'"));
+        return Err(format!(
+            "{text:?} must consist of letters, digits, '-', '_' and '.', and must not start with '.'"
+        ));
     }
     Ok(text.to_owned())
 }

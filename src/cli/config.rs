@@ -11,7 +11,7 @@ use oncekey_types::{Epoch, plural};
 
 use crate::{exit, serve::Settings};
 
-/// Print an example configuration that explains every key, or check a configuration.
+/// Print an example configuration that documents every setting, or check a configuration.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -25,9 +25,9 @@ pub(crate) struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Check a configuration, and what it refers to on this machine, without starting the node.
+    /// Validate a configuration, and the files and addresses it refers to, without starting the node.
     ///
-    /// Reads the configuration as `oncekey serve` does, and lists all problems. Then it exits with 2.
+    /// Reads the configuration exactly as `oncekey serve` does, and lists every problem. Exits with 2 if there are any.
     Check {
         /// The configuration file, in TOML.
         #[arg(value_name = "FILE", value_hint = ValueHint::FilePath)]
@@ -37,14 +37,15 @@ enum Command {
     },
     /// Print the public keys of the transparency log, in the format of c2sp.org/tlog-policy.
     ///
-    /// With the lines of the witnesses and a quorum added, this is the policy file that nodes, witnesses and clients
-    /// need. The comment with the VRF key is for clients. The keys depend on tlog.key_file and tlog.name.
+    /// Add a line for each witness and a quorum to get the policy file that nodes, witnesses and clients need for key
+    /// transparency. Keep the comment with the VRF key, because clients read it. The keys depend on tlog.key_file and
+    /// tlog.name.
     Tlog {
         /// The configuration file, in TOML.
         #[arg(value_name = "FILE", value_hint = ValueHint::FilePath)]
         file: Option<PathBuf>,
-        /// The epoch of the cluster, as `oncekey restore` prints it. Only witnesses and clients without the
-        /// operator's key need a policy with it.
+        /// The cluster's epoch, as printed by `oncekey restore`. After a restore, only witnesses and clients that do
+        /// not know the operator key need a policy for the new epoch.
         #[arg(long, default_value_t = 0)]
         epoch: u64,
         /// Public URL of the cluster, where witnesses read the log.

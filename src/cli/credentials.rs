@@ -15,11 +15,11 @@ use oncekey_x3dh::keys::{OperatorKeyPair, OperatorPublic};
 
 use crate::exit::Usage;
 
-/// A token that says who the caller is.
+/// The bearer token that authenticates the caller.
 #[derive(Debug, Args)]
 pub(crate) struct TokenArguments {
-    /// Token from your account system, for nodes that require one. Other users of this machine can
-    /// see command lines: prefer ONCEKEY_TOKEN or --token-file.
+    /// Bearer token from your account system, for nodes that require one. Other users of this machine can see command
+    /// lines, so prefer ONCEKEY_TOKEN or --token-file.
     #[arg(
         long,
         global = true,
@@ -28,7 +28,7 @@ pub(crate) struct TokenArguments {
         hide_env_values = true
     )]
     token: Option<SecretText>,
-    /// File with the token. Overrides --token.
+    /// File that contains the bearer token. Overrides --token.
     #[arg(long, global = true, value_name = "FILE", env = "ONCEKEY_TOKEN_FILE",
           value_hint = ValueHint::FilePath)]
     pub(crate) token_file: Option<PathBuf>,
@@ -43,7 +43,8 @@ impl TokenArguments {
 /// How an operator reaches the nodes.
 #[derive(Debug, Args)]
 pub(crate) struct OperatorAccess {
-    /// URLs of admin listeners. One node is enough; with several, some may be down.
+    /// Comma-separated URLs of the nodes' admin listeners. One is enough; if you list several, the command skips those
+    /// that are down.
     #[arg(
         long,
         global = true,
@@ -78,8 +79,8 @@ impl OperatorAccess {
 pub(crate) struct Nodes {
     #[command(flatten)]
     access: OperatorAccess,
-    /// How many seconds to retry while no node answers.
-    #[arg(long, value_name = "S", default_value = "60",
+    /// How long to keep retrying while no node responds.
+    #[arg(long, value_name = "SECONDS", default_value = "60",
           value_parser = clap::value_parser!(u64).range(1..=3600))]
     timeout_s: u64,
 }
@@ -95,7 +96,7 @@ impl Nodes {
 /// The public key with which backups and restored clusters are verified.
 #[derive(Debug, Args)]
 pub(crate) struct OperatorKeyArgument {
-    /// The operator's public key, as `oncekey backup key` prints it. A backup or a restored cluster is
+    /// The operator's public key, as printed by `oncekey backup key`. A backup or a restored cluster is
     /// accepted only if this key has signed it.
     #[arg(long, value_name = "KEY", env = "ONCEKEY_OPERATOR_KEY", allow_hyphen_values = true)]
     pub(crate) operator_key: Option<OperatorKey>,
@@ -104,7 +105,7 @@ pub(crate) struct OperatorKeyArgument {
 /// The private key that signs backups and restored clusters.
 #[derive(Debug, Args)]
 pub(crate) struct OperatorKeyFile {
-    /// The operator's private key, which signs backups and the epoch of a restored cluster. Required.
+    /// File with the operator's private key, which signs backups and the epoch of a restored cluster. Required.
     #[arg(long, value_name = "FILE", env = "ONCEKEY_OPERATOR_KEY_FILE",
           value_hint = ValueHint::FilePath)]
     key: Option<PathBuf>,
@@ -122,8 +123,9 @@ impl OperatorKeyFile {
 /// The transparency log that devices and witnesses check.
 #[derive(Debug, Args)]
 pub(crate) struct TlogPolicyArgument {
-    /// The policy file that the operator publishes, with the transparency log and its witnesses. A device
-    /// then checks that everybody gets the same keys of a user; it reads the file each time.
+    /// The key transparency policy that the operator publishes, which names the transparency log and its witnesses.
+    /// With it, a device checks that everyone is shown the same keys for a user. A device reads the file again for each
+    /// command.
     #[arg(long, alias = "policy", value_name = "FILE", env = "ONCEKEY_TLOG_POLICY",
           value_hint = ValueHint::FilePath)]
     pub(crate) tlog_policy: Option<PathBuf>,

@@ -11,12 +11,14 @@ pub(crate) struct Usage(pub(crate) String);
 
 /// Someone's keys have changed, and the user has not accepted or rejected them.
 #[derive(Debug, thiserror::Error)]
-#[error("{0} waits for your decision: see `oncekey device trust`")]
+#[error("{0} needs your decision: see `oncekey device trust`")]
 pub(crate) struct Undecided(pub(crate) &'static str);
 
 /// A message is stored, and a later command sends it to the devices that it has not reached.
 #[derive(Debug, thiserror::Error)]
-#[error("the message is stored, and waits for some devices; `oncekey device sync` tries again")]
+#[error(
+    "the message is stored, but has not gone to every device yet; `oncekey device sync` tries again"
+)]
 pub(crate) struct MessageWaits;
 
 /// An import has read its whole file, and has not imported every line.
@@ -37,7 +39,7 @@ pub(crate) fn code(error: &anyhow::Error) -> ExitCode {
         || matches!(start, Some(StartError::Certificate(_)));
     ExitCode::from(if is_usage {
         2
-    } else if matches!(error.downcast_ref(), Some(RunError::Fault(it)) if !it.is_transient)
+    } else if matches!(error.downcast_ref(), Some(RunError::Fault(fault)) if !fault.is_transient)
         || matches!(error.downcast_ref(), Some(RunError::DiskHangs))
         || start.is_some_and(StartError::is_fault)
     {

@@ -12,13 +12,13 @@ use oncekey_client::{http::Tls, internal::Connector};
 use oncekey_server::{Config, Overrides, tls::CertificateFiles};
 
 /// Shorter than the timeout of usual health checks.
-const LIMIT: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Ask the node of a configuration whether it can serve.
+/// Check whether the local node is ready to serve, for example as a container's health check.
 ///
-/// Reads the configuration as `oncekey serve` does and asks the node at listen.admin. Exits with 0
-/// when the node has keys for tokens, and every shard has a leader and is caught up; otherwise the last
-/// line says what is wrong. For the health check of a container.
+/// Reads the configuration as `oncekey serve` does, and queries the node at listen.admin. Exits with 0 if the node has
+/// the keys to verify tokens, and every shard has a leader and is caught up. Otherwise the last line of output says
+/// what is wrong.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -28,7 +28,7 @@ pub(crate) struct Arguments {
     /// The configuration file of the node, in TOML.
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     config: Option<PathBuf>,
-    /// Ask only whether the process answers.
+    /// Check only that the process responds (liveness), not that it is ready.
     #[arg(long)]
     live: bool,
 }
@@ -46,9 +46,7 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
     };
     let url = format!("{scheme}://{}{path}", config.admin);
     // The node runs on this machine, whatever its address is.
-    let reply = Http::with_timeout(LIMIT)
-        .with_connector(connector.without_proxy())
-        .request(Method::GET, &url)
-        .await;
+    let reply =
+        Http::with_timeout(TIMEOUT).with_connector(connector.without_proxy()).request(Method::GET, &url).await;
     reply.and_then(|reply| reply.expect_success()).context("the node is not healthy")
 }

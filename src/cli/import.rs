@@ -4,7 +4,7 @@ use std::{cell::Cell, fs::File, io::BufReader, path::PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use clap::{Args, ValueHint};
-use oncekey_admin::import::{LineReport, import};
+use oncekey_admin::import::{ImportMode, LineReport, import};
 use oncekey_api::{Problem, import::Imported};
 use oncekey_cli::{output, progress::Progress};
 
@@ -12,10 +12,12 @@ use crate::{credentials::Nodes, exit::LinesRefused};
 
 /// Import devices and their keys from another prekey server.
 ///
-/// The file has one device in each line, as JSON. The other server must have stopped handing out these
-/// keys for good. Each refused line is printed with its number, the item and the reason, and the import
-/// goes on. To resume an interrupted import, run the command again: it never brings back a key or a
-/// device, and changes no device that the cluster has. See docs/build/migration.md.
+/// The file contains one device per line, as JSON. The other server must have permanently stopped handing out these
+/// keys. Each refused line is printed with its line number, the offending field and the reason, and the import
+/// continues.
+///
+/// To resume an interrupted import, run the command again. That is safe: an import never brings back a used key or a
+/// removed device, and never changes a device that the cluster already has. See docs/build/migration.md.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -25,10 +27,10 @@ Examples:
 
 The exit code is 5 if the whole file was read and some lines were refused.")]
 pub(crate) struct Arguments {
-    /// The file, or a pipe such as /dev/stdin.
+    /// The file to import, or a pipe such as /dev/stdin.
     #[arg(value_name = "FILE", value_hint = ValueHint::FilePath)]
     file: PathBuf,
-    /// Check the keys of each line, and its conflicts with what the cluster has, but change nothing.
+    /// Validate each line and check it for conflicts with the cluster's data, but change nothing.
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -54,14 +56,15 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
         count.update(|count| count + 1);
         progress.advance(bytes);
     };
-    let result = import(&admin, BufReader::with_capacity(1 << 20, file), *dry_run, report).await;
+    let mode = if *dry_run { ImportMode::DryRun } else { ImportMode::Apply };
+    let result = import(&admin, BufReader::with_capacity(1 << 20, file), mode, report).await;
     progress.finish();
     let [new, earlier, refused] = [new, earlier, refused].map(Cell::into_inner);
     let verb = if *dry_run { "would be imported" } else { "imported" };
     output::warn(format_args!(
         "devices: {new} {verb}, {earlier} imported before, {refused} refused"
     ));
-    result.context("the import has stopped; run it again to go on")?;
+    result.context("the import has stopped; run it again to resume")?;
     ensure!(refused == 0, LinesRefused);
     Ok(())
 }

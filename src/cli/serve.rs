@@ -24,10 +24,11 @@ const THREADS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Run one node of a cluster.
 ///
-/// Flags override environment variables, and these override the configuration file. `oncekey
-/// config` prints every key with its meaning. SIGTERM and Ctrl-C stop the node after the requests
-/// in flight; a second signal stops it at once, without losing acknowledged data. SIGHUP reloads
-/// the certificates.
+/// Settings come from the configuration file, then environment variables, then --set; later sources override earlier
+/// ones. `oncekey config` documents every setting.
+///
+/// SIGTERM or Ctrl-C stops the node gracefully, after the requests in flight. A second signal stops it immediately,
+/// without losing acknowledged data. SIGHUP reloads the certificates.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -40,7 +41,7 @@ pub(crate) struct Arguments {
     config: Option<PathBuf>,
     #[command(flatten)]
     set: Settings,
-    /// Be killed when the process with this id, the parent, ends.
+    /// Exit when the parent process, which has this id, ends.
     #[arg(long, value_name = "PID", hide = true)]
     parent: Option<i32>,
 }
@@ -48,7 +49,7 @@ pub(crate) struct Arguments {
 /// Keys of the configuration that override its file.
 #[derive(Debug, Args)]
 pub(crate) struct Settings {
-    /// Set one key of the configuration; may be given several times.
+    /// Override one setting of the configuration. May be repeated.
     #[arg(long, value_name = "SECTION.KEY=VALUE", value_parser = key_value)]
     set: Vec<(String, String)>,
 }
@@ -108,16 +109,16 @@ async fn serve(config: Config) -> Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut hang_up = signal(SignalKind::hangup())?;
-    let mut asked = async move || {
+    let mut stop_signal = async move || {
         tokio::select! {
             _ = terminate.recv() => "SIGTERM",
             _ = interrupt.recv() => "SIGINT",
         }
     };
-    // A node that still starts may be ended too.
+    // A signal also stops a node that is still starting.
     let server = tokio::select! {
         server = Server::start(config) => server.context("cannot start the node")?,
-        _ = asked() => return Ok(()),
+        _ = stop_signal() => return Ok(()),
     };
     let reload = server.reload();
     tokio::spawn(async move {
@@ -127,11 +128,11 @@ async fn serve(config: Config) -> Result<()> {
     });
     let (first, again) = tokio::sync::oneshot::channel();
     let signals = tokio::spawn(async move {
-        let signal = asked().await;
+        let signal = stop_signal().await;
         tracing::info!(signal, "shutting down after a signal");
         // The server may have ended by itself.
         let _ = first.send(());
-        asked().await
+        stop_signal().await
     });
     tokio::select! {
         ended = server.run_until(async { drop(again.await) }) => Ok(ended?),

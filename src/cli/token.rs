@@ -28,40 +28,41 @@ pub(crate) struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Create a key that signs tokens, and the key set for auth.jwks_file.
+    /// Generate a key that signs tokens, and the JWK set for the nodes' auth.jwks_file setting.
     Key {
-        /// Directory for both. Created if missing.
+        /// Directory to write both files to. Created if missing.
         #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
         dir: PathBuf,
     },
     Mint(Mint),
 }
 
-/// Print a token.
+/// Create a signed token (JWT) and print it.
 #[derive(Debug, Args)]
 struct Mint {
     /// The private key that `oncekey token key` created.
     #[arg(long, value_name = "FILE", env = "ONCEKEY_ISSUER_KEY_FILE", value_hint = ValueHint::FilePath)]
     key: PathBuf,
-    /// The user.
+    /// The user that the token authenticates: its `sub` claim.
     #[arg(long, value_name = "NAME")]
     user: UserId,
-    /// A device that needs no signatures with this token, if auth.devices of the nodes is "token".
+    /// Id of the device that the token authenticates. If the nodes' auth.devices setting is "token", that device does
+    /// not have to sign its requests.
     #[arg(long, value_name = "N")]
     device: Option<DeviceId>,
-    /// Lifetime in seconds.
-    #[arg(long, value_name = "S", default_value = "3600")]
+    /// How long the token is valid.
+    #[arg(long, value_name = "SECONDS", default_value = "3600")]
     lifetime_s: u32,
-    /// Scopes, separated by spaces. oncekey:operator makes an operator's token, oncekey:reset-account-key lets a user
-    /// replace a lost account key, and oncekey:backend lets a backend fetch for its users. oncekey:support allows only
-    /// `oncekey user show`, and oncekey:erase only `oncekey user erase`.
+    /// Space-separated scopes. oncekey:operator grants operator access, oncekey:reset-account-key lets a user reset a
+    /// lost account key, and oncekey:backend lets a backend fetch bundles on behalf of its users. oncekey:support
+    /// allows only `oncekey user show`, and oncekey:erase allows only `oncekey user erase`.
     #[arg(long, value_name = "SCOPES", default_value = "")]
     scope: String,
-    /// The claim iss: auth.issuer of the nodes.
-    #[arg(long, value_name = "TEXT", env = "ONCEKEY_ISSUER", default_value = ISSUER)]
+    /// The token's `iss` claim, which must match the nodes' auth.issuer setting.
+    #[arg(long, value_name = "ISSUER", env = "ONCEKEY_ISSUER", default_value = ISSUER)]
     issuer: String,
-    /// The claim aud: auth.audience of the nodes.
-    #[arg(long, value_name = "TEXT", default_value = AUDIENCE)]
+    /// The token's `aud` claim, which must match the nodes' auth.audience setting.
+    #[arg(long, value_name = "AUDIENCE", default_value = AUDIENCE)]
     audience: String,
 }
 

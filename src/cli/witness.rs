@@ -24,13 +24,13 @@ use crate::{
 
 /// Run a witness: cosign transparency logs, so that servers cannot show different logs to different clients.
 ///
-/// Any C2SP witness works (c2sp.org/tlog-witness). This one also checks every new entry of a log against all entries
-/// before it. Run it on a machine that the operator of the servers does not control. Prints its public key when it
-/// starts. If the folder is lost, do not reuse the name: start a new witness, and replace the old one in
+/// Any C2SP witness (c2sp.org/tlog-witness) works with Oncekey, but this one also checks every new log entry against
+/// all earlier ones. Run it on a machine that the operator of the servers does not control. It prints its public key
+/// when it starts. If its folder is lost, do not reuse the name: start a new witness, and replace the old one in
 /// tlog.policy_file and in clients.
 ///
-/// With --operator-key, it follows a cluster that is restored from a backup to its new log. Otherwise it needs a new
-/// policy then.
+/// With --operator-key, the witness automatically follows a cluster that was restored from a backup to its new log.
+/// Without that option, it needs a new policy after a restore.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Example:
@@ -46,13 +46,13 @@ pub(crate) struct Arguments {
     ca: CaArgument,
     #[command(flatten)]
     operator: OperatorKeyArgument,
-    /// Folder for the key and the logs as they were cosigned. Created if missing.
+    /// Folder for the witness's private key and the logs that it has cosigned. Created if missing.
     #[arg(long, value_hint = ValueHint::DirPath)]
     dir: PathBuf,
     /// Address to listen on for checkpoints.
     #[arg(long, default_value = "127.0.0.1:7380")]
     listen: SocketAddr,
-    /// Be killed when the process with this id, the parent, ends.
+    /// Exit when the parent process, which has this id, ends.
     #[arg(long, value_name = "PID", hide = true)]
     parent: Option<i32>,
 }
@@ -71,13 +71,14 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
     let key = dir.join("key.jwk");
     let is_new = !key.exists();
     let seed = if is_new { key_file::create(&key)? } else { key_file::open(&key)? };
-    let cosigner = Cosigner::new(name, &seed).context("--name must be the name of a server")?;
+    let cosigner = Cosigner::new(name, &seed)
+        .context("--name must be a server name, such as witness.example.net")?;
     let text =
         fs::read_to_string(policy).with_context(|| format!("cannot read {}", policy.display()))?;
     let logs = Policy::of_logs(&text).with_context(|| policy.display().to_string())?;
     ensure!(
         !logs.logs().is_empty(),
-        "{} names no log: it must have the output of `oncekey config tlog`",
+        "{} lists no log: it must contain the output of `oncekey config tlog`",
         policy.display()
     );
     let public = cosigner.public().clone();

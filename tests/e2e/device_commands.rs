@@ -249,7 +249,7 @@ async fn a_home_comes_back_from_its_backup_and_the_old_one_notices() -> Result<(
 
     let restored = Terminal::new(&cluster, homes.path().join("restored"));
     restored.good(&["restore", &file]).await?;
-    restored.run(&["sync"]).await?.ending(0)?.saying("asked again")?;
+    restored.run(&["sync"]).await?.ending(0)?.saying("asked to resend")?;
     // Bob has never written to Alice, so she gets no resend request that he does not see.
     restored.run(&["inbox"]).await?.ending(1)?.saying("could not be decrypted")?;
     alice.shows("").await?;
@@ -284,13 +284,13 @@ async fn a_second_device_is_written_to_once_the_first_has_signed_for_it() -> Res
     phone.good(&["add", code]).await?;
     laptop.good(&["sync"]).await?;
     phone.good(&["sync"]).await?;
-    strict.run(&["devices", "bob"]).await?.ending(0)?.saying("it gets nothing")?;
+    strict.run(&["devices", "bob"]).await?.ending(0)?.saying("it receives no messages")?;
     let listed = strict.json(&["devices", "bob"]).await?;
     let key = listed["devices"][1]["identity_key"].as_str().context("no identity key")?;
     strict.good(&["trust", "device", "reject", "bob", key]).await?;
     strict.run(&["devices", "bob"]).await?.ending(0)?.saying("rejected")?;
     strict.good(&["trust", "device", "accept", "bob", key]).await?;
-    ensure!(!strict.good(&["devices", "bob"]).await?.contains("it gets nothing"));
+    ensure!(!strict.good(&["devices", "bob"]).await?.contains("it receives no messages"));
 
     laptop.good(&["send", "alice", "from the laptop"]).await?;
     phone.shows("bob: from the laptop").await?;

@@ -1,4 +1,4 @@
-//! `oncekey cluster check`: has every node scrub its replicas, and shows what they find.
+//! `oncekey cluster check`: asks every node to scrub its replicas, and shows what they find.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ pub(super) async fn run(http: &Http, url: &str, timeout: Duration) -> Result<Che
         let progress = running.map(progress).collect::<Vec<_>>().join("; ");
         if began.elapsed() >= timeout {
             bail!(
-                "the check is not complete after {} s: {progress}. The nodes go on with it; repeat \
+                "the check is not complete after {} s: {progress}. The nodes continue with it; repeat \
                  the command to wait longer",
                 timeout.as_secs()
             );

@@ -1,4 +1,4 @@
-//! What each command of `oncekey cluster` must bring about, and what is still missing of that.
+//! The effect that each `oncekey cluster` command waits for, and what is still missing.
 //!
 //! The node that is asked may apply a change after it has confirmed it. So an effect includes that this node
 //! shows the change itself; otherwise a cluster that has not begun would look like one that is done.
@@ -19,7 +19,7 @@ pub(super) enum Effect<'a> {
     Formed,
     /// The nodes are active members. Those that answer are connected to the others, and have their share of the replicas.
     Joined(&'a [NodeId]),
-    /// There are so many shards, or as many as fit the nodes. No split is left to do, and no replica to move.
+    /// There are this many shards, or as many as fit the nodes. No split is left to do, and no replica to move.
     Split(Option<u16>),
     Removed(&'a [NodeId]),
     /// The node leads neither a shard nor the membership.
@@ -51,10 +51,12 @@ impl Effect<'_> {
                 }
             }
             Self::Removed(nodes) => for_each(nodes, |node| unremoved(cluster, node)),
-            Self::Paused(node) if member(cluster, node).is_some_and(|it| it.paused) => {
+            Self::Paused(node) if member(cluster, node).is_some_and(|member| member.paused) => {
                 still_led(cluster, node)
             }
-            Self::Resumed(node) if member(cluster, node).is_some_and(|it| !it.paused) => Vec::new(),
+            Self::Resumed(node) if member(cluster, node).is_some_and(|member| !member.paused) => {
+                Vec::new()
+            }
             Self::Paused(_) | Self::Resumed(_) => not_applied(cluster),
             Self::Finalized(version) if cluster.cluster_version.active >= version => Vec::new(),
             Self::Finalized(version) if cluster.cluster_version.target < version => {
@@ -67,7 +69,7 @@ impl Effect<'_> {
         }
     }
 
-    /// Why the effect will not come, if it was on its way `before` and another request has replaced it `now`.
+    /// Why the effect will never come, if it was in progress `before` and another request has superseded it `now`.
     pub(super) fn replaced(self, before: &Cluster, now: &Cluster) -> Option<String> {
         if let Self::Removed(nodes) = self {
             let state = |cluster, node| member(cluster, node).map(|member| member.state);
@@ -119,24 +121,30 @@ fn unremoved(cluster: &Cluster, node: NodeId) -> Vec<String> {
         Some(member) if member.state != MemberState::Draining => not_applied(cluster),
         Some(_) if cluster.rebalancing => moves(cluster),
         Some(_) if !cluster.postponed_moves.is_empty() => cluster.postponed_moves.clone(),
-        Some(_) => vec![format!("node {node} has not left the membership yet{}", lost(cluster))],
+        Some(_) => {
+            vec![format!("node {node} has not left the membership yet{}", lost_members(cluster))]
+        }
     }
 }
 
 fn not_applied(cluster: &Cluster) -> Vec<String> {
-    vec![format!("node {} has not applied the change yet{}", cluster.node, lost(cluster))]
+    vec![format!("node {} has not applied the change yet{}", cluster.node, lost_members(cluster))]
 }
 
 /// The members that answer, but whose reports show no connection with `node` in both directions yet. Until they do,
 /// the cluster names that as the reason why it does not split.
 fn unconnected(cluster: &Cluster, node: NodeId) -> Vec<String> {
     let reaches = |from: NodeId, to: NodeId| {
-        let report =
-            cluster.nodes.iter().find(|it| it.id == from).and_then(|it| it.report.as_ref());
+        let report = cluster
+            .nodes
+            .iter()
+            .find(|status| status.id == from)
+            .and_then(|status| status.report.as_ref());
         report.is_some_and(|report| report.paths.iter().any(|path| path.node == to))
     };
-    let active = cluster.members.iter().filter(|it| it.alive && it.state == MemberState::Active);
-    let others = active.map(|it| it.id).filter(|other| *other != node);
+    let active =
+        cluster.members.iter().filter(|member| member.alive && member.state == MemberState::Active);
+    let others = active.map(|member| member.id).filter(|other| *other != node);
     let missing = others.filter(|other| !reaches(node, *other) || !reaches(*other, node));
     missing.map(|other| format!("nodes {node} and {other} have not connected yet")).collect()
 }
@@ -147,28 +155,41 @@ fn unsplit(cluster: &Cluster, count: u16) -> Option<String> {
     let has = cluster.placement.len();
     let not_applied = || {
         let why = "has not applied the change yet, or a later request has replaced it";
-        format!("node {node} {why}{}", lost(cluster))
+        format!("node {node} {why}{}", lost_members(cluster))
     };
-    cluster.splitting.as_ref().map(view::splits).or_else(|| (has < count.into()).then(not_applied))
+    match &cluster.splitting {
+        Some(splitting) => Some(view::splits(splitting)),
+        None if has < count.into() => Some(not_applied()),
+        None => None,
+    }
 }
 
 /// Why the shard hands out no one-time prekeys, if it does not.
 fn unserved(cluster: &Cluster, placed: &Placement) -> Option<String> {
     let shard = placed.shard;
-    let why = among(cluster, &placed.replicas);
+    let why = lost_among(cluster, &placed.replicas);
     let Some(leader) = placed.leader.filter(|leader| !is_lost(cluster, *leader)) else {
         return Some(format!("shard {shard} has no leader{why}"));
     };
     let alive = placed.replicas.iter().filter(|node| !is_lost(cluster, **node)).count();
-    let replica = cluster.shards.iter().find(|it| it.shard == shard);
-    let is_out_of_contact = replica.is_some_and(|it| !it.in_contact || it.applied == 0);
-    let report = cluster.nodes.iter().find(|it| it.id == leader).and_then(|it| it.report.as_ref());
-    let progress = report.and_then(|report| report.shards.iter().find(|it| it.shard == shard));
+    let replica = cluster.shards.iter().find(|replica| replica.shard == shard);
+    let is_out_of_contact =
+        replica.is_some_and(|replica| !replica.in_contact || replica.applied == 0);
+    let report = cluster
+        .nodes
+        .iter()
+        .find(|status| status.id == leader)
+        .and_then(|status| status.report.as_ref());
+    let progress =
+        report.and_then(|report| report.shards.iter().find(|replica| replica.shard == shard));
     // A leader begins with an entry of its own, which is applied only when a quorum has it.
-    let has_committed = progress.is_some_and(|it| it.replicas.is_some() && it.applied > 0);
-    (2 * alive <= placed.replicas.len() || is_out_of_contact || !has_committed).then(|| {
-        format!("no quorum of shard {shard} has confirmed its leader yet, node {leader}{why}")
-    })
+    let has_committed =
+        progress.is_some_and(|replica| replica.replicas.is_some() && replica.applied > 0);
+    let has_quorum = 2 * alive > placed.replicas.len();
+    if has_quorum && !is_out_of_contact && has_committed {
+        return None;
+    }
+    Some(format!("no quorum of shard {shard} has confirmed its leader yet, node {leader}{why}"))
 }
 
 /// The replicas that move, or that are about to.
@@ -179,14 +200,16 @@ fn moves(cluster: &Cluster) -> Vec<String> {
         let shard = placed.shard;
         let from = replicas(&placed.replicas, &placed.learners);
         let to = replicas(voters, learners);
-        let why = among(cluster, &[&placed.replicas, voters].concat());
+        let why = lost_among(cluster, &[&placed.replicas, voters].concat());
         Some(format!("shard {shard} moves from the nodes {from} to {to}{why}"))
     };
     let lines: Vec<_> = cluster.placement.iter().filter_map(line).collect();
-    match (lines.is_empty(), cluster.postponed_moves.is_empty()) {
-        (false, _) => lines,
-        (true, false) => cluster.postponed_moves.clone(),
-        (true, true) => vec![format!("the next replica has not begun to move{}", lost(cluster))],
+    if !lines.is_empty() {
+        lines
+    } else if !cluster.postponed_moves.is_empty() {
+        cluster.postponed_moves.clone()
+    } else {
+        vec![format!("the next replica has not begun to move{}", lost_members(cluster))]
     }
 }
 
@@ -208,35 +231,38 @@ fn still_led(cluster: &Cluster, node: NodeId) -> Vec<String> {
     });
     let membership = match cluster.membership_leader {
         Some(leader) if leader != node => None,
-        Some(_) => Some(format!("node {node} still leads the membership{}", lost(cluster))),
-        None => Some(format!("the membership has no leader{}", lost(cluster))),
+        Some(_) => Some(format!("node {node} still leads the membership{}", lost_members(cluster))),
+        None => Some(format!("the membership has no leader{}", lost_members(cluster))),
     };
     shards.chain(membership).collect()
 }
 
-/// What a shard whose replicas do not move still lacks of what the voting regions ask for.
+/// How a shard that is not moving still differs from the placement that the voting regions require.
 fn misplaced(cluster: &Cluster, placed: &Placement) -> Option<String> {
     let shard = placed.shard;
     let has_replica = |node: NodeId| {
-        let state = cluster.nodes.iter().find(|it| it.id == node && it.alive);
-        let report = state.and_then(|it| it.report.as_ref());
-        report.is_some_and(|report| report.shards.iter().any(|it| it.shard == shard))
+        let state = cluster.nodes.iter().find(|status| status.id == node && status.alive);
+        let report = state.and_then(|status| status.report.as_ref());
+        report.is_some_and(|report| report.shards.iter().any(|replica| replica.shard == shard))
     };
     if let Some(node) = placed.learners.iter().find(|node| !has_replica(**node)) {
-        let why = among(cluster, &[*node]);
+        let why = lost_among(cluster, &[*node]);
         return Some(format!("node {node} has not caught up as a learner of shard {shard}{why}"));
     }
     // If all nodes of the voting regions answer, a voter outside them is there for lack of a better node.
-    let is_outside =
-        |node: &&NodeId| member(cluster, **node).is_some_and(|it| view::is_outside(cluster, it));
+    let is_outside = |node: &&NodeId| {
+        member(cluster, **node).is_some_and(|member| view::is_outside(cluster, member))
+    };
     let awaits_nodes =
         cluster.members.iter().any(|member| !member.alive && !view::is_outside(cluster, member));
     if let Some(node) = placed.replicas.iter().find(is_outside).filter(|_| awaits_nodes) {
-        return Some(format!("node {node} still votes for shard {shard}{}", lost(cluster)));
+        return Some(format!("node {node} still votes for shard {shard}{}", lost_members(cluster)));
     }
     let is_first = |node: &NodeId| {
         let first = cluster.voting_regions.first();
-        first.is_none_or(|first| member(cluster, *node).is_some_and(|it| it.region == *first))
+        first.is_none_or(|first| {
+            member(cluster, *node).is_some_and(|member| member.region == *first)
+        })
     };
     let Some(leader) = placed.leader.filter(|leader| !is_first(leader)) else {
         return unserved(cluster, placed);
@@ -245,7 +271,9 @@ fn misplaced(cluster: &Cluster, placed: &Placement) -> Option<String> {
     let why: Option<Vec<_>> = wanted.map(|node| cannot_lead(cluster, *node)).collect();
     let why = match why {
         None => "the next leader must have been up for ten seconds".to_owned(),
-        Some(why) if why.is_empty() => format!("the first region has no voter{}", lost(cluster)),
+        Some(why) if why.is_empty() => {
+            format!("the first region has no voter{}", lost_members(cluster))
+        }
         Some(why) => why.join(", "),
     };
     Some(format!("node {leader} still leads shard {shard}: {why}"))
@@ -262,14 +290,14 @@ fn cannot_lead(cluster: &Cluster, node: NodeId) -> Option<String> {
 }
 
 /// The end of a sentence that names the members that do not answer; empty if all do.
-fn lost(cluster: &Cluster) -> String {
-    among(cluster, &cluster.members.iter().map(|member| member.id).collect::<Vec<_>>())
+fn lost_members(cluster: &Cluster) -> String {
+    lost_among(cluster, &cluster.members.iter().map(|member| member.id).collect::<Vec<_>>())
 }
 
-/// The same for some `nodes`.
-fn among(cluster: &Cluster, nodes: &[NodeId]) -> String {
-    let members = cluster.members.iter().filter(|it| it.state != MemberState::Joining);
-    let lost = members.filter(|it| !it.alive && nodes.contains(&it.id));
-    let lost: Vec<_> = lost.map(|it| format!("node {} does not answer", it.id)).collect();
+/// Like [`lost_members`], but only for these `nodes`.
+fn lost_among(cluster: &Cluster, nodes: &[NodeId]) -> String {
+    let members = cluster.members.iter().filter(|member| member.state != MemberState::Joining);
+    let lost = members.filter(|member| !member.alive && nodes.contains(&member.id));
+    let lost: Vec<_> = lost.map(|member| format!("node {} does not answer", member.id)).collect();
     if lost.is_empty() { String::new() } else { format!(": {}", lost.join(", ")) }
 }

@@ -30,19 +30,18 @@ use crate::{
 /// Default time for a change, and for one that moves replicas or users.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const MOVE_TIMEOUT: Duration = Duration::from_secs(3600);
-/// Timeout of the request for a change. That for a replacement may be answered only after a minute.
+/// Timeout of the request for a change. A request to replace a node may take a minute.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Minimum time before a line that says what a command waits for.
 const SHOW_INTERVAL: Duration = Duration::from_secs(1);
-/// Most reasons in such a line. There may be one for each shard.
+/// Maximum number of reasons in such a line. There may be one for each shard.
 const REASONS_MAX: usize = 5;
 
-/// See and change a cluster, through the admin listener of any of its nodes.
+/// Inspect and manage a cluster through the admin listener of any of its nodes.
 ///
-/// A command succeeds only when its change is complete, and says what it waits for until then. If
-/// it times out or is interrupted, the cluster goes on with a change that it has accepted. All
-/// commands are safe to repeat.
+/// A command waits until its change is complete, and reports what it is waiting for. If it times out or is interrupted,
+/// the cluster still carries out a change that it has accepted. All commands are safe to repeat.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -61,14 +60,15 @@ Examples:
 pub(crate) struct Arguments {
     #[command(flatten)]
     access: OperatorAccess,
-    /// Print what the node answers, as JSON.
+    /// Print the node's response as JSON.
     #[arg(long, global = true)]
     json: bool,
-    /// How many seconds to wait for a change or a check. Default: 60, and 3600 for check, join, split, drain, replace and regions.
-    #[arg(long, global = true, value_name = "S",
+    /// How long to wait for the command to complete. Default: 3600 for check, join, split, drain, replace and regions,
+    /// and 60 for the others.
+    #[arg(long, global = true, value_name = "SECONDS",
           value_parser = clap::value_parser!(u64).range(1..=7 * 24 * 3600))]
     timeout_s: Option<u64>,
-    /// Show the status again whenever it changes. The other commands always show their progress.
+    /// With `status`: keep running, and print the status again whenever it changes.
     #[arg(long, global = true)]
     watch: bool,
     #[command(subcommand)]
@@ -77,115 +77,115 @@ pub(crate) struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Show nodes, shards, leaders, moving replicas, splits, what the cluster survives, and its alarms.
+    /// Show nodes, shards, leaders, rebalancing, splits, fault tolerance and alarms.
     ///
-    /// Each alarm is a line that begins with "problem:" and names its section of the runbook. The
-    /// exit code is 0 if there is none, 7 if there are some, and 1 if the node does not answer.
-    /// With --json it is 0 whenever the node answers; read the field `alarms`.
+    /// Each alarm is a line that begins with "problem:" and links to its section of the runbook. The exit code is 0 if
+    /// there are no alarms, 7 if there are any, and 1 if the node does not respond. With --json the exit code is 0
+    /// whenever the node responds, so scripts should read the `alarms` field.
     Status,
-    /// Scrub all replicas now: read their files and records, and compare them with each other.
+    /// Scrub all replicas now: verify their checksums and compare them with each other.
     ///
-    /// Every node does this by itself twice a day. Clients are served meanwhile, and each node spends
-    /// at most half of one core's time on it. A node that finds damage repairs its replica from the
-    /// others. The exit code is 0 only if every replica on every node was intact.
+    /// Every node also does this automatically twice a day. The cluster keeps serving, and each node uses at most half
+    /// a CPU core for the scrub. A node that finds damage repairs its replica from the others. The exit code is 0 only
+    /// if every replica on every node was intact.
     Check,
     #[command(flatten)]
-    Change(Change),
+    Operation(Operation),
 }
 
 #[derive(Debug, Subcommand)]
-enum Change {
-    /// Form a new cluster of nodes without data. Run it once, on one of them.
+enum Operation {
+    /// Bootstrap a new cluster from empty nodes. Run this once, against any one of them.
     Init {
-        /// Peer address of another node; may be given several times. Default: the addresses in the
-        /// node's cluster.join.
+        /// Peer address of another node. May be repeated. Default: the addresses in the node's cluster.join setting.
         #[arg(long = "peer", value_name = "HOST:PORT")]
         peers: Vec<String>,
-        /// Replicas of each shard. Default: 3, as soon as there are three nodes.
+        /// Replication factor: the number of replicas of each shard. Default: 3, as soon as there are three nodes.
         #[arg(long, value_name = "N",
               value_parser = clap::value_parser!(u16).range(1..=i64::from(limits::REPLICAS_MAX)))]
         replicas: Option<u16>,
     },
-    /// Admit nodes that have asked to join, or cancel their drain.
+    /// Add nodes that are waiting to join the cluster, or cancel a drain.
     Join {
-        /// The nodes. Default: the one at --admin.
+        /// Ids of the nodes to add. Default: the node at --admin.
         #[arg(value_name = "NODE")]
         nodes: Vec<NodeId>,
     },
-    /// Split shards now, so that all nodes share the users. Clients are served meanwhile.
+    /// Split shards now, to spread the users over all nodes. The cluster keeps serving.
     ///
     /// Splits are permanent: shards never merge, and more shards mean smaller batches of
-    /// requests. One shard fits as long as every node has a replica of it. With more nodes than
-    /// that, the smallest power of two fits that is at least the number of nodes: 4 shards for 4
-    /// nodes, 8 for 5 to 8.
+    /// requests. A single shard is enough as long as every node holds a replica of it. With more nodes than replicas,
+    /// the recommended number of shards is the number of nodes, rounded up to a power of two: 4 shards for 4 nodes, 8
+    /// shards for 5 to 8 nodes.
     ///
-    /// The cluster splits to that number by itself when nodes were added and all nodes have been
-    /// up for five minutes. To prevent that, give --shards the number that it has now. That holds
-    /// until it has more nodes.
+    /// After nodes are added, the cluster splits to that number automatically, once all nodes have been up for five
+    /// minutes. To prevent this, pass the current number of shards to --shards. That choice holds until more nodes are
+    /// added.
     ///
-    /// Shards split one after the other. A split waits, and says why, while a node is lost or being
-    /// drained, a backup is being restored, or a disk is too full. A new request replaces the
-    /// number of an earlier one, but the split that is running always finishes.
+    /// Shards split one at a time. A split waits, and reports why, while a node is down or draining, a backup is being
+    /// restored, or a disk is too full. A new request overrides the target of an earlier one, but a split that has
+    /// started always finishes.
     Split {
-        /// Number of shards afterwards, no fewer than there are. Default: the number that fits the nodes.
+        /// Target number of shards, which cannot be lower than the current one. Default: the recommended number for the
+        /// cluster's nodes.
         #[arg(long, value_name = "N",
               value_parser = clap::value_parser!(u16).range(1..=i64::from(limits::SHARDS_MAX)))]
         shards: Option<u16>,
     },
-    /// Move everything away from nodes, then remove them.
+    /// Move all replicas off the given nodes, then remove the nodes from the cluster.
     ///
-    /// The nodes may be dead or alive. The replicas of a dead one are rebuilt from the others at
-    /// once, without waiting for cluster.repair_after_ms.
+    /// This also works for nodes that are down: their replicas are rebuilt from the other nodes immediately, without
+    /// waiting for cluster.repair_after_ms.
     Drain {
-        /// The nodes.
+        /// Ids of the nodes to drain.
         #[arg(value_name = "NODE", required = true)]
         nodes: Vec<NodeId>,
-        /// Drain them even if fewer nodes remain than a shard has replicas.
+        /// Drain the nodes even if that leaves fewer nodes than the replication factor.
         #[arg(long)]
         force: bool,
     },
-    /// Replace a node, even a lost one, with a node that has asked to join.
+    /// Replace a node, even one that is down, with a node that is waiting to join.
     Replace {
-        /// The old node. It must never be started again.
+        /// Id of the node to remove. It must never be started again.
         old: NodeId,
-        /// The new node.
+        /// Id of the node that takes over its replicas.
         new: NodeId,
     },
-    /// Keep a node from leading shards until `resume`, for example during maintenance.
+    /// Transfer leadership away from a node until `resume`, for example during maintenance.
     ///
-    /// It keeps its replicas, and still leads shards that no other node can lead; then the command
-    /// times out.
+    /// The node keeps its replicas. If no other node can lead one of its shards, it remains the leader of that shard,
+    /// and the command times out.
     Pause {
-        /// The node.
+        /// Id of the node to pause.
         node: NodeId,
     },
     /// Let a paused node lead shards again.
     Resume {
-        /// The node.
+        /// Id of the node to resume.
         node: NodeId,
     },
-    /// Finish an upgrade: raise the cluster version to that of the new program.
+    /// Finish a rolling upgrade by raising the cluster version to that of the new release.
     ///
-    /// Until then the nodes follow the rules of the earlier program, and each can be downgraded.
-    /// Afterwards the earlier program refuses to start or to join. This cannot be undone. It is
-    /// refused while a node has the earlier program or does not answer.
+    /// Until you finalize, the nodes behave like the previous release, and each of them can be downgraded. Afterwards
+    /// the previous release can no longer start or join. This cannot be undone. The command is refused while any node
+    /// runs the previous release or does not respond.
     Finalize,
-    /// Choose the regions that vote, in the order in which they should lead.
+    /// Choose the regions that hold voters, in order of preference for leadership.
     ///
-    /// Voters move to these regions. Leaders move to the first one that is available, and return
-    /// to it after a failure. Every region without a voter gets a learner of each shard: it delays
-    /// nobody, and serves bundles without one-time prekeys while it is cut off.
+    /// Voters move to these regions. Leaders move to the first region that is available, and move back when a preferred
+    /// region recovers. Every region without a voter gets a learner (a non-voting replica) of each shard. A learner
+    /// never delays a write, and during a network partition it still serves bundles, but without one-time prekeys.
     Regions {
-        /// Values of node.region.
+        /// Region names, as in the nodes' node.region setting, with the preferred one first.
         #[arg(value_name = "REGION", required_unless_present = "all")]
         voting: Vec<String>,
-        /// Let all regions vote and lead alike, as in a new cluster.
+        /// Remove the preference, so that any region can hold voters and leaders, as in a new cluster.
         #[arg(long, conflicts_with = "voting")]
         all: bool,
     },
 }
 
-impl Change {
+impl Operation {
     fn removes(&self, node: NodeId) -> bool {
         match self {
             Self::Drain { nodes, .. } => nodes.contains(&node),
@@ -200,12 +200,12 @@ pub(crate) async fn run(arguments: Arguments) -> Result<()> {
     let takes_long = matches!(
         command,
         Command::Check
-            | Command::Change(
-                Change::Join { .. }
-                    | Change::Split { .. }
-                    | Change::Drain { .. }
-                    | Change::Replace { .. }
-                    | Change::Regions { .. }
+            | Command::Operation(
+                Operation::Join { .. }
+                    | Operation::Split { .. }
+                    | Operation::Drain { .. }
+                    | Operation::Replace { .. }
+                    | Operation::Regions { .. }
             )
     );
     let default = if takes_long { MOVE_TIMEOUT } else { TIMEOUT };
@@ -215,9 +215,10 @@ pub(crate) async fn run(arguments: Arguments) -> Result<()> {
     let mut operator = Operator { http, admin: String::new(), json, timeout };
     let before = operator.connect(&access.admin).await?;
     match command {
-        Command::Status => operator.status(before, watch).await,
+        Command::Status if watch => operator.watch_status(before).await,
+        Command::Status => operator.status(&before),
         Command::Check => operator.check().await,
-        Command::Change(change) => {
+        Command::Operation(change) => {
             let (done, after) = carry_out(&operator, change, &before).await?;
             if !json {
                 output::line(done);
@@ -233,7 +234,7 @@ pub(crate) async fn run(arguments: Arguments) -> Result<()> {
 /// Returns a sentence about what has been done, and the cluster afterwards.
 async fn carry_out(
     operator: &Operator,
-    change: Change,
+    change: Operation,
     before: &Cluster,
 ) -> Result<(String, Cluster)> {
     if change.removes(before.node) {
@@ -243,19 +244,19 @@ async fn carry_out(
         )));
     }
     Ok(match change {
-        Change::Init { peers, replicas } => {
+        Operation::Init { peers, replicas } => {
             let request = Init { peers, replicas };
             let after = operator.change(path::CLUSTER_INIT, &request, Effect::Formed).await?;
             ("the nodes form a cluster, and every shard has a leader".to_owned(), after)
         }
-        Change::Join { nodes } => {
+        Operation::Join { nodes } => {
             let nodes = if nodes.is_empty() { vec![before.node] } else { nodes };
             let request = Join { node: Some(NodeIds::Several(nodes.clone())) };
             let after =
                 operator.change(path::CLUSTER_JOIN, &request, Effect::Joined(&nodes)).await?;
             (line_for_each(&nodes, |node| view::after_join(&after, node)), after)
         }
-        Change::Split { shards } => {
+        Operation::Split { shards } => {
             for note in view::before_split(before, shards).into_iter().chain(view::joining(before))
             {
                 output::warn(format!("note: {note}"));
@@ -264,7 +265,7 @@ async fn carry_out(
             let after = operator.change(path::CLUSTER_SPLIT, &Split { shards }, effect).await?;
             (view::after_split(before, &after), after)
         }
-        Change::Drain { nodes, force } => {
+        Operation::Drain { nodes, force } => {
             for warning in view::after_drain(before, &nodes) {
                 output::warn(format!("warning: {warning}"));
             }
@@ -273,26 +274,26 @@ async fn carry_out(
                 operator.change(path::CLUSTER_DRAIN, &request, Effect::Removed(&nodes)).await?;
             (line_for_each(&nodes, |node| format!("node {node} is removed and stops")), after)
         }
-        Change::Replace { old, new } => {
+        Operation::Replace { old, new } => {
             let request = Replace { old, new };
             let after =
                 operator.change(path::CLUSTER_REPLACE, &request, Effect::Removed(&[old])).await?;
             (format!("node {new} has replaced node {old}"), after)
         }
-        Change::Pause { node } => {
+        Operation::Pause { node } => {
             let request = Pause { node, paused: true };
             let effect = Effect::Paused(node);
             let after = operator.change(path::CLUSTER_PAUSE, &request, effect).await?;
             (format!("node {node} is paused and leads nothing"), after)
         }
-        Change::Resume { node } => {
+        Operation::Resume { node } => {
             let request = Pause { node, paused: false };
             let effect = Effect::Resumed(node);
             let after = operator.change(path::CLUSTER_PAUSE, &request, effect).await?;
             (format!("node {node} may lead shards again"), after)
         }
-        Change::Finalize => finalize(operator, before).await?,
-        Change::Regions { voting, .. } => {
+        Operation::Finalize => finalize(operator, before).await?,
+        Operation::Regions { voting, .. } => {
             if let Some(why) = &before.not_a_member {
                 bail!("{why}");
             }
@@ -303,7 +304,7 @@ async fn carry_out(
                 Some(first) => {
                     format!("the voters are in {}, and {first} leads", voting.join(", "))
                 }
-                None => "all regions vote and lead alike".to_owned(),
+                None => "any region can hold voters and leaders".to_owned(),
             };
             (done, after)
         }
@@ -390,26 +391,31 @@ impl Operator {
         format!("{}{path}", self.admin.trim_end_matches('/'))
     }
 
-    /// Shows `cluster`; with `watch`, again whenever it has changed.
-    async fn status(&self, mut cluster: Cluster, watch: bool) -> Result<()> {
+    fn status(&self, cluster: &Cluster) -> Result<()> {
+        self.print_status(cluster)?;
+        // A script that asks for JSON reads the alarms there, and needs the status most when there are some.
+        ensure!(self.json || cluster.alarms.is_empty(), HasAlarms);
+        Ok(())
+    }
+
+    /// Prints `cluster`, and prints it again whenever it changes.
+    async fn watch_status(&self, mut cluster: Cluster) -> Result<()> {
         let mut shown = None;
         loop {
             let gist = Some(view::table(&without_round_trips(&cluster)));
             if shown != gist {
-                output::line(match self.json {
-                    true => serde_json::to_string(&cluster)?,
-                    false => view::table(&cluster),
-                });
+                self.print_status(&cluster)?;
                 shown = gist;
-            }
-            if !watch {
-                // A script that asks for JSON reads the alarms there, and needs the status most when there are some.
-                ensure!(self.json || cluster.alarms.is_empty(), HasAlarms);
-                return Ok(());
             }
             sleep(POLL_INTERVAL).await;
             cluster = self.cluster().await?;
         }
+    }
+
+    fn print_status(&self, cluster: &Cluster) -> Result<()> {
+        let text = if self.json { serde_json::to_string(cluster)? } else { view::table(cluster) };
+        output::line(text);
+        Ok(())
     }
 
     async fn check(&self) -> Result<()> {
@@ -440,9 +446,9 @@ impl Operator {
         if let Ok(result) = timeout(self.timeout, both).await {
             return result.map(|((), cluster)| cluster);
         }
-        let goes_on = if unconfirmed.borrow().is_some() { "may go" } else { "goes" };
+        let continues = if unconfirmed.borrow().is_some() { "may continue" } else { "continues" };
         bail!(
-            "the change is not complete after {} s: {}. The cluster {goes_on} on with it; repeat the \
+            "the change is not complete after {} s: {}. The cluster {continues} with it; repeat the \
              command to wait longer",
             self.timeout.as_secs(),
             missing.borrow()
@@ -484,7 +490,7 @@ impl Operator {
         let mut shown_at = Instant::now();
         let mut last = None;
         loop {
-            // It is read first, so that only a status from after the confirmation ends the wait.
+            // `unconfirmed` is read first, so that only a status from after the confirmation ends the wait.
             let mut reasons = Vec::from_iter(unconfirmed.borrow().clone());
             let mut problems = Vec::new();
             match self.cluster().await {
@@ -508,7 +514,8 @@ impl Operator {
             let text = [reasons, problems].concat().join("; ");
             if text != shown && shown_at.elapsed() >= SHOW_INTERVAL {
                 output::warn(format!("waiting: {text}"));
-                (shown, shown_at) = (text.clone(), Instant::now());
+                shown.clone_from(&text);
+                shown_at = Instant::now();
             }
             missing.replace(text);
             sleep(POLL_INTERVAL).await;

@@ -10,7 +10,7 @@ use oncekey_types::{NodeId, ShardId};
 
 /// Members, shards and round trips, each a table, then the splits, what the cluster survives, and the alarms.
 pub(super) fn table(cluster: &Cluster) -> String {
-    let Some(survival) = &cluster.survival else { return verdict(cluster) };
+    let Some(survival) = &cluster.survival else { return alarms(cluster) };
     let mut text = format!("{}\n\n{}", members(cluster), shards(cluster));
     text += &match cluster.count {
         Some(UserCount { users, devices }) => format!("\n\nusers: {users}, devices: {devices}"),
@@ -36,10 +36,10 @@ pub(super) fn table(cluster: &Cluster) -> String {
     if reports(cluster).next().is_some() && cluster.members.len() > 1 {
         text += &format!("\n\n{}", round_trips(cluster));
     }
-    format!("{text}\n\n{}\n\n{}", survival.summary, verdict(cluster))
+    format!("{text}\n\n{}\n\n{}", survival.summary, alarms(cluster))
 }
 
-fn verdict(cluster: &Cluster) -> String {
+fn alarms(cluster: &Cluster) -> String {
     if cluster.alarms.is_empty() {
         return "all is well".to_owned();
     }
@@ -57,9 +57,9 @@ fn members(cluster: &Cluster) -> Table {
     let mut table = Table::new(&head);
     for member in &cluster.members {
         let leads = |placed: &&Placement| placed.leader == Some(member.id);
-        let this = if member.id == cluster.node { "*" } else { "" };
+        let marker = if member.id == cluster.node { "*" } else { "" };
         table.row([
-            format!("{}{this}", member.id),
+            format!("{}{marker}", member.id),
             state(member).to_owned(),
             match (member.alive, member.state) {
                 (true, _) => "alive",
@@ -69,7 +69,7 @@ fn members(cluster: &Cluster) -> Table {
             .to_owned(),
             cluster.placement.iter().filter(leads).count().to_string(),
             replicas_on(cluster, member.id).to_string(),
-            place(member),
+            location(member),
             member.version.clone().unwrap_or_else(|| "-".to_owned()),
             member.peer.clone(),
             member.public.clone(),
@@ -94,7 +94,8 @@ fn shards(cluster: &Cluster) -> Table {
 }
 
 fn replicas_on(cluster: &Cluster, node: NodeId) -> usize {
-    let holds = |it: &&Placement| it.replicas.contains(&node) || it.learners.contains(&node);
+    let holds =
+        |placed: &&Placement| placed.replicas.contains(&node) || placed.learners.contains(&node);
     cluster.placement.iter().filter(holds).count()
 }
 
@@ -114,7 +115,7 @@ pub(super) fn splits(
     text
 }
 
-/// What a request for so many `shards` means for the splits that are under way, if any are.
+/// What a request for this many `shards` means for the splits that are under way, if any are.
 pub(super) fn before_split(cluster: &Cluster, shards: Option<u16>) -> Option<String> {
     let Splitting { shards_wanted, running, .. } = cluster.splitting.as_ref()?;
     let wanted = shards.unwrap_or(cluster.shards_that_fit.max(*shards_wanted));
@@ -130,9 +131,9 @@ pub(super) fn before_split(cluster: &Cluster, shards: Option<u16>) -> Option<Str
 
 /// The nodes that a split leaves out, because they have not been let in.
 pub(super) fn joining(cluster: &Cluster) -> impl Iterator<Item = String> {
-    let joining = cluster.members.iter().filter(|it| it.state == MemberState::Joining);
-    joining.map(|it| {
-        format!("node {0} does not count until `oncekey cluster join {0}` lets it in", it.id)
+    let joining = cluster.members.iter().filter(|member| member.state == MemberState::Joining);
+    joining.map(|member| {
+        format!("node {0} does not count until `oncekey cluster join {0}` lets it in", member.id)
     })
 }
 
@@ -197,25 +198,27 @@ pub(super) fn is_outside(cluster: &Cluster, member: &MemberStatus) -> bool {
     !cluster.voting_regions.is_empty() && !cluster.voting_regions.contains(&member.region)
 }
 
-/// What the cluster will lack without the `nodes`.
+/// Warnings about the state of the cluster after the `nodes` are drained.
 pub(super) fn after_drain(cluster: &Cluster, nodes: &[NodeId]) -> Vec<&'static str> {
     let is_active = |member: &&MemberStatus| member.state == MemberState::Active;
     let (drained, left): (Vec<_>, Vec<_>) =
         cluster.members.iter().filter(is_active).partition(|member| nodes.contains(&member.id));
-    let voters = cluster.placement.iter().map(|it| it.replicas.len()).max().unwrap_or_default();
-    let inside = left.iter().filter(|it| !is_outside(cluster, it)).count();
-    let warnings = [
-        (left.len() < 3, "too few nodes will be left: if one more is lost, the cluster stops"),
-        (
-            inside < voters.min(left.len()),
-            "the voting regions will have too few nodes, so one of another region will vote",
-        ),
-    ];
+    let voters =
+        cluster.placement.iter().map(|placed| placed.replicas.len()).max().unwrap_or_default();
+    let inside = left.iter().filter(|member| !is_outside(cluster, member)).count();
+    let mut warnings = Vec::new();
+    if drained.is_empty() {
+        return warnings;
+    }
+    if left.len() < 3 {
+        warnings.push("too few nodes will be left: if one more is lost, the cluster stops");
+    }
+    if inside < voters.min(left.len()) {
+        warnings.push(
+            "the voting regions will have too few nodes, so a node in another region will vote",
+        );
+    }
     warnings
-        .into_iter()
-        .filter(|(applies, _)| *applies && !drained.is_empty())
-        .map(|(_, text)| text)
-        .collect()
 }
 
 pub(super) fn is_lost(cluster: &Cluster, node: NodeId) -> bool {
@@ -232,7 +235,7 @@ fn state(member: &MemberStatus) -> &'static str {
     }
 }
 
-fn place(member: &MemberStatus) -> String {
+fn location(member: &MemberStatus) -> String {
     match (member.region.as_str(), member.zone.as_str()) {
         ("", "") => "-".to_owned(),
         ("", zone) => zone.to_owned(),
@@ -362,7 +365,7 @@ problem: node 3 does not answer: start it; see docs/operate/runbook.md#node-down
         let cluster = Cluster { splitting, ..cluster() };
         let line = "splitting from 1 to 4 shards; shard 0 moves half of its users to shard 1, 25 % \
                     done; postponed: shard 1 has no leader";
-        assert!(table(&cluster).lines().any(|it| it == line), "{}", table(&cluster));
+        assert!(table(&cluster).lines().any(|shown| shown == line), "{}", table(&cluster));
         let notes = [None, Some(2), Some(1)].map(|shards| before_split(&cluster, shards));
         let same = "the cluster is already splitting to 4 shards";
         let fewer = "the cluster was going to have 4 shards; this request makes it 2";

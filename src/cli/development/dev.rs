@@ -22,7 +22,8 @@ use oncekey_types::{NodeId, UserId, plural};
 use crate::exit::Usage;
 
 const BASE_PORT: u16 = 8700;
-/// The user of the sample device. Nobody else can register under this name, so it is none that a newcomer would try.
+/// The user of the sample device. Nobody else can register this name, so it is one that a newcomer is unlikely to
+/// choose.
 const SAMPLE_USER: &str = "oncekey-sample";
 /// One-time prekeys that the sample device keeps on the servers.
 const POOL: usize = 100;
@@ -32,9 +33,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Run a cluster on this machine, for development.
 ///
-/// Starts the nodes as child processes, publishes a device of the user `oncekey-sample`, prints where the
-/// nodes listen and a line to try, and runs until Ctrl-C. The data is kept in --dir: the next
-/// `oncekey dev` there continues with it. A node that ends is not restarted.
+/// Starts the nodes as child processes, registers a sample device for the user `oncekey-sample`, prints the nodes'
+/// addresses and some commands to try, and runs until you press Ctrl-C. The data stays in --dir, so the next `oncekey
+/// dev` continues where this one stopped. A node that exits is not restarted.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -46,25 +47,26 @@ pub(crate) struct Arguments {
     /// Directory for configurations, logs and data.
     #[arg(long, value_name = "DIR", default_value = "./oncekey-data", value_hint = ValueHint::DirPath)]
     dir: PathBuf,
-    /// Number of nodes, 1 to 9; 3 in a new directory.
+    /// Number of nodes, from 1 to 9. Default in a new directory: 3.
     #[arg(long, value_name = "N")]
     nodes: Option<u16>,
-    /// Run nodes in the regions us, eu and asia, with real distances between them as in `oncekey
-    /// demo`, and split the cluster into three shards. A client is in the region of the node that it asks. The
-    /// directory remembers this.
+    /// Simulate the regions us, eu and asia, with realistic latency between them as in `oncekey demo`, and split the
+    /// cluster into three shards. A client counts as being in the region of the node that it connects to. The directory
+    /// remembers this choice.
     #[arg(long)]
     regions: bool,
-    /// Require no tokens and no signatures: anyone on this machine has full access.
+    /// Turn off authentication: no tokens or signatures are required, so anyone on this machine has full access.
     #[arg(long)]
     open: bool,
-    /// Engine that keeps the state, fjall or sled; fjall in a new directory.
+    /// Storage engine: fjall or sled. Default in a new directory: fjall.
     #[arg(long, value_name = "ENGINE")]
     engine: Option<Engine>,
     /// Node N listens on PORT + N for clients, PORT + 10 + N for operators and PORT + 20 + N for
     /// other nodes. Default in a new directory: 8700.
     #[arg(long, value_name = "PORT")]
     base_port: Option<u16>,
-    /// Origin of the web pages that may call the nodes. The default is that of Vite and of the example chat.
+    /// Web origin that may call the nodes from a browser (CORS). The default is Vite's development server, which the
+    /// example chat uses.
     #[arg(long, value_name = "URL", default_value = "http://localhost:5173")]
     origin: String,
 }
@@ -146,11 +148,11 @@ fn open_or_create(
     nodes: &HttpTransport,
     user: &UserId,
 ) -> Result<Client<HttpTransport>> {
-    let lock = StoreKey::from_bytes(STORE_KEY).into();
-    match Client::open(SqliteKeyStore::open(dir, &lock)?, nodes.clone()) {
+    let secret = StoreKey::from_bytes(STORE_KEY).into();
+    match Client::open(SqliteKeyStore::open(dir, &secret)?, nodes.clone()) {
         Err(KeyStoreError::NoDevice) => {
             let new = NewDevice::new(user.clone(), 1).with_new_account();
-            Ok(Client::create(SqliteKeyStore::open(dir, &lock)?, nodes.clone(), new)?)
+            Ok(Client::create(SqliteKeyStore::open(dir, &secret)?, nodes.clone(), new)?)
         }
         opened => Ok(opened?),
     }

@@ -7,22 +7,23 @@ use oncekey_cli::input::CaArgument;
 use oncekey_client::{Preset, TrustDecision};
 use oncekey_types::UserId;
 
+use super::text::CodeFormat;
 use crate::credentials::{OperatorKeyArgument, TlogPolicyArgument, TokenArguments};
 
 const ENDPOINTS: &str = "http://127.0.0.1:8701,http://127.0.0.1:8702,http://127.0.0.1:8703";
 
-/// Act as a device: publish keys, and exchange encrypted messages with other devices.
+/// Act as a client device: publish keys and exchange encrypted messages with other devices.
 ///
 /// The home directory contains the device's key store, encrypted with a passphrase, and the
-/// addresses of the servers. The servers do not deliver messages. Devices share a mailbox folder
-/// instead, which any program may copy between machines. All commands but new, restore, status and
-/// plan first take what waits there for this device, and at last put its messages and receipts there.
+/// addresses of the servers. The servers do not deliver messages, so devices share a mailbox folder instead, which you
+/// can copy between machines with any tool. Every command except new, restore, status and plan first receives the
+/// messages that are waiting there for this device, and finishes by writing its outgoing messages and receipts there.
 ///
-/// The passphrase is read from ONCEKEY_PASSPHRASE or from --passphrase-file, else it is asked for
-/// on the terminal. It is never an argument, which other users of the machine could read.
+/// The passphrase is read from --passphrase-file or ONCEKEY_PASSPHRASE; otherwise you are prompted for it. It cannot be
+/// passed as an argument, because other users of the machine could see it.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Two terminals, in one folder, with `oncekey dev` running in a third:
+A conversation in two terminals, both in the same folder, with `oncekey dev` running in a third:
 
   export ONCEKEY_HOME=./alice                 export ONCEKEY_HOME=./carol
   key=./oncekey-data/issuer.jwk               key=./oncekey-data/issuer.jwk
@@ -36,15 +37,15 @@ Two terminals, in one folder, with `oncekey dev` running in a third:
   oncekey device inbox
   oncekey device safety-number carol          oncekey device safety-number alice
 
-Exit codes, besides those of `oncekey --help`:
+Exit codes that are specific to this command:
   4  someone's keys have changed: accept or reject them with `oncekey device trust`
-  6  the message is stored, but waits for some devices; do not send it again")]
+  6  the message is stored, but has not gone to every device yet; do not send it again")]
 pub(crate) struct Arguments {
     /// Home directory of the device.
     #[arg(long, value_name = "DIR", env = "ONCEKEY_HOME", global = true,
           default_value = "./oncekey-device", value_hint = ValueHint::DirPath)]
     pub(super) home: PathBuf,
-    /// Folder through which devices exchange messages; it has a folder for each, such as carol/1.
+    /// Folder through which devices exchange messages. It has a subfolder for each device, such as carol/1.
     #[arg(long, value_name = "DIR", env = "ONCEKEY_MAILBOX", global = true,
           default_value = "./oncekey-mailbox", value_hint = ValueHint::DirPath)]
     pub(super) mailbox: PathBuf,
@@ -54,7 +55,7 @@ pub(crate) struct Arguments {
     pub(super) passphrase_file: Option<PathBuf>,
     #[command(flatten)]
     pub(super) token: TokenArguments,
-    /// Print one JSON object instead of text; bytes are base64url.
+    /// Print the result as one JSON object. Binary values are encoded in base64url.
     #[arg(long, global = true)]
     pub(super) json: bool,
     #[command(subcommand)]
@@ -67,7 +68,7 @@ pub(super) enum Command {
     #[command(flatten)]
     Act(Action),
     Restore(Restore),
-    /// Show the device's keys on the servers.
+    /// Show how many prekeys the servers hold for this device.
     Status,
     Plan(Plan),
 }
@@ -75,36 +76,35 @@ pub(super) enum Command {
 /// The commands that need an open messenger.
 #[derive(Debug, Subcommand)]
 pub(super) enum Action {
-    /// Register the device, keep its keys fresh, and send again what has no receipt.
+    /// Register the device, refill and rotate its prekeys, and resend unacknowledged messages.
     ///
-    /// Run it regularly; it says when. The user's first device creates the account key, which signs
-    /// the user's list of devices. Any other must be paired first.
+    /// Run this regularly; it prints when the next run is due. A user's first device creates the account key, which
+    /// signs the user's device list. Every other device must be paired first (see `pair`).
     Sync,
     Send(Send),
-    /// Show the messages that have arrived, and erase them from the device.
+    /// Print the received messages, and erase them from the device.
     ///
-    /// They are erased only when standard output has taken them. Exits with 1 if it also reports a
-    /// message that was not read or not delivered.
+    /// Messages are erased only after they were written to standard output. Exits with 1 if it also reports a message
+    /// that could not be decrypted or delivered.
     Inbox,
-    /// List the trust events, which report changed keys; resolve one, or revise a decision.
+    /// List trust events, which report changed keys. Subcommands resolve an event or revise a decision.
     ///
-    /// Keys change when a user reinstalls, or adds or loses a device, but also when someone is
-    /// intercepting. Compare safety numbers over another channel before you accept.
+    /// Keys change when a user reinstalls, or adds or loses a device, but also during a man-in-the-middle attack.
+    /// Compare safety numbers over another channel before you accept.
     Trust {
         #[command(subcommand)]
         command: Option<Trust>,
     },
-    /// Show the safety number. If the other user sees the same one, nobody is intercepting.
+    /// Show your safety number with a user. If they see the same number, nobody is intercepting.
     SafetyNumber {
-        /// The other user.
+        /// The user to compare the safety number with.
         user: String,
-        /// Draw it as a QR code too.
-        #[arg(long)]
-        qr: bool,
+        #[command(flatten)]
+        qr: QrArgument,
     },
     /// Mark a user as verified, after you have compared the safety number.
     Verify {
-        /// The other user.
+        /// The user to mark as verified.
         user: String,
         /// The 60 digits that the other user sees; spaces are ignored.
         #[arg(required = true)]
@@ -112,69 +112,69 @@ pub(super) enum Action {
     },
     /// Show how well a user's account key is verified, and whether the user is blocked.
     #[command(after_help = "\
-Levels:
-  unverified  only one of several nodes has shown the key, or the transparency log has not
-  confirmed   two nodes have shown it, or the only one that this device knows
-  logged      it is in the transparency log
+Verification levels, from weakest to strongest:
+  unverified  only one of several nodes has returned the key, or the transparency log has not confirmed it
+  confirmed   two nodes have returned the same key, or the only node that this device knows has
+  logged      the key is in the transparency log
   verified    you have added a contact code, or compared the safety number")]
     Contact {
-        /// The other user.
+        /// The user to show.
         user: String,
     },
-    /// List your contacts, also the blocked ones.
+    /// List your contacts, including blocked ones.
     Contacts,
-    /// Erase a user's name, keys and waiting messages from this device. A block stays.
+    /// Erase a user's name, keys and pending messages from this device. A blocked user stays blocked.
     Forget {
-        /// The other user.
+        /// The user to forget.
         user: String,
     },
-    /// Stop all messages to and from a user. This also makes your contact codes invalid.
+    /// Block all messages to and from a user. This also rotates your access key, which invalidates your contact codes.
     Block {
-        /// The other user.
+        /// The user to block.
         user: String,
     },
     /// Allow messages to and from a blocked user again.
     Unblock {
-        /// The other user.
+        /// The user to unblock.
         user: String,
     },
-    /// Show the link with which others write to you without telling the servers who they are.
+    /// Show your contact code, a link that lets others message you without identifying themselves to the servers.
     ContactCode {
-        /// Draw it as a QR code too.
-        #[arg(long)]
-        qr: bool,
+        #[command(flatten)]
+        qr: QrArgument,
     },
-    /// Add a user by a contact code. No server can then give you false keys for that user.
+    /// Add a contact from their contact code. No server can then give you forged keys for that user.
     AddContact {
-        /// What `oncekey device contact-code` shows to the other user.
+        /// The code that the other user got from `oncekey device contact-code`.
         code: String,
     },
-    /// Make your contact codes invalid. The users that you have written to get the new access key.
+    /// Rotate your access key, which invalidates your contact codes. Users you have messaged receive the new key.
     RotateAccessKey {
-        /// A user who does not get it; may be repeated.
+        /// A user who should not receive the new key. May be repeated.
         #[arg(long, value_name = "USER")]
         exclude: Vec<String>,
     },
-    /// Ask for a user whose access key is refused. The servers learn that you write to this user.
+    /// Look up a user under your own identity when their access key is refused. The servers then learn that you message
+    /// this user.
     AllowIdentifiedLookup {
-        /// The other user.
+        /// The user to look up.
         user: String,
     },
     /// List the sessions with other devices.
     Sessions,
     /// Erase the keys of all sessions with a user. The next message starts new ones.
     EndSessions {
-        /// The other user.
+        /// The user whose sessions to end.
         user: String,
     },
     /// List the devices of a user.
     Devices {
-        /// Default: your own.
+        /// The user whose devices to list. Default: yourself.
         user: Option<String>,
     },
-    /// Show the code by which your first device adds this one. Do not send it through a server.
+    /// Show this device's pairing code, to enter on your first device with `add`. Do not send it through a server.
     #[command(after_help = "\
-A second device of Carol's, at a third terminal:
+Pair a second device for Carol (left) with her first one (right):
 
   export ONCEKEY_HOME=./carols-laptop         (in ./carol)
   oncekey device new --user carol --device 2
@@ -183,43 +183,56 @@ A second device of Carol's, at a third terminal:
   oncekey device sync
                                               oncekey device sync")]
     Pair {
-        /// Draw it as a QR code too.
-        #[arg(long)]
-        qr: bool,
+        #[command(flatten)]
+        qr: QrArgument,
     },
-    /// Add another device of yours by its pairing code. Needs the account key.
+    /// Add another of your devices, using its pairing code. Run this on the device that holds the account key.
     Add {
-        /// The code that `oncekey device pair` shows on the other.
+        /// The code that `oncekey device pair` shows on the new device.
         code: String,
     },
-    /// Remove a device of yours from the servers and from your list, and tell your contacts.
+    /// Revoke one of your devices: remove it from the servers and from your device list, and notify your contacts.
     ///
-    /// Needs the account key, except to object to a device that is about to reset it.
+    /// Run this on the device that holds the account key. As an exception, your other devices can use it to object to a
+    /// device that is waiting to reset the account key.
     Remove {
-        /// Number of the device, such as a lost one.
+        /// Id of the device to remove.
         device: u32,
     },
-    /// Replace your account key, because it has leaked or the device that has it is lost.
+    /// Reset your account key, because it has leaked or the device that holds it is lost.
     ///
-    /// The token must have the scope oncekey:reset-account-key. Your other devices may object for some days;
-    /// then repeat the command. Every contact is asked whether to trust the new key.
+    /// The token must have the scope oncekey:reset-account-key. Your other devices have a few days to object; repeat
+    /// the command after that waiting period. Every contact is asked whether to trust the new key.
     ResetAccountKey,
-    /// Take this device off the servers, and erase its keys and contacts.
+    /// Unregister this device from the servers, and erase its keys and contacts.
     ///
-    /// It refuses while the inbox has unread messages. On your first device, it also erases the
-    /// account key. Make a backup before, or your next device has to reset that key.
+    /// The command is refused while the inbox has unread messages. On your first device it also erases the account key,
+    /// so make a backup first, or your next device will have to reset that key.
     LogOut,
-    /// Make a home usable again that is an old copy: discard its prekeys and sessions.
+    /// Recover a key store that was restored from an old copy, by discarding its prekeys and sessions.
     Recover,
     /// Write a backup of the device's identity and contacts, encrypted with its own passphrase.
     ///
-    /// Anyone who can decrypt it can impersonate this device: choose a long passphrase. It has no
-    /// messages. The passphrase is read from ONCEKEY_BACKUP_PASSPHRASE, or else from the terminal.
+    /// Anyone who can decrypt it can impersonate this device: choose a long passphrase. The backup contains no
+    /// messages. The passphrase is read from ONCEKEY_BACKUP_PASSPHRASE; otherwise you are prompted for it.
     Backup {
-        /// The file to write, which must not be there yet.
+        /// File to write the backup to. It must not exist yet.
         #[arg(value_hint = ValueHint::FilePath)]
         file: PathBuf,
     },
+}
+
+#[derive(Debug, Args)]
+pub(super) struct QrArgument {
+    /// Also print a QR code.
+    #[arg(long)]
+    qr: bool,
+}
+
+impl QrArgument {
+    pub(super) fn format(&self) -> CodeFormat {
+        if self.qr { CodeFormat::TextAndQr } else { CodeFormat::Text }
+    }
 }
 
 /// Create a device with new keys, without contacting the servers.
@@ -228,7 +241,7 @@ pub(super) struct New {
     /// Name of the user, 1 to 255 bytes.
     #[arg(long, value_name = "NAME")]
     pub(super) user: UserId,
-    /// Number of the device among the user's.
+    /// Device id, which must be unique among the user's devices.
     #[arg(long, value_name = "N", default_value = "1")]
     pub(super) device: u32,
     #[command(flatten)]
@@ -238,12 +251,12 @@ pub(super) struct New {
 /// Settings that are stored in the device's home.
 #[derive(Debug, Args)]
 pub(super) struct NewSettings {
-    /// availability-first or security-first. The latter refuses bundles without a one-time
-    /// prekey, and new contacts whose keys are not confirmed; asks you before it uses a peer's new
-    /// device or session; and rotates its signed prekey every day.
+    /// Security preset: availability-first or security-first. The security-first preset refuses bundles without a
+    /// one-time prekey and new contacts whose keys are unconfirmed, asks you before it uses a peer's new device or
+    /// session, and rotates the signed prekey every day.
     #[arg(long, value_name = "PRESET", default_value_t)]
     pub(super) preset: Preset,
-    /// URLs of one or more nodes.
+    /// Comma-separated URLs of one or more nodes.
     #[arg(long, value_name = "URL,…", value_delimiter = ',', env = "ONCEKEY_ENDPOINTS",
           default_value = ENDPOINTS)]
     pub(super) endpoints: Vec<String>,
@@ -257,37 +270,37 @@ pub(super) struct NewSettings {
 
 /// Send a message to all devices of a user, and to your other devices.
 ///
-/// If it cannot go to a device now, later commands send it, for 30 days.
+/// If the message cannot be sent to a device now, later commands keep retrying for 30 days.
 #[derive(Debug, Args)]
 pub(super) struct Send {
     /// The recipient.
     pub(super) user: String,
-    /// What to say; standard input when absent. Other users of this machine may see it here.
-    pub(super) text: Option<String>,
-    /// Name of the message, so that repeating the command sends nothing twice. Default: a random one.
+    /// The message. If omitted, it is read from standard input, which hides it from other users of this machine.
+    pub(super) message: Option<String>,
+    /// Message id. Repeating the command with the same id does not send the message twice. Default: a random id.
     #[arg(long)]
     pub(super) id: Option<String>,
 }
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Trust {
-    /// Trust the new keys, or close a notice.
+    /// Accept the new keys, or dismiss an event that needs no decision.
     Accept {
-        /// Name of the event.
+        /// Id of the event, as listed by `oncekey device trust`.
         event: String,
     },
-    /// Refuse the new keys.
+    /// Reject the new keys.
     Reject {
-        /// Name of the event.
+        /// Id of the event, as listed by `oncekey device trust`.
         event: String,
     },
-    /// Revise your decision about a user's account key. After a rejection, messages wait.
+    /// Revise your decision about a user's account key. While the key is rejected, messages are held back.
     Account {
-        /// Whether to use the key.
+        /// Whether to trust the key.
         decision: Decision,
-        /// The other user.
+        /// The user who owns the account key.
         user: String,
-        /// The key's number, as `oncekey device safety-number` shows it.
+        /// The safety number for that key, as shown by `oncekey device safety-number`.
         #[arg(required = true)]
         digits: Vec<String>,
     },
@@ -295,9 +308,9 @@ pub(super) enum Trust {
     Device {
         /// Whether to exchange messages with the device.
         decision: Decision,
-        /// The user of the device.
+        /// The user who owns the device.
         user: String,
-        /// Its identity key, as `oncekey device devices` shows it.
+        /// The device's identity key, as shown by `oncekey device devices`.
         #[arg(allow_hyphen_values = true)]
         identity_key: String,
     },
@@ -318,13 +331,13 @@ impl From<Decision> for TrustDecision {
     }
 }
 
-/// Restore a device from a backup, into an empty home. Sync next.
+/// Restore a device from a backup into an empty home directory. Run `sync` afterwards.
 ///
-/// Senders are asked again for the messages that it can no longer decrypt. Do not use the original
+/// The restored device asks senders to resend the messages that it can no longer decrypt. Do not use the original
 /// device any more.
 #[derive(Debug, Args)]
 pub(super) struct Restore {
-    /// The backup.
+    /// The file that `oncekey device backup` wrote.
     #[arg(value_hint = ValueHint::FilePath)]
     pub(super) file: PathBuf,
     #[command(flatten)]
@@ -333,27 +346,28 @@ pub(super) struct Restore {
 
 /// Compute how many one-time prekeys a device should publish.
 ///
-/// Without flags, for the demand that the preset `availability-first` assumes. No device is needed.
+/// Without options, it uses the demand that the `availability-first` preset assumes. It works offline and needs no
+/// device.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   oncekey device plan --arrivals-per-day 20 --offline-days 30
-  oncekey device plan --taken 70 --over-days 7      a rate that was observed")]
+  oncekey device plan --taken 70 --over-days 7      # from an observed rate")]
 pub(super) struct Plan {
-    /// Fetches a day that take a one-time prekey: new contacts, and new devices of old ones.
+    /// Expected fetches per day that consume a one-time prekey: new contacts, and new devices of existing contacts.
     #[arg(long, value_name = "N", default_value = "3")]
     pub(super) arrivals_per_day: u32,
-    /// One-time prekeys used within --over-days, instead of --arrivals-per-day.
+    /// Number of one-time prekeys that were consumed during --over-days. An alternative to --arrivals-per-day.
     #[arg(long, value_name = "N", requires = "over_days", conflicts_with = "arrivals_per_day")]
     pub(super) taken: Option<u32>,
-    /// The days in which they were taken.
-    #[arg(long, value_name = "D", requires = "taken",
+    /// Length of the period over which --taken was measured.
+    #[arg(long, value_name = "DAYS", requires = "taken",
           value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) over_days: Option<u32>,
-    /// Longest time offline, in days.
-    #[arg(long, value_name = "D", default_value = "14")]
+    /// Longest time that the device is expected to stay offline.
+    #[arg(long, value_name = "DAYS", default_value = "14")]
     pub(super) offline_days: u32,
-    /// How often the device may upload while it is online.
-    #[arg(long, value_name = "H", default_value = "24")]
+    /// Time between two uploads of prekeys while the device is online.
+    #[arg(long, value_name = "HOURS", default_value = "24")]
     pub(super) upload_every_hours: u32,
 }

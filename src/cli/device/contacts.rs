@@ -9,15 +9,15 @@ use oncekey_client::{
 use oncekey_types::ByteString;
 use serde_json::{Value, json};
 
-use super::text::{Output, level};
+use super::text::{CodeFormat, Output, level};
 
-pub(super) async fn show(chat: &Messenger, user: &str, output: Output) -> Result<()> {
-    let (line, json) = describe(&chat.contact(user).await?);
+pub(super) async fn show(messenger: &Messenger, user: &str, output: Output) -> Result<()> {
+    let (line, json) = describe(&messenger.contact(user).await?);
     output.show(line, &json)
 }
 
-pub(super) async fn list(chat: &Messenger, output: Output) -> Result<()> {
-    output.list("contacts", chat.contacts().await?.iter().map(describe))
+pub(super) async fn list(messenger: &Messenger, output: Output) -> Result<()> {
+    output.list("contacts", messenger.contacts().await?.iter().map(describe))
 }
 
 fn describe(contact: &ContactInfo) -> (String, Value) {
@@ -28,28 +28,34 @@ fn describe(contact: &ContactInfo) -> (String, Value) {
     (line, json!({ "user": user, "verification": level, "blocked": contact.is_blocked }))
 }
 
-pub(super) async fn code(chat: &Messenger, qr: bool, output: Output) -> Result<()> {
-    let code = busy("asking a node", chat.contact_code()).await?;
-    let drawn = if qr { qr::draw_contact(&code, Background::default())? } else { String::new() };
+pub(super) async fn code(messenger: &Messenger, format: CodeFormat, output: Output) -> Result<()> {
+    let code = busy("asking a node", messenger.contact_code()).await?;
+    let drawn = match format {
+        CodeFormat::TextAndQr => qr::draw_contact(&code, Background::default())?,
+        CodeFormat::Text => String::new(),
+    };
     output.show(format_args!("{drawn}{code}"), &json!({ "code": code.to_string() }))
 }
 
-pub(super) async fn add(chat: &Messenger, code: &str, output: Output) -> Result<()> {
+pub(super) async fn add(messenger: &Messenger, code: &str, output: Output) -> Result<()> {
     let code: ContactCode = code.parse()?;
-    busy("asking a node", chat.add_contact(&code)).await?;
+    busy("asking a node", messenger.add_contact(&code)).await?;
     let user = code.user().as_str();
     output.show(format_args!("{} is a contact", user.escape_debug()), &json!({ "user": user }))
 }
 
 pub(super) async fn safety_number(
-    chat: &Messenger,
+    messenger: &Messenger,
     user: &str,
-    qr: bool,
+    format: CodeFormat,
     output: Output,
 ) -> Result<()> {
-    let numbers = busy("asking a node", chat.safety_number(user)).await?;
+    let numbers = busy("asking a node", messenger.safety_number(user)).await?;
     let current = numbers.current;
-    let mut text = if qr { qr::draw(&current, Background::default())? } else { String::new() };
+    let mut text = match format {
+        CodeFormat::TextAndQr => qr::draw(&current, Background::default())?,
+        CodeFormat::Text => String::new(),
+    };
     text += &grouped(&current);
     if let Some(offered) = &numbers.offered {
         text += "That is the number of the key in use. The servers offer another key, with this number:\n";

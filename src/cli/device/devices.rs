@@ -17,7 +17,7 @@ use super::{
     mailbox::Mailbox,
     messages,
     passphrase::Source,
-    text::{Output, age},
+    text::{CodeFormat, Output, age},
 };
 use crate::backup::now;
 
@@ -30,56 +30,57 @@ pub(super) async fn restore(home: &Home<'_>, restore: &Restore, output: Output) 
     created(&home.restore(backup, &restore.settings).await?, output)
 }
 
-fn created(chat: &Messenger, output: Output) -> Result<()> {
-    let address = chat.address();
+fn created(messenger: &Messenger, output: Output) -> Result<()> {
+    let address = messenger.address();
     let json = json!({ "user": address.user_id(), "device": address.device() });
     output.show(format_args!("created {address}; next: `oncekey device sync`"), &json)
 }
 
 pub(super) async fn log_out(
     home: &Home<'_>,
-    chat: &Messenger,
+    messenger: &Messenger,
     mailbox: &Mailbox<'_>,
     output: Output,
 ) -> Result<()> {
-    busy("emptying the outbox", mailbox.post(chat)).await?;
-    let inbox = messages::whole_inbox(chat).await?;
+    busy("emptying the outbox", mailbox.post(messenger)).await?;
+    let inbox = messages::whole_inbox(messenger).await?;
     ensure!(
         !inbox.iter().any(|item| matches!(item, Item::Message(_))),
         "logging out would erase unread messages; run `oncekey device inbox` first"
     );
-    let logged_out = busy("logging out", chat.log_out()).await;
+    let logged_out = busy("logging out", messenger.log_out()).await;
     // The call can also fail after it has erased the device, when it shrinks the folder.
-    if logged_out.is_err() && !matches!(chat.contacts().await, Err(Error::LoggedOut)) {
+    if logged_out.is_err() && !matches!(messenger.contacts().await, Err(Error::LoggedOut)) {
         return Ok(logged_out?);
     }
-    let announced = busy("telling the contacts", mailbox.empty_outbox(chat)).await;
+    let announced = busy("notifying contacts", mailbox.empty_outbox(messenger)).await;
     home.vacate()?;
     logged_out.context("this device has logged out, but its folder is not wiped; delete it")?;
     announced.context("this device has logged out, but not all of its contacts were told")?;
     output.done("this device has logged out, and its keys are erased")
 }
 
-pub(super) async fn backup(chat: &Messenger, file: &Path, output: Output) -> Result<()> {
-    oncekey_cli::output::file(file, 0o600, &chat.backup(Source::backup().to_lock()?).await?)?;
+pub(super) async fn backup(messenger: &Messenger, file: &Path, output: Output) -> Result<()> {
+    oncekey_cli::output::file(file, 0o600, &messenger.backup(Source::backup().read_new()?).await?)?;
     output.done(format_args!(
         "the backup is in {}; anyone who opens it can act as the device",
         file.display()
     ))
 }
 
-pub(super) async fn sync(chat: &Messenger, output: Output) -> Result<()> {
-    let next_s = busy("publishing keys", chat.sync()).await?.as_secs();
+pub(super) async fn sync(messenger: &Messenger, output: Output) -> Result<()> {
+    let next_s = busy("publishing keys", messenger.sync()).await?.as_secs();
     let text = format!("the keys are published; sync again in {}", age(next_s));
     output.show(text, &json!({ "next_in_s": next_s }))
 }
 
-pub(super) async fn list(chat: &Messenger, user: Option<&str>, output: Output) -> Result<()> {
-    let own = String::from_utf8_lossy(chat.address().user());
-    let devices = busy("asking a node", chat.devices(user.unwrap_or(&own))).await?;
+pub(super) async fn list(messenger: &Messenger, user: Option<&str>, output: Output) -> Result<()> {
+    let own = String::from_utf8_lossy(messenger.address().user());
+    let devices = busy("asking a node", messenger.devices(user.unwrap_or(&own))).await?;
     let rows = devices.into_iter().map(|info| {
         let why = info.unusable.map(|reason| reason.to_string());
-        let note = why.as_ref().map(|why| format!("; it gets nothing: {why}")).unwrap_or_default();
+        let note =
+            why.as_ref().map(|why| format!("; it receives no messages: {why}")).unwrap_or_default();
         let silent = info.last_active.map(|time| age(now().since(time).as_secs()));
         let silent =
             silent.map(|age| format!(", has uploaded nothing for {age}")).unwrap_or_default();
@@ -97,16 +98,19 @@ pub(super) async fn list(chat: &Messenger, user: Option<&str>, output: Output) -
     output.list("devices", rows)
 }
 
-pub(super) async fn pair(chat: &Messenger, qr: bool, output: Output) -> Result<()> {
-    let code = chat.pairing_code().await?;
-    let drawn = if qr { qr::draw_pairing(&code, Background::default())? } else { String::new() };
+pub(super) async fn pair(messenger: &Messenger, format: CodeFormat, output: Output) -> Result<()> {
+    let code = messenger.pairing_code().await?;
+    let drawn = match format {
+        CodeFormat::TextAndQr => qr::draw_pairing(&code, Background::default())?,
+        CodeFormat::Text => String::new(),
+    };
     output.show(format_args!("{drawn}{code}"), &json!({ "code": code.to_string() }))
 }
 
-pub(super) async fn reset_account_key(chat: &Messenger, output: Output) -> Result<()> {
-    let waits_until = busy("replacing the account key", chat.reset_account_key()).await?;
+pub(super) async fn reset_account_key(messenger: &Messenger, output: Output) -> Result<()> {
+    let waits_until = busy("resetting the account key", messenger.reset_account_key()).await?;
     let text = match waits_until {
-        // It is rounded up to a minute.
+        // The wait is rounded up to a minute.
         Some(time) => format!(
             "your other devices can object for {}; then repeat this command",
             age(time.since(now()).as_secs() + 60)

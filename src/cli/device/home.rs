@@ -31,7 +31,7 @@ use super::{
 const DEVICE: &str = "device.json";
 const MEASUREMENTS: &str = "nodes.json";
 
-/// What was said when the device was created.
+/// The options with which the device was created.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Device {
@@ -58,7 +58,7 @@ pub(super) struct Home<'a> {
     passphrase: Source<'a>,
     token: Option<Arc<Token>>,
     token_file: Option<&'a Path>,
-    /// That of the device that was opened.
+    /// The transport of the device, once it is opened.
     transport: OnceLock<HttpTransport>,
 }
 
@@ -84,7 +84,7 @@ impl<'a> Home<'a> {
         let nodes = self.nodes(&settings, &address.to_string())?;
         let config = settings.config()?;
         let opened =
-            Messenger::open(self.folder, self.passphrase.to_lock()?, nodes, address, config);
+            Messenger::open(self.folder, self.passphrase.read_new()?, nodes, address, config);
         self.finish(opened.await.with_context(|| self.name())?, settings)
     }
 
@@ -98,18 +98,18 @@ impl<'a> Home<'a> {
         // The address is in the backup. Restoring asks no server, so any caller will do.
         let nodes = self.nodes(&settings, "restore")?;
         let config = settings.config()?;
-        let backup = (backup, Source::backup().to_open()?);
-        let unlock = self.passphrase.to_lock()?;
-        let restored = Messenger::restore(self.folder, unlock, nodes, backup, config).await;
+        let backup = (backup, Source::backup().read_existing()?);
+        let secret = self.passphrase.read_new()?;
+        let restored = Messenger::restore(self.folder, secret, nodes, backup, config).await;
         self.finish(restored.context("the backup cannot be restored")?, settings)
     }
 
     /// The last step of creating a device: a home without this file is empty.
-    fn finish(&self, chat: Messenger, settings: Settings) -> Result<Messenger> {
-        let user = chat.address().user_id().context("the name of the user is invalid")?;
-        let device = Device { user, device: chat.address().device(), settings };
+    fn finish(&self, messenger: Messenger, settings: Settings) -> Result<Messenger> {
+        let user = messenger.address().user_id().context("the name of the user is invalid")?;
+        let device = Device { user, device: messenger.address().device(), settings };
         output::file(&self.folder.join(DEVICE), 0o644, &serde_json::to_vec_pretty(&device)?)?;
-        Ok(chat)
+        Ok(messenger)
     }
 
     /// Makes the home of a device that has logged out free for a new one.
@@ -120,14 +120,14 @@ impl<'a> Home<'a> {
     pub(super) async fn open(&self) -> Result<Messenger> {
         let (address, nodes, config) = self.read()?;
         let opened =
-            Messenger::open(self.folder, self.passphrase.to_open()?, nodes, address, config);
+            Messenger::open(self.folder, self.passphrase.read_existing()?, nodes, address, config);
         opened.await.with_context(|| self.name())
     }
 
-    /// The device below its messenger, for reading.
+    /// Opens the device's handshake client without a messenger, for reading.
     pub(super) fn client(&self) -> Result<Client<HttpTransport>> {
         let (_, nodes, config) = self.read()?;
-        let store = SqliteKeyStore::open(self.folder, &self.passphrase.to_open()?);
+        let store = SqliteKeyStore::open(self.folder, &self.passphrase.read_existing()?);
         let client = store.and_then(|store| Client::open(store, nodes));
         Ok(client.with_context(|| self.name())?.with_config(config))
     }
@@ -135,7 +135,10 @@ impl<'a> Home<'a> {
     /// Keeps what this command has measured for the next one, which is a new process.
     pub(super) fn save_measurements(&self) {
         let measured = self.transport.get().map(HttpTransport::measurements);
-        let Some(measured) = measured.filter(|it| *it != Measurements::default()) else { return };
+        let Some(measured) = measured.filter(|measured| *measured != Measurements::default())
+        else {
+            return;
+        };
         let file = self.folder.join(MEASUREMENTS);
         if let Err(error) = fs::write(&file, serde_json::to_vec(&measured).unwrap_or_default()) {
             output::warn(format_args!(

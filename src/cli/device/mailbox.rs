@@ -17,24 +17,24 @@ use sha2::{Digest as _, Sha256};
 
 use super::text::hex;
 
-/// More than any envelope has. A longer file is cut off, and so refused as damaged.
+/// Larger than any envelope. A longer file is truncated, and so refused as damaged.
 const FILE_MAX_BYTES: u64 = 1024 * 1024;
 
 pub(super) struct Mailbox<'a>(pub(super) &'a Path);
 
 impl Mailbox<'_> {
     /// Gives the messenger every envelope that waits for it, the oldest first.
-    pub(super) async fn collect(&self, chat: &Messenger) -> Result<()> {
-        let folder = self.folder(chat.address());
+    pub(super) async fn collect(&self, messenger: &Messenger) -> Result<()> {
+        let folder = self.folder(messenger.address());
         for file in waiting(&folder).with_context(|| format!("cannot list {}", folder.display()))? {
             let mut envelope = Vec::new();
             File::open(&file)
                 .and_then(|opened| opened.take(FILE_MAX_BYTES).read_to_end(&mut envelope))
                 .with_context(|| format!("cannot read {}", file.display()))?;
-            match chat.receive(&envelope).await? {
+            match messenger.receive(&envelope).await? {
                 Received::Held(reason) => warn(format_args!("a message is held back: {reason}")),
                 Received::ResendRequested => {
-                    warn("a message cannot be read; its sender is asked again")
+                    warn("a message cannot be decrypted; its sender is asked to resend it")
                 }
                 // The inbox reports what is refused.
                 Received::Decrypted | Received::Duplicate | Received::Refused(_) => {}
@@ -45,16 +45,16 @@ impl Mailbox<'_> {
     }
 
     /// Empties the outbox of a device that is logged in, and so keeps what cannot be posted.
-    pub(super) async fn post(&self, chat: &Messenger) -> Result<()> {
-        self.empty_outbox(chat).await.context("messages wait for the next command")
+    pub(super) async fn post(&self, messenger: &Messenger) -> Result<()> {
+        self.empty_outbox(messenger).await.context("messages wait for the next command")
     }
 
-    pub(super) async fn empty_outbox(&self, chat: &Messenger) -> Result<()> {
-        while let page @ [_, ..] = &chat.outbox().await?[..] {
+    pub(super) async fn empty_outbox(&self, messenger: &Messenger) -> Result<()> {
+        while let page @ [_, ..] = &messenger.outbox().await?[..] {
             for envelope in page {
                 self.put(envelope)
                     .with_context(|| format!("cannot write to the mailbox {}", self.0.display()))?;
-                chat.mark_sent(envelope).await?;
+                messenger.mark_sent(envelope).await?;
             }
         }
         Ok(())
@@ -69,7 +69,7 @@ impl Mailbox<'_> {
         output::file(&hidden, 0o644, &envelope.bytes)?;
         fs::rename(hidden, folder.join(name))?;
         // The folders of the user and the device may be new, too.
-        Ok(folder.ancestors().take(3).try_for_each(|it| File::open(it)?.sync_all())?)
+        Ok(folder.ancestors().take(3).try_for_each(|dir| File::open(dir)?.sync_all())?)
     }
 
     /// Other people choose the names, so one that a file system could misread is replaced by its hash.
@@ -89,7 +89,9 @@ fn waiting(folder: &Path) -> io::Result<Vec<PathBuf>> {
         for entry in fs::read_dir(folder)? {
             let entry = entry?;
             let is_hidden = entry.file_name().as_encoded_bytes().starts_with(b".");
-            files.extend((entry.file_type()?.is_file() && !is_hidden).then(|| entry.path()));
+            if entry.file_type()?.is_file() && !is_hidden {
+                files.push(entry.path());
+            }
         }
     }
     files.sort_unstable();

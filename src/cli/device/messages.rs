@@ -21,16 +21,16 @@ use crate::{
     exit::{MessageWaits, Undecided},
 };
 
-/// More than a message may have, so that the library refuses a longer one and names the limit.
+/// Larger than the limit for a message, so that the library refuses a longer one and names the limit.
 const INPUT_MAX_BYTES: u64 = 1024 * 1024;
 
-pub(super) async fn send(chat: &Messenger, send: &Send, output: Output) -> Result<()> {
-    let text = match &send.text {
-        Some(text) => text.clone().into_bytes(),
+pub(super) async fn send(messenger: &Messenger, send: &Send, output: Output) -> Result<()> {
+    let body = match &send.message {
+        Some(message) => message.clone().into_bytes(),
         None => read_input().await.context("standard input")?,
     };
     let id = send.id.clone().unwrap_or_else(|| hex(&rand::random::<[u8; 8]>()));
-    let unsent = busy("sending", chat.send(&id, &[&send.user], text)).await?;
+    let unsent = busy("sending", messenger.send(&id, &[&send.user], body)).await?;
     unsent.iter().for_each(|recipient| warn(format_args!("not sent to {recipient}")));
     let json = json!({ "id": id, "unsent": Value::from_iter(unsent.iter().map(describe)) });
     output.show(format_args!("message {id}"), &json)?;
@@ -40,7 +40,7 @@ pub(super) async fn send(chat: &Messenger, send: &Send, output: Output) -> Resul
     );
     ensure!(
         !unsent.iter().any(|recipient| recipient.reason.is_final()),
-        "some will never get the message"
+        "some recipients will never get the message"
     );
     ensure!(unsent.is_empty(), MessageWaits);
     Ok(())
@@ -50,33 +50,33 @@ pub(super) async fn send(chat: &Messenger, send: &Send, output: Output) -> Resul
 async fn read_input() -> Result<Vec<u8>> {
     let (sender, receiver) = oneshot::channel();
     thread::spawn(move || {
-        let mut text = Vec::new();
-        let read = io::stdin().take(INPUT_MAX_BYTES).read_to_end(&mut text);
-        drop(sender.send(read.map(|_| text)));
+        let mut body = Vec::new();
+        let read = io::stdin().take(INPUT_MAX_BYTES).read_to_end(&mut body);
+        drop(sender.send(read.map(|_| body)));
     });
     Ok(receiver.await??)
 }
 
-pub(super) async fn whole_inbox(chat: &Messenger) -> Result<Vec<Item>> {
-    let mut items = chat.inbox().await?;
+pub(super) async fn whole_inbox(messenger: &Messenger) -> Result<Vec<Item>> {
+    let mut items = messenger.inbox().await?;
     while let Some(last) = items.last()
-        && let page @ [_, ..] = &chat.inbox_after(last).await?[..]
+        && let page @ [_, ..] = &messenger.inbox_after(last).await?[..]
     {
         items.extend_from_slice(page);
     }
     Ok(items)
 }
 
-pub(super) async fn inbox(chat: &Messenger, output: Output) -> Result<()> {
-    let items = whole_inbox(chat).await?;
+pub(super) async fn inbox(messenger: &Messenger, output: Output) -> Result<()> {
+    let items = whole_inbox(messenger).await?;
     let (items, rows): (Vec<_>, Vec<_>) =
         items.iter().filter_map(|item| Some((item, row(item)?))).unzip();
     output.list("messages", rows.into_iter())?;
     for item in &items {
-        chat.acknowledge(item).await?;
+        messenger.acknowledge(item).await?;
     }
     ensure!(
-        !chat.trust_events().await?.iter().any(TrustEvent::needs_decision),
+        !messenger.trust_events().await?.iter().any(TrustEvent::needs_decision),
         Undecided("a contact")
     );
     let is_lost =
@@ -88,23 +88,23 @@ pub(super) async fn inbox(chat: &Messenger, output: Output) -> Result<()> {
 /// None for a trust event. It stays open for `oncekey device trust`, where a new device can still be rejected.
 fn row(item: &Item) -> Option<(String, Value)> {
     let json = match item {
-        Item::Message(it) => json!({
+        Item::Message(message) => json!({
             "kind": "message",
-            "id": it.id,
-            "from": it.from,
-            "device": it.device,
-            "to": it.to,
-            "sent_ms": it.sent_at,
-            "body": ByteString::from(it.body.clone()),
-            "verification": level(it.verification),
+            "id": message.id,
+            "from": message.from,
+            "device": message.device,
+            "to": message.to,
+            "sent_ms": message.sent_at,
+            "body": ByteString::from(message.body.clone()),
+            "verification": level(message.verification),
         }),
-        Item::Unreadable(it) => json!({
+        Item::Unreadable(report) => json!({
             "kind": "unreadable",
-            "from": it.from.as_ref().map(ToString::to_string),
-            "why": it.reason.to_string(),
+            "from": report.from.as_ref().map(ToString::to_string),
+            "why": report.reason.to_string(),
         }),
-        Item::Undelivered(it) => {
-            json!({ "kind": "undelivered", "id": it.id, "to": describe(&it.to) })
+        Item::Undelivered(report) => {
+            json!({ "kind": "undelivered", "id": report.id, "to": describe(&report.to) })
         }
         Item::Delivered(report) => {
             json!({ "kind": "delivered", "id": report.id, "to": report.user })
@@ -121,29 +121,29 @@ fn describe(UnsentRecipient { user, device, reason }: &UnsentRecipient) -> Value
     json!({ "user": user, "device": device, "why": reason.to_string(), "final": reason.is_final() })
 }
 
-pub(super) async fn sessions(chat: &Messenger, output: Output) -> Result<()> {
-    let rows = chat.sessions().await?.into_iter().map(|it| {
-        let id = hex(&it.id[..8]);
-        let peer = it.peer.to_string();
-        let state = match (it.is_current, it.is_acknowledged) {
+pub(super) async fn sessions(messenger: &Messenger, output: Output) -> Result<()> {
+    let rows = messenger.sessions().await?.into_iter().map(|session| {
+        let id = hex(&session.id[..8]);
+        let peer = session.peer.to_string();
+        let state = match (session.is_current, session.is_acknowledged) {
             (true, true) => "in use",
-            (true, false) => "not answered yet",
+            (true, false) => "not acknowledged yet",
             (false, _) => "only for receiving and resending",
         };
-        let age = age(backup::now().since(it.started_at).as_secs());
+        let age = age(backup::now().since(session.started_at).as_secs());
         let json = json!({
             "id": id,
             "peer": peer,
-            "began_ms": it.started_at,
-            "current": it.is_current,
-            "answered": it.is_acknowledged,
+            "started_ms": session.started_at,
+            "current": session.is_current,
+            "acknowledged": session.is_acknowledged,
         });
         (format!("{id} with {}, {age} old, {state}", peer.escape_debug()), json)
     });
     output.list("sessions", rows)
 }
 
-pub(super) async fn end_sessions(chat: &Messenger, user: &str, output: Output) -> Result<()> {
-    let ended = chat.end_sessions(user).await?;
+pub(super) async fn end_sessions(messenger: &Messenger, user: &str, output: Output) -> Result<()> {
+    let ended = messenger.end_sessions(user).await?;
     output.show(format_args!("sessions ended: {ended}"), &json!({ "ended": ended }))
 }

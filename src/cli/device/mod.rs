@@ -49,97 +49,101 @@ async fn perform(home: &Home<'_>, arguments: &Arguments) -> Result<()> {
         Command::Plan(plan) => return plan::run(plan, output),
         Command::Act(action) => action,
     };
-    let chat = home.open().await?;
+    let messenger = home.open().await?;
     let mailbox = Mailbox(&arguments.mailbox);
     // What has arrived comes first: it may need old prekeys, or say that a device is removed.
-    busy("reading the mailbox", mailbox.collect(&chat)).await?;
-    let done = act(home, &chat, &mailbox, action, output).await;
+    busy("reading the mailbox", mailbox.collect(&messenger)).await?;
+    let done = act(home, &messenger, &mailbox, action, output).await;
     // A command that has failed may have left receipts, or a message for some of its recipients.
-    let finished = finish(&chat, &mailbox, action).await;
+    let finished = finish(&messenger, &mailbox, action).await;
     // The command's own error decides the exit code.
-    if let (Err(_), Err(error)) = (&done, &finished) {
+    if done.is_err()
+        && let Err(error) = &finished
+    {
         warn(format_args!("{error:#}"));
     }
     done.and(finished)
 }
 
-async fn finish(chat: &Messenger, mailbox: &Mailbox<'_>, action: &Action) -> Result<()> {
+async fn finish(messenger: &Messenger, mailbox: &Mailbox<'_>, action: &Action) -> Result<()> {
     // A logout empties the outbox itself, because no later command could.
     if matches!(action, Action::LogOut) {
         return Ok(());
     }
-    busy("emptying the outbox", mailbox.post(chat)).await?;
+    busy("emptying the outbox", mailbox.post(messenger)).await?;
     if !matches!(action, Action::Trust { .. }) {
-        trust::warn_of_events(chat).await?;
+        trust::warn_of_events(messenger).await?;
     }
     Ok(())
 }
 
 async fn act(
     home: &Home<'_>,
-    chat: &Messenger,
+    messenger: &Messenger,
     mailbox: &Mailbox<'_>,
     action: &Action,
     output: Output,
 ) -> Result<()> {
     match action {
-        Action::Sync => devices::sync(chat, output).await,
-        Action::Send(send) => messages::send(chat, send, output).await,
-        Action::Inbox => messages::inbox(chat, output).await,
-        Action::Trust { command: None } => trust::list(chat, output).await,
-        Action::Trust { command: Some(command) } => trust::decide(chat, command, output).await,
+        Action::Sync => devices::sync(messenger, output).await,
+        Action::Send(send) => messages::send(messenger, send, output).await,
+        Action::Inbox => messages::inbox(messenger, output).await,
+        Action::Trust { command: None } => trust::list(messenger, output).await,
+        Action::Trust { command: Some(command) } => trust::decide(messenger, command, output).await,
         Action::Verify { user, digits } => {
-            busy("asking a node", chat.mark_verified(user, &digits.concat())).await?;
-            contacts::show(chat, user, output).await
+            busy("asking a node", messenger.mark_verified(user, &digits.concat())).await?;
+            contacts::show(messenger, user, output).await
         }
-        Action::Contact { user } => contacts::show(chat, user, output).await,
-        Action::Contacts => contacts::list(chat, output).await,
+        Action::Contact { user } => contacts::show(messenger, user, output).await,
+        Action::Contacts => contacts::list(messenger, output).await,
         Action::Forget { user } => {
-            chat.forget(user).await?;
+            messenger.forget(user).await?;
             output.done("the user is erased from this device")
         }
         Action::Block { user } => {
-            busy("rotating the access key", chat.block(user)).await?;
+            busy("rotating the access key", messenger.block(user)).await?;
             output.done("the user is blocked, and your old contact codes no longer work")
         }
         Action::Unblock { user } => {
-            busy("asking a node", chat.unblock(user)).await?;
+            busy("asking a node", messenger.unblock(user)).await?;
             output.done("the user is not blocked")
         }
-        Action::SafetyNumber { user, qr } => contacts::safety_number(chat, user, *qr, output).await,
-        Action::ContactCode { qr } => contacts::code(chat, *qr, output).await,
-        Action::AddContact { code } => contacts::add(chat, code, output).await,
+        Action::SafetyNumber { user, qr } => {
+            contacts::safety_number(messenger, user, qr.format(), output).await
+        }
+        Action::ContactCode { qr } => contacts::code(messenger, qr.format(), output).await,
+        Action::AddContact { code } => contacts::add(messenger, code, output).await,
         Action::RotateAccessKey { exclude } => {
-            busy("rotating the access key", chat.rotate_access_key(exclude)).await?;
+            busy("rotating the access key", messenger.rotate_access_key(exclude)).await?;
             output.done("the access key is rotated, and the old contact codes no longer work")
         }
         Action::AllowIdentifiedLookup { user } => {
-            busy("asking a node", chat.allow_identified_lookup(user)).await?;
-            output.done("the servers are now asked about this user under your name")
+            busy("asking a node", messenger.allow_identified_lookup(user)).await?;
+            output.done("lookups of this user now identify you to the servers")
         }
-        Action::Sessions => messages::sessions(chat, output).await,
-        Action::EndSessions { user } => messages::end_sessions(chat, user, output).await,
-        Action::Devices { user } => devices::list(chat, user.as_deref(), output).await,
-        Action::Pair { qr } => devices::pair(chat, *qr, output).await,
+        Action::Sessions => messages::sessions(messenger, output).await,
+        Action::EndSessions { user } => messages::end_sessions(messenger, user, output).await,
+        Action::Devices { user } => devices::list(messenger, user.as_deref(), output).await,
+        Action::Pair { qr } => devices::pair(messenger, qr.format(), output).await,
         Action::Add { code } => {
-            busy("signing the device list", chat.add_device(&code.parse()?)).await?;
+            busy("signing the device list", messenger.add_device(&code.parse()?)).await?;
             output.done("the device is added; run `oncekey device sync` there, and then here")
         }
         Action::Remove { device } => {
-            busy("removing the device", chat.remove_device(*device)).await?;
+            busy("removing the device", messenger.remove_device(*device)).await?;
             output.done(format_args!("device {device} is removed"))
         }
-        Action::ResetAccountKey => devices::reset_account_key(chat, output).await,
-        Action::LogOut => devices::log_out(home, chat, mailbox, output).await,
+        Action::ResetAccountKey => devices::reset_account_key(messenger, output).await,
+        Action::LogOut => devices::log_out(home, messenger, mailbox, output).await,
         Action::Recover => {
-            busy("publishing new keys", chat.recover()).await?;
+            busy("publishing new keys", messenger.recover()).await?;
             output.done("the device has new prekeys")
         }
-        Action::Backup { file } => devices::backup(chat, file, output).await,
+        Action::Backup { file } => devices::backup(messenger, file, output).await,
     }
 }
 
-/// Adds to an error of the library the command that helps.
+/// Extends an error of the library with the command that resolves it.
 fn advise(error: anyhow::Error) -> anyhow::Error {
     let advice = match error.downcast_ref() {
         Some(Error::NotPaired) => {

@@ -30,37 +30,42 @@ impl<'a> Source<'a> {
         Self { what: "the backup", variable: "ONCEKEY_BACKUP_PASSPHRASE", file: None }
     }
 
-    /// Reads the passphrase of something that exists.
-    pub(super) fn to_open(self) -> Result<StoreSecret> {
-        self.read(false)
-    }
-
-    /// Reads a new passphrase; on the terminal twice.
-    pub(super) fn to_lock(self) -> Result<StoreSecret> {
-        self.read(true)
-    }
-
-    fn read(self, is_new: bool) -> Result<StoreSecret> {
-        let text = if let Some(file) = self.file {
-            first_line(file)?
-        } else if let Some(text) = env::var_os(self.variable) {
-            text.into_string().map_err(|_| anyhow!("{} is not UTF-8", self.variable))?
-        } else {
-            self.ask(is_new)?
+    /// Reads the passphrase of an existing key store or backup.
+    pub(super) fn read_existing(self) -> Result<StoreSecret> {
+        let passphrase = match self.configured()? {
+            Some(passphrase) => passphrase,
+            None => self.ask()?,
         };
-        // The prompt drops these, so such a passphrase could never be typed.
+        secret(passphrase)
+    }
+
+    /// Reads a new passphrase. On the terminal, it must be entered twice.
+    pub(super) fn read_new(self) -> Result<StoreSecret> {
+        let passphrase = match self.configured()? {
+            Some(passphrase) => passphrase,
+            None => self.ask_twice()?,
+        };
+        // The prompt drops control characters, so such a passphrase could never be typed.
         ensure!(
-            !(is_new && text.contains(char::is_control)),
+            !passphrase.contains(char::is_control),
             Usage(
                 "the passphrase has a tab or another control character; choose one without"
                     .to_owned()
             )
         );
-        let passphrase = Passphrase::new(text).map_err(|error| Usage(error.to_string()))?;
-        Ok(StoreSecret::Passphrase(passphrase))
+        secret(passphrase)
     }
 
-    fn ask(self, is_new: bool) -> Result<String> {
+    /// The passphrase from the file or the environment variable, if either is set.
+    fn configured(self) -> Result<Option<String>> {
+        if let Some(file) = self.file {
+            return first_line(file).map(Some);
+        }
+        let Some(value) = env::var_os(self.variable) else { return Ok(None) };
+        value.into_string().map(Some).map_err(|_| anyhow!("{} is not UTF-8", self.variable))
+    }
+
+    fn ask(self) -> Result<String> {
         // rpassword asks on the terminal of the process, even if standard input is something else.
         fs::File::open("/dev/tty").map_err(|_| {
             Usage(format!(
@@ -68,19 +73,26 @@ impl<'a> Source<'a> {
                 self.variable
             ))
         })?;
-        let text = prompt(&format!("Passphrase of {}: ", self.what))?;
-        if is_new {
-            let again = prompt("Repeat the passphrase: ")?;
-            ensure!(text == again, Usage("the two passphrases differ".to_owned()));
-        }
-        Ok(text)
+        prompt(&format!("Passphrase of {}: ", self.what))
+    }
+
+    fn ask_twice(self) -> Result<String> {
+        let passphrase = self.ask()?;
+        let again = prompt("Repeat the passphrase: ")?;
+        ensure!(passphrase == again, Usage("the two passphrases differ".to_owned()));
+        Ok(passphrase)
     }
 }
 
-fn prompt(question: &str) -> Result<String> {
-    prompt_password(question).map_err(|error| match error.kind() {
+fn secret(passphrase: String) -> Result<StoreSecret> {
+    let passphrase = Passphrase::new(passphrase).map_err(|error| Usage(error.to_string()))?;
+    Ok(StoreSecret::Passphrase(passphrase))
+}
+
+fn prompt(label: &str) -> Result<String> {
+    prompt_password(label).map_err(|error| match error.kind() {
         io::ErrorKind::UnexpectedEof => {
-            // Ctrl-D leaves the cursor behind the question.
+            // Ctrl-D leaves the cursor on the line of the prompt.
             output::warn("");
             Usage("no passphrase was entered".to_owned()).into()
         }

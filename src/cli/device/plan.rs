@@ -17,7 +17,9 @@ pub(super) fn run(arguments: &Plan, output: Output) -> Result<()> {
         offline: Duration::from_secs(u64::from(arguments.offline_days) * DAY_S),
         upload_every: Duration::from_secs(u64::from(arguments.upload_every_hours) * HOUR_S),
     };
-    if let (Some(taken), Some(days)) = (arguments.taken, arguments.over_days) {
+    if let Some(taken) = arguments.taken
+        && let Some(days) = arguments.over_days
+    {
         demand = demand.observed(taken, Duration::from_secs(u64::from(days) * DAY_S));
     }
     let steps = PoolPlan::steps(&demand);

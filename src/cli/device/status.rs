@@ -19,9 +19,9 @@ pub(super) async fn run(home: &Home<'_>, output: Output) -> Result<()> {
     let mut json = json!({ "user": client.user(), "device": address.device(), "registered": null });
     let report = match busy("asking a node", client.status()).await {
         Err(WriteError::Call(error))
-            if error
-                .refusal()
-                .is_some_and(|it| matches!(it.code, Code::UnknownUser | Code::UnknownDevice)) =>
+            if error.refusal().is_some_and(|problem| {
+                matches!(problem.code, Code::UnknownUser | Code::UnknownDevice)
+            }) =>
         {
             return output
                 .show(format!("{address} is not registered: `oncekey device sync`"), &json);
@@ -44,13 +44,15 @@ pub(super) async fn run(home: &Home<'_>, output: Output) -> Result<()> {
             "the servers seem to be rolled back; run `oncekey device sync` to repair that".into(),
         );
     } else if report.missing_secrets > 0 {
-        lines
-            .push("some have no secret here: this home is an old copy, or not the only one".into());
+        lines.push(
+            "some prekeys have no private key here: this is an old copy, or not the only one"
+                .into(),
+        );
     }
     if let Some(account_key_reset) = server.account_key_reset {
         let wait = age(account_key_reset.at.since(now()).as_secs());
         lines.push(format!(
-            "device {} can replace the account key in {wait}",
+            "device {} can reset the account key in {wait}",
             account_key_reset.device
         ));
     }

@@ -17,7 +17,8 @@ pub(super) struct Output {
 }
 
 impl Output {
-    /// Fails if the result was not written, also to a closed pipe, so that nobody takes a text for shown.
+    /// Fails if the result was not written, also to a closed pipe, so that a message is never erased without having
+    /// been shown.
     pub(super) fn show(self, text: impl Display, json: &Value) -> Result<()> {
         let text: &dyn Display = if self.json { json } else { &text };
         let mut out = io::stdout().lock();
@@ -39,6 +40,13 @@ impl Output {
         let text = if lines.is_empty() { format!("no {name}") } else { lines.join("\n") };
         self.show(text, &json!({ name: rows }))
     }
+}
+
+/// How a command prints a code that people pass to each other.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum CodeFormat {
+    Text,
+    TextAndQr,
 }
 
 pub(super) fn level(verification: Verification) -> &'static str {

@@ -12,10 +12,10 @@ use super::{
     text::{Output, hex},
 };
 
-pub(super) async fn list(chat: &Messenger, output: Output) -> Result<()> {
-    let rows = chat.trust_events().await?.into_iter().map(|event| {
+pub(super) async fn list(messenger: &Messenger, output: Output) -> Result<()> {
+    let rows = messenger.trust_events().await?.into_iter().map(|event| {
         let json = json!({
-            "event": name(&event),
+            "event": event_id(&event),
             "about": event.user,
             "what": event.to_string(),
             "needs_decision": event.needs_decision(),
@@ -26,16 +26,16 @@ pub(super) async fn list(chat: &Messenger, output: Output) -> Result<()> {
 }
 
 /// Reports a routine event once, and every other until it is resolved.
-pub(super) async fn warn_of_events(chat: &Messenger) -> Result<()> {
-    for item in chat.inbox().await? {
+pub(super) async fn warn_of_events(messenger: &Messenger) -> Result<()> {
+    for item in messenger.inbox().await? {
         if let Item::TrustEvent(event) = &item
             && is_routine(event)
         {
             warn(event.to_string());
-            chat.acknowledge(&item).await?;
+            messenger.acknowledge(&item).await?;
         }
     }
-    let mut events = chat.trust_events().await?;
+    let mut events = messenger.trust_events().await?;
     events.retain(|event| !is_routine(event));
     events.iter().map(line).for_each(warn);
     if !events.is_empty() {
@@ -52,30 +52,30 @@ fn is_routine(event: &TrustEvent) -> bool {
     is_about_device && !event.needs_decision()
 }
 
-pub(super) async fn decide(chat: &Messenger, command: &Trust, output: Output) -> Result<()> {
-    busy("asking a node", store(chat, command)).await?;
+pub(super) async fn decide(messenger: &Messenger, command: &Trust, output: Output) -> Result<()> {
+    busy("asking a node", store(messenger, command)).await?;
     output.done("your decision is stored")
 }
 
-async fn store(chat: &Messenger, command: &Trust) -> Result<()> {
+async fn store(messenger: &Messenger, command: &Trust) -> Result<()> {
     match command {
-        Trust::Accept { event } => resolve(chat, event, TrustDecision::Accept).await,
-        Trust::Reject { event } => resolve(chat, event, TrustDecision::Reject).await,
+        Trust::Accept { event } => resolve(messenger, event, TrustDecision::Accept).await,
+        Trust::Reject { event } => resolve(messenger, event, TrustDecision::Reject).await,
         Trust::Account { decision, user, digits } => {
-            Ok(chat.set_account_trust(user, &digits.concat(), (*decision).into()).await?)
+            Ok(messenger.set_account_trust(user, &digits.concat(), (*decision).into()).await?)
         }
         Trust::Device { decision, user, identity_key } => {
             let key = ByteString::from_text(identity_key)
                 .context("the identity key is not base64url; see `oncekey device devices`")?;
-            Ok(chat.set_device_trust(user, &key.0, (*decision).into()).await?)
+            Ok(messenger.set_device_trust(user, &key.0, (*decision).into()).await?)
         }
     }
 }
 
-async fn resolve(chat: &Messenger, named: &str, decision: TrustDecision) -> Result<()> {
-    let event = chat.trust_events().await?.into_iter().find(|event| name(event) == named);
+async fn resolve(messenger: &Messenger, id: &str, decision: TrustDecision) -> Result<()> {
+    let event = messenger.trust_events().await?.into_iter().find(|event| event_id(event) == id);
     let event =
-        event.with_context(|| format!("no event {named} is open; see `oncekey device trust`"))?;
+        event.with_context(|| format!("no event {id} is open; see `oncekey device trust`"))?;
     if let TrustEventKind::AccountKeyReset { device, .. } = &event.kind
         && decision == TrustDecision::Reject
     {
@@ -83,15 +83,15 @@ async fn resolve(chat: &Messenger, named: &str, decision: TrustDecision) -> Resu
             "rejecting does not stop the device; to object, run `oncekey device remove {device}`"
         );
     }
-    Ok(chat.resolve(&event, decision).await?)
+    Ok(messenger.resolve(&event, decision).await?)
 }
 
 fn line(event: &TrustEvent) -> String {
-    format!("event {}: {event}", name(event))
+    format!("event {}: {event}", event_id(event))
 }
 
-/// An event is named by the hash of its text. If the keys change again between two commands, a decision about the old
-/// event cannot accept a safety number that the user has never seen.
-fn name(event: &TrustEvent) -> String {
+/// The id of an event is the hash of its description. If the keys change again between two commands, a decision about
+/// the old event cannot accept a safety number that the user has never seen.
+fn event_id(event: &TrustEvent) -> String {
     hex(&Sha256::digest(event.to_string())[..8])
 }

@@ -6,10 +6,10 @@ use anyhow::{Context, Result};
 use clap::{Args, ValueHint};
 use oncekey_client::http::Tls;
 
-/// Whom a command trusts to certify nodes.
+/// The certificate authorities that a command trusts.
 #[derive(Debug, Args)]
 pub struct CaArgument {
-    /// CA certificates for https, in PEM, instead of the system's.
+    /// PEM file with the CA certificates to trust for HTTPS. Default: the system's trust store.
     #[arg(long = "ca", id = "ca", global = true, value_name = "FILE", env = "ONCEKEY_CA",
           value_hint = ValueHint::FilePath)]
     pub file: Option<PathBuf>,

@@ -25,9 +25,9 @@ pub fn start(filter: &str, format: LogFormat) -> Result<()> {
         LogFormat::Text => events.with(lines).try_init(),
         LogFormat::Json => events.with(lines.json().flatten_event(true)).try_init(),
     };
-    started.map_err(|error| anyhow!("logging does not start: {error}"))?;
+    started.map_err(|error| anyhow!("cannot initialize logging: {error}"))?;
     if format == LogFormat::Json {
-        // A reader of JSON must not find a line of anything else.
+        // Log collectors expect every line to be JSON, so panics are logged as events, too.
         std::panic::set_hook(Box::new(|panic| tracing::error!(%panic, "a thread panicked")));
         let _ = IN_JSON.set(());
     }

@@ -39,7 +39,8 @@ impl Progress {
             0 => format!("{}: {}", self.what, state.done),
             length => format!("{}: {} of {length}", self.what, state.done),
         };
-        if !show(&text) && state.last_line.elapsed() >= LINE_INTERVAL {
+        let is_shown = show(&text);
+        if !is_shown && state.last_line.elapsed() >= LINE_INTERVAL {
             state.last_line = Instant::now();
             output::warn(text);
         }
@@ -50,7 +51,7 @@ impl Progress {
     }
 }
 
-/// Shows what is done on a terminal while `work` runs.
+/// Shows the status line `what` on a terminal while `work` runs.
 pub async fn busy<T>(what: &'static str, work: impl Future<Output = T>) -> T {
     show(&format!("{what} …"));
     let done = work.await;
@@ -58,7 +59,7 @@ pub async fn busy<T>(what: &'static str, work: impl Future<Output = T>) -> T {
     done
 }
 
-/// Puts `text` in the place of the last line, if standard error is a terminal.
+/// Replaces the status line with `text` if standard error is a terminal, and returns whether it is.
 fn show(text: &str) -> bool {
     let is_terminal = io::stderr().is_terminal();
     if is_terminal {

@@ -20,7 +20,7 @@ pub fn new() -> Result<tokio::runtime::Runtime> {
     builder.enable_all().build().context("cannot start the async runtime")
 }
 
-/// Does `work`, unless Ctrl-C comes first.
+/// Runs `work` until it completes or the user presses Ctrl-C.
 pub async fn interruptible<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     tokio::select! {
         done = work => done,
@@ -33,25 +33,28 @@ pub async fn interruptible<T>(work: impl Future<Output = Result<T>>) -> Result<T
 pub fn raise_open_files_limit() {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     // macOS allows no more than this, whatever the hard limit.
-    let limits = [maximum, Some(10_240)];
-    let _ = limits
-        .iter()
-        .find(|&&current| setrlimit(Resource::Nofile, Rlimit { current, maximum }).is_ok());
+    for current in [maximum, Some(10_240)] {
+        let raised = setrlimit(Resource::Nofile, Rlimit { current, maximum });
+        if raised.is_ok() {
+            return;
+        }
+    }
 }
 
-/// Disables core dumps, because the memory of this process contains keys and tokens. A process that
-/// `is_measured` stays readable in `/proc`, where a benchmark finds out what it uses.
-pub fn disable_core_dumps(is_measured: bool) {
+/// Disables core dumps, because the memory of this process contains keys and tokens.
+pub fn disable_core_dumps() {
     // Fails in a sandbox that sets a limit of its own, such as `LimitCORE=0` of systemd.
     let _ = setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) });
-    // A program that collects dumps may ignore the limit.
+}
+
+/// Marks the process as not dumpable on Linux, because a program that collects core dumps may ignore the limit that
+/// [`disable_core_dumps`] sets. This also hides parts of `/proc` from other processes of the same user.
+pub fn make_undumpable() {
     #[cfg(target_os = "linux")]
-    if !is_measured {
+    {
         use rustix::process::{DumpableBehavior, set_dumpable_behavior};
         let _ = set_dumpable_behavior(DumpableBehavior::NotDumpable);
     }
-    #[cfg(not(target_os = "linux"))]
-    let _ = is_measured;
 }
 
 /// Asks the kernel to kill this process when the process `parent` ends, which must be its parent.

@@ -17,8 +17,8 @@ fn text(output: &Output) -> String {
     String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).into_owned()
 }
 
-/// What a command says that ends with `code`.
-fn said(arguments: &[&str], code: i32) -> String {
+/// Runs a command that must exit with `code`, and returns its output.
+fn run(arguments: &[&str], code: i32) -> String {
     let output = Command::new(env!("CARGO_BIN_EXE_oncekey"))
         .args(arguments)
         .env_remove("RUST_LOG")
@@ -56,18 +56,19 @@ fn commands_say_what_is_wrong_and_end_with_their_code() {
         (&[&plan[..], &["--json"]].concat(), 0, "\"watermark\":192"),
         (&plan[..4], 2, "--over-days"),
     ] {
-        let text = said(arguments, code);
+        let text = run(arguments, code);
         assert!(text.contains(says), "{arguments:?}: {text}");
     }
     if cfg!(target_os = "linux") {
-        let text = said(&["serve", "--parent", "1", "--config", "/nowhere/node.toml"], 1);
+        let text = run(&["serve", "--parent", "1", "--config", "/nowhere/node.toml"], 1);
         assert!(text.contains("the parent 1 is gone"), "{text}");
     }
 }
 
 #[test]
 fn help_explains_every_command_and_every_exit_code() {
-    let (help, device) = (said(&["--help"], 0), said(&["device", "--help"], 0));
+    let help = run(&["--help"], 0);
+    let device = run(&["device", "--help"], 0);
     for (help, words) in [
         (&help, &["config", "Exit codes", "handed out at most once"][..]),
         (&device, &["ONCEKEY_PASSPHRASE", "oncekey dev`", "inbox", "safety-number", "  4  "]),
@@ -79,7 +80,7 @@ fn help_explains_every_command_and_every_exit_code() {
     assert!(!device.contains("--passphrase <"), "a passphrase is no argument\n{device}");
     for command in ["serve", "dev", "demo", "device", "token", "backup", "restore", "completions"] {
         assert!(help.contains(command), "no {command} in\n{help}");
-        let help = said(&[command, "--help"], 0);
+        let help = run(&[command, "--help"], 0);
         assert!(!help.contains("--parent"), "{command} shows what is not for people");
     }
 }
@@ -101,7 +102,7 @@ fn without_a_passphrase_and_a_terminal_no_device_is_created() {
 #[test]
 fn an_unknown_key_is_reported_in_one_line_with_its_file() {
     let (_dir, file) = configuration(&format!("{NODE}colour = 3\n[auth]\nmode = \"open\"\n"));
-    let error = said(&["serve", "--config", &file], 2);
+    let error = run(&["serve", "--config", &file], 2);
     let wanted = format!("error: node.colour is not a key of the configuration ({file})");
     assert_eq!(error.trim_end(), wanted);
 }
@@ -109,7 +110,7 @@ fn an_unknown_key_is_reported_in_one_line_with_its_file() {
 #[test]
 fn a_node_without_authentication_does_not_start() {
     let (dir, file) = configuration(NODE);
-    let error = said(&["serve", "--config", &file], 2);
+    let error = run(&["serve", "--config", &file], 2);
     assert!(error.contains("authentication is not configured"), "{error}");
     assert!(!dir.path().join("data").exists(), "the data folder was made");
 }
@@ -118,16 +119,16 @@ fn a_node_without_authentication_does_not_start() {
 fn a_configuration_is_checked_without_starting_the_node() {
     let (dir, file) = configuration(&format!("{NODE}[auth]\nmode = \"open\"\n"));
     let check = ["config", "check", &file, "--set", "log.filter=oncekey=info"];
-    let text = said(&check, 0);
+    let text = run(&check, 0);
     assert!(text.contains("data is empty: the node waits for `oncekey cluster init`"), "{text}");
     let join = ["--set", "cluster.join=[\"nowhere.invalid:1\"]"];
-    let text = said(&[&check[..], &join].concat(), 2);
+    let text = run(&[&check[..], &join].concat(), 2);
     assert!(text.contains("nowhere.invalid:1 cannot be resolved"), "{text}");
 
     let taken = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = taken.local_addr().expect("an address").to_string();
     let set = format!("listen.public={address}");
-    let error = said(&["serve", "--config", &file, "--set", &set], 1);
+    let error = run(&["serve", "--config", &file, "--set", &set], 1);
     assert!(error.contains(&address), "{error}");
     assert!(!dir.path().join("data").exists(), "the data folder was made");
 }
@@ -156,12 +157,12 @@ fn one_check_finds_the_faults_of_keys_and_of_what_they_refer_to() {
         peer_ca = "{{dir}}/ca.pem""#
     ));
     let dir = dir.path().display().to_string();
-    said(&["certs", "ca", "--dir", &dir], 0);
-    said(
+    run(&["certs", "ca", "--dir", &dir], 0);
+    run(
         &["certs", "node", "--dir", &dir, "--id", "2", "--name", "*.a.example", "--name", "::1"],
         0,
     );
-    let text = said(&["config", "check", &file], 2);
+    let text = run(&["config", "check", &file], 2);
     for fault in [
         "node.colour is not a key",
         "http.body_max_bytes is 1",
@@ -177,7 +178,7 @@ fn one_check_finds_the_faults_of_keys_and_of_what_they_refer_to() {
     }
     for address in ["one.a.example:8080", "https://ONE.a.example:443", "[::1]:8080"] {
         let set = format!("advertise.public={address}");
-        let text = said(&["config", "check", &file, "--set", &set], 2);
+        let text = run(&["config", "check", &file, "--set", &set], 2);
         assert!(text.contains("has 7 problems"), "{text}");
     }
 }
@@ -187,17 +188,17 @@ fn a_token_is_minted_with_a_key_that_is_made_once() {
     let dir = tempdir().expect("a folder");
     let issuer = dir.path().join("issuer").display().to_string();
     let make = ["token", "key", "--dir", &issuer];
-    assert!(said(&make, 0).contains("jwks_file = "));
-    said(&make, 1);
+    assert!(run(&make, 0).contains("jwks_file = "));
+    run(&make, 1);
     let key = format!("{issuer}/issuer.jwk");
-    let token = said(&["token", "mint", "--key", &key, "--user", "alice"], 0);
+    let token = run(&["token", "mint", "--key", &key, "--user", "alice"], 0);
     assert_eq!(token.trim().split('.').count(), 3, "{token}");
 }
 
 #[test]
 fn a_folder_of_somebody_else_is_not_used_for_a_cluster() {
     let (dir, _file) = configuration("");
-    let error = said(&["dev", "--dir", &dir.path().display().to_string()], 1);
+    let error = run(&["dev", "--dir", &dir.path().display().to_string()], 1);
     assert!(error.contains("is not empty and has no cluster"), "{error}");
 }
 
@@ -206,20 +207,19 @@ fn certificates_are_created_with_their_configuration_and_never_replaced() {
     let folder = tempdir().expect("a folder");
     let dir = folder.path().join("certs");
     let place = ["--dir", &dir.display().to_string()];
-    let certs =
-        |arguments: &[&str], code| said(&[&["certs"][..], arguments, &place].concat(), code);
+    let certs = |arguments: &[&str], code| run(&[&["certs"][..], arguments, &place].concat(), code);
     let node = ["node", "--cluster", "Prod", "--id", "3"];
-    let server = ["server", "--name", "a.example", "--name", "10.0.0.1", "--as", "public"];
+    let server = ["server", "--name", "a.example", "--name", "10.0.0.1", "--file-name", "public"];
     assert!(certs(&node, 1).contains("create a CA with `oncekey certs ca`"));
     for (arguments, says) in [
         (&["ca"][..], "peer_ca = "),
-        (&node, "node-3.prod.oncekey until 20"),
-        (&server, "a.example, 10.0.0.1 until 20"),
+        (&node, "node-3.prod.oncekey, valid until 20"),
+        (&server, "a.example, 10.0.0.1, valid until 20"),
     ] {
         let text = certs(arguments, 0);
         assert!(text.contains(says) && text.contains("[tls]"), "{text}");
         let error = certs(arguments, 1);
-        assert!(error.contains("exists; it is not replaced"), "{error}");
+        assert!(error.contains("already exists and will not be overwritten"), "{error}");
     }
     let mode = |file: &str| {
         let metadata = fs::metadata(dir.join(file)).expect("a file was written");

@@ -34,42 +34,43 @@ enum Command {
     Erase(Erase),
 }
 
-/// Show a user's devices, pools and limits, and say what keeps senders from the user.
+/// Show a user's devices, prekey pools and rate limits, and diagnose why senders cannot reach the user.
 ///
-/// It takes no prekey and changes nothing. It needs a token with the scope oncekey:support, or an operator's.
-/// The exit code is 0 whatever it finds. See docs/operate/support.md#a-user-cannot-be-reached.
+/// This consumes no prekey and changes nothing. It needs an operator token, or a token with the scope oncekey:support.
+/// The exit code is 0 regardless of the diagnosis. See docs/operate/support.md#a-user-cannot-be-reached.
 #[derive(Debug, Args)]
 struct Show {
-    /// The user, as in the tokens of your account system.
+    /// The user id, as it appears in the tokens of your account system.
     #[arg(value_name = "NAME")]
     user: UserId,
-    /// Also check this sender: its rate limit with the user, and whether the user can verify it.
+    /// Also diagnose this sender: their rate limit for the user, and whether the user can verify them.
     #[arg(long, value_name = "NAME")]
     sender: Option<UserId>,
-    /// Print what the node answers, as JSON.
+    /// Print the node's response as JSON.
     #[arg(long)]
     json: bool,
     #[command(flatten)]
     nodes: Nodes,
 }
 
-/// Erase a user with all devices and keys, and free the name. This cannot be undone.
+/// Erase a user with all their devices and keys, and release the name. This cannot be undone.
 ///
-/// First end the user's sessions in your account system. It needs a token with the scope oncekey:erase, or an
-/// operator's. It also succeeds if the user is erased already. It prints a line of JSON, with which a restore
-/// repeats the erasure. See docs/operate/erasure.md.
+/// First end the user's sessions in your account system. The command needs an operator token, or a token with the scope
+/// oncekey:erase. It also succeeds if the user is already erased. It prints a line of JSON; keep that line, so that
+/// `oncekey restore --erasures` can repeat the erasure. See docs/operate/erasure.md.
 #[derive(Debug, Args)]
 struct Erase {
-    /// The user, as in the tokens of your account system.
+    /// The user id, as it appears in the tokens of your account system.
     #[arg(value_name = "NAME")]
     user: UserId,
     /// Erase without asking for confirmation.
     #[arg(long)]
     yes: bool,
-    /// Names this erasure, so that repeating it never erases the name's next owner. Default: a random key.
+    /// Identifies this erasure, so that a retry never erases someone who has registered the name in the meantime.
+    /// Default: a random key.
     #[arg(long, value_name = "KEY")]
     idempotency_key: Option<IdempotencyKey>,
-    /// Erase the name even if it has never had a user, so that no import brings one.
+    /// Erase the name even if it was never registered, so that no later import can create a user with it.
     #[arg(long)]
     allow_unknown: bool,
     #[command(flatten)]

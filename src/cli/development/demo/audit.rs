@@ -22,9 +22,9 @@ use tokio::time::timeout;
 
 use super::people::{Alice, Bob, TIMEOUT, nodes};
 
-/// So many fetches of each Alice compete for the remaining keys of a Bob.
+/// This many fetches of each Alice compete for the remaining keys of a Bob.
 const CONCURRENT_FETCHES: usize = 5;
-/// So many fetches of each Bob are repeated, first those of the messengers.
+/// This many fetches of each Bob are repeated, first those of the messengers.
 const REPEATED_FETCHES: usize = 18;
 
 /// A user who fetches.

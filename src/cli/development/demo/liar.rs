@@ -48,8 +48,16 @@ impl Transport for Liar {
     }
 }
 
-/// Whether a messenger that checks the transparency log encrypts nothing for an impostor of `bob`, and raises an alarm.
-pub(super) async fn refuses_false_keys(cluster: &Cluster, bob: &UserId) -> Result<bool> {
+/// What a messenger does with the keys of an impostor.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum FalseKeys {
+    /// It encrypts nothing for them, and raises a trust event.
+    Refused,
+    Accepted,
+}
+
+/// Shows the keys of an impostor of `bob` to a messenger that checks the transparency log.
+pub(super) async fn offer_false_keys(cluster: &Cluster, bob: &UserId) -> Result<FalseKeys> {
     let mailboxes = Mailboxes::default();
     let name = bob.as_str();
     let other = Cluster::builder().program(std::env::current_exe()?).nodes(1).start().await?;
@@ -73,7 +81,7 @@ pub(super) async fn refuses_false_keys(cluster: &Cluster, bob: &UserId) -> Resul
     let events = carol.messenger.trust_events().await?;
     let has_alarm = events.iter().any(|event| matches!(event.kind, TrustEventKind::Contradiction));
     other.finish().await?;
-    Ok(envelopes.is_empty() && has_alarm)
+    Ok(if envelopes.is_empty() && has_alarm { FalseKeys::Refused } else { FalseKeys::Accepted })
 }
 
 /// Waits for a proof that the log has the keys of `user`. Without one, Carol would use the false keys as unverified.

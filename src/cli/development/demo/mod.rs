@@ -52,22 +52,23 @@ const SHARDS_AFTER_SPLIT: u16 = 2;
 /// Time between the starts of two messages, so that their times show the distance and not a queue for the CPU.
 const PACE: Duration = Duration::from_millis(100);
 
-/// Run a demo: three regions, a cut, a killed leader and a split, and no key is handed out twice.
+/// Run a demo in which no key is handed out twice, despite a partition, a leader crash and a shard split.
 ///
-/// Starts a node in each of the regions us, eu and asia, on free ports and temporary disks. Proxies
-/// delay all traffic between the regions as real distances do. Every device is a Messenger of the client
-/// library, with its defaults. Four users, one of them with two devices, get first messages from every
-/// region, and all their remaining one-time prekeys are fetched. Meanwhile asia is cut off and comes
-/// back, the leader is killed with SIGKILL and restarted, and the shard splits, so that two of the users
-/// move to a new one. Then fetches are sent again from another region, under their old idempotency keys.
-/// At last, servers show false keys to a messenger that checks the transparency log.
+/// Starts one node in each of the simulated regions us, eu and asia, using free ports and temporary folders. Proxies
+/// add realistic latency between the regions. Every device is a Messenger from the client library, with its default
+/// settings.
 ///
-/// Exits with 0 only if each key went to exactly one fetch, asia sent a first message while it was cut
-/// off, every repeated fetch got its own keys again, every message was read once and the false keys
-/// were refused.
+/// Four users, one of them with two devices, receive first messages from every region, and all their remaining one-time
+/// prekeys are fetched. Meanwhile asia is partitioned and reconnected, the leader is killed with SIGKILL and restarted,
+/// and the shard splits, which moves two of the users to a new shard. Then some fetches are retried from another region
+/// with their original idempotency keys. Finally, malicious servers show forged keys to a messenger that checks the
+/// transparency log.
+///
+/// Exits with 0 only if each key went to exactly one fetch, asia sent a first message during the partition, every
+/// retried fetch got the same keys again, every message was read exactly once, and the forged keys were refused.
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
-    /// Engine that keeps the state, fjall or sled.
+    /// Storage engine: fjall or sled.
     #[arg(long, value_name = "ENGINE", default_value_t)]
     engine: Engine,
 }
@@ -115,10 +116,10 @@ async fn play(arguments: &Arguments) -> Result<Tally> {
     // Reading makes a Bob refill his pools, so all his keys are taken first.
     let fetches = [first, second, third, exhaust(Round::Split).await?];
     let keys = check_keys(&fetches, &mut tally);
-    let false_keys = Box::pin(liar::refuses_false_keys(&cluster, &people.bob(Round::Healthy).user));
-    let (read, (), are_false_keys_refused) = try_join!(people.read(), keys, false_keys)?;
+    let false_keys = Box::pin(liar::offer_false_keys(&cluster, &people.bob(Round::Healthy).user));
+    let (read, (), false_keys) = try_join!(people.read(), keys, false_keys)?;
     tally.all("first messages read once on each device", read, people.alices.len() * devices());
-    tally.false_keys(are_false_keys_refused);
+    tally.false_keys(false_keys);
     cluster.finish().await?;
     Ok(tally)
 }

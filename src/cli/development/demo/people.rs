@@ -28,7 +28,7 @@ pub(super) struct Bob {
 }
 
 impl Bob {
-    /// Creates so many devices of a user, and registers the first.
+    /// Creates this many `devices` of a user, and registers the first.
     pub(super) async fn register(
         cluster: &Cluster,
         mailboxes: &Mailboxes,
@@ -79,7 +79,7 @@ impl Bob {
     }
 }
 
-/// Waits for so many messages or reports of unreadable ones. No sender is online to send a message again.
+/// Waits for `count` messages or reports of unreadable ones. No sender is online to send a message again.
 async fn read_at_least(device: &App<Observed>, count: usize) -> Result<Vec<Item>> {
     device.receive_mailbox().await?;
     let mut items = Vec::new();

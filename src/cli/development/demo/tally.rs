@@ -1,4 +1,4 @@
-//! The tables at the end, and whether the demo held.
+//! The tables at the end, and whether the demo passed.
 
 use std::{collections::BTreeSet, fmt, iter};
 
@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use oncekey_cli::table::Table;
 use oncekey_local::observed::IssuedKey;
 
-use super::people::Sent;
+use super::{liar::FalseKeys, people::Sent};
 
 pub(super) struct Tally {
     regions: Vec<String>,
@@ -51,7 +51,8 @@ impl Tally {
         self.check("keys handed out twice", twice, twice == 0);
     }
 
-    pub(super) fn false_keys(&mut self, are_refused: bool) {
+    pub(super) fn false_keys(&mut self, outcome: FalseKeys) {
+        let are_refused = outcome == FalseKeys::Refused;
         let value = if are_refused { "refused" } else { "accepted" };
         self.check("false keys of a new contact", value, are_refused);
     }
@@ -60,7 +61,7 @@ impl Tally {
         self.checks.push(Check { name: name.to_owned(), value: value.to_string(), holds });
     }
 
-    /// `part` of `whole`, which must be all of it. Nothing of nothing would show nothing.
+    /// Checks that `part` equals `whole`. Zero of zero fails, because it would prove nothing.
     pub(super) fn all(&mut self, name: &str, part: usize, whole: usize) {
         self.check(name, format_args!("{part} of {whole}"), part == whole && whole > 0);
     }
