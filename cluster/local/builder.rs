@@ -146,21 +146,21 @@ impl<R: NodeRecorder> Builder<R> {
         self
     }
 
-    /// Has the nodes prove themselves to each other and to clients, with certificates of an authority
+    /// Makes the nodes authenticate to each other and to clients, with certificates of an authority
     /// of their own; see [`Cluster::certs`].
     pub fn tls(mut self) -> Self {
         self.setup.tls = true;
         self
     }
 
-    /// Has the nodes want tokens and signatures; the cluster's [issuer](Cluster::issuer) makes the
+    /// Makes the nodes require tokens and signatures; the cluster's [issuer](Cluster::issuer) makes the
     /// tokens. They are open to everyone on this machine when not said.
     pub fn authenticated(mut self) -> Self {
         self.setup.authenticated = true;
         self
     }
 
-    /// Has the nodes serve operators beyond this machine, which takes TLS and tokens.
+    /// Makes the nodes serve operators beyond this machine, which takes TLS and tokens.
     pub fn exposed(mut self) -> Self {
         self.setup.exposed = true;
         self.tls().authenticated()
@@ -172,7 +172,7 @@ impl<R: NodeRecorder> Builder<R> {
         self
     }
 
-    /// Has the nodes publish a transparency log, which a witness on this machine cosigns. It listens `at` an address
+    /// Makes the nodes publish a transparency log, which a witness on this machine cosigns. It listens `at` an address
     /// that all nodes reach, or on a free port of 127.0.0.1.
     pub fn witnessed(mut self, at: impl Into<Option<SocketAddr>>) -> Self {
         self.setup.witness = Some(at.into());
@@ -201,7 +201,7 @@ impl<R: NodeRecorder> Builder<R> {
         let folder = match &setup.dir {
             Some(dir) => {
                 fs::create_dir_all(dir)
-                    .with_context(|| format!("cannot make {}", dir.display()))?;
+                    .with_context(|| format!("cannot create {}", dir.display()))?;
                 Folder::Given(fs::canonicalize(dir)?)
             }
             None => Folder::Temporary(TempDir::with_prefix("oncekey-")?),

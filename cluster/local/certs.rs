@@ -59,7 +59,7 @@ impl Certs {
     /// they can be replaced for this node alone.
     pub(crate) fn settings(&self, node: NodeId, into: &Path) -> Result<Vec<(String, Value)>> {
         self.node(node)?;
-        fs::create_dir_all(into).with_context(|| format!("cannot make {}", into.display()))?;
+        fs::create_dir_all(into).with_context(|| format!("cannot create {}", into.display()))?;
         let own = format!("node-{node}");
         [
             ("tls.certificate", "server.pem", "server.pem"),

@@ -175,13 +175,13 @@ mod tests {
 
     #[tokio::test]
     async fn output_and_arguments_of_every_start_are_in_the_log() {
-        let (_folder, launch) = fake_node("echo \"$FRUIT $1 $2\"; echo trouble >&2");
+        let (_folder, launch) = fake_node("echo \"$FRUIT $1 $2\"; echo failure >&2");
         for _ in 0..2 {
             let mut process = Process::start(&launch).unwrap();
             let status = process.wait(Duration::from_secs(10)).await.unwrap();
             expect_success(status).unwrap();
         }
-        assert_eq!(log_tail(&launch.log, 3).unwrap(), "trouble\npear serve --config\ntrouble");
+        assert_eq!(log_tail(&launch.log, 3).unwrap(), "failure\npear serve --config\nfailure");
     }
 
     #[tokio::test]

@@ -49,7 +49,7 @@ impl Witness {
         ca: Option<PathBuf>,
         operator_key: Option<String>,
     ) -> Result<Self> {
-        fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
+        fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
         let key = dir.join("key.jwk");
         let seed = if key.exists() { key_file::open(&key)? } else { key_file::create(&key)? };
         let secret = dir.join("tlog.key");

@@ -185,7 +185,7 @@ fn read(user: &str, key: AccessKey) -> Result<Call> {
     ))
 }
 
-/// A fetch with `key`, or by name.
+/// An anonymous fetch with `key`, or an identified one.
 fn fetch(user: &str, key: Option<AccessKey>, name: &str) -> Result<Call> {
     let idempotency_key = format!("{name:-<22}");
     let call = fetch_call(&UserId::new(user)?, &idempotency_key.parse()?, &Fetch::default())?;

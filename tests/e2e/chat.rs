@@ -84,7 +84,7 @@ async fn three_terminals_chat_through_a_pairing_a_crash_a_failover_and_a_removal
     alice.types(&format!("/verify {}", phone.safety_number().await?)).await?;
     alice.shows("You have verified bob.").await?;
 
-    // The phone misses a text, and the leader dies before the laptop has a session.
+    // The phone misses a message, and the leader dies before the laptop has a session.
     phone.child.kill().await?;
     cluster.kill(cluster.leader_of(&"bob".parse()?).await?)?;
     alice.types("are you there?").await?;
@@ -95,7 +95,7 @@ async fn three_terminals_chat_through_a_pairing_a_crash_a_failover_and_a_removal
     alice.shows("bob: on my laptop").await?;
     phone.shows("bob: on my laptop").await?;
 
-    // An honest laptop stops writing when it learns of its removal, so its text must be on the way before.
+    // An honest laptop stops writing when it learns of its removal, so its message must be on the way before.
     alice.child.kill().await?;
     laptop.types("send money").await?;
     phone.shows("bob: send money").await?;
@@ -103,7 +103,9 @@ async fn three_terminals_chat_through_a_pairing_a_crash_a_failover_and_a_removal
     phone.shows("the user has no such device; list the devices again").await?;
     let mut alice = Terminal::start(&cluster, dir.path(), "alice/1", "bob")?;
     alice.shows("bob no longer uses device 2.").await?;
-    alice.shows("A message was not read: the device is not on its user's list of devices.").await?;
+    alice
+        .shows("A message could not be read: the device is not on its user's list of devices.")
+        .await?;
     ensure!(!alice.shown.iter().any(|line| line.contains("money")), "{:#?}", alice.shown);
 
     alice.types("/logout").await?;

@@ -1,4 +1,4 @@
-//! Strangers open more connections than a node takes, to all its ports, and leave them in every
+//! Unauthenticated attackers open more connections than a node takes, to all its ports, and leave them in every
 //! state. The node keeps serving, with the file descriptors that it has and the memory that
 //! `docs/reference/limits.md` names.
 #![cfg(target_os = "linux")]
@@ -29,10 +29,10 @@ const FILES: usize = 512;
 const CONNECTIONS: usize = FILES - FILES / 8 - 256 + 32 + 32;
 /// What a connection costs the process, as the document says.
 const CONNECTION_KIB: usize = 128;
-/// Connections of the strangers, to each port.
-const STRANGERS: u16 = 350;
+/// Connections of the attackers, to each port.
+const ATTACKER_CONNECTIONS: u16 = 350;
 
-/// What strangers send before they fall silent.
+/// What attackers send before they fall silent.
 fn openings() -> Vec<(&'static str, Vec<u8>)> {
     let head = b"POST /v1/reports HTTP/1.1\r\nhost: x\r\ncontent-type: application/json\r\n";
     let body = |length: usize| {
@@ -100,7 +100,7 @@ async fn attack(cluster: &Cluster) -> Result<()> {
     let before = memory_kib(process)?;
     for (what, opening) in openings() {
         let mut held = Vec::new();
-        for number in 0..STRANGERS {
+        for number in 0..ATTACKER_CONNECTIONS {
             for address in [cluster.endpoint(NODE), cluster.admin(NODE), cluster.peer(NODE)] {
                 let address = address.rsplit('/').next().unwrap_or_default().parse()?;
                 held.push(open(number, address, &opening).await?);

@@ -20,7 +20,7 @@ use tempfile::TempDir;
 
 use crate::support::{Bob, LIMIT, check_history, program, shim, small};
 
-/// The node in trouble.
+/// The node with the faulty disk.
 const NODE: NodeId = NodeId(3);
 const POOL: usize = 200;
 /// Size of the disk that fills up, in MiB.
@@ -35,7 +35,8 @@ async fn a_full_disk_stops_the_node_and_not_the_cluster() -> Result<()> {
     let disk = SmallDisk::mount()?;
     let cluster = small().shards(1).data_dir(NODE, disk.path().join("data")).start().await?;
     let filler = disk.path().join("filler");
-    trouble(cluster, "No space left", || fill(&filler), || Ok(fs::remove_file(&filler)?)).await
+    with_disk_fault(cluster, "No space left", || fill(&filler), || Ok(fs::remove_file(&filler)?))
+        .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -68,7 +69,7 @@ async fn a_failed_sync_stops_the_node_and_not_the_cluster() -> Result<()> {
         .start()
         .await?;
     let begin = || Ok(fs::write(&trigger, [])?);
-    trouble(cluster, "Input/output error", begin, || Ok(fs::remove_file(&trigger)?)).await
+    with_disk_fault(cluster, "Input/output error", begin, || Ok(fs::remove_file(&trigger)?)).await
 }
 
 /// The node has one worker thread: a sync on it would block both responses and heartbeats.
@@ -115,8 +116,8 @@ async fn stall(dir: &Path, name: &str) -> Result<(Cluster, PathBuf)> {
     Ok((cluster, trigger))
 }
 
-/// Has the trouble `begin` under load, and `end` once the node is gone.
-async fn trouble(
+/// Calls `begin` to inject the fault under load, and `end` to lift it once the node is gone.
+async fn with_disk_fault(
     mut cluster: Cluster,
     reason: &str,
     begin: impl Fn() -> Result<()>,
@@ -124,7 +125,7 @@ async fn trouble(
 ) -> Result<()> {
     let bob = Bob::publish(&cluster, "bob", 1, POOL).await?;
     let fetcher = bob.fetcher(&cluster.endpoints())?;
-    let workload = Workload::start(&fetcher, &Load::endless("trouble", 4, 0));
+    let workload = Workload::start(&fetcher, &Load::endless("faulted", 4, 0));
     workload.decide(20, LIMIT).await?;
     begin()?;
     let status = cluster.wait_exit(NODE, LIMIT).await?;
@@ -144,7 +145,7 @@ async fn trouble(
     cluster.finish().await
 }
 
-/// What the node in trouble reported to its operator.
+/// What the node with the faulty disk reported to its operator.
 fn operator_lines(cluster: &Cluster) -> Result<Vec<String>> {
     let log = fs::read_to_string(cluster.log(NODE))?;
     Ok(log.lines().filter(|line| line.contains(OPERATOR_LINE)).map(str::to_owned).collect())

@@ -132,8 +132,8 @@ async fn is_proven(cluster: &Cluster, policy: &TlogPolicy, user: &UserId, seq: S
         Ok(Seen::when(fetched.unconfirmed_since.is_none(), || "unconfirmed".to_owned()))
     })
     .await?;
-    let questions = auditor.pending_trust_changes()?;
-    ensure!(questions.is_empty(), "the log contradicts the servers: {questions:?}");
+    let changes = auditor.pending_trust_changes()?;
+    ensure!(changes.is_empty(), "the log contradicts the servers: {changes:?}");
     Ok(())
 }
 

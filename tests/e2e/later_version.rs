@@ -128,7 +128,7 @@ async fn the_client_library_ignores_what_it_does_not_know() -> Result<()> {
     let (ann, ben) = (open("ann", 2).await?, open("ben", 0).await?);
     exchange(&ann, &ben, "hello").await?;
     let left_out = Box::pin(ann.send("lost", &["nobody"], "hello")).await?.pop();
-    ensure!(left_out.context("the text is sent")?.reason == Reason::UnknownUser);
+    ensure!(left_out.context("the message is sent")?.reason == Reason::UnknownUser);
 
     let nodes = nodes(&cluster, &later, "carl")?;
     let config = Config { tlog_policy: cluster.tlog_policy()?, ..Config::default() };

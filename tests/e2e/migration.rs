@@ -48,8 +48,8 @@ async fn a_messenger_moves_in_from_postgresql_and_loses_no_message() -> Result<(
 
     let endpoints = operator.cluster.endpoints();
     let mut script = Script::start("migration.mjs", "libsignal", &endpoints).await?;
-    while let Some(question) = script.question().await? {
-        let answer = match &Vec::from_iter(question.iter().map(String::as_str))[..] {
+    while let Some(request) = script.next_request().await? {
+        let answer = match &Vec::from_iter(request.iter().map(String::as_str))[..] {
             ["token", user, device] => provider.device_token(user, device.parse()?).await?,
             ["setting"] => {
                 json!({"users": USERS, "environment": operator.postgres.variables()}).to_string()
@@ -57,7 +57,7 @@ async fn a_messenger_moves_in_from_postgresql_and_loses_no_message() -> Result<(
             [step] => {
                 operator.step(step).await.context(step.to_string()).map(|()| String::new())?
             }
-            _ => bail!("the script has asked {question:?}"),
+            _ => bail!("the script has asked {request:?}"),
         };
         script.answer(&answer).await?;
     }

@@ -1,7 +1,7 @@
 //! Records every byte between messengers and a cluster, and the cluster's disks, during a week of conversations.
 //!
-//! Four users meet by contact code. A fifth writes as a stranger, by name: every search must find that pair, which
-//! proves that it can find one, and no other.
+//! Four users meet by contact code. A fifth has no code, and makes an identified lookup: every search must find that
+//! pair, which proves that it can find one, and no other.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -32,12 +32,12 @@ use tokio::{
 
 use crate::support::{LIMIT, shim};
 
-const USERS: [&str; 5] = ["alice-adams", "bob-brown", "carol-clark", "dave-davis", "sam-stranger"];
+const USERS: [&str; 5] = ["alice-adams", "bob-brown", "carol-clark", "dave-davis", "sam-outsider"];
 const ALICE: usize = 0;
 const BOB: usize = 1;
 const CAROL: usize = 2;
 const DAVE: usize = 3;
-const STRANGER: usize = 4;
+const OUTSIDER: usize = 4;
 /// In a Raft entry, the user and the caller of a fetch are within this many bytes.
 const CALLER_WITHIN: usize = 48;
 
@@ -83,7 +83,7 @@ struct Week {
     tokens: Vec<String>,
     devices: Vec<Messenger>,
     envelopes: Vec<Vec<u8>>,
-    texts_read: usize,
+    messages_read: usize,
 }
 
 impl Week {
@@ -114,7 +114,7 @@ impl Week {
             tokens,
             devices: Vec::new(),
             envelopes: Vec::new(),
-            texts_read: 0,
+            messages_read: 0,
         })
     }
 
@@ -161,7 +161,7 @@ impl Week {
                 }
                 for item in from.inbox().await? {
                     ensure!(!matches!(item, Item::Unreadable(_) | Item::Undelivered(_)), "{item}");
-                    self.texts_read += usize::from(matches!(item, Item::Message(_)));
+                    self.messages_read += usize::from(matches!(item, Item::Message(_)));
                     from.acknowledge(&item).await?;
                 }
             }
@@ -218,7 +218,7 @@ impl Week {
 async fn no_request_and_no_disk_names_both_users_of_a_conversation_that_began_by_code() -> Result<()>
 {
     let mut week = Week::begin().await?;
-    for user in [ALICE, BOB, CAROL, DAVE, STRANGER] {
+    for user in [ALICE, BOB, CAROL, DAVE, OUTSIDER] {
         week.install(user, 1).await?;
     }
     week.pass(0).await?;
@@ -226,7 +226,7 @@ async fn no_request_and_no_disk_names_both_users_of_a_conversation_that_began_by
     for (guest, host) in talks.iter().copied() {
         week.devices[guest].add_contact(&week.devices[host].contact_code().await?).await?;
     }
-    talks.push((STRANGER, BOB));
+    talks.push((OUTSIDER, BOB));
     let (mut beside, mut limited, mut written) = (Pairs::new(), Pairs::new(), 0);
     for day in 0..8 {
         match day {
@@ -263,12 +263,16 @@ async fn no_request_and_no_disk_names_both_users_of_a_conversation_that_began_by
         beside.extend(one);
         limited.extend(two);
     }
-    ensure!(week.texts_read == written, "{} of {written} texts were read", week.texts_read);
+    ensure!(
+        week.messages_read == written,
+        "{} of {written} messages were read",
+        week.messages_read
+    );
 
-    let by_name = Pairs::from([[USERS[BOB], USERS[STRANGER]]]);
+    let identified = Pairs::from([[USERS[BOB], USERS[OUTSIDER]]]);
     let found =
         BTreeMap::from([("wire", week.pairs_on_the_wire()), ("log", beside), ("limits", limited)]);
-    ensure!(found.values().all(|pairs| *pairs == by_name), "{found:#?}");
+    ensure!(found.values().all(|pairs| *pairs == identified), "{found:#?}");
     for envelope in &week.envelopes {
         ensure!(envelope.len() == week.envelopes[0].len(), "envelopes differ in size");
         ensure!(!USERS.iter().any(|user| has(envelope, user)), "an envelope has a name");

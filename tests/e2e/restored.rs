@@ -320,16 +320,16 @@ pub(crate) async fn refuse_all(wire: &Wire, writes: &[Call]) -> Result<()> {
     Ok(())
 }
 
-/// A stranger writes to both devices of Bob, as the list says that came after the backup.
+/// A new contact writes to both devices of Bob, as the list says that came after the backup.
 async fn handshake(cluster: &Cluster, bob: &Device, tablet: &Device) -> Result<()> {
-    let stranger = device("eve", 1, &Wire::to(cluster, "eve")?)?;
-    stranger.publish(1).await?;
-    let fetched = stranger.fetch(bob.user(), &FetchOptions::default()).await?;
+    let eve = device("eve", 1, &Wire::to(cluster, "eve")?)?;
+    eve.publish(1).await?;
+    let fetched = eve.fetch(bob.user(), &FetchOptions::default()).await?;
     let mut opened = 0;
     for bundle in fetched.bundles {
         let to = if bundle.device == DeviceId(1) { bob } else { tablet };
         ensure!(bundle.one_time_prekey.is_some(), "device {} has no key", bundle.device);
-        let outgoing = stranger.initiate(bundle.bundle?, b"hello", b"ad")?;
+        let outgoing = eve.initiate(bundle.bundle?, b"hello", b"ad")?;
         let received = to.receive(&outgoing.message, b"ad").await?;
         ensure!(matches!(received, ReceivedHandshake::New { .. }), "{received:?}");
         opened += 1;

@@ -76,7 +76,7 @@ async fn restore_in_place(cluster: &mut Cluster, place: &str, old_disk: &Path) -
     cluster.wait_ready().await
 }
 
-/// Two users who have never heard of each other exchange texts, and neither gets a trust event.
+/// Two users who have never heard of each other exchange messages, and neither gets a trust event.
 async fn begin_conversation(ann: &Messenger, other: &Messenger, name: &str) -> Result<()> {
     ann.sync().await?;
     other.sync().await?;

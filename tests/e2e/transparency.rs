@@ -45,8 +45,8 @@ async fn the_transparency_log_stays_consistent_while_leaders_are_killed() -> Res
         })
         .await?;
     }
-    let questions = auditor.pending_trust_changes()?;
-    ensure!(questions.is_empty(), "the log contradicts the servers: {questions:?}");
+    let changes = auditor.pending_trust_changes()?;
+    ensure!(changes.is_empty(), "the log contradicts the servers: {changes:?}");
     let refusals = cluster.witness_refusals()?;
     ensure!(refusals.is_empty(), "the witness refused:\n{refusals}");
     cluster.finish().await

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Lets schemathesis try real nodes against their own description: one that is open, so that it gets
-# past who may do what, and one that wants tokens, as a stranger and as a user.
+# past who may do what, and one that wants tokens, without a token and as a user.
 #
 #   tests/external/schemathesis.sh [EXAMPLES [SEED]]      how many for each operation, 30; 1
 #

@@ -1,4 +1,4 @@
-//! Who asks: tokens, the keys that they are verified with, and signatures of requests.
+//! Authentication: tokens, the keys that they are verified with, and signatures of requests.
 
 use std::{path::Path, sync::LazyLock, time::Duration};
 

@@ -28,7 +28,7 @@ struct Made {
 static MADE: LazyLock<Made> = LazyLock::new(make);
 
 /// What a node with these files trusts.
-static BELIEVED: LazyLock<TrustedCas> = LazyLock::new(|| {
+static TRUSTED: LazyLock<TrustedCas> = LazyLock::new(|| {
     TrustedCas::new(MADE.authority.as_bytes(), None, CLUSTER).expect("it is an authority")
 });
 
@@ -84,30 +84,30 @@ pub(crate) fn certificate(data: &[u8]) {
     }
 }
 
-/// Only the node is believed to be it.
+/// Only the node's genuine certificate authenticates it.
 fn chain(pem: &[u8]) {
     let Ok(chain) = certificates(pem) else { return };
     take();
-    if let Some((node, true)) = BELIEVED.node(&chain) {
+    if let Some((node, true)) = TRUSTED.node(&chain) {
         assert_eq!(node, NodeId(3));
-        assert_eq!(chain.first(), GENUINE.first(), "a forged certificate is believed");
+        assert_eq!(chain.first(), GENUINE.first(), "a forged certificate is trusted");
     }
 }
 
 /// Whatever the authorities are, they can be used or are refused.
 fn authorities(pem: &[u8]) {
-    if let Some(believed) = TrustedCas::new(pem, None, CLUSTER) {
+    if let Some(trusted) = TrustedCas::new(pem, None, CLUSTER) {
         take();
-        let _ = believed.node(&GENUINE);
+        let _ = trusted.node(&GENUINE);
     }
 }
 
 /// The same for revocation lists; only the authority revokes.
 fn revocations(pem: &[u8]) {
     let authority = MADE.authority.as_bytes();
-    if let Some(believed) = TrustedCas::new(authority, Some(pem), CLUSTER) {
+    if let Some(trusted) = TrustedCas::new(authority, Some(pem), CLUSTER) {
         take();
-        let node = believed.node(&GENUINE);
+        let node = trusted.node(&GENUINE);
         assert!(node.is_some_and(|(node, _)| node == NodeId(3)), "{node:?}");
     }
 }

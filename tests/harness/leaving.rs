@@ -26,7 +26,7 @@ use crate::{
     workload::fetch_call,
 };
 
-/// So many that some are likely to move in a split.
+/// Enough that some are likely to move in a split.
 const NAMES: usize = 3;
 /// Longest pause between two steps, and before a call without an outcome is sent again.
 const PAUSE_MAX_MS: u64 = 600;
@@ -74,7 +74,7 @@ impl Name<'_> {
         if let Some((old_register, old_erase, old_key)) = self.erased.take() {
             self.accepted::<IgnoredAny>(&old_erase, |_| true).await?;
             self.refused(&old_register, Code::UserErased).await?;
-            self.shut_out(&anonymous(&self.call(Method::Get), old_key)).await?;
+            self.expect_access_key_refused(&anonymous(&self.call(Method::Get), old_key)).await?;
         }
         let request = format!("{}-{owner:022}", self.user).parse()?;
         let fetch = fetch_call(&self.user, &request, &Fetch::default())?;
@@ -90,7 +90,7 @@ impl Name<'_> {
         self.refused(&register, Code::UserErased).await?;
         let read = self.decide(&self.call(Method::Get), |it: &User| it.as_of.is_none()).await?;
         ensure!(matches!(read, Err(Code::UnknownUser)), "after the erasure: {read:?}");
-        self.shut_out(&anonymous(&fetch, key)).await?;
+        self.expect_access_key_refused(&anonymous(&fetch, key)).await?;
         self.erased = Some((register, erase, key));
         Ok(())
     }
@@ -109,8 +109,8 @@ impl Name<'_> {
         self.expect_prekey(&anonymous(fetch, old), 2).await?;
         self.accepted::<()>(&device.put_access_key(&new, 2, registration)?, |_| true).await?;
         // Without a pause, so that some replicas still have the old key.
-        self.shut_out(&anonymous(fetch, old)).await?;
-        self.shut_out(&anonymous(&self.call(Method::Get), old)).await?;
+        self.expect_access_key_refused(&anonymous(fetch, old)).await?;
+        self.expect_access_key_refused(&anonymous(&self.call(Method::Get), old)).await?;
         self.refused(&put_old, Code::StaleAccessKey).await?;
         self.expect_prekey(&anonymous(fetch, new), 2).await?;
         let next = Some(format!("next-{:022}", registration.0).parse()?);
@@ -126,7 +126,7 @@ impl Name<'_> {
     }
 
     /// Fails unless the access key of `call` is refused. A replica without a quorum may still take it.
-    async fn shut_out(&mut self, call: &Call) -> Result<()> {
+    async fn expect_access_key_refused(&mut self, call: &Call) -> Result<()> {
         let outcome = self.decide(call, |reply: &Value| reply["as_of"].is_null()).await?;
         ensure!(outcome == Err(Code::AccessKeyInvalid), "an old access key got {outcome:?}");
         Ok(())

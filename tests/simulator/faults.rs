@@ -75,7 +75,7 @@ pub(crate) struct Faults {
     outage: Option<(NodeId, Duration)>,
     next_state_fault: Duration,
     next_loss: Duration,
-    /// Who is about to lose its state, and when.
+    /// The node that is about to lose its state, and when.
     losing: Option<(NodeId, Duration)>,
     /// What is to be repaired, and when.
     damages: Vec<(Duration, Damage)>,
@@ -173,7 +173,7 @@ impl Faults {
         world.event("heal", None, "everything");
     }
 
-    /// Has the operator add a node, or ask for more shards once the last ones are there.
+    /// Makes the operator add a node, or ask for more shards once the last ones are there.
     fn grow(&mut self, world: &mut World, now: Duration) {
         let (has, most) =
             (world.shards_wanted, self.plan.shards_max - u16::from(self.plan.splits_last));

@@ -1,7 +1,7 @@
 //! The world of a run, drawn from its seed: its size, its network, and the kinds of faults that occur in it.
 //!
 //! Each run leaves some kinds of faults out (Groce and others, *Swarm testing*, 2012). With all of them in every
-//! run, one fault would hide the effect of another: a killed leader ends the trouble that its cut link has caused.
+//! run, one fault would hide the effect of another: a killed leader ends the outage that its cut link has caused.
 
 use std::{
     fmt,

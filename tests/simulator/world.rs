@@ -155,7 +155,7 @@ impl World {
         }
     }
 
-    /// Has the operator ask for so many `shards`.
+    /// Makes the operator ask for this many `shards`.
     pub(crate) fn request_shards(&mut self, shards: u16) {
         self.shards_wanted = shards;
         self.shared.shards_requested.store(shards, Ordering::Relaxed);

@@ -13,7 +13,7 @@ use oncekey_x3dh::{
     ratchet::Ratchet,
 };
 
-use super::round::{Round, TEXT, ms_since};
+use super::round::{BODY, Round, ms_since};
 
 const NOW: UnixSeconds = UnixSeconds(1);
 
@@ -49,10 +49,10 @@ pub(super) fn rounds(devices: usize, is_sealed: bool) -> Result<[Round; 2]> {
         let start = Instant::now();
         let handshake = bundle.verify(NOW, &any)?.initiate(alice, ad, rng)?.seal(b"")?;
         let mut alices = Ratchet::initiator(&handshake.session, spk.public(), rng)?;
-        let bytes = seal([&handshake.message[..], &alices.encrypt(&TEXT, rng)].concat())?;
+        let bytes = seal([&handshake.message[..], &alices.encrypt(&BODY, rng)].concat())?;
         let start = first.sent(start, &bytes);
         let body = open(bytes)?;
-        let (message, text) =
+        let (message, ciphertext) =
             body.split_at_checked(handshake.message.len()).context("too short")?;
         let opened = ReceivedMessage::parse(message, bob.address)?.open(
             bob,
@@ -62,12 +62,13 @@ pub(super) fn rounds(devices: usize, is_sealed: bool) -> Result<[Round; 2]> {
             ad,
         )?;
         let delivered = opened.accept(&any)?.commit(|_| anyhow::Ok(()))?;
-        let (mut bobs, _) = Ratchet::responder(delivered.record.session(), &spk, text, NOW, rng)?;
+        let (mut bobs, _) =
+            Ratchet::responder(delivered.record.session(), &spk, ciphertext, NOW, rng)?;
         first.receive_ms.push(ms_since(start));
 
         alices.decrypt(&bobs.encrypt(b"", rng), NOW, rng)?;
         let start = Instant::now();
-        let bytes = seal(alices.encrypt(&TEXT, rng))?;
+        let bytes = seal(alices.encrypt(&BODY, rng))?;
         let start = later.sent(start, &bytes);
         bobs.decrypt(&open(bytes)?, NOW, rng)?;
         later.receive_ms.push(ms_since(start));

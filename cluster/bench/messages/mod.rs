@@ -16,7 +16,7 @@ use oncekey_client::{Config, Messenger, Received, StoreKey, StoreSecret, http};
 use oncekey_local::Cluster;
 use oncekey_types::plural;
 
-use self::round::{Round, TEXT, ms_since};
+use self::round::{BODY, Round, ms_since};
 
 /// Measure the bytes and the time of a first message, a later one, and a send to many devices.
 ///
@@ -113,7 +113,7 @@ async fn messenger(devices: usize) -> Result<([Round; 2], [f64; 2])> {
 /// Times `send` and `outbox`, after which the envelopes can leave.
 async fn send(from: &Messenger, id: &str, to: &[impl AsRef<str>]) -> Result<(f64, Vec<Vec<u8>>)> {
     let start = Instant::now();
-    let (unsent, outbox) = (from.send(id, to, TEXT).await?, from.outbox().await?);
+    let (unsent, outbox) = (from.send(id, to, BODY).await?, from.outbox().await?);
     let ms = ms_since(start);
     ensure!(outbox.len() == to.len(), "nothing was sent to {unsent:?}");
     for envelope in &outbox {
@@ -122,7 +122,7 @@ async fn send(from: &Messenger, id: &str, to: &[impl AsRef<str>]) -> Result<(f64
     Ok((ms, outbox.into_iter().map(|it| it.bytes).collect()))
 }
 
-/// Times `receive` and `inbox`, after which the text can be shown. Then carries the receipt back.
+/// Times `receive` and `inbox`, after which the message can be shown. Then carries the receipt back.
 async fn receive(to: &Messenger, envelope: &[u8], from: &Messenger) -> Result<f64> {
     let start = Instant::now();
     let (received, inbox) = (to.receive(envelope).await?, to.inbox().await?);

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use serde::Deserialize;
 
-pub(super) const TEXT: [u8; 100] = [b'x'; 100];
+pub(super) const BODY: [u8; 100] = [b'x'; 100];
 
 /// One message to each device, in turn.
 #[derive(Default, Deserialize)]

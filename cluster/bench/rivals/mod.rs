@@ -118,7 +118,7 @@ impl Running {
         Meter { processes: self.servers.process_ids(), dir }
     }
 
-    /// Has the store write what it would otherwise put off for longer than a benchmark lasts.
+    /// Makes the store write what it would otherwise put off for longer than a benchmark lasts.
     pub(crate) async fn checkpoint(&self) -> Result<()> {
         #[cfg(feature = "rivals")]
         if self.rival == Rival::Postgres {

@@ -217,7 +217,7 @@ impl<R: NodeRecorder> Cluster<R> {
         let shard = self.shard_of(user).await?;
         wait::until(LEADER_LIMIT, &format!("shard {shard} to have a leader"), async || {
             let mut seen = Vec::new();
-            // A deposed leader may still believe in itself; the highest term is right.
+            // A deposed leader may still consider itself the leader; the highest term is right.
             let mut best = None;
             for node in self.running() {
                 match self.status(node).await {
@@ -272,7 +272,7 @@ impl<R: NodeRecorder> Cluster<R> {
             data_dir = data_dir.or_else(|| Some(host.data_dir.clone()));
         }
         let data_dir = data_dir.unwrap_or_else(|| dir.join("data"));
-        fs::create_dir_all(&dir).with_context(|| format!("cannot make {}", dir.display()))?;
+        fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
         let config = dir.join("node.toml");
         let mut settings = self.setup.settings.clone();
         if let Some(certs) = &self.certs {

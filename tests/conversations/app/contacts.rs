@@ -162,7 +162,7 @@ impl World {
 
     pub(crate) async fn allow_identified_lookup(&mut self, id: Id, peer: User) {
         self.allow_name(self.user(id), peer);
-        self.call(id, &format!("asks for {peer} by name"), async |messenger| {
+        self.call(id, &format!("allows an identified lookup of {peer}"), async |messenger| {
             messenger.allow_identified_lookup(peer).await
         })
         .await;
@@ -226,7 +226,7 @@ impl World {
     ) -> Option<AccessKey> {
         let user = self.user(id);
         if self.contact_code(id).await.is_none() {
-            // The user gives up waiting for the contacts, so this device has to ask by name.
+            // The user gives up waiting for the contacts, so this device has to make an identified lookup.
             USERS.into_iter().for_each(|peer| self.allow_name(user, peer));
         }
         self.ledger.may_give_up |= !exclude.is_empty();

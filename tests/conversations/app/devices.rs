@@ -45,7 +45,7 @@ impl World {
     pub(crate) async fn pair(&mut self, primary: Id, device: u32) -> Option<Id> {
         let new = self.install(self.user(primary), device, Owner::User).await;
         self.installs[new].primary = primary;
-        // The new device waits for the contacts, so it asks by name for none whose code was scanned.
+        // The new device waits for the contacts, so it makes no identified lookup of anyone whose code was scanned.
         self.installs[new].memory.anonymous = self.installs[primary].memory.anonymous.clone();
         let code = self.pairing_code(new).await;
         if self.add_device(primary, &code).await.is_none() {

@@ -9,7 +9,7 @@ use crate::{
 };
 
 impl World {
-    /// The application is about to name `peer` in a call. Without a code, that is a first contact by name.
+    /// The application is about to name `peer` in a call. Without a code, that is an identified first contact.
     pub(crate) fn note_naming(&mut self, id: Id, peer: User) {
         if !self.installs[id].memory.anonymous.contains(peer) {
             self.ledger.relation_mut(self.user(id), peer).may_look_up_identified = true;
@@ -40,9 +40,12 @@ impl World {
                 continue;
             }
             if self.installs[id].memory.anonymous.contains(peer) {
-                self.violation(id, &format!("asks by name despite a code: {peer}"));
+                self.violation(id, &format!("makes an identified lookup despite a code: {peer}"));
             } else if !self.ledger.relation(user, peer).may_look_up_identified {
-                self.violation(id, &format!("asks by name of its own accord: {peer}"));
+                self.violation(
+                    id,
+                    &format!("makes an identified lookup of its own accord: {peer}"),
+                );
             }
         }
     }

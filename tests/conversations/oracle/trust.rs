@@ -126,7 +126,7 @@ impl World {
         at.since(changed) > limit && !self.ledger.rolled_back.contains(peer)
     }
 
-    /// Whether `id` may still believe a stolen device of its own user.
+    /// Whether `id` may still trust a stolen device of its own user.
     pub(crate) fn may_trust_thief(&self, id: Id) -> bool {
         let stolen =
             self.select(|install| install.user == self.user(id) && install.owner == Owner::Thief);

@@ -44,7 +44,7 @@ const OK: u8 = 0;
 /// The kind of a ping among requests.
 const PING: u8 = 9;
 
-/// The fields of a greeting. The last one says whether it only asks a question.
+/// The fields of a greeting. The last one says whether the connection is only for a query.
 type Greeting = ((u32, u32), String, u64, u64, (u64, u64, u64, u64), (String, String), u32);
 
 /// A node's identity in the hands of an attacker. The node itself is stopped.
@@ -70,7 +70,7 @@ pub(crate) enum Lie {
     OldDisk,
     /// "I know you with another disk."
     OtherDisk,
-    /// "You were removed from the cluster." Each question gets this reply from another id.
+    /// "You were removed from the cluster." Each query gets this reply from another id.
     Removed,
     /// Nothing, on a connection that stays open.
     Silence,
@@ -97,7 +97,7 @@ impl Lie {
         }
     }
 
-    /// The reply to a question, if the lie needs one. `earlier` questions came before.
+    /// The reply to a query, if the lie needs one. `earlier` queries came before.
     fn answer(self, node: NodeId, earlier: usize) -> Option<Result<Vec<u8>>> {
         let refused = || {
             let (ok, refused, removed) = (0u32, 1u32, 1u32);
@@ -154,9 +154,9 @@ impl Compromised {
         let reply = move |greeting: &[u8], heard: &Heard| {
             heard.greetings.fetch_add(1, Ordering::Relaxed);
             let (.., purpose) = decode::<Greeting>(greeting)?.0;
-            let is_question = purpose == 1;
-            let answer = is_question
-                .then(|| lie.answer(node, heard.questions.fetch_add(1, Ordering::Relaxed)));
+            let is_query = purpose == 1;
+            let answer =
+                is_query.then(|| lie.answer(node, heard.queries.fetch_add(1, Ordering::Relaxed)));
             answer.flatten().or_else(|| lie.frame(node, incarnation)).transpose()
         };
         let listener = socket.listen(64)?;
@@ -214,7 +214,7 @@ async fn answer_pings(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> io:
 struct Heard {
     greetings: AtomicUsize,
     /// Those greetings that only ask something.
-    questions: AtomicUsize,
+    queries: AtomicUsize,
 }
 
 /// A false message.
@@ -230,8 +230,8 @@ impl Answering {
     }
 
     /// How many of them only asked something.
-    pub(crate) fn questions(&self) -> usize {
-        self.heard.questions.load(Ordering::Relaxed)
+    pub(crate) fn queries(&self) -> usize {
+        self.heard.queries.load(Ordering::Relaxed)
     }
 
     /// Stops answering. The address is free afterwards.
@@ -284,7 +284,7 @@ pub(crate) enum Command<'a> {
     /// Give up users, as the source of a split does.
     Release,
     /// Take over users, as the target of a split does.
-    Import,
+    Ingest,
     /// Forget all device lists that wait for the transparency log.
     Dequeue,
 }
@@ -300,7 +300,7 @@ impl Command<'_> {
             }
             Self::Dequeue => encode((7u32, 2u32, u64::MAX)),
             Self::Release => encode((8u32, lower_half)),
-            Self::Import => encode((9u32, lower_half, AHEAD.0, 0u64, none, none, none, none)),
+            Self::Ingest => encode((9u32, lower_half, AHEAD.0, 0u64, none, none, none, none)),
         }
     }
 }

@@ -27,7 +27,7 @@ const SHARDS: u16 = 2;
 /// Greetings that get each lie: enough for every honest node to hear it more than once.
 const GREETINGS: usize = 6;
 /// More than the honest nodes ask at once.
-const QUESTIONS: usize = 4;
+const QUERIES: usize = 4;
 /// Connections that flood one node, and requests on each.
 const FLOODING: usize = 8;
 const REQUESTS: usize = 50_000;
@@ -58,11 +58,10 @@ async fn a_compromised_member_stops_nobody_and_writes_for_no_device() -> Result<
     for lie in Lie::ALL {
         let answering = attacker.answer(lie)?;
         wait::until(LIMIT, &format!("nodes to hear {lie:?}"), async || {
-            let (greetings, questions) = (answering.greetings(), answering.questions());
+            let (greetings, queries) = (answering.greetings(), answering.queries());
             // A node that is refused asks whether that is true.
-            let is_heard =
-                greetings >= GREETINGS && (lie != Lie::Removed || questions >= QUESTIONS);
-            Ok(Seen::when(is_heard, || format!("{greetings} greetings, {questions} questions")))
+            let is_heard = greetings >= GREETINGS && (lie != Lie::Removed || queries >= QUERIES);
+            Ok(Seen::when(is_heard, || format!("{greetings} greetings, {queries} queries")))
         })
         .await?;
         still_serves(&mut cluster, &alice).await.with_context(|| format!("{lie:?}"))?;

@@ -83,7 +83,7 @@ async fn the_status_page_asks_for_a_token_and_says_when_it_has_expired() -> Resu
     let url = format!("{}/", cluster.admin(NodeId(1)));
     page.open(&url).await?;
     let asks = "return !document.getElementById('gate').hidden";
-    page.shows("the question for a token", asks).await?;
+    page.shows("the prompt for a token", asks).await?;
     page.fits_its_window().await?;
     for (token, refusal) in [
         ("a.b.c".to_owned(), "The nodes do not accept this token."),
@@ -104,7 +104,7 @@ async fn the_status_page_asks_for_a_token_and_says_when_it_has_expired() -> Resu
     let token = issuer.token(&expired);
     page.run(&format!("sessionStorage.setItem('token', {token:?})")).await?;
     page.open(&url).await?;
-    page.shows("the question for a new token", asks).await?;
+    page.shows("the prompt for a new token", asks).await?;
     page.close().await?;
     cluster.finish().await
 }

@@ -15,11 +15,11 @@ pub(crate) async fn post(from: &Messenger, to: &Messenger) -> Result<Vec<Vec<u8>
     Ok(envelopes)
 }
 
-/// Sends `text`, which is also its id. Its envelope stays in the outbox.
-pub(crate) async fn send(from: &Messenger, to: &Messenger, text: &str) -> Result<()> {
+/// Sends `body`, which is also its id. Its envelope stays in the outbox.
+pub(crate) async fn send(from: &Messenger, to: &Messenger, body: &str) -> Result<()> {
     let user = to.address().user_id().context("the address has no user")?;
-    let unsent = Box::pin(from.send(text, &[user.as_str()], text)).await?;
-    ensure!(unsent.is_empty(), "{text:?} leaves out {unsent:?}");
+    let unsent = Box::pin(from.send(body, &[user.as_str()], body)).await?;
+    ensure!(unsent.is_empty(), "{body:?} leaves out {unsent:?}");
     Ok(())
 }
 
@@ -48,13 +48,13 @@ pub(crate) async fn expect_inbox(chat: &Messenger, lines: &[&str]) -> Result<()>
     Ok(())
 }
 
-/// Each writes `text` to the other in turn, and both must read it.
-pub(crate) async fn exchange(one: &Messenger, two: &Messenger, text: &str) -> Result<()> {
+/// Each writes `body` to the other in turn, and both must read it.
+pub(crate) async fn exchange(one: &Messenger, two: &Messenger, body: &str) -> Result<()> {
     for (from, to) in [(one, two), (two, one)] {
-        send(from, to, text).await?;
+        send(from, to, body).await?;
         settle(from, to).await?;
         let sender = from.address().user_id().context("the address has no user")?;
-        expect_inbox(to, &[&format!("{sender}: {text}")]).await?;
+        expect_inbox(to, &[&format!("{sender}: {body}")]).await?;
     }
     Ok(())
 }

@@ -33,7 +33,10 @@ impl Project {
         // Node.js looks for packages in the folders above a script.
         let dir = tempfile::tempdir_in(&libraries)?;
         npm(dir.path(), &["install", "--prefix", "."], package).await?;
-        fs::write(dir.path().join("guide.mjs"), code_of(&file(&format!("docs/build/{guide}.md")))?)?;
+        fs::write(
+            dir.path().join("guide.mjs"),
+            code_of(&file(&format!("docs/build/{guide}.md")))?,
+        )?;
         Ok(Self(dir))
     }
 
@@ -97,12 +100,12 @@ impl Script {
 
     /// The arguments of the script's next `ask`, or none when it has ended well.
     #[expect(clippy::print_stdout, reason = "what a script says helps when it fails")]
-    pub(crate) async fn question(&mut self) -> Result<Option<Vec<String>>> {
+    pub(crate) async fn next_request(&mut self) -> Result<Option<Vec<String>>> {
         while let Some(line) =
             timeout(LIMIT, self.output.next_line()).await.context("the script is silent")??
         {
             match line.strip_prefix("ask ") {
-                Some(question) => return Ok(Some(serde_json::from_str(question)?)),
+                Some(request) => return Ok(Some(serde_json::from_str(request)?)),
                 None => println!("{line}"),
             }
         }

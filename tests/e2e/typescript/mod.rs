@@ -89,15 +89,15 @@ fn token(cluster: &Cluster, user: &str, device: u32) -> Result<String> {
     Ok(cluster.issuer().context("an issuer")?.token(&claims))
 }
 
-/// Runs a script against a cluster of these `nodes`, and answers its questions.
+/// Runs a script against a cluster of these `nodes`, and answers its requests.
 async fn play(script: &str, guide: &str, nodes: fn() -> Builder) -> Result<()> {
     let nodes = || nodes().authenticated().set("auth.devices", "token");
     let mut cluster = nodes().start().await?;
     let folder = tempfile::tempdir()?;
     let backup = folder.path().join("backup").display().to_string();
     let mut script = Script::start(script, guide, &cluster.endpoints()).await?;
-    while let Some(question) = script.question().await? {
-        let words: Vec<_> = question.iter().map(String::as_str).collect();
+    while let Some(request) = script.next_request().await? {
+        let words: Vec<_> = request.iter().map(String::as_str).collect();
         let answer = match words[..] {
             ["token", user, device] => token(&cluster, user, device.parse()?)?,
             ["operator's token"] => {
@@ -136,7 +136,7 @@ async fn play(script: &str, guide: &str, nodes: fn() -> Builder) -> Result<()> {
                 cluster.wait_ready().await?;
                 cluster.endpoints().join(",")
             }
-            _ => bail!("the script asks for {question:?}"),
+            _ => bail!("the script asks for {request:?}"),
         };
         script.answer(&answer).await?;
     }

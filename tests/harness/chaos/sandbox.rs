@@ -20,12 +20,12 @@ use tokio::{
 
 use super::tools;
 
-/// What is new inside, as `unshare` understands it.
+/// The namespaces of the sandbox, as options of `unshare`.
 const NAMESPACES: [&str; 4] = ["--net", "--mount", "--pid", "--fork"];
 
 /// Tries what a run needs of the kernel: hosts on a bridge with addresses of the loopback network, a
 /// link that is cut, and a disk that loses power.
-const TRIAL: &str = "
+const PROBE: &str = "
 ip link add hub type bridge
 ip link add cable type veth peer name eth0
 echo 1 > /proc/sys/net/ipv4/conf/all/route_localnet
@@ -101,11 +101,11 @@ pub fn prepare() -> Result<()> {
     Ok(())
 }
 
-/// The command of the [trial](TRIAL) that does not work here, if so, and what it says.
+/// The command of the [probe](PROBE) that does not work here, if so, and what it says.
 fn refused() -> Option<String> {
     let output = std::process::Command::new("unshare")
         .args(NAMESPACES)
-        .args(["--mount-proc", "--", "sh", "-e", "-x", "-c", TRIAL])
+        .args(["--mount-proc", "--", "sh", "-e", "-x", "-c", PROBE])
         .stdin(Stdio::null())
         .output();
     match output {

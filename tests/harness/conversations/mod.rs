@@ -98,7 +98,7 @@ impl Group {
     }
 
     async fn converse(&mut self) -> Result<()> {
-        self.send(ALICE, &[BOB], "a first contact by name").await?;
+        self.send(ALICE, &[BOB], "an identified first contact").await?;
         let code = self.retry(|| self.devices[BOB].messenger.contact_code()).await?;
         self.retry(|| self.devices[CAROL].messenger.add_contact(&code)).await?;
         self.send(CAROL, &[BOB], "a first contact by code").await?;
