@@ -56,7 +56,9 @@ impl Draft {
         if let Some(admin) = admin {
             report("operators", server(&admin, None));
         }
-        if let (Some(peer), Some((id, cluster))) = (peer, id_and_cluster) {
+        if let Some(peer) = peer
+            && let Some((id, cluster)) = id_and_cluster
+        {
             report("nodes", peers(&peer, id, &cluster));
         }
         if let Some(auth) = auth {
@@ -79,16 +81,16 @@ fn identity(node: &NodeConfig) -> String {
 
 fn data(node: &NodeConfig) -> Result<String, String> {
     let dir = node.data_dir.display();
-    Ok(match node.has_data()? {
-        true => format!("{dir} has the data of this node"),
-        false if node.join.is_empty() => {
-            format!("{dir} is empty: the node waits for `oncekey cluster init`")
-        }
-        false => format!(
-            "{dir} is empty: the node asks the nodes in cluster.join to join their cluster, or waits \
-             for `oncekey cluster init`"
-        ),
-    })
+    if node.has_data()? {
+        return Ok(format!("{dir} has the data of this node"));
+    }
+    if node.join.is_empty() {
+        return Ok(format!("{dir} is empty: the node waits for `oncekey cluster init`"));
+    }
+    Ok(format!(
+        "{dir} is empty: the node asks the nodes in cluster.join to join their cluster, or waits \
+         for `oncekey cluster init`"
+    ))
 }
 
 async fn token_keys(auth: &Auth) -> Result<String, String> {

@@ -32,17 +32,17 @@
 //!    calls the same function, and the leader checks the keys.
 //! 5. On the node that has received the request, `pool_response` turns the outcome into the response.
 //!
-//! # Why it is built so
+//! # Design
 //!
-//! - **A leader believes the client, never another node.** That is why a write is forwarded as a request and not as
-//!   a command: one compromised member cannot make up a write, because that needs a device's signature or a user's
-//!   token. Only a fetch is forwarded as a command; `forward.rs` says why that is enough.
-//! - **Checks stand before the handlers, not in them.** The table of operations says who may call each one, and
+//! - **A leader trusts the client's credentials, never another node.** That is why a write is forwarded as a request
+//!   and not as a command: one compromised member cannot make up a write, because that needs a device's signature or
+//!   a user's token. Only a fetch is forwarded as a command; `forward.rs` says why that is enough.
+//! - **Checks run before the handlers, not in them.** The table of operations says who may call each one, and
 //!   admission enforces it, so a new handler cannot forget authentication or rate limits.
 //! - **Whoever causes work pays for it.** Requests that prove nothing about their sender have small budgets of their
 //!   own, so that they cannot use up those of honest callers at the same address.
 //! - **The async threads also answer the pings of other nodes.** Work on many bytes leaves them, or a burst of uploads would
-//!   make other nodes take this one for lost.
+//!   make other nodes consider this one dead.
 //! - **A timeout is not a failure.** A write without a result may have been applied. Its problem says so, and the
 //!   same request, sent again, finds out.
 //!

@@ -91,7 +91,7 @@ async fn the_nodes_of_a_lost_region_are_drained_at_once_but_not_below_the_replic
         status.members.iter().all(|member| member.alive != lost.contains(&member.id))
     })
     .await?;
-    program::fails(&arguments(&cluster, "drain 1"), "that answer are only 2").await?;
+    program::fails(&arguments(&cluster, "drain 1"), "other live nodes is 2").await?;
     let members = cluster.status(ASKED).await?.members;
     ensure!(members.iter().all(|member| member.state == api::MemberState::Active), "{members:?}");
 

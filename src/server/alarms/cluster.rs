@@ -13,11 +13,11 @@ use super::{
     words::{groups, list, named, plural},
 };
 
-/// The entries that a replica may be behind its leader.
+/// How many log entries a replica may lag behind its leader.
 const LAG_MAX: u64 = 10_000;
 /// A disk with this much room is not nearly full, however large it is, unless the node's state is larger still.
 const AMPLE_BYTES: u64 = 10 << 30;
-/// The fewest voters of which one may be lost.
+/// The smallest number of voters that survives the loss of one.
 const VOTERS_MIN: usize = 3;
 
 /// All alarms, the most urgent first.
@@ -54,7 +54,7 @@ fn ticket(alarm: Alarm) -> Alarm {
     Alarm { severity: Severity::Ticket, ..alarm }
 }
 
-/// That a node is not ready is the alarm of last resort. It is left out if another one gives the cause.
+/// Drops the alarm `node_not_ready` wherever another alarm names the cause.
 fn without_explained(alarms: &[Alarm]) -> Vec<Alarm> {
     let is_explained = |unready: &Alarm| {
         alarms.iter().any(|cause| match AlarmKind::named(&cause.name) {
@@ -165,8 +165,8 @@ fn nodes_down(view: &ClusterView) -> Vec<Alarm> {
     alarms
 }
 
-/// The voters that `group` should have. A single node is a choice, and so are three nodes with room for more replicas.
-/// Two nodes lack a third, because the loss of either one stops them.
+/// The voters that `group` should have. A cluster of one node is taken as deliberate, and so is one of three nodes
+/// that is configured for more replicas. Two nodes need a third, because the loss of either one stops the cluster.
 fn voters_wanted(view: &ClusterView, group: &GroupView) -> usize {
     let staying = view.nodes.values().filter(|node| !node.is_draining).count();
     let nodes = if staying == 1 { 1 } else { staying.max(VOTERS_MIN) };
@@ -199,8 +199,8 @@ fn too_few_replicas(view: &ClusterView) -> Option<Alarm> {
     Some(if view.groups.iter().all(all_work) { ticket(alarm) } else { alarm })
 }
 
-/// The place without whose voters `group` has no quorum. If all nodes that may vote are in one place, the operator has
-/// chosen that, and only the [survival](super::survival) mentions it.
+/// The failure domain whose loss would leave `group` without a quorum. If all nodes that may vote are in one domain,
+/// the operator has chosen that, and only the [survival](super::survival) mentions it.
 fn fatal_domain(view: &ClusterView, group: &GroupView, domain: FailureDomain) -> Option<String> {
     let staying = view.nodes.values().filter(|node| !node.is_draining);
     let eligible = staying.filter(|node| view.is_in_voting_region(node));
@@ -224,9 +224,10 @@ fn majority_in_one_failure_domain(view: &ClusterView) -> Vec<Alarm> {
         };
         // The number of a shard's voters is the operator's choice. The membership group may have fewer than it has.
         let fewest = if group.shard.is_some() { group.voters.len() } else { PLACES_MIN };
-        let advice = match view.could_spread(fewest, domain) {
-            true => "The nodes allow a better placement, so voters should be moving".to_owned(),
-            false => format!("Add or start nodes in another {domain}"),
+        let advice = if view.could_spread(fewest, domain) {
+            "The nodes allow a better placement, so voters should be moving".to_owned()
+        } else {
+            format!("Add or start nodes in another {domain}")
         };
         groups_by_place.entry((format!("{domain} {name}"), advice)).or_default().push(group.shard);
     }
@@ -283,7 +284,7 @@ fn unreported_and_wrong_clocks(view: &ClusterView) -> Vec<Alarm> {
     alarms
 }
 
-/// The voters that answer, and that their leaders see far behind.
+/// One alarm for each live voter that lags far behind its leader.
 fn replicas_behind(view: &ClusterView) -> Vec<Alarm> {
     let mut largest_lags = BTreeMap::<NodeId, u64>::new();
     for led in view.reports().flat_map(|(_, report)| &report.shards) {
@@ -314,21 +315,24 @@ fn differing_settings(view: &ClusterView) -> Vec<Alarm> {
         };
         let values: Vec<_> = view.reports().filter_map(value).collect();
         let distinct: BTreeSet<_> = values.iter().map(|(_, value)| value).collect();
-        (distinct.len() > 1).then(|| {
-            let each: Vec<_> =
-                values.iter().map(|(id, value)| format!("{value} on node {id}")).collect();
-            let summary = format!("{setting} must be the same on all nodes");
-            AlarmKind::SettingsDiffer.alarm(summary, format!("it is {}", each.join(", ")))
-        })
+        if distinct.len() <= 1 {
+            return None;
+        }
+        let each: Vec<_> =
+            values.iter().map(|(id, value)| format!("{value} on node {id}")).collect();
+        let summary = format!("{setting} must be the same on all nodes");
+        Some(AlarmKind::SettingsDiffer.alarm(summary, format!("it is {}", each.join(", "))))
     };
     settings.filter_map(compare).collect()
 }
 
-/// What `node` says about itself.
+/// The alarms that follow from the report of `node`.
 fn of_report(view: &ClusterView, node: NodeId, report: &NodeReport) -> Vec<Alarm> {
-    let faults = report.group_alarms.iter().filter_map(|reported| of_fault(view, node, reported));
+    let faults =
+        report.group_alarms.iter().filter_map(|reported| of_group_alarm(view, node, reported));
     let mut alarms: Vec<_> = faults.collect();
-    alarms.extend(report.server_alarms.iter().filter_map(|alarm| of_server(view, node, alarm)));
+    alarms
+        .extend(report.server_alarms.iter().filter_map(|alarm| of_server_alarm(view, node, alarm)));
     for repair in &report.repairs {
         let summary =
             format!("node {node} has repaired its replica of {}", groups(&[repair.shard]));
@@ -357,7 +361,7 @@ fn of_report(view: &ClusterView, node: NodeId, report: &NodeReport) -> Vec<Alarm
     alarms
 }
 
-fn of_fault(view: &ClusterView, node: NodeId, reported: &GroupAlarmReport) -> Option<Alarm> {
+fn of_group_alarm(view: &ClusterView, node: NodeId, reported: &GroupAlarmReport) -> Option<Alarm> {
     let shards = reported.shards.iter().copied().map(Some);
     let mut affected: Vec<_> = shards.chain(reported.membership.then_some(None)).collect();
     let (kind, state) = match reported.alarm {
@@ -378,10 +382,13 @@ fn of_fault(view: &ClusterView, node: NodeId, reported: &GroupAlarmReport) -> Op
         | GroupAlarm::EntriesRefused(_) => (AlarmKind::NodeUnhealthy, "is unhealthy"),
     };
     let detail = format!("in {}, {}", groups(&affected), reported.alarm);
-    (!affected.is_empty()).then(|| kind.alarm(format!("node {node} {state}"), detail))
+    if affected.is_empty() {
+        return None;
+    }
+    Some(kind.alarm(format!("node {node} {state}"), detail))
 }
 
-fn of_server(view: &ClusterView, node: NodeId, reported: &ServerAlarm) -> Option<Alarm> {
+fn of_server_alarm(view: &ClusterView, node: NodeId, reported: &ServerAlarm) -> Option<Alarm> {
     // A node of a later version may have alarms that this one does not know.
     let kind = AlarmKind::named(&reported.name).unwrap_or(AlarmKind::NodeUnhealthy);
     // A report is a second old, so this node's own view of a restore overrides it. The report matters only if the other

@@ -15,14 +15,14 @@ macro_rules! kinds {
         impl AlarmKind {
             pub(crate) const ALL: &[Self] = &[$(Self::$kind),*];
 
-            /// Its name in the API, in metrics and between nodes. Stable, never reuse.
+            /// The name in the API, in metrics and between nodes. It is stable, and must never be reused.
             pub(crate) const fn name(self) -> &'static str {
                 match self {
                     $(Self::$kind => $name,)*
                 }
             }
 
-            /// The severity that its alarms have, unless the code that raises one knows better.
+            /// The default severity. The code that raises an alarm may override it.
             const fn severity(self) -> Severity {
                 match self {
                     $(Self::$kind => Severity::$severity,)*

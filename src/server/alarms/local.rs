@@ -24,11 +24,11 @@ const UNREADY_MAX: Duration = Duration::from_secs(2);
 const FAILURE_SHARE: u64 = 1000;
 /// How long failed requests are reported.
 const FAILURES_REPORTED_FOR: Duration = Duration::from_secs(5);
-/// Requests that go on failing for longer than a failover takes need a person.
+/// Requests that go on failing for longer than a failover takes page an operator.
 const FAILURES_URGENT_AFTER: Duration = Duration::from_secs(10);
 /// Time for the publisher to complete the transparency log. By default, it includes a second attempt.
 const PUBLICATION_MAX: Duration = Duration::from_secs(15);
-/// The least such time, if it publishes more often.
+/// The lower bound of that time, for short publishing intervals.
 const PUBLICATION_MIN: Duration = Duration::from_secs(3);
 /// How long the report of a device is shown.
 const DEVICE_REPORT_SHOWN_FOR: Duration = Duration::from_secs(60 * 60);
@@ -62,9 +62,16 @@ struct Watch {
     failures: Failures,
     reuse_reports: Increase,
     rollback_reports: Increase,
-    /// The finished shards and the percent of the running split, and since when they have been the same.
-    split_progress: Option<((u16, Option<u8>), Instant)>,
+    /// The progress of the splits, and when it last changed.
+    split_progress: Option<(SplitProgress, Instant)>,
     trends: Trends,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct SplitProgress {
+    finished_shards: u16,
+    /// The progress of the running split, if there is one.
+    percent: Option<u8>,
 }
 
 impl Watch {
@@ -78,8 +85,9 @@ impl Watch {
         alarms.extend(transparency_log(app));
         alarms.extend(witnesses_missing(app));
         alarms.extend(certificate_expiring(app));
-        if let Some(alarm) = app.authenticator.keys_failure() {
-            alarms.push(AlarmKind::TokenKeysUnavailable.alarm("refuses tokens", alarm.to_string()));
+        if let Some(failure) = app.authenticator.keys_failure() {
+            alarms
+                .push(AlarmKind::TokenKeysUnavailable.alarm("refuses tokens", failure.to_string()));
         }
         if app.check_restored().is_err() {
             let detail = "it serves no client until `oncekey restore` has finished";
@@ -104,15 +112,20 @@ impl Watch {
             return None;
         }
         let since = self.unready_since.get_or_insert_with(Instant::now);
-        (since.elapsed() >= UNREADY_MAX)
-            .then(|| AlarmKind::NodeNotReady.alarm("is not ready", list(reasons, "and")))
+        if since.elapsed() < UNREADY_MAX {
+            return None;
+        }
+        Some(AlarmKind::NodeNotReady.alarm("is not ready", list(reasons, "and")))
     }
 
     fn requests_failing(&mut self, app: &App) -> Option<Alarm> {
         let operations = app.metrics.operations.iter();
-        let requests = operations.map(|operation| operation.duration.distribution().total()).sum();
-        let new_requests = requests - std::mem::replace(&mut self.requests, requests);
-        if let Some(new) = app.metrics.new_failures(&mut self.failure_totals)
+        let requests: u64 =
+            operations.map(|operation| operation.duration.distribution().total()).sum();
+        let new_requests = requests - self.requests;
+        self.requests = requests;
+        let new_failures = app.metrics.new_failures(&mut self.failure_totals);
+        if let Some(new) = new_failures
             && new.count.saturating_mul(FAILURE_SHARE) > new_requests
         {
             self.failures.note(new.by_kind);
@@ -144,7 +157,8 @@ impl Watch {
             self.split_progress = None;
             return None;
         };
-        let progress = (shards, running.map(|split| split.percent));
+        let percent = running.map(|split| split.percent);
+        let progress = SplitProgress { finished_shards: shards, percent };
         self.split_progress.take_if(|(last, _)| *last != progress);
         let (_, since) = self.split_progress.get_or_insert((progress, Instant::now()));
         if since.elapsed() < SPLIT_STALL_MAX
@@ -174,12 +188,12 @@ fn transparency_log(app: &App) -> Option<Alarm> {
 
 fn witnesses_missing(app: &App) -> Option<Alarm> {
     let missing = app.missing_witnesses.lock().clone();
-    (!missing.is_empty() && app.node.leads_tlog()).then(|| {
-        let summary =
-            format!("has published the transparency log without {}", list(missing, "and"));
-        AlarmKind::WitnessMissing
-            .alarm(summary, "if more witnesses fail, strict clients may refuse new contacts")
-    })
+    if missing.is_empty() || !app.node.leads_tlog() {
+        return None;
+    }
+    let summary = format!("has published the transparency log without {}", list(missing, "and"));
+    let detail = "if more witnesses fail, strict clients may refuse new contacts";
+    Some(AlarmKind::WitnessMissing.alarm(summary, detail))
 }
 
 fn certificate_expiring(app: &App) -> Vec<Alarm> {
@@ -198,7 +212,7 @@ fn certificate_expiring(app: &App) -> Vec<Alarm> {
         let detail = format!("its {} certificate {when}; renew it", certificate.label);
         alarms.push(Alarm {
             severity,
-            ..AlarmKind::CertificateExpiring.alarm("needs a certificate", detail)
+            ..AlarmKind::CertificateExpiring.alarm("needs a new certificate", detail)
         });
     }
     alarms
@@ -230,7 +244,7 @@ impl Failures {
         let detail = format!("{} in one second", series.by_kind);
         Some(Alarm {
             severity,
-            ..AlarmKind::RequestsFailing.alarm("fails requests of clients", detail)
+            ..AlarmKind::RequestsFailing.alarm("is failing client requests", detail)
         })
     }
 }

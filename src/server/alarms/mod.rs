@@ -6,7 +6,7 @@
 //! node can know, such as its failed requests or the answers of the witnesses. It checks them every second ([`local`],
 //! [`trends`]) and puts the result into the report that all other nodes fetch.
 //!
-//! What a node does not know is an alarm, too: it is no member, it does not reach a node, or it gets no reports from
+//! What a node does not know is an alarm, too: it is not a member, it does not reach a node, or it gets no reports from
 //! one. So an empty list means that all is well, and not that nothing is known.
 //!
 //! The list describes this moment. Prometheus waits until an alarm has lasted, so that an election wakes nobody.

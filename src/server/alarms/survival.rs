@@ -10,23 +10,27 @@ use super::{
     words::{list, printable},
 };
 
-/// The fewest places over which voters can be spread so that any one place may be lost.
+/// The smallest number of failure domains over which voters must be spread to survive the loss of any one.
 pub(super) const PLACES_MIN: usize = 3;
 
-/// None on a node that is no member, because it does not know.
+/// Returns none on a node that is not a member, because such a node cannot know.
 pub(crate) fn survival(view: &ClusterView) -> Option<Survival> {
     if !view.is_member() {
         return None;
     }
     let Some(nodes) = view.groups.iter().map(|group| spare_voters(view, group)).min().flatten()
     else {
-        return Some(nothing("the cluster survives no further loss: it lacks a quorum already"));
+        return Some(survives_nothing(
+            "the cluster survives no further loss: it lacks a quorum already",
+        ));
     };
     if nodes == 0 {
         let tight = view.groups.iter().filter(|group| spare_voters(view, group) == Some(0));
         let needed: BTreeSet<NodeId> = tight.flat_map(|group| view.healthy_voters(group)).collect();
         let needed = list(needed, "or");
-        return Some(nothing(&format!("the cluster does not survive the loss of node {needed}")));
+        return Some(survives_nothing(&format!(
+            "the cluster does not survive the loss of node {needed}"
+        )));
     }
     let fatal_regions = fatal_domains(view, FailureDomain::Region);
     let fatal_zones = fatal_domains(view, FailureDomain::Zone);
@@ -48,7 +52,7 @@ pub(crate) fn survival(view: &ClusterView) -> Option<Survival> {
     Some(Survival { region, zone, nodes, summary })
 }
 
-fn nothing(summary: &str) -> Survival {
+fn survives_nothing(summary: &str) -> Survival {
     Survival { region: false, zone: false, nodes: 0, summary: summary.to_owned() }
 }
 
@@ -57,8 +61,8 @@ fn spare_voters(view: &ClusterView, group: &GroupView) -> Option<usize> {
     view.healthy_voters(group).len().checked_sub(group.quorum()).filter(|_| group.has_leader)
 }
 
-/// The places whose loss would leave some group without a quorum. Nodes that do not say where they are may be
-/// anywhere, so they count for every place, and for one without a name.
+/// The failure domains whose loss would leave some group without a quorum. A node without a configured location may
+/// be anywhere, so it counts towards every domain, and towards an unnamed one.
 fn fatal_domains(view: &ClusterView, domain: FailureDomain) -> BTreeSet<Option<String>> {
     let mut fatal = BTreeSet::new();
     for group in &view.groups {

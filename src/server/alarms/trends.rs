@@ -1,6 +1,6 @@
 //! The alarms about what this node has counted in the last quarter of an hour.
 //!
-//! Each needs a share and a least number, so that a few requests in a quiet cluster raise none.
+//! Each has a minimum percentage and a minimum count, so that a few requests in a quiet cluster raise none.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -13,7 +13,7 @@ use crate::app::App;
 
 const SAMPLE_EVERY: Duration = Duration::from_secs(60);
 const SAMPLES_MAX: usize = 16;
-/// Nothing is judged in a node's first minutes, in which it catches up and leaders are balanced.
+/// No alarm is raised in a node's first minutes, while it catches up and leaders are balanced.
 const SAMPLES_MIN: usize = 6;
 const EVENTS_MIN: u64 = 100;
 /// A bound of the histogram of syncs.
@@ -34,24 +34,24 @@ pub(super) struct Trends {
 /// The totals since the node started.
 #[derive(Clone, Copy, Default)]
 struct Sample {
-    exhausted: Share,
-    withheld: Share,
-    old_signed_prekeys: Share,
-    slow_syncs: Share,
-    slow_requests: Share,
+    exhausted: Ratio,
+    withheld: Ratio,
+    old_signed_prekeys: Ratio,
+    slow_syncs: Ratio,
+    slow_requests: Ratio,
     /// The requests that were refused for their credentials or by a rate limit.
-    refused_requests: Share,
+    refused_requests: Ratio,
     elections_won: u64,
     replicas: u64,
 }
 
 #[derive(Clone, Copy, Default)]
-struct Share {
+struct Ratio {
     part: u64,
     whole: u64,
 }
 
-impl Share {
+impl Ratio {
     /// The values in `histogram` that are above `bound`.
     fn above(histogram: &Histogram, bound: u64) -> Self {
         let distribution = histogram.distribution();
@@ -62,7 +62,7 @@ impl Share {
         }
     }
 
-    /// The percentage since the `earlier` totals, if it reaches `percent_min` and is of enough events.
+    /// The percentage since the `earlier` totals, if it reaches `percent_min` and is based on enough events.
     fn percent_since(self, earlier: Self, percent_min: u64) -> Option<u64> {
         let part = self.part.saturating_sub(earlier.part);
         let whole = self.whole.saturating_sub(earlier.whole);
@@ -98,12 +98,12 @@ impl Trends {
 fn sample(app: &App) -> Sample {
     let report = app.node.report();
     let totals = report.totals;
-    let asked_for = totals.issued + totals.exhausted + totals.withheld;
+    let requested = totals.issued + totals.exhausted + totals.withheld;
     let elections_won = app.node.shard_metrics().map(|(_, shard)| shard.leader_changes.total());
-    let mut slow_requests = Share::default();
+    let mut slow_requests = Ratio::default();
     let mut refused = 0;
     for operation in &app.metrics.operations {
-        let slow = Share::above(&operation.duration, SLOW_REQUEST_US);
+        let slow = Ratio::above(&operation.duration, SLOW_REQUEST_US);
         slow_requests.part += slow.part;
         slow_requests.whole += slow.whole;
         let problems = Code::ALL.iter().zip(&operation.problems);
@@ -112,14 +112,14 @@ fn sample(app: &App) -> Sample {
     }
     Sample {
         slow_requests,
-        refused_requests: Share { part: refused, whole: slow_requests.whole },
-        exhausted: Share { part: totals.exhausted, whole: asked_for },
-        withheld: Share { part: totals.withheld, whole: asked_for },
-        old_signed_prekeys: Share::above(
+        refused_requests: Ratio { part: refused, whole: slow_requests.whole },
+        exhausted: Ratio { part: totals.exhausted, whole: requested },
+        withheld: Ratio { part: totals.withheld, whole: requested },
+        old_signed_prekeys: Ratio::above(
             &app.node.metrics().signed_prekey_ages,
             OLD_SIGNED_PREKEY_S,
         ),
-        slow_syncs: Share::above(&app.node.wal_times().sync, SLOW_SYNC_US),
+        slow_syncs: Ratio::above(&app.node.wal_times().sync, SLOW_SYNC_US),
         elections_won: elections_won.sum(),
         replicas: u64::try_from(report.shards.len()).unwrap_or(u64::MAX),
     }
@@ -129,14 +129,14 @@ fn between(first: &Sample, last: &Sample) -> Vec<Alarm> {
     let mut alarms = Vec::new();
     if let Some(percent) = last.exhausted.percent_since(first.exhausted, 10) {
         let detail = format!(
-            "{percent} % of the one-time prekeys that were asked for are missing, because devices do not upload as \
+            "{percent} % of the one-time prekeys that were requested were unavailable, because devices do not upload as \
              fast as others fetch"
         );
         alarms.push(AlarmKind::PoolsExhausted.alarm("finds pools empty", detail));
     }
     if let Some(percent) = last.withheld.percent_since(first.withheld, 20) {
         let detail = format!(
-            "callers are over their limits in {percent} % of the fetches. Somebody tries to empty pools, or a client \
+            "callers are over their limits in {percent} % of the fetches. An attacker may be draining pools, or a client \
              fetches in a loop"
         );
         alarms.push(AlarmKind::PrekeyDepletion.alarm("withholds many one-time prekeys", detail));
@@ -181,7 +181,7 @@ mod tests {
 
     /// The totals after so many `minutes`, in each of which `part` of `whole` events were bad.
     fn after(minutes: u64, part: u64, whole: u64) -> Sample {
-        let share = Share { part: minutes * part, whole: minutes * whole };
+        let share = Ratio { part: minutes * part, whole: minutes * whole };
         Sample {
             exhausted: share,
             withheld: share,
@@ -225,7 +225,7 @@ mod tests {
         for value in [1, SLOW_SYNC_US, SLOW_SYNC_US + 1, u64::MAX >> 2] {
             syncs.record(value);
         }
-        let Share { part, whole } = Share::above(&syncs, SLOW_SYNC_US);
+        let Ratio { part, whole } = Ratio::above(&syncs, SLOW_SYNC_US);
         assert_eq!((part, whole), (2, 4));
     }
 }

@@ -39,7 +39,7 @@ pub(super) struct NodeView {
     pub(super) has_wrong_clock: bool,
     /// Its report, if it is alive and the report is recent.
     pub(super) report: Option<NodeReport>,
-    /// Whether it has been alive for so long that there should be a report.
+    /// Whether the node has been alive long enough to have sent a report.
     pub(super) owes_report: bool,
 }
 
@@ -57,7 +57,7 @@ impl GroupView {
     }
 }
 
-/// A kind of place whose nodes may fail together.
+/// A level of the topology whose nodes may fail together.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum FailureDomain {
     Region,
@@ -65,7 +65,7 @@ pub(super) enum FailureDomain {
 }
 
 impl FailureDomain {
-    /// The name of this kind of place around `location`; none if the node's configuration does not say.
+    /// The name of the region or zone of `location`; none if it is not configured.
     pub(super) fn of(self, Location { region, zone }: &Location) -> Option<String> {
         match self {
             Self::Region => (!region.is_empty()).then(|| region.clone()),

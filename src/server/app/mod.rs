@@ -43,8 +43,8 @@ const INLINE_CHECK_MAX_BYTES: usize = 3 * 1024;
 /// Longer JSON is parsed or written on another thread.
 const INLINE_JSON_MAX_BYTES: usize = 16 * 1024;
 
-/// Length of a reply that every connection may leave unread. Longer ones share as much memory as that is
-/// for all connections.
+/// The size of a reply that any connection may leave unread. Larger replies share a pool of this many bytes for each
+/// allowed connection.
 pub(crate) const SMALL_REPLY_BYTES: usize = 16 * 1024;
 
 /// Time for a replica on another node to answer when there is no quorum.
@@ -79,7 +79,7 @@ pub(crate) struct App {
     pub(crate) missing_witnesses: Mutex<Vec<String>>,
     pub(crate) tiles: Tiles,
     /// Limits the warning that a proof could not be read.
-    pub(crate) warned_of_proof: Throttle,
+    pub(crate) missing_proof_warning: Throttle,
     /// Checks uploaded keys.
     checks: Workers,
     /// Checks imported keys.
@@ -114,8 +114,8 @@ impl App {
         let http = config.http;
         let blocking = node.environment().blocking.clone();
         let reports = RateLimit::every("reports", "the device has", Duration::from_secs(60), 1);
-        let (access_keys, their_limits) = AccessKeys::new(&node, http, required.clients);
-        metrics.limits.extend(their_limits);
+        let (access_keys, access_key_limits) = AccessKeys::new(&node, http, required);
+        metrics.limits.extend(access_key_limits);
         Self {
             node,
             authenticator,
@@ -137,7 +137,7 @@ impl App {
             tlog_backlog: Mutex::default(),
             missing_witnesses: Mutex::default(),
             tiles: Tiles::new(),
-            warned_of_proof: Throttle::default(),
+            missing_proof_warning: Throttle::default(),
             checks: Workers::new(&blocking, INLINE_CHECK_MAX_BYTES),
             imports: PacedWorkers::new(&blocking),
             json: Workers::new(&blocking, INLINE_JSON_MAX_BYTES),

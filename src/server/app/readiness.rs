@@ -9,7 +9,8 @@ use super::App;
 /// Committed entries that a replica of a ready node may still have to apply.
 const READY_LAG_MAX: u64 = 1000;
 
-/// Fails if a load balancer should send clients elsewhere. Strangers read the problem, so it has no details.
+/// Fails if a load balancer should send clients elsewhere. Unauthenticated clients can read the problem, so it has no
+/// details.
 pub(crate) fn health(app: &App) -> Result<Serving, Problem> {
     app.check_restored()?;
     let status = app.node.status();
@@ -29,9 +30,13 @@ pub(crate) fn health(app: &App) -> Result<Serving, Problem> {
 
 /// Whether the node will stop as soon as it is drained, and another one can take its clients.
 fn is_leaving(status: &NodeStatus) -> bool {
-    let is_draining = |it: &MemberStatus| matches!(it.member_state, MemberState::Draining { .. });
+    let is_draining =
+        |member: &MemberStatus| matches!(member.member_state, MemberState::Draining { .. });
     status.members.get(&status.node).is_some_and(is_draining)
-        && status.members.values().any(|it| it.is_alive && it.member_state == MemberState::Active)
+        && status
+            .members
+            .values()
+            .any(|member| member.is_alive && member.member_state == MemberState::Active)
 }
 
 /// Lists what keeps the node from serving every request, for an operator; empty if it is ready.
@@ -40,7 +45,7 @@ pub(crate) fn why_not_ready(app: &App) -> Vec<String> {
     if app.is_shutting_down() {
         reasons.push("the node is shutting down".to_owned());
     }
-    reasons.extend(app.authenticator.missing_keys().map(|alarm| alarm.to_string()));
+    reasons.extend(app.authenticator.missing_keys().map(|failure| failure.to_string()));
     reasons.extend(unready(&app.node.status()));
     reasons.extend(app.check_restored().err().map(|problem| problem.detail));
     reasons
@@ -51,8 +56,10 @@ fn not_a_member(status: &NodeStatus) -> Option<String> {
         return Some(not_a_member.to_string());
     }
     // In a new cluster, a node holds its shards before it is listed as a member.
-    (!status.members.contains_key(&status.node) && status.shards.is_empty())
-        .then(|| "the node has not connected to all members yet".to_owned())
+    if status.members.contains_key(&status.node) || !status.shards.is_empty() {
+        return None;
+    }
+    Some("the node has not connected to all members yet".to_owned())
 }
 
 fn unready(status: &NodeStatus) -> Vec<String> {
@@ -63,27 +70,31 @@ fn unready(status: &NodeStatus) -> Vec<String> {
         .group_alarms
         .iter()
         .filter(|report| report.alarm.is_local() || report.alarm == GroupAlarm::ReplicasDisagree);
-    let own = own.map(|it| it.alarm.to_string());
+    let own = own.map(|report| report.alarm.to_string());
     // A new shard is without a leader for a moment, which must not make all nodes unready at once.
-    let is_needed = |shard| !status.placement.iter().any(|it| it.shard == shard && !it.has_users());
-    let hosted = status.shards.iter().filter(|it| is_needed(it.shard)).filter_map(|shard| {
-        unready_shard(shard, status).map(|why| format!("shard {} {why}", shard.shard))
-    });
+    let is_needed =
+        |shard| !status.placement.iter().any(|placed| placed.shard == shard && !placed.has_users());
+    let hosted =
+        status.shards.iter().filter(|replica| is_needed(replica.shard)).filter_map(|shard| {
+            unready_shard(shard, status).map(|why| format!("shard {} {why}", shard.shard))
+        });
     let is_hosted = |shard| status.shards.iter().any(|status| status.shard == shard);
-    let others =
-        status.placement.iter().filter(|it| it.has_users() && !is_hosted(it.shard)).filter_map(
-            |it| match it.leader {
-                None => Some(format!("shard {} has no leader", it.shard)),
-                Some(_) if it.has_quorum_elsewhere => None,
-                Some(_) => Some(format!("shard {} has a leader without a quorum", it.shard)),
-            },
-        );
+    let others = status
+        .placement
+        .iter()
+        .filter(|placed| placed.has_users() && !is_hosted(placed.shard))
+        .filter_map(|placed| match placed.leader {
+            None => Some(format!("shard {} has no leader", placed.shard)),
+            Some(_) if placed.has_quorum_elsewhere => None,
+            Some(_) => Some(format!("shard {} has a leader without a quorum", placed.shard)),
+        });
     own.chain(hosted).chain(others).collect()
 }
 
 fn unready_shard(shard: &ShardStatus, status: &NodeStatus) -> Option<String> {
     // Only members are pinged.
-    let is_silent = |node: &&NodeId| status.members.get(*node).is_some_and(|it| !it.is_alive);
+    let is_silent =
+        |node: &&NodeId| status.members.get(*node).is_some_and(|member| !member.is_alive);
     let silent = shard.voters.iter().filter(is_silent).count();
     let lag = shard.committed.0.saturating_sub(shard.applied.0);
     if shard.leader.is_none() {

@@ -26,14 +26,20 @@ pub(crate) struct Streams {
 
 struct Open {
     replaced: Arc<Notify>,
-    /// The request that opened it.
-    by: (IpPrefix, Option<SignatureId>),
+    /// The request that opened the stream.
+    opener: Opener,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Opener {
+    address: IpPrefix,
+    signature: Option<SignatureId>,
 }
 
 /// Allows one stream to stay open, until it is dropped.
 pub(crate) struct StreamPermit {
     /// The device that the stream belongs to.
-    of: (UserId, DeviceId),
+    device: (UserId, DeviceId),
     /// Notified when the device opens another stream.
     pub(crate) replaced: Arc<Notify>,
     streams: Arc<Streams>,
@@ -45,17 +51,18 @@ impl Streams {
         Arc::new(Self { permits: FairLimit::new(max), open: Mutex::default() })
     }
 
-    /// Returns a permit for a stream of the device `of`, and whether a stream of another device was closed to make
+    /// Returns a permit for a stream of `device`, and whether a stream of another device was closed to make
     /// room. Fails when all permits are taken, and no address has more than this one would.
     pub(crate) fn open(
         self: &Arc<Self>,
         client: &ClientAddress,
         screened: Option<Screened>,
-        of: (UserId, DeviceId),
+        device: (UserId, DeviceId),
     ) -> Result<(StreamPermit, bool), Problem> {
-        let by = (client.prefix, screened.map(|screened| screened.signature));
+        let signature = screened.map(|screened| screened.signature);
+        let opener = Opener { address: client.prefix, signature };
         if screened.is_some_and(|screened| screened.is_replay)
-            && self.open.lock().get(&of).is_some_and(|open| open.by != by)
+            && self.open.lock().get(&device).is_some_and(|open| open.opener != opener)
         {
             let detail = "the request is a replay, and the device has a stream; sign it again";
             return Err(Problem::new(Code::TooManyRequests, detail));
@@ -63,12 +70,13 @@ impl Streams {
         let full = || Problem::new(Code::Overloaded, "the node has too many open event streams");
         let (share, closed_another) = self.permits.take(client, 1).ok_or_else(full)?;
         let replaced = Arc::new(Notify::new());
-        let open = Open { replaced: Arc::clone(&replaced), by };
-        if let Some(before) = self.open.lock().insert(of.clone(), open) {
-            before.replaced.notify_one();
+        let open = Open { replaced: Arc::clone(&replaced), opener };
+        let previous = self.open.lock().insert(device.clone(), open);
+        if let Some(previous) = previous {
+            previous.replaced.notify_one();
         }
         Ok((
-            StreamPermit { of, replaced, streams: Arc::clone(self), _share: share },
+            StreamPermit { device, replaced, streams: Arc::clone(self), _share: share },
             closed_another,
         ))
     }
@@ -81,8 +89,11 @@ impl Streams {
 impl Drop for StreamPermit {
     fn drop(&mut self) {
         let mut open = self.streams.open.lock();
-        if open.get(&self.of).is_some_and(|newest| Arc::ptr_eq(&newest.replaced, &self.replaced)) {
-            open.remove(&self.of);
+        if open
+            .get(&self.device)
+            .is_some_and(|newest| Arc::ptr_eq(&newest.replaced, &self.replaced))
+        {
+            open.remove(&self.device);
         }
     }
 }

@@ -121,7 +121,8 @@ impl Tiles {
                 sleep(SIZE_EVERY).await;
                 known.lock().next = None;
                 let query = Query::tlog(TlogQuery::Head { old: u64::MAX });
-                let read = node.query(&query, deadline).await.map_err(|it| unanswered(&it))?;
+                let read =
+                    node.query(&query, deadline).await.map_err(|error| unanswered(&error))?;
                 let QueryResult::TlogHead(head) = read.answer else { return Err(internal()) };
                 let length = Length { epoch: head.epoch, entries: head.size };
                 let mut known = known.lock();

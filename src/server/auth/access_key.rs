@@ -1,11 +1,11 @@
 //! Admits anonymous requests: those that carry the access key of the user in their path, in place of a token.
 //!
 //! - **A key that the nearest replica has** is admitted at once. All its holders share one budget, and all anonymous
-//!   requests from an address share another, which is as small as that of the strangers there. The replica may lag behind
-//!   a replacement, so the key is compared again with the state that answers the request.
-//! - **Any other key** is wrong, or newer than the replica. A linearizable read decides, and the strangers pay for it. So
-//!   a wrong key writes nothing to the log. It gets the same answer, after the same reads and the same time, whether the
-//!   user exists or not.
+//!   requests from an address share another, which is as small as that of the unauthenticated requests there. The
+//!   replica may lag behind a rotation, so the key is compared again with the state that answers the request.
+//! - **Any other key** is wrong, or newer than the replica. A linearizable read decides, and is charged as
+//!   unauthenticated. So a wrong key writes nothing to the log. It gets the same answer, after the same reads and the
+//!   same time, whether the user exists or not.
 //!
 //! A node without authentication checks access keys, too, so that an application behaves there as it will later.
 
@@ -22,7 +22,10 @@ use oncekey_state_machine::{
 use oncekey_types::{AccessKey, AccessKeyHash, UserId, limits};
 use tokio::time::Instant;
 
-use super::screening::{NearestReplica, UNAUTHENTICATED_READS, delay_refusal};
+use super::{
+    authenticator::RequiredAuth,
+    screening::{NearestReplica, UNAUTHENTICATED_READS, delay_refusal},
+};
 use crate::{
     config::Http,
     http::{
@@ -35,16 +38,16 @@ use crate::{
     },
 };
 
-/// The headers that say who sends a request.
-const NAMING_HEADERS: [&str; 4] =
+/// The headers that identify the sender of a request.
+const IDENTIFYING_HEADERS: [&str; 4] =
     ["authorization", header::SIGNATURE_INPUT, header::ON_BEHALF_OF, header::CALLER];
 
 pub(crate) struct AccessKeys {
     node: Node,
     replica: NearestReplica,
-    /// One budget for each key, so that the holders of a replaced key spend nothing that the others need.
+    /// One budget for each key, so that the holders of a rotated-out key spend nothing that the others need.
     holders: Budgets<AccessKeyHash>,
-    /// Pays for the linearizable reads of all strangers together.
+    /// Pays for the linearizable reads of all unauthenticated requests together.
     all_unauthenticated: Arc<Budget>,
     /// Counts the concurrent requests of all holders.
     all_holders: Arc<Budget>,
@@ -55,10 +58,15 @@ pub(crate) struct AccessKeys {
 }
 
 impl AccessKeys {
-    /// Also returns the rate limits, for the metrics. Holders have no budget if `are_limited` is false.
-    pub(crate) fn new(node: &Node, http: Http, are_limited: bool) -> (Self, [Arc<RateLimit>; 2]) {
+    /// Also returns the rate limits, for the metrics. Holders have no budget on a node that does not authenticate
+    /// clients.
+    pub(crate) fn new(
+        node: &Node,
+        http: Http,
+        required: RequiredAuth,
+    ) -> (Self, [Arc<RateLimit>; 2]) {
         let mut rate = http.caller_units;
-        if !are_limited {
+        if !required.clients {
             rate.per_s = 0;
         }
         let holders = RateLimit::new("access_key", "the holders of access keys have", rate);
@@ -118,11 +126,10 @@ impl AccessKeys {
         valid: &QueryResult,
         client: &ClientAddress,
     ) -> Result<(), Problem> {
-        client
-            .unauthenticated()
-            .iter()
-            .chain([&self.all_unauthenticated])
-            .try_for_each(|it| it.spend(1))?;
+        if let Some(address) = client.unauthenticated() {
+            address.spend(1)?;
+        }
+        self.all_unauthenticated.spend(1)?;
         let deadline = Instant::now() + self.http.write_timeout + self.node.latency_allowance();
         let read = self.node.query(query, deadline).await.map_err(|error| unanswered(&error))?;
         if read.answer != *valid {
@@ -133,12 +140,12 @@ impl AccessKeys {
     }
 }
 
-/// Parses the access key of a request. One that also names its sender is refused, or the developer of a client that
-/// gives its user away would never notice.
+/// Parses the access key of a request. A request that also identifies its sender is refused. Otherwise the developer
+/// of a client that leaks its user's identity would never notice.
 fn key_of(head: &Parts) -> Result<AccessKey, Problem> {
     let problem = |code, what: &str| Problem::new(code, format!("{} {what}", header::ACCESS_KEY));
-    if let Some(name) = NAMING_HEADERS.iter().find(|name| head.headers.contains_key(**name)) {
-        let what = format!("comes with {name}, which names the sender; send only one");
+    if let Some(name) = IDENTIFYING_HEADERS.iter().find(|name| head.headers.contains_key(**name)) {
+        let what = format!("comes with {name}, which identifies the sender; send only one");
         return Err(problem(Code::MalformedHeader, &what));
     }
     let key = single_header(head, header::ACCESS_KEY)?.and_then(AccessKey::from_text);

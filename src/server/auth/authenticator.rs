@@ -1,4 +1,4 @@
-//! The entry to authentication, for a node that requires it and for one that is open to all.
+//! The entry point of authentication, for a node that requires it and for one that is open to all.
 
 use std::sync::Arc;
 
@@ -35,7 +35,7 @@ pub(crate) struct RequiredAuth {
 }
 
 pub(crate) enum Authenticator {
-    /// Believes every request, and the header `Oncekey-Caller`. For loopback addresses only.
+    /// Accepts every request, and trusts the header `Oncekey-Caller`. For loopback addresses only.
     Open,
     Required(Box<Verifier>),
 }
@@ -75,7 +75,7 @@ impl Authenticator {
         }
     }
 
-    /// Like [`authenticate`](Self::authenticate), but somebody pays for the check of a signature first. For a
+    /// Like [`authenticate`](Self::authenticate), but first charges the check of the signature to a budget. For a
     /// replay, it also returns the budgets that pay in place of the caller's.
     pub(crate) async fn screen_and_authenticate(
         &self,

@@ -6,14 +6,14 @@
 //!
 //! | file | what |
 //! |---|---|
-//! | `authenticator.rs` | the entry, and the mode without authentication |
+//! | `authenticator.rs` | the entry point, and the mode without authentication |
 //! | `verifier.rs` | which credentials each action needs |
-//! | `scopes.rs` | the same for operators, support and erasures |
+//! | `scopes.rs` | the scopes that operators, support and erasures need |
 //! | `permission.rs` | the actions, and the permissions that handlers get |
 //! | `tokens/` | the tokens of users and operators (JWT), and the issuer's keys |
 //! | `signature.rs` | the signatures of devices on their requests (RFC 9421) |
 //! | `screening.rs` | who pays for checking a signature that may be forged or replayed |
-//! | `access_key.rs` | requests without a name, which carry the access key of the user in their path |
+//! | `access_key.rs` | anonymous requests, which carry the access key of the user in their path |
 
 mod access_key;
 mod authenticator;

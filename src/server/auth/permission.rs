@@ -31,7 +31,7 @@ use crate::{
 pub(crate) enum Access {
     /// Anyone who reaches the admin listener: probes and collectors have no tokens.
     OpenOnAdmin,
-    /// Anyone, within the budget of strangers: the transparency log is public.
+    /// Anyone, within the budget of unauthenticated requests: the transparency log is public.
     OpenRateLimited,
     /// Anyone who reaches the public listener, without a rate limit: the health check of load balancers.
     OpenUnlimited,
@@ -68,7 +68,7 @@ pub(crate) enum Action {
     PutDeviceList(UserId),
     /// Write or read what belongs to a device.
     UseDevice(UserId, DeviceId),
-    /// Only read that.
+    /// Read what belongs to a device.
     ReadDevice(UserId, DeviceId),
     Register(UserId, DeviceId),
     Remove(UserId, DeviceId),
@@ -160,9 +160,9 @@ pub(crate) struct DevicePermission {
     pub(crate) user: UserId,
     pub(crate) device: DeviceId,
     /// The registration that the permission is for; none for support, and at a node without authentication. For a write of keys it may
-    /// come from a replica that lags, so the leader goes by [`current`](Self::current).
+    /// come from a replica that lags, so the leader relies on [`current`](Self::current).
     pub(crate) registered: Option<StoredRegistration>,
-    /// When the token expires that came with the request, if a valid one did.
+    /// When the request's token expires, if it has a valid one.
     pub(crate) token_expires: Option<UnixSeconds>,
 }
 
@@ -178,13 +178,11 @@ impl DevicePermission {
             Some(known) => Some(known.clone()),
             None => StoredRegistration::read_local(node, &self.user, self.device).await,
         };
-        if let Some(known) = known.filter(|known| known.is_current) {
+        if let Some(known) = known.filter(|known| known.freshness == Freshness::Current) {
             return Ok(known);
         }
-        match (
-            StoredRegistration::read(node, &self.user, self.device, deadline).await?,
-            &self.registered,
-        ) {
+        let latest = StoredRegistration::read(node, &self.user, self.device, deadline).await?;
+        match (latest, &self.registered) {
             (Some(now), Some(then)) if now.authentication != then.authentication => {
                 Err(wrong_key())
             }
@@ -203,12 +201,20 @@ pub(crate) struct StoredRegistration {
     pub(crate) identity: key::IdentityKey,
     /// None if only tokens authenticate the device.
     authentication: Option<AuthenticationPublic>,
-    /// The number and digest of the device's last write, by which a retry is recognized.
+    /// The sequence number and digest of the device's last write, by which a retry is recognized.
     pub(crate) last_write: WriteTag,
     /// The request that registered it.
     pub(crate) registered_with: WriteTag,
-    /// Whether it was read linearizably or from the state of the leader. If not, it may have been replaced long ago.
-    is_current: bool,
+    /// Whether the registration may be out of date.
+    freshness: Freshness,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Freshness {
+    /// Read linearizably, or from the state of the leader.
+    Current,
+    /// Read from a follower, so the registration may have been replaced long ago.
+    MaybeStale,
 }
 
 impl StoredRegistration {
@@ -221,7 +227,7 @@ impl StoredRegistration {
     ) -> Result<Option<Self>, Problem> {
         let query = Query::Peek { user: user.clone(), devices: Some(vec![device]) };
         let read = node.query(&query, deadline).await.map_err(|error| unanswered(&error))?;
-        Self::in_answer(&read.answer, true)
+        Self::in_answer(&read.answer, Freshness::Current)
     }
 
     /// Reads this node's replica, which takes no round trip. None if there is none, or it lacks the device.
@@ -229,17 +235,19 @@ impl StoredRegistration {
         let query = Query::Peek { user: user.clone(), devices: Some(vec![device]) };
         // A fault stops the node, which the linearizable read reports.
         let read = node.query_local(&query).await.ok()??;
-        Self::in_answer(&read.answer, read.is_from_own_leader).ok()?
+        let freshness =
+            if read.is_from_own_leader { Freshness::Current } else { Freshness::MaybeStale };
+        Self::in_answer(&read.answer, freshness).ok()?
     }
 
-    fn in_answer(answer: &QueryResult, is_current: bool) -> Result<Option<Self>, Problem> {
+    fn in_answer(answer: &QueryResult, freshness: Freshness) -> Result<Option<Self>, Problem> {
         let QueryResult::Peek(peeked) = answer else { return Err(internal()) };
         let stored = peeked.as_ref().and_then(|peeked| peeked.devices.first());
         // Fails only when the state is damaged: keys are checked before they are stored.
-        stored.map(|stored| Self::of(stored, is_current).map_err(|_| internal())).transpose()
+        stored.map(|stored| Self::of(stored, freshness).map_err(|_| internal())).transpose()
     }
 
-    fn of(stored: &DeviceView, is_current: bool) -> Result<Self, KeyError> {
+    fn of(stored: &DeviceView, freshness: Freshness) -> Result<Self, KeyError> {
         Ok(Self {
             registration: stored.registration,
             identity: stored.info.identity_key.clone(),
@@ -249,7 +257,7 @@ impl StoredRegistration {
             },
             last_write: stored.last_write,
             registered_with: stored.registered_with,
-            is_current,
+            freshness,
         })
     }
 

@@ -8,10 +8,11 @@
 //! - **A signature that this node has seen before** is a replay, and anyone may have sent it. It is still
 //!   served, because an honest retry within the same second has the same bytes. But each device has two small
 //!   budgets for replays, and they pay for all of it: one for the address that sent the signature first, and one
-//!   for all other addresses. So a stranger elsewhere does not stop a retry. A stranger at the same address can,
+//!   for all other addresses. So an attacker elsewhere cannot block a retry. An attacker at the same address can,
 //!   but only until the device signs again.
 //! - **Any other signature** is forged, or its key is newer than the replica. With a token, the user's small budget
-//!   pays. Otherwise the strangers at the address pay, and all strangers together have a limit, too.
+//!   pays. Otherwise the address's budget for unauthenticated requests pays, and the node has a global limit for
+//!   them, too.
 //!
 //! Nothing here grants a permission.
 
@@ -41,7 +42,7 @@ use crate::{
     },
 };
 
-/// Linearizable reads for all strangers together.
+/// The rate of linearizable reads that all unauthenticated requests together may cause.
 pub(super) const UNAUTHENTICATED_READS: UnitRate = UnitRate { per_s: 100, burst: 500 };
 /// Concurrent reads of the nearest replica, which may be on another node. More wait for their turn.
 const READS_MAX: usize = 128;
@@ -82,10 +83,17 @@ pub(super) struct Screening {
     /// The replays of all signatures that an address has sent first, because one account can make many devices.
     replays_by_address: Budgets<IpPrefix>,
     all_unauthenticated: Arc<Budget>,
-    /// Whose each signature is, and the address that sent it first.
-    seen: Cache<SignatureId, (BudgetOwner, IpPrefix)>,
+    /// The signatures that this node has seen recently.
+    seen: Cache<SignatureId, FirstUse>,
     /// Used in place of the key of an unregistered device, so that the check takes as long.
     pub(super) dummy_key: AuthenticationPublic,
+}
+
+/// Whose a signature is, and the address that sent it first.
+#[derive(Clone)]
+pub(super) struct FirstUse {
+    owner: BudgetOwner,
+    address: IpPrefix,
 }
 
 /// Where a replay comes from.
@@ -116,18 +124,18 @@ impl Screening {
             "replayed requests of the address have",
             http.caller_units,
         );
-        let strangers =
-            RateLimit::new("signatures", "unknown signatures have", UNAUTHENTICATED_READS);
+        let unknown =
+            RateLimit::new("unknown_signatures", "unknown signatures have", UNAUTHENTICATED_READS);
         let screening = Self {
             replica: NearestReplica::new(node),
             callers,
             replays: Budgets::new(Arc::clone(&replays), limits::CALLERS_REMEMBERED_MAX),
             replays_by_address: Budgets::new(Arc::clone(&by_address), limits::ADDRESSES_MAX),
-            all_unauthenticated: strangers.budget(),
+            all_unauthenticated: unknown.budget(),
             seen: Cache::new(limits::SIGNATURES_REMEMBERED_MAX),
             dummy_key: *AuthenticationKeyPair::from_seed(&[0; 32]).public(),
         };
-        (screening, [replays, by_address, strangers])
+        (screening, [replays, by_address, unknown])
     }
 
     /// Takes a unit for the check of `signed`, which came with a valid token of `bearer` or without one. For a
@@ -138,20 +146,24 @@ impl Screening {
         bearer: Option<&UserId>,
         client: &ClientAddress,
     ) -> Result<Option<RequestBudgets>, Problem> {
-        let mut first = self.seen.get(&signed.id);
-        if first.is_none() {
-            let Some((user, device)) = self.signer(signed).await else {
-                return self.pay_for_unknown(bearer, client).map(|()| None);
-            };
-            let device = BudgetOwner::Device(user, device);
-            first = self.remember(signed, &device, client);
-            if first.is_none() {
-                return self.callers.of(&device).spend(1).map(|()| None);
+        let first = match self.seen.get(&signed.id) {
+            Some(first) => first,
+            None => {
+                let Some((user, device)) = self.signer(signed).await else {
+                    self.pay_for_unknown(bearer, client)?;
+                    return Ok(None);
+                };
+                let device = BudgetOwner::Device(user, device);
+                let Some(first) = self.remember(signed, &device, client) else {
+                    self.callers.of(&device).spend(1)?;
+                    return Ok(None);
+                };
+                first
             }
-        }
-        let budgets = first.map(|first| self.budgets_of_replay(first, client));
-        budgets.iter().try_for_each(|budgets| budgets.spend(1))?;
-        Ok(budgets)
+        };
+        let budgets = self.budgets_of_replay(first, client);
+        budgets.spend(1)?;
+        Ok(Some(budgets))
     }
 
     /// Notes that `owner` has sent `signed`. If it was seen before, returns whose it is and who sent it first.
@@ -160,30 +172,26 @@ impl Screening {
         signed: &SignedRequest,
         owner: &BudgetOwner,
         client: &ClientAddress,
-    ) -> Option<(BudgetOwner, IpPrefix)> {
+    ) -> Option<FirstUse> {
         let mut is_new = false;
         let Ok(first) = self.seen.get_or_insert_with(&signed.id, || {
             is_new = true;
-            Ok::<_, Infallible>((owner.clone(), client.prefix))
+            Ok::<_, Infallible>(FirstUse { owner: owner.clone(), address: client.prefix })
         });
         (!is_new).then_some(first)
     }
 
-    fn budgets_of_replay(
-        &self,
-        (owner, first): (BudgetOwner, IpPrefix),
-        client: &ClientAddress,
-    ) -> RequestBudgets {
-        let (sender, address) = match first == client.prefix {
-            // An address that is exempt has no budget for strangers.
-            true => (
-                Sender::First,
-                client.unauthenticated().map(|_| self.replays_by_address.of(&first)),
-            ),
-            false => (Sender::Other, client.unauthenticated()),
+    fn budgets_of_replay(&self, first: FirstUse, client: &ClientAddress) -> RequestBudgets {
+        let sender = if first.address == client.prefix { Sender::First } else { Sender::Other };
+        let address = match sender {
+            // An exempt address has no budget for unauthenticated requests, and gets none for replays.
+            Sender::First => {
+                client.unauthenticated().map(|_| self.replays_by_address.of(&first.address))
+            }
+            Sender::Other => client.unauthenticated(),
         };
         RequestBudgets {
-            caller: Some(self.replays.of(&(owner, sender))),
+            caller: Some(self.replays.of(&(first.owner, sender))),
             address,
             token_left: None,
         }
@@ -195,15 +203,16 @@ impl Screening {
         client: &ClientAddress,
     ) -> Result<(), Problem> {
         // Not the budget of the user's fetches, because the token may be stolen.
-        let user = bearer.map(|user| (BudgetOwner::User(user.clone()), Sender::Other));
-        if user.is_some_and(|user| self.replays.of(&user).try_spend(1).is_ok()) {
-            return Ok(());
+        if let Some(user) = bearer {
+            let budget = self.replays.of(&(BudgetOwner::User(user.clone()), Sender::Other));
+            if budget.try_spend(1).is_ok() {
+                return Ok(());
+            }
         }
-        client
-            .unauthenticated()
-            .iter()
-            .chain([&self.all_unauthenticated])
-            .try_for_each(|it| it.spend(1))
+        if let Some(address) = client.unauthenticated() {
+            address.spend(1)?;
+        }
+        self.all_unauthenticated.spend(1)
     }
 
     /// The device that has signed, as far as the nearest replica knows.

@@ -40,7 +40,7 @@ pub(crate) struct SignedRequest {
     pub(crate) key_id: String,
     /// The header `Content-Digest`; see [`check_body`].
     pub(crate) digest: String,
-    /// The texts that may have been signed; see [`bases`].
+    /// The signature bases that may have been signed; see [`bases`].
     pub(crate) bases: Vec<String>,
     signature: Signature,
     /// The key with which it was verified; clones share it. Screening and authentication usually find the same key,
@@ -83,14 +83,15 @@ impl SignedRequest {
             query: head.uri.query(),
             content_digest: digest,
         };
-        let text: List = vec![ListEntry::InnerList(input)];
-        let text = text.serialize().ok_or_else(malformed)?;
+        let list: List = vec![ListEntry::InnerList(input)];
+        let serialized = list.serialize().ok_or_else(malformed)?;
         let path = path::normalized(components.path);
         let authority = without_default_port(components.authority);
         let normal = Components { authority, path: &path, ..components };
-        let bases = bases(components, normal, &text);
+        let bases = bases(components, normal, &serialized);
         let signature = signature_under(signatures, &label)?;
-        let id = Sha256::new().chain_update(signature.as_bytes()).chain_update(normal.base(&text));
+        let id =
+            Sha256::new().chain_update(signature.as_bytes()).chain_update(normal.base(&serialized));
         let id = SignatureId(id.finalize().into());
         Ok(Self {
             id,
@@ -115,9 +116,9 @@ impl SignedRequest {
     }
 }
 
-/// The texts that the client of a request may have signed, first the one with the components as they have `arrived`.
-/// A proxy may change the encoding of the path. Proxies and HTTP libraries add or remove the default port, and not
-/// every client leaves it out of what it signs.
+/// The signature bases that the client of a request may have signed, first the one with the components as they have
+/// `arrived`. A proxy may change the encoding of the path. Proxies and HTTP libraries add or remove the default port,
+/// and not every client leaves it out of what it signs.
 fn bases(arrived: Components<'_>, normal: Components<'_>, parameters: &str) -> Vec<String> {
     let has_port = normal.authority.rsplit(']').next().is_some_and(|end| end.contains(':'));
     let with_port = DEFAULT_PORTS.map(|port| format!("{}{port}", normal.authority));
@@ -161,7 +162,7 @@ fn malformed() -> Problem {
 fn ours(input: &str) -> Result<(String, InnerList), Problem> {
     let fields: Dictionary = Parser::new(input).parse().map_err(|_| malformed())?;
     let mut ours = fields.into_iter().filter_map(|(label, entry)| match entry {
-        ListEntry::InnerList(list) if text(&list, "tag") == Some(TAG) => {
+        ListEntry::InnerList(list) if string_parameter(&list, "tag") == Some(TAG) => {
             Some((label.as_str().to_owned(), list))
         }
         ListEntry::InnerList(_) | ListEntry::Item(_) => None,
@@ -189,15 +190,14 @@ impl Parameters {
                 "it must cover @method, @authority, @path, @query and content-digest, in this order",
             ));
         }
-        if text(input, "alg") != Some(ALGORITHM) {
+        if string_parameter(input, "alg") != Some(ALGORITHM) {
             return Err(invalid("the parameter alg must be ed25519"));
         }
-        let key_id =
-            text(input, "keyid").ok_or_else(|| invalid("the parameter keyid is missing"))?;
-        let (Some(created), Some(expires)) = (seconds(input, "created"), seconds(input, "expires"))
-        else {
-            return Err(invalid("the parameters created and expires are needed"));
-        };
+        let key_id = string_parameter(input, "keyid")
+            .ok_or_else(|| invalid("the parameter keyid is missing"))?;
+        let missing_time = || invalid("the parameters created and expires are needed");
+        let created = seconds(input, "created").ok_or_else(missing_time)?;
+        let expires = seconds(input, "expires").ok_or_else(missing_time)?;
         // The four above and the tag are all that may be there.
         if input.params.len() != 5 {
             return Err(invalid("it has an unknown parameter"));
@@ -228,7 +228,7 @@ impl Parameters {
     }
 }
 
-fn text<'a>(list: &'a InnerList, name: &str) -> Option<&'a str> {
+fn string_parameter<'a>(list: &'a InnerList, name: &str) -> Option<&'a str> {
     list.params.get(name).and_then(BareItem::as_string).map(|text| text.as_str())
 }
 

@@ -69,14 +69,14 @@ impl Verifier {
     ) -> Result<Self, KeysError> {
         let callers = RateLimit::new("caller", "the caller has", http.caller_units);
         let budgets = Arc::new(Budgets::new(Arc::clone(&callers), limits::CALLERS_REMEMBERED_MAX));
-        let (screening, [replays, address_replays, strangers]) =
+        let (screening, [replays, address_replays, unknown_signatures]) =
             Screening::new(node.clone(), &http, Arc::clone(&budgets));
         let clock = node.environment().clock.clone();
         Ok(Self {
             tokens: TokenVerifier::start(&settings, clock, Arc::clone(&budgets)).await?,
             budgets,
             screening,
-            limits: [callers, replays, address_replays, strangers],
+            limits: [callers, replays, address_replays, unknown_signatures],
             me: node.status().node,
             node,
             settings,
@@ -110,7 +110,9 @@ impl Verifier {
         let signer = signer.map(|(user, device)| BudgetOwner::Device(user, device));
         match (&checked, bearer.map(BudgetOwner::User)) {
             (Ok(_), user) => {
-                user.or(signer).and_then(|owner| self.screening.remember(&signed, &owner, client));
+                if let Some(owner) = user.or(signer) {
+                    self.screening.remember(&signed, &owner, client);
+                }
             }
             (Err(_), Some(_)) => {}
             (Err(_), None) => delay_refusal(began).await,
@@ -137,7 +139,7 @@ impl Verifier {
         }
     }
 
-    /// Authenticates a fetch or a look at a user. Any user's token is enough. A backend's request counts as one of the
+    /// Authenticates a fetch or a read of a user. Any user's token is enough. A backend's request counts as one of the
     /// user on whose behalf it is made, so both have the same limits, and either can repeat a fetch of the other.
     async fn reader(&self, head: &mut Parts) -> Result<Authenticated, Problem> {
         let Bearer { identity, mut budget } = self.bearer(head).await?;
@@ -202,7 +204,9 @@ impl Verifier {
         let (known, authenticated, identity) = match self.by_token(head, &user, device).await? {
             Some((authenticated, identity)) => {
                 // The read is paid even if the request is refused, like that for a signature.
-                authenticated.budget.iter().try_for_each(|budget| budget.spend(1))?;
+                if let Some(budget) = &authenticated.budget {
+                    budget.spend(1)?;
+                }
                 let known = match local.filter(StoredRegistration::uses_tokens) {
                     None => self.registered(&user, device).await?,
                     local => local,
@@ -385,9 +389,10 @@ impl Verifier {
         };
         let current = registered.as_ref().map(|registered| registered.registration);
         // A registration that is sent again follows the one before it.
-        let is_repeated = registered.as_ref().is_some_and(|it| it.registered_with == tag);
+        let is_repeated =
+            registered.as_ref().is_some_and(|registered| registered.registered_with == tag);
         if current != body.follows && !is_repeated {
-            // The state machine would accept a future number once it is reached.
+            // The state machine would accept a future registration id once it is reached.
             let extensions = Extensions { registration: current, ..Extensions::default() };
             let detail = match current {
                 Some(current) => format!(
@@ -418,7 +423,7 @@ impl Verifier {
         let paid_by =
             |budget| Authenticated { budget: Some(budget), digest: None, token_left: None };
         if self.settings.devices == DeviceAuth::UserToken {
-            // The user pays, or one token would have a budget for every number of a device.
+            // The user pays, or one token would have a budget for every device id.
             return Ok(Some((paid_by(budget), identity)));
         }
         let Some(named) = identity.device else { return Ok(None) };
@@ -444,7 +449,7 @@ impl Verifier {
         match self.settings.devices {
             DeviceAuth::Signature => None,
             DeviceAuth::Token => {
-                Some(format!("{of_user} and its number in the claim {}", names.device))
+                Some(format!("{of_user} and its id in the claim {}", names.device))
             }
             DeviceAuth::UserToken => Some(of_user),
         }
@@ -504,7 +509,7 @@ impl Verifier {
         SignedRequest::read(head, expected)
     }
 
-    /// Like [`signed`](Self::signed), and the signature must claim to be of `device`.
+    /// Like [`signed`](Self::signed), and the signature must claim to be from `device`.
     fn signed_by(
         &self,
         head: &Parts,

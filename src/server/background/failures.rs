@@ -33,7 +33,8 @@ pub(crate) async fn watch(app: Arc<App>) {
         if let Some(new) = &new {
             let why = why(&app);
             let what = "requests of clients fail or get no one-time prekey";
-            // An error calls for a human. The first line is only a warning, because most outages end by themselves.
+            // An error needs an operator's attention. The first line is only a warning, because most outages end by
+            // themselves.
             match logged_at {
                 None => tracing::warn!(new, why, "{what}"),
                 Some(_) => tracing::error!(new, why, "{what}"),

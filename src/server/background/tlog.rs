@@ -42,7 +42,7 @@ const OTHERS_TIMEOUT: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Batches in one round. Shards whose queues were empty when it began wait for the next round.
 const BATCHES_MAX: usize = 16;
-/// Maximum age of a replica that is believed when it says that its queue is empty.
+/// How stale a replica may be for the publisher to trust that its queue is empty.
 const REPLICA_AGE_MAX: Duration = Duration::from_secs(5);
 /// Minimum time between two equal warnings.
 const WARN_EVERY: Duration = Duration::from_secs(10 * 60);
@@ -93,17 +93,21 @@ pub(crate) async fn publish(app: &App, client: &HttpsClient) {
 struct Round {
     /// The shards that may have more lists for the log.
     waiting: VecDeque<ShardId>,
-    /// Why the first shard that has failed did so. The round goes on without such shards.
+    /// The error of the first shard that failed. The round goes on without such shards.
     failure: Option<String>,
 }
 
 impl Round {
     /// The value of `result`; if there is none, notes that `shard` has failed.
     fn unless_failed<T>(&mut self, shard: ShardId, result: Result<T, String>) -> Option<T> {
-        let note = |error| {
-            self.failure.get_or_insert(format!("the device lists of shard {shard} wait: {error}"));
-        };
-        result.map_err(note).ok()
+        match result {
+            Ok(value) => Some(value),
+            Err(error) => {
+                self.failure
+                    .get_or_insert(format!("the device lists of shard {shard} wait: {error}"));
+                None
+            }
+        }
     }
 }
 
@@ -151,7 +155,7 @@ impl Publisher<'_> {
         let mut taken = Vec::new();
         for (shard, queued) in join_all(shards.into_iter().map(read)).await {
             let queued = round.unless_failed(shard, queued);
-            let Some(queued) = queued.filter(|it| !it.numbers.is_empty()) else { continue };
+            let Some(queued) = queued.filter(|queued| !queued.numbers.is_empty()) else { continue };
             lists.extend(queued.lists);
             taken.push((shard, queued.numbers.end, queued.has_more));
         }
@@ -159,7 +163,7 @@ impl Publisher<'_> {
             self.sequence(step, lists).await?;
         }
         let dequeue = async |(shard, end, has_more)| {
-            (shard, self.take(shard, TlogStep::Dequeue { end }).await, has_more)
+            (shard, self.commit(shard, TlogStep::Dequeue { end }).await, has_more)
         };
         for (shard, dequeued, has_more) in join_all(taken.into_iter().map(dequeue)).await {
             if round.unless_failed(shard, dequeued).is_some() && has_more {
@@ -176,7 +180,7 @@ impl Publisher<'_> {
         epoch: Epoch,
         limit: usize,
     ) -> Result<TlogQueued, String> {
-        match self.ask(&Query::Tlog(shard, TlogQuery::Queue { limit })).await? {
+        match self.read(&Query::Tlog(shard, TlogQuery::Queue { limit })).await? {
             QueryResult::TlogQueue(queued) if queued.epoch == epoch => Ok(queued),
             // After a write, the first shard could not be restored any more.
             QueryResult::TlogQueue(queued) => Err(format!(
@@ -196,24 +200,24 @@ impl Publisher<'_> {
         };
         let lists = self.app.node.environment().blocking.compute(hide).await;
         let lists = lists.map_err(|error| error.to_string())?;
-        self.take(ShardId::FIRST, TlogStep::Sequence { vrf_key, step, lists }).await
+        self.commit(ShardId::FIRST, TlogStep::Sequence { vrf_key, step, lists }).await
     }
 
-    async fn ask(&self, query: &Query) -> Result<QueryResult, String> {
+    async fn read(&self, query: &Query) -> Result<QueryResult, String> {
         let read = self.app.node.query(query, self.app.write_deadline()).await;
         Ok(read.map_err(|error| error.to_string())?.answer)
     }
 
     /// Reads the head of the log, with the proof that it extends the log of `old` entries.
     async fn head(&self, old: u64) -> Result<TlogHead, String> {
-        match self.ask(&Query::tlog(TlogQuery::Head { old })).await? {
+        match self.read(&Query::tlog(TlogQuery::Head { old })).await? {
             QueryResult::TlogHead(head) => Ok(head),
             other => Err(format!("unexpected answer: {other:?}")),
         }
     }
 
     /// Commits a step of the publication in `shard`.
-    async fn take(&self, shard: ShardId, step: TlogStep) -> Result<(), String> {
+    async fn commit(&self, shard: ShardId, step: TlogStep) -> Result<(), String> {
         if !self.app.node.leads_tlog() {
             return Err("this node does not lead shard 0 any more".to_owned());
         }
@@ -226,7 +230,7 @@ impl Publisher<'_> {
 
     /// Has the head cosigned, if it is new or the signatures are old, and stores it.
     async fn publish(&self) -> Result<(), String> {
-        let read = self.ask(&Query::tlog(TlogQuery::Checkpoint)).await?;
+        let read = self.read(&Query::tlog(TlogQuery::Checkpoint)).await?;
         let QueryResult::TlogCheckpoint(epoch, published) = read else {
             return Err(format!("unexpected answer: {read:?}"));
         };
@@ -262,16 +266,21 @@ impl Publisher<'_> {
             witnesses.iter().map(|witness| witness.key.name().to_owned()).collect();
         while let Ok(Some((witness, response))) = timeout_at(wait_until, asked.next()).await {
             match response {
-                Ok(lines) if note.add_cosignature(&lines, &witness.key) => {
+                Ok(lines) => {
+                    let is_valid = note.add_cosignature(&lines, &witness.key);
+                    if !is_valid {
+                        let name = witness.key.name();
+                        failed.push(format!(
+                            "{name}: it signs with another key than in tlog.policy_file"
+                        ));
+                        continue;
+                    }
                     missing.retain(|name| name != witness.key.name());
                     if is_cosigned(&note).is_ok() {
                         wait_until = wait_until.min(Instant::now() + OTHERS_TIMEOUT);
                     }
                 }
-                Ok(_) => failed.push(format!(
-                    "{}: it signs with another key than in tlog.policy_file",
-                    witness.key.name()
-                )),
+
                 Err(error) => failed.push(format!("{}: {error}", witness.key.name())),
             }
         }
@@ -286,7 +295,7 @@ impl Publisher<'_> {
         }
         *self.app.missing_witnesses.lock() = missing;
         let step = TlogStep::Publish { size: head.size, checkpoint: note.to_string() };
-        self.take(ShardId::FIRST, step).await
+        self.commit(ShardId::FIRST, step).await
     }
 
     /// Asks a witness that has probably seen the log with `old` entries. Returns lines with signatures.
@@ -313,12 +322,13 @@ impl Publisher<'_> {
             request += &format!("\n{note}");
             let (status, response) = self.post(&url, request).await?;
             // Sanitized, because it may appear in a log message.
-            let said = response.lines().next().unwrap_or_default();
-            let said: String = said.chars().filter(|it| !it.is_control()).take(100).collect();
+            let first_line = response.lines().next().unwrap_or_default();
+            let first_line: String =
+                first_line.chars().filter(|character| !character.is_control()).take(100).collect();
             match status {
                 StatusCode::OK => return Ok(response),
                 // It says which size it has seen.
-                StatusCode::CONFLICT => match said.parse() {
+                StatusCode::CONFLICT => match first_line.parse() {
                     Ok(size) if size <= head.size => {
                         old = size;
                         head = self.head(old).await?;
@@ -326,17 +336,18 @@ impl Publisher<'_> {
                     _ => {
                         return Err(format!(
                             "it has seen a longer log, with {}",
-                            plural(said, "entry")
+                            plural(first_line, "entry")
                         ));
                     }
                 },
                 StatusCode::FORBIDDEN | StatusCode::NOT_FOUND => {
                     return Err(format!(
-                        "it does not know the key of this log: give it the output of `oncekey config tlog --epoch {}` ({said})",
+                        "it does not know the key of this log: give it the output of \
+                         `oncekey config tlog --epoch {}` ({first_line})",
                         head.epoch
                     ));
                 }
-                status => return Err(format!("it responded with {status}: {said}")),
+                status => return Err(format!("it responded with {status}: {first_line}")),
             }
         }
         Err("it reported another log size at each attempt".to_owned())

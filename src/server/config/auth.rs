@@ -116,9 +116,9 @@ pub enum KeySource {
 /// The first URL on the way to the issuer's public keys.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum KeysUrl {
-    /// That of the key set.
+    /// The URL of the key set.
     KeySet(Uri),
-    /// That of the issuer's OpenID configuration, which names the URL of the key set.
+    /// The URL of the issuer's OpenID configuration, which names the URL of the key set.
     Discovery(Uri),
 }
 
@@ -171,8 +171,12 @@ fn tokens(settings: &Settings) -> Result<Tokens, Error> {
 }
 
 fn scope(setting: &Setting<String>) -> Result<String, Error> {
-    // A token without scopes may have the empty text in their place.
-    Some(setting.parsed()?).filter(|it| !it.is_empty()).ok_or_else(|| setting.error("is empty"))
+    // A token without scopes may have an empty string in their place.
+    let scope = setting.parsed()?;
+    if scope.is_empty() {
+        return Err(setting.error("is empty"));
+    }
+    Ok(scope)
 }
 
 fn key_source(auth: &AuthSettings) -> Result<KeySource, Error> {

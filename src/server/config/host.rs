@@ -17,9 +17,8 @@ pub(crate) fn is_loopback(host: &str) -> bool {
 /// loopback address has many names and ports: those of forwarded ports and of proxies on the machine.
 pub(crate) fn leads_to(host: &str, public: &str) -> bool {
     let public = public.split_once("://").map_or(public, |(_, authority)| authority);
-    let (Ok(host), Ok(public)) = (host.parse::<Authority>(), public.parse::<Authority>()) else {
-        return false;
-    };
+    let Ok(host) = host.parse::<Authority>() else { return false };
+    let Ok(public) = public.parse::<Authority>() else { return false };
     if is_loopback(public.host()) {
         return is_loopback(host.host());
     }

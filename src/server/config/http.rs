@@ -38,8 +38,8 @@ pub struct UnitRate {
 }
 
 impl UnitRate {
-    /// Returns a quarter of this rate. Requests that anyone may have sent, such as replays, get that for themselves,
-    /// so that they spend nothing of the real client.
+    /// Returns a quarter of this rate. Requests that anyone may have sent, such as replays, get a separate budget of
+    /// that size, so that they cannot spend the real client's.
     pub(crate) fn small(self) -> Self {
         Self { per_s: self.per_s.div_ceil(4), burst: self.burst.div_ceil(4) }
     }
@@ -127,7 +127,8 @@ fn forwarded_header(settings: &Settings) -> Result<ForwardedHeader, Error> {
     ])?;
     if header == ForwardedHeader::ProxyProtocol && settings.http.trusted_proxies.list()?.is_empty()
     {
-        let reason = "is proxy-protocol, but nobody may send that: set http.trusted_proxies";
+        let reason =
+            "is proxy-protocol, but no proxy is trusted to send it: set http.trusted_proxies";
         return Err(settings.http.forwarded_header.error(reason));
     }
     Ok(header)

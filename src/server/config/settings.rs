@@ -25,10 +25,10 @@ use super::{
 
 settings! {
     node: struct NodeSettings {
-        /// Number of this node, 1 to 999. Do not reuse it after the node's disk is lost, unless
-        /// cluster.admission is certificate.
+        /// ID of this node, 1 to 999. Do not reuse it after the node's disk is lost, unless cluster.admission is
+        /// "certificate".
         id: u64,
-        /// Directory for log, state and identity. Created if missing.
+        /// Directory for the write-ahead log, the state and the node's identity. Created if missing.
         data_dir: PathBuf,
         /// Region of this node, such as a data centre. The replicas of a shard are spread over regions, then
         /// over zones. `oncekey cluster regions` chooses which regions vote and lead.
@@ -38,18 +38,19 @@ settings! {
     }
 
     listen: struct ListenSettings {
-        /// Address that serves clients.
+        /// Address on which the node serves clients.
         public: SocketAddr = "127.0.0.1:8080",
-        /// Address that serves the other nodes.
+        /// Address on which the node serves the other nodes.
         peer: SocketAddr = "127.0.0.1:7080",
-        /// Address for operators: health, metrics, cluster. Do not expose it to the public.
+        /// Address on which the node serves operators: health checks, metrics and the cluster API. Do not expose it
+        /// to the public.
         admin: SocketAddr = "127.0.0.1:9080",
     }
 
     advertise: struct AdvertiseSettings {
-        /// Address under which clients reach this node. Default: listen.public.
+        /// Address at which clients reach this node. Default: listen.public.
         public: String,
-        /// Address under which other nodes reach this node. Default: listen.peer.
+        /// Address at which other nodes reach this node. Default: listen.peer.
         peer: String,
     }
 
@@ -60,59 +61,60 @@ settings! {
         certificate: PathBuf,
         /// Private key of tls.certificate, in PEM.
         key: PathBuf,
-        /// Oldest version of TLS on listen.public: "1.3", or "1.2" for a load balancer that has no newer one.
+        /// Minimum TLS version on listen.public: "1.3", or "1.2" for a load balancer that does not support 1.3.
         min_version: String = "1.3",
-        /// The same for operators and listen.admin.
+        /// Certificate chain for listen.admin, in PEM. Enables TLS on listen.admin; required if that is not a
+        /// loopback address.
         admin_certificate: PathBuf,
-        /// Private key of tls.admin_certificate.
+        /// Private key of tls.admin_certificate, in PEM.
         admin_key: PathBuf,
-        /// Certificate of this node for connections to other nodes, with the subject alternative name
-        /// node-<id>.<cluster.name>.oncekey, for client and server authentication. Enables mutual TLS between
-        /// nodes; required if listen.peer is not a loopback address.
+        /// Certificate of this node for connections to other nodes, in PEM. It needs the subject alternative name
+        /// node-<id>.<cluster.name>.oncekey, and must allow client and server authentication. Enables mutual TLS
+        /// (mTLS) between nodes; required if listen.peer is not a loopback address.
         peer_certificate: PathBuf,
-        /// Private key of tls.peer_certificate.
+        /// Private key of tls.peer_certificate, in PEM.
         peer_key: PathBuf,
-        /// CA certificates that sign the nodes' certificates, in PEM. Use several to replace one CA by
-        /// another.
+        /// CA certificates that sign the nodes' certificates, in PEM. To rotate the CA, list both the old and the new
+        /// one.
         peer_ca: PathBuf,
-        /// Certificate revocation lists (CRL) of these CAs, in PEM.
+        /// Certificate revocation lists (CRLs) of the CAs in tls.peer_ca, in PEM.
         peer_crl: PathBuf,
         /// Timeout of a TLS handshake.
         handshake_timeout_ms: u64 = 30_000,
-        /// How often the files of this section are checked for changes.
+        /// How often the node checks its certificate, key, CA and CRL files for changes.
         reload_interval_ms: u64 = 10_000,
-        /// Warn in the log, once a day, this many days before a certificate expires.
+        /// Number of days before a certificate expires from which the node logs a daily warning.
         expiry_warning_days: u64 = 14,
     }
 
     cluster: struct ClusterSettings {
         /// Name of the cluster. Nodes of other clusters are refused.
         name: String = "oncekey",
-        /// Peer addresses of other nodes, such as ["10.0.0.2:7080", "10.0.0.3:7080"]. A new node asks to join
-        /// their cluster. If they have none, `oncekey cluster init` forms one of all these nodes. The list may
-        /// contain the node's own address, so it can be the same on all nodes.
+        /// Peer addresses of other nodes, such as ["10.0.0.2:7080", "10.0.0.3:7080"]. A new node asks to join their
+        /// cluster. If they are not in a cluster yet, `oncekey cluster init` bootstraps one from all of them. The
+        /// list may contain the node's own address, so it can be the same on all nodes.
         join: Vec<String>,
-        /// Who admits a new node. operator: an operator, with `oncekey cluster join`. certificate: nobody, a
-        /// valid tls.peer_certificate is enough; so the CA in tls.peer_ca must issue certificates to your nodes
-        /// only. A node that lost its disk then joins again by itself, with its id plus 1000. Must be the same
-        /// on all nodes.
+        /// How a new node is admitted. "operator": an operator runs `oncekey cluster join`. "certificate": a valid
+        /// tls.peer_certificate is enough, so the CA in tls.peer_ca must issue certificates to your nodes only. A
+        /// node that lost its disk then rejoins by itself, with its ID plus 1000. Must be the same on all nodes.
         admission: String = "operator",
-        /// What a new cluster is made from: nothing, or backup. With backup, the nodes serve clients only
-        /// once `oncekey restore` has filled the cluster.
+        /// What a new cluster starts from: "nothing" or "backup". With "backup", the nodes serve clients only after
+        /// `oncekey restore` has filled the cluster.
         starts_from: String = "nothing",
-        /// Time without a response after which the replicas of a node are rebuilt on others. Longer than a
-        /// reboot. A repair that concentrates voters in one region or zone waits six times as long. Must be the
-        /// same on all nodes.
+        /// How long a node may be unresponsive before its replicas are rebuilt on other nodes. Choose a time that is
+        /// longer than a reboot. A repair that would concentrate voters in one region or zone waits six times as
+        /// long. Must be the same on all nodes.
         repair_after_ms: u64 = 300_000,
     }
 
     storage: struct StorageSettings {
-        /// Engine that keeps the state: fjall or sled. sled loses acknowledged data when the power fails.
+        /// Storage engine for the state: "fjall" or "sled". sled loses acknowledged data when the power fails.
         engine: String = "fjall",
-        /// Size of the state engine's cache. Fetches stay fast while it holds the devices that are fetched:
-        /// about 2 kB for each device.
+        /// Size of the storage engine's cache. Fetches stay fast as long as it holds the devices that are being
+        /// fetched, at about 2 kB per device.
         cache_bytes: u64 = 268_435_456,
-        /// Size of one file of the write-ahead log. For a replica that catches up, a leader keeps up to 128.
+        /// Size of one segment file of the write-ahead log. A leader keeps up to 128 segments for a replica that is
+        /// catching up.
         wal_segment_bytes: u64 = 67_108_864,
     }
 
@@ -120,47 +122,48 @@ settings! {
     raft: struct RaftSettings {
         /// Heartbeat interval between nodes.
         heartbeat_ms: u64 = 50,
-        /// Time without a response after which a node counts as lost and others lead its shards. At least
-        /// four heartbeats. Nodes measure their round trips and add time for them, so distance needs no
-        /// setting. Raise it only if healthy processes pause for longer, as on overloaded hosts.
+        /// How long a node may be unresponsive before it counts as down and other nodes take over the leadership of
+        /// its shards. Must be at least four times raft.heartbeat_ms. Nodes add their measured round-trip times, so
+        /// distance needs no tuning. Raise it only if healthy processes pause for longer, as on overloaded hosts.
         node_timeout_ms: u64 = 300,
-        /// Log entries of a shard after which it writes a checkpoint and purges its log.
+        /// Number of Raft log entries after which a shard writes a checkpoint and purges its log.
         log_entries_max: u64 = 20_000,
     }
 
-    /// This section must be the same on all nodes: a limit holds for the shards that a node leads.
+    /// This section must be the same on all nodes, because each node applies its own values to the shards that it leads.
     policy: struct PolicySettings {
-        /// How long the result of a fetch is kept, so that retries get the same keys. Keep it above five minutes: a
-        /// caller who is over the rate limit may have to wait that long.
+        /// How long the result of a fetch is kept, so that a retry with the same idempotency key gets the same
+        /// prekeys. Keep it above five minutes, because a rate-limited caller may have to wait that long.
         retry_window_ms: u64 = 600_000,
-        /// Fetches of one user by one caller before one-time prekeys are withheld. 0: no limit.
+        /// How many times one caller may fetch one user in a burst before one-time prekeys are withheld. 0: no limit.
         per_caller_capacity: u32 = 6,
-        /// Time after which the caller may make one more such fetch.
+        /// Time in which a caller regains one fetch of policy.per_caller_capacity.
         per_caller_refill_ms: u64 = 600_000,
-        /// Fetches of one user by all callers before one-time prekeys are withheld. 0: no limit.
+        /// How many times all callers together may fetch one user in a burst before one-time prekeys are withheld. 0:
+        /// no limit.
         per_target_capacity: u32 = 200,
-        /// Time after which one more such fetch is possible.
+        /// Time in which one fetch of policy.per_target_capacity is regained.
         per_target_refill_ms: u64 = 30_000,
-        /// Time in which a user's other devices can object to a new account key.
+        /// Waiting period of an account key reset, during which the user's other devices can object to it.
         account_key_reset_wait_ms: u64 = 259_200_000,
         /// Time after which an inactive device expires: fetches leave it out until it uploads a prekey again. Choose
-        /// several times the interval at which your devices replace their prekeys. 0: devices do not expire.
+        /// several times the interval at which your devices rotate their prekeys. 0: devices do not expire.
         device_expiry_ms: u64 = 0,
-        /// Size of a pool at or below which the server always asks its device to upload more. It asks earlier if the
-        /// pool is large: when half of it, or 200 keys, are gone.
+        /// Number of one-time prekeys in a pool at or below which the server always asks the device to upload more.
+        /// For a large pool it asks earlier: when half of the pool, or 200 keys, are used.
         low_watermark: u32 = 20,
-        /// Age at which the server asks a device to replace its signed prekey.
+        /// Age at which the server asks a device to rotate its signed prekey.
         signed_prekey_due_ms: u64 = 604_800_000,
     }
 
     auth: struct AuthSettings {
-        /// tokens: users and operators need a token, devices sign their requests. open: no authentication, on
-        /// loopback addresses only.
+        /// How callers are authenticated. "tokens": users and operators need a JWT, and devices sign their requests.
+        /// "open": no authentication, which is allowed on loopback addresses only.
         mode: String = "tokens",
-        /// Issuer of the tokens, exactly as their claim iss has it. Required if auth.mode is tokens. The node finds
-        /// the issuer's public keys through <issuer>/.well-known/openid-configuration.
+        /// Issuer of the tokens, exactly as in their iss claim. Required if auth.mode is "tokens". The node finds the
+        /// issuer's public keys through <issuer>/.well-known/openid-configuration.
         issuer: String,
-        /// Audience of the tokens, or a list of which a token must name one. Required if auth.mode is tokens.
+        /// Audience that tokens must name, or a list of accepted audiences. Required if auth.mode is "tokens".
         audience: Vec<String>,
         /// The only signature algorithm to accept: RS256, RS384, RS512, PS256, PS384, PS512, ES256, ES384 or EdDSA.
         /// Default: the one that each key of the issuer names, and RS256 for an RSA key that names none.
@@ -168,96 +171,103 @@ settings! {
         /// File with the public keys of the issuer (JWKS), for an issuer without an OpenID configuration. Reloaded
         /// when it changes.
         jwks_file: PathBuf,
-        /// URL of these keys, in place of the file: https, or http on this machine.
+        /// URL of the issuer's public keys (JWKS), as an alternative to auth.jwks_file. It must use https, unless the
+        /// server is on this machine.
         jwks_url: Uri,
         /// CA certificates for the server of auth.issuer or auth.jwks_url, in PEM. Default: those of the operating
         /// system. Read once at startup.
         jwks_ca: PathBuf,
-        /// How often the keys are fetched. A token with an unknown key also triggers a fetch, at most every ten
-        /// seconds.
+        /// How often the issuer's public keys are downloaded. A token with an unknown key also triggers a download,
+        /// at most every ten seconds.
         jwks_refresh_ms: u64 = 600_000,
-        /// The claim with the audience. Write a claim within another one with a dot, here and below, such as
-        /// realm_access.roles.
+        /// Token claim that holds the audience. Name a nested claim with a dot, such as app.audience.
         audience_claim: String = "aud",
-        /// The claim with the user's name. Users must not be able to change it.
+        /// Token claim that holds the user's name. Users must not be able to change it. Name a nested claim with a
+        /// dot.
         user_claim: String = "sub",
-        /// The claim with the number of a device, if auth.devices is token.
+        /// Token claim that holds the device ID, if auth.devices is "token". Name a nested claim with a dot.
         device_claim: String = "device",
-        /// The claim with scopes or roles, or a list of such claims. The scopes below are looked for there.
+        /// Token claim that holds scopes or roles, or a list of such claims. The node looks there for
+        /// auth.operator_scope and the other scopes. Name a nested claim with a dot, such as realm_access.roles.
         scope_claim: Vec<String> = vec!["scope", "scp"],
-        /// How far the clocks of issuers and this node may be apart, in whole seconds. Those of devices may be ten
-        /// minutes off.
+        /// Tolerated clock skew between the issuer and this node, rounded down to whole seconds. It does not apply to
+        /// the signatures of devices, whose clocks may be ten minutes off.
         clock_skew_ms: u64 = 30_000,
-        /// The scope that makes a token an operator's.
+        /// Scope of a token that may operate the cluster.
         operator_scope: String = "oncekey:operator",
-        /// Scope of a token with which a user who lost the account key may reset the account key with a new one.
+        /// Scope of a token with which a user who has lost the account key may reset it.
         account_key_reset_scope: String = "oncekey:reset-account-key",
-        /// Scope of a backend's token, with which it may fetch for the user in the header Oncekey-On-Behalf-Of.
+        /// Scope of a backend's token, which may fetch on behalf of the user in the header Oncekey-On-Behalf-Of.
         backend_scope: String = "oncekey:backend",
-        /// Scope of a token that may run `oncekey user show`. Such a token is not a user's, whomever it names.
+        /// Scope of a token that may run `oncekey user show`. Such a token cannot act as a user, even if it names
+        /// one.
         support_scope: String = "oncekey:support",
-        /// Scope of a token that may erase users. Such a token is not a user's, whomever it names.
+        /// Scope of a token that may erase users. Such a token cannot act as a user, even if it names one.
         erase_scope: String = "oncekey:erase",
-        /// How devices authenticate. signature: they sign every request. token: for users whose devices do not sign,
-        /// a token that names the device in auth.device_claim is enough. user_token: any token of the user is
-        /// enough for them. docs/operate/tokens.md says what these two give up.
+        /// How devices authenticate. "signature": they sign every request. "token": a device without an
+        /// authentication key may use a token that names it in auth.device_claim. "user_token": such a device may use
+        /// any token of its user. docs/authentication.md explains what the two token modes give up.
         devices: String = "signature",
-        /// Names (host or host:port) that clients use besides the public addresses of the nodes, such as a
-        /// proxy's. Signed requests to any other host are refused.
+        /// Host names (host or host:port) that clients use besides the public addresses of the nodes, such as that of
+        /// a proxy. Signed requests to any other host are refused.
         allowed_hosts: Vec<String>,
     }
 
     http: struct HttpSettings {
-        /// Largest body of a request, up to 65536.
+        /// Maximum size of a request body, from 8192 to 65536.
         body_max_bytes: usize = 65_536,
-        /// Timeout of a request header.
+        /// Time for a client to send the headers of a request.
         header_timeout_ms: u64 = 30_000,
-        /// Time after which a connection without a request is closed. Longer than proxies and clients keep
-        /// idle connections, or they send requests on connections that are being closed.
+        /// Time after which an idle connection is closed. Keep it above the idle timeouts of proxies and clients, or
+        /// they send requests on connections that are being closed.
         idle_timeout_ms: u64 = 130_000,
         /// Time for a client to send each 8 KiB of a request body.
         body_timeout_ms: u64 = 30_000,
         /// Time for a client to read each 8 KiB of a response.
         send_timeout_ms: u64 = 30_000,
-        /// Time for a fetch to commit before it is answered from this node without one-time prekeys.
-        /// Six round trips to the farthest node are added to this and to the next timeout.
+        /// Time for a fetch to commit. After it, a replica answers without one-time prekeys. Six round trips to the
+        /// farthest node are added.
         fetch_timeout_ms: u64 = 2000,
-        /// Timeout of all other requests.
+        /// Time that a write or a linearizable read waits for a quorum. Six round trips to the farthest node are
+        /// added.
         write_timeout_ms: u64 = 5000,
-        /// Concurrent requests; a fetch counts once for each user. More get a 503 with Retry-After.
+        /// Maximum number of concurrent requests; a fetch counts once for each user. Further requests get a 503 with
+        /// Retry-After.
         concurrency_max: usize = 1024,
-        /// Rate limit of one user with a token, and of one device, in units per second. Replays of signed
-        /// requests have a quarter of it for themselves. 0: no limit.
+        /// Rate limit of one user with a token, and of one device, in units per second; http.address_units_per_s
+        /// defines a unit. Replays of signed requests have a separate limit of a quarter of this rate. 0: no limit.
         caller_units_per_s: u32 = 20,
-        /// Burst of one user or device, in units.
+        /// Burst size of the rate limit of one user or device, in units.
         caller_units_burst: u32 = 2000,
-        /// Open connections. At the limit, a new one replaces an idle one, or waits if there is none. The node
-        /// lowers this by itself if its process may not open enough files.
+        /// Maximum number of open connections. At the limit, a new connection replaces an idle one, or waits if there
+        /// is none. The node lowers the limit by itself if its process may not open enough files.
         connections_max: usize = 8192,
-        /// Open event streams, at most half of http.connections_max. Devices without a stream poll instead.
+        /// Maximum number of open event streams, capped at half of http.connections_max. Devices without a stream
+        /// poll instead.
         event_streams_max: usize = 4096,
-        /// Open connections per client address. At the limit, a new one replaces an idle one.
+        /// Maximum number of open connections from one client address. At the limit, a new connection replaces an
+        /// idle one.
         address_connections_max: usize = 1024,
-        /// Rate limit of one client address, in units per second. A request costs one unit, and one more for
-        /// each further user that it fetches, each signature to check, each KiB of its body and each 4 KiB of
-        /// its reply. Requests without valid credentials have a quarter of it for themselves. An IPv6 address
-        /// counts by its first 64 bits. 0: no limit.
+        /// Rate limit of one client address, in units per second. A request costs one unit, and one more for each
+        /// further user that it fetches, each signature to check, each KiB of its body and each 4 KiB of its
+        /// response. Unauthenticated requests have a separate limit of a quarter of this rate, and so do anonymous
+        /// ones. An IPv6 address counts by its first 64 bits. 0: no limit.
         address_units_per_s: u32 = 200,
-        /// Burst of one client address, in units.
+        /// Burst size of the rate limit of one client address, in units.
         address_units_burst: u32 = 2000,
-        /// Addresses and networks without these limits, such as servers that fetch for many users, and
-        /// witnesses.
+        /// Addresses and networks that are exempt from http.address_units_per_s and http.address_connections_max,
+        /// such as witnesses and backends that fetch for many users.
         exempt_addresses: Vec<String> = vec!["127.0.0.0/8", "::1/128"],
         /// Addresses and networks of proxies in front of this node. Only they may set the client's address in
         /// http.forwarded_header.
         trusted_proxies: Vec<String> = Vec::<String>::new(),
-        /// Header in which trusted proxies name the client: x-forwarded-for or forwarded, which they must add to or
-        /// replace; or proxy-protocol, for version 1 or 2 of the PROXY protocol at the start of each connection.
+        /// How trusted proxies pass on the client's address: in the header "x-forwarded-for" or "forwarded", which
+        /// they must append to or replace; or with "proxy-protocol", version 1 or 2, at the start of each connection.
         forwarded_header: String = "x-forwarded-for",
-        /// Origins of the web pages that may call listen.public, such as ["https://app.example.org"], or ["*"] for
-        /// all.
+        /// Origins of the web pages that may call listen.public (CORS), such as ["https://app.example.org"], or ["*"]
+        /// for all.
         allowed_origins: Vec<String> = Vec::<String>::new(),
-        /// Time for requests to finish at shutdown.
+        /// Time for requests in flight to finish at shutdown.
         drain_timeout_ms: u64 = 10_000,
     }
 
@@ -265,13 +275,13 @@ settings! {
         /// Log filter, such as "info,oncekey_raft=debug". openraft is off because it logs errors at every
         /// normal shutdown.
         filter: String = "info,openraft=off",
-        /// Form of the log: text or json.
+        /// Log format: "text" or "json".
         format: String = "text",
     }
 
     trace: struct TraceSettings {
-        /// URL of an OpenTelemetry collector that takes OTLP over HTTP, such as http://127.0.0.1:4318.
-        /// Nothing is traced when absent.
+        /// URL of an OpenTelemetry collector that accepts OTLP over HTTP, such as http://127.0.0.1:4318. Without it,
+        /// nothing is traced.
         endpoint: String,
         /// Requests per million that are traced at random. Requests whose traceparent header has the sampled
         /// flag are always traced.
@@ -281,15 +291,16 @@ settings! {
     }
 
     tlog: struct TlogSettings {
-        /// Name of the transparency log, such as keys.example.org. Without it, there is none. If you change
-        /// it, witnesses and clients need new keys: see `oncekey config tlog`.
+        /// Name of the key transparency log, such as keys.example.org. Without it, the cluster has no such log. If
+        /// you change it, witnesses and clients need new keys: see `oncekey config tlog`.
         name: String,
-        /// File with the secret from which all keys of the log are derived. The same on all nodes; it can
-        /// never change: openssl rand -hex 32 > tlog.key
+        /// File with the secret from which all keys of the transparency log are derived. It must be the same on all
+        /// nodes, and can never change. Create it with `openssl rand -hex 32 > tlog.key`.
         key_file: PathBuf,
-        /// Policy file: the log, the witnesses that cosign it, and a quorum (c2sp.org/tlog-policy).
+        /// Policy file (c2sp.org/tlog-policy) that names the transparency log, the witnesses that cosign it, and
+        /// their quorum. Without it, nothing is published.
         policy_file: PathBuf,
-        /// How often new device lists are published.
+        /// How often new device lists are published to the transparency log.
         publish_interval_ms: u64 = 10_000,
     }
 }

@@ -9,13 +9,15 @@ use super::{
     settings::Settings,
     sources::{DAY_MS, Setting},
 };
-use crate::tls::{CertificateFiles, PeerFiles, Tls, server_name};
+use crate::tls::{CertificateFiles, MinVersion, PeerFiles, Tls, server_name};
 
 pub(super) fn tls(settings: &Settings) -> Result<Tls, Error> {
     let tls = &settings.tls;
     gather!(Tls {
         public: certificate([&tls.certificate, &tls.key])?,
-        public_allows_tls12: tls.min_version.one_of(&[("1.3", false), ("1.2", true)])?,
+        public_min_version: tls
+            .min_version
+            .one_of(&[("1.3", MinVersion::Tls13), ("1.2", MinVersion::Tls12)])?,
         admin: certificate([&tls.admin_certificate, &tls.admin_key])?,
         peer: peer(settings)?,
         handshake_timeout: tls.handshake_timeout_ms.milliseconds(1..=600_000)?,

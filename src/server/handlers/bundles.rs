@@ -168,16 +168,16 @@ async fn from_replica(
     fetch: command::Fetch,
     error: &SubmitError,
 ) -> (Route, Result<Fetched, Problem>) {
-    let nobody = app.route(app.node.shard_of(&fetch.user), None, None);
+    let no_leader = app.route(app.node.shard_of(&fetch.user), None, None);
     if fetch.require_one_time_prekey {
-        return (nobody, Err(unanswered(error)));
+        return (no_leader, Err(unanswered(error)));
     }
     let command::Fetch { user, devices, kinds, .. } = fetch;
     let query = Query::Peek { user: user.clone(), devices };
     let read = match app.node.query_any_replica(&query, app.nearby_deadline()).await {
         Ok(Some(read)) => read,
-        Ok(None) => return (nobody, Err(unanswered(error))),
-        Err(fault) => return (nobody, Err(unanswered(&SubmitError::Fault(fault)))),
+        Ok(None) => return (no_leader, Err(unanswered(error))),
+        Err(fault) => return (no_leader, Err(unanswered(&SubmitError::Fault(fault)))),
     };
     let now = app.now().to_seconds();
     let as_of = read.as_of.unwrap_or_default();
@@ -281,12 +281,12 @@ mod tests {
             assert!(json.len() <= MAX_BYTES);
             let FetchedMany { results } = serde_json::from_slice(&json).unwrap();
             let (fetched, missing): (Vec<_>, Vec<_>) =
-                results.into_iter().partition(|it| *it == result(key_bytes));
+                results.into_iter().partition(|found| *found == result(key_bytes));
             assert!(fetched.len() >= fitting, "{key_bytes}: {}", fetched.len());
             assert_eq!(fetched.len() + missing.len(), 16);
             for UserResult { outcome, .. } in missing {
                 assert!(
-                    matches!(outcome, UserOutcome::Problem(it) if it.code == Code::ReplyTooLarge)
+                    matches!(outcome, UserOutcome::Problem(problem) if problem.code == Code::ReplyTooLarge)
                 );
             }
         }

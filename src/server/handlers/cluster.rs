@@ -1,4 +1,4 @@
-//! What an operator reads of the cluster and changes in it.
+//! The operations with which an operator inspects and changes the cluster.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -35,7 +35,7 @@ use crate::{
 };
 
 type Shared = State<Arc<App>>;
-type Done = Result<StatusCode, Rejection>;
+type EmptyReply = Result<StatusCode, Rejection>;
 
 /// Time for a node to be replaced in all shards, as a multiple of the time for one write.
 const REPLACE_WRITES: u32 = 12;
@@ -165,11 +165,11 @@ fn node((id, NodeHealth { alive, report }): (NodeId, NodeHealth)) -> api::NodeSt
         } = report;
         let bounds = POOL_SIZES.iter().copied().map(Some).chain([None]);
         let pools = bounds.zip(pools).map(|(up_to, count)| api::PoolCount { up_to, count });
-        let shards = shards.into_iter().map(|it| api::Progress {
-            shard: it.shard,
-            last_log: it.last_log.0,
-            applied: it.applied.0,
-            replicas: it.lags.map(|lags| {
+        let shards = shards.into_iter().map(|replica| api::Progress {
+            shard: replica.shard,
+            last_log: replica.last_log.0,
+            applied: replica.applied.0,
+            replicas: replica.lags.map(|lags| {
                 lags.into_iter().map(|(node, entries)| api::Lag { node, entries }).collect()
             }),
         });
@@ -208,7 +208,7 @@ fn alarm(GroupAlarmReport { alarm, shards, membership }: GroupAlarmReport) -> ap
 pub(crate) async fn init(
     State(app): Shared,
     JsonBody(Init { peers, replicas }): JsonBody<Init>,
-) -> Done {
+) -> EmptyReply {
     let over_limit = |detail| Err(Problem::new(Code::LimitExceeded, detail).into());
     if peers.len() >= limits::NODES_MAX {
         let peers = peers.len();
@@ -220,7 +220,7 @@ pub(crate) async fn init(
             Problem::with(Code::InvalidBody, reason, at(format!("/peers/{position}")))
         })?;
     }
-    if let Some(replicas) = replicas.filter(|it| !(1..=limits::REPLICAS_MAX).contains(it)) {
+    if let Some(replicas) = replicas.filter(|count| !(1..=limits::REPLICAS_MAX).contains(count)) {
         let max = limits::REPLICAS_MAX;
         return over_limit(format!("{replicas} replicas, but 1 to {max} are allowed"));
     }
@@ -230,7 +230,7 @@ pub(crate) async fn init(
     Ok(StatusCode::NO_CONTENT)
 }
 
-pub(crate) async fn join(State(app): Shared, request: WriteRequest) -> Done {
+pub(crate) async fn join(State(app): Shared, request: WriteRequest) -> EmptyReply {
     submit(&app, join_change(&app, &request).await?, &request).await
 }
 
@@ -254,7 +254,7 @@ fn node_set(nodes: &NodeIds) -> Result<BTreeSet<NodeId>, Problem> {
     Ok(nodes.iter().copied().collect())
 }
 
-pub(crate) async fn drain(State(app): Shared, request: WriteRequest) -> Done {
+pub(crate) async fn drain(State(app): Shared, request: WriteRequest) -> EmptyReply {
     submit(&app, drain_change(&app, &request).await?, &request).await
 }
 
@@ -282,13 +282,13 @@ fn check_successors(status: &NodeStatus, drained: &BTreeSet<NodeId>) -> Result<(
         return Ok(());
     }
     let detail = format!(
-        "each shard has {replicas} replicas, but the other nodes that answer are only {alive}: add or start a node \
+        "each shard has {replicas} replicas, but the number of other live nodes is {alive}: add or start a node \
          first, or use `oncekey cluster drain --force` to go on with fewer replicas"
     );
     Err(Problem::new(Code::MembershipConflict, detail))
 }
 
-pub(crate) async fn pause(State(app): Shared, request: WriteRequest) -> Done {
+pub(crate) async fn pause(State(app): Shared, request: WriteRequest) -> EmptyReply {
     submit(&app, pause_change(&app, &request).await?, &request).await
 }
 
@@ -300,7 +300,7 @@ pub(crate) async fn pause_change(
     Ok(MembershipChange::Pause { node, is_paused: paused })
 }
 
-pub(crate) async fn replace(State(app): Shared, request: WriteRequest) -> Done {
+pub(crate) async fn replace(State(app): Shared, request: WriteRequest) -> EmptyReply {
     submit(&app, replace_change(&app, &request).await?, &request).await
 }
 
@@ -312,7 +312,7 @@ pub(crate) async fn replace_change(
     Ok(MembershipChange::Replace { old, new })
 }
 
-pub(crate) async fn regions(State(app): Shared, request: WriteRequest) -> Done {
+pub(crate) async fn regions(State(app): Shared, request: WriteRequest) -> EmptyReply {
     submit(&app, regions_change(&app, &request).await?, &request).await
 }
 
@@ -330,7 +330,7 @@ pub(crate) async fn regions_change(
     Ok(MembershipChange::SetVotingRegions { regions: voting })
 }
 
-pub(crate) async fn split(State(app): Shared, request: WriteRequest) -> Done {
+pub(crate) async fn split(State(app): Shared, request: WriteRequest) -> EmptyReply {
     submit(&app, split_change(&app, &request).await?, &request).await
 }
 
@@ -343,7 +343,7 @@ pub(crate) async fn split_change(
 }
 
 /// Commits `change` if this node leads the membership, and otherwise forwards `request`, from which it was made.
-async fn submit(app: &App, change: MembershipChange, request: &WriteRequest) -> Done {
+async fn submit(app: &App, change: MembershipChange, request: &WriteRequest) -> EmptyReply {
     tracing::info!(?change, "changing the membership");
     let writes =
         if matches!(change, MembershipChange::Replace { .. }) { REPLACE_WRITES } else { 1 };

@@ -137,17 +137,22 @@ pub(crate) async fn add_one_time_prekeys_command<'a>(
     let signatures = match kind {
         // A KeyPackage has two signatures, and they are checked in a retry, too.
         PreKeyKind::KeyPackage(_) => 2 * (keys + usize::from(body.last_resort.is_some())),
-        _ if is_new(&permission, body.seq) => keys,
-        _ => 0,
+        PreKeyKind::X25519 | PreKeyKind::MlKem1024 => {
+            if is_new(&permission, body.seq) {
+                keys
+            } else {
+                0
+            }
+        }
     };
-    let slowness = key_package::slowness(kind);
-    request.extension::<RequestBudgets>()?.spend(signatures * slowness)?;
+    let cost = key_package::slowness(kind);
+    request.extension::<RequestBudgets>()?.spend(signatures * cost)?;
     let now = app.now().to_seconds();
     Ok(UncheckedWrite::new(permission.user.clone(), async move {
         let one_time = body.one_time_prekeys;
         let last_resort = body.last_resort;
         let check = |owner| {
-            app.verify(bytes * slowness, signatures, move || {
+            app.verify(bytes * cost, signatures, move || {
                 check::upload(&owner, kind, one_time, last_resort, now)
             })
         };
@@ -306,7 +311,7 @@ pub(crate) async fn remove_command<'a>(
         return Err(Problem::new(Code::SeqMissing, detail));
     }
     if own.is_none() && by.signer.is_some() && seq.is_some() {
-        // The number would count as used by the removed device, which might then never register again.
+        // The sequence number would count as used by the removed device, which might then never register again.
         let detail = "only a device that removes itself sends seq; send only ?registration=…";
         return Err(Problem::new(Code::MalformedQuery, detail));
     }

@@ -77,8 +77,8 @@ pub(crate) async fn events(
         app,
     };
     let events = stream::unfold(open, async |mut open| {
-        let text = open.next().await?;
-        Some((Ok::<_, Infallible>(text), open))
+        let chunk = open.next().await?;
+        Some((Ok::<_, Infallible>(chunk), open))
     });
     Ok(([(header::CONTENT_TYPE, EVENT_STREAM)], Body::from_stream(events)).into_response())
 }
@@ -100,13 +100,13 @@ impl Stream {
     /// What to send next; none at the end of the stream.
     async fn next(&mut self) -> Option<Bytes> {
         loop {
-            let text = self.pending_events().await?;
+            let chunk = self.pending_events().await?;
             // A pool that changes all the time must not keep the stream open.
             if Instant::now() >= self.ends {
                 return None;
             }
-            if !text.is_empty() {
-                return Some(text.into());
+            if !chunk.is_empty() {
+                return Some(chunk.into());
             }
             let remote_change = async {
                 match &self.remote {
@@ -134,7 +134,9 @@ impl Stream {
         let node = &self.app.node;
         let registration = self.registration;
         let own = |answer| match answer {
-            QueryResult::Summary(summary) => summary.filter(|it| it.registration == registration),
+            QueryResult::Summary(summary) => {
+                summary.filter(|summary| summary.registration == registration)
+            }
             _ => None,
         };
         // A fault ends the node, and with it the stream.
@@ -152,7 +154,9 @@ impl Stream {
         };
         let due = self.app.signed_prekey_due;
         let events = self.sent.pending(&summary, self.app.low_watermark, due, self.app.now());
-        events.iter().for_each(|event| self.app.metrics.event_sent(event));
+        for event in &events {
+            self.app.metrics.event_sent(event);
+        }
         Some(events.iter().map(Event::to_text).collect())
     }
 }
@@ -180,10 +184,10 @@ impl SentEvents {
             let low_watermark = outcome::low_watermark(filled, configured_watermark);
             // A pool can be refilled and run low again between two reads, and a small one is low even when it is full.
             // Then the device is asked again, but only after a key was taken, so that no upload causes the next one.
-            let is_news = |sent: &u32| *sent != uploads && count < filled;
+            let is_low_again = |sent: &u32| *sent != uploads && count < filled;
             if count > low_watermark {
                 self.low.remove(&kind);
-            } else if self.low.get(&kind).is_none_or(is_news) {
+            } else if self.low.get(&kind).is_none_or(is_low_again) {
                 self.low.insert(kind, uploads);
                 pending.push(Event::PoolLow { kind, count, low_watermark });
             }

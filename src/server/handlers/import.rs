@@ -6,7 +6,7 @@
 //! A request may come again at any time, and concurrently with the device's own writes. These rules make that safe:
 //!
 //! - The registration follows none, so it replaces none. The state machine also refuses it if the user has had a device
-//!   with this number, or was erased.
+//!   with this id, or was erased.
 //! - An upload is derived only if the device's last write is the one before it in the plan, and it has the very next
 //!   `seq`. If anything is written in between, that `seq` is used up, and the state machine refuses the upload. So no
 //!   part is uploaded twice, and none after the device has taken over.
@@ -51,7 +51,7 @@ pub(crate) async fn import(
     for _ in &writes {
         let write = UncheckedWrite::new(plan.user(), async {
             let Next { position, registration } = next_at_leader(&app, &plan).await?;
-            let write = position.checked_sub(first.position).and_then(|it| writes.get(it));
+            let write = position.checked_sub(first.position).and_then(|offset| writes.get(offset));
             Ok(write.ok_or_else(changed)?.clone().command(registration))
         });
         commit(&app, write, &request).await.map_err(|problem| match problem.code {

@@ -40,7 +40,7 @@ pub(super) fn check_users<'a>(
     Ok(())
 }
 
-/// Charges a request for so many `users`, and counts each as a concurrent request until the result is dropped.
+/// Charges a request for this many `users`, and counts each as a concurrent request until the result is dropped.
 pub(super) fn admit<'a>(
     app: &'a App,
     budgets: &RequestBudgets,
@@ -71,7 +71,9 @@ pub(super) fn encode<R: Serialize>(
             json.truncate(start);
             serde_json::to_writer(&mut json, &result)?;
         }
-        json.extend_from_slice(if later > 0 { b"," } else { b"" });
+        if later > 0 {
+            json.push(b',');
+        }
     }
     json.extend_from_slice(b"]}");
     Ok(json)

@@ -1,5 +1,5 @@
-//! Counts the failed handshakes and the rollbacks that devices report, and keeps nothing about the reporter. A device may
-//! report what it likes, within limits: read the graph, not the number.
+//! Counts the failed handshakes and the rollbacks that devices report, and keeps nothing about the reporter. Reports
+//! are not verified, so the trend is meaningful, and a single count is not.
 
 use std::{sync::Arc, time::Duration};
 
@@ -36,10 +36,11 @@ pub(crate) async fn report(
     }
     // A replay would be counted again, and take the place of the device's next report.
     let is_replay = screened.is_some_and(|screened| screened.is_replay);
-    if is_replay || app.reports.of(&reporter).try_spend(1).is_err() {
-        let detail = "at most one report per minute";
-        return Err(Problem::new(Code::TooManyReports, detail).into());
+    let too_many = || Problem::new(Code::TooManyReports, "at most one report per minute");
+    if is_replay {
+        return Err(too_many().into());
     }
+    app.reports.of(&reporter).try_spend(1).map_err(|_| too_many())?;
     for (reason, count) in counts {
         app.metrics.reported(reason).add(count.into());
         if reason == Reason::ClusterRollback && count > 0 {

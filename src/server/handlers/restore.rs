@@ -53,8 +53,8 @@ pub(crate) async fn begin(
     }
     let is_signed = matches!(begin.step, RestoreStep::Begin(Some(_)));
     if begun.is_some_and(|begun| is_signed && !begun.is_signed) {
-        let detail = "this cluster was restored as a drill, so clients with the operator's key refuse it; restore into \
-                      new nodes";
+        let detail = "this cluster was restored without the operator's signature, so clients with the operator's key \
+                      refuse it; restore into new nodes";
         return Err(Problem::new(Code::ClusterNotNew, detail).into());
     }
     tracing::info!(backup = %begin.backup, epoch = %begin.epoch, "restore started");
@@ -82,8 +82,8 @@ pub(crate) async fn begin_command(
         return Err(Problem::new(Code::MembershipConflict, detail));
     }
     let signature = signature.map(|bytes| {
-        let text = "the epoch signature must have 64 bytes";
-        let bytes = bytes.to_array::<64>().ok_or_else(|| Problem::new(Code::InvalidBody, text));
+        let detail = "the epoch signature must have 64 bytes";
+        let bytes = bytes.to_array::<64>().ok_or_else(|| Problem::new(Code::InvalidBody, detail));
         bytes.map(EpochSignature::from)
     });
     Ok(command::Restore { backup, epoch, step: RestoreStep::Begin(signature.transpose()?) })

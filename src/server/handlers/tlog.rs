@@ -70,7 +70,8 @@ fn epoch(app: &App, params: &Params) -> Result<Epoch, Rejection> {
 
 /// Reads `<level or entries>/<index>[.p/<width>]`, where the index is `x001/x234/067`.
 fn parse(path: &str) -> Option<Tile> {
-    let number = |digits: &str| digits.parse::<u8>().ok().filter(|it| it.to_string() == digits);
+    let number =
+        |digits: &str| digits.parse::<u8>().ok().filter(|number| number.to_string() == digits);
     let (kind, path) = path.split_once('/')?;
     let (path, width) = match path.split_once(".p/") {
         Some((path, width)) => (path, number(width).filter(|width| *width > 0)?.into()),
@@ -89,7 +90,7 @@ fn parse(path: &str) -> Option<Tile> {
     }
     let level = match kind {
         "entries" => None,
-        level => Some(number(level).filter(|it| *it < 64)?),
+        level => Some(number(level).filter(|level| *level < 64)?),
     };
     Some(Tile { level, index, width })
 }

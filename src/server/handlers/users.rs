@@ -44,15 +44,15 @@ pub(crate) async fn user(
     params: Params,
     Extension(caller): Extension<Caller>,
 ) -> Result<Routed<user::User>, Rejection> {
-    let shown = match caller {
+    let access_key = match caller {
         Caller::Identified(_) => None,
         Caller::Anonymous(hash) => Some(hash),
     };
-    read(&app, &params.get("user")?, shown).await
+    read(&app, &params.get("user")?, access_key).await
 }
 
-/// Returns the same for several users. Each is read on its own, perhaps in another shard, so some may fail while others
-/// succeed.
+/// Returns the devices and device lists of several users. Each is read on its own, perhaps in another shard, so some
+/// may fail while others succeed.
 pub(crate) async fn users(
     State(app): State<Arc<App>>,
     Extension(budgets): Extension<RequestBudgets>,
@@ -89,17 +89,17 @@ pub(crate) async fn users(
     Ok(json_response(app.json.run(bytes, encode).await?))
 }
 
-/// Reads `user`. For an anonymous caller, `shown` is the hash of its access key. Admission may have found that at a replica
-/// that lags, so it is compared again with the state that answers.
+/// Reads `user`. For an anonymous caller, `access_key` is the hash of its access key. Admission may have found that
+/// at a replica that lags, so it is compared again with the state that answers.
 async fn read(
     app: &App,
     user: &UserId,
-    shown: Option<AccessKeyHash>,
+    access_key: Option<AccessKeyHash>,
 ) -> Result<Routed<user::User>, Rejection> {
     let query = Query::User { user: user.clone() };
-    let is_shut_out = |answer: &QueryResult| match answer {
-        QueryResult::User(Some(view)) => shown.is_some() && view.access_key != shown,
-        _ => shown.is_some(),
+    let has_wrong_key = |answer: &QueryResult| match answer {
+        QueryResult::User(Some(view)) => access_key.is_some() && view.access_key != access_key,
+        _ => access_key.is_some(),
     };
     let read = app.node.query(&query, app.write_deadline());
     let proof = proof(app, user);
@@ -118,7 +118,7 @@ async fn read(
             let read = app.node.query_own_or_two_replicas(&query, app.nearby_deadline()).await;
             // A replica that lags may not know the user or the access key yet.
             let knows = |read: &LocalRead| {
-                !matches!(read.answer, QueryResult::User(None)) && !is_shut_out(&read.answer)
+                !matches!(read.answer, QueryResult::User(None)) && !has_wrong_key(&read.answer)
             };
             let Some(read) = read.map_err(SubmitError::Fault)?.filter(knows) else {
                 return Err(error.into());
@@ -128,7 +128,7 @@ async fn read(
         }
         Err(error) => return Err(error.into()),
     };
-    if is_shut_out(&answer) {
+    if has_wrong_key(&answer) {
         return Err(Refusal::WrongAccessKey.into());
     }
     let QueryResult::User(view) = answer else { return Err(internal().into()) };
@@ -150,7 +150,7 @@ async fn proof(app: &App, user: &UserId) -> Option<TlogProof> {
 
 /// Tells the operator that a proof could not be read. The client only sees that there is none.
 fn no_proof(app: &App, error: impl Display) -> Option<TlogProof> {
-    if app.warned_of_proof.is_due() {
+    if app.missing_proof_warning.is_due() {
         tracing::warn!(
             %error,
             "users are served without a proof, because shard 0 is slow or down; see `oncekey cluster status`"
@@ -186,7 +186,7 @@ pub(crate) async fn put_device_list_command<'a>(
 }
 
 /// A reset of the account key needs an approval and the signature of its device. A node without authentication has neither,
-/// so it takes a later list of one device for that device's approved request.
+/// so it treats any later list with a single device as an approved request of that device.
 fn approve_reset_if_open(by: Credentials, list: &command::DeviceList) -> Credentials {
     // Only such a node lets an operator put a list.
     let is_open = by.token == Token::Operator;

@@ -1,4 +1,4 @@
-//! Lets web pages of other origins call the node (<https://fetch.spec.whatwg.org/#http-cors-protocol>).
+//! CORS: lets web pages of other origins call the node (<https://fetch.spec.whatwg.org/#http-cors-protocol>).
 //!
 //! This protects no data: requests prove who sends them with tokens and signatures, never with cookies, so a page can
 //! do only what its own credentials allow. An allowed page may therefore send any header, which the libraries for
@@ -87,7 +87,9 @@ impl Origins {
         }
         // Also without an origin, or a cache would give a page what it has stored for another client.
         headers.append(header::VARY, const { HeaderValue::from_static("origin") });
-        if let (Some(origin), Some(exposed)) = (origin, &self.exposed) {
+        if let Some(origin) = origin
+            && let Some(exposed) = &self.exposed
+        {
             headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
             headers.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, exposed.clone());
         }

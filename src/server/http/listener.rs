@@ -92,16 +92,17 @@ impl HttpListener {
             let Some(connection) = self.admit(&open, from) else { continue };
             let addresses = self.addresses.as_deref();
             if is_new && addresses.is_some_and(|all| all.sends_proxy_protocol(from.ip())) {
-                let this = Arc::clone(&self);
+                let server = Arc::clone(&self);
                 let counted = Arc::clone(&connection);
-                let naming = async move { Some((this.name_client(stream, from).await?, counted)) };
+                let naming =
+                    async move { Some((server.read_proxy_header(stream, from).await?, counted)) };
                 connection.served_by(proxied.spawn(naming));
                 continue;
             }
-            let this = Arc::clone(&self);
+            let server = Arc::clone(&self);
             let stop = stop.clone();
             let served = Arc::clone(&connection);
-            let serving = async move { this.serve_connection(stream, from, served, stop).await };
+            let serving = async move { server.serve_connection(stream, from, served, stop).await };
             connection.served_by(connections.spawn(serving));
             while connections.try_join_next().is_some() {}
         }
@@ -131,7 +132,7 @@ impl HttpListener {
     }
 
     /// Reads the header of the PROXY protocol, and returns the connection with the address of its client.
-    async fn name_client(
+    async fn read_proxy_header(
         &self,
         mut stream: Box<dyn Stream>,
         proxy: SocketAddr,
@@ -174,7 +175,10 @@ impl HttpListener {
             done = timeout(self.handshake_timeout, handshake) => match done {
                 Ok(Ok(stream)) => return self.serve_stream(stream, client, stop).await,
                 Ok(Err(error)) => {
-                    if let Some(why) = advice(&error, is_proxy) { self.warn(from, &why); }
+                    let why = if is_proxy { advice_for_proxy(&error) } else { advice(&error) };
+                    if let Some(why) = why {
+                        self.warn(from, &why);
+                    }
                     error.to_string()
                 }
                 Err(_) => "too slow".to_owned(),
@@ -201,21 +205,32 @@ impl HttpListener {
 }
 
 /// Says what an operator can do about a TLS handshake that has failed with `error`, if anything.
-fn advice(error: &io::Error, is_proxy: bool) -> Option<String> {
+fn advice(error: &io::Error) -> Option<String> {
     use PeerIncompatible::{SupportedVersionsExtensionRequired, Tls12NotOfferedOrEnabled};
-    Some(match error.get_ref()?.downcast_ref()? {
+    match error.get_ref()?.downcast_ref()? {
         rustls::Error::PeerIncompatible(
             SupportedVersionsExtensionRequired | Tls12NotOfferedOrEnabled,
-        ) => "it offers no TLS 1.3; if it comes from your load balancer to listen.public, set \
+        ) => Some(
+            "it offers no TLS 1.3; if it comes from your load balancer to listen.public, set \
               tls.min_version = \"1.2\""
-            .to_owned(),
-        rustls::Error::InvalidMessage(_) if is_proxy => {
+                .to_owned(),
+        ),
+        _ => None,
+    }
+}
+
+/// Like [`advice`], for a connection from a trusted proxy, where any TLS error points to a wrong setting.
+fn advice_for_proxy(error: &io::Error) -> Option<String> {
+    if let Some(why) = advice(error) {
+        return Some(why);
+    }
+    Some(match error.get_ref()?.downcast_ref()? {
+        rustls::Error::InvalidMessage(_) => {
             "it comes from one of http.trusted_proxies and does not begin with TLS; make the proxy use TLS, and if \
              it sends the PROXY protocol, set http.forwarded_header = \"proxy-protocol\""
                 .to_owned()
         }
-        other if is_proxy => format!("its TLS handshake has failed: {other}"),
-        _ => return None,
+        other => format!("its TLS handshake has failed: {other}"),
     })
 }
 
@@ -225,7 +240,7 @@ async fn accept(listener: &dyn Listener, open: &Connections) -> Accepted {
     loop {
         match listener.accept().await {
             Ok(accepted) => return accepted,
-            // Only the connection failed that was about to be accepted.
+            // Only the connection that was about to be accepted has failed.
             Err(error)
                 if [ConnectionAborted, ConnectionRefused, ConnectionReset]
                     .contains(&error.kind()) => {}

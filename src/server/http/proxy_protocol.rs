@@ -25,7 +25,7 @@ pub(crate) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Op
             Err(_) => return Err(io::ErrorKind::InvalidData.into()),
         }
         let known = bytes.len();
-        let wanted = least_length(&bytes);
+        let wanted = min_length(&bytes);
         if wanted > HEADER_MAX_BYTES {
             return Err(io::ErrorKind::InvalidData.into());
         }
@@ -35,7 +35,7 @@ pub(crate) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Op
 }
 
 /// How long a header is at least, if it begins with `bytes` and goes on.
-fn least_length(bytes: &[u8]) -> usize {
+fn min_length(bytes: &[u8]) -> usize {
     let more = match (bytes, bytes.len()) {
         ([], _) => HEADER_MIN_BYTES,
         ([b'\r', .., high, low], V2_FIXED_BYTES) => u16::from_be_bytes([*high, *low]).into(),
@@ -70,7 +70,10 @@ mod tests {
         ] {
             let mut stream = &[&header[..], b"\r\nrest"].concat()[..];
             let found = read(&mut stream).await.unwrap();
-            assert_eq!((found, stream), (client.map(|it| it.parse().unwrap()), &b"\r\nrest"[..]));
+            assert_eq!(
+                (found, stream),
+                (client.map(|address| address.parse().unwrap()), &b"\r\nrest"[..])
+            );
             for length in 0..header.len() {
                 let error = read(&mut &header[..length]).await.unwrap_err();
                 assert_eq!(error.kind(), io::ErrorKind::UnexpectedEof);

@@ -66,8 +66,8 @@ impl IntoResponse for Rejection {
         let mut response = (status, Json(self.0)).into_response();
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(names::PROBLEM_JSON));
-        let come_back = status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS;
-        if code.is_retryable() && come_back {
+        let may_retry_later = status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS;
+        if code.is_retryable() && may_retry_later {
             headers.insert(header::RETRY_AFTER, HeaderValue::from(retry_after_s));
         }
         add_challenge(code, headers);

@@ -20,8 +20,8 @@ use tokio::{
     time::{Instant, Sleep, sleep, sleep_until},
 };
 
-/// The timeout of a body or a response starts again after so many bytes. So a slow link works whatever the size is, and a
-/// client that drips bytes does not keep its connection.
+/// The timeout of a body or a response starts again after this many bytes. So a slow link works whatever the size is,
+/// and a client that drips bytes does not keep its connection.
 pub(crate) const PROGRESS_BYTES: usize = 8 * 1024;
 
 /// How long a client is still read after the last response.

@@ -2,7 +2,7 @@
 //! bytes, and checks only what depends on the state.
 //!
 //! Each signature is verified by the rules that clients apply. A signature that only the server
-//! accepted would let a device publish keys that every sender takes for a lie of the server.
+//! accepted would let a device publish keys that every sender rejects as forged by the server.
 //!
 //! A problem names the invalid part as a JSON pointer.
 
@@ -75,6 +75,13 @@ impl Identity {
         }
     }
 
+    fn requires_signed_prekey(&self) -> bool {
+        match self {
+            Self::Libsignal(_) => true,
+            Self::Other(_) => false,
+        }
+    }
+
     fn for_key_packages(&self) -> Result<&SignatureKey, Problem> {
         match self {
             Self::Other(key) => Ok(key),
@@ -132,8 +139,9 @@ pub(crate) fn register(
     let address = Address::new(&user, device);
     let owner = Owner::new(address, body.identity_key, Checks::All);
     let identity = owner.identity()?;
-    if matches!(identity, Identity::Libsignal(_)) {
-        libsignal::device(device)?;
+    match identity {
+        Identity::Libsignal(_) => libsignal::device(device)?,
+        Identity::Other(_) => {}
     }
     if let Some(SignalRegistrationId(id)) = body.registration_id {
         within("/registration_id", "the registration id", id, SignalRegistrationId::MAX.0)?;
@@ -147,7 +155,7 @@ pub(crate) fn register(
             identity.verify_authentication_key(&owner.address, &authentication, &signature);
         verify(pointer, verified)?;
     }
-    if matches!(identity, Identity::Libsignal(_)) && body.signed_prekey.is_none() {
+    if identity.requires_signed_prekey() && body.signed_prekey.is_none() {
         let detail = "libsignal needs a signed prekey in every bundle";
         return Err(Problem::with(Code::InvalidKey, detail, at("/signed_prekey")));
     }
@@ -187,11 +195,15 @@ pub(crate) fn signed_prekey(
     }
     prekey_id("/signed_prekey", given.id.0)?;
     if let Some(kem) = &mut given.kem {
-        prekey_id("/signed_prekey/kem", kem.id.get_or_insert(OneTimePreKeyId(given.id.0)).0)?;
+        let id = kem.id.get_or_insert(OneTimePreKeyId(given.id.0));
+        prekey_id("/signed_prekey/kem", id.0)?;
     }
     let identity = owner.identity()?;
-    let public =
-        Some(identity.public("/signed_prekey")?).filter(|_| owner.checks != Checks::KeyPackages);
+    let public = identity.public("/signed_prekey")?;
+    let public = match owner.checks {
+        Checks::All | Checks::Signatures => Some(public),
+        Checks::KeyPackages => None,
+    };
     match identity {
         Identity::Libsignal(_) => libsignal::signed_prekey(public, &given)?,
         Identity::Other(_) => native::signed_prekey(&owner.address, public, &given)?,
@@ -215,24 +227,50 @@ pub(crate) fn upload(
     last_resort: Option<key::OneTimePreKey>,
     now: UnixSeconds,
 ) -> Result<Upload, Problem> {
-    few_and_distinct(&one_time)?;
-    last_resort.iter().try_for_each(|prekey| prekey_id("/last_resort", prekey.id.0))?;
-    let identity = owner.identity()?;
-    if let PreKeyKind::KeyPackage(suite) = kind {
-        let identity_key = &owner.identity_key;
-        let signature_key = identity.for_key_packages()?;
-        let expected = mls::Expected { identity_key, signature_key, suite, now };
-        let all = one_time.iter().enumerate();
-        let expires =
-            all.map(|(position, given)| expected.check(given, false, &prekey_pointer(position)));
-        let expires = expires.collect::<Result<_, _>>()?;
-        let last_resort = last_resort.map(|prekey| {
-            let expires = expected.check(&prekey, true, "/last_resort");
-            expires.map(|expires| command::LastResort { kind, prekey, expires })
-        });
-        let last_resort = last_resort.transpose()?;
-        return Ok(Upload { one_time, expires, last_resort });
+    check_count_and_duplicates(&one_time)?;
+    if let Some(prekey) = &last_resort {
+        prekey_id("/last_resort", prekey.id.0)?;
     }
+    let identity = owner.identity()?;
+    match kind {
+        PreKeyKind::KeyPackage(suite) => {
+            let identity_key = &owner.identity_key;
+            let signature_key = identity.for_key_packages()?;
+            let expected = mls::Expected { identity_key, signature_key, suite, now };
+            key_package_upload(&expected, one_time, last_resort)
+        }
+        PreKeyKind::X25519 | PreKeyKind::MlKem1024 => {
+            prekey_upload(owner, kind, one_time, last_resort.as_ref())
+        }
+    }
+}
+
+fn key_package_upload(
+    expected: &mls::Expected<'_>,
+    one_time: Vec<key::OneTimePreKey>,
+    last_resort: Option<key::OneTimePreKey>,
+) -> Result<Upload, Problem> {
+    let mut expires = Vec::new();
+    for (position, given) in one_time.iter().enumerate() {
+        expires.push(expected.check(given, mls::Usage::OneTime, &prekey_pointer(position))?);
+    }
+    let last_resort = match last_resort {
+        Some(prekey) => {
+            let expires = expected.check(&prekey, mls::Usage::LastResort, "/last_resort")?;
+            let kind = PreKeyKind::KeyPackage(expected.suite);
+            Some(command::LastResort { kind, prekey, expires })
+        }
+        None => None,
+    };
+    Ok(Upload { one_time, expires, last_resort })
+}
+
+fn prekey_upload(
+    owner: &Owner,
+    kind: PreKeyKind,
+    one_time: Vec<key::OneTimePreKey>,
+    last_resort: Option<&key::OneTimePreKey>,
+) -> Result<Upload, Problem> {
     if last_resort.is_some() {
         let detail = "only KeyPackages have a last-resort prekey of their own; that of ml-kem-1024 is part \
                       of the signed prekey";
@@ -307,7 +345,7 @@ fn prekey_pointer(position: usize) -> String {
 
 /// Checks the number of the keys, the range of their ids, and that no key comes twice. This is cheap, so it is done
 /// before the first signature is verified.
-fn few_and_distinct(given: &[key::OneTimePreKey]) -> Result<(), Problem> {
+fn check_count_and_duplicates(given: &[key::OneTimePreKey]) -> Result<(), Problem> {
     if given.len() > limits::UPLOAD_MAX {
         let detail = format!("{} one-time prekeys in one upload", given.len());
         return Err(over_limit("/one_time_prekeys", limits::UPLOAD_MAX, detail));
@@ -355,7 +393,7 @@ pub(crate) fn device_list(
     let list = DeviceList::from_bytes(&given.list.0)
         .map_err(|error: DeviceListError| bad_list(error.to_string()))?;
     if list.user() != user.as_bytes() {
-        return Err(bad_list("the device list is of another user".to_owned()));
+        return Err(bad_list("the device list belongs to another user".to_owned()));
     }
     let verified = verify(&at_signature, list.verify(&account, &signature))?;
     let list = verified.list();

@@ -52,11 +52,11 @@ impl ImportPlan {
         let mut kinds = BTreeSet::new();
         for (position, pool) in given.pools.iter().enumerate() {
             if !kinds.insert(pool.kind) {
-                let detail = format!("the kind {} has two pools; join them", pool.kind);
+                let detail = format!("the kind {} has two pools; merge them", pool.kind);
                 let pointer = format!("/pools/{position}/kind");
                 return Err(Problem::with(Code::InvalidBody, detail, at(pointer)));
             }
-            few_and_distinct(position, pool)?;
+            check_count_and_duplicates(position, pool)?;
             let keys = &pool.one_time_prekeys;
             let largest = keys.iter().map(|key| key.key.0.len()).max().unwrap_or_default();
             let size = (PART_MAX_BYTES / largest.max(1)).clamp(1, limits::UPLOAD_MAX);
@@ -166,8 +166,9 @@ impl ImportPlan {
     }
 }
 
-/// The state machine would take a part that equals the one before it for a retry, and the import would never end.
-fn few_and_distinct(position: usize, pool: &import::Pool) -> Result<(), Problem> {
+/// Duplicates are refused, because the state machine would mistake a part that equals the previous one for a retry,
+/// and the import would never end.
+fn check_count_and_duplicates(position: usize, pool: &import::Pool) -> Result<(), Problem> {
     let keys = &pool.one_time_prekeys;
     let pointer = format!("/pools/{position}/one_time_prekeys");
     let count = keys.len();
@@ -179,15 +180,15 @@ fn few_and_distinct(position: usize, pool: &import::Pool) -> Result<(), Problem>
     }
     let mut seen = BTreeSet::new();
     let Some(again) = keys.iter().position(|key| !seen.insert(key.id)) else { return Ok(()) };
-    let detail = format!("the id {} comes twice in this pool", keys[again].id);
+    let detail = format!("the id {} appears twice in this pool", keys[again].id);
     Err(Problem::with(Code::PreKeyIdUsed, detail, at(format!("{pointer}/{again}/id"))))
 }
 
 /// Covers the public keys and their ids. It leaves out the times of the signed prekey, which an export may take from
 /// its clock, so that another export of the same keys continues the import.
 ///
-/// The keys are shortened with a fast hash first. A device that has made up a collision only gets a second export of its
-/// own keys taken for the first.
+/// The keys are shortened with a fast hash first. A device that crafts a collision harms only itself: a second export
+/// of its own keys is mistaken for the first.
 fn digest(given: &import::Device) -> [u8; 32] {
     let mut hash = Sha256::new_with_prefix(b"oncekey import v1");
     let mut add = |number: u64, bytes: &[u8]| {
@@ -198,7 +199,9 @@ fn digest(given: &import::Device) -> [u8; 32] {
     add(given.registration_id.map_or(u64::MAX, |id| id.0.into()), &[]);
     if let Some(signed) = &given.signed_prekey {
         add(signed.id.0.into(), &signed.key.0);
-        signed.last_resort().into_iter().for_each(|(id, key)| add(id.0.into(), &key.0));
+        if let Some((id, key)) = signed.last_resort() {
+            add(id.0.into(), &key.0);
+        }
     }
     for pool in &given.pools {
         add(pool.one_time_prekeys.len() as u64, &pool.kind.number().to_be_bytes());

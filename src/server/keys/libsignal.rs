@@ -13,15 +13,20 @@ use oncekey_x3dh::keys::{
 };
 
 use super::parse::{signature, valid_key};
-use crate::http::reply::at;
+use crate::http::reply::{at, internal};
 
-/// A type byte, and the length of such a key in bytes with it.
-type KeyType = (u8, usize);
+/// How libsignal serializes one type of key.
+#[derive(Clone, Copy)]
+struct KeyType {
+    type_byte: u8,
+    /// The length in bytes, including the type byte.
+    length: usize,
+}
 
-const CURVE25519: KeyType = (0x05, 33);
-const ML_KEM_1024: KeyType = (0x08, 1569);
+const CURVE25519: KeyType = KeyType { type_byte: 0x05, length: 33 };
+const ML_KEM_1024: KeyType = KeyType { type_byte: 0x08, length: 1569 };
 
-/// The numbers that fit the `DeviceId` of libsignal.
+/// The device ids that libsignal accepts.
 const DEVICES: RangeInclusive<u32> = 1..=127;
 
 /// Refuses a device that no sender could address.
@@ -31,7 +36,7 @@ pub(super) fn device(DeviceId(device): DeviceId) -> Result<(), Problem> {
     }
     let (first, last) = DEVICES.into_inner();
     let detail = format!(
-        "libsignal cannot address the device {device}; register it with a number from {first} to {last}"
+        "libsignal cannot address the device {device}; register it with an id from {first} to {last}"
     );
     Err(Problem::with(Code::InvalidKey, detail, at("/identity_key/kind")))
 }
@@ -44,7 +49,7 @@ pub(super) fn identity(key: &ByteString) -> Result<IdentityPublic, Problem> {
 
 /// The identity key with these bytes, as a device registers it.
 pub(super) fn identity_key(bare: &[u8]) -> key::IdentityKey {
-    let key = ByteString([&[CURVE25519.0], bare].concat());
+    let key = ByteString([&[CURVE25519.type_byte], bare].concat());
     key::IdentityKey { kind: key::IdentityKind::Curve25519, key }
 }
 
@@ -55,13 +60,13 @@ pub(super) fn signed_prekey(
 ) -> Result<(), Problem> {
     let pointer = "/signed_prekey/key";
     valid_key(pointer, SignedPreKeyPublic::from_bytes(bare(pointer, &given.key, CURVE25519)?))?;
-    signed(identity, "/signed_prekey", &given.key, &given.signature)?;
+    check_signature(identity, "/signed_prekey", &given.key, &given.signature)?;
     let Some(kem) = &given.kem else {
         let detail = "libsignal needs a KEM prekey in every bundle";
         return Err(Problem::with(Code::InvalidKey, detail, at("/signed_prekey/kem")));
     };
     kem_key("/signed_prekey/kem/key", &kem.key)?;
-    signed(identity, "/signed_prekey/kem", &kem.key, &kem.signature)
+    check_signature(identity, "/signed_prekey/kem", &kem.key, &kem.signature)
 }
 
 /// Checks the form of a one-time prekey, and returns what the identity key must have signed, if anything. JSON pointers
@@ -70,24 +75,31 @@ pub(super) fn one_time_prekey(
     kind: PreKeyKind,
     given: &key::OneTimePreKey,
 ) -> Result<Option<SignedMessage>, Problem> {
-    if kind == PreKeyKind::MlKem1024 {
-        kem_key("/key", &given.key)?;
-        let signature = signature("/signature", &given.signature.0)?;
-        return Ok(Some(SignedMessage { message: given.key.0.clone(), signature }));
+    match kind {
+        PreKeyKind::X25519 => {
+            let key = bare("/key", &given.key, CURVE25519)?;
+            valid_key("/key", OneTimePreKeyPublic::from_bytes(key))?;
+            if !given.signature.0.is_empty() {
+                let detail = "libsignal's one-time prekeys of kind x25519 have no signature";
+                return Err(Problem::with(Code::InvalidSignature, detail, at("/signature")));
+            }
+            Ok(None)
+        }
+        PreKeyKind::MlKem1024 => {
+            kem_key("/key", &given.key)?;
+            let signature = signature("/signature", &given.signature.0)?;
+            Ok(Some(SignedMessage { message: given.key.0.clone(), signature }))
+        }
+        // `check::upload` passes KeyPackages to `mls`.
+        PreKeyKind::KeyPackage(_) => Err(internal()),
     }
-    valid_key("/key", OneTimePreKeyPublic::from_bytes(bare("/key", &given.key, CURVE25519)?))?;
-    if given.signature.0.is_empty() {
-        return Ok(None);
-    }
-    let detail = "libsignal's one-time prekeys of kind x25519 have no signature";
-    Err(Problem::with(Code::InvalidSignature, detail, at("/signature")))
 }
 
 fn kem_key(pointer: &str, key: &ByteString) -> Result<(), Problem> {
     valid_key(pointer, KemPreKeyPublic::from_bytes(bare(pointer, key, ML_KEM_1024)?)).map(drop)
 }
 
-fn signed(
+fn check_signature(
     identity: Option<&IdentityPublic>,
     pointer: &str,
     key: &ByteString,
@@ -106,7 +118,7 @@ pub(super) fn wrong_signature(pointer: &str) -> Problem {
 
 /// The key without its type byte.
 fn bare<'a>(pointer: &str, key: &'a ByteString, expected: KeyType) -> Result<&'a [u8], Problem> {
-    let (type_byte, length) = expected;
+    let KeyType { type_byte, length } = expected;
     let detail = match key.0.split_first() {
         Some((found, bare)) if *found == type_byte && key.0.len() == length => return Ok(bare),
         Some((found, _)) if *found != type_byte => {

@@ -18,12 +18,19 @@ pub(super) struct Expected<'a> {
     pub(super) now: UnixSeconds,
 }
 
+/// What a KeyPackage is uploaded as.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Usage {
+    OneTime,
+    LastResort,
+}
+
 impl Expected<'_> {
     /// Checks the KeyPackage at `pointer` in the body. Returns when it expires.
     pub(super) fn check(
         &self,
         given: &key::OneTimePreKey,
-        is_last_resort: bool,
+        usage: Usage,
         pointer: &str,
     ) -> Result<UnixSeconds, Problem> {
         let detail = |reason: String| format!("the KeyPackage with the id {}: {reason}", given.id);
@@ -49,49 +56,52 @@ impl Expected<'_> {
             ));
         }
         let package = KeyPackage::parse(&given.key.0).map_err(invalid)?;
-        self.matches(&package, is_last_resort)
-            .map_err(|reason| refused(Code::InvalidKey, reason))?;
+        self.check_matches(&package, usage).map_err(|reason| refused(Code::InvalidKey, reason))?;
         package.verify(self.signature_key).map_err(invalid)?;
-        self.is_current(&package).map_err(|reason| refused(Code::InvalidValidity, reason))?;
+        self.check_lifetime(&package).map_err(|reason| refused(Code::InvalidValidity, reason))?;
         Ok(package.not_after)
     }
 
-    fn matches(&self, package: &KeyPackage<'_>, is_last_resort: bool) -> Result<(), String> {
+    fn check_matches(&self, package: &KeyPackage<'_>, usage: Usage) -> Result<(), String> {
         let key::IdentityKey { kind, key } = self.identity_key;
-        Err(if package.suite != self.suite {
-            format!("its cipher suite is {}, not {}", package.suite, self.suite)
-        } else if (package.signature_kind, package.signature_key) != (*kind, &key.0) {
-            "its signature key is not the device's identity key".to_owned()
-        } else if package.is_last_resort && !is_last_resort {
-            "it is marked as a last-resort KeyPackage; upload it as last_resort".to_owned()
-        } else if is_last_resort && !package.is_last_resort {
+        if package.suite != self.suite {
+            return Err(format!("its cipher suite is {}, not {}", package.suite, self.suite));
+        }
+        if package.signature_kind != *kind || package.signature_key != key.0 {
+            return Err("its signature key is not the device's identity key".to_owned());
+        }
+        match usage {
+            Usage::OneTime if package.is_last_resort => {
+                Err("it is marked as a last-resort KeyPackage; upload it as last_resort".to_owned())
+            }
             // Without the mark, its library deletes the private keys after the first use.
-            "a last-resort KeyPackage needs the extension last_resort (10), or the component \
-             last_resort_key_package (4) in the extension app_data_dictionary (6)"
-                .to_owned()
-        } else {
-            return Ok(());
-        })
+            Usage::LastResort if !package.is_last_resort => Err(
+                "a last-resort KeyPackage needs the extension last_resort (10), or the component \
+                 last_resort_key_package (4) in the extension app_data_dictionary (6)"
+                    .to_owned(),
+            ),
+            Usage::OneTime | Usage::LastResort => Ok(()),
+        }
     }
 
-    /// Libraries allow no skew of clocks, so neither does this. They enforce no longest lifetime, and by default that
-    /// of ts-mls never ends.
-    fn is_current(&self, package: &KeyPackage<'_>) -> Result<(), String> {
+    /// MLS libraries tolerate no clock skew, so this check tolerates none either. They enforce no maximum lifetime,
+    /// and the default lifetime of ts-mls never ends.
+    fn check_lifetime(&self, package: &KeyPackage<'_>) -> Result<(), String> {
         let start = package.not_before.0;
         let end = package.not_after.0;
         let now = self.now.0;
-        Err(if end <= now {
-            format!(
+        if end <= now {
+            return Err(format!(
                 "it expired at the Unix time {end}, and the server's clock shows {now}; check the device's \
                  clock, and make a new one"
-            )
-        } else if start > now {
-            format!(
+            ));
+        }
+        if start > now {
+            return Err(format!(
                 "its lifetime has not begun: it starts at the Unix time {start}, and the server's clock shows \
                  {now}; check the device's clock, and let lifetimes start an hour in the past"
-            )
-        } else {
-            return Ok(());
-        })
+            ));
+        }
+        Ok(())
     }
 }

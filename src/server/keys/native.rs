@@ -1,4 +1,4 @@
-//! Keys of the native profile. The signature covers the key, its id, the user and the device number.
+//! Keys of the native profile. The signature covers the key, its id, the user and the device id.
 
 use oncekey_api::{Code, Problem};
 use oncekey_types::{PreKeyKind, key};
@@ -12,7 +12,7 @@ use oncekey_x3dh::{
 };
 
 use super::parse::{signature, valid_key, verify};
-use crate::http::reply::at;
+use crate::http::reply::{at, internal};
 
 /// Checks a signed prekey, without its signatures if no `identity` is given.
 pub(super) fn signed_prekey(
@@ -60,19 +60,21 @@ pub(super) fn one_time_prekey(
     let signature = BatchSignature::from_bytes(&given.signature.0).map_err(|error| {
         Problem::with(Code::InvalidSignature, error.to_string(), at("/signature"))
     })?;
-    if kind == PreKeyKind::MlKem1024 {
-        let parsed = KemPreKey {
-            id: KemPreKeyId::one_time(given.id),
-            kind: KemPreKeyKind::OneTime,
-            key: valid_key("/key", KemPreKeyPublic::from_bytes(&given.key.0))?,
-            signature,
-        };
-        return Ok(parsed.signed_message(identity, owner));
+    match kind {
+        PreKeyKind::X25519 => {
+            let key = valid_key("/key", OneTimePreKeyPublic::from_bytes(&given.key.0))?;
+            Ok(OneTimePreKey { id: given.id, key, signature }.signed_message(identity, owner))
+        }
+        PreKeyKind::MlKem1024 => {
+            let parsed = KemPreKey {
+                id: KemPreKeyId::one_time(given.id),
+                kind: KemPreKeyKind::OneTime,
+                key: valid_key("/key", KemPreKeyPublic::from_bytes(&given.key.0))?,
+                signature,
+            };
+            Ok(parsed.signed_message(identity, owner))
+        }
+        // `check::upload` passes KeyPackages to `mls`.
+        PreKeyKind::KeyPackage(_) => Err(internal()),
     }
-    let parsed = OneTimePreKey {
-        id: given.id,
-        key: valid_key("/key", OneTimePreKeyPublic::from_bytes(&given.key.0))?,
-        signature,
-    };
-    Ok(parsed.signed_message(identity, owner))
 }

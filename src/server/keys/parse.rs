@@ -22,6 +22,7 @@ pub(super) fn verify<T, E>(pointer: &str, verified: Result<T, E>) -> Result<T, P
 }
 
 pub(super) fn wrong_signature(pointer: &str) -> Problem {
-    let detail = "the signature does not verify; docs/protocol.md lists what must be signed";
+    let detail =
+        "the signature does not verify; docs/reference/signatures.md lists what must be signed";
     Problem::with(Code::InvalidSignature, detail, at(pointer))
 }

@@ -48,10 +48,8 @@ fn signatures_of_eddsa() {
 fn signatures_of_ed25519_in_an_upload() {
     let verifier = BulkVerifier::default();
     let verifies = |key: &[u8], message: &[u8], signature: &[u8]| {
-        let (Ok(key), Ok(signature)) = (IdentityPublic::from_ed25519(key), signature.try_into())
-        else {
-            return false;
-        };
+        let Ok(key) = IdentityPublic::from_ed25519(key) else { return false };
+        let Ok(signature) = signature.try_into() else { return false };
         let signed = SignedMessage {
             message: message.to_vec(),
             signature: Signature::from_bytes(signature),
@@ -150,7 +148,7 @@ fn keys_of_x25519_and_x448() {
         // All three libraries accept points of the twist.
         assert_all(groups.iter().flat_map(|group| &group.tests).map(|test| {
             let is_weak =
-                test.flags.iter().any(|it| matches!(it, ZeroSharedSecret | NonCanonicalPublic));
+                test.flags.iter().any(|flag| matches!(flag, ZeroSharedSecret | NonCanonicalPublic));
             (test.tc_id, check(&test.public_key), test.result != TestResult::Invalid && !is_weak)
         }));
     }

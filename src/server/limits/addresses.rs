@@ -17,7 +17,7 @@ use crate::{
     limits::{
         connections::{Connection, IpPrefix},
         rate_limit::{Budget, RateLimit},
-        unauthenticated::UnauthenticatedLimit,
+        unauthenticated::{Pacing, UnauthenticatedLimit},
     },
 };
 
@@ -67,18 +67,22 @@ pub(crate) struct Addresses {
     limits: AddressLimits,
     callers: Arc<RateLimit>,
     anonymous: Arc<RateLimit>,
-    strangers: Arc<RateLimit>,
+    unauthenticated: Arc<RateLimit>,
     budgets: Cache<IpPrefix, Arc<AddressBudgets>>,
 }
 
 impl Addresses {
     pub(crate) fn new(limits: AddressLimits) -> Self {
-        let strangers = "requests without valid credentials from the client's address have";
+        let unauthenticated = "requests without valid credentials from the client's address have";
         let anonymous = "requests with access keys from the client's address have";
         Self {
             anonymous: RateLimit::new("address_anonymous", anonymous, limits.units.small()),
             callers: RateLimit::new("address", "the client's address has", limits.units),
-            strangers: RateLimit::new("strangers", strangers, limits.units.small()),
+            unauthenticated: RateLimit::new(
+                "unauthenticated",
+                unauthenticated,
+                limits.units.small(),
+            ),
             budgets: Cache::new(limits::ADDRESSES_MAX),
             limits,
         }
@@ -90,8 +94,8 @@ impl Addresses {
 
     /// The number of connections that `address` may have open. A proxy has no limit, because it carries many clients.
     pub(crate) fn connections_max(&self, address: IpAddr) -> usize {
-        let is_free = self.is_exempt(address) || self.is_proxy(address);
-        if is_free { usize::MAX } else { self.limits.connections_max }
+        let is_unlimited = self.is_exempt(address) || self.is_proxy(address);
+        if is_unlimited { usize::MAX } else { self.limits.connections_max }
     }
 
     /// Whether connections from `address` carry requests of many clients.
@@ -114,22 +118,26 @@ impl Addresses {
         }
         let Ok(budgets) = self.budgets.get_or_insert_with(&client.prefix, || {
             let callers = self.callers.budget();
-            let strangers = UnauthenticatedLimit::new(&self.unauthenticated);
+            let unauthenticated = UnauthenticatedLimit::new(&self.unauthenticated);
             let anonymous = self.anonymous.budget();
-            Ok::<_, Infallible>(Arc::new(AddressBudgets { callers, anonymous, strangers }))
+            Ok::<_, Infallible>(Arc::new(AddressBudgets { callers, anonymous, unauthenticated }))
         });
         client.budgets = Some(budgets);
     }
 
-    /// Charges a refusal to the strangers at the client's address, and returns the problem to send.
+    /// Charges a refusal to the budget for unauthenticated requests of the client's address, and returns the problem
+    /// to send.
     pub(crate) async fn refuse(&self, client: &ClientAddress, problem: Problem) -> Problem {
         let Some(budgets) = &client.budgets else { return problem };
         // The connections of a proxy are never replaced, so a refusal must not hold one.
-        budgets.unauthenticated.refuse(problem, !self.is_proxy(client.remote.ip())).await
+        let pacing =
+            if self.is_proxy(client.remote.ip()) { Pacing::Immediate } else { Pacing::Delayed };
+        budgets.unauthenticated.refuse(problem, pacing).await
     }
 
-    /// Finds the client's address. Each proxy appends the address from which it got the request, and only a trusted
-    /// proxy is believed. So the list is read from its end, up to the first address that is not a trusted proxy's.
+    /// Finds the client's address. Each proxy appends the address from which it got the request, and only the entries
+    /// of trusted proxies count. So the list is read from its end, up to the first address that is not a trusted
+    /// proxy's.
     fn client(&self, from: IpAddr, headers: &HeaderMap) -> IpAddr {
         let mut client = from.to_canonical();
         if !self.is_proxy(client) {
@@ -137,7 +145,7 @@ impl Addresses {
         }
         let mut hops = hops(self.limits.forwarded_header, headers).into_iter().rev();
         while self.is_proxy(client) {
-            // Entries before one that is no address may be forged.
+            // Entries before one that is not an address may be forged.
             let Some(Some(hop)) = hops.next() else { break };
             client = hop.to_canonical();
         }
@@ -154,7 +162,7 @@ fn is_in(networks: &[IpNet], address: IpAddr) -> bool {
     networks.iter().any(|network| network.contains(&address))
 }
 
-/// The addresses that a request passed, in the order of the header; none for what is no address.
+/// The addresses that a request passed, in the order of the header; none for an entry that is not an address.
 fn hops(header: ForwardedHeader, headers: &HeaderMap) -> Vec<Option<IpAddr>> {
     // A proxy with the PROXY protocol passes bytes on, so every header of HTTP is the client's own.
     let values = header.name().into_iter().flat_map(|name| headers.get_all(name));

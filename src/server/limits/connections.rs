@@ -19,7 +19,7 @@ use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
 use tokio::{sync::Notify, task::AbortHandle};
 
-/// A replaced connection takes a moment to close. So many of them may be open beyond the limit.
+/// A replaced connection takes a moment to close. This many of them may be open beyond the limit.
 const CLOSING_MAX: usize = 8;
 
 /// A client address as limits count it: all of an IPv4 address, and the first 64 bits of an IPv6 address, because one
@@ -131,7 +131,9 @@ impl Connections {
         *open.by_client.entry(client).or_default() += 1;
         open.unauthenticated.change(client, |all| all.insert(number, Arc::clone(&usage)));
         drop(open);
-        replaced.iter().for_each(|usage| usage.close());
+        if let Some(usage) = &replaced {
+            usage.close();
+        }
         Some((Arc::new(Connection { number, client, usage, all: Arc::clone(self) }), limit))
     }
 }

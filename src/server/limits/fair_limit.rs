@@ -48,7 +48,9 @@ impl FairLimit {
     ) -> Option<(Share, bool)> {
         let mut closed = Vec::new();
         let number = self.used.lock().take(self.max, client, amount, &mut closed);
-        closed.iter().for_each(|connection| connection.close());
+        for connection in &closed {
+            connection.close();
+        }
         let in_use = client.connection.as_ref().map(Connection::begin);
         let share = Share { number: number?, all: Arc::clone(self), _in_use: in_use };
         Some((share, !closed.is_empty()))

@@ -60,7 +60,8 @@ impl RateLimit {
         unit: Duration,
         burst: u32,
     ) -> Arc<Self> {
-        let (refused, warned) = Default::default();
+        let refused = Counter::default();
+        let warned = Throttle::default();
         Arc::new(Self { name, owner, unit, burst, refused, warned })
     }
 
@@ -89,7 +90,7 @@ impl RateLimit {
     /// The setting from which the rate follows, unless it is fixed.
     fn setting(&self) -> Option<&'static str> {
         match self.name {
-            "address" | "address_anonymous" | "strangers" => Some("http.address_units_per_s"),
+            "address" | "address_anonymous" | "unauthenticated" => Some("http.address_units_per_s"),
             "caller" | "access_key" | "replays" | "address_replays" => {
                 Some("http.caller_units_per_s")
             }
@@ -122,7 +123,7 @@ impl Budget {
         self.try_spend(units).map_err(|wait| self.refuse(wait))
     }
 
-    /// Takes `units`, or returns the time until there are so many. Counts no refusal.
+    /// Takes `units`, or returns the time until that many are available. Counts no refusal.
     pub(crate) fn try_spend(&self, units: usize) -> Result<(), Duration> {
         let capacity = self.limit.capacity();
         let cost = self.limit.time_of(units).min(capacity);
@@ -169,7 +170,7 @@ impl Budget {
     pub(crate) fn begin(self: &Arc<Self>, requests: usize, max: usize) -> Result<Active, Problem> {
         let add = |active| (active < max).then_some(active + requests);
         match self.active.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add) {
-            Ok(_) => Ok(Active(Arc::clone(self), requests)),
+            Ok(_) => Ok(Active { budget: Arc::clone(self), requests }),
             Err(_) => {
                 let what = "exceeded the limit of concurrent requests";
                 Err(self.limit.refuse(what, Some("http.concurrency_max"), Duration::ZERO))
@@ -183,12 +184,15 @@ pub(crate) fn overloaded() -> Problem {
     Problem::new(Code::Overloaded, "too many concurrent requests; try another node")
 }
 
-/// Counts as so many concurrent requests of a caller, until it is dropped.
-pub(crate) struct Active(Arc<Budget>, usize);
+/// Counts as concurrent requests of a caller, until it is dropped.
+pub(crate) struct Active {
+    budget: Arc<Budget>,
+    requests: usize,
+}
 
 impl Drop for Active {
     fn drop(&mut self) {
-        self.0.active.fetch_sub(self.1, Ordering::Relaxed);
+        self.budget.active.fetch_sub(self.requests, Ordering::Relaxed);
     }
 }
 
@@ -207,9 +211,17 @@ impl RequestBudgets {
     /// Takes `units` from both or from neither: the address must not pay for a caller who is over the limit, nor
     /// the caller for a flood of others at the address.
     pub(crate) fn spend(&self, units: usize) -> Result<(), Problem> {
-        self.caller.iter().try_for_each(|caller| caller.spend(units))?;
-        let spent = self.address.iter().try_for_each(|address| address.spend(units));
-        spent.inspect_err(|_| self.caller.iter().for_each(|caller| caller.refund(units)))
+        if let Some(caller) = &self.caller {
+            caller.spend(units)?;
+        }
+        let Some(address) = &self.address else { return Ok(()) };
+        let spent = address.spend(units);
+        if spent.is_err()
+            && let Some(caller) = &self.caller
+        {
+            caller.refund(units);
+        }
+        spent
     }
 
     /// Takes `units` for work that is done. A caller's debt is not passed on to the address, or one caller

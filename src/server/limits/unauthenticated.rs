@@ -1,7 +1,7 @@
 //! The budget of requests that prove nothing about their sender: public ones, and those that are refused.
 //!
-//! Strangers cannot be told from callers before their credentials are checked, so an empty budget must not
-//! stop that check: a stranger could then lock out everybody at the same address. It slows down the refusals
+//! They cannot be told apart from authenticated requests until their credentials are checked, so an empty budget must
+//! not stop that check: an attacker could then lock out everybody at the same address. It slows down the refusals
 //! instead. They leave one after the other, and a connection sends its next request only after its response.
 
 use std::{sync::Arc, time::Duration};
@@ -16,8 +16,15 @@ use crate::limits::rate_limit::{Budget, RateLimit};
 
 /// Time between two refusals over the budget.
 const PAUSE: Duration = Duration::from_millis(1);
-/// The longest time that a refusal waits: it may be one of an honest client.
+/// The longest time that a refusal waits, because it may go to an honest client.
 const WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// Whether a refusal over the budget waits for its turn.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Pacing {
+    Delayed,
+    Immediate,
+}
 
 pub(crate) struct UnauthenticatedLimit {
     pub(crate) budget: Arc<Budget>,
@@ -29,12 +36,12 @@ impl UnauthenticatedLimit {
         Self { budget: limit.budget(), turn: Mutex::new(()) }
     }
 
-    /// Pays for a refusal, and returns the problem to send. Over the budget it waits for its turn if it
-    /// `may_wait`, and a client without valid credentials is told to slow down. All other problems stay as they
-    /// are, because honest clients act on them: they renew an expired token, for example.
-    pub(crate) async fn refuse(&self, problem: Problem, may_wait: bool) -> Problem {
+    /// Pays for a refusal, and returns the problem to send. Over the budget it is delayed according to `pacing`, and
+    /// a client without valid credentials is told to slow down. All other problems stay as they are, because honest
+    /// clients act on them: they renew an expired token, for example.
+    pub(crate) async fn refuse(&self, problem: Problem, pacing: Pacing) -> Problem {
         let Err(wait) = self.budget.try_spend(1) else { return problem };
-        if may_wait {
+        if pacing == Pacing::Delayed {
             self.wait_for_turn().await;
         }
         match problem.code {
@@ -63,11 +70,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn refusals_over_the_budget_leave_one_after_the_other_and_wait_a_second_at_most() {
-        let strangers =
+        let limit =
             UnauthenticatedLimit::new(&RateLimit::new("", "", UnitRate { per_s: 1, burst: 10 }));
         let refuse = async |code, count| {
             let began = Instant::now();
-            let all = (0..count).map(|_| strangers.refuse(Problem::new(code, ""), true));
+            let all = (0..count).map(|_| limit.refuse(Problem::new(code, ""), Pacing::Delayed));
             (join_all(all).await.pop().unwrap().code, began.elapsed())
         };
         assert_eq!(refuse(Code::TokenInvalid, 10).await, (Code::TokenInvalid, Duration::ZERO));

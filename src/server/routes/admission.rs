@@ -8,12 +8,12 @@
 //! | with a token, or with a signature that is new | the caller's, and that of the callers at its address |
 //! | with a signature that this node has seen before | see [`screening`](crate::auth::screening) |
 //! | with a valid access key | that of all its holders, and that of the anonymous requests at its address |
-//! | public, or refused before its handler | that of the [strangers](crate::limits::unauthenticated) at its address |
-//! | the health check of a load balancer | none, or strangers behind it could make every node look unhealthy |
-//! | the preflight of a browser | none, or strangers could stop every browser at their address |
+//! | public, or refused before its handler | that of the [unauthenticated](crate::limits::unauthenticated) requests at its address |
+//! | the health check of a load balancer | none, or attackers behind it could make every node look unhealthy |
+//! | the preflight of a browser | none, or attackers could stop every browser at their address |
 //!
 //! A request is authenticated from its headers, then its body is read, and only then it counts towards the limit
-//! of concurrent requests. So strangers and slow clients do not block others.
+//! of concurrent requests. So unauthenticated and slow clients do not block others.
 
 use std::sync::Arc;
 
@@ -55,16 +55,22 @@ const SLACK: Duration = Duration::from_secs(1);
 struct Admitted {
     body: Bytes,
     budgets: RequestBudgets,
-    /// None for a stranger, who must not use up the permits of callers. The limit of connections bounds strangers
-    /// instead, because a connection has one request at a time.
+    /// None for an unauthenticated request, which must not use up the permits of callers. The limit of connections
+    /// bounds such requests instead, because a connection has one request at a time.
     permits: Option<Permits>,
     /// Keeps a new connection from replacing that of this request.
     _in_use: Option<InUse>,
 }
 
-/// What a caller's request holds while it is served: one of the caller's concurrent requests, one of those of all anonymous
-/// callers if it is one, and one of the node's.
-type Permits = ([Option<Active>; 2], OwnedSemaphorePermit);
+/// The slots that an authenticated request holds while it is served.
+struct Permits {
+    /// One of the caller's concurrent requests.
+    _caller: Option<Active>,
+    /// One of the concurrent requests that all anonymous callers share.
+    _anonymous: Option<Active>,
+    /// One of the node's concurrent requests.
+    _node: OwnedSemaphorePermit,
+}
 
 /// Answers `request` with `handler`, if it is admitted. There is no `operation` for an unknown path or method.
 pub(crate) async fn serve(
@@ -101,7 +107,7 @@ pub(crate) async fn serve(
         + 2 * app.node.latency_allowance()
         + SLACK;
     let served = timeout(limit, handler(Request::from_parts(head, body.into())));
-    let is_stranger = permits.is_none();
+    let is_unauthenticated = permits.is_none();
     let failures = Arc::clone(&app.metrics.client_failures);
     let paid = async move {
         let served = served.await;
@@ -115,11 +121,11 @@ pub(crate) async fn serve(
         }
         charge(budgets, response)
     };
-    if is_stranger {
+    if is_unauthenticated {
         // Its reply is short, and it must not keep its connection from being replaced.
         return Ok(paid.await);
     }
-    limit_unread(app, &client, ToTheEnd(Some(Box::pin(paid))).wait().await?).await
+    limit_unread(app, &client, RunToCompletion(Some(Box::pin(paid))).wait().await?).await
 }
 
 /// Authenticates a request, charges it, reads its body and takes its permits, in this order.
@@ -130,16 +136,16 @@ async fn admit(
     head: &mut Parts,
     body: &mut Body,
 ) -> Result<Admitted, Rejection> {
-    let stranger = || {
+    let unauthenticated = || {
         let budgets =
             RequestBudgets { address: client.unauthenticated(), ..RequestBudgets::default() };
         budgets.spend(1)?;
         Ok(Admitted { body: Bytes::new(), budgets, permits: None, _in_use: None })
     };
-    let Some(operation) = operation else { return stranger() };
+    let Some(operation) = operation else { return unauthenticated() };
     operation.query.check(&head.uri)?;
     app.check_restored()?;
-    let Some(action) = Action::of(operation.access, head).await? else { return stranger() };
+    let Some(action) = Action::of(operation.access, head).await? else { return unauthenticated() };
     if head.headers.contains_key(header::ACCESS_KEY) {
         return admit_anonymous(app, client, operation, head, body).await;
     }
@@ -155,10 +161,11 @@ async fn admit(
     let active = budgets.begin(app.http.caller_active_max())?;
     budgets.spend(1)?;
     let body = read_body(app, operation, head, body, &authenticated, &budgets).await?;
-    Ok(Admitted { body, budgets, permits: Some(([active, None], permit(app)?)), _in_use: in_use })
+    let permits = Permits { _caller: active, _anonymous: None, _node: permit(app)? };
+    Ok(Admitted { body, budgets, permits: Some(permits), _in_use: in_use })
 }
 
-/// Does the same for a request with an access key.
+/// Like [`admit`], for a request with an access key.
 async fn admit_anonymous(
     app: &App,
     client: &ClientAddress,
@@ -176,7 +183,8 @@ async fn admit_anonymous(
     let active = budgets.begin(app.http.caller_active_max())?;
     budgets.spend(1)?;
     let body = read_body(app, operation, head, body, &Authenticated::default(), &budgets).await?;
-    let permits = Some(([active, Some(app.access_keys.begin()?)], permit(app)?));
+    let anonymous = Some(app.access_keys.begin()?);
+    let permits = Some(Permits { _caller: active, _anonymous: anonymous, _node: permit(app)? });
     Ok(Admitted { body, budgets, permits, _in_use: in_use })
 }
 
@@ -194,17 +202,18 @@ pub(crate) async fn read_body(
     budgets: &RequestBudgets,
 ) -> Result<Bytes, Problem> {
     // A device pays only for a body that it has signed: anyone can put another one behind its headers.
-    let nobody = &RequestBudgets::default();
-    let (as_it_comes, afterwards) =
-        if authenticated.is_signed() { (nobody, budgets) } else { (budgets, nobody) };
+    let unlimited = &RequestBudgets::default();
+    let while_reading = if authenticated.is_signed() { unlimited } else { budgets };
     let mut bytes = Bytes::new();
     if operation.request.is_some() {
         check_json(&head.headers)?;
         let limit = operation.body_max_bytes.unwrap_or(app.http.body_max_bytes);
-        bytes = read(body, limit, app.http.body_timeout, as_it_comes).await?;
+        bytes = read(body, limit, app.http.body_timeout, while_reading).await?;
     }
     authenticated.check_body(&bytes)?;
-    afterwards.spend(bytes.len() / BODY_UNIT_BYTES)?;
+    if authenticated.is_signed() {
+        budgets.spend(bytes.len() / BODY_UNIT_BYTES)?;
+    }
     Ok(bytes)
 }
 
@@ -227,9 +236,9 @@ fn charge(budgets: RequestBudgets, response: Response) -> Response {
 
 /// A request that is served to its end even if its client disconnects. The shard does the work anyway; if the
 /// request were dropped, that work would be neither paid nor counted as concurrent.
-struct ToTheEnd(Option<BoxFuture<'static, Response>>);
+struct RunToCompletion(Option<BoxFuture<'static, Response>>);
 
-impl ToTheEnd {
+impl RunToCompletion {
     async fn wait(mut self) -> Result<Response, Problem> {
         let response = self.0.as_mut().ok_or_else(internal)?.await;
         self.0 = None;
@@ -237,7 +246,7 @@ impl ToTheEnd {
     }
 }
 
-impl Drop for ToTheEnd {
+impl Drop for RunToCompletion {
     fn drop(&mut self) {
         // A future that has panicked must not be polled again.
         if let Some(rest) = self.0.take().filter(|_| !std::thread::panicking())

@@ -68,7 +68,7 @@ impl ForwardedRequests {
     async fn derive_command(&self, request: Bytes, by: NodeId) -> Result<Command, Problem> {
         let app = self.app()?;
         let (operation, request) =
-            self.admit(&app, &request, by).await.map_err(|Rejection(it)| it)?;
+            self.admit(&app, &request, by).await.map_err(|Rejection(problem)| problem)?;
         match operation.to_command {
             Some(ToCommand::Write(to_write)) => to_write(&app, &request).await?.check.await,
             Some(ToCommand::Restore(to_step)) => {
@@ -81,7 +81,7 @@ impl ForwardedRequests {
     async fn derive_change(&self, request: Bytes, by: NodeId) -> Result<MembershipChange, Problem> {
         let app = self.app()?;
         let (operation, request) =
-            self.admit(&app, &request, by).await.map_err(|Rejection(it)| it)?;
+            self.admit(&app, &request, by).await.map_err(|Rejection(problem)| problem)?;
         let Some(ToCommand::Membership(to_change)) = operation.to_command else {
             return Err(not_forwarded());
         };
@@ -117,9 +117,10 @@ impl ForwardedRequests {
             let action =
                 Action::of(operation.access, &mut head).await?.ok_or_else(not_forwarded)?;
             let authenticated = app.authenticator.authenticate(&mut head, action).await?;
-            let nobody = RequestBudgets::default();
-            let body = read_body(app, operation, &head, &mut body, &authenticated, &nobody).await?;
-            head.extensions.insert(nobody);
+            let unlimited = RequestBudgets::default();
+            let body =
+                read_body(app, operation, &head, &mut body, &authenticated, &unlimited).await?;
+            head.extensions.insert(unlimited);
             body
         };
         Ok((operation, WriteRequest { head, body, forwarded_by: Some(by) }))

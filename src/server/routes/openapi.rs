@@ -45,11 +45,11 @@ const CLIENTS: &str = "clients";
 const OPERATORS: &str = "operators";
 
 const DESCRIPTION: &str = "\
-Bytes are base64url without padding; users are percent-encoded in paths; a request with an unknown \
-field is refused, a reply may gain fields. Problems are documents of RFC 9457 with a stable `code`. \
+Binary values are base64url without padding, and user names in paths are percent-encoded. A request with an unknown \
+field is refused, but responses may gain fields. Errors are problem documents (RFC 9457) with a stable `code`. \
 Operations for clients are served on the public listener, those for operators on the admin listener. \
 The admin listener also serves `diagnosis` and `erase`. \
-Where this node requires no authentication, the first requirement of an operation is empty.";
+If this node requires no authentication for an operation, its first security requirement is empty.";
 
 const EVENTS: &str = "\
 Server-sent events. The name of each is the `event` of the schema `Event`, and its data is the `data`, as one line of \
@@ -79,7 +79,7 @@ const SIGNATURE: [(&str, &str, &str); 3] = [
     (
         "signature_input",
         header::SIGNATURE_INPUT,
-        "What the device signed, when and until when (RFC 9421): the method, the authority, the \
+        "The signature's components and validity period (RFC 9421). It covers the method, the authority, the \
          path, the query and the digest, with the tag `oncekey`.",
     ),
     ("signature", header::SIGNATURE, "The signature, by the device's authentication key."),
@@ -131,7 +131,7 @@ fn components() -> Components {
          names another claim. It stands in for a device's signature only if `auth.devices` allows \
          that.",
     );
-    let operator = bearer("The same with the scope of operators.");
+    let operator = bearer("A token of the account system with the scope in `auth.operator_scope`.");
     let access_key = ApiKeyValue::with_description(
         header::ACCESS_KEY,
         "The access key of the user in the path: 16 bytes in base64url. Send no other credentials with it.",
@@ -140,8 +140,14 @@ fn components() -> Components {
         .schemas_from_iter(schemas)
         .security_scheme(TOKEN, user)
         .security_scheme(ACCESS_KEY, SecurityScheme::ApiKey(ApiKey::Header(access_key)))
-        .security_scheme(SUPPORT_TOKEN, bearer("A token with the scope of support."))
-        .security_scheme(ERASE_TOKEN, bearer("A token with the scope for erasing."))
+        .security_scheme(
+            SUPPORT_TOKEN,
+            bearer("A token of the account system with the scope in `auth.support_scope`."),
+        )
+        .security_scheme(
+            ERASE_TOKEN,
+            bearer("A token of the account system with the scope in `auth.erase_scope`."),
+        )
         .security_scheme(OPERATOR_TOKEN, operator);
     let signature = SIGNATURE.into_iter();
     let components = signature.fold(components, |components, (name, field, description)| {
@@ -152,10 +158,9 @@ fn components() -> Components {
 }
 
 fn described(operation: &Operation, required: RequiredAuth) -> OperationBuilder {
-    let (tag, is_required) = match operation.is_for_operators() {
-        true => (OPERATORS, required.operators),
-        false => (CLIENTS, required.clients),
-    };
+    let is_for_operators = operation.is_for_operators();
+    let tag = if is_for_operators { OPERATORS } else { CLIENTS };
+    let is_required = if is_for_operators { required.operators } else { required.clients };
     let (mut securities, mut auth_codes) = authentication(operation.access);
     if operation.takes_access_key {
         securities.push(SecurityRequirement::new(ACCESS_KEY, [""; 0]));
@@ -300,14 +305,16 @@ fn parameters(operation: &Operation) -> Vec<Parameter> {
         let schema = ObjectBuilder::new().schema_type(Type::String).into();
         let name = header::ON_BEHALF_OF;
         let mut user = parameter(name, ParameterIn::Header, Required::False, schema);
-        user.description = Some("The user for whom a backend asks, percent-encoded.".to_owned());
+        user.description = Some(
+            "The user on whose behalf a backend makes the request, percent-encoded.".to_owned(),
+        );
         parameters.push(user);
     }
     parameters
 }
 
 fn success(reply: &Reply) -> (&'static str, Response) {
-    let response = ResponseBuilder::new().description("done");
+    let response = ResponseBuilder::new().description("The request succeeded.");
     match reply {
         Reply::Routed(body) => {
             ("200", routed(response.content("application/json", json(*body))).build())
@@ -414,14 +421,14 @@ mod tests {
         let events = described["components"]["schemas"]["Event"]["oneOf"].as_array().unwrap();
         let names: Vec<_> = events
             .iter()
-            .map(|it| described.pointer(&it["$ref"].as_str().unwrap()[1..]).unwrap())
-            .map(|it| it["properties"]["event"]["enum"][0].clone())
+            .map(|event| described.pointer(&event["$ref"].as_str().unwrap()[1..]).unwrap())
+            .map(|schema| schema["properties"]["event"]["enum"][0].clone())
             .collect();
         assert_eq!(names, Event::NAMES);
         assert!(
             !["crate::", "oncekey_types::", "[`"]
                 .iter()
-                .any(|it| described.to_string().contains(it))
+                .any(|fragment| described.to_string().contains(fragment))
         );
     }
 

@@ -103,7 +103,7 @@ pub(crate) enum Reply {
     Routed(Schemas),
     /// 200 with JSON.
     Json(Schemas),
-    /// 204 after a commit, with these headers.
+    /// 204 after a commit, with the same headers as [`Routed`](Self::Routed).
     RoutedEmpty,
     /// 204.
     Empty,
@@ -114,7 +114,7 @@ pub(crate) enum Reply {
 use Reply::{Empty, Json, Other, Routed, RoutedEmpty};
 use ToCommand::{Membership, Restore, Write};
 
-/// An operation of operators, unless [`by`](Operation::by) says otherwise.
+/// An operation of operators, unless [`access`](Operation::access()) says otherwise.
 const fn operation(
     method: HttpMethod,
     path: &'static str,
@@ -160,17 +160,17 @@ impl Operation {
     }
 
     /// Says who may call the operation.
-    const fn by(self, access: Access) -> Self {
+    const fn access(self, access: Access) -> Self {
         Self { access, ..self }
     }
 
-    /// Lets the holders of the user's access key call it without a name.
+    /// Lets the holders of the user's access key call it anonymously.
     const fn or_anonymous(self) -> Self {
         Self { takes_access_key: true, ..self }
     }
 
     /// Gives it a summary for the OpenAPI description.
-    const fn does(self, summary: &'static str) -> Self {
+    const fn summary(self, summary: &'static str) -> Self {
         Self { summary, ..self }
     }
 
@@ -183,12 +183,12 @@ impl Operation {
         Self { query, ..self }
     }
 
-    const fn takes(self, body: Schemas) -> Self {
+    const fn body(self, body: Schemas) -> Self {
         Self { request: Some(body), ..self }
     }
 
     /// Gives its body another limit.
-    const fn up_to(self, bytes: usize) -> Self {
+    const fn body_max_bytes(self, bytes: usize) -> Self {
         Self { body_max_bytes: Some(bytes), ..self }
     }
 
@@ -197,7 +197,7 @@ impl Operation {
     }
 
     /// Lists the problems that it may respond with instead.
-    const fn or(self, codes: &'static [&'static [Code]]) -> Self {
+    const fn problems(self, codes: &'static [&'static [Code]]) -> Self {
         Self { codes, ..self }
     }
 }
@@ -228,57 +228,58 @@ const DEVICE_LIST: &[Code] = &[
 
 pub(crate) static OPERATIONS: &[Operation] = &[
     operation(Get, path::USER, "user", handler!(users::user))
-        .does("The devices of a user and its device list. Takes no key.")
-        .by(Access::ReadUser)
+        .summary("Get the devices and the device list of a user. Consumes no prekey.")
+        .access(Access::ReadUser)
         .or_anonymous()
         .replies(Routed(json::<user::User>))
-        .or(&[&[UnknownUser]]),
+        .problems(&[&[UnknownUser]]),
     operation(Delete, path::USER, "erase", handler!(users::erase))
-        .does("Erase a user, and free the name. With an Idempotency-Key, a retry spares the name's next owner. \
-               Keep the reply's header Oncekey-Next-Registration with the name: a restore needs both.")
-        .by(Access::Erase)
+        .summary("Erase a user, and free the name. With an Idempotency-Key, a retry does not erase the name's next owner. \
+               Store the response header Oncekey-Next-Registration with the name: a restore needs both.")
+        .access(Access::Erase)
         .forwarded(Write(boxed!(users::erase_command)))
         .query(QueryParams::Erasure)
         .replies(RoutedEmpty)
-        .or(&[&[MalformedHeader, UnknownUser]]),
+        .problems(&[&[MalformedHeader, UnknownUser]]),
     operation(Get, path::DIAGNOSIS, "diagnosis", handler!(diagnosis::diagnosis))
-        .does("Why senders do or do not reach a user: devices, pools, limits and the log. Takes no key.")
-        .by(Access::Support)
+        .summary("Diagnose why senders can or cannot reach a user: devices, pools, rate limits and the transparency log. \
+               Consumes no prekey.")
+        .access(Access::Support)
         .query(QueryParams::Sender)
         .replies(Json(json::<diagnosis_types::Diagnosis>))
-        .or(&[&[UnknownUser, NoQuorum]]),
+        .problems(&[&[UnknownUser, NoQuorum]]),
     operation(Post, path::USERS, "users", handler!(users::users))
-        .does("The devices and device lists of several users. Takes no key.")
-        .by(Access::ReadUser)
-        .takes(json::<user::ReadUsers>)
+        .summary("Get the devices and device lists of several users. Consumes no prekey.")
+        .access(Access::ReadUser)
+        .body(json::<user::ReadUsers>)
         .replies(Json(json::<user::Users>))
-        .or(&[&[LimitExceeded, ReplyTooLarge]]),
+        .problems(&[&[LimitExceeded, ReplyTooLarge]]),
     operation(Put, path::DEVICE, "register", handler!(devices::register))
-        .does("Register a device, or replace its registration.")
-        .by(Access::Register)
+        .summary("Register a device, or replace its registration.")
+        .access(Access::Register)
         .forwarded(Write(boxed!(devices::register_command)))
-        .takes(json::<device::Register>)
+        .body(json::<device::Register>)
         .replies(Routed(json::<device::Registered>))
-        .or(&[
+        .problems(&[
             &[RegistrationChanged, UnknownDevice, EpochChanged, TooManyDevices, UserErased],
             DEVICE_LIST,
             ONE_TIME_PREKEYS,
             SIGNED_PREKEY,
         ]),
     operation(Delete, path::DEVICE, "remove", handler!(devices::remove))
-        .does("Remove a device and all its keys.")
-        .by(Access::Remove)
+        .summary("Remove a device and all its keys.")
+        .access(Access::Remove)
         .forwarded(Write(boxed!(devices::remove_command)))
         .query(QueryParams::Removal)
         .replies(RoutedEmpty)
-        .or(&[&[UnknownUser, UnknownDevice, SeqMissing, StaleSeq, RegistrationChanged], &[RemovalNotAllowed]]),
+        .problems(&[&[UnknownUser, UnknownDevice, SeqMissing, StaleSeq, RegistrationChanged], &[RemovalNotAllowed]]),
     operation(Put, path::SIGNED_PREKEY, "replace_signed_prekey", handler!(devices::replace_signed_prekey))
-        .does("Replace the signed prekey of a device.")
-        .by(Access::Device)
+        .summary("Replace the signed prekey of a device.")
+        .access(Access::Device)
         .forwarded(Write(boxed!(devices::replace_signed_prekey_command)))
-        .takes(json::<device::ReplaceSignedPreKey>)
+        .body(json::<device::ReplaceSignedPreKey>)
         .replies(Routed(json::<device::Pool>))
-        .or(&[
+        .problems(&[
             &[
                 UnknownUser,
                 UnknownDevice,
@@ -290,42 +291,43 @@ pub(crate) static OPERATIONS: &[Operation] = &[
             SIGNED_PREKEY,
         ]),
     operation(Post, path::ONE_TIME_PREKEYS, "add_one_time_prekeys", handler!(devices::add_one_time_prekeys))
-        .does("Add one-time prekeys to a pool of a device, or replace that pool.")
-        .by(Access::Device)
+        .summary("Add one-time prekeys to a pool of a device, or replace that pool.")
+        .access(Access::Device)
         .forwarded(Write(boxed!(devices::add_one_time_prekeys_command)))
-        .takes(json::<device::AddOneTimePreKeys>)
+        .body(json::<device::AddOneTimePreKeys>)
         .replies(Routed(json::<device::Pool>))
-        .or(&[
+        .problems(&[
             &[UnknownUser, UnknownDevice, StaleSeq, EpochChanged, RegistrationChanged],
             ONE_TIME_PREKEYS,
         ]),
     operation(Get, path::PREKEYS, "status", handler!(devices::status))
-        .does("The keys of a device that the server has.")
-        .by(Access::DeviceOrSupport)
+        .summary("Get the status of the prekeys that the server holds for a device.")
+        .access(Access::DeviceOrSupport)
         .query(QueryParams::PreKeyKind)
         .replies(Routed(json::<device::Status>))
-        .or(&[&[UnknownUser, UnknownDevice]]),
+        .problems(&[&[UnknownUser, UnknownDevice]]),
     operation(Put, path::ACCESS_KEY, "put_access_key", handler!(devices::put_access_key))
-        .does("Set or replace the access key of the device's user, with which contacts ask without a name.")
-        .by(Access::Device)
+        .summary("Set or rotate the access key of the device's user, with which contacts make anonymous requests.")
+        .access(Access::Device)
         .forwarded(Write(boxed!(devices::put_access_key_command)))
-        .takes(json::<device::PutAccessKey>)
+        .body(json::<device::PutAccessKey>)
         .replies(RoutedEmpty)
-        .or(&[&[UnknownUser, UnknownDevice, RegistrationChanged, DeviceNotListed, StaleAccessKey, LimitExceeded]]),
+        .problems(&[&[UnknownUser, UnknownDevice, RegistrationChanged, DeviceNotListed, StaleAccessKey, LimitExceeded]]),
     operation(Put, path::DEVICE_LIST, "put_device_list", handler!(users::put_device_list))
-        .does("Store the next signed device list of a user.")
-        .by(Access::DeviceList)
+        .summary("Store the next signed device list of a user.")
+        .access(Access::DeviceList)
         .forwarded(Write(boxed!(users::put_device_list_command)))
-        .takes(json::<key::DeviceList>)
+        .body(json::<key::DeviceList>)
         .replies(Routed(json::<user::DeviceListPut>))
-        .or(&[&[UnknownUser, UserErased], DEVICE_LIST]),
+        .problems(&[&[UnknownUser, UserErased], DEVICE_LIST]),
     operation(Post, path::USER_BUNDLES, "fetch", handler!(bundles::fetch))
-        .does("A bundle for each device of a user, each with a one-time prekey.")
-        .by(Access::Fetch)
+        .summary("Fetch a prekey bundle for each device of a user. Each bundle consumes a one-time prekey, if one is \
+               available.")
+        .access(Access::Fetch)
         .or_anonymous()
-        .takes(json::<bundle::Fetch>)
+        .body(json::<bundle::Fetch>)
         .replies(Routed(json::<bundle::Fetched>))
-        .or(&[&[
+        .problems(&[&[
             UnknownUser,
             UnknownDevice,
             OneTimePreKeyRequired,
@@ -334,154 +336,157 @@ pub(crate) static OPERATIONS: &[Operation] = &[
             IdempotencyKeyTooShort,
         ]]),
     operation(Post, path::BUNDLES, "fetch_many", handler!(bundles::fetch_many))
-        .does("Bundles of several users, each a fetch of its own.")
-        .by(Access::Fetch)
-        .takes(json::<bundle::FetchMany>)
+        .summary("Fetch the prekey bundles of several users. Each user succeeds or fails independently.")
+        .access(Access::Fetch)
+        .body(json::<bundle::FetchMany>)
         .replies(Json(json::<bundle::FetchedMany>))
-        .or(&[&[LimitExceeded, ReplyTooLarge]]),
+        .problems(&[&[LimitExceeded, ReplyTooLarge]]),
     operation(Get, path::EVENTS, "events", handler!(events::events))
-        .does("Notifies a device of changes, as they happen.")
-        .by(Access::Events)
+        .summary("Open a stream of server-sent events that notifies a device of changes.")
+        .access(Access::Events)
         .query(QueryParams::Device)
         .replies(Other(EVENT_STREAM))
-        .or(&[&[UnknownUser, UnknownDevice, RegistrationChanged, NoQuorum]]),
+        .problems(&[&[UnknownUser, UnknownDevice, RegistrationChanged, NoQuorum]]),
     operation(Post, path::REPORTS, "report", handler!(reports::report))
-        .does("Report why handshakes failed, in numbers.")
-        .by(Access::Report)
-        .takes(json::<report::Report>)
-        .or(&[&[LimitExceeded, TooManyReports]]),
+        .summary("Report the number of failed handshakes, by reason.")
+        .access(Access::Report)
+        .body(json::<report::Report>)
+        .problems(&[&[LimitExceeded, TooManyReports]]),
     operation(Get, path::TLOG_CHECKPOINT, "tlog_checkpoint", handler!(tlog::checkpoint))
-        .does("The head of the transparency log of an epoch, with its signatures (c2sp.org/tlog-tiles).")
-        .by(Access::OpenRateLimited)
+        .summary("Get the signed checkpoint of the transparency log of an epoch (c2sp.org/tlog-tiles).")
+        .access(Access::OpenRateLimited)
         .replies(Other(tlog::CHECKPOINT))
-        .or(&[&[NotFound, NoQuorum]]),
+        .problems(&[&[NotFound, NoQuorum]]),
     operation(Get, path::TLOG_TILE, "tlog_tile", handler!(tlog::tile))
-        .does("A part of the transparency log of an epoch (c2sp.org/tlog-tiles).")
-        .by(Access::OpenRateLimited)
+        .summary("Get a tile of the transparency log of an epoch (c2sp.org/tlog-tiles).")
+        .access(Access::OpenRateLimited)
         .replies(Other(tlog::TILE))
-        .or(&[&[NotFound, NoQuorum]]),
+        .problems(&[&[NotFound, NoQuorum]]),
     operation(Get, path::HEALTHZ, "healthz", handler!(admin::healthz))
-        .does("Whether a load balancer should send clients to this node.")
-        .by(Access::OpenUnlimited)
+        .summary("Check whether a load balancer should send clients to this node.")
+        .access(Access::OpenUnlimited)
         .query(QueryParams::Any)
         .replies(Json(json::<cluster_types::Serving>))
-        .or(&[&[NotReady]]),
+        .problems(&[&[NotReady]]),
     operation(Get, path::LIVEZ, "livez", handler!(admin::livez))
-        .does("Whether the process runs.")
-        .by(Access::OpenOnAdmin)
+        .summary("Check whether the process is alive.")
+        .access(Access::OpenOnAdmin)
         .query(QueryParams::Any)
         .replies(Json(json::<cluster_types::Health>)),
     operation(Get, path::READYZ, "readyz", handler!(admin::readyz))
-        .does("Whether the node can serve all shards.")
-        .by(Access::OpenOnAdmin)
+        .summary("Check whether the node can serve all shards.")
+        .access(Access::OpenOnAdmin)
         .query(QueryParams::Any)
         .replies(Json(json::<cluster_types::Health>))
-        .or(&[&[NotReady]]),
+        .problems(&[&[NotReady]]),
     operation(Get, path::METRICS, "metrics", handler!(metrics::metrics))
-        .does("Metrics for Prometheus.")
-        .by(Access::OpenOnAdmin)
+        .summary("Get the node's metrics for Prometheus.")
+        .access(Access::OpenOnAdmin)
         .query(QueryParams::Any)
         .replies(Other(CONTENT_TYPE)),
     operation(Get, path::OPENAPI, "openapi", handler!(admin::openapi))
-        .does("This description.")
+        .summary("Get this OpenAPI description.")
         .replies(Other("application/json")),
     operation(Get, path::CLUSTER, "cluster", handler!(cluster::cluster))
-        .does("The cluster as this node sees it.")
+        .summary("Get the status of the cluster as this node sees it.")
         .query(QueryParams::State)
         .replies(Json(json::<cluster_types::Cluster>)),
     operation(Get, path::STATUS_PAGE, "status_page", handler!(status_page::page))
-        .does("A page that shows the cluster. It asks for a token itself.")
-        .by(Access::OpenOnAdmin)
+        .summary("Get the HTML status page. The page itself asks for an operator's token.")
+        .access(Access::OpenOnAdmin)
         .replies(Other("text/html")),
     operation(Post, path::CLUSTER_REPLACE, "replace", handler!(cluster::replace))
-        .does("Replace a lost node by a new one.")
+        .summary("Replace a lost node by a new one.")
         .forwarded(Membership(boxed!(cluster::replace_change)))
-        .takes(json::<cluster_types::Replace>)
-        .or(&[&[UnknownNode, MembershipConflict, NoQuorum]]),
+        .body(json::<cluster_types::Replace>)
+        .problems(&[&[UnknownNode, MembershipConflict, NoQuorum]]),
     operation(Post, path::CLUSTER_INIT, "init", handler!(cluster::init))
-        .does("Form a cluster of this node and others, all of them new.")
-        .takes(json::<cluster_types::Init>)
-        .or(&[&[LimitExceeded, MembershipConflict, NoQuorum]]),
+        .summary("Bootstrap a cluster from this node and other new nodes.")
+        .body(json::<cluster_types::Init>)
+        .problems(&[&[LimitExceeded, MembershipConflict, NoQuorum]]),
     operation(Post, path::CLUSTER_JOIN, "join", handler!(cluster::join))
-        .does("Admit nodes that have asked to join, or cancel their drain.")
+        .summary("Admit nodes that have asked to join, or cancel their drain.")
         .forwarded(Membership(boxed!(cluster::join_change)))
-        .takes(json::<cluster_types::Join>)
-        .or(&[&[LimitExceeded, UnknownNode, MembershipConflict, NoQuorum]]),
+        .body(json::<cluster_types::Join>)
+        .problems(&[&[LimitExceeded, UnknownNode, MembershipConflict, NoQuorum]]),
     operation(Post, path::CLUSTER_DRAIN, "drain", handler!(cluster::drain))
-        .does("Move everything away from nodes, then remove them.")
+        .summary("Move all replicas off nodes, then remove the nodes from the cluster.")
         .forwarded(Membership(boxed!(cluster::drain_change)))
-        .takes(json::<cluster_types::Drain>)
-        .or(&[&[LimitExceeded, UnknownNode, MembershipConflict, NoQuorum]]),
+        .body(json::<cluster_types::Drain>)
+        .problems(&[&[LimitExceeded, UnknownNode, MembershipConflict, NoQuorum]]),
     operation(Post, path::CLUSTER_PAUSE, "pause", handler!(cluster::pause))
-        .does("Pause a node, so that it leads no shard while another node can, or resume it.")
+        .summary("Pause a node, so that it leads no shard while another node can, or resume it.")
         .forwarded(Membership(boxed!(cluster::pause_change)))
-        .takes(json::<cluster_types::Pause>)
-        .or(&[&[UnknownNode, MembershipConflict, NoQuorum]]),
+        .body(json::<cluster_types::Pause>)
+        .problems(&[&[UnknownNode, MembershipConflict, NoQuorum]]),
     operation(Post, path::CLUSTER_REGIONS, "regions", handler!(cluster::regions))
-        .does("Choose the regions that vote, in the order in which they should lead.")
+        .summary("Set the voting regions, in order of preference for leadership.")
         .forwarded(Membership(boxed!(cluster::regions_change)))
-        .takes(json::<cluster_types::Regions>)
-        .or(&[&[LimitExceeded, MembershipConflict, NoQuorum]]),
+        .body(json::<cluster_types::Regions>)
+        .problems(&[&[LimitExceeded, MembershipConflict, NoQuorum]]),
     operation(Post, path::CLUSTER_SPLIT, "split", handler!(cluster::split))
-        .does("Split shards until there are so many, or as many as fit the nodes.")
+        .summary("Split shards until the cluster has the given number, or as many as fit its nodes.")
         .forwarded(Membership(boxed!(cluster::split_change)))
-        .takes(json::<cluster_types::Split>)
-        .or(&[&[MembershipConflict, NoQuorum]]),
+        .body(json::<cluster_types::Split>)
+        .problems(&[&[MembershipConflict, NoQuorum]]),
     operation(Post, path::CLUSTER_FINALIZE, "finalize", handler!(version::finalize))
-        .does("Raise the cluster version after an upgrade. No node can be downgraded afterwards.")
+        .summary("Raise the cluster version after an upgrade. No node can be downgraded afterwards.")
         .forwarded(Membership(boxed!(version::finalize_change)))
-        .takes(json::<oncekey_api::version::Finalize>)
-        .or(&[&[MembershipConflict, NoQuorum]]),
+        .body(json::<oncekey_api::version::Finalize>)
+        .problems(&[&[MembershipConflict, NoQuorum]]),
     operation(Post, path::CLUSTER_CHECK, "check", handler!(check::check))
-        .does("Have every node scrub its replicas, or see how far they are.")
-        .takes(json::<check_types::Check>)
+        .summary("Start a scrub of the replicas on every node, or get its progress.")
+        .body(json::<check_types::Check>)
         .replies(Json(json::<check_types::CheckStatus>))
-        .or(&[&[NotReady]]),
+        .problems(&[&[NotReady]]),
     operation(Get, path::BACKUP, "backup_plan", handler!(backup::plan))
-        .does("What there is to back up.")
+        .summary("Get what a backup needs to know: the cluster's identity, its members and this node's replicas.")
         .replies(Json(json::<backup_types::Plan>))
-        .or(&[&[NotReady]]),
+        .problems(&[&[NotReady]]),
     operation(Post, path::BACKUP, "record_backup", handler!(backup::record))
-        .does("Record that a backup is complete.")
+        .summary("Record that a backup is complete.")
         .forwarded(Membership(boxed!(backup::record_change)))
-        .takes(json::<backup_types::Completed>)
-        .or(&[&[NoQuorum]]),
+        .body(json::<backup_types::Completed>)
+        .problems(&[&[NoQuorum]]),
     operation(Get, path::BACKUP_USERS, "backup_users", handler!(backup::users))
-        .does("The users from oncekey-backup-from to this hash, as frames: a length of four bytes and a chunk.")
+        .summary("Stream a backup of the users whose hashes lie between the response header oncekey-backup-from and `to`. \
+               Each frame is a four-byte length followed by a chunk.")
         .replies(Other("application/octet-stream"))
-        .or(&[&[NotReady, NoQuorum]]),
+        .problems(&[&[NotReady, NoQuorum]]),
     operation(Get, path::BACKUP_REPLICA, "backup_replica", handler!(backup::replica))
-        .does("The same from this node's replica, without a quorum. May lack the newest entries.")
+        .summary("Stream a backup of a range of users from this node's replica, without a quorum. It may lack the newest \
+               writes.")
         .replies(Other("application/octet-stream"))
-        .or(&[&[NotReady]]),
+        .problems(&[&[NotReady]]),
     operation(Post, path::RESTORE, "restore", handler!(restore::begin))
-        .does("Begin to fill a new cluster from a backup. With epoch 0, only ask in which epoch that has begun.")
+        .summary("Begin restoring a backup into a new cluster. With epoch 0, only get the epoch of a restore that has \
+               already begun.")
         .forwarded(Restore(boxed!(restore::begin_command)))
-        .takes(json::<backup_types::Restore>)
+        .body(json::<backup_types::Restore>)
         .replies(Json(json::<backup_types::Restored>))
-        .or(&[&[ClusterNotNew, NoQuorum]]),
+        .problems(&[&[ClusterNotNew, NoQuorum]]),
     operation(Post, path::RESTORE_RECORDS, "restore_records", handler!(restore::records))
-        .does("Add a chunk of a backup, which is the body, to the new cluster.")
-        .or(&[&[ClusterNotNew, EpochChanged, InvalidBody, LimitExceeded, BodyTooLarge, NoQuorum]]),
+        .summary("Restore one chunk of a backup, which is the request body.")
+        .problems(&[&[ClusterNotNew, EpochChanged, InvalidBody, LimitExceeded, BodyTooLarge, NoQuorum]]),
     operation(Post, path::RESTORE_ERASURES, "restore_erasures", handler!(restore::erasures))
-        .does("Erase the users of the backup who have these names. Send it after all chunks.")
-        .takes(json::<backup_types::Erasures>)
-        .or(&[&[ClusterNotNew, EpochChanged, LimitExceeded, NoQuorum]]),
+        .summary("Erase the named users from the restored data. Send this after all chunks.")
+        .body(json::<backup_types::Erasures>)
+        .problems(&[&[ClusterNotNew, EpochChanged, LimitExceeded, NoQuorum]]),
     operation(Post, path::RESTORE_END, "restore_end", handler!(restore::end))
-        .does("Finish the restore. The cluster serves clients from then on.")
+        .summary("Finish the restore. The cluster serves clients from then on.")
         .replies(Json(json::<backup_types::Restored>))
-        .or(&[&[ClusterNotNew, EpochChanged, NoQuorum]]),
+        .problems(&[&[ClusterNotNew, EpochChanged, NoQuorum]]),
     operation(Post, path::IMPORT, "import_device", handler!(import::import))
-        .does("Import a device and its keys from another prekey server.")
+        .summary("Import a device and its keys from another prekey server.")
         .forwarded(Write(boxed!(import::import_command)))
-        .takes(json::<import_types::Device>)
-        .up_to(limits::IMPORT_LINE_MAX_BYTES)
+        .body(json::<import_types::Device>)
+        .body_max_bytes(limits::IMPORT_LINE_MAX_BYTES)
         .replies(Json(json::<import_types::Imported>))
-        .or(&[IMPORT, ONE_TIME_PREKEYS, SIGNED_PREKEY]),
+        .problems(&[IMPORT, ONE_TIME_PREKEYS, SIGNED_PREKEY]),
     operation(Post, path::IMPORT_DRY_RUN, "import_dry_run", handler!(import::dry_run))
-        .does("Check whether a device would be imported. Changes nothing.")
-        .takes(json::<import_types::Device>)
-        .up_to(limits::IMPORT_LINE_MAX_BYTES)
+        .summary("Check whether a device would be imported. Changes nothing.")
+        .body(json::<import_types::Device>)
+        .body_max_bytes(limits::IMPORT_LINE_MAX_BYTES)
         .replies(Json(json::<import_types::Imported>))
-        .or(&[IMPORT, ONE_TIME_PREKEYS, SIGNED_PREKEY]),
+        .problems(&[IMPORT, ONE_TIME_PREKEYS, SIGNED_PREKEY]),
 ];

@@ -50,8 +50,8 @@ pub(super) async fn admit(
         operation.query.check(&head.uri)?;
         if operation.request.is_some() {
             let operator = Authenticated::default();
-            let nobody = RequestBudgets::default();
-            *body = read_body(app, operation, head, body, &operator, &nobody).await?.into();
+            let unlimited = RequestBudgets::default();
+            *body = read_body(app, operation, head, body, &operator, &unlimited).await?.into();
         }
     }
     Ok(in_use)
@@ -60,26 +60,28 @@ pub(super) async fn admit(
 /// Refuses cross-site requests of browsers. Where operators need no token, `Host` must also be a
 /// loopback name, against DNS rebinding.
 pub(super) fn check_site(head: &Parts, required: RequiredAuth) -> Result<(), Problem> {
-    let text = |name| head.headers.get(name).map(|value| value.to_str().unwrap_or_default());
+    let header_value =
+        |name| head.headers.get(name).map(|value| value.to_str().unwrap_or_default());
     let foreign = |detail: String| Err(Problem::new(Code::CrossSiteRequest, detail));
-    let host = text("host").unwrap_or_default();
+    let host = header_value("host").unwrap_or_default();
     let name = host.parse::<Authority>();
     if !required.operators && !name.is_ok_and(|name| host::is_loopback(name.host())) {
         return foreign(format!("{host:?} is not a loopback name; use localhost or 127.0.0.1"));
     }
     let same_origin = |origin: &str| origin.split_once("://").is_some_and(|(_, site)| site == host);
-    if text("origin").is_some_and(|origin| !same_origin(origin)) {
+    if header_value("origin").is_some_and(|origin| !same_origin(origin)) {
         return foreign("the request comes from a page of another site".to_owned());
     }
     // A link may lead to the page, which shows nothing by itself.
     let is_ours = |site| ["same-origin", "none"].contains(&site);
     if head.uri.path() != path::STATUS_PAGE
-        && text("sec-fetch-site").is_some_and(|site| !is_ours(site))
+        && header_value("sec-fetch-site").is_some_and(|site| !is_ours(site))
     {
         return foreign("a page of another site made the browser send this request".to_owned());
     }
     // A page can send neither type to another site without asking first.
-    let is_harmless = [None, Some("application/octet-stream")].contains(&text("content-type"));
+    let is_harmless =
+        [None, Some("application/octet-stream")].contains(&header_value("content-type"));
     if head.method == Method::POST && !is_harmless {
         check_json(&head.headers)?;
     }

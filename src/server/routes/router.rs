@@ -50,9 +50,15 @@ type RouterEntry = (&'static str, MethodFilter, Endpoint);
 
 /// The routes of the operations that are `included`.
 fn routes(included: fn(&Operation) -> bool) -> impl Iterator<Item = RouterEntry> {
-    OPERATIONS.iter().enumerate().filter(move |(_, it)| included(it)).map(|(position, it)| {
-        (it.path, it.method_filter(), Endpoint { position: Some(position), handler: it.handler })
-    })
+    OPERATIONS.iter().enumerate().filter(move |(_, operation)| included(operation)).map(
+        |(position, operation)| {
+            (
+                operation.path,
+                operation.method_filter(),
+                Endpoint { position: Some(position), handler: operation.handler },
+            )
+        },
+    )
 }
 
 /// A router that passes every request to `receive`. It uses no layers, because each would cost every request
@@ -67,7 +73,9 @@ fn router<F: Future<Output = Response> + Send + 'static>(
     };
     let unknown = |handler| handler_for(Endpoint { position: None, handler });
     routes
-        .fold(Router::new(), |all, (path, method, it)| all.route(path, on(method, handler_for(it))))
+        .fold(Router::new(), |all, (path, method, endpoint)| {
+            all.route(path, on(method, handler_for(endpoint)))
+        })
         .fallback(unknown(handler!(not_found)))
         .method_not_allowed_fallback(unknown(handler!(method_not_allowed)))
         // Builds the services now, not for each request.
@@ -86,7 +94,7 @@ async fn method_not_allowed() -> Rejection {
 
 /// Makes the router of the listener for clients.
 pub(crate) fn public(app: Arc<App>, addresses: Arc<Addresses>) -> Router {
-    let routes = routes(|it| !it.is_for_operators());
+    let routes = routes(|operation| !operation.is_for_operators());
     router(routes, |endpoint, request| receive_from_client(app, addresses, endpoint, request))
 }
 

@@ -29,6 +29,14 @@ pub struct CertificateFiles {
     pub key: PathBuf,
 }
 
+/// The oldest version of TLS that a listener accepts.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum MinVersion {
+    /// TLS 1.2, with forward secrecy and authenticated encryption only.
+    Tls12,
+    Tls13,
+}
+
 /// The files with which nodes authenticate each other.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PeerFiles {
@@ -68,7 +76,7 @@ pub(super) struct Pair {
     pub(super) key: PrivateKeyDer<'static>,
     /// The hash of the files, by which a reload notices a change.
     pub(super) digest: Sha256,
-    /// When the first certificate of the chain to expire does so.
+    /// The earliest expiry time in the chain.
     pub(super) expires: UnixSeconds,
 }
 
@@ -87,11 +95,14 @@ impl CertificateFiles {
 /// The configuration of a listener for clients or operators.
 pub(super) fn server(
     files: &CertificateFiles,
-    allows_tls12: bool,
+    min_version: MinVersion,
 ) -> Result<Loaded<ServerConfig>, LoadError> {
     let Pair { chain, key, digest, expires } = pair(files)?;
     let mismatch = |error| files.mismatch(&error);
-    let versions: &[_] = if allows_tls12 { &[&TLS13, &TLS12] } else { &[&TLS13] };
+    let versions: &[_] = match min_version {
+        MinVersion::Tls12 => &[&TLS13, &TLS12],
+        MinVersion::Tls13 => &[&TLS13],
+    };
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(versions)
         .map_err(mismatch)?
@@ -106,19 +117,19 @@ pub(super) fn server(
 
 pub(super) fn pair(files: &CertificateFiles) -> Result<Pair, LoadError> {
     let mut digest = Sha256::new();
-    let text = read(&files.certificate, &mut digest)?;
-    let (chain, expires) = chain(&files.certificate, &text)?;
-    let text = read(&files.key, &mut digest)?;
-    let key = private_key(&files.key, &text)?;
+    let contents = read(&files.certificate, &mut digest)?;
+    let (chain, expires) = chain(&files.certificate, &contents)?;
+    let contents = read(&files.key, &mut digest)?;
+    let key = private_key(&files.key, &contents)?;
     Ok(Pair { chain, key, digest, expires })
 }
 
-/// The certificates in `text`, the content of `path`, and when the first of them expires.
+/// The certificates in the `contents` of `path`, and when the first of them expires.
 pub(crate) fn chain(
     path: &Path,
-    text: &[u8],
+    contents: &[u8],
 ) -> Result<(Vec<CertificateDer<'static>>, UnixSeconds), LoadError> {
-    let chain = all::<CertificateDer<'_>>(path, "certificate", text)?;
+    let chain = all::<CertificateDer<'_>>(path, "certificate", contents)?;
     let mut expires = UnixSeconds(u64::MAX);
     for certificate in &chain {
         expires = expires.min(expiry(path, certificate)?);
@@ -126,52 +137,57 @@ pub(crate) fn chain(
     Ok((chain, expires))
 }
 
-/// The private key in `text`, the content of `path`.
-pub(crate) fn private_key(path: &Path, text: &[u8]) -> Result<PrivateKeyDer<'static>, LoadError> {
+/// The private key in the `contents` of `path`.
+pub(crate) fn private_key(
+    path: &Path,
+    contents: &[u8],
+) -> Result<PrivateKeyDer<'static>, LoadError> {
     // The parser's error may quote the file.
     let reason = "has no private key in PEM: there is none, or it is damaged";
-    PrivateKeyDer::from_pem_slice(text).map_err(|_| LoadError::new(path, reason))
+    PrivateKeyDer::from_pem_slice(contents).map_err(|_| LoadError::new(path, reason))
 }
 
-/// The CA certificates in `text`, the content of `path`.
-pub(crate) fn authorities(path: &Path, text: &[u8]) -> Result<RootCertStore, LoadError> {
+/// The CA certificates in the `contents` of `path`.
+pub(crate) fn authorities(path: &Path, contents: &[u8]) -> Result<RootCertStore, LoadError> {
     let mut roots = RootCertStore::empty();
-    for authority in all::<CertificateDer<'_>>(path, "certificate", text)? {
+    for authority in all::<CertificateDer<'_>>(path, "certificate", contents)? {
         let failed = |error| LoadError::new(path, format!("is not a CA certificate: {error}"));
         roots.add(authority).map_err(failed)?;
     }
     Ok(roots)
 }
 
-/// The revocation lists in `text`, the content of `path`.
+/// The revocation lists in the `contents` of `path`.
 pub(crate) fn revocations(
     path: &Path,
-    text: &[u8],
+    contents: &[u8],
 ) -> Result<Vec<CertificateRevocationListDer<'static>>, LoadError> {
-    all(path, "revocation list", text)
+    all(path, "revocation list", contents)
 }
 
 /// Reads the file at `path`, and adds it to `digest`.
 pub(super) fn read(path: &Path, digest: &mut Sha256) -> Result<Zeroizing<Vec<u8>>, LoadError> {
     let failed = |error| LoadError::new(path, format!("cannot be read: {error}"));
     let file = File::open(path).map_err(failed)?;
-    let mut text = Zeroizing::new(Vec::with_capacity(limits::PEM_MAX_BYTES));
+    let mut contents = Zeroizing::new(Vec::with_capacity(limits::PEM_MAX_BYTES));
     let limit = u64::try_from(limits::PEM_MAX_BYTES).unwrap_or(u64::MAX);
-    file.take(limit).read_to_end(&mut text).map_err(failed)?;
-    if text.len() == limits::PEM_MAX_BYTES {
+    file.take(limit).read_to_end(&mut contents).map_err(failed)?;
+    if contents.len() == limits::PEM_MAX_BYTES {
         return Err(failed(io::Error::other(format!("it is not shorter than {limit} bytes"))));
     }
-    digest.update(Sha256::digest(&*text));
-    Ok(text)
+    digest.update(Sha256::digest(&*contents));
+    Ok(contents)
 }
 
-/// Every object of one kind in `text`; at least one.
-fn all<T: PemObject>(path: &Path, what: &'static str, text: &[u8]) -> Result<Vec<T>, LoadError> {
-    let found = T::pem_slice_iter(text).collect::<Result<Vec<T>, _>>();
-    let found = found.and_then(|found| match found.is_empty() {
-        true => Err(pem::Error::NoItemsFound),
-        false => Ok(found),
-    });
+/// Every object of one kind in `contents`; at least one.
+fn all<T: PemObject>(
+    path: &Path,
+    what: &'static str,
+    contents: &[u8],
+) -> Result<Vec<T>, LoadError> {
+    let found = T::pem_slice_iter(contents).collect::<Result<Vec<T>, _>>();
+    let found = found
+        .and_then(|found| if found.is_empty() { Err(pem::Error::NoItemsFound) } else { Ok(found) });
     found.map_err(|error| LoadError::new(path, format!("has no {what} in PEM: {error}")))
 }
 

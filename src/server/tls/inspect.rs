@@ -11,11 +11,11 @@ use rustls::{
 };
 use sha2::{Digest as _, Sha256};
 
-use super::{CertificateFiles, LoadError, PeerFiles, files, name, peers};
+use super::{CertificateFiles, LoadError, MinVersion, PeerFiles, files, name, peers};
 
 /// Why a listener for clients or operators cannot use `files`.
 pub(crate) fn server(files: &CertificateFiles) -> Vec<LoadError> {
-    faults([&files.certificate, &files.key], files::server(files, false).err())
+    faults([&files.certificate, &files.key], files::server(files, MinVersion::Tls13).err())
 }
 
 /// Why `node` of `cluster` cannot use `files`, or other nodes would refuse them.

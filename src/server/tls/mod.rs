@@ -20,7 +20,7 @@ use tokio::{sync::Notify, time::sleep};
 
 use self::peers::{PeerGuard, PeerTls};
 pub use self::{
-    files::{CertificateFiles, LoadError, PeerFiles},
+    files::{CertificateFiles, LoadError, MinVersion, PeerFiles},
     name::node_name,
 };
 pub(crate) use self::{
@@ -33,8 +33,8 @@ pub(crate) use self::{
 pub struct Tls {
     /// The certificate of the listener for clients.
     pub public: Option<CertificateFiles>,
-    /// Whether that listener also speaks TLS 1.2, with forward secrecy and authenticated encryption only.
-    pub public_allows_tls12: bool,
+    /// The oldest version of TLS that the listener for clients accepts.
+    pub public_min_version: MinVersion,
     /// The certificate of the listener for operators.
     pub admin: Option<CertificateFiles>,
     /// The files for connections between nodes.
@@ -47,15 +47,15 @@ pub struct Tls {
 /// A client that trusts the CA certificates in the file `path`.
 pub(crate) fn client(path: &Path) -> Result<ClientConfig, LoadError> {
     let roots = files::authorities(path, &files::read(path, &mut Sha256::new())?)?;
-    let unfit = |error| LoadError::new(path, format!("cannot be used: {error}"));
+    let unusable = |error| LoadError::new(path, format!("cannot be used: {error}"));
     let config = ClientConfig::builder_with_provider(files::provider());
-    let config = config.with_safe_default_protocol_versions().map_err(unfit)?;
+    let config = config.with_safe_default_protocol_versions().map_err(unusable)?;
     Ok(config.with_root_certificates(roots).with_no_client_auth())
 }
 
 /// The configuration of a listener for clients, with TLS 1.3 only and without reloads.
 pub fn listener(files: &CertificateFiles) -> Result<ServerConfig, LoadError> {
-    files::server(files, false).map(|loaded| loaded.value)
+    files::server(files, MinVersion::Tls13).map(|loaded| loaded.value)
 }
 
 /// The certificates that a node has loaded.
@@ -73,15 +73,15 @@ impl Certificates {
     /// Loads the files of `tls` for `node` of `cluster`.
     pub(crate) fn load(tls: &Tls, node: NodeId, cluster: &str) -> Result<Self, LoadError> {
         let mut all = Vec::new();
-        let mut listener = |label, files: &Option<CertificateFiles>, allows_tls12| {
+        let mut listener = |label, files: &Option<CertificateFiles>, min_version| {
             let Some(files) = files.clone() else { return Ok(None) };
             let (current, certificate) =
-                reload::load(label, move || files::server(&files, allows_tls12))?;
+                reload::load(label, move || files::server(&files, min_version))?;
             all.push(certificate);
             Ok(Some(current))
         };
-        let public = listener("public", &tls.public, tls.public_allows_tls12)?;
-        let admin = listener("admin", &tls.admin, false)?;
+        let public = listener("public", &tls.public, tls.public_min_version)?;
+        let admin = listener("admin", &tls.admin, MinVersion::Tls13)?;
         let mut peer = None;
         if let Some(files) = tls.peer.clone() {
             let cluster = cluster.to_owned();
@@ -100,12 +100,12 @@ impl Certificates {
         Some(Arc::new(PeerGuard { current, node: self.node, cluster }))
     }
 
-    /// Reloads certificates when their files change; at once when `asked`.
+    /// Reloads certificates when their files change; at once when `requested`.
     pub(crate) fn reload(
         &self,
         tls: &Tls,
         environment: &Environment,
-        asked: Arc<Notify>,
+        requested: Arc<Notify>,
     ) -> impl Future<Output = ()> + Send + 'static {
         let poll = tls.poll_interval;
         let warning = tls.expiry_warning;
@@ -118,7 +118,7 @@ impl Certificates {
                 }
                 tokio::select! {
                     () = sleep(poll) => {}
-                    () = asked.notified() => tracing::info!("reloading certificates; other settings need a restart"),
+                    () = requested.notified() => tracing::info!("reloading certificates; other settings need a restart"),
                 }
                 for certificate in &all {
                     let certificate = Arc::clone(certificate);

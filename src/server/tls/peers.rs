@@ -40,16 +40,16 @@ pub(super) fn load(
     node: NodeId,
     cluster: &str,
 ) -> Result<Loaded<PeerTls>, LoadError> {
-    let unfit = |reason: String| LoadError::new(&files.own.certificate, reason);
+    let unusable = |reason: String| LoadError::new(&files.own.certificate, reason);
     let mismatch = |error| files.own.mismatch(&error);
     let Pair { chain, key, mut digest, expires } = files::pair(&files.own)?;
     match chain.first().map(|own| node_of(own, cluster)) {
         Some(Ok(named)) if named == node => {}
         Some(Ok(named)) => {
-            return Err(unfit(format!("is that of node {named}, this is node {node}")));
+            return Err(unusable(format!("is that of node {named}, this is node {node}")));
         }
-        Some(Err(reason)) => return Err(unfit(reason)),
-        None => return Err(unfit("is missing".to_owned())),
+        Some(Err(reason)) => return Err(unusable(reason)),
+        None => return Err(unusable("is missing".to_owned())),
     }
     let path = &files.authorities;
     let roots = files::authorities(path, &files::read(path, &mut digest)?)?;
@@ -69,7 +69,9 @@ pub(super) fn load(
             | CertificateError::NotValidYet
             | CertificateError::NotValidYetContext { .. },
         )) => {}
-        Err(error) => return Err(unfit(format!("would be refused by the other nodes: {error}"))),
+        Err(error) => {
+            return Err(unusable(format!("would be refused by the other nodes: {error}")));
+        }
     }
 
     let mut accepting = ServerConfig::builder_with_provider(provider())

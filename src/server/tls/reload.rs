@@ -13,7 +13,7 @@ use super::files::{LoadError, Loaded};
 const WARNING_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 const DAY_S: u64 = 24 * 60 * 60;
 
-/// What was loaded last.
+/// A TLS configuration that is replaced whenever its files are reloaded.
 pub(crate) struct Reloadable<T>(RwLock<Arc<T>>);
 
 impl<T> Reloadable<T> {
@@ -29,7 +29,7 @@ pub(crate) struct Certificate {
     status: Mutex<Status>,
 }
 
-/// Loads the files. If their digest is another than the given one, updates [`Reloadable`], and returns digest
+/// Loads the files. If their digest differs from the given one, updates [`Reloadable`], and returns digest
 /// and expiry.
 type Reload =
     Box<dyn Fn([u8; 32]) -> Result<Option<([u8; 32], UnixSeconds)>, LoadError> + Send + Sync>;
@@ -71,7 +71,7 @@ impl Certificate {
         self.status.lock().expires
     }
 
-    /// How often changed files were loaded, and refused.
+    /// How often changed files were loaded, and how often they were refused.
     pub(crate) fn reloads(&self) -> (u64, u64) {
         let status = self.status.lock();
         (status.reloads, status.failures)
@@ -86,8 +86,10 @@ impl Certificate {
         match reloaded {
             Ok(None) => status.last_error = None,
             Ok(Some((digest, expires))) => {
-                (status.digest, status.expires) = (digest, expires);
-                (status.last_error, status.warned) = (None, None);
+                status.digest = digest;
+                status.expires = expires;
+                status.last_error = None;
+                status.warned = None;
                 status.reloads += 1;
                 tracing::info!(certificate, expires = expires.0, "certificate reloaded");
             }

@@ -98,7 +98,7 @@ impl Node {
     fn try_new(node: u64, make: impl FnOnce(&Path) -> PeerFiles) -> Result<Self, LoadError> {
         let dir = tempfile::tempdir().unwrap();
         let tls = Tls {
-            public_allows_tls12: false,
+            public_min_version: super::MinVersion::Tls13,
             public: None,
             admin: None,
             peer: Some(make(dir.path())),
@@ -159,8 +159,8 @@ async fn nodes_authenticate_each_other() {
     let (dialled, accepted) = connect(&first, &second).await;
     assert_eq!((dialled.unwrap().0, accepted.unwrap().0), (NodeId(2), NodeId(1)));
 
-    let stranger = Node::new(2, &theirs);
-    for (dialling, accepting) in [(&first, &stranger), (&stranger, &first)] {
+    let outsider = Node::new(2, &theirs);
+    for (dialling, accepting) in [(&first, &outsider), (&outsider, &first)] {
         let (dialled, accepted) = connect(dialling, accepting).await;
         assert!(dialled.is_err() && accepted.is_err());
     }

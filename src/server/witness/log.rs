@@ -59,7 +59,7 @@ pub(super) struct Log {
     replay: Arc<tokio::sync::Mutex<Option<Replay>>>,
     /// Anyone can cause these lines again and again. They are separate so that the first cannot hide the second.
     warned: Throttle,
-    accused: Throttle,
+    misbehavior_logged: Throttle,
 }
 
 /// What is needed to answer a request that does not extend the log.
@@ -112,8 +112,9 @@ impl Log {
         let checkpoint = Checkpoint { origin, size: replay.size(), root: replay.root() };
         let head = Mutex::new(Head { checkpoint, cosigned: None, verified: None });
         let replay = Arc::new(Some(replay).into());
-        let (warned, accused) = Default::default();
-        Ok(Self { party, url, cosigner, client, files, head, replay, warned, accused })
+        let warned = Throttle::default();
+        let misbehavior_logged = Throttle::default();
+        Ok(Self { party, url, cosigner, client, files, head, replay, warned, misbehavior_logged })
     }
 
     pub(super) fn party(&self) -> &Party {
@@ -142,12 +143,12 @@ impl Log {
             return Err(CosignRefusal::SizeMismatch(known.size));
         }
         if new.size == known.size && new.root != known.root {
-            return Err(self.accuse(new, &Refused::NotConsistent));
+            return Err(self.report_misbehavior(new, &Refused::NotConsistent));
         }
         if !tree::is_consistent((known.size, known.root), (new.size, new.root), &request.proof) {
             // Nobody signs the proof, so a wrong one is no evidence against the log.
             let why = "the proof does not lead from the last checkpoint to this one";
-            self.warn(&format!("{why}; either the log has forked, or a stranger has sent it"));
+            self.warn(&format!("{why}; either the log has forked, or an attacker has sent it"));
             return Err(CosignRefusal::Inconsistent(why.to_owned()));
         }
         Ok((new.size == known.size).then(|| head.cosign(&self.cosigner)))
@@ -196,7 +197,7 @@ impl Log {
         let known = replay.take();
         let appended = spawn_blocking(move || log.append(known, old, &new, note.checkpoint)).await;
         let (extended, cosignature) =
-            appended.map_err(|it| CosignRefusal::Unavailable(it.to_string()))??;
+            appended.map_err(|error| CosignRefusal::Unavailable(error.to_string()))??;
         *replay = Some(extended);
         Ok(cosignature)
     }
@@ -219,9 +220,9 @@ impl Log {
             return Err(CosignRefusal::SizeMismatch(size));
         }
         let repeated = new.iter().try_for_each(|entry| replay.repeat(entry));
-        repeated.map_err(|refused| self.accuse(&checkpoint, &refused))?;
+        repeated.map_err(|refused| self.report_misbehavior(&checkpoint, &refused))?;
         if replay.root() != checkpoint.root {
-            return Err(self.accuse(&checkpoint, &Refused::NotConsistent));
+            return Err(self.report_misbehavior(&checkpoint, &Refused::NotConsistent));
         }
         self.files.write(old, new, &checkpoint).map_err(|error| {
             CosignRefusal::Unavailable(format!(
@@ -270,7 +271,8 @@ impl Log {
         for _ in 0..ATTEMPTS_MAX {
             let request = Request::get(url).body(Default::default());
             let exchange = async {
-                let response = self.client.request(request.map_err(|it| it.to_string())?).await;
+                let response =
+                    self.client.request(request.map_err(|error| error.to_string())?).await;
                 let response = response
                     .map_err(|error| format!("the node cannot be reached: {}", cause(&error)))?;
                 let (head, body) = response.into_parts();
@@ -303,8 +305,8 @@ impl Log {
     }
 
     /// Refuses a checkpoint that an honest log would not have signed.
-    fn accuse(&self, checkpoint: &Checkpoint, refused: &Refused) -> CosignRefusal {
-        if self.accused.is_due() {
+    fn report_misbehavior(&self, checkpoint: &Checkpoint, refused: &Refused) -> CosignRefusal {
+        if self.misbehavior_logged.is_due() {
             tracing::error!(log = self.origin(), size = checkpoint.size, %refused, "refused");
         }
         CosignRefusal::Inconsistent(refused.to_string())
@@ -313,7 +315,8 @@ impl Log {
 
 impl Head {
     fn advance(&mut self, checkpoint: Checkpoint) {
-        (self.checkpoint, self.cosigned) = (checkpoint, None);
+        self.checkpoint = checkpoint;
+        self.cosigned = None;
     }
 
     /// Signs the checkpoint with the current time, which says that the witness knows no newer one.
@@ -346,7 +349,8 @@ impl Files {
         let entries = entries.map_err(|error| unreadable(&self.entries, error.to_string()))?;
         let size = usize::try_from(checkpoint.size).unwrap_or(usize::MAX);
         let mut entries = entries.chunks_exact(Entry::BYTES).take(size).map(Entry::from_bytes);
-        let is_intact = entries.all(|entry| entry.is_some_and(|it| replay.repeat(&it).is_ok()));
+        let is_intact =
+            entries.all(|entry| entry.is_some_and(|entry| replay.repeat(&entry).is_ok()));
         if !is_intact || (replay.size(), replay.root()) != (checkpoint.size, checkpoint.root) {
             let why = format!("it does not fit {}", self.checkpoint.display());
             return Err(unreadable(&self.entries, why));

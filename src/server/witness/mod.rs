@@ -3,7 +3,7 @@
 //! Anyone can reach it, and checkpoints are public, so a valid signature does not show that a node has sent the
 //! request. Only a checkpoint that extends a log causes real work, and only once. All other requests are answered
 //! from memory and wait for no log. They share one small budget, which slows them down but refuses none: behind a
-//! proxy, nodes and strangers have the same address.
+//! proxy, nodes and attackers have the same address.
 
 mod error;
 mod log;
@@ -97,7 +97,7 @@ impl Witness {
             logs: Logs::open(dir, logs, operator, cosigner, client)?,
             unauthenticated: UnauthenticatedLimit::new(&RateLimit::new(
                 "witness",
-                "strangers have",
+                "unauthenticated requests have",
                 UNAUTHENTICATED_RATE,
             )),
             slowed: Counter::default(),
@@ -126,7 +126,7 @@ impl Witness {
     }
 }
 
-/// The response to a request, and whether the request counts as that of a stranger.
+/// The response to a request, and whether the request counts as unauthenticated.
 enum Handled {
     /// The request has extended a log.
     Extended(String),
@@ -166,7 +166,7 @@ impl Shared {
                 }
                 return Handled::Other(cosignature.into_response());
             }
-            // From the moment that its work begins, strangers' connections do not replace this one.
+            // From the moment that its work begins, unauthenticated connections do not replace this one.
             Ok(None) => log.extend(request, || connection.as_ref().map(Connection::begin)).await,
             Err(refusal) => Err(refusal),
         };
@@ -195,13 +195,13 @@ impl Shared {
         &self,
         request: Request,
     ) -> Result<(Arc<Log>, AddCheckpoint), (StatusCode, String)> {
-        if (request.method(), request.uri().path()) != (&Method::POST, "/add-checkpoint") {
+        if request.method() != Method::POST || request.uri().path() != "/add-checkpoint" {
             return Err((StatusCode::NOT_FOUND, "expected POST /add-checkpoint".to_owned()));
         }
         let (head, mut body) = request.into_parts();
-        let nobody = &RequestBudgets::default();
+        let unlimited = &RequestBudgets::default();
         let body =
-            read(&mut body, BODY_MAX_BYTES, TIMEOUTS.body, nobody).await.map_err(|problem| {
+            read(&mut body, BODY_MAX_BYTES, TIMEOUTS.body, unlimited).await.map_err(|problem| {
                 let status = StatusCode::from_u16(problem.code.status());
                 (status.unwrap_or(StatusCode::BAD_REQUEST), problem.to_string())
             })?;

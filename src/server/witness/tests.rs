@@ -208,7 +208,8 @@ async fn attackers_from_hundreds_of_addresses_do_not_stop_a_log() {
     let stalled = fixture.nodes.stalled.lock().await;
     let extending = fixture.connect(0, &post(&third.1)).await;
     fixture.wait_for_reads(3).await;
-    let requests = unauthenticated_requests(&first, &second.0).into_iter().map(|(_, it)| post(&it));
+    let requests =
+        unauthenticated_requests(&first, &second.0).into_iter().map(|(_, request)| post(&request));
     // Some send nothing or stop halfway, and some repeat what the node has sent.
     let whole = post(&third.1);
     let others = ["", &whole[..20], &whole[..whole.len() - 1], &whole].map(str::to_owned);

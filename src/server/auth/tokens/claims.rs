@@ -1,7 +1,7 @@
 //! Reads the claims of a token whose signature is verified, in the shapes that issuers give them.
 //!
-//! A problem names the claim and its setting. That helps no forger, because the issuer has signed the token. It never
-//! has a value of the token, so it can be logged.
+//! A problem names the claim and its setting. That does not help a forger, because the issuer has signed the token. A
+//! problem never contains a value from the token, so it can be logged.
 
 use std::time::Duration;
 
@@ -59,7 +59,7 @@ impl TokenIdentity {
         let skew_s = settings.skew.as_secs();
         Ok(Self {
             user,
-            device: find(claims, &names.device).and_then(text).and_then(|it| it.parse().ok()),
+            device: find(claims, &names.device).and_then(text).and_then(|id| id.parse().ok()),
             is_operator,
             is_backend,
             may_diagnose,
@@ -145,13 +145,14 @@ fn text(claim: &Value) -> Option<String> {
 }
 
 fn user(claim: &Value, name: &str) -> Result<UserId, Problem> {
-    let unfit =
-        |why: &str| invalid(format!("the claim {name} is no user's name (auth.user_claim): {why}"));
-    let text = text(claim).ok_or_else(|| unfit("it is neither a string nor a whole number"))?;
+    let malformed = |why: &str| {
+        invalid(format!("the claim {name} is not a valid user name (auth.user_claim): {why}"))
+    };
+    let text = text(claim).ok_or_else(|| malformed("it is neither a string nor a whole number"))?;
     if !is_nfc(&text) {
-        return Err(unfit(NOT_NFC));
+        return Err(malformed(NOT_NFC));
     }
-    UserId::new(text).map_err(|error| unfit(&format!("it {error}")))
+    UserId::new(text).map_err(|error| malformed(&format!("it {error}")))
 }
 
 /// Reads the seconds since 1970 in the claim `name`, without their fraction (RFC 7519, section 2).
@@ -159,6 +160,6 @@ fn time(claims: &Map<String, Value>, name: &str) -> Result<Option<u64>, Problem>
     let Some(claim) = find(claims, name) else { return Ok(None) };
     let seconds = claim.as_f64().or_else(|| claim.as_str()?.parse().ok());
     let time = seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-    let unfit = || invalid(format!("the claim {name} is not a number of seconds since 1970"));
-    Ok(Some(time.ok_or_else(unfit)?.as_secs()))
+    let malformed = || invalid(format!("the claim {name} is not a number of seconds since 1970"));
+    Ok(Some(time.ok_or_else(malformed)?.as_secs()))
 }

@@ -50,7 +50,7 @@ pub(super) async fn key_set(
 
 /// Finds the URL of the key set in the `configuration` that came from `url`.
 fn key_set_url(configuration: &[u8], url: &Uri, issuer: &str) -> Result<Uri, String> {
-    let name = shown(url);
+    let name = redacted(url);
     let found: Configuration = serde_json::from_slice(configuration).map_err(|_| {
         format!("{name} is not an OpenID configuration; check auth.issuer, or set auth.jwks_url")
     })?;
@@ -64,7 +64,7 @@ fn key_set_url(configuration: &[u8], url: &Uri, issuer: &str) -> Result<Uri, Str
 
 async fn get(client: &HttpsClient, mut url: Uri) -> Result<Bytes, String> {
     for _ in 0..=REDIRECTS_MAX {
-        let name = shown(&url);
+        let name = redacted(&url);
         let request = Request::get(url.clone())
             .header(header::USER_AGENT, USER_AGENT)
             .header(header::ACCEPT, "application/json, application/jwk-set+json")
@@ -73,18 +73,19 @@ async fn get(client: &HttpsClient, mut url: Uri) -> Result<Bytes, String> {
         let response = client.request(request).await;
         let response =
             response.map_err(|error| format!("cannot connect to {name}: {}", cause(&error)))?;
-        let location = response.headers().get(header::LOCATION).and_then(|it| it.to_str().ok());
+        let location =
+            response.headers().get(header::LOCATION).and_then(|value| value.to_str().ok());
         match (response.status(), location) {
             (StatusCode::OK, _) => {
                 let body = Limited::new(response.into_body(), limits::KEY_SET_MAX_BYTES);
-                let unfit = |_| format!("the response of {name} is incomplete or too long");
-                return Ok(body.collect().await.map_err(unfit)?.to_bytes());
+                let unreadable = |_| format!("the response of {name} is incomplete or too long");
+                return Ok(body.collect().await.map_err(unreadable)?.to_bytes());
             }
             (status, Some(location)) if status.is_redirection() => url = follow(&url, location)?,
             (status, _) => return Err(format!("{name} responded with {status}")),
         }
     }
-    Err(format!("more than {REDIRECTS_MAX} redirects lead to {}", shown(&url)))
+    Err(format!("more than {REDIRECTS_MAX} redirects lead to {}", redacted(&url)))
 }
 
 /// Resolves a URL or an absolute path that the server of `from` has named. Only a server on this machine that has no
@@ -93,7 +94,8 @@ fn follow(from: &Uri, to: &str) -> Result<Uri, String> {
     let resolve = || {
         let mut parts = to.parse::<Uri>().ok()?.into_parts();
         if parts.authority.is_none() {
-            (parts.scheme, parts.authority) = (from.scheme().cloned(), from.authority().cloned());
+            parts.scheme = from.scheme().cloned();
+            parts.authority = from.authority().cloned();
         }
         Uri::from_parts(parts).ok()
     };
@@ -103,12 +105,15 @@ fn follow(from: &Uri, to: &str) -> Result<Uri, String> {
     resolve()
         .filter(|to| to.scheme() == Some(&Scheme::HTTPS) || is_local(from) && is_local(to))
         .ok_or_else(|| {
-            format!("{} leads to a URL without https://; set auth.jwks_url", shown(from))
+            format!("{} leads to a URL without https://; set auth.jwks_url", redacted(from))
         })
 }
 
 /// `url` for the log, without its user and its query, which may hold a secret.
-fn shown(url: &Uri) -> String {
-    let host = url.authority().and_then(|it| it.as_str().rsplit('@').next()).unwrap_or_default();
+fn redacted(url: &Uri) -> String {
+    let host = url
+        .authority()
+        .and_then(|authority| authority.as_str().rsplit('@').next())
+        .unwrap_or_default();
     format!("{}://{host}{}", url.scheme_str().unwrap_or_default(), url.path())
 }

@@ -29,7 +29,7 @@ pub(crate) struct Jwt<'a> {
 pub(crate) enum Unverified {
     UnknownKey,
     WrongSignature,
-    /// The issuer has signed something else than claims.
+    /// The issuer has signed something other than claims.
     NoClaims,
 }
 
@@ -70,7 +70,9 @@ impl<'a> Jwt<'a> {
     /// Returns the claims, if one of `keys` has signed them.
     pub(crate) fn verify(&self, keys: &KeySet) -> Result<Map<String, Value>, Unverified> {
         let mut candidates = keys.candidates(self.algorithm, self.key_id.as_deref()).peekable();
-        candidates.peek().ok_or(Unverified::UnknownKey)?;
+        if candidates.peek().is_none() {
+            return Err(Unverified::UnknownKey);
+        }
         if !candidates.any(|key| key.has_signed(self.signed.as_bytes(), &self.signature)) {
             return Err(Unverified::WrongSignature);
         }

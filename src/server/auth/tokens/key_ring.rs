@@ -122,9 +122,10 @@ impl KeyRing {
             error: RwLock::new(None),
             warned: Throttle::default(),
         });
-        match (inner.load(&mut *inner.last.lock().await).await, &inner.source) {
+        let loaded = inner.load(&mut *inner.last.lock().await).await;
+        match (loaded, &inner.source) {
             (Ok(()), _) => {}
-            // The server may start at the same time.
+            // The issuer may be starting at the same time.
             (Err(error), Source::Url { .. }) => inner.note(Err(error)),
             (Err(error), Source::File(_)) => return Err(KeysError(error)),
         }
@@ -160,17 +161,19 @@ impl KeyRing {
         token: &Jwt<'_>,
     ) -> Result<(Map<String, Value>, u64), Problem> {
         let attempt = || {
-            // Read first: if the keys change in between, the token is verified again.
-            let generation = self.generation();
-            let keys = self.current().map_err(|_| Unverified::UnknownKey);
-            (keys.and_then(|keys| token.verify(&keys)), generation)
+            let keys = self.current().map_err(|_| Unverified::UnknownKey)?;
+            token.verify(&keys)
         };
-        let (mut claims, mut generation) = attempt();
+        // The generation is read first: if the keys change in between, the token is verified again.
+        let mut generation = self.generation();
+        let mut claims = attempt();
         // A wrong signature may be that of a new key, too: not every issuer gives it a new id.
         if claims.is_err() {
             self.inner.reload(UNKNOWN_EVERY).await;
-            if self.generation() != generation {
-                (claims, generation) = attempt();
+            let reloaded = self.generation();
+            if reloaded != generation {
+                generation = reloaded;
+                claims = attempt();
             }
         }
         match claims {

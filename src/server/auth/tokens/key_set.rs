@@ -38,7 +38,7 @@ enum PublicKey {
 }
 
 impl KeySet {
-    /// Reads the keys that can verify tokens, if need be `only` those for one algorithm. The error says why there is
+    /// Reads the keys that can verify tokens, or `only` those for one algorithm. The error says why there is
     /// none.
     pub(crate) fn parse(bytes: &[u8], only: Option<Algorithm>) -> Result<Self, String> {
         if bytes.len() > limits::KEY_SET_MAX_BYTES {
@@ -111,8 +111,11 @@ impl Key {
                 PublicKey::Curve(UnparsedPublicKey::new(&ECDSA_P384_SHA384_FIXED, point(jwk, 48)?))
             }
             (Algorithm::Ed25519, Algorithm::Ed25519) => {
-                let x = Some(bytes(&jwk["x"])?).filter(|x| x.len() == 32).ok_or(MALFORMED)?;
-                PublicKey::Curve(UnparsedPublicKey::new(&ED25519, x))
+                let point = bytes(&jwk["x"])?;
+                if point.len() != 32 {
+                    return Err(MALFORMED);
+                }
+                PublicKey::Curve(UnparsedPublicKey::new(&ED25519, point))
             }
             _ => return Err("has a type that does not fit the algorithm"),
         };

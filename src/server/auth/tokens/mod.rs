@@ -90,14 +90,15 @@ impl TokenVerifier {
 
     pub(crate) async fn verify(&self, token: &str) -> Result<Bearer, Problem> {
         let hash: [u8; 32] = Sha256::digest(token).into();
-        let cached = self.verified.get(&hash).filter(|it| it.keys == self.keys.generation());
+        let cached =
+            self.verified.get(&hash).filter(|cached| cached.keys == self.keys.generation());
         if let Some(Verified { bearer, .. }) = cached {
             bearer.identity.check_time(self.clock.now())?;
             return Ok(bearer);
         }
         let (claims, keys) = self.keys.verify(&Jwt::parse(token)?).await?;
         let identity = TokenIdentity::read(&claims, &self.settings).inspect_err(|problem| {
-            // No stranger can cause this, and mostly a setting is wrong.
+            // Only the issuer can cause this, and it usually means that a setting is wrong.
             if self.warned.is_due() {
                 tracing::warn!("a token that the issuer has signed is refused: {}", problem.detail);
             }

@@ -1,4 +1,4 @@
-//! Says in words what keeps senders from a user. `docs/operate/support.md` has a row for each kind of finding.
+//! Explains what prevents senders from reaching a user. `docs/operate/support.md` has a row for each kind of finding.
 
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ const OF_SENDERS: [&str; 6] = [
 /// What the findings depend on, besides the diagnosis itself.
 #[derive(Default)]
 pub(super) struct Context {
-    /// The numbers on the device list.
+    /// The device ids on the device list.
     pub(super) listed_devices: Vec<DeviceId>,
     pub(super) account_key_reset: Option<AccountKeyReset>,
     /// Whether the account key was ever replaced or removed.
@@ -157,7 +157,7 @@ impl FindingsBuilder<'_> {
             self.add(Error, NO_DEVICES, detail);
         }
         if device_list_seq.is_none() && devices.iter().any(|device| device.signs) {
-            let detail = "there is no device list, so apps that use Messenger take the user for unknown; apps \
+            let detail = "there is no device list, so apps that use Messenger treat the user as unknown; apps \
                           that use only the handshake need none";
             self.add(Warning, NO_DEVICE_LIST, detail);
         }
@@ -175,9 +175,10 @@ impl FindingsBuilder<'_> {
             self.add(Warning, "account_reset_pending", detail);
         }
         if self.context.was_erased || self.context.was_reset {
-            let event = match self.context.was_erased {
-                true => "an earlier user with this name was erased",
-                false => "the account key was replaced or removed",
+            let event = if self.context.was_erased {
+                "an earlier user with this name was erased"
+            } else {
+                "the account key was replaced or removed"
             };
             let detail =
                 format!("{event}, so contacts from before must accept the new key in their apps");
@@ -242,7 +243,7 @@ impl FindingsBuilder<'_> {
         self.signed_prekey(device);
         let is_usable = device.signed_prekey.is_some_and(|signed| now < signed.expires);
         for pool in &device.pools {
-            if is_usable || matches!(pool.kind, PreKeyKind::KeyPackage(_)) {
+            if is_usable || !pool.kind.needs_signed_prekey() {
                 self.pool(device, pool);
             }
         }

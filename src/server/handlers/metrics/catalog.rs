@@ -30,9 +30,10 @@ pub(super) const GROUPS: &[(&str, &[Metric])] = &[
 const ALARMS: &[Metric] = &[gauge(
     "oncekey_alarm",
     &["alarm", "severity"],
-    "1 while this node lists such an alarm about its cluster, with the severity `page` or `ticket`.",
-    |now, out| {
-        let alarms = alarms(&ClusterView::of(now.app));
+    "1 while this node reports the alarm for its cluster with this severity (`page` or `ticket`), otherwise \
+         0.",
+    |scrape, out| {
+        let alarms = alarms(&ClusterView::of(scrape.app));
         for name in AlarmKind::ALL.iter().map(|kind| kind.name()) {
             for severity in [Severity::Page, Severity::Ticket] {
                 let is_listed =
@@ -42,36 +43,36 @@ const ALARMS: &[Metric] = &[gauge(
         }
     },
 )
-.advice("`oncekey cluster status` has the details, and the [runbook](../operate/runbook.md) a section of the same name.")];
+.advice("`oncekey cluster status` has the details. The [runbook](runbook.md) has a section for each alarm.")];
 
 const BUNDLES_AND_DEVICES: &[Metric] = &[
-    gauge("oncekey_users", &[], "Users with a device, in the whole cluster.", |now, out| {
-        out.optional(now.count.map(|count| count.users))
+    gauge("oncekey_users", &[], "Users with a device, in the whole cluster.", |scrape, out| {
+        out.optional(scrape.count.map(|count| count.users))
     })
     .advice("Every node has the total, so take the `max`, not the `sum`."),
-    gauge("oncekey_devices", &[], "Registered devices, in the whole cluster.", |now, out| {
-        out.optional(now.count.map(|count| count.devices))
+    gauge("oncekey_devices", &[], "Registered devices, in the whole cluster.", |scrape, out| {
+        out.optional(scrape.count.map(|count| count.devices))
     }),
     counter(
         "oncekey_one_time_prekeys_total",
         &["shard", "kind", "status"],
-        "One-time prekeys asked for: `issued`, `exhausted` (empty pool) or `withheld` (limit \
-         exceeded).",
+        "Requested one-time prekeys, by status: `issued`, `exhausted` (the pool was empty) or `withheld` (a rate \
+         limit was exceeded).",
         one_time_prekeys,
     ),
     counter(
         "oncekey_bundles_unavailable_total",
         &[],
         "Bundles served without a quorum, so without a one-time prekey.",
-        |now, out| out.value(now.app.metrics.bundles_unavailable.total()),
+        |scrape, out| out.value(scrape.app.metrics.bundles_unavailable.total()),
     ),
     counter(
         "oncekey_fetches_total",
         &["outcome"],
-        "Fetches of one user that this node answered: `fresh`, `repeated` (a retry), \
-         `unavailable` or `refused`.",
-        |now, out| {
-            let Fetches { fresh, repeated, unavailable, refused } = &now.app.metrics.fetches;
+        "Single-user fetches that this node served, by outcome: `fresh`, `repeated` (a retry), `unavailable` \
+         (served without a quorum) or `refused`.",
+        |scrape, out| {
+            let Fetches { fresh, repeated, unavailable, refused } = &scrape.app.metrics.fetches;
             out.counters([
                 ("fresh", fresh),
                 ("repeated", repeated),
@@ -83,20 +84,20 @@ const BUNDLES_AND_DEVICES: &[Metric] = &[
     counter(
         "oncekey_fetches_repeated_total",
         &["shard"],
-        "Retries that got their original answer, counted by the leader.",
-        |now, out| {
-            for (shard, metrics) in now.app.node.shard_metrics() {
+        "Retried fetches that got their original response, counted by the shard's leader.",
+        |scrape, out| {
+            for (shard, metrics) in scrape.app.node.shard_metrics() {
                 out.labelled(&[&shard], metrics.repeated.total());
             }
         },
     )
-    .advice("Many: responses get lost, or clients wait too briefly."),
+    .advice("If it is high, responses are getting lost, or the timeouts of clients are too short."),
     histogram(
         "oncekey_pool_size",
         &["kind"],
         "One-time prekeys left in a pool after a fetch.",
-        |now, out| {
-            for (kind, sizes) in KINDS.iter().zip(&now.app.node.metrics().pool_sizes) {
+        |scrape, out| {
+            for (kind, sizes) in KINDS.iter().zip(&scrape.app.node.metrics().pool_sizes) {
                 out.histogram(&[kind], sizes);
             }
         },
@@ -104,112 +105,110 @@ const BUNDLES_AND_DEVICES: &[Metric] = &[
     histogram(
         "oncekey_signed_prekey_age_seconds",
         &[],
-        "Age of the signed prekey in a bundle.",
-        |now, out| out.histogram(&[], &now.app.node.metrics().signed_prekey_ages),
+        "Age of the signed prekey in each bundle that was served.",
+        |scrape, out| out.histogram(&[], &scrape.app.node.metrics().signed_prekey_ages),
     ),
     counter(
         "oncekey_signed_prekeys_expired_total",
         &[],
         "Bundles with an expired signed prekey, which clients refuse.",
-        |now, out| out.value(now.app.node.metrics().signed_prekeys_expired.total()),
+        |scrape, out| out.value(scrape.app.node.metrics().signed_prekeys_expired.total()),
     )
     .advice("Remove devices that are gone."),
     counter(
         "oncekey_handshake_failures_total",
         &["reason"],
-        "Failed handshakes that devices report.",
-        |now, out| {
+        "Failed handshakes that devices have reported, by reason.",
+        |scrape, out| {
             let reasons = Reason::ALL.iter().filter(|reason| **reason != Reason::ClusterRollback);
-            out.counters(reasons.map(|reason| (reason.as_str(), now.app.metrics.reported(*reason))));
+            out.counters(reasons.map(|reason| (reason.as_str(), scrape.app.metrics.reported(*reason))));
         },
     )
-    .advice("See the [runbook](../operate/runbook.md#requests-failing)."),
+    .advice("See the [runbook](../operate/support.md#first-messages-cannot-be-decrypted)."),
     counter(
         "oncekey_rollback_reports_total",
         &[],
-        "Reports of devices that the cluster has lost acknowledged writes, or offers used one-time prekeys.",
-        |now, out| out.value(now.app.metrics.reported(Reason::ClusterRollback).total()),
+        "Reports from devices that the cluster has lost acknowledged writes, or offers used one-time prekeys.",
+        |scrape, out| out.value(scrape.app.metrics.reported(Reason::ClusterRollback).total()),
     )
-    .advice("See the [runbook](../operate/runbook.md#requests-failing)."),
+    .advice("See the [runbook](../operate/runbook.md#cluster-rolled-back)."),
     counter(
         "oncekey_signatures_checked_total",
         &[],
-        "Signatures of uploaded keys checked. Each key of a batch counts as one.",
-        |now, out| out.value(now.app.metrics.signatures.total()),
+        "Signatures of uploaded keys that were verified. Each key of a batch counts as one.",
+        |scrape, out| out.value(scrape.app.metrics.signatures.total()),
     ),
-    counter("oncekey_events_total", &["event"], "Events sent to devices.", |now, out| {
-        out.counters(Event::NAMES.into_iter().zip(&now.app.metrics.events))
+    counter("oncekey_events_total", &["event"], "Events sent to devices.", |scrape, out| {
+        out.counters(Event::NAMES.into_iter().zip(&scrape.app.metrics.events))
     }),
-    gauge("oncekey_event_streams", &[], "Open event streams.", |now, out| {
-        out.value(now.app.streams.len())
+    gauge("oncekey_event_streams", &[], "Open event streams.", |scrape, out| {
+        out.value(scrape.app.streams.len())
     })
-    .advice("Near `http.event_streams_max`: further devices poll instead."),
+    .advice("At `http.event_streams_max`, further devices poll instead."),
 ];
 
 const REQUESTS: &[Metric] = &[
     counter(
         "oncekey_http_requests_total",
         &["endpoint", "code"],
-        "Requests by endpoint and error code, or `ok`.",
+        "HTTP requests, by endpoint and error code. The code of a successful request is `ok`.",
         requests,
     ),
     counter(
         "oncekey_client_failures_total",
         &["code"],
-        "Requests of clients that failed with a status of 500 or more, even if the client had \
-         stopped waiting. In a fetch for many users, each user counts.",
-        |now, out| out.counters(now.app.metrics.client_failures.by_code()),
+        "Client requests that failed with a 5xx status, even if the client had stopped waiting. In a request for \
+         several users, each user counts.",
+        |scrape, out| out.counters(scrape.app.metrics.client_failures.by_code()),
     )
     .advice("See the [runbook](../operate/runbook.md#requests-failing)."),
     histogram(
         "oncekey_http_request_duration_seconds",
         &["endpoint"],
-        "Time from the header to the response.",
-        |now, out| {
-            let operations = now.app.metrics.operations.iter();
-            for operation in operations.filter(|it| it.duration.distribution().total() > 0) {
+        "Time from receiving the headers of a request until its response is ready.",
+        |scrape, out| {
+            let operations = scrape.app.metrics.operations.iter();
+            for operation in operations.filter(|operation| operation.duration.distribution().total() > 0) {
                 out.durations(&[&operation.name], &operation.duration);
             }
         },
     ),
-    gauge("oncekey_http_requests_in_flight", &[], "Concurrent requests.", |now, out| {
-        out.value(now.app.metrics.in_flight.load(Ordering::Relaxed))
+    gauge("oncekey_http_requests_in_flight", &[], "HTTP requests that are being served.", |scrape, out| {
+        out.value(scrape.app.metrics.in_flight.load(Ordering::Relaxed))
     })
-    .advice("Near `http.concurrency_max`: requests are refused."),
+    .advice("At `http.concurrency_max`, further requests are refused."),
     counter(
         "oncekey_anonymous_requests_total",
         &["access_key"],
-        "Reads and fetches with an access key in place of a token, by whether admission found it `valid` or \
-         `invalid`.",
-        |now, out| {
-            let keys = &now.app.access_keys;
+        "Reads and fetches with an access key in place of a token, by whether the key was `valid` or `invalid`.",
+        |scrape, out| {
+            let keys = &scrape.app.access_keys;
             out.counters([("valid", &keys.accepted), ("invalid", &keys.refused)]);
         },
     )
-    .advice("Many `invalid`: somebody guesses, or a restore has brought back replaced keys."),
+    .advice("If many are `invalid`, an attacker is guessing keys, or a restore has brought back keys that were \
+         rotated."),
     counter(
         "oncekey_http_rate_limited_total",
         &["limit"],
-        "Requests refused by a rate limit: `address`, `caller` (a user or device), `unauthenticated` \
-         (no valid credentials), `replays` (a signature was sent before), `address_replays` \
-         (all of those from one address), `signatures` (unknown signatures of all strangers \
-         together), `access_key` (its holders), `address_anonymous` (all valid access keys from one \
-         address) or `unknown_access_keys` (those of all strangers together).",
-        |now, out| out.counters(now.app.metrics.limits.iter().map(|it| (it.name, &it.refused))),
+        "Requests refused by a rate limit: `caller` (one user or device), `address` (authenticated requests from \
+         one address), `unauthenticated` (requests without valid credentials from one address), `replays` \
+         (repeated signatures of one device), `address_replays` (repeated signatures from one address), \
+         `access_key` (the holders of one key), `address_anonymous` (valid access keys from one address), \
+         `unknown_signatures` or `unknown_access_keys` (unrecognized credentials from all clients together).",
+        |scrape, out| out.counters(scrape.app.metrics.limits.iter().map(|limit| (limit.name, &limit.refused))),
     )
-    .advice(
-        "`address`, `caller`, `address_anonymous` or `access_key`: users wait; see [limits](limits.md). The others: an \
-         attack or a broken client.",
-    ),
+    .advice("`address`, `caller`, `address_anonymous` and `access_key` delay real users; see \
+         [limits](operations.md#limits). The other limits point to an attack or a broken client."),
     counter(
         "oncekey_connections_closed_total",
         &["reason"],
-        "Connections closed by the node: `address` (too many connections or event streams from \
-         it), `handshake` (TLS or the PROXY protocol failed), `idle` (replaced by a newer one), \
+        "Connections closed by the node, by reason: `address` (too many connections or event streams from one \
+         address), `handshake` (TLS or the PROXY protocol failed), `idle` (replaced by a newer connection) or \
          `not_reading` (the client does not read responses).",
-        |now, out| {
+        |scrape, out| {
             let ClosedConnections { address, handshake, idle, not_reading } =
-                &*now.app.metrics.closed;
+                &*scrape.app.metrics.closed;
             out.counters([
                 ("address", address),
                 ("handshake", handshake),
@@ -218,13 +217,13 @@ const REQUESTS: &[Metric] = &[
             ]);
         },
     )
-    .advice("Many: an attack, or a proxy missing in `http.trusted_proxies`."),
+    .advice("If it is high, the node is under attack, or a proxy is missing from `http.trusted_proxies`."),
     gauge(
         "oncekey_certificate_expiry_timestamp_seconds",
         &["certificate"],
         "Unix time when the `public`, `admin` or `peer` certificate expires.",
-        |now, out| {
-            for certificate in &now.app.certificates {
+        |scrape, out| {
+            for certificate in &scrape.app.certificates {
                 out.labelled(&[&certificate.label], certificate.expires().0);
             }
         },
@@ -232,41 +231,45 @@ const REQUESTS: &[Metric] = &[
     counter(
         "oncekey_certificate_reloads_total",
         &["certificate", "result"],
-        "Changed certificate files: `taken` or `refused`.",
-        |now, out| {
-            for certificate in &now.app.certificates {
-                let (taken, refused) = certificate.reloads();
-                out.labelled(&[&certificate.label, &"taken"], taken);
+        "Reloads of changed certificate files, by result: `loaded` or `refused`.",
+        |scrape, out| {
+            for certificate in &scrape.app.certificates {
+                let (loaded, refused) = certificate.reloads();
+                out.labelled(&[&certificate.label, &"loaded"], loaded);
                 out.labelled(&[&certificate.label, &"refused"], refused);
             }
         },
     )
-    .advice("`refused`: see the log."),
+    .advice("If a reload is `refused`, the node's log says why."),
 ];
 
 const SHARDS: &[Metric] = &[
-    gauge("oncekey_shard_leader", &["shard"], "1 if this node leads the shard.", |now, out| {
-        out.shards(now, |it| u8::from(it.leader == Some(now.status.node)))
+    gauge("oncekey_shard_leader", &["shard"], "1 if this node leads the shard.", |scrape, out| {
+        out.shards(scrape, |shard| u8::from(shard.leader == Some(scrape.status.node)))
     }),
     gauge(
         "oncekey_shard_has_leader",
         &["shard"],
         "1 if this node knows a leader that a quorum follows.",
-        |now, out| out.shards(now, |it| u8::from(it.leader.is_some() && it.in_contact)),
+        |scrape, out| {
+            out.shards(scrape, |shard| u8::from(shard.leader.is_some() && shard.in_contact))
+        },
     ),
     gauge(
         "oncekey_shard_in_contact",
         &["shard"],
         "1 if this node recently heard from the leader or, as leader, from a quorum.",
-        |now, out| out.shards(now, |it| u8::from(it.in_contact)),
+        |scrape, out| out.shards(scrape, |shard| u8::from(shard.in_contact)),
     ),
-    gauge("oncekey_shard_term", &["shard"], "Raft term.", |now, out| out.shards(now, |it| it.term)),
+    gauge("oncekey_shard_term", &["shard"], "Current Raft term of the shard.", |scrape, out| {
+        out.shards(scrape, |shard| shard.term)
+    }),
     counter(
         "oncekey_shard_leader_changes_total",
         &["shard"],
-        "How often this node became the leader.",
-        |now, out| {
-            for (shard, metrics) in now.app.node.shard_metrics() {
+        "Times that this node became the shard's leader.",
+        |scrape, out| {
+            for (shard, metrics) in scrape.app.node.shard_metrics() {
                 out.labelled(&[&shard], metrics.leader_changes.total());
             }
         },
@@ -274,15 +277,15 @@ const SHARDS: &[Metric] = &[
     gauge(
         "oncekey_scrub_age_seconds",
         &[],
-        "Time since this node began its last complete scrub, or else since it started.",
-        |now, out| out.value(now.app.node.scrub_age().as_secs()),
+        "Time since this node began its last complete scrub, or since it started if there was none.",
+        |scrape, out| out.value(scrape.app.node.scrub_age().as_secs()),
     ),
     gauge(
         "oncekey_peer_round_trip_seconds",
         &["peer"],
-        "Mean round trip to each node that answers.",
-        |now, out| {
-            for (peer, path) in &now.report.paths {
+        "Mean round-trip time to each reachable node.",
+        |scrape, out| {
+            for (peer, path) in &scrape.report.paths {
                 out.labelled(&[peer], path.round_trip.as_secs_f64());
             }
         },
@@ -291,8 +294,8 @@ const SHARDS: &[Metric] = &[
         "oncekey_peer_relays",
         &["peer"],
         "Nodes that relay the connection to this peer; 0 if it is direct.",
-        |now, out| {
-            for (peer, path) in &now.report.paths {
+        |scrape, out| {
+            for (peer, path) in &scrape.report.paths {
                 out.labelled(&[peer], path.relays.len());
             }
         },
@@ -300,21 +303,27 @@ const SHARDS: &[Metric] = &[
     gauge(
         "oncekey_shard_last_log_index",
         &["shard"],
-        "Last log entry of this node.",
-        |now, out| out.shards(now, |it| it.last_log.0),
+        "Index of the last entry in the shard's Raft log on this node.",
+        |scrape, out| out.shards(scrape, |shard| shard.last_log.0),
     ),
-    gauge("oncekey_shard_committed_index", &["shard"], "Last committed entry.", |now, out| {
-        out.shards(now, |it| it.committed.0)
-    }),
-    gauge("oncekey_shard_applied_index", &["shard"], "Last applied entry.", |now, out| {
-        out.shards(now, |it| it.applied.0)
-    }),
+    gauge(
+        "oncekey_shard_committed_index",
+        &["shard"],
+        "Index of the shard's last committed entry, as far as this node knows.",
+        |scrape, out| out.shards(scrape, |shard| shard.committed.0),
+    ),
+    gauge(
+        "oncekey_shard_applied_index",
+        &["shard"],
+        "Index of the shard's last entry that this node has applied.",
+        |scrape, out| out.shards(scrape, |shard| shard.applied.0),
+    ),
     gauge(
         "oncekey_shard_replica_lag_entries",
         &["shard", "replica"],
-        "Entries that a replica is behind, reported by the leader.",
-        |now, out| {
-            for shard in &now.status.shards {
+        "Log entries by which a replica lags behind, reported by the shard's leader.",
+        |scrape, out| {
+            for shard in &scrape.status.shards {
                 for (replica, matched) in &shard.followers {
                     let lag = shard.last_log.0.saturating_sub(matched.0);
                     out.labelled(&[&shard.shard, replica], lag);
@@ -326,15 +335,15 @@ const SHARDS: &[Metric] = &[
         "oncekey_shard_commands_queued",
         &["shard"],
         "Commands that wait for the next log entry.",
-        |now, out| out.shards(now, |it| it.queued),
+        |scrape, out| out.shards(scrape, |shard| shard.queued),
     )
-    .advice("Grows: the quorum is slower than the load."),
+    .advice("If it grows, the shard commits more slowly than commands arrive."),
     histogram(
         "oncekey_shard_commit_duration_seconds",
         &["shard"],
         "Time to commit an entry on a quorum.",
-        |now, out| {
-            for (shard, metrics) in now.app.node.shard_metrics() {
+        |scrape, out| {
+            for (shard, metrics) in scrape.app.node.shard_metrics() {
                 out.durations(&[&shard], &metrics.commit);
             }
         },
@@ -343,17 +352,17 @@ const SHARDS: &[Metric] = &[
         "oncekey_last_backup_timestamp_seconds",
         &[],
         "Unix time of the last complete [backup](../operate/backup.md); 0 if there was none.",
-        |now, out| out.value(now.status.last_backup.to_seconds().0),
+        |scrape, out| out.value(scrape.status.last_backup.to_seconds().0),
     ),
     histogram(
         "oncekey_entry_apply_duration_seconds",
         &[],
-        "Time to apply an entry.",
-        |now, out| out.durations(&[], &now.app.node.metrics().apply),
+        "Time to apply a Raft log entry to the state machine.",
+        |scrape, out| out.durations(&[], &scrape.app.node.metrics().apply),
     )
-    .advice("Slow: raise `storage.cache_bytes`."),
-    histogram("oncekey_entry_commands", &[], "Commands per log entry.", |now, out| {
-        out.histogram(&[], &now.app.node.metrics().entry_commands)
+    .advice("If it is high, raise `storage.cache_bytes`."),
+    histogram("oncekey_entry_commands", &[], "Commands per log entry.", |scrape, out| {
+        out.histogram(&[], &scrape.app.node.metrics().entry_commands)
     }),
 ];
 
@@ -362,31 +371,33 @@ const SPLITS: &[Metric] = &[
         "oncekey_shards",
         &[],
         "Shards of the cluster, without the one that a split is filling.",
-        |now, out| {
-            let split = now.split.as_ref();
-            out.value(split.map_or(now.status.placement.len(), |it| it.shards.into()));
+        |scrape, out| {
+            let split = scrape.split.as_ref();
+            out.value(split.map_or(scrape.status.placement.len(), |split| split.shards.into()));
         },
     ),
     gauge(
         "oncekey_shards_wanted",
         &[],
         "Shards after all [splits](../operate/scaling.md) that are requested or due.",
-        |now, out| {
-            let split = now.split.as_ref();
-            out.value(split.map_or(now.status.placement.len(), |it| it.shards_wanted.into()));
+        |scrape, out| {
+            let split = scrape.split.as_ref();
+            out.value(
+                split.map_or(scrape.status.placement.len(), |split| split.shards_wanted.into()),
+            );
         },
     ),
     gauge(
         "oncekey_split_progress_ratio",
         &[],
         "Share of the moving users that the new shard has taken over; 0 if no split runs.",
-        |now, out| {
-            let running = now.split.as_ref().and_then(|it| it.running);
-            out.value(running.map_or(0.0, |it| f64::from(it.percent) / 100.0));
+        |scrape, out| {
+            let running = scrape.split.as_ref().and_then(|split| split.running);
+            out.value(running.map_or(0.0, |split| f64::from(split.percent) / 100.0));
         },
     ),
-    gauge("oncekey_split_postponed", &[], "1 while a split waits for something.", |now, out| {
-        out.value(u8::from(now.split.as_ref().is_some_and(|it| it.postponed.is_some())))
+    gauge("oncekey_split_postponed", &[], "1 while a split waits for something.", |scrape, out| {
+        out.value(u8::from(scrape.split.as_ref().is_some_and(|split| split.postponed.is_some())))
     })
     .advice("`oncekey cluster status` says what it waits for."),
 ];
@@ -395,95 +406,122 @@ const DISK_AND_PROCESS: &[Metric] = &[
     histogram(
         "oncekey_wal_write_duration_seconds",
         &[],
-        "Time to write a batch to the log.",
-        |now, out| out.durations(&[], &now.app.node.wal_times().write),
+        "Time to write a batch to the write-ahead log.",
+        |scrape, out| out.durations(&[], &scrape.app.node.wal_times().write),
     ),
     histogram(
         "oncekey_wal_sync_duration_seconds",
         &[],
-        "Time to sync the log. Every commit waits for it.",
-        |now, out| out.durations(&[], &now.app.node.wal_times().sync),
+        "Time to sync the write-ahead log to disk. Every commit waits for a sync.",
+        |scrape, out| out.durations(&[], &scrape.app.node.wal_times().sync),
     ),
     histogram(
         "oncekey_state_flush_duration_seconds",
         &[],
         "Time to flush a shard's memtable to the state engine.",
-        |now, out| out.durations(&[], &now.app.node.state_times().flush),
+        |scrape, out| out.durations(&[], &scrape.app.node.state_times().flush),
     ),
     histogram(
         "oncekey_state_checkpoint_duration_seconds",
         &[],
-        "Time of a checkpoint, after which the log is purged.",
-        |now, out| out.durations(&[], &now.app.node.state_times().checkpoint),
+        "Time to checkpoint a shard's state, after which its Raft log can be purged.",
+        |scrape, out| out.durations(&[], &scrape.app.node.state_times().checkpoint),
     ),
-    counter("oncekey_wal_batches_total", &[], "Batches written to the log.", |now, out| {
-        out.value(now.status.wal.batches)
+    counter(
+        "oncekey_wal_batches_total",
+        &[],
+        "Batches written to the write-ahead log.",
+        |scrape, out| out.value(scrape.status.wal.batches),
+    ),
+    counter("oncekey_wal_syncs_total", &[], "Syncs of the write-ahead log.", |scrape, out| {
+        out.value(scrape.status.wal.syncs)
     }),
-    counter("oncekey_wal_syncs_total", &[], "Syncs of the log.", |now, out| {
-        out.value(now.status.wal.syncs)
+    counter(
+        "oncekey_wal_records_total",
+        &[],
+        "Records written to the write-ahead log.",
+        |scrape, out| out.value(scrape.status.wal.records),
+    ),
+    gauge(
+        "oncekey_wal_segments",
+        &[],
+        "Segment files of the write-ahead log that are in use.",
+        |scrape, out| out.value(scrape.status.wal.segments),
+    )
+    .advice("If it keeps growing, a replica is down."),
+    gauge("oncekey_wal_disk_bytes", &[], "Size of the write-ahead log on disk.", |scrape, out| {
+        out.value(scrape.status.wal.bytes)
     }),
-    counter("oncekey_wal_records_total", &[], "Records written to the log.", |now, out| {
-        out.value(now.status.wal.records)
-    }),
-    gauge("oncekey_wal_segments", &[], "Log files in use.", |now, out| {
-        out.value(now.status.wal.segments)
-    })
-    .advice("Keeps growing: a replica is down."),
-    gauge("oncekey_wal_disk_bytes", &[], "Size of the log on disk.", |now, out| {
-        out.value(now.status.wal.bytes)
-    }),
-    gauge("oncekey_wal_queued_bytes", &[], "Bytes waiting to be written.", |now, out| {
-        out.value(now.status.wal.queued_bytes)
-    })
-    .advice("Stays high: the disk is the bottleneck."),
-    gauge("oncekey_disk_size_bytes", &[], "Size of the node's file system.", |now, out| {
-        out.optional(now.app.node.disk_space().map(|space| space.total))
-    }),
-    gauge("oncekey_disk_free_bytes", &[], "Free space on it.", |now, out| {
-        out.optional(now.app.node.disk_space().map(|space| space.free))
-    }),
-    gauge("oncekey_build_info", &["version"], "Always 1.", |_, out| {
-        out.labelled(&[&env!("CARGO_PKG_VERSION")], 1)
-    })
-    .advice("Several versions for long: finish the upgrade."),
-    gauge("oncekey_wall_clock_seconds", &[], "The node's clock.", |now, out| {
-        out.value(float(now.report.now.0) / 1000.0)
+    gauge(
+        "oncekey_wal_queued_bytes",
+        &[],
+        "Bytes waiting to be written to the write-ahead log.",
+        |scrape, out| out.value(scrape.status.wal.queued_bytes),
+    )
+    .advice("If it stays high, the disk is the bottleneck."),
+    gauge(
+        "oncekey_disk_size_bytes",
+        &[],
+        "Size of the file system that holds `node.data_dir`.",
+        |scrape, out| out.optional(scrape.app.node.disk_space().map(|space| space.total)),
+    ),
+    gauge(
+        "oncekey_disk_free_bytes",
+        &[],
+        "Free space on the file system that holds `node.data_dir`.",
+        |scrape, out| out.optional(scrape.app.node.disk_space().map(|space| space.free)),
+    ),
+    gauge(
+        "oncekey_build_info",
+        &["version"],
+        "Always 1. The label has the version of the program.",
+        |_, out| out.labelled(&[&env!("CARGO_PKG_VERSION")], 1),
+    )
+    .advice("If nodes report different versions for long, finish the upgrade."),
+    gauge("oncekey_wall_clock_seconds", &[], "Unix time by this node's clock.", |scrape, out| {
+        out.value(float(scrape.report.now.0) / 1000.0)
     }),
     counter(
         "oncekey_spans_total",
         &["outcome"],
-        "Trace spans: `sent` or `dropped`.",
-        |now, out| {
-            let SpanCounts { sent, dropped } = &*now.app.tracing.counts;
+        "Trace spans, by outcome: `sent` to the collector, or `dropped`.",
+        |scrape, out| {
+            let SpanCounts { sent, dropped } = &*scrape.app.tracing.counts;
             out.counters([("sent", sent), ("dropped", dropped)]);
         },
     ),
-    gauge("process_start_time_seconds", &[], "When the node started.", |now, out| {
-        out.value(float(now.report.started.0) / 1000.0)
+    gauge("process_start_time_seconds", &[], "Unix time when the node started.", |scrape, out| {
+        out.value(float(scrape.report.started.0) / 1000.0)
     }),
-    counter("process_cpu_seconds_total", &[], "CPU time.", |_, out| {
-        out.optional(process::cpu_time("self").map(|cpu| cpu.as_secs_f64()))
-    }),
-    gauge("process_resident_memory_bytes", &[], "Memory in use.", |_, out| {
+    counter(
+        "process_cpu_seconds_total",
+        &[],
+        "User and system CPU time of the process.",
+        |_, out| out.optional(process::cpu_time("self").map(|cpu| cpu.as_secs_f64())),
+    ),
+    gauge("process_resident_memory_bytes", &[], "Resident memory of the process.", |_, out| {
         out.optional(process::resident_bytes())
     }),
-    gauge("process_open_fds", &[], "Open files and connections.", |_, out| {
-        out.optional(process::open_files())
-    }),
+    gauge(
+        "process_open_fds",
+        &[],
+        "Open file descriptors of the process, including connections.",
+        |_, out| out.optional(process::open_files()),
+    ),
 ];
 
-fn one_time_prekeys(now: &Scrape<'_>, out: &mut Samples<'_>) {
-    for (shard, metrics) in now.app.node.shard_metrics() {
-        for (kind, it) in KINDS.iter().zip(&metrics.one_time_prekeys) {
-            out.labelled(&[&shard, kind, &"issued"], it.issued.total());
-            out.labelled(&[&shard, kind, &"exhausted"], it.exhausted.total());
-            out.labelled(&[&shard, kind, &"withheld"], it.withheld.total());
+fn one_time_prekeys(scrape: &Scrape<'_>, out: &mut Samples<'_>) {
+    for (shard, metrics) in scrape.app.node.shard_metrics() {
+        for (kind, counts) in KINDS.iter().zip(&metrics.one_time_prekeys) {
+            out.labelled(&[&shard, kind, &"issued"], counts.issued.total());
+            out.labelled(&[&shard, kind, &"exhausted"], counts.exhausted.total());
+            out.labelled(&[&shard, kind, &"withheld"], counts.withheld.total());
         }
     }
 }
 
-fn requests(now: &Scrape<'_>, out: &mut Samples<'_>) {
-    for operation in &now.app.metrics.operations {
+fn requests(scrape: &Scrape<'_>, out: &mut Samples<'_>) {
+    for operation in &scrape.app.metrics.operations {
         out.labelled(&[&operation.name, &"ok"], operation.ok.total());
         let problems = Code::ALL.iter().zip(&operation.problems);
         // Most pairs of an operation and a code never happen, and each would be a series.

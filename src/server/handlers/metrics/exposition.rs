@@ -22,7 +22,10 @@ pub(super) struct Metric {
     /// What an operator does about a suspicious value; empty if an alert covers it, or there is nothing to do.
     #[cfg_attr(
         not(test),
-        allow(dead_code, reason = "only docs/metrics.md shows it, which a test generates")
+        allow(
+            dead_code,
+            reason = "only docs/reference/metrics.md shows it, which a test generates"
+        )
     )]
     pub(super) advice: &'static str,
     read: Read,

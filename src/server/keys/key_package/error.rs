@@ -14,7 +14,9 @@ pub(crate) enum KeyPackageError {
     Version(u16),
     #[error("it has the wire format {0}, expected 5 (mls_key_package); upload it as an MLSMessage")]
     WireFormat(u16),
-    #[error("the cipher suite {0} is not supported; docs/protocol.md lists those that are")]
+    #[error(
+        "the cipher suite {0} is not supported; docs/reference/publishing.md lists those that are"
+    )]
     CipherSuite(u16),
     #[error("the leaf node has the source {0}, expected 1 (key_package)")]
     LeafNodeSource(u8),
@@ -26,7 +28,7 @@ pub(crate) enum KeyPackageError {
     NotInCapabilities { what: &'static str, number: u16 },
     #[error("the extension {number} is not allowed in the {place}")]
     MisplacedExtension { place: &'static str, number: u16 },
-    #[error("the extension {number} is twice in the {place}")]
+    #[error("the extension {number} appears twice in the {place}")]
     RepeatedExtension { place: &'static str, number: u16 },
     #[error("the data of the extension {0} is malformed")]
     ExtensionData(u16),

@@ -41,9 +41,12 @@ impl Capabilities {
         if let Some(&other) = versions.iter().find(|version| **version != MLS_1_0) {
             return Err(KeyPackageError::Version(other));
         }
-        let require = |what, number, listed: &[u16]| match listed.contains(&number) {
-            true => Ok(()),
-            false => Err(KeyPackageError::NotInCapabilities { what, number }),
+        let require = |what, number, listed: &[u16]| {
+            if listed.contains(&number) {
+                Ok(())
+            } else {
+                Err(KeyPackageError::NotInCapabilities { what, number })
+            }
         };
         require("MLS version", MLS_1_0, &versions)?;
         if !SUITES_WITHOUT_OPENMLS.contains(&suite) {

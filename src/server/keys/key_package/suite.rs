@@ -49,14 +49,21 @@ impl Suite {
     }
 }
 
-/// How many times as long as one of Ed25519 a signature on a key of this `kind` takes to verify, roughly.
+/// The approximate cost of verifying a signature on a key of this `kind`, as a multiple of the cost of Ed25519.
 pub(crate) fn slowness(kind: PreKeyKind) -> usize {
-    let PreKeyKind::KeyPackage(number) = kind else { return 1 };
+    let number = match kind {
+        PreKeyKind::X25519 | PreKeyKind::MlKem1024 => return 1,
+        PreKeyKind::KeyPackage(number) => number,
+    };
     let of_signature = |suite: Suite| match suite.signature {
         IdentityKind::P384 => 15,
         IdentityKind::P521 | IdentityKind::Ed448 => 50,
         // ML-DSA is slower too, but its KeyPackages already pay for their many bytes.
-        _ => 1,
+        IdentityKind::MlDsa44 | IdentityKind::MlDsa65 | IdentityKind::MlDsa87 => 1,
+        IdentityKind::Ed25519
+        | IdentityKind::Curve25519
+        | IdentityKind::P256
+        | IdentityKind::Other => 1,
     };
     Suite::all_with(number).map(of_signature).max().unwrap_or(1)
 }

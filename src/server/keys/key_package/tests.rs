@@ -33,7 +33,9 @@ fn key_packages_of_the_working_group_and_of_openmls_are_valid() {
     for Vector { suite, message, lifetime, is_last_resort } in vectors() {
         let package = verified(&message.0).unwrap_or_else(|error| panic!("{suite}: {error}"));
         assert_eq!((package.suite, package.is_last_resort), (suite, is_last_resort));
-        assert!(lifetime.is_none_or(|it| it == (package.not_before, package.not_after)));
+        assert!(
+            lifetime.is_none_or(|lifetime| lifetime == (package.not_before, package.not_after))
+        );
     }
 }
 
@@ -64,7 +66,7 @@ fn each_of_the_two_signatures_is_verified() {
 
 #[test]
 fn every_missing_or_added_byte_is_refused() {
-    for Vector { mut message, .. } in vectors().filter(|it| it.suite == 1) {
+    for Vector { mut message, .. } in vectors().filter(|vector| vector.suite == 1) {
         for length in 0..message.0.len() {
             assert!(matches!(KeyPackage::parse(&message.0[..length]), Err(Malformed(_))));
         }
@@ -110,7 +112,15 @@ fn numbered((number, data): &(u16, Vec<u8>)) -> Vec<u8> {
 
 /// The extension `app_data_dictionary`, with these components.
 fn dictionary(components: &[u16]) -> (u16, Vec<u8>) {
-    (6, vector(&components.iter().flat_map(|it| numbered(&(*it, vec![]))).collect::<Vec<_>>()))
+    (
+        6,
+        vector(
+            &components
+                .iter()
+                .flat_map(|component| numbered(&(*component, vec![])))
+                .collect::<Vec<_>>(),
+        ),
+    )
 }
 
 impl Draft {
@@ -162,14 +172,14 @@ type Change = fn(&mut Draft);
 fn both_marks_of_a_last_resort_count_and_nothing_else_does() {
     let cases: [(Change, _); 9] = [
         (|_| {}, false),
-        (|it| it.extensions = vec![(10, vec![]), (GREASE, vec![1])], true),
-        (|it| it.extensions = vec![dictionary(&[1, 4, 0x8000])], true),
-        (|it| it.extensions = vec![dictionary(&[4]), (10, vec![])], true),
-        (|it| it.extensions = vec![dictionary(&[1, 10])], false),
-        (|it| it.leaf_extensions = vec![dictionary(&[4])], false),
-        (|it| it.leaf_extensions = vec![(1, vector(b"id")), (GREASE, vec![])], false),
-        (|it| it.credential = (2, vector(&[0x30; 9000]).repeat(3)), false),
-        (|it| it.credential = (0xf000, vec![0xff]), false),
+        (|package| package.extensions = vec![(10, vec![]), (GREASE, vec![1])], true),
+        (|package| package.extensions = vec![dictionary(&[1, 4, 0x8000])], true),
+        (|package| package.extensions = vec![dictionary(&[4]), (10, vec![])], true),
+        (|package| package.extensions = vec![dictionary(&[1, 10])], false),
+        (|package| package.leaf_extensions = vec![dictionary(&[4])], false),
+        (|package| package.leaf_extensions = vec![(1, vector(b"id")), (GREASE, vec![])], false),
+        (|package| package.credential = (2, vector(&[0x30; 9000]).repeat(3)), false),
+        (|package| package.credential = (0xf000, vec![0xff]), false),
     ];
     for (number, (change, is_last_resort)) in cases.into_iter().enumerate() {
         assert_eq!(Draft::after(change), Ok(is_last_resort), "case {number}");
@@ -183,40 +193,44 @@ fn what_a_library_refuses_in_every_group_is_refused_with_its_reason() {
     let unlisted = |what, number| NotInCapabilities { what, number };
     let misplaced = |place, number| MisplacedExtension { place, number };
     let cases: &[(Change, _)] = &[
-        (|it| it.head[0] = 2, Version(2)),
-        (|it| it.head[1] = 1, WireFormat(1)),
-        (|it| it.head[2] = 0, Version(0)),
-        (|it| it.head[3] = 8, CipherSuite(8)),
-        (|it| it.head[3] = 2, key("init key", length(32, 65))),
-        (|it| it.keys[0] = vec![0; 32], key("init key", KeyError::LowOrder)),
-        (|it| it.keys[1] = vec![0xff; 32], key("encryption key", KeyError::NotCanonical)),
-        (|it| it.keys[1] = vec![1; 32], SameKeys),
-        (|it| it.keys[2].push(0), key("signature key", length(33, 32))),
+        (|package| package.head[0] = 2, Version(2)),
+        (|package| package.head[1] = 1, WireFormat(1)),
+        (|package| package.head[2] = 0, Version(0)),
+        (|package| package.head[3] = 8, CipherSuite(8)),
+        (|package| package.head[3] = 2, key("init key", length(32, 65))),
+        (|package| package.keys[0] = vec![0; 32], key("init key", KeyError::LowOrder)),
+        (|package| package.keys[1] = vec![0xff; 32], key("encryption key", KeyError::NotCanonical)),
+        (|package| package.keys[1] = vec![1; 32], SameKeys),
+        (|package| package.keys[2].push(0), key("signature key", length(33, 32))),
         // Each key is one of a suite 77, but not of the same one.
         (
-            |it| (it.head[3], it.keys[0], it.keys[1]) = (77, vec![1; 800], vec![2; 1216]),
+            |package| {
+                package.head[3] = 77;
+                package.keys[0] = vec![1; 800];
+                package.keys[1] = vec![2; 1216];
+            },
             key("encryption key", length(1216, 800)),
         ),
-        (|it| it.credential = (2, vec![5, 0]), Malformed(110)),
-        (|it| it.credential.0 = 3, unlisted("credential type", 3)),
-        (|it| it.capabilities[0].clear(), unlisted("MLS version", 1)),
-        (|it| it.capabilities[0].push(2), Version(2)),
-        (|it| it.head[3] = 3, unlisted("cipher suite", 3)),
-        (|it| it.source = 3, LeafNodeSource(3)),
-        (|it| it.extensions = vec![(0xff00, vec![])], unlisted("extension", 0xff00)),
-        (|it| it.leaf_extensions = vec![(0xff00, vec![])], unlisted("extension", 0xff00)),
-        (|it| it.extensions = vec![(1, vector(b"id"))], misplaced("KeyPackage", 1)),
-        (|it| it.extensions = vec![(5, vec![0])], misplaced("KeyPackage", 5)),
-        (|it| it.leaf_extensions = vec![(2, vec![0])], misplaced("LeafNode", 2)),
-        (|it| it.leaf_extensions = vec![(10, vec![])], misplaced("LeafNode", 10)),
+        (|package| package.credential = (2, vec![5, 0]), Malformed(110)),
+        (|package| package.credential.0 = 3, unlisted("credential type", 3)),
+        (|package| package.capabilities[0].clear(), unlisted("MLS version", 1)),
+        (|package| package.capabilities[0].push(2), Version(2)),
+        (|package| package.head[3] = 3, unlisted("cipher suite", 3)),
+        (|package| package.source = 3, LeafNodeSource(3)),
+        (|package| package.extensions = vec![(0xff00, vec![])], unlisted("extension", 0xff00)),
+        (|package| package.leaf_extensions = vec![(0xff00, vec![])], unlisted("extension", 0xff00)),
+        (|package| package.extensions = vec![(1, vector(b"id"))], misplaced("KeyPackage", 1)),
+        (|package| package.extensions = vec![(5, vec![0])], misplaced("KeyPackage", 5)),
+        (|package| package.leaf_extensions = vec![(2, vec![0])], misplaced("LeafNode", 2)),
+        (|package| package.leaf_extensions = vec![(10, vec![])], misplaced("LeafNode", 10)),
         (
-            |it| it.extensions = vec![(10, vec![]); 2],
+            |package| package.extensions = vec![(10, vec![]); 2],
             RepeatedExtension { place: "KeyPackage", number: 10 },
         ),
-        (|it| it.extensions = vec![(10, vec![1])], ExtensionData(10)),
-        (|it| it.leaf_extensions = vec![(1, b"id".to_vec())], ExtensionData(1)),
-        (|it| it.extensions = vec![dictionary(&[4, 1])], ExtensionData(6)),
-        (|it| it.extensions = vec![(6, vec![])], ExtensionData(6)),
+        (|package| package.extensions = vec![(10, vec![1])], ExtensionData(10)),
+        (|package| package.leaf_extensions = vec![(1, b"id".to_vec())], ExtensionData(1)),
+        (|package| package.extensions = vec![dictionary(&[4, 1])], ExtensionData(6)),
+        (|package| package.extensions = vec![(6, vec![])], ExtensionData(6)),
     ];
     for (change, expected) in cases {
         assert_eq!(Draft::after(*change).as_ref(), Err(expected));

@@ -35,7 +35,9 @@ fn fetch(user: &str, number: u8, name: &str) -> Request {
 #[tokio::test]
 async fn only_a_listed_device_sets_the_key_and_only_with_a_higher_version() {
     let world = World::new().await;
-    let (bob, mut thief, token) = (&world.bob, Device::new("bob", 2), world.issuer.token("bob"));
+    let bob = &world.bob;
+    let mut thief = Device::new("bob", 2);
+    let token = world.issuer.token("bob");
     world.node.ok(bob.put_first_device_list().signed(bob).bearer(&token)).await;
     world.node.ok(thief.register(1).signed(&thief).bearer(&token)).await;
     for _ in 0..2 {
@@ -75,7 +77,8 @@ async fn an_anonymous_fetch_with_a_short_idempotency_key_is_refused() {
 #[tokio::test]
 async fn a_late_write_with_a_token_does_not_set_the_key_for_the_next_registration() {
     let world = World::new().await;
-    let (mut carol, token) = (Device::new("carol", 1), world.issuer.device_token("carol", 1));
+    let mut carol = Device::new("carol", 1);
+    let token = world.issuer.device_token("carol", 1);
     let first = registration(&world.node.ok(carol.register_for_tokens(1).bearer(&token)).await);
     let unnamed = put(&carol, 1, 1).bearer(&token);
     assert_eq!(world.node.send(unnamed.clone()).await.problem_code(), "registration_changed");
@@ -111,15 +114,17 @@ async fn a_key_opens_only_the_read_and_the_fetch_of_its_user_and_never_comes_wit
         fetch("bob", 1, "b").signed(&world.bob),
         fetch("bob", 1, "b").header("Oncekey-Caller", "alice"),
     ];
-    world.refuse_all(malformed.map(|it| case("malformed", it, "malformed_header")).into()).await;
+    world
+        .refuse_all(malformed.map(|value| case("malformed", value, "malformed_header")).into())
+        .await;
     let cut = [&text[..20], ""].map(|text| fetch("bob", 1, "b").header(HEADER, text));
-    world.refuse_all(cut.map(|it| case("cut off", it, "access_key_invalid")).into()).await;
+    world.refuse_all(cut.map(|value| case("cut off", value, "access_key_invalid")).into()).await;
 }
 
 #[tokio::test]
 async fn every_invalid_key_gets_the_same_delayed_answer_and_writes_nothing_even_at_an_open_node() {
     let node = Fixture::start().await;
-    let [mut bob, mut carol, mut dave] = ["bob", "carol", "dave"].map(|it| Device::new(it, 1));
+    let [mut bob, mut carol, mut dave] = ["bob", "carol", "dave"].map(|user| Device::new(user, 1));
     for device in [&mut bob, &mut carol, &mut dave] {
         node.register(device, 3).await;
     }
@@ -138,7 +143,7 @@ async fn every_invalid_key_gets_the_same_delayed_answer_and_writes_nothing_even_
         }
     }
     assert_eq!(index().await, before);
-    let counted = |it| format!("oncekey_anonymous_requests_total{{access_key=\"{it}\"}}");
+    let counted = |label| format!("oncekey_anonymous_requests_total{{access_key=\"{label}\"}}");
     assert_eq!(node.metric(&counted("valid")).await, 2.0);
     assert_eq!(node.metric(&counted("invalid")).await, 11.0);
 }
@@ -146,15 +151,15 @@ async fn every_invalid_key_gets_the_same_delayed_answer_and_writes_nothing_even_
 #[tokio::test]
 async fn guessers_holders_and_identified_callers_at_one_address_do_not_spend_each_others_budgets() {
     let world = World::with(3, |config| {
-        (config.addresses.exempt, config.addresses.units) =
-            (vec![], UnitRate { per_s: 1, burst: 40 });
+        config.addresses.exempt = vec![];
+        config.addresses.units = UnitRate { per_s: 1, burst: 40 };
     })
     .await;
     let node = &world.node;
     node.ok(put(&world.bob, 1, 1).signed(&world.bob)).await;
-    let refused = |it| format!("oncekey_http_rate_limited_total{{limit=\"{it}\"}}");
+    let refused = |limit| format!("oncekey_http_rate_limited_total{{limit=\"{limit}\"}}");
     until(async || node.send(read("bob", 9)).await.status == 429).await;
-    assert_eq!(node.metric(&refused("strangers")).await, 1.0);
+    assert_eq!(node.metric(&refused("unauthenticated")).await, 1.0);
     node.ok(read("bob", 1)).await;
     until(async || node.send(read("bob", 1)).await.status == 429).await;
     assert_eq!(node.metric(&refused("address_anonymous")).await, 1.0);

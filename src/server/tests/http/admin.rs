@@ -35,9 +35,9 @@ async fn unauthenticated_connections_do_not_end_the_request_of_an_operator() {
     let mut operator = TcpStream::connect(node.admin).await.unwrap();
     operator.write_all(drain.head().as_bytes()).await.unwrap();
     until(async || node.metric("oncekey_http_requests_in_flight").await == 2.0).await;
-    let mut strangers = Vec::new();
+    let mut idle_connections = Vec::new();
     for _ in 0..40 {
-        strangers.push(TcpStream::connect(node.admin).await.unwrap());
+        idle_connections.push(TcpStream::connect(node.admin).await.unwrap());
     }
     // The node accepts this connection after theirs.
     assert_eq!(node.ask_admin(Request::get(path::LIVEZ)).await.status, 200);

@@ -109,7 +109,7 @@ async fn a_token_that_names_a_device_is_enough_for_that_device_only() {
     let remove = Request::new("DELETE", phone.path(&format!("?registration={current}")));
     for (request, advice) in [
         (phone.add(1).bearer(&token("carol", 2)), "the token names device 2"),
-        (remove.clone().bearer(&token("carol", 2)), "its number in the claim device"),
+        (remove.clone().bearer(&token("carol", 2)), "its id in the claim device"),
     ] {
         let problem = world.node.send(request).await.json();
         assert!(problem["detail"].as_str().unwrap().contains(advice), "{problem}");
@@ -178,7 +178,9 @@ async fn a_registration_that_is_sent_again_gets_the_first_answer() {
     // It changes the key that signs requests, so the old one signs it.
     let old = std::mem::replace(&mut world.bob.authentication, Device::new("x", 9).authentication);
     let second = world.bob.register(2);
-    let send = || second.clone().signed_with(&world.bob, |it| it.sign_by(&old)).bearer(&bobs);
+    let send = || {
+        second.clone().signed_with(&world.bob, |signature| signature.sign_by(&old)).bearer(&bobs)
+    };
     let answer = world.node.ok(send()).await;
     let repeated = world.node.send(send()).await;
     assert_eq!((repeated.status, repeated.json()), (200, answer.json()));
@@ -187,7 +189,7 @@ async fn a_registration_that_is_sent_again_gets_the_first_answer() {
 
     let add = world.bob.add(1).signed(&world.bob);
     world.node.ok(add).await;
-    let send = second.signed_with(&world.bob, |it| it.sign_by(&old)).bearer(&bobs);
+    let send = second.signed_with(&world.bob, |signature| signature.sign_by(&old)).bearer(&bobs);
     assert_eq!(world.node.send(send).await.json(), answer.json(), "after another write");
 }
 
@@ -196,7 +198,7 @@ async fn a_device_whose_clock_is_minutes_off_is_served_and_one_further_off_learn
     let world = World::new().await;
     let at = |created| {
         let status = Request::get(world.bob.path("/prekeys"));
-        status.signed_with(&world.bob, |it| it.params = params("bob/1", created, 60))
+        status.signed_with(&world.bob, |signature| signature.params = params("bob/1", created, 60))
     };
     let now = now().0;
     for created in [now - 9 * 60, now + 9 * 60] {
@@ -231,8 +233,10 @@ fn bad_signatures(request: &Request, bob: &Device) -> Vec<Case> {
         ("@query", "?seq=99"),
         ("content-digest", "sha-256=:AAAA:"),
     ] {
-        add(format!("over another {name}"), invalid, &|it| it.set(name, value));
-        add(format!("without {name}"), invalid, &|it| it.components.retain(|(it, _)| *it != name));
+        add(format!("over another {name}"), invalid, &|signature| signature.set(name, value));
+        add(format!("without {name}"), invalid, &|signature| {
+            signature.components.retain(|(component, _)| *component != name)
+        });
     }
     for (from, to) in [
         (";keyid=\"bob/1\"", ""),
@@ -244,26 +248,30 @@ fn bad_signatures(request: &Request, bob: &Device) -> Vec<Case> {
         ("bob/1", "bob/2"),
         ("bob/1", "alice/1"),
     ] {
-        add(format!("{to:?} for {from:?}"), invalid, &|it| it.params = it.params.replace(from, to));
+        add(format!("{to:?} for {from:?}"), invalid, &|signature| {
+            signature.params = signature.params.replace(from, to)
+        });
     }
-    add("another order".into(), invalid, &|it| it.components.swap(0, 1));
-    add("one component more".into(), invalid, &|it| {
-        it.components.push(("content-type", "application/json".into()));
+    add("another order".into(), invalid, &|signature| signature.components.swap(0, 1));
+    add("one component more".into(), invalid, &|signature| {
+        signature.components.push(("content-type", "application/json".into()));
     });
     let other = Device::new("bob", 2).authentication;
-    add("by another device's key".into(), invalid, &|it| it.sign_by(&other));
-    add("63 bytes".into(), invalid, &|it| it.signature = Some(vec![7; 63]));
+    add("by another device's key".into(), invalid, &|signature| signature.sign_by(&other));
+    add("63 bytes".into(), invalid, &|signature| signature.signature = Some(vec![7; 63]));
     // A device must not have one key for both; this one has.
     let seed = bob.identity.to_seed().unwrap();
     let identity = oncekey_x3dh::keys::AuthenticationKeyPair::from_seed(&seed);
-    add("by the identity key".into(), invalid, &|it| it.sign_by(&identity));
+    add("by the identity key".into(), invalid, &|signature| signature.sign_by(&identity));
     for (name, created, valid_s) in [
         ("too old", now - 700, 60),
         ("of the future", now + 640, 60),
         ("valid for 61 seconds", now, 61),
         ("over before it began", now, 0),
     ] {
-        add(name.into(), "signature_expired", &|it| it.params = params("bob/1", created, valid_s));
+        add(name.into(), "signature_expired", &|signature| {
+            signature.params = params("bob/1", created, valid_s)
+        });
     }
     let signed = || request.clone().signed(bob);
     cases.push(case("no digest", signed().without("Content-Digest"), invalid));
@@ -347,7 +355,8 @@ async fn a_write_that_is_replayed_is_answered_as_before_or_refused_for_its_numbe
     assert_eq!((again.status, again.json()), (200, answer.json()));
     world.node.ok(second.clone()).await;
     let mut old = Device::new("bob", 1);
-    (old.next_signed_prekey, old.next_seq) = (50, 1);
+    old.next_signed_prekey = 50;
+    old.next_seq = 1;
     let stale = old.rotate().signed(&world.bob);
     world.refuse_all(vec![case("a lower seq", stale, "stale_seq")]).await;
     let before = world.look().await;
@@ -469,7 +478,8 @@ async fn in_a_restored_cluster_the_first_device_list_takes_the_same_signature() 
         assert_eq!(reply.status, 200, "{reply:?}");
     }
     let bobs = issuer.token("bob");
-    let (mut bob, mut thief) = (Device::new("bob", 1), Device::new("bob", 7));
+    let mut bob = Device::new("bob", 1);
+    let mut thief = Device::new("bob", 7);
     for device in [&mut bob, &mut thief] {
         let register = device.register(0).edit(|body| body["epoch"] = json!(epoch));
         node.ok(register.signed(device).bearer(&bobs)).await;
@@ -485,7 +495,7 @@ async fn a_signature_is_good_at_the_cluster_that_it_names_and_at_no_other() {
     let node = Fixture::start_with(|config| {
         config.auth = issuer.auth();
         let Auth::Tokens(tokens) = &mut config.auth else { unreachable!() };
-        tokens.authorities.clear();
+        tokens.allowed_hosts.clear();
     })
     .await;
     let mut bob = Device::new("bob", 1);

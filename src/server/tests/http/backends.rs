@@ -11,7 +11,8 @@ const ON_BEHALF_OF: &str = "Oncekey-On-Behalf-Of";
 /// A token as from client credentials, which names no user.
 fn backend(world: &World) -> String {
     world.issuer.token_with("", |_, claims| {
-        (claims["sub"], claims["scope"]) = (Value::Null, "oncekey:backend".into());
+        claims["sub"] = Value::Null;
+        claims["scope"] = "oncekey:backend".into();
     })
 }
 

@@ -47,8 +47,8 @@ async fn a_page_reads_every_header_of_every_response_and_unauthenticated_request
  {
     let world = World::with(1, |config| {
         config.allowed_origins = vec![APP.to_owned()];
-        (config.addresses.exempt, config.addresses.units) =
-            (vec![], UnitRate { per_s: 1, burst: 40 });
+        config.addresses.exempt = vec![];
+        config.addresses.units = UnitRate { per_s: 1, burst: 40 };
     })
     .await;
     let fetch = Request::fetch(world.bob.bundles_path(), "k", &json!({}));

@@ -25,7 +25,7 @@ use crate::{
     tlog::with_log,
 };
 
-/// An address that honest users share with a stranger.
+/// An address that honest users share with an attacker.
 const SHARED: &str = "192.0.2.1";
 
 /// Budgets that regain next to nothing while a test runs.
@@ -63,7 +63,9 @@ async fn routes(node: &Fixture) -> Vec<Route> {
         }
     };
     // The health check is the only one that is free.
-    let is_paid = |it: &&Value| it["tags"][0] == "clients" && it["operationId"] != "healthz";
+    let is_paid = |operation: &&Value| {
+        operation["tags"][0] == "clients" && operation["operationId"] != "healthz"
+    };
     let routes: Vec<_> = operations.filter(is_paid).map(route).collect();
     assert!(routes.len() >= 13, "{routes:?}");
     routes
@@ -161,14 +163,14 @@ async fn unauthenticated_requests_spend_nothing_of_the_users_at_their_address_on
         let user = format!("user-{number}");
         let address = format!("192.0.2.{number}");
         let device = new_device(&world, &user).await;
-        let mut stranger = Device::new(&user, 1);
-        stranger.authentication = Device::new(&user, 7).authentication;
-        let bare = from(&address, &route.request(&mut stranger));
+        let mut attacker = Device::new(&user, 1);
+        attacker.authentication = Device::new(&user, 7).authentication;
+        let bare = from(&address, &route.request(&mut attacker));
         let expired = world.issuer.token_with(&user, |_, claims| claims["exp"] = 1.into());
         let nowhere = Request { target: "/nowhere".to_owned(), ..bare.clone() };
         for request in [
             bare.clone().bearer(&forger.token(&user)),
-            bare.clone().signed(&stranger),
+            bare.clone().signed(&attacker),
             nowhere,
             bare.clone(),
         ] {
@@ -184,7 +186,7 @@ async fn unauthenticated_requests_spend_nothing_of_the_users_at_their_address_on
         let token = world.issuer.token(newcomer.user.as_str());
         world.node.ok(from(&address, &register.bearer(&token))).await;
     }
-    assert!(limited(&world.node, "strangers").await > 0.0);
+    assert!(limited(&world.node, "unauthenticated").await > 0.0);
     assert_eq!(limited(&world.node, "address").await + limited(&world.node, "caller").await, 0.0);
 }
 
@@ -227,7 +229,7 @@ async fn a_captured_head_with_another_body_or_none_takes_nothing_from_the_device
         config.http.body_timeout = 2 * LONG;
     })
     .await;
-    // The stranger is faster than the device.
+    // The attacker is faster than the device.
     let captured = from(SHARED, &world.bob.add(1).signed(&world.bob));
     let reply = world.node.send(captured.clone().body(vec![b' '; 60_000])).await;
     assert_eq!(reply.problem_code(), "request_signature_invalid");
@@ -365,9 +367,9 @@ async fn the_files_of_a_log_and_requests_over_a_budget_need_no_round_of_raft() {
     assert_eq!(file(&node, "checkpoint").await.problem_code(), "not_found");
     assert_eq!(file(&node, "tile/entries/000.p/2").await.problem_code(), "no_quorum");
 
-    let mut stranger = Device::new("bob", 1);
-    stranger.authentication = Device::new("bob", 7).authentication;
-    let forged = from(SHARED, &Request::get(stranger.path("/prekeys")).signed(&stranger));
+    let mut attacker = Device::new("bob", 1);
+    attacker.authentication = Device::new("bob", 7).authentication;
+    let forged = from(SHARED, &Request::get(attacker.path("/prekeys")).signed(&attacker));
     let replies = join_all((0..20).map(|_| node.send(forged.clone()))).await;
     let refused = replies.iter().filter(|reply| reply.status == 429).count();
     assert!(refused >= 10, "{replies:?}");

@@ -56,7 +56,7 @@ async fn no_old_request_brings_back_an_erased_user_or_harms_the_next_owner() {
         ]
     };
     world.node.refuse_all(old("unknown_user"), look).await;
-    let unknown = [read.clone(), fetch("new")].map(|it| case("read", it, "unknown_user"));
+    let unknown = [read.clone(), fetch("new")].map(|request| case("read", request, "unknown_user"));
     world.node.refuse_all(unknown.into(), look).await;
     assert_eq!(world.node.ok(fetch("old")).await.json()["bundles"], json!([]));
 

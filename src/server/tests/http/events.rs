@@ -143,7 +143,8 @@ async fn an_address_with_many_streams_makes_room_for_others() {
 #[tokio::test]
 async fn a_stream_ends_when_its_device_is_removed_or_the_node_stops() {
     let mut node = Fixture::start_with(|config| config.http.drain_timeout = 10 * LONG).await;
-    let (mut bob, mut other) = (Device::new("bob", 1), Device::new("bob", 2));
+    let mut bob = Device::new("bob", 1);
+    let mut other = Device::new("bob", 2);
     node.register(&mut bob, 1).await;
     node.register(&mut other, 1).await;
     let mut stream = Stream::open(&node, &bob).await;
@@ -201,7 +202,8 @@ async fn a_stream_ends_when_its_token_expires_or_its_device_is_replaced() {
     let (stream, expires) = eventually(async || {
         let expires = now().0 + 2;
         let token = issuer.token_with("carol", |_, claims| {
-            (claims["device"], claims["exp"]) = (1.into(), expires.into());
+            claims["device"] = 1.into();
+            claims["exp"] = expires.into();
         });
         let header = format!("Authorization: Bearer {token}");
         let mut stream = Stream::open_with(&node, &phone, &header).await;

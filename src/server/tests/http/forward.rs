@@ -1,4 +1,4 @@
-//! Requests that another node forwards: the leader believes the client or operator, not the node.
+//! Requests that another node forwards: the leader trusts the client or operator, not the node.
 
 use std::net::Ipv4Addr;
 

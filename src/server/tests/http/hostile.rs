@@ -51,9 +51,11 @@ fn base64(bytes: &[u8]) -> Value {
 fn bad_x25519_keys() -> Vec<(&'static str, Value)> {
     let mut high_bit = [9; 32];
     let mut one = [0; 32];
-    (high_bit[31], one[0]) = (0x89, 1);
+    high_bit[31] = 0x89;
+    one[0] = 1;
     let mut p_plus_nine = [0xff; 32];
-    (p_plus_nine[0], p_plus_nine[31]) = (0xf6, 0x7f);
+    p_plus_nine[0] = 0xf6;
+    p_plus_nine[31] = 0x7f;
     vec![
         ("an X25519 key of 31 bytes", base64(&[9; 31])),
         ("an X25519 key with bit 255 set", base64(&high_bit)),
@@ -68,8 +70,10 @@ fn bad_ed25519_keys() -> Vec<(&'static str, Value)> {
     let mut neutral = [0; 32];
     let mut not_canonical = [0xff; 32];
     let mut off_curve = [0; 32];
-    (neutral[0], off_curve[0]) = (1, 2);
-    (not_canonical[0], not_canonical[31]) = (0xee, 0x7f);
+    neutral[0] = 1;
+    off_curve[0] = 2;
+    not_canonical[0] = 0xee;
+    not_canonical[31] = 0x7f;
     vec![
         ("an Ed25519 key of 33 bytes", base64(&[1; 33])),
         ("an Ed25519 key of low order", base64(&neutral)),
@@ -157,11 +161,13 @@ async fn a_bad_signed_prekey_changes_nothing() {
     }
     let mut eve = Device::new("bob", 1);
     eve.identity = oncekey_x3dh::keys::IdentityKeyPair::from_seed(&[3; 32]);
-    (eve.next_seq, eve.next_signed_prekey) = (50, 50);
+    eve.next_seq = 50;
+    eve.next_signed_prekey = 50;
     cases.push(case("signed by another", eve.rotate(), "invalid_signature"));
     bob.next_signed_prekey = 1;
     cases.push(case("an id again", bob.rotate(), "prekey_id_used"));
-    (bob.next_seq, bob.next_signed_prekey) = (1, 70);
+    bob.next_seq = 1;
+    bob.next_signed_prekey = 70;
     cases.push(case("a seq again", bob.rotate(), "stale_seq"));
     cases.push(case("an unknown device", Device::new("bob", 9).rotate(), "unknown_device"));
     refuse_all(&node, &bob, cases).await;
@@ -185,12 +191,14 @@ async fn bad_one_time_prekeys_change_nothing() {
     let pointer = node.send(other_id.clone()).await.json()["pointer"].clone();
     assert_eq!(pointer, "/one_time_prekeys/1/signature");
     cases.push(case("signed for another id", other_id, "invalid_signature"));
-    (bob.next_seq, bob.next_prekey) = (20, 100);
+    bob.next_seq = 20;
+    bob.next_prekey = 100;
     cases.push(case("too many", bob.add(201), "limit_exceeded"));
     bob.next_prekey = 2;
     let again = bob.add(4);
     cases.push(case("ids again", again.clone(), "prekey_id_used"));
-    (bob.next_seq, bob.next_prekey) = (1, 200);
+    bob.next_seq = 1;
+    bob.next_prekey = 200;
     cases.push(case("a seq again", bob.add(1), "stale_seq"));
     cases.push(case("an unknown user", Device::new("carol", 1).add(1), "unknown_device"));
     refuse_all(&node, &bob, cases).await;

@@ -202,7 +202,7 @@ async fn keys_stay_in_force_whatever_becomes_of_their_server() {
     until(async || code(&node, &old).await == ACCEPTED).await;
 
     let ours = || server.ca.server("127.0.0.1");
-    let stranger = Ca::new();
+    let unknown_ca = Ca::new();
     let keys = || key_set(&[&new]);
     for (what, answer) in [
         ("down", None),
@@ -211,7 +211,7 @@ async fn keys_stay_in_force_whatever_becomes_of_their_server() {
         ("no keys", Some((ours(), "200 OK", key_set(&[])))),
         ("no JSON", Some((ours(), "200 OK", "<html>".to_owned()))),
         ("too long", Some((ours(), "200 OK", " ".repeat(1 << 20) + &keys()))),
-        ("a stranger", Some((stranger.server("127.0.0.1"), "200 OK", keys()))),
+        ("an unknown CA", Some((unknown_ca.server("127.0.0.1"), "200 OK", keys()))),
         ("another name", Some((server.ca.server("localhost"), "200 OK", keys()))),
     ] {
         server.answer(answer).await;

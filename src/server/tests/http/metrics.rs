@@ -65,7 +65,11 @@ async fn every_metric_is_documented_and_counts() {
             labels.clear();
         }
     }
-    assert_eq!(documented, exposed(&text), "docs/reference/metrics.md (left) and the node (right) differ");
+    assert_eq!(
+        documented,
+        exposed(&text),
+        "docs/reference/metrics.md (left) and the node (right) differ"
+    );
 
     for line in [
         "# HELP oncekey_event_streams Open event streams.",

@@ -24,7 +24,7 @@ async fn a_node_accepts_the_example_of_the_protocol_page() {
     let issuer = Issuer::new();
     let node = Fixture::start_with(|config| {
         let Auth::Tokens(mut tokens) = issuer.auth() else { unreachable!() };
-        tokens.authorities = vec!["keys.example".to_owned()];
+        tokens.allowed_hosts = vec!["keys.example".to_owned()];
         config.auth = Auth::Tokens(tokens);
         config.node.environment.clock = Clock::new(|| TimestampMs(SIGNED_AT * 1000));
     })

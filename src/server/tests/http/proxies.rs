@@ -39,7 +39,7 @@ async fn status(node: &Fixture, header: &str) -> Option<u16> {
 #[tokio::test]
 async fn only_a_trusted_proxy_names_a_client_with_the_proxy_protocol_and_it_must() {
     let node = behind("127.0.0.0/8").await;
-    // Also a client with the address of a proxy, and the proxy itself, are not believed beyond that.
+    // Also a client with the address of a proxy, and the proxy itself, are not trusted beyond that.
     for first in
         [header("192.0.2.1"), header("192.0.2.2"), header("127.0.0.9"), "PROXY UNKNOWN\r\n".into()]
     {
@@ -73,14 +73,16 @@ async fn the_default_port_may_be_in_the_settings_the_host_and_the_signature_or_n
     for configured in ["keys.example", "keys.example:443", "[2001:db8::1]"] {
         let world = World::with(1, |config| {
             let Auth::Tokens(tokens) = &mut config.auth else { unreachable!() };
-            tokens.authorities.push(configured.to_owned());
+            tokens.allowed_hosts.push(configured.to_owned());
         })
         .await;
         let name = configured.trim_end_matches(":443");
         let ports = ["", ":443", ":80", ":4430"];
         for (sent, signed) in ports.iter().flat_map(|sent| ports.map(|signed| (*sent, signed))) {
             let request = Request::get(world.bob.path("/prekeys"))
-                .signed_with(&world.bob, |it| it.set("@authority", &format!("{name}{signed}")))
+                .signed_with(&world.bob, |signature| {
+                    signature.set("@authority", &format!("{name}{signed}"))
+                })
                 .header("Host", &format!("{name}{sent}"));
             let expected = if [sent, signed].contains(&":4430") { 401 } else { 200 };
             assert_eq!(world.node.send(request).await.status, expected, "{name} {sent} {signed}");

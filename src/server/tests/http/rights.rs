@@ -12,10 +12,10 @@ fn removal(device: &Device) -> Request {
     Request::new("DELETE", path::remove_other_device(&device.user, device.device, registration))
 }
 
-/// A device of `user` with this `number`, and with other keys than [`Device::new`] gives it.
-fn stranger(user: &str, number: u32) -> Device {
-    let mut device = Device::new(user, 1000 + number);
-    device.device = DeviceId(number);
+/// A device of `user` with this `id`, and with other keys than [`Device::new`] gives it.
+fn impostor(user: &str, id: u32) -> Device {
+    let mut device = Device::new(user, 1000 + id);
+    device.device = DeviceId(id);
     device
 }
 
@@ -31,11 +31,12 @@ async fn a_listed_device_objects_to_a_thief_who_has_taken_the_id_of_a_lost_one()
     let node = &world.node;
     let lost = &world.bob;
     let bobs = world.issuer.token("bob");
-    let approved =
-        world.issuer.token_with("bob", |_, it| it["scope"] = "oncekey:reset-account-key".into());
+    let approved = world
+        .issuer
+        .token_with("bob", |_, claims| claims["scope"] = "oncekey:reset-account-key".into());
     let put = |list| Request::json("PUT", path::device_list(&lost.user), &list);
     let mut left = Device::new("bob", 2);
-    let mut thief = stranger("bob", 1);
+    let mut thief = impostor("bob", 1);
     register(&world, &mut left).await;
     let (first, hash) = lost.device_list_of(&[lost, &left], Seq(1), FIRST_PREV_HASH);
     node.ok(put(first).signed(lost).bearer(&bobs)).await;
@@ -44,7 +45,8 @@ async fn a_listed_device_objects_to_a_thief_who_has_taken_the_id_of_a_lost_one()
 
     // He cannot become listed by naming the public keys of the lost device as his.
     let mut copy = Device::new("bob", 1);
-    (copy.registration, copy.next_prekey) = (thief.registration, 50);
+    copy.registration = thief.registration;
+    copy.next_prekey = 50;
     let reply = node.send(copy.register(0).signed(&thief).bearer(&bobs)).await;
     assert_eq!(reply.problem_code(), "invalid_key", "{reply:?}");
 
@@ -73,12 +75,12 @@ async fn a_token_alone_does_nothing_to_a_user_whose_devices_sign() {
     let mut world = World::new().await;
     let first = world.issuer.device_token("bob", 1);
     let second = world.issuer.device_token("bob", 2);
-    let mut thief = stranger("bob", 1);
+    let mut thief = impostor("bob", 1);
     thief.registration = world.bob.registration;
     let named = |request: Request| request.edit(|body| body["registration"] = 1.into());
     let requests = [
         ("replace", thief.register_for_tokens(1).bearer(&first)),
-        ("add a device", stranger("bob", 2).register_for_tokens(1).bearer(&second)),
+        ("add a device", impostor("bob", 2).register_for_tokens(1).bearer(&second)),
         ("upload", named(world.bob.add(1)).bearer(&first)),
         ("rotate", named(world.bob.rotate()).bearer(&first)),
         ("remove", removal(&thief).bearer(&first)),
@@ -89,7 +91,7 @@ async fn a_token_alone_does_nothing_to_a_user_whose_devices_sign() {
     world.refuse_all(cases.into()).await;
 
     world.node.ok(world.bob.remove().signed(&world.bob)).await;
-    let reply = world.node.send(stranger("bob", 1).register_for_tokens(1).bearer(&first)).await;
+    let reply = world.node.send(impostor("bob", 1).register_for_tokens(1).bearer(&first)).await;
     assert_eq!(reply.problem_code(), "signature_missing", "not without devices either");
 }
 
@@ -98,7 +100,7 @@ async fn a_stolen_device_token_does_not_make_its_user_one_whose_devices_sign() {
     let World { node, issuer, bob } = World::new().await;
     let token = issuer.device_token("carol", 1);
     let mut phone = Device::new("carol", 1);
-    let mut thief = stranger("carol", 2);
+    let mut thief = impostor("carol", 2);
     let reply = node.ok(phone.register_for_tokens(1).bearer(&token)).await;
     phone.registration = Some(registration(&reply));
     let reply = node.send(thief.put_first_device_list().bearer(&token)).await;
@@ -120,8 +122,8 @@ async fn a_stolen_device_token_does_not_make_its_user_one_whose_devices_sign() {
     // The account system can approve the change.
     phone.registration = Some(registration(&reply));
     node.ok(removal(&phone).bearer(&token)).await;
-    let approved =
-        issuer.token_with("carol", |_, it| it["scope"] = "oncekey:reset-account-key".into());
+    let approved = issuer
+        .token_with("carol", |_, claims| claims["scope"] = "oncekey:reset-account-key".into());
     node.ok(thief.register(0).signed(&thief).bearer(&approved)).await;
 }
 
@@ -129,7 +131,7 @@ async fn a_stolen_device_token_does_not_make_its_user_one_whose_devices_sign() {
 async fn without_a_device_list_the_oldest_device_removes_a_thiefs_with_a_token() {
     let world = World::new().await;
     let bobs = world.issuer.token("bob");
-    let mut thief = stranger("bob", 2);
+    let mut thief = impostor("bob", 2);
     register(&world, &mut thief).await;
     let cases = vec![
         case(

@@ -80,7 +80,8 @@ impl Key {
             let mut carry = 1;
             for (byte, order) in s.iter_mut().zip((-Scalar::ONE).to_bytes()) {
                 let [high, low] = (u16::from(*byte) + u16::from(order) + carry).to_be_bytes();
-                (*byte, carry) = (low, high.into());
+                *byte = low;
+                carry = high.into();
             }
         }
         if self.kind == IdentityKind::Curve25519 {
@@ -208,7 +209,9 @@ impl Device {
         let expires = now().0 + 86_400;
         let fields = [&[0, 0, 0, id][..], &created.to_be_bytes(), &expires.to_be_bytes(), &[0, 2]];
         let mut key = self.prekey("SPK", &fields.concat(), 5, &x25519_key(id));
-        (key["id"], key["created"], key["expires"]) = (id.into(), created.into(), expires.into());
+        key["id"] = id.into();
+        key["created"] = created.into();
+        key["expires"] = expires.into();
         key["kem"] = self.prekey("PQSPK", &[0, 0, 0, id], 8, &kem_key(id));
         key
     }

@@ -70,7 +70,7 @@ async fn the_epoch_of_a_restore_can_be_asked_for_and_an_unsigned_restore_cannot_
     assert_eq!(begin(json!({"backup": backup, "epoch": 9})).await.status, 200);
     assert_eq!(begin(inquiry).await.json()["epoch"], 9);
     let signed = begin(json!({"backup": backup, "epoch": 9, "signature": "A".repeat(86)})).await;
-    assert!(signed.body.contains("restored as a drill"), "{signed:?}");
+    assert!(signed.body.contains("restored without the operator's signature"), "{signed:?}");
 }
 
 #[tokio::test]

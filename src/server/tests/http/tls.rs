@@ -2,7 +2,7 @@
 
 use std::{fs, sync::Arc, time::Duration};
 
-use oncekey_server::tls::CertificateFiles;
+use oncekey_server::tls::{CertificateFiles, MinVersion};
 use rcgen::{CertifiedKey, generate_simple_self_signed};
 use tempfile::TempDir;
 use tokio::{
@@ -32,10 +32,10 @@ struct Secure {
 
 impl Secure {
     async fn start() -> Self {
-        Self::start_with(false).await
+        Self::start_with(MinVersion::Tls13).await
     }
 
-    async fn start_with(allows_tls12: bool) -> Self {
+    async fn start_with(min_version: MinVersion) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let files = CertificateFiles {
             certificate: dir.path().join("server.pem"),
@@ -44,8 +44,8 @@ impl Secure {
         let certificate = renew(&files);
         let node = Fixture::start_with(|config| {
             config.tls.public = Some(files.clone());
-            config.tls.admin = allows_tls12.then(|| files.clone());
-            config.tls.public_allows_tls12 = allows_tls12;
+            config.tls.admin = (min_version == MinVersion::Tls12).then(|| files.clone());
+            config.tls.public_min_version = min_version;
             config.tls.handshake_timeout = Duration::from_millis(500);
             config.tls.poll_interval = Duration::from_millis(10);
         })
@@ -98,7 +98,7 @@ async fn clients_are_served_over_tls_and_in_no_other_way() {
 #[tokio::test]
 async fn tls_12_is_spoken_only_to_clients_and_only_if_the_operator_allows_it() {
     let strict = Secure::start().await;
-    let lenient = Secure::start_with(true).await;
+    let lenient = Secure::start_with(MinVersion::Tls12).await;
     for (secure, address, is_spoken) in [
         (&strict, strict.node.public, false),
         (&lenient, lenient.node.public, true),
@@ -146,7 +146,7 @@ async fn a_renewed_certificate_is_shown_to_new_connections_and_old_ones_stay() {
         let labels = format!("{{certificate=\"public\",result=\"{result}\"}}");
         secure.node.metric(&format!("oncekey_certificate_reloads_total{labels}")).await
     };
-    until(async || reloads("refused").await >= 1.0 && reloads("taken").await >= 1.0).await;
+    until(async || reloads("refused").await >= 1.0 && reloads("loaded").await >= 1.0).await;
     assert!(secure.connect(&renewed).await.is_some());
     let expiry = "oncekey_certificate_expiry_timestamp_seconds{certificate=\"public\"}";
     assert!(secure.node.metric(expiry).await > 0.0);

@@ -17,9 +17,9 @@ fn set(keys: &[Value], only: Option<Algorithm>) -> Result<KeySet, String> {
     KeySet::parse(json!({ "keys": keys }).to_string().as_bytes(), only)
 }
 
-/// Whether `keys` verify a token of `key` that names the key `one`, or none if `is_named` is false.
-fn verifies(keys: &KeySet, key: &Key, is_named: bool) -> bool {
-    let token = key.token(|header, _| header["kid"] = json!(is_named.then_some("one")));
+/// Whether `keys` verify a token of `key` with this `kid` in its header.
+fn verifies(keys: &KeySet, key: &Key, kid: Option<&str>) -> bool {
+    let token = key.token(|header, _| header["kid"] = json!(kid));
     Jwt::parse(&token).unwrap().verify(keys).is_ok()
 }
 
@@ -43,7 +43,7 @@ fn a_key_verifies_tokens_of_its_one_algorithm() {
             let keys = set(std::slice::from_ref(jwk), only).unwrap();
             for (signer, signs_with) in &all {
                 assert_eq!(
-                    verifies(&keys, signer, true),
+                    verifies(&keys, signer, Some("one")),
                     *signs_with == expected,
                     "{jwk}: {signs_with:?}"
                 );
@@ -77,7 +77,7 @@ fn keys_that_cannot_be_used_are_skipped_and_explained_if_there_is_no_other() {
         assert!(error.contains(&format!("key 1 {reason}")), "{error}");
         let mut keys = vec![other; 100];
         keys.push(rsa());
-        assert!(verifies(&set(&keys, None).unwrap(), &key, true), "{reason}");
+        assert!(verifies(&set(&keys, None).unwrap(), &key, Some("one")), "{reason}");
     }
     let long = vec![b' '; limits::KEY_SET_MAX_BYTES + 1];
     for (bytes, reason) in
@@ -96,28 +96,32 @@ fn numbers_may_have_padding_another_alphabet_and_more_or_fewer_leading_zeros() {
     assert!(verifies(
         &set(&[with(rsa.public("one"), "n", STANDARD.encode(n))], None).unwrap(),
         &rsa,
-        true
+        Some("one")
     ));
 
     let mut keys = std::iter::repeat_with(|| Key::of("ES256"));
     let ec = keys.find(|key| bytes(&key.public("one"), "x")[0] == 0).unwrap();
-    let x = URL_SAFE_NO_PAD.encode(&bytes(&ec.public("one"), "x")[1..]);
-    assert!(verifies(&set(&[with(ec.public("one"), "x", x)], None).unwrap(), &ec, true));
+    let coordinate = URL_SAFE_NO_PAD.encode(&bytes(&ec.public("one"), "x")[1..]);
+    assert!(verifies(
+        &set(&[with(ec.public("one"), "x", coordinate)], None).unwrap(),
+        &ec,
+        Some("one")
+    ));
 }
 
 #[test]
 fn without_distinct_ids_three_keys_are_tried_and_no_more() {
     let all = [1, 2, 3, 4].map(Key::ed);
-    for (id, is_named) in
-        [(json!("one"), true), (json!("two"), false), (json!(null), true), (json!(null), false)]
-    {
+    for (id, kid) in [
+        (json!("one"), Some("one")),
+        (json!("two"), None),
+        (json!(null), Some("one")),
+        (json!(null), None),
+    ] {
         let keys = all.each_ref().map(|key| with(key.public(""), "kid", id.clone()));
         let keys = set(&keys, None).unwrap();
-        assert_eq!(
-            all.each_ref().map(|key| verifies(&keys, key, is_named)),
-            [true, true, true, false]
-        );
+        assert_eq!(all.each_ref().map(|key| verifies(&keys, key, kid)), [true, true, true, false]);
     }
     let keys = set(&[all[0].public("two")], None).unwrap();
-    assert!(!verifies(&keys, &all[0], true), "the token names another key");
+    assert!(!verifies(&keys, &all[0], Some("one")), "the token names another key");
 }

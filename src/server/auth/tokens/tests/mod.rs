@@ -91,12 +91,12 @@ async fn scopes_are_words_of_a_string_or_whole_items_of_an_array() {
 async fn a_user_and_a_device_are_found_under_any_name_as_text_or_number() {
     type Place = fn(&Value) -> Value;
     let places: [(&str, Place); 4] = [
-        ("custom:id", |it| json!({ "custom:id": it })),
-        ("https://a.example/id", |it| json!({ "https://a.example/id": it })),
-        ("app.ids.own", |it| json!({"app": {"ids": {"own": it}}})),
+        ("custom:id", |value| json!({ "custom:id": value })),
+        ("https://a.example/id", |value| json!({ "https://a.example/id": value })),
+        ("app.ids.own", |value| json!({"app": {"ids": {"own": value}}})),
         (
             "https://a.example/app.id",
-            |it| json!({"https://a": {}, "https://a.example/app": {"id": it}}),
+            |value| json!({"https://a": {}, "https://a.example/app": {"id": value}}),
         ),
     ];
     for (name, place) in places {
@@ -179,7 +179,7 @@ async fn whatever_is_wrong_with_a_token_it_is_refused() {
     ];
     let mut tokens: Vec<_> =
         edits.map(|(what, edit)| (what.to_owned(), world.key.token(edit))).into();
-    let stranger = Key::ed(2);
+    let attacker = Key::ed(2);
     let good = world.key.token(|_, _| {});
     let (signed, signature) = good.rsplit_once('.').unwrap();
     let mallory = world.key.token(|_, claims| claims["sub"] = "mallory".into());
@@ -196,8 +196,8 @@ async fn whatever_is_wrong_with_a_token_it_is_refused() {
             format!("{with_hmac}.{}", URL_SAFE_NO_PAD.encode(mac)),
         ),
         ("no object".into(), world.key.sign(header, b"[]")),
-        ("another key".into(), stranger.token(|_, _| {})),
-        ("its own key".into(), stranger.token(|header, _| header["jwk"] = stranger.public("one"))),
+        ("another key".into(), attacker.token(|_, _| {})),
+        ("its own key".into(), attacker.token(|header, _| header["jwk"] = attacker.public("one"))),
         ("no signature".into(), format!("{signed}.")),
         ("other claims".into(), format!("{}.{signature}", mallory.rsplit_once('.').unwrap().0)),
         ("not UTF-8".into(), world.key.sign(header, &[not_utf8, &b"\xd3\"}"[..]].concat())),

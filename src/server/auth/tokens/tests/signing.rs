@@ -71,7 +71,8 @@ impl Key {
                 json!({"kty": "RSA", "n": text(&n), "e": text(&e)})
             }
         };
-        (jwk["kid"], jwk["alg"]) = (name.into(), self.alg.into());
+        jwk["kid"] = name.into();
+        jwk["alg"] = self.alg.into();
         jwk
     }
 

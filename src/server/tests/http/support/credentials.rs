@@ -37,8 +37,8 @@ impl Issuer {
     }
 
     pub(crate) fn public(&self) -> Value {
-        let x = URL_SAFE_NO_PAD.encode(self.key.public_key().as_ref());
-        json!({"kty": "OKP", "crv": "Ed25519", "kid": self.name, "x": x})
+        let point = URL_SAFE_NO_PAD.encode(self.key.public_key().as_ref());
+        json!({"kty": "OKP", "crv": "Ed25519", "kid": self.name, "x": point})
     }
 
     fn key_set(&self) -> PathBuf {
@@ -66,7 +66,7 @@ impl Issuer {
             support_scope: "oncekey:support".into(),
             erase_scope: "oncekey:erase".into(),
             devices: DeviceAuth::Token,
-            authorities: vec!["test".into()],
+            allowed_hosts: vec!["test".into()],
         }))
     }
 

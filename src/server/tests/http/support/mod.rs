@@ -42,7 +42,9 @@ pub(crate) fn config(disk: &TempDir) -> Config {
         .set("auth.mode", "open");
     let mut config = Config::from_sources(None, [], &overrides).unwrap();
     let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
-    (config.public, config.admin, config.node.peer_listen) = (any_port, any_port, any_port);
+    config.public = any_port;
+    config.admin = any_port;
+    config.node.peer_listen = any_port;
     config
 }
 
@@ -127,7 +129,7 @@ impl Fixture {
         for Case { name, request, code } in cases {
             let before = look().await;
             let reply = self.send(request.clone()).await;
-            let status = Code::ALL.iter().find(|it| it.as_str() == code).unwrap().status();
+            let status = Code::ALL.iter().find(|known| known.as_str() == code).unwrap().status();
             let got = (reply.status, reply.problem_code());
             assert_eq!(got, (status, code.to_owned()), "{name}: {request:?} got {reply:?}");
             assert_eq!(reply.header("cache-control"), Some("no-store"), "{name}");
