@@ -17,7 +17,7 @@ groups:
         for: 10m
         annotations: *alarm
 
-  # What no node can know.
+  # Alerts for what no node can know.
   - name: oncekey-from-outside
     rules:
       - alert: OncekeyClusterUnreachable
@@ -27,7 +27,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: no node answers"
           description: "The cluster may be down, and no alarm arrives."
-          runbook: docs/operate/runbook.md#clock-skew
+          runbook: docs/operate/runbook.md#scrape-fails
       # If the node is down, the others raise an alarm about it.
       - alert: OncekeyScrapeFails
         expr: up{job=~"oncekey.*"} == 0
@@ -36,7 +36,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: {{ $labels.instance }} does not answer Prometheus"
           description: "What only this node sees is not reported."
-          runbook: docs/operate/runbook.md#clock-skew
+          runbook: docs/operate/runbook.md#scrape-fails
       # Nodes do not know the schedule. This is three times the interval of deploy/systemd/oncekey-backup.timer; change
       # both together.
       - alert: OncekeyBackupOverdue
@@ -46,7 +46,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: {{ if gt $value 1e9 }}there is no backup{{ else }}the last backup is {{ $value | humanizeDuration }} old{{ end }}"
           description: "If all nodes are lost, all changes since the last backup are lost."
-          runbook: docs/operate/runbook.md#clock-skew
+          runbook: docs/operate/runbook.md#backup-overdue
       # Nodes compare their clocks only with each other, so they do not notice it if all are wrong.
       - alert: OncekeyClockSkew
         expr: abs(oncekey_wall_clock_seconds - timestamp(oncekey_wall_clock_seconds)) > 2

@@ -21,7 +21,7 @@ tests:
             exp_annotations:
               summary: "oncekey: quorum lost"
               description: "`oncekey cluster status` and the status page have the details."
-              runbook: docs/operate/runbook.md#backup-overdue
+              runbook: docs/operate/runbook.md#quorum-lost
       - eval_time: 11m
         alertname: OncekeyTicket
         exp_alerts:
@@ -29,7 +29,7 @@ tests:
             exp_annotations:
               summary: "oncekey: majority in one failure domain"
               description: "`oncekey cluster status` and the status page have the details."
-              runbook: docs/operate/runbook.md#backup-overdue
+              runbook: docs/operate/runbook.md#majority-in-one-failure-domain
 
   - name: one node does not answer, and later none does
     interval: 1m
@@ -46,7 +46,7 @@ tests:
             exp_annotations:
               summary: "oncekey: n1 does not answer Prometheus"
               description: "What only this node sees is not reported."
-              runbook: docs/operate/runbook.md#backup-overdue
+              runbook: docs/operate/runbook.md#scrape-fails
       - eval_time: 15m
         alertname: OncekeyClusterUnreachable
         exp_alerts:
@@ -54,7 +54,7 @@ tests:
             exp_annotations:
               summary: "oncekey: no node answers"
               description: "The cluster may be down, and no alarm arrives."
-              runbook: docs/operate/runbook.md#backup-overdue
+              runbook: docs/operate/runbook.md#scrape-fails
 
   - name: a clock that is wrong
     interval: 15s
@@ -70,7 +70,7 @@ tests:
             exp_annotations:
               summary: "oncekey: the clock of n1 is 30s off"
               description: "Certificates may seem expired to this node."
-              runbook: docs/operate/runbook.md#backup-overdue
+              runbook: docs/operate/runbook.md#clock-skew
 
   - name: no backup since two hours, and since five; a node that was away does not know the last
     interval: 1m

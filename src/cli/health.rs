@@ -46,7 +46,9 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
     };
     let url = format!("{scheme}://{}{path}", config.admin);
     // The node runs on this machine, whatever its address is.
-    let reply =
-        Http::with_timeout(TIMEOUT).with_connector(connector.without_proxy()).request(Method::GET, &url).await;
+    let reply = Http::with_timeout(TIMEOUT)
+        .with_connector(connector.without_proxy())
+        .request(Method::GET, &url)
+        .await;
     reply.and_then(|reply| reply.expect_success()).context("the node is not healthy")
 }

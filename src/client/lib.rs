@@ -131,8 +131,8 @@ pub mod internal {
             Signing,
         },
         transport::{
-            Attempt, AttemptFailure, Attempts, Call, Credentials, EventSource, Patience, Response,
-            ResponseRoute, SignedEpoch, Subscribe, Transport, AttemptVerdict, decode_reply,
+            Attempt, AttemptFailure, AttemptVerdict, Attempts, Call, Credentials, EventSource,
+            Patience, Response, ResponseRoute, SignedEpoch, Subscribe, Transport, decode_reply,
             http::events::EventStream,
         },
     };

@@ -134,7 +134,8 @@ impl Scenario {
     async fn observe(&mut self, repairs: usize) -> Result<Outcome> {
         if !self.leads_or_stops().await? {
             let log = self.cluster.log_tail(VICTIM, 5)?;
-            let has_advice = log.contains("must not vote") || log.contains("docs/operate/runbook.md");
+            let has_advice =
+                log.contains("must not vote") || log.contains("docs/operate/runbook.md");
             ensure!(has_advice, "the node has stopped without saying what to do:\n{log}");
             if log.contains("was rolled back") {
                 return Ok(Outcome::Refused);

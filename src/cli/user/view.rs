@@ -1,6 +1,6 @@
 //! A diagnosis as text.
 
-use oncekey_api::diagnosis::{Allowance, Diagnosis, Finding, LogState, FindingSeverity, age};
+use oncekey_api::diagnosis::{Allowance, Diagnosis, Finding, FindingSeverity, LogState, age};
 use oncekey_cli::table::Table;
 use oncekey_types::{DeviceId, UnixSeconds, UserId};
 
@@ -30,7 +30,8 @@ fn printable(text: &str) -> String {
 
 fn verdict(diagnosis: &Diagnosis) -> &'static str {
     let of = |severity| diagnosis.findings.iter().filter(move |found| found.severity == severity);
-    let fails = |device: DeviceId| of(FindingSeverity::Error).any(|error| error.device == Some(device));
+    let fails =
+        |device: DeviceId| of(FindingSeverity::Error).any(|error| error.device == Some(device));
     // A device that lacks the KeyPackages of one cipher suite may have other keys.
     let has_keys = |device: DeviceId| {
         let devices = diagnosis.devices.iter().filter(|other| other.device == device);

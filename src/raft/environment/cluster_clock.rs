@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use crate::environment::clock::Clock;
 
-/// A A clock that differs more from the median counts as wrong.
+/// A clock that differs more from the median counts as wrong.
 const TOLERANCE: Duration = Duration::from_secs(10);
 
 pub(crate) struct ClusterClock {

@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 
 use tokio::sync::Notify;
 
-/// A A reason why the node must stop, such as a failed disk, a damaged record, or its removal from the cluster.
+/// A reason why the node must stop, such as a failed disk, a damaged record, or its removal from the cluster.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct Fault {

@@ -71,7 +71,7 @@ pub enum SpanKind {
     Internal,
 }
 
-/// A The value of a span's attribute. No variant can carry a string from a request.
+/// The value of a span's attribute. No variant can carry a string from a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Attribute {
     Word(&'static str),

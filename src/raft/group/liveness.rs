@@ -236,7 +236,7 @@ impl Liveness {
         self.if_alive(node, |_| ()).is_some()
     }
 
-    /// A A live node that claims to lead `shard`.
+    /// A live node that claims to lead `shard`.
     pub(crate) fn leader_of(&self, shard: ShardId) -> Option<NodeId> {
         let peers = self.peers.lock();
         let leads =
@@ -321,7 +321,7 @@ impl Liveness {
             peer.note_available(self.timing);
         }
         let can_lead = fitness == Fitness::Leader;
-        // A A node that is starting or has an alarm counts as newly found until that is over. It has sent no pings yet,
+        // A node that is starting or has an alarm counts as newly found until that is over. It has sent no pings yet,
         // or should not be given groups at once.
         if peer.found.is_none() || !can_lead || !self.counts_as_alive(peer) {
             peer.found = Some(now);

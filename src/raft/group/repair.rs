@@ -24,7 +24,7 @@ use crate::{
 const COMPARE_EVERY: Duration = Duration::from_millis(500);
 /// How often it is compared while clients wait for a majority to agree.
 const COMPARE_URGENTLY_EVERY: Duration = Duration::from_millis(50);
-/// A Minimum time between two repairs of a replica, so that a failing disk or a bug does not keep
+/// Minimum time between two repairs of a replica, so that a failing disk or a bug does not keep
 /// the other nodes busy with snapshots.
 const REPAIR_EVERY: Duration = Duration::from_secs(5);
 

@@ -375,7 +375,7 @@ impl Applier {
     }
 }
 
-/// A A way in which a test corrupts a replica. Each adds a record that does no harm to clients.
+/// A way in which a test corrupts a replica. Each adds a record that does no harm to clients.
 #[cfg(feature = "test-util")]
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Corruption {

@@ -206,7 +206,7 @@ settings! {
         erase_scope: String = "oncekey:erase",
         /// How devices authenticate. "signature": they sign every request. "token": a device without an
         /// authentication key may use a token that names it in auth.device_claim. "user_token": such a device may use
-        /// any token of its user. docs/authentication.md explains what the two token modes give up.
+        /// any token of its user. docs/operate/tokens.md explains what the two token modes give up.
         devices: String = "signature",
         /// Host names (host or host:port) that clients use besides the public addresses of the nodes, such as that of
         /// a proxy. Signed requests to any other host are refused.

@@ -5,7 +5,7 @@
 //! the best of all (M-convexity; Murota, *Discrete Convex Analysis*, chapter 6). So the rule looks only one voter
 //! ahead, and still ends at a placement that survives the loss of a region or zone whenever there is one.
 //!
-//! A All voters that stay must have connected to a new voter (ADR 6), which a lost one cannot do. So a group with lost
+//! All voters that stay must have connected to a new voter (ADR 6), which a lost one cannot do. So a group with lost
 //! voters takes only one kind of step: a repair that replaces all of them at once.
 
 use std::{

@@ -36,7 +36,7 @@ where
         let is_all_sent = parts.iter().take(replies.len()).any(|part| part.adopt.is_some());
         let pause = pace.pause(Instant::now()).filter(|_| !is_all_sent);
         let is_next_due = async {
-            // A A timer would round a pause of zero up to a millisecond.
+            // A timer would round a pause of zero up to a millisecond.
             if let Some(pause) = pause.filter(|pause| !pause.is_zero()) {
                 sleep(pause).await;
             }
