@@ -349,7 +349,7 @@ macro_rules! numbered {
 numbered!(Envelope, Message, Unreadable, Delivered, Undelivered, SilentDevice);
 
 impl Item {
-    /// The position in the inbox. All trust events have the one before the first entry.
+    /// The position in the inbox. All trust events have position 0, which precedes the first entry.
     pub(super) fn position(&self) -> InboxId {
         match self {
             Self::TrustEvent(_) => InboxId(0),
@@ -426,7 +426,7 @@ impl fmt::Display for TrustEvent {
 }
 
 impl TrustEvent {
-    /// The words about a `removed` device must also hold if it has logged out.
+    /// Describes the changes. The wording for a `removed` device must also be true if the device has logged out.
     fn device_changes(&self, added: &[DeviceId], removed: &[DeviceId]) -> String {
         let has_added = if self.is_own { "have added" } else { "has added" };
         let no_longer_uses = if self.is_own { "no longer use" } else { "no longer uses" };

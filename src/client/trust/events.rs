@@ -1,5 +1,5 @@
-//! The trust events of a record. A record has one of each kind, or one for each device, so that no
-//! contact and no server can make them pile up.
+//! The trust events of a record. A record keeps at most one event of each kind, or one per device, so that neither a
+//! contact nor a server can make them pile up.
 
 use std::mem::discriminant;
 

@@ -9,10 +9,10 @@ use oncekey_types::{AccessKey, UserId};
 use super::{record::TrustRecord, statements::Topic};
 use crate::protocol::{Fact, PeerDevice};
 
-/// The most access keys from this user's devices that are tried. Each costs a request while the servers refuse them.
+/// The maximum number of access keys from this user's devices that are tried. Each costs a request while the servers refuse them.
 const STATED_KEYS_MAX: usize = 3;
 
-/// The permission to ask the servers about a user in one way.
+/// The permission to ask the servers about one user with one credential: an access key, or the token.
 #[derive(Clone)]
 pub(crate) struct Lookup {
     user: UserId,

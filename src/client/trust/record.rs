@@ -1,4 +1,4 @@
-//! The record, and what can be read from it without knowing the time.
+//! The trust record of one user, and the queries on it that need no clock.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -80,7 +80,7 @@ pub(super) struct Pin {
     pub(super) epoch: Epoch,
     /// Two nodes have shown the account key.
     pub(super) is_agreed: bool,
-    /// How far the servers and the log have backed the account key.
+    /// The level of verification that the servers and the transparency log have given the account key.
     pub(super) backing: Verification,
     /// The start of the last lookup that showed the list to be current.
     pub(super) checked: Option<TimestampMs>,
@@ -88,7 +88,7 @@ pub(super) struct Pin {
     pub(super) registered: Vec<DeviceId>,
     /// The newest list that a device of the user has named in an envelope.
     pub(super) announced: Option<ListPosition>,
-    /// The listed devices that have said that they log out, and when that has arrived.
+    /// The listed devices that have announced their logout, and when each announcement arrived.
     pub(super) logouts: BTreeMap<DeviceId, TimestampMs>,
 }
 
@@ -240,7 +240,8 @@ impl TrustRecord {
         self.pin.checked.is_some() && self.pin.registered.contains(&device)
     }
 
-    /// Whether a device has said that it logs out, and the servers confirm it. Neither can silence the device alone.
+    /// Whether a device has announced its logout, and the servers no longer show it as registered. Both are required,
+    /// so that neither a replayed announcement nor a lying server alone can cut the device off.
     pub(crate) fn is_logged_out(&self, device: DeviceId) -> bool {
         let is_unregistered = self.pin.checked.is_some() && !self.pin.registered.contains(&device);
         self.pin.logouts.contains_key(&device) && is_unregistered
@@ -271,7 +272,8 @@ impl TrustRecord {
         self.identities.iter().find(|(pinned, _)| *pinned == device).map(|(_, key)| *key)
     }
 
-    /// Whether a session with this key may be stored: no pin and no decision is against it.
+    /// Whether a session with this key may be stored: the key matches the pinned identity and list, and is neither
+    /// rejected nor waiting for approval.
     pub(crate) fn allows_session(&self, device: DeviceId, identity: &IdentityPublic) -> bool {
         let fits_pin = self.pinned_identity(device).is_none_or(|pinned| pinned == *identity);
         let fits_list = self.list().is_none_or(|list| list.has(device, identity));
@@ -341,7 +343,7 @@ impl TrustRecord {
         self.is_known && self.statements.is_unsynced
     }
 
-    /// The clocks of the user's deliberate decisions, by which these are recognized when they come again.
+    /// The logical clocks of the user's explicit decisions. They identify a decision if another device sends it again.
     pub(crate) fn decision_clocks(&self) -> Vec<u64> {
         self.statements.decision_clocks()
     }

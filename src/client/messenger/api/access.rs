@@ -96,7 +96,8 @@ impl<T: Transport> Messenger<T> {
         Ok(())
     }
 
-    /// Makes this device and the servers agree on the user's access key, as far as this device can.
+    /// Makes this device and the servers agree on the user's access key. If the servers have a key from another device,
+    /// this may only record that the device must wait for that key.
     pub(super) async fn agree_on_access_key(&self) -> Result<(), Error> {
         let _guard = self.access_key_lock.lock().await;
         let on_servers = self.client.access_key_on_servers().await.map_err(Error::from_write)?;
@@ -105,7 +106,8 @@ impl<T: Transport> Messenger<T> {
                 Action::Generate => self.transaction(|step| step.generate_access_key()).await?,
                 Action::Upload(key, version) => break (key, version),
                 Action::Reupload(key, version) => {
-                    // It is announced like a new key, because a device that has missed it would wait for ever.
+                    // The key is announced like a new one, because a device that has missed it would otherwise wait
+                    // forever.
                     self.transaction(move |step| step.stage_access_key(key)).await?;
                     break (key, version);
                 }

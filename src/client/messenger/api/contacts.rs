@@ -1,5 +1,5 @@
-//! What the application reads about a contact, and what it decides. Every decision reaches the user's other devices with the
-//! next outbox, and a later one revises it.
+//! Reads contacts and records decisions about them. Every decision reaches the user's other devices with the next
+//! outbox, and a later decision can revise it.
 
 use oncekey_types::{TimestampMs, UserId};
 use oncekey_x3dh::keys::AccountPublic;
@@ -229,8 +229,8 @@ impl<T: Transport> Messenger<T> {
         Ok(())
     }
 
-    /// The safety numbers with `user`. They are made only once this user's own account key is verified, because the
-    /// servers could show one of their own to both sides.
+    /// The safety numbers with `user`. They are computed only after this user's own account key is verified. Otherwise
+    /// the servers could show a forged key to both sides, and the numbers would still match.
     pub(super) async fn comparison(&self, user: &UserId) -> Result<Comparison, Error> {
         if !self.transaction(|step| step.is_paired()).await? {
             return Err(Error::KeysUnavailable(Reason::AwaitingOwnDevice));
@@ -254,7 +254,7 @@ impl<T: Transport> Messenger<T> {
         if user != self.me()
             && self.transaction(|step| step.tx.own_state()).await?.access_key.is_none()
         {
-            // Only its own list tells a new device whether it has to wait for contacts.
+            // A new device needs its user's device list to know whether it must wait for contacts from another device.
             self.ensure_published().await?;
         }
         self.transaction_for(user, move |step, user| step.decide(user, decision)).await?;

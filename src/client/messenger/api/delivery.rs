@@ -1,4 +1,4 @@
-//! Gets the messages that are due into the outbox: looks up their recipients, fetches bundles, and starts sessions.
+//! Moves due messages to the outbox: looks up their recipients, fetches bundles, and starts sessions.
 //!
 //! For a first contact, the bundles are requested concurrently with the lookup and checked after it, so both take one
 //! round trip.
@@ -19,10 +19,10 @@ use crate::{
     trust::{Lookup, Traffic},
 };
 
-/// The most fetches that run concurrently with the lookups, so that together they stay within what a node serves one
-/// caller at once.
+/// The maximum number of fetches that run concurrently with the lookups. Together they must stay within a node's limit
+/// on concurrent requests per caller.
 const EARLY_FETCHES_MAX: usize = READS_MAX / 2;
-/// The most senders whose held envelopes one call processes, so that forged names cannot delay it.
+/// The maximum number of senders whose held envelopes one call processes, so that forged names cannot delay the call.
 const HELD_SENDERS_MAX: u32 = 32;
 
 /// Whether a user is waiting for the messages to be sent.
@@ -33,13 +33,13 @@ pub(super) enum Urgency {
     Routine,
 }
 
-/// Each user gets a request of its own: one for many would show that they belong together.
+/// A request for one user's bundles. A single request for many users would show the servers that they belong together.
 struct BundleRequest {
     lookup: Lookup,
     fetch: PlannedFetch,
 }
 
-/// What is asked of the servers before messages are dispatched.
+/// The lookups and early fetches that run before messages are dispatched.
 #[derive(Default)]
 struct FirstRound {
     stale: Vec<UserId>,
@@ -50,8 +50,8 @@ struct FirstRound {
 type BundleReply = Option<Result<UncheckedFetch, FetchError>>;
 
 impl<T: Transport> Messenger<T> {
-    /// Looks at the held envelopes that are due, and puts into the outbox what is due and the replies that are owed.
-    /// Returns the users whose lists it has refreshed where necessary, including those on the first page of the outbox.
+    /// Retries the held envelopes, then moves due messages and pending replies to the outbox. Returns the users whose
+    /// device lists were checked and, if stale, refreshed. They include the recipients on the first page of the outbox.
     pub(super) async fn deliver_due(&self) -> Result<Vec<UserId>, Error> {
         self.retry_held().await?;
         let users = self.transaction(|step| {
@@ -90,7 +90,9 @@ impl<T: Transport> Messenger<T> {
     }
 
     pub(super) async fn deliver(&self, users: Vec<UserId>, urgency: Urgency) -> Result<(), Error> {
-        if !self.transaction(|step| step.tx.own_state()).await?.is_current {
+        let servers_have_access_key =
+            self.transaction(|step| step.tx.own_state()).await?.is_current;
+        if !servers_have_access_key {
             // The servers may have been down when the key arrived, and no message can go without it.
             self.adopt_next_access_key().await?;
         }
@@ -123,7 +125,7 @@ impl<T: Transport> Messenger<T> {
         users: Vec<UserId>,
         urgency: Urgency,
     ) -> Result<FirstRound, Error> {
-        // A policy that may refuse the user waits for the lookup, so that a refusal wastes no one-time prekey.
+        // If the policy may refuse the user, fetch only after the lookup, so that a refusal wastes no one-time prekey.
         let fetches_max =
             if self.client.config.require_confirmation { 0 } else { EARLY_FETCHES_MAX };
         self.transaction_with(Durability::Unsynced, move |step| {
@@ -150,7 +152,7 @@ impl<T: Transport> Messenger<T> {
         .await
     }
 
-    /// Fills the outbox as far as there are sessions, and returns the requests for the bundles that are missing.
+    /// Queues messages for the devices that have a session, and returns bundle requests for those that have none.
     async fn dispatch(&self, users: Vec<UserId>) -> Result<Vec<BundleRequest>, Error> {
         self.transaction_with(Durability::Unsynced, move |step| {
             let mut requests = Vec::new();
@@ -195,11 +197,9 @@ impl<T: Transport> Messenger<T> {
     ) -> Result<(), Error> {
         let user = request.lookup.user();
         let reply = match early {
-            // The lookup may have found a newer access key.
-            None | Some(Some(Err(FetchError::Call { error: CallError::Refused { .. }, .. }))) => {
-                self.request_bundles(request, urgency).await
-            }
-            Some(reply) => reply,
+            Some(reply) if !is_refusal(&reply) => reply,
+            // There was no early fetch, or it was refused and the lookup may have found a newer access key.
+            _ => self.request_bundles(request, urgency).await,
         };
         let defer = |reason| {
             self.transaction_for(user, move |step, user| step.defer_without_session(user, reason))
@@ -227,6 +227,10 @@ impl<T: Transport> Messenger<T> {
     }
 }
 
+fn is_refusal(reply: &BundleReply) -> bool {
+    matches!(reply, Some(Err(FetchError::Call { error: CallError::Refused { .. }, .. })))
+}
+
 /// The reason why messages wait after `error`. An error of the key store is returned as an error.
 fn reason_of(error: FetchError) -> Result<Reason, Error> {
     tracing::warn!(%error, "the bundles of a user could not be fetched");
@@ -237,8 +241,10 @@ fn reason_of(error: FetchError) -> Result<Reason, Error> {
         | FetchError::DeviceList { error: ListError::Call(error), .. } => {
             match error.refusal().map(|problem| problem.code) {
                 Some(Code::AccessKeyInvalid) => Reason::AccessKeyRefused,
-                Some(code) if !matches!(code.status(), 401 | 403) => Reason::NoKeys,
-                _ => Reason::Unavailable,
+                // 401 and 403 concern this device's credentials, and say nothing about the recipient's keys.
+                Some(code) if matches!(code.status(), 401 | 403) => Reason::Unavailable,
+                Some(_) => Reason::NoKeys,
+                None => Reason::Unavailable,
             }
         }
         FetchError::DeviceList { .. } | FetchError::ReplyMismatch => Reason::Unconfirmed,

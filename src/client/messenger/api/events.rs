@@ -26,7 +26,8 @@ impl<T: Transport> Messenger<T> {
     pub async fn resolve(&self, event: &TrustEvent, decision: TrustDecision) -> Result<(), Error> {
         let change = event.change.clone();
         let outcome = self.transaction_for(&event.user, move |step, user| {
-            // The event shows the safety number of an account key and none of its devices, so it holds for a later list.
+            // The event shows the safety number of an account key, not its devices. So the decision also applies to a
+            // later list that the same key has signed.
             let open = step.tx.trust(user)?.events(EventFilter::Open);
             let latest =
                 open.iter().map(|event| &event.change).find(|open| open.continues_offer(&change));
@@ -50,7 +51,7 @@ impl<T: Transport> Messenger<T> {
         Ok(events)
     }
 
-    /// Whether the servers show the key of an interrupted reset of this device, which the next sync finishes.
+    /// Whether `change` is this device's own account key reset, which was interrupted and which the next sync finishes.
     async fn is_own_reset(&self, change: &TrustChange) -> Result<bool, Error> {
         let TrustChange::Account(AccountChanged { offered: Some(offered), .. }) = change else {
             return Ok(false);

@@ -22,10 +22,11 @@ use crate::{
 /// How long to wait for servers that hang.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Wait {
-    /// A few seconds if messages can go without the lookup, or have waited for it before. Otherwise until an outage is known.
+    /// Waits a few seconds if messages can be sent without the lookup, or if the previous lookup found the servers
+    /// unavailable. Otherwise waits until the transport detects an outage.
     Briefly,
     UntilOutage,
-    /// Even during an outage, because the application has asked for this very lookup.
+    /// Waits even during an outage, because the application has explicitly asked for this lookup.
     UntilDeadline,
 }
 
@@ -40,7 +41,7 @@ struct RefreshPlan {
 enum LookupResult {
     Unanswered,
     AllRefused,
-    /// The servers have answered the lookup with this access key, or the identified one.
+    /// The servers have answered the lookup that carried this access key. `None` stands for the identified lookup.
     Answered(Option<AccessKey>),
 }
 
@@ -87,8 +88,8 @@ impl<T: Transport> Messenger<T> {
         self.refresh(self.me(), Wait::UntilDeadline).await.map(drop)
     }
 
-    /// Looks a user up, and then processes the envelopes that are held for the user. It fails only if the key store does:
-    /// what is wrong with the servers is in the trust record, and is the reason that messages wait.
+    /// Looks a user up, and then processes the envelopes that are held for the user. Fails only if the key store fails.
+    /// A failure of the servers is stored in the trust record, and is reported as the reason why messages wait.
     pub(super) async fn refresh(
         &self,
         user: &UserId,
@@ -166,8 +167,8 @@ impl<T: Transport> Messenger<T> {
         .await
     }
 
-    /// Tries the `lookups` until the servers do not refuse the access key.
-    /// `failure` is kept current, so that a refusal still counts if the caller stops waiting for the next attempt.
+    /// Tries the `lookups` in order, and moves on to the next only if the servers refuse the access key. `failure` is
+    /// updated after each refusal, so that the refusal counts even if the caller stops waiting for the next attempt.
     async fn try_lookups(
         &self,
         lookups: Vec<Lookup>,
@@ -217,7 +218,7 @@ impl<T: Transport> Messenger<T> {
         if own.failure().is_none() {
             comparing.as_mut().await;
             comparing.take_output().transpose()?;
-            // What a device may do about the key depends on the list.
+            // The list has changed, and it determines whether this device may generate an access key.
             if is_settled && own.list() != list_before.as_ref() {
                 self.try_to_agree_on_access_key().await?;
             }
@@ -243,7 +244,8 @@ impl<T: Transport> Messenger<T> {
         Ok(outcomes)
     }
 
-    /// Counts a failed handshake for the device's report, schedules what the envelope has made due, and returns the outcome for the application.
+    /// Counts a failed handshake for the device's report, schedules any refill or retry that the envelope has made
+    /// necessary, and returns the outcome for the application.
     pub(super) fn note_outcome(&self, processed: &Processed) -> Received {
         if let Some(failure) = processed.failure {
             self.client.count(failure);

@@ -190,7 +190,7 @@ impl<T: Transport> Messenger<T> {
         if let Some((_, received)) = outcomes.into_iter().find(|(held, _)| *held == number) {
             return Ok(received);
         }
-        // Another task has looked at it meanwhile, and may have kept it.
+        // Another task has processed the envelope in the meantime, and may have left it held.
         let held = self.transaction(move |step| step.tx.held(number)).await?;
         Ok(held.map_or(Received::Duplicate, |held| Received::Held(held.reason)))
     }

@@ -46,7 +46,7 @@ impl<T: Transport> Messenger<T> {
         let wait = match published {
             Ok(_) => Wait::UntilOutage,
             Err(error @ (Error::Store(_) | Error::NotPaired)) => return Err(error),
-            // What is wrong with this device's keys must not keep it from noticing what is wrong with those of its contacts.
+            // A problem with this device's own keys must not stop it from checking the keys of its contacts.
             Err(_) => Wait::Briefly,
         };
         let users = self.transaction(|step| step.users_to_refresh()).await?;
@@ -93,7 +93,7 @@ impl<T: Transport> Messenger<T> {
         }
     }
 
-    /// Makes a new device able to send. It neither fills the pools nor waits for a task that does.
+    /// Makes sure that the device is registered and can send. Does not wait until the prekey pools are filled.
     pub(super) async fn ensure_published(&self) -> Result<(), Error> {
         if self.registration().await?.is_none() {
             Box::pin(self.register(None)).await?;
@@ -136,7 +136,8 @@ impl<T: Transport> Messenger<T> {
         }
     }
 
-    /// The servers refuse a device that was removed in several ways. Its list says what has happened.
+    /// Returns the error for a failed maintenance. The servers can refuse a removed device with several different
+    /// errors, so this reads the device list to find out whether the device was removed.
     async fn fail_maintenance<R>(&self, error: WriteError) -> Result<R, Error> {
         if !error.is_retryable() {
             self.refresh_own_user().await?;
@@ -164,7 +165,7 @@ impl<T: Transport> Messenger<T> {
         if self.client.trust(self.me()).await?.failure().is_some()
             && let Err(ListError::Call(error)) = self.client.read_own_user().await
         {
-            // The device's own requests are signed, so this is the first that needs a token.
+            // Requests about the device itself are signed, so this lookup is the first request that needs a token.
             return Err(Error::from_call(error));
         }
         if !self.transaction(|step| step.is_listed()).await? {
@@ -177,9 +178,10 @@ impl<T: Transport> Messenger<T> {
         Ok(())
     }
 
-    /// Registers a device that is on its user's list, or is its user's first. Any other would only hand out prekeys that
-    /// every sender refuses, and a removed one must not come back by itself. The caller has found that the servers lack the
-    /// `known` registration.
+    /// Registers this device if it is on its user's list, or is the user's first device. An unlisted device would only
+    /// publish prekeys that every sender refuses, and a removed device must not come back by itself.
+    ///
+    /// `known` is the stored registration, if any, which the caller has found to be missing on the servers.
     async fn register(&self, known: Option<RegistrationId>) -> Result<(), Error> {
         let _registering = self.registration_lock.lock().await;
         let current = self.registration().await?;
@@ -190,7 +192,8 @@ impl<T: Transport> Messenger<T> {
         let own = self.client.trust(self.me()).await?;
         let is_being_paired = own.pairing_secret().is_some() || own.verified_account().is_some();
         match self.client.own_device_list().await {
-            // Servers must not be able to turn it into a first device, which would know none of its user's contacts.
+            // The servers must not be able to turn a device that is being paired into a first device, which would know
+            // none of its user's contacts.
             Ok(None) if is_being_paired => return Err(Error::NotPaired),
             Ok(None) => self.client.create_account_key().await?,
             Ok(Some(list)) if list.list().lists(self.address(), self.client.identity()) => {}

@@ -48,7 +48,7 @@ fn plan(
     let version = on_servers.map_or(0, |shown| shown.version);
     let is_on_servers =
         |key: &AccessKey| on_servers.is_some_and(|shown| shown.hash == key.hash_for(user));
-    // Servers that once showed a huge version must not make every later upload invalid.
+    // Cap the version, so that servers that once showed a huge one cannot make every later upload invalid.
     let highest = version.saturating_add(limits::ACCESS_KEY_JUMP_MAX);
     if let Some(next) = own.next.filter(|next| next.is_made_here() && !is_on_servers(&next.key)) {
         return Action::Upload(next.key, version.max(own.version).saturating_add(1).min(highest));
@@ -74,7 +74,7 @@ impl Step<'_> {
         &self,
         on_servers: Option<HashedAccessKey>,
     ) -> Result<Action> {
-        // An unverified list may be the servers' own, and have only this device.
+        // The servers may have forged an unverified list, so that this device seems to be the only one.
         let role = if !self.is_paired()? {
             DeviceRole::Secondary
         } else if self.is_only_device()? {
@@ -100,7 +100,8 @@ impl Step<'_> {
         })
     }
 
-    /// Notes that the servers have `key` under this version. If this device has just made it, it tells the others.
+    /// Records that the servers have `key` under this version. If this device has just generated the key, it sends the
+    /// key to the user's other devices and to the contacts.
     pub(in crate::messenger) fn confirm_access_key(
         &self,
         key: AccessKey,
@@ -124,7 +125,8 @@ impl Step<'_> {
         }
         if before.next.is_some_and(|next| next.key == key && next.is_made_here()) {
             self.send_snapshot()?;
-            // Otherwise servers could make this device write to all its contacts, by pretending to have lost the key.
+            // Notify contacts only of a new key. Otherwise the servers could make this device write to all its contacts
+            // by pretending to have lost the key.
             if before.access_key != Some(key) {
                 self.notify_contacts(|record| Ok(record.has_access()))?;
             }

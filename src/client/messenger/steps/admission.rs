@@ -1,8 +1,10 @@
 //! Decides whether an envelope is read, held or refused.
 //!
-//! Anybody can make an envelope under any name. So one without a payload, which the application never sees, causes no request
-//! unless a listed device has sent it. Otherwise a node could send one in each name, and learn from the requests who this
-//! device's contacts are.
+//! A *held* envelope is stored undecrypted until its sender can be trusted, for example after a lookup or a decision.
+//!
+//! Anybody can create an envelope under any name. So an envelope without a payload, which the application never sees,
+//! causes no lookup unless a listed device has sent it. Otherwise a node could send one under each name, and learn from
+//! the lookups who this device's contacts are.
 
 use oncekey_types::UserId;
 use oncekey_x3dh::{
@@ -30,7 +32,8 @@ use crate::{
     trust::{EnvelopeKey, Evidence, Gate, Header, Traffic},
 };
 
-/// The most access keys from held envelopes that one lookup tries. The others are tried when these are refused.
+/// The maximum number of access keys from held envelopes that one lookup tries. The rest are tried if these are
+/// refused.
 const ENVELOPE_KEYS_MAX: u32 = 4;
 
 /// An envelope that is authentic: it is from the owner of an identity key, but the name that it claims is not checked yet.
@@ -53,11 +56,11 @@ pub(in crate::messenger) struct Processed {
     pub(in crate::messenger) received: Received,
     /// A failed handshake is counted for the device's report.
     pub(in crate::messenger) failure: Option<Failure>,
-    /// What a first message has left in the pools.
+    /// How many one-time prekeys are left after the envelope's handshake.
     pub(in crate::messenger) prekeys_left: Option<PreKeysLeft>,
 }
 
-/// Access keys from held envelopes, and these envelopes.
+/// The access keys found in held envelopes, and the ids of those envelopes.
 #[derive(Default)]
 pub(in crate::messenger) struct HeldKeys {
     pub(in crate::messenger) keys: Vec<EnvelopeKey>,
@@ -219,8 +222,8 @@ impl Step<'_> {
         let traffic = incoming.traffic();
         // A notice may bring the access key that a held message lacks.
         let is_for_message = traffic == Traffic::Payload || self.tx.holds_payload(user)?;
-        // A logout may have overtaken a first message, which cannot be read without it. That is no reason to store a
-        // forgotten name again.
+        // A logout may arrive before a first message, which cannot be read without it. So the logout is held, unless
+        // that would store the name of a forgotten user again.
         let is_logout = matches!(incoming.packet.body, Body::Logout);
         let may_precede_message = is_logout && self.tx.tombstone(user)?.is_none();
         if !is_for_message && !may_precede_message && !gate.is_known() {
@@ -284,7 +287,7 @@ impl Step<'_> {
         if reason.is_final() || is_expired {
             return self.drop_held(held, reason);
         }
-        // A change of the trust record wakes it in any case.
+        // A change of the trust record makes the envelope due at once, whatever time is set here.
         let retry = retry_at(held.arrived, self.now, DAY);
         let due = if self.tx.held_needs_lookup(gate.user())? { retry } else { retry.max(expires) };
         self.tx.hold_until(held.number, reason, due)?;
@@ -321,7 +324,8 @@ fn unseal(device: &Device, bytes: &[u8]) -> std::result::Result<Incoming, Reason
     let user = unsealed.sender.user_id().ok_or(Reason::Damaged)?;
     let from = PeerDevice { user, device: unsealed.sender.device(), identity: unsealed.identity };
     if from.identity == *device.identity().public() {
-        // No device writes to itself, and no removal could undo what a thief of its key has said that way.
+        // No device writes to itself, so this key was stolen. Removing a device could not undo what the thief says in
+        // this device's own name.
         return Err(Reason::Damaged);
     }
     if unsealed.body.first() > Some(&VERSION) {

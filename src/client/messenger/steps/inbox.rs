@@ -39,7 +39,7 @@ impl Step<'_> {
             Entry::Message { from, device, identity, to, transmission, content } => {
                 let record = self.tx.trust(&from)?;
                 match record.check_listed(device, identity) {
-                    // The user may still revise that.
+                    // The user may still revise the rejection, so the message stays stored.
                     Ok(()) if record.is_account_rejected() => return Ok(None),
                     Ok(()) => Item::Message(Message {
                         id: content.id,

@@ -26,7 +26,7 @@ use crate::{
     trust::Traffic,
 };
 
-/// What the packets for one user say about this device's user.
+/// The header fields that describe this device's user in the packets to one recipient.
 pub(super) struct OwnHeader {
     list: Seq,
     access_key: Option<AccessKey>,
@@ -40,8 +40,9 @@ impl OwnHeader {
 }
 
 impl Step<'_> {
-    /// The first page. It ends before the first entry for a user whose list was not just `refreshed`. Entries that must not go
-    /// now are dequeued. None if the page is empty although the outbox was not; the caller then refreshes and asks again.
+    /// Returns the first page of the outbox. The page ends before the first entry for a user who is not in `refreshed`.
+    /// Entries that must not be sent now are dequeued. Returns `None` if the page is empty although the outbox was not;
+    /// the caller then refreshes the device lists and calls again.
     pub(in crate::messenger) fn outbox_page(
         &self,
         refreshed: &[UserId],
@@ -70,8 +71,8 @@ impl Step<'_> {
         Ok(Some(page))
     }
 
-    /// The envelopes of a device that is about to erase its keys. They stay in memory, so the application's messages are left
-    /// out after the bytes of one page.
+    /// The last envelopes of a device that is about to erase its keys. They are kept only in memory, so the
+    /// application's messages are omitted once the envelopes have reached the size of one page.
     pub(super) fn last_envelopes(&self) -> Result<Vec<Envelope>> {
         let mut envelopes = Vec::new();
         let mut bytes = 0;
@@ -207,7 +208,8 @@ impl Step<'_> {
         let OwnHeader { list, access_key, .. } = *header;
         let pairing_proof = header.pairing_proofs.get(&to.device).cloned();
         let packet = encode(&Packet { version: VERSION, list, access_key, pairing_proof, body });
-        // The key has passed the check of a device list, and all that is stored has been measured.
+        // Sealing should not fail: the recipient's key was validated with its device list, and the size of the message
+        // was checked before it was stored.
         envelope::seal(self.device.local(), &to.address(), &to.identity, &packet, &mut os_random())
             .map_err(|_| KeyStoreError::Damaged { record: "message" })
     }

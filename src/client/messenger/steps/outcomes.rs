@@ -57,8 +57,8 @@ impl Step<'_> {
         Ok(Some(if is_sent { Cancellation::MayArrive } else { Cancellation::NeverSent }))
     }
 
-    /// Cancels the messages that are only for `user` and have not left, so that this user's other devices get no copy
-    /// of them either.
+    /// Cancels the unsent messages whose only recipient is `user`, so that this user's other devices get no copy of
+    /// them either.
     pub(in crate::messenger) fn cancel_waiting_for(&self, user: &UserId) -> Result<()> {
         for copy in self.tx.never_sent(self.me())? {
             let Some(app_id) = &copy.app_id else { continue };
@@ -84,7 +84,8 @@ impl Step<'_> {
 
     /// Postpones a delivery, or gives it up and reports that.
     pub(super) fn defer(&self, delivery: &Delivery, reason: Reason) -> Result<()> {
-        // If this device was off itself, one failure is not enough.
+        // This device may have been switched off itself, so a delivery is never given up at its first temporary
+        // failure.
         let has_waited_enough = delivery.reason.is_some()
             && self.confirmed.has_reached(delivery.created.plus(WAIT_MAX));
         if !reason.is_final() && !has_waited_enough {
@@ -95,7 +96,8 @@ impl Step<'_> {
         self.tx.fail(delivery, reason)?;
         let is_silent =
             matches!(reason, Reason::NoReceipt | Reason::NoKeys | Reason::NotRegistered);
-        // No report names such a message, so this is the only sign that the device has been out of reach for a month.
+        // A harmless failure causes no `Undelivered` report, so `SilentDevice` is the only sign that the device has
+        // been unreachable for a month.
         let is_unreported = !reason.is_final() && self.is_failure_harmless(delivery, reason);
         if let Some(peer) = delivery.target.peer()
             && delivery.traffic == Traffic::Payload
@@ -125,7 +127,8 @@ impl Step<'_> {
         Ok(self.tx.oldest_waiting(&delivery.target, reason)?.unwrap_or(delivery.created))
     }
 
-    /// Whether the user has the message on another device, and this one has only been out of use or out of reach.
+    /// Whether the failure needs no report: the target device was only unused or unreachable, and its user has the
+    /// message on another device.
     fn is_failure_harmless(&self, delivery: &Delivery, reason: Reason) -> bool {
         let is_own = delivery.target.user() == self.me();
         match reason {
@@ -137,8 +140,8 @@ impl Step<'_> {
         }
     }
 
-    /// A device that is out of use or out of reach misses every message. That is worth a report only if the user's other devices
-    /// miss it, too.
+    /// Adds an `Undelivered` report to the inbox. An unused or unreachable device misses every message, so that is
+    /// reported only if the user's other devices miss the message, too.
     fn report_failure(&self, delivery: &Delivery, reason: Reason) -> Result<()> {
         let Some(id) = delivery.app_id.clone() else { return Ok(()) };
         if self.is_failure_harmless(delivery, reason) {

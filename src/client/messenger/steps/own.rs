@@ -54,8 +54,9 @@ impl Step<'_> {
         devices
     }
 
-    /// Whether this device has yet to get a whole snapshot. Until then it makes no identified lookup, because its user may
-    /// have that contact's access key, and gives nobody its own, because its user may have excluded that contact.
+    /// Whether this device still waits for a complete snapshot. Until then it makes no identified lookup, because
+    /// another of the user's devices may have the contact's access key. Nor does it share its user's access key,
+    /// because the user may have excluded the contact.
     pub(in crate::messenger) fn awaits_contacts(&self) -> Result<bool> {
         let own = self.tx.own_state()?;
         let record = self.tx.trust(self.me())?;
@@ -102,7 +103,7 @@ impl Step<'_> {
         })
     }
 
-    /// Whether this device has been in use, and the last lookup has not shown it, as after a logout.
+    /// Whether this device was in use before, but was not registered at the last lookup, as after a logout.
     pub(in crate::messenger) fn is_returning(&self) -> Result<bool> {
         let is_registered = self.tx.trust(self.me())?.is_registered(self.device.address().device());
         Ok(self.tx.own_state()?.access_key.is_some() && !is_registered)
@@ -220,8 +221,8 @@ impl Step<'_> {
         if let Some(snapshot) = &sync.snapshot {
             self.apply_snapshot(from, snapshot)?;
         }
-        // If both devices have rotated the key at the same time, this device's key may have won, and may have been sent
-        // to that user.
+        // The other device has blocked or excluded a user. If both devices rotated the access key at the same time,
+        // this device's key may have won, and may have been sent to that user. So rotate it again.
         let own = self.tx.own_state()?;
         if has_denied_access && own.is_made_here && own.is_current && own.next.is_none() {
             self.generate_access_key()?;
@@ -243,7 +244,7 @@ impl Step<'_> {
         }
         let listed = self.tx.trust(self.me())?.fingerprints();
         self.tx.update_own_state(|own| {
-            // A removed device may have given a key of a version that no honest one will reach.
+            // Discard a key from a removed device, which may have given it a version that no honest device will reach.
             own.next.take_if(|next| next.sender.is_some_and(|sender| !listed.contains(&sender)));
             let is_overtaken =
                 own.next.is_some_and(|next| next.is_made_here() || next.version > version);

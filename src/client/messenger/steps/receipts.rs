@@ -16,8 +16,8 @@ use crate::{
     },
 };
 
-/// The most messages that one reply confirms, and the most receipts that one ratchet message repeats. A reply with that
-/// many for each session still fits an envelope.
+/// The maximum number of messages that one reply confirms, and of receipts that one ratchet message repeats. A reply
+/// with that many receipts for each session still fits into an envelope.
 const RECEIPTS_MAX: usize = 512;
 
 impl Step<'_> {
@@ -47,8 +47,8 @@ impl Step<'_> {
         Ok(())
     }
 
-    /// Puts into the outbox the replies that the devices of `user` are owed. They are made as late as this, so that one
-    /// envelope answers all that a device has sent.
+    /// Queues the pending replies to the devices of `user`. Replies are built only when the outbox is read, so that one
+    /// envelope answers everything that a device has sent.
     pub(in crate::messenger) fn reply(&self, user: &UserId) -> Result<()> {
         let owed = self.tx.owed_replies(user)?;
         for from_device in owed.chunk_by(|one, two| one.from == two.from) {
@@ -109,7 +109,7 @@ impl Step<'_> {
         Ok(())
     }
 
-    /// Makes the messages due that `peer` could not decrypt, and retires their session.
+    /// Schedules the retransmission of the messages that `peer` could not decrypt, and retires their session.
     pub(super) fn apply_resend_requests(
         &self,
         peer: &PeerDevice,
@@ -134,8 +134,9 @@ impl Step<'_> {
         Ok(())
     }
 
-    /// Whether repeating a message of the `former` session replaces the current one, because the peer has begun that.
-    /// That is not reported if the peer has ended the former one while this device was off its user's list.
+    /// Whether resending a message of the `former` session will replace the current session. It will if the peer
+    /// started the current one, because a resent message never goes into such a session. The replacement does not count
+    /// if the peer ended the former session while this device was off its user's list.
     fn displaces_current_session(&self, peer: &PeerDevice, former: SessionId) -> Result<bool> {
         let current = self.tx.current_session(peer)?;
         let is_begun_by_peer = current.is_some_and(|current| current.role == Role::Responder);

@@ -1,4 +1,4 @@
-//! From the packet of a trusted device to the inbox.
+//! Decrypts the packets of trusted devices, and puts their messages into the inbox.
 //!
 //! One transaction erases the one-time prekeys, saves the ratchet, remembers the message, notes the receipt that is owed
 //! and fills the inbox. So a message is either in the inbox, or its envelope can still be read.
@@ -21,7 +21,7 @@ use crate::{
     trust::{Evidence, Gate, Traffic},
 };
 
-/// An honest sender repeats a message less often than this.
+/// An honest sender waits longer than this before it retransmits a message.
 const REPEAT_AFTER_MIN: Duration = Duration::from_secs(30 * 60);
 const TRANSMISSIONS_MAX: usize = RECEIPT_WAITS.len() + REPAIRS_MAX as usize;
 
@@ -46,9 +46,9 @@ impl Step<'_> {
             Body::Message { transmission, ciphertext } => {
                 self.read_message(gate, from, transmission, &ciphertext, handshake)
             }
-            // The trust record has it already.
+            // The logout was stored in the trust record when the header was applied.
             Body::Logout => Ok(Received::Decrypted),
-            // The header of a notice is all that it says.
+            // A notice consists only of its header, which is already applied. Only contacts get a receipt for it.
             Body::Notice { .. } if !self.is_contact(gate) => Ok(Received::Decrypted),
             Body::Notice { transmission } => match self.tx.arrival(from, transmission.id)? {
                 Some(earlier) if earlier.state == ArrivalState::Decrypted => {
@@ -78,7 +78,9 @@ impl Step<'_> {
     ) -> Result<Received> {
         let earlier = self.tx.arrival(from, transmission.id)?;
         let forgotten_until = self.tx.conversation(&from.user)?.forgotten_until;
-        let may_be_forgotten = Some(&transmission.sent_at) <= forgotten_until.get(&from.device);
+        // The ids of messages this old are no longer stored, so a duplicate could not be recognized.
+        let may_be_forgotten =
+            forgotten_until.get(&from.device).is_some_and(|until| transmission.sent_at <= *until);
         if earlier.is_none() && may_be_forgotten {
             self.report_unreadable(gate, from, Reason::TooLate)?;
             return Ok(Received::Refused(Reason::TooLate));
@@ -102,7 +104,8 @@ impl Step<'_> {
             Some(_) | None => None,
         };
         if payload.expires_at.is_some_and(|end| self.confirmed.has_reached(end)) {
-            // Its key is used up, so without this record a copy of the envelope would seem to be undecryptable.
+            // The message key is now used up, so without this record a duplicate of the envelope would seem
+            // undecryptable.
             self.tx.put_arrival(&Arrival {
                 from: from.clone(),
                 transmission,
@@ -190,8 +193,9 @@ impl Step<'_> {
         Ok(Received::Decrypted)
     }
 
-    /// Repeats a receipt for a sender who still waits. The application does not see that, so anybody but a contact gets it
-    /// only as often as an honest sender could need it.
+    /// Repeats the receipt for a retransmitted message. A receipt reveals that the device is online, and the
+    /// application does not see duplicates. So a sender who is not a contact gets one only as often as an honest sender
+    /// could need it.
     fn repeat_receipt(
         &self,
         gate: &Gate,

@@ -15,14 +15,14 @@ use crate::{
     trust::Traffic,
 };
 
-/// A sender that comes back after this long sends a message no more, because its recipients will soon have forgotten
-/// whether they have shown it.
+/// The age after which a message is no longer sent, even by a sender that was offline. Its recipients will soon forget
+/// its id, and could then no longer recognize a duplicate.
 const AGE_MAX: Duration = DAY.saturating_mul(60);
 /// The time between two probes doubles from a day up to this.
 const PROBE_INTERVAL_MAX: Duration = DAY.saturating_mul(7);
 /// How long a device is silent until the application is told.
 const REPORT_AFTER: Duration = DAY.saturating_mul(7);
-/// The most time that a device gets to read the rest of its mailbox when it is back.
+/// The maximum time that a silent device gets to read the rest of its mailbox after it comes back.
 const CATCH_UP_MAX: Duration = Duration::from_secs(10 * 60);
 /// The shortest time until a deadline that is not confirmed yet is checked again.
 const RECHECK_AFTER_MIN: Duration = Duration::from_secs(1);
@@ -56,7 +56,7 @@ impl Step<'_> {
         {
             return Ok(None);
         }
-        // If this device was off itself, it tries at least once more.
+        // This device may have been switched off itself, so it retransmits at least once before it gives up.
         let has_ignored_probe =
             |silence: Silence| self.confirmed.has_reached(silence.since.plus(DAY));
         let has_tried =
@@ -64,7 +64,7 @@ impl Step<'_> {
         Ok(if has_tried { Some(Reason::NoReceipt) } else { None })
     }
 
-    /// Makes sure that a delivery which is planned for `time` is looked at for its last attempt, and as soon as it can be given up.
+    /// Returns `time`, or an earlier time if the delivery's last attempt or one of its deadlines comes first.
     pub(super) fn cap_at_deadline(&self, delivery: &Delivery, time: TimestampMs) -> TimestampMs {
         let checks = [
             last_attempt(delivery).filter(|attempt| *attempt > self.now),
@@ -74,7 +74,8 @@ impl Step<'_> {
         checks.into_iter().flatten().fold(time, TimestampMs::min)
     }
 
-    /// When to see whether a deadline is confirmed; none if it is. Schedules follow the estimate, which gets there first.
+    /// When to check next whether the confirmed time has reached `deadline`; `None` if it already has. Schedules use
+    /// the estimated time, which reaches a deadline before the confirmed time does.
     fn next_check(&self, deadline: TimestampMs) -> Option<TimestampMs> {
         match self.expiry(deadline) {
             Expiry::Pending => Some(deadline),
@@ -136,14 +137,14 @@ impl Step<'_> {
         self.end_silence(peer)
     }
 
-    /// Resumes the deliveries to `peer`. Call it only for what a mailbox cannot replay.
+    /// Resumes the deliveries to `peer`. Call this only for a sign of life that the mailbox cannot replay.
     pub(super) fn end_silence(&self, peer: &PeerDevice) -> Result<()> {
         let Some(silence) = self.tx.silence(peer)? else { return Ok(()) };
         let catch_up = self.now.since(silence.since).min(CATCH_UP_MAX);
         self.tx.end_silence(peer, self.now.plus(catch_up))
     }
 
-    /// The silence of the device in whose mailbox the delivery may be.
+    /// The silence of the target device, if an envelope of this delivery may still be in its mailbox.
     fn silence_of(&self, delivery: &Delivery) -> Result<Option<Silence>> {
         let peer = delivery.target.peer().filter(|_| delivery.is_in_flight());
         peer.map_or(Ok(None), |peer| self.tx.silence(peer))
@@ -155,7 +156,7 @@ impl Step<'_> {
     }
 }
 
-/// A device that is back shortly before a message is given up must still have time to answer.
+/// The time of the last retransmission: two days before the message is given up, so that the device has time to answer.
 fn last_attempt(delivery: &Delivery) -> Option<TimestampMs> {
     let first_sent = delivery.first_sent.filter(|_| delivery.traffic == Traffic::Payload)?;
     Some(first_sent.plus(WAIT_MAX.saturating_sub(2 * DAY)))

@@ -1,4 +1,4 @@
-//! From a message to the outbox.
+//! Stores outgoing messages, and moves them to the outbox.
 //!
 //! A message is stored with one delivery for each user, which becomes one for each device when the user's list is fresh. A
 //! delivery enters the outbox when it is due, and is due again some time after it was sent, until its receipt comes.
@@ -44,7 +44,8 @@ impl Step<'_> {
                 continue;
             }
             if record.is_excluded() {
-                // The message would bring the access key, but cannot go if that user has excluded this one, too.
+                // The message would give the recipient the access key again, but cannot be sent if the recipient has
+                // excluded this user, too. So a notice carries the key as well.
                 self.notify(std::slice::from_ref(user))?;
             }
             let outcome = self.decide(user, Decision::Write)?;
@@ -112,8 +113,8 @@ impl Step<'_> {
         }
     }
 
-    /// Puts into the outbox what is due for `user`, and postpones or gives up what cannot go. Returns the devices that need a
-    /// new session; their deliveries stay due.
+    /// Moves the due deliveries for `user` to the outbox, and postpones or gives up those that cannot be sent. Returns
+    /// the devices that need a new session; their deliveries stay due.
     pub(in crate::messenger) fn dispatch(&self, user: &UserId) -> Result<Vec<PeerDevice>> {
         let gate = self.gate(user)?;
         self.fan_out(&gate)?;
@@ -184,8 +185,8 @@ impl Step<'_> {
         })
     }
 
-    /// Whether a message is due for a user with whom there is no session, and nothing says yet that it cannot go. Then all
-    /// of the user's bundles will be needed.
+    /// Whether a message is due for a user with whom there is no session, and no obstacle to sending it is known. In
+    /// that case the bundles of all of the user's devices will be needed.
     pub(in crate::messenger) fn is_first_contact(&self, gate: &Gate) -> Result<bool> {
         let user = gate.user();
         if user == self.me()
@@ -247,7 +248,7 @@ impl Step<'_> {
         self.defer_without_session(user, Reason::NoKeys)
     }
 
-    /// Dispatches, and postpones for this reason what still has no session.
+    /// Dispatches the due deliveries, and defers those that still have no session with this `reason`.
     pub(in crate::messenger) fn defer_without_session(
         &self,
         user: &UserId,

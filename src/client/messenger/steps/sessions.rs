@@ -4,8 +4,9 @@
 //! Messaging*, USENIX Security 2023). The thief of an identity key can begin a session and can ask for messages again. So a
 //! message that was sent before never goes into a session that the peer has begun since, and every replacement is reported.
 //!
-//! A session that is never acknowledged rests on prekeys that its peer will erase, and its ratchet never turns. So it
-//! is *renewed*, as in libsignal. A renewal is not a replacement, and the peer tells them apart by the [`RenewalToken`].
+//! A session that is never acknowledged depends on prekeys that its peer will erase, and its Diffie-Hellman ratchet
+//! never advances. So the sender *renews* it by starting a new session, as in libsignal. A renewal is not reported as a
+//! replacement; the peer recognizes it by the [`RenewalToken`].
 
 use std::time::Duration;
 
@@ -67,7 +68,8 @@ impl NewHandshake {
     fn renews(&self, session: &RatchetSession) -> bool {
         let is_renewable = session.role == Role::Responder && session.retired.is_none();
         let tokens = session.renewal_token.zip(self.renewal_token);
-        is_renewable && tokens.is_some_and(|(stored, shown)| stored.secret == shown.secret)
+        let has_same_secret = tokens.is_some_and(|(stored, shown)| stored.secret == shown.secret);
+        is_renewable && has_same_secret
     }
 }
 
@@ -157,9 +159,9 @@ impl Step<'_> {
         })
     }
 
-    /// Whether the session that `peer` begins takes the place of another one. It does not if the two devices have
-    /// begun theirs at the same time: then this device's is not acknowledged yet, or the acknowledgement has named the
-    /// other.
+    /// Whether the session that `peer` starts replaces an existing one. A renewal does not. Nor do *crossed* sessions,
+    /// which both devices have started at the same time: in that case, this device's session is not acknowledged yet,
+    /// or its acknowledgement has named the peer's session.
     pub(super) fn is_replacement(
         &self,
         peer: &PeerDevice,
@@ -190,7 +192,8 @@ impl Step<'_> {
         self.mark_lagging(peer)
     }
 
-    /// Encrypts and saves the ratchet. The result leaves the transaction only if that is on disk.
+    /// Encrypts `plaintext` and saves the advanced ratchet. The ciphertext leaves the transaction only after the
+    /// ratchet is on disk, so that a crash cannot cause a message key to be reused.
     pub(super) fn encrypt(
         &self,
         mut session: RatchetSession,
@@ -201,7 +204,7 @@ impl Step<'_> {
         Ok(Ciphertext { session: session.id, handshake: session.handshake, bytes })
     }
 
-    /// Decrypts and saves the ratchet. Changes nothing if the ciphertext cannot be decrypted.
+    /// Decrypts `ciphertext` and saves the advanced ratchet. Changes nothing if decryption fails.
     pub(super) fn decrypt(
         &self,
         from: &PeerDevice,

@@ -24,8 +24,9 @@ pub(super) const RECEIPT_WAITS: [Duration; 5] =
 pub(super) const REPAIRS_MAX: u32 = 8;
 /// The longest payload that fits an envelope beside the longest handshake and all headers.
 pub(super) const PAYLOAD_MAX_BYTES: usize = envelope::BODY_MAX_BYTES - 3 * 1024;
-/// The most entries in a page of the inbox or the outbox, and the size after which a page ends earlier.
+/// The maximum number of entries in a page of the inbox or the outbox.
 pub(in crate::messenger) const PAGE_MAX: usize = 256;
+/// A page ends early once it has reached this size.
 pub(super) const PAGE_MAX_BYTES: usize = 4 * 1024 * 1024;
 
 /// The device and its settings. It owns these, so that it can move to a blocking thread.

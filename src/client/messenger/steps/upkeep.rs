@@ -20,7 +20,7 @@ const SYNC_AFTER_MIN: Duration = Duration::from_secs(1);
 const RECHECK_AFTER: Duration = Duration::from_secs(5 * 60);
 
 impl Step<'_> {
-    /// Reports the messages that have not come again, and erases the keys and records whose time is over.
+    /// Reports the messages whose requested resend has not arrived within a day, and erases expired keys and records.
     pub(in crate::messenger) fn clean_up(&self) -> Result<()> {
         for missing in self.tx.missing_since(self.ago(DAY))? {
             self.tx.add_to_inbox(&missing.report())?;
@@ -48,8 +48,11 @@ impl Step<'_> {
         Ok(users)
     }
 
-    /// The time until something is due, and at most an hour. This sync has tried to refresh the users in `refreshed`.
-    /// What a `failed_sync` has left overdue does not count, or the application's loop would spin while the disk is full.
+    /// The time until the next work is due, at most an hour. `refreshed` has the users that this sync has tried to
+    /// refresh.
+    ///
+    /// `failed_sync` is the start of the last sync, if that failed. Work that was already overdue then is ignored, or
+    /// the application's loop would spin while the disk is full.
     pub(in crate::messenger) fn next_sync(
         &self,
         refreshed: &[UserId],

@@ -1,4 +1,4 @@
-//! A transition under way, and the invariants that hold after each:
+//! The state of a transition in progress. These invariants hold after every transition:
 //!
 //! * The account key in use has signed the pinned list, and an offer has another key.
 //! * While a list is pinned, every pinned identity key is on it. A session with any other key has ended, or an open event
@@ -91,7 +91,8 @@ impl<'a> Transition<'a> {
         }
     }
 
-    /// The application has seen nothing of an unknown sender, so the key that was pinned for it has no precedence.
+    /// Marks the user as known. The application has seen nothing of an unknown sender, so the account key that was
+    /// pinned for that sender is discarded.
     pub(super) fn make_known(&mut self) {
         if !self.record.is_known {
             self.forget_account();
@@ -176,15 +177,15 @@ impl<'a> Transition<'a> {
         }
     }
 
-    /// Only a rejection outlasts a device's removal or logout.
+    /// Deletes a device's pending or accepted state after its removal or logout. A rejection is kept.
     pub(super) fn end_approval(&mut self, device: Fingerprint) {
         let ended =
             [Approval::Pending, Approval::Accepted].map(|approval| Fact::Device(device, approval));
         self.record.statements.delete(|fact| ended.contains(fact));
     }
 
-    /// Reports the keys that the bare handshake has used and that were on no list. They were never the user's, or are not on
-    /// the list yet, so their sessions wait for the decision.
+    /// Reports the identity keys that the handshake API has used and that are not on `list`. Such a key either never
+    /// belonged to the user or is not listed yet, so its sessions wait for a decision.
     fn report_unlisted(&mut self, list: &PinnedDeviceList) {
         let reported =
             self.record.events.changes(EventFilter::Open).flat_map(|change| match change {
@@ -330,7 +331,7 @@ impl<'a> Transition<'a> {
     }
 }
 
-/// Puts the `earlier` items before the `later` ones, as far as a device list could hold them.
+/// Puts the `earlier` items before the `later` ones, without duplicates and up to the maximum length of a device list.
 fn prepend<T: Copy + PartialEq>(later: &mut Vec<T>, earlier: &[T]) {
     for item in earlier.iter().rev() {
         if later.len() < limits::DEVICES_PER_USER_MAX && !later.contains(item) {
