@@ -1,7 +1,7 @@
 //! Asks two nodes at once, and more until two give the same answer.
 //!
-//! While a device can reach two honest nodes, no third one deceives it. A write goes to two nodes too,
-//! because one may acknowledge it and drop it; it is the same write, so it is carried out once.
+//! As long as a device can reach two honest nodes, a third node cannot deceive it. A write goes to two nodes as well,
+//! because one could acknowledge it and drop it. Writes are idempotent, so it is applied only once.
 //!
 //! Two nodes that collude can deceive a device, and so can the only node that it can reach. But a write
 //! that only one of several nodes acknowledges counts as unknown, so it is sent again later.
@@ -43,7 +43,7 @@ pub(super) struct BestAnswer<V> {
 impl<T: Transport> Client<T> {
     /// A request that this device signs.
     pub(super) fn signed_call(&self, method: Method, path: String, body: Bytes) -> Call {
-        // The servers see the clock as it is, so that their refusal tells the user of a wrong date.
+        // Sign with the uncorrected clock, so that the servers refuse the request and the user learns of a wrong date.
         let credentials = Credentials::Signature(self.device.signer((self.config.clock)()));
         Call::new(method, path, body, self.user(), credentials)
     }
@@ -156,8 +156,9 @@ impl<T: Transport> Client<T> {
     }
 }
 
-/// The outcome of the call that was sent `beside` the first one to all but the `expected` node, if it is a second
-/// opinion now that the nodes in `asked` have answered. None if others must be asked again.
+/// Takes the result of the request that ran `beside` the first one, and was sent to any node but the `expected` one.
+/// Returns `None` if that result is not an independent second opinion, given that the nodes in `asked` have answered.
+/// The caller must then ask again.
 async fn take_second<R, F: Future<Output = Result<Option<Response<R>>, CallError>>>(
     mut beside: Pin<&mut MaybeDone<F>>,
     expected: &[String],

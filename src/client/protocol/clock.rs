@@ -1,14 +1,15 @@
-//! What time it is, if the device's clock can be wrong and the servers can lie.
+//! Determines the time, although the device's clock can be wrong and the servers can lie.
 //!
-//! As in TrueTime, a [`Time`] has two values. The estimate follows the device's clock, and serves for all that can be undone.
-//! Erasing, forgetting and giving up take a [`ConfirmedTime`], which only this module can make. It advances
+//! As in TrueTime, a [`Time`] has two values. The estimate follows the device's clock, and is used for everything that
+//! can be undone. Irreversible actions, such as erasing a key or giving up a message, need a [`ConfirmedTime`], which
+//! only this module can create. The confirmed time advances
 //!
 //! * to a time that both the device's clock and the servers have reached,
 //! * by the time that has passed on both the device's clock and its monotonic clock, and
 //! * to an estimate from which the clock has run on for [`PROBATION`], so that no server can keep secrets from being erased.
 //!
-//! What is stamped under a wrong clock would later seem too old, or never grow old. So when the clock is corrected, a
-//! [`Correction`] stamps it again. `docs/adr/0029-confirmed-time.md` gives the reasons.
+//! Data that is timestamped while the clock is wrong would later seem too old, or never expire. So when the clock is
+//! corrected, a [`Correction`] resets those timestamps. `docs/adr/0029-confirmed-time.md` gives the reasons.
 
 use std::time::Duration;
 
@@ -18,9 +19,10 @@ use serde::{Deserialize, Serialize};
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// The largest difference between two clocks that both count as correct.
 pub(crate) const CLOCK_TOLERANCE: Duration = Duration::from_secs(10 * 60);
-/// How long a clock must run on from a reading until that is confirmed without the servers.
+/// How long the clock must keep running after a reading before that reading is confirmed without the servers.
 const PROBATION: Duration = DAY.saturating_mul(14);
-/// The most that counts as running time between two readings, because a clock that was set looks like a device that was off.
+/// The maximum time between two readings that counts as running time. A clock that was set forward cannot be told apart
+/// from a device that was switched off.
 const STEP_MAX: Duration = DAY.saturating_mul(5);
 /// The coarsest unit in which a timestamp is stored.
 const TICK: Duration = Duration::from_secs(1);
@@ -150,7 +152,8 @@ impl Clock {
         }
     }
 
-    /// Follows the clock. If that shows a date that is known to be past, the estimate runs on from where it was.
+    /// Updates the estimate from the device's clock. If the clock shows a date that is known to be past, the estimate
+    /// continues from its previous value instead.
     fn estimate(&mut self, device: TimestampMs) {
         if !is_far_before(device, self.confirmed) {
             self.now = device.max(self.confirmed);
@@ -165,7 +168,7 @@ impl Clock {
         self.last_reading = device;
     }
 
-    /// Takes `time` from a second source, as far as the estimate has reached it.
+    /// Advances the confirmed time to `time`, which comes from a second source, but not beyond the estimate.
     fn confirm(&mut self, time: TimestampMs) {
         self.confirmed = self.confirmed.max(time.min(self.now));
     }

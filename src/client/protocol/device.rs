@@ -35,7 +35,7 @@ use super::{CLOCK_TOLERANCE, ConfirmedTime, Signer, wire};
 pub struct Lifetimes {
     /// The age at which a device that is online rotates its signed prekey.
     pub rotate_after_s: u64,
-    /// How long a signed prekey is signed as valid. One-time prekeys that nobody takes are replaced after this time.
+    /// The validity period of a signed prekey. One-time prekeys that nobody takes are replaced after this time.
     pub valid_for_s: u64,
     /// How long the secret of a signed prekey is kept after it was replaced or found to have expired.
     pub retain_for_s: u64,
@@ -99,7 +99,8 @@ pub struct Device {
     address: Address,
     identity: IdentityKeyPair,
     authentication: Arc<AuthenticationKeyPair>,
-    /// A messenger gets it only when it learns that it is its user's first device. A reset replaces it.
+    /// `Messenger` sets the account key once it learns that this is the user's first device. An account key reset
+    /// replaces the key.
     account: Mutex<Option<Arc<AccountKeyPair>>>,
 }
 
@@ -117,7 +118,7 @@ impl Device {
         Self::from_keys(user, device, identity, authentication, account)
     }
 
-    /// The device of stored keys.
+    /// Creates a device from stored keys.
     pub fn from_keys(
         user: UserId,
         device: DeviceId,
@@ -131,7 +132,7 @@ impl Device {
         Self { user, address, identity, authentication, account }
     }
 
-    /// Gives the device an account key. An earlier one is erased from memory when its last user drops it.
+    /// Sets the account key. The previous key is erased from memory when the last reference to it is dropped.
     pub(crate) fn set_account(&self, account: AccountKeyPair) {
         *self.account.lock() = Some(Arc::new(account));
     }
@@ -156,10 +157,10 @@ impl Device {
         &self.authentication
     }
 
-    /// Signs the attempts of a call that is made at the time `made`.
-    pub fn signer(&self, made: TimestampMs) -> Signer {
+    /// Returns the signer for a call that starts at `started_at`, and for its retries.
+    pub fn signer(&self, started_at: TimestampMs) -> Signer {
         let key_id = path::key_id(&self.user, self.address.device());
-        Signer { key_id, key: Arc::clone(&self.authentication), made }
+        Signer { key_id, key: Arc::clone(&self.authentication), started_at }
     }
 
     /// The user's account key pair (UK), if this device has it.
@@ -184,8 +185,8 @@ impl Device {
     ) -> Result<PreparedWrite, PlanError> {
         let seq = next_seq(state)?;
         let pairs = new_one_time_prekeys(state, one_time_prekeys, signing.rng)?;
-        // Each key has a signature of its own. A batch would be longer, and nobody can write to the device before this
-        // request has crossed its link.
+        // Each key is signed separately. Batch signatures would make the request larger, and nobody can send to the
+        // device until this upload has finished.
         let signed = pairs.iter().map(|pair| pair.sign(&self.identity, &self.address, signing.rng));
         let one_time_prekeys = signed.map(|prekey| wire::one_time_prekey(&prekey)).collect();
         let (spk, signed_prekey) = self.signed_prekey(state, &mut signing)?;
@@ -327,7 +328,8 @@ fn new_one_time_prekeys(
 pub(crate) enum Upload {
     /// It adds this many keys.
     Add(usize),
-    /// It replaces all keys by one new key. Servers would take an empty upload for a retry of the last empty one.
+    /// It replaces all keys with one new key. The upload is not empty, because the servers would mistake it for a retry
+    /// of the previous empty one.
     Replace,
 }
 
@@ -353,7 +355,7 @@ pub struct Signing<'a> {
 fn next_seq(state: &DeviceState) -> Result<Seq, PlanError> {
     // SQLite and clients in other languages have only signed 64-bit integers.
     match state.seq.0.checked_add(1) {
-        Some(next) if next < u64::MAX >> 1 => Ok(Seq(next)),
+        Some(next) if next < i64::MAX.unsigned_abs() => Ok(Seq(next)),
         _ => Err(PlanError::IdsExhausted),
     }
 }

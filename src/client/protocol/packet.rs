@@ -4,10 +4,9 @@
 //! [`Packet`], which a device can read even if it has lost its sessions. So receipts and resend requests need no
 //! session, and cannot break with one. Only the innermost layer, a [`Payload`], is protected by the Double Ratchet.
 //!
-//! The order of fields and variants is the format. A reader ignores bytes after the last field of a [`Packet`] and of a
-//! [`Payload`], and confirms the message. So a later version may add there fields that an earlier one does not need.
-//! Any other change needs another [`VERSION`]. An earlier reader reports such a packet to its user and does not confirm
-//! it.
+//! The order of fields and variants defines the format. A reader ignores any bytes after the last field of a [`Packet`]
+//! or a [`Payload`], and confirms the message. So a later version may append fields that an earlier one does not need.
+//! Any other change needs a new [`VERSION`]. An older reader reports such a packet to its user and does not confirm it.
 
 use oncekey_types::{AccessKey, Seq, TimestampMs, UserId};
 use serde::{Deserialize, Serialize};
@@ -93,12 +92,12 @@ pub(crate) struct RenewalToken {
 /// The plaintext of a [`Body::Message`].
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Payload {
-    /// The same as in the packet, where the thief of an identity key could change it.
+    /// Repeats the id in the packet, which the thief of an identity key could change there.
     pub(crate) id: MessageId,
     pub(crate) content: Option<Content>,
     /// Only for the other devices of the sender's user.
     pub(crate) sync: Option<SyncMessage>,
-    /// The same as in the packet, too.
+    /// Repeats the time in the packet, for the same reason as `id`.
     pub(crate) sent_at: TimestampMs,
     pub(crate) acks: Acks,
     /// From this time on, the recipient neither shows nor confirms the message.
@@ -121,8 +120,9 @@ pub(crate) struct Content {
 
 /// What every ratchet message says about the conversation.
 ///
-/// A sender keeps a message until its receipt, and a later thief of the recipient's keys could ask for it. So a mailbox
-/// must not be able to drop only the receipts, and they are repeated until the peer shows that it no longer waits for them.
+/// A sender keeps a message until its receipt arrives, and an attacker who later steals the recipient's keys could ask
+/// for it again. So a mailbox must not be able to drop only the receipts. Ratchet messages therefore repeat them until
+/// the peer shows that it no longer waits for them.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Acks {
     pub(crate) receipts: Vec<MessageId>,
@@ -149,7 +149,7 @@ pub(crate) struct ContactUpdate {
     pub(crate) statements: Vec<Statement>,
 }
 
-/// The user's access key travels only with all contacts, because these say who must not get it.
+/// The user's access key. It is sent only together with all contacts, because their statements say who must not get it.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Snapshot {
     pub(crate) access_key: AccessKey,

@@ -201,7 +201,7 @@ fn deviations(expected: u64) -> u64 {
     root + u64::from(root * root < squared)
 }
 
-/// The longest time whose watermark is at most `held`.
+/// The longest absence, in seconds, whose watermark is at most `held`.
 fn covered(demand: &Demand, held: u64) -> u64 {
     let expected = (0..held).rev().find(|expected| watermark(*expected) <= held).unwrap_or(0);
     expected * DAY_S / u64::from(demand.arrivals_per_day.max(1))

@@ -38,8 +38,8 @@ impl fmt::Display for Method {
 pub struct Signer {
     pub(crate) key_id: String,
     pub(crate) key: Arc<AuthenticationKeyPair>,
-    /// When the call was made.
-    pub(crate) made: TimestampMs,
+    /// When the call started.
+    pub(crate) started_at: TimestampMs,
 }
 
 /// The fields of a request that is signed.
@@ -54,17 +54,17 @@ pub struct SignatureFields {
 }
 
 impl Signer {
-    /// Signs an attempt to the node at `authority`, which is sent `later` than the call was made. `target`
-    /// is path and query.
+    /// Signs an attempt for the node at `authority`. `elapsed` is the time since the call started, and `target` is the
+    /// path with the query.
     pub fn sign(
         &self,
         method: Method,
         authority: &str,
         target: &str,
         body: &[u8],
-        later: Duration,
+        elapsed: Duration,
     ) -> SignatureFields {
-        let created = UnixSeconds(self.made.to_seconds().0.saturating_add(later.as_secs()));
+        let created = UnixSeconds(self.started_at.to_seconds().0.saturating_add(elapsed.as_secs()));
         let parameters = Parameters {
             created,
             expires: UnixSeconds(created.0.saturating_add(LIFETIME_MAX_S)),

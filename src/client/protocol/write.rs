@@ -1,9 +1,9 @@
 //! Writes of a device, and what a refusal means to it.
 //!
-//! A refused write is never sent again. One that the server merely finds out of date is made again, above
-//! what the server says is used. A server may lie about that: one lie makes a device skip at most
-//! [`RESYNC_JUMP_MAX`](limits::RESYNC_JUMP_MAX) ids. Once half of all ids are gone, it skips no more than one upload
-//! takes, because a few thousand such lies would use up the rest.
+//! A refused write is never resent. If the server only finds it out of date, the device rebuilds it with ids above
+//! those that the server reports as used. A server may lie about those, so one refusal makes a device skip at most
+//! [`RESYNC_JUMP_MAX`](limits::RESYNC_JUMP_MAX) ids. Once half of all ids are used, it skips at most as many as one
+//! upload has, because a few thousand such lies would otherwise use up the rest.
 
 use oncekey_api::{
     Code, Problem,
@@ -123,7 +123,7 @@ pub(crate) struct Resync {
     pub(crate) one_time_prekey: Option<OneTimePreKeyId>,
 }
 
-/// What became of a write that was made from `state` and refused, and whether to make it again.
+/// Returns the outcome of a refused write that was built from `state`, and whether to rebuild and retry it.
 pub(crate) fn refused(state: &DeviceState, problem: &Problem) -> (WriteOutcome, bool) {
     let used = Resync {
         seq: problem.extensions.seq,

@@ -1,4 +1,4 @@
-//! Parses what one node shows of a user. A part that is there must be valid, or the whole response is refused.
+//! Parses one node's response about a user. If any part of it is invalid, the whole response is refused.
 
 use oncekey_api::{bundle::Fetched, user::User};
 use oncekey_tlog::{Agreement, Proof, ProofError, TlogPolicy};
@@ -26,7 +26,7 @@ pub(crate) struct ServersClaim {
 /// Whether other nodes agree with a node's response.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Support {
-    /// A second node says the same, or the device knows only one.
+    /// A second node has given the same response, or the client is configured with only one node.
     Agreed,
     OneNode,
     /// No two nodes agree, and another one shows another account key or denies the user.
@@ -64,7 +64,7 @@ impl NodeClaim {
         policy: Option<&TlogPolicy>,
         now: TimestampMs,
     ) -> Result<Self, DeviceListRefused> {
-        // Without `..`, so that a new field does not compile until it is checked here.
+        // The pattern has no `..`, so that a new field does not compile until it is checked here.
         let User { user: named, devices, device_list, as_of, tlog } = reply;
         if named != *user {
             return Err(DeviceListRefused::ResponseMismatch);

@@ -114,7 +114,8 @@ pub(crate) struct Context<'a> {
     pub(crate) confirmed_sessions: &'a [DeviceKey],
 }
 
-/// The result of a transition. The key store saves it also if the evidence was refused, since a lie raises an event.
+/// The result of a transition. The key store saves it even if the evidence was refused, because a refusal can raise an
+/// event.
 pub(crate) struct Outcome {
     pub(crate) record: TrustRecord,
     /// The sessions with these keys must end in the same transaction.

@@ -16,8 +16,8 @@ const REFRESH_AFTER: Duration = Duration::from_secs(10 * 60);
 /// For how long after its logout the last envelopes of a device may still arrive.
 const LOGOUT_GRACE: Duration = Duration::from_secs(60 * 60);
 
-/// When `sync` looks a user up although nobody writes. That only brings changes into the inbox sooner, because every
-/// message waits for a fresh list.
+/// When `sync` looks up a user to whom nobody is writing. Such a lookup only reports changes sooner; it is not needed
+/// for security, because every message waits for a fresh list.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(crate) enum BackgroundCheck {
     Never,
@@ -83,7 +83,8 @@ impl Gate {
         if self.pin.registered.contains(&peer.device) || may_be_pairing {
             return Ok(());
         }
-        // The application is not told of an unregistered device, so the response of a single node is not enough for that.
+        // `NotRegistered` is not reported to the application, so it requires a successful lookup. The response of a
+        // single node is not enough.
         Err(if self.failure.is_none() { Reason::NotRegistered } else { Reason::NoKeys })
     }
 
@@ -141,7 +142,8 @@ impl Gate {
         if self.has_open(|change| matches!(change, TrustChange::Account(_))) {
             return Err(Reason::Undecided);
         }
-        // The user may have reset the key because it was stolen, so a rejection of the new one does not revive it.
+        // The contact may have reset the old key because it was stolen, so rejecting the new key does not bring the old
+        // one back into use.
         if self.has_offer() {
             return Err(Reason::AccountRejected);
         }
@@ -192,7 +194,7 @@ impl Gate {
 
     /// Whether the last lookup has failed so recently that another would only make the caller wait.
     pub(crate) fn is_paused(&self) -> bool {
-        // A later time can only be from a clock that was ahead.
+        // A retry time beyond this limit was written while the clock was ahead, and is ignored.
         let latest = self.now.plus(RETRY_MAX);
         self.failure
             .is_some_and(|failure| self.now < failure.retry_at && failure.retry_at <= latest)
@@ -223,8 +225,8 @@ impl TrustRecord {
             return BackgroundCheck::Never;
         }
         let last = self.failure.map(|failure| failure.retry_at).or(self.pin.checked);
-        // A list that was never checked, as after a restore, is the first in turn. Without any list, the user's notices could
-        // not be read.
+        // A list that was never checked, as after a restore, is checked first. A user without any list is checked at
+        // each sync, because that user's notices could not be read.
         let last = last.or(self.list().map(|_| TimestampMs(0)));
         let Some(last) = last else { return BackgroundCheck::EachSync };
         let needs_decision = self.has_offer() || self.is_account_rejected();
@@ -238,12 +240,14 @@ impl TrustRecord {
         }
     }
 
-    /// Whether there is a newer list than the pinned one. It may lack a stolen device, and the servers may be hiding it.
+    /// Whether this device knows of a newer list than the pinned one. The newer list may have removed a stolen device,
+    /// and the servers may be hiding it.
     pub(crate) fn is_behind(&self) -> bool {
         self.missed_list().is_some() || self.announced_list().is_some() || self.is_list_rewound()
     }
 
-    /// The position of such a list, if a contact code or a device of this device's user has named it.
+    /// The sequence number of a newer list than the pinned one, if a contact code or one of this user's own devices has
+    /// named it.
     pub(super) fn missed_list(&self) -> Option<Seq> {
         let pinned = self.list()?;
         self.statements.newest_list(pinned.account()).filter(|newest| *newest > pinned.seq())
@@ -264,7 +268,7 @@ impl TrustRecord {
         Some(announced)
     }
 
-    /// Whether a gate may let something pass with this record that it has held back with `earlier`.
+    /// Whether the record has changed since `earlier` in a way that may release waiting messages or held envelopes.
     pub(crate) fn may_release(&self, earlier: &Self) -> bool {
         !self.statements.facts().eq(earlier.statements.facts())
             || self.list() != earlier.list()

@@ -1,12 +1,13 @@
 //! The decisions and observations of all of this user's devices about one contact.
 //!
-//! Each device's latest statement on a topic is kept with its source, also while another device's outranks it. So when a
-//! device is revoked, deleting its statements brings back exactly what the others had said.
+//! Each device's latest statement on a topic is stored with its source, even while another device's statement outranks
+//! it. So when a device is revoked, deleting its statements restores exactly what the other devices had stated.
 //!
-//! Devices agree without coordination, because the statement with the highest clock holds (a last-writer-wins register). A
-//! deliberate decision takes its clock from the time of day. Any other statement only counts one up from those that its
-//! device knows, so it outranks them, but not a deliberate decision that is still on its way. That is why writing to a
-//! contact does not undo an exclusion on another device, and accepting a key does not undo the scan of a code there.
+//! Devices agree without coordination, because the statement with the highest clock wins (a last-writer-wins register).
+//! A deliberate decision takes its clock from the wall clock. Any other statement gets at most the highest clock that
+//! its device knows, plus one. So it can outrank the known statements, but not a deliberate decision that is still in
+//! transit. That is why writing to a contact does not undo an exclusion on another device, and accepting a key does not
+//! undo the scan of a code there.
 
 use std::{
     cmp::{Ordering, Reverse},
@@ -19,11 +20,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::protocol::{Approval, Basis, Fact, Fingerprint, Statement, packet::encode};
 
-/// The most statements about one contact that are sent to a device, or kept from one.
+/// The maximum number of statements about one contact that are sent to a device, or stored from one.
 const STATEMENTS_MAX: usize = 256;
-/// How far a deliberate decision advances the clock at least, so that it wins even if its device's time is behind.
+/// The minimum by which a deliberate decision advances the clock, so that it wins even if its device's wall clock is
+/// behind.
 const DECISION_STEP: u64 = 1024;
-/// No time of day gives a higher clock.
+/// The upper limit for a clock that is taken from the wall clock.
 const CLOCK_PLAUSIBLE_MAX: u64 = 1 << 48;
 
 #[derive(Clone, PartialEq, Default, Serialize, Deserialize)]
@@ -43,7 +45,8 @@ struct Entry {
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
 enum Source {
     ThisDevice,
-    /// The sender could have made the statement up, so it ends with either of the two. Usually they are the same.
+    /// A relaying sender could have forged the statement, so it is revoked when either the author or the sender is
+    /// removed. Usually they are the same device.
     OtherDevice {
         author: Fingerprint,
         sender: Fingerprint,
@@ -181,8 +184,8 @@ impl Statements {
         self.insert(Entry { source: Source::ThisDevice, clock, fact });
     }
 
-    /// Lets an accepted device wait for a new decision. Deleting the acceptance would not do, because the device that has made
-    /// it sends it again.
+    /// Makes an accepted device wait for a new decision. Deleting the acceptance would not be enough, because the
+    /// device that accepted it would send the acceptance again.
     pub(super) fn suspend_acceptance(&mut self, device: Fingerprint) {
         if self.approval(device) == Some(Approval::Accepted) {
             let clock = self.highest_clock(Topic::Device(device)) + 1;
@@ -230,7 +233,7 @@ impl Statements {
         statements
     }
 
-    /// Deletes what any other device than the `listed` ones has stated or relayed.
+    /// Deletes every statement whose author or sender is not among the `listed` devices.
     pub(super) fn retain_sources(&mut self, listed: &[Fingerprint]) {
         self.entries.retain(|entry| match entry.source {
             Source::ThisDevice => true,
@@ -268,7 +271,8 @@ impl Statements {
 }
 
 impl Entry {
-    /// Orders the statements of one source, which can overtake each other. Positions of lists share a clock.
+    /// Orders the statements of one source, which can arrive out of order. Statements about lists share a clock, so
+    /// their sequence number decides.
     fn version(&self) -> (u64, Option<Seq>) {
         match (self.source, self.fact) {
             (Source::OtherDevice { .. }, Fact::List(_, seq)) => (self.clock, Some(seq)),
@@ -318,8 +322,9 @@ fn position(fact: &Fact, account: &AccountPublic) -> Option<Seq> {
     }
 }
 
-/// The highest clock that is accepted from another device. A stolen one could state any fixed limit, and no decision could
-/// outrank that. So the limit grows with time, much faster than decisions advance a clock.
+/// The highest clock that is accepted from another device. If the limit were fixed, a stolen device could use exactly
+/// that value, and no later decision could outrank it. So the limit grows with time, much faster than decisions advance
+/// a clock.
 fn clock_limit(now: TimestampMs) -> u64 {
     now.0.saturating_mul(DECISION_STEP).clamp(CLOCK_PLAUSIBLE_MAX, 1 << 63)
 }

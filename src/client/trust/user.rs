@@ -14,7 +14,7 @@ pub(crate) struct CheckedUser {
     pub(super) registered: RegisteredDevices,
     /// The user is better verified than [`Unverified`](super::Verification::Unverified).
     pub(super) is_confirmed: bool,
-    /// This device knows an account key of the user, and so that there is a list.
+    /// This device knows an account key of the user, so the user must have a device list.
     pub(super) must_have_list: bool,
     pub(super) unconfirmed_since: Option<TimestampMs>,
 }
@@ -30,7 +30,7 @@ pub(super) enum RegisteredDevices {
     },
 }
 
-/// Whether an identity key is that of a device.
+/// Whether an identity key belongs to the device that claims it.
 #[derive(Clone)]
 pub(crate) enum KeyStatus {
     Vouched(Box<Vouched>),

@@ -62,8 +62,9 @@ impl Comparison {
         let other = store.trust(with)?;
         let unlisted = unlisted_sessions(store, &other)?;
 
-        // A session with a device that no list covers must spoil the number, so this device's identity key then goes into
-        // the hash after each name. The unlisted keys would not do, because an attacker can give the same ones to both sides.
+        // If there is a session with an unlisted device, the two users' numbers must not match. So this device's
+        // identity key is then appended to each name in the hash. Appending the unlisted keys would not work, because
+        // an attacker can show the same ones to both sides.
         let spoiler = me.identity().public().to_tagged_bytes();
         let candidate = |account: AccountPublic, list: Option<&PinnedDeviceList>| {
             let is_covered = own_unlisted.is_empty() && unlisted.iter().all(|key| is_on(list, key));

@@ -4,9 +4,10 @@
 //! bundles and the [transparency log](crate::Config::tlog_policy) has confirmed them in the last day.
 //! [`maintain`](Client::maintain) rereads unconfirmed users, and once a day this device's own account.
 //!
-//! If the pins cannot be enough, the user is read *early*: beside the fetch, or before it with `require_confirmation`. That
-//! answer may be older than the bundles, so nothing of it is stored until they are there. It counts only if it covers
-//! them and passes the check; otherwise the user is read again, and so an early answer never raises an alarm.
+//! If the pins cannot be enough, the user is read *early*: concurrently with the fetch, or before it with
+//! `require_confirmation`. That response may be older than the bundles, so it is not stored until they have arrived. It
+//! is used only if it covers the bundles and passes the check. Otherwise the user is read again, so that a merely
+//! outdated response never raises a trust event.
 
 use std::sync::Arc;
 
@@ -184,8 +185,8 @@ impl<T: Transport> Client<T> {
         self.config.tlog_policy.as_ref().map(|policy| policy.following(epoch))
     }
 
-    /// Asks about a user before the bundles are there, unless the pins may be enough for them. Stores nothing, and leaves
-    /// an error to the read after the fetch.
+    /// Looks up a user before the bundles have arrived, unless the pins may be enough to check them. Stores nothing and
+    /// ignores errors; the lookup after the fetch reports them.
     pub(in crate::flows) async fn read_user_early(&self, lookup: &Lookup) -> UserRead {
         let read = async {
             let record = self.trust(lookup.user()).await.ok()?;
@@ -285,7 +286,7 @@ impl<T: Transport> Client<T> {
             reads.push(reread(user));
         }
         for checked in concurrently(reads).await {
-            // Other errors are pending trust changes, or will be after a day.
+            // Other errors have raised a trust event, or will raise one after a day.
             if let Err(ListError::Store(error)) = checked {
                 return Err(error);
             }

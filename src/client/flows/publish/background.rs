@@ -90,7 +90,7 @@ impl<T: Subscribe> Client<T> {
                     return Ok(());
                 }
                 Event::DeviceListChanged { seq } => match self.follow_own_list(seq).await {
-                    // A refused list is a pending trust change by now.
+                    // A refused list has already raised a trust event.
                     Ok(()) | Err(ListError::Refused(_)) => {}
                     // Every new stream begins with the list's sequence number, so reopening it retries the read.
                     Err(error) if error.is_retryable() => events.lose(),
@@ -121,7 +121,7 @@ struct Events<E> {
 }
 
 impl<E: EventSource> Events<E> {
-    /// The next event, however often the stream is lost before it. May be dropped at any time.
+    /// Waits for the next event, and reopens the stream as often as necessary. The future may be dropped at any time.
     async fn next<T: Subscribe<Events = E>>(&mut self, client: &Client<T>) -> Event {
         loop {
             match &mut self.open {

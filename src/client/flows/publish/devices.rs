@@ -26,7 +26,7 @@ impl<T: Transport> Client<T> {
     /// The code that this device shows to another of the user's devices that has the account key; see
     /// [`PairingCode`].
     pub fn pairing_code(&self) -> PairingCode {
-        // Only a messenger can be sent the proof that the secret is for.
+        // The secret is not stored, because only a messenger can receive the pairing proof that it would verify.
         PairingCode::new(&self.device, PairingSecret::generate(&mut os_random()), &mut os_random())
     }
 
@@ -88,8 +88,9 @@ impl<T: Transport> Client<T> {
         let list = self.pinned_list(self.user()).await?;
         let is_listed = list.as_ref().is_some_and(|list| !change.is_done(list));
         if !has_objected {
-            // The list may have the id with the keys of a device that is gone. A device that has the listed keys must stay
-            // registered, also where servers without authentication would remove it.
+            // If the device id is listed, remove the registration only if its keys differ from the listed ones. A
+            // device with the listed keys must stay registered, even on servers that have no authentication and would
+            // allow its removal.
             let removed = if is_listed {
                 self.remove_replaced(device).await
             } else {

@@ -62,8 +62,9 @@ impl<T: Transport> Client<T> {
         Ok(Some(KemStatus { pool, lacks_secret: lacks?, is_agreed }))
     }
 
-    /// Whether the newest key of the pool has no secret here. The servers do not list the ids in this pool. But they hand
-    /// out the newest key last, and it is the first that an old copy of the key store lacks.
+    /// Whether the key store lacks the secret of the pool's newest key. The servers do not list the ids in this pool,
+    /// but checking the newest key is enough: it is handed out last, and an old copy of the key store that lacks any
+    /// key lacks this one.
     async fn lacks_kem_secret(
         &self,
         pool: &Pool,

@@ -39,7 +39,8 @@ impl<T: Transport> Client<T> {
             }
             shown => shown?,
         };
-        // A copy that has written since is the user's new phone, and must stay.
+        // If the servers have later writes, a copy of this key store is in use, for example on the user's new phone.
+        // That copy must stay registered.
         let has_moved = shown.server.seq > self.run_on_store(|store| store.written()).await?;
         if has_moved && !shown.is_agreed {
             return Err(WriteError::Contradicted);

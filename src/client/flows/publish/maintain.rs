@@ -75,7 +75,7 @@ impl<T: Transport> Client<T> {
         rotation: Rotation,
     ) -> Result<Option<MaintenanceResult>, WriteError> {
         let _writing = self.lock_writes().await?;
-        // This comes first, so that no error of a server prevents it.
+        // Erase expired secrets first, so that no server error can prevent the erasure.
         self.drop_expired_secrets().await?;
         let before = self.state().await?;
         if before.pending.is_some() && before.registration.is_some() {
@@ -86,7 +86,7 @@ impl<T: Transport> Client<T> {
         Box::pin(self.finish_interrupted_reset(&status)).await?;
         let restored = (status.epoch != before.epoch).then_some(status.epoch);
         match self.restore_device_list(status.epoch).await {
-            // A refused list is a pending trust change by now.
+            // A refused list has already raised a trust event.
             Ok(()) | Err(ListError::Refused(_)) => {}
             Err(error) => return Err(error.into()),
         }
@@ -98,7 +98,7 @@ impl<T: Transport> Client<T> {
             pool = self.write_pool(Intent::Rotate).await?;
             rotated = pool.signed_prekey;
         }
-        // By now the servers have confirmed the clock, also in a new process.
+        // The servers have now confirmed the time, even in a newly started process, so more secrets may have expired.
         self.drop_expired_secrets().await?;
         let expired = self.run_on_store(|store| store.progress()).await?.expired;
         if status.ids.iter().any(|(first, _)| *first <= expired) {
@@ -131,8 +131,8 @@ impl<T: Transport> Client<T> {
         self.run_on_store(|store| store.discard_prekeys()).await
     }
 
-    /// What the servers hold of the device, and its pool of KEM prekeys. It registers again when they have
-    /// forgotten it. None when it is not registered.
+    /// Returns the device's status and its pool of KEM prekeys, or `None` if the device is not registered. Registers
+    /// the device again if the servers have lost it.
     async fn checked_status(
         &self,
         before: &DeviceState,
@@ -151,12 +151,13 @@ impl<T: Transport> Client<T> {
             }
             registered => registered?,
         };
-        // Another process may have used a key since the server answered; the next answer does not have it.
+        // Another process may have used a prekey since the servers responded. A new status would no longer list that
+        // prekey.
         if shown.as_ref().is_some_and(|shown| shown.missing_secrets > 0) {
             shown = self.registered(before.epoch).await?;
         }
         let Some(shown) = shown else { return Ok(None) };
-        // Every write, also of another process, was stored here before it was sent.
+        // Every write, even one of another process, is stored in the key store before it is sent.
         let written = self.run_on_store(|store| store.written()).await?;
         let lacks_secrets = shown.missing_secrets > 0 && !shown.is_cluster_rolled_back;
         let is_old_copy = shown.server.seq > written || lacks_secrets;

@@ -1,7 +1,8 @@
-//! Replaces the hourly maintenance of an idle device, with one request.
+//! Lets an idle device make a single request, a *poll*, instead of the hourly maintenance.
 //!
-//! The device never acts on the answer to a poll: if it differs from the last status that two nodes have shown, a full
-//! maintenance follows. No node is asked twice in a row, so one that lies delays that by one poll.
+//! The device never acts on the response to a poll. If the response differs from the last status that two nodes have
+//! shown, a full maintenance follows. No node is asked twice in a row, so a lying node can delay the maintenance by
+//! only one poll.
 
 use std::time::Duration;
 

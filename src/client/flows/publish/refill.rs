@@ -1,9 +1,10 @@
 //! Refills the pools when first messages show that they run low.
 //!
-//! A task does that, so that no call waits for an upload. A refill identifies its device, and the first message before
-//! it has caused an anonymous lookup of its sender. So the task waits for a random time, or a node could link the two.
-//! It stops waiting in a burst of first messages, which would empty the pools, and in which several senders are looked
-//! up.
+//! A background task refills them, so that no call waits for an upload.
+//!
+//! A refill identifies its device, and it follows a first message that has caused an anonymous lookup of the sender. A
+//! node could link the two requests by their timing, so the task waits for a random time. A burst of first messages
+//! ends the wait: it would empty the pools, and its lookups concern several senders.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
@@ -21,7 +22,8 @@ use crate::{
 const DELAY_MIN: Duration = Duration::from_secs(5);
 /// The random part of the delay. It grows while refills fail.
 const DELAY: Backoff = Backoff { first: Duration::from_secs(25), ..AFTER_FAILURE };
-/// This many first messages end the delay. Fewer missing keys than this are left to the regular maintenance.
+/// This many first messages end the delay early. If fewer keys than this are missing, the regular maintenance replaces
+/// them.
 const BURST: u32 = 4;
 
 /// Starts its task when that is first needed, and ends it when it is dropped.

@@ -34,7 +34,7 @@ impl<T: Transport> Client<T> {
     ) -> Result<Option<TimestampMs>, WriteError> {
         let _writing = self.lock_writes().await?;
         self.publish_as(one_time_prekeys, Listing::Unchanged).await?;
-        // Of a list of another key, only the position and the hash are used.
+        // If another account key has signed this list, only its sequence number and its hash are used.
         let shown = self.unchecked_own_list().await?;
         if !self.is_retry_of_finished_reset(shown.as_ref()).await? {
             let next = AccountKeyPair::generate(&mut os_random());

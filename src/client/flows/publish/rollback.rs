@@ -4,8 +4,8 @@
 //! No node can notice it, so devices do. They put back their user's device list, register again, which replaces all their
 //! prekeys in one write, and report it.
 //!
-//! Servers that only pretend to be behind get new public keys and a list that they have had before. The device unpins
-//! nothing, keeps its secrets and sessions, and adds nobody to a list that it knows.
+//! Servers gain nothing by faking a rollback: they get only new public keys and a list that they have seen before. The
+//! device unpins nothing, keeps its secrets and sessions, and adds nobody to a list that it knows.
 
 use oncekey_api::{Code, user::User};
 use oncekey_types::{DeviceId, Epoch, key::IdentityKey};
@@ -58,8 +58,8 @@ impl<T: Transport> Client<T> {
         }
     }
 
-    /// Counts all keys in the pool as handed out. So every later status shows the rollback until they are replaced, also
-    /// if this process ends first.
+    /// Records all keys in the pool as handed out. Every later status then shows the rollback until the keys are
+    /// replaced, even if this process ends first.
     async fn distrust_pool(&self, shown: &StatusReport) -> Result<(), WriteError> {
         let Some(newest) = shown.server.pool.highest_accepted else { return Ok(()) };
         Ok(self.run_on_store(move |store| store.note_issued(newest)).await?)
@@ -79,7 +79,8 @@ impl<T: Transport> Client<T> {
         let is_listed =
             |list: &PinnedDeviceList| list.list().lists(self.address(), self.identity());
         if let Some(newest) = newest.filter(|list| !is_listed(list)) {
-            // A later rollback would make the pinned list the newest again.
+            // A newer list has removed this device. Record the removal, or a later rollback would make the pinned list
+            // seem current again.
             if pinned.as_ref().is_some_and(|pinned| is_listed(pinned) && is_older(pinned, newest)) {
                 self.run_on_store(move |store| store.note_removed(registration)).await?;
             }
@@ -94,8 +95,8 @@ impl<T: Transport> Client<T> {
         Ok(is_back)
     }
 
-    /// Puts back the pinned list if the servers have an older one, and removes the devices again that it has dropped.
-    /// Returns whether the servers have accepted the list.
+    /// Uploads the pinned list again if the servers have an older one, and unregisters the removed devices that the
+    /// rollback has brought back. Returns whether the servers have accepted the list.
     async fn repair_device_list(&self, status: &StatusReport) -> Result<bool, WriteError> {
         let Some(pinned) = self.pinned_list(self.user()).await? else { return Ok(false) };
         let Some(user) = self.unchecked_own_user().await? else { return Ok(false) };

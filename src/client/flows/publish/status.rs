@@ -56,7 +56,7 @@ pub(super) enum PendingReset {
 }
 
 impl PendingReset {
-    /// Decides when the nodes disagree about the status. They may still agree on this part of it.
+    /// Determines the pending reset from `statuses` that differ. Two nodes may still agree on this part of the status.
     fn among(statuses: &[Status], list: Option<&PinnedDeviceList>) -> Self {
         let is_confirmed =
             |reset| statuses.iter().filter(|status| status.account_key_reset == reset).count() > 1;
@@ -83,8 +83,8 @@ impl StatusReport {
 }
 
 impl<T: Transport> Client<T> {
-    /// What the server holds, when the device is registered as far as it and the server know. The
-    /// device's keys were made for the epoch `known`; from now on they are made for the server's.
+    /// Returns the device's status, or `None` if the key store or the servers say that it is not registered. `known` is
+    /// the epoch for which the device's keys were made. From now on, keys are made for the servers' epoch.
     pub(super) async fn registered(
         &self,
         known: Epoch,
@@ -117,11 +117,11 @@ impl<T: Transport> Client<T> {
         self.run_on_store(move |store| store.enter_epoch(epoch)).await
     }
 
-    /// What the server holds, when the device that is registered is this one.
+    /// Returns the device's status. Fails if another installation is registered under this device id.
     pub(super) async fn own_status(&self) -> Result<StatusReport, WriteError> {
         let shown = match self.status().await {
             Ok(shown) => shown,
-            // A device that was replaced has no key here any more.
+            // If this device was replaced, the servers no longer have its authentication key.
             Err(WriteError::Call(error)) if is_key_mismatch(&error) => {
                 return Err(match self.own_registration().await {
                     Err(WriteError::Replaced) => WriteError::Replaced,

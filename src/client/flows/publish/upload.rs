@@ -1,8 +1,8 @@
-//! Sends one-time prekeys over the link only once.
+//! Uploads one-time prekeys to a single node, to save bandwidth.
 //!
-//! One node may acknowledge a write and drop it, so other writes go to two nodes. But uploads are nearly all the bytes of a
-//! device. So an upload goes to one node, and the status from another node must show it. If it does not, the upload is sent
-//! like any other write.
+//! A node could acknowledge a write and drop it, so other writes go to two nodes. But uploads make up nearly all of a
+//! device's traffic. So an upload goes to one node, and the device checks that another node's status shows it. If it
+//! does not, the upload is sent like any other write.
 
 use bytes::Bytes;
 use oncekey_api::{

@@ -1,9 +1,9 @@
 //! Publishing: register, rotate, replenish, remove.
 //!
-//! A write is stored with its secrets before it is sent. A write without an answer is sent again, byte for
-//! byte, before any other. If the server finds it out of date, it is made again with a sequence number and key
-//! ids higher than the server's. Its secrets are kept, because an earlier attempt may yet be accepted, or was accepted
-//! by a cluster that was restored since.
+//! A write is stored with its secrets before it is sent. A write without a response is resent, byte for byte, before
+//! any other. If the server refuses it as out of date, it is rebuilt with a sequence number and key ids above the
+//! server's. The old write's secrets are kept, because an earlier attempt may still be accepted, or may have been
+//! accepted before the cluster was restored from a backup.
 
 use std::sync::Arc;
 
@@ -55,7 +55,7 @@ pub(super) struct Registration {
     listing: Listing,
 }
 
-/// Whether a device with the account key adds itself to the device list when it registers, and to which.
+/// Whether a device with the account key adds itself to the device list when it registers, and which list it extends.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Listing {
     Unchanged,
@@ -67,7 +67,8 @@ pub(super) enum Listing {
 /// What became of a write that was delivered.
 enum Submission {
     Done(Option<Pool>),
-    /// The server has moved on, as `code` says. A registration made again follows the `current` one.
+    /// The servers have refused the write as out of date, with `code`. A new attempt to register must name the
+    /// `current` registration as the one that it replaces.
     OutOfDate {
         code: Option<Code>,
         current: Option<RegistrationId>,
@@ -83,7 +84,7 @@ impl<T: Transport> Client<T> {
     pub async fn publish(&self, one_time_prekeys: usize) -> Result<Registered, WriteError> {
         let _writing = self.lock_writes().await?;
         let registered = self.publish_as(one_time_prekeys, Listing::AddToNewest).await?;
-        // From its first proof on, the device notices false lists of its user in the transparency log.
+        // Fetch a first proof now. From then on, the device notices forged lists of its user in the transparency log.
         self.check_lists().await?;
         Ok(registered)
     }
@@ -260,7 +261,7 @@ impl<T: Transport> Client<T> {
         Ok(())
     }
 
-    /// Sends the write that an earlier call, or an earlier run, got no answer to.
+    /// Resends the pending write, if an earlier call or process got no response to it.
     pub(super) async fn resend_pending(&self) -> Result<(), WriteError> {
         let state = self.state().await?;
         let Some(write) = &state.pending else { return Ok(()) };
@@ -413,7 +414,8 @@ impl<T: Transport> Client<T> {
         }
     }
 
-    /// Pins the device list of an accepted registration, so that the device can put back the very list that peers know.
+    /// Pins the device list of an accepted registration, so that the device can upload exactly this list again if the
+    /// servers lose it.
     async fn pin_registered_list(&self, write: &PendingWrite) -> Result<(), KeyStoreError> {
         let Register { device_list, epoch, .. } = body_of(write)?;
         let Some(list) = device_list else { return Ok(()) };
@@ -437,7 +439,7 @@ impl<T: Transport> Client<T> {
         error: CallError,
     ) -> Result<Submission, WriteError> {
         let CallError::Refused { .. } = error else {
-            // The write may be, or become, accepted: it stays.
+            // The write may have been accepted, or may still be, so it stays pending.
             return Err(error.into());
         };
         let unexplained = WriteOutcome::Refused(Resync::default());
@@ -460,7 +462,7 @@ impl<T: Transport> Client<T> {
             WriteKind::Register => self.own_registration().await?,
             WriteKind::Rotate | WriteKind::Replenish | WriteKind::Remove => None,
         };
-        // The refusal names one conflict; the status names everything that is used.
+        // The refusal names only one conflict, while the status has all the counters that the device must skip past.
         if let Ok(shown) = self.status().await
             && shown.is_agreed
         {

@@ -170,7 +170,8 @@ impl<T: Transport> Client<T> {
         let (answer, reads) = if self.config.require_confirmation {
             (fetch.await?, reads)
         } else if lookups.len() > READS_MAX {
-            // A node counts a fetch as one request for each user, and would refuse the reads beside a larger one.
+            // A node counts a fetch as one request per user, and would refuse lookups that run concurrently with a
+            // fetch this large.
             (fetch.await?, early.await)
         } else {
             try_join(fetch, early.map(Ok)).await?
@@ -199,8 +200,8 @@ impl<T: Transport> Client<T> {
         })
     }
 
-    /// Checks the first `answer`, and sends the fetch to one node after the other until each part has valid bundles or two
-    /// nodes agree on what is wrong with them. `split` takes the answer for each part out of a reply.
+    /// Checks the first `answer`, then sends the fetch to one node after another until each user has valid bundles, or
+    /// two nodes agree on what is wrong with them. `split` divides a reply into the results for each user.
     async fn check_parts<R: DeserializeOwned + Send>(
         &self,
         request: &Request,
@@ -429,7 +430,7 @@ impl Replies {
         self.given.push(outcome);
     }
 
-    /// The last one if it is final, else the first.
+    /// The last reply if it is final, and otherwise the first.
     fn conclusion(self) -> Result<Fetched, FetchError> {
         let mut given = self.given.into_iter();
         let conclusion = if self.is_final { given.next_back() } else { given.next() };

@@ -21,8 +21,9 @@ pub(crate) fn new_idempotency_key() -> IdempotencyKey {
 
 /// The key that `device` sends in place of `key` when it fetches the bundles of `user`.
 ///
-/// With an access key it differs for each user, and from the one with a token, so that it links no requests. With a
-/// token it is the same for all users, because a retry may name only some of them.
+/// For an anonymous fetch, the derived key differs for each user and from that of an identified fetch, so that the
+/// servers cannot link requests by it. For an identified fetch it is the same for all users, because a retry may name
+/// only some of them.
 pub(super) fn derive(
     device: &Device,
     key: &IdempotencyKey,

@@ -149,7 +149,8 @@ pub(crate) fn open_handshake(
     })
 }
 
-/// A first message with all that it takes to open and accept it. It owns these, so that a blocking thread can open it.
+/// A first message with everything that is needed to open and accept it. The struct owns its data, so that it can move
+/// to a blocking thread.
 #[derive(Clone)]
 struct Incoming {
     message: Arc<[u8]>,
@@ -183,7 +184,7 @@ impl Incoming {
                 return Err(ReceiveError::UnknownOneTimePreKey { id: *id, why: *why });
             }
         };
-        // A replay names a key that is used: look for it before refusing that.
+        // A replay names a used one-time prekey, so look for a replay before refusing the message for that reason.
         let dedup = received.dedup_key(spk.pair.public(), public.as_ref());
         if let Some(session) = store.accepted(&dedup)? {
             return Ok(Opening::Duplicate(Box::new(session)));

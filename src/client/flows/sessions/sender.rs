@@ -1,8 +1,8 @@
 //! Checks who sent a first message.
 //!
-//! A message proves that its sender has an identity key, not whose key that is, nor that the device is
-//! still its user's. So for each new session two nodes are asked, and the [check](crate::trust) of their answer
-//! decides whether the session names its peer as verified.
+//! A message proves that its sender has an identity key. It does not prove whose key that is, or that the device still
+//! belongs to its user. So two nodes are asked for each new session, and the [check](crate::trust) of their response
+//! decides whether the session's peer counts as verified.
 
 use oncekey_api::Code;
 use oncekey_x3dh::{Address, Expectations, bundle::IdentityError, keys::IdentityPublic};

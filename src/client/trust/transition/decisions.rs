@@ -68,12 +68,13 @@ impl Transition<'_> {
         } else {
             self.note_list(&code.account, code.list);
         }
-        // A code needs no second node, so one node may renew the list again.
+        // The code has verified the key, so a response from a single node may refresh the list again.
         self.record.pin.is_agreed = false;
     }
 
-    /// Whether `code` sides with the servers against a list that this device knows of. The servers and the user's devices may
-    /// both have lost that list, and then only the user can say so.
+    /// Whether `code` agrees with the servers against a newer or forked list that this device knows of. The servers and
+    /// the contact's devices may all have lost that list, and only a code from the contact can confirm that. Going back
+    /// to the code's list is called a *rewind*.
     fn is_rewind(&self, code: &ContactCode) -> bool {
         let record = &self.record;
         let is_contradicted = record.failure() == Some(Reason::Unconfirmed) || record.is_behind();
@@ -133,7 +134,8 @@ impl Transition<'_> {
         let state =
             if change.can_be_rejected() { EventState::Acknowledged } else { EventState::Closed };
         self.record.events.set_state(change, state);
-        // A name that only a removed device has brought is left to cleanup.
+        // If only a removed device has introduced this user, mark the user as unknown, so that cleanup deletes the
+        // record.
         if matches!(change, TrustChange::DecisionsRevoked(_))
             && self.record.statements.facts().next().is_none()
         {

@@ -1,4 +1,4 @@
-//! Evidence from devices: from those of the record's user, and from those of this device's user.
+//! Applies evidence from devices, both the contact's and those of this device's user.
 
 use std::collections::BTreeSet;
 
@@ -128,7 +128,8 @@ impl Transition<'_> {
         }
     }
 
-    /// Nobody knows since when a removed device was stolen, so all of its statements are revoked.
+    /// Revokes all statements of the devices that are no longer `listed`, because nobody knows when a removed device
+    /// was stolen.
     pub(super) fn on_own_devices(&mut self, listed: &[Fingerprint]) {
         let before = Effects::of(&self.record);
         self.record.statements.retain_sources(listed);
@@ -189,7 +190,7 @@ impl Transition<'_> {
             return;
         }
         self.record.pairing_secret = None;
-        // The offer has had its event, which tells a user who has reset the key to pair this device again.
+        // An offered key has already raised an event, which tells the user to pair this device again after a reset.
         let is_offered =
             self.record.offered_list().is_some_and(|list| *list.account() == proof.account);
         if !is_offered
@@ -207,7 +208,7 @@ impl Transition<'_> {
     }
 }
 
-/// What the statements about a user amount to.
+/// The combined effect of the statements about a user.
 #[derive(PartialEq)]
 struct Effects {
     account: Option<AccountPublic>,

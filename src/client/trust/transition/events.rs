@@ -1,4 +1,4 @@
-//! Closes the events whose reason is gone, and raises those that describe a state of the record.
+//! Closes the events whose cause is gone, and raises the events that follow from the state of the record.
 //!
 //! An event that proves an attack, such as a forked list or a false entry of the log, stays until the application has seen it.
 
@@ -63,7 +63,7 @@ impl Transition<'_> {
             }
             TrustChange::Unreachable(_) => !record.is_unreachable() || record.has_offer(),
             TrustChange::Contradiction(contradiction) => self.is_settled(contradiction.kind),
-            // The transitions that end their reason delete these.
+            // These events are deleted by the transition that removes their cause.
             TrustChange::Account(_)
             | TrustChange::AccountKeyReset(_)
             | TrustChange::DecisionsRevoked(_)
@@ -101,8 +101,8 @@ impl Transition<'_> {
         devices.filter(|device| self.record.is_logged_out(*device)).collect()
     }
 
-    /// Reports as removed the devices that have logged out besides the `earlier` ones. The last one leaves its user
-    /// unreachable, which has an event of its own.
+    /// Reports the devices that have logged out as removed, except for the `earlier` ones. The logout of the last
+    /// device is not reported here, because it raises `Unreachable`.
     pub(super) fn report_logouts(&mut self, earlier: &[DeviceId]) {
         let mut removed = self.logged_out_devices();
         removed.retain(|device| !earlier.contains(device));

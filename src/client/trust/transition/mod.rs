@@ -1,7 +1,8 @@
 //! The one function that changes a record.
 //!
-//! `servers`, `decisions` and `devices` have a method for each kind of evidence, by its origin. After each, `state` restores the
-//! invariants of the record and `events` closes what has lost its reason, so that no kind of evidence can forget a consequence.
+//! `servers`, `decisions` and `devices` each handle the evidence from one origin. After every piece of evidence,
+//! `state` restores the invariants of the record, and `events` closes the events whose cause is gone. So no handler can
+//! forget a consequence.
 
 mod decisions;
 mod devices;

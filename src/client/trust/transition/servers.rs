@@ -1,4 +1,4 @@
-//! Evidence from the servers. It never replaces an account key that the application has relied on.
+//! Applies evidence from the servers. Such evidence never replaces an account key that the application has relied on.
 
 use std::time::Duration;
 
@@ -90,7 +90,7 @@ impl Transition<'_> {
                 self.record.failure = None;
             }
             LookupFailure::AccessKeyRefused => self.note_failure(Reason::AccessKeyRefused),
-            // An outage does not take back an earlier refusal.
+            // An outage does not overwrite the reason of an earlier failure.
             LookupFailure::Unavailable => {
                 self.note_failure(self.record.failure().unwrap_or(Reason::Unavailable))
             }
@@ -149,8 +149,8 @@ impl Transition<'_> {
         Ok(self.checked_user(backing, registered, policy))
     }
 
-    /// If two nodes contradict each other, only a key that has better support than one node can say which is right. That
-    /// also holds later, when only one of them answers.
+    /// Refuses a response that another node contradicts, unless two nodes have already agreed on the pinned account key
+    /// or the key is verified. The refusal also applies to later responses that only one node gives.
     fn compare_with_other_nodes(
         &mut self,
         shown: &NodeClaim,
@@ -163,14 +163,16 @@ impl Transition<'_> {
             Support::OneNode => was_contested && shown.list.is_some(),
             Support::Contested => true,
         };
-        if is_contested && !self.record.pin.is_agreed && !self.is_verified() {
+        let is_pin_trusted = self.record.pin.is_agreed || self.is_verified();
+        if is_contested && !is_pin_trusted {
             self.raise(contradiction);
             return Err(Refusal::Unconfirmed(Unconfirmed::NodesDisagree));
         }
         Ok(())
     }
 
-    /// Refuses a list that its own proof contradicts: honest servers send no such proof, even if the log is behind.
+    /// Refuses a list that contradicts the proof that came with it. Honest servers never send such a proof, even if the
+    /// log is behind.
     fn compare_with_log(&mut self, shown: &NodeClaim) -> Result<(), Refusal> {
         let Ok(proof) = &shown.proof else { return Ok(()) };
         if shown.agreement() != Some(Agreement::Contradiction) {
@@ -202,7 +204,7 @@ impl Transition<'_> {
             return Err(Refusal::List(behind(shown.list.as_ref(), pinned)));
         }
         match (&shown.proof, shown.agreement()) {
-            // The log is on the side of the servers, so the pin is false or out of date.
+            // The log agrees with the servers, so the pinned list is forged or out of date.
             (Ok(proof), Some(Agreement::Same)) if !self.record.log.has_newer_than(proof) => {
                 self.record.log.dispute(proof, self.context.now);
                 self.record.log.unconfirmed_since = None;
@@ -241,7 +243,8 @@ impl Transition<'_> {
         !self.record.is_known || awaits_proof
     }
 
-    /// An honest node without a quorum may not have the newest list, and neither may a slow response or a restored cluster.
+    /// Whether an older list than the pinned one has an innocent explanation: the node has no quorum, the response was
+    /// slow, or the cluster was restored from a backup.
     fn may_be_behind(
         &self,
         refused: &DeviceListRefused,
@@ -256,7 +259,7 @@ impl Transition<'_> {
             return true;
         }
         let is_other_account = *refused == DeviceListRefused::AccountChanged;
-        // A forger chooses the position of its own list.
+        // The pinned list may be forged, and a forger can choose any sequence number.
         if is_other_account && self.is_unconfirmed_first_use() {
             return false;
         }
@@ -307,8 +310,8 @@ impl Transition<'_> {
         doubt
     }
 
-    /// Returns how far the nodes and the log back `list`, unless that is too little for the policy. `doubt` is why the log
-    /// does not confirm it now.
+    /// Returns the level of verification that the nodes and the log give `list`, or refuses the list if the policy
+    /// requires more. `doubt` is the reason why the log does not confirm the list now.
     fn check_backing(
         &self,
         list: Option<&PinnedDeviceList>,
@@ -317,7 +320,8 @@ impl Transition<'_> {
         doubt: Option<Unconfirmed>,
     ) -> Result<Verification, Refusal> {
         let log = &self.record.log;
-        // A proof of no list fits a user who has none, and a new user whose account key is not in the log yet.
+        // A proof of absence is consistent with a user who has no list, and with a new user whose account key is not
+        // logged yet.
         let may_be_new =
             log.has_no_list(self.context.now) && (list.is_none() || !policy.require_confirmation);
         let backing = if support != Support::Agreed {
@@ -343,7 +347,8 @@ impl Transition<'_> {
     fn accept_list(&mut self, list: &PinnedDeviceList, claim: &ServersClaim, policy: Policy) {
         let account = *list.account();
         let statements = &self.record.statements;
-        // If another device has replaced an earlier key by this one, this device must not keep it after that one's removal.
+        // Do not state the key here if any device has stated a different one. Another device has then replaced that key
+        // with this one, and the replacement must be revoked if that device is removed.
         if !statements.has_own_account() && !statements.has_other_account(&account) {
             let is_held = self.held_account() == Some(account);
             self.add_statement(Fact::Account(
@@ -385,7 +390,7 @@ impl Transition<'_> {
     fn devices_changed(&self, list: &PinnedDeviceList) -> Option<DevicesChanged> {
         let pinned = self.record.list().filter(|_| self.record.is_known)?;
         let mut changed = DevicesChanged::between(&self.record.user, pinned, list);
-        // That this device was added need not be reported to its user.
+        // Do not report this device's own addition to its user.
         let is_other = |new: &ListedDevice| {
             !self.is_own() || new.identity != *self.context.me.identity().public()
         };
@@ -403,9 +408,9 @@ impl Transition<'_> {
         }
     }
 
-    /// Keeps the access key that the servers have accepted. Returns false if they have refused the known keys, and accepted
-    /// one that no listed device has sent: they could forge an envelope with a key that they give to nobody else, and
-    /// recognize this device by it.
+    /// Stores the access key that the servers have accepted. Returns false if they have refused the known keys and
+    /// accepted one that no listed device has sent. The servers could forge an envelope with a key that they give to
+    /// nobody else, and then recognize this device's requests by that key.
     fn learn_access_key(&mut self, via: &Via) -> bool {
         match via {
             Via::Token => {}
@@ -435,7 +440,8 @@ impl Transition<'_> {
         let registered = shown.registered();
         let pin = &mut self.record.pin;
         pin.checked = Some(claim.began);
-        // Such a device was restored from a backup, or its logout was forged.
+        // Forget the logout of a device that is still registered afterwards: it was restored from a backup, or its
+        // logout was forged.
         pin.logouts
             .retain(|device, arrived| *arrived > claim.began || !registered.contains(device));
         pin.registered = registered;
@@ -444,8 +450,9 @@ impl Transition<'_> {
         self.report_missed_list(claim.began);
     }
 
-    /// One node, or replicas without a quorum, may hide a removal. They are good enough to begin a conversation, but do not
-    /// extend what two nodes have said, take no device away, and bring none back that has logged out.
+    /// Applies a response from a single node, or from replicas without a quorum. Such a response may hide the removal
+    /// of a device. It is good enough to start a conversation, but it does not refresh a list that two nodes have
+    /// confirmed, does not unregister a device, and does not bring back one that has logged out.
     fn renew_provisionally(&mut self, shown: &NodeClaim, claim: &ServersClaim) {
         let mut registered = shown.registered();
         registered.retain(|device| !self.record.is_logged_out(*device));
@@ -460,8 +467,8 @@ impl Transition<'_> {
         self.note_failure(Reason::Unavailable);
     }
 
-    /// The application considers the devices that had `logged_out` to be gone, so one that is back counts as new.
-    /// Otherwise its thief could hide it by logging out.
+    /// Reports a device that had logged out and is registered again as a new device, because the application considers
+    /// it gone. Otherwise a thief could hide a stolen device by logging it out.
     fn admit_returning_devices(&mut self, logged_out: &[DeviceId], policy: Policy) {
         let Some(list) = self.record.list() else { return };
         let mut changed = DevicesChanged::none(&self.record.user, list);
@@ -481,7 +488,8 @@ impl Transition<'_> {
         }
     }
 
-    /// Messages wait while the servers lack a list that this device knows of, so the user must learn why.
+    /// Raises an event if the servers lack a list that this device knows of. Messages wait in that case, so the user
+    /// must learn why.
     fn report_missed_list(&mut self, began: TimestampMs) {
         // A lookup that was under way when the list was announced need not have it.
         let under_way = began.plus(Duration::from_millis(1))..=self.context.now;
