@@ -25,7 +25,7 @@ impl SqliteKeyStore {
             clock::save_probation(db, &clock)?;
             let time = clock.time();
             retire(db, time, lifetimes)?;
-            let erased = erase_retired(db, lifetimes.replaced_until(time.confirmed))?;
+            let erased = erase_retired(db, lifetimes.retention_cutoff(time.confirmed))?;
             Ok(erased + enforce_limits(db)?)
         })?;
         if erased > 0 {
@@ -79,16 +79,16 @@ fn note_expired(db: Db<'_>, newest: Option<u32>) -> Result<(), KeyStoreError> {
 }
 
 /// Returns how many secrets it has erased.
-fn erase_retired(db: Db<'_>, replaced_until: ConfirmedTime) -> Result<usize, KeyStoreError> {
-    let replaced_until = replaced_until.timestamp();
+fn erase_retired(db: Db<'_>, retention_cutoff: ConfirmedTime) -> Result<usize, KeyStoreError> {
+    let retention_cutoff = retention_cutoff.timestamp();
     // A handshake is remembered for as long as it could be replayed.
     db.execute(
         "DELETE FROM handshake WHERE spk IN (SELECT id FROM signed_prekey WHERE replaced_ms <= ?1)",
-        [int(replaced_until.0)],
+        [int(retention_cutoff.0)],
     )?;
     let mut erased = db.execute(
         "UPDATE signed_prekey SET sealed = NULL WHERE replaced_ms <= ?1 AND sealed IS NOT NULL",
-        [int(replaced_until.0)],
+        [int(retention_cutoff.0)],
     )?;
     let sql = "SELECT min(id) FROM signed_prekey WHERE sealed NOT NULL";
     let oldest_held: Option<u32> = db.query_row(sql, [], |row| row.get(0))?;

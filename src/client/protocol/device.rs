@@ -52,13 +52,13 @@ impl Default for Lifetimes {
 
 impl Lifetimes {
     /// Signed prekeys that were replaced at or before this time are no longer accepted at `now`.
-    pub(crate) fn replaced_until(&self, now: ConfirmedTime) -> ConfirmedTime {
+    pub(crate) fn retention_cutoff(&self, now: ConfirmedTime) -> ConfirmedTime {
         now.minus(Duration::from_secs(self.retain_for_s))
     }
 
     /// Whether the secret of `spk` may still be used at `now`.
     pub(crate) fn is_retained(&self, spk: &HeldSignedPreKey, now: ConfirmedTime) -> bool {
-        spk.replaced.is_none_or(|replaced| !self.replaced_until(now).has_reached(replaced))
+        spk.replaced.is_none_or(|replaced| !self.retention_cutoff(now).has_reached(replaced))
     }
 
     /// Time until a device that is online should replace `spk`.
@@ -75,7 +75,7 @@ impl Lifetimes {
 /// Why a device cannot make a write. Nothing was stored or sent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum PlanError {
+pub enum PrepareError {
     /// One write cannot carry this many one-time prekeys.
     #[error("an upload must have 1 to {limit} one-time prekeys, not {count}")]
     UploadSize {
@@ -182,7 +182,7 @@ impl Device {
         one_time_prekeys: usize,
         device_list: Option<DeviceList>,
         mut signing: Signing<'_>,
-    ) -> Result<PreparedWrite, PlanError> {
+    ) -> Result<PreparedWrite, PrepareError> {
         let seq = next_seq(state)?;
         let pairs = new_one_time_prekeys(state, one_time_prekeys, signing.rng)?;
         // Each key is signed separately. Batch signatures would make the request larger, and nobody can send to the
@@ -214,7 +214,7 @@ impl Device {
         &self,
         state: &DeviceState,
         mut signing: Signing<'_>,
-    ) -> Result<PreparedWrite, PlanError> {
+    ) -> Result<PreparedWrite, PrepareError> {
         let seq = next_seq(state)?;
         let (spk, signed_prekey) = self.signed_prekey(state, &mut signing)?;
         let epoch = state.epoch;
@@ -233,7 +233,7 @@ impl Device {
         state: &DeviceState,
         one_time_prekeys: usize,
         rng: &mut dyn CryptoRng,
-    ) -> Result<PreparedWrite, PlanError> {
+    ) -> Result<PreparedWrite, PrepareError> {
         self.upload(state, Upload::Add(one_time_prekeys), rng)
     }
 
@@ -243,9 +243,9 @@ impl Device {
         state: &DeviceState,
         upload: Upload,
         rng: &mut dyn CryptoRng,
-    ) -> Result<PreparedWrite, PlanError> {
+    ) -> Result<PreparedWrite, PrepareError> {
         if upload.count() == 0 {
-            return Err(PlanError::UploadSize { count: 0, limit: limits::UPLOAD_MAX });
+            return Err(PrepareError::UploadSize { count: 0, limit: limits::UPLOAD_MAX });
         }
         let pairs = new_one_time_prekeys(state, upload.count(), rng)?;
         let keys = pairs.iter().map(|pair| (pair.id(), *pair.public())).collect();
@@ -263,7 +263,7 @@ impl Device {
         state: &DeviceState,
         upload: Upload,
         rng: &mut dyn CryptoRng,
-    ) -> Result<PreparedWrite, PlanError> {
+    ) -> Result<PreparedWrite, PrepareError> {
         let mut id = state.highest_one_time_prekey;
         let mut pairs = Vec::with_capacity(upload.count());
         for _ in 0..upload.count() {
@@ -281,7 +281,7 @@ impl Device {
     }
 
     /// Makes the write that removes the device from the servers.
-    pub fn remove(&self, state: &DeviceState) -> Result<PreparedWrite, PlanError> {
+    pub fn remove(&self, state: &DeviceState) -> Result<PreparedWrite, PrepareError> {
         let seq = next_seq(state)?;
         prepared(state, WriteKind::Remove, seq, Ok(Vec::new()), None, Vec::new())
     }
@@ -291,7 +291,7 @@ impl Device {
         &self,
         state: &DeviceState,
         Signing { now, lifetimes, rng }: &mut Signing<'_>,
-    ) -> Result<(HeldSignedPreKey, SignedPreKey), PlanError> {
+    ) -> Result<(HeldSignedPreKey, SignedPreKey), PrepareError> {
         let id = next_id(state.highest_signed_prekey.0)?;
         let pair = SignedPreKeyPair::generate(SignedPreKeyId(id), Suite::Pqxdh, *rng);
         let kem = KemPreKeyPair::generate(KemPreKeyId(id), KemPreKeyKind::LastResort, *rng);
@@ -310,9 +310,9 @@ fn new_one_time_prekeys(
     state: &DeviceState,
     count: usize,
     rng: &mut dyn CryptoRng,
-) -> Result<Vec<OneTimePreKeyPair>, PlanError> {
+) -> Result<Vec<OneTimePreKeyPair>, PrepareError> {
     if count > limits::UPLOAD_MAX {
-        return Err(PlanError::UploadSize { count, limit: limits::UPLOAD_MAX });
+        return Err(PrepareError::UploadSize { count, limit: limits::UPLOAD_MAX });
     }
     let mut id = state.highest_one_time_prekey;
     let mut pairs = Vec::with_capacity(count);
@@ -352,17 +352,17 @@ pub struct Signing<'a> {
     pub rng: &'a mut dyn CryptoRng,
 }
 
-fn next_seq(state: &DeviceState) -> Result<Seq, PlanError> {
+fn next_seq(state: &DeviceState) -> Result<Seq, PrepareError> {
     // SQLite and clients in other languages have only signed 64-bit integers.
     match state.seq.0.checked_add(1) {
         Some(next) if next < i64::MAX.unsigned_abs() => Ok(Seq(next)),
-        _ => Err(PlanError::IdsExhausted),
+        _ => Err(PrepareError::IdsExhausted),
     }
 }
 
 /// Ids stay below 2^31, because a first message marks a KEM prekey as one-time with that bit.
-fn next_id(id: u32) -> Result<u32, PlanError> {
-    if id < limits::PREKEY_ID_MAX { Ok(id + 1) } else { Err(PlanError::IdsExhausted) }
+fn next_id(id: u32) -> Result<u32, PrepareError> {
+    if id < limits::PREKEY_ID_MAX { Ok(id + 1) } else { Err(PrepareError::IdsExhausted) }
 }
 
 /// The write that adds prekeys to the pool of their `kind`. The caller adds their secrets.
@@ -371,7 +371,7 @@ fn upload_write(
     upload: Upload,
     kind: PreKeyKind,
     one_time_prekeys: Vec<OneTimePreKey>,
-) -> Result<PreparedWrite, PlanError> {
+) -> Result<PreparedWrite, PrepareError> {
     let seq = next_seq(state)?;
     let body = serde_json::to_vec(&AddOneTimePreKeys {
         seq,
@@ -392,14 +392,14 @@ fn prepared(
     body: serde_json::Result<Vec<u8>>,
     signed_prekey: Option<HeldSignedPreKey>,
     one_time_prekeys: Vec<OneTimePreKeyPair>,
-) -> Result<PreparedWrite, PlanError> {
+) -> Result<PreparedWrite, PrepareError> {
     Ok(PreparedWrite {
         after: state.seq,
         write: PendingWrite {
             seq,
             kind,
             signed_prekey: signed_prekey.as_ref().map(|spk| spk.pair.id()),
-            body: body.map_err(|_| PlanError::Encoding)?,
+            body: body.map_err(|_| PrepareError::Encoding)?,
         },
         signed_prekey,
         one_time_prekeys,

@@ -41,7 +41,7 @@ pub(crate) use change::{DecisionsRevoked, SessionReplaced};
 pub(crate) use clock::{CLOCK_TOLERANCE, Clock, ConfirmedTime, Correction, Expiry, Reading, Time};
 pub use contact_code::{ContactCode, ContactCodeError};
 pub use device::{Device, Lifetimes, Signing};
-pub(crate) use device::{PlanError, Upload};
+pub(crate) use device::{PrepareError, Upload};
 pub use device_list::{DeviceListRefused, ListChange, PinnedDeviceList};
 pub use ids::SessionId;
 pub(crate) use ids::{Fingerprint, PeerDevice};

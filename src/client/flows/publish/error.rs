@@ -1,6 +1,8 @@
 //! Why a write of this device has failed.
 
-use crate::{flows::ListError, keystore::KeyStoreError, protocol::PlanError, transport::CallError};
+use crate::{
+    flows::ListError, keystore::KeyStoreError, protocol::PrepareError, transport::CallError,
+};
 
 /// Why a change of this device's keys, or of its user's device list, has not been completed.
 #[derive(Debug, thiserror::Error)]
@@ -8,7 +10,7 @@ use crate::{flows::ListError, keystore::KeyStoreError, protocol::PlanError, tran
 pub enum WriteError {
     /// The write could not be made, and nothing was sent.
     #[error(transparent)]
-    Plan(#[from] PlanError),
+    Plan(#[from] PrepareError),
     /// The servers have refused the write or not answered. Unless they have refused it, it stays stored and is sent
     /// again before the next one.
     #[error(transparent)]

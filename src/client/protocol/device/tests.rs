@@ -26,15 +26,18 @@ fn used_up_ids_and_uploads_of_another_size_are_errors() {
     let opk = DeviceState { highest_one_time_prekey: OneTimePreKeyId(last - 1), ..state() };
     let seq = DeviceState { seq: Seq(u64::MAX >> 1), ..state() };
     let signing = Signing { now: TimestampMs(0), lifetimes: &Lifetimes::default(), rng: &mut *rng };
-    assert_eq!(device.rotate(&spk, signing).unwrap_err(), PlanError::IdsExhausted);
+    assert_eq!(device.rotate(&spk, signing).unwrap_err(), PrepareError::IdsExhausted);
     assert!(device.replenish(&opk, 1, rng).is_ok());
     let replenished = device.replenish(&opk, 2, rng).unwrap_err();
-    assert_eq!(replenished, PlanError::IdsExhausted);
-    assert_eq!(device.upload_kem(&opk, Upload::Add(2), rng).unwrap_err(), PlanError::IdsExhausted);
-    assert_eq!(device.remove(&seq).unwrap_err(), PlanError::IdsExhausted);
+    assert_eq!(replenished, PrepareError::IdsExhausted);
+    assert_eq!(
+        device.upload_kem(&opk, Upload::Add(2), rng).unwrap_err(),
+        PrepareError::IdsExhausted
+    );
+    assert_eq!(device.remove(&seq).unwrap_err(), PrepareError::IdsExhausted);
     for count in [0, limits::UPLOAD_MAX + 1] {
         let error = device.replenish(&state(), count, rng).unwrap_err();
-        assert!(matches!(error, PlanError::UploadSize { .. }), "{count}: {error}");
+        assert!(matches!(error, PrepareError::UploadSize { .. }), "{count}: {error}");
     }
 }
 
