@@ -1,9 +1,10 @@
 //! Erases the secrets of old prekeys. Servers can make that happen sooner, but cannot prevent it.
 //!
-//! * A signed prekey is retained for a while after it was replaced. One that has expired counts as replaced from when
-//!   the device notices that, so a device that was away can still read its mailbox.
-//! * A one-time prekey is retired when it has left the pool, and at the latest when the signed prekey of its time
-//!   expires. It is erased with the last signed prekey that can be in the same bundle.
+//! * A signed prekey is retained for a while after it was replaced. An expired one counts as replaced from the moment
+//!   the device notices the expiry, so a device that was offline can still read its mailbox.
+//! * A one-time prekey is retired when it has left the servers' pool, and at the latest when the signed prekey that was
+//!   current at its creation expires. It is erased together with the last signed prekey that can share a bundle with
+//!   it.
 
 use std::time::Duration;
 
@@ -41,10 +42,10 @@ impl SqliteKeyStore {
     }
 }
 
-/// Starts the retention of the prekeys that senders should no longer get.
+/// Starts the retention period of the prekeys that senders should no longer get.
 fn retire(db: Db<'_>, time: Time, lifetimes: &Lifetimes) -> Result<(), KeyStoreError> {
     let confirmed_s = int(time.confirmed.timestamp().to_seconds().0);
-    // A key that expires later than a new one was made while the clock was ahead.
+    // If a key expires later than a key created now would, it was created while the clock was ahead.
     let latest = time.now.plus(Duration::from_secs(lifetimes.valid_for_s));
     for table in POOLS.into_iter().chain(["signed_prekey"]) {
         let sql = format!("UPDATE {table} SET expires_s = ?1 WHERE expires_s > ?1");
