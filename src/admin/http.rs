@@ -49,7 +49,8 @@ impl Http {
         Self { client: client(Connector::new()), authorization: None, timeout }
     }
 
-    /// For a caller that retries, and so does not mind that a node may close an idle connection just when it is used.
+    /// A client that keeps connections open. A node may close an idle connection just as it is reused, so the caller
+    /// must retry.
     pub(crate) fn reusing_connections(connector: Connector, timeout: Duration) -> Self {
         let client = Client::builder(TokioExecutor::new()).build(connector);
         Self { client, authorization: None, timeout }

@@ -21,11 +21,12 @@ use tokio::sync::{mpsc, oneshot};
 use self::router::Router;
 use crate::nodes::{Admin, AdminError};
 
-/// Concurrent requests for each endpoint. Lines whose leader is unknown are spread over all endpoints, and twice as many
-/// still fit into the 32 connections of an admin listener, if a node also gets the requests of one that is down.
+/// The number of concurrent requests for each endpoint. Lines whose leader is unknown are spread over all endpoints. If
+/// a node also gets the requests of a node that is down, twice this number still fits into the 32 connections of its
+/// admin listener.
 const REQUESTS_PER_NODE: usize = 12;
-/// Lines that wait for each concurrent request. The devices of a user usually follow each other, and must not hold up
-/// the other requests.
+/// The number of lines that can be queued for each concurrent request. The devices of one user usually follow each
+/// other in the file and share a queue. Without this buffer, they would hold up the other requests.
 const QUEUED_LINES: usize = 4;
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
@@ -68,8 +69,8 @@ struct Line {
 /// Imports the lines of `file`, or only checks them, and calls `report` for each one that is not blank. Lines of the
 /// same user are sent in their order, and others concurrently.
 ///
-/// A refused line does not stop the import. It fails if the file cannot be read, if no node answers, or if the nodes
-/// refuse the operator.
+/// A refused line does not stop the import. The import fails if the file cannot be read, if no node answers, or if the
+/// nodes refuse the operator's credentials.
 pub async fn import(
     admin: &Admin,
     file: impl BufRead + Send + 'static,
@@ -113,7 +114,7 @@ pub async fn import(
     read.await.map_err(io::Error::other).flatten().map_err(ImportError::Read)
 }
 
-/// Puts each line into the queue of its user, until the file ends or nobody takes lines any more.
+/// Puts each line into the queue of its user, until the file ends or the queues are closed.
 fn distribute(mut file: impl BufRead, queues: &[mpsc::Sender<Line>]) -> io::Result<()> {
     let hasher = RandomState::new();
     for number in 1.. {

@@ -51,8 +51,8 @@ pub enum AdminError {
 pub struct Admin {
     http: Http,
     endpoints: Vec<String>,
-    /// The position of the endpoint that has answered last. It is tried first, so that a node that hangs delays only
-    /// one request.
+    /// The position of the endpoint that answered last. It is tried first, so that a hanging node delays only one
+    /// request.
     first: Arc<AtomicUsize>,
     timeout: Duration,
 }

@@ -25,8 +25,9 @@ pub async fn diagnose(
     admin.get(&path::diagnosis(user, sender)).await
 }
 
-/// Erases `user`. After [`AdminError::Timeout`] the outcome is unknown. A call with the same `key` then completes the
-/// erasure, and spares the name's next owner. Returns the record that a restore needs to repeat the erasure.
+/// Erases `user`, and returns the record that a restore needs to repeat the erasure. After [`AdminError::Timeout`], the
+/// outcome is unknown. Retrying with the same `key` completes the erasure, and never erases somebody who has registered
+/// the name in the meantime.
 pub async fn erase(
     admin: &Admin,
     user: &UserId,

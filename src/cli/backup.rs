@@ -247,8 +247,8 @@ struct Copied {
 }
 
 impl Copied {
-    /// Counts `file`, and returns a line of progress. Hashes spread users evenly, so the share of the hashes is that
-    /// of the work, in whichever order the files come.
+    /// Counts `file`, and returns a line of progress. Users are spread evenly over the hashes, so the share of hashes
+    /// copied is the share of the work done, in whichever order the files come.
     fn add(&mut self, file: &BackupFile) -> String {
         self.hashes += file.hashes.width();
         self.bytes += file.bytes;

@@ -145,7 +145,8 @@ impl FromStr for OperatorKey {
     }
 }
 
-/// An argument that is not printed. Clap shows arguments that it cannot parse, so it takes any text.
+/// A secret argument that is never printed. Parsing accepts any text, because clap would print an argument that it
+/// cannot parse.
 #[derive(Clone)]
 struct SecretText(String);
 

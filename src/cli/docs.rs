@@ -87,7 +87,7 @@ fn sections<'a>(path: String, command: &'a Command, inherited: &[&Arg]) -> Vec<S
 }
 
 impl Section<'_> {
-    /// Writes the section. It only names the options whose rows are in `shared`.
+    /// Renders the section. Options whose rows are in `shared` are only listed by name.
     fn to_markdown(&self, shared: &[String]) -> String {
         let Self { path, command, arguments } = self;
         let level = if path.matches(' ').count() < 2 { "##" } else { "###" };

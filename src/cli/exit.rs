@@ -37,12 +37,12 @@ pub(crate) fn code(error: &anyhow::Error) -> ExitCode {
     let is_usage = error.is::<config::Error>()
         || error.is::<Usage>()
         || matches!(start, Some(StartError::Certificate(_)));
+    let is_fault = matches!(error.downcast_ref(), Some(RunError::Fault(fault)) if !fault.is_transient)
+        || matches!(error.downcast_ref(), Some(RunError::DiskHangs))
+        || start.is_some_and(StartError::is_fault);
     ExitCode::from(if is_usage {
         2
-    } else if matches!(error.downcast_ref(), Some(RunError::Fault(fault)) if !fault.is_transient)
-        || matches!(error.downcast_ref(), Some(RunError::DiskHangs))
-        || start.is_some_and(StartError::is_fault)
-    {
+    } else if is_fault {
         3
     } else if error.is::<Undecided>() {
         4

@@ -1,5 +1,5 @@
-//! `oncekey health`: asks a node whether it is healthy. Over TLS, the node must have the certificate in its
-//! configuration.
+//! `oncekey health`: asks a node whether it is healthy. Over TLS, the node must present the certificate that its
+//! configuration names.
 
 use std::{path::PathBuf, time::Duration};
 

@@ -15,11 +15,12 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::exit;
 
-/// File descriptors for the log and operators, six for each other node, and two for each shard: the value files that
-/// it appends to and that it rewrites. The state engine keeps another eighth of all open for reading.
+/// Reserved file descriptors: 128 for the log and for operators, six for each other node, and two for each shard (the
+/// value file that it appends to, and the one that it rewrites). In addition, the state engine keeps an eighth of the
+/// limit open for reading.
 const RESERVED_DESCRIPTORS: u64 = 128 + 6 * NODES_MAX as u64 + 2 * SHARDS_MAX as u64;
 const DESCRIPTORS_MIN: u64 = 256;
-/// Time for threads to end after the node has.
+/// How long to wait for threads to end after the node has stopped.
 const THREADS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Run one node of a cluster.
@@ -63,7 +64,7 @@ impl Settings {
 }
 
 impl Arguments {
-    /// Whether another `oncekey` runs this node, for development.
+    /// Whether this node is the child process of another `oncekey` command, as in a development cluster.
     pub(crate) fn is_child(&self) -> bool {
         self.parent.is_some()
     }
@@ -126,16 +127,16 @@ async fn serve(config: Config) -> Result<()> {
             reload.notify_one();
         }
     });
-    let (first, again) = tokio::sync::oneshot::channel();
+    let (shutdown, shutdown_requested) = tokio::sync::oneshot::channel();
     let signals = tokio::spawn(async move {
         let signal = stop_signal().await;
         tracing::info!(signal, "shutting down after a signal");
         // The server may have ended by itself.
-        let _ = first.send(());
+        let _ = shutdown.send(());
         stop_signal().await
     });
     tokio::select! {
-        ended = server.run_until(async { drop(again.await) }) => Ok(ended?),
+        ended = server.run_until(async { drop(shutdown_requested.await) }) => Ok(ended?),
         signal = signals => bail!("stopped at once by a second signal, {}", signal.unwrap_or_default()),
     }
 }

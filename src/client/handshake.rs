@@ -1,4 +1,5 @@
-//! The handshake alone, for applications with a ratchet of their own. All others use [`Messenger`](crate::Messenger).
+//! The handshake alone, for applications that have their own ratchet. Other applications use
+//! [`Messenger`](crate::Messenger).
 //!
 //! A device has a [`Client`]. Bob publishes; Alice fetches, gets one bundle for each of Bob's devices, and sends a first
 //! message to each. Then both sides have a [`Session`] with the same keys. `examples/handshake.rs` runs this.
@@ -48,8 +49,8 @@
 //! * Send the [first message](Client::first_message) again until the peer answers. It is delivered at most once, and its
 //!   payload is not stored: a crash right after [`receive`](Client::receive) loses it.
 //! * Call [`maintain`](Client::maintain) regularly, or [run](Client::run_maintenance) it in a task.
-//! * Show the [pending changes of trust](Client::pending_trust_changes). Whatever contradicts a key that the key store
-//!   has pinned takes no effect before the [decision](Client::resolve).
+//! * Show the [pending trust changes](Client::pending_trust_changes). A change that contradicts a pinned key takes no
+//!   effect until you [resolve](Client::resolve) it.
 //! * [Refresh](Client::refresh_device_list) the device lists of your peers, and [read a session](Client::session) before
 //!   you use its ratchet. If it [has ended](Session::is_ended), its device was removed: delete the ratchet.
 //!
@@ -57,7 +58,7 @@
 //!
 //! # How a publish works
 //!
-//! 1. `flows/publish/write.rs` first sends again the write that an earlier call has left without an answer, if any.
+//! 1. `flows/publish/write.rs` first resends the pending write, if an earlier call got no answer to it.
 //! 2. `protocol/device.rs` generates and signs the missing keys. The write gets the device's next sequence number, by
 //!    which the servers recognize it if it arrives twice.
 //! 3. `keystore/device.rs` stores the write with the new secrets, so the servers never have a key whose secret is lost.

@@ -1,6 +1,7 @@
 //! XChaCha20-Poly1305 with a random nonce, for the ratchet and for key stores.
 //!
-//! These functions are not generic, so the cipher is compiled once, with the optimization of this crate.
+//! These functions are not generic, so the cipher is compiled once, at this crate's optimization level instead of the
+//! caller's.
 
 use alloc::vec::Vec;
 

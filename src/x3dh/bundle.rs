@@ -1,7 +1,7 @@
 //! Prekey bundles and their verification.
 //!
-//! Verification does not show whose identity key it is, unless the caller has [`Expectations`]: pin
-//! the identity key of the first handshake and expect it in later ones.
+//! Verification alone does not show whom the identity key belongs to. For that, the caller passes [`Expectations`]: pin
+//! the identity key of the first handshake, and expect it in later ones.
 
 use oncekey_types::UnixSeconds;
 
@@ -121,7 +121,7 @@ impl Expectations<'_> {
             IdentityKind::Ed25519 => {}
             kind @ IdentityKind::Curve25519 => return Err(IdentityError::Kind { kind }),
         }
-        // A key that the list does not have is wrong, whatever was pinned.
+        // A key that is not in the device list is wrong, even if it is the pinned one.
         if self.devices.is_some_and(|devices| !devices.lists(peer, identity)) {
             return Err(IdentityError::NotListed);
         }

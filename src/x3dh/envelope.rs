@@ -15,10 +15,10 @@
 //! `u8 kind ‖ key[32]`. HPKE is RFC 9180 in base mode with DHKEM(X25519, HKDF-SHA256), HKDF-SHA256 and
 //! ChaCha20-Poly1305; it takes the identity key in its X25519 form.
 //!
-//! The MAC proves to the recipient that the holder of IK_S sealed the body, even if the body cannot be
-//! read. It proves nothing to others, because the recipient could have computed it, too. The hints only choose
-//! the error for an envelope that was delivered to the wrong device, and `check` keeps damage from looking
-//! like that.
+//! The MAC proves to the recipient that the holder of IK_S sealed the body, even if the body cannot be decrypted. It
+//! proves nothing to others, because the recipient could have computed it, too. The hints only select the error for an
+//! envelope that was delivered to the wrong device. `check` keeps a damaged header from being mistaken for such a
+//! misdelivery.
 //!
 //! An envelope has no forward secrecy and does not detect replays; its body must provide both. An attacker with the
 //! recipient's identity key can open all recorded envelopes, and can forge envelopes from anybody to that recipient.
@@ -91,7 +91,7 @@ pub enum EnvelopeError {
         /// The first byte of the envelope.
         version: u8,
     },
-    /// The envelope is truncated or modified, or the identity key in it has not sealed it.
+    /// The envelope is truncated or modified, or was not sealed by the identity key that it contains.
     #[error("the envelope is damaged or not authentic")]
     Damaged,
     /// The envelope is for another address.
@@ -139,8 +139,10 @@ fn seal_dyn(
 ) -> Result<Vec<u8>, SealError> {
     let too_long = SealError::TooLong { bytes: body.len() };
     let needed = OVERHEAD_BYTES + from.address.user().len() + body.len();
-    let size = SIZES.into_iter().find(|size| needed <= *size && body.len() <= BODY_MAX_BYTES);
-    let size = size.ok_or(too_long)?;
+    if body.len() > BODY_MAX_BYTES {
+        return Err(too_long);
+    }
+    let size = SIZES.into_iter().find(|size| needed <= *size).ok_or(too_long)?;
     let len = u32::try_from(body.len()).map_err(|_| too_long)?;
 
     let (enc, mut context) = <Dhkem as Kem>::PublicKey::from_bytes(to_identity.dh().as_bytes())

@@ -1,6 +1,6 @@
 //! Alice's side of a handshake.
 //!
-//! A verified bundle makes one sealed message. To retry, send the same bytes again.
+//! A verified bundle can be used for only one sealed message. To retry, send the same bytes again.
 
 use alloc::vec::Vec;
 

@@ -74,7 +74,7 @@
 //!
 //! An attacker can compute SK with these secret keys: `(ik_a ∨ spk_b) ∧ (ek_a ∨ (ik_b ∧ spk_b ∧
 //! (opk_b ∨ no OPK))) ∧ (kem_b ∨ X3DH)`. So one-time prekeys provide forward secrecy only if the
-//! device deletes their secrets. Quantum computers compute all of these but `kem_b`.
+//! device deletes their secrets. A quantum computer can recover all of these keys except `kem_b`.
 #![no_std]
 #![deny(missing_docs)]
 

@@ -111,7 +111,7 @@ pub struct KemPreKey {
     pub kind: KemPreKeyKind,
     /// The key (PQOPK or PQSPK).
     pub key: KemPreKeyPublic,
-    /// Signature of the identity key. That of a last-resort prekey has no path.
+    /// The signature of the identity key. For a last-resort prekey, it has no Merkle path.
     pub signature: BatchSignature,
 }
 

@@ -15,9 +15,9 @@
 //! session. The last-resort KEM prekey stays. A message that cannot be decrypted changes nothing, so
 //! invalid messages cannot use up one-time prekeys.
 //!
-//! The dedup key needs the public keys of SPK and OPK, so the caller must keep the public key of a
-//! used OPK (a tombstone); of a used KEM prekey, the id is enough. It can delete a dedup key with the secret of its
-//! SPK: a replay fails then with [`Failure::SpkUnknown`].
+//! The dedup key is computed from the public keys of SPK and OPK, so the caller must keep the public key of a used OPK
+//! (a tombstone). For a used KEM prekey, the id is enough. The caller can delete a dedup key together with the secret
+//! of its SPK, because a replay then fails with [`Failure::SpkUnknown`].
 //!
 //! [`Failure::SpkUnknown`]: crate::Failure::SpkUnknown
 //! [`Failure::OpkReused`]: crate::Failure::OpkReused
@@ -112,11 +112,11 @@ impl ReceivedMessage {
         app_ad: AppAd<'_>,
     ) -> Result<Opened, OpenError> {
         let message = self.0;
-        if message.recipient != *local.address
-            || message.spk_id != spk.id()
-            || message.opk_id != opk.map(OneTimePreKeyPair::id)
-            || message.kem_prekey_id() != kem.map(KemPreKeyPair::id)
-        {
+        let is_for_this_device = message.recipient == *local.address;
+        let is_same_spk = message.spk_id == spk.id();
+        let is_same_opk = message.opk_id == opk.map(OneTimePreKeyPair::id);
+        let is_same_kem = message.kem_prekey_id() == kem.map(KemPreKeyPair::id);
+        if !(is_for_this_device && is_same_spk && is_same_opk && is_same_kem) {
             return Err(OpenError::WrongPreKeys);
         }
         if message.suite() < spk.min_suite() {
@@ -206,7 +206,7 @@ impl Commit {
         &self.identity
     }
 
-    /// The signed prekey. Keep the dedup key as long as its secret.
+    /// The signed prekey of the handshake. Keep the dedup key for as long as you keep this prekey's secret.
     pub fn signed_prekey_id(&self) -> SignedPreKeyId {
         self.spk_id
     }

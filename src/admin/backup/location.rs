@@ -89,8 +89,8 @@ impl Location {
         Ok(found.iter().filter_map(Path::filename).map(|name| self.folder(name)).collect())
     }
 
-    /// The backup in this location, or the newest complete one of those in its folders, whose names
-    /// begin with their time.
+    /// Returns this location if it holds a backup, and otherwise the newest complete backup in its subfolders. The
+    /// names of those folders begin with the time of the backup.
     pub async fn newest(self) -> Result<Self, object_store::Error> {
         if !self.is_complete().await? {
             for folder in self.folders().await?.into_iter().rev() {
@@ -190,7 +190,7 @@ fn folder_of(text: &str) -> Option<PathBuf> {
 
 #[cfg(feature = "s3")]
 fn bucket_of(name: &str) -> Result<Arc<dyn ObjectStore>, LocationError> {
-    // Fails when the process already has a provider, which the HTTP client uses then.
+    // This fails if the process already has a crypto provider. The HTTP client then uses that one.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let builder = object_store::aws::AmazonS3Builder::from_env().with_bucket_name(name);
     Ok(Arc::new(builder.build()?))

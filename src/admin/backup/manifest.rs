@@ -112,10 +112,15 @@ impl Manifest {
         if manifest.cluster_version > ClusterVersion::READABLE {
             return Err(ManifestError::ClusterVersion(manifest.cluster_version));
         }
-        let end = manifest.files.iter().try_fold(0, |end, BackupFile { hashes, .. }| {
-            (hashes.start == end && !hashes.is_empty()).then_some(hashes.end)
-        });
-        if end != Some(HashRange::ALL.end) {
+        // The files must cover all hashes in order, without gaps or overlaps.
+        let mut end = 0;
+        for BackupFile { hashes, .. } in &manifest.files {
+            if hashes.start != end || hashes.is_empty() {
+                return Err(ManifestError::Coverage);
+            }
+            end = hashes.end;
+        }
+        if end != HashRange::ALL.end {
             return Err(ManifestError::Coverage);
         }
         Ok(manifest)

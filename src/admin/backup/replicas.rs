@@ -1,6 +1,7 @@
 //! Chooses the replicas from which a backup without a quorum is read.
 //!
-//! Replicas that stopped at different moments of a split overlap, or leave a gap. So the choice is made for each hash.
+//! Each replica covers a range of user hashes. If replicas stopped at different stages of a shard split, their ranges
+//! overlap or leave gaps. So the backup picks the newest replica for each range of hashes, not for each shard.
 
 use oncekey_api::{backup::Replica, path};
 use oncekey_types::HashRange;
@@ -28,7 +29,8 @@ impl Replicas {
     pub(crate) async fn stream(&mut self, to: u64) -> Option<UserStream> {
         loop {
             let (position, hashes) = self.newest(to)?;
-            match self.0[position].0.stream(&path::backup_replica(hashes), to).await {
+            let (node, _) = &self.0[position];
+            match node.stream(&path::backup_replica(hashes), to).await {
                 Ok(stream) => return Some(stream),
                 Err(error) => tracing::warn!(%error, "the backup leaves out a replica"),
             }
@@ -54,13 +56,13 @@ impl<Node> Replicas<Node> {
         let mut gaps = Vec::new();
         let mut end = HashRange::ALL.end;
         while end > 0 {
-            end = if let Some((_, hashes)) = self.newest(end) {
-                hashes.start
-            } else {
-                let start = self.below(end).map(|replica| replica.to).fold(0, u64::max);
-                gaps.insert(0, HashRange { start, end });
-                start
-            };
+            if let Some((_, covered)) = self.newest(end) {
+                end = covered.start;
+                continue;
+            }
+            let start = self.below(end).map(|replica| replica.to).max().unwrap_or(0);
+            gaps.insert(0, HashRange { start, end });
+            end = start;
         }
         gaps
     }

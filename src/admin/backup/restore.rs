@@ -67,6 +67,7 @@ pub async fn restore(
     }
     let backup = manifest.backup;
     let cluster_version = manifest.cluster_version;
+    // First ask, without a signature, whether an interrupted restore has already chosen an epoch.
     let inquiry = Restore { backup, cluster_version, epoch: Epoch::FIRST, signature: None };
     let begun: Restored = admin.post(path::RESTORE, &inquiry).await?;
     let epoch = choose_epoch(begun.epoch, earliest, now)?;
@@ -98,7 +99,8 @@ pub async fn restore(
     Ok(admin.post(&end, &serde_json::json!({})).await?)
 }
 
-/// The one epoch that this run signs: that of an interrupted restore if one has `begun`, and otherwise the time `now`.
+/// Chooses the one epoch that this run signs. If an interrupted restore has `begun` an epoch, it is that one. Otherwise
+/// it is the time `now`.
 ///
 /// Clients and witnesses follow the highest epoch that the operator has signed, and never go back. So nothing is signed
 /// before the cluster has accepted the restore, and no node can obtain a signature for an epoch that a later restore

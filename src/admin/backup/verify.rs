@@ -35,8 +35,8 @@ pub async fn verify(
     Ok(manifest)
 }
 
-/// Reads and checks a file and calls `each` with every chunk. The chunks are verified only
-/// when this has returned successfully.
+/// Reads and checks a file, and calls `each` with every chunk. The chunks count as verified only after this function
+/// has returned successfully.
 pub(crate) async fn read_file<E: From<VerifyError>>(
     location: &Location,
     file: &BackupFile,

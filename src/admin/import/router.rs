@@ -1,7 +1,7 @@
 //! Sends each line to the node that leads the shard of its user.
 //!
-//! Any node accepts any line. But a leader trusts no other node, so it parses and checks a forwarded line again. And
-//! each node paces only the imports that it has received itself.
+//! Any node accepts any line, so this is an optimization. A leader trusts no other node, and would have to parse and
+//! check a forwarded line again. Also, each node throttles only the imports that it has received directly.
 
 use std::{collections::BTreeMap, convert::Infallible, time::Duration};
 
@@ -15,7 +15,7 @@ use tokio::{
 
 use crate::nodes::Admin;
 
-/// An admin listener takes 32 connections. This leaves some to probes and operators.
+/// An admin listener accepts 32 connections. This limit leaves some for health checks and operators.
 const REQUESTS_PER_LEADER: usize = 24;
 const REFRESH_INTERVAL: Duration = Duration::from_secs(3);
 /// A node that takes longer than this to report its shards is not treated as a leader.
@@ -49,8 +49,9 @@ impl<'a> Router<'a> {
         }
     }
 
-    /// Calls `send` with a client that asks the leader for `user` first, or with `fallback` if no endpoint is known to be
-    /// that leader. If another endpoint takes over meanwhile, it starts again there, because the old leader may hang.
+    /// Calls `send` with a client that asks the leader of `user`'s shard first, or with `fallback` if that leader is
+    /// not among the known endpoints. If leadership moves meanwhile, the request is restarted at the new leader,
+    /// because the old one may hang.
     pub(super) async fn route<T>(
         &self,
         user: &UserId,

@@ -17,6 +17,7 @@ const SHOW_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Starts a check through the node at `url`, and shows its progress until it has ended.
 pub(super) async fn run(http: &Http, url: &str, timeout: Duration) -> Result<CheckStatus> {
+    // The id makes the request idempotent: the first request starts the check, and later ones poll it.
     let request = Check { id: rand::random() };
     let began = Instant::now();
     let mut shown_at = began;
@@ -43,8 +44,9 @@ pub(super) async fn run(http: &Http, url: &str, timeout: Duration) -> Result<Che
 }
 
 fn progress(check: &NodeCheck) -> String {
-    let read = check.bytes_read >> 20;
-    let expected = check.bytes_expected >> 20;
+    const MIB: u64 = 1024 * 1024;
+    let read = check.bytes_read / MIB;
+    let expected = check.bytes_expected / MIB;
     format!("node {} has read {read} of about {expected} MiB", check.node)
 }
 

@@ -1,7 +1,7 @@
 //! The effect that each `oncekey cluster` command waits for, and what is still missing.
 //!
-//! The node that is asked may apply a change after it has confirmed it. So an effect includes that this node
-//! shows the change itself; otherwise a cluster that has not begun would look like one that is done.
+//! The node that is asked may confirm a change before it has applied it. So an effect also requires that this node
+//! shows the change. Otherwise a cluster that has not begun the change would look like one that has finished it.
 
 use std::collections::BTreeSet;
 
@@ -32,7 +32,7 @@ pub(super) enum Effect<'a> {
 }
 
 impl Effect<'_> {
-    /// One sentence for each thing that is missing in `cluster`; none when the effect is there.
+    /// One sentence for each part of the effect that is still missing in `cluster`. Empty when the change is complete.
     pub(super) fn missing(self, cluster: &Cluster) -> Vec<String> {
         if cluster.placement.is_empty() {
             let why = "the nodes have not all connected to each other, or elect no leader; see their logs";
@@ -41,16 +41,16 @@ impl Effect<'_> {
         let shards = cluster.placement.iter();
         match self {
             Self::Formed if cluster.rebalancing => moves(cluster),
-            Self::Formed => shards.filter_map(|placed| unserved(cluster, placed)).collect(),
-            Self::Joined(nodes) => for_each(nodes, |node| unjoined(cluster, node)),
+            Self::Formed => shards.filter_map(|placed| why_not_serving(cluster, placed)).collect(),
+            Self::Joined(nodes) => for_each(nodes, |node| missing_for_join(cluster, node)),
             Self::Split(count) => {
-                match unsplit(cluster, count.unwrap_or(cluster.shards_that_fit)) {
+                match missing_for_split(cluster, count.unwrap_or(cluster.shards_that_fit)) {
                     Some(why) => vec![why],
                     None if cluster.rebalancing => moves(cluster),
-                    None => shards.filter_map(|placed| unserved(cluster, placed)).collect(),
+                    None => shards.filter_map(|placed| why_not_serving(cluster, placed)).collect(),
                 }
             }
-            Self::Removed(nodes) => for_each(nodes, |node| unremoved(cluster, node)),
+            Self::Removed(nodes) => for_each(nodes, |node| missing_for_removal(cluster, node)),
             Self::Paused(node) if member(cluster, node).is_some_and(|member| member.paused) => {
                 still_led(cluster, node)
             }
@@ -69,7 +69,8 @@ impl Effect<'_> {
         }
     }
 
-    /// Why the effect will never come, if it was in progress `before` and another request has superseded it `now`.
+    /// Why the effect will never be reached, if another request has superseded it between the states `before` and
+    /// `now`.
     pub(super) fn replaced(self, before: &Cluster, now: &Cluster) -> Option<String> {
         if let Self::Removed(nodes) = self {
             let state = |cluster, node| member(cluster, node).map(|member| member.state);
@@ -98,24 +99,24 @@ fn member(cluster: &Cluster, node: NodeId) -> Option<&MemberStatus> {
     cluster.members.iter().find(|member| member.id == node)
 }
 
-/// What is `missing` for any of the `nodes`, each sentence once.
+/// Collects the sentences that `missing` returns for the `nodes`, without duplicates.
 fn for_each(nodes: &[NodeId], missing: impl Fn(NodeId) -> Vec<String>) -> Vec<String> {
     let sentences: BTreeSet<String> = nodes.iter().copied().flat_map(missing).collect();
     sentences.into_iter().collect()
 }
 
-fn unjoined(cluster: &Cluster, node: NodeId) -> Vec<String> {
+fn missing_for_join(cluster: &Cluster, node: NodeId) -> Vec<String> {
     match member(cluster, node).filter(|member| member.state == MemberState::Active) {
         None => not_applied(cluster),
-        // A move to a node that does not answer is cancelled as soon as that counts as lost.
+        // A move to a node that does not answer is cancelled as soon as the node counts as lost.
         Some(_) if cluster.rebalancing => moves(cluster),
         Some(member) if member.lost => Vec::new(),
-        Some(member) if member.alive => unconnected(cluster, node),
+        Some(member) if member.alive => missing_connections(cluster, node),
         Some(_) => vec![format!("node {node} does not answer")],
     }
 }
 
-fn unremoved(cluster: &Cluster, node: NodeId) -> Vec<String> {
+fn missing_for_removal(cluster: &Cluster, node: NodeId) -> Vec<String> {
     match member(cluster, node) {
         None => Vec::new(),
         Some(member) if member.state != MemberState::Draining => not_applied(cluster),
@@ -131,9 +132,9 @@ fn not_applied(cluster: &Cluster) -> Vec<String> {
     vec![format!("node {} has not applied the change yet{}", cluster.node, lost_members(cluster))]
 }
 
-/// The members that answer, but whose reports show no connection with `node` in both directions yet. Until they do,
-/// the cluster names that as the reason why it does not split.
-fn unconnected(cluster: &Cluster, node: NodeId) -> Vec<String> {
+/// One sentence for each live member whose reports do not yet show a connection with `node` in both directions. The
+/// cluster does not split until all are connected.
+fn missing_connections(cluster: &Cluster, node: NodeId) -> Vec<String> {
     let reaches = |from: NodeId, to: NodeId| {
         let report = cluster
             .nodes
@@ -149,8 +150,8 @@ fn unconnected(cluster: &Cluster, node: NodeId) -> Vec<String> {
     missing.map(|other| format!("nodes {node} and {other} have not connected yet")).collect()
 }
 
-/// Why the cluster is not at rest with at least `count` shards, if it is not.
-fn unsplit(cluster: &Cluster, count: u16) -> Option<String> {
+/// Why the cluster has not finished splitting into at least `count` shards. `None` if it has.
+fn missing_for_split(cluster: &Cluster, count: u16) -> Option<String> {
     let node = cluster.node;
     let has = cluster.placement.len();
     let not_applied = || {
@@ -164,8 +165,8 @@ fn unsplit(cluster: &Cluster, count: u16) -> Option<String> {
     }
 }
 
-/// Why the shard hands out no one-time prekeys, if it does not.
-fn unserved(cluster: &Cluster, placed: &Placement) -> Option<String> {
+/// Why the shard cannot hand out one-time prekeys. `None` if it can.
+fn why_not_serving(cluster: &Cluster, placed: &Placement) -> Option<String> {
     let shard = placed.shard;
     let why = lost_among(cluster, &placed.replicas);
     let Some(leader) = placed.leader.filter(|leader| !is_lost(cluster, *leader)) else {
@@ -213,12 +214,13 @@ fn moves(cluster: &Cluster) -> Vec<String> {
     }
 }
 
-/// What the paused `node` leads, and what it may have led that no other node has taken over.
+/// One sentence for each Raft group that the paused `node` still leads, or may have led and that has no working leader
+/// yet.
 fn still_led(cluster: &Cluster, node: NodeId) -> Vec<String> {
     let held = cluster.placement.iter().filter(|placed| placed.replicas.contains(&node));
     let shards = held.filter_map(|placed| {
         if placed.leader != Some(node) {
-            return unserved(cluster, placed);
+            return why_not_serving(cluster, placed);
         }
         let others = placed.replicas.iter().filter(|other| **other != node);
         let why: Option<Vec<_>> = others.map(|other| cannot_lead(cluster, *other)).collect();
@@ -249,7 +251,8 @@ fn misplaced(cluster: &Cluster, placed: &Placement) -> Option<String> {
         let why = lost_among(cluster, &[*node]);
         return Some(format!("node {node} has not caught up as a learner of shard {shard}{why}"));
     }
-    // If all nodes of the voting regions answer, a voter outside them is there for lack of a better node.
+    // If all nodes of the voting regions answer, a voter outside those regions stays only because there is no better
+    // node, so there is nothing to wait for.
     let is_outside = |node: &&NodeId| {
         member(cluster, **node).is_some_and(|member| view::is_outside(cluster, member))
     };
@@ -265,7 +268,7 @@ fn misplaced(cluster: &Cluster, placed: &Placement) -> Option<String> {
         })
     };
     let Some(leader) = placed.leader.filter(|leader| !is_first(leader)) else {
-        return unserved(cluster, placed);
+        return why_not_serving(cluster, placed);
     };
     let wanted = placed.replicas.iter().filter(|node| is_first(node));
     let why: Option<Vec<_>> = wanted.map(|node| cannot_lead(cluster, *node)).collect();

@@ -27,13 +27,13 @@ use crate::{
     exit::{HasAlarms, Usage},
 };
 
-/// Default time for a change, and for one that moves replicas or users.
+/// The default timeout of a change. `MOVE_TIMEOUT` is for changes that move replicas or users.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const MOVE_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Timeout of the request for a change. A request to replace a node may take a minute.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Minimum time before a line that says what a command waits for.
+/// The minimum time between two lines that say what a command is waiting for.
 const SHOW_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of reasons in such a line. There may be one for each shard.
 const REASONS_MAX: usize = 5;
@@ -311,7 +311,8 @@ async fn carry_out(
     })
 }
 
-/// The alarms that may keep a change from finishing, besides the lost nodes, which its [`Effect`] names.
+/// The alarms that may keep a change from finishing. Alarms about lost nodes are left out, because the [`Effect`]
+/// already names those nodes.
 fn obstacles(cluster: &Cluster) -> impl Iterator<Item = String> {
     let is_obstacle = |alarm: &&Alarm| {
         let is_about_live_node = alarm.node.is_some_and(|node| !view::is_lost(cluster, node));
@@ -326,7 +327,7 @@ async fn finalize(operator: &Operator, before: &Cluster) -> Result<(String, Clus
         bail!("{why}");
     }
     let version = before.cluster_version.available;
-    // A lost node would hold the version back, while the others could not be downgraded any more.
+    // A lost node would keep the new version from becoming active, while the other nodes could no longer be downgraded.
     let lost =
         before.members.iter().find(|member| !member.alive && member.state != MemberState::Joining);
     if let Some(member) = lost.filter(|_| before.cluster_version.target < version) {
@@ -455,7 +456,8 @@ impl Operator {
         )
     }
 
-    /// Sends a change until it is confirmed or refused. Until then, `unconfirmed` says why it is neither.
+    /// Retries a change until it is confirmed or refused. Meanwhile `unconfirmed` holds the reason for the last
+    /// failure.
     async fn submit(
         &self,
         path: &str,

@@ -111,7 +111,7 @@ fn prepare(arguments: &Arguments) -> Result<Cluster> {
     }
     let builder = if arguments.regions { continents::builder()? } else { Cluster::builder() };
     let mut builder = builder.program(std::env::current_exe()?).dir(&arguments.dir);
-    // New users are in the transparency log before somebody tries to write to them.
+    // Publish the log every second, so that new users are in it before somebody tries to write to them.
     builder = builder.witnessed(None).set("tlog.publish_interval_ms", 1_000);
     builder = builder.set("http.allowed_origins", vec![arguments.origin.as_str()]);
     if let Some(nodes) = arguments.nodes {

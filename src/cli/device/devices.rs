@@ -49,7 +49,8 @@ pub(super) async fn log_out(
         "logging out would erase unread messages; run `oncekey device inbox` first"
     );
     let logged_out = busy("logging out", messenger.log_out()).await;
-    // The call can also fail after it has erased the device, when it shrinks the folder.
+    // The call can also fail after it has erased the device, while it compacts the key store. The logout then
+    // continues.
     if logged_out.is_err() && !matches!(messenger.contacts().await, Err(Error::LoggedOut)) {
         return Ok(logged_out?);
     }

@@ -104,7 +104,8 @@ impl<'a> Home<'a> {
         self.finish(restored.context("the backup cannot be restored")?, settings)
     }
 
-    /// The last step of creating a device: a home without this file is empty.
+    /// Writes `device.json`. This is the last step of creating a device, because a home without that file counts as
+    /// empty.
     fn finish(&self, messenger: Messenger, settings: Settings) -> Result<Messenger> {
         let user = messenger.address().user_id().context("the name of the user is invalid")?;
         let device = Device { user, device: messenger.address().device(), settings };
@@ -112,7 +113,7 @@ impl<'a> Home<'a> {
         Ok(messenger)
     }
 
-    /// Makes the home of a device that has logged out free for a new one.
+    /// Frees the home for a new device after the old one has logged out.
     pub(super) fn vacate(&self) -> Result<()> {
         fs::remove_file(self.folder.join(DEVICE)).with_context(|| self.name())
     }

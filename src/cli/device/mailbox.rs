@@ -23,7 +23,7 @@ const FILE_MAX_BYTES: u64 = 1024 * 1024;
 pub(super) struct Mailbox<'a>(pub(super) &'a Path);
 
 impl Mailbox<'_> {
-    /// Gives the messenger every envelope that waits for it, the oldest first.
+    /// Passes every waiting envelope to the messenger, the oldest first.
     pub(super) async fn collect(&self, messenger: &Messenger) -> Result<()> {
         let folder = self.folder(messenger.address());
         for file in waiting(&folder).with_context(|| format!("cannot list {}", folder.display()))? {
@@ -44,7 +44,7 @@ impl Mailbox<'_> {
         Ok(())
     }
 
-    /// Empties the outbox of a device that is logged in, and so keeps what cannot be posted.
+    /// Empties the outbox of a device that is logged in. Envelopes that cannot be posted wait for the next command.
     pub(super) async fn post(&self, messenger: &Messenger) -> Result<()> {
         self.empty_outbox(messenger).await.context("messages wait for the next command")
     }
@@ -72,7 +72,8 @@ impl Mailbox<'_> {
         Ok(folder.ancestors().take(3).try_for_each(|dir| File::open(dir)?.sync_all())?)
     }
 
-    /// Other people choose the names, so one that a file system could misread is replaced by its hash.
+    /// The folder of a device. Other people choose the user names, so a name that a file system could misread is
+    /// replaced by its hash.
     fn folder(&self, address: &Address) -> PathBuf {
         let is_plain = |byte: &u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_');
         let user = match address.user() {

@@ -46,7 +46,7 @@ pub(super) async fn send(messenger: &Messenger, send: &Send, output: Output) -> 
     Ok(())
 }
 
-/// Reads on a thread of its own, so that Ctrl-C ends the command. The runtime would wait for one of its blocking threads.
+/// Reads on a plain thread, so that Ctrl-C ends the command. At shutdown, the runtime would wait for a blocking task.
 async fn read_input() -> Result<Vec<u8>> {
     let (sender, receiver) = oneshot::channel();
     thread::spawn(move || {
@@ -59,10 +59,12 @@ async fn read_input() -> Result<Vec<u8>> {
 
 pub(super) async fn whole_inbox(messenger: &Messenger) -> Result<Vec<Item>> {
     let mut items = messenger.inbox().await?;
-    while let Some(last) = items.last()
-        && let page @ [_, ..] = &messenger.inbox_after(last).await?[..]
-    {
-        items.extend_from_slice(page);
+    while let Some(last) = items.last() {
+        let page = messenger.inbox_after(last).await?;
+        if page.is_empty() {
+            break;
+        }
+        items.extend_from_slice(&page);
     }
     Ok(items)
 }
@@ -85,7 +87,8 @@ pub(super) async fn inbox(messenger: &Messenger, output: Output) -> Result<()> {
     Ok(())
 }
 
-/// None for a trust event. It stays open for `oncekey device trust`, where a new device can still be rejected.
+/// Returns `None` for a trust event, which stays open for `oncekey device trust`, where a new device can still be
+/// rejected.
 fn row(item: &Item) -> Option<(String, Value)> {
     let json = match item {
         Item::Message(message) => json!({

@@ -51,7 +51,7 @@ async fn perform(home: &Home<'_>, arguments: &Arguments) -> Result<()> {
     };
     let messenger = home.open().await?;
     let mailbox = Mailbox(&arguments.mailbox);
-    // What has arrived comes first: it may need old prekeys, or say that a device is removed.
+    // Read the mailbox first: an envelope may need old prekeys, or may announce that a device was removed.
     busy("reading the mailbox", mailbox.collect(&messenger)).await?;
     let done = act(home, &messenger, &mailbox, action, output).await;
     // A command that has failed may have left receipts, or a message for some of its recipients.

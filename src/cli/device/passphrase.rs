@@ -13,11 +13,11 @@ use crate::exit::Usage;
 /// Where to read a passphrase.
 #[derive(Clone, Copy)]
 pub(super) struct Source<'a> {
-    /// What it encrypts, for the prompt.
+    /// What the passphrase protects, as the prompt names it.
     what: &'static str,
     /// An environment variable.
     variable: &'static str,
-    /// A file that has it in its first line.
+    /// A file whose first line is the passphrase.
     file: Option<&'a Path>,
 }
 

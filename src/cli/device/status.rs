@@ -1,4 +1,4 @@
-//! `oncekey device status`: what the servers have of this device. It changes nothing.
+//! `oncekey device status`: shows what the servers store for this device. It changes nothing.
 
 use anyhow::Result;
 use oncekey_api::Code;

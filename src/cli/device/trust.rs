@@ -25,7 +25,7 @@ pub(super) async fn list(messenger: &Messenger, output: Output) -> Result<()> {
     output.list("events", rows)
 }
 
-/// Reports a routine event once, and every other until it is resolved.
+/// Reports a routine event once, and any other event until it is resolved.
 pub(super) async fn warn_of_events(messenger: &Messenger) -> Result<()> {
     for item in messenger.inbox().await? {
         if let Item::TrustEvent(event) = &item

@@ -1,5 +1,5 @@
-//! Progress of long work, on standard error: one line that changes on a terminal, elsewhere a line every
-//! ten seconds.
+//! Reports the progress of long-running work on standard error. On a terminal, it updates one line in place.
+//! Otherwise it prints a line every ten seconds.
 
 use std::{
     future::Future,
@@ -15,8 +15,8 @@ const LINE_INTERVAL: Duration = Duration::from_secs(10);
 /// Clones share the progress.
 #[derive(Clone)]
 pub struct Progress {
-    what: &'static str,
-    length: usize,
+    label: &'static str,
+    total: usize,
     state: Arc<Mutex<State>>,
 }
 
@@ -26,18 +26,18 @@ struct State {
 }
 
 impl Progress {
-    /// `length` is zero if it is unknown.
-    pub fn new(what: &'static str, length: usize) -> Self {
+    /// `total` is the number of items, or zero if that is unknown.
+    pub fn new(label: &'static str, total: usize) -> Self {
         let state = State { done: 0, last_line: Instant::now() };
-        Self { what, length, state: Arc::new(Mutex::new(state)) }
+        Self { label, total, state: Arc::new(Mutex::new(state)) }
     }
 
     pub fn advance(&self, by: usize) {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         state.done += by;
-        let text = match self.length {
-            0 => format!("{}: {}", self.what, state.done),
-            length => format!("{}: {} of {length}", self.what, state.done),
+        let text = match self.total {
+            0 => format!("{}: {}", self.label, state.done),
+            total => format!("{}: {} of {total}", self.label, state.done),
         };
         let is_shown = show(&text);
         if !is_shown && state.last_line.elapsed() >= LINE_INTERVAL {
@@ -51,9 +51,9 @@ impl Progress {
     }
 }
 
-/// Shows the status line `what` on a terminal while `work` runs.
-pub async fn busy<T>(what: &'static str, work: impl Future<Output = T>) -> T {
-    show(&format!("{what} …"));
+/// Shows the status line `label` on a terminal while `work` runs.
+pub async fn busy<T>(label: &'static str, work: impl Future<Output = T>) -> T {
+    show(&format!("{label} …"));
     let done = work.await;
     show("");
     done
@@ -63,6 +63,7 @@ pub async fn busy<T>(what: &'static str, work: impl Future<Output = T>) -> T {
 fn show(text: &str) -> bool {
     let is_terminal = io::stderr().is_terminal();
     if is_terminal {
+        // The escape sequence clears the current line.
         let _ = write!(io::stderr(), "\r\x1b[K{text}");
     }
     is_terminal

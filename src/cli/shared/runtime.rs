@@ -62,14 +62,14 @@ pub fn make_undumpable() {
 pub fn die_with(parent: i32) -> Result<()> {
     use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
     set_parent_process_death_signal(Some(Signal::KILL)).context("--parent")?;
-    // It may have ended before the kernel was asked.
+    // The parent may have exited before the signal was set up.
     if getppid() != Pid::from_raw(parent) {
         bail!("the parent {parent} is gone");
     }
     Ok(())
 }
 
-/// Other systems cannot do this; the parent ends its nodes itself.
+/// Other systems have no such signal, so there the parent stops its nodes itself.
 #[cfg(not(target_os = "linux"))]
 #[expect(clippy::unnecessary_wraps, reason = "as on Linux")]
 pub fn die_with(_parent: i32) -> Result<()> {

@@ -8,9 +8,10 @@ use oncekey_x3dh::keys::IdentityPublic;
 
 use crate::trust::TrustRecord;
 
-/// The limit for the sealed records together. It has room for the recipients of the largest message, if each has a device or two.
+/// The maximum total size of the cached sealed records. It is enough for a message with the maximum number of
+/// recipients, if each has a device or two.
 const SEALED_MAX_BYTES: usize = 1024 * 1024;
-/// The same for identity keys.
+/// The maximum number of cached identity keys.
 const IDENTITIES_MAX: usize = 1024;
 
 /// A record is found only under the exact bytes that it was decoded from. So neither a rollback nor another process can

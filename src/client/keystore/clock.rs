@@ -1,6 +1,6 @@
 //! Keeps the state of the [`Clock`], and corrects the timestamps that were written while it was wrong.
 //!
-//! The state lives in memory, and is saved with each transaction that writes anyway. So it costs no sync of the disk, and is
+//! The state lives in memory, and is saved with each transaction that writes anyway. So it costs no extra fsync, and is
 //! never older than a stored timestamp.
 
 use std::time::Duration;
@@ -35,7 +35,7 @@ const STAMPS: &[(&str, &str)] = &[
 /// The tables and columns that say when something is tried again.
 const DUE_TIMES: &[(&str, &str)] =
     &[("delivery", "due_ms"), ("held", "due_ms"), ("silent_device", "next_probe_ms")];
-/// The most running time that a restart loses while the servers confirm nothing.
+/// The maximum running time that a restart can lose while the servers do not confirm the time.
 const UNSAVED_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The clock of an open key store.
@@ -68,7 +68,8 @@ pub(super) fn save(db: Db<'_>, state: &Clock) -> Result<(), KeyStoreError> {
     Ok(())
 }
 
-/// Saves the progress of a probation once a day. Otherwise servers could keep a short-lived process from ever finishing one.
+/// Saves the clock once per day of running time. A clock that has jumped ahead is on *probation* until enough running
+/// time has passed. Without this, servers could keep a short-lived process from ever finishing a probation.
 pub(super) fn save_probation(db: Db<'_>, state: &Clock) -> Result<(), KeyStoreError> {
     let saved = StoredClock::load(db)?.state;
     if state.running_time().abs_diff(saved.running_time()) >= UNSAVED_MAX {
@@ -79,7 +80,7 @@ pub(super) fn save_probation(db: Db<'_>, state: &Clock) -> Result<(), KeyStoreEr
 
 pub(super) fn correct(db: Db<'_>, correction: Correction) -> Result<(), KeyStoreError> {
     let now = int(correction.now.0);
-    // A lifetime is a promise to the application, so it does not begin again with the new timestamp.
+    // The application has chosen the lifetime, so correcting `created_ms` must not restart it.
     db.execute(
         "UPDATE message SET lifetime_ms = max(0, created_ms + lifetime_ms - iif(created_ms > ?1, ?3, ?1))
          WHERE lifetime_ms NOT NULL AND created_ms > ?2",

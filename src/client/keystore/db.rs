@@ -19,7 +19,7 @@ pub(super) struct Db<'a> {
     pub(super) sealer: &'a Sealer,
     pub(super) trust_cache: &'a TrustCache,
     pub(super) identity_cache: &'a IdentityCache,
-    /// Set to have a checkpoint follow the commit, even if the transaction was not begun with one in mind.
+    /// Setting this forces a checkpoint after the commit, whatever durability the transaction began with.
     pub(super) has_erased: &'a Cell<bool>,
 }
 
@@ -53,7 +53,7 @@ impl Db<'_> {
     }
 }
 
-/// A number as SQLite keeps it; every limit is far below its 63 bits.
+/// Converts a number to SQLite's signed integer. All stored values are far below 2^63.
 pub(super) fn int(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }

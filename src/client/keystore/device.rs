@@ -58,7 +58,8 @@ impl SqliteKeyStore {
         self.read(|db| number(DEVICE, db.query_row(sql, [], |row| row.get(0))?).map(Seq))
     }
 
-    /// How far the servers have come, as far as this store knows. A prekey that has served a handshake was issued.
+    /// What this store knows about the device's state on the servers. A prekey that has served a handshake counts as
+    /// issued.
     pub(crate) fn progress(&self) -> Result<Progress, KeyStoreError> {
         let sql = "SELECT epoch, acknowledged_seq,
                  max(issued_opk, (SELECT coalesce(max(id), 0) FROM one_time_prekey WHERE sealed IS NULL)),
@@ -79,8 +80,8 @@ impl SqliteKeyStore {
         progress.ok_or(KeyStoreError::NoDevice)
     }
 
-    /// Stores that the one-time prekeys up to `id` have left the pool. It ignores an id that this device has not reached,
-    /// because that lie would make all its later keys look issued.
+    /// Records that the one-time prekeys up to `id` have left the pool. An id higher than any that this device has
+    /// created is ignored, because such a lie would make all its future keys look issued.
     pub(crate) fn note_issued(&self, id: OneTimePreKeyId) -> Result<(), KeyStoreError> {
         let sql = "UPDATE device SET issued_opk = ?1 WHERE issued_opk < ?1 AND ?1 <= highest_opk";
         self.write(|db| Ok(db.execute(sql, [id.0])?)).map(drop)
@@ -141,7 +142,7 @@ impl SqliteKeyStore {
         })
     }
 
-    /// Stores what became of the pending write. Does nothing when another write is pending.
+    /// Records the outcome of the pending write. Does nothing if a different write is pending.
     pub(crate) fn settle(
         &self,
         write: &PendingWrite,
@@ -169,7 +170,7 @@ impl SqliteKeyStore {
         })
     }
 
-    /// Raises the counters to what a server says is used.
+    /// Raises the counters to the values that a server reports as used.
     pub(crate) fn resync(&self, used: &Resync) -> Result<(), KeyStoreError> {
         self.write(|db| resync(db, used))
     }
@@ -185,7 +186,7 @@ impl SqliteKeyStore {
         self.read(signed_epoch)
     }
 
-    /// Stores `signed` unless the stored epoch is as new. The device may not have made keys for it yet.
+    /// Stores `signed` if it is newer than the stored epoch. The device may not have made keys for that epoch yet.
     pub(crate) fn save_signed_epoch(&self, signed: &SignedEpoch) -> Result<(), KeyStoreError> {
         let is_newer =
             |stored: Option<SignedEpoch>| stored.is_none_or(|stored| stored.epoch < signed.epoch);
@@ -205,8 +206,8 @@ impl SqliteKeyStore {
     /// Deletes every prekey, the handshakes remembered under them, the keys and ratchets of sessions, the
     /// pending write and the registration. Ids keep increasing, and the pins are kept.
     ///
-    /// For a store that is an old copy: it has forgotten which keys were used, so nothing may open or be
-    /// sent under them any more.
+    /// Use this if the store is an old copy. Such a copy has forgotten which keys were used, so none of them may be
+    /// used again to decrypt or to send.
     pub(crate) fn discard_prekeys(&self) -> Result<(), KeyStoreError> {
         self.write(discard_prekeys)?;
         self.truncate_wal();
@@ -297,7 +298,8 @@ pub(super) fn state(db: Db<'_>) -> Result<DeviceState, KeyStoreError> {
     Ok(DeviceState { pending: pending_write(db)?, ..state.ok_or(KeyStoreError::NoDevice)? })
 }
 
-/// The write is sealed because the device will sign it, so whoever can change the file must not choose it.
+/// The write is sealed because the device will sign it: an attacker who can change the file must not be able to choose
+/// what is signed.
 fn insert_pending_write(db: Db<'_>, write: &PendingWrite) -> Result<(), KeyStoreError> {
     let signed_prekey = write.signed_prekey.map_or(0, |id| id.0);
     let contents = [&[write.kind as u8][..], &signed_prekey.to_be_bytes(), &write.body].concat();

@@ -1,20 +1,20 @@
-//! What a commit does on the disk, and how the file gives space back.
+//! How durable a commit is, and how the file releases free space.
 
 use rusqlite::{Connection, Transaction, TransactionBehavior};
 
-/// The file shrinks when a quarter of it is free, and at least this many pages of 4 KiB.
+/// The file shrinks when at least a quarter of it, and at least this many 4 KiB pages, are free.
 const FREE_PAGES_MIN: u32 = 64;
 
-/// What holds when a transaction that has written something returns.
+/// The guarantee that a writing transaction gives when it returns.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Durability {
-    /// It survives a crash of the process, and reaches the disk with the next fsync. This is for work that does no harm
-    /// if a loss of power undoes it and it is done again.
+    /// The write survives a crash of the process, and reaches the disk with the next fsync. This is for work that can
+    /// safely be repeated if a power loss undoes it.
     Unsynced,
-    /// It is on disk, which takes one fsync.
+    /// The write is on disk, which takes one fsync.
     Synced,
-    /// The earlier versions of what it has replaced are gone from the files, too, as a ratchet requires. That takes three
-    /// more fsyncs.
+    /// The write is on disk, and the data that it replaced is gone from the files, as a ratchet's forward secrecy
+    /// requires. That takes three more fsyncs.
     Checkpointed,
 }
 
@@ -50,7 +50,8 @@ pub(super) fn checkpoint(connection: &Connection) {
 }
 
 fn try_checkpoint(connection: &Connection) -> rusqlite::Result<()> {
-    // The row says whether another process kept the log busy; its next checkpoint will do.
+    // The returned row says whether another process kept the log busy. It is ignored, because that process's next
+    // checkpoint truncates the log.
     let truncate_log = || connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(()));
     // This comes first, so that erased pages are overwritten before the file system gets them back.
     truncate_log()?;

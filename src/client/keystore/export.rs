@@ -101,7 +101,7 @@ impl Export {
     }
 }
 
-/// What an export has beside the device's secrets.
+/// The contents of an export other than the device's secrets.
 #[derive(Serialize, Deserialize)]
 struct Contents {
     user: UserId,
@@ -152,7 +152,8 @@ fn parse(secret: &[u8]) -> Option<Export> {
 impl SqliteKeyStore {
     /// Reads the parts of the device's state that belong in a backup.
     pub(crate) fn export(&self) -> Result<Export, KeyStoreError> {
-        // The backup can leak, so the next reset must make another account key.
+        // The backup may leak, so the next reset must generate a new account key instead of counting as a retry of the
+        // last.
         self.forget_reset()?;
         self.read(read)
     }

@@ -59,9 +59,10 @@ impl SqliteKeyStore {
         })
     }
 
-    /// Accepts a handshake: remembers it, erases the one-time prekey's secret and leaves a tombstone, and stores the
-    /// session. Pins and verifies the sender if it is `vouched` for. Fails with [`KeyStoreError::Stale`] if another
-    /// task has accepted the handshake, erased one of its prekeys or changed the pins since the message was opened.
+    /// Accepts a handshake: records it against replays, replaces the one-time prekey's secret by a tombstone, and
+    /// stores the session. If `vouched` is given, also pins the sender's identity key and confirms its sessions. Fails
+    /// with [`KeyStoreError::Stale`] if, since the message was decrypted, another task has accepted the handshake,
+    /// erased one of its prekeys or changed the pins.
     pub(crate) fn accept(
         &self,
         commit: &Commit,
@@ -71,9 +72,10 @@ impl SqliteKeyStore {
         let session = self.write(|db| {
             let sender = commit.sender();
             let record = sender.user_id().map(|user| trust::read(db, &user)).transpose()?;
-            if record.is_some_and(|record| {
-                !record.allows_session(sender.device(), commit.sender_identity())
-            }) {
+            let is_allowed = record.is_none_or(|record| {
+                record.allows_session(sender.device(), commit.sender_identity())
+            });
+            if !is_allowed {
                 return Err(KeyStoreError::Stale);
             }
             let id = accept(db, commit, now)?;
@@ -88,10 +90,11 @@ impl SqliteKeyStore {
         Ok(session)
     }
 
-    /// Stores a session that this device starts, with its first message. Pins the peer's
-    /// identity key even if it is not `vouched` for: the user has written to it, and must learn if it changes. Nothing
-    /// is stored when the pins do not allow the key, or when a session with the same one-time prekey is stored: the
-    /// peer would open only one of the two.
+    /// Stores a session that this device starts, with its first message. Pins the peer's identity key even without
+    /// `vouched`, because the user has written to that key and must learn if it changes.
+    ///
+    /// Nothing is stored if the pins do not allow the key. Nor is anything stored if another session has used the same
+    /// one-time prekey, because the peer could accept only one of the two.
     pub(crate) fn start(
         &self,
         session: &Session,
@@ -112,8 +115,8 @@ impl SqliteKeyStore {
         self.read(|db| db.rows(sql, [], |row| stored_session(db, SessionId(row.get(0)?))))
     }
 
-    /// Erases the keys of a session, and returns whether there were any. The row stays, for replays and for the
-    /// peer's one-time prekey that it names.
+    /// Erases the keys of a session, and returns whether there were any. The row is kept to detect replays, and to
+    /// detect a reuse of the peer's one-time prekey.
     pub(crate) fn erase_keys(&self, id: SessionId) -> Result<bool, KeyStoreError> {
         let sql = "UPDATE session SET sealed = NULL WHERE id = ?1 AND sealed IS NOT NULL";
         let erased = self.write(|db| Ok(db.execute(sql, [id.0])?))?;
@@ -284,7 +287,7 @@ pub(super) fn insert(
     Ok(())
 }
 
-/// A session that must be there.
+/// Reads a session that must exist. A missing one is reported as damage.
 fn stored_session(db: Db<'_>, id: SessionId) -> Result<Session, KeyStoreError> {
     session(db, id)?.ok_or(KeyStoreError::Damaged { record: SESSION })
 }

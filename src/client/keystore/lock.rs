@@ -6,9 +6,9 @@
 //! KEK = Argon2id(passphrase, salt, memory_kib, passes, lanes)  or the key itself
 //! ```
 //!
-//! Each guess of a passphrase costs 64 MiB and three passes. The cost is in the box and is authenticated, so
-//! that it can be raised later. A box that demands more than the limits is refused before anything is
-//! computed.
+//! The result is called a *box*. Each guess of a passphrase costs 64 MiB and three passes. The cost parameters are
+//! stored in the box and authenticated, so that they can be raised later. A box whose parameters exceed the limits is
+//! refused before anything is computed.
 
 use argon2::{Algorithm, Argon2, Params, Version};
 use getrandom::SysRng;
@@ -90,7 +90,7 @@ impl From<StoreKey> for StoreSecret {
     }
 }
 
-/// What a box is for; one kind cannot pass for another. A label must never be reused.
+/// The label says what a box is for, so that one kind of box cannot pass for another. A label must never be reused.
 pub(super) const DATA_KEY: &[u8] = b"Oncekey v1 data key";
 pub(super) const EXPORT: &[u8] = b"Oncekey v1 export";
 

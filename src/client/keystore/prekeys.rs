@@ -25,7 +25,7 @@ pub(crate) enum KemPreKeyRecord {
     Gone(MissingPreKey),
 }
 
-/// How many one-time prekeys the pools on the servers have at most, as a first message shows.
+/// Upper bounds for the number of one-time prekeys left on the servers, as inferred from a first message.
 #[derive(Clone, Copy)]
 pub(crate) struct PreKeysLeft {
     pub(crate) x25519: u32,
@@ -33,8 +33,8 @@ pub(crate) struct PreKeysLeft {
 }
 
 impl SqliteKeyStore {
-    /// The servers hand out the oldest key first, so only those after the keys of `message` can be left. If it lacks a key of
-    /// one kind, that pool counts as empty.
+    /// The servers hand out the oldest key first, so only keys newer than those in `message` can be left. If the
+    /// message lacks a key of one kind, that pool counts as empty.
     pub(crate) fn prekeys_left_after(
         &self,
         message: &InitialMessage,
@@ -59,6 +59,7 @@ impl SqliteKeyStore {
                 let sealed = blob_or_null(row, 0, record.name())?;
                 sealed.map(|sealed| db.sealer.open_array::<64>(record, sealed)).transpose()
             })?;
+            // The outer `Option` is the row, and the inner one is its secret.
             Ok(match seed {
                 Some(Some(seed)) => {
                     let id = KemPreKeyId::one_time(id);

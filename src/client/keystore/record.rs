@@ -52,7 +52,7 @@ pub(crate) enum OneTimePreKeyRecord {
     Gone(MissingPreKey),
 }
 
-/// What became of an attempt to store a session that this device starts.
+/// The result of storing a session that this device starts.
 pub(crate) enum Started {
     Stored(Peer),
     /// The pins do not allow the peer's identity key.
@@ -111,7 +111,7 @@ impl Peer {
     }
 }
 
-/// A session: what a handshake leaves to the ratchet.
+/// The result of a handshake, from which a ratchet can start.
 pub struct Session {
     /// The hash of the handshake, by which both sides know the session.
     pub id: SessionId,

@@ -52,7 +52,7 @@ pub(super) const SEALED_COLUMNS: &[SealedColumn] = &[
 ];
 
 type Resealed = Result<Vec<u8>, KeyStoreError>;
-/// Passes on which record a row holds. It cannot return that, because a record borrows its id.
+/// Calls the callback with the [`Record`] that a row holds. The record cannot be returned, because it borrows its id.
 type WithRecord = fn(&Row<'_>, &dyn Fn(Record<'_>) -> Resealed) -> Resealed;
 
 pub(super) struct SealedColumn {

@@ -55,7 +55,7 @@ impl<'a> Migrations<'a> {
     }
 }
 
-/// The data key of a file, and what the file said when it was unlocked.
+/// The data key of a file, with the stored key and the version that the file had when it was unlocked.
 pub(super) struct Unlocked {
     pub(super) sealer: Sealer,
     /// The data key as it is stored; none in a store that lives in memory.
@@ -84,7 +84,7 @@ impl Unlocked {
     }
 
     /// Gives access to an open transaction. Fails if another handle has migrated the file or replaced its data key,
-    /// because nobody could read what this one would write.
+    /// because anything that this handle wrote would then be unreadable.
     pub(super) fn db<'a>(&'a self, connection: &'a Connection) -> Result<Db<'a>, KeyStoreError> {
         let found = pragma(connection, "user_version")?;
         if found == 0 {
@@ -122,7 +122,7 @@ pub(super) fn prepare(
     };
     let secret = secret.ok_or(KeyStoreError::Locked)?;
     let locked = locked_data_key(&transaction)?.ok_or(KeyStoreError::Locked)?;
-    // A passphrase takes long, so other processes wait for it only if there is something to migrate.
+    // Deriving a key from a passphrase is slow, so keep the write lock meanwhile only if there is something to migrate.
     let migration = if steps.is_empty() {
         drop(transaction);
         None
@@ -148,7 +148,7 @@ fn migrate(db: Db<'_>, steps: &[Migration], version: u8) -> Result<(), KeyStoreE
     Ok(db.pragma_update(None, "user_version", version)?)
 }
 
-/// Makes the tables, and stores the data key when there is something to store it under.
+/// Creates the tables. If there is a `secret`, also stores the data key, encrypted under it.
 fn create(
     connection: &Connection,
     secret: Option<&StoreSecret>,

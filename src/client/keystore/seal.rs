@@ -123,7 +123,7 @@ impl Sealer {
         Self::new(StoreKey::generate())
     }
 
-    /// The data key under `with`, to be stored beside the blobs.
+    /// Encrypts the data key under `with`, for storage next to the blobs.
     pub(super) fn lock(&self, with: &StoreSecret) -> Result<Vec<u8>, KeyStoreError> {
         lock(with, DATA_KEY, &*self.data_key.to_bytes())
     }

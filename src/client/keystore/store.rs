@@ -21,7 +21,8 @@ use crate::{
 };
 
 pub(super) const FILE_NAME: &str = "keystore.sqlite3";
-/// The package for Node.js keeps its keys in this subfolder. A store beside it would give the device a second identity.
+/// The package for Node.js keeps its keys in this subfolder. Creating a store next to it would give the device a second
+/// identity.
 const STORE_OF_NODE_JS: &str = "keystore";
 /// How long to wait for another process that holds the file.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -46,15 +47,15 @@ pub struct SqliteKeyStore {
     /// None once the store is closed.
     connection: Mutex<Option<Connection>>,
     opener: Process,
-    /// It is locked only while `connection` is.
+    /// Lock this only while holding the lock of `connection`.
     unlocked: Mutex<Unlocked>,
     pub(super) clock: Mutex<StoredClock>,
     #[cfg(test)]
     pub(crate) crash_at: Mutex<Option<CrashPoint>>,
-    /// How many transactions pass that point before one fails.
+    /// How many transactions pass `crash_at` before one fails.
     #[cfg(test)]
     pub(super) spared: Mutex<usize>,
-    /// What each transaction that has written something has done on the disk.
+    /// The durability of each transaction that has written something.
     #[cfg(test)]
     pub(crate) commits: Mutex<Vec<Durability>>,
 }
@@ -88,7 +89,8 @@ impl SqliteKeyStore {
         Ok(())
     }
 
-    /// Fails in the child of a `fork`. Call it before waiting for a lock or a thread, which the child would do for ever.
+    /// Fails in the child of a `fork`. Call it before waiting for a lock or a thread, because the child would wait
+    /// forever.
     pub(crate) fn check_process(&self) -> Result<(), KeyStoreError> {
         if self.opener.is_current() { Ok(()) } else { Err(KeyStoreError::Forked) }
     }

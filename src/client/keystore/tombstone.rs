@@ -1,7 +1,7 @@
-//! What stays of a forgotten user, so that neither an old envelope nor another device brings the name back.
+//! What remains of a forgotten user, so that neither an old envelope nor another device can bring the user back.
 //!
-//! It is stored under a hash of the name whose key is a secret of the device. So only somebody who has unlocked the store
-//! can test a guess at the name.
+//! A tombstone is stored under a keyed hash of the user's name, and the key is a secret of the device. So only somebody
+//! who has unlocked the store can test a guess at the name.
 
 use std::collections::BTreeMap;
 
@@ -31,18 +31,19 @@ pub(crate) struct Tombstone {
     name_hash: [u8; 32],
     /// When the user was forgotten, if the user was blocked then.
     pub(super) blocked: Option<TimestampMs>,
-    /// The clocks of the decisions that were forgotten.
+    /// The logical clocks of the trust decisions that were forgotten.
     pub(super) decisions: Vec<u64>,
-    /// The last messages of the user that have arrived.
+    /// The ids of the most recent messages from the user.
     pub(super) messages: Vec<MessageId>,
-    /// The other ones had been sent by these times, each on the clock of its device.
+    /// For each device, the send time of the newest message that is not in `messages`, by that device's clock.
     arrived_until: BTreeMap<DeviceId, TimestampMs>,
 }
 
 impl Tombstone {
     pub(crate) fn has_message(&self, device: DeviceId, transmission: &Transmission) -> bool {
-        self.messages.contains(&transmission.id)
-            || Some(&transmission.sent_at) <= self.arrived_until.get(&device)
+        let is_older =
+            self.arrived_until.get(&device).is_some_and(|until| transmission.sent_at <= *until);
+        self.messages.contains(&transmission.id) || is_older
     }
 
     pub(super) fn note_arrived_until(&mut self, device: DeviceId, sent: TimestampMs) {
@@ -56,7 +57,7 @@ impl Tombstone {
 }
 
 pub(super) fn read(db: Db<'_>, user: &UserId) -> Result<Option<Tombstone>> {
-    // Most stores have none, and need not load the key of the hash.
+    // Most stores have no tombstones, and need not load the key of the hash.
     if db.row("SELECT 1 FROM tombstone LIMIT 1", [], |_| Ok(()))?.is_none() {
         return Ok(None);
     }

@@ -1,5 +1,5 @@
-//! Stores the [trust records](crate::trust). Only results of a transition are stored, and [`apply`] makes the sessions and the queues follow in
-//! the same transaction.
+//! Stores the [trust records](crate::trust). A record changes only through a state transition, and [`apply`] updates
+//! the sessions and the queues to match in the same transaction.
 
 use oncekey_types::{DeviceId, Epoch, TimestampMs, UserId};
 use rusqlite::{Params, params};
@@ -53,8 +53,8 @@ impl SqliteKeyStore {
         Ok(self.trust(user)?.list().cloned())
     }
 
-    /// Pins a list of the own user that this device has uploaded. Fails with [`KeyStoreError::Stale`] if a later list
-    /// is pinned.
+    /// Pins a device list that this device has uploaded for its own user. Fails with [`KeyStoreError::Stale`] if a
+    /// later list is pinned.
     pub(crate) fn pin_own_device_list(
         &self,
         user: &UserId,
@@ -67,7 +67,8 @@ impl SqliteKeyStore {
         outcome.verdict.map(drop).map_err(|_| KeyStoreError::Stale)
     }
 
-    /// Pins the key and confirms its sessions. Returns false if the record has changed since the check and forbids it.
+    /// Pins the key and confirms its sessions. Returns false if the trust record has changed since the check, and now
+    /// forbids the key.
     pub(crate) fn confirm(&self, vouched: &Vouched, now: TimestampMs) -> Result<bool> {
         self.write(|db| confirm(db, vouched, now))
     }
@@ -93,7 +94,7 @@ impl SqliteKeyStore {
         Ok(events)
     }
 
-    /// Users whose lists the log does not confirm, the least recently checked first.
+    /// The users whose device lists the transparency log has not confirmed, the least recently checked first.
     pub(crate) fn users_awaiting_log(&self, limit: u32) -> Result<Vec<UserId>> {
         let sql =
             "SELECT user FROM trust WHERE log_checked_ms NOT NULL ORDER BY log_checked_ms LIMIT ?1";
@@ -153,7 +154,9 @@ pub(super) fn apply(
     }
     put(db, record)?;
     for key in confirmed_sessions {
-        if record.is_disputed() || record.pinned_identity(key.0) != Some(key.1) {
+        let (device, identity) = key;
+        let is_pinned = record.pinned_identity(*device) == Some(*identity);
+        if record.is_disputed() || !is_pinned {
             update_sessions(db, "UPDATE session SET peer_confirmed = 0", user, key)?;
         }
     }
@@ -185,7 +188,8 @@ pub(super) fn import(
     put(db, &trust::apply(record.clone(), Evidence::Restored, &context).record)
 }
 
-/// Pins an identity key for the bare handshake. Returns false if the trust record forbids it.
+/// Pins an identity key for the handshake API, which works without a messenger. Returns false if the trust record
+/// forbids the key.
 pub(super) fn pin_identity(
     db: Db<'_>,
     user: &UserId,
@@ -234,7 +238,7 @@ fn put(db: Db<'_>, record: &TrustRecord) -> Result<()> {
     Ok(())
 }
 
-/// Makes the deliveries and the held envelopes due that wait for `user`.
+/// Makes the postponed deliveries to `user`, and the held envelopes from `user`, due now.
 fn wake_queues(db: Db<'_>, user: &UserId, now: TimestampMs) -> Result<()> {
     let deliveries =
         "UPDATE delivery SET due_ms = ?2 WHERE user = ?1 AND reason NOT NULL AND due_ms > ?2";

@@ -51,7 +51,7 @@ impl FolderLock {
 
 impl Drop for FolderLock {
     fn drop(&mut self) {
-        // The child of a fork would release its parent's lock.
+        // The child of a fork must not release its parent's lock.
         if !self.owner.is_current() {
             return;
         }
@@ -63,7 +63,8 @@ impl Drop for FolderLock {
     }
 }
 
-/// The standard library cannot lock files on Android. Every Unix uses `flock`, so that tests on Linux run the code of phones.
+/// The standard library cannot lock files on Android. All Unix systems use `flock` here, so that tests on Linux run the
+/// same code as phones.
 #[cfg(unix)]
 mod system {
     use std::{fs::File, io};

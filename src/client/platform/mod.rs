@@ -1,4 +1,4 @@
-//! Clocks, tasks and the folder: what an operating system gives, and what JavaScript gives to WebAssembly instead.
+//! Clocks, tasks and folder access: from the operating system in native builds, and from JavaScript in WebAssembly.
 //!
 //! The only other difference between the two is how one request is sent (`transport/http/connect.rs` and `fetch.rs`).
 

@@ -39,11 +39,11 @@ pub(crate) async fn run_blocking<R: Send + 'static>(
     result.lock().take()
 }
 
-/// Creates folder and file for their owner only. SQLite gives its other files the file's mode.
+/// Creates the folder and the file, accessible only to their owner. SQLite gives its other files the same mode.
 ///
-/// A process that closes any descriptor of a file loses all its POSIX locks on that file, also those of SQLite,
-/// which keep other processes from changing it at the same time (sqlite.org/howtocorrupt.html, section 2.2). So
-/// this opens only a file that it creates, and closes it before another thread can give it to SQLite.
+/// A process that closes any descriptor of a file loses all its POSIX locks on that file (sqlite.org/howtocorrupt.html,
+/// section 2.2). That includes SQLite's locks, which keep other processes from writing at the same time. So this
+/// function opens the file only when it creates it, and closes it before another thread can give it to SQLite.
 pub(crate) fn create_private(folder: &Path, file: &Path) -> io::Result<()> {
     static CREATING: Mutex<()> = Mutex::new(());
     let mut options = std::fs::OpenOptions::new();
@@ -66,7 +66,7 @@ pub(crate) fn create_private(folder: &Path, file: &Path) -> io::Result<()> {
         Err(error) => return Err(error),
     }
     drop(creating);
-    // Without a sync of its folder, a loss of power could lose a new name, and with it every key.
+    // Sync the parent folders. Otherwise a power loss could lose a new folder entry, and with it every key.
     if cfg!(unix) {
         for ancestor in folder.ancestors().take(new_folders + 1) {
             File::open(ancestor)?.sync_all()?;

@@ -28,7 +28,7 @@ pub(crate) fn create_private(_folder: &Path, _file: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Stands for the lock that the worker holds for as long as it runs.
+/// A placeholder: the worker already holds the folder's lock for as long as it runs.
 pub(crate) struct FolderLock;
 
 impl FolderLock {

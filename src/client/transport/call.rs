@@ -17,8 +17,8 @@ use serde::de::DeserializeOwned;
 use super::{NetworkError, token::TokenError};
 use crate::protocol::{Method, Signer};
 
-/// The silence that ends a [brief](Patience::Brief) wait. It is longer than one attempt, so that a node that hangs is
-/// passed over and cannot keep a device from reading a list.
+/// The silence that ends a short wait. It is longer than one attempt, so that a hanging node is skipped and cannot keep
+/// a device from reading a device list.
 pub(super) const BRIEF_WAIT: Duration = Duration::from_secs(6);
 
 /// How long a caller waits for servers that do not answer.
@@ -41,8 +41,8 @@ pub trait Transport: Send + Sync + 'static {
         call: &Call,
     ) -> impl Future<Output = Result<Response<R>, CallError>> + Send;
 
-    /// The node that [`call`](Self::call) would try first now, named as in an [`Attempt`]. With it, the client asks
-    /// [others](Self::call_others) at the same time; without, afterwards.
+    /// The node that [`call`](Self::call) would try first now, named as in an [`Attempt`]. If the node is known, the
+    /// client asks [other nodes](Self::call_others) at the same time. Otherwise it asks them after the first answer.
     fn first_node(&self, _call: &Call) -> Option<String> {
         None
     }
@@ -57,7 +57,7 @@ pub trait Transport: Send + Sync + 'static {
         std::future::ready(Ok(None))
     }
 
-    /// Completes when a caller with this `patience` should drop its calls. Poll it before them.
+    /// Completes when a caller with this `patience` should drop its calls. Poll this future before polling the calls.
     fn give_up(&self, patience: Patience) -> impl Future<Output = ()> + Send {
         async move {
             match patience {
@@ -77,8 +77,8 @@ pub trait Transport: Send + Sync + 'static {
         None
     }
 
-    /// The latest time that the clocks of two nodes have reached, or that of the only node. Without it, old secrets can be
-    /// erased weeks late.
+    /// The second latest time among the nodes' clocks, or the time of the only node. If a transport returns `None`, old
+    /// secrets can be erased weeks late.
     fn server_time(&self) -> Option<TimestampMs> {
         None
     }
@@ -133,7 +133,7 @@ pub struct Call {
     pub idempotency_key: Option<IdempotencyKey>,
     /// The slot of the user, which chooses among nodes that are equally near.
     pub slot: Slot,
-    /// Whether the device signs each attempt, a token alone says who sends it, or the call is anonymous.
+    /// How the call is authorized: by the device's signature on each attempt, by a token alone, or anonymously.
     pub credentials: Credentials,
 }
 
@@ -155,7 +155,7 @@ impl Call {
     }
 }
 
-/// What shows that the sender may make a call.
+/// The proof that the sender may make a call.
 #[derive(Clone, Debug)]
 pub enum Credentials {
     /// The token of the user, which the transport adds.
@@ -174,7 +174,7 @@ pub struct Response<R> {
     pub reply: R,
     /// What the headers say about its origin.
     pub route: ResponseRoute,
-    /// The attempts of the call, with the one that was answered.
+    /// All attempts of the call, including the one that was answered.
     pub attempts: Attempts,
 }
 
@@ -185,18 +185,18 @@ pub struct ResponseRoute {
     pub shard: Option<ShardId>,
     /// Public address of the node that leads the shard.
     pub leader: Option<String>,
-    /// The position of the answer in the shard's Raft log; none if no quorum stands behind it.
+    /// The position of the answer in the shard's Raft log. `None` if the node answered without a quorum.
     pub index: Option<LogIndex>,
     /// When the node replied, by its clock.
     pub date: Option<TimestampMs>,
     /// The epoch of the node's cluster, which is higher after every restore from a backup.
     pub epoch: Option<Epoch>,
-    /// The operator's signature over it, not verified.
+    /// The operator's signature over the epoch. It is not verified.
     pub epoch_signature: Option<Signature>,
 }
 
 impl ResponseRoute {
-    /// Whether the answer is one replica's, without a quorum: it names a shard, but no log index.
+    /// Whether a single replica answered without a quorum. Such an answer names a shard, but no log index.
     pub fn is_without_quorum(&self) -> bool {
         self.shard.is_some() && self.index.is_none()
     }
@@ -268,14 +268,14 @@ impl std::ops::Deref for Attempts {
     }
 }
 
-/// Why one node has not answered one request. [`verdict`](Self::verdict) says whether it may have carried it out.
+/// Why a request to one node failed. [`verdict`](Self::verdict) says whether the node may have carried out the request.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum AttemptFailure {
     /// The request has not reached the node, for a known reason.
     #[error(transparent)]
     Network(NetworkError),
-    /// Nothing was sent, as to a node that has just failed.
+    /// Nothing was sent, for example because the node has just failed.
     #[error("no connection to the node")]
     Connect,
     /// The [`TokenSource`](crate::http::TokenSource) has failed, so nothing was sent.
@@ -414,8 +414,8 @@ pub enum CallError {
         /// Every attempt, in order.
         attempts: Attempts,
     },
-    /// Some node may have carried the request out. The same request, with the same idempotency
-    /// key or `seq`, finds out.
+    /// Some node may have carried the request out. To find out, repeat the request with the same idempotency key or
+    /// `seq`.
     #[error(
         "the outcome is unknown, the request may have been applied: {failure}{}",
         attempts.origin_of(failure)
@@ -434,7 +434,7 @@ impl CallError {
         !matches!(self, Self::Refused { .. })
     }
 
-    /// Whether the request may have been carried out all the same.
+    /// Whether the request may have been carried out despite the error.
     pub fn is_outcome_unknown(&self) -> bool {
         matches!(self, Self::Unknown { .. })
     }
@@ -489,7 +489,7 @@ impl CallError {
 /// Reads a reply of HTTP `status`.
 pub fn decode_reply<R: DeserializeOwned>(status: u16, body: &[u8]) -> Result<R, AttemptFailure> {
     if (200..300).contains(&status) {
-        // A reply without a body is the unit.
+        // An empty body is parsed as `null`, which deserializes to `()`.
         let body = if body.is_empty() { b"null" } else { body };
         return serde_json::from_slice(body).map_err(|_| AttemptFailure::ReplyMalformed);
     }

@@ -60,7 +60,7 @@ impl NetworkError {
         }
     }
 
-    /// Whether it may end within seconds, as when a node restarts or the device changes networks.
+    /// Whether the error may go away within seconds, as when a node restarts or the device changes networks.
     pub(super) fn is_transient(&self) -> bool {
         matches!(self, Self::ConnectionRefused | Self::Other(_))
     }

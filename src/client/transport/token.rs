@@ -51,8 +51,7 @@ pub trait TokenSource: Send + Sync + 'static {
 pub struct TokenFile(pub PathBuf);
 
 impl Token {
-    /// The value of the header `authorization` that shows it; marked as sensitive, so that it is not
-    /// printed.
+    /// The value of the `authorization` header for this token. It is marked as sensitive, so that it is not printed.
     pub fn bearer(&self) -> Result<HeaderValue, InvalidHeaderValue> {
         let text = Zeroizing::new(format!("Bearer {}", self.0.as_str()));
         let mut value = HeaderValue::from_str(&text)?;
@@ -67,7 +66,8 @@ impl FromStr for Token {
     fn from_str(text: &str) -> Result<Self, TokenError> {
         let text = text.trim();
         let fits = (1..=limits::TOKEN_MAX_BYTES).contains(&text.len());
-        if !fits || !text.bytes().all(|byte| byte.is_ascii_graphic()) {
+        let is_visible_ascii = text.bytes().all(|byte| byte.is_ascii_graphic());
+        if !fits || !is_visible_ascii {
             return Err(TokenError::Form);
         }
         Ok(Self(Zeroizing::new(text.to_owned())))

@@ -18,13 +18,13 @@ use sha2::{Digest as _, Sha512};
 
 use super::public::{IdentityPublic, PointSign, Signature};
 
-/// For fewer signatures, the table of the identity key takes longer than it saves.
+/// With fewer signatures, building the identity key's table costs more time than it saves.
 const SIGNATURES_MIN: usize = 16;
-/// Bits in a digit of a scalar. Each further bit saves additions and doubles the table, which for the base point is
-/// built once and takes 640 KiB.
+/// The number of bits in one digit of a scalar. Each further bit saves additions, but doubles the size of the table.
+/// The base point's table is built once and takes 640 KiB.
 const BASE_POINT_BITS: usize = 8;
 const IDENTITY_KEY_BITS: usize = 5;
-/// Points that share one field inversion when they are encoded.
+/// The number of points that share one field inversion when they are encoded.
 const POINTS_PER_INVERSION: usize = 16;
 
 /// A message with the signature that is claimed for it.
@@ -130,7 +130,7 @@ struct Multiples {
 }
 
 impl Multiples {
-    /// A scalar is below 2^253, so these rows also take the last carry.
+    /// A scalar is below 2^253, so one more bit leaves room for the last carry.
     const SCALAR_BITS: usize = 254;
 
     fn of(point: EdwardsPoint, bits: usize) -> Self {

@@ -25,7 +25,7 @@ const MODULUS: u16 = 3329;
 pub struct KemPreKeyId(pub u32);
 
 impl KemPreKeyId {
-    /// The id of the last-resort KEM prekey beside a signed prekey.
+    /// The id of the last-resort KEM prekey that belongs to a signed prekey.
     pub fn last_resort(signed: SignedPreKeyId) -> Self {
         Self(signed.0)
     }
@@ -57,7 +57,8 @@ impl KemPreKeyKind {
 
 /// The public key of a KEM prekey.
 ///
-/// It stays encoded until it is used, because decoding expands its matrix, and a server checks many keys and uses none.
+/// The key stays encoded until it is used, because decoding expands its matrix. A server checks many keys, and never
+/// uses one.
 #[derive(Clone, PartialEq, Eq)]
 pub struct KemPreKeyPublic(Box<[u8; KEY_BYTES]>);
 
@@ -118,7 +119,7 @@ impl KemCiphertext {
 
 debug_only!(KemCiphertext {});
 
-/// SS: the secret that a KEM ciphertext has for the owner of the key.
+/// SS: the shared secret that a KEM ciphertext encapsulates.
 pub(crate) struct KemSecret(Zeroizing<[u8; 32]>);
 
 impl KemSecret {

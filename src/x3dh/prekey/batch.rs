@@ -13,8 +13,9 @@
 //!
 //! The root of a batch of one is its leaf, so a plain signature of a prekey is valid, too.
 //!
-//! The device chooses all leaves, so a forger needs a second preimage, and a collision is of no use to it. Every hashed
-//! message names its owner, so one attempt can hit only the hashes of one device. With 2³² of those, 160 bits leave 128.
+//! The device chooses all leaves, so a forger needs a second preimage, and a collision is of no use. Every hashed
+//! message names its owner, so one attempt can match only the hashes of one device. Even if a device has 2³² hashes, a
+//! 160-bit hash leaves 128 bits of security.
 
 use alloc::{vec, vec::Vec};
 
@@ -25,13 +26,15 @@ use sha2::{Digest as _, Sha512};
 use crate::keys::{IdentityKeyPair, Signature, SignedMessage};
 
 const HASH_BYTES: usize = 20;
-/// Each further hash in a path would halve the few signatures that are left, and make every stored key longer.
+/// The maximum length of a Merkle path. One more level would halve the number of signatures, which is already small,
+/// but would make every stored key longer.
 const PATH_MAX: usize = 4;
 const BATCH_MAX: usize = 1 << PATH_MAX;
 
 type Hash = [u8; HASH_BYTES];
 
-/// The unverified signature of a prekey: that of the identity key over its batch, and the prekey's Merkle path.
+/// The unverified signature of a prekey. It consists of the identity key's signature over the batch, and the prekey's
+/// Merkle path.
 #[derive(Clone, PartialEq, Eq)]
 pub struct BatchSignature {
     root: Signature,
@@ -77,7 +80,7 @@ impl BatchSignature {
     }
 }
 
-/// A plain signature is that of a batch of one.
+/// A plain signature is the signature of a batch with one key.
 impl From<Signature> for BatchSignature {
     fn from(root: Signature) -> Self {
         Self { root, path: Vec::new() }
@@ -112,7 +115,7 @@ impl Nodes {
         [&self.prefix[..], &one.min(other), &one.max(other)].concat()
     }
 
-    /// The root of a tree of one or more `leaves`. Extends the path of each leaf up to it.
+    /// Returns the root of the tree over one or more `leaves`, and extends each leaf's path up to that root.
     fn root(&self, leaves: &[Vec<u8>], paths: &mut [Vec<Hash>]) -> Vec<u8> {
         if let [leaf] = leaves {
             return leaf.clone();

@@ -17,7 +17,7 @@ use crate::{
 const VERSION: u8 = 1;
 const HEADER_BYTES: usize = 1 + 32 + 4 + 4;
 
-/// How many bytes a message is longer than its plaintext.
+/// The number of bytes by which a message is longer than its plaintext.
 pub const OVERHEAD_BYTES: usize = HEADER_BYTES + NONCE_BYTES + TAG_BYTES;
 
 /// Says which key a message is encrypted with.

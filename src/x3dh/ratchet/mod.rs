@@ -9,10 +9,10 @@
 //! ```
 //!
 //! The first RK and `th` come from the handshake, and the responder's first ratchet key is its signed
-//! prekey. As in section 3.5, a side makes its next ratchet key when it reads a new one of its peer.
+//! prekey. As in section 3.5, each side generates its next ratchet key when it receives a new one from its peer.
 //!
-//! Every message has a random nonce. A restored copy of a ratchet repeats message keys, which then
-//! reveals nothing about the plaintexts.
+//! Every message has a random nonce. So if a restored copy of a ratchet reuses message keys, that reveals nothing about
+//! the plaintexts.
 //!
 //! ```
 //! use oncekey_types::{SignedPreKeyId, UnixSeconds};

@@ -94,7 +94,7 @@ impl Sending {
     }
 }
 
-/// The first bytes of the ratchet key of a chain. They only choose the key to try; the whole ratchet key is
+/// The first bytes of a chain's ratchet key. They only select the message key to try. The whole ratchet key is
 /// authenticated with the message.
 type ChainId = [u8; 8];
 
@@ -128,7 +128,7 @@ impl Receiving {
         Self { id: chain_id(&header.ratchet_key), chain: Chain::start(root, secret) }
     }
 
-    /// Advances the chain to message `number`, and returns the keys before it.
+    /// Advances the chain to message `number`, and returns the keys of the messages that it skips.
     fn skip_to(&mut self, number: u32, now: UnixSeconds) -> Result<Vec<Skipped>, RatchetError> {
         let missing = self.chain.next..number;
         if missing.len() > SKIPPED_MAX {

@@ -1,5 +1,5 @@
-//! Accounts for every one-time prekey. A messenger neither repeats a fetch that has succeeded nor empties a pool, so
-//! this sends copies of its requests.
+//! Accounts for every one-time prekey. A messenger neither repeats a successful fetch nor empties a pool, so the audit
+//! does both by sending copies of the messengers' requests.
 
 use anyhow::{Context as _, Result};
 use futures_util::future::try_join_all;
@@ -24,7 +24,7 @@ use super::people::{Alice, Bob, TIMEOUT, nodes};
 
 /// This many fetches of each Alice compete for the remaining keys of a Bob.
 const CONCURRENT_FETCHES: usize = 5;
-/// This many fetches of each Bob are repeated, first those of the messengers.
+/// How many fetches are retried for each Bob. The messengers' own fetches come first.
 const REPEATED_FETCHES: usize = 18;
 
 /// A user who fetches.
@@ -43,8 +43,9 @@ pub(super) struct Answered<'a> {
 }
 
 pub(super) struct Audit {
+    /// The senders, one in each region.
     alices: Vec<Caller>,
-    /// They fetch only for their own second devices.
+    /// The Bobs fetch keys only for their own second devices.
     bobs: Vec<Caller>,
 }
 
@@ -64,8 +65,8 @@ impl Audit {
         Ok(Self { alices: alices.collect::<Result<_>>()?, bobs: bobs.collect::<Result<_>>()? })
     }
 
-    /// Fetches all keys that `bob` has left, from all regions at once. Returns every fetch that has keys of his, first
-    /// those of the messengers.
+    /// Fetches all keys that `bob` has left, from all regions at once. Returns every fetch of his keys, beginning with
+    /// the messengers' own.
     pub(super) async fn exhaust(&self, bob: &Bob) -> Result<Vec<Answered<'_>>> {
         let of_alices =
             try_join_all(self.alices.iter().map(|alice| alice.fetches_for(bob))).await?;
@@ -95,7 +96,7 @@ impl Caller {
 }
 
 impl Answered<'_> {
-    /// Sends the request under new idempotency keys until the servers call all pools exhausted.
+    /// Sends the request under new idempotency keys until the servers report all pools as exhausted.
     async fn copy_until_exhausted(&self) -> Result<Vec<Self>> {
         let mut copies = Vec::new();
         loop {
@@ -111,7 +112,7 @@ impl Answered<'_> {
     }
 }
 
-/// Repeats some `fetches` in another region. Returns for each whether it got its keys again, marked as a repetition.
+/// Retries some `fetches` in another region. Returns, for each, whether it got the same keys and was marked as a retry.
 pub(super) async fn repeat(fetches: &[Answered<'_>]) -> Result<Vec<bool>> {
     let repeated = fetches.iter().take(REPEATED_FETCHES).map(async |fetch| {
         let again = ask_quorum(&fetch.caller.elsewhere, &fetch.call).await?;

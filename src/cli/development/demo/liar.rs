@@ -23,8 +23,8 @@ use super::people::{TIMEOUT, nodes};
 
 const CAROL: &str = "carol";
 
-/// Shows the keys that another cluster has for one user, with the honest transparency log: witnesses would not cosign a
-/// false one.
+/// A transport that serves an impostor's keys for one user, taken from another cluster. It attaches the proof from the
+/// honest transparency log, because witnesses would not cosign a forged one.
 struct Liar {
     honest: HttpTransport,
     other: HttpTransport,

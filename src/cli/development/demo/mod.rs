@@ -49,7 +49,8 @@ const SHARDS: [ShardId; 4] = [ShardId(0), ShardId(0), ShardId(1), ShardId(1)];
 /// The number of devices of each Bob.
 const DEVICES: [u32; 4] = [1, 1, 1, 2];
 const SHARDS_AFTER_SPLIT: u16 = 2;
-/// Time between the starts of two messages, so that their times show the distance and not a queue for the CPU.
+/// The delay between the starts of two messages, so that their durations reflect network distance and not contention
+/// for the CPU.
 const PACE: Duration = Duration::from_millis(100);
 
 /// Run a demo in which no key is handed out twice, despite a partition, a leader crash and a shard split.

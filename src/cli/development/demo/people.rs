@@ -54,7 +54,7 @@ impl Bob {
             Ok(Seen::from(first.messenger.add_device(&code).await.map_err(anyhow::Error::from)))
         })
         .await?;
-        // A replica that is behind does not list the device yet, so even a refusal may pass.
+        // A lagging replica does not list the device yet, so even a refusal may be temporary.
         wait::until(TIMEOUT, "the second device to publish its keys", async || {
             Ok(Seen::from(second.messenger.sync().await.map_err(anyhow::Error::from)))
         })
@@ -89,7 +89,7 @@ async fn read_at_least(device: &App<Observed>, count: usize) -> Result<Vec<Item>
         if items.len() >= count {
             return Ok(Seen::Done(std::mem::take(&mut items)));
         }
-        // This also looks again at envelopes that are held because the servers were slow.
+        // This also retries the envelopes that are held because the servers were slow.
         device.flush_outbox().await?;
         Ok(Seen::not_yet(format!("{} of {count}", items.len())))
     })

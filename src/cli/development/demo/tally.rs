@@ -39,7 +39,7 @@ impl Tally {
         self.times.row(iter::once(round.into()).chain(times));
     }
 
-    /// Checks the `keys` of the message that a region has sent while it was cut off. There must be none.
+    /// Checks that the message which a region sent while it was cut off used no one-time prekeys.
     pub(super) fn cut_off(&mut self, region: &str, keys: &[IssuedKey]) {
         let value = if keys.is_empty() { "sent" } else { "took a key" };
         self.check(&format!("first message from {region} during the cut"), value, keys.is_empty());

@@ -22,19 +22,20 @@ impl Tx<'_> {
 
     pub(crate) fn forget_user(self, me: &Device, user: &UserId, now: TimestampMs) -> Result<()> {
         self.leave_tombstone(user, now)?;
-        // The rows stay, because a replayed handshake is recognized by them. No name has this byte.
+        // The rows are anonymized but kept, because they are needed to recognize a replayed handshake. No user name
+        // contains the byte 0xff.
         let sql = format!(
             "{END_SESSION}, peer_user = x'ff', peer_device = 0, peer_identity = ?2 WHERE peer_user = ?1"
         );
         self.run(&sql, params![user.as_bytes(), me.identity().public().to_tagged_bytes()])?;
         self.remove_all_from_inbox(|entry| is_about(entry, user))?;
-        // A failed delivery without a name stays, or the message would look confirmed.
+        // Leave a failed delivery with an empty user name. Without it, the message would look confirmed.
         let sql = "INSERT INTO delivery (message, user, failed)
              SELECT DISTINCT message, '', 1 FROM delivery WHERE user = ?1 AND NOT user_has_it";
         self.run(sql, [user.as_str()])?;
         let sql = "SELECT DISTINCT message FROM delivery WHERE user = ?1";
         let messages = self.0.rows(sql, [user.as_str()], |row| Ok(row.get(0)?))?;
-        // The schema names the tables, so that a new one cannot be overlooked.
+        // The list of tables comes from the schema, so that a new table cannot be overlooked.
         let sql = "SELECT tables.name FROM sqlite_schema AS tables, pragma_table_info(tables.name) AS columns
              WHERE tables.type = 'table' AND tables.name != 'device' AND columns.name = 'user'";
         for table in self.0.rows(sql, [], |row| Ok(row.get::<_, String>(0)?))? {
@@ -56,7 +57,7 @@ impl Tx<'_> {
         tombstone
             .messages
             .extend(self.0.rows(&sql, [user.as_str()], |row| Ok(MessageId(row.get(0)?)))?);
-        // A date from a clock that was ahead must not cover messages that are yet to come.
+        // If the sender's clock was ahead, its send time would also cover future messages, so the arrival time caps it.
         let sql = format!(
             "SELECT device, min(sent_ms, arrived_ms) AS until_ms {arrived} LIMIT -1 OFFSET {MESSAGES_KEPT_MAX}"
         );

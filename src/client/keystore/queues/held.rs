@@ -1,7 +1,8 @@
 //! Envelopes whose sender can be neither trusted nor refused yet.
 //!
-//! Anybody can send them, so their size is bounded and the oldest are evicted; an honest sender has no receipt and
-//! sends them again. Envelopes from the devices of contacts have a budget of their own, which a forged name cannot use.
+//! Anybody can send such envelopes, so their total size is bounded and the oldest are evicted. An honest sender then
+//! gets no receipt, and retransmits. Envelopes from the devices of contacts have a separate budget, which an attacker
+//! cannot use by forging a sender's name.
 
 use oncekey_types::{TimestampMs, UserId};
 use rusqlite::{Row, params};
@@ -15,7 +16,8 @@ use crate::{
 
 const CONTACTS_BYTES_MAX: i64 = 32 << 20;
 const OTHERS_BYTES_MAX: i64 = 3 << 20;
-/// All envelopes under a name are opened again when its record changes, so this bounds the work that one envelope can cause.
+/// The maximum number of envelopes from non-contacts under one sender name. All of a user's envelopes are decrypted
+/// again when the user's trust record changes, so this bounds the work that one envelope can cause.
 const OTHERS_PER_NAME_MAX: i64 = 100;
 
 #[derive(Clone, Copy, PartialEq)]
@@ -33,7 +35,7 @@ pub(crate) struct NewHeld<'a> {
     pub(crate) user: &'a UserId,
     pub(crate) envelope: &'a [u8],
     pub(crate) traffic: Traffic,
-    /// Its sender is a device of this user, or of one whom this user has written to.
+    /// The sender is a device of this device's own user, or of a user to whom that user has written.
     pub(crate) is_from_contact: bool,
     pub(crate) has_access_key: bool,
     /// Whether this envelope causes a lookup of the user.
@@ -65,7 +67,7 @@ impl Tx<'_> {
         Ok(HeldId(self.0.last_insert_rowid()))
     }
 
-    /// The next envelope to evict for `new`, which is held under `number`.
+    /// The next envelope to evict to make room for `new`, which is held under `number`. `None` if all limits are met.
     pub(crate) fn held_in_excess(self, new: &NewHeld<'_>, number: HeldId) -> Result<Option<Held>> {
         let sql = "SELECT * FROM held WHERE number = (
              SELECT min(number) FROM held WHERE user = ?1 AND NOT is_from_contact HAVING count(*) > ?2)";
@@ -116,7 +118,8 @@ impl Tx<'_> {
         self.0.rows(sql, params![user.as_str(), limit], held)
     }
 
-    /// Notes that the servers have refused an envelope's access key. Only a contact is then looked up again for it.
+    /// Records that the servers refused an envelope's access key. From then on, the envelope causes a lookup only if it
+    /// is from a contact.
     pub(crate) fn mark_key_refused(self, number: HeldId) -> Result<()> {
         let sql = "UPDATE held SET has_untried_key = 0, needs_lookup = needs_lookup AND is_from_contact WHERE number = ?1";
         self.run(sql, [number.0]).map(drop)

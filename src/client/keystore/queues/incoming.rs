@@ -17,7 +17,8 @@ use crate::{
     },
 };
 
-/// The maximum number of reports in the inbox that anybody can cause, by forging an envelope or replaying an old one.
+/// The maximum number of *capped* reports in the inbox. These are the reports that anybody can cause, by forging an
+/// envelope or replaying an old one.
 const CAPPED_REPORTS_MAX: u32 = 100;
 /// The maximum number of old records that are kept because their senders have dated them in the future.
 const POSTDATED_MAX: u32 = 10_000;
@@ -25,11 +26,11 @@ const POSTDATED_MAX: u32 = 10_000;
 /// A message from a trusted device.
 pub(crate) struct Arrival {
     pub(crate) from: PeerDevice,
-    /// The latest one that has arrived.
+    /// The latest transmission of this message that has arrived.
     pub(crate) transmission: Transmission,
     pub(crate) state: ArrivalState,
     pub(crate) owed: Option<Owed>,
-    /// The session in which it was read.
+    /// The session in which the message was decrypted.
     pub(crate) session: Option<SessionId>,
     pub(crate) arrived: TimestampMs,
 }
@@ -139,7 +140,7 @@ impl Tx<'_> {
         self.run(sql, [user.as_str()]).map(drop)
     }
 
-    /// The newest messages of `peer` for whose receipts it may still wait.
+    /// The newest messages from `peer` whose receipts the peer may not have received yet.
     pub(crate) fn unsettled(self, peer: &PeerDevice, limit: usize) -> Result<Vec<MessageId>> {
         let sql =
             "SELECT id FROM arrival WHERE user = ?1 AND identity = ?2 AND unsettled_ms NOT NULL
@@ -149,7 +150,7 @@ impl Tx<'_> {
         self.0.rows(sql, values, |row| Ok(MessageId(row.get(0)?)))
     }
 
-    /// Stops repeating the receipts for what `peer` has written before `time`.
+    /// Stops repeating the receipts for the messages that `peer` sent before `time`.
     pub(crate) fn settle(self, peer: &PeerDevice, time: TimestampMs) -> Result<()> {
         let sql = "UPDATE arrival INDEXED BY arrival_unsettled SET unsettled_ms = NULL
              WHERE user = ?1 AND identity = ?2 AND unsettled_ms < ?3";
@@ -157,17 +158,17 @@ impl Tx<'_> {
             .map(drop)
     }
 
-    /// The messages whose resend was requested before `time`, and are still missing.
+    /// The messages that are still missing although a resend was requested before `time`.
     pub(crate) fn missing_since(self, time: ConfirmedTime) -> Result<Vec<Arrival>> {
         let sql = "SELECT * FROM arrival WHERE state = 1 AND arrived_ms < ?1";
         self.0.rows(sql, [int(time.timestamp().0)], |row| arrival(self.0, row))
     }
 
-    /// Deletes the records of messages from before `time`. For each device, it remembers up to when they were sent, so that
-    /// a late copy is refused instead of shown again.
+    /// Deletes the records of messages from before `time`. For each device, the latest send time among the deleted
+    /// records is kept, so that a late duplicate is refused instead of shown again.
     ///
-    /// A message from a clock that was ahead is kept until its date is that old, too. Remembering its date instead would
-    /// refuse all that the device sends with the right one.
+    /// If the sender's clock was ahead, the record is kept until its send time is before `time`, too. Keeping that
+    /// future time as the cutoff would refuse everything that the device sends after its clock is corrected.
     pub(crate) fn forget_arrivals(self, time: ConfirmedTime) -> Result<()> {
         let time = int(time.timestamp().0);
         let old = "FROM arrival WHERE state IN (0, 2) AND arrived_ms < ?1";
@@ -191,7 +192,7 @@ impl Tx<'_> {
         self.fill_new_entry(entry)
     }
 
-    /// Adds a report that anybody can cause. Returns false if the inbox has too many of these.
+    /// Adds a report that anybody can cause. Returns false, and adds nothing, if the inbox has too many such reports.
     pub(crate) fn add_capped_to_inbox(self, entry: &Entry) -> Result<bool> {
         let sql = "INSERT INTO inbox (is_capped, sealed) SELECT 1, x''
              WHERE (SELECT count(*) FROM inbox WHERE is_capped) < ?1";
@@ -235,7 +236,8 @@ impl Tx<'_> {
         self.run("DELETE FROM inbox WHERE number = ?1", [number]).map(drop)
     }
 
-    /// Removes `report` if it is still in the inbox. Any peer can cause this, so it opens only entries of the same length.
+    /// Removes `report` if it is still in the inbox. Any peer can trigger this, so to limit the work, only entries of
+    /// the same length are decrypted.
     pub(crate) fn retract_report(self, report: &Entry) -> Result<()> {
         let length = int(self.seal(Record::Inbox(0), report)?.len() as u64);
         let sql = "SELECT number FROM inbox WHERE length(sealed) = ?1";

@@ -1,5 +1,5 @@
-//! The tables of a messenger. A step of a messenger changes several of them together with its ratchets, so they are
-//! reached through an open transaction, a [`Tx`], and the messenger decides what belongs in one.
+//! The tables of a messenger. One step of a messenger changes several tables together with its ratchets. So the tables
+//! are accessed through an open transaction, a [`Tx`], and the messenger decides what each transaction contains.
 //!
 //! `state` has what is known about users, `sessions` the ratchets, `outgoing` the messages that wait for a receipt,
 //! `outbox` their envelopes, `silence` the devices that do not answer, `incoming` the messages that have arrived, and

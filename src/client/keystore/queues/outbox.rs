@@ -1,4 +1,5 @@
-//! The outbox. A delivery takes its place in it without an envelope, so a long outbox holds each message only once.
+//! The outbox. A delivery is queued without an envelope and is encrypted later, so a long outbox stores each message
+//! only once.
 
 use oncekey_types::{TimestampMs, UserId};
 use rusqlite::params;
@@ -23,7 +24,7 @@ pub(crate) struct Queued {
 }
 
 impl Tx<'_> {
-    /// The users who have a due delivery, one of the first `entries` of the outbox, or a message without a reply.
+    /// The users who have a due delivery, have one of the first `entries` entries of the outbox, or are owed a reply.
     pub(crate) fn users_to_serve(self, now: TimestampMs, entries: usize) -> Result<Vec<UserId>> {
         let sql = "SELECT user FROM delivery INDEXED BY delivery_due WHERE due_ms <= ?1
              UNION SELECT user FROM (SELECT user FROM outbox ORDER BY number LIMIT ?2)
@@ -33,10 +34,10 @@ impl Tx<'_> {
 
     pub(crate) fn enqueue(self, delivery: &Delivery) -> Result<()> {
         let sql = "UPDATE delivery SET due_ms = NULL, reason = NULL, in_flight = NULL, is_suspended = 0 WHERE number = ?1";
-        self.run(sql, [delivery.number])?;
+        self.run(sql, [delivery.row_id])?;
         let sql = "INSERT INTO outbox (delivery, user, device, identity)
              SELECT number, user, device, identity FROM delivery WHERE number = ?1";
-        self.run(sql, [delivery.number]).map(drop)
+        self.run(sql, [delivery.row_id]).map(drop)
     }
 
     pub(crate) fn queue_reply(self, to: &PeerDevice, envelope: &[u8]) -> Result<()> {
@@ -77,26 +78,27 @@ impl Tx<'_> {
         let sql = "UPDATE delivery
              SET transmissions = transmissions + 1, session = ?2, first_sent_ms = coalesce(first_sent_ms, ?3)
              WHERE number = ?1";
-        self.run(sql, params![delivery.number, session.map(|id| id.0), int(now.0)])?;
+        self.run(sql, params![delivery.row_id, session.map(|id| id.0), int(now.0)])?;
         self.run(
             "UPDATE message SET is_sent = 1 WHERE number = ?1 AND NOT is_sent",
-            [delivery.message],
+            [delivery.message_row_id],
         )?;
         self.run(
             "UPDATE outbox SET envelope = ?2 WHERE delivery = ?1",
-            params![delivery.number, envelope],
+            params![delivery.row_id, envelope],
         )
         .map(drop)
     }
 
-    /// Takes an entry out of the outbox, and returns its delivery if it has one. Give that a new time or end it.
+    /// Removes an entry from the outbox, and returns its delivery if it has one. The caller must then reschedule or end
+    /// that delivery.
     pub(crate) fn dequeue(self, OutboxId(number): OutboxId) -> Result<Option<Delivery>> {
         let sql = "DELETE FROM outbox WHERE number = ?1 RETURNING delivery";
         let delivery = self.0.row(sql, [number], |row| Ok(row.get::<_, Option<i64>>(0)?))?;
         delivery.flatten().map_or(Ok(None), |number| self.delivery_by_number(number))
     }
 
-    /// Notes that the `envelope` of a delivery is in flight, and that its receipt is `due` at that time.
+    /// Records that the `envelope` of a delivery is in flight, and that its receipt is expected by the time `due`.
     pub(crate) fn await_receipt(
         self,
         delivery: &Delivery,
@@ -104,15 +106,20 @@ impl Tx<'_> {
         due: TimestampMs,
     ) -> Result<()> {
         let sql = "UPDATE delivery SET in_flight = ?2, due_ms = ?3 WHERE number = ?1";
-        self.run(sql, [delivery.number, envelope.0, int(due.0)]).map(drop)
+        self.run(sql, [delivery.row_id, envelope.0, int(due.0)]).map(drop)
     }
 
-    /// Counts as lost the unconfirmed envelopes that were sent to `peer` before the one that it has `answered`.
+    /// `peer` has replied to the delivery `answered`, so the unconfirmed envelopes that were sent before it count as
+    /// lost.
     pub(crate) fn mark_overtaken(self, peer: &PeerDevice, answered: &Delivery) -> Result<()> {
         let sql = "UPDATE delivery SET in_flight = NULL WHERE user = ?1 AND identity = ?2 AND in_flight < ?3";
         self.run(
             sql,
-            params![peer.user.as_str(), peer.identity.to_tagged_bytes(), answered.in_flight],
+            params![
+                peer.user.as_str(),
+                peer.identity.to_tagged_bytes(),
+                answered.in_flight_envelope
+            ],
         )
         .map(drop)
     }

@@ -1,4 +1,10 @@
-//! Messages and their deliveries.
+//! Stores outgoing messages, and tracks their delivery to each recipient device.
+//!
+//! A delivery is *open* until its receipt arrives or it fails, and *due* when it is time to send it. A *notice* is a
+//! control message without a payload. A *held* envelope is an incoming one whose sender is not yet trusted.
+//!
+//! In the queries below, `+user` keeps SQLite from using an index on `user`, because the lookup by message is more
+//! selective.
 
 use std::time::Duration;
 
@@ -24,7 +30,7 @@ const SELECT: &str =
          created_ms + lifetime_ms AS expires_ms
      FROM delivery JOIN message ON message = message.number";
 
-/// Millions of years. SQLite adds a time to it, which must not overflow.
+/// Millions of years. SQLite adds a timestamp to a lifetime, and the sum must not overflow.
 const LIFETIME_MAX_MS: i64 = i64::MAX / 2;
 
 /// A message to store.
@@ -48,34 +54,36 @@ pub(crate) enum Target {
 
 /// A message that one device, or user, has not confirmed.
 pub(crate) struct Delivery {
-    pub(super) number: i64,
-    pub(super) message: i64,
+    pub(super) row_id: i64,
+    pub(super) message_row_id: i64,
     pub(crate) id: MessageId,
     pub(crate) traffic: Traffic,
     pub(crate) app_id: Option<String>,
-    /// The time that the recipient is told. It may be wrong, so no age is measured from it.
+    /// The send time that the recipient sees. It may be wrong, so no age is measured from it.
     pub(crate) sent_at: TimestampMs,
     pub(crate) created: TimestampMs,
     pub(crate) target: Target,
     pub(crate) transmissions: u32,
+    /// How many transmissions the device could not decrypt.
     pub(crate) repairs: u32,
     /// The session of the last transmission, unless the device could not decrypt that.
     pub(crate) session: Option<SessionId>,
     pub(crate) first_sent: Option<TimestampMs>,
     /// The end of the lifetime that the application has given the message.
     pub(crate) expires: Option<TimestampMs>,
-    /// Why it waits or has failed.
+    /// Why the delivery is postponed or has failed.
     pub(crate) reason: Option<Reason>,
     pub(crate) has_failed: bool,
     /// Another device of the user has confirmed the message.
     pub(crate) user_has_it: bool,
-    pub(super) in_flight: Option<i64>,
+    /// The outbox number of the last envelope, while that envelope may still be in the device's mailbox.
+    pub(super) in_flight_envelope: Option<i64>,
 }
 
 impl Delivery {
     /// Whether its last envelope may still be in the device's mailbox.
     pub(crate) fn is_in_flight(&self) -> bool {
-        self.in_flight.is_some()
+        self.in_flight_envelope.is_some()
     }
 }
 
@@ -110,8 +118,10 @@ impl<'a> Tx<'a> {
             .map(|content| content.id.as_str());
         let digest =
             app_id.zip(new.digest).map(|(id, digest)| self.seal(Record::Digest(id), &digest));
-        let lifetime_ms =
-            new.lifetime.map(|lifetime| int(TimestampMs(0).plus(lifetime).0).min(LIFETIME_MAX_MS));
+        let lifetime_ms = new.lifetime.map(|lifetime| {
+            let millis = i64::try_from(lifetime.as_millis()).unwrap_or(i64::MAX);
+            millis.min(LIFETIME_MAX_MS)
+        });
         self.run(
             "INSERT INTO message (id, is_notice, payload_sealed, app_id, digest_sealed, sent_ms, created_ms, lifetime_ms)
              VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?6, ?7)",
@@ -141,21 +151,24 @@ impl<'a> Tx<'a> {
     pub(crate) fn payload(self, delivery: &Delivery) -> Result<Payload> {
         let sql = "SELECT payload_sealed FROM message WHERE number = ?1";
         let read = |row: &Row<'_>| self.open(Record::Payload(delivery.id), blob(row, 0, QUEUE)?);
-        self.0.row(sql, [delivery.message], read)?.ok_or(KeyStoreError::Damaged { record: QUEUE })
+        self.0
+            .row(sql, [delivery.message_row_id], read)?
+            .ok_or(KeyStoreError::Damaged { record: QUEUE })
     }
 
-    /// The deliveries of a message that wait or have failed.
+    /// The deliveries of a message that are postponed or have failed.
     pub(crate) fn unsent(self, app_id: &str) -> Result<Vec<(Target, Reason)>> {
         let sql = format!("{SELECT} WHERE app_id = ?1 AND reason NOT NULL ORDER BY user, device");
         self.0.rows(&sql, [app_id], |row| Ok((target(self.0, row)?, reason(row)?)))
     }
 
-    /// Whether the application has been given an envelope of this message; none if there is no such message.
+    /// Whether the application has taken an envelope of this message. `None` if there is no such message.
     pub(crate) fn is_sent(self, app_id: &str) -> Result<Option<bool>> {
         self.0.row("SELECT is_sent FROM message WHERE app_id = ?1", [app_id], |row| Ok(row.get(0)?))
     }
 
-    /// The deliveries of a message that have no receipt, also the failed ones. Those to forgotten users are left out.
+    /// The deliveries of a message that have no receipt, including failed ones. Deliveries to forgotten users are left
+    /// out.
     pub(crate) fn deliveries_of(self, app_id: &str) -> Result<Vec<Delivery>> {
         self.0.rows(
             &format!("{SELECT} WHERE app_id = ?1 AND user != '' ORDER BY user, device"),
@@ -164,13 +177,14 @@ impl<'a> Tx<'a> {
         )
     }
 
-    /// Whether a recipient was forgotten before any of its devices had confirmed the message.
+    /// Whether a recipient was forgotten before any of its devices had confirmed the message. Such a recipient leaves a
+    /// failed delivery with an empty `user`.
     pub(crate) fn has_forgotten_recipient(self, app_id: &str) -> Result<bool> {
         let sql = format!("{SELECT} WHERE app_id = ?1 AND +user = '' LIMIT 1");
         Ok(self.0.row(&sql, [app_id], |_| Ok(()))?.is_some())
     }
 
-    /// One open delivery to `user` of each message of which the application has been given no envelope.
+    /// The messages to `user` for which the application has not yet taken any envelope, as one open delivery each.
     pub(crate) fn never_sent(self, user: &UserId) -> Result<Vec<Delivery>> {
         let sql =
             format!("{SELECT} WHERE user = ?1 AND NOT failed AND NOT is_sent GROUP BY message");
@@ -202,11 +216,11 @@ impl<'a> Tx<'a> {
     /// Whether the message of `delivery` may still reach a device of its user.
     pub(crate) fn is_open_for_user(self, delivery: &Delivery) -> Result<bool> {
         let sql = "SELECT 1 FROM delivery WHERE message = ?1 AND +user = ?2 AND NOT failed LIMIT 1";
-        let values = params![delivery.message, delivery.target.user().as_str()];
+        let values = params![delivery.message_row_id, delivery.target.user().as_str()];
         Ok(self.0.row(sql, values, |_| Ok(()))?.is_some())
     }
 
-    /// Whether a delivery to `user` is due that has waited for the keys of a device.
+    /// Whether any due delivery to `user` was postponed because keys were missing.
     pub(crate) fn awaits_keys(self, user: &UserId, now: TimestampMs) -> Result<bool> {
         let sql = "SELECT 1 FROM delivery WHERE user = ?1 AND due_ms <= ?2 AND reason IN (?3, ?4, ?5) LIMIT 1";
         let values = params![
@@ -219,7 +233,7 @@ impl<'a> Tx<'a> {
         Ok(self.0.row(sql, values, |_| Ok(()))?.is_some())
     }
 
-    /// The delivery of a message to `peer`, also if it has failed.
+    /// The delivery of a message to `peer`, even if it has failed.
     pub(crate) fn delivery(self, id: MessageId, peer: &PeerDevice) -> Result<Option<Delivery>> {
         let sql = format!("{SELECT} WHERE id = ?1 AND +user = ?2 AND identity = ?3");
         self.0.row(
@@ -241,12 +255,12 @@ impl<'a> Tx<'a> {
                 deliveries.push(delivery);
             }
         }
-        deliveries.sort_by_key(|delivery| delivery.message);
-        deliveries.dedup_by_key(|delivery| delivery.message);
+        deliveries.sort_by_key(|delivery| delivery.message_row_id);
+        deliveries.dedup_by_key(|delivery| delivery.message_row_id);
         Ok(deliveries)
     }
 
-    /// When the oldest message was written for which a receipt of `peer` is due.
+    /// The send time of the oldest message that still has an open delivery to `peer`.
     pub(crate) fn oldest_unconfirmed(self, peer: &PeerDevice) -> Result<Option<TimestampMs>> {
         let sql = "SELECT sent_ms FROM message WHERE number = (
              SELECT min(message) FROM delivery WHERE user = ?1 AND identity = ?2 AND NOT failed)";
@@ -255,7 +269,7 @@ impl<'a> Tx<'a> {
         })
     }
 
-    /// When the oldest message was written that waits for `target` for this reason.
+    /// The creation time of the oldest message to `target` that is postponed for the reason `why`.
     pub(crate) fn oldest_waiting(
         self,
         target: &Target,
@@ -275,7 +289,7 @@ impl<'a> Tx<'a> {
         for peer in devices {
             self.run(
                 sql,
-                params![delivery.number, peer.device.0, peer.identity.to_tagged_bytes()],
+                params![delivery.row_id, peer.device.0, peer.identity.to_tagged_bytes()],
             )?;
         }
         self.complete(delivery)
@@ -288,18 +302,19 @@ impl<'a> Tx<'a> {
         until: TimestampMs,
     ) -> Result<()> {
         let sql = "UPDATE delivery SET reason = ?2, due_ms = ?3 WHERE number = ?1";
-        self.run(sql, params![delivery.number, *encode(&why), int(until.0)]).map(drop)
+        self.run(sql, params![delivery.row_id, *encode(&why), int(until.0)]).map(drop)
     }
 
     /// Keeps a delivery from being retransmitted `until` that time, or until its device is heard from.
     pub(crate) fn suspend(self, delivery: &Delivery, until: TimestampMs) -> Result<()> {
         let sql =
             "UPDATE delivery SET is_suspended = 1, reason = NULL, due_ms = ?2 WHERE number = ?1";
-        self.run(sql, [delivery.number, int(until.0)]).map(drop)
+        self.run(sql, [delivery.row_id, int(until.0)]).map(drop)
     }
 
     /// Makes the postponed deliveries to `user`, or to everybody, due now.
     pub(crate) fn wake(self, user: Option<&UserId>, now: TimestampMs) -> Result<()> {
+        // Without a user, `?1 IS NULL` matches every row and keeps the number of parameters the same.
         let whose = if user.is_some() { "user = ?1" } else { "?1 IS NULL" };
         let sql = format!(
             "UPDATE delivery SET due_ms = ?2 WHERE {whose} AND reason NOT NULL AND due_ms > ?2"
@@ -309,31 +324,31 @@ impl<'a> Tx<'a> {
 
     /// Schedules the retransmission of a delivery that its device could not decrypt, unless it has failed.
     pub(crate) fn repeat(self, delivery: &Delivery, now: TimestampMs) -> Result<()> {
-        self.run("DELETE FROM outbox WHERE delivery = ?1", [delivery.number])?;
+        self.run("DELETE FROM outbox WHERE delivery = ?1", [delivery.row_id])?;
         let sql = "UPDATE delivery
              SET repairs = repairs + 1, session = NULL, in_flight = NULL, due_ms = iif(failed, NULL, ?2)
              WHERE number = ?1";
-        self.run(sql, params![delivery.number, int(now.0)]).map(drop)
+        self.run(sql, params![delivery.row_id, int(now.0)]).map(drop)
     }
 
     /// Ends a delivery because its receipt has come.
     pub(crate) fn confirm(self, delivery: &Delivery) -> Result<()> {
         let sql = "UPDATE delivery SET user_has_it = 1 WHERE message = ?1 AND +user = ?2 AND NOT user_has_it";
-        self.run(sql, params![delivery.message, delivery.target.user().as_str()])?;
+        self.run(sql, params![delivery.message_row_id, delivery.target.user().as_str()])?;
         self.complete(delivery)
     }
 
     fn complete(self, delivery: &Delivery) -> Result<()> {
-        self.run("DELETE FROM delivery WHERE number = ?1", [delivery.number])?;
-        self.erase_if_done(delivery.message)
+        self.run("DELETE FROM delivery WHERE number = ?1", [delivery.row_id])?;
+        self.erase_if_done(delivery.message_row_id)
     }
 
     /// Marks a delivery as failed. Its row stays, for the application to look at and for a late receipt.
     pub(crate) fn fail(self, delivery: &Delivery, why: Reason) -> Result<()> {
-        self.run("DELETE FROM outbox WHERE delivery = ?1", [delivery.number])?;
+        self.run("DELETE FROM outbox WHERE delivery = ?1", [delivery.row_id])?;
         let sql = "UPDATE delivery SET failed = 1, reason = ?2, due_ms = NULL WHERE number = ?1";
-        self.run(sql, params![delivery.number, *encode(&why)])?;
-        self.erase_if_done(delivery.message)
+        self.run(sql, params![delivery.row_id, *encode(&why)])?;
+        self.erase_if_done(delivery.message_row_id)
     }
 
     pub(super) fn erase_if_done(self, message: i64) -> Result<()> {
@@ -346,7 +361,7 @@ impl<'a> Tx<'a> {
         Ok(())
     }
 
-    /// When the first delivery or held envelope is due `after` that time.
+    /// The earliest time later than `after` at which a delivery or a held envelope is due.
     pub(crate) fn next_due(self, after: TimestampMs) -> Result<Option<TimestampMs>> {
         let sql = "SELECT due_ms FROM delivery WHERE due_ms > ?1
              UNION ALL SELECT due_ms FROM held WHERE due_ms > ?1 ORDER BY 1 LIMIT 1";
@@ -370,8 +385,8 @@ fn target(db: Db<'_>, row: &Row<'_>) -> Result<Target> {
 
 fn delivery(db: Db<'_>, row: &Row<'_>) -> Result<Delivery> {
     Ok(Delivery {
-        number: row.get("number")?,
-        message: row.get("message")?,
+        row_id: row.get("number")?,
+        message_row_id: row.get("message")?,
         id: MessageId(row.get("id")?),
         traffic: traffic(row)?,
         app_id: row.get("app_id")?,
@@ -385,7 +400,7 @@ fn delivery(db: Db<'_>, row: &Row<'_>) -> Result<Delivery> {
         reason: row.get::<_, Option<Vec<u8>>>("reason")?.map(|_| reason(row)).transpose()?,
         has_failed: row.get("failed")?,
         user_has_it: row.get("user_has_it")?,
-        in_flight: row.get("in_flight")?,
+        in_flight_envelope: row.get("in_flight")?,
         session: row.get::<_, Option<[u8; 32]>>("session")?.map(SessionId),
     })
 }

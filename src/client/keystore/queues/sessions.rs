@@ -1,7 +1,7 @@
 //! Sessions with a ratchet.
 //!
-//! A device has one *active* session with a peer, or two if both have begun one at the same time. A session that has been
-//! replaced is *retired*: it only decrypts messages that are late, and repeats those that were first sent in it.
+//! A device has one *active* session with a peer, or two if both sides started one at the same time. A session that has
+//! been replaced is *retired*: it only decrypts late messages, and retransmits the messages that were first sent in it.
 
 use oncekey_types::{TimestampMs, UserId};
 use oncekey_x3dh::{ratchet::Ratchet, responder::Commit};
@@ -37,16 +37,16 @@ pub(crate) struct RatchetSession {
     /// The first message of a handshake that this device has started, until the peer answers.
     pub(crate) handshake: Option<Vec<u8>>,
     pub(crate) renewal_token: Option<RenewalToken>,
-    /// The session that the peer has begun before it knew of this one.
+    /// The session that the peer started before it knew of this one.
     pub(crate) crossed: Option<SessionId>,
-    /// When it was retired, or has last decrypted a message since.
+    /// When the session was retired, or when it last decrypted a message, whichever is later.
     pub(crate) retired: Option<TimestampMs>,
     pub(crate) began: TimestampMs,
 }
 
 impl Tx<'_> {
-    /// Stores a handshake that this device starts, unless it has used the same one-time prekey before. It becomes a session
-    /// with [`begin_session`](Self::begin_session).
+    /// Stores a handshake that this device starts. Returns false, and stores nothing, if this device has used the same
+    /// one-time prekey before. [`begin_session`](Self::begin_session) turns the handshake into a session.
     pub(crate) fn start_handshake(self, session: &Session, now: TimestampMs) -> Result<bool> {
         if handshake::session_with_same_prekey(self.0, session)?.is_some() {
             return Ok(false);
@@ -108,8 +108,8 @@ impl Tx<'_> {
         self.select_sessions(peer, "ORDER BY retired_ms DESC NULLS FIRST, created_ms DESC")
     }
 
-    /// The session to send in. Of two active ones, it is the one that this device has begun, because an identity key alone
-    /// is enough to begin the other.
+    /// The session to send in. If two are active, this is the one that this device started, because an attacker who has
+    /// only the peer's identity key could have started the other.
     pub(crate) fn current_session(self, peer: &PeerDevice) -> Result<Option<RatchetSession>> {
         Ok(self.select_sessions(peer, "AND retired_ms IS NULL ORDER BY role LIMIT 1")?.pop())
     }
@@ -119,7 +119,7 @@ impl Tx<'_> {
         self.open_sessions(&sql, [], |row| peer(self.0, row))
     }
 
-    /// Whether this device was paired again since `peer` has last used any session with it.
+    /// Whether this device was paired again after `peer` last used any of their sessions.
     pub(crate) fn sessions_predate_pairing(self, peer: &PeerDevice) -> Result<bool> {
         let sql = format!(
             "SELECT min(predates_pairing) IS 1 FROM session WHERE {WITH_PEER} AND NOT ended"
@@ -128,7 +128,7 @@ impl Tx<'_> {
         Ok(self.0.query_row(&sql, values, |row| row.get(0))?)
     }
 
-    /// Whether this device was paired again since its peer has last used the session `id`.
+    /// Whether this device was paired again after the peer last used the session `id`.
     pub(crate) fn predates_pairing(self, id: SessionId) -> Result<bool> {
         let sql = "SELECT 1 FROM session WHERE id = ?1 AND predates_pairing";
         Ok(self.0.row(sql, [id.0], |_| Ok(()))?.is_some())
@@ -184,8 +184,8 @@ impl Tx<'_> {
         self.open_sessions(&sql, values, |_| Ok(peer.clone()))
     }
 
-    /// Ends the selected sessions that are damaged, so that they are repaired like lost ones. An error would stop the
-    /// messages to all other devices, too.
+    /// Decrypts the sessions that `sql` selects. A damaged session is ended, so that it is replaced like a lost one.
+    /// Returning an error instead would stop the messages to all other devices, too.
     fn open_sessions(
         self,
         sql: &str,

@@ -11,7 +11,7 @@ use crate::{keystore::db::int, protocol::PeerDevice};
 pub(crate) struct Silence {
     pub(crate) since: TimestampMs,
     pub(crate) next_probe: TimestampMs,
-    /// The application has been told.
+    /// The silent device has been reported to the application.
     pub(crate) is_reported: bool,
 }
 
@@ -40,7 +40,7 @@ impl Tx<'_> {
         self.run(sql, values).map(drop)
     }
 
-    /// Deletes the silence of `peer`, and makes its suspended deliveries `due` at that time.
+    /// Marks `peer` as no longer silent, and schedules its suspended deliveries for the time `due`.
     pub(crate) fn end_silence(self, peer: &PeerDevice, due: TimestampMs) -> Result<()> {
         let user = peer.user.as_str();
         let identity = peer.identity.to_tagged_bytes();

@@ -17,13 +17,13 @@ use crate::{
     trust::{Evidence, Outcome, TrustRecord},
 };
 
-/// The state of delivery to and from one user. Nothing in it decides about trust.
+/// The state of delivery to and from one user. Nothing in it affects trust.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Conversation {
     /// A fetch whose bundles have not been used. Repeating it takes no further one-time prekeys.
     pub(crate) fetch: Option<PlannedFetch>,
-    /// This device no longer remembers which of the messages it has shown that a device sent until then. The devices
-    /// of a user are kept apart, because their clocks can differ.
+    /// For each device, the send time up to which the records of its messages have been deleted, so that duplicates can
+    /// no longer be recognized by their id. Each device has its own time, because their clocks can differ.
     pub(crate) forgotten_until: BTreeMap<DeviceId, TimestampMs>,
 }
 
@@ -39,9 +39,9 @@ pub(crate) struct PlannedFetch {
 pub(crate) struct OwnState {
     pub(crate) access_key: Option<AccessKey>,
     pub(crate) version: u64,
-    /// The servers had this key when they were last asked.
+    /// The servers had this access key when they were last asked.
     pub(crate) is_current: bool,
-    /// This device has made the key, and has chosen who gets it.
+    /// This device generated the key, and chose who gets it.
     pub(crate) is_made_here: bool,
     /// This device has removed another one, which may have rotated the key and kept the new one to itself.
     pub(crate) has_removed_device: bool,
@@ -53,15 +53,15 @@ pub(crate) struct OwnState {
     pub(crate) partial_snapshot: Option<PartialSnapshot>,
     /// The devices that may have missed a sync message, and get a snapshot when they are next heard from.
     pub(crate) lagging_devices: Vec<DeviceId>,
-    /// When idle contacts were looked up in the last day.
+    /// The times of the lookups of idle contacts in the last day.
     pub(crate) idle_checks: Vec<TimestampMs>,
 }
 
-/// A key that becomes the user's when the servers show its hash.
+/// An access key that becomes the user's current one when the servers return its hash.
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub(crate) struct NextAccessKey {
     pub(crate) key: AccessKey,
-    /// None if this device has made it, and so has to put it on the servers and to announce it.
+    /// The device that sent the key. `None` if this device generated it, and so must upload and announce it.
     pub(crate) sender: Option<Fingerprint>,
     /// The version that another device has given for it.
     pub(crate) version: u64,
@@ -99,12 +99,13 @@ impl Tx<'_> {
         trust::select(self.0, "is_known", [])
     }
 
-    /// The users besides `me` whom each sync looks up.
+    /// The users, other than `me`, whom every sync looks up.
     pub(crate) fn unchecked_users(self, me: &UserId) -> Result<Vec<UserId>> {
         self.users("SELECT user FROM trust WHERE looked_up_ms = 0 AND user != ?1", [me.as_str()])
     }
 
-    /// The users besides `me` whose last lookup was not in `recent`, the oldest first. A later one is from a wrong clock.
+    /// The users, other than `me`, whose last lookup is outside `recent`, the oldest first. A lookup time after
+    /// `recent` was written while the clock was wrong.
     pub(crate) fn idle_users(
         self,
         me: &UserId,
@@ -124,11 +125,11 @@ impl Tx<'_> {
         trust::select(self.0, "is_unsynced", [])
     }
 
-    /// Deletes the records of unknown senders of whom no envelope is held.
+    /// Deletes the trust records of unknown senders that have no held envelope.
     pub(crate) fn forget_unknown_senders(self) -> Result<()> {
         let unused =
             trust::select(self.0, "NOT is_known AND user NOT IN (SELECT user FROM held)", [])?;
-        // Unlike the column, the record is authenticated.
+        // Check the record as well, because it is authenticated and the column `is_known` is not.
         for record in unused.iter().filter(|record| !record.is_known()) {
             self.run("DELETE FROM trust WHERE user = ?1", [record.user().as_str()])?;
         }

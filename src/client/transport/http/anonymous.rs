@@ -1,8 +1,8 @@
 //! The connections of calls with an access key.
 //!
-//! A node sees which requests share a connection or a TLS session. If one of them were identified, all would be, and
-//! two access keys would show that their users have a contact in common. So each key has connections of its own, which
-//! resume no session.
+//! A node sees which requests share a connection or a TLS session. One identified request would identify all others on
+//! its connection, and two access keys on one connection would show that their users have a contact in common. So each
+//! key has its own connections, which never resume a TLS session.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -17,7 +17,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(super) struct AnonymousPools {
     connector: Connector,
-    /// The one that was used last is at the back.
+    /// The most recently used pool is at the back.
     pools: Mutex<VecDeque<(AccessKey, Arc<ConnectionPool>)>>,
 }
 
@@ -26,7 +26,8 @@ impl AnonymousPools {
         Self { connector: connector.anonymous(), pools: Mutex::default() }
     }
 
-    /// The connections for `key`. Beyond the limit, those of the least recently used key close when their calls end.
+    /// The connections for `key`. If there are too many pools, the least recently used one is dropped, and its
+    /// connections close when their calls end.
     pub(super) fn of(&self, key: &AccessKey) -> Arc<ConnectionPool> {
         let mut pools = self.pools.lock();
         let known = pools.iter().position(|(other, _)| other == key);

@@ -8,10 +8,10 @@ use crate::{
     transport::{Attempt, AttemptFailure},
 };
 
-/// Time for which a call tries again while no node takes a connection. It is enough for a node to restart.
+/// How long a call retries while no node accepts a connection. It is enough for a node to restart.
 const RECONNECT_FOR: Duration = Duration::from_secs(3);
-/// No retry begins in the last twentieth of a call's time. A healthy node could not answer, so it would count as silent, and
-/// the outcome of the call as unknown.
+/// No retry begins in the last twentieth of a call's time. Even a healthy node could not answer in time, so the node
+/// would count as silent, and the outcome of the call as unknown.
 const DEADLINE_PARTS: u32 = 20;
 
 pub(super) struct Budget {
@@ -66,7 +66,7 @@ impl Budget {
         !last_round.iter().all(|attempt| self.is_hopeless(attempt))
     }
 
-    /// Whether the `failure` of the attempt that has just ended only says that the call's time is over.
+    /// Whether the attempt that has just ended failed only because the call's deadline has passed.
     pub(super) fn has_cut_short(&self, failure: &AttemptFailure) -> bool {
         let is_timeout = matches!(
             failure,

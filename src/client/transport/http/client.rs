@@ -73,8 +73,8 @@ struct Shared {
 }
 
 impl Shared {
-    /// Sends one request until it has been silent for the time `limit`, and notes what that shows about the `node`. An upload
-    /// also ends if the node ignores a probe that the `reference` node answers.
+    /// Sends one request, which times out after a silence of `limit`, and records what the result shows about `node`.
+    /// An upload also times out if `node` ignores a probe that the `reference` node answers.
     async fn exchange(
         &self,
         pool: &ConnectionPool,
@@ -217,9 +217,9 @@ impl HttpTransport {
         }
     }
 
-    /// Probes the silent nodes in the background. A client that asks for second opinions or is busy measures distances,
-    /// too. Probes use the connections of `call`, or an anonymous call would cause traffic on identified ones at the
-    /// same time.
+    /// Probes the silent nodes in the background. A client that is busy or asks for second opinions also measures
+    /// distances. Probes use the connections of `call`. Otherwise an anonymous call would cause simultaneous traffic on
+    /// identified connections, and a node could link the two.
     fn probe(&self, call: &Call, purpose: Purpose) {
         let HttpConfig { endpoints, attempt_timeout, .. } = &*self.config;
         let shared = &self.shared;
@@ -236,8 +236,8 @@ impl HttpTransport {
         }
     }
 
-    /// Probes all nodes but one, which has answered without a quorum. If its region is cut off, a second opinion then waits
-    /// for one timeout, and not for one after the other.
+    /// Probes all nodes except `answered`, which has answered without a quorum. If the region is partitioned, a second
+    /// opinion then waits for one timeout in all, instead of one for each node.
     fn probe_all_but(&self, answered: &Endpoint, call: &Call) {
         let pool = self.pool(call);
         for endpoint in self.config.endpoints.iter().filter(|endpoint| *endpoint != answered) {
@@ -266,8 +266,9 @@ impl HttpTransport {
         nodes.check_probe(endpoint, link.stretch(wait)).await
     }
 
-    /// Returns the node that the [`Watchdog`] compares `endpoint` with, if `call` is an upload. After a timeout, this probes
-    /// `endpoint` instead, or a dead link would get the time of an upload once for each node.
+    /// If `call` is an upload, returns the node that the [`Watchdog`] compares `endpoint` with. If the call has timed
+    /// out before, probes `endpoint` instead. Otherwise a dead link would cost the long timeout of an upload once for
+    /// each node.
     async fn prepare_upload(
         &self,
         endpoint: &Endpoint,
@@ -299,7 +300,7 @@ impl HttpTransport {
         let reference = Box::pin(self.prepare_upload(endpoint, call, budget)).await?;
         let sender = self.sender(call, budget.deadline).await?;
         let request = pool::request(endpoint, call, sender, budget.called.elapsed())?;
-        // The time that the token has taken is not the node's.
+        // The time spent on getting the token does not count against the node.
         let started = Instant::now();
         let limit = budget.silence_limit();
         let shared = Arc::clone(&self.shared);
@@ -316,7 +317,7 @@ impl HttpTransport {
         } else {
             sent.await
         };
-        // What the link has added to the attempt is not taken from the other nodes.
+        // Extend the deadline by the extra time that a slow link needed, so that the other nodes keep their share.
         budget.deadline += started.elapsed().saturating_sub(limit);
         budget.has_timed_out |= matches!(reply, Err(AttemptFailure::Timeout));
         let Reply { route, status, body } = reply?;
@@ -329,8 +330,8 @@ impl HttpTransport {
         })
     }
 
-    /// The header that says who sends a call, or has its access key. None when there is no token, and the signature of the
-    /// device is enough.
+    /// The header that identifies the caller or carries the access key. `None` if no token is available and the call is
+    /// signed, because the device's signature is enough.
     pub(super) async fn sender(
         &self,
         call: &Call,
@@ -461,7 +462,7 @@ impl HttpTransport {
         let mut without_quorum = None;
         let mut refusals = Refusals::default();
         for endpoint in order {
-            if refusals.are_by(endpoint) {
+            if refusals.contains(endpoint) {
                 continue;
             }
             let started = Instant::now();
@@ -475,7 +476,7 @@ impl HttpTransport {
                 {
                     tracing::debug!(%endpoint, number, "an answer without a quorum");
                     budget.deadline = budget.deadline.min(Instant::now() + OTHERS_LIMIT);
-                    // The request may have reached a leader all the same.
+                    // The request may still have reached a leader.
                     failures.may_be_done = true;
                     self.probe_all_but(endpoint, call);
                     without_quorum = Some(answer);
@@ -492,7 +493,7 @@ impl HttpTransport {
             match failure.verdict() {
                 AttemptVerdict::Refused => {
                     refusals.push(endpoint, failure);
-                    let is_enough = refusals.is_confirmed || !has_others && refusals.are_final();
+                    let is_enough = refusals.is_confirmed || (!has_others && refusals.are_final());
                     if is_enough || !self.config.ask_others {
                         break;
                     }
@@ -506,7 +507,11 @@ impl HttpTransport {
             }
             let pause = self.config.backoff.jittered(attempts.retries());
             let is_enough = without_quorum.is_some() || refusals.are_final();
-            if is_enough && !has_others || !budget.plan_next(&attempts, endpoints, pause) {
+            if is_enough && !has_others {
+                break;
+            }
+            let should_retry = budget.plan_next(&attempts, endpoints, pause);
+            if !should_retry {
                 break;
             }
             if !purpose.is_optional(call) && !budget.is_retry {
@@ -564,7 +569,7 @@ impl<'a> Refusals<'a> {
         self.by.push((endpoint, failure));
     }
 
-    fn are_by(&self, endpoint: &Endpoint) -> bool {
+    fn contains(&self, endpoint: &Endpoint) -> bool {
         self.by.iter().any(|(by, _)| *by == endpoint)
     }
 

@@ -15,11 +15,11 @@ pub struct HttpConfig {
     pub(super) caller: HeaderValue,
     pub(super) tokens: Option<Arc<dyn TokenSource>>,
     pub(super) operator: Option<OperatorPublic>,
-    /// Longest silence in one request to one node. Bytes that move, an upload and a long round trip add to it, at most five
-    /// minutes.
+    /// The longest silence in one request to one node. Arriving bytes, an upload and a long round trip extend it, by at
+    /// most five minutes.
     ///
-    /// A node that has just been cut off answers from its own replica only
-    /// after up to three and a half seconds, so with less the client turns to nodes that it cannot reach.
+    /// A node that has just lost its quorum takes up to three and a half seconds to answer from its own replica. With a
+    /// shorter timeout, the client would give up on that node and turn to nodes that it cannot reach.
     pub attempt_timeout: Duration,
     /// Longest time for a call, all attempts and pauses together. What a slow link adds to the attempts does not count.
     pub deadline: Duration,

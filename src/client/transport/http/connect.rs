@@ -210,7 +210,7 @@ impl Default for Connector {
     }
 }
 
-/// Without a port, hyper would connect to that of HTTP.
+/// Adds the default SOCKS port if there is none. hyper would otherwise connect to the HTTP port.
 fn with_socks_port(proxy: &Uri) -> Uri {
     let host = proxy.host().unwrap_or_default();
     let port = proxy.port_u16().unwrap_or(SOCKS_PORT);
@@ -243,7 +243,8 @@ fn cause_of(error: &(dyn Error + 'static)) -> NetworkError {
     }
 }
 
-/// The cause in a few words, since the advice of a [`NetworkError`] is about nodes.
+/// Describes the cause in a few words. The message of a [`NetworkError`] does not fit, because its advice is about
+/// nodes.
 fn proxy_failure(error: &(dyn Error + 'static)) -> String {
     match cause_of(error) {
         NetworkError::Other(why) | NetworkError::Tls(why) => why,

@@ -24,7 +24,8 @@ impl Dates {
         self.0.lock().insert(endpoint.to_string(), Date { shown, received: Instant::now() });
     }
 
-    /// The latest time that two nodes have reached, or the time of the only one of `endpoints`.
+    /// The second latest of the nodes' times, so that no single node can move the time forward. With only one endpoint,
+    /// that node's time.
     pub(super) fn agreed(&self, endpoints: &[Endpoint]) -> Option<TimestampMs> {
         let dates = self.0.lock();
         let mut times =

@@ -13,7 +13,7 @@ use crate::{
     },
 };
 
-/// Silence after which a stream is given up: three heartbeats were missed.
+/// A stream is closed after this much silence, which is three missed heartbeats.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// Server-sent events from one node. The stream ends when the node has been silent for a minute.
@@ -30,7 +30,9 @@ impl EventSource for EventStream {
             if let Some(event) = self.ready.pop_front() {
                 return Some(event);
             }
-            let frame = timeout(SILENCE_MAX, self.body.frame()).await.ok()??.ok()?;
+            // A timeout, the end of the body and a read error all end the stream.
+            let next = timeout(SILENCE_MAX, self.body.frame()).await.ok()?;
+            let frame = next?.ok()?;
             if let Ok(data) = frame.into_data() {
                 let events = self.reader.push(&data).ok()?;
                 self.ready.extend(events.iter().filter_map(parse_event));

@@ -156,7 +156,7 @@ pub(super) struct ReplyBody(SendWrapper<Reading>);
 struct Reading {
     link: Arc<LinkMonitor>,
     requested: Instant,
-    /// A reply without content has none.
+    /// `None` if the reply has no body.
     reader: Option<ReadableStreamDefaultReader>,
     chunk: Option<JsFuture>,
     _abort: AbortOnDrop,

@@ -2,8 +2,9 @@
 //!
 //! All requests of a device share one link, so a [`Timer`] looks at all of them:
 //!
-//! * Bytes that arrive push the timers back, by as long as they would take at [`RATE_MIN`]. A node that drips its reply more
-//!   slowly gains nothing. The bytes of one request count for the others, which may be queued behind it.
+//! * Bytes that arrive extend the timers by the time that they would take at [`RATE_MIN`]. A node that sends its reply
+//!   more slowly than that gains nothing. The bytes of one request also count for the others, which may be queued
+//!   behind it.
 //! * An upload shows no progress, because socket buffers and proxies take it at once. So it gets the time that it would
 //!   take at that rate, unless the [watchdog](super::watchdog) shows that its node hangs.
 //! * Once another node has answered the same request, the link cannot be the cause, and the timer gets a fixed end.
@@ -24,18 +25,19 @@ use crate::{
 const RATE_MIN: u32 = 768;
 /// A request counts as an upload from this size on.
 pub(super) const UPLOAD_MIN_BYTES: usize = 1024;
-/// What a new connection counts for, because its handshake moves no bytes that the transport sees.
+/// The number of bytes that a new connection is credited with, because the transport does not see the bytes of its
+/// handshake.
 const HANDSHAKE_BYTES: usize = 3 * 1024;
-/// The most that progress adds to a timer. It is enough for 1 MB at 32 kbit/s.
+/// The maximum time by which progress can extend a timer. It is enough for 1 MB at 32 kbit/s.
 const EXTENSION_MAX: Duration = Duration::from_secs(5 * 60);
-/// How many times as long as one request another may take on the same link.
+/// The factor by which the durations of two similar requests on the same link may differ.
 const SPREAD: u32 = 8;
 /// The configured timeouts are enough for round trips up to this, including the work of the node.
 const FAST_ROUND_TRIP: Duration = Duration::from_millis(400);
 const SLOW_ROUND_TRIP: Duration = Duration::from_millis(800);
 const SLACK_ROUND_TRIPS: u32 = 16;
 const SLACK_MAX: Duration = Duration::from_secs(20);
-/// A round trip that was measured this long before the latest may be that of another network.
+/// A sample that is this much older than the latest one is dropped, because the device may have changed networks.
 const SAMPLE_LIFETIME: Duration = Duration::from_secs(5);
 
 /// The progress of all requests of a transport.
@@ -68,7 +70,7 @@ struct Countdown {
     limit: Duration,
     started: Instant,
     silent_since: Instant,
-    /// No progress moves this.
+    /// The hard deadline, which progress does not extend.
     end: Instant,
 }
 
@@ -77,7 +79,7 @@ struct Countdown {
 pub(super) enum Subject {
     /// A reply that another node may be sending, too.
     Reply(Exchange),
-    /// The end of earlier requests.
+    /// A permit to send, which comes when earlier requests end.
     Permit,
     Other,
 }
@@ -97,7 +99,7 @@ impl Subject {
 }
 
 impl LinkMonitor {
-    /// Starts a timer that expires after silence for the time `limit`.
+    /// Starts a timer that expires after a silence of `limit`.
     pub(super) fn timer(self: &Arc<Self>, subject: Subject, limit: Duration) -> Timer {
         let now = Instant::now();
         let end = now + limit + EXTENSION_MAX;
@@ -108,7 +110,7 @@ impl LinkMonitor {
         Timer { link: Arc::clone(self), id }
     }
 
-    /// Notes that `bytes` have arrived which were `requested` at that time.
+    /// Records the arrival of `bytes` in reply to a request that was sent at the time `requested`.
     pub(super) fn note_bytes(&self, bytes: usize, requested: Instant) {
         self.0.lock().note_bytes(bytes, requested);
     }
@@ -121,7 +123,8 @@ impl LinkMonitor {
         let taken = Instant::now();
         let samples = &mut self.0.lock().samples;
         samples.retain(|sample| sample.node != *node);
-        // The newest sample of another node stays however old it is, or one slow reply would decide alone.
+        // Keep the newest sample of another node however old it is. Otherwise one slow reply alone would make the link
+        // look slow.
         let newest_of_others = samples.pop();
         samples.retain(|sample| taken - sample.taken < SAMPLE_LIFETIME);
         if let Some(sample) = newest_of_others {
@@ -135,7 +138,7 @@ impl LinkMonitor {
         self.0.lock().slack()
     }
 
-    /// Stretches a wait that is enough for a new connection and a small request on a fast link.
+    /// Adapts a `wait` to this link. `wait` must be enough for a new connection and a small request on a fast link.
     pub(super) fn stretch(&self, wait: Duration) -> Duration {
         wait + self.slack() / 2
     }
@@ -183,14 +186,14 @@ impl State {
         if now >= expiry {
             return None;
         }
-        // The expiry comes closer when another request is answered.
+        // Check again early, because the expiry can move closer when another request is answered.
         Some(expiry.min(now + timer.limit.max(FAST_ROUND_TRIP)))
     }
 }
 
 impl Countdown {
-    /// Whether this may be waiting for the traffic of a request that has `started` then. Requests that are much younger
-    /// have overtaken it. If they counted, a busy client would never abandon a node that hangs.
+    /// Whether this timer's request may be queued behind a request that began at the time `started`. A much younger
+    /// request has overtaken it, and does not count. Otherwise a busy client would never abandon a hanging node.
     fn may_be_behind(&self, started: Instant, now: Instant) -> bool {
         matches!(self.subject, Subject::Permit) || (now - started) * SPREAD >= now - self.started
     }
@@ -202,7 +205,8 @@ impl Countdown {
         transfer_time(UPLOAD_MIN_BYTES).min(self.limit / 3) * units
     }
 
-    fn is_twin_of(&self, other: &Exchange) -> bool {
+    /// Whether this timer waits for the same request as `other`, but from a different node.
+    fn is_same_request_elsewhere(&self, other: &Exchange) -> bool {
         let Subject::Reply(own) = &self.subject else { return false };
         own.node != other.node && own.path == other.path && own.body_bytes == other.body_bytes
     }
@@ -244,8 +248,10 @@ impl Timer {
         };
         state.note_bytes(exchange.body_bytes, started);
         let overdue = Instant::now() + state.tolerance(started.elapsed());
-        for twin in state.timers.values_mut().filter(|timer| timer.is_twin_of(&exchange)) {
-            twin.end = twin.end.min(overdue + twin.limit);
+        for duplicate in
+            state.timers.values_mut().filter(|timer| timer.is_same_request_elsewhere(&exchange))
+        {
+            duplicate.end = duplicate.end.min(overdue + duplicate.limit);
         }
     }
 }

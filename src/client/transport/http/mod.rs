@@ -6,8 +6,8 @@
 //! reached, so one lying node cannot block a request. An answer without a quorum is accepted only when no other
 //! endpoint has a better one. Timeouts count silence, not size, so links down to 6 kbit/s work. Replies have a size limit.
 //!
-//! The nearest node is asked first, and nodes that have just failed last. A read or a fetch that has an answer does not
-//! wait for those again. The users are spread over nodes that are equally near.
+//! The nearest node is asked first, and nodes that have just failed are asked last. A read or a fetch that already has
+//! an answer does not wait for the failed nodes again. Users are spread over nodes that are equally near.
 //!
 //! A call with an access key is anonymous, and goes over connections that carry only that key. A browser chooses
 //! its connections itself, so this does not hold there.

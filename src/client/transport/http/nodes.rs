@@ -4,9 +4,10 @@
 //! is. Probes run in the background, and they leave a connection open for the next call.
 //!
 //! A node that refused a connection or let a request time out is *silent* until it replies again. Each call probes the
-//! silent nodes, and a call that has an answer already asks one of them only if its probe succeeds within
-//! [`PROBE_WAIT`]. So a region that is cut off does not wait for timeouts again and again, and gets its second opinions
-//! again within seconds of the repair. None of this decides what is trusted: a node that is left out confirms nothing.
+//! silent nodes. A call that already has an answer asks a silent node for a second opinion only if that node's probe
+//! succeeds within [`PROBE_WAIT`]. So clients in a partitioned region do not wait for timeouts again and again, and get
+//! second opinions again within seconds after the partition heals. None of this affects trust: a node that is skipped
+//! confirms nothing.
 
 use std::{
     collections::BTreeMap,
@@ -29,8 +30,8 @@ use crate::{
 /// Time for a silent node to reply to its probe, counted from the start of the probe. It is enough for a new TLS
 /// connection to another continent.
 pub(super) const PROBE_WAIT: Duration = Duration::from_millis(500);
-/// Time after which a silent node gets the whole timeout again. A short-lived process on a slow link may never see a
-/// probe succeed.
+/// How long a node counts as silent. After that it gets the full timeout again, because a short-lived process on a slow
+/// link may never see a probe succeed.
 const SILENT_FOR: Duration = Duration::from_secs(5 * 60);
 /// Time for which a node that has failed is asked after the others, even if it replies to probes.
 const FAILED_FOR: Duration = Duration::from_secs(10);
@@ -38,13 +39,13 @@ const FAILED_FOR: Duration = Duration::from_secs(10);
 /// far from the nodes may never see a retry succeed.
 const OUTAGE_KEPT: Duration = Duration::from_secs(60);
 const MEASURE_EVERY: Duration = Duration::from_secs(60 * 60);
-/// Probes of one measurement. The fastest counts, because the others may have opened a connection.
+/// The number of probes in one measurement. The fastest counts, because the others may include opening a connection.
 const SAMPLES: usize = 3;
 /// Nodes whose round trips are the same in this unit count as equally near.
 const DISTANCE_UNIT_MS: u128 = 10;
 
-/// Concurrent requests to one node on a slow link. More connections would only overflow its queue, and TCP would send the
-/// same bytes again and again.
+/// The maximum number of concurrent requests to one node on a slow link. More connections would only overflow the
+/// link's queue, and TCP would send the same bytes again and again.
 const SLOW_LINK_REQUESTS_MAX: usize = 2;
 
 /// What a transport has measured, for the next process; see
@@ -112,7 +113,7 @@ struct Probe {
 impl Nodes {
     /// Sorts `endpoints`: the nearest first, then those that were not measured, then those that have just failed.
     ///
-    /// Equally near nodes get an order of their own for each `slot` (rendezvous hashing). So the users spread over
+    /// Equally near nodes are ordered differently for each `slot` (rendezvous hashing). This spreads the users over
     /// them, although every copy of an application lists the same endpoints. Asking a shard's leader would save the
     /// nodes one hop, but the leader has the most work already, and with one shard it would get all clients.
     pub(super) fn sort(&self, endpoints: &mut [&Endpoint], slot: Slot) {
@@ -146,7 +147,7 @@ impl Nodes {
         });
     }
 
-    /// Asks the node after the others for a long time, because it may be dripping its replies on purpose.
+    /// Ranks the node after the others for a long time, because it may be slowing its replies on purpose.
     pub(super) fn note_slow_reply(&self, endpoint: &Endpoint) {
         self.with(endpoint, |node| node.failed_until = Some(Instant::now() + MEASURE_EVERY));
     }
@@ -157,12 +158,12 @@ impl Nodes {
         self.with(endpoint, |node| Arc::clone(node.permits.get_or_insert_with(new)))
     }
 
-    /// Makes the distance of the node due, so that it can be probed now.
+    /// Marks the node's measured distance as out of date, so that the node can be probed now.
     pub(super) fn expire_measurement(&self, endpoint: &Endpoint) {
         self.with(endpoint, |node| node.measured_until = None);
     }
 
-    /// Fails if the node is silent, and stays so until its probe has run for the time `wait`.
+    /// Fails if the node is silent, and is still silent when its probe has run for the time `wait`.
     pub(super) async fn check_probe(
         &self,
         endpoint: &Endpoint,
@@ -193,8 +194,10 @@ impl Nodes {
         let replied = self.with(endpoint, |node| {
             let is_running =
                 node.probe.as_ref().is_some_and(|probe| probe.replies.has_changed().is_ok());
-            let is_due = is_in_future(node.silent_until)
-                || when == ProbeWhen::SilentOrUnmeasured && !is_in_future(node.measured_until);
+            let is_silent = is_in_future(node.silent_until);
+            let needs_measurement =
+                when == ProbeWhen::SilentOrUnmeasured && !is_in_future(node.measured_until);
+            let is_due = is_silent || needs_measurement;
             if !is_due || is_running {
                 return None;
             }
@@ -211,13 +214,15 @@ impl Nodes {
             for _ in 0..SAMPLES {
                 let sent = Instant::now();
                 match pool.check_health(&endpoint, limit).await {
-                    // Calls may go to only two nodes, and one of them could hold the time back.
+                    // Probes collect dates, too. Calls may reach only two nodes, and one of those could hold the agreed
+                    // time back.
                     Ok(reply) => nodes.dates.note(&endpoint, reply.route.date),
                     Err(failure) => return nodes.note_silence(&endpoint, &failure),
                 }
                 fastest = fastest.min(sent.elapsed());
                 nodes.note_reply(&endpoint);
-                // The process may end before the last sample, but the first alone must not replace a measurement.
+                // Save each sample, because the process may end before the last one. Until then, a sample can only
+                // lower the known round trip, since the first may include opening a connection.
                 nodes.with(&endpoint, |node| {
                     node.round_trip =
                         Some(node.round_trip.map_or(fastest, |known| known.min(fastest)));
@@ -234,12 +239,12 @@ impl Nodes {
     pub(super) fn measurements(&self) -> Measurements {
         let now = Instant::now();
         let wall = SystemTime::now();
-        let by_wall =
+        let to_wall_clock =
             |until: Option<Instant>| wall.checked_add(until?.checked_duration_since(now)?);
         let measurement = |node: &Node| Measurement {
             round_trip: node.round_trip,
-            measured_until: by_wall(node.measured_until),
-            silent_until: by_wall(node.silent_until),
+            measured_until: to_wall_clock(node.measured_until),
+            silent_until: to_wall_clock(node.silent_until),
         };
         let nodes = self.by_name.lock();
         let nodes = nodes.iter().map(|(name, node)| (name.clone(), measurement(node))).collect();

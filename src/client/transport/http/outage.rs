@@ -1,11 +1,12 @@
 //! A circuit breaker, so that an outage of the servers is waited for once, and not for each contact.
 //!
-//! An outage begins when a call fails or a brief wait ends, and no node has answered any request meanwhile. So a single
-//! node cannot cause one. It ends with the next answer.
+//! An outage begins when a call fails or a caller's short wait times out, and no node has answered any request
+//! meanwhile. So a single node cannot cause an outage. It ends with the next answer.
 //!
-//! During an outage, callers that can do without the servers wait only for a short *retry*, and after a failed one not at
-//! all for a while. The requests of a retry go on in the background, so even a late answer ends the outage. Such callers
-//! do wait that moment, because otherwise the first message after an outage would go to devices that were removed in it.
+//! During an outage, callers that can do without the servers wait only for one short *retry*. After a failed retry,
+//! they do not wait at all for a while. The requests of a retry continue in the background, so even a late answer ends
+//! the outage. Callers wait for the retry because otherwise the first message after an outage would go to devices that
+//! were removed during the outage.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
@@ -104,7 +105,7 @@ impl CircuitBreaker {
         self.opened.notify_waiters();
     }
 
-    /// A wait that ends says less than a call that has failed, so the cause of an outage stays.
+    /// Records that a wait has timed out. That says less than a failed call, so an outage keeps its known cause.
     fn note_end_of_wait(&self, beginning: &CallStart, link: &LinkMonitor) {
         let cause = self.cause().unwrap_or(AttemptFailure::Timeout);
         self.note_failure(beginning, cause, link);
@@ -130,7 +131,8 @@ impl CircuitBreaker {
             if patience == Patience::UntilOutage {
                 return std::future::pending().await;
             }
-            // The timer adds the slack of an attempt at a node that hangs. The stretch is for the request to the next node.
+            // The timer adds the slack that an attempt at a hanging node gets. `stretch` adds time for the request to
+            // the next node.
             link.timer(Subject::Other, link.stretch(BRIEF_WAIT)).expired().await;
             self.note_end_of_wait(&beginning, link);
         };

@@ -44,7 +44,8 @@ pub(super) struct Reply {
 }
 
 impl Reply {
-    /// Whether it shows that the servers are up. A shard without a quorum says nothing about the others.
+    /// Whether this reply shows that the servers are up. An error from a shard without a quorum counts, because the
+    /// other shards may work.
     pub(super) fn is_answer(&self) -> bool {
         if !self.status.is_server_error() {
             return true;
@@ -85,7 +86,7 @@ impl ConnectionPool {
         Ok(Reply { route, status: head.status, body: read(body).await? })
     }
 
-    /// Succeeds if the node replies to a health check, whatever it says, before it has been silent for the time `limit`.
+    /// Succeeds if the node sends any reply to a health check, and is never silent for longer than `limit`.
     pub(super) async fn check_health(
         &self,
         endpoint: &Endpoint,

@@ -25,7 +25,8 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use crate::transport::NetworkError;
 
-/// A node sees nothing of a record until all of it is there, so large ones would look like silence on a slow link.
+/// A node cannot read a TLS record until all of it has arrived, so large records would look like silence on a slow
+/// link.
 const RECORD_MAX_BYTES: usize = 4096;
 
 /// The authorities or certificates to trust. Cheap to clone.
@@ -56,7 +57,7 @@ impl Tls {
         Self { config: Arc::default(), resumes_sessions: true }
     }
 
-    /// Reads the system's store if that is trusted and was not read yet.
+    /// Returns the configuration. If it trusts the system's store, the first call reads that store.
     pub(super) fn load(&self) -> &Arc<ClientConfig> {
         self.config.get_or_init(|| {
             let found = rustls_native_certs::load_native_certs();
@@ -101,7 +102,8 @@ impl Tls {
         Self { config: Arc::new(finish(builder).into()), resumes_sessions: true }
     }
 
-    /// Trusts the same, but neither stores nor shows session tickets, by which a node would recognize the client.
+    /// Trusts the same certificates, but neither stores nor sends session tickets, by which a node could recognize the
+    /// client.
     pub(super) fn without_resumption(&self) -> Self {
         Self { resumes_sessions: false, ..self.clone() }
     }

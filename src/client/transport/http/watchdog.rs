@@ -1,12 +1,12 @@
-//! Tells a node that hangs from a slow link while an upload is silent.
+//! Distinguishes a hanging node from a slow link during an upload.
 //!
-//! An upload shows no progress, because socket buffers and proxies take it at once. So its timer allows for the slowest
-//! link, and the requests that may be queued behind it wait as long. The watchdog ends that early if it can show that the
-//! link works: another node answers a probe, and then the upload's node does not.
+//! An upload shows no progress, because socket buffers and proxies accept all of it at once. So its timeout allows for
+//! the slowest link, and the requests that may be queued behind it wait just as long. The watchdog ends the wait early
+//! if it can show that the link works: another node answers a probe, and then the upload's node does not.
 //!
-//! If the link has one queue, the first probe waits until the upload has left. If it has one for each connection, both probes
-//! overtake the upload. So neither makes a slow upload fail. A queue for each node can, and therefore a call has no watchdog
-//! after its first timeout.
+//! If the link has one queue, the first probe waits until the upload has left. If it has a queue for each connection,
+//! both probes overtake the upload. In neither case does a slow upload fail. A link with a queue for each node can make
+//! it fail, so a call runs without a watchdog after its first timeout.
 
 use std::{future::pending, time::Duration};
 
@@ -35,7 +35,7 @@ impl Watchdog<'_> {
             if !timeout(wait, self.answers_probe(node)).await.unwrap_or(false) {
                 return;
             }
-            // The probes take bytes from a link that has few.
+            // Back off, because the probes use bandwidth on a link that has little.
             pause = pause.saturating_mul(2);
         }
     }
