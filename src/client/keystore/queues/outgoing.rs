@@ -65,7 +65,7 @@ pub(crate) struct Delivery {
     pub(crate) target: Target,
     pub(crate) transmissions: u32,
     /// How many transmissions the device could not decrypt.
-    pub(crate) repairs: u32,
+    pub(crate) decryption_failures: u32,
     /// The session of the last transmission, unless the device could not decrypt that.
     pub(crate) session: Option<SessionId>,
     pub(crate) first_sent: Option<TimestampMs>,
@@ -75,7 +75,7 @@ pub(crate) struct Delivery {
     pub(crate) reason: Option<Reason>,
     pub(crate) has_failed: bool,
     /// Another device of the user has confirmed the message.
-    pub(crate) user_has_it: bool,
+    pub(crate) is_confirmed_by_other_device: bool,
     /// The outbox number of the last envelope, while that envelope may still be in the device's mailbox.
     pub(super) in_flight_envelope: Option<i64>,
 }
@@ -157,7 +157,7 @@ impl<'a> Tx<'a> {
     }
 
     /// The deliveries of a message that are postponed or have failed.
-    pub(crate) fn unsent(self, app_id: &str) -> Result<Vec<(Target, Reason)>> {
+    pub(crate) fn postponed_or_failed(self, app_id: &str) -> Result<Vec<(Target, Reason)>> {
         let sql = format!("{SELECT} WHERE app_id = ?1 AND reason NOT NULL ORDER BY user, device");
         self.0.rows(&sql, [app_id], |row| Ok((target(self.0, row)?, reason(row)?)))
     }
@@ -323,7 +323,11 @@ impl<'a> Tx<'a> {
     }
 
     /// Schedules the retransmission of a delivery that its device could not decrypt, unless it has failed.
-    pub(crate) fn repeat(self, delivery: &Delivery, now: TimestampMs) -> Result<()> {
+    pub(crate) fn schedule_retransmission(
+        self,
+        delivery: &Delivery,
+        now: TimestampMs,
+    ) -> Result<()> {
         self.run("DELETE FROM outbox WHERE delivery = ?1", [delivery.row_id])?;
         let sql = "UPDATE delivery
              SET repairs = repairs + 1, session = NULL, in_flight = NULL, due_ms = iif(failed, NULL, ?2)
@@ -395,11 +399,11 @@ fn delivery(db: Db<'_>, row: &Row<'_>) -> Result<Delivery> {
         target: target(db, row)?,
         transmissions: row.get("transmissions")?,
         first_sent: time_or_null(row, "first_sent_ms")?,
-        repairs: row.get("repairs")?,
+        decryption_failures: row.get("repairs")?,
         expires: time_or_null(row, "expires_ms")?,
         reason: row.get::<_, Option<Vec<u8>>>("reason")?.map(|_| reason(row)).transpose()?,
         has_failed: row.get("failed")?,
-        user_has_it: row.get("user_has_it")?,
+        is_confirmed_by_other_device: row.get("user_has_it")?,
         in_flight_envelope: row.get("in_flight")?,
         session: row.get::<_, Option<[u8; 32]>>("session")?.map(SessionId),
     })

@@ -17,7 +17,7 @@ impl Step<'_> {
             device: to.device(),
             reason,
         };
-        let mut unsent = self.tx.unsent(app_id)?;
+        let mut unsent = self.tx.postponed_or_failed(app_id)?;
         unsent.retain(|(_, reason)| reason.is_reported());
         Ok(unsent.into_iter().map(recipient).collect())
     }
@@ -74,7 +74,7 @@ impl Step<'_> {
     pub(super) fn confirm(&self, delivery: &Delivery) -> Result<()> {
         let user = delivery.target.user();
         if let Some(id) = delivery.app_id.clone()
-            && !delivery.user_has_it
+            && !delivery.is_confirmed_by_other_device
             && user != self.me()
         {
             self.tx.add_to_inbox(&Entry::Delivered { id, user: user.clone() })?;
@@ -107,7 +107,8 @@ impl Step<'_> {
         }
         self.report_failure(delivery, reason)?;
         // A device that can decrypt nothing would be sent one snapshot after the other.
-        let needs_snapshot = reason != Reason::Expired && delivery.repairs <= REPAIRS_MAX;
+        let needs_snapshot =
+            reason != Reason::Expired && delivery.decryption_failures <= REPAIRS_MAX;
         if delivery.target.user() == self.me() && needs_snapshot {
             let mut missed_by = self.other_devices(&self.tx.trust(self.me())?);
             missed_by
@@ -136,7 +137,7 @@ impl Step<'_> {
             Reason::Undecided | Reason::AccountRejected => false,
             // No device of the user has been tried.
             _ if delivery.target.peer().is_none() => is_own && is_absence(reason),
-            _ => delivery.user_has_it || is_own,
+            _ => delivery.is_confirmed_by_other_device || is_own,
         }
     }
 

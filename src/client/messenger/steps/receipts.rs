@@ -129,7 +129,7 @@ impl Step<'_> {
             } else if !delivery.has_failed && self.displaces_current_session(peer, session)? {
                 self.report_replacement(peer, None)?;
             }
-            self.tx.repeat(&delivery, self.now)?;
+            self.tx.schedule_retransmission(&delivery, self.now)?;
         }
         Ok(())
     }

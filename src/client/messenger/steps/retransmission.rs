@@ -41,7 +41,7 @@ impl Step<'_> {
 
     /// Returns the reason if a delivery has run out of time or attempts.
     pub(super) fn exhaustion(&self, delivery: &Delivery) -> Result<Option<Reason>> {
-        if delivery.repairs > REPAIRS_MAX {
+        if delivery.decryption_failures > REPAIRS_MAX {
             return Ok(Some(Reason::Undecryptable));
         }
         let too_old = delivery.created.plus(AGE_MAX);
@@ -168,5 +168,5 @@ fn receipt_deadline(delivery: &Delivery) -> Option<TimestampMs> {
 
 /// The number of transmissions that got no reply.
 fn unanswered(delivery: &Delivery) -> usize {
-    delivery.transmissions.saturating_sub(delivery.repairs) as usize
+    delivery.transmissions.saturating_sub(delivery.decryption_failures) as usize
 }
