@@ -37,7 +37,7 @@
 //!
 //! # Reads
 //!
-//! [`Node::query`] is linearizable. The leader has a quorum confirm that it still leads, and names its commit index
+//! [`Node::query`] is linearizable. The leader has a quorum confirm that it still leads, and returns its commit index
 //! (Raft's ReadIndex, in `group/leadership.rs`). The node that got the query answers from its own replica when that has
 //! applied the index, or else from two others that agree (`node/follower_read.rs`, ADR 27). [`Node::query_local`] and
 //! [`Node::query_any_replica`] read one replica without a quorum, and the result says how stale it may be.
@@ -94,8 +94,8 @@
 //!
 //! A cluster begins with one shard. When it has more nodes than a shard has replicas, the leader of the membership
 //! group adds an empty shard (`node/growth.rs`), and every node starts its group (`node/group_builder.rs`). The leader
-//! of the old shard then hands half of its users over, in short rounds (`node/split.rs`, ADR 18). A request that
-//! meets a user on the way waits for the new owner. Afterwards `node/maintenance.rs` deletes the old records.
+//! of the old shard then hands half of its users over, in short rounds (`node/split.rs`, ADR 18). A request for a user
+//! who is being moved waits for the new owner. Afterwards `node/maintenance.rs` deletes the old records.
 //!
 //! # Folders
 //!
@@ -120,9 +120,8 @@
 //! - Raft does not tolerate a leader that lies. Nodes refuse what no honest peer would send
 //!   (`replication/plausible.rs`), but a compromised node that is elected can write valid entries.
 //!   `docs/security/faulty-nodes.md` says what clients still notice.
-//! - A group that has lost most of its voters permanently cannot be forced to go on, because it might hand out keys
-//! again.
-//!   The operator restores a backup into a new cluster instead (ADR 13).
+//! - A group that has lost most of its voters permanently cannot be forced to go on, because it might hand out
+//!   keys again. The operator restores a backup into a new cluster instead (ADR 13).
 
 mod cluster;
 pub mod environment;

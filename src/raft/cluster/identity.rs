@@ -8,10 +8,10 @@
 //! A disk that is restored from an old copy has the same incarnation. To detect it, nodes report
 //! their log positions to each other, and refuse a node whose log is behind its earlier report. The
 //! refused node marks its own disk and does not start again; otherwise further writes would soon
-//! make its log look current. It does so only when the report carries a proof that this disk's
-//! secret made, so nobody else can stop a healthy node this way.
+//! make its log look current. It does so only if the earlier report carries a MAC made with this disk's secret, so
+//! nobody else can stop a healthy node this way.
 //!
-//! An incarnation is no credential; see [`PeerSecurity`](crate::environment::PeerSecurity).
+//! An incarnation is not a credential; see [`PeerSecurity`](crate::environment::PeerSecurity).
 
 use std::{
     collections::BTreeMap,
@@ -249,8 +249,8 @@ impl Identity {
         }
     }
 
-    /// The same disk under the next id of its place. It must be [new](Self::is_new), so that it has
-    /// not voted under this id.
+    /// Gives this disk the next node id of its [place](NodeId::place). The disk must be [new](Self::is_new), so that it
+    /// has not voted under this id.
     pub(crate) fn with_next_id(&self) -> io::Result<Self> {
         let mut record = self.record.upgradable_read();
         self.update(&mut record, |record| record.node = self.node.next())?;
@@ -285,7 +285,9 @@ impl Identity {
         if earlier.proof != self.secret.prove(earlier.run, earlier.written) {
             return false;
         }
-        earlier.run != run && earlier.written > at_start
+        let is_from_other_run = earlier.run != run;
+        let has_lost_writes = earlier.written > at_start;
+        is_from_other_run && has_lost_writes
     }
 
     /// Writes the changed record before it takes effect. Readers do not wait for the disk.

@@ -10,7 +10,7 @@
 //!
 //! No node becomes a member by its own claim, nor by that of a single other node: it must have
 //! connected to this node, and another member must name it with the same addresses. The exception is a joining node,
-//! which trusts the members that it asks until its own replica shows that it is admitted. A A removed node is not a
+//! which trusts the members that it asks until its own replica shows that it is admitted. A removed node is not a
 //! member, whatever the other sources say.
 
 use std::{
@@ -78,7 +78,7 @@ enum Source {
     Shard,
     /// The reply to this node's request to join.
     JoinReply,
-    /// The node itself and another member, which has this revision of the membership.
+    /// The node connected to this one, and another member with this revision of the membership confirmed it.
     OtherMember { revision: u64 },
     /// The membership, with this address.
     Membership(Member),
@@ -183,7 +183,7 @@ impl KnownMembers {
         self.changes.fetch_add(1, Ordering::Release);
     }
 
-    /// Notes the addresses that the member `node` has given itself.
+    /// Notes the addresses that the member `node` has reported for itself.
     pub(crate) fn update_address(&self, node: NodeId, member: &Member) {
         if let Some(entry) = self.known.write().nodes.get_mut(&node) {
             member.clone_into(&mut entry.member);
@@ -226,7 +226,8 @@ impl KnownMembers {
         matches!(self.lookup(self.me), MemberLookup::Member(_))
     }
 
-    /// Whether this node's membership rests on more than a reply to its join request, which a single node can forge.
+    /// Whether this node knows its membership from a better source than a reply to its join request, which a single
+    /// node can forge.
     pub(crate) fn is_confirmed(&self) -> bool {
         let known = self.known.read();
         let own = known.nodes.get(&self.me);

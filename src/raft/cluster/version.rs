@@ -5,8 +5,8 @@
 //! *pins* its data folder to that version, which keeps earlier programs from starting on it, and announces that. The
 //! entry with the last of these announcements makes the version *active*.
 //!
-//! So no member ever meets a version that its program lacks. One that was downgraded between the two steps pins
-//! nothing: it serves as before, and holds the version back until it is upgraded or removed.
+//! So no member ever gets an entry of a version that its program does not support. A member that was downgraded between
+//! the two steps pins nothing: it serves as before, and holds the version back until it is upgraded or removed.
 
 use oncekey_state_machine::ClusterVersion;
 use oncekey_types::NodeId;

@@ -1,7 +1,7 @@
 //! The time of the cluster: the median of its nodes' wall clocks.
 //!
-//! Signatures, tokens and the validity of keys are checked by it, so a node with a wrong clock treats clients as
-//! the others do. It logs that its clock is wrong, and leads no group while another node can.
+//! Signatures, tokens and the validity of keys are checked against this time, so a node with a wrong clock treats
+//! clients as the others do. Such a node logs that its clock is wrong, and leads no group while another node can.
 
 use std::{
     collections::BTreeMap,
@@ -20,7 +20,7 @@ const TOLERANCE: Duration = Duration::from_secs(10);
 
 pub(crate) struct ClusterClock {
     own: Clock,
-    /// What each node's clock showed, and when. It is assumed to go on from there.
+    /// What each node's clock showed, and when. Each clock is assumed to have advanced normally since.
     readings: Mutex<BTreeMap<NodeId, Reading>>,
     me: NodeId,
     /// Whether this node's clock was wrong according to the last log line.

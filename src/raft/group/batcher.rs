@@ -64,7 +64,7 @@ const GATHER_MAX: Duration = Duration::from_millis(4);
 /// How many entries are replicated at the same time: the minimum within one network, and the maximum at any distance.
 const IN_FLIGHT_MIN: usize = 2;
 const IN_FLIGHT_MAX: usize = 16;
-/// One more entry may be in flight for each multiple of this in the round trip between the voters.
+/// One more entry may be in flight for every `ENTRY_EVERY` of round-trip time between the voters.
 const ENTRY_EVERY: Duration = Duration::from_millis(5);
 /// How long the uploads that are in flight may delay a fetch.
 const UPLOADS_DELAY_MAX: Duration = Duration::from_secs(1);
@@ -306,7 +306,8 @@ impl Proposer {
         }
     }
 
-    /// Records a span for the commit of a traced request, and one for each step, by name and end.
+    /// Records a span for the commit of a traced request, and one for each of the `steps`, which are given by their
+    /// name and end time.
     fn trace(
         &self,
         parent: TraceContext,
@@ -394,7 +395,7 @@ fn written(result: WriteResult) -> Result<Written, LeaderError> {
         Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
             Err(LeaderError::NotLeader { leader: forward.leader_id })
         }
-        // openraft also says so when a snapshot has replaced the entry, which may be committed.
+        // openraft also returns this error when a snapshot has replaced the entry, which may be committed.
         Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))) => {
             Err(LeaderError::Unknown)
         }

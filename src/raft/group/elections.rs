@@ -2,9 +2,9 @@
 //! when a group starts and cannot follow the measured round trips.
 //!
 //! When the leader of a group is lost, the live voters campaign one after another instead of after random timeouts: the
-//! first at once, the others a step later each. The voting regions come in their order. Among equals, the order differs
-//! between groups, so that the groups of a lost node spread over the others. A campaign begins with a pre-vote, which
-//! changes nothing (Ongaro, *Consensus: Bridging Theory and Practice*, section 9.6).
+//! first at once, the others a step later each. Voters in more preferred regions go first. Within a region, the order
+//! differs between groups, so that the groups of a lost node spread over the others. A campaign begins with a pre-vote,
+//! which changes nothing (Ongaro, *Consensus: Bridging Theory and Practice*, section 9.6).
 //!
 //! A node that sees a live leader votes for no other, and follows no other that it has not voted
 //! for. So a node that was cut off does not disturb the group when it comes back, and a compromised
@@ -79,17 +79,18 @@ impl ElectionTimer {
         // Time for the votes of an election to be given and synced, and for the voters to hear of its result.
         let voters = metrics.membership_config.voter_ids();
         let round_trip = group.liveness.round_trip_among(voters, |round_trip| round_trip.mean);
-        let election = group.node_timeout() / 2 + 3 * round_trip;
+        let election_time = group.node_timeout() / 2 + 3 * round_trip;
         if has_voted {
-            self.turns_from = Some(now + election * 2u32.pow(self.elections.min(DOUBLINGS_MAX)));
+            self.turns_from =
+                Some(now + election_time * 2u32.pow(self.elections.min(DOUBLINGS_MAX)));
             self.elections += 1;
         }
         // After a restart, this node knows the log time only once it has caught up with a leader. The target of a split
         // has no log time before its first term.
         let lacks_log_time = group.current_at().is_none() && metrics.current_term > 0;
         let priority = if lacks_log_time { ElectionPriority::Low } else { priority };
-        // In this time, the request for a vote arrives from a voter whose turn it was.
-        let step = election / 2;
+        // One step is long enough for the previous voter's vote request to arrive.
+        let step = election_time / 2;
         let turns_from = *self.turns_from.get_or_insert(now);
         let mut turn = turns_from + step * position(group, metrics, priority);
         if group.liveness.leader_of(group.id).is_some() {
@@ -114,7 +115,7 @@ fn may_campaign(group: &Group, metrics: &RaftMetrics<TypeConfig>) -> bool {
 async fn campaign(group: Arc<Group>, last: Vote) {
     let term = last.leader_id.term + 1;
     let requests = group.vote_requests.load(Ordering::Relaxed);
-    let is_first =
+    let is_only_candidate =
         || group.voted_for() == last && group.vote_requests.load(Ordering::Relaxed) == requests;
     let rpc = VoteRequest::new(Vote::new(term, group.me), group.log.last());
     let would_vote = |voter| {
@@ -123,8 +124,8 @@ async fn campaign(group: Arc<Group>, last: Vote) {
         let response = group.pool.call(voter, request, group.liveness.timeout(voter));
         async { response.await.is_ok_and(|response| response.vote_granted) }
     };
-    let quorums = group.raft_metrics().membership_config.membership().get_joint_config().clone();
-    if group.quorum_agrees(&quorums, would_vote).await && is_first() {
+    let voter_sets = group.raft_metrics().membership_config.membership().get_joint_config().clone();
+    if group.quorum_agrees(&voter_sets, would_vote).await && is_only_candidate() {
         tracing::info!(shard = %group.name(), term, "starting an election");
         // `maintenance` reports groups that have stopped.
         let _ = group.raft.trigger().elect(false).await;

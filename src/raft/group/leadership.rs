@@ -26,7 +26,7 @@ use crate::{
     },
 };
 
-/// Time for a voter to reply, besides its timeout.
+/// Extra time that a voter has to reply, on top of its liveness timeout.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum number of entries that a node may be behind when it becomes the leader. It gets them
@@ -40,13 +40,12 @@ pub(crate) struct GetApplied {
 }
 
 impl Group {
-    /// Waits until a quorum has confirmed that this node leads, and until this replica reflects
-    /// everything that was answered before. Returns Raft's read index: any replica that has applied it reflects the
-    /// same.
+    /// Performs a ReadIndex check: waits until a quorum has confirmed this leader and this replica has applied the read
+    /// index. Returns that index. Any replica that has applied it can serve a linearizable read.
     ///
     /// openraft's round carries the commit index to all replicas, so they need not wait for a later heartbeat.
     pub(crate) async fn confirm_leadership(&self) -> Result<LogIndex, LeaderError> {
-        // openraft brings the state up to date, the other call confirms leadership.
+        // `ensure_linearizable` waits until the read index is applied. `is_followed_by_quorum` confirms leadership.
         let applied =
             self.raft.ensure_linearizable(ReadPolicy::ReadIndex).map_err(|error| match error {
                 RaftError::APIError(LinearizableReadError::ForwardToLeader(forward)) => {
@@ -60,7 +59,7 @@ impl Group {
             if is_followed { Ok(()) } else { Err(LeaderError::NotLeader { leader: None }) }
         });
         let (read_log_id, ()) = try_join(applied, confirmed).await?;
-        // This comes last, because Raft counts the entries that a damaged replica skips as applied.
+        // Check integrity last: a damaged replica skips entries, but Raft still counts them as applied.
         if !self.integrity.may_serve().await {
             return Err(LeaderError::NotLeader { leader: None });
         }
@@ -94,7 +93,7 @@ impl Group {
             let voters = state.membership_state.effective().membership().get_joint_config().clone();
             (*state.vote_ref(), voters)
         });
-        let Ok((vote, quorums)) = known.await else { return false };
+        let Ok((vote, voter_sets)) = known.await else { return false };
         // After a transfer of leadership, another node may be about to lead.
         if !vote.is_committed()
             || vote.leader_id.node_id != self.me
@@ -102,21 +101,22 @@ impl Group {
         {
             return false;
         }
-        self.quorum_agrees(&quorums, |voter| self.is_followed_by(voter, vote)).await
+        self.quorum_agrees(&voter_sets, |voter| self.is_followed_by(voter, vote)).await
     }
 
-    /// Asks all other voters at once, until those that agree are a majority in each set of `quorums` with this node.
+    /// Asks all other voters concurrently. Returns true as soon as this node and the voters that agree form a majority
+    /// in every voter set.
     pub(super) async fn quorum_agrees<F: Future<Output = bool>>(
         &self,
-        quorums: &[BTreeSet<NodeId>],
+        voter_sets: &[BTreeSet<NodeId>],
         ask: impl Fn(NodeId) -> F,
     ) -> bool {
         let mut agreeing = BTreeSet::from([self.me]);
-        let voters: BTreeSet<NodeId> = quorums.iter().flatten().copied().collect();
+        let voters: BTreeSet<NodeId> = voter_sets.iter().flatten().copied().collect();
         let others = voters.into_iter().filter(|voter| *voter != self.me);
         let mut replies: FuturesUnordered<_> =
             others.map(|voter| ask(voter).map(move |agrees| (voter, agrees))).collect();
-        while !is_quorum(|voter| agreeing.contains(&voter), quorums) {
+        while !is_quorum(|voter| agreeing.contains(&voter), voter_sets) {
             match replies.next().await {
                 Some((voter, true)) => {
                     agreeing.insert(voter);

@@ -37,7 +37,7 @@ pub(crate) struct Ping;
 pub(crate) type Leads = BTreeMap<ShardId, Option<ReadPoint>>;
 
 /// What a leader tells its followers so that they know how stale they are: a replica that has applied the entry
-/// `index` reflects all requests that were answered until `ago_ms` ago.
+/// `index` has every write that was acknowledged more than `ago_ms` ago.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct ReadPoint {
     pub(crate) index: u64,
@@ -156,7 +156,7 @@ struct PeerLiveness {
     round_trip: RoundTrip,
     leads: Leads,
     cannot_lead: bool,
-    /// The route to it according to the last log line; none if it was lost.
+    /// The route to the peer that was last logged, or `None` if the peer was logged as lost.
     reported: Option<RelayRoute>,
 }
 
@@ -195,8 +195,8 @@ impl Liveness {
         Duration::from_micros(self.round_trip.load(Ordering::Relaxed))
     }
 
-    /// Like [`Self::round_trip`], but only among `nodes`, and by the `statistic` of their estimates that the caller
-    /// selects.
+    /// Like [`Self::round_trip`], but only among `nodes`. `statistic` selects which value of each estimate to use, such
+    /// as the mean.
     pub(crate) fn round_trip_among(
         &self,
         nodes: impl Iterator<Item = NodeId>,

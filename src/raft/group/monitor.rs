@@ -33,14 +33,14 @@ use crate::{
 const CHECK_EVERY: Duration = Duration::from_millis(25);
 /// Interval between the heartbeats of an idle leader.
 const HEARTBEAT_EVERY: Duration = Duration::from_secs(1);
-/// How long work may make no progress, besides the node timeout. With the election that follows, clients are served
-/// again within five seconds.
+/// How long work may stall, on top of the node timeout. With the election that follows, clients are served again within
+/// five seconds.
 const STALL_MAX: Duration = Duration::from_secs(2);
 /// How long a node lets others campaign first after a local alarm, which might return if it led again.
 const YIELD_AFTER_ALARM: Duration = Duration::from_secs(30);
 
-/// Monitors the groups for as long as the node runs. `groups_after` lists those that have started after the given
-/// number of others. On standby, this node lets others campaign first.
+/// Monitors the groups for as long as the node runs. `groups_after(n)` lists all groups except the first `n`, which is
+/// how the monitor finds new ones. On standby, this node lets others campaign first.
 pub(crate) async fn run(
     groups_after: impl Fn(usize) -> Vec<Arc<Group>>,
     liveness: Arc<Liveness>,
@@ -239,7 +239,8 @@ impl Monitor {
         let is_alone = metrics.membership_config.voter_ids().eq([group.me]);
         let is_confirmed = is_alone || unconfirmed_for <= Some(HEARTBEAT_EVERY + limit);
 
-        // On a slow link an entry may take longer, and another leader would not help. So an append must have failed.
+        // On a slow link an entry may take longer, and another leader would not help. So a stall raises an alarm only
+        // if appends have also failed.
         let accepts = |voter| is_responsive(voter) && group.followers.failure(voter).is_none();
         let stalled_for = self.commits.check(commit_status(metrics));
         let is_refused = stalled_for > limit && !group.has_quorum(accepts);
@@ -278,8 +279,8 @@ impl Monitor {
         is_outage && self.joined.elapsed() > group.outage_after()
     }
 
-    /// Whether this replica has not been up to date for a while, although it follows a leader. A new learner is left
-    /// out until it has caught up once, because it serves nobody before.
+    /// Whether this replica has not been up to date for a while, although it follows a leader. A new learner is exempt
+    /// until it has caught up once, because it serves no clients until then.
     fn is_behind(&mut self) -> bool {
         let group = &self.group;
         let is_old = |at: Instant| at.elapsed() > group.outage_after();

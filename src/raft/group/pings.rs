@@ -33,7 +33,8 @@ const PINGS_MAX: usize = 64;
 const FIRST_REPLY_TIME: Duration = Duration::from_secs(2);
 /// Pause between attempts to replace a link through other nodes with a direct one.
 const TRY_DIRECT_EVERY: Duration = Duration::from_secs(5);
-/// The pause doubles up to this while such links do not last that long, as on a path that drops only large packets.
+/// The pause doubles up to this limit as long as direct links keep failing within this time, as on a path that drops
+/// only large packets.
 const TRY_DIRECT_EVERY_MAX: Duration = Duration::from_secs(80);
 
 /// Called whenever a node replies, with the groups that it leads and the time at which it was asked.
@@ -106,8 +107,8 @@ impl Pinger {
         }
     }
 
-    /// Pings on a `link` through other nodes until that ends, or a direct one replaces it. That is tried after each
-    /// `pause`.
+    /// Pings on a `link` through other nodes until it closes or a direct link replaces it. Tries to connect directly
+    /// after each `pause`.
     async fn ping_relayed(&self, link: &Link, pause: Duration) {
         let mut pinging = pin!(self.ping(link));
         while timeout(pause, &mut pinging).await.is_err() {

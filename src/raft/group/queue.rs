@@ -124,8 +124,8 @@ impl<R> Receiver<R> {
         queue.push_back(next);
     }
 
-    /// Moves waiting commands to `gathered` until it is full; uploads only while it has fewer than `room` bytes of
-    /// them.
+    /// Moves waiting commands to `gathered` until it is full. Uploads are added only while `gathered` has fewer than
+    /// `room` bytes of uploads.
     ///
     /// One upload comes first and the others last, so that neither kind can keep the other out of an entry.
     pub(super) fn gather(&mut self, gathered: &mut Gathered<R>, room: usize) {
@@ -152,7 +152,7 @@ impl<R> Receiver<R> {
         *queued = Queued { commands: queued.commands - commands, bytes: queued.bytes - bytes };
     }
 
-    /// Gathers until there are `expected` commands, one has to stay behind, or the `end` comes.
+    /// Gathers commands until there are `expected` of them, a waiting command does not fit, or `end` completes.
     pub(super) async fn gather_until(
         &mut self,
         gathered: &mut Gathered<R>,

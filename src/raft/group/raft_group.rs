@@ -46,8 +46,8 @@ use crate::{
     transport::pool::PeerPool,
 };
 
-/// Time without a live leader after which the requests of a group fail at once, besides some round trips. Longer than
-/// an election, and than the interval between the heartbeats of an idle leader.
+/// Time without a live leader after which the requests of a group fail at once. A few round trips are added to it. It
+/// is longer than an election, and than the interval between the heartbeats of an idle leader.
 const OUTAGE_AFTER: Duration = Duration::from_secs(3);
 /// How long a comparison waits for voters that are behind.
 const COMPARISON_MAX: Duration = Duration::from_secs(20);
@@ -125,7 +125,8 @@ impl Freshness {
     /// `index`.
     fn note(&mut self, index: u64, at: Instant, applied: u64) {
         self.applied(applied);
-        // Later points wait, or a busy shard would never reach one. A former leader may have lied.
+        // Keep the pending read point until it is applied: if later ones replaced it, a busy shard would never reach
+        // any. A lower index does replace it, because a former leader may have sent a false one.
         if self.next.is_none_or(|(needed, _)| index < needed) {
             self.next = Some((index, at));
         }
@@ -185,8 +186,9 @@ impl Group {
         self.destination.borrow().leader()
     }
 
-    /// Waits for a `request` to `leader`, but not beyond the moment at which requests go to another node or an outage
-    /// begins. A leader with an alarm keeps its connections and may never reply, and dialling across a cut takes long.
+    /// Waits for a `request` to `leader`, but returns `None` as soon as another node becomes the leader or an outage
+    /// begins. A leader with an alarm keeps its connections and may never reply, and dialling across a network
+    /// partition takes long.
     pub(crate) async fn unless_replaced<T>(
         &self,
         leader: NodeId,
@@ -414,8 +416,8 @@ impl Group {
         quorum_at.is_some_and(|at| at.elapsed() <= self.outage_after())
     }
 
-    /// The time until which this replica reflects all answered requests. None if it has not caught up with a leader
-    /// since the node started.
+    /// A time such that this replica has every write that was acknowledged before it. None if it has not caught up with
+    /// a leader since the node started.
     pub(crate) fn current_at(&self) -> Option<Instant> {
         if let Some(point) = self.read_point() {
             self.note_read_point(point, Instant::now());

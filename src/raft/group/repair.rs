@@ -58,11 +58,13 @@ async fn keep_comparing(group: &Arc<Group>) {
     loop {
         let own = integrity.next_to_compare(confirmed.take()).await;
         if group.compare(own).await.verdict() == Verdict::Confirmed {
-            // A copy goes on comparing, even while it is idle, until it is a source of its own.
+            // A replica that was created from a snapshot keeps comparing, even while it is idle, until its checksum is
+            // independently confirmed.
             confirmed = (integrity.origin() == Origin::Independent).then_some(own);
             scrub.shutdown().await;
         } else if integrity.has_dissenters() && scrub.is_empty() {
-            // Two replicas need no third one if one of them finds that its records do not match its checksum.
+            // A scrub can break a tie between two replicas without a third: one of them may find that its records do
+            // not match its own checksum.
             let group = Arc::clone(group);
             scrub.spawn(async move { group.scrub(ScrubPace::Urgent, |_| {}).await });
         }

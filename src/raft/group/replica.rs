@@ -1,7 +1,7 @@
 //! How a node gets the state of a group, and how it gives it up.
 //!
 //! A snapshot is fetched by a task of its own, so it takes as long as it needs and outlives connections. The leader
-//! only asks again and again whether it is done.
+//! only polls for its completion.
 //!
 //! A node that is no longer a member *discards* its replica: it installs a snapshot of the leader without the
 //! records. For Raft this is a snapshot like any other, so the node keeps its vote, goes on voting, and knows that it
@@ -112,7 +112,8 @@ impl Replica {
     ) -> Result<Option<Vote>, String> {
         let mut result = {
             let mut slot = self.fetch.lock();
-            // Any member can name a high term, so that must not keep the followed leader waiting.
+            // Any member can claim a high term, so a fetch with a higher vote must not block the leader that this node
+            // follows.
             let is_followed = self.installer.raft.metrics().borrow_watched().vote == leader;
             let is_newer = |fetch: &&SnapshotFetch| {
                 fetch.is_running() && fetch.leader > leader && !is_followed

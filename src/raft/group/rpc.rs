@@ -20,8 +20,8 @@ impl Group {
     /// Refuses a leader that this node has not voted for while another one is alive.
     fn check_leader(&self, vote: &Vote) -> Result<(), String> {
         let leader = vote.leader_id;
-        if leader > self.voted_for().leader_id && elections::has_other_leader(self, leader.node_id)
-        {
+        let is_new_leader = leader > self.voted_for().leader_id;
+        if is_new_leader && elections::has_other_leader(self, leader.node_id) {
             return Err(format!("shard {} has another leader, which is alive", self.id));
         }
         Ok(())
@@ -39,7 +39,8 @@ impl Group {
     ///
     /// A leader that the voters have lost may still reach them with entries. Each voter's log would then have grown
     /// beyond the candidate's by the time that the request for its vote arrives, and no election would succeed. After
-    /// each such pause the log is open for as long, because a candidate may need entries before it can win.
+    /// each such pause the replica accepts entries for at least the same time, because a candidate may need entries
+    /// before it can win.
     fn hold_log(&self) {
         let mut since = self.log_held_since.lock();
         if since.is_none_or(|since| since.elapsed() > 2 * self.hold_time()) {
@@ -82,7 +83,7 @@ impl Group {
         self.raft.append_entries(rpc).await.map_err(|error| chain(&error))
     }
 
-    /// Whether this node grants `candidate` neither a vote nor a pre-vote, whatever its log has.
+    /// Whether this node denies `candidate` both votes and pre-votes, however up to date the candidate's log is.
     fn refuses_candidate(&self, candidate: NodeId) -> bool {
         elections::has_other_leader(self, candidate) || self.alarm() == Some(GroupAlarm::LogStalled)
     }

@@ -1,7 +1,7 @@
 //! Scrubs one replica: reads all its files and records, including those that no request touches.
 //!
-//! The records are verified against the replica's checksum, and that against the checksums of the voters. So each
-//! replica scrubs at its own time and pace, and yet its records are compared with those of the others.
+//! The records are verified against the replica's checksum, and that checksum is compared with those of the voters. So
+//! each replica scrubs at its own time and pace, and yet its records are compared with those of the others.
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,7 +22,7 @@ use crate::{
 
 /// The bytes of records that are read between two pauses.
 const STEP_BYTES: u64 = 4 << 20;
-/// The longest pause. A step that took very long has met a pause of the process or the disk.
+/// The longest pause. A step that took very long was probably held up by a pause of the process or the disk.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 
 /// How much of one thread's time a scrub takes. A busy disk slows each step, and so lengthens the pause after it.

@@ -128,7 +128,7 @@ impl Group {
         let mut hint = None;
         loop {
             let result = match hint.take().or_else(|| self.destination()) {
-                // A transfer replaces the leader itself, and its reply says by which node.
+                // A transfer replaces the leader itself, so the request must not be cancelled when the leader changes.
                 Some(leader) if matches!(change, GroupChange::TransferLeadership { .. }) => {
                     self.ask_for(change, leader, deadline).await
                 }
@@ -210,8 +210,8 @@ impl Group {
         }
     }
 
-    /// Takes no further step once this node knows of another placement of the shard. The node that has asked for the
-    /// change cannot cancel it, and it could undo the next one.
+    /// Takes no further step once this node knows of another placement of the shard. The node that asked for the change
+    /// cannot cancel it, and an outdated change could undo the next one.
     async fn set_members_while_planned(
         &self,
         to: &Replicas,
@@ -280,8 +280,8 @@ impl Group {
         Ok(())
     }
 
-    /// Lets one of the `wanted` voters lead if this node is none of them, and one of them votes already. The change
-    /// must then continue on that leader.
+    /// If this node is not among the `wanted` voters, transfers leadership to one of them that is a voter already. The
+    /// change must then continue on that leader.
     async fn transfer_unless_among(&self, wanted: &BTreeSet<NodeId>) -> Result<(), ChangeFailure> {
         if wanted.contains(&self.me) {
             return Ok(());

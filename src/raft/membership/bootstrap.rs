@@ -5,8 +5,8 @@
 //! initializes the membership group and the only shard. After a restart it continues where it stopped. There is no
 //! timeout: the log says which nodes are missing.
 //!
-//! Only an operator forms a cluster, so that nodes whose disks are not mounted never do. All nodes are
-//! asked first, which changes nothing on them. Each disk can take part in one attempt only.
+//! Only an operator forms a cluster, so that nodes whose disks are not mounted never form a new, empty one by accident.
+//! All nodes are asked first, which changes nothing on them. Each disk can take part in one attempt only.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

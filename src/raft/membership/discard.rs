@@ -1,6 +1,6 @@
 //! Frees the disk of the replicas that have moved to other nodes.
 //!
-//! This node's replica of the membership only says when to ask, because it may be old, for example after a power
+//! This node's replica of the membership only triggers an attempt, because it may be stale, for example after a power
 //! cut. Whether a replica may go follows from the state of its own group; see
 //! [`Replica::discard`](crate::group::replica::Replica::discard).
 
@@ -26,7 +26,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Failures are normal for a while, because a node is a member until the move has finished.
 const WARN_AFTER: Duration = Duration::from_secs(600);
 
-/// Asks the leader of a shard for its vote and the header of its state, after a new entry.
+/// Asks the leader of a shard to commit an empty entry, and then to return its vote and the header of its state.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct GetHeader {
     pub(crate) shard: ShardId,

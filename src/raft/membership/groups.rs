@@ -159,8 +159,8 @@ impl Groups {
         match self.membership.state().shards.get(&group.id) {
             // After a power cut, the membership on this node may be older than the move.
             _ if group.replica.is_discarded() => false,
-            // A move ends without a learner that is lost, so only the replica itself knows whether it is complete. One
-            // that is being replaced serves until the new one does.
+            // A move ends without a learner that is lost, so only the replica itself knows whether it is complete. A
+            // learner that is being replaced keeps serving until its successor is ready.
             Some(Placement { current, .. }) if current.learners.contains(&self.me) => {
                 group.has_joined()
             }
@@ -204,7 +204,7 @@ impl Groups {
         state.shards.get(&shard).is_none_or(|placement| placement.includes(self.me))
     }
 
-    /// Notes that `node` is alive and leads the groups `led`, as it said when it was `asked`.
+    /// Records that `node` leads the groups `led`, according to its reply to a ping that was sent at `asked`.
     pub(crate) fn note_leader(&self, node: NodeId, led: &Leads, asked: Instant) {
         for (id, point) in led {
             let Some(group) = self.get(*id) else { continue };

@@ -1,8 +1,8 @@
 //! Which nodes may get replicas, and whose replicas are rebuilt elsewhere.
 //!
-//! Every node judges this from its own pings, and nothing of it is replicated. The judgement of the membership group's
-//! leader is the one that moves replicas. A wrong one costs a copy, but never safety, because voters change only
-//! through joint consensus. See ADR 25.
+//! Every node judges this from its own pings, and nothing of it is replicated. Only the judgement of the membership
+//! group's leader moves replicas. A wrong judgement causes a needless copy, but is never unsafe, because voters change
+//! only through joint consensus. See ADR 25.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -40,7 +40,7 @@ impl Health {
     }
 }
 
-/// The health of all members at one moment. A A node that is not listed is up and has room.
+/// The health of all members at one moment. A node that is not listed is up and has room.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct ClusterHealth {
     pub(crate) nodes: BTreeMap<NodeId, Health>,

@@ -7,9 +7,9 @@
 //! then it gets only these replies. While there is no cluster at these addresses, an operator can form
 //! one.
 //!
-//! A certificate can be enough instead of an operator. Then a node with a new disk also replaces the
-//! member that had the same certificate, once that is lost. It must not use that member's id, which
-//! has voted, and so gets the next one; see [`NodeId::place`].
+//! A cluster can also admit nodes by their certificate, without an operator. A node with a new disk then replaces the
+//! member that had the same certificate, once that member is lost. Because the old member has voted under its id, the
+//! new node gets the next id; see [`NodeId::place`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -45,8 +45,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 const LOG_EVERY: Duration = Duration::from_secs(60);
 /// How often a member that is refused asks the others whether they refuse it too.
 const CONFIRM_EVERY: Duration = Duration::from_secs(5);
-/// A node that more members refuse than accept stops after this time, even if they are not a quorum of the members that
-/// it knows. They may lie, so the node may be started again.
+/// If more members refuse this node than accept it, it stops after this time, even if those that refuse it are not a
+/// quorum. They may lie, so the node may be started again.
 const REFUSED_MAX: Duration = Duration::from_secs(10 * 60);
 /// A node that all known members refuse stops after this shorter time.
 const ALL_REFUSE_MAX: Duration = Duration::from_secs(10);
@@ -96,7 +96,7 @@ struct Replies {
 }
 
 impl Replies {
-    /// Addresses of the members, as they were named.
+    /// The peer addresses of the members that the replies list.
     fn members(&self) -> impl Iterator<Item = &String> {
         let lists = self.all().map(|reply| match reply {
             JoinReply::Members { members, .. } | JoinReply::Refused { members, .. } => members,
@@ -297,7 +297,7 @@ impl MembershipGroup {
     }
 
     /// Records that a node asks to join, and admits it if its certificate is enough. Returns why it
-    /// is not admitted yet. Only the leader of the group can do more than that.
+    /// is not admitted yet. Only the leader of the group records and admits; other nodes only return the reason.
     async fn consider(
         &self,
         from: UnverifiedNode,
@@ -325,7 +325,12 @@ impl MembershipGroup {
                 && known.incarnation == *incarnation
                 && known.info.as_ref() == Some(info)
         });
-        if !self.leads() || is_recorded && !needs_no_operator || !self.join_requests.is_due() {
+        let awaits_operator = is_recorded && !needs_no_operator;
+        if !self.leads() || awaits_operator {
+            return Ok(Some(waiting));
+        }
+        // Non-members must not be able to flood the log.
+        if !self.join_requests.is_due() {
             return Ok(Some(waiting));
         }
         if !is_recorded {
@@ -367,7 +372,7 @@ fn admission(
         if !is_lost(member) {
             return Err(NotAMember::SameCertificate { node, member });
         }
-        // The active one is replacing the others.
+        // If several members share the certificate, replace the active one: it is already replacing the others.
         let is_active = state.active().any(|active| active == member);
         old = old.max(Some((is_active, member)));
     }

@@ -32,8 +32,8 @@ use crate::{
     membership::health::{ClusterHealth, Health},
 };
 
-/// Maximum number of shards that are repaired at the same time, of those whose voters change for another reason, and of
-/// those that get new learners.
+/// Maximum number of concurrent moves. It applies to each kind of move: repairs, other changes of voters, and new
+/// learners.
 pub(crate) const MOVES_MAX: usize = 2;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -47,8 +47,9 @@ pub(crate) struct Move {
 
 /// The next change of placement; none while the maximum number is in progress.
 ///
-/// Repairs come first, then other moves of voters, then learners. No kind waits for a later one or counts it, so a slow
-/// copy that only balances the load cannot keep a shard from getting its voters back.
+/// Repairs come first, then other moves of voters, then learners. A move never waits for less urgent ones, and these do
+/// not count towards its limit, so a slow copy that only balances the load cannot keep a shard from getting its voters
+/// back.
 pub(crate) fn next_move(state: &ClusterState, health: &ClusterHealth) -> Option<Move> {
     let planner = Planner::new(state, health);
     planner.unblock().or_else(|| planner.move_voters()).or_else(|| planner.move_learners())
@@ -221,8 +222,9 @@ impl<'a> Planner<'a> {
     /// One of the `hops` that takes a follower from a node that has more than its share of the work, because it both
     /// holds and leads more than another. Leading a shard counts as much as holding it (ADR 25).
     ///
-    /// It looks at the best leaders instead of the current ones, so that no election causes a copy. Each such move
-    /// makes the best leaders better, so these moves end. But the best can be found only if all shards weigh the same.
+    /// It uses the optimal assignment of leaders instead of the current one, so that an election never causes a copy.
+    /// Each such move improves the optimum, so the moves come to an end. But the optimum can be found only if all
+    /// shards weigh the same.
     fn follower_to_move(&self, hops: &[Hop]) -> Option<Hop> {
         let state = self.state;
         let count = state.shard_count();
@@ -231,13 +233,16 @@ impl<'a> Planner<'a> {
             return None;
         }
         let leaders = leaders::best(state);
-        let held = &self.allocator.load;
-        let led = leaders::load(state, &leaders);
-        let work = |node: &NodeId| usize::from(held.of(*node) + led.of(*node));
+        let voter_load = &self.allocator.load;
+        let leader_load = leaders::load(state, &leaders);
+        let work = |node: &NodeId| usize::from(voter_load.of(*node) + leader_load.of(*node));
         let share = self.active.iter().map(work).sum::<usize>().div_ceil(self.active.len());
         let relieves = |&Hop { shard, from, to, .. }: &Hop| {
             let is_follower = leaders.get(&shard) != Some(&from);
-            is_follower && work(&from) > share && held.gap(from, to) > 0 && led.gap(from, to) > 0
+            is_follower
+                && work(&from) > share
+                && voter_load.gap(from, to) > 0
+                && leader_load.gap(from, to) > 0
         };
         hops.iter().copied().find(relieves)
     }

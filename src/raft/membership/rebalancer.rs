@@ -86,7 +86,7 @@ pub(crate) struct Rebalancer {
 pub(super) struct Backoff {
     /// For a shard and a node, the time of the last transfer and the pause after it.
     transfers: BTreeMap<(ShardId, NodeId), (Instant, Duration)>,
-    /// The shards whose leader has them from a transfer that balanced the load.
+    /// The shards whose current leader got its leadership from a transfer that balanced the load.
     passed_on: BTreeMap<ShardId, PassedOn>,
     voting_regions: Vec<String>,
 }
@@ -144,7 +144,8 @@ impl Backoff {
         self.transfers.insert((shard, to), (Instant::now(), pause));
     }
 
-    /// Forgets the transfers that have held, and all transfers when the operator changes the voting regions.
+    /// Forgets the transfers that did not have to be repeated, and all transfers when the operator changes the voting
+    /// regions.
     pub(super) fn forget(&mut self, state: &ClusterState) {
         self.transfers.retain(|_, (at, pause)| at.elapsed() < *pause + 3 * SETTLE_TIME);
         if self.voting_regions != state.voting_regions {
@@ -296,7 +297,7 @@ impl Rebalancer {
         health: &ClusterHealth,
     ) {
         let GroupMembers { voters: current, all: nodes, incoming } = membership.group.members();
-        // A joint consensus is finished first, because its two sets of voters cannot be planned from as one.
+        // A joint consensus is finished first, because the planner needs a single set of voters.
         let is_joint = incoming.is_some();
         let voters = incoming.unwrap_or_else(|| plan::membership_voters(state, health, &current));
         let all: BTreeSet<NodeId> = state.admitted().collect();
@@ -412,7 +413,7 @@ async fn outdated(groups: &Groups, id: ShardId, to: &Replicas) {
         let _ = groups.membership.watch().wait_for(|state| is_replaced(state)).await;
         return;
     }
-    // The membership has no stored target, so its change is outdated when what it was planned from changes.
+    // The membership has no stored target, so its change is outdated when the inputs of its plan change.
     let inputs = || {
         let state = groups.membership.state();
         (state.voting_regions.clone(), BTreeSet::from_iter(state.active()), groups.lost())

@@ -1,9 +1,9 @@
 //! Backups of the users in a range of hashes.
 //!
-//! The caller names a hash, and gets the users from the start of their shard's range up to there, from one view of a
-//! replica. It then asks again for those below that start. So it gets each hash once, however the shards split
-//! meanwhile, and a split never waits for a backup. Splits move users from the lowest hash up; a backup that went the
-//! same way would follow a split to its end, round by round.
+//! The caller passes a user hash. From one view of a replica, it gets the users between the start of the owning shard's
+//! range and that hash. It then asks again for the hashes below that start. So it gets each hash once, however the
+//! shards split meanwhile, and a split never waits for a backup. Splits move users from the lowest hash up; a backup
+//! that went the same way would follow a split to its end, round by round.
 //!
 //! A backup contains every command for its users that was answered before it was requested. It needs little memory,
 //! whatever its size. A node that has no replica of the users pulls the chunks from the nearest one.

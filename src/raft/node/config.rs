@@ -19,7 +19,8 @@ use crate::{
 /// The configuration of a node. The server reads it from files, flags and the environment.
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
-    /// The [place](NodeId::place) of the node. With another disk, it may get another id.
+    /// The configured id of the node, which is its [place](NodeId::place). A node that starts with a new disk may get a
+    /// new id in the same place.
     pub node: NodeId,
     /// The name of the cluster. Nodes of another cluster are refused.
     pub cluster: String,

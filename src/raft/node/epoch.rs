@@ -1,8 +1,9 @@
-//! Finds out the cluster's epoch on a node that has no replica with users.
+//! Finds out the cluster's epoch on a node that has no replica with users. The epoch increases with each restore from a
+//! backup, and is unrelated to the Raft term.
 //!
-//! Other nodes see that in their replicas. This one needs it too: it names the epoch in each reply, and with
-//! `cluster.starts_from = "backup"` it serves nobody until it knows that the restore is over. It asks the first shard,
-//! which has the highest hashes and is therefore the last to finish a restore.
+//! Other nodes read the epoch from their replicas. This node needs it too: it sends the epoch in each response, and
+//! with `cluster.starts_from = "backup"` it serves nobody until it knows that the restore is over. It asks the first
+//! shard, which has the highest hashes and is therefore the last to finish a restore.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,13 +22,22 @@ pub(crate) async fn learn(groups: Arc<Groups>) {
         sleep(CHECK_EVERY).await;
         let first = groups.shards.first();
         let is_known = is_final && !groups.metas.status().is_being_restored;
-        if is_known || groups.metas.has_any() || first.group.destination().is_none() {
+        if is_known {
+            continue;
+        }
+        let has_local_replica = groups.metas.has_any();
+        if has_local_replica {
+            continue;
+        }
+        let has_leader = first.group.destination().is_some();
+        if !has_leader {
             continue;
         }
         let read = routing::read_meta(&groups, first, Instant::now() + READ_TIMEOUT).await;
         let Ok(meta) = read else { continue };
         groups.metas.record_remote(meta.origin);
         is_final = match meta.origin {
+            // A restore can begin only in a shard that has never been used.
             ShardOrigin::New => meta.is_used,
             ShardOrigin::BeingRestored { .. } => false,
             ShardOrigin::Restored { .. } => true,

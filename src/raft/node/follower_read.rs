@@ -2,9 +2,11 @@
 //!
 //! Clients compare the answers of two nodes, which is worth nothing if both repeat what the leader says. So a follower
 //! or learner gets only an index from the leader (Raft's ReadIndex), waits until it has applied that entry, and reads
-//! its own replica. If it has none, or that lags or is damaged, two other replicas must give the same answer.
+//! its own replica. If it has no replica, or its replica lags or is damaged, two other replicas must give the same
+//! answer.
 //!
-//! Whatever one node replies, it can only make the read fail, or make it as old as the honest replica that answers.
+//! A single lying node can therefore only make the read fail, or make the result as stale as the honest replica that
+//! answers.
 
 use std::time::Duration;
 
@@ -21,7 +23,7 @@ use crate::{
 
 /// How long a read waits for one replica before it asks the others, too.
 const HEDGE_AFTER: Duration = Duration::from_millis(100);
-/// How long a read waits for a replica to apply an entry. The leader may have named one that does not exist.
+/// How long a read waits for a replica to apply an entry. The leader may have sent an index that does not exist.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An answer, and the index of the last entry in the state that gave it.
@@ -115,11 +117,12 @@ impl FollowerRead<'_> {
             }
             answers.push((answer, index));
         }
-        // While a pool is being drained, no two replicas may ever be read in the same state.
-        let follows_another = |(later, _): &&Answer| {
+        // While one-time prekeys are fetched rapidly, every replica may be read in a different state. So also accept an
+        // answer that differs from another one only by such fetches.
+        let is_later_state_of_another = |(later, _): &&Answer| {
             answers.iter().any(|(earlier, _)| differs_only_by_fetches(earlier, later))
         };
-        answers.iter().find(follows_another).cloned().ok_or(LeaderError::Unknown)
+        answers.iter().find(is_later_state_of_another).cloned().ok_or(LeaderError::Unknown)
     }
 
     async fn read_leader(&self) -> Result<Answer, LeaderError> {
@@ -154,7 +157,10 @@ pub(super) async fn read_applied(
         // A fault stops the node by itself.
         shard.query_replica(query).await.ok()?
     };
-    let (answer, applied) = timeout(APPLY_TIMEOUT, read).await.ok()??;
+    let Ok(Some((answer, applied))) = timeout(APPLY_TIMEOUT, read).await else {
+        // The replica did not catch up in time, or cannot serve reads.
+        return None;
+    };
     // A repair may have installed an older state meanwhile.
     (applied >= index).then_some((answer, applied))
 }

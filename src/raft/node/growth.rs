@@ -1,4 +1,4 @@
-//! Decides when shards split, and says how far they are.
+//! Decides when shards split, and reports the progress of splits.
 //!
 //! The leader of the membership group begins one split after the other until there are as many shards as wanted, and
 //! records when each has finished. In between, the source's leader moves the users (`split`). A split cannot be
@@ -135,17 +135,17 @@ impl Growth {
     pub(crate) fn status(&self) -> Option<SplitStatus> {
         let state = self.groups.membership.state();
         let split = state.split();
-        let has = state.shard_count();
+        let shard_count = state.shard_count();
         let due_in = self.due_in(&state);
         let fitting = due_in.map_or(0, |_| state.shards_that_fit());
         let shards_wanted = state.growth.shards_wanted.max(fitting);
-        if split.is_none() && shards_wanted <= has {
+        if split.is_none() && shards_wanted <= shard_count {
             return None;
         }
         let reports = self.live_reports();
         let obstacle = match (split, due_in) {
             (Some(split), _) => self.check_may_release(&state, split).err(),
-            (None, Some(time)) if state.growth.shards_wanted <= has => {
+            (None, Some(time)) if state.growth.shards_wanted <= shard_count => {
                 check_nodes(&state, &reports).err().or(Some(Obstacle::NotDue(time.as_secs())))
             }
             (None, _) => self.next_split(&state).err(),
@@ -162,7 +162,7 @@ impl Growth {
             None if has_no_leader => Some(Obstacle::NoMembershipLeader),
             obstacle => obstacle,
         };
-        let shards = has - u16::from(split.is_some());
+        let shards = shard_count - u16::from(split.is_some());
         let postponed = obstacle.map(|obstacle| obstacle.to_string());
         Some(SplitStatus { shards, shards_wanted, running, postponed })
     }
@@ -224,14 +224,14 @@ impl Growth {
             return Err(Obstacle::Moving(*shard));
         }
         self.check_leader(split.source)?;
-        // The engine needs as much again while it compacts, and the log has the newest part.
+        // The newest data is also in the log, and compaction temporarily doubles the space that is needed.
         let bytes = bytes_to_move(split, &reports);
         check_disks(&on, &reports, 2 * (bytes + bytes.min(LOGGED_MAX_BYTES)))?;
         Ok(Some((split, on)))
     }
 
-    /// Fails if the running `split` should release no more users now. A A lost node does not pause the split, as long
-    /// as both shards have a quorum.
+    /// Fails if the running `split` should release no more users now. A lost node does not pause the split, as long as
+    /// both shards have a quorum.
     pub(crate) fn check_may_release(
         &self,
         state: &ClusterState,
@@ -295,8 +295,8 @@ fn adopted(reports: &LiveReports, Split { target, range, .. }: Split) -> u64 {
     ends.max().unwrap_or_default().clamp(range.start, range.end)
 }
 
-/// Fails if a member is draining, is lost, has a local alarm, or does not reach another one. The last matters for
-/// safety too: voters must have connected to each other before they vote, so that they would recognize another disk
+/// Fails if a member is draining, is lost, has a local alarm, or does not reach another one. Connectivity also matters
+/// for safety: voters must have connected to each other before they vote, so that they would recognize another disk
 /// under the same id (ADR 6).
 fn check_nodes(state: &ClusterState, reports: &LiveReports) -> Result<(), Obstacle> {
     if let Some(node) = state.draining() {
@@ -316,7 +316,8 @@ fn check_nodes(state: &ClusterState, reports: &LiveReports) -> Result<(), Obstac
         {
             return Err(Obstacle::Unconnected(*node, other));
         }
-        // A node whose disk hangs still passes requests on, but it could not start the new shard's group for that.
+        // A node whose disk hangs can still forward requests, but it could not start the new shard's group, which it
+        // needs to forward them.
         if let Some(local) = report.group_alarms.iter().find(|reported| reported.alarm.is_local()) {
             return Err(Obstacle::Unhealthy(*node, local.alarm.clone()));
         }

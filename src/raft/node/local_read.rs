@@ -22,13 +22,13 @@ pub struct LocalRead {
     pub shard: ShardId,
     /// The index of the last entry that the replica had applied.
     pub index: LogIndex,
-    /// The replica reflects all requests that were answered before this time. None if it has not caught up with a
-    /// leader since its node started.
+    /// The replica has every write that was acknowledged before this time. None if it has not caught up with a leader
+    /// since its node started.
     pub as_of: Option<TimestampMs>,
     pub leader: Option<NodeId>,
-    /// Whether this node leads the shard and has applied all entries of earlier leaders. Then its replica reflects
-    /// every answered request, unless another leader was elected, and in that case it commits nothing more. So a
-    /// command can be prepared from the answer without a round to the quorum.
+    /// Whether this node leads the shard and has applied all entries of earlier leaders. If so, a command can be
+    /// prepared from this read without a quorum round trip. Either the replica has every acknowledged write, or this
+    /// node has been deposed and cannot commit the command.
     #[serde(skip)]
     pub is_from_own_leader: bool,
 }
@@ -55,11 +55,13 @@ impl Node {
     /// A [`Fault`] of the disk, which stops the node.
     pub async fn query_local(&self, query: &Query) -> Result<Option<LocalRead>, Fault> {
         let groups = &self.inner.groups;
-        let Ok((likely, other)) = shards_for(groups, query) else { return Ok(None) };
-        match (read(groups, likely, query).await?, other) {
-            (None, Some(other)) => read(groups, other, query).await,
-            (read, _) => Ok(read),
+        // During a split, either of two shards may own the user.
+        let Ok((likely_owner, other_owner)) = shards_for(groups, query) else { return Ok(None) };
+        if let Some(found) = read(groups, likely_owner, query).await? {
+            return Ok(Some(found));
         }
+        let Some(other_owner) = other_owner else { return Ok(None) };
+        read(groups, other_owner, query).await
     }
 
     /// Reads from this node's replica, or from the nearest one if it has none. None if no replica
@@ -76,8 +78,8 @@ impl Node {
         self.query_stale(query, Remote::Nearest, deadline).await
     }
 
-    /// Reads from this node's replica, or from two others that agree if it has none. So a client can count the answer
-    /// as this node's own (ADR 27).
+    /// Reads from this node's replica, or from two others that agree if it has none. One faulty replica therefore
+    /// cannot make this node repeat a false answer, and a client can treat this node as an independent source (ADR 27).
     ///
     /// # Errors
     ///
@@ -103,8 +105,8 @@ impl Node {
             return Ok(Some(read));
         }
         let groups = &self.inner.groups;
-        let Ok((likely, other)) = shards_for(groups, query) else { return Ok(None) };
-        for shard in [likely].into_iter().chain(other) {
+        let Ok((likely_owner, other_owner)) = shards_for(groups, query) else { return Ok(None) };
+        for shard in [likely_owner].into_iter().chain(other_owner) {
             let read = match remote {
                 Remote::Nearest => read_nearest(groups, shard, query, deadline).await,
                 Remote::TwoThatAgree => read_two(groups, shard, query, deadline).await,
@@ -166,7 +168,10 @@ async fn read_remote(
         return None;
     }
     let request = ReadReplica { shard: shard.id(), query: query.clone() };
-    let read = groups.pool.call(node, request, left).await.ok()??;
+    let Ok(Some(read)) = groups.pool.call(node, request, left).await else {
+        // The call failed, or the node has no replica that can answer.
+        return None;
+    };
     Some(LocalRead { shard: shard.id(), leader: shard.group.destination(), ..read })
 }
 
@@ -176,7 +181,11 @@ pub(crate) async fn read(
     shard: &Shard,
     query: &Query,
 ) -> Result<Option<LocalRead>, Fault> {
-    if !groups.hosts(&shard.group) || groups.pool.refused().is_some() {
+    if !groups.hosts(&shard.group) {
+        return Ok(None);
+    }
+    let is_excluded_from_cluster = groups.pool.refused().is_some();
+    if is_excluded_from_cluster {
         return Ok(None);
     }
     let as_of = shard.current_as_of();

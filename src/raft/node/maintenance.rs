@@ -115,7 +115,8 @@ fn delete_outdated(
     }))
 }
 
-/// Deletes expired records of the shards that this node leads. In a busy shard, its commands do so.
+/// Deletes expired records of the shards that this node leads. It proposes an empty entry for this; in a busy shard,
+/// the ordinary entries delete them.
 async fn delete_expired(groups: &Groups) {
     let led = groups.shards.iter().filter(|shard| shard.group.leader() == Some(groups.me));
     // The next round tries again.

@@ -44,7 +44,8 @@ pub(crate) struct Purger {
     entries_kept: u64,
     /// An entry is purged when its age is between this and twice this.
     age_max: Duration,
-    /// The last entry of each group at some time. It is purged when that is long enough ago.
+    /// For each group, an applied index and the time at which it was noted. The log is purged up to that index once the
+    /// mark is old enough.
     marks: BTreeMap<ShardId, (u64, Instant)>,
     /// Whether purged entries are still on disk.
     is_erasing_due: bool,
@@ -126,10 +127,8 @@ impl Purger {
                 self.marks.entry(group.id).or_insert_with(|| (applied, Instant::now()));
             let age = since.elapsed();
             let is_needed = !all_follow(&self.groups, group) || waiting_for(group, last).is_some();
-            if group.integrity.forbids_deleting()
-                || age < self.age_max
-                || age < KEPT_FOR_VOTERS && is_needed
-            {
+            let is_kept_for_followers = is_needed && age < KEPT_FOR_VOTERS;
+            if group.integrity.forbids_deleting() || age < self.age_max || is_kept_for_followers {
                 continue;
             }
             if self.wal.entries(group.id).is_some_and(|(first, _)| first <= last) {

@@ -165,8 +165,8 @@ impl Node {
         Ok(outcome)
     }
 
-    /// Reads linearizably from the shard of the query's user. What clients compare between nodes comes from this node's
-    /// replica, or from two others that agree.
+    /// Reads linearizably from the shard of the query's user. Results that clients compare between nodes come from this
+    /// node's replica, or from two others that agree.
     pub async fn query(
         &self,
         query: &Query,

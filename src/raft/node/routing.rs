@@ -3,8 +3,8 @@
 //! Both are only guesses. A node that does not lead says so, and a shard checks its range in the same state in which it
 //! applies a command or answers a query. So a wrong guess costs time, but is never unsafe.
 //!
-//! The [`ShardMap`](oncekey_types::ShardMap) names the owner, except while that is the target of a running split.
-//! Then the user may still be at the source, or on the way. A node remembers the target's progress
+//! The [`ShardMap`](oncekey_types::ShardMap) gives the owner, unless that shard is the target of a running split. In
+//! that case the user may still be at the source, or in transit. A node remembers the target's progress
 //! ([`Shard::adopted`]), and corrects that whenever a shard refuses a user.
 
 use std::{
@@ -98,9 +98,10 @@ fn source_of<'a>(groups: &'a Groups, target: &Shard) -> &'a Arc<Shard> {
     source.unwrap_or(groups.shards.first())
 }
 
-/// Waits until a shard owns `hash`, after `refused` has said that it owns only `owned`.
+/// Waits until a shard owns `hash`, and returns that shard. `refused` is the shard that has just rejected the request,
+/// and `owned` is the range that it reported.
 ///
-/// It asks with reads, so that a request whose user is on the way writes no log entries meanwhile.
+/// It polls with reads, so that a request whose user is in transit writes no log entries meanwhile.
 pub(crate) async fn find_owner<'a>(
     groups: &'a Groups,
     hash: UserHash,
@@ -241,7 +242,8 @@ where
         let changed = destinations.wait_for(|now| *now != destination);
         let has_new_leader =
             hint.is_some() || timeout_at(pause.min(deadline), changed).await.is_ok();
-        if Instant::now() >= deadline || is_outage && !has_new_leader {
+        let is_outage_ongoing = is_outage && !has_new_leader;
+        if Instant::now() >= deadline || is_outage_ongoing {
             return Err(SubmitError::NoQuorum(shard.id()));
         }
     }

@@ -108,7 +108,7 @@ impl PeerService {
         Pong { leads, progress, neighbours, fitness: groups.fitness() }
     }
 
-    /// Refuses ids that no group can have, because each one that is named takes memory and a directory.
+    /// Refuses ids that no group can have, because each id that a peer asks about takes memory and a directory.
     fn integrity(&self, group: ShardId) -> Result<Arc<Integrity>, String> {
         if group != MEMBERSHIP_GROUP && group.0 >= limits::SHARDS_MAX {
             return Err(unknown_shard(group));

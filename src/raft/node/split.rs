@@ -5,8 +5,8 @@
 //! nothing from the old one.
 //!
 //! Requests for the users of a round wait until it ends, so rounds are short. The size of their records is
-//! measured beforehand. That of their retries is not, so each round also takes no more users than would have given the
-//! last one the right cost.
+//! measured beforehand. The size of their idempotency records is not, so the number of users is limited too: it is
+//! scaled by how far the previous round's cost was from the target.
 //!
 //! A round takes three round trips whatever its size, so it is larger the farther the voters are apart, and its parts
 //! go through a [`pipeline`], at a [`Pace`] that leaves the links to the clients.
@@ -112,7 +112,7 @@ impl<'a> Mover<'a> {
         let mover =
             Self { growth, blocking, split, source, target: groups.shards.get(split.target)? };
         let ownership = groups.metas.ownership(split.source)?;
-        // Users who are in transit must arrive, whatever keeps the next ones from starting.
+        // Users who were already released must reach the target, even if no further round may start.
         let has_work = !ownership.released().is_empty() || mover.may_release();
         (ownership.kept_from < split.range.end && has_work).then_some(mover)
     }
@@ -135,7 +135,8 @@ impl<'a> Mover<'a> {
         loop {
             let began = Instant::now();
             let adopted = target.owned.end.clamp(range.start, range.end);
-            // The last round's view is good enough to choose by, because a round may have any size.
+            // The previous round's view is recent enough to choose the end of this round, because a round may have any
+            // size.
             let rest = HashRange { start: adopted, end: range.end };
             let choose = move |view: &ShardView| {
                 split::end_of_round(&Records(view), rest, users, round_bytes)
@@ -161,7 +162,8 @@ impl<'a> Mover<'a> {
         }
     }
 
-    /// The distance between the voters of both shards. Load does not count, or it would make rounds longer still.
+    /// The unloaded round trip between the voters of both shards. Delays from load are left out, because they would
+    /// make rounds even longer.
     fn round_trip(&self) -> Duration {
         let groups = &self.growth.groups;
         let Split { source, target, .. } = self.split;

@@ -140,8 +140,8 @@ impl Node {
 
 const NEW_IDS_MAX: u32 = 3;
 
-/// If a member says that another disk has used the id of this new one, gives it the next id of its place.
-/// Does so only if a certificate is enough to join, and only [`NEW_IDS_MAX`] times, because a member may lie.
+/// Gives a new disk the next node id if a member reports that another disk has already used its current id. Does so
+/// only if a certificate is enough to join, and only [`NEW_IDS_MAX`] times, because a member may lie.
 async fn choose_id(
     config: &NodeConfig,
     disk: &mut OpenedDisk,

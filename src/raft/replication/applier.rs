@@ -181,7 +181,8 @@ impl Applier {
         if self.header.next_index() < self.next_from_raft {
             return Ok(true);
         }
-        // Raft takes the checkpoints that it has asked for meanwhile as done, and will purge the log up to them.
+        // Raft assumes that the checkpoints it requested during the repair were written, and will purge the log up to
+        // them.
         self.store.checkpoint()?;
         self.integrity.mark_replaced();
         Ok(false)

@@ -1,9 +1,9 @@
 //! Which followers of a group are catching up, so that their leader keeps its log for them.
 //!
 //! A follower that needs longer for a snapshot than the leader keeps its log would need another one, and so on for
-//! ever. So the log is kept for every follower that makes progress, however slowly. One that stops responding keeps
-//! this claim for as long as it had been catching up: a short outage does not waste a long transfer, and a node that
-//! simply went down has no claim. `node::purge` limits what this may cost.
+//! ever. So the log is kept for every follower that makes progress, however slowly. If a follower stops responding, the
+//! log is kept for as long again as it had been catching up. So a short outage does not waste a long transfer, and no
+//! log is kept for a node that was up to date when it went down. `node::purge` limits what this may cost.
 
 use std::{
     collections::BTreeMap,
@@ -51,7 +51,8 @@ struct Follower {
 }
 
 impl CatchUp {
-    /// Notes what a leader that has `applied` an entry sees of its followers. Forgets all others.
+    /// Records the progress of the followers in `seen`, and forgets all other nodes. `applied` is the leader's last
+    /// applied index.
     pub(crate) fn observe(&self, seen: &BTreeMap<NodeId, FollowerProgress>, applied: Option<u64>) {
         let mut known = self.known.lock();
         let now = Instant::now();

@@ -41,12 +41,12 @@ pub(crate) enum Origin {
     /// The replica has applied the whole log itself, or has been [corroborated](Comparison::is_corroborated).
     #[default]
     Independent,
-    /// It began as a snapshot of the state of this node, and has not been corroborated since.
+    /// The replica was created from a snapshot of the given node, and has not been corroborated since.
     CopyOf(NodeId),
 }
 
 impl Origin {
-    /// The node for which the replica on `holder` speaks.
+    /// The node from which the state of the replica on `holder` originates.
     pub(crate) fn source(self, holder: NodeId) -> NodeId {
         match self {
             Self::Independent => holder,
@@ -68,7 +68,7 @@ pub(crate) enum ChecksumReply {
     Damaged,
     /// The replica has not reached the entry in time.
     Behind,
-    /// The replica has no checksum from so long ago.
+    /// The replica is so far ahead that it no longer has the checksum for this entry.
     Forgotten,
 }
 
@@ -83,11 +83,13 @@ impl ChecksumReply {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Verdict {
-    /// A majority of the voters has the replica's checksum. If that majority is only one source, nobody differs.
+    /// A majority of the voters has the replica's checksum. If that majority has only one source, this also requires
+    /// that no voter disagrees.
     Confirmed,
     /// A majority of the voters, with at least two sources, agrees on another checksum.
     Outvoted,
-    /// There is no such majority, and some voter differs, or is damaged while no other one is behind or ahead.
+    /// No checksum is confirmed. Either a voter has a different checksum, or a voter is damaged and none is merely
+    /// behind or ahead.
     Disputed,
     /// Too few voters have answered, and none of them contradicts.
     Undecided,
@@ -96,7 +98,7 @@ pub(crate) enum Verdict {
 pub(crate) struct Comparison {
     subject: ChecksumAt,
     /// The sets of voters; there are two while the voters change.
-    quorums: Vec<BTreeSet<NodeId>>,
+    voter_sets: Vec<BTreeSet<NodeId>>,
     replies: BTreeMap<NodeId, ChecksumReply>,
 }
 
@@ -108,9 +110,9 @@ impl Comparison {
         origin: Origin,
         members: &StoredMembership,
     ) -> Self {
-        let quorums = members.membership().get_joint_config().clone();
+        let voter_sets = members.membership().get_joint_config().clone();
         let replies = BTreeMap::from([(node, ChecksumReply::Checksum(subject.checksum, origin))]);
-        Self { subject, quorums, replies }
+        Self { subject, voter_sets, replies }
     }
 
     /// Asks the voters of `group` that are `reachable` at once, until all have answered or no reply can change the
@@ -162,7 +164,7 @@ impl Comparison {
         self.verdict() != Verdict::Confirmed && self.has_dissent()
     }
 
-    /// Whether the replica rests on more than one node: two sources have its checksum, or all voters do.
+    /// Whether the replica's checksum is independently confirmed: two sources have it, or all voters do.
     pub(crate) fn is_corroborated(&self) -> bool {
         let own = self.subject.checksum;
         let is_unanimous = self.voters().into_iter().all(|voter| self.has_replied(voter, own));
@@ -172,7 +174,8 @@ impl Comparison {
     /// Updates the voters that contradict the replica. A voter that has not replied keeps its previous status.
     pub(crate) fn update_dissenters(&self, dissenters: &mut BTreeSet<NodeId>) {
         if self.verdict() == Verdict::Confirmed {
-            return dissenters.clear();
+            dissenters.clear();
+            return;
         }
         for (node, reply) in &self.replies {
             if self.differs(*reply) {
@@ -183,8 +186,8 @@ impl Comparison {
         }
     }
 
-    /// Whether asking about the same entry again is the way to a majority. Voters that stay behind would never have
-    /// reached the newest one.
+    /// Whether to retry with the same log index. A voter that always lags can reach this index, but would never reach
+    /// the latest one in time.
     pub(crate) fn is_worth_repeating(&self) -> bool {
         !self.is_decided() && self.has(ChecksumReply::Behind) && !self.has(ChecksumReply::Forgotten)
     }
@@ -206,7 +209,7 @@ impl Comparison {
     }
 
     fn voters(&self) -> BTreeSet<NodeId> {
-        self.quorums.iter().flatten().copied().collect()
+        self.voter_sets.iter().flatten().copied().collect()
     }
 
     fn has_replied(&self, node: NodeId, checksum: Checksum) -> bool {
@@ -214,8 +217,8 @@ impl Comparison {
     }
 
     fn has_majority(&self, checksum: Checksum) -> bool {
-        !self.quorums.is_empty()
-            && is_quorum(|voter| self.has_replied(voter, checksum), &self.quorums)
+        !self.voter_sets.is_empty()
+            && is_quorum(|voter| self.has_replied(voter, checksum), &self.voter_sets)
     }
 
     /// The number of replicas with this `checksum`, in which a source and its copies count once.
@@ -267,7 +270,7 @@ mod tests {
 
     /// The verdict on node 1. Each character is the reply of a node: a checksum, `!` for damaged, `?` for behind, or
     /// `>` for ahead. A capital letter is the checksum of a copy of node 2.
-    fn verdict(replies: &str, quorums: &[&[u64]]) -> Verdict {
+    fn verdict(replies: &str, voter_sets: &[&[u64]]) -> Verdict {
         let checksum =
             |name| Checksum::of(&MemoryState::from_iter([(vec![6], vec![name])])).unwrap();
         let reply = |name: u8| match name {
@@ -282,7 +285,10 @@ mod tests {
         };
         let comparison = Comparison {
             subject: ChecksumAt { index: 1, checksum: checksum(b'a') },
-            quorums: quorums.iter().map(|ids| ids.iter().copied().map(NodeId).collect()).collect(),
+            voter_sets: voter_sets
+                .iter()
+                .map(|ids| ids.iter().copied().map(NodeId).collect())
+                .collect(),
             replies: (1..).map(NodeId).zip(replies.bytes().map(reply)).collect(),
         };
         comparison.verdict()

@@ -1,9 +1,9 @@
 //! What a leader learns about its followers, in addition to what openraft tracks.
 //!
 //! A new leader does not know how much of its log a follower has, and openraft finds out by a binary search. That takes
-//! a round trip for each step, so between continents a long log would add seconds to a failover. But a voter names its
-//! last entry when it grants its vote, and from then on it takes entries from no earlier leader. So the steps of the
-//! search that end before this entry are answered here, without asking.
+//! a round trip for each step, so between continents a long log would add seconds to a failover. But a voter reports
+//! its last log id when it grants its vote, and from then on rejects entries from earlier leaders. So this module
+//! answers openraft's probes for entries up to that id locally, without an RPC.
 
 use std::collections::BTreeMap;
 
@@ -20,10 +20,17 @@ pub(crate) struct Followers(Mutex<BTreeMap<NodeId, Follower>>);
 
 #[derive(Default)]
 struct Follower {
-    /// The vote that it granted this node, and the last entry that both had then.
-    granted: Option<(Vote, LogId)>,
+    granted: Option<GrantedVote>,
     /// Why the last append with entries failed, if it did.
     failure: Option<String>,
+}
+
+/// A vote that a follower granted to this node.
+#[derive(Clone, Copy)]
+struct GrantedVote {
+    vote: Vote,
+    /// The last entry that both nodes had at the time of the vote.
+    last_shared: LogId,
 }
 
 impl Followers {
@@ -41,27 +48,31 @@ impl Followers {
         };
         let is_granted = response.vote_granted && response.vote == request.vote;
         let shared = response.last_log_id.filter(|last| is_granted && is_in_own_log(last));
-        let granted = shared.map(|last| (request.vote, last));
+        let granted = shared.map(|last_shared| GrantedVote { vote: request.vote, last_shared });
         self.0.lock().insert(voter, Follower { granted, failure: None });
     }
 
-    /// Takes the entries out of `append` that `follower` is known to have. Returns whether these were all.
+    /// Removes from `append` the entries that `follower` is known to have. Returns true if that removed all of them.
     pub(super) fn skip_known(
         &self,
         follower: NodeId,
         append: &mut AppendEntriesRequest<TypeConfig>,
     ) -> bool {
-        // openraft also takes each answer as proof that the follower still follows. That must not count once this
-        // leader has committed an entry of its own, because from then on it vouches for how current its replica is.
+        // openraft treats every response as an acknowledgement of leadership. Once this leader has committed an entry
+        // of its own term, it relies on those to report how fresh its replica is, so responses must be real from then
+        // on.
         if append.leader_commit.is_some_and(|entry| entry.leader_id == append.vote.leader_id) {
             return false;
         }
         let granted = self.0.lock().get(&follower).and_then(|follower| follower.granted);
-        let granted = granted.filter(|(vote, _)| vote.leader_id == append.vote.leader_id);
-        let Some((_, shared)) = granted else { return false };
-        let known = append.entries.partition_point(|entry| entry.log_id.index <= shared.index);
-        let Some(last) = append.entries.drain(..known).next_back() else { return false };
-        append.prev_log_id = Some(last.log_id);
+        let granted = granted.filter(|granted| granted.vote.leader_id == append.vote.leader_id);
+        let Some(GrantedVote { last_shared, .. }) = granted else { return false };
+        let known = append.entries.partition_point(|entry| entry.log_id.index <= last_shared.index);
+        if known == 0 {
+            return false;
+        }
+        append.prev_log_id = Some(append.entries[known - 1].log_id);
+        append.entries.drain(..known);
         append.entries.is_empty()
     }
 
@@ -98,22 +109,29 @@ mod tests {
         LogId { leader_id: LeaderId { term, node_id: NodeId(1) }, index }
     }
 
-    #[derive(PartialEq)]
-    enum Ballot {
+    #[derive(Clone, Copy, PartialEq)]
+    enum VoteResult {
         Granted,
         Denied,
     }
 
-    /// What is left of an append of the entries 5 to 9 in `term`, after a voter with the last entry `theirs` has
+    #[derive(Clone, Copy, PartialEq, Debug)]
+    struct Remainder {
+        is_done: bool,
+        prev_index: Option<u64>,
+        entries: usize,
+    }
+
+    /// What remains of an append of the entries 5 to 9 in `term`, after a voter with the last entry `theirs` has
     /// answered this node's request in term 3.
-    fn left(theirs: LogId, ballot: Ballot, term: u64) -> (bool, Option<u64>, usize) {
+    fn remainder(theirs: LogId, result: VoteResult, term: u64) -> Remainder {
         let followers = Followers::default();
         let vote = Vote::new(3, NodeId(2));
         let request = VoteRequest::new(vote, Some(id(2, 20)));
         followers.note_vote(
             NodeId(7),
             &request,
-            &VoteResponse::new(vote, Some(theirs), ballot == Ballot::Granted),
+            &VoteResponse::new(vote, Some(theirs), result == VoteResult::Granted),
         );
         let entry = |index| Entry { log_id: id(2, index), payload: EntryPayload::Blank };
         let mut append = AppendEntriesRequest {
@@ -123,25 +141,39 @@ mod tests {
             leader_commit: None,
         };
         let is_done = followers.skip_known(NodeId(7), &mut append);
-        (is_done, append.prev_log_id.map(|prev| prev.index), append.entries.len())
+        Remainder {
+            is_done,
+            prev_index: append.prev_log_id.map(|prev| prev.index),
+            entries: append.entries.len(),
+        }
     }
 
     #[test]
     fn only_entries_that_a_voter_had_when_it_elected_this_leader_are_skipped() {
-        assert_eq!(left(id(2, 15), Ballot::Granted, 3), (true, Some(9), 0));
-        assert_eq!(left(id(2, 7), Ballot::Granted, 3), (false, Some(7), 2));
-        let untouched = (false, Some(4), 5);
-        assert_eq!(left(id(2, 3), Ballot::Granted, 3), untouched);
         assert_eq!(
-            left(id(1, 15), Ballot::Granted, 3),
+            remainder(id(2, 15), VoteResult::Granted, 3),
+            Remainder { is_done: true, prev_index: Some(9), entries: 0 }
+        );
+        assert_eq!(
+            remainder(id(2, 7), VoteResult::Granted, 3),
+            Remainder { is_done: false, prev_index: Some(7), entries: 2 }
+        );
+        let untouched = Remainder { is_done: false, prev_index: Some(4), entries: 5 };
+        assert_eq!(remainder(id(2, 3), VoteResult::Granted, 3), untouched);
+        assert_eq!(
+            remainder(id(1, 15), VoteResult::Granted, 3),
             untouched,
             "its entries are another leader's"
         );
         assert_eq!(
-            left(id(2, 15), Ballot::Denied, 3),
+            remainder(id(2, 15), VoteResult::Denied, 3),
             untouched,
             "it may still follow an earlier leader"
         );
-        assert_eq!(left(id(2, 15), Ballot::Granted, 4), untouched, "that was another election");
+        assert_eq!(
+            remainder(id(2, 15), VoteResult::Granted, 4),
+            untouched,
+            "that was another election"
+        );
     }
 }

@@ -29,7 +29,8 @@ use crate::{
     replication::comparison::{APPLY_WAIT, ChecksumAt, ChecksumReply, Comparison, Origin, Verdict},
 };
 
-/// The entries whose checksums a replica remembers. One that lags by more is compared when it has caught up.
+/// The number of entries whose checksums a replica remembers. A replica that lags by more is compared when it has
+/// caught up.
 const HISTORY_ENTRIES: usize = 16 * 1024;
 /// How long a request waits for the first comparison, before its sender looks for the leader again.
 const CONFIRMATION_WAIT: Duration = Duration::from_secs(1);
@@ -119,7 +120,7 @@ impl Integrity {
         if self.is_damaged() {
             return Err("its replica is damaged");
         }
-        // The copy would count as a second opinion.
+        // A copy of a disputed state would count as another vote for its checksum.
         if self.has_dissenters() {
             return Err("its replica differs from another one, and no majority decides");
         }
@@ -182,7 +183,7 @@ impl Integrity {
         Ok(())
     }
 
-    /// Passes on the `result` of using the state, after it has [reported](Self::report) its error.
+    /// [Reports](Self::report) the error in `result`, if there is one, and returns `result`.
     pub(crate) fn observe<T>(&self, result: Result<T, impl Into<BoxError>>) -> Result<T, BoxError> {
         let result: Result<T, BoxError> = result.map_err(Into::into);
         if let Err(error) = &result {

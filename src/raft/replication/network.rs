@@ -107,8 +107,8 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
     }
 }
 
-/// Maximum distance of another node's term from that of this one. Without a limit, one member could use up
-/// all terms, and the group would never have a leader again.
+/// How far another node's term may be ahead of this node's. Without a limit, one member could use up all terms, and the
+/// group would never have a leader again.
 const TERMS_AHEAD_MAX: u64 = 1 << 32;
 
 /// Whether a node in `term` may accept the `vote` of another one.

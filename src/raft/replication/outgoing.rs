@@ -1,8 +1,8 @@
 //! The snapshots that other nodes pull from this one.
 //!
-//! A snapshot is a stream of chunks, each after its length. A pull names a range of that stream, and the sender keeps
-//! the bytes until a later pull says that they have arrived. So pulls may overlap, and may be repeated after a
-//! connection broke.
+//! A snapshot is a stream of chunks, each prefixed with its length. A pull requests a range of that stream, and the
+//! sender keeps the bytes until a later pull says that they have arrived. So pulls may overlap, and may be repeated
+//! after a connection broke.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -63,7 +63,7 @@ struct SnapshotTransfer {
     by: NodeId,
     used: Instant,
     has_pulled: bool,
-    /// Pulls wait for it in their order, and without a thread each.
+    /// An async mutex, so that pulls get the stream in the order of their arrival and block no thread while they wait.
     source: Arc<tokio::sync::Mutex<SnapshotStream>>,
 }
 

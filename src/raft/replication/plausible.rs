@@ -29,7 +29,9 @@ pub(crate) fn check_append(
     for entry in &rpc.entries {
         let log_id = entry.log_id;
         let next = previous.map_or(Some(0), |previous| previous.index.checked_add(1));
-        if Some(log_id.index) != next || Some(log_id) < previous {
+        let is_consecutive = Some(log_id.index) == next;
+        let goes_backwards = Some(log_id) < previous;
+        if !is_consecutive || goes_backwards {
             return Err(format!("entry {log_id} does not follow the previous entry"));
         }
         check_log_id(Some(log_id), &rpc.vote, applied)?;
@@ -50,7 +52,9 @@ pub(crate) fn check_log_id(
     let Some(log_id) = log_id else { return Ok(()) };
     let replaces_applied =
         Some(log_id) > applied && applied.is_some_and(|applied| log_id.index <= applied.index);
-    if log_id.leader_id > vote.leader_id || log_id.index == u64::MAX || replaces_applied {
+    let is_from_later_leader = log_id.leader_id > vote.leader_id;
+    let next_index_overflows = log_id.index == u64::MAX;
+    if is_from_later_leader || next_index_overflows || replaces_applied {
         return Err(format!("the log cannot have an entry {log_id}"));
     }
     Ok(())

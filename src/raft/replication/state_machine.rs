@@ -37,8 +37,8 @@ pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 pub(crate) struct StateMachine {
     store: ShardStore,
     pub(crate) applier: Arc<ApplyThread>,
-    /// The last entry that openraft has handed over, and the members then. During and after a repair, the state itself
-    /// may be at another one.
+    /// The last entry that openraft has handed over, and the membership at that entry. During and after a repair, the
+    /// state itself may be at a different entry.
     position: SnapshotMeta,
     /// The last flush; there is one at a time.
     flush: Option<JoinHandle<()>>,
@@ -48,7 +48,8 @@ pub(crate) struct StateMachine {
 }
 
 impl StateMachine {
-    /// Raft goes on after `header`. That is the one in `store`, unless the state is lost and marked as damaged.
+    /// Raft resumes after the last entry in `header`. That is the header in `store`, unless the state is lost and
+    /// marked as damaged.
     pub(crate) async fn open(
         store: ShardStore,
         header: StateHeader,

@@ -70,9 +70,9 @@ pub(crate) type Vote = openraft::alias::VoteOf<TypeConfig>;
 pub(crate) type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfig>;
 pub(crate) type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
 
-/// Whether the voters that pass `test` are a majority in each set of `quorums`.
-pub(crate) fn is_quorum(test: impl Fn(NodeId) -> bool, quorums: &[BTreeSet<NodeId>]) -> bool {
-    quorums
+/// Whether the voters that pass `test` are a majority in each set of `voter_sets`.
+pub(crate) fn is_quorum(test: impl Fn(NodeId) -> bool, voter_sets: &[BTreeSet<NodeId>]) -> bool {
+    voter_sets
         .iter()
         .all(|voters| 2 * voters.iter().filter(|voter| test(**voter)).count() > voters.len())
 }

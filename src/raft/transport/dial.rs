@@ -23,8 +23,8 @@ use crate::{
 
 /// Time for one round trip of connecting, securing or greeting, for each hop of the route.
 ///
-/// Each step has its own timeout. One for all would have to be long enough for the farthest node, and an attempt that
-/// is stuck in a cut would then delay the next one when the cut is over.
+/// Each step has its own timeout. An overall timeout would have to be long enough for the farthest node, and an attempt
+/// that is stuck in a network partition would then delay the next one after the partition has healed.
 const STEP_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// A new connection with the reply to the greeting.
@@ -151,7 +151,7 @@ impl PeerPool {
         peer: &Peer,
         attempts: &mut Attempts,
     ) -> Result<(Link, Proof), String> {
-        // Across a cut, a direct attempt fails only by its timeout, and clients would wait for that.
+        // Across a partition, a direct attempt fails only by its timeout, and clients would wait for that.
         let is_cut = |(last, _): &(Arc<Link>, _)| last.is_silent() || !last.route.is_empty();
         let is_cut = peer.current.lock().as_ref().is_some_and(is_cut);
         if is_cut && let Some(opened) = self.open_relayed(node, attempts).await {
@@ -168,7 +168,11 @@ impl PeerPool {
         let links = self.open_links();
         let links = links.iter().map(|(relay, link)| (*relay, &link.route, link.neighbours()));
         let mut routes = routes::to(node, links);
-        let route = routes.swap_remove(attempts.relayed.checked_rem(routes.len())?);
+        if routes.is_empty() {
+            return None;
+        }
+        // Successive attempts take turns among the routes.
+        let route = routes.swap_remove(attempts.relayed % routes.len());
         attempts.relayed += 1;
         let opened = self.open_member(node, route).await;
         opened
@@ -192,7 +196,8 @@ impl PeerPool {
         let open = |class| self.open_connection(node, address, &route, class);
         let (data, heartbeats, writes) =
             try_join3(open(Class::Data), open(Class::Control), open(Class::Writes)).await?;
-        // The log positions in replies count for the run that has greeted.
+        // The log positions in replies are attributed to the process run that sent the greeting, so all three
+        // connections must reach the same run.
         let greeted = data.progress;
         if greeted.run != heartbeats.progress.run || greeted.run != writes.progress.run {
             return Err(format!("node {node} has restarted while this node connected"));
@@ -232,9 +237,9 @@ impl PeerPool {
         self.check_welcome(target, address, greeted)
     }
 
-    /// Connects to the member `node` on behalf of another one. A member chooses its own address, so no byte of the
-    /// other one is passed on before the node there is authenticated. Otherwise a relay would be a way into its
-    /// network.
+    /// Connects to the member `node` on behalf of another one. A member chooses its own address, so nothing is relayed
+    /// before the node at that address is authenticated. Otherwise a member could use the relay to reach any host in
+    /// the relay's network.
     pub(super) async fn connect_as_relay(&self, node: NodeId) -> Result<Box<dyn Stream>, String> {
         let address = self.address_of(node)?;
         let stream = self.connect(&address).await?;

@@ -21,7 +21,7 @@ const GREETINGS_MAX: usize = 32;
 /// Replaced connections that may still be open.
 const CLOSING_MAX: usize = 8;
 
-/// What connections are counted by: the address, or for IPv6 its first half, which is one network.
+/// The key by which connections are counted: an IPv4 address, or the /64 prefix of an IPv6 address.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Subnet(u128);
 

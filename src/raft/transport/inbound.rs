@@ -3,7 +3,8 @@
 //! Before each request, its sender's membership is checked and its log position is stored. Requests
 //! of one connection start in the order in which they came, so that appends of one shard enter its
 //! Raft core in order. A member has one connection of each [`Class`], with bounded memory for pending
-//! requests and for replies that it has not read yet. It may have as many again for each node to which this one relays.
+//! requests and for replies that it has not read yet. It may have one more of each class for each node to which this
+//! node relays its traffic.
 
 use std::{collections::BTreeMap, mem, pin::pin, sync::Arc, time::Duration};
 
@@ -219,7 +220,7 @@ impl Replies {
     /// behind a large frame or behind requests that wait for room.
     fn keep_alive(&self) {
         let head = ReplyHead { id: KEEP_ALIVE_ID, position: self.positions.own() };
-        // If the queue is full, its replies show the same.
+        // If the queue is full, the replies in it show that the connection works.
         let _ = self.queue.push(wire::reply_frame(&head, &[]).into());
     }
 

@@ -4,10 +4,10 @@
 //! of their sender; that of a reply is stored before the caller gets the reply. When any connection
 //! ends, every pending call ends with [`CallError::Closed`]. The `pool` connects again.
 //!
-//! A network may drop packets silently, and only a new connection shows when that is over. So a link also ends
-//! when any connection is silent. The pings of `group::pings` test the one for heartbeats. The others get
-//! a [`KeepAlive`] twice a second, and count as silent only if no byte arrives: on a slow network, one large frame can
-//! take many seconds.
+//! A network may drop packets silently, and only a new connection shows when it has recovered. So a link also ends when
+//! any connection is silent. The pings of `group::pings` test the one for heartbeats. The others get a [`KeepAlive`]
+//! twice a second, and count as silent only if no byte arrives: on a slow network, one large frame can take many
+//! seconds.
 
 use std::{
     collections::HashMap,
@@ -46,8 +46,8 @@ use crate::{
 pub(super) const KEEP_ALIVE_EVERY: Duration = Duration::from_millis(500);
 /// The number of a request or reply that only shows that the connection works. No call has it.
 pub(super) const KEEP_ALIVE_ID: u64 = u64::MAX;
-/// Time without a byte that a connection with [`KeepAlive`] survives, besides a pause of the other node. It covers two
-/// retransmissions between continents.
+/// How long a connection with [`KeepAlive`] may be silent, on top of the time for which the other node may pause. It
+/// covers two retransmissions between continents.
 const SILENCE_MAX: Duration = Duration::from_millis(2200);
 
 pub(crate) type FrameReader = FramedRead<ReadHalf, LengthDelimitedCodec>;
@@ -277,7 +277,7 @@ impl Calls {
                 kind: KeepAlive::KIND,
             };
             if let Ok(frame) = wire::encode(&(head, KeepAlive)) {
-                // If the queue is full, its requests do the same.
+                // If the queue is full, the requests in it cause replies anyway.
                 let _ = self.data.push(frame.clone());
                 let _ = self.writes.push(frame);
             }

@@ -168,7 +168,7 @@ impl PeerPool {
         peers.iter().filter_map(|(node, peer)| Some((*node, peer.open_link()?))).collect()
     }
 
-    /// Notes that `node` refuses this one, which stops if a quorum does.
+    /// Notes that `node` refuses this node. Stops this node if a quorum refuses it.
     pub(crate) fn note_refusal(&self, node: NodeId, why: Exclusion) {
         if self.known_members.lookup(node) == MemberLookup::Removed {
             return;
@@ -176,7 +176,11 @@ impl PeerPool {
         self.refusals.record(node, why);
         let refusals = self.refusals.recent().into_values().filter(|other| *other == why).count();
         // One member can lie, and can convince this node that there are no others.
-        if refusals < 2 || refusals <= self.other_places().div_ceil(2) {
+        if refusals < 2 {
+            return;
+        }
+        let is_quorum = refusals > self.other_places().div_ceil(2);
+        if !is_quorum {
             return;
         }
         match why {
@@ -219,8 +223,8 @@ impl PeerPool {
         places(self.open_links().into_keys()).len()
     }
 
-    /// Checks the claim of the node `by` that this node reported `before` earlier, so that its disk
-    /// must have been rolled back.
+    /// Handles the claim of the node `by` that this node's disk was rolled back. `before` is the log progress that this
+    /// node allegedly reported earlier.
     pub(super) fn handle_rollback_claim(&self, by: NodeId, before: LogProgress) {
         if !self.identity.is_old_copy(before) {
             if self.warnings.is_due() {

@@ -1,7 +1,7 @@
 //! The members that refuse this node.
 //!
-//! A node that more members refuse than serve answers no client and does not campaign. It stops only when a
-//! quorum refuses it, because a compromised member could do so alone.
+//! If more members refuse this node than serve it, it answers no client and does not campaign. It stops only when a
+//! quorum refuses it, so that one compromised member cannot stop it.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::{cluster::exclusion::Exclusion, environment::throttle::Throttle};
 
-/// A member that refuses this node does so again within this time.
+/// How long a refusal counts. A member that still refuses this node repeats its refusal within this time.
 const KEPT: Duration = Duration::from_secs(30);
 
 #[derive(Default)]

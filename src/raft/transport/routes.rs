@@ -1,10 +1,10 @@
 //! Finds a route to a node through other nodes, when the direct one is cut.
 //!
-//! Networks often fail between two places only, while both still reach a third. Raft has no answer to that: a
-//! follower that does not hear its leader is useless, and the others see no reason for an election. So the transport
-//! hides such a cut. The third node, the *relay*, passes the bytes of a connection on, and the two ends secure and
-//! greet each other through it as if they were connected directly. Everything works as before, only slower. The relay
-//! cannot read or change a request or its reply, and cannot impersonate either end.
+//! Networks often fail between two places only, while both still reach a third. Raft does not handle such a partial
+//! partition: a follower that does not hear its leader is useless, and the others see no reason for an election. So the
+//! transport hides such a cut. The third node, the *relay*, passes the bytes of a connection on, and the two ends
+//! secure and greet each other through it as if they were connected directly. Everything works as before, only slower.
+//! The relay cannot read or change a request or its reply, and cannot impersonate either end.
 //!
 //! Each node learns from its pings which *neighbours* the others reach directly, and how far away they are. The route
 //! to a neighbour of `w` is the route to `w`, followed by `w`. A node can lie about its neighbours, or drop what it
@@ -14,8 +14,8 @@ use std::{collections::BTreeMap, time::Duration};
 
 use oncekey_types::NodeId;
 
-/// Maximum number of relays on a route. Two are enough to reach any leader from any node that reaches a part of a
-/// connected majority: one voter of that majority is also in the leader's quorum.
+/// Maximum number of relays on a route. If a node reaches any member of a connected majority, two relays are enough to
+/// reach the leader, because that majority shares a voter with the leader's quorum.
 const RELAYS_MAX: usize = 3;
 
 /// The relays on the way to a node, nearest first. A direct route has none.
@@ -35,7 +35,11 @@ pub(super) fn to<'a>(
     let through = |(relay, route, neighbours): (NodeId, &RelayRoute, Neighbours)| {
         let route: RelayRoute = route.iter().copied().chain([relay]).collect();
         let is_usable = route.len() <= RELAYS_MAX && !route.contains(&target);
-        Some((*neighbours.get(&target).filter(|_| is_usable)?, route))
+        if !is_usable {
+            return None;
+        }
+        let round_trip = *neighbours.get(&target)?;
+        Some((round_trip, route))
     };
     let mut routes: Vec<_> = links.filter_map(through).collect();
     routes.sort_unstable();

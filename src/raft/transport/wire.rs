@@ -65,8 +65,8 @@ pub(crate) enum Purpose {
     /// A member wants the node `by` to pass the bytes of this connection on to the member `to`, on their way to
     /// `target`. See [`routes`](crate::transport::routes).
     Relay { by: NodeId, to: NodeId, target: NodeId, class: Class },
-    /// A relay tells the node `by` that the rest of this connection is that of another member, from its first byte.
-    /// There is no reply, which saves a round trip.
+    /// A relay tells the node `by` that all further bytes belong to another member's connection, starting with its
+    /// handshake. There is no reply, which saves a round trip.
     Relayed { by: NodeId },
 }
 
@@ -126,8 +126,8 @@ pub(crate) fn frames() -> LengthDelimitedCodec {
 
 /// Encodes a message.
 ///
-/// Fails if it is longer than [`MESSAGE_MAX_BYTES`](limits::MESSAGE_MAX_BYTES). Every other one fits into a frame
-/// with its head, and can be decoded.
+/// Fails if it is longer than [`MESSAGE_MAX_BYTES`](limits::MESSAGE_MAX_BYTES). Any message within that limit fits into
+/// a frame with its head, and can be decoded.
 pub(crate) fn encode(message: &impl Serialize) -> Result<Bytes, TooLarge> {
     let size = codec::size(message);
     TooLarge::check(size, limits::MESSAGE_MAX_BYTES, "bytes")?;

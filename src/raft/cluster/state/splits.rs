@@ -58,11 +58,11 @@ impl ClusterState {
 
     pub(super) fn request_shards(&mut self, count: Option<u16>) -> ClusterResult {
         self.cluster.as_ref().ok_or(ClusterRefusal::NotFormed)?;
-        let has = self.shard_count();
+        let current = self.shard_count();
         let wanted = count.unwrap_or(self.shards_that_fit().max(self.growth.shards_wanted));
         ShardMap::new(wanted).map_err(|_| ClusterRefusal::InvalidShardCount(wanted))?;
-        if wanted < has {
-            return Err(ClusterRefusal::FewerShards { wanted, has });
+        if wanted < current {
+            return Err(ClusterRefusal::FewerShards { wanted, has: current });
         }
         self.growth.shards_wanted = wanted;
         self.growth.nodes = self.active().count();

@@ -1,5 +1,5 @@
-//! Chooses the leaders of the shards: in the first voting region that is ready, and evenly among its nodes. If some
-//! nodes must lead more than others, they are those with the fewest voters.
+//! Chooses each shard's leader. Leaders go to the most preferred voting region that has a ready node, and are balanced
+//! across its nodes. If they do not divide evenly, the nodes that host the fewest voting replicas lead more.
 
 use std::{
     cmp::{Ordering, Reverse},
@@ -26,7 +26,7 @@ pub(crate) struct LeadershipTransfer {
 pub(crate) enum TransferReason {
     /// The transfer is a hop of a [`chain`] that evens out the load of nodes whose regions are equally good.
     Balance,
-    /// The next leader is in an earlier voting region.
+    /// The new leader is in a more preferred voting region.
     Region,
     /// The leader is not active.
     Drain,
@@ -46,22 +46,26 @@ pub(crate) fn next_transfer(
         let staying = placement.current.voters.intersection(&placement.wanted().voters).copied();
         for to in staying.filter(|node| *node != from && is_ready(shard, *node)) {
             let hop = Hop { shard, weight: state.weight(shard), from, to };
+            if !active.contains(&from) {
+                urgent.push((TransferReason::Drain, hop));
+                continue;
+            }
             match state.rank(to).cmp(&state.rank(from)) {
-                _ if !active.contains(&from) => urgent.push((TransferReason::Drain, hop)),
                 Ordering::Less => urgent.push((TransferReason::Region, hop)),
-                // A new leader would start the snapshot of a move again, which balance is not worth. A move may be
-                // stuck for ever, though, so the other reasons do not wait for it.
+                // A leadership transfer restarts the snapshot of a replica move, so rebalancing waits for the move. The
+                // other reasons do not wait, because a move can be stuck forever.
                 Ordering::Equal if placement.target.is_none() => optional.push(hop),
                 Ordering::Equal | Ordering::Greater => {}
             }
         }
     }
-    let led = load(state, leaders);
-    let held = state.load(|replicas| &replicas.voters);
+    let leader_load = load(state, leaders);
+    let voter_load = state.load(|replicas| &replicas.voters);
     let most_urgent = urgent.into_iter().min_by_key(|(reason, Hop { to, .. })| {
-        (Reverse(*reason), state.rank(*to), led.of(*to), held.of(*to))
+        (Reverse(*reason), state.rank(*to), leader_load.of(*to), voter_load.of(*to))
     });
-    let balance = || Some((TransferReason::Balance, chain::next_hop(&optional, &led, &held)?));
+    let balance =
+        || Some((TransferReason::Balance, chain::next_hop(&optional, &leader_load, &voter_load)?));
     let (reason, Hop { shard, to, .. }) = most_urgent.or_else(balance)?;
     Some(LeadershipTransfer { shard, to, reason })
 }
@@ -71,12 +75,12 @@ pub(super) fn best(state: &ClusterState) -> Leaders {
     let active: BTreeSet<NodeId> = state.active().collect();
     // Any start would do, but this one leaves few transfers to plan.
     let mut leaders = Leaders::new();
-    let mut led = Load::default();
+    let mut leader_load = Load::default();
     for (&shard, placement) in &state.shards {
         let voters = placement.current.voters.iter().copied();
-        if let Some(leader) = voters.min_by_key(|node| (state.rank(*node), led.of(*node))) {
+        if let Some(leader) = voters.min_by_key(|node| (state.rank(*node), leader_load.of(*node))) {
             leaders.insert(shard, leader);
-            led.add(leader, state.weight(shard));
+            leader_load.add(leader, state.weight(shard));
         }
     }
     while let Some(transfer) = next_transfer(state, &leaders, |_, node| active.contains(&node)) {

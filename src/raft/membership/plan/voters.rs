@@ -25,7 +25,7 @@ use crate::{
 
 type Nodes = BTreeSet<NodeId>;
 
-/// The fewest voters, and the fewest places for them, with which a group survives a loss.
+/// The minimum number of voters with which a group survives the loss of one. The same minimum applies to regions.
 const FAULT_TOLERANT_MIN: usize = 3;
 /// The membership group has no more voters than this, unless the shards do.
 const MEMBERSHIP_VOTERS_MAX: usize = 5;
@@ -110,7 +110,8 @@ impl<'a> Allocator<'a> {
         let allocator = Self { state, health, active: state.active().collect(), load, size: 1 };
         let replicas = usize::from(state.replicas());
         let size = replicas.min(state.active_places()).max(1);
-        // An even number that only a lack of nodes causes survives no more than the odd one below it.
+        // If a lack of nodes leads to an even number of voters, also consider one voter fewer, which tolerates as many
+        // failures.
         let is_cut_to_even = size < replicas && size > FAULT_TOLERANT_MIN && size.is_multiple_of(2);
         let smallest = if is_cut_to_even { size - 1 } else { size };
         allocator.with_best_size(smallest..=size)
@@ -194,7 +195,7 @@ impl<'a> Allocator<'a> {
         if shrinks && !self.concentrates(current, &voters) {
             return Ok(voters);
         }
-        // Without a gain the lost voters stay, because they may return.
+        // If the repair would not improve fault tolerance, the lost voters stay, because they may return.
         if self.spare_voters(&voters) <= Some(spare_before) && !shrinks {
             return Err(shortage);
         }
@@ -227,7 +228,7 @@ impl<'a> Allocator<'a> {
         Ok(voters)
     }
 
-    /// Why no node takes the place of `node` beside the `voters`.
+    /// Why no node can join `voters` as a replacement for `node`.
     fn shortage(&self, voters: &Nodes, holders: &Nodes, node: NodeId) -> Postponed {
         let mut others = self.active.difference(voters).copied();
         let full =
@@ -305,8 +306,8 @@ impl<'a> Allocator<'a> {
         self.swaps(current, holders).filter(|swap| swap.cost <= cost_now).collect()
     }
 
-    /// All ways to move one voter by choice. Such a move can wait, so it goes to no node that may be flapping, and none
-    /// is made before all nodes have said where they are.
+    /// All optional moves of one voter. Such a move can wait, so it never goes to a node that may be flapping, and none
+    /// is made before all nodes have announced their location.
     fn swaps(&self, current: &Nodes, holders: &Nodes) -> impl Iterator<Item = Swap> {
         let mut swaps = Vec::new();
         if self.awaits_locations() {

@@ -2,8 +2,7 @@
 //!
 //! Too few parts in flight leave a long link idle. Too many wait in buffers and in the target's log, in front of the
 //! fetches of other users. So the pace follows the rate at which the target commits parts, as that of TCP BBR follows
-//! acknowledgements: what is in flight may take a little longer than a part takes alone, and so finds out whether there
-//! is more bandwidth.
+//! acknowledgements: slightly more is kept in flight than the measured rate needs, which probes for more bandwidth.
 //!
 //! The [window of a snapshot](crate::replication::window) would not do, because it needs a steady flow. Each round of
 //! a split begins on an idle link, where a whole window at once would fill the buffers. So parts are spread over time.
@@ -97,7 +96,7 @@ impl Pace {
             // A part that is so late has met an outage, which says nothing about the bandwidth after it.
             self.is_starting = took > 4 * target_latency;
         }
-        // The rest at the end of a round is committed sooner than a whole part would be.
+        // The small last part of a round is committed sooner than a whole part would be.
         if part.bytes_ahead > 0 && part.bytes < PART_MIN_BYTES {
             return;
         }
