@@ -182,7 +182,7 @@ impl Group {
     }
 
     /// The node to which requests go, also on a node without a replica.
-    pub(crate) fn destination(&self) -> Option<NodeId> {
+    pub(crate) fn routing_leader(&self) -> Option<NodeId> {
         self.destination.borrow().leader()
     }
 

@@ -127,7 +127,7 @@ impl Group {
         let time_limit = deadline.saturating_duration_since(Instant::now());
         let mut hint = None;
         loop {
-            let result = match hint.take().or_else(|| self.destination()) {
+            let result = match hint.take().or_else(|| self.routing_leader()) {
                 // A transfer replaces the leader itself, so the request must not be cancelled when the leader changes.
                 Some(leader) if matches!(change, GroupChange::TransferLeadership { .. }) => {
                     self.ask_for(change, leader, deadline).await

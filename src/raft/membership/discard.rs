@@ -68,7 +68,7 @@ pub(crate) async fn run(groups: Arc<Groups>) {
 }
 
 async fn discard(groups: &Groups, group: &Group) -> Result<(), BoxError> {
-    let leader = group.destination().filter(|leader| groups.may_lead(*leader, group));
+    let leader = group.routing_leader().filter(|leader| groups.may_lead(*leader, group));
     let leader = leader.filter(|leader| *leader != groups.me).ok_or("no other node leads")?;
     let request = GetHeader { shard: group.id };
     let (vote, header) = groups.pool.call(leader, request, CALL_TIMEOUT).await?;

@@ -195,6 +195,6 @@ impl MembershipGroup {
     }
 
     pub(crate) fn leader(&self) -> Option<NodeId> {
-        self.group.destination()
+        self.group.routing_leader()
     }
 }

@@ -267,7 +267,7 @@ impl Rebalancer {
         }
         for (&shard, placement) in &membership.state().shards {
             let has_leader =
-                self.groups.get(shard).is_some_and(|group| group.destination().is_some());
+                self.groups.get(shard).is_some_and(|group| group.routing_leader().is_some());
             if has_leader && placement.target.is_none() {
                 self.start(shard, placement.current.clone(), BTreeSet::new());
             }
@@ -358,7 +358,7 @@ impl Rebalancer {
         }
         let shards = self.groups.shards.iter();
         let leaders =
-            shards.filter_map(|shard| Some((shard.id(), shard.group.destination()?))).collect();
+            shards.filter_map(|shard| Some((shard.id(), shard.group.routing_leader()?))).collect();
         let is_ready = |node: &NodeId| {
             let alive_for = if *node == self.groups.me {
                 Some(self.groups.started.elapsed())

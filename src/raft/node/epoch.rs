@@ -15,7 +15,7 @@ use crate::{membership::groups::Groups, node::routing};
 const CHECK_EVERY: Duration = Duration::from_millis(200);
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(crate) async fn learn(groups: Arc<Groups>) {
+pub(crate) async fn poll_epoch(groups: Arc<Groups>) {
     // Whether the origin that was read last cannot change any more.
     let mut is_final = false;
     loop {
@@ -29,7 +29,7 @@ pub(crate) async fn learn(groups: Arc<Groups>) {
         if has_local_replica {
             continue;
         }
-        let has_leader = first.group.destination().is_some();
+        let has_leader = first.group.routing_leader().is_some();
         if !has_leader {
             continue;
         }

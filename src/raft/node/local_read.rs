@@ -172,7 +172,7 @@ async fn read_remote(
         // The call failed, or the node has no replica that can answer.
         return None;
     };
-    Some(LocalRead { shard: shard.id(), leader: shard.group.destination(), ..read })
+    Some(LocalRead { shard: shard.id(), leader: shard.group.routing_leader(), ..read })
 }
 
 /// Reads from this node's replica, if it has one that owns the query's user, and still belongs to the cluster.
@@ -192,7 +192,7 @@ pub(crate) async fn read(
     let is_from_own_leader = shard.group.read_point().is_some();
     let read = shard.query_replica(query).await?;
     let read = read.filter(|(answer, _)| !matches!(answer, QueryResult::NotOwner(_)));
-    let leader = shard.group.destination();
+    let leader = shard.group.routing_leader();
     let shard = shard.id();
     Ok(read.map(|(answer, index)| LocalRead {
         answer,

@@ -76,7 +76,7 @@ impl Node {
             }
             let request =
                 AwaitChange { shard: shard.id(), query: query.clone(), known: known.clone() };
-            let answer = match shard.group.destination() {
+            let answer = match shard.group.routing_leader() {
                 Some(leader) => {
                     let call = groups.pool.call(leader, request, HELD_FOR + GRACE);
                     shard.group.unless_replaced(leader, call).await.and_then(Result::ok)

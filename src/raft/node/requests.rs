@@ -99,13 +99,13 @@ impl Node {
         let groups = &self.inner.groups;
         let began = Instant::now();
         let hash = UserHash::of(user);
-        let command = if routing::likely_owner(groups, hash).group.destination() == Some(groups.me)
-        {
-            let derived = derive.await;
-            Some(Box::new(derived.map_err(SubmitError::RefusedByLeader)?))
-        } else {
-            None
-        };
+        let command =
+            if routing::likely_owner(groups, hash).group.routing_leader() == Some(groups.me) {
+                let derived = derive.await;
+                Some(Box::new(derived.map_err(SubmitError::RefusedByLeader)?))
+            } else {
+                None
+            };
         // The time that `derive` took does not count: uploads may queue for their checks.
         let deadline = deadline + began.elapsed();
         self.submit_to_owner(hash, Payload::Request { http: request, derived: command }, deadline)

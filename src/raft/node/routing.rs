@@ -227,7 +227,7 @@ where
                     return Err(SubmitError::RefusedByLeader(refusal));
                 }
                 Err(LeaderError::NotLeader { leader: Some(other) })
-                    if other != leader && Some(other) != shard.group.destination() =>
+                    if other != leader && Some(other) != shard.group.routing_leader() =>
                 {
                     hint = Some(other);
                 }

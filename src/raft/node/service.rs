@@ -345,7 +345,7 @@ impl Started {
     fn leads(&self, node: NodeId, shard: ShardId) -> bool {
         let group = self.groups.get(shard);
         group.is_some_and(|group| {
-            group.destination() == Some(node) && self.groups.may_lead(node, group)
+            group.routing_leader() == Some(node) && self.groups.may_lead(node, group)
         })
     }
 

@@ -238,7 +238,7 @@ fn spawn_tasks(
     let growth = node.growth();
     tasks.spawn(Rebalancer::new(Arc::clone(groups), identity, move || growth.health()).run());
     tasks.spawn(discard::run(Arc::clone(groups)));
-    tasks.spawn(epoch::learn(Arc::clone(groups)));
+    tasks.spawn(epoch::poll_epoch(Arc::clone(groups)));
     tasks.spawn(node.growth().run());
     tasks.spawn(split::run(node.growth(), config.environment.blocking.clone()));
     let purger =

@@ -164,7 +164,7 @@ pub(crate) fn of(groups: &Groups, identity: &Identity, wal: WalStats) -> NodeSta
     let ids = |nodes: &BTreeSet<NodeId>| nodes.iter().copied().collect::<Vec<_>>();
     let placed = |(shard, placement): (&ShardId, &Placement)| PlacementStatus {
         shard: *shard,
-        leader: groups.shards.get(*shard).and_then(|shard| shard.group.destination()),
+        leader: groups.shards.get(*shard).and_then(|shard| shard.group.routing_leader()),
         has_quorum_elsewhere: groups.get(*shard).is_some_and(|group| group.has_quorum_elsewhere()),
         owned: owned(groups, &state, *shard),
         replicas: ids(&placement.current.voters),

@@ -69,14 +69,14 @@ pub(crate) enum ChecksumReply {
     /// The replica has not reached the entry in time.
     Behind,
     /// The replica is so far ahead that it no longer has the checksum for this entry.
-    Forgotten,
+    Ahead,
 }
 
 impl ChecksumReply {
     fn checksum(self) -> Option<Checksum> {
         match self {
             Self::Checksum(checksum, _) => Some(checksum),
-            Self::Damaged | Self::Behind | Self::Forgotten => None,
+            Self::Damaged | Self::Behind | Self::Ahead => None,
         }
     }
 }
@@ -147,7 +147,7 @@ impl Comparison {
         // A voter that is behind or ahead may be intact, and can answer about another entry.
         let lacks_intact_voters = self.has(ChecksumReply::Damaged)
             && !self.has(ChecksumReply::Behind)
-            && !self.has(ChecksumReply::Forgotten);
+            && !self.has(ChecksumReply::Ahead);
         if self.has_majority(own) && (self.is_corroborated() || !self.has_dissent()) {
             Verdict::Confirmed
         } else if self.replies.values().filter_map(|reply| reply.checksum()).any(outvotes) {
@@ -189,7 +189,7 @@ impl Comparison {
     /// Whether to retry with the same log index. A voter that always lags can reach this index, but would never reach
     /// the latest one in time.
     pub(crate) fn is_worth_repeating(&self) -> bool {
-        !self.is_decided() && self.has(ChecksumReply::Behind) && !self.has(ChecksumReply::Forgotten)
+        !self.is_decided() && self.has(ChecksumReply::Behind) && !self.has(ChecksumReply::Ahead)
     }
 
     fn is_decided(&self) -> bool {
@@ -255,7 +255,7 @@ impl fmt::Display for Comparison {
             }
             Some(ChecksumReply::Damaged) => format!("node {voter} is damaged"),
             Some(ChecksumReply::Behind) => format!("node {voter} is behind"),
-            Some(ChecksumReply::Forgotten) => format!("node {voter} is ahead"),
+            Some(ChecksumReply::Ahead) => format!("node {voter} is ahead"),
             None => format!("node {voter} does not answer"),
         };
         f.write_str(&self.voters().into_iter().map(describe).collect::<Vec<_>>().join(", "))
@@ -276,7 +276,7 @@ mod tests {
         let reply = |name: u8| match name {
             b'!' => ChecksumReply::Damaged,
             b'?' => ChecksumReply::Behind,
-            b'>' => ChecksumReply::Forgotten,
+            b'>' => ChecksumReply::Ahead,
             b'A'..=b'Z' => ChecksumReply::Checksum(
                 checksum(name.to_ascii_lowercase()),
                 Origin::CopyOf(NodeId(2)),

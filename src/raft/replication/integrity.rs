@@ -316,7 +316,7 @@ impl Integrity {
                 return ChecksumReply::Behind;
             },
         }
-        let Some(own) = self.checksum_at(subject.index) else { return ChecksumReply::Forgotten };
+        let Some(own) = self.checksum_at(subject.index) else { return ChecksumReply::Ahead };
         if own != subject.checksum {
             self.challenged.notify_one();
         }
