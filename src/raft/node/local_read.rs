@@ -30,7 +30,7 @@ pub struct LocalRead {
     /// prepared from this read without a quorum round trip. Either the replica has every acknowledged write, or this
     /// node has been deposed and cannot commit the command.
     #[serde(skip)]
-    pub is_from_own_leader: bool,
+    pub is_local_leader_read: bool,
 }
 
 /// Reads from the receiving node's replica, if it has one.
@@ -189,7 +189,7 @@ pub(crate) async fn read(
         return Ok(None);
     }
     let as_of = shard.current_as_of();
-    let is_from_own_leader = shard.group.read_point().is_some();
+    let is_local_leader_read = shard.group.read_point().is_some();
     let read = shard.query_replica(query).await?;
     let read = read.filter(|(answer, _)| !matches!(answer, QueryResult::NotOwner(_)));
     let leader = shard.group.routing_leader();
@@ -200,6 +200,6 @@ pub(crate) async fn read(
         index,
         as_of,
         leader,
-        is_from_own_leader,
+        is_local_leader_read,
     }))
 }

@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_majority_with_two_sources_condemns_a_replica() {
+    fn only_a_majority_with_two_sources_outvotes_a_replica() {
         for (replies, expected) in [
             ("aab", Verdict::Confirmed),
             ("abb", Verdict::Outvoted),

@@ -236,7 +236,7 @@ impl StoredRegistration {
         // A fault stops the node, which the linearizable read reports.
         let read = node.query_local(&query).await.ok()??;
         let freshness =
-            if read.is_from_own_leader { Freshness::Current } else { Freshness::MaybeStale };
+            if read.is_local_leader_read { Freshness::Current } else { Freshness::MaybeStale };
         Self::in_answer(&read.answer, freshness).ok()?
     }
 

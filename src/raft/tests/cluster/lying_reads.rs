@@ -55,7 +55,7 @@ impl Behaviour {
                 index,
                 as_of: None,
                 leader: None,
-                is_from_own_leader: false,
+                is_local_leader_read: false,
             })),
             (Self::Refuses, GET_READ_INDEX | READ_LEADER) => {
                 encode(Err::<(), _>((REFUSED, RequestRefusal::default())))
