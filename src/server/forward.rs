@@ -10,8 +10,8 @@
 //! | such as `register_response` | the command's outcome into a response | the receiving node |
 //!
 //! The handler calls the first, then [`commit`], then the second. A leader on another node authenticates the request
-//! again and calls only the first; see `routes::forwarded`. Changes of the membership and the beginning of a restore take
-//! the same way.
+//! again and calls only the first; see `routes::forwarded`. Changes of the membership and the beginning of a restore
+//! are forwarded in the same way.
 //!
 //! A fetch is forwarded as a command, and the leader does not check its token again. Any user may fetch anybody's
 //! bundles, so a compromised node can use up keys this way, but it cannot change them.
@@ -103,8 +103,8 @@ impl<S: Sync> FromRequest<S> for WriteRequest {
 }
 
 impl WriteRequest {
-    /// Returns what admission has attached to the request: its permission, or the budgets that pay for it. That is
-    /// missing only if the table of operations names another `Access` than the handler expects.
+    /// Returns what admission has attached to the request: its permission, or the budgets that pay for it. It is
+    /// missing only if the table of operations declares a different `Access` from the one that the handler expects.
     pub(crate) fn extension<T: Clone + Send + Sync + 'static>(&self) -> Result<T, Problem> {
         self.head.extensions.get().cloned().ok_or_else(internal)
     }

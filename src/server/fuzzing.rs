@@ -1,4 +1,4 @@
-//! Opens parsers and checks of untrusted input to the fuzz targets.
+//! Exposes parsers and checks of untrusted input to the fuzz targets.
 
 use std::{io, net::SocketAddr, path::Path, time::Duration};
 
@@ -49,7 +49,7 @@ pub async fn connection(bytes: &[u8]) -> io::Result<Vec<u8>> {
     let (_running, stop) = watch::channel(false);
     let client = ClientAddress::new(SocketAddr::from(([127, 0, 0, 1], 1)), None);
     let serving = async {
-        // The connection ends with the bytes, in whatever way.
+        // It does not matter whether the connection ends with an error.
         let _ = serve_http(theirs, client, routes(), timeouts, stop).await;
     };
     let reading = async move {

@@ -39,12 +39,12 @@
 //!   a user's token. Only a fetch is forwarded as a command; `forward.rs` says why that is enough.
 //! - **Checks run before the handlers, not in them.** The table of operations says who may call each one, and
 //!   admission enforces it, so a new handler cannot forget authentication or rate limits.
-//! - **Whoever causes work pays for it.** Requests that prove nothing about their sender have small budgets of their
+//! - **Whoever causes work pays for it.** Unauthenticated requests have small budgets of their
 //!   own, so that they cannot use up those of honest callers at the same address.
-//! - **The async threads also answer the pings of other nodes.** Work on many bytes leaves them, or a burst of uploads would
-//!   make other nodes consider this one dead.
-//! - **A timeout is not a failure.** A write without a result may have been applied. Its problem says so, and the
-//!   same request, sent again, finds out.
+//! - **The async threads also answer the pings of other nodes.** Large jobs run on other threads. Otherwise a burst of
+//!   uploads would make other nodes consider this one dead.
+//! - **A timeout is not a failure.** A write without a result may have been applied. Its problem says so, x sent again,
+//!   finds out.
 //!
 //! # What it leaves out
 //!
@@ -63,7 +63,7 @@
 //! | [`tls`] | certificates of the listeners and of nodes, reloaded when they change |
 //! | [`config`] | every setting with its default and help, checked once into a [`Config`] |
 //! | `limits` | what one client may use: connections, rates, memory |
-//! | `telemetry` | counters, traces, and the figures of the process |
+//! | `telemetry` | counters, traces, and process statistics |
 //! | `http` | the listener, the parsing of requests and the writing of responses, for any operation |
 //! | `keys` | the checks of uploaded keys |
 //! | [`auth`] | tokens and signatures of requests, and the permissions that they give |
@@ -77,7 +77,7 @@
 //! | `dry_run` | checks a configuration without starting a node |
 //! | [`standalone`] | the checks of a request without a cluster, which the benchmark puts in front of other stores |
 //! | [`witness`] | a server of its own, which others run to cosign the transparency log |
-//! | `fuzzing` | opens parsers to the fuzz targets; only with the feature of that name |
+//! | `fuzzing` | exposes parsers to the fuzz targets; only with the feature of that name |
 
 // The futures of handlers nest those of Raft, and computing their size goes deeper than the default limit.
 #![recursion_limit = "256"]

@@ -67,7 +67,7 @@ impl StartError {
     }
 }
 
-/// Why a node did not stop in good order.
+/// Why a node did not shut down cleanly.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
     /// A local fault: the disk is full or lost a write, or a record is damaged.
@@ -82,7 +82,7 @@ pub enum RunError {
     DiskHangs,
 }
 
-/// A node that serves clients and operators. [`run_until`](Self::run_until) stops it in good order.
+/// A node that serves clients and operators. [`run_until`](Self::run_until) shuts it down gracefully.
 pub struct Server {
     app: Arc<App>,
     public: Running,
@@ -113,11 +113,12 @@ impl Server {
         }
         let forwarded = Arc::new(ForwardedRequests::new());
         config.node.environment.requests = Arc::<ForwardedRequests>::clone(&forwarded);
-        // Otherwise the log would stand still without an alarm whenever a node without it leads the first shard.
+        // All nodes must agree on whether there is a transparency log. Otherwise it would stall without an alarm
+        // whenever a node that is not configured for it leads the first shard.
         let has_log = config.tlog.is_some();
         config.node.shared_settings.insert("tlog.name (1 if set)".to_owned(), has_log.into());
         let network = &*config.node.environment.network;
-        // An address in use is found before the node touches its disk.
+        // Bind first, so that an address that is in use is reported before the node touches its disk.
         let public = bind(network, config.public, Some(BUFFER_BYTES)).await?;
         let admin = bind(network, config.admin, None).await?;
         let node = Node::start(config.node.clone()).await?;

@@ -1,7 +1,8 @@
 //! The state that all handlers share.
 //!
 //! [`App`] holds the Raft node, the settings that handlers need, and whatever outlives a request: the open event
-//! [`streams`], the cache of [`tiles`], and the queues of [`workers`]. [`readiness`] judges that state as a whole.
+//! [`streams`], the cache of [`tiles`], and the queues of [`workers`]. [`readiness`] decides from that state whether
+//! the node is ready.
 
 pub(crate) mod json_body;
 pub(crate) mod readiness;
@@ -73,7 +74,7 @@ pub(crate) struct App {
     /// One permit for each concurrent request of a caller, up to `http.concurrency_max`.
     pub(crate) request_permits: Arc<Semaphore>,
     pub(crate) tlog: Option<Tlog>,
-    /// Set while this node publishes the transparency log and has not got all device lists into it.
+    /// Set while this node publishes the transparency log and some device lists are not in the log yet.
     pub(crate) tlog_backlog: Mutex<Option<TlogBacklog>>,
     /// The witnesses that did not cosign the last checkpoint that this node has published.
     pub(crate) missing_witnesses: Mutex<Vec<String>>,
@@ -95,7 +96,7 @@ pub(crate) struct App {
 
 #[derive(Clone)]
 pub(crate) struct TlogBacklog {
-    /// When the first round began that has not left the log complete and cosigned.
+    /// The start of the first publishing round that left the log incomplete or not cosigned.
     pub(crate) since: Instant,
     /// Why the last round has failed, if it has.
     pub(crate) error: Option<String>,
@@ -161,7 +162,7 @@ impl App {
         let _ = self.shutting_down.subscribe().wait_for(|begun| *begun).await;
     }
 
-    /// Fails while clients are not served, because the cluster is or will be restored.
+    /// Fails while clients are not served, because a restore is running or has yet to begin.
     pub(crate) fn check_restored(&self) -> Result<(), Problem> {
         let status = self.node.epoch();
         let why = if status.is_being_restored {
@@ -206,7 +207,8 @@ impl App {
         Route { shard, leader, index }
     }
 
-    /// Runs `check` on uploaded keys, on another thread if they have many `bytes`, and counts its `signatures`.
+    /// Runs `check` on uploaded keys, and adds `signatures` to the metric. If their size, `bytes`, is large, the check
+    /// runs on another thread.
     pub(crate) async fn verify<T, F>(
         &self,
         bytes: usize,

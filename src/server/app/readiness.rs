@@ -6,7 +6,7 @@ use oncekey_types::NodeId;
 
 use super::App;
 
-/// Committed entries that a replica of a ready node may still have to apply.
+/// The node is not ready if a replica has more than this many committed entries left to apply.
 const READY_LAG_MAX: u64 = 1000;
 
 /// Fails if a load balancer should send clients elsewhere. Unauthenticated clients can read the problem, so it has no
@@ -46,7 +46,7 @@ pub(crate) fn why_not_ready(app: &App) -> Vec<String> {
         reasons.push("the node is shutting down".to_owned());
     }
     reasons.extend(app.authenticator.missing_keys().map(|failure| failure.to_string()));
-    reasons.extend(unready(&app.node.status()));
+    reasons.extend(cluster_problems(&app.node.status()));
     reasons.extend(app.check_restored().err().map(|problem| problem.detail));
     reasons
 }
@@ -62,7 +62,7 @@ fn not_a_member(status: &NodeStatus) -> Option<String> {
     Some("the node has not connected to all members yet".to_owned())
 }
 
-fn unready(status: &NodeStatus) -> Vec<String> {
+fn cluster_problems(status: &NodeStatus) -> Vec<String> {
     if let Some(why) = not_a_member(status) {
         return vec![why];
     }
@@ -76,7 +76,7 @@ fn unready(status: &NodeStatus) -> Vec<String> {
         |shard| !status.placement.iter().any(|placed| placed.shard == shard && !placed.has_users());
     let hosted =
         status.shards.iter().filter(|replica| is_needed(replica.shard)).filter_map(|shard| {
-            unready_shard(shard, status).map(|why| format!("shard {} {why}", shard.shard))
+            why_shard_not_ready(shard, status).map(|why| format!("shard {} {why}", shard.shard))
         });
     let is_hosted = |shard| status.shards.iter().any(|status| status.shard == shard);
     let others = status
@@ -91,15 +91,15 @@ fn unready(status: &NodeStatus) -> Vec<String> {
     own.chain(hosted).chain(others).collect()
 }
 
-fn unready_shard(shard: &ShardStatus, status: &NodeStatus) -> Option<String> {
+fn why_shard_not_ready(shard: &ShardStatus, status: &NodeStatus) -> Option<String> {
     // Only members are pinged.
-    let is_silent =
+    let is_unreachable =
         |node: &&NodeId| status.members.get(*node).is_some_and(|member| !member.is_alive);
-    let silent = shard.voters.iter().filter(is_silent).count();
+    let unreachable_voters = shard.voters.iter().filter(is_unreachable).count();
     let lag = shard.committed.0.saturating_sub(shard.applied.0);
     if shard.leader.is_none() {
         Some("has no leader".to_owned())
-    } else if !shard.in_contact || silent * 2 >= shard.voters.len() {
+    } else if !shard.in_contact || unreachable_voters * 2 >= shard.voters.len() {
         Some("has lost contact with its leader or quorum".to_owned())
     } else if shard.is_stuck {
         Some(

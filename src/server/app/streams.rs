@@ -1,7 +1,7 @@
-//! The open event streams. Each device has one, the newest; all addresses share the permits.
+//! The open event streams. A device has at most one: a new stream replaces the old one. All addresses share one limit.
 //!
-//! A replayed request replaces only the stream that the same request opened from the same address: that is a
-//! device which connects twice within a second. Otherwise anyone who has seen a request could end the stream.
+//! A replayed request replaces a stream only if the same request opened that stream from the same address. This happens
+//! when a device connects twice within a second. Without this rule, anyone who has seen a request could end the stream.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -15,7 +15,7 @@ use crate::{
     limits::{
         addresses::ClientAddress,
         connections::IpPrefix,
-        fair_limit::{FairLimit, Share},
+        fair_limit::{FairLimit, Granted, Share},
     },
 };
 
@@ -46,19 +46,26 @@ pub(crate) struct StreamPermit {
     _share: Share,
 }
 
+/// The result of [`Streams::open`].
+pub(crate) struct OpenedStream {
+    pub(crate) permit: StreamPermit,
+    /// Whether the stream of another device was closed to make room.
+    pub(crate) closed_another: bool,
+}
+
 impl Streams {
     pub(crate) fn new(max: usize) -> Arc<Self> {
         Arc::new(Self { permits: FairLimit::new(max), open: Mutex::default() })
     }
 
-    /// Returns a permit for a stream of `device`, and whether a stream of another device was closed to make
-    /// room. Fails when all permits are taken, and no address has more than this one would.
+    /// Registers a stream for `device`, which replaces its previous one. Fails if all permits are taken and no other
+    /// address holds more of them than this one would.
     pub(crate) fn open(
         self: &Arc<Self>,
         client: &ClientAddress,
         screened: Option<Screened>,
         device: (UserId, DeviceId),
-    ) -> Result<(StreamPermit, bool), Problem> {
+    ) -> Result<OpenedStream, Problem> {
         let signature = screened.map(|screened| screened.signature);
         let opener = Opener { address: client.prefix, signature };
         if screened.is_some_and(|screened| screened.is_replay)
@@ -68,17 +75,15 @@ impl Streams {
             return Err(Problem::new(Code::TooManyRequests, detail));
         }
         let full = || Problem::new(Code::Overloaded, "the node has too many open event streams");
-        let (share, closed_another) = self.permits.take(client, 1).ok_or_else(full)?;
+        let Granted { share, closed_others } = self.permits.take(client, 1).ok_or_else(full)?;
         let replaced = Arc::new(Notify::new());
         let open = Open { replaced: Arc::clone(&replaced), opener };
         let previous = self.open.lock().insert(device.clone(), open);
         if let Some(previous) = previous {
             previous.replaced.notify_one();
         }
-        Ok((
-            StreamPermit { device, replaced, streams: Arc::clone(self), _share: share },
-            closed_another,
-        ))
+        let permit = StreamPermit { device, replaced, streams: Arc::clone(self), _share: share };
+        Ok(OpenedStream { permit, closed_another: closed_others })
     }
 
     pub(crate) fn len(&self) -> usize {

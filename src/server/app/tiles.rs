@@ -2,9 +2,9 @@
 //!
 //! A tile never changes, so any replica that has it can answer, and the answer can be cached. Only the leader can
 //! say that a tile does not exist, and a witness asks for new entries before the other replicas have applied them.
-//! So a node remembers how long the log is at least. Readers who ask for more share one linearizable read.
+//! So a node remembers a lower bound on the length of the log. Requests for tiles beyond it share one linearizable read.
 //!
-//! A restore starts a new log while the node runs. So all that is remembered names its epoch, and a replica compares
+//! A restore starts a new log while the node runs. So everything that is cached carries its epoch, and a replica checks
 //! the epoch in the same state from which it reads a tile.
 
 use std::{sync::Arc, time::Duration};
@@ -45,7 +45,7 @@ pub(crate) struct Tile {
 }
 
 impl Tile {
-    /// The number of entries that a log with this tile has at least; none if no log can be so long.
+    /// The minimum number of entries in a log that has this tile, or `None` if that number overflows.
     fn log_size(self) -> Option<u64> {
         let hashes = self.index.checked_mul(256)?.checked_add(self.width)?;
         hashes.checked_mul(256u64.checked_pow(self.level.unwrap_or(0).into())?)
@@ -58,7 +58,8 @@ pub(crate) struct Tiles {
     reads: Semaphore,
 }
 
-/// The length of the log of an epoch, with the entries that wait for witnesses. A later one compares as greater.
+/// The length of the log of an epoch, including the entries that are not cosigned yet. Lengths are ordered by epoch
+/// first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 struct Length {
     epoch: Epoch,
@@ -116,7 +117,7 @@ impl Tiles {
         let start = || {
             let node = node.clone();
             let known = Arc::clone(&self.known);
-            // A task of its own, because the reader who starts it may disconnect.
+            // The read runs in its own task, because the reader who starts it may disconnect.
             let task = tokio::spawn(async move {
                 sleep(SIZE_EVERY).await;
                 known.lock().next = None;

@@ -1,12 +1,12 @@
 //! Keeps work on large requests and replies away from the async threads.
 //!
 //! Those threads also answer heartbeats, and run each task until it waits. A hundred large uploads that arrive
-//! together would occupy them for so long that other nodes count this one as lost. So work on many bytes queues for
-//! a blocking thread, of which at most one for each core runs. Work on few bytes stays where it is, because
-//! changing threads would take longer than the work.
+//! together would occupy them for so long that other nodes consider this one down. So large jobs queue for a blocking
+//! thread, and at most one per core runs at a time. Small jobs run inline, because switching threads would take longer
+//! than the job.
 //!
-//! An import always has more work than a node can do, so it would take every core and fill the log in front of the
-//! fetches. It has [`PacedWorkers`].
+//! An import always has more work than a node can do, so it would take every core and fill the Raft log ahead of the
+//! fetches. Imports therefore use [`PacedWorkers`].
 
 use std::{sync::Arc, time::Duration};
 
@@ -36,7 +36,7 @@ impl Workers {
         Self { blocking: blocking.clone(), permits, inline_max_bytes }
     }
 
-    /// Runs `work`, which processes so many `bytes`.
+    /// Runs `work`, whose input has the size `bytes`.
     pub(crate) async fn run<T, F>(&self, bytes: usize, work: F) -> Result<T, Problem>
     where
         T: Send + 'static,

@@ -1,7 +1,7 @@
 //! Admits anonymous requests: those that carry the access key of the user in their path, in place of a token.
 //!
 //! - **A key that the nearest replica has** is admitted at once. All its holders share one budget, and all anonymous
-//!   requests from an address share another, which is as small as that of the unauthenticated requests there. The
+//!   requests from an address share another, which is as small as the address's budget for unauthenticated requests. The
 //!   replica may lag behind a rotation, so the key is compared again with the state that answers the request.
 //! - **Any other key** is wrong, or newer than the replica. A linearizable read decides, and is charged as
 //!   unauthenticated. So a wrong key writes nothing to the log. It gets the same answer, after the same reads and the
@@ -100,7 +100,8 @@ impl AccessKeys {
         let hash = key.hash_for(&user);
         let query = Query::AccessKey { user };
         let valid = QueryResult::AccessKey(Some(hash));
-        if self.replica.read(&query).await.as_ref() != Some(&valid) {
+        let replica_has_key = self.replica.read(&query).await.as_ref() == Some(&valid);
+        if !replica_has_key {
             // Boxed, because it is rare and would make the future of every request large.
             if let Err(problem) = Box::pin(self.check_linearizably(&query, &valid, client)).await {
                 delay_refusal(began).await;
@@ -113,13 +114,13 @@ impl AccessKeys {
         Ok(RequestBudgets { caller, address: client.anonymous(), token_left: None })
     }
 
-    /// Counts a concurrent anonymous request. Whoever has the keys of many users could otherwise take all permits of the
-    /// node, so they get half of them.
+    /// Counts a concurrent anonymous request. Anonymous requests may use only half of the node's permits. Otherwise
+    /// someone with the keys of many users could take them all.
     pub(crate) fn begin(&self) -> Result<Active, Problem> {
         self.all_holders.begin(1, self.http.concurrency_max.div_ceil(2))
     }
 
-    /// Fails unless a linearizable read gives the answer that makes the key `valid`.
+    /// Runs `query` linearizably, and fails unless the result equals `valid`.
     async fn check_linearizably(
         &self,
         query: &Query,

@@ -63,7 +63,7 @@ impl Authenticator {
         self.keys_failure().filter(|failure| !failure.has_keys)
     }
 
-    /// Whether a device without an authentication key can do nothing.
+    /// Whether devices must sign their requests, so that a token alone is never enough.
     pub(crate) fn requires_signatures(&self) -> bool {
         matches!(self, Self::Required(verifier) if verifier.settings.devices == DeviceAuth::Signature)
     }

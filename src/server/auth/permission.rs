@@ -78,8 +78,8 @@ pub(crate) enum Action {
 }
 
 impl Action {
-    /// Reads from the path or the query what a request is about. Returns none if the operation needs no credentials of
-    /// a client.
+    /// Reads from the path or the query what a request is about. Returns `None` if the operation needs no client
+    /// credentials.
     pub(crate) async fn of(access: Access, head: &mut Parts) -> Result<Option<Self>, Rejection> {
         match access {
             Access::OpenOnAdmin
@@ -90,7 +90,7 @@ impl Action {
             }
             Access::Fetch | Access::ReadUser => return Ok(Some(Self::Read)),
             Access::Report => return Ok(Some(Self::Report)),
-            // In the query, so that a signature of the target covers the device, too.
+            // The device is named in the query, which the request's signature covers.
             Access::Events => {
                 let named = head.uri.query().and_then(path::device_of_events);
                 let (user, device) = named.ok_or_else(|| {
@@ -141,7 +141,7 @@ impl Authenticated {
         self.digest.is_some()
     }
 
-    /// Fails if the caller has signed another body. The signature itself covers only the header with the digest.
+    /// Fails if the caller has signed a different body. The signature itself covers only the header with the digest.
     pub(crate) fn check_body(&self, body: &[u8]) -> Result<(), Problem> {
         self.digest.as_deref().map_or(Ok(()), |digest| check_body(digest, body))
     }
@@ -168,7 +168,7 @@ pub(crate) struct DevicePermission {
 
 impl DevicePermission {
     /// The registration for which the leader may commit a write. The state machine refuses the write if the device has
-    /// another one by then.
+    /// a different registration by then.
     pub(crate) async fn current(
         &self,
         node: &Node,
@@ -183,11 +183,11 @@ impl DevicePermission {
         }
         let latest = StoredRegistration::read(node, &self.user, self.device, deadline).await?;
         match (latest, &self.registered) {
-            (Some(now), Some(then)) if now.authentication != then.authentication => {
+            (Some(latest), Some(verified)) if latest.authentication != verified.authentication => {
                 Err(wrong_key())
             }
-            (Some(now), _) => Ok(now),
-            // Without a token, nobody learns who is registered.
+            (Some(latest), _) => Ok(latest),
+            // A caller without a token must not learn whether the device is registered.
             (None, Some(_)) if self.token_expires.is_none() => Err(wrong_key()),
             (None, _) => Err(unknown_device(self.device)),
         }
@@ -230,10 +230,11 @@ impl StoredRegistration {
         Self::in_answer(&read.answer, Freshness::Current)
     }
 
-    /// Reads this node's replica, which takes no round trip. None if there is none, or it lacks the device.
+    /// Reads this node's replica, which takes no round trip. Returns `None` if this node has no replica of the user's
+    /// shard, or the device is not in it.
     pub(crate) async fn read_local(node: &Node, user: &UserId, device: DeviceId) -> Option<Self> {
         let query = Query::Peek { user: user.clone(), devices: Some(vec![device]) };
-        // A fault stops the node, which the linearizable read reports.
+        // A fault can be ignored here: it stops the node, and the linearizable read that follows reports it.
         let read = node.query_local(&query).await.ok()??;
         let freshness =
             if read.is_local_leader_read { Freshness::Current } else { Freshness::MaybeStale };

@@ -1,4 +1,4 @@
-//! The actions that need a token with a scope: those of operators, of support, and erasures.
+//! Authorizes the actions that need a scoped token: operator commands, support diagnostics and user erasure.
 
 use axum::http::{header::AUTHORIZATION, request::Parts};
 use oncekey_api::{Code, Problem, header};
@@ -12,7 +12,8 @@ use super::{
 
 impl Verifier {
     pub(super) async fn operator(&self, head: &Parts) -> Result<(), Problem> {
-        self.check_operator(&self.any_bearer(head).await?)
+        let bearer = self.any_bearer(head).await?;
+        self.check_operator(&bearer)
     }
 
     pub(super) fn check_operator(&self, bearer: &Bearer) -> Result<(), Problem> {
@@ -34,7 +35,7 @@ impl Verifier {
     }
 
     /// Authenticates an erasure. A user's own token is not enough, because a thief could destroy the account with it.
-    pub(super) async fn eraser(
+    pub(super) async fn authorize_erasure(
         &self,
         head: &mut Parts,
         user: UserId,
@@ -44,11 +45,11 @@ impl Verifier {
             return Err(no_scope(&self.settings.erase_scope, &self.settings));
         }
         head.extensions.insert(ErasePermission(user));
-        Ok(paid_by(bearer))
+        Ok(rate_limited_as(bearer))
     }
 
     /// Authenticates a diagnosis. A user's own token is not enough, because it would show who has fetched the keys.
-    pub(super) async fn supporter(
+    pub(super) async fn authorize_diagnosis(
         &self,
         head: &mut Parts,
         user: UserId,
@@ -58,31 +59,31 @@ impl Verifier {
             return Err(no_scope(&self.settings.support_scope, &self.settings));
         }
         head.extensions.insert(DiagnosePermission(user));
-        Ok(paid_by(bearer))
+        Ok(rate_limited_as(bearer))
     }
 
     /// Authenticates a read of the status of a device: by support, or by the device itself.
-    pub(super) async fn device_reader(
+    pub(super) async fn authorize_device_read(
         &self,
         head: &mut Parts,
         user: UserId,
         device: DeviceId,
     ) -> Result<Authenticated, Problem> {
         let is_signed = head.headers.contains_key(header::SIGNATURE_INPUT);
-        if !is_signed
-            && head.headers.contains_key(AUTHORIZATION)
-            && let Ok(bearer) = self.any_bearer(head).await
-            && bearer.identity.may_diagnose
-        {
+        let is_token_only = !is_signed && head.headers.contains_key(AUTHORIZATION);
+        // An invalid token is not an error here: the request then has to pass as the device's own.
+        let bearer = if is_token_only { self.any_bearer(head).await.ok() } else { None };
+        let support_token = bearer.filter(|bearer| bearer.identity.may_diagnose);
+        if let Some(bearer) = support_token {
             let permission =
                 DevicePermission { user, device, registered: None, token_expires: None };
             head.extensions.insert(permission);
-            return Ok(paid_by(bearer));
+            return Ok(rate_limited_as(bearer));
         }
         self.device(head, user, device).await
     }
 }
 
-fn paid_by(bearer: Bearer) -> Authenticated {
+fn rate_limited_as(bearer: Bearer) -> Authenticated {
     Authenticated { budget: Some(bearer.budget), ..Authenticated::default() }
 }

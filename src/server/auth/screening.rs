@@ -1,15 +1,16 @@
-//! Decides who pays for checking a signed request, before the check costs a linearizable read.
+//! Decides which rate limit is charged for checking a signed request, before the check costs a linearizable read.
 //!
 //! A signature is checked against such a read, because a replica may still have the key of a removed device. An upload
-//! needs none: the node checks it against its own replica, the leader checks it again, and the state machine refuses it
-//! if the registration has changed meanwhile. For all requests, the nearest replica is good enough to decide who pays:
+//! needs no such read: the node checks it against its own replica, the leader checks it again, and the state machine
+//! refuses it if the registration has changed meanwhile. For all requests, the nearest replica is good enough to decide
+//! who pays:
 //!
-//! - **A new signature of the device** is paid by the device.
+//! - **A new signature of the device** is charged to the device.
 //! - **A signature that this node has seen before** is a replay, and anyone may have sent it. It is still
 //!   served, because an honest retry within the same second has the same bytes. But each device has two small
-//!   budgets for replays, and they pay for all of it: one for the address that sent the signature first, and one
-//!   for all other addresses. So an attacker elsewhere cannot block a retry. An attacker at the same address can,
-//!   but only until the device signs again.
+//!   budgets for replays, which are charged for the whole request: one for the address that sent the signature first,
+//!   and one for all other addresses. So an attacker elsewhere cannot block a retry. An attacker at the same address
+//!   can, but only until the device signs again.
 //! - **Any other signature** is forged, or its key is newer than the replica. With a token, the user's small budget
 //!   pays. Otherwise the address's budget for unauthenticated requests pays, and the node has a global limit for
 //!   them, too.
@@ -49,14 +50,15 @@ const READS_MAX: usize = 128;
 const READ_TIMEOUT: Duration = Duration::from_millis(500);
 const REFUSALS_EVERY: Duration = Duration::from_millis(25);
 
-/// Waits until a multiple of [`REFUSALS_EVERY`] has passed since a check `began`, so that the time of its refusal does not
-/// reveal who is registered.
+/// Waits until a multiple of [`REFUSALS_EVERY`] has passed since a check `began`, so that the timing of a refusal does
+/// not reveal whether a user or device is registered.
 pub(super) async fn delay_refusal(began: Instant) {
     let periods = began.elapsed().as_millis() / REFUSALS_EVERY.as_millis() + 1;
     sleep_until(began + REFUSALS_EVERY * u32::try_from(periods).unwrap_or(u32::MAX)).await;
 }
 
-/// Reads for requests that nobody has paid for yet, so their number and their time are limited.
+/// Reads the nearest replica for requests that have not been charged to any budget yet. The reads are therefore limited
+/// in number and duration.
 pub(super) struct NearestReplica {
     node: Node,
     reads: Semaphore,
@@ -71,7 +73,7 @@ impl NearestReplica {
     pub(super) async fn read(&self, query: &Query) -> Option<QueryResult> {
         let deadline = Instant::now() + READ_TIMEOUT + self.node.round_trip();
         let _turn = timeout_at(deadline, self.reads.acquire()).await.ok()?.ok()?;
-        // A fault stops the node, which the linearizable read reports.
+        // A fault can be ignored here: it stops the node, and the linearizable read that follows reports it.
         Some(self.node.query_any_replica(query, deadline).await.ok()??.answer)
     }
 }
@@ -80,7 +82,8 @@ pub(super) struct Screening {
     replica: NearestReplica,
     callers: Arc<Budgets<BudgetOwner>>,
     replays: Budgets<(BudgetOwner, Sender)>,
-    /// The replays of all signatures that an address has sent first, because one account can make many devices.
+    /// One budget for the replays of all signatures that first came from an address. A budget per device is not enough,
+    /// because one account can create many devices.
     replays_by_address: Budgets<IpPrefix>,
     all_unauthenticated: Arc<Budget>,
     /// The signatures that this node has seen recently.
@@ -89,7 +92,7 @@ pub(super) struct Screening {
     pub(super) dummy_key: AuthenticationPublic,
 }
 
-/// Whose a signature is, and the address that sent it first.
+/// The owner of a signature, and the address that sent it first.
 #[derive(Clone)]
 pub(super) struct FirstUse {
     owner: BudgetOwner,
@@ -138,8 +141,8 @@ impl Screening {
         (screening, [replays, by_address, unknown])
     }
 
-    /// Takes a unit for the check of `signed`, which came with a valid token of `bearer` or without one. For a
-    /// replay, returns the budgets that pay for the rest of it.
+    /// Charges one unit for checking `signed`. `bearer` is the user of the request's valid token, if it has one. If the
+    /// request is a replay, returns the budgets to charge for the rest of the request.
     pub(super) async fn pay(
         &self,
         signed: &SignedRequest,
@@ -166,7 +169,7 @@ impl Screening {
         Ok(Some(budgets))
     }
 
-    /// Notes that `owner` has sent `signed`. If it was seen before, returns whose it is and who sent it first.
+    /// Notes that `owner` has sent `signed`. If it was seen before, returns its first use.
     pub(super) fn remember(
         &self,
         signed: &SignedRequest,
@@ -202,7 +205,7 @@ impl Screening {
         bearer: Option<&UserId>,
         client: &ClientAddress,
     ) -> Result<(), Problem> {
-        // Not the budget of the user's fetches, because the token may be stolen.
+        // The user's main budget is not charged, because a stolen token could then block the user's fetches.
         if let Some(user) = bearer {
             let budget = self.replays.of(&(BudgetOwner::User(user.clone()), Sender::Other));
             if budget.try_spend(1).is_ok() {

@@ -1,7 +1,7 @@
 //! Signatures of requests (RFC 9421).
 //!
 //! A signature covers exactly the method, the authority, the path, the query and the digest of the body, in
-//! this order. It is for this service, and valid for a minute by the device's clock, which may be wrong by
+//! this order. It is bound to this service, and valid for a minute by the device's clock, which may be off by
 //! [`SKEW`]. Replays in that time are harmless: a write has a `seq` or names the registration to remove, and a
 //! read changes nothing. The device does not pay for them; see [`screening`](super::screening).
 
@@ -28,7 +28,7 @@ use crate::http::extract::single_header;
 /// How far the clock of a device may be off. People set clocks by hand.
 const SKEW: Duration = Duration::from_secs(10 * 60);
 
-/// Names a signature and what it covers. A replay has the same id, however its headers are written.
+/// Identifies a signature and the data that it covers. A replay has the same id, however its headers are written.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct SignatureId([u8; 32]);
 
@@ -116,9 +116,9 @@ impl SignedRequest {
     }
 }
 
-/// The signature bases that the client of a request may have signed, first the one with the components as they have
-/// `arrived`. A proxy may change the encoding of the path. Proxies and HTTP libraries add or remove the default port,
-/// and not every client leaves it out of what it signs.
+/// Returns the signature bases that the client may have signed, starting with the one for the components as they
+/// `arrived`. There are several because a proxy may change the encoding of the path, proxies and HTTP libraries add or
+/// remove the default port, and some clients include that port in what they sign.
 fn bases(arrived: Components<'_>, normal: Components<'_>, parameters: &str) -> Vec<String> {
     let has_port = normal.authority.rsplit(']').next().is_some_and(|end| end.contains(':'));
     let with_port = DEFAULT_PORTS.map(|port| format!("{}{port}", normal.authority));
@@ -182,10 +182,10 @@ struct Parameters {
 
 impl Parameters {
     fn of(input: &InnerList) -> Result<Self, Problem> {
-        let bare = input.items.iter().all(|item| item.params.is_empty());
+        let has_no_parameters = input.items.iter().all(|item| item.params.is_empty());
         let names =
             input.items.iter().map(|item| item.bare_item.as_string().map(|name| name.as_str()));
-        if !bare || !names.eq(COMPONENTS.into_iter().map(Some)) {
+        if !has_no_parameters || !names.eq(COMPONENTS.into_iter().map(Some)) {
             return Err(invalid(
                 "it must cover @method, @authority, @path, @query and content-digest, in this order",
             ));
@@ -198,7 +198,7 @@ impl Parameters {
         let missing_time = || invalid("the parameters created and expires are needed");
         let created = seconds(input, "created").ok_or_else(missing_time)?;
         let expires = seconds(input, "expires").ok_or_else(missing_time)?;
-        // The four above and the tag are all that may be there.
+        // Only `alg`, `keyid`, `created`, `expires` and `tag` are allowed.
         if input.params.len() != 5 {
             return Err(invalid("it has an unknown parameter"));
         }

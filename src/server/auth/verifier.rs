@@ -1,9 +1,8 @@
 //! Requires tokens and signatures.
 //!
-//! A device proves itself with a signature of the authentication key that it is registered with, a user with
-//! a token, an operator with a token that has the operators' scope. The identity key never signs a request.
-//! A client without a token cannot find out who is registered: an unknown device and a wrong key get the
-//! same response after the same time.
+//! A device authenticates by signing with its registered authentication key. A user authenticates with a token, and an
+//! operator with a token that has the operator scope. The identity key never signs a request. A client without a token
+//! cannot find out who is registered: an unknown device and a wrong key get the same response after the same time.
 
 use std::{sync::Arc, time::Duration};
 
@@ -84,7 +83,7 @@ impl Verifier {
         })
     }
 
-    /// Authenticates a signed request, after [`Screening`] has found somebody to pay for that. For a replay, it also
+    /// Authenticates a signed request, after [`Screening`] has charged the check to a budget. For a replay, it also
     /// returns the budgets that pay for the rest. Without a valid token, a refusal is delayed; see [`delay_refusal`].
     pub(super) async fn screen_and_authenticate(
         &self,
@@ -105,7 +104,8 @@ impl Verifier {
             Ok((self.authenticate(head, action).await?, replay))
         };
         let checked = checked.await;
-        // The replica may not have known the key, such as that of a first registration.
+        // Screening remembers a signature only if the replica knows its key, which it does not for a first
+        // registration. So every accepted signature is remembered here.
         let signer = path::device_of_key_id(&signed.key_id);
         let signer = signer.map(|(user, device)| BudgetOwner::Device(user, device));
         match (&checked, bearer.map(BudgetOwner::User)) {
@@ -125,23 +125,27 @@ impl Verifier {
         head: &'a mut Parts,
         action: Action,
     ) -> BoxFuture<'a, Result<Authenticated, Problem>> {
-        // Each action has a future of its own, so that a fetch does not allocate the size of the largest.
+        // Each action boxes its own future, so that a fetch does not allocate as much as the largest action needs.
         match action {
-            Action::Read => self.reader(head).boxed(),
-            Action::PutDeviceList(user) => self.account(head, user).boxed(),
+            Action::Read => self.authorize_read(head).boxed(),
+            Action::PutDeviceList(user) => self.authorize_device_list(head, user).boxed(),
             Action::UseDevice(user, device) => self.device(head, user, device).boxed(),
-            Action::Register(user, device) => self.registrant(head, user, device).boxed(),
-            Action::Remove(user, device) => self.remover(head, user, device).boxed(),
-            Action::ReadDevice(user, device) => self.device_reader(head, user, device).boxed(),
-            Action::Diagnose(user) => self.supporter(head, user).boxed(),
-            Action::Erase(user) => self.eraser(head, user).boxed(),
-            Action::Report => self.reporter(head).boxed(),
+            Action::Register(user, device) => {
+                self.authorize_registration(head, user, device).boxed()
+            }
+            Action::Remove(user, device) => self.authorize_removal(head, user, device).boxed(),
+            Action::ReadDevice(user, device) => {
+                self.authorize_device_read(head, user, device).boxed()
+            }
+            Action::Diagnose(user) => self.authorize_diagnosis(head, user).boxed(),
+            Action::Erase(user) => self.authorize_erasure(head, user).boxed(),
+            Action::Report => self.authorize_report(head).boxed(),
         }
     }
 
     /// Authenticates a fetch or a read of a user. Any user's token is enough. A backend's request counts as one of the
     /// user on whose behalf it is made, so both have the same limits, and either can repeat a fetch of the other.
-    async fn reader(&self, head: &mut Parts) -> Result<Authenticated, Problem> {
+    async fn authorize_read(&self, head: &mut Parts) -> Result<Authenticated, Problem> {
         let Bearer { identity, mut budget } = self.bearer(head).await?;
         // If the header were ignored, all users of the backend would share their idempotency keys.
         if !identity.is_backend && head.headers.contains_key(header::ON_BEHALF_OF) {
@@ -163,7 +167,11 @@ impl Verifier {
 
     /// Authenticates the upload of a device list. It needs the user's token. If a registered device has signed it,
     /// too, the state machine is told, because some lists need that.
-    async fn account(&self, head: &mut Parts, user: UserId) -> Result<Authenticated, Problem> {
+    async fn authorize_device_list(
+        &self,
+        head: &mut Parts,
+        user: UserId,
+    ) -> Result<Authenticated, Problem> {
         let Bearer { mut budget, identity } = self.bearer_of(head, &user).await?;
         let mut signer = None;
         let mut digest = None;
@@ -195,15 +203,15 @@ impl Verifier {
         user: UserId,
         device: DeviceId,
     ) -> Result<Authenticated, Problem> {
-        // The leader checks a write again, so this node's replica is enough to pass it on. It may lag, so it is never
-        // enough to refuse.
+        // The leader checks a write again, so this node's replica is enough to accept one. The replica may lag, so a
+        // refusal always needs a linearizable read.
         let local = match head.method {
             Method::GET | Method::HEAD => None,
             _ => StoredRegistration::read_local(&self.node, &user, device).await,
         };
         let (known, authenticated, identity) = match self.by_token(head, &user, device).await? {
             Some((authenticated, identity)) => {
-                // The read is paid even if the request is refused, like that for a signature.
+                // The read is charged even if the request is refused, as it is for a signed request.
                 if let Some(budget) = &authenticated.budget {
                     budget.spend(1)?;
                 }
@@ -233,9 +241,9 @@ impl Verifier {
         Ok(authenticated)
     }
 
-    /// With the user's token, the body decides whose signature is needed. Without one, only a device
-    /// that is registered can register again.
-    async fn registrant(
+    /// Authenticates the head of a registration. With the user's token, the body decides whose signature is needed.
+    /// Without a token, only a device that is already registered can register again.
+    async fn authorize_registration(
         &self,
         head: &mut Parts,
         user: UserId,
@@ -282,7 +290,7 @@ impl Verifier {
 
     /// Authenticates a removal: by a token that names the device, by an operator's token, or by the signature of any
     /// device of the user. The state machine decides whether that device may remove this one.
-    async fn remover(
+    async fn authorize_removal(
         &self,
         head: &mut Parts,
         user: UserId,
@@ -326,7 +334,7 @@ impl Verifier {
     }
 
     /// Authenticates a report, which any registered device may sign. Where devices use tokens, a user's token is enough.
-    async fn reporter(&self, head: &mut Parts) -> Result<Authenticated, Problem> {
+    async fn authorize_report(&self, head: &mut Parts) -> Result<Authenticated, Problem> {
         if self.relies_on_token(head) {
             let Bearer { identity, budget } = self.bearer(head).await?;
             let user = identity.user.as_ref().ok_or_else(|| no_user(&self.settings))?;
@@ -363,7 +371,7 @@ impl Verifier {
         }
         let signed_by = |known: StoredRegistration| (known.signer(device), Some(known));
         let (signer, registered) = match (proof, body.follows) {
-            // The state machine refuses it unless the device is not registered.
+            // This is a first registration. The state machine refuses it if the device is already registered.
             (RegistrationProof::Token(signed), None) => {
                 if !signed.verify(&authentication_key(&body.authentication_key)?) {
                     return Err(wrong_key());
@@ -388,11 +396,12 @@ impl Verifier {
             (RegistrationProof::Open, _) => return Err(internal()),
         };
         let current = registered.as_ref().map(|registered| registered.registration);
-        // A registration that is sent again follows the one before it.
+        // In a retry, `follows` still names the registration that the first attempt replaced.
         let is_repeated =
             registered.as_ref().is_some_and(|registered| registered.registered_with == tag);
         if current != body.follows && !is_repeated {
-            // The state machine would accept a future registration id once it is reached.
+            // Check this here: if `follows` named a future registration, the state machine would accept a replay of the
+            // request once the device has that registration.
             let extensions = Extensions { registration: current, ..Extensions::default() };
             let detail = match current {
                 Some(current) => format!(
@@ -405,8 +414,8 @@ impl Verifier {
         Ok(Credentials { signer, token })
     }
 
-    /// The device and its token, if the request has no signature and `auth.devices` says that the token is
-    /// enough for the device.
+    /// Authenticates a device by its token. Returns `None` unless the request has no signature and `auth.devices` says
+    /// that this token is enough for the device.
     async fn by_token(
         &self,
         head: &Parts,
@@ -420,11 +429,11 @@ impl Verifier {
         if !identity.is_of(user) {
             return Ok(None);
         }
-        let paid_by =
+        let rate_limited_by =
             |budget| Authenticated { budget: Some(budget), digest: None, token_left: None };
         if self.settings.devices == DeviceAuth::UserToken {
-            // The user pays, or one token would have a budget for every device id.
-            return Ok(Some((paid_by(budget), identity)));
+            // The user's budget is charged. Otherwise one token would have a budget for every device id.
+            return Ok(Some((rate_limited_by(budget), identity)));
         }
         let Some(named) = identity.device else { return Ok(None) };
         if named != device {
@@ -439,7 +448,7 @@ impl Verifier {
             return Err(Problem::new(Code::SignatureMissing, detail));
         }
         let budget = self.budgets.of(&BudgetOwner::DeviceToken(user.clone(), device));
-        Ok(Some((paid_by(budget), identity)))
+        Ok(Some((rate_limited_by(budget), identity)))
     }
 
     /// Describes the token that is enough for a device, if there is one.

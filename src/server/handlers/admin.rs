@@ -1,4 +1,4 @@
-//! Health, and the description of the interface.
+//! Serves the health checks and the OpenAPI description.
 
 use std::{sync::Arc, time::Duration};
 
@@ -39,9 +39,9 @@ pub(crate) async fn healthz(State(app): State<Arc<App>>) -> Result<Json<Serving>
     Ok(Json(health.clone()?))
 }
 
-/// `GET /readyz`: the node is a member with keys for tokens and without an alarm of its own, every shard has a
-/// leader, and every replica here is in contact with a quorum and caught up. While a lost leader is replaced,
-/// the node stays ready: the other nodes wait as well.
+/// `GET /readyz`: the node is a member with keys for tokens and without a local alarm, every shard has a
+/// leader, and every replica here is in contact with a quorum and caught up. The node stays ready during a leader
+/// election, because clients would have to wait at the other nodes, too.
 pub(crate) async fn readyz(State(app): State<Arc<App>>) -> Result<Json<Health>, Rejection> {
     let reasons = why_not_ready(&app);
     if reasons.is_empty() {

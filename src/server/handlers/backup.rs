@@ -1,6 +1,6 @@
-//! Reading a backup.
+//! Streams backups.
 //!
-//! A backup is linearizable when it starts, and takes the memory of one chunk. If this node fails, the stream
+//! A backup is linearizable when it starts, and holds only one chunk in memory at a time. If this node fails, the stream
 //! is cut off, which its reader notices.
 
 use std::sync::Arc;
@@ -33,7 +33,8 @@ use crate::{
 
 type Shared = State<Arc<App>>;
 
-/// Tells the program that makes a backup which cluster this is, and which users this node has without a quorum.
+/// Tells the program that makes a backup which cluster this is, and which ranges of users this node can back up from
+/// its own replicas if there is no quorum.
 pub(crate) async fn plan(State(app): Shared) -> Result<Json<Plan>, Rejection> {
     app.check_restored()?;
     let status = app.node.status();
@@ -57,7 +58,7 @@ pub(crate) async fn plan(State(app): Shared) -> Result<Json<Plan>, Rejection> {
     }))
 }
 
-/// Streams users below a hash, with every write that was acknowledged before the request.
+/// Streams a range of users whose hashes are below `to`, including every write that was acknowledged before the request.
 pub(crate) async fn users(State(app): Shared, params: Params) -> Result<Response, Rejection> {
     let (to, last) = end_of_hashes(&params)?;
     Ok(streamed(to, app.node.backup(last, app.write_deadline()).await.map_err(no_backup)?))
@@ -106,7 +107,8 @@ fn streamed(to: u64, backup: Backup) -> Response {
     (headers, [(names::BACKUP_FROM, from.to_string())], frames(backup)).into_response()
 }
 
-/// Makes a body of the chunks, each after its length. A chunk is read only when the one before it is on its way.
+/// Streams the chunks, each prefixed with its length. The next chunk is read only after the previous one has been
+/// passed to the connection.
 fn frames(backup: Backup) -> Body {
     type Error = Box<dyn std::error::Error + Send + Sync>;
     let next = async |backup: Backup| {

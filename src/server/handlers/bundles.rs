@@ -1,8 +1,8 @@
 //! Fetching bundles.
 //!
 //! A fetch is committed by the user's shard. Without a quorum, a replica answers, without one-time prekeys.
-//! That answer is not recorded, and the commit may have happened all the same: a retry with the same
-//! idempotency key may return the key that it issued.
+//! That response is not recorded. The fetch may still have been committed, so a retry with the same idempotency key may
+//! return the one-time prekey that the commit issued.
 
 use std::sync::Arc;
 
@@ -63,7 +63,7 @@ pub(crate) async fn fetch(
     Ok(with_route(&route, body.map(json_response).map_err(Rejection).into_response()))
 }
 
-/// `POST /v1/bundles` fetches those of several users at once. Each user is a fetch of its own, perhaps in another
+/// `POST /v1/bundles` fetches the bundles of several users at once. Each user is a fetch of its own, perhaps in another
 /// shard, so some may fail while others succeed.
 pub(crate) async fn fetch_many(
     State(app): State<Arc<App>>,

@@ -1,4 +1,4 @@
-//! Has all nodes scrub their replicas.
+//! Starts a scrub of the replicas on all nodes, and reports its progress.
 
 use std::sync::Arc;
 

@@ -270,8 +270,9 @@ pub(crate) async fn drain_change(
     Ok(MembershipChange::Drain { nodes, is_forced: force })
 }
 
-/// Refuses to drain a dead node if too few others answer. Unlike one that answers, it would be removed without waiting
-/// for a successor. The membership's own check cannot tell, because its state does not say who is alive.
+/// Refuses to drain a dead node if too few other nodes are alive. A live node keeps its replicas until others have
+/// taken them over, but a dead one would be removed at once. The membership's state machine cannot check this, because
+/// it does not know which nodes are alive.
 fn check_successors(status: &NodeStatus, drained: &BTreeSet<NodeId>) -> Result<(), Problem> {
     let active =
         status.members.iter().filter(|(_, member)| member.member_state == MemberState::Active);

@@ -1,4 +1,4 @@
-//! What a device writes and reads about itself.
+//! The operations with which a device manages its own registration and keys.
 //!
 //! Each write is a handler and two functions: from the request to a command, and from the outcome to a response. See
 //! [`forward`](crate::forward) for the reason.
@@ -183,7 +183,7 @@ fn pool_response(app: &App, outcome: &Outcome) -> Result<device::Pool, Problem> 
     }
 }
 
-/// Whether `seq` is unused as far as this node knows. Otherwise no signatures of the write are checked or paid.
+/// Whether `seq` is unused as far as this node knows. Otherwise no signatures of the write are checked or charged.
 fn is_new(permission: &DevicePermission, seq: Seq) -> bool {
     permission.registered.as_ref().is_none_or(|registered| seq > registered.last_write.seq)
 }
@@ -205,9 +205,14 @@ async fn check_keys<T, F: Future<Output = Result<T, Problem>>>(
     let DevicePermission { user, device, .. } = permission;
     let known = permission.current(&app.node, app.write_deadline()).await?;
     let current = known.registration;
-    // A signature is made with the key of one registration. A token is not, so its write must name one.
+    // A signature ties a write to one registration. A token does not, so a write with a token must name its
+    // registration.
     let must_name = permission.registered.as_ref().is_some_and(StoredRegistration::uses_tokens);
-    let problem = if named.map_or(must_name, |named| named != current) {
+    let is_wrong_registration = match named {
+        Some(named) => named != current,
+        None => must_name,
+    };
+    let problem = if is_wrong_registration {
         let extensions = Extensions { registration: Some(current), ..Extensions::default() };
         let detail = "the write is for another registration than the current one, or names none";
         Problem::with(Code::RegistrationChanged, detail, extensions)
@@ -219,7 +224,8 @@ async fn check_keys<T, F: Future<Output = Result<T, Problem>>>(
             Err(problem) => problem,
         }
     };
-    // A refusal does not pass through the log, and a leader that was deposed may have judged by an old registration.
+    // A refusal does not go through the Raft log, so a deposed leader may have based it on an old registration. Confirm
+    // the registration with a linearizable read.
     let latest = StoredRegistration::read(&app.node, user, *device, app.write_deadline()).await?;
     if latest.is_some_and(|latest| latest.registration == current) {
         return Err(problem);

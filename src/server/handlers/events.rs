@@ -1,9 +1,9 @@
 //! Event streams: notify a device of changes.
 //!
 //! A stream reads this node's replica whenever an entry about its user was applied here, so a lagging node
-//! notifies late. A node without a replica waits for a change at the leader. A stream ends at a shutdown, when
-//! the token or the registration ends that it was opened with, and after an hour, so that devices spread over the
-//! nodes again.
+//! notifies late. A node without a replica waits for a change at the leader. A stream ends when the node shuts down,
+//! when its token expires, or when its device's registration is replaced or removed. It also ends after an hour, so
+//! that reconnecting devices spread evenly over the nodes.
 
 use std::{collections::BTreeMap, convert::Infallible, future::pending, sync::Arc, time::Duration};
 
@@ -25,7 +25,10 @@ use oncekey_types::{PreKeyKind, RegistrationId, Seq, SignedPreKeyId, TimestampMs
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::{
-    app::{App, streams::StreamPermit},
+    app::{
+        App,
+        streams::{OpenedStream, StreamPermit},
+    },
     auth::{DevicePermission, Screened},
     http::reply::{Rejection, internal, unknown_device},
     limits::addresses::ClientAddress,
@@ -35,9 +38,9 @@ const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(20);
 /// Pause between a change and the read, so that many changes cause one read.
 const DEBOUNCE: Duration = Duration::from_millis(200);
 /// The longest time that a stream stays open.
-const STREAM_LASTS: Duration = Duration::from_secs(60 * 60);
+const STREAM_LIFETIME_MAX: Duration = Duration::from_secs(60 * 60);
 
-/// Opens the event stream of a device, in place of the one that it had.
+/// Opens the event stream of a device, and closes its previous one.
 pub(crate) async fn events(
     State(app): State<Arc<App>>,
     Extension(client): Extension<ClientAddress>,
@@ -45,12 +48,12 @@ pub(crate) async fn events(
     Extension(permission): Extension<DevicePermission>,
 ) -> Result<Response, Rejection> {
     let DevicePermission { user, device, registered, token_expires } = permission;
-    let token_lasts = token_expires
+    let token_lifetime = token_expires
         .map(|at| TimestampMs(at.0.saturating_mul(1000)).since(app.now()))
-        .unwrap_or(STREAM_LASTS);
-    let ends = Instant::now() + token_lasts.min(STREAM_LASTS);
+        .unwrap_or(STREAM_LIFETIME_MAX);
+    let ends = Instant::now() + token_lifetime.min(STREAM_LIFETIME_MAX);
     let query = Query::Summary { user: user.clone(), device, now: app.now().to_seconds() };
-    // Linearizable: this replica may not know a device that has just registered.
+    // The read is linearizable, because this replica may not know a device that has just registered.
     let read = app.node.query(&query, app.write_deadline()).await?;
     let current = match read.answer {
         QueryResult::Summary(Some(summary)) => summary.registration,
@@ -62,7 +65,8 @@ pub(crate) async fn events(
         return Err(Refusal::RegistrationChanged { current: Some(current) }.into());
     }
     let screened = screened.map(|Extension(screened)| screened);
-    let (permit, closed_another) = app.streams.open(&client, screened, (user.clone(), device))?;
+    let OpenedStream { permit, closed_another } =
+        app.streams.open(&client, screened, (user.clone(), device))?;
     if closed_another {
         app.metrics.closed.address.increment();
     }
@@ -183,7 +187,8 @@ impl SentEvents {
         for &PoolSummary { kind, count, filled, uploads } in &summary.pools {
             let low_watermark = outcome::low_watermark(filled, configured_watermark);
             // A pool can be refilled and run low again between two reads, and a small one is low even when it is full.
-            // Then the device is asked again, but only after a key was taken, so that no upload causes the next one.
+            // In both cases the device is notified again, but only after a key has been taken. Otherwise each upload
+            // would trigger another.
             let is_low_again = |sent: &u32| *sent != uploads && count < filled;
             if count > low_watermark {
                 self.low.remove(&kind);

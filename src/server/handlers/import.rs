@@ -5,8 +5,8 @@
 //!
 //! A request may come again at any time, and concurrently with the device's own writes. These rules make that safe:
 //!
-//! - The registration follows none, so it replaces none. The state machine also refuses it if the user has had a device
-//!   with this id, or was erased.
+//! - The registration has no `follows`, so it cannot replace an existing one. The state machine also refuses it if the
+//!   user has had a device with this id, or was erased.
 //! - An upload is derived only if the device's last write is the one before it in the plan, and it has the very next
 //!   `seq`. If anything is written in between, that `seq` is used up, and the state machine refuses the upload. So no
 //!   part is uploaded twice, and none after the device has taken over.
@@ -96,7 +96,8 @@ pub(crate) async fn dry_run(
 }
 
 async fn plan(app: &App, request: &WriteRequest) -> Result<Arc<ImportPlan>, Problem> {
-    // An admin listener on loopback asks for no token. Then any node could make up a device for any user.
+    // The admin listener requires no token on loopback, but an import always needs one. Otherwise any node could
+    // forward a made-up device for any user.
     app.authenticator.operator(&request.head).await?;
     app.check_restored()?;
     if app.authenticator.requires_signatures() {
@@ -146,7 +147,8 @@ async fn checked_writes(
     app.imports.run(move || positions.map(|position| plan.write(position, now)).collect()).await
 }
 
-/// Checks the keys of a forwarded write. The node that has received it has set the pace, and waits with a deadline.
+/// Checks the keys of a forwarded write. It is not throttled here, because the receiving node has already done that and
+/// is waiting with a deadline.
 async fn checked_write(
     app: &App,
     plan: &Arc<ImportPlan>,
@@ -154,7 +156,7 @@ async fn checked_write(
 ) -> Result<PlannedWrite, Problem> {
     let plan = Arc::clone(plan);
     let now = app.now().to_seconds();
-    // Whatever its size, it waits for a blocking thread, because many imports run at once.
+    // `usize::MAX` sends even a small write to a blocking thread, because many imports run at once.
     app.verify(usize::MAX, plan.signatures(position), move || plan.write(position, now)).await
 }
 
@@ -165,7 +167,8 @@ async fn read_progress(app: &App, plan: &ImportPlan) -> Result<Option<Next>, Pro
     progress(plan, StoredRegistration::read(&app.node, user, device, app.write_deadline()).await?)
 }
 
-/// The next write by the leader's own state, which saves a round trip. If that state is old, the write is refused.
+/// Finds the next write from the leader's local state, which saves a round trip. If that state is stale, the state
+/// machine refuses the write.
 async fn next_at_leader(app: &App, plan: &ImportPlan) -> Result<Next, Problem> {
     let local =
         StoredRegistration::read_local(&app.node, &plan.given.user, plan.given.device).await;
@@ -186,7 +189,7 @@ fn progress(
     Ok(position.map(|position| Next { position, registration: Some(stored.registration) }))
 }
 
-/// The next attempt begins with the new state, and finds out what that means.
+/// The problem of an import whose device changed concurrently. A retry starts from the new state.
 fn changed() -> Problem {
     Problem::new(Code::NotReady, "the device has changed while it was imported; send it again")
 }

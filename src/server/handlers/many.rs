@@ -1,4 +1,4 @@
-//! What requests for many users have in common. Each user costs as much as a request, and has an outcome of its own.
+//! Shared code of the requests for several users. Each user costs as much as a request, and has an outcome of its own.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ use crate::{
     limits::rate_limit::{Active, RequestBudgets, overloaded},
 };
 
-/// Checks the list `/users` of a body. `field` leads from one of its items to the name.
+/// Checks the list `/users` of a body. `field` is the JSON pointer from an item to its user name.
 pub(super) fn check_users<'a>(
     users: impl ExactSizeIterator<Item = &'a UserId>,
     field: &str,
@@ -46,7 +46,7 @@ pub(super) fn admit<'a>(
     budgets: &RequestBudgets,
     users: usize,
 ) -> Result<(Option<Active>, SemaphorePermit<'a>), Problem> {
-    // The first one is paid and counted with the request.
+    // The first one is charged and counted with the request.
     let others = users.saturating_sub(1);
     let active = budgets.begin_others(others, app.http.caller_active_max())?;
     budgets.spend(others)?;
@@ -60,7 +60,7 @@ pub(super) fn encode<R: Serialize>(
     max_bytes: usize,
     shorten: impl Fn(&mut R),
 ) -> serde_json::Result<Vec<u8>> {
-    /// Room that is kept for each user's problem, with a name that is escaped throughout.
+    /// Space reserved for each user's problem, enough even if every character of the name is escaped.
     const PROBLEM_MAX_BYTES: usize = 4096;
     let mut json = br#"{"results":["#.to_vec();
     for (later, mut result) in (0..results.len()).rev().zip(results) {

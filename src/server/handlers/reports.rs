@@ -18,7 +18,7 @@ use crate::{
     http::reply::{Rejection, at},
 };
 
-/// After a rollback, most devices report it. One line in this time is enough.
+/// After a rollback, most devices report it. The node logs it at most once in this interval.
 const LOG_EVERY: Duration = Duration::from_secs(10 * 60);
 
 pub(crate) async fn report(

@@ -1,9 +1,9 @@
-//! Filling a new cluster from a backup. Every step may be sent again.
+//! Fills a new cluster from a backup. Every step may be sent again.
 //!
-//! The new cluster may have any number of shards, and this node may not know the newest ones. A split may also have
-//! users on their way when the restore begins. So no step goes by a list of shards: each asks who owns a hash, and goes
-//! on at the end of that shard's range. A shard that owns nobody takes no step. It learns of the restore from its
-//! source when it adopts its first users.
+//! The new cluster may have any number of shards, and this node may not know the newest ones. A split may also be
+//! moving users when the restore begins. So no step iterates over a list of shards. Instead it looks up the owner of a
+//! hash, and continues at the end of that shard's range. A shard that owns no users yet is skipped. It learns of the
+//! restore from its source when it adopts its first users.
 
 use std::sync::Arc;
 
@@ -39,8 +39,8 @@ use crate::{
 
 type Shared = State<Arc<App>>;
 
-/// Begins a restore in every shard. Only this step forwards the operator's request. The later steps need none,
-/// because only a shard that is being restored takes them.
+/// Begins a restore in every shard. Only this step forwards the operator's request. The later steps need no credentials
+/// at the leader, because a shard accepts them only while it is being restored.
 pub(crate) async fn begin(
     State(app): Shared,
     request: WriteRequest,
@@ -111,7 +111,8 @@ pub(crate) async fn records(
         let record = RawRecord { key, value };
         match hash {
             Some(hash) => of_users.push((hash, record)),
-            // The rate limits of all users refer to the time of the old log.
+            // A record without a user holds the log time of the old cluster. Every shard needs it, because the rate
+            // limits of all users refer to that time.
             None => drop(in_every_shard(&app, &put(vec![record]), None).await?),
         }
     }
@@ -149,7 +150,7 @@ pub(crate) async fn erasures(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Takes `step` in the shard that owns `hash`.
+/// Commits `step` in the shard that owns `hash`.
 async fn in_owner(
     app: &App,
     hash: UserHash,
@@ -172,8 +173,8 @@ pub(crate) async fn end(State(app): Shared, params: Params) -> Result<Json<Resto
     Ok(Json(restored))
 }
 
-/// Fails if any shard would refuse to be restored from `backup`. Nothing undoes the first step, so a mistake must be
-/// found before the shards that happen to be empty take it. Returns the epoch if this restore has begun before.
+/// Fails if any shard would refuse to be restored from `backup`. The first step cannot be undone, so all shards are
+/// checked before any of them commits it. Returns the epoch if this restore has begun before.
 async fn check_new(app: &App, backup: BackupId) -> Result<Option<Begun>, Rejection> {
     let mut next = Some(UserHash(0));
     let mut begun = None;
@@ -194,7 +195,7 @@ async fn check_new(app: &App, backup: BackupId) -> Result<Option<Begun>, Rejecti
     Ok(begun)
 }
 
-/// Takes `step` in the owner of every hash. Stops at a shard that is in another epoch, and returns that.
+/// Commits `step` in every shard that owns users. Stops at a shard that is in another epoch, and returns that epoch.
 async fn in_every_shard(
     app: &App,
     step: &command::Restore,

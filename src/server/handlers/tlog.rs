@@ -1,6 +1,6 @@
 //! The transparency log, as files of c2sp.org/tlog-tiles. Anyone may read them; see [`tiles`](crate::app::tiles).
 //!
-//! Caches may keep a tile for ever, and a restored cluster starts a new log. So the URLs have the epoch.
+//! The URLs contain the epoch, because caches may keep a tile forever and a restored cluster starts a new log.
 
 use std::sync::Arc;
 
@@ -85,7 +85,10 @@ fn parse(path: &str) -> Option<Tile> {
             None => part,
         };
         let is_part = digits.len() == 3 && digits.bytes().all(|digit| digit.is_ascii_digit());
-        let digits = Some(digits).filter(|_| is_part)?.parse().ok()?;
+        if !is_part {
+            return None;
+        }
+        let digits = digits.parse().ok()?;
         index = index.checked_mul(1000)?.checked_add(digits)?;
     }
     let level = match kind {

@@ -89,8 +89,8 @@ pub(crate) async fn users(
     Ok(json_response(app.json.run(bytes, encode).await?))
 }
 
-/// Reads `user`. For an anonymous caller, `access_key` is the hash of its access key. Admission may have found that
-/// at a replica that lags, so it is compared again with the state that answers.
+/// Reads `user`. For an anonymous caller, `access_key` is the hash of its access key. Admission may have checked it
+/// against a lagging replica, so it is compared again with the state that serves the read.
 async fn read(
     app: &App,
     user: &UserId,
@@ -188,7 +188,7 @@ pub(crate) async fn put_device_list_command<'a>(
 /// A reset of the account key needs an approval and the signature of its device. A node without authentication has neither,
 /// so it treats any later list with a single device as an approved request of that device.
 fn approve_reset_if_open(by: Credentials, list: &command::DeviceList) -> Credentials {
-    // Only such a node lets an operator put a list.
+    // A device list comes with an operator's credentials only on a node without authentication.
     let is_open = by.token == Token::Operator;
     match &list.devices[..] {
         [only] if is_open && list.seq.0 > 1 => {
@@ -210,7 +210,8 @@ pub(crate) async fn erase(
     State(app): State<Arc<App>>,
     mut request: WriteRequest,
 ) -> Result<Response, Rejection> {
-    // Nodes repeat a request that has no outcome yet, and no such duplicate may erase the name's next owner.
+    // Nodes retry a request whose outcome is unknown. An idempotency key keeps such a retry from erasing the name's
+    // next owner, so one is added if the client has sent none.
     let random = || rand::random::<u64>().into();
     request.head.headers.entry(header::IDEMPOTENCY_KEY).or_insert_with(random);
     if request.head.uri.query() == Some(user::REFUSE_UNKNOWN) {

@@ -1,4 +1,4 @@
-//! A client for other servers: those with the keys of tokens, and witnesses.
+//! The HTTP client with which a node reaches the token issuer and the witnesses.
 
 use std::{
     error::Error,
@@ -31,7 +31,7 @@ use tower_service::Service;
 
 use crate::tls::{self, LoadError};
 
-/// A proxy would take these hosts for itself.
+/// These hosts bypass the proxy, which would resolve them to its own machine.
 const THIS_MACHINE: [&str; 3] = ["localhost", "127.0.0.1", "[::1]"];
 
 pub(crate) type HttpsClient = Client<HttpsConnector<Connector>, Full<Bytes>>;

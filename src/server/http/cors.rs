@@ -80,12 +80,13 @@ impl Origins {
         Some((StatusCode::NO_CONTENT, allowed).into_response())
     }
 
-    /// Adds to the `headers` of a response that the page of an [`allowed`](Self::allowed) `origin` may read it.
+    /// Adds the response headers that let a page from an [`allowed`](Self::allowed) `origin` read the response.
     pub(crate) fn share(&self, origin: Option<HeaderValue>, headers: &mut HeaderMap) {
         if self.allowed.is_empty() {
             return;
         }
-        // Also without an origin, or a cache would give a page what it has stored for another client.
+        // `Vary` is set even without an origin. Otherwise a cache could serve a page the response stored for another
+        // client.
         headers.append(header::VARY, const { HeaderValue::from_static("origin") });
         if let Some(origin) = origin
             && let Some(exposed) = &self.exposed

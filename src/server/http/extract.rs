@@ -1,4 +1,4 @@
-//! Parses requests. What is malformed is answered with a problem and reaches no handler.
+//! Parses requests. A malformed request is answered with a problem and never reaches a handler.
 
 use std::{fmt::Display, str::FromStr, time::Duration};
 
@@ -74,7 +74,7 @@ fn is_percent_encoded(path: &str) -> bool {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum QueryParams {
     None,
-    /// `seq`, when the device itself asks, and `registration`.
+    /// `registration`, and `seq` if the device removes itself.
     Removal,
     /// `user` and `device`.
     Device,
@@ -86,7 +86,7 @@ pub(crate) enum QueryParams {
     Erasure,
     /// `state=digest`.
     State,
-    /// Probes and collectors may add what they like.
+    /// Any query is accepted, because probes and metrics collectors may add their own parameters.
     Any,
 }
 
@@ -134,7 +134,7 @@ pub(crate) fn prekey_kind(uri: &Uri) -> Result<PreKeyKind, Problem> {
     })
 }
 
-/// What the query of a removal has: the number of the write, and the registration to remove.
+/// Parses the query of a removal: the sequence number of the write, and the registration to remove.
 pub(crate) fn removal(uri: &Uri) -> Result<(Option<Seq>, Option<RegistrationId>), Problem> {
     let malformed = || {
         let detail = "the query parameters are seq and registration, both numbers";
@@ -157,7 +157,7 @@ pub(crate) fn removal(uri: &Uri) -> Result<(Option<Seq>, Option<RegistrationId>)
     Ok((seq, registration))
 }
 
-/// Parses `text`, unless its value would be printed in another way, as `007` would.
+/// Parses `text` only if it is in canonical form. For example, `007` is refused.
 fn canonical<T: FromStr + Display>(text: &str) -> Option<T> {
     text.parse().ok().filter(|value: &T| value.to_string() == text)
 }
@@ -275,12 +275,12 @@ pub(crate) fn check_json(headers: &HeaderMap) -> Result<(), Problem> {
 }
 
 pub(crate) fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Problem> {
-    // A derived parser would also take the fields as an array, in their order.
+    // Serde's derived code would also accept a struct as an array of its fields.
     if bytes.trim_ascii_start().first() == Some(&b'[') {
         return Err(Problem::new(Code::InvalidBody, "the body must be an object"));
     }
-    // The types of keys take unknown fields, because clients read them in the replies of later versions. In a request,
-    // such a field may be a misspelled `kem`, which must not go unnoticed.
+    // The key types ignore unknown fields, because clients must be able to read the responses of later versions. In a
+    // request, such a field may be a misspelled `kem`, which must not go unnoticed.
     let mut json = serde_json::Deserializer::from_slice(bytes);
     let mut unknown = None;
     let parsed = serde_ignored::deserialize(&mut json, |field| {

@@ -1,8 +1,8 @@
 //! Serves connections.
 //!
-//! Their number is limited; see [`connections`](crate::limits::connections). Idle ones are closed after a while, and
-//! those that are too slow in the handshake, in sending headers or in reading, or whose headers are too
-//! large. After a stop, requests in flight are answered until a deadline.
+//! Their number is limited; see [`connections`](crate::limits::connections). A connection is closed if it stays idle
+//! for too long, if its headers are too large, or if it is too slow to complete the handshake, send its headers or read
+//! a response. During a shutdown, requests in flight are answered until a deadline.
 //!
 //! A connection with the PROXY protocol carries one client. It counts as the proxy's until its header has come, and
 //! is then admitted again, as if the client had opened it.
@@ -50,8 +50,8 @@ use crate::{
 /// The pause after an accept has failed, which mostly means that the process has no file descriptors left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// What the kernel buffers of a client's connection, in each direction. Linux takes twice as much memory. By
-/// default it takes megabytes, for clients that send or do not read.
+/// The size of the kernel's send and receive buffers for a client's connection. Linux allocates twice this amount. With
+/// the default size, a client that floods the node or does not read could tie up megabytes.
 pub(crate) const BUFFER_BYTES: u32 = 32 * 1024;
 
 /// The settings of one listener: for clients, for operators, or of a witness.
@@ -61,7 +61,7 @@ pub(crate) struct HttpListener {
     pub(crate) connections_max: usize,
     pub(crate) timeouts: Timeouts,
     pub(crate) drain_timeout: Duration,
-    /// The certificate to show; without it connections are plain.
+    /// The TLS configuration; without one, connections are unencrypted.
     pub(crate) tls: Option<Arc<Reloadable<ServerConfig>>>,
     pub(crate) handshake_timeout: Duration,
     /// The limits of each client address; without them, only the total of connections is limited.
@@ -94,9 +94,9 @@ impl HttpListener {
             if is_new && addresses.is_some_and(|all| all.sends_proxy_protocol(from.ip())) {
                 let server = Arc::clone(&self);
                 let counted = Arc::clone(&connection);
-                let naming =
+                let reading_header =
                     async move { Some((server.read_proxy_header(stream, from).await?, counted)) };
-                connection.served_by(proxied.spawn(naming));
+                connection.served_by(proxied.spawn(reading_header));
                 continue;
             }
             let server = Arc::clone(&self);

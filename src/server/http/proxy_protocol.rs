@@ -1,4 +1,4 @@
-//! The PROXY protocol, with which a load balancer that passes TCP on names the client before the first byte:
+//! Parses the PROXY protocol header, in which a TCP load balancer sends the client's address ahead of the data:
 //! <https://www.haproxy.org/download/3.0/doc/proxy-protocol.txt>.
 
 use std::{io, net::SocketAddr};
@@ -13,8 +13,8 @@ const HEADER_MIN_BYTES: usize = 15;
 /// The fixed part of version 2. Its last two bytes are the length of the rest.
 const V2_FIXED_BYTES: usize = 16;
 
-/// Reads a header of version 1 or 2, and not a byte more. Returns the client's address, or none if the proxy speaks for
-/// itself, as in a health check. The error is `InvalidData` if the bytes are no such header.
+/// Reads a header of version 1 or 2, and not a byte more. Returns the client's address, or `None` if the proxy opened
+/// the connection itself, as for a health check. Fails with `InvalidData` if the bytes are not a valid header.
 pub(crate) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<SocketAddr>> {
     let config = ParseConfig { include_tlvs: false, allow_v1: true, allow_v2: true };
     let mut bytes = Vec::new();
@@ -34,10 +34,11 @@ pub(crate) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Op
     }
 }
 
-/// How long a header is at least, if it begins with `bytes` and goes on.
+/// The minimum total length of a header of which `bytes` is an incomplete prefix.
 fn min_length(bytes: &[u8]) -> usize {
     let more = match (bytes, bytes.len()) {
         ([], _) => HEADER_MIN_BYTES,
+        // Only version 2 starts with `\r`. Its fixed part ends with the length of the rest.
         ([b'\r', .., high, low], V2_FIXED_BYTES) => u16::from_be_bytes([*high, *low]).into(),
         _ => 1,
     };
@@ -47,6 +48,12 @@ fn min_length(bytes: &[u8]) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const V2_LOCAL: u8 = 0x20;
+    const V2_PROXY: u8 = 0x21;
+    const V3_PROXY: u8 = 0x31;
+    const TCP4: u8 = 0x11;
+    const TCP6: u8 = 0x21;
 
     fn v2(command: u8, family: u8, rest: &[u8]) -> Vec<u8> {
         let length = u16::try_from(rest.len()).unwrap().to_be_bytes();
@@ -62,11 +69,11 @@ mod tests {
             (b"PROXY TCP4 192.0.2.7 10.0.0.1 9 443\r\n".to_vec(), Some("192.0.2.7:9")),
             (b"PROXY TCP6 2001:db8::7 ::1 9 443\r\n".to_vec(), Some("[2001:db8::7]:9")),
             (b"PROXY UNKNOWN\r\n".to_vec(), None),
-            (v2(0x21, 0x11, &ipv4), Some("192.0.2.7:9")),
-            (v2(0x21, 0x11, &with_field), Some("192.0.2.7:9")),
-            (v2(0x21, 0x21, &ipv6), Some("[::7]:9")),
-            (v2(0x20, 0, &[]), None),
-            (v2(0x20, 0x11, &ipv4), None),
+            (v2(V2_PROXY, TCP4, &ipv4), Some("192.0.2.7:9")),
+            (v2(V2_PROXY, TCP4, &with_field), Some("192.0.2.7:9")),
+            (v2(V2_PROXY, TCP6, &ipv6), Some("[::7]:9")),
+            (v2(V2_LOCAL, 0, &[]), None),
+            (v2(V2_LOCAL, TCP4, &ipv4), None),
         ] {
             let mut stream = &[&header[..], b"\r\nrest"].concat()[..];
             let found = read(&mut stream).await.unwrap();
@@ -82,14 +89,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_no_header_or_too_long_is_refused() {
+    async fn invalid_or_oversized_headers_are_refused() {
         for bytes in [
             b"POST /v1/bundles HTTP/1.1\r\n".to_vec(),
             [&[0x16, 3, 1][..], &[0; 99]].concat(),
             b"PROXY TCP4 somebody 10.0.0.1 9 443\r\n".to_vec(),
             [&b"PROXY UNKNOWN"[..], &[b' '; 200]].concat(),
-            v2(0x31, 0x11, &[0; 12]),
-            v2(0x21, 0x11, &[0; HEADER_MAX_BYTES]),
+            v2(V3_PROXY, TCP4, &[0; 12]),
+            v2(V2_PROXY, TCP4, &[0; HEADER_MAX_BYTES]),
         ] {
             let error = read(&mut &bytes[..]).await.unwrap_err();
             assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{bytes:?}");

@@ -110,7 +110,8 @@ pub(crate) fn add_epoch(status: EpochStatus, headers: &mut HeaderMap) {
     }
 }
 
-/// Adds the cluster's time, by which clients confirm theirs. hyper would send this machine's, even if that is known to be wrong.
+/// Sets `Date` to the cluster's time, against which clients check their clocks. hyper would use this machine's clock,
+/// even if that is known to be wrong.
 pub(crate) fn add_date(now: TimestampMs, headers: &mut HeaderMap) {
     let date = httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_millis(now.0));
     if let Ok(value) = HeaderValue::try_from(date) {
@@ -177,7 +178,8 @@ pub(crate) fn unanswered(error: &SubmitError) -> Problem {
     }
 }
 
-/// Turns the problem that a leader has found in a request into what travels through Raft.
+/// Turns the problem that a leader has found in a request into the form in which the Raft layer returns it to the
+/// forwarding node.
 pub(crate) fn to_refusal(problem: Problem) -> Box<RequestRefusal> {
     // Every extension is named, so that whoever adds one must decide whether it has to travel.
     let Extensions {

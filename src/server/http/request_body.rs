@@ -1,8 +1,8 @@
 //! Discards the unread rest of a request's body when the request was refused or takes no body.
 //!
-//! A client that is disconnected while it sends may never see the response, and a proxy would mark the node
-//! as down. So the connection stays open for the next request. If the rest is too long or too slow, the
-//! response says that the connection closes.
+//! If the node closed the connection while the client was still sending, the client might never see the response, and a
+//! proxy would mark the node as down. So the connection stays open for the next request. If the rest is too long or too
+//! slow, the response says that the connection closes.
 
 use std::{
     pin::Pin,

@@ -1,8 +1,8 @@
 //! Timeouts for clients that send a header slowly, do not read, or do not stop sending.
 //!
-//! A header that takes too long, from its first byte on, ends the connection, and so does a write that
-//! blocks for too long. After the last response the node reads on for a moment: with unread bytes the kernel
-//! would reset the connection, and the client could lose the response.
+//! The connection is closed if a header takes too long, measured from its first byte, or if a write blocks for too
+//! long. After the last response, the node keeps reading for a moment (a lingering close). If it closed with unread
+//! bytes, the kernel would reset the connection, and the client could lose the response.
 
 use std::{
     io,
@@ -20,11 +20,11 @@ use tokio::{
     time::{Instant, Sleep, sleep, sleep_until},
 };
 
-/// The timeout of a body or a response starts again after this many bytes. So a slow link works whatever the size is,
-/// and a client that drips bytes does not keep its connection.
+/// The timeout of a body or a response starts again after this many bytes. So a slow link can transfer any size, but a
+/// client that trickles single bytes loses its connection.
 pub(crate) const PROGRESS_BYTES: usize = 8 * 1024;
 
-/// How long a client is still read after the last response.
+/// How long the node keeps reading after the last response.
 const LINGER: Duration = Duration::from_secs(2);
 
 /// Counts the beginnings and the ends of the requests of a connection, so it is odd while one is served. The stream
@@ -52,7 +52,7 @@ pub(crate) struct Timeouts {
 }
 
 /// A connection that ends when its client is too slow. hyper's own timeout for headers also runs while a connection is
-/// idle, so it cannot be both short for the one and long for the other.
+/// idle, so it cannot be short for headers and long for idle connections.
 pub(crate) struct TimedStream<S> {
     stream: S,
     requests: RequestCount,
@@ -68,7 +68,7 @@ pub(crate) struct TimedStream<S> {
 
 /// A header that is not complete.
 struct Header {
-    /// What [`RequestCount`] said when it began.
+    /// The value of [`RequestCount`] when the header began.
     after: usize,
     began: Instant,
     timeout: Option<Pin<Box<Sleep>>>,
@@ -125,7 +125,7 @@ impl<S> TimedStream<S> {
 }
 
 impl<S: AsyncRead + Unpin> TimedStream<S> {
-    /// Reads until the client has closed its side too, or long enough.
+    /// Reads until the client has closed its side too, or [`LINGER`] has passed.
     fn poll_linger(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let ends = self.lingering.get_or_insert_with(|| Box::pin(sleep(LINGER)));
         let mut bytes = [0; 4096];
@@ -150,7 +150,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for TimedStream<S> {
         let read = Pin::new(&mut self.stream).poll_read(cx, buffer);
         let bytes = buffer.filled().len() - before;
         let is_late = (bytes > 0 || read.is_pending()) && self.is_header_late(bytes, cx);
-        // As if the client had closed the connection.
+        // An empty read makes hyper think that the client has closed the connection.
         if is_late { Poll::Ready(Ok(())) } else { read }
     }
 }

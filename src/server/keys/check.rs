@@ -55,7 +55,7 @@ impl Identity {
         }
     }
 
-    /// Like [`of`](Self::of), but faster for a key that has passed it.
+    /// Like [`of`](Self::of), but faster, for a stored key that was already checked.
     fn of_stored(stored: &key::IdentityKey) -> Result<Self, Problem> {
         if stored.kind != key::IdentityKind::Ed25519 {
             return Self::of(stored);
@@ -146,7 +146,9 @@ pub(crate) fn register(
     if let Some(SignalRegistrationId(id)) = body.registration_id {
         within("/registration_id", "the registration id", id, SignalRegistrationId::MAX.0)?;
     }
-    if !(body.authentication_key.0.is_empty() && body.authentication_signature.0.is_empty()) {
+    let uses_tokens =
+        body.authentication_key.0.is_empty() && body.authentication_signature.0.is_empty();
+    if !uses_tokens {
         let authentication = authentication_key(&body.authentication_key)?;
         let pointer = "/authentication_signature";
         let signature = signature(pointer, &body.authentication_signature.0)?;
@@ -183,7 +185,8 @@ pub(crate) fn register(
     })
 }
 
-/// Checks the ids, the times, the keys and the signatures of a signed prekey. Its KEM prekey has an id afterwards.
+/// Checks the ids, the times, the keys and the signatures of a signed prekey. A KEM prekey without an id gets the id of
+/// the signed prekey.
 pub(crate) fn signed_prekey(
     owner: &Owner,
     mut given: key::SignedPreKey,
@@ -330,7 +333,7 @@ fn signed_messages(
         let parsed =
             parsed.map_err(|problem| prefix_pointer(&prekey_pointer(position), problem))?;
         let Some(message) = parsed else { continue };
-        // The keys of a batch follow each other, and have the same root with the same signature.
+        // The keys of a batch are adjacent and share one signed Merkle root, which needs to be verified only once.
         if signed.messages.last() != Some(&message) {
             signed.messages.push(message);
             signed.positions.push(position);

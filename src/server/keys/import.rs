@@ -1,8 +1,9 @@
 //! Turns an imported device into the writes that the device itself would have sent, and checks their keys.
 //!
 //! The first write registers the device. Each later one uploads a part of a pool, because a whole pool may not fit
-//! into an entry of the log. They have the sequence numbers 1, 2, 3, …, and all the same digest, which no request of a
-//! device can have. So the last write of a device shows how far its import has come, or that the device has taken over.
+//! into an entry of the log. They have the sequence numbers 1, 2, 3, …, and they all have the same digest, which no
+//! request of a device can have. So the last write of a device shows how far its import has come, or that the device
+//! has taken over.
 
 use std::{collections::BTreeSet, ops::Range};
 
@@ -42,7 +43,7 @@ struct Part {
 }
 
 impl ImportPlan {
-    /// Checks only what is cheap, and what no single write would show.
+    /// Splits the import into writes. It runs only the cheap checks, and those that span several writes.
     pub(crate) fn new(given: import::Device) -> Result<Self, Problem> {
         if !is_nfc(given.user.as_str()) {
             let detail = format!("the name of the user is invalid: {NOT_NFC}");
@@ -132,7 +133,7 @@ impl ImportPlan {
         Ok(PlannedWrite::Register(command.into()))
     }
 
-    /// Says in the terms of the imported device why the state machine refuses the write at this position.
+    /// Turns the state machine's refusal of the write at `position` into a problem that points into the import's body.
     pub(crate) fn explain(&self, position: usize, mut refusal: Refusal) -> Problem {
         let part = self.part(position);
         match &mut refusal {
@@ -212,7 +213,7 @@ fn digest(given: &import::Device) -> [u8; 32] {
     hash.finalize().into()
 }
 
-/// Makes a problem that points into a part, which begins at `start`, point into its whole pool.
+/// Makes the JSON pointer of `problem` relative to the whole pool, instead of the part that begins at `start`.
 fn shifted(start: usize, mut problem: Problem) -> Problem {
     let shift = |pointer: &str| {
         let (key, field) = pointer.strip_prefix("/one_time_prekeys/")?.split_once('/')?;

@@ -1,8 +1,8 @@
 //! Checks the keys that devices upload, which the state machine stores as opaque bytes.
 //!
-//! [`check`] is the entry. The kind of a device's identity key decides the format of its other keys, and each format
-//! has a module: [`native`], [`libsignal`] and [`mls`]. All functions here are pure, so they can run on any thread.
-//! A check that depends on what is stored does not belong here, but in the state machine.
+//! [`check`] is the entry point. The kind of a device's identity key decides the format of its other keys, and each
+//! format has a module: [`native`], [`libsignal`] and [`mls`]. All functions here are pure, so they can run on any
+//! thread. A check that depends on what is stored does not belong here, but in the state machine.
 
 pub(crate) mod check;
 pub(crate) mod import;

@@ -49,8 +49,8 @@ pub(super) fn signed_prekey(
     }
 }
 
-/// Checks the form of a one-time prekey, and returns the root of its batch, which `identity` must have signed. JSON pointers in errors are
-/// relative to the prekey.
+/// Checks the format of a one-time prekey, and returns the root of its batch, which `identity` must have signed. JSON
+/// pointers in errors are relative to the prekey.
 pub(super) fn one_time_prekey(
     owner: &Address,
     identity: &IdentityPublic,

@@ -127,7 +127,7 @@ fn ed448(key: &[u8; 57]) -> Result<ed448_goldilocks::VerifyingKey, KeyError> {
     ed448_goldilocks::VerifyingKey::from_bytes(key).map_err(|_| KeyError::NotOnCurve)
 }
 
-/// All bytes of the right length are a key (FIPS 204, algorithm 23).
+/// Any byte string of the right length is a valid key (FIPS 204, algorithm 23).
 fn ml_dsa_key<P: MlDsaParams>(key: &[u8]) -> Option<Box<ml_dsa::VerifyingKey<P>>> {
     key.try_into().ok().map(ml_dsa::VerifyingKey::decode).map(Box::new)
 }

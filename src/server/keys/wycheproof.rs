@@ -1,4 +1,4 @@
-//! Holds the checks of keys and signatures against the vectors of [Wycheproof](https://github.com/C2SP/wycheproof).
+//! Tests the checks of keys and signatures against the vectors of [Wycheproof](https://github.com/C2SP/wycheproof).
 
 use oncekey_types::{
     OneTimePreKeyId, PreKeyKind,
@@ -23,8 +23,11 @@ fn verifies(kind: IdentityKind, key: &[u8], message: &[u8], signature: &[u8]) ->
 
 /// Whether a device of libsignal may upload `key`, after its type byte.
 fn libsignal_takes(kind: PreKeyKind, key: &[u8]) -> bool {
-    let (type_byte, signature) =
-        if kind == PreKeyKind::X25519 { (5, vec![]) } else { (8, vec![0; 64]) };
+    let (type_byte, signature) = match kind {
+        PreKeyKind::X25519 => (5, vec![]),
+        PreKeyKind::MlKem1024 => (8, vec![0; 64]),
+        PreKeyKind::KeyPackage(_) => unreachable!("libsignal has no KeyPackages"),
+    };
     let key = [&[type_byte], key].concat().into();
     let prekey = OneTimePreKey { id: OneTimePreKeyId(1), key, signature: signature.into() };
     libsignal::one_time_prekey(kind, &prekey).is_ok()
@@ -54,7 +57,7 @@ fn signatures_of_ed25519_in_an_upload() {
             message: message.to_vec(),
             signature: Signature::from_bytes(signature),
         };
-        // Fewer would be verified one by one.
+        // A smaller batch would be verified one signature at a time.
         verifier.first_invalid(&key, &vec![signed; 16]).is_none()
     };
     let groups = eddsa::TestSet::load(eddsa::TestName::Ed25519).unwrap().test_groups;

@@ -27,14 +27,14 @@ pub(crate) struct ClientAddress {
     /// The source address in the PROXY header if there is one, or else the peer address, which may be a proxy.
     pub(crate) remote: SocketAddr,
     pub(crate) connection: Option<Arc<Connection>>,
-    /// The client's address as limits count it. It is that of `remote`, until [`Addresses::locate`] has looked behind
-    /// trusted proxies.
+    /// The address to which limits apply. It starts as the address of `remote`; [`Addresses::locate`] replaces it with
+    /// the one that trusted proxies report.
     pub(crate) prefix: IpPrefix,
     /// None when the client's address is exempt, or was not looked up yet.
     budgets: Option<Arc<AddressBudgets>>,
 }
 
-/// The budgets of one address. They are separate, so that none of these groups spends what another one needs.
+/// The budgets of one address. They are separate, so that one class of requests cannot exhaust the budget of another.
 struct AddressBudgets {
     callers: Arc<Budget>,
     anonymous: Arc<Budget>,
@@ -51,12 +51,12 @@ impl ClientAddress {
         self.budgets.as_ref().map(|budgets| Arc::clone(&budgets.callers))
     }
 
-    /// The budget of all requests with a valid access key from there.
+    /// The budget of all requests with a valid access key from the client's address.
     pub(crate) fn anonymous(&self) -> Option<Arc<Budget>> {
         self.budgets.as_ref().map(|budgets| Arc::clone(&budgets.anonymous))
     }
 
-    /// The budget of all other requests from there.
+    /// The budget of all other requests from the client's address.
     pub(crate) fn unauthenticated(&self) -> Option<Arc<Budget>> {
         self.budgets.as_ref().map(|budgets| Arc::clone(&budgets.unauthenticated.budget))
     }
@@ -103,13 +103,14 @@ impl Addresses {
         is_in(&self.limits.trusted_proxies, address)
     }
 
-    /// Whether connections from `address` must begin with a header of the PROXY protocol. No other one may, and the
-    /// node never guesses: behind a proxy that sends none, a client could write one itself.
+    /// Whether connections from `address` must begin with a header of the PROXY protocol. Other connections must not
+    /// send one. The node never auto-detects the header, because a client behind a proxy that sends none could forge
+    /// it.
     pub(crate) fn sends_proxy_protocol(&self, address: IpAddr) -> bool {
         self.limits.forwarded_header == ForwardedHeader::ProxyProtocol && self.is_proxy(address)
     }
 
-    /// Completes `client` with the address that trusted proxies name, and with the budgets of that address.
+    /// Sets the address of `client` to the one that trusted proxies report, and attaches that address's budgets.
     pub(crate) fn locate(&self, client: &mut ClientAddress, headers: &HeaderMap) {
         let address = self.client(client.remote.ip(), headers);
         client.prefix = IpPrefix::new(address);
@@ -164,9 +165,9 @@ fn is_in(networks: &[IpNet], address: IpAddr) -> bool {
 
 /// The addresses that a request passed, in the order of the header; none for an entry that is not an address.
 fn hops(header: ForwardedHeader, headers: &HeaderMap) -> Vec<Option<IpAddr>> {
-    // A proxy with the PROXY protocol passes bytes on, so every header of HTTP is the client's own.
+    // A proxy that uses the PROXY protocol does not touch the HTTP headers, so the client controls all of them.
     let values = header.name().into_iter().flat_map(|name| headers.get_all(name));
-    // One by one: what a client has sent must not make what a proxy has added unreadable.
+    // Each entry is decoded separately, so that invalid bytes from a client cannot hide the entry that a proxy added.
     let elements = values.flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
     elements
         .map(|element| std::str::from_utf8(element).unwrap_or_default())
@@ -191,7 +192,7 @@ fn address(text: &str) -> Option<IpAddr> {
 }
 
 /// For the fuzz targets: the client of a request that a proxy in 10.0.0.0/8 sends with these headers;
-/// none when they are no headers.
+/// `None` if the values are not valid in a header.
 #[cfg(feature = "fuzzing")]
 pub fn forwarded_client(header: ForwardedHeader, values: &[&[u8]]) -> Option<IpAddr> {
     let mut headers = HeaderMap::new();

@@ -1,8 +1,9 @@
 //! The connections of a listener.
 //!
-//! Their number is limited, in total and for each address. Over a limit, a new connection replaces an idle
-//! one: first one that was never authenticated, of the address that has most of these. Connections that
-//! serve an authenticated request are never replaced; when there are no others, new ones wait in the kernel.
+//! Their number is limited, in total and for each address. At a limit, a new connection replaces an idle one.
+//! Connections that were never authenticated go first, starting with the address that has the most of them. A
+//! connection that is serving an authenticated request is never replaced. If all connections are doing so, new ones
+//! wait in the kernel's accept queue.
 
 use std::{
     cmp::Reverse,
@@ -22,8 +23,8 @@ use tokio::{sync::Notify, task::AbortHandle};
 /// A replaced connection takes a moment to close. This many of them may be open beyond the limit.
 const CLOSING_MAX: usize = 8;
 
-/// A client address as limits count it: all of an IPv4 address, and the first 64 bits of an IPv6 address, because one
-/// subscriber usually has all the addresses behind those.
+/// The part of a client's address to which limits apply: a whole IPv4 address, or the first 64 bits of an IPv6 address,
+/// because one subscriber usually owns a whole /64.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) struct IpPrefix(IpAddr);
 
@@ -41,7 +42,7 @@ impl IpPrefix {
 pub(crate) struct Connections {
     max: usize,
     open: Mutex<Open>,
-    /// Connections that serve no request, on which a caller was authenticated.
+    /// The number of authenticated connections that are not serving a request.
     idle: AtomicUsize,
     /// Notified when there may be room.
     changed: Notify,
@@ -108,8 +109,8 @@ impl Connections {
         }
     }
 
-    /// Adds a connection of `client`, which may have `client_max`, and says for which limit another was
-    /// closed. None when all others are in use.
+    /// Adds a connection of `client`, which may have up to `client_max`. If another connection was closed to make room,
+    /// also returns the limit that required it. Returns `None` if a limit is reached and no connection can be replaced.
     pub(crate) fn open(
         self: &Arc<Self>,
         client: IpPrefix,
@@ -139,7 +140,8 @@ impl Connections {
 }
 
 impl Open {
-    /// Removes the connection to close for a new one, `of` this client or of any.
+    /// Picks and removes the connection that a new one replaces. If `of` names a client, only that client's connections
+    /// are candidates.
     fn replace(&mut self, of: Option<IpPrefix>) -> Option<Arc<Usage>> {
         let busiest = || self.unauthenticated.ranking.last().map(|(_, _, client)| *client);
         if let Some(client) = of.or_else(busiest)
@@ -158,7 +160,7 @@ impl Open {
 /// Connections without an authenticated caller.
 #[derive(Default)]
 struct Unauthenticated {
-    /// Of each client, oldest first.
+    /// The connections of each client, oldest first.
     by_client: BTreeMap<IpPrefix, BTreeMap<u64, Arc<Usage>>>,
     /// The clients by number of connections, then by age of the oldest one.
     ranking: BTreeSet<(usize, Reverse<u64>, IpPrefix)>,
@@ -210,7 +212,7 @@ impl Connection {
         self.usage.close();
     }
 
-    /// Notes a request of an authenticated caller. Until the result is dropped, no other connection
+    /// Marks the start of an authenticated request. Until the result is dropped, no other connection
     /// replaces this one.
     pub(crate) fn begin(self: &Arc<Self>) -> InUse {
         let was_idle = self.usage.active.fetch_add(1, Ordering::Relaxed) == 0;

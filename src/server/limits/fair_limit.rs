@@ -1,7 +1,7 @@
 //! A limit that all clients share: for event streams, and for replies that are not read yet.
 //!
-//! At the limit, the address that uses most makes room: its oldest connections are closed for a client
-//! that uses less, and it gets nothing more itself.
+//! When the limit is reached, the address that uses the most has to make room. Its oldest connections are closed in
+//! favor of a client that uses less, and its own new requests are refused.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -27,11 +27,18 @@ struct Used {
     shares: BTreeMap<u64, (IpPrefix, usize, Option<Arc<Connection>>)>,
 }
 
-/// What a connection uses, until dropped.
+/// The part of the limit that one request holds. Dropping it releases that part.
 pub(crate) struct Share {
     number: u64,
     all: Arc<FairLimit>,
     _in_use: Option<InUse>,
+}
+
+/// The result of [`FairLimit::take`].
+pub(crate) struct Granted {
+    pub(crate) share: Share,
+    /// Whether connections of other clients were closed to make room.
+    pub(crate) closed_others: bool,
 }
 
 impl FairLimit {
@@ -39,13 +46,9 @@ impl FairLimit {
         Arc::new(Self { max, used: Mutex::default() })
     }
 
-    /// Takes `amount` for a request from `client`, and says whether other connections were closed for it.
-    /// None when no other address uses more than this one would. The first share may exceed the limit.
-    pub(crate) fn take(
-        self: &Arc<Self>,
-        client: &ClientAddress,
-        amount: usize,
-    ) -> Option<(Share, bool)> {
+    /// Reserves `amount` for a request from `client`. Returns `None` if the limit is reached and no other address uses
+    /// more than this one would. The first share may exceed the limit.
+    pub(crate) fn take(self: &Arc<Self>, client: &ClientAddress, amount: usize) -> Option<Granted> {
         let mut closed = Vec::new();
         let number = self.used.lock().take(self.max, client, amount, &mut closed);
         for connection in &closed {
@@ -53,12 +56,12 @@ impl FairLimit {
         }
         let in_use = client.connection.as_ref().map(Connection::begin);
         let share = Share { number: number?, all: Arc::clone(self), _in_use: in_use };
-        Some((share, !closed.is_empty()))
+        Some(Granted { share, closed_others: !closed.is_empty() })
     }
 }
 
 impl Used {
-    /// The number of the new share. Adds the connections that make room to `closed`.
+    /// Adds a share and returns its number. The connections that must be closed to make room are added to `closed`.
     fn take(
         &mut self,
         max: usize,
@@ -72,7 +75,9 @@ impl Used {
             let most = self.by_prefix.iter().max_by_key(|(_, amount)| **amount);
             let (&most, _) = most.filter(|(_, amount)| **amount > own)?;
             let (&oldest, _) = self.shares.iter().find(|(_, (prefix, ..))| *prefix == most)?;
-            closed.extend(self.remove(oldest));
+            if let Some(connection) = self.remove(oldest) {
+                closed.push(connection);
+            }
         }
         let number = self.next;
         self.next += 1;
@@ -98,7 +103,7 @@ impl Used {
 impl Drop for Share {
     fn drop(&mut self) {
         let connection = self.all.used.lock().remove(self.number);
-        // After the lock is released: it may be the last reference, which takes another lock.
+        // Dropped after the lock is released, because dropping the last reference to a connection takes another lock.
         drop(connection);
     }
 }

@@ -7,7 +7,7 @@
 //! |---|---|
 //! | [`connections`] | the open connections, in total and for each address |
 //! | [`rate_limit`] | the work that a client causes in a second, with a token bucket that is called a budget |
-//! | [`unauthenticated`] | the requests that prove nothing about their sender |
+//! | [`unauthenticated`] | the requests without valid credentials |
 //! | [`addresses`] | what all clients at one IP address do together, also behind a proxy |
 //! | [`fair_limit`] | what is held for a long time: event streams, and the memory of unread replies |
 

@@ -1,10 +1,10 @@
 //! Rate limits.
 //!
-//! They count **units**, each about the work of one commit; `docs/reference/limits.md` says what costs how
-//! many. A [`Budget`] is the token bucket of one client, and a [`RateLimit`] is what the budgets of one kind of
-//! client have in common. Each node counts for itself.
+//! They count **units**, each about the work of one commit; `docs/reference/limits.md` lists the cost of each
+//! operation. A [`Budget`] is the token bucket of one client, and a [`RateLimit`] holds the rate that all budgets of
+//! one kind of client share. Each node counts for itself.
 //!
-//! Work is paid before it is done, and refused if the budget is too low. The length of a reply is known only
+//! Work is charged before it is done, and refused if the budget is too low. The length of a reply is known only
 //! afterwards, when it may hold keys that have left their pools. So no budget refuses a reply, and a budget can
 //! go into debt for it; the client's next requests are refused until the debt is paid.
 
@@ -30,7 +30,7 @@ use crate::config::UnitRate;
 pub(crate) const BODY_UNIT_BYTES: usize = 1024;
 /// Bytes of a reply that cost one unit. The bundle of one device with PQXDH is shorter.
 pub(crate) const REPLY_UNIT_BYTES: usize = 4096;
-/// The longest time that a debt takes to pay. A client that has lost a reply must be able to repeat its fetch
+/// The longest time that a budget may stay in debt. A client that has lost a reply must be able to repeat its fetch
 /// while the keys are still kept for it, which is ten minutes by default.
 const DEBT_MAX: Duration = Duration::from_secs(5 * 60);
 
@@ -38,7 +38,7 @@ const DEBT_MAX: Duration = Duration::from_secs(5 * 60);
 pub(crate) struct RateLimit {
     /// The kind of client in metrics and logs.
     pub(crate) name: &'static str,
-    /// Begins the sentence of a refusal, such as "the caller has".
+    /// The first words of the error message, such as "the caller has".
     owner: &'static str,
     /// The time in which a budget regains one unit; zero without a limit.
     unit: Duration,
@@ -53,7 +53,7 @@ impl RateLimit {
         Self::every(name, owner, unit, rate.burst)
     }
 
-    /// A limit of one unit in the time `unit`.
+    /// Creates a limit whose budgets regain one unit per interval `unit`.
     pub(crate) fn every(
         name: &'static str,
         owner: &'static str,
@@ -87,7 +87,7 @@ impl RateLimit {
         Problem::with(Code::TooManyRequests, detail, extensions)
     }
 
-    /// The setting from which the rate follows, unless it is fixed.
+    /// The setting that determines the rate, or `None` if the rate is fixed.
     fn setting(&self) -> Option<&'static str> {
         match self.name {
             "address" | "address_anonymous" | "unauthenticated" => Some("http.address_units_per_s"),
@@ -112,13 +112,13 @@ impl RateLimit {
 /// The token bucket of one client, and the number of its concurrent requests.
 pub(crate) struct Budget {
     limit: Arc<RateLimit>,
-    /// When the bucket will be full again; spending moves it on. This is the generic cell rate algorithm.
+    /// When the bucket will be full again; spending moves this time forward. This is the generic cell rate algorithm.
     full_at: Mutex<Instant>,
     active: AtomicUsize,
 }
 
 impl Budget {
-    /// Takes `units`; the problem says when to retry. What costs more than a full bucket takes all of it.
+    /// Takes `units`; the problem says when to retry. A cost above the bucket's capacity is capped at the capacity.
     pub(crate) fn spend(&self, units: usize) -> Result<(), Problem> {
         self.try_spend(units).map_err(|wait| self.refuse(wait))
     }
@@ -145,7 +145,7 @@ impl Budget {
         *self.full_at.lock() -= self.limit.time_of(units).min(self.limit.capacity());
     }
 
-    /// Counts a request that is refused for `wait`, and returns its problem.
+    /// Counts a refused request that may be retried after `wait`, and returns its problem.
     pub(crate) fn refuse(&self, wait: Duration) -> Problem {
         self.limit.refuse("exceeded the rate limit", self.limit.setting(), wait)
     }
@@ -166,7 +166,7 @@ impl Budget {
         usize::try_from(had).unwrap_or(usize::MAX).min(units)
     }
 
-    /// Counts `requests` more as concurrent, unless there are `max` already.
+    /// Adds `requests` to the number of concurrent requests, unless there are `max` already.
     pub(crate) fn begin(self: &Arc<Self>, requests: usize, max: usize) -> Result<Active, Problem> {
         let add = |active| (active < max).then_some(active + requests);
         match self.active.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add) {
@@ -201,14 +201,15 @@ impl Drop for Active {
 pub(crate) struct RequestBudgets {
     /// None without credentials.
     pub(crate) caller: Option<Arc<Budget>>,
-    /// What the request shares with others from its address; none if that is exempt.
+    /// The budget shared by requests from the same address; `None` if the address is exempt.
     pub(crate) address: Option<Arc<Budget>>,
-    /// How long the request's token is still valid. Its debt ends by then, because the token may be stolen.
+    /// How long the request's token is still valid. The debt that it causes ends by then, so that a stolen token cannot
+    /// lock out its user after it has expired.
     pub(crate) token_left: Option<Duration>,
 }
 
 impl RequestBudgets {
-    /// Takes `units` from both or from neither: the address must not pay for a caller who is over the limit, nor
+    /// Takes `units` from both budgets or from neither: the address must not pay for a caller who is over the limit, nor
     /// the caller for a flood of others at the address.
     pub(crate) fn spend(&self, units: usize) -> Result<(), Problem> {
         if let Some(caller) = &self.caller {
@@ -234,7 +235,7 @@ impl RequestBudgets {
         }
     }
 
-    /// Counts a concurrent request of the caller, unless that has `max` already.
+    /// Counts a concurrent request of the caller, or fails if the caller already has `max`.
     pub(crate) fn begin(&self, max: usize) -> Result<Option<Active>, Problem> {
         self.caller.as_ref().map(|caller| caller.begin(1, max)).transpose()
     }

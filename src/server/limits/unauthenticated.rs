@@ -1,8 +1,9 @@
-//! The budget of requests that prove nothing about their sender: public ones, and those that are refused.
+//! The rate limit for unauthenticated requests: those to public endpoints, and those that are refused.
 //!
 //! They cannot be told apart from authenticated requests until their credentials are checked, so an empty budget must
-//! not stop that check: an attacker could then lock out everybody at the same address. It slows down the refusals
-//! instead. They leave one after the other, and a connection sends its next request only after its response.
+//! not stop that check: an attacker could then lock out everybody at the same address. Instead, an empty budget delays
+//! the refusals, which are sent one at a time. That slows the sender down, because a connection sends its next request
+//! only after it has the response.
 
 use std::{sync::Arc, time::Duration};
 
@@ -36,9 +37,9 @@ impl UnauthenticatedLimit {
         Self { budget: limit.budget(), turn: Mutex::new(()) }
     }
 
-    /// Pays for a refusal, and returns the problem to send. Over the budget it is delayed according to `pacing`, and
-    /// a client without valid credentials is told to slow down. All other problems stay as they are, because honest
-    /// clients act on them: they renew an expired token, for example.
+    /// Charges a refusal to the budget, and returns the problem to send. If the budget is empty, the refusal is delayed
+    /// according to `pacing`, and a client without valid credentials gets `TooManyRequests`. All other problems stay as
+    /// they are, because honest clients act on them: they renew an expired token, for example.
     pub(crate) async fn refuse(&self, problem: Problem, pacing: Pacing) -> Problem {
         let Err(wait) = self.budget.try_spend(1) else { return problem };
         if pacing == Pacing::Delayed {

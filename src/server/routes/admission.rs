@@ -1,7 +1,7 @@
-//! Admits the request of a client, and makes the one who sent it pay for it and for its reply.
+//! Admits a client's request, and charges the request and its response to the sender's rate limits.
 //!
-//! Every route of the public listener passes through [`serve`], so a handler pays only for what it alone
-//! knows, such as the signatures of an upload. Who pays depends on what the request proves:
+//! Every route of the public listener passes through [`serve`], so a handler charges only the costs that it alone
+//! knows, such as the signatures of an upload. The request's credentials determine which budgets are charged:
 //!
 //! | request | budgets |
 //! |---|---|
@@ -12,7 +12,7 @@
 //! | the health check of a load balancer | none, or attackers behind it could make every node look unhealthy |
 //! | the preflight of a browser | none, or attackers could stop every browser at their address |
 //!
-//! A request is authenticated from its headers, then its body is read, and only then it counts towards the limit
+//! A request is authenticated from its headers, then its body is read, and only then does it count towards the limit
 //! of concurrent requests. So unauthenticated and slow clients do not block others.
 
 use std::sync::Arc;
@@ -42,13 +42,13 @@ use crate::{
     limits::{
         addresses::{Addresses, ClientAddress},
         connections::{Connection, InUse},
-        fair_limit::Share,
+        fair_limit::{Granted, Share},
         rate_limit::{Active, BODY_UNIT_BYTES, REPLY_UNIT_BYTES, RequestBudgets, overloaded},
     },
     routes::operations::Operation,
 };
 
-/// Time on top of what the parts of a request may take; only a bug uses it up.
+/// Extra time on top of a handler's own deadlines. Only a bug makes a request need it.
 const SLACK: Duration = Duration::from_secs(1);
 
 /// A request that may go on to its handler.
@@ -58,7 +58,7 @@ struct Admitted {
     /// None for an unauthenticated request, which must not use up the permits of callers. The limit of connections
     /// bounds such requests instead, because a connection has one request at a time.
     permits: Option<Permits>,
-    /// Keeps a new connection from replacing that of this request.
+    /// Keeps this request's connection from being closed to make room for a new one.
     _in_use: Option<InUse>,
 }
 
@@ -81,7 +81,7 @@ pub(crate) async fn serve(
     handler: impl FnOnce(Request) -> BoxFuture<'static, Response>,
 ) -> Result<Response, Rejection> {
     if operation.is_some_and(|operation| operation.access == Access::OpenUnlimited) {
-        // It reads no body, and costs no more than a refusal.
+        // The health check reads no body, and costs no more than a refusal.
         return Ok(handler(request).await);
     }
     if let Some(response) = app.origins.preflight(&request) {
@@ -115,17 +115,18 @@ pub(crate) async fn serve(
         let timed_out =
             |_| Problem::new(Code::Timeout, "whether a write was carried out is unknown");
         let response = served.map_err(timed_out).map_err(Rejection).into_response();
-        // It is counted here, so that it counts even if the client has given up waiting.
+        // The error is counted inside this future, which runs to its end even if the client disconnects.
         if let Some(code) = response.extensions().get::<Code>() {
             failures.count(*code);
         }
         charge(budgets, response)
     };
     if is_unauthenticated {
-        // Its reply is short, and it must not keep its connection from being replaced.
+        // An unauthenticated request has a short response, and must not protect its connection from being replaced.
         return Ok(paid.await);
     }
-    limit_unread(app, &client, RunToCompletion(Some(Box::pin(paid))).wait().await?).await
+    let response = RunToCompletion(Some(Box::pin(paid))).wait().await?;
+    limit_unread(app, &client, response).await
 }
 
 /// Authenticates a request, charges it, reads its body and takes its permits, in this order.
@@ -201,7 +202,8 @@ pub(crate) async fn read_body(
     authenticated: &Authenticated,
     budgets: &RequestBudgets,
 ) -> Result<Bytes, Problem> {
-    // A device pays only for a body that it has signed: anyone can put another one behind its headers.
+    // A device is charged for a body only after its digest has been checked, because anyone could replay the signed
+    // headers with a different body.
     let unlimited = &RequestBudgets::default();
     let while_reading = if authenticated.is_signed() { unlimited } else { budgets };
     let mut bytes = Bytes::new();
@@ -235,7 +237,7 @@ fn charge(budgets: RequestBudgets, response: Response) -> Response {
 }
 
 /// A request that is served to its end even if its client disconnects. The shard does the work anyway; if the
-/// request were dropped, that work would be neither paid nor counted as concurrent.
+/// request were dropped, that work would be neither charged nor counted as concurrent.
 struct RunToCompletion(Option<BoxFuture<'static, Response>>);
 
 impl RunToCompletion {
@@ -269,7 +271,7 @@ async fn limit_unread(
     }
     let (head, body) = response.into_parts();
     let bytes = buffered(body).await?;
-    let Some((share, closed_others)) = app.unread.take(client, bytes.len()) else {
+    let Some(Granted { share, closed_others }) = app.unread.take(client, bytes.len()) else {
         // The request was carried out, so the code must be one that makes the client send the same one again.
         let detail = "this address has too many unread responses, so this one was dropped; read them, then send \
                       the same request again";

@@ -1,8 +1,8 @@
 //! The leader's side of a forwarded write: checks the request again, and derives its command.
 //!
-//! The node that has forwarded the request may be compromised, so nothing that it has checked counts. The request is
+//! The node that has forwarded the request may be compromised, so none of its checks are trusted. The request is
 //! authenticated by the same functions as one that this node receives, and then goes to the operation's [`ToCommand`].
-//! It is not charged to the caller's budgets again. See [`forward`](crate::forward) for the whole way.
+//! It does not count against the caller's rate limits again. See [`forward`](crate::forward) for the complete flow.
 
 use std::sync::{Arc, Weak};
 
@@ -37,7 +37,7 @@ use crate::{
     limits::rate_limit::RequestBudgets,
 };
 
-/// What Raft calls with the requests that other nodes forward.
+/// Handles the requests that other nodes forward to this leader. The Raft layer calls it.
 pub(crate) struct ForwardedRequests {
     /// The app owns the Raft node, which owns this. So the reference is weak, and it is set after both have started.
     app: RwLock<Weak<App>>,
@@ -70,11 +70,15 @@ impl ForwardedRequests {
         let (operation, request) =
             self.admit(&app, &request, by).await.map_err(|Rejection(problem)| problem)?;
         match operation.to_command {
-            Some(ToCommand::Write(to_write)) => to_write(&app, &request).await?.check.await,
+            Some(ToCommand::Write(to_write)) => {
+                let write = to_write(&app, &request).await?;
+                // Verifies the uploaded keys, and yields the command.
+                write.check.await
+            }
             Some(ToCommand::Restore(to_step)) => {
                 to_step(&app, &request).await.map(Command::Restore)
             }
-            Some(ToCommand::Membership(_)) | None => Err(not_forwarded()),
+            Some(ToCommand::Membership(_)) | None => Err(unknown_operation()),
         }
     }
 
@@ -83,7 +87,7 @@ impl ForwardedRequests {
         let (operation, request) =
             self.admit(&app, &request, by).await.map_err(|Rejection(problem)| problem)?;
         let Some(ToCommand::Membership(to_change)) = operation.to_command else {
-            return Err(not_forwarded());
+            return Err(unknown_operation());
         };
         let change = to_change(&app, &request).await?;
         tracing::info!(?change, %by, "another node has forwarded a change of the membership");
@@ -103,11 +107,12 @@ impl ForwardedRequests {
         request: &Bytes,
         by: NodeId,
     ) -> Result<(&'static Operation, WriteRequest), Rejection> {
-        let (head, body) = decode(request).ok_or_else(not_forwarded)?;
+        let (head, body) = decode(request).ok_or_else(unknown_operation)?;
+        // The router only matches the path. It returns the operation and the head in the response's extensions.
         let Ok(mut routed) =
             self.router.clone().call(Request::from_parts(head, Body::empty())).await;
         let Matched(operation, mut head) =
-            routed.extensions_mut().remove().ok_or_else(not_forwarded)?;
+            routed.extensions_mut().remove().ok_or_else(unknown_operation)?;
         let mut body = Body::from(body);
         let body = if operation.is_for_operators() {
             operators::admit(app, Some(operation), &mut head, &mut body).await?;
@@ -115,7 +120,7 @@ impl ForwardedRequests {
         } else {
             operation.query.check(&head.uri)?;
             let action =
-                Action::of(operation.access, &mut head).await?.ok_or_else(not_forwarded)?;
+                Action::of(operation.access, &mut head).await?.ok_or_else(unknown_operation)?;
             let authenticated = app.authenticator.authenticate(&mut head, action).await?;
             let unlimited = RequestBudgets::default();
             let body =
@@ -142,7 +147,7 @@ impl DeriveCommand for ForwardedRequests {
 }
 
 /// The problem of a request that no honest node of this version would have forwarded to this group.
-fn not_forwarded() -> Problem {
+fn unknown_operation() -> Problem {
     Problem::new(
         Code::NotFound,
         "the leader does not know this operation; check that all nodes run the same version",

@@ -84,7 +84,7 @@ pub(crate) struct Operation {
     /// The limit of that body, if it is not `http.body_max_bytes`.
     pub(crate) body_max_bytes: Option<usize>,
     pub(crate) reply: Reply,
-    /// Its own problems. The description adds those of its path, body and authentication.
+    /// The error codes specific to this operation. The description adds those of its path, body and authentication.
     pub(crate) codes: &'static [&'static [Code]],
 }
 
@@ -153,8 +153,8 @@ impl Operation {
         matches!(self.access, Access::Operator | Access::OpenOnAdmin)
     }
 
-    /// Whether the admin listener serves it, too. The commands of operators know only that listener, while the tools of
-    /// support and the account system reach only that for clients.
+    /// Whether the admin listener serves it, too. The operators' CLI uses only that listener, while support tools and
+    /// the account system can reach only the public one.
     pub(crate) fn is_on_both_listeners(&self) -> bool {
         matches!(self.access, Access::Support | Access::Erase)
     }

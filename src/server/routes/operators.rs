@@ -25,7 +25,7 @@ use crate::{
 };
 
 /// Authenticates a request, checks its query, and reads a JSON body into memory. There is no `operation` for an
-/// unknown path or method. While the result is held, no other connection replaces that of the operator.
+/// unknown path or method. While the result is held, the operator's connection is not closed to make room for another.
 pub(super) async fn admit(
     app: &App,
     operation: Option<&Operation>,
@@ -35,7 +35,7 @@ pub(super) async fn admit(
     let mut in_use = None;
     if operation.is_none_or(|operation| operation.access != Access::OpenOnAdmin) {
         if let Some(operation) = operation.filter(|operation| operation.is_on_both_listeners()) {
-            // It needs the same token as at the listener for clients, also on loopback.
+            // Such an operation needs the same token as on the public listener, even on loopback.
             let action = Action::of(operation.access, head).await?.ok_or_else(internal)?;
             app.authenticator.authenticate(head, action).await?;
             app.check_restored()?;
@@ -72,14 +72,14 @@ pub(super) fn check_site(head: &Parts, required: RequiredAuth) -> Result<(), Pro
     if header_value("origin").is_some_and(|origin| !same_origin(origin)) {
         return foreign("the request comes from a page of another site".to_owned());
     }
-    // A link may lead to the page, which shows nothing by itself.
+    // Other sites may link to the status page, because the page itself contains no data.
     let is_ours = |site| ["same-origin", "none"].contains(&site);
     if head.uri.path() != path::STATUS_PAGE
         && header_value("sec-fetch-site").is_some_and(|site| !is_ours(site))
     {
         return foreign("a page of another site made the browser send this request".to_owned());
     }
-    // A page can send neither type to another site without asking first.
+    // A browser sends neither JSON nor `application/octet-stream` to another site without a CORS preflight.
     let is_harmless =
         [None, Some("application/octet-stream")].contains(&header_value("content-type"));
     if head.method == Method::POST && !is_harmless {

@@ -5,8 +5,8 @@
 
 use serde_json::{Map, Value, json};
 
-/// The modules whose constants doc comments link to. A reader of the description needs their values, and only the
-/// source has these together with their names.
+/// The modules whose constants doc comments link to. A reader of the description needs their values, which can be
+/// looked up by name only in the source text.
 const CONSTANTS: [&str; 3] = [
     include_str!("../../api/path.rs"),
     include_str!("../../api/cluster.rs"),

@@ -1,4 +1,4 @@
-//! What the HTTP side of a node counts. [`handlers::metrics`](crate::handlers::metrics) shows it.
+//! The metrics of a node's HTTP server. [`handlers::metrics`](crate::handlers::metrics) exports them.
 //!
 //! Counting requests takes no lock. No user, device or caller is ever a label.
 
@@ -53,9 +53,11 @@ pub(crate) struct OperationMetrics {
 pub(crate) struct ClosedConnections {
     /// The address had too many connections or event streams.
     pub(crate) address: Counter,
+    /// The PROXY header or the TLS handshake failed or timed out.
     pub(crate) handshake: Counter,
+    /// The client did not read its responses.
     pub(crate) not_reading: Counter,
-    /// Replaced by a newer one at the limit of all connections.
+    /// Closed while idle to make room for a new connection, because the node was at its connection limit.
     pub(crate) idle: Counter,
 }
 
@@ -107,8 +109,8 @@ impl Metrics {
         InFlight(self)
     }
 
-    /// Counts a response. `operation` is the position in the table of operations, and `code` that of the problem, if
-    /// it was one.
+    /// Counts a response. `operation` is an index into the table of operations. `code` is the error code, or `None` for
+    /// a success.
     pub(crate) fn replied(&self, operation: Option<usize>, code: Option<Code>, took: Duration) {
         let operation = operation.and_then(|position| self.operations.get(position));
         let Some(operation) = operation.or(self.operations.last()) else { return };
@@ -124,7 +126,8 @@ impl Metrics {
         let mut kinds = Vec::new();
         for (name, counter) in self.client_failures.by_code().chain([without_quorum]) {
             let total = counter.total();
-            let new = total - seen.insert(name, total).unwrap_or(0);
+            let previous = seen.insert(name, total).unwrap_or(0);
+            let new = total - previous;
             if new > 0 {
                 count += new;
                 kinds.push(format!("{new} {name}"));
@@ -167,7 +170,7 @@ pub(crate) struct SpanCounts {
     pub(crate) dropped: Counter,
 }
 
-/// Requests of clients that have failed through no fault of theirs, in the order of [`Code::ALL`].
+/// Client requests that failed with a 5xx status, in the order of [`Code::ALL`].
 pub(crate) struct ClientFailures([Counter; Code::ALL.len()]);
 
 impl Default for ClientFailures {
@@ -179,8 +182,10 @@ impl Default for ClientFailures {
 impl ClientFailures {
     /// Counts a problem, unless the client has caused it.
     pub(crate) fn count(&self, code: Code) {
-        let counter = position(code).and_then(|position| self.0.get(position));
-        if let Some(counter) = counter.filter(|_| is_failure(code)) {
+        if !is_server_error(code) {
+            return;
+        }
+        if let Some(counter) = position(code).and_then(|position| self.0.get(position)) {
             counter.increment();
         }
     }
@@ -188,11 +193,12 @@ impl ClientFailures {
     /// Includes the codes that never occurred, because Prometheus misses the first increase of a new series.
     pub(crate) fn by_code(&self) -> impl Iterator<Item = (&'static str, &Counter)> {
         let all = Code::ALL.iter().zip(&self.0);
-        all.filter(|(code, _)| is_failure(**code)).map(|(code, counter)| (code.as_str(), counter))
+        all.filter(|(code, _)| is_server_error(**code))
+            .map(|(code, counter)| (code.as_str(), counter))
     }
 }
 
-fn is_failure(code: Code) -> bool {
+fn is_server_error(code: Code) -> bool {
     code.status() >= 500
 }
 

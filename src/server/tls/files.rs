@@ -1,4 +1,4 @@
-//! Reads certificates and keys. Errors name the file and contain nothing of a key.
+//! Reads certificates and keys. Errors name the file and never contain key material.
 
 use std::{
     fs::File,
@@ -24,7 +24,7 @@ use zeroize::Zeroizing;
 /// A certificate and its key, in PEM.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CertificateFiles {
-    /// The certificate chain, the own certificate first.
+    /// The certificate chain, starting with the leaf certificate.
     pub certificate: PathBuf,
     pub key: PathBuf,
 }
@@ -109,7 +109,8 @@ pub(super) fn server(
         .with_no_client_auth()
         .with_single_cert(chain, key)
         .map_err(mismatch)?;
-    // A browser shows nothing of a record until all of it is there, so large ones look like silence on a slow link.
+    // A browser delivers nothing until a whole TLS record has arrived, so on a slow link a large record looks like a
+    // stall.
     config.max_fragment_size = Some(4096);
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(Loaded { value: config, digest: digest.finalize().into(), expires })

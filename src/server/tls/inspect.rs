@@ -44,8 +44,8 @@ pub(crate) fn names_and_expiry(
     Ok((chain.first().map(name::all_names).unwrap_or_default(), expires))
 }
 
-/// Whether the certificate can be read, and a client that connects to `address`, `host:port` or a URL, would refuse
-/// it because of its names.
+/// Whether a client that connects to `address` (`host:port` or a URL) would refuse the certificate because it does not
+/// name that host. Returns `false` if the certificate cannot be read.
 pub(crate) fn lacks_host(files: &CertificateFiles, address: &str) -> bool {
     let Ok((chain, _)) = chain(files) else { return false };
     let Some(Ok(certificate)) = chain.first().map(ParsedCertificate::try_from) else {

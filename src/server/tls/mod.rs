@@ -28,7 +28,7 @@ pub(crate) use self::{
     reload::{Certificate, Reloadable},
 };
 
-/// The certificates of a node. Where there is none, connections are plain.
+/// The certificates of a node. A listener without one accepts unencrypted connections.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Tls {
     /// The certificate of the listener for clients.
@@ -100,7 +100,8 @@ impl Certificates {
         Some(Arc::new(PeerGuard { current, node: self.node, cluster }))
     }
 
-    /// Reloads certificates when their files change; at once when `requested`.
+    /// Reloads certificates when their files change. It checks them periodically, and at once when `requested` is
+    /// notified.
     pub(crate) fn reload(
         &self,
         tls: &Tls,

@@ -1,5 +1,5 @@
-//! The name of a node in its certificate. A certificate names one node, in full: wildcards and common names
-//! do not count.
+//! Maps a certificate to a node id. The certificate must identify exactly one node by a subject alternative name.
+//! Wildcards and the Common Name (CN) are ignored.
 
 use std::net::IpAddr;
 
@@ -17,7 +17,7 @@ pub fn node_name(node: NodeId, cluster: &str) -> String {
     format!("node-{node}.{cluster}.oncekey").to_ascii_lowercase()
 }
 
-/// Returns [`node_name`] as rustls takes it; none if the name of the cluster cannot be part of a DNS name.
+/// Returns [`node_name`] as a rustls `ServerName`, or `None` if the name of the cluster cannot be part of a DNS name.
 pub(crate) fn server_name(node: NodeId, cluster: &str) -> Option<ServerName<'static>> {
     ServerName::try_from(node_name(node, cluster)).ok()
 }
@@ -38,7 +38,8 @@ pub(crate) fn node_of(certificate: &CertificateDer<'_>, cluster: &str) -> Result
     if nodes.any(|other| other != node) {
         return Err("names more than one node".to_owned());
     }
-    // The parser that checks the chain must agree about the name.
+    // x509-parser found the name, but rustls verifies the chain. Check the name with rustls too, so that a certificate
+    // that the two parse differently cannot impersonate a node.
     let checked = ParsedCertificate::try_from(certificate).map_err(|error| unreadable(&error))?;
     let name = server_name(node, cluster).ok_or("has an invalid name")?;
     verify_server_name(&checked, &name).map_err(|error| unreadable(&error))?;
@@ -52,10 +53,11 @@ pub(super) fn all_names(certificate: &CertificateDer<'_>) -> Vec<String> {
     let name = |name: &GeneralName<'_>| match name {
         GeneralName::DNSName(name) => Some((*name).to_owned()),
         GeneralName::IPAddress(bytes) => {
-            let v4 = <[u8; 4]>::try_from(*bytes).map(IpAddr::from);
-            v4.or_else(|_| <[u8; 16]>::try_from(*bytes).map(IpAddr::from))
-                .ok()
-                .map(|ip| ip.to_string())
+            let ip = match <[u8; 4]>::try_from(*bytes) {
+                Ok(v4) => IpAddr::from(v4),
+                Err(_) => IpAddr::from(<[u8; 16]>::try_from(*bytes).ok()?),
+            };
+            Some(ip.to_string())
         }
         _ => None,
     };
@@ -65,7 +67,7 @@ pub(super) fn all_names(certificate: &CertificateDer<'_>) -> Vec<String> {
 fn parse(name: &str, cluster: &str) -> Option<NodeId> {
     let number = name.split('.').next()?.get("node-".len()..)?;
     let node = NodeId(number.parse().ok()?);
-    // One spelling for each node.
+    // Accept only the canonical name. This checks the prefix and the cluster, and rejects `node-03` and `node-+3`.
     name.eq_ignore_ascii_case(&node_name(node, cluster)).then_some(node)
 }
 

@@ -1,8 +1,8 @@
 //! Mutual TLS between nodes.
 //!
 //! Both ends prove that a CA in `tls.peer_ca` has signed a certificate for the name of a node of this cluster.
-//! Sessions are never resumed, so each connection is checked against the current CAs and revocations. A
-//! certificate that expires or is revoked is no longer a proof on open connections either.
+//! Sessions are never resumed, so each connection is checked against the current CAs and revocations. A certificate
+//! that expires or is revoked also stops being accepted on connections that are already open.
 
 use std::{io, sync::Arc};
 
@@ -62,7 +62,7 @@ pub(super) fn load(
     })?;
     match verifiers.verify(&chain) {
         Ok(()) => {}
-        // Others refuse it now, but it can be replaced while the node runs.
+        // Other nodes refuse this certificate for now, but the node may start, because it can be replaced at run time.
         Err(Error::InvalidCertificate(
             CertificateError::Expired
             | CertificateError::ExpiredContext { .. }
@@ -107,7 +107,8 @@ pub(crate) struct Verifiers {
 }
 
 impl Verifiers {
-    /// Accept nodes of `cluster` with a certificate that one of `roots` has signed and not `revoked`.
+    /// Creates verifiers that accept a node of `cluster` if one of `roots` has signed its certificate and `revoked`
+    /// does not list it.
     pub(crate) fn new(
         roots: RootCertStore,
         revoked: Vec<CertificateRevocationListDer<'static>>,

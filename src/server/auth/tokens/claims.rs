@@ -70,8 +70,8 @@ impl TokenIdentity {
         })
     }
 
-    /// Whether the token is only for diagnoses or erasures. It is not a user's then, although issuers name a subject in
-    /// every token.
+    /// Whether the token is only for diagnoses or erasures. Such a token does not act as a user, even though issuers
+    /// put a subject in every token.
     pub(crate) fn is_restricted(&self) -> bool {
         (self.may_diagnose || self.may_erase) && !self.is_operator && !self.is_backend
     }

@@ -19,7 +19,7 @@ use crate::{
 /// Time for all requests of a download together. A client's request may wait for it.
 const TIMEOUT: Duration = Duration::from_secs(5);
 const REDIRECTS_MAX: usize = 3;
-/// Firewalls in front of issuers refuse requests without one.
+/// Firewalls in front of issuers refuse requests without a `User-Agent`.
 const USER_AGENT: &str = concat!("oncekey/", env!("CARGO_PKG_VERSION"));
 
 /// What a node needs of an issuer's configuration (OpenID Connect Discovery 1.0, section 3).
@@ -54,7 +54,7 @@ fn key_set_url(configuration: &[u8], url: &Uri, issuer: &str) -> Result<Uri, Str
     let found: Configuration = serde_json::from_slice(configuration).map_err(|_| {
         format!("{name} is not an OpenID configuration; check auth.issuer, or set auth.jwks_url")
     })?;
-    // Section 4.3 demands it, and the node would refuse every token for its claim iss.
+    // Section 4.3 requires the issuers to match. Otherwise the node would also refuse every token because of its `iss`.
     if found.issuer != issuer {
         let named: String = found.issuer.chars().take(200).collect();
         return Err(format!("{name} names the issuer {named:?}; set auth.issuer to exactly that"));
@@ -88,8 +88,8 @@ async fn get(client: &HttpsClient, mut url: Uri) -> Result<Bytes, String> {
     Err(format!("more than {REDIRECTS_MAX} redirects lead to {}", redacted(&url)))
 }
 
-/// Resolves a URL or an absolute path that the server of `from` has named. Only a server on this machine that has no
-/// TLS itself may name one without it.
+/// Resolves a URL or an absolute path that the server at `from` has returned. The result must use HTTPS, unless both
+/// URLs are plain HTTP on a loopback address.
 fn follow(from: &Uri, to: &str) -> Result<Uri, String> {
     let resolve = || {
         let mut parts = to.parse::<Uri>().ok()?.into_parts();
@@ -102,11 +102,11 @@ fn follow(from: &Uri, to: &str) -> Result<Uri, String> {
     let is_local = |url: &Uri| {
         url.scheme() == Some(&Scheme::HTTP) && url.host().is_some_and(host::is_loopback)
     };
-    resolve()
-        .filter(|to| to.scheme() == Some(&Scheme::HTTPS) || is_local(from) && is_local(to))
-        .ok_or_else(|| {
-            format!("{} leads to a URL without https://; set auth.jwks_url", redacted(from))
-        })
+    let is_secure =
+        |to: &Uri| to.scheme() == Some(&Scheme::HTTPS) || (is_local(from) && is_local(to));
+    resolve().filter(is_secure).ok_or_else(|| {
+        format!("{} leads to a URL without https://; set auth.jwks_url", redacted(from))
+    })
 }
 
 /// `url` for the log, without its user and its query, which may hold a secret.

@@ -1,7 +1,7 @@
 //! The form of a token: a JWT (RFC 7519) with a signature, in three parts (RFC 7515, section 7.1).
 //!
-//! Libraries for JWTs insist on claims in the shapes of the standard, which real issuers do not keep to, and refuse
-//! a key set for one key that they do not know. What would be left of them is this file.
+//! We use no JWT library. Those insist on the standard's claim formats, which real issuers do not follow, and reject a
+//! whole key set if it has one unknown key. The part of a library that we could use is no larger than this file.
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use oncekey_api::{Code, Problem};

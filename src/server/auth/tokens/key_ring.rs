@@ -1,8 +1,8 @@
 //! The current keys for tokens.
 //!
-//! A file is checked every few seconds, a URL as often as configured; both also when no key verifies a
-//! token, though at most every ten seconds. If new keys cannot be loaded, the old ones stay in use, and the
-//! node tries again every few seconds.
+//! A file is reloaded every few seconds, and a URL as often as configured. Both are also reloaded when no key verifies
+//! a token, but at most every ten seconds. If new keys cannot be loaded, the old ones stay in use, and the node tries
+//! again every few seconds.
 //!
 //! Keys are not kept on disk, where they would outlive their revocation. A node that starts while the issuer is
 //! down is not ready instead, which stops a rolling restart.
@@ -39,10 +39,10 @@ use crate::{
 };
 
 const FILE_EVERY: Duration = Duration::from_secs(5);
-/// Time until a load that failed is tried again. A node without keys gets no tokens from a load balancer, so it
-/// cannot wait for one to cause that.
+/// Time until a load that failed is tried again. A load balancer sends no requests to a node without keys, so the node
+/// cannot rely on an incoming token to trigger the reload.
 const RETRY_EVERY: Duration = Duration::from_secs(5);
-/// Minimum time between two loads for unknown keys.
+/// Minimum time between two reloads that are triggered by a token that no key verifies.
 const UNKNOWN_EVERY: Duration = Duration::from_secs(10);
 
 #[derive(Debug, thiserror::Error)]
@@ -155,7 +155,7 @@ impl KeyRing {
         self.inner.generation.load(Ordering::Acquire)
     }
 
-    /// Returns the claims of `token` if the issuer has signed it, and the generation of the keys that show that.
+    /// Returns the claims of `token` if the issuer has signed it, and the generation of the keys that verified it.
     pub(super) async fn verify(
         &self,
         token: &Jwt<'_>,
@@ -167,7 +167,7 @@ impl KeyRing {
         // The generation is read first: if the keys change in between, the token is verified again.
         let mut generation = self.generation();
         let mut claims = attempt();
-        // A wrong signature may be that of a new key, too: not every issuer gives it a new id.
+        // A wrong signature can also mean a new key, because some issuers reuse the key id.
         if claims.is_err() {
             self.inner.reload(UNKNOWN_EVERY).await;
             let reloaded = self.generation();

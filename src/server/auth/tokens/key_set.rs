@@ -16,8 +16,8 @@ use serde_json::Value;
 
 use crate::config::auth::Algorithm;
 
-/// The most keys that are tried for one token, which bounds what a forged one costs. An issuer that does not name its
-/// keys has a past, a present and a future one.
+/// The most keys that are tried for one token, which bounds what a forged one costs. Three are enough for an issuer
+/// without key ids, which publishes its previous, current and next key.
 const CANDIDATES_MAX: usize = 3;
 /// The most skipped keys that an error describes.
 const REASONS_MAX: usize = 4;
@@ -38,8 +38,8 @@ enum PublicKey {
 }
 
 impl KeySet {
-    /// Reads the keys that can verify tokens, or `only` those for one algorithm. The error says why there is
-    /// none.
+    /// Parses the keys that can verify tokens. If `only` is set, keys for other algorithms are skipped. Fails, with the
+    /// reasons, if no key is usable.
     pub(crate) fn parse(bytes: &[u8], only: Option<Algorithm>) -> Result<Self, String> {
         if bytes.len() > limits::KEY_SET_MAX_BYTES {
             return Err(format!("the key set is longer than {} bytes", limits::KEY_SET_MAX_BYTES));
@@ -55,8 +55,8 @@ impl KeySet {
         Err(format!("the key set has no key for tokens{}", reasons.collect::<String>()))
     }
 
-    /// The keys that may have signed a token with this `alg` and `kid`. Both sides may leave the id out, and several
-    /// keys may have the same.
+    /// The keys that may have signed a token with this `alg` and `kid`. The token or a key may have no id, and several
+    /// keys may have the same id.
     pub(crate) fn candidates(
         &self,
         algorithm: Algorithm,
@@ -75,7 +75,7 @@ impl KeySet {
 }
 
 impl Key {
-    /// The error continues a sentence that begins with the key.
+    /// The error is a phrase such as "is malformed", which the caller puts after the key's number.
     fn parse(jwk: &Value, only: Option<Algorithm>) -> Result<Self, &'static str> {
         let may_verify = |all: &Vec<Value>| all.iter().any(|operation| operation == "verify");
         if jwk["use"].as_str().is_some_and(|purpose| purpose != "sig")

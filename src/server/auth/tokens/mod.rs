@@ -40,7 +40,7 @@ pub(crate) struct TokenVerifier {
     warned: Throttle,
 }
 
-/// Whose rate limit it is. Tokens and devices of a user have separate ones: a stolen token does not slow
+/// The owner of a rate limit budget. A user's tokens and devices have separate budgets, so a stolen token does not slow
 /// down the devices.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) enum BudgetOwner {
@@ -108,7 +108,7 @@ impl TokenVerifier {
         let budget = self.budgets.of(&owner);
         let bearer = Bearer { identity, budget };
         self.verified.insert(hash, Verified { bearer: bearer.clone(), keys });
-        // After it is cached, so that the signature of an expired token is checked only once.
+        // The time is checked after the token is cached, so that the signature of an expired token is checked only once.
         bearer.identity.check_time(self.clock.now())?;
         Ok(bearer)
     }

@@ -19,7 +19,7 @@ const DEVICE_NOT_LISTED: &str = "device_not_listed";
 const LOG_UNCONFIRMED: &str = "log_unconfirmed";
 const LOG_CONTRADICTED: &str = "log_contradicted";
 const ACCOUNT_KEY_CHANGED: &str = "account_key_changed";
-/// A recipient checks the sender of a first message, too. So these findings about a sender count.
+/// A recipient checks the sender of a first message, too. So these findings also matter when they are about the sender.
 const OF_SENDERS: [&str; 6] = [
     NO_DEVICES,
     NO_DEVICE_LIST,

@@ -1,4 +1,4 @@
-//! Tells support why senders do or do not reach a user. It takes no key and writes nothing.
+//! Tells support why senders do or do not reach a user. It consumes no prekey and writes nothing.
 //!
 //! This file collects the facts from the user's shard and from the transparency log, and [`findings`] judges them.
 
@@ -164,7 +164,7 @@ async fn read_log(app: &App, user: &UserId) -> Result<TlogProof, LogState> {
     let tlog = app.tlog.as_ref().ok_or(LogState::Off)?;
     let (output, vrf) = tlog.secret.vrf().prove(user.as_str().as_bytes());
     let query = Query::tlog(TlogQuery::Proof { label: label_of(&output), vrf: vrf.into() });
-    // It is the shorter deadline, which leaves time to read the user.
+    // The fetch deadline is shorter than the write deadline, which leaves time to read the user.
     let read = app.node.query(&query, app.fetch_deadline()).await;
     let Ok(QueryResult::TlogProof(logged)) = read.map(|read| read.answer) else {
         return Err(LogState::Unavailable);

@@ -15,8 +15,8 @@ const LAST_RESORT: u16 = 10;
 const APP_DATA_DICTIONARY: u16 = 6;
 const LAST_RESORT_COMPONENT: u16 = 4;
 
-/// Only OpenMLS demands that capabilities list the KeyPackage's own cipher suite, and its providers lack these. One of
-/// them is missing from the capabilities in a test vector of the working group.
+/// Only OpenMLS requires the capabilities to list the KeyPackage's own cipher suite, and it does not support these
+/// suites. They are exempt, because a test vector of the MLS working group omits one of them from its capabilities.
 const SUITES_WITHOUT_OPENMLS: RangeInclusive<u16> = 4..=7;
 
 /// What a client says that it supports (section 7.2).

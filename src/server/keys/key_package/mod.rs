@@ -130,7 +130,8 @@ fn check_keys(
 ) -> Result<IdentityKind, KeyPackageError> {
     let can_sign =
         |suite: &Suite| signature_key::lengths(suite.signature).contains(&signature_key.len());
-    // If no suite with this number fits, the closest one says what is wrong.
+    // Libraries use the same number for different suites, so pick the one that best fits the key lengths. If none fits,
+    // the error refers to the closest one.
     let fit = |suite: &Suite| (can_sign(suite), suite.kem.key_bytes() == init_key.len());
     let suite = Suite::all_with(number).max_by_key(fit);
     let suite = suite.ok_or(KeyPackageError::CipherSuite(number))?;
@@ -153,7 +154,7 @@ fn credential(reader: &mut Reader<'_>) -> Result<u16, KeyPackageError> {
     let credential = reader.u16()?;
     match credential {
         CREDENTIAL_X509 => drop(reader.values(Reader::vector)?),
-        // OpenMLS reads the types of applications like the basic one.
+        // OpenMLS parses application-defined credential types like the basic one.
         _ => drop(reader.vector()?),
     }
     Ok(credential)

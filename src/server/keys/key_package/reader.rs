@@ -12,7 +12,7 @@ pub(super) fn encode_length(length: usize) -> Vec<u8> {
     }
 }
 
-/// Reads a message from its start. `at` is never behind the end of `bytes`.
+/// Reads a message from its start. `at` is never past the end of `bytes`.
 pub(super) struct Reader<'a> {
     bytes: &'a [u8],
     at: usize,

@@ -101,8 +101,8 @@ impl Kem {
 
     /// Checks that a sender can encrypt to `key`.
     ///
-    /// Senders accept keys of X25519 and X448 that are not reduced. But HPKE hashes the key as it is encoded, so its
-    /// owner could not decrypt what they send.
+    /// Senders accept non-canonical X25519 and X448 keys. We refuse them, because HPKE hashes the key as it is encoded,
+    /// so its owner could not decrypt the messages.
     pub(crate) fn check(self, key: &[u8]) -> Result<(), KeyError> {
         if key.len() != self.key_bytes() {
             return Err(KeyError::Length { bytes: key.len(), expected: self.key_bytes() });
