@@ -1,4 +1,4 @@
-//! What is wrong with a cluster and what it survives, as parts of [`Cluster`](crate::cluster::Cluster).
+//! The alarms of a cluster and the failures that it can tolerate, as parts of [`Cluster`](crate::cluster::Cluster).
 
 use std::fmt;
 
@@ -7,7 +7,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::later;
 
-/// A condition that makes clients wait or makes the next failure fatal, or that will do so if nobody acts.
+/// A condition that delays clients or would make the next failure fatal, or that will do so if nobody acts.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Alarm {
@@ -57,8 +57,8 @@ fn severity<'de, D: Deserializer<'de>>(from: D) -> Result<Severity, D::Error> {
     Ok(later::if_known(from)?.unwrap_or(Severity::Page))
 }
 
-/// The further losses after which every shard and the membership group would still have a quorum. It counts only the
-/// voters that are reachable and healthy now.
+/// The additional failures that the cluster can tolerate without any shard or the membership group losing its quorum.
+/// It counts only the voters that are reachable and healthy now.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Survival {

@@ -1,9 +1,9 @@
 //! Taking a cluster's backup, and filling a new cluster from one, on the admin listener.
 //!
-//! A backup is read by ranges of the users' hashes, which are the numbers below 2^32. Each reply to
-//! [`BACKUP_USERS`](crate::path::BACKUP_USERS) has the users below the given hash, from one that the node chooses and
-//! names in the header [`BACKUP_FROM`](crate::header::BACKUP_FROM). Begin at 2^32, and ask again with each such hash,
-//! at any node, until it is 0.
+//! A backup is read in ranges of user hashes, from the highest down. Hashes are numbers below 2^32. A request to
+//! [`BACKUP_USERS`](crate::path::BACKUP_USERS) names the end of a range. The node chooses its start, and returns that
+//! in the header [`BACKUP_FROM`](crate::header::BACKUP_FROM). Begin with the end 2^32, and use each start as the end of
+//! the next request, to any node, until the start is 0.
 //!
 //! The reply is a stream of frames, each a `u32` length, big-endian, and a chunk of that many bytes. The last chunk
 //! carries a digest over the others, so a truncated stream is detected. Without a quorum,
@@ -26,23 +26,24 @@ pub struct Plan {
     /// A random id, which distinguishes clusters of the same name.
     pub cluster_id: String,
     pub epoch: Epoch,
-    /// No record that was read before this reply is of a higher cluster version.
+    /// An upper bound for the cluster version of all records that were read before this response.
     #[cfg_attr(feature = "openapi", schema(value_type = u64, maximum = 4_294_967_295_u64))]
     pub cluster_version: ClusterVersion,
-    /// What the answering node has on its own disk.
+    /// The replicas on the responding node's own disk.
     pub replicas: Vec<Replica>,
     /// The members, as the answering node knows them. A cluster that is made from the backup has
     /// its own.
     pub members: Vec<Member>,
 }
 
-/// A node's copy of the users whose hashes are at least `from` and below `to`. It may be old.
+/// A node's copy of the users whose hashes are at least `from` and below `to`. It may be stale.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = BackupReplica))]
 pub struct Replica {
     pub from: u64,
     pub to: u64,
-    /// Of two replicas that have the same user, the one with the greater value is newer. The first number counts first.
+    /// Of two replicas that have the same user, the one with the greater value is newer. The values are compared
+    /// lexicographically.
     pub recency: [u64; 2],
 }
 
@@ -66,9 +67,9 @@ pub struct Restore {
     #[serde(default)]
     #[cfg_attr(feature = "openapi", schema(value_type = u64, maximum = 4_294_967_295_u64))]
     pub cluster_version: ClusterVersion,
-    /// The new epoch of the cluster, which must be higher than that of every earlier cluster. With 0, nothing changes,
-    /// and the reply has the epoch in which this restore has begun, or 0. Ask this way first, so that no other epoch is
-    /// ever signed.
+    /// The new epoch of the cluster, which must be higher than that of every earlier cluster. The value 0 only queries:
+    /// it changes nothing, and the response has the epoch in which this restore began, or 0 if it has not begun. Send 0
+    /// first, so that a resumed restore never signs a second epoch.
     pub epoch: Epoch,
     /// The operator's signature over the epoch; see
     /// [`epoch_statement`](crate::operator::epoch_statement). Without one, devices that know the
@@ -84,13 +85,13 @@ pub struct Restore {
 #[serde(deny_unknown_fields)]
 pub struct Erasure {
     pub user: UserId,
-    /// The header `Oncekey-Next-Registration` of the reply to the erasure. The erased owners of the name had only lower
-    /// registration ids, and later owners have none of these.
+    /// The header `Oncekey-Next-Registration` of the reply to the erasure. All registration ids of the erased user are
+    /// below it. A later user with the same name gets only ids at or above it.
     pub next_registration: RegistrationId,
 }
 
 /// `POST` [`RESTORE_ERASURES`](crate::path::RESTORE_ERASURES): names to erase after all records are loaded. The sender
-/// leaves out those whose next owner is in the backup. The reply has no body.
+/// omits a name if the backup already holds a later user with that name. The reply has no body.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]

@@ -21,7 +21,7 @@ use crate::{Problem, later};
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Fetch {
-    /// Only these devices, ids ascending; all of the user's when absent.
+    /// The devices to fetch, in ascending order of ids. If absent, all of the user's devices are fetched.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(min_items = 1, max_items = 32))]
     pub devices: Option<Vec<DeviceId>>,
@@ -30,8 +30,8 @@ pub struct Fetch {
     #[cfg_attr(feature = "openapi", schema(max_items = 8))]
     pub kinds: Vec<PreKeyKind>,
     /// Take keys only from devices that can give a one-time prekey of each kind. The bundles of the others have none,
-    /// and if no device can, the answer is a problem. A retry of a fetch that has succeeded is never refused for this.
-    /// If `x25519` is requested too, `ml-kem-1024` is not required: the last-resort KEM prekey stands in for it.
+    /// and if no device can, the request fails. A retry of a fetch that has succeeded is never refused for this. If
+    /// `x25519` is requested too, `ml-kem-1024` is not required: the last-resort KEM prekey stands in for it.
     #[serde(default)]
     pub require_opk: bool,
 }
@@ -81,7 +81,7 @@ pub struct Bundle {
     pub one_time_prekeys: Vec<BundledPreKey>,
 }
 
-/// A one-time prekey of a bundle, or what there is instead.
+/// A one-time prekey of a bundle, or the last-resort prekey that replaces it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct BundledPreKey {
@@ -93,7 +93,7 @@ pub struct BundledPreKey {
     pub prekey: Option<OneTimePreKey>,
 }
 
-/// A later version can only add reasons for handing out no one-time prekey.
+/// Reads an unknown status as `Withheld`, because a later version can only add reasons why there is no one-time prekey.
 fn status<'de, D: Deserializer<'de>>(from: D) -> Result<OneTimePreKeyStatus, D::Error> {
     Ok(later::if_known(from)?.unwrap_or(OneTimePreKeyStatus::Withheld))
 }
@@ -111,8 +111,8 @@ impl Bundle {
 /// `POST` [`BUNDLES`](crate::path::BUNDLES): each user is a fetch of its own, with its own commit
 /// and its own outcome.
 ///
-/// The idempotency key counts for each user separately. So a retry may name only some of the users, or ask for
-/// one of them with a [`Fetch`].
+/// The idempotency key applies to each user separately. So a retry may name only some of the users, or ask for one of
+/// them with a [`Fetch`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -166,12 +166,12 @@ pub enum UserOutcome {
     Problem(Problem),
 }
 
-/// Where an answer comes from.
+/// The shard and the log entry that produced a result.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Route {
     pub shard: ShardId,
-    /// Public address of the node that leads it, if that is known and in the region of the node that answers.
+    /// Public address of the shard's leader, if the leader is known and in the same region as the responding node.
     pub leader: Option<String>,
     /// Log index of the commit, when there was one.
     pub index: Option<LogIndex>,

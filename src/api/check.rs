@@ -65,7 +65,7 @@ pub enum CheckResult {
     Intact,
     /// Its node has begun to repair it.
     Damaged,
-    /// Neither could be established. Results of later versions are read as this.
+    /// The check could not determine whether the replica is intact. Results of later versions are read as this.
     #[serde(other)]
     Inconclusive,
 }

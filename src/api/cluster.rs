@@ -23,34 +23,34 @@ pub struct Cluster {
     /// If the node is not a member: why, and what to do.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub not_a_member: Option<String>,
-    /// What is wrong, the most urgent first. It is empty only if all is well.
+    /// The active alarms, the most urgent first. Empty only if the cluster is healthy.
     pub alarms: Vec<Alarm>,
-    /// None if the node is not a member.
+    /// The failures that the cluster can still tolerate. None if the node is not a member.
     pub survival: Option<Survival>,
-    /// The members it knows, in the order of their ids; none until there is a cluster.
+    /// The members that this node knows, in the order of their ids; none until there is a cluster.
     pub members: Vec<MemberStatus>,
-    /// The shards it hosts, in order.
+    /// The shards that this node hosts, in order.
     pub shards: Vec<Shard>,
-    /// Where all shards are, in order; none until there is a cluster.
+    /// The placement of every shard, in order; none until there is a cluster.
     pub placement: Vec<Placement>,
     /// None until there is a cluster, and while the node has had no report of some shard.
     pub count: Option<UserCount>,
     pub cluster_version: VersionStatus,
     /// See [`Regions`].
     pub voting_regions: Vec<String>,
-    /// Whether replicas are moving, or will.
+    /// Whether replicas are being moved, or moves are pending.
     pub rebalancing: bool,
     /// Human-readable reasons why repairs, drains or other moves wait, and what to do about it.
     pub postponed_moves: Vec<String>,
     /// The number of shards that gives every active node a share of the work.
     pub shards_that_fit: u16,
-    /// Set while shards split or wait to.
+    /// Set while a split is running or pending.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub splitting: Option<Splitting>,
     /// The leader of the Raft group that decides on members and placement.
     pub membership_leader: Option<NodeId>,
-    /// The nodes as they report themselves, in the order of their ids: the one that answers now, the
-    /// others a second ago.
+    /// Each node's own report, in the order of the node ids. The responding node's report is current; the others are
+    /// about a second old.
     pub nodes: Vec<NodeState>,
 }
 
@@ -81,7 +81,7 @@ pub struct Splitting {
 pub struct RunningSplit {
     pub source: ShardId,
     pub target: ShardId,
-    /// How many of them have arrived, 0 to 100.
+    /// The percentage of the moving users who have arrived, 0 to 100.
     pub percent: u8,
 }
 
@@ -104,7 +104,7 @@ pub struct MemberStatus {
     pub version: Option<String>,
     /// Whether the member answers pings.
     pub alive: bool,
-    /// Whether it has not answered for so long that no replica moves to it: 15 seconds by default.
+    /// Whether the member has been unreachable for so long (15 seconds by default) that no replica is moved to it.
     pub lost: bool,
     /// Whether an operator has [paused](Pause) it.
     pub paused: bool,
@@ -129,7 +129,7 @@ fn member_state<'de, D: Deserializer<'de>>(from: D) -> Result<MemberState, D::Er
     Ok(later::if_known(from)?.unwrap_or(MemberState::Other))
 }
 
-/// Where one shard is.
+/// The nodes that hold the replicas of one shard.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Placement {
@@ -139,7 +139,7 @@ pub struct Placement {
     pub leader: Option<NodeId>,
     /// The replicas that vote.
     pub replicas: Vec<NodeId>,
-    /// The replicas that only get the log.
+    /// The replicas that receive the log but do not vote.
     pub learners: Vec<NodeId>,
     /// The replicas that vote after the change that is in progress.
     pub target: Option<Vec<NodeId>>,
@@ -164,13 +164,13 @@ pub struct NodeReport {
     pub uptime_ms: u64,
     /// Its clock, in Unix milliseconds.
     pub clock_ms: u64,
-    /// What it has handed out as a leader since it started.
+    /// The bundles that the node has handed out as a leader since it started.
     pub totals: Totals,
     /// A histogram of pool sizes at each fetch since it started.
     pub pools: Vec<PoolCount>,
     pub disk: Option<Disk>,
     pub shards: Vec<Progress>,
-    /// How it reaches the nodes that answer it.
+    /// The network path to each node that responds to this node.
     pub paths: Vec<Path>,
     /// The faults of its replicas. The alarms of the cluster include them.
     pub group_alarms: Vec<GroupAlarm>,
@@ -187,7 +187,8 @@ pub struct Path {
     pub relays: Vec<NodeId>,
 }
 
-/// A fault that a node has noticed while it runs. Meanwhile it lets others lead the groups that are affected.
+/// A fault that a node has noticed while it runs. While the fault lasts, the node leaves the leadership of the affected
+/// groups to other nodes.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct GroupAlarm {
@@ -240,7 +241,7 @@ pub struct Progress {
     pub last_log: u64,
     /// Index of the last entry applied.
     pub applied: u64,
-    /// When the node leads: how far the other replicas are behind it, as it knows.
+    /// Set if the node is the leader: the last known lag of each other replica.
     pub replicas: Option<Vec<Lag>>,
 }
 
@@ -249,7 +250,7 @@ pub struct Progress {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Lag {
     pub node: NodeId,
-    /// Entries of the leader's log that it is not known to have.
+    /// The number of entries in the leader's log that the replica is not known to have.
     pub entries: u64,
 }
 
@@ -276,12 +277,12 @@ pub struct Shard {
     pub in_contact: bool,
     pub voters: Vec<NodeId>,
     pub learners: Vec<NodeId>,
-    /// What the replica holds, when it was asked for.
+    /// A digest of the replica's state. Set only if the query asked for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state: Option<StateDigest>,
 }
 
-/// What a replica holds. Replicas that have applied the same entries hold the same.
+/// A digest of a replica's state. Replicas that have applied the same entries have the same digest.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct StateDigest {
@@ -305,13 +306,13 @@ pub struct Replace {
     pub new: NodeId,
 }
 
-/// `POST` [`CLUSTER_INIT`](crate::path::CLUSTER_INIT): form a cluster of the asked node and others, none of
-/// which has data. The reply has no body and comes when every shard has a leader.
+/// `POST` [`CLUSTER_INIT`](crate::path::CLUSTER_INIT): bootstrap a cluster from the node that receives the request and
+/// its peers. None of them may have data. The reply has no body and comes when every shard has a leader.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Init {
-    /// Peer addresses of the other nodes. If there are none, those in `cluster.join` of the asked node.
+    /// Peer addresses of the other nodes. If empty, the node uses its `cluster.join` setting.
     #[serde(default)]
     pub peers: Vec<String>,
     /// Replicas of each shard, once there are enough nodes. The default is 3.
@@ -337,7 +338,7 @@ impl NodeIds {
 }
 
 /// `POST` [`CLUSTER_JOIN`](crate::path::CLUSTER_JOIN): admit nodes that have asked to join, or cancel their drain. If
-/// one is refused, all are. The reply has no body.
+/// any node is refused, the whole request is refused. The reply has no body.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -347,8 +348,8 @@ pub struct Join {
 }
 
 /// `POST` [`CLUSTER_DRAIN`](crate::path::CLUSTER_DRAIN): move everything away from nodes, dead or alive, then
-/// remove them. If one is refused, all are. The reply has no body and comes when that is decided; [`Cluster`] shows the
-/// progress.
+/// remove them. If any node is refused, the whole request is refused. The reply has no body and comes when that is
+/// decided; [`Cluster`] shows the progress.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -376,7 +377,7 @@ pub struct Pause {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Regions {
-    /// Values of `node.region`, in the order in which they should lead. With none, all regions vote alike.
+    /// Values of `node.region`, in order of preference for leadership. If empty, all regions vote equally.
     pub voting: Vec<String>,
 }
 
@@ -387,7 +388,7 @@ pub struct Regions {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Split {
-    /// 1 to 256, and no fewer than there are. Without it, the number that fits the nodes.
+    /// 1 to 256, and at least the current number of shards. The default is the number that suits the number of nodes.
     pub shards: Option<u16>,
 }
 

@@ -38,7 +38,8 @@ pub fn fetched(user: UserId, fetched: outcome::Fetched, now: UnixSeconds) -> bun
     }
 }
 
-/// An answer without a quorum to a fetch of these `kinds`, from a replica that was current at `as_of`.
+/// Builds the response to a fetch of these `kinds` when there is no quorum. The data is from a replica that was last
+/// current at `as_of`.
 pub fn peeked(
     user: UserId,
     kinds: &[PreKeyKind],
@@ -88,7 +89,8 @@ fn bundle(
     }
 }
 
-/// libsignal accepts no bundle without a registration id, and after a restore `registration` is too high for one.
+/// libsignal requires a registration id in every bundle. If the device has sent none, one is derived from
+/// `registration`, which after a restore is too high to be used directly.
 fn registration_id(
     info: &DeviceInfo,
     registration: RegistrationId,

@@ -1,9 +1,9 @@
 //! What a device writes and reads about itself.
 //!
-//! Every write of prekeys carries the device's `seq`; the same bytes sent again under the same `seq` are answered as
-//! before. A removal has its `seq` as a query parameter ([`path::remove_device`](crate::path::remove_device)),
-//! or the registration to remove if another device asks
-//! ([`path::remove_other_device`](crate::path::remove_other_device)), and its reply has no body.
+//! Every write of prekeys carries the device's `seq`; a retry with the same bytes and the same `seq` gets the original
+//! response. A removal has its `seq` as a query parameter ([`path::remove_device`](crate::path::remove_device)), or the
+//! registration to remove if another device asks ([`path::remove_other_device`](crate::path::remove_other_device)), and
+//! its reply has no body.
 
 use oncekey_types::{
     AccessKeyHash, ByteString, DeviceId, Epoch, HashedAccessKey, OneTimePreKeyId, PreKeyKind,
@@ -155,7 +155,7 @@ pub struct Status {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub access_key: Option<HashedAccessKey>,
     /// The sequence number of the user's device list, or 0 before the first. It is absent if a reset of the account has
-    /// deleted the list, so that no device takes that for a loss and puts the list back.
+    /// deleted the list, so that no device mistakes this for data loss and uploads the old list again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub device_list_seq: Option<Seq>,
 }
@@ -168,6 +168,6 @@ pub struct AccountKeyReset {
     pub device: DeviceId,
     /// The registration to remove in order to object.
     pub registration: RegistrationId,
-    /// When it can replace the account key.
+    /// The time from which the device may replace the account key.
     pub at: TimestampMs,
 }

@@ -44,9 +44,9 @@ pub struct Finding {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum FindingSeverity {
-    /// First contacts fail: with the device, if the finding names one.
+    /// Senders cannot start a new session. If the finding names a device, only that device is affected.
     Error,
-    /// First contacts have less forward secrecy, or fail for some senders.
+    /// New sessions have less forward secrecy, or fail for some senders.
     Warning,
     /// It may explain what a user sees.
     Note,
@@ -103,7 +103,8 @@ pub struct UserLimits {
     pub all_senders: Option<Allowance>,
     /// Fetches by all holders of the access key together.
     pub anonymous_senders: Option<Allowance>,
-    /// Fetches by the sender in the query. Without one, it is that of a sender who has not fetched lately.
+    /// Fetches by the sender in the query. If the query names no sender, this is the limit for a sender who has not
+    /// fetched recently.
     pub one_sender: Option<Allowance>,
     /// Changes of the device list.
     pub device_lists: Allowance,
@@ -117,7 +118,7 @@ pub struct Allowance {
     pub capacity: u64,
     /// How many requests it allows now.
     pub left: u64,
-    /// The time in which it regains one request.
+    /// The time after which the limit allows one more request.
     pub refill_ms: u64,
     /// The time until it allows a request; 0 if it does now.
     pub wait_ms: u64,
@@ -140,7 +141,7 @@ pub enum LogState {
     NotCosigned,
     /// The shard of the log does not answer.
     Unavailable,
-    /// The log has a device list that the user's own does not continue.
+    /// The user's current device list is not a continuation of the one in the log.
     Contradicted,
     /// A state of a later version.
     #[serde(skip_deserializing)]

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 pub const EVENT_STREAM: &str = "text/event-stream";
 /// A comment that keeps an idle stream open.
 pub const KEEP_ALIVE: &str = ":\n\n";
-/// Length of one event in bytes.
+/// The maximum length of one event in bytes.
 const EVENT_MAX_BYTES: usize = 4 * 1024;
 
 /// A notification that a device should check its status.
@@ -28,7 +28,7 @@ const EVENT_MAX_BYTES: usize = 4 * 1024;
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(tag = "event", content = "data", rename_all = "snake_case")]
 pub enum Event {
-    /// A pool is at or below its watermark. The event comes again when it is low after the next upload.
+    /// A pool is at or below its watermark. The event is sent again if the pool runs low after the next upload.
     #[cfg_attr(feature = "openapi", schema(title = "PoolLow"))]
     PoolLow { kind: PreKeyKind, count: u32, low_watermark: u32 },
     /// The signed prekey is due for rotation.
@@ -36,7 +36,7 @@ pub enum Event {
     #[cfg_attr(feature = "openapi", schema(title = "SignedPreKeyDue"))]
     SignedPreKeyDue { signed_prekey: SignedPreKeyId },
     /// The user has a signed device list at this position. Sent once when a stream opens, and
-    /// again when there is another.
+    /// again whenever the list changes.
     #[cfg_attr(feature = "openapi", schema(title = "DeviceListChanged"))]
     DeviceListChanged {
         /// Position of the list in its chain.

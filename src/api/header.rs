@@ -5,11 +5,11 @@ pub const IDEMPOTENCY_KEY: &str = "idempotency-key";
 /// Request: the caller, for rate limits and idempotency. Only a node without authentication reads it; any other takes
 /// the caller from the token.
 pub const CALLER: &str = "oncekey-caller";
-/// Request: the user on whose behalf a backend acts, percent-encoded as in a path. Limits and retries are that
-/// user's. The token needs the backend scope.
+/// Request: the user on whose behalf a backend acts, percent-encoded as in a path. Rate limits and idempotency keys are
+/// scoped to that user. The token needs the backend scope.
 pub const ON_BEHALF_OF: &str = "oncekey-on-behalf-of";
-/// Request: the access key of the user in the path, in base64url, in place of a token. Only the read and the fetch of
-/// one user take it.
+/// Request: the access key of the user in the path, in base64url, in place of a token. It is accepted only by the
+/// requests that read one user or fetch one user's bundles.
 pub const ACCESS_KEY: &str = "oncekey-access-key";
 /// Request: the digest of the body that a signature covers (RFC 9530).
 pub const CONTENT_DIGEST: &str = "content-digest";
@@ -17,22 +17,22 @@ pub const CONTENT_DIGEST: &str = "content-digest";
 pub const SIGNATURE_INPUT: &str = "signature-input";
 /// Request: the signature of a device (RFC 9421).
 pub const SIGNATURE: &str = "signature";
-/// Reply: the signature that a request lacks (RFC 9421).
+/// Response: describes the signature that the server requires (RFC 9421).
 pub const ACCEPT_SIGNATURE: &str = "accept-signature";
-/// Reply: the shard that answered.
+/// Response: the shard that handled the request.
 pub const SHARD: &str = "oncekey-shard";
-/// Reply: public address of the node that leads the shard, if it is in the same region.
+/// Response: public address of the node that leads the shard, if it is in the same region.
 pub const LEADER: &str = "oncekey-leader";
-/// Reply: log index of the commit; a repeated answer carries the original one. An answer without a
-/// quorum has none.
+/// Response: the Raft log index of the commit. A retry gets the original index. Absent if the node responded without a
+/// quorum.
 pub const INDEX: &str = "oncekey-index";
-/// Reply to an erasure: the `next_registration` of its [record](crate::backup::Erasure).
+/// Response to an erasure: the `next_registration` of its [record](crate::backup::Erasure).
 pub const NEXT_REGISTRATION: &str = "oncekey-next-registration";
-/// Reply with a [backup](crate::backup): the hash at which its users start.
+/// Response to a [backup](crate::backup) request: the start of the range of user hashes that the response covers.
 pub const BACKUP_FROM: &str = "oncekey-backup-from";
-/// Reply: the cluster's epoch; higher in a cluster that was restored from a backup.
+/// Response: the cluster's epoch; higher in a cluster that was restored from a backup.
 pub const EPOCH: &str = "oncekey-epoch";
-/// Reply of a restored cluster: the operator's signature over its epoch, in base64url; see
+/// Response of a restored cluster: the operator's signature over its epoch, in base64url; see
 /// [`epoch_statement`](crate::operator::epoch_statement).
 pub const EPOCH_SIGNATURE: &str = "oncekey-epoch-signature";
 

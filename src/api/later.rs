@@ -12,7 +12,7 @@ use serde::{
     de::{DeserializeOwned, value::StrDeserializer},
 };
 
-/// The value of a name, or none if this version does not know it.
+/// Decodes an enum variant from its name. Returns `None` if this version does not know the name.
 pub(crate) fn if_known<'de, D: Deserializer<'de>, T: DeserializeOwned>(
     from: D,
 ) -> Result<Option<T>, D::Error> {

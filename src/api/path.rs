@@ -1,4 +1,4 @@
-//! Paths: the routes a server mounts and the functions a client calls. The server's table
+//! The routes that a server mounts, and the functions with which a client builds their paths. The server's table
 //! `operations` says what each is for.
 //!
 //! In a path, all characters of a user's name are percent-encoded, except letters, digits, `-`, `_`, `.` and
@@ -18,8 +18,7 @@ pub const DIAGNOSIS: &str = "/v1/users/{user}/diagnosis";
 pub const DEVICE: &str = "/v1/users/{user}/devices/{device}";
 pub const SIGNED_PREKEY: &str = "/v1/users/{user}/devices/{device}/signed-prekey";
 pub const ONE_TIME_PREKEYS: &str = "/v1/users/{user}/devices/{device}/one-time-prekeys";
-/// `GET`: what the server has of a device's keys. `?kind=` names a kind of one-time prekeys other than
-/// `x25519`.
+/// `GET`: the status of a device's keys on the server. `?kind=` names a kind of one-time prekeys other than `x25519`.
 pub const PREKEYS: &str = "/v1/users/{user}/devices/{device}/prekeys";
 /// `PUT`: the device sets the access key of its user.
 pub const ACCESS_KEY: &str = "/v1/users/{user}/devices/{device}/access-key";
@@ -72,7 +71,7 @@ pub const DIVERGE: &str = "/failpoints/diverge";
 /// All but the unreserved characters of RFC 3986.
 const SEGMENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 
-/// A path as it was before a proxy changed its percent-encoding.
+/// Restores the canonical percent-encoding of a path, which a proxy may have changed.
 pub fn normalized(path: &str) -> String {
     let segment = |text| {
         let bytes: Vec<u8> = percent_decode_str(text).collect();
@@ -95,7 +94,7 @@ pub fn diagnosis(user: &UserId, sender: Option<&UserId>) -> String {
 }
 
 pub fn device(user: &UserId, device: DeviceId) -> String {
-    of_device(DEVICE, user, device)
+    device_path(DEVICE, user, device)
 }
 
 /// Path and query of a removal by the device itself, with the sequence number `seq`.
@@ -113,19 +112,19 @@ pub fn remove_other_device(
 }
 
 pub fn signed_prekey(user: &UserId, device: DeviceId) -> String {
-    of_device(SIGNED_PREKEY, user, device)
+    device_path(SIGNED_PREKEY, user, device)
 }
 
 pub fn one_time_prekeys(user: &UserId, device: DeviceId) -> String {
-    of_device(ONE_TIME_PREKEYS, user, device)
+    device_path(ONE_TIME_PREKEYS, user, device)
 }
 
 pub fn prekeys(user: &UserId, device: DeviceId) -> String {
-    of_device(PREKEYS, user, device)
+    device_path(PREKEYS, user, device)
 }
 
 pub fn access_key(user: &UserId, device: DeviceId) -> String {
-    of_device(ACCESS_KEY, user, device)
+    device_path(ACCESS_KEY, user, device)
 }
 
 pub fn device_list(user: &UserId) -> String {
@@ -150,26 +149,26 @@ pub fn backup_replica(HashRange { start, end }: HashRange) -> String {
 }
 
 pub fn restore_records(backup: BackupId, epoch: Epoch) -> String {
-    of_restore(RESTORE_RECORDS, backup, epoch)
+    restore_path(RESTORE_RECORDS, backup, epoch)
 }
 
 pub fn restore_erasures(backup: BackupId, epoch: Epoch) -> String {
-    of_restore(RESTORE_ERASURES, backup, epoch)
+    restore_path(RESTORE_ERASURES, backup, epoch)
 }
 
 pub fn restore_end(backup: BackupId, epoch: Epoch) -> String {
-    of_restore(RESTORE_END, backup, epoch)
+    restore_path(RESTORE_END, backup, epoch)
 }
 
 fn segment(user: &UserId) -> String {
     utf8_percent_encode(user.as_str(), SEGMENT).to_string()
 }
 
-fn of_device(route: &str, user: &UserId, device: DeviceId) -> String {
+fn device_path(route: &str, user: &UserId, device: DeviceId) -> String {
     route.replace("{user}", &segment(user)).replace("{device}", &device.to_string())
 }
 
-fn of_restore(route: &str, backup: BackupId, epoch: Epoch) -> String {
+fn restore_path(route: &str, backup: BackupId, epoch: Epoch) -> String {
     route.replace("{backup}", &backup.to_string()).replace("{epoch}", &epoch.to_string())
 }
 

@@ -11,8 +11,8 @@ pub enum OneTimePreKeyStatus {
     /// The device's pool of this kind is empty, or no sender could use its keys: the device is not on the user's
     /// device list, or its signed prekey has expired.
     Exhausted,
-    /// A limit of the caller, the user or the pool is reached, the device lacks another kind that the fetch requires,
-    /// or it has registered again since the first attempt.
+    /// A rate limit of the caller, the user or the pool was reached; or the device lacks another kind that the fetch
+    /// requires; or this is a retry, and the device has registered again since the first attempt.
     Withheld,
     /// No quorum was reachable, so the fetch may or may not have taken effect; see [`bundle`](crate::bundle).
     Unavailable,

@@ -28,7 +28,7 @@ enum Retry {
 
 macro_rules! codes {
     ($($(#[doc = $doc:literal])+ $name:ident = $text:literal, $status:literal, $title:literal, $retry:ident;)*) => {
-        /// What went wrong. Stable, never reuse.
+        /// What went wrong. Codes are stable and must never be reused.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
         #[non_exhaustive]
         pub enum Code {
@@ -317,7 +317,7 @@ pub struct Extensions {
     pub device: Option<DeviceId>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub conflicts: Vec<OneTimePreKeyId>,
-    /// An id after which enough ids of this kind are free to fill a pool.
+    /// New prekeys should get ids above this one. Enough unused ids of this kind follow it to fill a pool.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub highest: Option<OneTimePreKeyId>,
     /// The current signed prekey.

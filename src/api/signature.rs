@@ -18,7 +18,7 @@ use sha2::{Digest as _, Sha256};
 
 /// The components that a signature covers, in their order.
 pub const COMPONENTS: [&str; 5] = ["@method", "@authority", "@path", "@query", "content-digest"];
-/// The label under which a client of this crate sends its signature. A server takes any.
+/// The label under which a client of this crate sends its signature. A server accepts any label.
 pub const LABEL: &str = "oncekey";
 /// What the signature is for: the parameter `tag`.
 pub const TAG: &str = "oncekey";

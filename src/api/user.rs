@@ -1,4 +1,4 @@
-//! A user as anyone may see it. Reading it uses no prekeys; those come in a [`bundle`](crate::bundle).
+//! The public data of a user. Reading it consumes no prekeys; those come in a [`bundle`](crate::bundle).
 
 use oncekey_tlog::Proof;
 use oncekey_types::{
@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Problem, later};
 
-/// Query of an erasure that is refused if the name has never had a user, as after a typing error. Without it, such a name
-/// is erased, too, so that no import brings a user under it.
+/// A query that makes an erasure fail if the name has never had a user, which catches typing errors. Without it, an
+/// unused name is erased too, so that no later import can create a user with that name.
 pub const REFUSE_UNKNOWN: &str = "unknown=refuse";
 
 /// Reply to `GET` [`USER`](crate::path::USER).
@@ -26,9 +26,9 @@ pub struct User {
     /// last known to be current; 0 when it has not heard from a leader since it started.
     /// None when the data is current.
     pub as_of: Option<TimestampMs>,
-    /// What the transparency log says about the device list. None if the cluster has no log, before its first
-    /// checkpoint, without a quorum of the user's shard or of the first one, and until the log knows that an account
-    /// key was replaced or removed.
+    /// What the transparency log says about the device list. None in these cases: the cluster has no log or no
+    /// checkpoint yet; the user's shard or the first shard has no quorum; or the account key was replaced or removed,
+    /// and the log does not have that change yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tlog: Option<Proof>,
 }

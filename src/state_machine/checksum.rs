@@ -105,7 +105,7 @@ fn scan_from(users_from: u64, kinds: &[Kind]) -> Scan {
     Scan::of(kinds.iter().map(|kind| scan::keys(*kind, users)))
 }
 
-/// Reads records in the order of their keys, and reports their end only if they add up to a [`Checksum`].
+/// Reads records in the order of their keys, and fails at the end unless they add up to the expected [`Checksum`].
 #[derive(Debug)]
 pub struct VerifiedScan {
     scan: Scan,

@@ -23,14 +23,15 @@ use crate::{
 /// The content of one log entry: commands that are applied together, in order.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Batch {
-    /// Log time, for limits and expiry: that of the last batch and the time since then, which the
-    /// proposer measures with its monotonic clock.
+    /// The log time, which drives rate limits and the expiry of idempotency records. It is the time of the previous
+    /// batch plus the time elapsed since, as the proposer measures it with its monotonic clock.
     pub time: TimestampMs,
     /// The proposer's wall clock, for the age and the expiry of prekeys and devices.
     pub wall: TimestampMs,
     /// The proposer's configured limits.
     pub policy: Policy,
-    /// The cluster version that the proposer knows. The shard keeps the highest, because a new leader may know less.
+    /// The cluster version that the proposer knows. The shard keeps the highest, because a new leader may know only an
+    /// older one.
     pub version: ClusterVersion,
     /// At most [`BATCH_COMMANDS_MAX`](oncekey_types::limits::BATCH_COMMANDS_MAX) commands.
     pub commands: Vec<Command>,
@@ -96,7 +97,7 @@ pub enum Command {
     Fetch(Fetch),
     /// One step of restoring a new shard from a backup.
     Restore(Restore),
-    /// One step of the transparency log. Only the leader of the first shard takes them.
+    /// One step of the transparency log. Only the leader of the first shard proposes these steps.
     Tlog(TlogStep),
     /// Give up users in a split. Only the shard's leader proposes it.
     Release(Release),
@@ -228,8 +229,8 @@ pub struct ListedDevice {
 /// What the server has verified about the sender of a request. The state machine decides what that allows.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Credentials {
-    /// Who has signed the request. If nobody has signed a registration or a removal, its token names the
-    /// device, or is an operator's.
+    /// The device that signed the request. An unsigned registration or removal has a token that names the device, or an
+    /// operator's token.
     pub signer: Option<Signer>,
     pub token: Token,
 }
@@ -246,7 +247,7 @@ pub struct Signer {
     pub key: ByteString,
 }
 
-/// The valid token that came with a request. Ordinals are stable, never reuse.
+/// The valid token that came with a request. The variants are persisted: never reorder or reuse them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Token {
     Missing,
@@ -409,7 +410,7 @@ pub struct Restore {
     pub step: RestoreStep,
 }
 
-/// A step of a restore. Every step is idempotent. Ordinals are stable, never reuse.
+/// A step of a restore. Every step is idempotent. The variants are persisted: never reorder or reuse them.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum RestoreStep {
     /// Starts the restore of an unused shard, with the operator's signature over the epoch.
@@ -439,13 +440,13 @@ pub struct RawRecord {
 /// The source's step in a split.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Release {
-    /// The target owns the hashes below this one. An old value does no harm.
+    /// The target has adopted the users with hashes below this one. A stale value is harmless.
     pub adopted: u64,
     /// If the target has adopted all users that were released so far, release those below this hash.
     pub to: u64,
 }
 
-/// The target's step in a split: a part of what the source has of the users that it has released. An
+/// The target's step in a split: one part of the records of the users whom the source has released. An
 /// [`Export`](crate::split::Export) makes the parts.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Ingest {
@@ -484,7 +485,7 @@ pub struct Inherited {
     pub is_used: bool,
 }
 
-/// A step of the transparency log. Ordinals are stable, never reuse.
+/// A step of the transparency log. The variants are persisted: never reorder or reuse them.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum TlogStep {
     /// Sequences the next entries, in the first shard.
@@ -503,7 +504,7 @@ pub enum TlogStep {
         /// The checkpoint of that size, with the signatures of the log and of witnesses.
         checkpoint: String,
     },
-    /// Removes the numbers below `end` from the queue of any shard, after their lists were sequenced.
+    /// Removes the positions below `end` from the queue of any shard, after their lists were sequenced.
     Dequeue { end: u64 },
 }
 

@@ -32,8 +32,8 @@ pub(crate) struct IdempotencyTag(#[serde(with = "oncekey_types::octets")] pub(cr
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub(crate) struct KeyTag(pub(crate) [u8; 8]);
 
-/// Stands for a user where an erasure could not remove the name. It begins with the
-/// [`UserHash`](oncekey_types::UserHash), and is so long that nobody finds two names with the same tag.
+/// Identifies a user in records that an erasure cannot find, and which therefore must not contain the name. It begins
+/// with the [`UserHash`](oncekey_types::UserHash), and is so long that nobody finds two names with the same tag.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct UserTag(#[serde(with = "oncekey_types::octets")] pub(crate) [u8; 24]);
 
@@ -94,8 +94,8 @@ pub(crate) enum UploadMode {
 ///
 /// `SHA-256(lp("Oncekey v1 upload") ‖ u32 kind ‖ u32 replace ‖ for each key (u32 id ‖ XXH3-128(key)))`
 ///
-/// A collision gets an upload ignored. Only somebody who may write for the device can cause one, and could as well
-/// replace its pool. See [`prekey`] for the choice of the hash.
+/// A collision would cause an upload to be ignored as a retry. Only a caller who may write for the device can cause
+/// one, and that caller could replace the pool anyway. See [`prekey`] for the choice of the hash.
 pub(crate) fn upload<'a>(
     kind: PreKeyKind,
     mode: UploadMode,

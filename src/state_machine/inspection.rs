@@ -12,13 +12,13 @@ use crate::{
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Inspect {
     pub user: UserId,
-    /// A caller whose own limit is of interest.
+    /// The caller whose rate limit should be reported.
     pub sender: Option<CallerId>,
     /// As in a [`Batch`](crate::command::Batch).
     pub wall: TimestampMs,
     pub policy: Policy,
-    /// The log time now. The node that has the replica sets it, because the state only has that of its last entry, and
-    /// rate limits also recover while a shard is idle.
+    /// The current log time. The node that has the replica sets it, because the state has only the time of its last
+    /// entry, and rate limits also recover while a shard is idle.
     pub log_time: TimestampMs,
 }
 

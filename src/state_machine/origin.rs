@@ -23,7 +23,7 @@ impl EpochSignature {
 
 debug_only!(EpochSignature {});
 
-/// How a shard was created. Ordinals are stable, never reuse.
+/// How a shard was created. The variants are persisted: never reorder or reuse them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum ShardOrigin {
     /// Empty.

@@ -45,7 +45,8 @@ pub enum Outcome {
     SplitAdvanced(Ownership),
     /// The user was erased, now or earlier.
     Erased {
-        /// The erased owners of the name had only lower registration ids, and its next owner has none of these.
+        /// All registration ids of the erased user are below this one. A later user with the same name gets only ids at
+        /// or above it.
         next_registration: RegistrationId,
     },
     /// The access key was stored, now or earlier.
@@ -56,7 +57,7 @@ pub enum Outcome {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ShardMeta {
     pub ownership: Ownership,
-    /// The target of a split learns it when it adopts its first users.
+    /// The target of a split inherits the origin when it adopts its first users.
     pub origin: ShardOrigin,
     /// Whether this shard, or one that it was split from, has ever had a registration, an erasure or an entry for the
     /// transparency log. Then no restore can begin in it.
@@ -94,9 +95,9 @@ pub struct PoolState {
 /// The count at or below which a device is asked to refill a pool that had `filled` keys after its last upload.
 /// It is at least the `configured` one.
 ///
-/// The limit of a pool withholds keys when less than a quarter is left (`apply/limit.rs`), so the device is asked at
-/// half. A large pool is low as soon as it lacks the keys of one whole upload. That is also as many as the default
-/// limit of a user hands out at once.
+/// A pool's rate limit withholds keys when less than a quarter is left (`apply/limit.rs`), so the device is asked to
+/// refill at half. A large pool counts as low earlier: as soon as it has lost as many keys as one upload can add. That
+/// number is also the default burst size of a user's rate limit.
 pub fn low_watermark(filled: u32, configured: u32) -> u32 {
     let upload = u32::try_from(UPLOAD_MAX).unwrap_or(u32::MAX);
     configured.max(filled / 2).max(filled.saturating_sub(upload))
@@ -245,7 +246,8 @@ pub enum Refusal {
          others, and it needs a token; an operator can remove any device"
     )]
     RemovalNotAllowed,
-    /// The user belongs to another shard, or is on the way there. Nodes follow this refusal, so clients never see it.
+    /// The user belongs to another shard, or is on the way there. Nodes forward the request to the new owner, so
+    /// clients never see it.
     #[error("the user belongs to another shard")]
     NotOwner { owned: HashRange },
     /// The step is a late duplicate, or another leader has taken a later one.
@@ -430,9 +432,9 @@ pub struct DeviceView {
 pub struct TlogQueued {
     /// The epoch of the shard.
     pub epoch: Epoch,
-    /// The numbers that were read. Some may have no user any more.
+    /// The queue positions that were read. Some may be empty.
     pub numbers: Range<u64>,
-    /// Whether more numbers follow.
+    /// Whether the queue has more positions after these.
     pub has_more: bool,
     /// The users, each with the newest device list.
     pub lists: Vec<(UserId, ListVersion)>,

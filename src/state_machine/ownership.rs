@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 /// ── adopted ────┼── released ───┼────── owned ──────┤
 /// ```
 ///
-/// All three bounds only rise. The default is that of a cluster's first shard, which owns everybody.
+/// None of the three bounds ever decreases. The default is that of a cluster's first shard, which owns everybody.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Ownership {
     /// Commands and queries about other users are refused.

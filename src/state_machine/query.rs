@@ -50,7 +50,8 @@ pub enum Query {
     },
     /// The transparency log, which the first shard has, or any shard's queue for it.
     Tlog(ShardId, TlogQuery),
-    /// The state of a device that is pushed to it when it changes. Of the pools it reads only what has expired.
+    /// The state of a device that is pushed to it when it changes. It reads the keys in a pool only to find out which
+    /// have expired.
     Summary { user: UserId, device: DeviceId, now: UnixSeconds },
     /// What a shard says about itself.
     Meta(ShardId),
@@ -91,7 +92,7 @@ impl Query {
 /// A read of the transparency log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum TlogQuery {
-    /// The users with the first `limit` numbers in the shard's queue.
+    /// The users at the first `limit` positions of the shard's queue.
     Queue { limit: usize },
     /// The published checkpoint.
     Checkpoint,
@@ -121,8 +122,8 @@ pub enum QueryResult {
     /// A tile or a bundle; none if the log is too short for it, or of another epoch.
     TlogTile(Option<ByteString>),
     Meta(ShardMeta),
-    /// The shard owns only these hashes, and that of the user is not among them. Nodes follow this result, so their
-    /// callers never see it.
+    /// The shard owns only these hashes, and that of the user is not among them. Nodes forward the query to the new
+    /// owner, so their callers never see it.
     NotOwner(HashRange),
     /// The position of the first write that would be refused, and why; `None` if all would be accepted.
     DryRun(Option<(usize, Refusal)>),
@@ -259,7 +260,10 @@ fn status(
         digest: pool_digest(record.info.signed_prekey.as_ref(), &pool),
         account_key_reset: account.account_key_reset,
         access_key: account.access_key,
-        device_list_seq: account.list.or((account.resets == 0).then_some(Seq(0))),
+        device_list_seq: match account.list {
+            None if account.resets == 0 => Some(Seq(0)),
+            list => list,
+        },
     }))
 }
 
@@ -289,7 +293,8 @@ fn summary(
     }))
 }
 
-/// A device that comes back continues the device list, even if no device is registered.
+/// Returns a user who has a device list even if no device is registered, because a returning device must continue that
+/// list.
 fn user_view(state: &impl StateRead, user: &UserId) -> Result<Option<UserView>, ApplyFault> {
     let account = read(state, &AccountKey(user))?;
     let Some(account) = account.filter(Account::is_known) else { return Ok(None) };
@@ -374,7 +379,10 @@ fn live_count(
     for position in cursor.head..cursor.tail {
         let chunk = PreKeyChunkKey::at(user, entry.registration, kind, position).to_bytes();
         let expires = state.get_with(&chunk, PreKeyChunk::expires_of)?;
-        count += u32::from(expires.ok_or_else(|| missing(Kind::PreKeyChunk))?? > now);
+        let expires = expires.transpose()?.ok_or_else(|| missing(Kind::PreKeyChunk))?;
+        if expires > now {
+            count += 1;
+        }
     }
     Ok(count)
 }

@@ -22,7 +22,7 @@ pub struct Retry {
 pub(crate) struct Issued {
     pub(crate) device: DeviceId,
     pub(crate) registration: RegistrationId,
-    /// What each device gave, with the positions of the keys in their pools.
+    /// The result for each requested kind. An issued key is given by its position in its pool.
     pub(crate) one_time_prekeys: Vec<(PreKeyKind, OneTimePreKeyResult<u64>)>,
 }
 

@@ -62,8 +62,8 @@ pub fn adopted_keys(kept_from: u64) -> Vec<KeyRange> {
 
 /// The hash at which the next round through `range` should end: after this number of `users`, or with the range.
 ///
-/// Everybody in a round waits until all its parts have arrived. So it ends earlier if it would have more than `bytes`
-/// of one kind of record, and a user who has that much moves alone.
+/// The users in a round are unavailable until all its parts have arrived. So the round ends earlier if it would have
+/// more than `bytes` of one kind of record, and a user who has that much moves alone.
 ///
 /// Fails with [`ApplyFault`] when the state cannot be read.
 pub fn end_of_round(
@@ -236,7 +236,7 @@ impl Export {
         {
             let user = self.fetched.get(&params.user).cloned();
             let Some(user) = user.filter(|_| issued.iter().any(Issued::has_key)) else { continue };
-            // Any fetch before an account's first one was of an erased owner of the name.
+            // This is the account's first fetch. Any older one belongs to an erased user who had the same name.
             if previous.is_none() {
                 self.fetched.remove(&params.user);
             }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 /// A set of commands and rules of the state machines. Each version includes the earlier ones.
 ///
-/// Replicas run different programs during an upgrade, and must still write the same records. So a program keeps the
+/// Replicas run different binaries during an upgrade, and must still write the same records. So a binary keeps the
 /// rules of all earlier versions, and the log says which of them apply.
 ///
 /// The first change of a command or rule after a release adds a constant here, and raises [`SUPPORTED`](Self::SUPPORTED)
@@ -24,7 +24,7 @@ impl ClusterVersion {
     /// The version of the first release.
     pub const FIRST: Self = Self(1);
 
-    /// The highest version that this program supports.
+    /// The highest version that this binary supports.
     pub const SUPPORTED: Self = Self::FIRST;
 
     /// A later version that only test builds have. Its rules change what registrations and fetches write: the

@@ -12,7 +12,7 @@
 //! 1. [`Wal::append`](wal::Wal::append) queues the entry (`wal/shared.rs`). It can be read at once, so Raft sends it to
 //!    the followers while it is being written.
 //! 2. One thread writes all that is queued, for all groups, to the current segment file. It syncs once, and then
-//! notifies each caller that its request is durable (`wal/committer.rs`).
+//!    notifies each caller that its request is durable (`wal/committer.rs`).
 //! 3. When Raft has committed the entry and the state machine has applied it,
 //!    [`ShardStore::commit`](state::ShardStore::commit) puts the changed records into the shard's memtable
 //!    (`state/memtable.rs`), together with a header that names the entry. A read tries the memtables, then a cache of

@@ -33,7 +33,8 @@ impl Listed {
     }
 
     /// `SHA-256(lp("Oncekey v1 tlog") ‖ opening[32] ‖ u64 seq ‖ lp(account key) ‖ lp(list hash))`, where `opening`
-    /// is the second half of the user's VRF output. Without it, nobody can check a guess.
+    /// is the second half of the user's VRF output. Without the opening, nobody can test a guessed list against the
+    /// commitment.
     pub fn commitment(&self, output: &vrf::Output) -> Hash {
         let mut hash = Sha256::new();
         let mut lp = |part: &[u8]| {

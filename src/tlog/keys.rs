@@ -46,9 +46,9 @@ impl Secret {
         vrf::SecretKey::from_seed(&seed)
     }
 
-    /// The signer of the log `origin`, or `None` if that is not a valid log name. The logs of all epochs have the key
-    /// of the first one, so that a policy outlasts a restore. A signature covers the origin, so none is valid for
-    /// another epoch.
+    /// The signer of the log `origin`, or `None` if that is not a valid log name. The logs of all epochs share one
+    /// signing key, so that a client's policy stays valid after a restore. A signature covers the origin, so it is
+    /// valid only for its own epoch.
     pub fn signer(&self, origin: &str) -> Option<LogSigner> {
         let mut seed = Zeroizing::new([0; 32]);
         let name = split_origin(origin).map_or(origin, |(name, _)| name);

@@ -7,7 +7,7 @@
 //! branch = SHA-256(0x01 ‖ left ‖ right)                     the root is always a branch
 //! ```
 //!
-//! So a root allows one leaf for each label, or proves that there is none.
+//! So for each label, a root commits to exactly one leaf or to its absence.
 
 use serde::{Deserialize, Serialize};
 
@@ -73,8 +73,9 @@ pub trait Branches {
     type Error;
 
     /// Returns `None` if there is no branch at this position.
-    fn branch(&mut self, place: &BranchPosition) -> Result<Option<Branch>, Self::Error>;
-    fn set_branch(&mut self, place: &BranchPosition, branch: &Branch) -> Result<(), Self::Error>;
+    fn branch(&mut self, position: &BranchPosition) -> Result<Option<Branch>, Self::Error>;
+    fn set_branch(&mut self, position: &BranchPosition, branch: &Branch)
+    -> Result<(), Self::Error>;
 }
 
 fn bit(label: &Hash, depth: u8) -> usize {
@@ -90,8 +91,8 @@ pub fn put<B: Branches>(
     let mut path: Vec<(BranchPosition, Branch)> = Vec::new();
     let mut leaf = Leaf { label, count: 1, commitment };
     for depth in 0..=u8::MAX {
-        let place = BranchPosition::of(&label, depth);
-        let mut branch = branches.branch(&place)?.unwrap_or_default();
+        let position = BranchPosition::of(&label, depth);
+        let mut branch = branches.branch(&position)?.unwrap_or_default();
         // If a leaf was at this position, it moves down into the new branch.
         if let Some((_, above)) = path.last_mut()
             && let Child::Leaf(other) = above.0[bit(&label, depth - 1)]
@@ -110,17 +111,17 @@ pub fn put<B: Branches>(
         if is_last {
             *side = Child::Leaf(leaf);
         }
-        path.push((place, branch));
+        path.push((position, branch));
         if is_last {
             break;
         }
     }
     let mut below = None;
-    for (place, mut branch) in path.into_iter().rev() {
+    for (position, mut branch) in path.into_iter().rev() {
         if let Some(hash) = below {
-            branch.0[bit(&label, place.depth)] = Child::Branch(hash);
+            branch.0[bit(&label, position.depth)] = Child::Branch(hash);
         }
-        branches.set_branch(&place, &branch)?;
+        branches.set_branch(&position, &branch)?;
         below = Some(branch.hash());
     }
     Ok(Entry { leaf, map_root: below.unwrap_or_default() })
@@ -156,7 +157,8 @@ pub fn path<B: Branches>(branches: &mut B, label: &Hash) -> Result<Path, B::Erro
 }
 
 impl Path {
-    /// The root of a map in which `label` has this path; none if no map has it.
+    /// Computes the root of the map in which `label` has this path. Returns `None` if the path has an impossible
+    /// length.
     pub fn root(&self, label: &Hash) -> Option<Hash> {
         let depth = u8::try_from(self.siblings.len().checked_sub(1)?).ok()?;
         let mut hash = self.leaf.map_or([0; 32], |leaf| leaf.hash());
@@ -207,7 +209,7 @@ mod tests {
         fn prop_each_label_has_one_leaf_or_none(
             puts in vec((label(), any::<[u8; 32]>()), 1..30),
             asked in label(),
-            place in any::<prop::sample::Index>(),
+            position in any::<prop::sample::Index>(),
         ) {
             let mut map = Replay::default();
             let mut leaves = BTreeMap::new();
@@ -225,8 +227,8 @@ mod tests {
             prop_assert_eq!(path.root(&asked), Some(map_root));
             let own = path.leaf.filter(|leaf| leaf.label == asked);
             prop_assert_eq!(own, leaves.get(&asked).copied());
-            let place = place.index(path.siblings.len());
-            path.siblings[place][7] ^= 1;
+            let position = position.index(path.siblings.len());
+            path.siblings[position][7] ^= 1;
             prop_assert_ne!(path.root(&asked), Some(map_root));
         }
     }

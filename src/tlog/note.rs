@@ -249,10 +249,10 @@ impl Note {
     pub fn add_cosignature(&mut self, response: &str, key: &VerifierKey) -> bool {
         let id = key.id();
         let mut lines = response.split_terminator('\n').filter_map(|line| line.parse().ok());
-        let own = |line: &SignatureLine| line.name == key.name && line.id == id;
-        let Some(line) = lines.find(own) else { return false };
+        let is_by_witness = |line: &SignatureLine| line.name == key.name && line.id == id;
+        let Some(line) = lines.find(is_by_witness) else { return false };
         let mut cosigned = self.clone();
-        cosigned.signatures.retain(|line| !own(line));
+        cosigned.signatures.retain(|line| !is_by_witness(line));
         cosigned.signatures.push(line);
         let is_valid = cosigned.cosigned_at(key).is_some();
         if is_valid {

@@ -115,17 +115,18 @@ impl Rule {
 
     /// Whether two disjoint sets of witnesses can satisfy the rule.
     fn has_disjoint_quorums(&self) -> bool {
-        let Self::Group(least, rules) = self else { return false };
-        // Each rule helps one of the two sets, or both.
-        let help = rules.iter().map(|rule| 1 + usize::from(rule.has_disjoint_quorums()));
-        help.sum::<usize>() >= 2 * least
+        let Self::Group(threshold, rules) = self else { return false };
+        // Each set needs `threshold` satisfied rules. A rule that has disjoint quorums itself can count for both sets,
+        // and any other rule for only one.
+        let contributions = rules.iter().map(|rule| 1 + usize::from(rule.has_disjoint_quorums()));
+        contributions.sum::<usize>() >= 2 * threshold
     }
 
     fn holds(&self, valid: &[bool]) -> bool {
         match self {
             Self::Witness(index) => valid[*index],
-            Self::Group(least, rules) => {
-                rules.iter().filter(|rule| rule.holds(valid)).count() >= *least
+            Self::Group(threshold, rules) => {
+                rules.iter().filter(|rule| rule.holds(valid)).count() >= *threshold
             }
         }
     }
@@ -152,7 +153,7 @@ impl FromStr for Policy {
 }
 
 impl Policy {
-    /// Reads a policy that may have only logs, as a witness needs it.
+    /// Parses a policy without requiring a quorum. A witness uses this, because it needs only the logs.
     pub fn of_logs(text: &str) -> Result<Self, PolicyError> {
         let mut logs = Vec::new();
         let mut witnesses = Vec::new();
@@ -196,21 +197,22 @@ impl Policy {
                     party(&mut witnesses, witness, Role::Witness, url)?;
                     Rule::Witness(witnesses.len() - 1)
                 }
-                ["group", _, least, ref members @ ..] if !members.is_empty() => {
-                    let least = match least {
+                ["group", _, threshold, ref members @ ..] if !members.is_empty() => {
+                    let threshold = match threshold {
                         "any" => Some(1),
                         "all" => Some(members.len()),
                         number => number.parse().ok(),
                     };
-                    let least = least.filter(|least| (1..=members.len()).contains(least));
-                    let least = least.ok_or_else(|| {
+                    let threshold =
+                        threshold.filter(|threshold| (1..=members.len()).contains(threshold));
+                    let threshold = threshold.ok_or_else(|| {
                         error(format!(
                             "the threshold must be any, all, or a number from 1 to {}",
                             members.len()
                         ))
                     })?;
                     let members = members.iter().map(|member| take(member));
-                    Rule::Group(least, members.collect::<Result<_, _>>()?)
+                    Rule::Group(threshold, members.collect::<Result<_, _>>()?)
                 }
                 ["quorum", name] if quorum.is_none() => {
                     quorum = Some(match name {

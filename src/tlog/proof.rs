@@ -10,7 +10,7 @@ use crate::{
     vrf,
 };
 
-/// Proves which device list the log has for a user, or that it has none. Hashes are concatenated.
+/// Proves which device list the log has for a user, or that it has none. Each path is a concatenation of hashes.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Proof {
@@ -73,8 +73,8 @@ impl Proof {
         })
     }
 
-    /// The list that the log has; none if the user has none, or not any more. Only a [valid](Self::verify) proof
-    /// proves it.
+    /// The list that the proof claims for the user; `None` if the user has no list. Trust it only after
+    /// [`verify`](Self::verify) has succeeded.
     pub fn list(&self) -> Option<&Listed> {
         self.listed.as_ref()?.as_list()
     }

@@ -84,20 +84,20 @@ impl Replay {
     /// Appends an entry of the log, and checks that it follows from the earlier ones. After an error, discard `self`.
     pub fn repeat(&mut self, entry: &Entry) -> Result<(), Refused> {
         let index = self.size();
-        let own = self.append(entry.leaf.label, entry.leaf.commitment);
-        if own == *entry { Ok(()) } else { Err(Refused::EntryMismatch(index)) }
+        let recomputed = self.append(entry.leaf.label, entry.leaf.commitment);
+        if recomputed == *entry { Ok(()) } else { Err(Refused::EntryMismatch(index)) }
     }
 }
 
 impl Branches for Replay {
     type Error = Infallible;
 
-    fn branch(&mut self, place: &BranchPosition) -> Result<Option<Branch>, Infallible> {
-        Ok(self.branches.get(place).copied())
+    fn branch(&mut self, position: &BranchPosition) -> Result<Option<Branch>, Infallible> {
+        Ok(self.branches.get(position).copied())
     }
 
-    fn set_branch(&mut self, place: &BranchPosition, branch: &Branch) -> Result<(), Infallible> {
-        self.branches.insert(*place, *branch);
+    fn set_branch(&mut self, position: &BranchPosition, branch: &Branch) -> Result<(), Infallible> {
+        self.branches.insert(*position, *branch);
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! `Debug` for what must not be in logs.
+//! A `Debug` implementation for types whose content must not appear in logs.
 
 /// Implements `Debug` for a type that holds secrets or names: it shows only the listed fields.
 #[macro_export]

@@ -109,8 +109,8 @@ impl From<u64> for NodeId {
 impl NodeId {
     /// The number that the operator has configured for the node, and that its certificate names.
     ///
-    /// A node that has lost its disk has lost its votes, so it must not use its id again. It keeps its place and gets
-    /// the [next](Self::next) id: node 3 becomes node 1003, then node 2003.
+    /// A node that has lost its disk has lost its votes, so it must not use its id again. It keeps its configured
+    /// number, its *place*, and gets the [next](Self::next) id: node 3 becomes node 1003, then node 2003.
     #[must_use]
     pub fn place(self) -> Self {
         Self(self.0 % Self::PLACES)

@@ -1,4 +1,4 @@
-//! Limits of names, batches, queues, pools and messages.
+//! Limits of names, batches, queues, pools and messages. The comment of each constant says what it limits.
 //!
 //! All replicas must agree on the limits that the state machine enforces, so changing one of those
 //! is a change of the format.
@@ -32,8 +32,8 @@ pub const ANONYMOUS_IDEMPOTENCY_KEY_MIN_BYTES: usize = 22;
 
 /// Devices of one user.
 pub const DEVICES_PER_USER_MAX: usize = 32;
-/// Ended registrations of one user that are stored. Above this limit, the oldest is dropped. Used prekey ids are stored
-/// for as many devices with two kinds of prekeys.
+/// Ended registrations of one user that are stored. Above this limit, the oldest is dropped. Twice as many sets of used
+/// prekey ids are stored, which allows for two kinds of prekeys per device.
 pub const REMOVED_DEVICES_MAX: usize = 128;
 /// Identity and account keys of the erased owners of one name that are stored. Above this limit, the oldest is dropped.
 /// The same limit holds for their prekeys, and for erased names with the same hash.
@@ -42,7 +42,7 @@ pub const ERASED_KEYS_MAX: usize = 4096;
 pub const ERASURES_REMEMBERED_MAX: usize = 64;
 /// Ranges in which the used ids of one kind of a device are stored. Above this limit, the two closest are joined.
 pub const ID_RANGES_MAX: usize = 64;
-/// How many positions a device list may skip, so that no write uses them up.
+/// How many positions a device list may skip, so that a single write cannot exhaust the sequence numbers.
 pub const LIST_JUMP_MAX: u64 = 1 << 28;
 /// How far the sequence number of a write may jump. Clients may take it from a clock.
 pub const SEQ_JUMP_MAX: u64 = 1 << 62;
@@ -69,8 +69,8 @@ pub const KEY_PACKAGE_MAX_BYTES: usize = 32 * 1024;
 /// the largest one of its registration, once for each of its cipher suites. This bounds the memory of a fetch, and the
 /// record of a device with its last-resort KeyPackages.
 pub const KEY_PACKAGES_PER_FETCH_MAX_BYTES: usize = 192 * 1024;
-/// Total length of the KeyPackages in one pool in bytes; each counts like the largest one of its device. Counting those
-/// that have not expired reads them all.
+/// Total length of the KeyPackages in one pool in bytes; each counts like the largest one of its device. The limit is
+/// needed because counting the unexpired ones reads the whole pool.
 pub const POOL_MAX_BYTES: usize = 4 * 1024 * 1024;
 /// Length of a signed device list in bytes.
 pub const DEVICE_LIST_MAX_BYTES: usize = 8 * 1024;
@@ -102,8 +102,8 @@ pub const IDEMPOTENT_FETCHES_PER_SHARD_MAX: u64 = 1 << 24;
 /// Callers' token buckets in a user's overflow record. Above this limit, those that refill soonest are dropped.
 pub const OVERFLOW_CALLERS_MAX: usize = 64;
 
-/// The latest epoch that a restore may start, in the year 2065: registration ids continue from there in
-/// seconds, and a wrong clock must not use them up.
+/// The latest epoch that a restore may start, in the year 2065: after a restore, registration ids continue from the
+/// epoch in seconds, and a wrong clock must not exhaust them.
 pub const EPOCH_MAX: u64 = 3_000_000_000_000;
 /// Registration ids that a restore skips per account: more than the account can have used since the
 /// backup.
@@ -150,7 +150,7 @@ pub const FRAME_MAX_BYTES: usize = MESSAGE_MAX_BYTES + 64;
 /// Length of a chunk of a snapshot in bytes.
 pub const SNAPSHOT_CHUNK_BYTES: usize = 256 * 1024;
 
-/// Length of the body of an HTTP reply that a node sends and a client accepts in bytes.
+/// Length in bytes of the body of an HTTP response that a node sends and a client accepts.
 pub const REPLY_MAX_BYTES: usize = 8 * 1024 * 1024;
 /// Endpoints of one client.
 pub const ENDPOINTS_MAX: usize = 64;
@@ -160,7 +160,7 @@ pub const IDLE_CONNECTIONS_MAX: usize = 256;
 pub const IDLE_ACCESS_KEYS_MAX: usize = 32;
 /// Attempts of a client per call.
 pub const ATTEMPTS_MAX: usize = 64;
-/// Times that a device updates a refused write to the server's state and sends it again.
+/// How often a device resynchronizes with the server's state and resends a refused write.
 pub const RESYNCS_MAX: usize = 4;
 /// Ids or sequence numbers that a device skips when a server reports them as used.
 pub const RESYNC_JUMP_MAX: u64 = 1 << 20;
@@ -172,7 +172,7 @@ pub const TOMBSTONES_MAX: u32 = 64 * 1024;
 pub const SPK_TOMBSTONES_MAX: u32 = 256;
 /// Length of a passphrase in bytes.
 pub const PASSPHRASE_MAX_BYTES: usize = 1024;
-/// Argon2 memory parameter that a key store may specify in KiB.
+/// Argon2 memory in KiB that a key store may specify.
 pub const ARGON2_MEMORY_MAX_KIB: u32 = 1024 * 1024;
 /// Argon2 passes and lanes that a key store may specify.
 pub const ARGON2_PASSES_MAX: u32 = 16;

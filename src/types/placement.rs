@@ -36,8 +36,7 @@ impl Slot {
     }
 }
 
-/// The hashes from `start` to before `end`. The bounds are wider than a hash, because `end` can be 2^32. The default
-/// is empty.
+/// The hashes in `start..end`. The bounds are wider than a hash, because `end` can be 2^32. The default is empty.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct HashRange {
@@ -73,7 +72,7 @@ impl HashRange {
 #[error("{0} shards are not supported: use 1 to {limit}", limit = limits::SHARDS_MAX)]
 pub struct InvalidShardCount(pub u16);
 
-/// The ranges of all shards when no split is running. They follow from the number of shards.
+/// The hash ranges of all shards when no split is running. They depend only on the number of shards.
 ///
 /// Shards split in a fixed order, as buckets do in linear hashing (Litwin, VLDB 1980): shard 0, then 0 and 1, then 0
 /// to 3, and so on. Each time, the next id takes over the lower half of the range.

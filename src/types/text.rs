@@ -1,5 +1,5 @@
-//! Names of users and callers, and idempotency keys. Names that differ in one byte are different; servers
-//! refuse user names that are not normalized (NFC).
+//! Names of users and callers, and idempotency keys. Names are compared byte by byte; servers refuse user names that
+//! are not normalized (NFC).
 
 use alloc::{string::String, sync::Arc};
 use core::{borrow::Borrow, fmt, str::FromStr};

@@ -1,12 +1,12 @@
 //! Access keys, with which a user's contacts fetch bundles anonymously.
 //!
-//! The account has the hash of one key, and a version that orders the writes of the user's devices. The key stays when a
-//! device is removed or the user resets the account key, because contacts must be able to read exactly these changes
-//! anonymously. A user who has lost a device rotates the key. It is deleted when the user has neither a device nor a
-//! device list.
+//! The account stores the hash of the current key, and a version that orders the writes of the user's devices. The key
+//! stays when a device is removed or the user resets the account key, because contacts must be able to read exactly
+//! these changes anonymously. A user who has lost a device rotates the key. It is deleted when the user has neither a
+//! device nor a device list.
 //!
-//! The key is a part of the account, so it moves in a split, is in a backup, and ends with an erasure. After a restore,
-//! the status of a device shows the older version, and the device puts its key again.
+//! The key is a part of the account, so it moves in a split, is in a backup, and is deleted by an erasure. After a
+//! restore, the status of a device shows the older version, and the device puts its key again.
 
 use oncekey_types::limits::ACCESS_KEY_JUMP_MAX;
 
@@ -48,9 +48,10 @@ impl<S: StateRead> Machine<'_, S> {
     /// Refuses an anonymous fetch unless it has the user's current key. The server has checked that, too, but perhaps at
     /// a replica that lags.
     pub(super) fn check_access_key(&mut self, command: &Fetch) -> Result<(), CommandError> {
-        let Caller::Anonymous(shown) = command.caller else { return Ok(()) };
+        let Caller::Anonymous(presented) = command.caller else { return Ok(()) };
         let account = self.records.read(&AccountKey(&command.user))?;
-        if account.and_then(|account| account.access_key_hash()) != Some(shown) {
+        let stored = account.and_then(|account| account.access_key_hash());
+        if stored != Some(presented) {
             return Err(Refusal::WrongAccessKey.into());
         }
         Ok(())

@@ -74,8 +74,8 @@ pub(super) fn kinds(entry: &DeviceEntry, new: PreKeyKind) -> Result<(), Refusal>
     }
 }
 
-/// Notes the size of new KeyPackages in `entry`, which has their pool already. Refuses them if that pool, in which
-/// `count` others stay, or a fetch from all devices of the user could become too large.
+/// Records the size of new KeyPackages in `entry`, which must already have a pool for them. `count` keys remain in that
+/// pool. Refuses the upload if the pool, or a fetch from all devices of the user, could become too large.
 pub(super) fn key_package_bytes(
     account: &Account,
     entry: &mut DeviceEntry,
@@ -137,7 +137,7 @@ pub(super) fn is_within_limits(Retry { params, issued, .. }: &Retry) -> bool {
         && issued.iter().all(|issued| issued.one_time_prekeys.len() <= PREKEY_KINDS_MAX)
 }
 
-/// One write must not use up the numbers above `last`.
+/// Refuses a number that is more than `max` above `last`, so that a single write cannot exhaust the sequence.
 pub(super) fn jump(given: u64, last: u64, max: u64) -> Result<(), Refusal> {
     let highest = last.saturating_add(max);
     if given > highest {

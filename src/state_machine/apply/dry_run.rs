@@ -30,7 +30,7 @@ pub struct DryRun {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum PlannedWrite {
     Register(Box<Register>),
-    /// Its `registration` is replaced.
+    /// An upload whose `registration` is filled in when the command is built.
     Upload(AddOneTimePreKeys),
 }
 

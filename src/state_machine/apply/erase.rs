@@ -1,8 +1,8 @@
-//! Erases a user, and keeps the erased keys away from the name's next owner.
+//! Erases a user, and prevents the next user with that name from reusing the erased keys.
 //!
-//! A name is only in records that are under the hash of its user. The two queues that all users of a shard share store
-//! hashes instead of names. So an erasure deletes the user's own records, and needs neither a search nor the help of a
-//! shard that the user has left in a split.
+//! A name appears only in records whose key begins with the hash of that user. The two queues that all users of a shard
+//! share store hashes instead of names. So an erasure deletes the user's own records, and needs neither a search nor
+//! the help of a shard that the user has left in a split.
 //!
 //! The registration ids of a name only grow, from one owner to the next and across restores. So one id separates the
 //! erased owners from all later ones. An erasure returns it, and a restore uses it to find out which owner is in a

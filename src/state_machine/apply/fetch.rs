@@ -42,13 +42,15 @@ impl<S: StateRead> Machine<'_, S> {
         if !account.devices.iter().any(|entry| self.is_wanted(command, entry)) {
             return Err(Refusal::DevicesExpired.into());
         }
-        let has_expired = self.delete_expired(command, &mut account)?;
-        if has_expired {
+        let has_deleted_keys = self.delete_expired(command, &mut account)?;
+        if has_deleted_keys {
             self.records.write(&key, &account);
         }
         match self.hand_out(command, account, tag) {
             // Only a command that has written nothing may end with an error, and this one has deleted expired keys.
-            Err(CommandError::Refused(refusal)) if has_expired => Ok(Outcome::Refused(refusal)),
+            Err(CommandError::Refused(refusal)) if has_deleted_keys => {
+                Ok(Outcome::Refused(refusal))
+            }
             outcome => outcome,
         }
     }
@@ -60,17 +62,17 @@ impl<S: StateRead> Machine<'_, S> {
         command: &Fetch,
         account: &mut Account,
     ) -> Result<bool, ApplyFault> {
-        let mut has_expired = false;
+        let mut has_deleted_keys = false;
         let requested = |entry: &&mut DeviceEntry| command.includes(entry.device);
         for entry in account.devices.iter_mut().filter(requested) {
             let registration = entry.registration;
             for pool in entry.pools.iter_mut().filter(|pool| command.kinds.contains(&pool.kind)) {
                 let chunks = self.skip_expired(&command.user, registration, pool)?;
-                has_expired |= !chunks.is_empty();
+                has_deleted_keys |= !chunks.is_empty();
                 self.delete_chunks(&command.user, registration, pool.kind, chunks);
             }
         }
-        Ok(has_expired)
+        Ok(has_deleted_keys)
     }
 
     fn hand_out(
@@ -144,7 +146,8 @@ impl<S: StateRead> Machine<'_, S> {
         command.includes(entry.device) && !self.has_expired(entry)
     }
 
-    /// When the bucket of a pool is full again after its next key, or why the pool gives none.
+    /// Checks whether a pool can hand out a key. Returns the time at which its bucket would then be full again, or the
+    /// reason why it cannot.
     fn offer(
         &self,
         command: &Fetch,
@@ -169,8 +172,8 @@ fn require_devices(command: &Fetch, account: &Account) -> Result<(), Refusal> {
     }
 }
 
-/// Refuses when no device has given a key of each required kind, so that one device cannot keep senders from the
-/// others. The refusal names the first listed device.
+/// Refuses when no device has given a key of each required kind, so that one exhausted device does not make the user's
+/// other devices unreachable. The refusal names the first listed device.
 fn require_keys(command: &Fetch, account: &Account, issued: &[Issued]) -> Result<(), Refusal> {
     let refusal = |issued: &Issued| {
         let required = issued.one_time_prekeys.iter().filter(|(kind, _)| command.requires(*kind));

@@ -1,6 +1,6 @@
 //! Idempotency records: a retried fetch gets the same one-time prekeys, with the devices' current reusable keys.
 //!
-//! A batch appends one record and deletes a bounded number of expired ones. The next one continues.
+//! A batch appends one record and deletes a bounded number of expired ones. The next batch continues the deletion.
 
 use std::collections::hash_map::Entry;
 
@@ -29,7 +29,7 @@ use crate::{
 /// Expired fetches that a batch deletes for each of its commands. More than one, so that the queue shrinks.
 /// Records are deleted whole, so it can be a few more.
 const DELETED_PER_COMMAND: usize = 4;
-/// Expired fetches that a batch without commands deletes. A leader proposes it for that purpose.
+/// Expired fetches that a batch without commands deletes. A leader proposes an empty batch for this purpose.
 const DELETED_MAX: usize = 2048;
 
 /// The tags under which a fetch can be recorded.
@@ -107,9 +107,9 @@ impl<S: StateRead> Machine<'_, S> {
         Ok(of_other_user)
     }
 
-    /// The answer to a retry, which cannot be a refusal. A device that was removed since is left out, even if none
-    /// is left then. One that has registered again gets no one-time prekeys, even if they are required: the first
-    /// answer has those of the old registration.
+    /// Builds the response to a retry, which is never refused. A device that was removed since the first attempt is
+    /// left out, even if no device remains. A device that has registered again gets no one-time prekeys, even if they
+    /// are required, because the stored ones belong to its old registration.
     pub(super) fn repeat(
         &mut self,
         user: &UserId,

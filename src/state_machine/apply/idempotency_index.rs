@@ -40,8 +40,8 @@ pub struct IdempotencyIndex {
 /// A hash table with linear probing.
 #[derive(Debug)]
 struct Part {
-    /// Each has some bits of the tag's hash, and how many records after `first_record` its record is, plus one.
-    /// Zero when empty.
+    /// Each slot holds some bits of a tag's hash, and the number of the tag's record as an offset from `first_record`,
+    /// plus one. Zero when empty.
     slots: Vec<u32>,
     /// The bits of a slot for the record.
     record_mask: u32,

@@ -9,10 +9,10 @@
 //! three quarters of a pool at once, and the rest lasts until the device is back. A device that is online is
 //! asked to refill [before that](crate::outcome::low_watermark).
 //!
-//! Anonymous callers cannot be told apart, so one of them may take all that they get together. They share one bucket with
-//! half the capacity and half the rate of the user's, and pay the user's bucket, too. They get keys only from the upper
-//! half of a pool, which costs less than half of its tokens. That half ends at the low watermark: with a smaller share,
-//! a pool that only they use would never be refilled.
+//! Anonymous callers cannot be told apart, so a single one may use up their whole allowance. They share one bucket with
+//! half the capacity and half the rate of the user's, and are also charged to the user's bucket. They get keys only
+//! from the upper half of a pool, which costs less than half of its tokens. That half ends at the low watermark: with a
+//! smaller share, a pool that only they use would never be refilled.
 
 use core::{mem, time::Duration};
 
@@ -34,13 +34,13 @@ use crate::{
     state::StateRead,
 };
 
-/// Time in which the bucket of a pool gets the tokens for the whole pool: the longest usual absence of a
+/// The time in which a pool's bucket refills with enough tokens for all its keys: the longest usual absence of a
 /// device.
 const POOL_REFILL_MS: u64 = 14 * 24 * 60 * 60 * 1000;
 /// Capacity of the bucket of a pool.
 const POOL_CAPACITY_MS: u64 = POOL_REFILL_MS / 2 * 3;
-/// Time until a user may put one more device list, after [`Bounds::lists`](super::Bounds::lists) at once. The
-/// transparency log never forgets one.
+/// After a burst of [`Bounds::lists`](super::Bounds::lists) device lists, a user may publish one more in each such
+/// interval. The limit exists because the transparency log keeps every list forever.
 const LIST_REFILL_MS: u64 = 10 * 60 * 1000;
 /// Keys of smaller pools cost as much as those of a pool of this size.
 const SMALL_POOL: u32 = 8;
@@ -78,7 +78,7 @@ pub(super) fn reserved(filled: u32) -> u32 {
 }
 
 impl<S: StateRead> Machine<'_, S> {
-    /// The tokens for one fetch; `None` when a bucket is empty. Does not take them.
+    /// Computes the charge for one fetch, without applying it. Returns `None` if a bucket is empty.
     pub(super) fn charge_for(
         &mut self,
         command: &Fetch,
@@ -198,7 +198,7 @@ impl<S: StateRead> Machine<'_, S> {
         take(account.lists_full_at, LIST_REFILL_MS, capacity_ms, self.now())
     }
 
-    /// Takes the tokens. Does not write the account.
+    /// Applies the `charge` to the buckets. The caller writes the account.
     pub(super) fn pay(
         &mut self,
         user: &UserId,

@@ -58,7 +58,7 @@ impl<S: StateRead> Machine<'_, S> {
         Ok(Outcome::DeviceListPut { seq: list.seq, valid_from: waiting.map(|reset| reset.date) })
     }
 
-    /// Puts a list that was checked. The account is left for the caller to write.
+    /// Stores a list that has passed all checks. The account is left for the caller to write.
     pub(super) fn put_list(
         &mut self,
         user: &UserId,

@@ -4,20 +4,20 @@
 //!   not change it.
 //! - **Cluster version.** It is the highest of any batch so far, and a rule of a later version applies only from then on.
 //! - **One-time prekeys.** A key that was uploaded once is refused: by its hash, while that is among the user's last
-//!   ones (`used_keys`), and otherwise by its id (`used_ids`). Both outlast a registration.
+//!   ones (`used_keys`), and otherwise by its id (`used_ids`). Both are remembered after the registration has ended.
 //! - **Sequence numbers** may be only a little above the last one, so that one write cannot use them all up.
 //! - **Device lists.** Once a user has a device list, a device counts only while the current list has
-//!   its keys. Otherwise its one-time prekeys are not handed out, and it makes room for a listed
+//!   its keys. Otherwise its one-time prekeys are not handed out, and it can be evicted to make room for a listed
 //!   device. So a stolen token harms no listed device. The list is deleted when an operator removes the last device.
 //! - **Inactive devices.** A device whose signed prekey has expired keeps the one-time prekeys that need it. One that
-//!   has not written for [`Policy::device_expiry_ms`] is left out of fetches, and makes room for a new device.
-//!   Nothing else is deleted, so its next write brings it back, and a wrong clock does no lasting harm.
+//!   has not written for [`Policy::device_expiry_ms`] is left out of fetches, and can be evicted to make room for a new
+//!   device. Nothing else is deleted, so its next write brings it back, and a wrong clock does no lasting harm.
 //! - **Rights.** See `rights`.
 //! - **Fetch.** A command pops one key of each kind asked for from each device, oldest first, or refuses and
 //!   pops nothing. Expired keys are deleted instead.
-//!   What it took is stored for retries, until that expires or
-//!   [`IDEMPOTENT_FETCHES_PER_SHARD_MAX`] newer fetches exist. Refusals are not stored. Until then a
-//!   retry takes no key and is not refused, whatever has changed in the account, except for its access key.
+//!   The result is stored for retries, until it expires or [`IDEMPOTENT_FETCHES_PER_SHARD_MAX`] newer fetches exist.
+//!   While it is stored, a retry takes no key and succeeds whatever has changed in the account, unless it has an
+//!   outdated access key. Refusals are not stored.
 //! - **Access keys.** See `access_key`.
 //! - **Rate limits.** A fetch is charged to the limit of the target user, to that of (target, caller),
 //!   and to that of each pool (see `limit`). Over a limit, it returns the bundles without one-time
@@ -30,7 +30,8 @@
 //!   by `seq`, because a device that lost its state does not know it. But once a device was removed,
 //!   the same keys need a higher `seq` under its device id, so that a late duplicate does not bring it back.
 //! - **Imported devices** are registered like any other, but never under a device id that the user has had.
-//! - **Removals** name a registration. One that is gone was removed by an earlier attempt.
+//! - **Removals** name a registration. If that registration no longer exists, the removal counts as a retry and
+//!   succeeds.
 //! - **Erasure.** See `erase`.
 //! - **Ownership.** A shard first checks that it owns the command's user, and refuses otherwise. See `split`.
 //! - **Epochs.** See `restore`.

@@ -99,8 +99,8 @@ impl<S: StateRead> Machine<'_, S> {
         Ok(())
     }
 
-    /// Skips expired keys at the start of a pool, and those that expire soon if the newest does not. The
-    /// caller deletes their chunks, which are returned.
+    /// Skips the expired keys at the start of a pool. It also skips keys that expire soon, unless the newest key does
+    /// too. Returns the numbers of their chunks, which the caller deletes.
     pub(super) fn skip_expired(
         &mut self,
         user: &UserId,
@@ -126,7 +126,7 @@ impl<S: StateRead> Machine<'_, S> {
         Ok(first..cursor.head)
     }
 
-    /// The key at this position of a pool, which may be popped.
+    /// The key at this position of a pool, even if it has already been handed out.
     pub(super) fn key_at(
         &mut self,
         user: &UserId,

@@ -1,5 +1,5 @@
-//! Registers and removes devices. A device that is not on the user's device list never keeps out one
-//! that is.
+//! Registers and removes devices. A device that is not on the user's device list never prevents a listed device from
+//! registering.
 
 use oncekey_types::{
     DeviceId, PreKeyKind, RegistrationId, UnixSeconds, UserId, key::SignedPreKey,
@@ -30,11 +30,11 @@ use crate::{
     state::StateRead,
 };
 
-/// What a registration that was checked will do.
+/// The effects of a registration that has passed all checks.
 struct Accepted {
     registration: RegistrationId,
     is_listed: bool,
-    /// The device that makes room for it.
+    /// The device that is evicted to make room for the new one.
     displaced: Option<DeviceId>,
     /// Whether the user's device list is deleted, because the account uses tokens from now on.
     ends_list: bool,
@@ -47,8 +47,7 @@ impl<S: StateRead> Machine<'_, S> {
         let previous = self.find_device(user, command.device)?;
         let current = previous.as_ref().map(|(_, entry)| entry.registration);
         if let Some((device, entry)) = &previous
-            && (device.registration_tag == command.tag
-                || command.follows != current && self.is_signed_again(device, command)?)
+            && self.is_registration_retry(device, entry, command)?
         {
             let registration = entry.registration;
             let pool = device.registration_answer;
@@ -111,7 +110,7 @@ impl<S: StateRead> Machine<'_, S> {
         self.check_unused(user, account, None, &new_keys(command))
     }
 
-    /// Finds the place of a registration among the user's devices.
+    /// Decides whether the user has room for the device, and which device to evict if not.
     fn find_place(
         &mut self,
         command: &Register,
@@ -157,7 +156,8 @@ impl<S: StateRead> Machine<'_, S> {
         let device = command.device;
         let Accepted { registration, is_listed, displaced, ends_list } = *accepted;
         let authentication = Authentication::of(&command.authentication_key);
-        // An account that has resets from the start follows an erased user, whose list the log may still have.
+        // A new account has `resets` only if an erased user had its name. The transparency log may still have that
+        // user's list, so it needs a new entry.
         if account.resets > 0 && self.records.read(&AccountKey(user))?.is_none() {
             self.queue_for_tlog(user, &mut account);
         }
@@ -172,7 +172,8 @@ impl<S: StateRead> Machine<'_, S> {
             self.end_registration(user, &mut account, &old, &mut entry)?;
             if command.follows.is_some() {
                 record.first_registration = old.first_registration;
-                // With a stolen token, a thief may have used up the kinds that a device can have.
+                // Only a device that signs keeps its (now empty) pools. If it uses tokens, an attacker with a stolen
+                // token may have created pools up to the limit on kinds.
                 if authentication == Authentication::Signatures {
                     pools = entry.pools;
                 }
@@ -207,7 +208,7 @@ impl<S: StateRead> Machine<'_, S> {
         Ok(record.last_outcome)
     }
 
-    /// Stores the prekeys of a registration, and puts the answer to it into its `record`.
+    /// Stores the prekeys of a registration, and saves the response in its `record` for retries.
     fn put_first_keys(
         &mut self,
         command: &Register,
@@ -237,8 +238,8 @@ impl<S: StateRead> Machine<'_, S> {
         self.remember_keys(&command.user, account, &new_keys(command))
     }
 
-    /// Whether `command` registers a device that is listed, or lists itself, and a device that is not listed has taken
-    /// its device id.
+    /// Whether `command` takes a device id back from an unlisted device. The new device must be on the stored device
+    /// list, or on the one in `command`.
     fn reclaims_device_id(
         &mut self,
         command: &Register,
@@ -251,6 +252,23 @@ impl<S: StateRead> Machine<'_, S> {
         let stored = self.stored_list(&command.user, account)?;
         let list = command.device_list.as_ref().or(stored.as_ref());
         Ok(list.is_some_and(|list| is_on(list, command)))
+    }
+
+    /// Whether `command` repeats the device's current registration, either exactly or with new signatures.
+    fn is_registration_retry(
+        &mut self,
+        device: &Device,
+        entry: &DeviceEntry,
+        command: &Register,
+    ) -> Result<bool, ApplyFault> {
+        if device.registration_tag == command.tag {
+            return Ok(true);
+        }
+        // A command that names the current registration is meant to replace it.
+        if command.follows == Some(entry.registration) {
+            return Ok(false);
+        }
+        self.is_signed_again(device, command)
     }
 
     /// Whether `command` is the device's registration with new signatures.
@@ -288,8 +306,10 @@ impl<S: StateRead> Machine<'_, S> {
         // A device must not escape its removal by registering again and again.
         let is_by_another =
             command.by.signer.as_ref().is_some_and(|signer| signer.device != device);
-        let own = record.first_registration..=entry.registration;
-        if !(is_by_another && own.contains(&command.registration)) {
+        let registrations = record.first_registration..=entry.registration;
+        let may_name_earlier_registration =
+            is_by_another && registrations.contains(&command.registration);
+        if !may_name_earlier_registration {
             check_registration(&entry, command.registration)?;
         }
         if let Some(seq) = command.seq {
@@ -308,7 +328,7 @@ impl<S: StateRead> Machine<'_, S> {
             self.delete_list(user, &mut account);
         }
         if !account.is_known() {
-            // The next device may be somebody else's, who must not inherit the contacts.
+            // The next device may belong to somebody else, who must not inherit the contacts' anonymous access.
             account.access_key = None;
         }
         self.count_devices(user, account.devices.len())?;
@@ -356,7 +376,7 @@ impl<S: StateRead> Machine<'_, S> {
         expired.min_by_key(|entry| entry.last_active).map(|entry| entry.device)
     }
 
-    /// The device that makes room for one that is on `list`: the newest of those that are not on it.
+    /// The newest device that is not on `list`. It is evicted to make room for a listed one.
     fn newest_unlisted(
         &mut self,
         user: &UserId,

@@ -3,10 +3,10 @@
 //! After the backup the old cluster may have handed out any key that was in a pool then or was
 //! uploaded since. The new cluster must never hand out any of them:
 //!
-//! - pools start empty, and the used ids and the hashes of used keys are restored. These ids stay refused for good,
+//! - pools start empty, and the used ids and the hashes of used keys are restored. These ids are refused permanently,
 //!   because the old cluster may have accepted them again, for keys whose hashes are not in the backup;
-//! - a write with keys names the epoch that they were made for and is refused in any other, so a
-//!   late retry of a write to the old cluster brings no keys;
+//! - a write with keys names the epoch that they were made for and is refused in any other, so a late retry of a write
+//!   to the old cluster cannot add keys;
 //! - registration ids continue from the restore's time in seconds and far above those of the
 //!   backup, so that none repeats, neither from the old cluster nor from another restore of the
 //!   same backup;
@@ -18,9 +18,9 @@
 //! Users who were erased after the backup are loaded and then erased again, so that their keys stay refused. A
 //! duplicate of their records may arrive later still, and is ignored.
 //!
-//! A restore does not block the steps of a split. A split pauses once the nodes hear of a restore, but users may be on
-//! their way by then. Nobody owns them, so the restore cannot reach them until the target has adopted them: if the
-//! target refused, each would wait for the other. Restored records move like any others.
+//! A restore does not block the steps of a split. A split pauses once the nodes hear of a restore, but users may be in
+//! transit by then. Nobody owns them, so the restore cannot reach them until the target has adopted them: if the target
+//! refused, each would wait for the other. Restored records move like any others.
 
 use oncekey_types::{Epoch, RegistrationId, UserHash, UserId, limits};
 
@@ -158,7 +158,8 @@ impl<S: StateRead> Machine<'_, S> {
                 BackupRecord::Meta(meta) => self.meta.time = self.meta.time.max(meta.time),
                 BackupRecord::Account(user, account) => {
                     let mut account = restored_account(account, self.meta.origin.epoch());
-                    // After a duplicate, a split must still see that the user is queued.
+                    // If this record is a duplicate, keep the user's queue position, so that a split still sees that
+                    // the user is queued.
                     let earlier = self.records.read(&AccountKey(&user))?;
                     account.tlog_number = earlier.and_then(|earlier| earlier.tlog_number);
                     self.start_tlog(&user, &mut account);
@@ -206,7 +207,7 @@ fn restored_account(mut account: Account, epoch: Epoch) -> Account {
     for entry in &mut account.devices {
         entry.pools.iter_mut().for_each(|pool| *pool = Cursor::empty(pool.kind));
     }
-    // A backup has no buckets of callers, so all start with full ones.
+    // A backup does not contain the callers' token buckets, so every caller starts with a full one.
     account.overflow_full_at = None;
     account.last_fetch = None;
     // The other devices may have objected since.

@@ -4,15 +4,15 @@
 //! allows is decided here, from the state that the command is applied to. So a right ends with the entry that
 //! takes it away, whatever the server has read before.
 //!
-//! Rights follow keys, because anybody with a token of the user can take a free device id.
+//! Rights belong to keys and not to device ids, because anybody with a token of the user can take a free device id.
 //!
-//! - **Signatures or tokens.** The first device of an account decides how all of them authenticate. That stays
-//!   when the devices remove themselves, because a stolen token can remove a device that uses tokens. It ends
-//!   when an operator removes the last device, or the account system approves an account key reset of an account
-//!   without devices. Only devices that sign can have a device list.
-//! - **In charge** of an account are its [listed](crate::command::DeviceList::has) devices; without a device
-//!   list, it is the oldest device. What a thief adds with a token is never in charge while a device of the
-//!   user is, and those in charge can remove it.
+//! - **Signatures or tokens.** The first device of an account decides how all of them authenticate. This choice remains
+//!   when the devices remove themselves, because a stolen token can remove a device that uses tokens. The choice is
+//!   cleared when an operator removes the last device, or the account system approves an account key reset of an
+//!   account without devices. Only devices that sign can have a device list.
+//! - **Devices in charge.** The [listed](crate::command::DeviceList::has) devices are in charge of an account; without
+//!   a device list, the oldest device is. A device that an attacker adds with a stolen token is never in charge while
+//!   one of the user's own devices is, and the devices in charge can remove it.
 //! - **Objections.** A listed device can remove any device that is about to reset the account key, even a listed one.
 //!   That needs no token, because whoever has taken over the user's login may have ended all sessions.
 //!
@@ -53,22 +53,21 @@ impl<S: StateRead> Machine<'_, S> {
         if !chooses_authentication(by, account) {
             check_authentication(account, wanted)?;
         }
-        let key = follows.map_or(new_key, |device| &device.authentication_key);
+        let expected_key = follows.map_or(new_key, |device| &device.authentication_key);
         let signed_with = by.signer.as_ref().map_or(&[][..], |signer| &signer.key.0);
-        if signed_with != key.0 {
+        if signed_with != expected_key.0 {
             return Err(Refusal::SignerMismatch.into());
         }
-        // The public keys of a device that is gone, with their signatures, are known to everybody. A device
-        // that could take on both keys without holding either would be listed in its place.
-        if wanted == Authentication::Signatures
-            && follows.is_some_and(|old| {
-                old.authentication_key != *new_key
-                    && old.info.identity_key != command.info.identity_key
-            })
-        {
+        // The public keys of a removed device and their signatures are public. If a registration could change both keys
+        // at once, a device could copy them without holding either private key, and would count as listed.
+        let changes_both_keys = follows.is_some_and(|old| {
+            old.authentication_key != *new_key && old.info.identity_key != command.info.identity_key
+        });
+        if wanted == Authentication::Signatures && changes_both_keys {
             return Err(Refusal::BothKeysChanged.into());
         }
-        // Otherwise the device of a thief could use up the user's registration ids long after the theft.
+        // Only a device in charge may register without a token. Otherwise an attacker's device could use up the user's
+        // registration ids long after the theft.
         if by.token == Token::Missing && !self.is_by_device_in_charge(user, account, by)? {
             return Err(Refusal::TokenRequired.into());
         }

@@ -81,7 +81,7 @@ impl<S: StateRead> Machine<'_, S> {
         Ok(Outcome::SplitAdvanced(self.meta.ownership))
     }
 
-    /// Refuses all but the next users of the split that has created this shard.
+    /// Refuses `range` unless it is the next range of users in the split that created this shard.
     fn check_next_range(&self, range: HashRange) -> Result<(), Refusal> {
         // A late duplicate would move the cursors of pools back.
         if range.start != self.meta.to_adopt.start {
@@ -94,7 +94,7 @@ impl<S: StateRead> Machine<'_, S> {
         Ok(())
     }
 
-    /// How much has arrived of the source's state at `index`. Parts of different states must not mix, because retries
+    /// The progress of ingesting the source's state at `index`. Parts of different states must not mix, because retries
     /// expire between them. So a newer state starts again, and an older one is refused.
     fn progress_of(&self, index: LogIndex) -> Result<IngestProgress, Refusal> {
         match self.meta.ingest {

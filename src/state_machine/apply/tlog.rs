@@ -4,16 +4,17 @@
 //! first shard repeats these steps, and after a failure the next leader begins again:
 //!
 //! 1. It reads the log's step counter, and then the queues with the newest lists.
-//! 2. [`TlogStep::Sequence`] makes entries of the lists that the log lacks. It needs that value of the counter and
-//!    increments it, even if it adds nothing. So lists are sequenced in the order in which they were read, and a
-//!    stalled leader cannot take the log back to an older one.
+//! 2. [`TlogStep::Sequence`] makes entries of the lists that the log lacks. The step is refused unless the counter
+//!    still has the value from step 1. It increments the counter, even if it adds no entry. So lists are sequenced in
+//!    the order in which they were read, and a stalled leader cannot take the log back to an older one.
 //! 3. [`TlogStep::Dequeue`] removes what was read from each queue. A change moves its user to the end of the queue, so
 //!    a list that has changed since step 1 stays in it.
-//! 4. It has the new head cosigned, and [`TlogStep::Publish`] stores it. Nothing is sequenced until then, so the next
-//!    leader signs the same head, and witnesses never see a fork.
+//! 4. The leader asks the witnesses to cosign the new head, and [`TlogStep::Publish`] stores it. Nothing is sequenced
+//!    until then, so the next leader signs the same head, and witnesses never see a fork.
 //!
-//! The tree only grows, so it takes the entries in step 2 and still proves all that is published. The map changes in place,
-//! so it takes them in step 4. No read has to compute an entry, however long the witnesses take.
+//! The Merkle tree is append-only, so the entries are added to it in step 2, and it can still prove everything that is
+//! published. The map is updated in place, so the entries are added to it only in step 4. This way, no read has to
+//! compute an entry, however long the witnesses take.
 
 use std::collections::BTreeMap;
 
@@ -90,12 +91,14 @@ impl<S: StateRead> Machine<'_, S> {
         if step != tlog.step || tlog.unpublished > 0 || lists.len() > TLOG_BATCH_MAX {
             return Err(Refusal::TlogMoved.into());
         }
-        if tlog.vrf_key != *vrf_key && tlog.vrf_key != Hash::default() {
+        let has_vrf_key = tlog.vrf_key != Hash::default();
+        if has_vrf_key && tlog.vrf_key != *vrf_key {
             return Err(Refusal::TlogSecretMismatch.into());
         }
         tlog.vrf_key = *vrf_key;
         tlog.step = step + 1;
-        // The users may all be in other shards, but a restore must not continue their log in a new epoch.
+        // Mark this shard as used even if all the users are in other shards: a restore must not continue their log in a
+        // new epoch.
         self.meta.is_used |= !lists.is_empty();
         let mut new = Vec::new();
         for list in newest_of_each_user(lists) {
@@ -105,7 +108,7 @@ impl<S: StateRead> Machine<'_, S> {
             if logged.listed != list.version.listed || is_empty {
                 new.push(list.clone());
             } else if logged != list.version {
-                // A reset has led back to what the log says already, which needs no entry.
+                // After a reset, the user's list is again the one in the log, so no new entry is needed.
                 self.records.write(&key, &list.version);
             }
         }
@@ -169,7 +172,8 @@ fn queued_user<S: StateRead>(
     Ok(Some(user.ok_or_else(|| missing(Kind::QueuedName))?))
 }
 
-/// The queues are not read at the same moment, so a user who moves to another shard can be in two of them.
+/// Keeps only the newest list of each user. The queues are not read at the same moment, so a user who moves to another
+/// shard can be in two of them.
 fn newest_of_each_user(lists: &[TlogList]) -> impl Iterator<Item = &TlogList> {
     let mut oldest_first = Vec::from_iter(lists);
     oldest_first.sort_by_key(|list| list.version.position());
@@ -213,15 +217,15 @@ struct DraftMap<'a, 'b, S> {
 impl<S: StateRead> Branches for DraftMap<'_, '_, S> {
     type Error = ApplyFault;
 
-    fn branch(&mut self, place: &BranchPosition) -> Result<Option<Branch>, ApplyFault> {
-        match self.changed.get(place) {
+    fn branch(&mut self, position: &BranchPosition) -> Result<Option<Branch>, ApplyFault> {
+        match self.changed.get(position) {
             Some(branch) => Ok(Some(*branch)),
-            None => self.records.branch(place),
+            None => self.records.branch(position),
         }
     }
 
-    fn set_branch(&mut self, place: &BranchPosition, branch: &Branch) -> Result<(), ApplyFault> {
-        self.changed.insert(*place, *branch);
+    fn set_branch(&mut self, position: &BranchPosition, branch: &Branch) -> Result<(), ApplyFault> {
+        self.changed.insert(*position, *branch);
         Ok(())
     }
 }
@@ -229,12 +233,12 @@ impl<S: StateRead> Branches for DraftMap<'_, '_, S> {
 impl<S: StateRead> Branches for Overlay<'_, S> {
     type Error = ApplyFault;
 
-    fn branch(&mut self, place: &BranchPosition) -> Result<Option<Branch>, ApplyFault> {
-        self.read(&TlogMapKey(*place))
+    fn branch(&mut self, position: &BranchPosition) -> Result<Option<Branch>, ApplyFault> {
+        self.read(&TlogMapKey(*position))
     }
 
-    fn set_branch(&mut self, place: &BranchPosition, branch: &Branch) -> Result<(), ApplyFault> {
-        self.write(&TlogMapKey(*place), branch);
+    fn set_branch(&mut self, position: &BranchPosition, branch: &Branch) -> Result<(), ApplyFault> {
+        self.write(&TlogMapKey(*position), branch);
         Ok(())
     }
 }

@@ -1,11 +1,13 @@
 //! Refuses prekey ids that would name two keys, or under which a used key could come back.
 //!
-//! Ids have no order here, because apps begin to count anywhere and wrap at 2^24. Each kind of each device has its
-//! own. libsignal keeps last-resort and one-time KEM prekeys in one store, so they share their ids.
+//! Ids have no order here, because apps start counting at any value and wrap at 2^24. Each device has a separate id
+//! space for each kind of prekey. libsignal keeps last-resort and one-time KEM prekeys in one store, so they share
+//! their ids.
 //!
 //! A key is recognized by its hash (`used_keys`), but only the last hashes of a user are stored. Ids fit into a few
 //! ranges, so they are all stored. That gives the rule: **an id is accepted again only while the hashes of all keys
-//! that had it are stored.** So whichever upload is repeated, and however late, its hashes or its ids refuse it.
+//! that had it are stored.** So a replayed upload is always refused, however late it arrives: either by its hashes or
+//! by its ids.
 //!
 //! Within one registration, an id must also not mean two keys to the device. So it is accepted again only after the
 //! device's counter has wrapped, and if no stored prekey has it.
@@ -38,7 +40,7 @@ pub(super) struct Uploader<'a> {
     pub(super) former: &'a FormerDevices,
     pub(super) device: DeviceId,
     pub(super) record: &'a Device,
-    /// The entry with the pools that stay; none if the write leaves no key of this kind in them.
+    /// The device's entry with its current pools. `None` if the write discards all existing keys of this kind.
     pub(super) pools: Option<&'a DeviceEntry>,
 }
 

@@ -1,5 +1,5 @@
-//! Recognises public keys that were uploaded before, by the hashes of the user's last ones. `used_ids` covers the
-//! older ones.
+//! Recognises public keys that were uploaded before, by storing the hashes of each user's most recent keys. For older
+//! keys, `used_ids` refuses their ids instead.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +22,7 @@ use crate::{
     state::StateRead,
 };
 
-/// A public key that a write brings.
+/// A public key in an upload or a registration.
 pub(super) struct NewKey {
     item: PreKeyRef,
     /// None for a signed prekey, whose id is of another type.
@@ -83,13 +83,13 @@ impl<S: StateRead> Machine<'_, S> {
             let first = sought.partition_point(|(other, _)| *other < tag);
             sought.get(first).filter(|(other, _)| *other == tag).map(|(_, position)| *position)
         };
-        // The hashes of these may be gone by now.
+        // The device's current reusable keys are compared directly, because their stored hashes may have been dropped.
         found.extend(current.into_iter().flat_map(reusable).filter_map(find));
         for number in self.first_chunk(account)..=account.keys_uploaded / self.bounds.used_keys {
             let used = self.records.read(&UsedKeysKey(user, number))?.unwrap_or_default();
             found.extend(used.0.into_iter().filter_map(find));
         }
-        found.extend(self.of_erased_user(user, keys)?);
+        found.extend(self.positions_of_erased_keys(user, keys)?);
         found.sort_unstable();
         found.dedup();
         let Some(&first) = found.first() else { return Ok(()) };
@@ -98,7 +98,11 @@ impl<S: StateRead> Machine<'_, S> {
     }
 
     /// The positions of those `keys` that an erased owner of the name had.
-    fn of_erased_user(&mut self, user: &UserId, keys: &[NewKey]) -> Result<Vec<usize>, ApplyFault> {
+    fn positions_of_erased_keys(
+        &mut self,
+        user: &UserId,
+        keys: &[NewKey],
+    ) -> Result<Vec<usize>, ApplyFault> {
         let Some(erased) = self.erased(user)? else { return Ok(Vec::new()) };
         let erased: BTreeSet<_> = erased.prekeys.iter().collect();
         let is_erased = |tag| erased.contains(&digest::erased_key(user, tag));
@@ -178,7 +182,7 @@ fn tag(kind: PreKeyKind, key: &OneTimePreKey) -> KeyTag {
 /// again.
 fn init_key(message: &[u8]) -> &[u8] {
     // MLSMessage and KeyPackage begin with four numbers of two bytes. The length of the key has one byte, or
-    // two if the first one has bit 6 (RFC 9420, section 2.1.2).
+    // two if bit 6 of the first byte is set (RFC 9420, section 2.1.2).
     let found = match message.get(8..) {
         Some([length, rest @ ..]) if length >> 6 == 0 => rest.get(..usize::from(*length)),
         Some([high, low, rest @ ..]) if high >> 6 == 1 => {

@@ -1,8 +1,8 @@
 //! The content of a log entry: a [`Batch`] of at most [`BATCH_COMMANDS_MAX`] commands and
 //! [`ENTRY_MAX_BYTES`] bytes.
 //!
-//! Only [`Commands`] can be encoded. They are measured when they are put together, which is while a
-//! client can still be refused, so encoding an entry cannot fail and every replica can decode it.
+//! Only [`Commands`] can be encoded. Their size is checked when they are collected, while the client's request can
+//! still be refused. So encoding an entry cannot fail and every replica can decode it.
 
 use oncekey_types::{
     TimestampMs,

@@ -31,7 +31,7 @@ pub(crate) struct Account {
     pub(crate) list: Option<Seq>,
     /// How often the account key has been removed or replaced.
     pub(crate) resets: u32,
-    /// The user's number in this shard's queue for the transparency log, while the log may lack the newest list.
+    /// The user's position in this shard's queue for the transparency log, while the log may lack the newest list.
     pub(crate) tlog_number: Option<u64>,
     /// The number of the idempotency record with the last fetch that took a key. It may have been deleted.
     pub(crate) last_fetch: Option<u64>,
@@ -52,7 +52,7 @@ pub(crate) struct Account {
     pub(crate) overflow_full_at: Option<TimestampMs>,
 }
 
-/// How a device proves who it is. Ordinals are stable, never reuse.
+/// How a device proves who it is. The variants are persisted: never reorder or reuse them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Authentication {
     Signatures,

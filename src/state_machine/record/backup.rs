@@ -86,8 +86,8 @@ pub(crate) fn parse(key: &[u8], value: &[u8]) -> Option<BackupRecord> {
     }
 }
 
-/// The value of a record as a backup has it: without what a restore does not use. So a backup does not show who has
-/// fetched whose keys, and has no trace of an erased caller.
+/// Strips the callers' token buckets from an account, because a restore does not need them. So a backup does not show
+/// who has fetched whose keys, and has no trace of an erased caller.
 pub(crate) fn reduced(key: &[u8], value: Vec<u8>) -> Result<Vec<u8>, CorruptRecord> {
     if Kind::of(key) != Some(Kind::Account) {
         return Ok(value);

@@ -31,7 +31,7 @@ pub(crate) struct Device {
     pub(crate) signed_prekey_accepted: TimestampMs,
     pub(crate) registration_tag: WriteTag,
     pub(crate) registration_answer: PoolState,
-    /// Answer to the write with the current signed prekey.
+    /// The response to the write that uploaded the current signed prekey, kept for retries.
     pub(crate) signed_prekey_answer: PoolState,
     /// The last write with one-time prekeys.
     pub(crate) upload: Option<Upload>,
@@ -63,7 +63,8 @@ impl Device {
     }
 }
 
-/// What a registration has uploaded of one kind. No fetch needs it, so it is not beside the cursor of the pool.
+/// The history of a registration's uploads of one kind. Fetches do not need it, so it is not stored in the account with
+/// the pool's cursor.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct History {
     pub(crate) ids: UsedIds,

@@ -1,8 +1,8 @@
 //! What remains of erased users, so that no old request brings back one of them or one of their keys.
 //!
-//! The record has no name. Its key is the 32-bit hash that places a user in a shard, so it moves in splits like the
-//! records of other users. Names with the same hash share it, which does no harm: its numbers are only lower bounds,
-//! and each of its hashes fits only one name.
+//! The record contains no user name. Its key is the 32-bit hash that places a user in a shard, so it moves in splits
+//! like the records of other users. Names with the same hash share it, which does no harm: its numbers are only lower
+//! bounds, and each of its hashes matches only one name.
 
 use oncekey_types::{
     RegistrationId, UserHash, UserId,
@@ -17,7 +17,7 @@ pub(crate) struct ErasedKey(pub(crate) UserHash);
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Erased {
-    /// For each name, the key of a hash and that hash of the name.
+    /// For each name, a random hash key and the hash of the name under that key.
     names: Newest<(ErasedTag, ErasedTag), ERASED_KEYS_MAX>,
     /// The idempotency keys of the erasures, so that a retry does not erase the next owner.
     pub(crate) erasures: Newest<ErasedTag, ERASURES_REMEMBERED_MAX>,
@@ -25,8 +25,8 @@ pub(crate) struct Erased {
     pub(crate) identities: Newest<ErasedTag, ERASED_KEYS_MAX>,
     /// The last prekeys.
     pub(crate) prekeys: Newest<ErasedTag, ERASED_KEYS_MAX>,
-    /// The first registration id of the name's next owner. Writes name their registration, so none of the erased user
-    /// fits a device of the next owner. `None` when all ids are used up.
+    /// The first registration id of the name's next owner. Writes name their registration, so a late write of the
+    /// erased user cannot match a device of the next owner. `None` when all ids are used up.
     pub(crate) next_registration: Option<RegistrationId>,
     /// The [`resets`](super::account::Account::resets) of the next owner. They differ from those of every list of the
     /// erased user, so that no proof of such a list is sent with the next owner's.

@@ -9,11 +9,11 @@ use super::{
 };
 use crate::digest::{self, InstallationTag, KeyTag, OwnerTag};
 
-/// The most ids of one kind that outlast the registrations of a device that uses tokens. Signal's apps have ids below
-/// 2^24, so a thief cannot use up more than half of theirs.
+/// The maximum number of used ids of one kind that are remembered after a registration has ended, if the device uses
+/// tokens. Signal's apps use ids below 2^24, so an attacker with a stolen token cannot use up more than half of them.
 const TOKEN_DEVICE_IDS_MAX: u64 = 1 << 23;
 /// The highest `seq` that is remembered for such a device. Microseconds since 1970 are below it, and JavaScript can
-/// count on from it.
+/// still represent the numbers that follow it.
 const TOKEN_DEVICE_SEQ_MAX: Seq = Seq(1 << 52);
 
 pub(crate) struct FormerDevicesKey<'a>(pub(crate) &'a UserId);
@@ -26,7 +26,7 @@ pub(crate) struct FormerDevices {
     ids: Vec<(OwnerTag, UsedIds)>,
     /// A bit for each device id, modulo 128. Unlike the lists, it never loses a device.
     device_ids: u128,
-    /// Their identity keys, which an erasure of the user bars from the name.
+    /// Their identity keys, which can never be used with this name again if the user is erased.
     pub(crate) identities: Vec<KeyTag>,
 }
 
@@ -47,7 +47,8 @@ impl FormerDevices {
     /// Remembers a registration that ends.
     ///
     /// With a stolen token, a thief can write under the keys of a device that uses tokens, and use up its ids and
-    /// sequence numbers. So such amounts are forgotten, and only the hashes of used keys protect.
+    /// sequence numbers. So an implausibly high `seq` or number of ids is not remembered. Then only the hashes of used
+    /// keys protect against reuse.
     pub(crate) fn remember(&mut self, device: DeviceId, record: &Device) {
         self.device_ids |= bit(device);
         let signs = Authentication::of(&record.authentication_key) == Authentication::Signatures;

@@ -20,7 +20,8 @@ pub(crate) struct IngestProgress {
 /// The number of a part.
 pub(crate) struct PendingIngestKey(pub(crate) u64);
 
-/// What a part leaves to do. Nothing may enter the shard's two queues before the shard owns its users.
+/// The work that is deferred until the last part has arrived. Nothing may enter the shard's two queues before the shard
+/// owns its users.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct PendingIngest {
     pub(crate) retries: Vec<Retry>,

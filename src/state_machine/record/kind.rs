@@ -2,7 +2,7 @@
 
 use core::fmt;
 
-/// Kind of a record: the first byte of its key. Stable, never reuse.
+/// Kind of a record: the first byte of its key. The numbers are persisted: never change or reuse them.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[repr(u8)]
 pub enum Kind {

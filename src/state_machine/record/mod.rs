@@ -72,7 +72,7 @@ impl Kind {
             Self::Tlog => check::<tlog::Tlog>(key, value, |_| Some(())),
             Self::TlogEntry => check::<Entry>(key, value, |key| key.number().map(drop)),
             Self::TlogTree => check::<Hash>(key, value, tlog::read_subtree),
-            Self::TlogMap => check::<Branch>(key, value, tlog::read_place),
+            Self::TlogMap => check::<Branch>(key, value, tlog::read_branch_position),
             Self::TlogListed => check::<ListVersion>(key, value, tlog::read_label),
             Self::CallerOverflow => {
                 check::<callers::CallerOverflow>(key, value, |key| key.user().map(drop))

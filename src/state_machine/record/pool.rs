@@ -39,7 +39,7 @@ pub(crate) struct Cursor {
     pub(crate) head: u64,
     /// Position of the next key to be uploaded.
     pub(crate) tail: u64,
-    /// The log time at which the bucket that limits fetches from this pool is full again. An upload fills it.
+    /// The log time at which the bucket that limits fetches from this pool is full again. An upload refills the bucket.
     pub(crate) full_at: TimestampMs,
     /// How many of the last keys go only to identified callers. An upload sets it; see `apply::limit`.
     pub(crate) reserved: u32,
@@ -63,7 +63,7 @@ impl Cursor {
 }
 
 pub(crate) struct PreKeyChunkKey {
-    /// Not the name, because an idempotency record must find the chunks that expire with it.
+    /// A tag instead of the name, because an idempotency record must find the chunks that expire with it.
     pub(crate) user: UserTag,
     pub(crate) registration: RegistrationId,
     pub(crate) kind: PreKeyKind,

@@ -1,5 +1,6 @@
-//! The transparency log; see [`oncekey_tlog`]. Every shard has a queue, and only the first has the other records.
-//! They are not in backups: a restored cluster starts a new log.
+//! The records of the key transparency log; see [`oncekey_tlog`]. Every shard queues the users whose device lists still
+//! have to be logged. Only the first shard stores the log itself. These records are not in backups: a restored cluster
+//! starts a new log.
 
 use oncekey_tlog::{
     Entry, Hash,
@@ -12,8 +13,8 @@ use serde::{Deserialize, Serialize};
 use super::{BincodeValue, Key, KeyReader, KeyWriter, Kind};
 use crate::command::{ListVersion, TlogList};
 
-/// Numbers of the users whose newest device list the log may lack, from `start` to before `end`. A user who
-/// moves to the end leaves a number without a record.
+/// The queue positions `start..end` of the users whose newest device list may not be in the log yet. A user who is
+/// queued again moves to the end, and leaves a gap at the old position.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct TlogQueue {
     pub(crate) start: u64,
@@ -38,10 +39,10 @@ impl Key for TlogQueueKey {
     }
 }
 
-/// The hash of a user, and the user's number in the queue.
+/// The hash of a user, and the user's position in the queue.
 ///
-/// The name is not in the queue itself, because that stays behind in a split. A cluster without a transparency log
-/// never empties it, so it would keep the name of a user who is erased in another shard.
+/// The name is stored apart from the queue, because the queue stays in the old shard after a split. Without a
+/// transparency log the queue is never drained, so it would keep the name of a user who is erased in the new shard.
 pub(crate) struct QueuedNameKey(pub(crate) UserHash, pub(crate) u64);
 
 impl BincodeValue for UserId {
@@ -63,7 +64,8 @@ pub(crate) struct TlogKey;
 pub(crate) struct Tlog {
     /// The VRF public key. With another one, each user would get a second label.
     pub(crate) vrf_key: Hash,
-    /// How often lists were sequenced, even if the log had them all.
+    /// The number of batches sequenced so far, including those that added no entry. A batch must carry the current
+    /// value, so a stale one is refused.
     pub(crate) step: u64,
     /// Number of published entries.
     pub(crate) size: u64,
@@ -150,7 +152,7 @@ impl Key for TlogMapKey {
     }
 }
 
-/// The label of a user, for what the commitment in the map opens to.
+/// Maps a user's label to the device list version that the map commits to.
 pub(crate) struct TlogListedKey(pub(crate) Hash);
 
 impl BincodeValue for ListVersion {
@@ -170,10 +172,11 @@ pub(super) fn read_subtree(key: &mut KeyReader<'_>) -> Option<()> {
     key.number().map(drop)
 }
 
-pub(super) fn read_place(key: &mut KeyReader<'_>) -> Option<()> {
-    key.take(33).map(drop)
+pub(super) fn read_branch_position(key: &mut KeyReader<'_>) -> Option<()> {
+    const DEPTH_BYTES: usize = 1;
+    key.take(DEPTH_BYTES + size_of::<Hash>()).map(drop)
 }
 
 pub(super) fn read_label(key: &mut KeyReader<'_>) -> Option<()> {
-    key.take(32).map(drop)
+    key.take(size_of::<Hash>()).map(drop)
 }

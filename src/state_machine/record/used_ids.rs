@@ -32,7 +32,7 @@ impl UsedIds {
         self.ranges.iter().map(|&(first, last)| u64::from(last.saturating_sub(first)) + 1).sum()
     }
 
-    /// The lowest id at or above `from` that `room` unused ids follow.
+    /// The lowest id at or above `from` that is followed by `room` unused ids.
     pub(crate) fn before_gap(&self, from: OneTimePreKeyId, room: u32) -> OneTimePreKeyId {
         let pass = |at: u32, &(first, last): &(u32, u32)| {
             if first <= at.saturating_add(room) { at.max(last) } else { at }
@@ -52,7 +52,7 @@ impl UsedIds {
         self.join_ranges();
     }
 
-    /// Joins the ranges that touch. If too many are left, it gives up the smallest gaps.
+    /// Joins the ranges that touch. If too many are left, it also joins those with the smallest gaps between them.
     fn join_ranges(&mut self) {
         self.ranges.sort_unstable();
         self.ranges.dedup_by(|next, kept| {

@@ -4,7 +4,7 @@
 pub(super) const HEADER: &[u8] = b"\x00header";
 
 /// A number that orders the snapshots of a shard by the time of their installation. Their generations do not, because
-/// two snapshots can be on their way at once.
+/// two snapshots can be received concurrently.
 pub(super) const INSTALLED: &[u8] = b"\x00installed";
 
 const RECORD_PREFIX: u8 = 1;

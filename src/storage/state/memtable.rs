@@ -14,12 +14,12 @@ use super::Change;
 /// Flush threshold, divided equally among the open shards. The membership group counts as one, so a single data
 /// shard gets half.
 ///
-/// It is random, so that the replicas of a shard do not all flush at the same entry: the others are a quorum while
-/// one disk is busy.
+/// It is random, so that the replicas of a shard do not all flush at the same entry: the others still form a quorum
+/// while one disk is busy.
 const FLUSH_BYTES: Range<usize> = (32 << 20)..(48 << 20);
 /// Size at which commits wait for a flush, divided in the same way.
 const WRITE_STALL_BYTES: usize = 64 << 20;
-/// With more shards than this, their memtables get no smaller.
+/// The thresholds are divided by at most this number, however many shards are open.
 const DIVISOR_MAX: usize = 10;
 
 /// Writes and deletes that are not flushed yet.

@@ -3,8 +3,8 @@
 //! A commit goes to the active memtable, and from there to the engine with the next flush. A read
 //! tries the memtables, then the [`RecordCache`], then the engine.
 //!
-//! The cache is never out of date: a reader inserts a record only while it holds `current`, when
-//! there are no commits, and a flush updates the cache before its memtable is dropped.
+//! The cache is never out of date: a reader inserts a record only while it holds the `current` lock, which blocks
+//! commits, and a flush updates the cache before its memtable is dropped.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -76,8 +76,8 @@ impl ShardStore {
         self.shard.read_unfair().memtables.is_flush_due(self.shard.open_shards())
     }
 
-    /// Writes all commits to the engine. Blocks, but not other commits. After an error the shard can
-    /// only be read, until a snapshot is installed.
+    /// Writes all commits to the engine. Blocks the calling thread, but other commits can go on. After an error the
+    /// shard can only be read, until a snapshot is installed.
     pub fn flush(&self) -> Result<(), EngineError> {
         self.shard.flush()
     }
@@ -273,7 +273,7 @@ pub(super) struct Shard {
     flushing: Mutex<Result<(), EngineError>>,
     /// Not locked while a flush writes to the engine.
     current: RwLock<Current>,
-    /// Generations that are not deleted yet, and that are not current after a crash either.
+    /// Generations that wait to be deleted. None of them would become current again after a crash.
     outdated: Mutex<Vec<Arc<Generation>>>,
     /// See [`Recovered::damaged`].
     damaged: Mutex<Vec<(KeyspaceId, EngineError)>>,

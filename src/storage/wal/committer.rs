@@ -65,7 +65,7 @@ impl Spares {
     }
 }
 
-/// A record to be written; entries have a ticket.
+/// A record to be written. Only a Raft entry has a ticket.
 struct Item {
     group: ShardId,
     record: Record,
@@ -242,7 +242,7 @@ impl Committer {
     fn roll(&mut self, length: u64) -> Result<(), WalFault> {
         let header = SegmentHeader {
             segment: self.active.id + 1,
-            // The seal has `self.sequence`.
+            // The seal of the current segment takes the number `self.sequence`.
             first_sequence: self.sequence + 1,
             capacity: 0,
             checkpoint: self.groups.clone(),
@@ -357,9 +357,9 @@ pub(super) fn begin_segment(
 fn push_items(group: ShardId, request: Request, ticket: Option<Ticket>, items: &mut Vec<Item>) {
     match request {
         Request::Append { first_index, entries } => {
-            for (place, payload) in (0..).zip(entries) {
-                let record = Record::Entry { index: first_index + place, payload };
-                let ticket = ticket.map(|ticket| ticket.after(place));
+            for (offset, payload) in (0..).zip(entries) {
+                let record = Record::Entry { index: first_index + offset, payload };
+                let ticket = ticket.map(|ticket| ticket.after(offset));
                 items.push(Item { group, record, ticket });
             }
         }

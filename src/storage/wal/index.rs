@@ -55,8 +55,8 @@ pub(super) struct Index {
 #[derive(Default)]
 struct Group {
     state: GroupState,
-    /// During recovery: the number of first entries that a checkpoint mentions and that were not
-    /// found yet.
+    /// During recovery: how many entries at the start of the log a checkpoint mentions, but no segment has supplied
+    /// yet.
     unseen: u64,
     /// One slot for each of the other entries.
     slots: VecDeque<Slot>,

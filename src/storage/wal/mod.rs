@@ -139,22 +139,22 @@ impl Wal {
         self.inner.shared.save_committed(group, committed);
     }
 
-    /// Deletes the group's entries starting at `from_index`. Readers no longer see them at once.
+    /// Deletes the group's entries starting at `from_index`. They disappear for readers immediately.
     pub fn truncate(&self, group: ShardId, from_index: u64, done: Option<Done>) {
         let record = Record::Truncate { from: from_index };
         self.inner.shared.submit(group, Request::Record(record), done);
     }
 
     /// Deletes the group's entries up to and including `upto_index` and stores `marker`. After a
-    /// snapshot `upto_index` may be beyond the last entry. Readers no longer see the entries at
-    /// once. A purge below an earlier one has no effect.
+    /// snapshot `upto_index` may be beyond the last entry. The entries disappear for readers immediately. A purge below
+    /// an earlier one has no effect.
     pub fn purge(&self, group: ShardId, upto_index: u64, marker: Bytes, done: Option<Done>) {
         let record = Record::Purge { upto: upto_index, marker };
         self.inner.shared.submit(group, Request::Record(record), done);
     }
 
-    /// Starts a new segment and deletes the files without existing entries, so that nothing is left on disk of
-    /// what was purged. Use it when purged entries must not stay on disk until their segment is full.
+    /// Starts a new segment and deletes the files that have no live entries, so that no purged data remains on disk.
+    /// Use it when purged entries must not stay on disk until their segment is full.
     pub fn erase_purged(&self, done: Done) {
         self.inner.shared.erase_purged(done);
     }
@@ -282,7 +282,8 @@ impl Inner {
                 }
             }
             Worker::Caller(committer) => {
-                // Locked if the last handle is dropped in a `Done`; `work` completes then.
+                // The committer is already locked if the last handle is dropped inside a `Done`. Then `work` finishes
+                // the shutdown.
                 if let Some(mut committer) = committer.try_lock() {
                     while committer.step(Some(Duration::ZERO)) {}
                 }

@@ -11,12 +11,13 @@ pub struct WalOptions {
     pub spare_segments: usize,
     /// Cache size for payloads of recent entries.
     pub cache_bytes: usize,
-    /// Size of the queue; beyond, callers wait for the committer.
+    /// The maximum size of the queue. When it is full, callers wait for the committer.
     pub queue_bytes: usize,
     /// Idle time after which the log writes a mark: an empty batch that proves that the last batch
     /// was synced. With `None` it does so only when it is opened or shut down.
     pub idle_mark_ms: Option<u64>,
-    /// A [`progress`](super::WalStats::progress) that the log is known to have reached. With less, it refuses to open.
+    /// A [`progress`](super::WalStats::progress) that the log is known to have reached. If recovery finds less, data
+    /// was lost, and the log refuses to open.
     pub known_progress: u64,
 }
 

@@ -28,7 +28,7 @@ pub(super) const ALIGNMENT: usize = 8;
 
 const BATCH_MAGIC: [u8; 4] = *b"OKB1";
 
-/// Kind of a batch. Persisted ordinals: stable, never reuse.
+/// Kind of a batch. The numbers are persisted: never change or reuse them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum BatchKind {
     /// Has records that callers wait for.
@@ -104,7 +104,7 @@ pub(super) enum Record {
 }
 
 impl Record {
-    /// Persisted ordinals: stable, never reuse.
+    /// The numbers are persisted: never change or reuse them.
     fn parts(&self) -> (u8, u64, &[u8]) {
         match self {
             Self::Entry { index, payload } => (1, *index, payload),

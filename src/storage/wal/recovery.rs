@@ -1,7 +1,7 @@
 //! Recovery: replays the log when it is opened.
 //!
 //! Recovery finds everything that was acknowledged, or opening fails with [`WalFault::Damaged`].
-//! Of what was not acknowledged, it finds at most the last batch, and then all of it.
+//! It may also find the last batch although that was not acknowledged, but never only a part of it.
 //!
 //! **Torn write or damage?** The committer writes a batch only after it has synced the previous
 //! one, and acknowledges requests only after the sync of their batch. So a power cut can only tear
@@ -34,7 +34,7 @@ use super::segments::Segments;
 use super::{WalFault, WalOptions};
 use crate::disk::{Disk, DiskFile};
 
-/// Higher sequence numbers are damage: no log writes so many batches.
+/// A higher sequence number indicates corruption: no log writes so many batches.
 const SEQUENCE_MAX: u64 = 1 << 63;
 
 /// The result of recovery.
@@ -175,7 +175,7 @@ impl Replay<'_> {
         Ok(Loaded { id, file, content })
     }
 
-    /// Replays one segment. Returns it if it has no seal.
+    /// Replays one segment. If it has no seal, returns it as the active segment.
     fn replay_segment(&mut self, loaded: Loaded) -> Result<Option<Active>, WalFault> {
         let Loaded { id, file, content } = loaded;
         let (header, mut position) = match SegmentHeader::decode(&content, id) {

@@ -1,5 +1,5 @@
-//! The segment files in use, and the groups with entries in each. Reflects only durable records, so
-//! that a segment without entries is not needed after a crash either.
+//! The segment files in use, and the groups with entries in each. Only durable records are tracked, so a segment that
+//! has no entries here is not needed after a crash either.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

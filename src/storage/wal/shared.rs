@@ -48,7 +48,7 @@ pub(super) struct Work {
     pub(super) committed: BTreeMap<ShardId, Bytes>,
     /// Callers that wait for purged entries to be erased, which happens after the jobs are written.
     pub(super) erasing: Vec<Done>,
-    /// Whether this is the last work.
+    /// Whether the log closes after this work.
     pub(super) is_closing: bool,
 }
 

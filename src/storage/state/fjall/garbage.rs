@@ -2,12 +2,12 @@
 //!
 //! A collection first reads all pointers of the tree, and so learns how much of each file is in use. Then it rewrites
 //! the files with much garbage, worst first: it copies their entries that are in use to the end of the log, and deletes
-//! them. The count only chooses the files. Each entry is looked up again before it is dropped, so writes may go on
+//! them. The first pass only selects the files. Each entry is looked up again before it is dropped, so writes may go on
 //! meanwhile, and nothing about a collection has to survive a crash.
 //!
-//! It works in short steps, which alternate with compactions. It needs the space of one more file, unless a snapshot keeps
-//! the files that it deletes. A full disk would stop the node, so it waits when space is short. The collections of all
-//! trees take turns, so each one also leaves room for the files that the others have begun.
+//! It works in short steps, which alternate with compactions. It needs free space for one extra file, or more if a
+//! snapshot keeps the deleted files alive. A full disk would stop the node, so it waits when space is short. The
+//! collections of all trees take turns, so each one also leaves room for the files that the others have begun.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -18,9 +18,10 @@ use super::value_log::{FILE_BYTES, Scan, ValueFile};
 use crate::disk::DiskSpace;
 use crate::state::EngineError;
 
-/// A file with this share of garbage is rewritten. It is below a half, which is what a split leaves in every file.
+/// A file with this share of garbage is rewritten. The threshold is below 50%, because a split turns half of every file
+/// into garbage.
 const GARBAGE_PERCENT: u64 = 40;
-/// While deleting frees nothing, a collection leaves this share of the disk free.
+/// While a snapshot keeps deleted files alive, a collection leaves this share of the disk free.
 const RESERVED_PERCENT: u64 = 25;
 /// Pointers that one step counts. Tests take more steps.
 const STEP_KEYS: usize = if cfg!(test) { 16 } else { 16_384 };

@@ -191,7 +191,8 @@ impl Store {
 
     /// Copies those of the `entries` that are in use to the end of the value log.
     pub(super) fn relocate(&self, entries: &[Entry]) -> Result<(), EngineError> {
-        // The first pass reads the disk without blocking writers. The second one decides, and finds its blocks cached.
+        // The first pass reads the disk without blocking writers. The second pass checks again under the writer's lock,
+        // and finds the blocks cached.
         let candidates = self.in_use(entries)?;
         let mut writer = self.writer.lock();
         let entries = self.in_use(candidates)?.into_iter();

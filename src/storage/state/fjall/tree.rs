@@ -25,12 +25,12 @@ use crate::state::{EngineError, Record};
 const TABLE_BYTES: u64 = 16 << 20;
 /// With this many runs in level 0, the compactor has fallen behind, and writers compact before they go on.
 const WRITE_STALL_RUNS: usize = 20;
-/// Tables up to this size together are compacted as a whole after a split, which takes seconds.
+/// If all tables together are at most this large, they get a major compaction after a split, which takes seconds.
 const COMPACTED_MAX_BYTES: u64 = 512 << 20;
 /// Garbage is collected whenever this share of a keyspace's bytes has changed. Each collection reads all pointers, so
 /// its cost for each change is the same at any size.
 const CHANGED_PERCENT: u64 = 25;
-/// What a deletion counts as in [`CHANGED_PERCENT`]: about the size of a prekey chunk.
+/// The number of bytes that a deletion counts toward [`CHANGED_PERCENT`]: about the size of a prekey chunk.
 const DELETED_BYTES: u64 = 1024;
 
 /// What all trees of a node share.
@@ -255,7 +255,7 @@ impl Keyspace for Tree {
     }
 
     /// A deleted record takes space until a compaction meets it, and a node without writes never compacts. So this
-    /// drops the tables that have nothing else, and deletes only the other records one by one.
+    /// drops the tables that lie entirely within the range, and deletes only the other records one by one.
     fn delete_range(&self, from: &[u8], to: &[u8]) -> Result<(), EngineError> {
         self.inner.compacting(|lsm| {
             lsm.drop_range(from..to)?;

@@ -76,8 +76,8 @@ impl ValueLog {
     ) -> Result<(Arc<Self>, Appender), EngineError> {
         let dir = tree_dir.join(DIRECTORY);
         fs::create_dir_all(&dir).map_err(EngineError::io(&dir))?;
-        // The last process may have been killed before it synced the rename of a manifest. The one before it may need
-        // files that are deleted here.
+        // The last process may have been killed before it synced the rename of a manifest. Sync it now, because the
+        // previous manifest may need files that are deleted below.
         sync_dir(tree_dir)?;
         let log =
             Arc::new(Self { dir, open_files, files: RwLock::new(ValueFiles(Arc::default())) });
@@ -111,7 +111,8 @@ impl ValueLog {
 
     /// Calls `read`, which reads pointers from the tree and then their values, with the current files.
     ///
-    /// No file disappears meanwhile. But a pointer may lead to one that was added since, and then this tries again.
+    /// No file disappears meanwhile. But a pointer may lead to one that was added since, in which case `read` is called
+    /// again.
     pub(super) fn read<T>(
         &self,
         read: impl Fn(&ValueFiles) -> Result<T, EngineError>,
