@@ -43,8 +43,8 @@
 //!   own, so that they cannot use up those of honest callers at the same address.
 //! - **The async threads also answer the pings of other nodes.** Large jobs run on other threads. Otherwise a burst of
 //!   uploads would make other nodes consider this one dead.
-//! - **A timeout is not a failure.** A write without a result may have been applied. Its problem says so, x sent again,
-//!   finds out.
+//! - **A timeout is not a failure.** A write without a result may have been applied. The error response says so, and a
+//!   retry of the same request returns the outcome.
 //!
 //! # What it leaves out
 //!

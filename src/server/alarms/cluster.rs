@@ -15,7 +15,8 @@ use super::{
 
 /// How many log entries a replica may lag behind its leader.
 const LAG_MAX: u64 = 10_000;
-/// A disk with this much room is not nearly full, however large it is, unless the node's state is larger still.
+/// A disk with this much free space does not count as nearly full, unless the node's state is larger than its free
+/// space.
 const AMPLE_BYTES: u64 = 10 << 30;
 /// The smallest number of voters that survives the loss of one.
 const VOTERS_MIN: usize = 3;
@@ -84,7 +85,7 @@ fn not_a_member(view: &ClusterView) -> Alarm {
     if waits_for_operator { ticket(alarm) } else { alarm }
 }
 
-/// The groups that pass `test`, or none if there are none.
+/// The groups that pass `test`, or `None` if no group does.
 fn groups_where(
     view: &ClusterView,
     test: impl Fn(&GroupView) -> bool,
@@ -131,7 +132,7 @@ fn shards_without_leader(view: &ClusterView) -> Option<Alarm> {
     Some(AlarmKind::ShardWithoutLeader.alarm(summary, detail))
 }
 
-/// One alarm for each region of which no node answers, and one for each other node that does not.
+/// Raises one alarm for each region whose nodes are all down, and one for each other node that is down.
 fn nodes_down(view: &ClusterView) -> Vec<Alarm> {
     let mut nodes_by_region = BTreeMap::<_, Vec<NodeId>>::new();
     for id in view.nodes.keys() {
@@ -222,7 +223,7 @@ fn majority_in_one_failure_domain(view: &ClusterView) -> Vec<Alarm> {
         else {
             continue;
         };
-        // The number of a shard's voters is the operator's choice. The membership group may have fewer than it has.
+        // The number of a shard's voters is the operator's choice. The membership group could shrink to three voters.
         let fewest = if group.shard.is_some() { group.voters.len() } else { PLACES_MIN };
         let advice = if view.could_spread(fewest, domain) {
             "The nodes allow a better placement, so voters should be moving".to_owned()
@@ -240,7 +241,8 @@ fn majority_in_one_failure_domain(view: &ClusterView) -> Vec<Alarm> {
 }
 
 fn voters_outside(view: &ClusterView) -> Option<Alarm> {
-    // With enough nodes inside, the voters are on their way there, unless the cluster would then not survive a region.
+    // If the voting regions have enough nodes, the voters are already moving there, unless the cluster would then not
+    // survive the loss of a region.
     let spreads_enough = view.voting_regions.len() < PLACES_MIN
         || view.could_spread(view.replicas_wanted, FailureDomain::Region);
     if view.candidates().count() >= view.replicas_wanted && spreads_enough {

@@ -1,4 +1,4 @@
-//! The alarms that only this node can know of. It checks them every second and passes them on in its report.
+//! The alarms that only this node can detect. It checks them every second and passes them on in its report.
 //!
 //! Each summary here continues a sentence that begins with the node, such as "node 2".
 
@@ -18,9 +18,10 @@ use crate::{
 };
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
-/// A node may be unready for a shorter time because of an election.
+/// How long a node may be unready without an alarm. An election makes it unready for less than this.
 const UNREADY_MAX: Duration = Duration::from_secs(2);
-/// At most one in so many requests may fail. The share is low, because it may be one of many shards that fails.
+/// The alarm is raised if more than one in this many requests fails. The threshold is low, because only one of many
+/// shards may be failing.
 const FAILURE_SHARE: u64 = 1000;
 /// How long failed requests are reported.
 const FAILURES_REPORTED_FOR: Duration = Duration::from_secs(5);
@@ -103,7 +104,8 @@ impl Watch {
     }
 
     fn not_ready(&mut self, app: &App) -> Option<Alarm> {
-        // These two have alarms of their own, which end at once, while a report is seconds old.
+        // A pending restore and a missing membership have their own alarms. Those clear at once, while this one would
+        // linger for seconds in the node's report.
         let has_other_alarm =
             app.check_restored().is_err() || app.node.status().not_a_member.is_some();
         let reasons = why_not_ready(app);
@@ -151,7 +153,8 @@ impl Watch {
         alarms
     }
 
-    /// Every node keeps the time, but only the leader of the membership reports, because it carries out the splits.
+    /// Every node tracks how long the split has stalled, but only the leader of the membership reports, because it
+    /// carries out the splits.
     fn split_stuck(&mut self, app: &App) -> Option<Alarm> {
         let Some(SplitStatus { shards, running, postponed, .. }) = app.node.split_status() else {
             self.split_progress = None;
@@ -177,9 +180,9 @@ fn transparency_log(app: &App) -> Option<Alarm> {
         "tlog.policy_file is not set".to_owned()
     } else {
         // A round that fails because of an election is repeated after `every`.
-        let patience = PUBLICATION_MAX.min(2 * settings.every + PUBLICATION_MIN);
+        let backlog_age_max = PUBLICATION_MAX.min(2 * settings.every + PUBLICATION_MIN);
         let backlog = app.tlog_backlog.lock().clone();
-        let backlog = backlog.filter(|backlog| backlog.since.elapsed() > patience)?;
+        let backlog = backlog.filter(|backlog| backlog.since.elapsed() > backlog_age_max)?;
         backlog.error.unwrap_or_else(|| "more device lists wait than it can publish".to_owned())
     };
     let detail = format!("{cause}. Strict clients refuse new contacts");

@@ -82,8 +82,8 @@ fn fatal_domains(view: &ClusterView, domain: FailureDomain) -> BTreeSet<Option<S
     fatal
 }
 
-/// The end of a sentence that names the `fatal` places, if they have names. If no placement would do better, there is
-/// no alarm about them, so this is where the operator learns why.
+/// Returns the clause of the summary that lists the `fatal` failure domains, or `None` if none of them has a name. If
+/// no placement would do better, no alarm is raised, so this clause also tells the operator why.
 fn limit(
     view: &ClusterView,
     domain: FailureDomain,

@@ -16,11 +16,12 @@ const SAMPLES_MAX: usize = 16;
 /// No alarm is raised in a node's first minutes, while it catches up and leaders are balanced.
 const SAMPLES_MIN: usize = 6;
 const EVENTS_MIN: u64 = 100;
-/// A bound of the histogram of syncs.
+/// A sync is slow above this duration. It must be a bucket bound of the histogram.
 const SLOW_SYNC_US: u64 = 65_536;
-/// A bound of the histograms of requests: about two seconds, which is several round trips between continents.
+/// A request is slow above this duration, which must be a bucket bound of the histogram. It is about two seconds, which
+/// is several round trips between continents.
 const SLOW_REQUEST_US: u64 = 1 << 21;
-/// A bound of the histogram of the ages of signed prekeys.
+/// A signed prekey is old above this age. It must be a bucket bound of the histogram.
 const OLD_SIGNED_PREKEY_S: u64 = 14 * 24 * 60 * 60;
 /// How often a node may become the leader of each shard. A restart or a new node causes that once or twice.
 const ELECTIONS_MAX: u64 = 3;

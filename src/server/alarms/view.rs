@@ -23,7 +23,7 @@ pub(crate) struct ClusterView {
     /// The voters that each shard should have if there are enough nodes.
     pub(super) replicas_wanted: usize,
     pub(super) voting_regions: Vec<String>,
-    /// Why repairs and other moves of replicas wait.
+    /// The reasons why repairs and other replica moves are postponed.
     pub(super) postponed_moves: Vec<String>,
     /// Why this node serves no clients until a restore has finished.
     pub(super) awaits_restore: Option<String>,
@@ -163,8 +163,8 @@ impl ClusterView {
         usable.filter(|node| self.is_in_voting_region(node))
     }
 
-    /// Whether `voters` of the [candidates](Self::candidates) could be chosen so that the loss of any one place
-    /// leaves a quorum of them.
+    /// Whether `voters` of the [candidates](Self::candidates) could be chosen so that the loss of any one failure
+    /// domain leaves a quorum of them.
     pub(super) fn could_spread(&self, voters: usize, domain: FailureDomain) -> bool {
         let mut nodes_by_place = BTreeMap::<_, usize>::new();
         for place in self.candidates().filter_map(|node| domain.of(&node.location)) {

@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use oncekey_types::ShardId;
 
-/// A longer list ends with the number of the rest. There may be 256 shards.
+/// A longer list is cut off, and ends with "N more". There may be 256 shards.
 const LISTED_MAX: usize = 8;
 
 /// Removes control characters from what another node has said, because it may end up in a terminal.

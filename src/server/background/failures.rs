@@ -1,4 +1,4 @@
-//! Says in the log when requests of clients fail through no fault of theirs, and why.
+//! Logs when client requests fail with a server error, and why.
 //!
 //! A request only increments a counter. A task compares the counters every second, so that an outage under
 //! load costs one line every ten seconds, and that line can say what is wrong with the cluster.
@@ -15,9 +15,9 @@ use crate::{
 };
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
-/// Time between two lines while clients suffer.
+/// The interval between two log lines while requests keep failing.
 const LOG_EVERY: Duration = Duration::from_secs(10);
-/// Most reasons in one line. There may be one for each shard.
+/// The maximum number of reasons in one line. There may be one for each shard.
 const REASONS_MAX: usize = 8;
 
 /// Logs while requests fail or bundles lack a one-time prekey for lack of a quorum, and says when that is over.

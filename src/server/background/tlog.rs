@@ -36,7 +36,7 @@ const COSIGN_AFTER: Duration = Duration::from_secs(150);
 /// Maximum age of new cosignatures by this node's clock. Clients accept 24 hours.
 const COSIGNATURE_AGE_MAX: Duration = Duration::from_secs(6 * 60 * 60);
 const WITNESS_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for the other witnesses after a quorum has cosigned.
+/// How long the publisher waits for the remaining witnesses after a quorum has cosigned.
 const OTHERS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time for one round. After it, the node may not lead the first shard any more.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -98,7 +98,7 @@ struct Round {
 }
 
 impl Round {
-    /// The value of `result`; if there is none, notes that `shard` has failed.
+    /// Returns the value of `result`, or records that `shard` has failed and returns `None`.
     fn unless_failed<T>(&mut self, shard: ShardId, result: Result<T, String>) -> Option<T> {
         match result {
             Ok(value) => Some(value),
@@ -182,7 +182,7 @@ impl Publisher<'_> {
     ) -> Result<TlogQueued, String> {
         match self.read(&Query::Tlog(shard, TlogQuery::Queue { limit })).await? {
             QueryResult::TlogQueue(queued) if queued.epoch == epoch => Ok(queued),
-            // After a write, the first shard could not be restored any more.
+            // A restore is under way. A write to the first shard now would make it impossible to restore that shard.
             QueryResult::TlogQueue(queued) => Err(format!(
                 "it is in epoch {}, and the log in epoch {epoch}; finish the restore",
                 queued.epoch
@@ -248,7 +248,7 @@ impl Publisher<'_> {
         }
         let is_recent = |note: Note| self.witnesses.check_quorum(&note, now, COSIGN_AFTER).is_ok();
         let is_current = old == head.size && published.is_some_and(is_recent);
-        // An empty log is not published: after the write, the cluster could not be restored from a backup.
+        // An empty log is not published, because a cluster that has been written to cannot be restored from a backup.
         if is_current || head.size == 0 || head.epoch != epoch {
             return Ok(());
         }
@@ -298,7 +298,8 @@ impl Publisher<'_> {
         self.commit(ShardId::FIRST, step).await
     }
 
-    /// Asks a witness that has probably seen the log with `old` entries. Returns lines with signatures.
+    /// Asks `witness` to cosign `note`, and returns its signature lines. `old` is the log size that the witness has
+    /// probably seen last; if it reports another size, the request is repeated with that one.
     async fn cosign(
         &self,
         witness: &Party,
@@ -327,7 +328,7 @@ impl Publisher<'_> {
                 first_line.chars().filter(|character| !character.is_control()).take(100).collect();
             match status {
                 StatusCode::OK => return Ok(response),
-                // It says which size it has seen.
+                // The body is the log size that the witness has last seen.
                 StatusCode::CONFLICT => match first_line.parse() {
                     Ok(size) if size <= head.size => {
                         old = size;

@@ -63,8 +63,8 @@ pub enum DeviceAuth {
     UserToken,
 }
 
-/// A signature algorithm of tokens (RFC 7518, RFC 8037). None has a shared secret, so a node cannot issue tokens,
-/// and no public key can be taken for such a secret.
+/// A signature algorithm of tokens (RFC 7518, RFC 8037). All of them are asymmetric, so a node cannot issue tokens, and
+/// an attacker cannot have a public key used as an HMAC secret.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Algorithm {
     Rs256,
@@ -113,7 +113,7 @@ pub enum KeySource {
     },
 }
 
-/// The first URL on the way to the issuer's public keys.
+/// The URL from which the download of the issuer's public keys starts.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum KeysUrl {
     /// The URL of the key set.
@@ -171,7 +171,7 @@ fn tokens(settings: &Settings) -> Result<Tokens, Error> {
 }
 
 fn scope(setting: &Setting<String>) -> Result<String, Error> {
-    // A token without scopes may have an empty string in their place.
+    // An empty scope is refused, because it would match a token whose scope claim is an empty string.
     let scope = setting.parsed()?;
     if scope.is_empty() {
         return Err(setting.error("is empty"));

@@ -55,7 +55,7 @@ pub(super) fn attempt<T>(read: impl FnOnce() -> Result<T, Error>) -> Result<T, E
     read()
 }
 
-/// Builds a struct from a literal in which `?` ends only the field in which it stands. Returns the struct, or the
+/// Builds a struct from a struct literal in which `?` aborts only the field that contains it. Returns the struct, or the
 /// faults of all its fields.
 macro_rules! gather {
     ($Struct:ident { $($field:ident: $value:expr),+ $(,)? }) => {

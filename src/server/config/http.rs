@@ -29,7 +29,7 @@ pub struct Http {
     pub drain_timeout: Duration,
 }
 
-/// A rate limit in units of work; `docs/reference/limits.md` says what costs how many.
+/// A rate limit in units of work; `docs/reference/limits.md` lists the cost of each operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct UnitRate {
     /// Units per second; 0: no limit.

@@ -165,7 +165,7 @@ fn node(settings: &Settings, sources: &Sources) -> Result<NodeConfig, Error> {
     })
 }
 
-/// A test build plays the next release if `ONCEKEY_TEST_VERSION` is `next`, which spares the tests a second build.
+/// A test build acts as the next release if `ONCEKEY_TEST_VERSION` is `next`, which spares the tests a second build.
 fn supported_version() -> ClusterVersion {
     #[cfg(feature = "fuzzing")]
     if std::env::var_os("ONCEKEY_TEST_VERSION").is_some_and(|value| value == "next") {
@@ -294,7 +294,7 @@ fn trace(settings: &Settings) -> Result<Trace, Error> {
     })
 }
 
-/// Checks that `address` is `host:port`. The error continues a sentence that begins with where it stands.
+/// Checks that `address` is `host:port`. The error is a phrase that the caller puts after the name of the setting.
 pub(crate) fn host_port(address: &str) -> Result<(), String> {
     let valid = address
         .rsplit_once(':')

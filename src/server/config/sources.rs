@@ -21,7 +21,8 @@ use super::{
 
 pub(super) const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// The variable of devices and witnesses. It begins like those of the section `tlog`, but is not meant for a node.
+/// An environment variable for devices and witnesses. It looks like a setting of the section `tlog`, but is not meant
+/// for a node.
 const DEVICES_POLICY_VARIABLE: &str = "ONCEKEY_TLOG_POLICY";
 
 /// Where a value came from.
@@ -84,7 +85,8 @@ impl Sources {
             let Some(rest) = variable.strip_prefix("ONCEKEY_") else { continue };
             let key = rest.to_ascii_lowercase().replacen('_', ".", 1);
             let section = key.split('.').next();
-            let is_foreign = variable == DEVICES_POLICY_VARIABLE || is_of_a_service(rest);
+            let is_foreign =
+                variable == DEVICES_POLICY_VARIABLE || is_kubernetes_service_variable(rest);
             if is_foreign || !self.values.keys().any(|key| key.split('.').next() == section) {
                 continue;
             }
@@ -234,9 +236,9 @@ fn unknown(key: &str, source: &SettingSource) -> Error {
     Error::new(format!("{key} is not a key of the configuration ({source})"))
 }
 
-/// Whether `name` ends as the variables do that Kubernetes sets for a service, `oncekey-http` say:
-/// `HTTP_SERVICE_HOST`, `HTTP_SERVICE_PORT_WEB`, `HTTP_PORT`, `HTTP_PORT_8080_TCP_ADDR`. No key does.
-fn is_of_a_service(name: &str) -> bool {
+/// Whether `name` looks like a variable that Kubernetes sets for a service. For a service `oncekey-http`, these include
+/// `HTTP_SERVICE_HOST`, `HTTP_SERVICE_PORT_WEB`, `HTTP_PORT` and `HTTP_PORT_8080_TCP_ADDR`. No setting has such a name.
+fn is_kubernetes_service_variable(name: &str) -> bool {
     let with_number =
         |(_, rest): (&str, &str)| rest.starts_with(|first: char| first.is_ascii_digit());
     name.ends_with("_SERVICE_HOST")

@@ -1,8 +1,8 @@
-//! What Linux says about processes; nothing on systems without `/proc`.
+//! Reads process statistics from `/proc`. All functions return `None` on systems without it.
 
 use std::{fmt::Display, fs, time::Duration};
 
-/// CPU time, user and system, of the process `id`, or of this one: `self`.
+/// CPU time, user and system, of the process `id`, which may be `"self"`.
 pub fn cpu_time(id: impl Display) -> Option<Duration> {
     cpu(&fs::read_to_string(format!("/proc/{id}/stat")).ok()?)
 }

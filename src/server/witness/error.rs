@@ -1,4 +1,4 @@
-//! The errors of a witness that starts.
+//! The startup errors of a witness.
 
 use std::{io, net::SocketAddr};
 

@@ -57,7 +57,8 @@ pub(super) struct Log {
     head: Mutex<Head>,
     /// Locked by the one request that extends the log. None after a failure, until the files are read again.
     replay: Arc<tokio::sync::Mutex<Option<Replay>>>,
-    /// Anyone can cause these lines again and again. They are separate so that the first cannot hide the second.
+    /// Anyone can trigger these log messages repeatedly. They have separate throttles, so that warnings cannot suppress
+    /// a report of misbehavior.
     warned: Throttle,
     misbehavior_logged: Throttle,
 }
@@ -134,7 +135,8 @@ impl Log {
         Ok(())
     }
 
-    /// The cosignature, if `request` has the last checkpoint. None if it extends the log.
+    /// Checks `request` against the last checkpoint. Returns the cosignature if the request repeats that checkpoint, or
+    /// `None` if it extends the log.
     pub(super) fn check(&self, request: &AddCheckpoint) -> Result<Option<String>, CosignRefusal> {
         let mut head = self.head.lock();
         let known = &head.checkpoint;
@@ -154,9 +156,9 @@ impl Log {
         Ok((new.size == known.size).then(|| head.cosign(&self.cosigner)))
     }
 
-    /// Checks and stores the new entries, and returns the cosignature. Calls `begin` if this request is the one
-    /// that does so, and holds the result until the end. Other requests wait meanwhile, and leave nothing behind
-    /// if they are dropped.
+    /// Checks and stores the new entries, and returns the cosignature. Only one request extends the log at a time. That
+    /// request calls `begin`, and holds the returned guard until it is done. Other requests wait, and can be cancelled
+    /// without side effects.
     pub(super) async fn extend<T>(
         self: &Arc<Self>,
         request: AddCheckpoint,
@@ -168,7 +170,8 @@ impl Log {
         }
         let _begun = begin();
         let log = Arc::clone(self);
-        // It goes on if the node does not wait: a long log takes a while.
+        // The work runs in its own task, so it continues if the node stops waiting. Downloading a long log takes a
+        // while.
         let extended = tokio::spawn(async move {
             let extended = log.extend_locked(&mut replay, request).await;
             if let Err(CosignRefusal::Unavailable(why)) = &extended {
@@ -213,7 +216,7 @@ impl Log {
         let mut replay =
             known.map_or_else(|| self.files.read(), Ok).map_err(CosignRefusal::Unavailable)?;
         if replay.size() != old {
-            // A write has reached the disk although it failed.
+            // An earlier write reported an error, but reached the disk anyway.
             let size = replay.size();
             let root = replay.root();
             self.head.lock().advance(Checkpoint { size, root, ..checkpoint });
@@ -278,7 +281,7 @@ impl Log {
                 let (head, body) = response.into_parts();
                 let kind = head.headers.get("content-type").map(|kind| kind.as_bytes());
                 let is_page = kind.is_some_and(|kind| kind.starts_with(b"text/html"));
-                if head.status.is_redirection() || head.status.is_success() && is_page {
+                if head.status.is_redirection() || (head.status.is_success() && is_page) {
                     return Err(
                         "a captive portal or another web server has answered in place of the node"
                             .into(),
@@ -361,7 +364,7 @@ impl Files {
     /// Appends `new` entries to the `old` ones, and then replaces the checkpoint.
     fn write(&self, old: u64, new: &[Entry], checkpoint: &Checkpoint) -> io::Result<()> {
         let mut file = OpenOptions::new().create(true).append(true).open(&self.entries)?;
-        // A crash may have left more.
+        // Truncate any entries that a crash left after the last checkpoint.
         file.set_len(old * Entry::BYTES as u64)?;
         file.write_all(&new.iter().flat_map(Entry::to_bytes).collect::<Vec<_>>())?;
         file.sync_all()?;

@@ -2,8 +2,9 @@
 //!
 //! A node sends its epoch and the operator's signature over it with every checkpoint. If they are valid, the witness
 //! adds the log of that epoch. Once it has cosigned that log, it drops those of earlier epochs: otherwise servers could
-//! keep both alive, and show the old one to devices that have not heard of the restore. It waits until then so that a
-//! restored cluster that is not at the log's URL, and whose entries it therefore cannot read, ends nothing.
+//! keep both alive, and show the old one to devices that have not heard of the restore. It does not drop them earlier,
+//! because the restored cluster may not be reachable at the log's URL. The witness could then not read the new entries,
+//! and would be left with no log that it can cosign.
 
 use std::{
     path::{Path, PathBuf},
@@ -49,7 +50,8 @@ impl Logs {
         Ok(logs)
     }
 
-    /// The log of `note`, which the caller must verify, or why this witness does not cosign it.
+    /// Finds the log that `note` belongs to, or says why this witness does not cosign it. The caller must verify the
+    /// note.
     pub(super) fn find(&self, note: &Note, headers: &HeaderMap) -> Result<Arc<Log>, String> {
         let origin = &note.checkpoint.origin;
         if let Some(log) = with_origin(&self.open.lock(), origin) {

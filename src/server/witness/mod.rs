@@ -50,7 +50,7 @@ use crate::{
 
 /// Open connections. At the limit, a new one replaces an idle one.
 pub const CONNECTIONS_MAX: usize = 4096;
-/// The longest note and the longest proof fit.
+/// Large enough for the longest note together with the longest proof.
 const BODY_MAX_BYTES: usize = 16 * 1024;
 const TIMEOUTS: Timeouts = Timeouts {
     header: Duration::from_secs(10),
@@ -166,12 +166,13 @@ impl Shared {
                 }
                 return Handled::Other(cosignature.into_response());
             }
-            // From the moment that its work begins, unauthenticated connections do not replace this one.
+            // Once the extension begins, this connection is not closed to make room for a new one.
             Ok(None) => log.extend(request, || connection.as_ref().map(Connection::begin)).await,
             Err(refusal) => Err(refusal),
         };
         match extended {
-            // Servers decide how long their entries take to read, so they could hold back an extension of the old log.
+            // The servers control how long the download takes, so they could delay an extension of the old log until
+            // after a restore has replaced it.
             Ok(_) if !self.logs.is_open(&log) => {
                 refused(StatusCode::NOT_FOUND, "a restore has replaced this log")
             }

@@ -1,4 +1,4 @@
-//! Decides which requests are traced: those that say so (W3C Trace Context: a `traceparent` header with
+//! Decides which requests are traced: those that ask for it (W3C Trace Context: a `traceparent` header with
 //! the sampled flag), and some at random, up to a number per second.
 
 #[cfg(feature = "otlp")]
@@ -44,7 +44,7 @@ impl Tracing {
     ) -> Self {
         let per_s = settings.per_second_max;
         Self {
-            // Without a rate, a budget has no limit.
+            // A rate of zero turns tracing off. The budget would treat it as unlimited.
             spans: spans.filter(|_| per_s > 0),
             sampled_per_million: settings.sampled_per_million,
             budget: RateLimit::new("traces", "tracing has", UnitRate { per_s, burst: per_s })
@@ -101,7 +101,7 @@ fn parse(header: &str) -> Option<(TraceContext, bool)> {
     let trace = hex(32)?;
     let span = hex(16)?;
     let flags = hex(2)?;
-    // Version 0 ends here; a later one may go on, and ff is none.
+    // Version 00 has no further fields, later versions may have some, and version ff is invalid.
     if version == "ff" || version == "00" && parts.next().is_some() {
         return None;
     }

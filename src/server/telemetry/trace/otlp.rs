@@ -1,4 +1,4 @@
-//! Spans on their way to an OpenTelemetry collector, as OTLP: protobuf over HTTP.
+//! Exports spans to an OpenTelemetry collector, as OTLP: protobuf over HTTP.
 //!
 //! Recording a span never waits. Spans that do not fit the queue, or that the collector does not take, are
 //! dropped and counted. There is no `https`: put a collector beside the node.
@@ -88,7 +88,7 @@ async fn send(
         if spans.recv_many(&mut batch, BATCH_MAX).await == 0 {
             return;
         }
-        // One export for all spans of a request.
+        // Wait for more spans, so that all spans of a request are exported together.
         let until = Instant::now() + BATCH_INTERVAL;
         while batch.len() < BATCH_MAX {
             let Ok(Some(span)) = tokio::time::timeout_at(until, spans.recv()).await else { break };
@@ -103,7 +103,7 @@ async fn send(
             }
             Err(error) => {
                 counts.dropped.add(number);
-                // Once for an outage; the counter says how many.
+                // Log only once per outage. The counter shows how many spans were dropped.
                 if !refused {
                     tracing::warn!(%error, "cannot send spans to the collector");
                 }
