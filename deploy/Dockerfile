@@ -1,7 +1,7 @@
 # The image of a node: one program and the libraries that it needs. `deploy/image.sh` builds it.
 #
-# The base has the C library, time zones and public CAs, and no shell. Its C library must not be older than
-# the one of the machine that built the program.
+# The base has the C library, time zones and public CAs, and no shell. A release's program needs glibc 2.17, and
+# another build needs the glibc of the machine that built it.
 ARG BASE=gcr.io/distroless/cc-debian12
 FROM ${BASE}
 

@@ -5,6 +5,7 @@
 # what that gains. Needs the llvm-profdata of the compiler's LLVM: `rustup component add llvm-tools`.
 #
 #   BENCH=…   an existing release build of `oncekey-bench`
+#   GLIBC=…   the oldest glibc that the program must run with, such as 2.17; needs zig and cargo-zigbuild
 set -euo pipefail
 file=$(realpath "${1:?name the file to build}")
 cd "$(dirname "$0")/.."
@@ -24,16 +25,21 @@ profile=$(mktemp -d)
 trap 'rm -rf "$profile"' EXIT
 # These two slow down every rebuild and gain little, so other release builds go without them.
 export CARGO_PROFILE_RELEASE_LTO=fat CARGO_PROFILE_RELEASE_CODEGEN_UNITS=1
+# Asked to strip debug information, zig also strips the function names that backtraces show.
+[ -z "${GLIBC:-}" ] || export CARGO_PROFILE_RELEASE_STRIP=false
+# build RUSTFLAGS [GLIBC]
 # With --target, the flags do not apply to build scripts. Builds with other flags would only fill the usual folder.
 build() {
-  RUSTFLAGS=$1 cargo build --release --locked --target "$host" --target-dir "$profile/target" --features otlp,s3,sled
+  RUSTFLAGS=$1 cargo "${2:+zig}build" --release --locked --target "$host${2:+.$2}" \
+    --target-dir "$profile/target" --features otlp,s3,sled
 }
 program=$profile/target/$host/release/oncekey
 
+# zig cannot link the instrumented program, which only has to run here.
 build "-Cprofile-generate=$profile"
 export ONCEKEY_BIN=$program LLVM_PROFILE_FILE=$profile/%p.profraw
 # Code that is missing from the profile is optimised for size. So the run includes flushes and an import.
 "$bench" --data-mb 100 --workloads steady-state,fetches --import 100 --runs 1 --duration-ms 2000 --clients 1,64,256
 llvm-profdata merge --output "$profile/merged" "$profile"/*.profraw
-build "-Cprofile-use=$profile/merged"
+build "-Cprofile-use=$profile/merged" "${GLIBC:-}"
 cp "$program" "$file"

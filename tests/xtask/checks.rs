@@ -51,6 +51,12 @@ pub(crate) fn planted() -> Result<NotRun> {
     Ok(Vec::new())
 }
 
+pub(crate) fn workflows() -> Result<NotRun> {
+    require(&["actionlint"])?;
+    command("actionlint").run()?;
+    Ok(Vec::new())
+}
+
 /// Builds what has a target folder of its own, so it can run beside the tasks that build the main workspace.
 pub(crate) fn prebuild() -> Result<NotRun> {
     command("cargo build --locked --manifest-path tests/openmls/Cargo.toml")

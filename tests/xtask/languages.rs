@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 
 use crate::{
     not_run::NotRun,
-    packages::{Profile, cargo, copy_folder, empty_folder, kotlin, npm, python, swift},
+    packages::{Build, Profile, cargo, copy_folder, empty_folder, kotlin, npm, python, swift},
     shell::{Run as _, command, is_installed, require, root},
 };
 
@@ -21,12 +21,12 @@ const DEV_NODES: &str = r#""127.0.0.1:8701", "127.0.0.1:8702", "127.0.0.1:8703""
 
 pub(crate) fn run() -> Result<NotRun> {
     lint()?;
-    test(Profile::Dev)?;
+    test(Build::for_this_machine(Profile::Dev)?)?;
     Ok(Vec::new())
 }
 
-pub(crate) fn test(profile: Profile) -> Result<()> {
-    install_all_but_swift(profile)?;
+pub(crate) fn test(build: Build) -> Result<()> {
+    install_all_but_swift(build)?;
     command(TESTS).args(["languages::", "--skip", "languages::swift::"]).run()
 }
 
@@ -35,8 +35,9 @@ pub(crate) fn run_with_swift() -> Result<NotRun> {
         is_installed("swift"),
         "swift is not installed; install Swift 6, such as Debian 13's swiftlang"
     );
-    install_swift()?;
-    install_all_but_swift(Profile::Dev)?;
+    let build = Build::for_this_machine(Profile::Dev)?;
+    install_swift(build)?;
+    install_all_but_swift(build)?;
     command(TESTS).arg("languages::swift::").run()?;
     Ok(Vec::new())
 }
@@ -52,16 +53,16 @@ pub(crate) fn lint() -> Result<()> {
         })
 }
 
-fn install_all_but_swift(profile: Profile) -> Result<()> {
-    install_python(profile)?;
-    install_kotlin(profile)?;
-    install_web(profile)
+fn install_all_but_swift(build: Build) -> Result<()> {
+    install_python(build)?;
+    install_kotlin(build)?;
+    install_web(build.profile)
 }
 
-fn install_python(profile: Profile) -> Result<()> {
+fn install_python(build: Build) -> Result<()> {
     require(&["mypy"])?;
     let project = project("python")?;
-    let wheel = python::build(profile, &project)?;
+    let wheel = python::build(build, &project)?;
     let readme = readme("python", r#"os.environ["NODE"]"#)?;
     fs::write(project.join("readme.py"), format!("import os\n{readme}"))?;
     command("python3 -m venv --without-pip venv").current_dir(&project).run()?;
@@ -75,19 +76,19 @@ fn install_python(profile: Profile) -> Result<()> {
         .run()
 }
 
-fn install_kotlin(profile: Profile) -> Result<()> {
+fn install_kotlin(build: Build) -> Result<()> {
     let project = project("kotlin")?;
     let mut jars = kotlin::dependencies()?;
     command("cp").args(&jars).arg(&project).run()?;
-    jars.push(kotlin::build(profile, &project)?);
+    jars.push(kotlin::build(&[build], &project)?);
     let readme = readme("kotlin", r#"System.getenv("NODE")"#)?;
     fs::write(project.join("readme.kt"), format!("@file:JvmName(\"readme\")\n{readme}"))?;
     kotlin::compiler(&jars)?.arg(&project).args(["-d", "programs.jar"]).current_dir(&project).run()
 }
 
-fn install_swift() -> Result<()> {
+fn install_swift(build: Build) -> Result<()> {
     let project = project("swift")?;
-    let archive = swift::build(Profile::Dev, &project)?;
+    let archive = swift::build(build, &project)?;
     let readme = readme("swift", r#"ProcessInfo.processInfo.environment["NODE"]!"#)?;
     fs::write(empty_folder(project.join("readme"))?.join("main.swift"), readme)?;
     command("tar -xf").arg(archive).current_dir(&project).run()?;
@@ -108,7 +109,7 @@ fn project(language: &str) -> Result<PathBuf> {
 }
 
 /// The program in a README, with the expression `node` in place of the nodes of `oncekey dev`.
-fn readme(language: &str, node: &str) -> Result<String> {
+pub(crate) fn readme(language: &str, node: &str) -> Result<String> {
     let text = fs::read_to_string(root().join("src/bindings").join(language).join("README.md"))?;
     let block = text.split("```").find(|block| block.contains(DEV_NODES));
     let program = block.and_then(|block| block.strip_prefix(language));

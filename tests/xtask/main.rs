@@ -1,16 +1,21 @@
 //! `cargo xtask`: the checks that a change must pass, as tasks that a developer can run alone.
 //!
-//! Only the task `setup` installs anything outside the checkout. Another task that lacks a program fails and points to
-//! `setup`. What a machine cannot have at all is listed as not run, so that nobody takes it for a check that passed.
+//! Only the setup tasks install anything outside the checkout. Another task that lacks a program fails and points to
+//! them. What a machine cannot have at all is listed as not run, so that nobody takes it for a check that passed.
 
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "the program reports to a terminal")]
 
+mod arm64;
 mod checks;
+mod compiler;
+mod coverage;
+mod glibc;
 mod languages;
 mod member;
 mod no_std;
 mod not_run;
 mod packages;
+mod platforms;
 mod quick;
 mod release;
 mod setup;
@@ -19,7 +24,7 @@ mod soak;
 
 use std::{env, process::ExitCode, time::Instant};
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 
 use crate::not_run::NotRun;
 
@@ -29,6 +34,16 @@ struct Task {
     run: fn() -> Result<NotRun>,
 }
 
+/// A task that takes the words after its name, up to the name of the next task.
+struct TaskWithArguments {
+    name: &'static str,
+    about: &'static str,
+    run: fn(&[String]) -> Result<NotRun>,
+}
+
+/// A task with its arguments, as the command line asks for it.
+type Call<'a> = Box<dyn Fn() -> Result<NotRun> + 'a>;
+
 #[rustfmt::skip]
 const TASKS: &[Task] = &[
     Task { name: "quick", run: quick::run,
@@ -37,12 +52,16 @@ const TASKS: &[Task] = &[
         about: "Compile OpenMLS and the bindings ahead of the tasks `ignored` and `languages`" },
     Task { name: "setup", run: setup::run,
         about: "Install the programs and libraries that the tasks below need" },
+    Task { name: "setup-extra", run: setup::run_extra,
+        about: "Install what `arm64`, `platforms`, `coverage` and `release` need besides" },
     Task { name: "format", run: checks::format,
         about: "Check the format of the code" },
     Task { name: "lints", run: checks::lints,
         about: "Run clippy, with and without the optional features" },
     Task { name: "docs", run: checks::docs,
         about: "Build the documentation of the crates, which checks its links" },
+    Task { name: "workflows", run: checks::workflows,
+        about: "Check the GitHub workflows with actionlint" },
     Task { name: "planted", run: checks::planted,
         about: "Check that the patch with the planted bugs applies" },
     Task { name: "typescript", run: checks::typescript,
@@ -65,18 +84,28 @@ const TASKS: &[Task] = &[
         about: "Check the transparency log with a witness and readers that others wrote" },
     Task { name: "dependencies", run: checks::dependencies,
         about: "Check the licenses, sources and security advisories of the dependencies" },
-    Task { name: "wheel", run: || packages::task(packages::python::build),
-        about: "Build the package for Python into target/packages" },
-    Task { name: "jar", run: || packages::task(packages::kotlin::build),
-        about: "Build the package for Kotlin into target/packages" },
-    Task { name: "swift-package", run: || packages::task(packages::swift::build),
-        about: "Build the package for Swift into target/packages" },
-    Task { name: "npm", run: || packages::task(packages::npm::build),
+    Task { name: "arm64", run: arm64::run,
+        about: "Build the program and the wheel for Linux on arm64, and run a conversation under qemu" },
+    Task { name: "npm", run: packages::tasks::npm_package,
         about: "Build the package for Node.js and browsers into target/packages" },
     Task { name: "chat", run: packages::npm::serve_example,
         about: "Serve the example chat for browsers, beside `oncekey dev --open`" },
     Task { name: "release", run: release::run,
         about: "Build the program, the image and all packages into target/dist; see RELEASING.md" },
+];
+
+#[rustfmt::skip]
+const TASKS_WITH_ARGUMENTS: &[TaskWithArguments] = &[
+    TaskWithArguments { name: "wheel", run: packages::tasks::wheel,
+        about: "[TARGET...]   Build the package for Python into target/packages" },
+    TaskWithArguments { name: "jar", run: packages::tasks::jar,
+        about: "[TARGET...]   Build the package for Kotlin into target/packages" },
+    TaskWithArguments { name: "swift-package", run: packages::tasks::swift_package,
+        about: "[TARGET...]   Build the package for Swift into target/packages" },
+    TaskWithArguments { name: "platforms", run: platforms::run,
+        about: "[TARGET...]   Type-check the library for Android, iOS, macOS and Windows" },
+    TaskWithArguments { name: "coverage", run: coverage::run,
+        about: "[PACKAGE...]  Run the tests, and report the lines that they cover in target/coverage/html" },
 ];
 
 fn main() -> ExitCode {
@@ -88,19 +117,42 @@ fn main() -> ExitCode {
         print_help();
         return ExitCode::SUCCESS;
     }
-    let mut tasks = Vec::new();
-    for name in &names {
-        if name == "soak" {
-            eprintln!("error: the soak cannot follow other tasks; run `cargo xtask soak` alone");
-            return 2.into();
+    match parse(&names) {
+        Ok(calls) => run(&calls),
+        Err(error) => {
+            eprintln!("error: {error}");
+            2.into()
         }
-        let Some(task) = TASKS.iter().find(|task| task.name == name) else {
-            eprintln!("error: there is no task {name}; `cargo xtask --help` lists the tasks");
-            return 2.into();
-        };
-        tasks.push((task.name, task.run));
     }
-    run(&tasks)
+}
+
+fn parse(mut words: &[String]) -> Result<Vec<(&str, Call<'_>)>> {
+    let mut calls = Vec::<(&str, Call<'_>)>::new();
+    while let Some((name, rest)) = words.split_first() {
+        words = rest;
+        if let Some(task) = TASKS.iter().find(|task| task.name == name) {
+            calls.push((name, Box::new(task.run)));
+        } else if let Some(task) = TASKS_WITH_ARGUMENTS.iter().find(|task| task.name == name) {
+            let count = words.iter().take_while(|word| !is_task(word)).count();
+            let (arguments, rest) = words.split_at(count);
+            words = rest;
+            calls.push((name, Box::new(move || (task.run)(arguments))));
+        } else if name == "soak" {
+            bail!("the soak cannot follow other tasks; run `cargo xtask soak` alone");
+        } else {
+            bail!("there is no task {name}; `cargo xtask --help` lists the tasks");
+        }
+    }
+    Ok(calls)
+}
+
+fn task_names() -> impl Iterator<Item = &'static str> {
+    let names = TASKS.iter().map(|task| task.name);
+    names.chain(TASKS_WITH_ARGUMENTS.iter().map(|task| task.name))
+}
+
+fn is_task(word: &str) -> bool {
+    word == "soak" || task_names().any(|name| name == word)
 }
 
 fn asks_for_help(arguments: &[String]) -> bool {
@@ -124,7 +176,8 @@ fn run_soak(arguments: &[String]) -> ExitCode {
 
 /// Runs all `tasks`, also after one has failed, and ends with one line for each.
 fn run(tasks: &[(&str, impl Fn() -> Result<NotRun>)]) -> ExitCode {
-    let (mut summary, mut code) = (Vec::new(), ExitCode::SUCCESS);
+    let mut summary = Vec::new();
+    let mut code = ExitCode::SUCCESS;
     for (name, run) in tasks {
         println!("\n== {name}");
         let began = Instant::now();
@@ -148,8 +201,15 @@ fn print_help() {
     for Task { name, about, .. } in TASKS {
         println!("  {name:<13}  {about}");
     }
+    println!("\nTasks that take arguments:");
+    for TaskWithArguments { name, about, .. } in TASKS_WITH_ARGUMENTS {
+        println!("  {name:<13}  {about}");
+    }
     println!(
         "
+A TARGET is one of Rust's, such as aarch64-unknown-linux-gnu; docs/reference/platforms.md lists them.
+Without one, a package is built for this machine.
+
 Examples:
   cargo xtask quick            after an edit
   cargo xtask setup ignored    the tests with Chromium, nginx, libsignal and others
@@ -165,16 +225,33 @@ The exit code is 1 if a task failed."
 mod tests {
     use super::*;
 
+    /// The words after each `cargo xtask` in a file of the repository.
+    fn calls_in(file: &str) -> Vec<String> {
+        let script = std::fs::read_to_string(shell::root().join(file)).unwrap();
+        let commands = script.lines().filter(|line| !line.trim_start().starts_with('#'));
+        let calls = commands.filter_map(|line| Some(line.split_once("cargo xtask ")?.1));
+        calls.flat_map(str::split_whitespace).map(str::to_owned).collect()
+    }
+
     #[test]
-    fn ci_runs_every_task_that_checks_something_but_quick_and_swift() {
-        let script = std::fs::read_to_string(shell::root().join(".ci/run")).unwrap();
-        let lines = script.lines().map(|line| line.trim_start_matches("start "));
-        let calls = lines.filter_map(|line| line.strip_prefix("cargo xtask "));
-        let called: Vec<_> = calls.flat_map(str::split_whitespace).collect();
-        let tasks = TASKS.iter().map(|task| task.name);
+    fn every_task_that_checks_something_runs_in_ci_or_nightly_but_quick_and_swift() {
+        let called = [calls_in(".ci/run"), calls_in(".github/workflows/nightly.yml")].concat();
+        let left_out = task_names().filter(|name| !called.iter().any(|word| word == name));
         assert_eq!(
-            tasks.filter(|name| !called.contains(name)).collect::<Vec<_>>(),
-            ["quick", "swift", "wheel", "jar", "swift-package", "npm", "chat", "release"]
+            left_out.collect::<Vec<_>>(),
+            ["quick", "swift", "npm", "chat", "release", "wheel", "jar", "swift-package"]
         );
+    }
+
+    #[test]
+    fn the_arguments_of_a_task_end_at_the_next_task() {
+        let names = |line: &str| {
+            let words: Vec<_> = line.split(' ').map(str::to_owned).collect();
+            let calls = parse(&words).ok()?;
+            Some(calls.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(" "))
+        };
+        assert_eq!(names("format jar one two wheel docs").unwrap(), "format jar wheel docs");
+        assert_eq!(names("format one"), None);
+        assert_eq!(names("jar soak"), None);
     }
 }

@@ -12,22 +12,21 @@ use std::{
 use anyhow::{Context, Result};
 
 use crate::{
+    compiler::{compiler_for, libraries_of},
     not_run::NotRun,
-    shell::{Run as _, command, root, target_dir},
+    shell::{Run as _, command, target_dir},
 };
 
 pub(crate) const WASM: &str = "wasm32-unknown-unknown";
 pub(crate) const MICROCONTROLLER: &str = "thumbv7em-none-eabi";
-/// Where `setup` puts a second compiler if rustup cannot add WebAssembly to the first.
-pub(crate) const CONDA_RUST: &str = "target/conda-rust";
 
 const BUILD: &str = "cargo build --locked -p oncekey-x3dh --target";
 /// How the files begin that a crate without `std` needs.
 const WITHOUT_STD: [&str; 3] = ["libcore-", "liballoc-", "libcompiler_builtins-"];
 
 pub(crate) fn run() -> Result<NotRun> {
-    let (rustc, libraries) = compiler_for_wasm()
-        .context("Rust's libraries for WebAssembly are not installed; run `cargo xtask setup`")?;
+    let rustc = compiler_for(WASM)?;
+    let libraries = libraries_of(&rustc, WASM).context("cannot find Rust's libraries")?;
     let sysroot = sysroot_without_std(&libraries).context("cannot copy Rust's libraries")?;
     command(BUILD)
         .arg(WASM)
@@ -44,19 +43,6 @@ pub(crate) fn run() -> Result<NotRun> {
         .env("CARGO_TARGET_DIR", target_dir().join("no-std"))
         .run()?;
     Ok(Vec::new())
-}
-
-/// A compiler that has libraries for WebAssembly, and their folder.
-pub(crate) fn compiler_for_wasm() -> Option<(PathBuf, PathBuf)> {
-    let compilers = ["rustc".into(), root().join(CONDA_RUST).join("bin/rustc")];
-    compilers.into_iter().find_map(|rustc| libraries_of(&rustc, WASM).map(|folder| (rustc, folder)))
-}
-
-/// The folder with the libraries of `rustc` for `target`, if it has them.
-pub(crate) fn libraries_of(rustc: &Path, target: &str) -> Option<PathBuf> {
-    let mut ask = std::process::Command::new(rustc);
-    let folder = ask.args(["--print", "target-libdir", "--target", target]).read().ok()?;
-    Some(PathBuf::from(folder)).filter(|folder| folder.is_dir())
 }
 
 fn sysroot_without_std(libraries: &Path) -> Result<PathBuf> {

@@ -1,17 +1,21 @@
-//! The task `setup`, which installs what the other tasks need.
+//! The task `setup`, which installs what `.ci/run` needs, and `setup-extra` for the release and the nightly tasks.
 //!
 //! Debian's packages go into the system, rustup's targets into the toolchain, and the advisory database into cargo's
 //! home. The compiler of TypeScript goes into `src/prekeys_js/node_modules`, and everything else into `target`.
 
-use std::{fs, path::Path};
+use std::{fs, path::Path, process::Command};
 
 use anyhow::{Context, Result, ensure};
 
 use crate::{
-    no_std::{self, CONDA_RUST, MICROCONTROLLER, WASM},
+    arm64,
+    compiler::{CONDA_RUST, compiler_for, host, libraries_of},
+    coverage, glibc,
+    no_std::{MICROCONTROLLER, WASM},
     not_run::NotRun,
-    packages::kotlin,
-    shell::{KOTLIN, Run as _, VENV, command, is_installed, is_root, root},
+    packages::{LINUX_ARM64, LINUX_X86_64, kotlin},
+    platforms,
+    shell::{KOTLIN, Run as _, TOOLS, VENV, command, is_installed, is_root, root},
 };
 
 /// This file exists if the last `setup` has downloaded the advisory database.
@@ -46,23 +50,39 @@ const PROGRAMS: &[(&str, &str)] = &[
     // These two build SQLite for WebAssembly.
     ("clang", "clang"),
     ("llvm-ar", "llvm"),
-    ("jar", "default-jdk-headless"),
+    ("javac", "default-jdk-headless"),
     ("python3", "python3-venv"),
 ];
+
+const EXTRA_PROGRAMS: &[(&str, &str)] = &[("qemu-aarch64", "qemu-user"), ("readelf", "binutils")];
 
 /// The version of Rust that is taken from conda-forge. Libraries work only with the compiler of their own version.
 const CONDA_RUST_VERSION: &str = "1.93.1";
 
 pub(crate) fn run() -> Result<NotRun> {
-    debian_packages()?;
+    let mut not_run = Vec::new();
+    if cfg!(target_os = "linux") {
+        let mut packages = missing_packages(PROGRAMS);
+        if !kotlin::jna().exists() {
+            packages.push("libjna-java");
+        }
+        debian_packages(&packages)?;
+        servers()?;
+    } else {
+        not_run.push("Debian's packages and the servers, which need Linux".to_owned());
+    }
     npm_packages()?;
     python_packages()?;
-    webassembly()?;
-    kotlin_compiler()?;
-    servers()?;
+    if compiler_for(WASM).is_err() && command("rustup target add").arg(WASM).run().is_err() {
+        second_compiler(&[WASM])?;
+    }
+    // Debian's Kotlin and Gradle are too old. The jar's POM names the same version of Kotlin.
+    conda(KOTLIN)?.args(["--no-deps", "kotlin=2.3.20"]).run()?;
+    conda(TOOLS)?
+        .args(["--no-deps", "gradle=9.3.1", "actionlint=1.7.12", "cargo-llvm-cov=0.8.5"])
+        .run()?;
     // Each of these two has only one source, which a machine behind a package mirror does not reach.
-    let mut not_run = Vec::new();
-    if no_std::libraries_of(Path::new("rustc"), MICROCONTROLLER).is_none()
+    if libraries_of(Path::new("rustc"), MICROCONTROLLER).is_none()
         && command("rustup target add").arg(MICROCONTROLLER).run().is_err()
     {
         not_run.push(format!("rustup cannot add {MICROCONTROLLER}"));
@@ -80,18 +100,45 @@ pub(crate) fn run() -> Result<NotRun> {
     Ok(not_run)
 }
 
-fn debian_packages() -> Result<()> {
-    let missing = PROGRAMS.iter().filter(|(program, _)| !is_installed(program));
+/// The task `setup-extra`, which follows `setup`.
+pub(crate) fn run_extra() -> Result<NotRun> {
+    let mut targets = vec![WASM, LINUX_X86_64.triple, LINUX_ARM64.triple];
+    targets.extend(platforms::TARGETS);
+    let has_targets = targets.iter().all(|target| compiler_for(target).is_ok());
+    if !has_targets || coverage::compiler_with_llvm_tools().is_err() {
+        let added = command("rustup target add").args(&targets).run();
+        if added.is_err() || command("rustup component add llvm-tools").run().is_err() {
+            second_compiler(&targets)?;
+        }
+    }
+    pip_install()?.args(["ziglang==0.17.1", "cargo-zigbuild==0.24.1"]).run()?;
+    if !cfg!(target_os = "linux") {
+        return Ok(vec!["qemu and its system for arm64, which need Linux".to_owned()]);
+    }
+    debian_packages(&missing_packages(EXTRA_PROGRAMS))?;
+    conda(arm64::SYSTEM)?
+        .args(["--platform", "linux-aarch64", "python=3.10", "pip"])
+        .arg(format!("sysroot_linux-aarch64={}", glibc::OLDEST))
+        .env("CONDA_OVERRIDE_GLIBC", glibc::OLDEST)
+        .run()?;
+    Ok(Vec::new())
+}
+
+fn missing_packages(programs: &[(&str, &'static str)]) -> Vec<&'static str> {
+    let missing = programs.iter().filter(|(program, _)| !is_installed(program));
     let mut packages: Vec<_> = missing.map(|(_, package)| *package).collect();
-    packages.extend((!kotlin::jna().exists()).then_some("libjna-java"));
     packages.dedup();
+    packages
+}
+
+fn debian_packages(packages: &[&str]) -> Result<()> {
     if packages.is_empty() {
         return Ok(());
     }
     ensure!(
         is_installed("apt-get") && is_root()?,
         "only root can install Debian's packages, with apt-get; install these or their equivalents, \
-         and run `cargo xtask setup` again: {}",
+         and run the task again: {}",
         packages.join(" ")
     );
     // A source that does not answer need not be one that has these packages. If it is, the installation fails.
@@ -115,52 +162,45 @@ fn npm_packages() -> Result<()> {
     command("npm ci --no-fund --no-audit --prefix src/prekeys_js").run()
 }
 
-/// Debian's is too old. The jar's POM names the same version.
-fn kotlin_compiler() -> Result<()> {
-    ensure!(is_installed("micromamba"), "install micromamba, which gets Kotlin from conda-forge");
-    command("micromamba create --yes --quiet --channel conda-forge --no-deps --prefix")
-        .arg(root().join(KOTLIN))
-        .arg("kotlin=2.3.20")
+fn python_packages() -> Result<()> {
+    pip_install()?
+        .args(["--ignore-requires-python", "--requirement", "tests/external/requirements.txt"])
         .run()
 }
 
-fn python_packages() -> Result<()> {
+fn pip_install() -> Result<Command> {
     if !root().join(VENV).join("bin/pip").exists() {
         command("python3 -m venv").arg(VENV).run()?;
     }
-    command("pip install --quiet --disable-pip-version-check --ignore-requires-python")
-        .args(["--requirement", "tests/external/requirements.txt"])
-        .run()
+    Ok(command("pip install --quiet --disable-pip-version-check"))
 }
 
 /// Installs Kubernetes, Helm and a server of S3, against which `tests/e2e` tries the deployment files and backups.
 fn servers() -> Result<()> {
-    ensure!(
-        is_installed("micromamba"),
-        "install micromamba, which gets Kubernetes from conda-forge"
-    );
     // They are written in Go, and need no other package.
-    command("micromamba create --yes --quiet --channel conda-forge --no-deps --prefix")
-        .arg(root().join("target/servers"))
+    conda("target/servers")?
+        .arg("--no-deps")
         .args(["kubernetes-server=1.34.3", "kubernetes-client=1.34.3", "etcd=3.4.16"])
         .args(["kubernetes-helm=4.2.0", "seaweedfs=4.18"])
         .run()
 }
 
-fn webassembly() -> Result<()> {
-    if no_std::compiler_for_wasm().is_some() || command("rustup target add").arg(WASM).run().is_ok()
-    {
-        return Ok(());
-    }
-    ensure!(
-        is_installed("micromamba"),
-        "rustup cannot add {WASM}; install micromamba, which gets it from conda-forge"
-    );
-    let host = command("rustc --print host-tuple").read()?;
-    let packages = ["rust".to_owned(), format!("rust-std-{host}"), format!("rust-std-{WASM}")];
+/// Installs Rust from conda-forge, with its LLVM tools and its libraries for the `targets`.
+fn second_compiler(targets: &[&str]) -> Result<()> {
+    let host = host()?;
+    let others = targets.iter().copied().filter(|target| *target != host);
+    let libraries = others.chain([host.as_str()]);
     // The dependencies are a C compiler, which the machine has.
-    command("micromamba create --yes --quiet --channel conda-forge --no-deps --prefix")
-        .arg(root().join(CONDA_RUST))
-        .args(packages.map(|package| format!("{package}={CONDA_RUST_VERSION}")))
+    conda(CONDA_RUST)?
+        .args(["--no-deps", &format!("rust={CONDA_RUST_VERSION}")])
+        .args(libraries.map(|target| format!("rust-std-{target}={CONDA_RUST_VERSION}")))
         .run()
+}
+
+/// The command that fills `folder` with packages from conda-forge. The caller names them.
+fn conda(folder: &str) -> Result<Command> {
+    ensure!(is_installed("micromamba"), "install micromamba, which gets programs from conda-forge");
+    let mut create = command("micromamba create --yes --quiet --channel conda-forge --prefix");
+    create.arg(root().join(folder));
+    Ok(create)
 }

@@ -15,6 +15,9 @@ pub(crate) const VENV: &str = "target/venv";
 /// The folder into which `setup` installs the compiler of Kotlin.
 pub(crate) const KOTLIN: &str = "target/kotlin";
 
+/// The folder into which `setup` installs Gradle, actionlint and cargo-llvm-cov.
+pub(crate) const TOOLS: &str = "target/tools";
+
 /// How the variables begin in which `cargo run` describes this crate. The build script of ring watches some of them,
 /// so a cargo that inherited them would build ring again, and everything that depends on it.
 const CRATE_VARIABLES: [&str; 2] = ["CARGO_PKG_", "CARGO_MANIFEST_"];
@@ -62,15 +65,27 @@ pub(crate) fn find(program: &str) -> Option<PathBuf> {
 
 /// Fails unless all `programs` are installed.
 pub(crate) fn require(programs: &[&str]) -> Result<()> {
+    require_from("setup", programs)
+}
+
+/// Like [`require`], for the programs that `.ci/run` does not need.
+pub(crate) fn require_extra(programs: &[&str]) -> Result<()> {
+    require_from("setup-extra", programs)
+}
+
+fn require_from(task: &str, programs: &[&str]) -> Result<()> {
     for program in programs {
-        ensure!(is_installed(program), "{program} is not installed; run `cargo xtask setup`");
+        ensure!(is_installed(program), "{program} is not installed; run `cargo xtask {task}`");
     }
     Ok(())
 }
 
 fn search_path() -> Vec<PathBuf> {
-    let mut folders =
-        vec![root().join(VENV).join("bin"), root().join(KOTLIN).join("libexec/kotlin/bin")];
+    let mut folders = vec![
+        root().join(VENV).join("bin"),
+        root().join(TOOLS).join("bin"),
+        root().join(KOTLIN).join("libexec/kotlin/bin"),
+    ];
     folders.extend(env::split_paths(&env::var_os("PATH").unwrap_or_default()));
     // Debian puts nginx and the tools for file systems there, and leaves it out of the path of users.
     folders.push("/usr/sbin".into());

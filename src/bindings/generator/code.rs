@@ -8,11 +8,10 @@ pub(crate) struct Code(String);
 
 impl Code {
     pub(crate) fn edit(file: &Path, edit: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
-        let edited = fs::read_to_string(file).map(Self).map_err(Into::into).and_then(|mut code| {
-            edit(&mut code)?;
-            anyhow::Ok(fs::write(file, code.0)?)
-        });
-        edited.with_context(|| format!("cannot adapt {}", file.display()))
+        let failure = || format!("cannot adapt {}", file.display());
+        let mut code = Self(fs::read_to_string(file).with_context(failure)?);
+        edit(&mut code).with_context(failure)?;
+        fs::write(file, code.0).with_context(failure)
     }
 
     pub(crate) fn replace(&mut self, old: &str, new: &str) -> Result<()> {

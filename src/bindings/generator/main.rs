@@ -1,4 +1,5 @@
-//! Generates the code of Python, Kotlin and Swift from the facade's library: `oncekey-generator LIBRARY FOLDER`.
+//! Generates the code of Python, Kotlin and Swift from the facade's library. It takes the arguments with which maturin
+//! calls UniFFI's own `uniffi-bindgen`, so that it can stand in for it.
 //!
 //! UniFFI writes nearly all of it. Where that code would surprise the users of a language and UniFFI has no setting, this
 //! program edits it. A wrapper in each language would have to repeat every method and its comment. An edit fails if its
@@ -9,9 +10,12 @@ mod kotlin;
 mod python;
 mod swift;
 
-use std::{env, path::Path};
+use std::{
+    env,
+    path::{Path, PathBuf},
+};
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 use uniffi_bindgen::{
     bindings::{GenerateOptions, TargetLanguage, generate},
     macro_metadata::extract_from_library,
@@ -19,20 +23,42 @@ use uniffi_bindgen::{
 
 use crate::code::Code;
 
+const USAGE: &str =
+    "usage: uniffi-bindgen generate --language python|kotlin|swift --out-dir FOLDER --library FILE";
+
 fn main() -> Result<()> {
-    let [_, library, folder] = &Vec::from_iter(env::args())[..] else {
-        bail!("usage: oncekey-generator LIBRARY FOLDER");
+    let library = option("--library")?;
+    let folder = option("--out-dir")?;
+    let generate_file = |language, file: &str| -> Result<PathBuf> {
+        generate(GenerateOptions {
+            languages: vec![language],
+            source: library.as_str().into(),
+            out_dir: folder.as_str().into(),
+            config_override: Some(concat!(env!("CARGO_MANIFEST_DIR"), "/uniffi.toml").into()),
+            ..GenerateOptions::default()
+        })?;
+        Ok(Path::new(&folder).join(file))
     };
-    generate(GenerateOptions {
-        languages: vec![TargetLanguage::Python, TargetLanguage::Kotlin, TargetLanguage::Swift],
-        source: library.into(),
-        out_dir: folder.into(),
-        config_override: Some(concat!(env!("CARGO_MANIFEST_DIR"), "/uniffi.toml").into()),
-        ..GenerateOptions::default()
-    })?;
-    let items = extract_from_library(library.as_ref())?;
-    let folder = Path::new(folder);
-    Code::edit(&folder.join("oncekey.py"), |code| python::adapt(code, &items))?;
-    Code::edit(&folder.join("oncekey/oncekey.kt"), kotlin::adapt)?;
-    Code::edit(&folder.join("Oncekey.swift"), swift::adapt)
+    match option("--language")?.as_str() {
+        "python" => {
+            let file = generate_file(TargetLanguage::Python, "oncekey.py")?;
+            let items = extract_from_library(library.as_ref())?;
+            Code::edit(&file, |code| python::adapt(code, &items))
+        }
+        "kotlin" => {
+            let file = generate_file(TargetLanguage::Kotlin, "oncekey/oncekey.kt")?;
+            Code::edit(&file, kotlin::adapt)
+        }
+        "swift" => {
+            let file = generate_file(TargetLanguage::Swift, "Oncekey.swift")?;
+            Code::edit(&file, swift::adapt)
+        }
+        language => bail!("there are no bindings for {language}; {USAGE}"),
+    }
+}
+
+/// The argument that follows `name`.
+fn option(name: &str) -> Result<String> {
+    let value = env::args().skip_while(|argument| argument != name).nth(1);
+    value.with_context(|| format!("{name} is missing; {USAGE}"))
 }

@@ -6,6 +6,7 @@ let library = Context.packageDirectory + "/lib"
 
 let package = Package(
     name: "Oncekey",
+    platforms: [.macOS(.v11), .iOS(.v15)],
     products: [.library(name: "Oncekey", targets: ["Oncekey"])],
     targets: [
         .systemLibrary(name: "OncekeyFFI"),

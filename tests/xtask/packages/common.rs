@@ -7,10 +7,7 @@ use std::{
 
 use anyhow::{Context, Result};
 
-use crate::{
-    not_run::NotRun,
-    shell::{Run as _, command, root},
-};
+use crate::shell::{Run as _, command, root};
 
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 pub(crate) const DEPENDENCIES: &str = "DEPENDENCIES.txt";
@@ -37,15 +34,6 @@ impl Profile {
             Self::Release => "release",
         }
     }
-}
-
-/// Builds one package for users.
-pub(crate) fn task(build: fn(Profile, &Path) -> Result<PathBuf>) -> Result<NotRun> {
-    let into = root().join("target/packages");
-    fs::create_dir_all(&into)?;
-    let package = build(Profile::Release, &into)?;
-    println!("{} has {} kB", package.display(), package.metadata()?.len() / 1000);
-    Ok(Vec::new())
 }
 
 /// Creates `folder`, or deletes what is in it. A relative path starts at the root of the repository.

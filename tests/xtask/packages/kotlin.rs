@@ -1,8 +1,7 @@
 //! The jar, with its POM and its sources beside it. Editors take the doc comments from the sources.
 
 use std::{
-    env::{self, consts::ARCH},
-    fs,
+    env,
     path::{Path, PathBuf},
     process::Command,
 };
@@ -10,31 +9,43 @@ use std::{
 use anyhow::{Context, Result, ensure};
 
 use super::{
-    Profile, VERSION,
-    native::{Draft, source},
+    Build, VERSION,
+    native::{Draft, compile, generate},
 };
-use crate::shell::{Run as _, command, find, require};
+use crate::shell::{Run as _, command, find, require, target_dir};
 
-pub(crate) fn build(profile: Profile, into: &Path) -> Result<PathBuf> {
-    require(&["jar"])?;
+/// The jar gets one library for each of the `builds`.
+pub(crate) fn build(builds: &[Build], into: &Path) -> Result<PathBuf> {
+    require(&["gradle"])?;
     let mut compiler = compiler(&dependencies()?)?;
-    let draft = Draft::new(profile)?;
+    let draft = Draft::new()?;
+    let mut libraries = Vec::new();
+    for &build in builds {
+        let library = compile(build)?;
+        let target = build.target;
+        draft.add(&format!("{}/{}", target.jna_folder, target.library("oncekey")), &library)?;
+        libraries.push(library);
+    }
+    // The generated code is the same for all targets.
+    let sources = generate("kotlin", libraries.first().context("the jar needs a target")?)?;
     compiler.args(["-nowarn", "-module-name", "oncekey", "-d"]).arg(&draft.folder);
-    compiler.arg(draft.generated.join("oncekey")).run()?;
-    // JNA looks for the library in this folder of the class path.
-    draft.add_library(&format!("linux-{}", ARCH.replace('_', "-")))?;
+    compiler.arg(&sources).run()?;
     draft.add_licenses("META-INF", into)?;
 
-    let file = |ending| into.join(format!("oncekey-{VERSION}{ending}"));
-    fs::write(file(".pom"), source("kotlin/pom.xml")?)?;
-    command("jar -cf")
-        .arg(file("-sources.jar"))
-        .arg("-C")
-        .arg(&draft.generated)
-        .arg("oncekey")
+    let cache = target_dir().join("gradle");
+    command("gradle pack --quiet --offline --no-daemon --project-dir src/bindings/kotlin")
+        .arg("--project-cache-dir")
+        .arg(cache.join("project"))
+        // Like the compiler, Gradle ends before the optimiser would pay off.
+        .env("JAVA_TOOL_OPTIONS", "-XX:TieredStopAtLevel=1")
+        .env("GRADLE_USER_HOME", cache.join("home"))
+        .env("ORG_GRADLE_PROJECT_buildFolder", cache.join("build"))
+        .env("ORG_GRADLE_PROJECT_version", VERSION)
+        .env("ORG_GRADLE_PROJECT_contents", &draft.folder)
+        .env("ORG_GRADLE_PROJECT_sources", sources)
+        .env("ORG_GRADLE_PROJECT_destination", into)
         .run()?;
-    command("jar -cf").arg(file(".jar")).arg("-C").arg(&draft.folder).arg(".").run()?;
-    Ok(file(".jar"))
+    Ok(into.join(format!("oncekey-{VERSION}.jar")))
 }
 
 pub(crate) fn compiler(class_path: &[PathBuf]) -> Result<Command> {

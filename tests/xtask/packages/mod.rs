@@ -6,8 +6,9 @@ mod native;
 pub(crate) mod npm;
 pub(crate) mod python;
 pub(crate) mod swift;
+mod target;
+pub(crate) mod tasks;
 
-pub(crate) use common::{
-    DEPENDENCIES, Profile, VERSION, copy_folder, copy_licenses, empty_folder, task,
-};
+pub(crate) use common::{DEPENDENCIES, Profile, VERSION, copy_folder, copy_licenses, empty_folder};
 pub(crate) use native::cargo;
+pub(crate) use target::{Build, LINUX_ARM64, LINUX_X86_64, Target};

@@ -5,11 +5,12 @@ use std::{
     process::Command,
 };
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 
 use super::{Profile, VERSION, copy_folder, copy_licenses, empty_folder};
 use crate::{
-    no_std::{WASM, compiler_for_wasm, libraries_of},
+    compiler::{compiler_for, libraries_of},
+    no_std::WASM,
     not_run::NotRun,
     shell::{Run as _, command, is_installed, root, target_dir},
 };
@@ -74,9 +75,7 @@ pub(crate) fn compile_and_lint() -> Result<NotRun> {
 /// A command of cargo for the library, as WebAssembly.
 fn cargo(arguments: &str) -> Result<Command> {
     ensure!(is_installed("clang"), "install clang and llvm, which build SQLite for WebAssembly");
-    let (rustc, _) = compiler_for_wasm().with_context(|| {
-        format!("Rust's libraries for WebAssembly are missing; run `rustup target add {WASM}`")
-    })?;
+    let rustc = compiler_for(WASM)?;
     let mut cargo = super::cargo(arguments);
     cargo.args(["--locked", "-p", "oncekey-wasm", "--target", WASM]);
     cargo.env("CARGO_TARGET_DIR", target_dir().join("wasm"));

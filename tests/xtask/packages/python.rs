@@ -1,35 +1,29 @@
-//! The wheel. It calls the library through `ctypes`, so it does not depend on the version of Python.
+//! The wheel, which maturin builds from `src/bindings/python/pyproject.toml`.
 
 use std::{
-    env::consts::ARCH,
+    fs,
     path::{Path, PathBuf},
 };
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 
-use super::{
-    Profile, VERSION,
-    native::{Draft, source},
-};
-use crate::shell::{Run as _, command, require};
+use super::{Build, DEPENDENCIES, native::run_maturin};
+use crate::shell::root;
 
-pub(crate) fn build(profile: Profile, into: &Path) -> Result<PathBuf> {
-    require(&["wheel"])?;
-    let draft = Draft::new(profile)?;
-    draft.add_library("oncekey")?;
-    draft.add_generated("oncekey/__init__.py", "oncekey.py")?;
-    draft.add("oncekey/py.typed", "")?;
+pub(crate) fn build(build: Build, into: &Path) -> Result<PathBuf> {
+    // A wheel that goes into a release gets the notices of others. maturin packs only what is in the project's folder.
+    let notices = into.join(DEPENDENCIES);
+    let packed_notices = root().join("src/bindings/python/oncekey").join(DEPENDENCIES);
+    if notices.exists() {
+        fs::copy(notices, &packed_notices)?;
+    }
+    let folder = run_maturin(build);
+    if packed_notices.exists() {
+        fs::remove_file(packed_notices)?;
+    }
 
-    // With this tag, pip refuses the wheel where the C library is older than here (PEP 600).
-    let glibc = command("getconf GNU_LIBC_VERSION").read()?.replace("glibc ", "").replace('.', "_");
-    let tag = format!("py3-none-manylinux_{glibc}_{ARCH}");
-    let info = format!("oncekey-{VERSION}.dist-info");
-    let metadata = [source("python/METADATA")?, source("python/README.md")?].join("\n");
-    let wheel =
-        format!("Wheel-Version: 1.0\nGenerator: xtask\nRoot-Is-Purelib: false\nTag: {tag}\n");
-    draft.add(&format!("{info}/METADATA"), &metadata)?;
-    draft.add(&format!("{info}/WHEEL"), &wheel)?;
-    draft.add_licenses(&format!("{info}/licenses"), into)?;
-    command("wheel pack --dest-dir").arg(into).arg(&draft.folder).run()?;
-    Ok(into.join(format!("oncekey-{VERSION}-{tag}.whl")))
+    let built = fs::read_dir(folder?)?.next().context("maturin has built no wheel")??;
+    let wheel = into.join(built.file_name());
+    fs::copy(built.path(), &wheel)?;
+    Ok(wheel)
 }

@@ -16,10 +16,15 @@ use crate::{
 
 /// Each compiled part of a release, and the arguments with which cargo selects it.
 const PARTS: [(&str, &str); 3] = [
-    ("The program and the image", "-p oncekey-cli --features otlp,s3,sled"),
+    (
+        "The program and the image",
+        "-p oncekey-cli --features otlp,s3,sled \
+         --target x86_64-unknown-linux-gnu --target aarch64-unknown-linux-gnu",
+    ),
     (
         "The packages for Python, Kotlin and Swift",
-        "--manifest-path src/bindings/Cargo.toml -p oncekey-facade --features uniffi",
+        "--manifest-path src/bindings/Cargo.toml -p oncekey-facade --features uniffi \
+         --target x86_64-unknown-linux-gnu --target aarch64-unknown-linux-gnu",
     ),
     (
         "The package @oncekey/messenger",
@@ -68,7 +73,9 @@ fn licenses(selection: &str) -> Result<BTreeMap<String, String>> {
 fn notices_in(folder: &Path) -> Result<Vec<String>> {
     let mut notices = Vec::new();
     for entry in fs::read_dir(folder)? {
-        let (name, path) = entry.map(|entry| (entry.file_name(), entry.path()))?;
+        let entry = entry?;
+        let name = entry.file_name();
+        let path = entry.path();
         if path.is_dir() {
             notices.extend(notices_in(&path)?);
         } else if NOTICES.iter().any(|start| name.to_string_lossy().starts_with(start)) {

@@ -10,12 +10,15 @@ use std::{
 use anyhow::{Context, Result, ensure};
 
 use crate::{
-    languages,
+    arm64,
+    compiler::host,
+    glibc, languages,
     not_run::NotRun,
     packages::{
-        DEPENDENCIES, Profile, VERSION, copy_licenses, empty_folder, kotlin, npm, python, swift,
+        Build, DEPENDENCIES, LINUX_ARM64, LINUX_X86_64, Profile, Target, VERSION, copy_licenses,
+        empty_folder, kotlin, npm, python, swift,
     },
-    shell::{Run as _, command, root, target_dir},
+    shell::{Run as _, command, program, require_extra, root, target_dir},
 };
 
 /// The client library, and the crates that it may need.
@@ -26,18 +29,36 @@ const BESIDE_THE_PROGRAM: &str = "*.md docs deploy";
 pub(crate) fn run() -> Result<NotRun> {
     let commit = clean_commit()?;
     check_version()?;
+    ensure!(
+        host()? == LINUX_X86_64.triple,
+        "a release runs the programs that it builds, so it needs Linux on x86-64"
+    );
+    require_extra(&["cargo-zigbuild", "python-zig", "qemu-aarch64", "readelf"])?;
     command("docker info").read().context("the image needs Docker; install and start it")?;
 
     let dist = empty_folder("target/dist")?;
     fs::write(dist.join(DEPENDENCIES), dependencies::describe(&commit)?)?;
     crates(&dist)?;
     package_for_libsignal(&dist)?;
-    for build in [python::build, kotlin::build, swift::build, npm::build] {
-        build(Profile::Release, &dist)?;
-    }
-    languages::test(Profile::Release)?;
-    let program = program(&dist)?;
-    image(&dist, &program)?;
+    npm::build(Profile::Release, &dist)?;
+
+    let x86_build = Build::for_target(Profile::Release, LINUX_X86_64);
+    let arm_build = Build::for_target(Profile::Release, LINUX_ARM64);
+    python::build(x86_build, &dist)?;
+    let arm_wheel = python::build(arm_build, &dist)?;
+    kotlin::build(&[x86_build, arm_build], &dist)?;
+    swift::build(x86_build, &dist)?;
+    swift::build(arm_build, &dist)?;
+    languages::test(x86_build)?;
+
+    let arm_program = arm64::build_program(Profile::Release)?;
+    arm64::converse(&arm_program, &arm_wheel)?;
+    archive(&dist, &arm_program, LINUX_ARM64)?;
+
+    let x86_program = optimised_program()?;
+    program(&x86_program).arg("demo").run()?;
+    archive(&dist, &x86_program, LINUX_X86_64)?;
+    image(&dist, &x86_program)?;
 
     ensure!(clean_commit()? == commit, "the commit has changed meanwhile; run the task again");
     // The checksums come last, so that a folder with them is a whole release.
@@ -58,6 +79,7 @@ fn check_version() -> Result<()> {
     for (file, text) in [
         ("CHANGELOG.md", format!("## [{VERSION}]")),
         ("src/prekeys_js/package.json", format!(r#""version": "{VERSION}""#)),
+        ("src/bindings/python/pyproject.toml", format!(r#"version = "{VERSION}""#)),
         ("deploy/helm/oncekey/Chart.yaml", format!("version: {VERSION}\nappVersion: {VERSION}")),
     ] {
         let has_version = fs::read_to_string(root().join(file))?.contains(&text);
@@ -82,38 +104,42 @@ fn package_for_libsignal(dist: &Path) -> Result<()> {
     command("npm pack --silent --pack-destination").arg(dist).current_dir(draft).run()
 }
 
-/// Builds the program, runs its demo, and puts it into an archive. Returns its path outside the archive.
-fn program(dist: &Path) -> Result<PathBuf> {
-    let name = format!("oncekey-{VERSION}");
-    let draft = export(&format!("HEAD {BESIDE_THE_PROGRAM}"), &name)?;
-    copy_licenses(&draft, dist)?;
-    let program = draft.join("oncekey");
-    command("bash deploy/build.sh").arg(&program).run()?;
-    std::process::Command::new(&program).arg("demo").run()?;
-    let host = command("rustc --print host-tuple").read()?;
-    command("tar --create --gzip --owner 0 --group 0 --file")
-        .arg(dist.join(format!("{name}-{host}.tar.gz")))
-        .arg(name)
-        .current_dir(draft.join(".."))
-        .run()?;
+/// Builds the program for this machine, with profile-guided optimisation.
+fn optimised_program() -> Result<PathBuf> {
+    let program = empty_folder("target/drafts/program")?.join("oncekey");
+    command("bash deploy/build.sh").arg(&program).env("GLIBC", glibc::OLDEST).run()?;
+    glibc::check(&program)?;
     Ok(program)
 }
 
+fn archive(dist: &Path, program: &Path, target: Target) -> Result<()> {
+    let name = format!("oncekey-{VERSION}");
+    let draft = export(&format!("HEAD {BESIDE_THE_PROGRAM}"), &name)?;
+    copy_licenses(&draft, dist)?;
+    fs::copy(program, draft.join("oncekey"))?;
+    command("tar --create --gzip --owner 0 --group 0 --file")
+        .arg(dist.join(format!("{name}-{}.tar.gz", target.triple)))
+        .arg(name)
+        .current_dir(draft.join(".."))
+        .run()
+}
+
 fn image(dist: &Path, program: &Path) -> Result<()> {
-    let (tag, file) = (format!("oncekey:{VERSION}"), format!("oncekey-{VERSION}-image.tar"));
+    let tag = format!("oncekey:{VERSION}");
+    let file = format!("oncekey-{VERSION}-image.tar");
     command("bash deploy/image.sh")
         .arg(&tag)
         .env("ONCEKEY", program)
         .env("NOTICES", dist.join(DEPENDENCIES))
         .run()?;
-    command(&format!("docker run --rm --network none --no-healthcheck {tag} --version")).run().context(
-        "the program does not run in the image; BASE needs a C library as new as this machine's",
-    )?;
+    command(&format!("docker run --rm --network none --no-healthcheck {tag} --version"))
+        .run()
+        .context("the program does not run in the image; BASE needs glibc")?;
     command(&format!("docker save --output {file} {tag}")).current_dir(dist).run()?;
     command("gzip").arg(dist.join(file)).run()
 }
 
-/// Copies the files that `git archive` selects into a new folder. A plain copy would also take the keys that a trial has
+/// Copies the files that `git archive` selects into a new folder. A plain copy would also take the keys that a test deployment has
 /// left in `deploy`, which git ignores.
 fn export(selection: &str, name: &str) -> Result<PathBuf> {
     let folder = empty_folder(Path::new("target/drafts").join(name))?;

@@ -1,0 +1,55 @@
+# This workflow has not run on GitHub yet. `cargo xtask workflows` checks it with actionlint.
+name: Nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  linux:
+    name: ${{ matrix.name }}
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - name: soak
+            run: cargo xtask soak --minutes 180
+          - name: platforms
+            run: cargo xtask platforms arm64
+          - name: coverage
+            run: cargo xtask coverage
+    runs-on: ubuntu-24.04
+    # The tasks install Debian's packages, and some tests create network namespaces and mount file systems.
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init
+    timeout-minutes: 300
+    steps:
+      - uses: actions/checkout@v4
+      - uses: ./.github/actions/prepare
+      - run: cargo xtask setup setup-extra
+      - run: ${{ matrix.run }}
+      - uses: actions/upload-artifact@v4
+        if: ${{ !cancelled() }}
+        with:
+          name: ${{ matrix.name }}
+          path: |
+            target/chaos-report
+            target/coverage/html
+          if-no-files-found: ignore
+
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.12"
+      - run: cargo run -- demo
+      - run: pip install ./src/bindings/python
+      - run: python -c "import oncekey"
