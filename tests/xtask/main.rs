@@ -6,6 +6,7 @@
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "the program reports to a terminal")]
 
 mod arm64;
+mod book;
 mod checks;
 mod compiler;
 mod coverage;
@@ -60,6 +61,8 @@ const TASKS: &[Task] = &[
         about: "Run clippy, with and without the optional features" },
     Task { name: "docs", run: checks::docs,
         about: "Build the documentation of the crates, which checks its links" },
+    Task { name: "book", run: book::run,
+        about: "Build the documents into a book in target/book, and check their links" },
     Task { name: "workflows", run: checks::workflows,
         about: "Check the GitHub workflows with actionlint" },
     Task { name: "planted", run: checks::planted,

@@ -80,6 +80,7 @@ pub(crate) fn run() -> Result<NotRun> {
     conda(KOTLIN)?.args(["--no-deps", "kotlin=2.3.20"]).run()?;
     conda(TOOLS)?
         .args(["--no-deps", "gradle=9.3.1", "actionlint=1.7.12", "cargo-llvm-cov=0.8.5"])
+        .args(["mdbook=0.5.2", "mdbook-mermaid=0.17.0", "lychee=0.23.0"])
         .run()?;
     // Each of these two has only one source, which a machine behind a package mirror does not reach.
     if libraries_of(Path::new("rustc"), MICROCONTROLLER).is_none()
