@@ -54,7 +54,7 @@ pub(crate) struct Backup {
     command: Option<Command>,
     #[command(flatten)]
     nodes: Nodes,
-    /// Where backups are stored: a folder, file://… or s3://bucket/….
+    /// Where backups are stored: a folder, `file:///path` or `s3://bucket/path`.
     #[arg(long, value_name = "LOCATION", required = true)]
     to: Option<String>,
     #[command(flatten)]
@@ -110,7 +110,7 @@ Example:
 pub(crate) struct Restore {
     #[command(flatten)]
     nodes: Nodes,
-    /// The backup to restore: a folder, file://… or s3://bucket/…. If the location contains several backups, the newest
+    /// The backup to restore: a folder, `file:///path` or `s3://bucket/path`. If the location contains several backups, the newest
     /// is used.
     #[arg(long, value_name = "LOCATION")]
     from: String,

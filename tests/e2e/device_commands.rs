@@ -188,7 +188,7 @@ async fn a_message_outlasts_dead_nodes_a_broken_mailbox_and_a_closed_pipe() -> R
     for node in cluster.nodes() {
         cluster.kill(node)?;
     }
-    alice.run(&["send", "bob", "one"]).await?.ending(6)?.saying("do not answer")?;
+    alice.run(&["send", "bob", "one"]).await?.ending(6)?.saying("are not responding")?;
     cluster.start_all().await?;
 
     let in_the_way = alice.mailbox().join("bob");

@@ -98,7 +98,7 @@ async fn roll_out(earlier: PathBuf) -> Result<()> {
     // A replica that has diverged repairs itself, so only the logs show that none has.
     for node in cluster.nodes() {
         let log = fs::read_to_string(cluster.log(node))?;
-        let divergence = log.lines().find(|line| line.contains("docs/operate/runbook.md#replica"));
+        let divergence = log.lines().find(|line| line.contains("runbook.md#replica"));
         ensure!(divergence.is_none(), "node {node}: {divergence:?}");
     }
     cluster.finish().await

@@ -24,7 +24,7 @@ fn values_have_names_and_an_assignment_has_one_value() -> Result<()> {
 fn only_a_tuple_that_is_built_to_be_taken_apart_is_a_violation() {
     let count = |code: &str| violations(code.parse().unwrap()).len();
     assert_eq!(count("{ let (a, b) = (1, 2); (a, b) = (b, a); keys.map(|it| 0); }"), 3);
-    assert_eq!(count("let (a, b) = split(c); (a, b) == (c, d); let Pair(a, b) = (c).pair();"), 0);
+    assert_eq!(count("let (a, b) = split(c); (a, b) == (c, d); let e: (u8, u8) = (1, 2);"), 0);
 }
 
 fn violations(stream: TokenStream) -> Vec<String> {
@@ -38,6 +38,7 @@ fn violations(stream: TokenStream) -> Vec<String> {
             && is_tuple(pattern)
             && is(sign, "=")
             && is_tuple(values)
+            && !is_type(&tokens[..position])
         {
             found.push(format!(
                 "`{pattern} = …` assigns several values; write a statement for each"
@@ -48,6 +49,11 @@ fn violations(stream: TokenStream) -> Vec<String> {
         }
     }
     found
+}
+
+/// Whether the token after `before` is the type of a declaration, as in `const PAIR: (u8, u8) = (1, 2)`.
+fn is_type(before: &[TokenTree]) -> bool {
+    before.last().is_some_and(|token| is(token, ":"))
 }
 
 fn is_tuple(token: &TokenTree) -> bool {

@@ -165,7 +165,10 @@ fn voting_regions_must_exist_and_have_a_node_for_each_voter() {
     let unknown = r#"no active node has node.region = "asia"; the active nodes have ["eu", "us"]"#;
     assert_eq!(set(&mut state, &["eu", "asia"]).unwrap_err(), unknown);
     assert!(set(&mut state, &["eu", "us", "eu"]).unwrap_err().contains("named twice"));
-    assert!(set(&mut state, &["eu"]).unwrap_err().contains("are only 2"), "node 5 is not active");
+    assert!(
+        set(&mut state, &["eu"]).unwrap_err().contains("only 2 active"),
+        "node 5 is not active"
+    );
     set(&mut state, &["us", "eu"]).unwrap();
     assert_eq!([1, 2].map(|node| state.rank(NodeId(node))), [1, 0]);
     apply(&mut state, ClusterCommand::Activate { nodes: [NodeId(5)].into() }).unwrap();

@@ -43,7 +43,7 @@ const ALARMS: &[Metric] = &[gauge(
         }
     },
 )
-.advice("`oncekey cluster status` has the details. The [runbook](runbook.md) has a section for each alarm.")];
+.advice("`oncekey cluster status` has the details. The [runbook](../operate/runbook.md) has a section for each alarm.")];
 
 const BUNDLES_AND_DEVICES: &[Metric] = &[
     gauge("oncekey_users", &[], "Users with a device, in the whole cluster.", |scrape, out| {
@@ -199,7 +199,7 @@ const REQUESTS: &[Metric] = &[
         |scrape, out| out.counters(scrape.app.metrics.limits.iter().map(|limit| (limit.name, &limit.refused))),
     )
     .advice("`address`, `caller`, `address_anonymous` and `access_key` delay real users; see \
-         [limits](operations.md#limits). The other limits point to an attack or a broken client."),
+         [limits](limits.md). The other limits point to an attack or a broken client."),
     counter(
         "oncekey_connections_closed_total",
         &["reason"],
