@@ -19,11 +19,11 @@ pub(crate) fn run() -> Result<NotRun> {
     let sources = draft.path().join("src");
     copy_repository(&sources)?;
     fs::write(sources.join("SUMMARY.md"), summary()?)?;
-    for file in ["book.toml", "book.css"] {
+    for file in ["book.toml", "book.css", "mermaid-init.js"] {
         fs::copy(root().join("docs").join(file), draft.path().join(file))?;
     }
-    // This writes the script that draws the diagrams, so that the book needs no network.
-    command("mdbook-mermaid install").arg(draft.path()).run()?;
+    // This adds the library that draws the diagrams, so that the book needs no network.
+    command("mdbook-mermaid install").arg(draft.path()).env("RUST_LOG", "warn").run()?;
     let book = target_dir().join("book");
     command("mdbook build").arg(draft.path()).arg("--dest-dir").arg(&book).run()?;
 
