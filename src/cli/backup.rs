@@ -15,6 +15,7 @@ use oncekey_admin::{
     },
     key_file,
 };
+use oncekey_api::diagnosis::age;
 use oncekey_cli::{logging, output};
 use oncekey_server::config::LogFormat;
 use oncekey_types::{ByteString, HashRange, TimestampMs, plural};
@@ -266,10 +267,10 @@ fn progress() -> impl FnMut(&BackupFile) {
 fn describe(manifest: &Manifest, location: &Location) {
     let Manifest { backup, cluster, epoch, taken_ms, totals, without_quorum, .. } = manifest;
     output::line(format_args!(
-        "backup {backup} of cluster {cluster} in epoch {epoch}, taken at {}, {} h ago: {}\n\
+        "backup {backup} of cluster {cluster} in epoch {epoch}, taken at {}, {} ago: {}\n\
          it is in {location}",
         date(*taken_ms),
-        now().since(*taken_ms).as_secs() / 3600,
+        age(now().since(*taken_ms).as_secs()),
         amount(totals)
     ));
     if *without_quorum {

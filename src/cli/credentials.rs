@@ -40,6 +40,14 @@ impl TokenArguments {
     }
 }
 
+fn admin_url(url: &str) -> Result<String, &'static str> {
+    if url.starts_with("http://") || url.starts_with("https://") {
+        Ok(url.to_owned())
+    } else {
+        Err("the URL must begin with http:// or https://")
+    }
+}
+
 /// How an operator reaches the nodes.
 #[derive(Debug, Args)]
 pub(crate) struct OperatorAccess {
@@ -50,6 +58,7 @@ pub(crate) struct OperatorAccess {
         global = true,
         value_name = "URL,…",
         value_delimiter = ',',
+        value_parser = admin_url,
         env = "ONCEKEY_ADMIN",
         default_value = "http://127.0.0.1:9080"
     )]

@@ -272,7 +272,12 @@ async fn carry_out(
             let request = Drain { node: NodeIds::Several(nodes.clone()), force };
             let after =
                 operator.change(path::CLUSTER_DRAIN, &request, Effect::Removed(&nodes)).await?;
-            (line_for_each(&nodes, |node| format!("node {node} is removed and stops")), after)
+            (
+                line_for_each(&nodes, |node| {
+                    format!("node {node} was removed; if it is running, it exits")
+                }),
+                after,
+            )
         }
         Operation::Replace { old, new } => {
             let request = Replace { old, new };
@@ -381,7 +386,7 @@ impl Operator {
         let reply = self.http.request(Method::GET, &self.url(path::CLUSTER)).await;
         let no_answer = || {
             format!(
-                "no node answers at {}; set --admin, with https:// and --ca if the node has certificates",
+                "no node answers at {}; check --admin, which needs https:// and --ca if the node uses TLS",
                 self.admin
             )
         };

@@ -108,6 +108,12 @@ fn an_unknown_key_is_reported_in_one_line_with_its_file() {
 }
 
 #[test]
+fn an_admin_url_without_a_scheme_is_a_usage_error() {
+    let error = run(&["cluster", "status", "--admin", "127.0.0.1:9080"], 2);
+    assert!(error.contains("must begin with http:// or https://"), "{error}");
+}
+
+#[test]
 fn a_node_without_authentication_does_not_start() {
     let (dir, file) = configuration(NODE);
     let error = run(&["serve", "--config", &file], 2);
