@@ -21,7 +21,7 @@ pub(super) enum Fault {
     /// The leader of a split's source is killed when it has released users
     AfterRelease,
     /// The leader of a split's source is killed when the target has imported a part
-    AfterImport,
+    AfterIngest,
     /// The leader of the membership is killed when all users of a split have moved
     BeforeSplitFinish,
     /// A node is killed

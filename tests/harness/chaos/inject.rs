@@ -133,7 +133,7 @@ impl Round<'_> {
             Fault::MidInstall => is_injected = self.kill_mid_install().await?,
             Fault::BeforeTargetStart
             | Fault::AfterRelease
-            | Fault::AfterImport
+            | Fault::AfterIngest
             | Fault::BeforeSplitFinish => is_injected = self.kill_mid_split(fault).await?,
             Fault::Kill => {
                 let node = self.any_node()?;
