@@ -20,7 +20,7 @@ pub(super) enum Fault {
     BeforeTargetStart,
     /// The leader of a split's source is killed when it has released users
     AfterRelease,
-    /// The leader of a split's source is killed when the target has imported a part
+    /// The leader of a split's source is killed when the target has ingested a part
     AfterIngest,
     /// The leader of the membership is killed when all users of a split have moved
     BeforeSplitFinish,
