@@ -17,8 +17,9 @@ impl<T: Transport> Messenger<T> {
     /// The code that a new device shows, as a string or a QR code, to its user's first device, which passes it to
     /// [`add_device`](Self::add_device). It must not travel through a server, which could replace it.
     ///
-    /// Call it only after [`Error::NotPaired`]: a device that has shown a code does not create an account in `sync`, and
-    /// whoever sees the code can pair the device until one pairing has used it. Makes no network request.
+    /// Call it only after [`Error::NotPaired`]: a device that has shown a code does not create an account in `sync`.
+    /// Keep the code secret until the pairing is complete: together with the servers, an attacker who sees it could give
+    /// the device a false account key. Makes no network request.
     pub async fn pairing_code(&self) -> Result<PairingCode, Error> {
         let fresh = PairingSecret::generate(&mut os_random());
         let outcome = self
