@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read as _};
+use std::os::unix::fs::FileExt as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 
@@ -13,6 +14,9 @@ use crate::state::EngineError;
 /// The file that names the manifest: `u64 its number ‖ u128 its XXH3 ‖ 0x00`, little-endian.
 const CURRENT: &str = "current";
 const TABLES: &str = "tables";
+/// The size of the end of a table: `"SFA!" ‖ 0x01 0x00 ‖ u128 checksum ‖ u64 offset ‖ u64 length`, little-endian. The
+/// last three describe its table of contents, which begins with `"TOC!" ‖ u32 number of sections`.
+const TRAILER_BYTES: u64 = 38;
 
 /// Whether `dir` has no tree yet. `lsm-tree` would also create one in place of a tree that has lost [`CURRENT`].
 pub(super) fn is_new(dir: &Path) -> bool {
@@ -31,6 +35,45 @@ pub(super) fn verify_manifest(dir: &Path) -> Result<u64, EngineError> {
     let Some((checksum, [0])) = rest.split_first_chunk() else { return Err(malformed()) };
     let manifest = dir.join(format!("v{}", u64::from_le_bytes(*number)));
     verify(&manifest, u128::from_le_bytes(*checksum))
+}
+
+/// Checks that no table in `dir` claims more sections than it has room for.
+///
+/// `sfa`, which reads tables for `lsm-tree`, allocates memory for the sections before it verifies their checksum. So one
+/// flipped bit could abort the process. All other damage is left to `lsm-tree`, because only the manifest tells a damaged
+/// table from an unfinished one that a crash has left behind.
+pub(super) fn check_section_counts(dir: &Path) -> Result<(), EngineError> {
+    let tables = dir.join(TABLES);
+    if !tables.exists() {
+        return Ok(());
+    }
+    for path in list(&tables)? {
+        if has_too_many_sections(&path).map_err(|error| read_error(&path, error))? {
+            return Err(damaged(&path, "the table of contents is malformed"));
+        }
+    }
+    Ok(())
+}
+
+fn has_too_many_sections(path: &Path) -> io::Result<bool> {
+    let file = File::open(path)?;
+    let size = file.metadata()?.len();
+    let Some(trailer_offset) = size.checked_sub(TRAILER_BYTES) else { return Ok(false) };
+    if read_at(&file, trailer_offset)? != *b"SFA!" {
+        return Ok(false);
+    }
+    let contents_offset = u64::from_le_bytes(read_at(&file, size - 16)?);
+    if contents_offset >= trailer_offset || read_at(&file, contents_offset)? != *b"TOC!" {
+        return Ok(false);
+    }
+    let sections = u32::from_le_bytes(read_at(&file, contents_offset + 4)?);
+    Ok(u64::from(sections) > trailer_offset - contents_offset)
+}
+
+fn read_at<const N: usize>(file: &File, offset: u64) -> io::Result<[u8; N]> {
+    let mut bytes = [0; N];
+    file.read_exact_at(&mut bytes, offset)?;
+    Ok(bytes)
 }
 
 /// Verifies that the file at `path` has this XXH3 `checksum`, and returns its size.

@@ -110,6 +110,28 @@ fn a_value_file_that_is_missing_or_truncated_is_noticed_when_the_tree_is_opened(
 }
 
 #[test]
+fn a_flipped_bit_in_a_table_of_contents_is_damage_but_an_unfinished_table_is_not() {
+    let dir = tempfile::tempdir().unwrap();
+    write_table(&*open(dir.path()).unwrap(), [1, 2], b"value");
+    let tables = dir.path().join("keyspaces/0-1/tables");
+    let [table] = files_below(&tables).try_into().unwrap();
+    let intact = fs::read(&table).unwrap();
+    let contents = intact.windows(4).rposition(|window| window == b"TOC!").unwrap();
+    for bit in 0..64 {
+        let mut flipped = intact.clone();
+        flipped[contents + bit / 8] ^= 1 << (bit % 8);
+        fs::write(&table, flipped).unwrap();
+        assert!(matches!(open(dir.path()), Err(EngineError::Damaged(_))), "bit {bit}");
+    }
+
+    fs::write(&table, &intact).unwrap();
+    for length in [0, 1, contents + 6, intact.len() - 1] {
+        fs::write(tables.join("99"), &intact[..length]).unwrap();
+        assert_eq!(keys(&*open(dir.path()).unwrap()), [1, 2], "{length} bytes");
+    }
+}
+
+#[test]
 fn a_range_can_be_deleted_when_that_brings_back_a_key_whose_value_is_collected() {
     let dir = tempfile::tempdir().unwrap();
     let tree = open(dir.path()).unwrap();

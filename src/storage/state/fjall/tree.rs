@@ -98,6 +98,7 @@ impl Tree {
     pub(super) fn open(dir: &Path, resources: Resources) -> Result<Self, EngineError> {
         if !files::is_new(dir) {
             files::verify_manifest(dir)?;
+            files::check_section_counts(dir)?;
         }
         let sequence = SequenceNumberCounter::default();
         // The upper levels are rewritten too often for compression to pay.
