@@ -43,7 +43,7 @@ pub(super) fn load(
     let unusable = |reason: String| LoadError::new(&files.own.certificate, reason);
     let mismatch = |error| files.own.mismatch(&error);
     let Pair { chain, key, mut digest, expires } = files::pair(&files.own)?;
-    match chain.first().map(|own| node_of(own, cluster)) {
+    match chain.first().map(|leaf| node_of(leaf, cluster)) {
         Some(Ok(named)) if named == node => {}
         Some(Ok(named)) => {
             return Err(unusable(format!("is that of node {named}, this is node {node}")));
@@ -77,7 +77,7 @@ pub(super) fn load(
     let mut accepting = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])
         .map_err(mismatch)?
-        .with_client_cert_verifier(Arc::clone(&verifiers.of_dialling))
+        .with_client_cert_verifier(Arc::clone(&verifiers.dialling_peers))
         .with_single_cert(chain.clone(), key.clone_key())
         .map_err(mismatch)?;
     accepting.session_storage = Arc::new(NoServerSessionStorage {});
@@ -87,7 +87,7 @@ pub(super) fn load(
         .map_err(mismatch)?
         .dangerous()
         .with_custom_certificate_verifier(Arc::<ClusterNodeVerifier>::clone(
-            &verifiers.of_accepting,
+            &verifiers.accepting_peers,
         ))
         .with_client_auth_cert(chain, key)
         .map_err(mismatch)?;
@@ -101,9 +101,9 @@ pub(super) fn load(
 
 pub(crate) struct Verifiers {
     /// Checks the nodes that dial this one.
-    of_dialling: Arc<dyn ClientCertVerifier>,
+    dialling_peers: Arc<dyn ClientCertVerifier>,
     /// Checks the nodes that this one dials.
-    of_accepting: Arc<ClusterNodeVerifier>,
+    accepting_peers: Arc<ClusterNodeVerifier>,
 }
 
 impl Verifiers {
@@ -121,21 +121,21 @@ impl Verifiers {
             .only_check_end_entity_revocation()
             .allow_unknown_revocation_status()
             .build()?;
-        let of_dialling = WebPkiClientVerifier::builder_with_provider(roots, provider())
+        let dialling_peers = WebPkiClientVerifier::builder_with_provider(roots, provider())
             .with_crls(revoked)
             .only_check_end_entity_revocation()
             .allow_unknown_revocation_status()
             .build()?;
-        let of_accepting = Arc::new(ClusterNodeVerifier { chains, cluster: cluster.to_owned() });
-        Ok(Self { of_dialling, of_accepting })
+        let accepting_peers = Arc::new(ClusterNodeVerifier { chains, cluster: cluster.to_owned() });
+        Ok(Self { dialling_peers, accepting_peers })
     }
 
     /// Whether `chain` is accepted at both ends of a connection.
     pub(crate) fn verify(&self, chain: &[CertificateDer<'_>]) -> Result<(), Error> {
         let now = UnixTime::now();
-        let (own, others) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
-        self.of_accepting.verify(own, others, now)?;
-        self.of_dialling.verify_client_cert(own, others, now).map(|_| ())
+        let (leaf, intermediates) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
+        self.accepting_peers.verify(leaf, intermediates, now)?;
+        self.dialling_peers.verify_client_cert(leaf, intermediates, now).map(|_| ())
     }
 }
 
@@ -149,13 +149,13 @@ struct ClusterNodeVerifier {
 impl ClusterNodeVerifier {
     fn verify(
         &self,
-        own: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), Error> {
-        let node = node_of(own, &self.cluster).map_err(|reason| not_a_node(&reason))?;
+        let node = node_of(leaf, &self.cluster).map_err(|reason| not_a_node(&reason))?;
         let name = server_name(node, &self.cluster).ok_or(Error::UnsupportedNameType)?;
-        self.chains.verify_server_cert(own, others, &name, &[], now).map(|_| ())
+        self.chains.verify_server_cert(leaf, intermediates, &name, &[], now).map(|_| ())
     }
 }
 
@@ -204,8 +204,8 @@ pub(super) struct PeerGuard {
 impl PeerGuard {
     fn guarded(&self, stream: TlsStream<Box<dyn Stream>>) -> io::Result<SecuredStream> {
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-        let own = chain.first().ok_or_else(|| io::Error::other("no certificate"))?;
-        let node = node_of(own, &self.cluster);
+        let leaf = chain.first().ok_or_else(|| io::Error::other("no certificate"))?;
+        let node = node_of(leaf, &self.cluster);
         let node = node.map_err(|reason| io::Error::other(not_a_node(&reason)))?;
         let chain: Vec<_> = chain.iter().cloned().map(CertificateDer::into_owned).collect();
         let current = Arc::clone(&self.current);
