@@ -35,7 +35,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 ///
 /// Starts the nodes as child processes, registers a sample device for the user `oncekey-sample`, prints the nodes'
 /// addresses and some commands to try, and runs until you press Ctrl-C. The data stays in --dir, so the next `oncekey
-/// dev` continues where this one stopped. A node that exits is not restarted.
+/// dev` continues where this one stopped. A node that exits is not restarted. The witness reads from node 1, so the
+/// transparency log does not advance while that node is down.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

@@ -150,6 +150,9 @@ fn advise(error: anyhow::Error) -> anyhow::Error {
             "see `oncekey device pair` and `oncekey device reset-account-key`"
         }
         Some(Error::RestoredCopy) => "if no other copy is in use, run `oncekey device recover`",
+        Some(Error::Token(_)) => {
+            "pass a current token of this user in ONCEKEY_TOKEN or --token-file"
+        }
         // A known cause has its own advice.
         Some(failed @ Error::Servers { is_retryable: true, .. })
             if failed.network_error().is_none() =>

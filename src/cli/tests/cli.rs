@@ -103,7 +103,8 @@ fn without_a_passphrase_and_a_terminal_no_device_is_created() {
 fn an_unknown_key_is_reported_in_one_line_with_its_file() {
     let (_dir, file) = configuration(&format!("{NODE}colour = 3\n[auth]\nmode = \"open\"\n"));
     let error = run(&["serve", "--config", &file], 2);
-    let wanted = format!("error: node.colour is not a key of the configuration ({file})");
+    let wanted =
+        format!("error: node.colour is not a setting; `oncekey config` lists them ({file})");
     assert_eq!(error.trim_end(), wanted);
 }
 

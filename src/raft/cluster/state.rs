@@ -183,7 +183,7 @@ impl From<MembershipChange> for ClusterCommand {
 #[non_exhaustive]
 pub enum ClusterRefusal {
     #[error(
-        "the cluster has no node {0}; if it is new, wait until `oncekey cluster status` lists it as joining"
+        "the cluster has no node {0}; `oncekey cluster status` lists its nodes, and new ones once they have started"
     )]
     UnknownNode(NodeId),
     #[error("node {0} was removed from the cluster; its id cannot be used again")]

@@ -325,7 +325,7 @@ impl Publisher<'_> {
             // Sanitized, because it may appear in a log message.
             let first_line = response.lines().next().unwrap_or_default();
             let first_line: String =
-                first_line.chars().filter(|character| !character.is_control()).take(100).collect();
+                first_line.chars().filter(|character| !character.is_control()).take(400).collect();
             match status {
                 StatusCode::OK => return Ok(response),
                 // The body is the log size that the witness has last seen.

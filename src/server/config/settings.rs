@@ -158,7 +158,8 @@ settings! {
 
     auth: struct AuthSettings {
         /// How callers are authenticated. "tokens": users and operators need a JWT, and devices sign their requests.
-        /// "open": no authentication, which is allowed on loopback addresses only.
+        /// If listen.admin is a loopback address, most commands of operators need no token. "open": no
+        /// authentication, which is allowed on loopback addresses only.
         mode: String = "tokens",
         /// Issuer of the tokens, exactly as in their iss claim. Required if auth.mode is "tokens". The node finds the
         /// issuer's public keys through <issuer>/.well-known/openid-configuration.

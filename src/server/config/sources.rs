@@ -153,12 +153,13 @@ impl<T> Setting<T> {
         Error::new(format!("{} is not set", self.key))
     }
 
-    /// Reads a number or a list. Variables and flags are text, in which these are written as in TOML.
-    fn toml(&self) -> Result<Value, Error> {
+    /// Reads a number or a list, which `expected` describes. Variables and flags are text, in which these are written
+    /// as in TOML.
+    fn toml(&self, expected: &str) -> Result<Value, Error> {
         match self.value.as_ref().ok_or_else(|| self.missing())? {
             (Value::String(text), SettingSource::Env(_) | SettingSource::Flag) => {
                 Value::from_str(text)
-                    .map_err(|_| self.error(format!("is {text:?}, which is not valid TOML")))
+                    .map_err(|_| self.error(format!("is {text:?}, but must be {expected}")))
             }
             (value, _) => Ok(value.clone()),
         }
@@ -168,8 +169,13 @@ impl<T> Setting<T> {
 impl<T: TryFrom<i64> + PartialOrd + fmt::Display + Copy> Setting<T> {
     /// Reads a whole number, which must be in `range`.
     pub(super) fn within(&self, range: RangeInclusive<T>) -> Result<T, Error> {
-        let Value::Integer(number) = self.toml()? else {
-            return Err(self.error("must be a whole number"));
+        let expected = if self.key.ends_with("_ms") {
+            "a whole number of milliseconds"
+        } else {
+            "a whole number"
+        };
+        let Value::Integer(number) = self.toml(expected)? else {
+            return Err(self.error(format!("must be {expected}")));
         };
         T::try_from(number).ok().filter(|number| range.contains(number)).ok_or_else(|| {
             let (min, max) = range.into_inner();
@@ -216,7 +222,7 @@ impl Setting<Vec<String>> {
         if !self.is_set() {
             return Ok(Vec::new());
         }
-        self.toml()?
+        self.toml(r#"a list such as ["a", "b"]"#)?
             .try_into()
             .map_err(|error| self.error(error.to_string().lines().next().unwrap_or_default()))
     }
@@ -233,7 +239,7 @@ impl Setting<Vec<String>> {
 }
 
 fn unknown(key: &str, source: &SettingSource) -> Error {
-    Error::new(format!("{key} is not a key of the configuration ({source})"))
+    Error::new(format!("{key} is not a setting; `oncekey config` lists them ({source})"))
 }
 
 /// Whether `name` looks like a variable that Kubernetes sets for a service. For a service `oncekey-http`, these include

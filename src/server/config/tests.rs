@@ -62,28 +62,39 @@ fn every_error_names_its_key_and_where_it_came_from() {
     let in_file = |text: &str| load(&format!("{FILE}{text}"), &[], &[]);
     let in_env = |name, value| load(FILE, &[(name, value)], &[]);
     for (got, want) in [
-        (in_file("[http]\nbody = 1"), "http.body is not a key of the configuration (oncekey.toml)"),
-        (in_file("[htp]\nx = 1"), "htp.x is not a key of the configuration (oncekey.toml)"),
+        (
+            in_file("[http]\nbody = 1"),
+            "http.body is not a setting; `oncekey config` lists them (oncekey.toml)",
+        ),
+        (
+            in_file("[htp]\nx = 1"),
+            "htp.x is not a setting; `oncekey config` lists them (oncekey.toml)",
+        ),
         (
             load(&format!("id = 1{FILE}"), &[], &[]),
-            "id is not a key of the configuration (oncekey.toml)",
+            "id is not a setting; `oncekey config` lists them (oncekey.toml)",
         ),
         (load(&FILE.replace("id = 2", ""), &[], &[]), "node.id is not set"),
         (
             in_env("ONCEKEY_LOG_LEVEL", "debug"),
-            "log.level is not a key of the configuration (environment variable ONCEKEY_LOG_LEVEL)",
+            "log.level is not a setting; `oncekey config` lists them (environment variable ONCEKEY_LOG_LEVEL)",
         ),
         (
             in_env("ONCEKEY_LOG", "debug"),
-            "log is not a key of the configuration (environment variable ONCEKEY_LOG)",
+            "log is not a setting; `oncekey config` lists them (environment variable ONCEKEY_LOG)",
         ),
     ] {
         assert_eq!(got.expect_err(want), want);
     }
     for (key, value, want) in [
-        ("node.name", "x", "node.name is not a key of the configuration"),
+        ("node.name", "x", "node.name is not a setting; `oncekey config` lists them"),
         ("node.id", "0", "node.id is 0, but must be 1 to 999"),
-        ("node.id", "one", "node.id is \"one\", which is not valid TOML"),
+        ("node.id", "one", "node.id is \"one\", but must be a whole number"),
+        (
+            "raft.heartbeat_ms",
+            "5s",
+            "raft.heartbeat_ms is \"5s\", but must be a whole number of milliseconds",
+        ),
         ("node.id", "\"1\"", "node.id must be a whole number"),
         ("http.concurrency_max", "63", "http.concurrency_max is 63, but must be 64 to 1000000"),
         ("cluster.join", "[\"a\"]", "cluster.join has \"a\", which is not host:port"),

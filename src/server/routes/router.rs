@@ -83,8 +83,8 @@ fn router<F: Future<Output = Response> + Send + 'static>(
 }
 
 async fn not_found() -> Rejection {
-    let detail = "no such path; if the user's name contains a slash, or is . or .., check that no proxy \
-                  decodes the path";
+    let detail = "this listener has no such path. Clients use the port of listen.public, and operators that of \
+                  listen.admin. If a user's name contains a slash, or is . or .., check that no proxy decodes the path";
     Problem::new(Code::NotFound, detail).into()
 }
 

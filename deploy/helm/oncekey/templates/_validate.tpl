@@ -48,7 +48,7 @@
   {{- $documented := regexFind (printf `(?m)^\[%s\]\n(#.*\n|\n)*` $section) $reference }}
   {{- range $key, $_ := $keys }}
     {{- if not (contains (printf "\n# %s =" $key) $documented) }}
-      {{- fail (printf "config.%s.%s is not a key of the configuration; `oncekey config` lists them" $section $key) }}
+      {{- fail (printf "config.%s.%s is not a setting; `oncekey config` lists them" $section $key) }}
     {{- end }}
     {{- if hasKey (get $own $section | default dict) $key }}
       {{- fail (printf "config.%s.%s is set by the chart: remove it" $section $key) }}
