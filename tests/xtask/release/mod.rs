@@ -34,7 +34,10 @@ pub(crate) fn run() -> Result<NotRun> {
         "a release runs the programs that it builds, so it needs Linux on x86-64"
     );
     require_extra(&["cargo-zigbuild", "python-zig", "qemu-aarch64", "readelf"])?;
-    command("docker info").read().context("the image needs Docker; install and start it")?;
+    let has_docker = command("docker info").read().is_ok();
+    if !has_docker {
+        eprintln!("warning: Docker does not answer, so this release will have no image");
+    }
 
     let dist = empty_folder("target/dist")?;
     fs::write(dist.join(DEPENDENCIES), dependencies::describe(&commit)?)?;
@@ -58,14 +61,19 @@ pub(crate) fn run() -> Result<NotRun> {
     let x86_program = optimised_program()?;
     program(&x86_program).arg("demo").run()?;
     archive(&dist, &x86_program, LINUX_X86_64)?;
-    image(&dist, &x86_program)?;
+    let mut not_run = NotRun::new();
+    if has_docker {
+        image(&dist, &x86_program)?;
+    } else {
+        not_run.push("the image, which needs Docker".to_owned());
+    }
 
     ensure!(clean_commit()? == commit, "the commit has changed meanwhile; run the task again");
-    // The checksums come last, so that a folder with them is a whole release.
+    // The checksums come last, so that a failed task leaves none.
     let sums = command("sh -c").arg("sha256sum *").current_dir(&dist).read()?;
     fs::write(dist.join("SHA256SUMS"), sums + "\n")?;
     command("ls -lh").arg(&dist).run()?;
-    Ok(Vec::new())
+    Ok(not_run)
 }
 
 fn clean_commit() -> Result<String> {
