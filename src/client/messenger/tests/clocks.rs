@@ -124,6 +124,32 @@ async fn the_date_of_all_servers_destroys_nothing() {
     assert_eq!(receive_all(&bob, &late).await, [Received::Decrypted]);
 }
 
+/// The device cannot tell false dates from a clock that was behind, so it corrects its timestamps, but each only once.
+#[tokio::test]
+async fn false_dates_extend_the_week_in_which_a_message_moves_to_a_new_session_only_once() {
+    for rounds in [1, 2] {
+        let world = World::new();
+        let (alice, bob) = world.conversation().await;
+        world.pass(MINUTE);
+        world.stop_server_clock_at(world.now().plus(400 * DAY));
+        let mut envelopes = withhold(&world, &alice, &bob, "secret").await;
+        for _ in 0..rounds {
+            world.stop_server_clock_at(world.now().plus(400 * DAY));
+            sync_after(&world, &alice, 20 * DAY).await;
+            world.restore_server_clock();
+            alice.sync().await.unwrap();
+            world.post(&alice).await;
+            envelopes.extend(world.take(&bob));
+        }
+
+        bob.end_sessions("alice").await.unwrap();
+        receive_all(&bob, &envelopes).await;
+        world.settle(&[&alice, &bob]).await;
+        let is_shown = read(&bob).await.contains(&"alice: secret".to_owned());
+        assert_eq!(is_shown, rounds == 1);
+    }
+}
+
 #[tokio::test]
 async fn a_key_that_is_skipped_under_a_wrong_clock_is_kept_as_long_as_any_other() {
     // The last clock has stood still for most of the time that the device was off.
