@@ -40,9 +40,9 @@ const STATEMENTS_CACHED: usize = 128;
 /// log).
 ///
 /// Anyone who reads the file learns who the peers are, and how many handshakes there were and when. A file
-/// system or a flash translation layer may keep copies of blocks that were overwritten; they hold sealed
-/// secrets. A file that is replaced by an older copy of itself opens; see
-/// [`Client::discard_prekeys`](crate::handshake::Client::discard_prekeys).
+/// system or a flash translation layer may keep copies of blocks that were overwritten, and SQLite rarely leaves
+/// a copy of a row that it has moved. These hold sealed secrets. A file that is replaced by an older copy
+/// of itself opens; see [`Client::discard_prekeys`](crate::handshake::Client::discard_prekeys).
 pub struct SqliteKeyStore {
     /// None once the store is closed.
     connection: Mutex<Option<Connection>>,
