@@ -1,8 +1,8 @@
 //! Calls to the server, as the client sees them. [`HttpTransport`](crate::http::HttpTransport) sends them
 //! over HTTP.
 //!
-//! An error says whether the request *may* have been carried out. A timeout or a lost connection is never
-//! reported as a refusal.
+//! An error says whether the request *may* have been carried out. A timeout or a lost connection is not
+//! reported as a refusal, unless a node refuses the retry.
 
 use std::{collections::BTreeSet, future::Future, time::Duration};
 
@@ -398,7 +398,8 @@ impl AttemptFailure {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CallError {
-    /// A node refused the request; nothing was changed.
+    /// A node refused the request. Nothing was changed, unless one of the `attempts` has an [unknown](AttemptVerdict::Unknown)
+    /// outcome: a token can expire between an attempt that was carried out and its retry.
     #[error("the request was refused: {failure}")]
     Refused {
         /// The reason of the last node that refused.
