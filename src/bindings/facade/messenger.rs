@@ -130,8 +130,8 @@ impl Messenger {
     /// Returns the recipients for whom there is no envelope yet; usually none. The messenger sends to them when it can,
     /// and reports in the inbox when the message is delivered or when it gives up.
     ///
-    /// A message with a `lifetime` is neither sent nor shown after that time. Each device uses its own clock, so allow
-    /// a minute or more.
+    /// A message with a `lifetime` is not sent after that time. Clocks differ, so allow a minute or more. A device that
+    /// has just started or cannot reach the servers may still show it later, so check `sent_at`, too.
     pub async fn send(
         &self,
         id: String,
