@@ -22,6 +22,7 @@ use crate::target::take;
 
 const FIRST_SEGMENT: &str = "0000000000000001.log";
 const GROUPS: u8 = 3;
+const SALT: u64 = 1;
 
 fn options() -> WalOptions {
     WalOptions {
@@ -94,10 +95,11 @@ fn put(bytes: &mut [u8], at: usize, value: &[u8]) {
 fn repaired(data: &[u8]) -> Vec<u8> {
     let mut bytes = data.to_vec();
     put(&mut bytes, 0, b"OKEYWAL\0");
-    put(&mut bytes, 8, &1u32.to_le_bytes());
+    put(&mut bytes, 8, &2u32.to_le_bytes());
     put(&mut bytes, 16, &1u64.to_le_bytes());
+    put(&mut bytes, 48, &SALT.to_le_bytes());
     let Some(checkpoint) = u32_at(&bytes, 40) else { return bytes };
-    let end = 48 + checkpoint;
+    let end = 56 + checkpoint;
     let Some(checksum) = bytes.get(16..end).map(crc32fast::hash) else { return bytes };
     put(&mut bytes, 12, &checksum.to_le_bytes());
     let Some(first) = bytes.get(24..32).and_then(|it| it.try_into().ok()).map(u64::from_le_bytes)
@@ -114,7 +116,7 @@ fn repaired(data: &[u8]) -> Vec<u8> {
 fn repair_batch(bytes: &mut [u8], at: usize, sequence: u64) -> Option<usize> {
     bytes.get(at..at + 40)?;
     put(bytes, at, b"OKB1");
-    put(bytes, at + 8, &1u64.to_le_bytes());
+    put(bytes, at + 8, &SALT.to_le_bytes());
     put(bytes, at + 16, &sequence.to_le_bytes());
     let end = at + 40 + u32_at(bytes, at + 24)?;
     let mut record = at + 40;
@@ -153,7 +155,7 @@ pub(crate) fn segments() -> Vec<Vec<u8>> {
     let newest = disk.names().into_iter().rfind(|name| name.ends_with(".log"));
     let mut header = newest.and_then(|name| disk.content(&name)).expect("a log has a segment");
     let checkpoint = u32_at(&header, 40).expect("a segment has a header");
-    header.truncate(48 + checkpoint);
+    header.truncate(56 + checkpoint);
     seeds.push(header);
     seeds
 }

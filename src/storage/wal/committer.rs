@@ -42,6 +42,7 @@ pub(super) struct Committer {
 
 pub(super) struct Active {
     pub(super) id: u64,
+    pub(super) salt: u64,
     pub(super) file: Arc<dyn DiskFile>,
     /// Offset of the next batch.
     pub(super) position: u64,
@@ -171,7 +172,7 @@ impl Committer {
 
     fn encode(&mut self, kind: BatchKind, items: &[Item], body: usize) -> Vec<Location> {
         let header = BatchHeader {
-            segment: self.active.id,
+            salt: self.active.salt,
             sequence: self.sequence,
             body_bytes: to_u32(body),
             records: to_u32(items.len()),
@@ -245,6 +246,7 @@ impl Committer {
             // The seal of the current segment takes the number `self.sequence`.
             first_sequence: self.sequence + 1,
             capacity: 0,
+            salt: rand::random(),
             checkpoint: self.groups.clone(),
         };
         let (next, syncs) =
@@ -350,8 +352,8 @@ pub(super) fn begin_segment(
     let allocated = file.size().map_err(fault("reading"))?;
     disk.rename(&spare, &name.to_string()).map_err(fault("naming"))?;
     disk.sync_dir().map_err(fault("naming"))?;
-    let capacity = header.capacity;
-    Ok((Active { id: header.segment, file, position: header_bytes, allocated, capacity }, 2))
+    let SegmentHeader { segment: id, salt, capacity, .. } = header;
+    Ok((Active { id, salt, file, position: header_bytes, allocated, capacity }, 2))
 }
 
 fn push_items(group: ShardId, request: Request, ticket: Option<Ticket>, items: &mut Vec<Item>) {

@@ -6,15 +6,17 @@
 //! |---|---|---|---|---|
 //! | magic `OKB1` | 4 | | length of the payload | 4 |
 //! | checksum of the rest of the header | 4 | | checksum | 4 |
-//! | segment | 8 | | kind | 1 |
+//! | salt of the segment | 8 | | kind | 1 |
 //! | sequence number of the batch | 8 | | group | 4 |
 //! | length of the records | 4 | | index | 8 |
 //! | number of records | 4 | | payload | |
 //! | kind | 1 | | | |
 //! | zeros | 7 | | | |
 //!
-//! The checksum (CRC-32) of a record also covers its segment and offset, so that old content of a
-//! reused file is never valid.
+//! Recovery searches for batch headers after the end of the log, where a reused file or a torn write has left old
+//! entries. Clients choose many bytes of those, and could imitate any header that they can predict. So a header has the
+//! random salt of its segment, as in SQLite's log. The checksum (CRC-32) of a record also covers its segment and
+//! offset, so that an old record is never valid.
 
 use bytes::Bytes;
 use oncekey_types::ShardId;
@@ -41,7 +43,7 @@ pub(super) enum BatchKind {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct BatchHeader {
-    pub(super) segment: u64,
+    pub(super) salt: u64,
     pub(super) sequence: u64,
     pub(super) body_bytes: u32,
     pub(super) records: u32,
@@ -52,7 +54,7 @@ impl BatchHeader {
     pub(super) fn encode(&self) -> [u8; BATCH_HEADER_BYTES] {
         let mut bytes = [0; BATCH_HEADER_BYTES];
         bytes[..4].copy_from_slice(&BATCH_MAGIC);
-        bytes[8..16].copy_from_slice(&self.segment.to_le_bytes());
+        bytes[8..16].copy_from_slice(&self.salt.to_le_bytes());
         bytes[16..24].copy_from_slice(&self.sequence.to_le_bytes());
         bytes[24..28].copy_from_slice(&self.body_bytes.to_le_bytes());
         bytes[28..32].copy_from_slice(&self.records.to_le_bytes());
@@ -62,14 +64,14 @@ impl BatchHeader {
         bytes
     }
 
-    /// The header at the start of `bytes`; `None` if there is no valid one of this segment.
-    pub(super) fn decode(bytes: &[u8], segment: u64) -> Option<Self> {
+    /// The header at the start of `bytes`; `None` if there is no valid one with this `salt`.
+    pub(super) fn decode(bytes: &[u8], salt: u64) -> Option<Self> {
         let bytes = bytes.get(..BATCH_HEADER_BYTES)?;
         if bytes[..4] != BATCH_MAGIC || u32_at(bytes, 4)? != crc32fast::hash(&bytes[8..]) {
             return None;
         }
         let header = Self {
-            segment: u64_at(bytes, 8)?,
+            salt: u64_at(bytes, 8)?,
             sequence: u64_at(bytes, 16)?,
             body_bytes: u32_at(bytes, 24)?,
             records: u32_at(bytes, 28)?,
@@ -80,7 +82,7 @@ impl BatchHeader {
                 _ => return None,
             },
         };
-        (header.segment == segment).then_some(header)
+        (header.salt == salt).then_some(header)
     }
 }
 

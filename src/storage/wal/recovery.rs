@@ -125,12 +125,23 @@ struct Loaded {
     content: Vec<u8>,
 }
 
+impl Loaded {
+    /// The header, and the position of the first batch.
+    fn header(&self) -> Result<(SegmentHeader, usize), WalFault> {
+        SegmentHeader::decode(&self.content, self.id).map_err(|error| match error {
+            HeaderError::Damaged => damaged(self.id, 0, "the header is invalid"),
+            HeaderError::Version(found) => WalFault::Format { segment: self.id, found },
+        })
+    }
+}
+
 impl Replay<'_> {
     fn create(&mut self, options: &WalOptions) -> Result<Active, WalFault> {
         let header = SegmentHeader {
             segment: 1,
             first_sequence: self.sequence,
             capacity: 0,
+            salt: rand::random(),
             checkpoint: Checkpoint::new(),
         };
         let (active, _) = begin_segment(self.disk, options, &mut self.spares, header, 0)?;
@@ -145,7 +156,9 @@ impl Replay<'_> {
             if let Some(active) = &open {
                 // The previous segment has no seal. This is valid only if this segment is the
                 // newest one and has no batches.
-                if Some(&id) != ids.last() || has_later_batch(&loaded.content, 0, id, 0) {
+                let (header, start) = loaded.header()?;
+                let has_batches = has_later_batch(&loaded.content, start, header.salt, 0);
+                if Some(&id) != ids.last() || has_batches {
                     return Err(damaged(active.id, active.position, "the segment has no seal"));
                 }
                 self.release(id)?;
@@ -177,17 +190,11 @@ impl Replay<'_> {
 
     /// Replays one segment. If it has no seal, returns it as the active segment.
     fn replay_segment(&mut self, loaded: Loaded) -> Result<Option<Active>, WalFault> {
+        let (header, mut position) = loaded.header()?;
         let Loaded { id, file, content } = loaded;
-        let (header, mut position) = match SegmentHeader::decode(&content, id) {
-            Ok(header) => header,
-            Err(HeaderError::Damaged) => return Err(damaged(id, 0, "the header is invalid")),
-            Err(HeaderError::Version(found)) => {
-                return Err(WalFault::Format { segment: id, found });
-            }
-        };
         self.apply_header(&header)?;
         self.segments.add(id, &file);
-        while let Some(batch) = Batch::decode(&content, position, id, self.sequence) {
+        while let Some(batch) = Batch::decode(&content, position, &header, self.sequence) {
             for (group, record, location) in batch.records {
                 self.apply(group, &record, location)
                     .map_err(|what| damaged(id, u64::from(location.offset), what))?;
@@ -199,11 +206,12 @@ impl Replay<'_> {
                 return Ok(None);
             }
         }
-        if has_later_batch(&content, position, id, self.sequence) {
+        if has_later_batch(&content, position, header.salt, self.sequence) {
             return Err(damaged(id, position as u64, "a batch before the last one is invalid"));
         }
         Ok(Some(Active {
             id,
+            salt: header.salt,
             file,
             position: position as u64,
             allocated: content.len() as u64,
@@ -284,8 +292,14 @@ struct Batch {
 
 impl Batch {
     /// The batch at `position`; `None` if it is invalid or has another sequence number.
-    fn decode(content: &[u8], position: usize, segment: u64, sequence: u64) -> Option<Self> {
-        let header = BatchHeader::decode(content.get(position..)?, segment)?;
+    fn decode(
+        content: &[u8],
+        position: usize,
+        segment_header: &SegmentHeader,
+        sequence: u64,
+    ) -> Option<Self> {
+        let SegmentHeader { segment, salt, .. } = *segment_header;
+        let header = BatchHeader::decode(content.get(position..)?, salt)?;
         let body_bytes = usize::try_from(header.body_bytes).ok()?;
         let bytes = aligned(BATCH_HEADER_BYTES + body_bytes);
         let body = content.get(position + BATCH_HEADER_BYTES..)?.get(..body_bytes)?;
@@ -309,11 +323,10 @@ impl Batch {
     }
 }
 
-/// Whether a batch with a sequence number above `sequence` starts at `from` or later.
-fn has_later_batch(content: &[u8], from: usize, segment: u64, sequence: u64) -> bool {
+/// Whether a batch with this `salt` and a sequence number above `sequence` starts at `from` or later.
+fn has_later_batch(content: &[u8], from: usize, salt: u64, sequence: u64) -> bool {
     (from..content.len()).step_by(ALIGNMENT).any(|at| {
-        BatchHeader::decode(&content[at..], segment)
-            .is_some_and(|header| header.sequence > sequence)
+        BatchHeader::decode(&content[at..], salt).is_some_and(|header| header.sequence > sequence)
     })
 }
 

@@ -15,6 +15,7 @@
 //! | capacity of the segment | 8 |
 //! | length of the checkpoint | 4 |
 //! | number of groups | 4 |
+//! | salt | 8 |
 //! | checkpoint | |
 
 use std::collections::BTreeMap;
@@ -26,10 +27,10 @@ use super::group::GroupState;
 use super::record::{aligned, u32_at, u64_at};
 
 /// Version of the format of segments, batches and records.
-pub(super) const FORMAT_VERSION: u32 = 1;
+pub(super) const FORMAT_VERSION: u32 = 2;
 
 const MAGIC: [u8; 8] = *b"OKEYWAL\0";
-const FIXED_BYTES: usize = 48;
+const FIXED_BYTES: usize = 56;
 /// Length that means "none".
 const NONE: u32 = u32::MAX;
 
@@ -67,6 +68,8 @@ pub(super) struct SegmentHeader {
     pub(super) segment: u64,
     pub(super) first_sequence: u64,
     pub(super) capacity: u64,
+    /// A random number that each batch header of this segment repeats. It never leaves the node.
+    pub(super) salt: u64,
     pub(super) checkpoint: Checkpoint,
 }
 
@@ -92,6 +95,7 @@ impl SegmentHeader {
         bytes[32..40].copy_from_slice(&self.capacity.to_le_bytes());
         bytes[40..44].copy_from_slice(&checkpoint_bytes.to_le_bytes());
         bytes[44..48].copy_from_slice(&groups.to_le_bytes());
+        bytes[48..56].copy_from_slice(&self.salt.to_le_bytes());
         let checksum = crc32fast::hash(&bytes[16..]);
         bytes[12..16].copy_from_slice(&checksum.to_le_bytes());
         bytes.resize(aligned(bytes.len()), 0);
@@ -128,6 +132,7 @@ impl SegmentHeader {
             segment,
             first_sequence: u64_at(bytes, 24)?,
             capacity: u64_at(bytes, 32)?,
+            salt: u64_at(bytes, 48)?,
             checkpoint,
         };
         reader.bytes.is_empty().then_some((header, aligned(end)))
@@ -222,8 +227,9 @@ mod tests {
             groups in prop::collection::btree_map(any::<u16>().prop_map(ShardId), group_state(), 0..5),
             first_sequence: u64,
             capacity: u64,
+            salt: u64,
         ) {
-            let header = SegmentHeader { segment: 5, first_sequence, capacity, checkpoint: groups };
+            let header = SegmentHeader { segment: 5, first_sequence, capacity, salt, checkpoint: groups };
             let mut bytes = header.encode();
             let length = bytes.len();
             bytes.extend_from_slice(&[0xff; 9]);

@@ -111,8 +111,9 @@ fn a_damaged_seal_is_detected() {
     for name in &names[..names.len() - 1] {
         let log = disk.content(name).unwrap();
         let id = u64::from_str_radix(&name[..16], 16).unwrap();
+        let salt = segment::SegmentHeader::decode(&log, id).unwrap().0.salt;
         let headers = (0..log.len()).step_by(8).filter_map(|at| {
-            record::BatchHeader::decode(&log[at..], id).map(|header| (at, header.kind))
+            record::BatchHeader::decode(&log[at..], salt).map(|header| (at, header.kind))
         });
         let (at, kind) = headers.max_by_key(|(at, _)| *at).unwrap();
         assert_eq!(kind, record::BatchKind::Seal, "{name}");
@@ -123,12 +124,43 @@ fn a_damaged_seal_is_detected() {
     }
 }
 
+/// A client chooses most bytes of its keys, and these stay in a segment file that is reused.
+#[test]
+fn an_old_entry_cannot_imitate_a_later_batch() {
+    let mut imitations = Vec::new();
+    for _ in 0..record::ALIGNMENT {
+        // The id of the segment is all that a client could guess.
+        let kind = record::BatchKind::Data;
+        let header =
+            record::BatchHeader { salt: 3, sequence: 1 << 40, body_bytes: 0, records: 0, kind };
+        imitations.extend(header.encode());
+        // This gives each copy another alignment.
+        imitations.push(0);
+    }
+    let disk = SimDisk::new();
+    let options = WalOptions { segment_bytes: 16_000, ..options() };
+    let (test, _) = TestLog::open_with(&disk, options).unwrap();
+    let group = ShardId(1);
+    let append = |index, entry: Vec<u8>| {
+        result_of(|done| test.wal.append(group, index, vec![entry.into()], done)).unwrap();
+    };
+    append(0, [&[0; 8000][..], &imitations].concat());
+    append(1, vec![0; 15_000]);
+    result_of(|done| test.wal.purge(group, 0, Bytes::from("purged"), Some(done))).unwrap();
+    append(2, vec![0; 2000]);
+    test.wal.shutdown();
+
+    let reused = disk.content("0000000000000003.log").unwrap();
+    assert!(reused.windows(imitations.len()).any(|window| window == imitations));
+    assert_eq!(content(&disk).unwrap()[&group].entries.len(), 2);
+}
+
 #[test]
 fn a_log_of_another_version_is_refused() {
     let disk = SimDisk::new();
     let (test, _) = TestLog::open(&disk).unwrap();
     test.wal.shutdown();
-    disk.flip_bit("0000000000000001.log", 8, 1);
+    disk.flip_bit("0000000000000001.log", 8, 0);
     let refused = content(&disk).unwrap_err();
     assert!(matches!(refused, WalFault::Format { found: 3, .. }), "{refused}");
 }
