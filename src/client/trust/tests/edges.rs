@@ -1,6 +1,7 @@
 //! Edge cases that have no row in the table.
 
 use oncekey_types::{DeviceId, Seq, limits};
+use oncekey_x3dh::device_list::ListedDevice;
 
 use super::scene::*;
 use crate::{
@@ -367,4 +368,25 @@ fn the_end_of_a_rejection_is_reported_also_while_its_device_is_not_listed() {
     phone.hear(&tablet);
     phone.apply(Evidence::OwnDevices(&[])).unwrap();
     assert_eq!(phone.events(), ["DecisionsRevoked"]);
+}
+
+#[test]
+fn an_identity_key_under_two_device_ids_does_not_avoid_the_decision() {
+    let mut bob = Account::new("bob");
+    let mut alice = Scene::confirmed(&bob);
+    alice.policy.new_devices = NewDevices::AskUser;
+    let new = bob.add(2);
+    let twin = ListedDevice { device: DeviceId(3), ..bob.list.devices()[1] };
+    bob.change(&ListChange::Add(Box::new(twin)));
+    alice.agree(bob.shown()).unwrap();
+    bob.remove(3);
+    alice.agree(bob.shown()).unwrap();
+    assert_eq!(alice.check(&new), Err(Reason::Undecided));
+
+    alice.resolve(Accept);
+    bob.change(&ListChange::Add(Box::new(twin)));
+    alice.agree(bob.shown()).unwrap();
+    assert_eq!(alice.check(&bob.peer(3)), Err(Reason::Undecided));
+    alice.resolve(Accept);
+    assert_eq!(alice.check(&bob.peer(3)), Ok(()));
 }

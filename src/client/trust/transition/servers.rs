@@ -381,7 +381,7 @@ impl Transition<'_> {
     fn admit_devices(&mut self, changed: DevicesChanged, policy: Policy) {
         if policy.new_devices == NewDevices::AskUser {
             for new in changed.new_devices() {
-                self.add_statement(Fact::Device(Fingerprint::of(&new.identity), Approval::Pending));
+                self.await_approval(new);
             }
         }
         self.report_devices(changed);

@@ -15,7 +15,8 @@ use oncekey_x3dh::{
 use crate::{
     protocol::{
         AccountChanged, Approval, Contradiction, DevicesChanged, Fact, Fingerprint,
-        IdentityChanged, ListContradiction, PinnedDeviceList, TrustChange, UnlistedDevices,
+        IdentityChanged, ListContradiction, PeerDevice, PinnedDeviceList, TrustChange,
+        UnlistedDevices,
     },
     trust::{
         events::EventFilter,
@@ -168,13 +169,29 @@ impl<'a> Transition<'a> {
 
     /// Revokes the devices of the pinned list that are not on the `next` one.
     fn revoke_all_but(&mut self, next: Option<&PinnedDeviceList>) {
-        for peer in self.record.devices() {
-            if !next.is_some_and(|list| list.has(peer.device, &peer.identity)) {
-                self.revoke(&(peer.device, peer.identity));
-                self.record.pin.logouts.remove(&peer.device);
+        let stays =
+            |peer: &PeerDevice| next.is_some_and(|list| list.has(peer.device, &peer.identity));
+        let (kept, removed): (Vec<_>, Vec<_>) = self.record.devices().into_iter().partition(stays);
+        for peer in removed {
+            self.revoke(&(peer.device, peer.identity));
+            self.record.pin.logouts.remove(&peer.device);
+            // An approval is about an identity key, so it still applies to another device that has the same key.
+            if kept.iter().all(|other| other.identity != peer.identity) {
                 self.end_approval(peer.fingerprint());
             }
         }
+    }
+
+    /// Makes a new device of the pinned list wait for a decision. If another listed device has the same identity key,
+    /// both wait. Otherwise the thief of an accepted key could list it under a second id, and get a new session.
+    pub(super) fn await_approval(&mut self, new: &ListedDevice) {
+        let key = Fingerprint::of(&new.identity);
+        let shares_key =
+            |other: &ListedDevice| other.identity == new.identity && other.device != new.device;
+        if self.record.listed().iter().any(shares_key) {
+            self.record.statements.suspend_acceptance(key);
+        }
+        self.add_statement(Fact::Device(key, Approval::Pending));
     }
 
     /// Deletes a device's pending or accepted state after its removal or logout. A rejection is kept.
