@@ -157,6 +157,9 @@ impl Gate {
         if self.is_disputed() {
             return Err(Reason::Unconfirmed);
         }
+        if self.is_contested() {
+            return Err(Reason::Unconfirmed);
+        }
         if self.is_unverified() && self.failure() == Some(Reason::Unconfirmed) {
             return Err(Reason::Unconfirmed);
         }

@@ -15,8 +15,8 @@ use super::{
     statements::{Statements, Topic},
 };
 use crate::protocol::{
-    Approval, Basis, Fact, Fingerprint, PairingSecret, PeerDevice, PendingTrustChange,
-    PinnedDeviceList, Reason, SessionId, Statement, TrustChange, encoding,
+    Approval, Basis, Contradiction, Fact, Fingerprint, PairingSecret, PeerDevice,
+    PendingTrustChange, PinnedDeviceList, Reason, SessionId, Statement, TrustChange, encoding,
 };
 
 /// The longest pause after a lookup that has failed.
@@ -186,6 +186,20 @@ impl TrustRecord {
 
     pub(crate) fn is_unverified(&self) -> bool {
         self.verification() == Some(Verification::Unverified)
+    }
+
+    /// Whether only one node has shown the account key in use, and another node has contradicted that one. Then only two
+    /// nodes that agree, or a verification, may bring the key back into use.
+    pub(super) fn is_contested(&self) -> bool {
+        let rests_on_one_node = self.is_unverified() && !self.pin.is_agreed;
+        rests_on_one_node && self.has_reported(Contradiction::BetweenNodes)
+    }
+
+    /// Whether the record has an event about this contradiction, even a closed one.
+    pub(super) fn has_reported(&self, kind: Contradiction) -> bool {
+        self.events.history().any(
+            |change| matches!(change, TrustChange::Contradiction(reported) if reported.kind == kind),
+        )
     }
 
     /// The pinned device list. The account key in use has signed it.

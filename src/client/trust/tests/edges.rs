@@ -390,3 +390,31 @@ fn an_identity_key_under_two_device_ids_does_not_avoid_the_decision() {
     alice.resolve(Accept);
     assert_eq!(alice.check(&bob.peer(3)), Ok(()));
 }
+
+#[test]
+fn a_contradicted_forger_cannot_bring_its_keys_back_by_pretending_an_outage() {
+    let forger = Account::new("bob");
+    let mut alice = Scene::named("bob");
+    alice.answer(forger.shown(), OneNode).unwrap();
+    alice.answer(forger.shown(), Contested).unwrap_err();
+    alice.answer(NodeClaim { is_current: false, ..forger.without_list() }, OneNode).unwrap_err();
+    assert_eq!(alice.check(&forger.peer(1)), Err(Reason::Unconfirmed));
+    assert_eq!(
+        alice.apply(Evidence::NoResponse(alice.policy)),
+        Err(Refusal::Unconfirmed(Unconfirmed::NodesDisagree))
+    );
+    alice.agree(forger.shown()).unwrap();
+    assert_eq!(alice.check(&forger.peer(1)), Ok(()));
+}
+
+#[test]
+fn a_forger_cannot_bring_back_a_user_whom_two_nodes_do_not_know() {
+    let forger = Account::new("bob");
+    let mut alice = Scene::named("bob");
+    alice.answer(forger.shown(), OneNode).unwrap();
+    alice.fail(LookupFailure::UnknownUser);
+    alice.answer(forger.shown(), OneNode).unwrap_err();
+    assert_eq!(alice.check(&forger.peer(1)), Err(Reason::Unconfirmed));
+    alice.agree(forger.shown()).unwrap();
+    assert_eq!(alice.check(&forger.peer(1)), Ok(()));
+}

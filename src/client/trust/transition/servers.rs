@@ -69,6 +69,9 @@ impl Transition<'_> {
         if self.record.has_offer() {
             return Err(Refusal::List(DeviceListRefused::AccountChanged));
         }
+        if self.record.is_contested() {
+            return Err(Refusal::Unconfirmed(Unconfirmed::NodesDisagree));
+        }
         let is_agreed = self.record.pin.is_agreed || self.record.list().is_none();
         let support = if is_agreed { Support::Agreed } else { Support::OneNode };
         let backing = self.check_backing(self.record.list(), support, policy, None)?;
@@ -156,8 +159,10 @@ impl Transition<'_> {
         shown: &NodeClaim,
         support: Support,
     ) -> Result<(), Refusal> {
-        let contradiction = self.contradiction(Contradiction::BetweenNodes);
-        let was_contested = self.record.events.history().any(|change| *change == contradiction);
+        // Two nodes that do not know the user have contradicted the node that showed the pinned key.
+        let was_denied =
+            self.record.has_no_devices() && self.record.has_reported(Contradiction::Withdrawn);
+        let was_contested = was_denied || self.record.has_reported(Contradiction::BetweenNodes);
         let is_contested = match support {
             Support::Agreed => false,
             Support::OneNode => was_contested && shown.list.is_some(),
@@ -165,7 +170,7 @@ impl Transition<'_> {
         };
         let is_pin_trusted = self.record.pin.is_agreed || self.is_verified();
         if is_contested && !is_pin_trusted {
-            self.raise(contradiction);
+            self.raise(self.contradiction(Contradiction::BetweenNodes));
             return Err(Refusal::Unconfirmed(Unconfirmed::NodesDisagree));
         }
         Ok(())
