@@ -84,7 +84,7 @@ pub(super) struct Pin {
     pub(super) backing: Verification,
     /// The start of the last lookup that showed the list to be current.
     pub(super) checked: Option<TimestampMs>,
-    /// The listed devices that were registered then.
+    /// The listed devices that were registered then. Until there is such a lookup, it also has those that announce a logout.
     pub(super) registered: Vec<DeviceId>,
     /// The newest list that a device of the user has named in an envelope.
     pub(super) announced: Option<ListPosition>,
@@ -257,8 +257,7 @@ impl TrustRecord {
     /// Whether a device has announced its logout, and the servers no longer show it as registered. Both are required,
     /// so that neither a replayed announcement nor a lying server alone can cut the device off.
     pub(crate) fn is_logged_out(&self, device: DeviceId) -> bool {
-        let is_unregistered = self.pin.checked.is_some() && !self.pin.registered.contains(&device);
-        self.pin.logouts.contains_key(&device) && is_unregistered
+        self.pin.logouts.contains_key(&device) && !self.pin.registered.contains(&device)
     }
 
     /// Whether the servers have none of the listed devices.

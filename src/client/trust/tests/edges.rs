@@ -418,3 +418,32 @@ fn a_forger_cannot_bring_back_a_user_whom_two_nodes_do_not_know() {
     alice.agree(forger.shown()).unwrap();
     assert_eq!(alice.check(&forger.peer(1)), Ok(()));
 }
+
+#[test]
+fn a_restored_record_reports_the_return_of_a_device_that_had_logged_out() {
+    let mut bob = Account::new("bob");
+    let laptop = bob.add(2);
+    let mut without_laptop = bob.shown();
+    without_laptop.devices.pop();
+    let mut alice = Scene::confirmed(&bob);
+    alice.policy.new_devices = NewDevices::AskUser;
+    alice.apply(Evidence::Logout(&laptop)).unwrap();
+    alice.agree(without_laptop).unwrap();
+    alice.acknowledge();
+    alice.apply(Evidence::Restored).unwrap();
+    alice.agree(bob.shown()).unwrap();
+    assert_eq!(alice.events(), ["+2?"]);
+    assert_eq!(alice.check(&laptop), Err(Reason::Undecided));
+}
+
+#[test]
+fn a_logout_before_the_first_lookup_waits_for_the_servers() {
+    let bob = Account::new("bob");
+    let mut alice = Scene::confirmed(&Account::new("bob"));
+    alice.agree(bob.shown()).unwrap_err();
+    alice.resolve(Accept);
+    alice.apply(Evidence::Logout(&bob.peer(1))).unwrap();
+    assert!(!alice.record.is_logged_out(DeviceId(1)));
+    alice.agree(NodeClaim { devices: Vec::new(), ..bob.shown() }).unwrap();
+    assert!(alice.record.is_logged_out(DeviceId(1)));
+}

@@ -37,8 +37,17 @@ impl Transition<'_> {
     }
 
     pub(super) fn on_logout(&mut self, peer: &PeerDevice) {
-        if self.record.check_listed(peer.device, peer.fingerprint()).is_ok() {
-            self.record.pin.logouts.entry(peer.device).or_insert(self.context.now);
+        if self.record.check_listed(peer.device, peer.fingerprint()).is_err() {
+            return;
+        }
+        let pin = &mut self.record.pin;
+        if pin.logouts.contains_key(&peer.device) {
+            return;
+        }
+        pin.logouts.insert(peer.device, self.context.now);
+        // The announcement alone confirms nothing, so the device counts as registered until the servers have been asked.
+        if pin.checked.is_none() && !pin.registered.contains(&peer.device) {
+            pin.registered.push(peer.device);
         }
     }
 
