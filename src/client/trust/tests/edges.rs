@@ -447,3 +447,16 @@ fn a_logout_before_the_first_lookup_waits_for_the_servers() {
     alice.agree(NodeClaim { devices: Vec::new(), ..bob.shown() }).unwrap();
     assert!(alice.record.is_logged_out(DeviceId(1)));
 }
+
+#[test]
+fn a_forged_envelope_beside_a_first_message_leads_to_no_identified_lookup() {
+    let bob = Account::new("bob");
+    let impostor = Account::new("bob").peer(1);
+    let mut alice = Scene::unknown("bob");
+    alice.agree_via(impostor, access_key(9), bob.shown()).unwrap();
+    let header = Header { sender: &bob.peer(1), list: Seq(1), access_key: Some(access_key(1)) };
+    alice.apply(Evidence::Header(header)).unwrap();
+    alice.apply(Evidence::MessageShown).unwrap();
+    alice.decide(Decision::Write);
+    assert_eq!(alice.lookups(), [Some(access_key(1))]);
+}

@@ -31,8 +31,13 @@ impl Transition<'_> {
             let arrived = self.context.now;
             self.record.pin.announced = Some(ListPosition { seq: list, device, arrived });
         }
-        if let Some(key) = access_key.filter(|_| !self.is_own()) {
+        let Some(key) = access_key.filter(|_| !self.is_own()) else { return };
+        if self.record.lookup().is_some() {
             self.add_spare_access_key(key);
+        } else {
+            // The list was read with the key of a forged envelope. If the record stayed without a key, a reply to this
+            // sender would allow identified lookups.
+            self.adopt_access_key(key);
         }
     }
 
