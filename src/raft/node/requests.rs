@@ -2,7 +2,8 @@
 //!
 //! A request goes to the leader of its user's shard, on this node or another, and again when the
 //! leader changes or the user moves to another shard, until it has an outcome or reaches its deadline. This is safe,
-//! because commands are idempotent: a duplicate gets the first outcome.
+//! because commands are idempotent: a duplicate changes nothing. But a duplicate of a write is refused if other writes
+//! have followed it, so a refusal after an attempt without an outcome is reported as an unknown outcome.
 
 use std::time::Duration;
 
@@ -212,6 +213,12 @@ impl Node {
             may_be_applied |= reply.may_be_applied;
             let (outcome, index) = reply.value;
             let Outcome::Refused(Refusal::NotOwner { owned }) = outcome else {
+                // A fetch is recognized whatever has followed it, so its refusal is passed on.
+                let is_write = matches!(payload, Payload::Request { .. });
+                let is_refused = matches!(outcome, Outcome::Refused(_));
+                if is_write && is_refused && may_be_applied {
+                    return Err(SubmitError::NoQuorum(shard.id()));
+                }
                 return Ok(Committed { outcome, shard: shard.id(), index, leader: reply.leader });
             };
             shard = Box::pin(routing::find_owner(groups, hash, shard, owned, deadline)).await?;

@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use oncekey_raft::GroupAlarm;
+use oncekey_state_machine::command::{Credentials, RemoveDevice};
 
 use super::{
     links::{Links, linked},
@@ -173,4 +174,39 @@ async fn a_fetch_does_not_wait_behind_an_upload_on_its_way_to_the_leader() {
         outcome = try_submit(follower, upload) => panic!("the upload has ended: {outcome:?}"),
         outcome = submit(follower, fetch_command(2)) => assert_eq!(issued(&outcome), 2),
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_write_whose_reply_is_lost_is_not_reported_as_refused() {
+    // No node gives up on a connection, so the write is sent again only when the leader changes.
+    let (cluster, links) = linked(&[LEADER, OTHERS[0], OTHERS[1]]).await;
+    let leader = &cluster.nodes[&LEADER];
+    submit(leader, register()).await;
+    let id = led_by(&cluster, LEADER).await;
+    let follower = &cluster.nodes[&OTHERS[0]];
+    let device = DeviceId(2);
+    let write = Command::Register(Register::sample(bob(), device, []).into());
+    // This write opens the connections that the next one uses.
+    submit(follower, register()).await;
+    links[&OTHERS[0]].to(&cluster.members[&LEADER]).inbound.send_replace(false);
+
+    let registration = || match read_replica(leader, &Query::status(bob(), device))?.answer {
+        QueryResult::Status(Some(status)) => Some(status.registration),
+        _ => None,
+    };
+    let remove_and_change_leader = async {
+        cluster.wait("the write is applied", |_| registration().is_some()).await;
+        let registration = registration().unwrap();
+        let by = Credentials::OPERATOR;
+        let removal = RemoveDevice { user: bob(), device, seq: None, registration, by };
+        assert_eq!(submit(leader, Command::RemoveDevice(removal)).await, Outcome::DeviceRemoved);
+        let deadline = Instant::now() + DEADLINE;
+        while let Err(error) = leader.transfer_leader(id, OTHERS[1], deadline).await {
+            assert!(Instant::now() < deadline, "{error}");
+        }
+    };
+    let (result, ()) = tokio::join!(try_submit(follower, write.clone()), remove_and_change_leader);
+    assert!(matches!(result, Err(SubmitError::NoQuorum(_))), "{result:?}");
+    let retry = submit(&cluster.nodes[&OTHERS[1]], write).await;
+    assert!(matches!(retry, Outcome::Refused(_)), "{retry:?}");
 }
