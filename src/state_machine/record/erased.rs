@@ -1,8 +1,8 @@
 //! What remains of erased users, so that no old request brings back one of them or one of their keys.
 //!
 //! The record contains no user name. Its key is the 32-bit hash that places a user in a shard, so it moves in splits
-//! like the records of other users. Names with the same hash share it, which does no harm: its numbers are only lower
-//! bounds, and each of its hashes matches only one name.
+//! like the records of other users. Names with the same hash share it: its numbers are only lower bounds, and each of
+//! its hashes matches only one name. Its lists are bounded, so erasing one name can push out the hashes of another.
 
 use oncekey_types::{
     RegistrationId, UserHash, UserId,
