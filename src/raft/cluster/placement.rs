@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// Which nodes hold a shard.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Placement {
-    /// The replicas after the last finished change.
+    /// The replicas after the last finished change; see also [`Self::move_to`].
     pub(crate) current: Replicas,
     /// The replicas after the change that is in progress.
     pub(crate) target: Option<Replicas>,
@@ -59,6 +59,17 @@ impl Placement {
     /// The replicas after the change that is in progress, or the current ones.
     pub(crate) fn wanted(&self) -> &Replicas {
         self.target.as_ref().unwrap_or(&self.current)
+    }
+
+    /// Begins a change to the replicas `to`, in place of the one that is in progress.
+    ///
+    /// The shard may have carried out the earlier change already, because the membership learns of that only
+    /// afterwards. So a voter that it adds counts as a learner until the new change has finished. Otherwise its node
+    /// could be removed from the cluster while the shard needs its vote.
+    pub(crate) fn move_to(&mut self, to: Replicas) {
+        let added = &self.wanted().voters - &self.current.voters;
+        self.current.learners.extend(added.difference(&to.voters));
+        self.target = Some(to);
     }
 
     /// Whether the change that is in progress adds or removes a voter.

@@ -269,7 +269,7 @@ fn apply_command(state: &mut ClusterState, command: ClusterCommand) -> ClusterRe
             if *placement != from || to.voters.is_empty() {
                 return Err(conflict);
             }
-            placement.target = Some(to);
+            placement.move_to(to);
             Ok(())
         }
         ClusterCommand::FinishMove { shard, to } => {

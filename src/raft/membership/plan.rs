@@ -154,13 +154,18 @@ impl<'a> Planner<'a> {
         self.allocator.next(&placement.current.voters, &placement.holders())
     }
 
-    /// Replaces or cancels a move that cannot finish, because a node was lost or drained after it was planned.
+    /// Replaces or cancels a move, because one of its nodes was lost or drained after it was planned.
+    ///
+    /// A move to a drained node goes on if the voters that stay are no majority. That node may lead the shard by now,
+    /// and might find no voter to take over. The replicas of another move would refuse it as their leader.
     fn unblock(&self) -> Option<Move> {
+        let is_gone = |voter: &NodeId| self.health.is_lost(*voter) || !self.state.admits(*voter);
         let is_blocked = |placement: &Placement| {
             let wanted = &placement.wanted().voters;
-            let mut added = wanted.difference(&placement.current.voters);
-            wanted.iter().any(|voter| self.health.is_lost(*voter))
-                || added.any(|voter| !self.active.contains(voter))
+            let added = wanted - &placement.current.voters;
+            let adds_drained = !added.is_subset(&self.active);
+            let keeps_majority = 2 * added.len() < wanted.len();
+            wanted.iter().any(is_gone) || (adds_drained && keeps_majority)
         };
         let (shard, placement) = self.moving().find(|(_, placement)| is_blocked(placement))?;
         let cancel =

@@ -128,3 +128,39 @@ fn a_dead_voter_does_not_keep_the_membership_group_from_shrinking() {
     let voters = membership_with(&state, &health_of(Health::Dead, &[5]), &ids(&[1, 2, 3, 4, 5]));
     assert_eq!(voters, ids(ALL));
 }
+
+#[test]
+fn a_node_that_may_have_become_a_voter_is_removed_only_after_the_next_move() {
+    let mut state = in_regions(&[""; 5], 1, &[]);
+    drain(&mut state, &[3]);
+    let first = begin_move(&mut state, &ClusterHealth::default()).unwrap();
+    assert_eq!(first.to.voters, ids(&[1, 2, 4]));
+
+    drain(&mut state, &[4]);
+    let Move { shard, to, .. } = begin_move(&mut state, &ClusterHealth::default()).unwrap();
+    assert_eq!(to.voters, ids(&[1, 2, 5]));
+    let remove = ClusterCommand::Remove { node: NodeId(4) };
+    apply(&mut state, remove.clone()).expect_err("the shard may have finished the first move");
+
+    apply(&mut state, ClusterCommand::FinishMove { shard, to }).unwrap();
+    apply(&mut state, remove).unwrap();
+}
+
+#[test]
+fn the_move_of_an_only_voter_finishes_although_its_new_node_is_drained() {
+    let nodes: Vec<_> = (1..=3).map(|id| (id, ACTIVE, "", "")).collect();
+    let mut state = cluster(&nodes, &[&[1]]);
+    state.cluster.as_mut().unwrap().replicas = 1;
+    drain(&mut state, &[1]);
+    let Move { shard, to, .. } = begin_move(&mut state, &ClusterHealth::default()).unwrap();
+    assert_eq!(to.voters, ids(&[2]));
+
+    drain(&mut state, &[2]);
+    assert_eq!(next_move(&state, &ClusterHealth::default()), None);
+    let without_it = next_move(&state, &health_of(Health::Lost, &[2])).unwrap();
+    assert_eq!(without_it.to.voters, ids(&[3]));
+
+    apply(&mut state, ClusterCommand::FinishMove { shard, to }).unwrap();
+    assert_eq!(settle(&mut state), 1);
+    assert_eq!(state.shards[&shard].current.voters, ids(&[3]));
+}
