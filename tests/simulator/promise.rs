@@ -6,7 +6,8 @@
 //! or not: it is not ready, it logs a warning, and it lists an alarm.
 //!
 //! During a split, a user in transit needs such a majority in both shards, and the time that its round spends on the
-//! links. A node whose own disk hangs cannot start the group of a new shard, so it need not serve that.
+//! links. A node whose own disk hangs cannot start the group of a new shard or connect to a new node, so it need not
+//! serve while it lacks one.
 //!
 //! The condition is read from the world again and again, because voters change, logs are purged and users move
 //! meanwhile. The time counts from when it became true, or from the node's last key.
@@ -132,6 +133,15 @@ impl Replicas {
     }
 }
 
+/// Whether the node `id` has had a report from every other member that was added during the run.
+fn has_met_added_nodes(world: &World, id: NodeId) -> bool {
+    let Some(node) = world.node(id) else { return false };
+    let others = node.others();
+    let has_met = |other: NodeId| others.get(&other).is_some_and(|seen| seen.report.is_some());
+    let added = world.members().into_iter().filter(|member| member.0 > world.plan.nodes);
+    added.filter(|member| *member != id).all(has_met)
+}
+
 /// Watches all nodes and probed users for one stage of a run.
 pub(crate) struct Watch {
     limit: Duration,
@@ -198,7 +208,8 @@ impl Watch {
                 let knows = |shard: &ShardId| {
                     world.node(id).is_some_and(|it| it.shards().any(|it| it == *shard))
                 };
-                let can_route = world.has_working_disks(id) || shards.iter().all(knows);
+                let knows_all = || shards.iter().all(knows) && has_met_added_nodes(world, id);
+                let can_route = world.has_working_disks(id) || knows_all();
                 let has_moved = self.in_transit.get(&user).is_some_and(|at| *at > probed.served);
                 let limit = self.limit + u32::from(has_moved) * world.plan.transit_time();
                 let reached = reached.filter(|_| can_route && !is_joining);

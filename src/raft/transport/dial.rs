@@ -229,12 +229,12 @@ impl PeerPool {
             let relay = self.address_of(by)?;
             let purpose = Purpose::Relay { by, to, target, class };
             let greeted = self.greet(stream, &relay, purpose, limit).await?;
-            let welcomed = self.check_welcome(by, &relay, greeted)?;
+            let welcomed = self.check_welcome(by, &relay, greeted).await?;
             stream = unsplit(welcomed.halves);
         }
         let purpose = Purpose::Serve { by: target, class };
         let greeted = self.greet(stream, address, purpose, limit).await?;
-        self.check_welcome(target, address, greeted)
+        self.check_welcome(target, address, greeted).await
     }
 
     /// Connects to the member `node` on behalf of another one. A member chooses its own address, so nothing is relayed
@@ -249,31 +249,31 @@ impl PeerPool {
     }
 
     /// Checks that the member `node` has accepted the connection, and acts on a refusal.
-    fn check_welcome(
+    async fn check_welcome(
         &self,
         node: NodeId,
         address: &str,
         dialled: Dialled,
     ) -> Result<Welcomed, String> {
-        let check = |found: NodeId, incarnation, progress| {
+        let check = |found: NodeId, incarnation, progress| async move {
             if found != node {
                 return Err(format!("{address} is node {found}"));
             }
             if !self.known_members.admits(node, incarnation) {
                 return Err(format!("{address} is node {node} with another disk"));
             }
-            let checked = self.identity.check_peer(node, incarnation, progress);
+            let checked = self.check_peer(node, incarnation, progress).await;
             checked.map_err(|error| error.to_string())
         };
         match dialled.reply {
             HelloReply::Welcome { protocol, node: found, incarnation, progress } => {
                 tracing::debug!(node = node.0, protocol, "handshake with peer completed");
-                check(found, incarnation, progress)?;
+                check(found, incarnation, progress).await?;
                 self.refusals.withdraw(node);
                 Ok(Welcomed { halves: dialled.halves, progress, proof: dialled.proof })
             }
             HelloReply::UnknownIncarnation { node: found, incarnation, progress } => {
-                check(found, incarnation, progress)?;
+                check(found, incarnation, progress).await?;
                 Err(format!("node {node} has not connected to this node yet"))
             }
             HelloReply::Refused { reason } => Err(format!("{address} refused: {reason}")),

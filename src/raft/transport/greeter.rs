@@ -74,7 +74,7 @@ impl PeerPool {
         let mut greeting = self.receive_greeting(stream).await?;
         if let CheckedHello::Valid { hello, protocol } = &greeting.hello
             && let Purpose::Relayed { by } = hello.purpose
-            && matches!(self.admit(hello, by, *protocol), HelloReply::Welcome { .. })
+            && matches!(self.admit(hello, by, *protocol).await, HelloReply::Welcome { .. })
         {
             greeting = self.receive_greeting(unsplit(greeting.halves)).await?;
         }
@@ -86,7 +86,7 @@ impl PeerPool {
             CheckedHello::Valid { hello, protocol } => match hello.purpose {
                 Purpose::Serve { by: target @ by, class }
                 | Purpose::Relay { by, target, class, .. } => {
-                    let mut reply = self.admit(&hello, by, protocol);
+                    let mut reply = self.admit(&hello, by, protocol).await;
                     if matches!(reply, HelloReply::Welcome { .. })
                         && let Purpose::Relay { to, .. } = hello.purpose
                     {
@@ -212,7 +212,7 @@ impl PeerPool {
     }
 
     /// Decides whether the sender of `hello`, which is addressed to the node `by`, is served as a member.
-    fn admit(&self, hello: &Hello, by: NodeId, protocol: u32) -> HelloReply {
+    async fn admit(&self, hello: &Hello, by: NodeId, protocol: u32) -> HelloReply {
         let me = self.identity.node;
         let refuse = |reason: String| HelloReply::Refused { reason };
         if by != me {
@@ -236,7 +236,7 @@ impl PeerPool {
             }
             MemberLookup::Member(_) => {}
         }
-        let error = match self.identity.check_peer(node, theirs, reported) {
+        let error = match self.check_peer(node, theirs, reported).await {
             Ok(()) => return HelloReply::Welcome { protocol, node: me, incarnation, progress },
             Err(error) => error,
         };

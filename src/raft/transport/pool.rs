@@ -6,6 +6,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    io,
     sync::Arc,
     time::Duration,
 };
@@ -13,18 +14,18 @@ use std::{
 use oncekey_types::NodeId;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
+use tokio::{sync::Semaphore, time::Instant};
 
 use crate::{
     cluster::{
         exclusion::Exclusion,
-        identity::{Identity, LogProgress},
+        identity::{Identity, LogProgress, PeerError},
         known_members::{KnownMembers, MemberList, MemberLookup},
-        member::{Member, Protocols},
+        member::{Incarnation, Member, Protocols},
         not_a_member::NotAMember,
     },
     environment::{
-        Environment, Network, PeerSecurity, Proof,
+        Blocking, Environment, Network, PeerSecurity, Proof,
         fault::{Fault, FaultSink},
         throttle::Throttle,
     },
@@ -54,6 +55,9 @@ pub(crate) struct PeerPool {
     pub(super) node_timeout: Duration,
     pub(super) network: Arc<dyn Network>,
     pub(super) peer_security: Arc<dyn PeerSecurity>,
+    blocking: Blocking,
+    /// Lets only one thread wait to store a new member, however often that connects while the disk hangs.
+    storing_peer: Arc<Semaphore>,
     faults: FaultSink,
     peers: Mutex<BTreeMap<NodeId, Arc<Peer>>>,
     pub(super) refusals: Refusals,
@@ -95,6 +99,8 @@ impl PeerPool {
             node_timeout,
             network: Arc::clone(&environment.network),
             peer_security: Arc::clone(&environment.peer_security),
+            blocking: environment.blocking.clone(),
+            storing_peer: Arc::new(Semaphore::new(1)),
             faults,
             peers: Mutex::default(),
             refusals: Refusals::default(),
@@ -109,6 +115,29 @@ impl PeerPool {
 
     pub(crate) fn fault(&self, fault: &Fault) {
         self.faults.raise(fault);
+    }
+
+    /// Checks the member `node` against what is known of it.
+    ///
+    /// The first contact writes to the disk, so it runs on a blocking thread. Nodes are often added because a disk
+    /// hangs, and the node with that disk must keep answering meanwhile.
+    pub(super) async fn check_peer(
+        &self,
+        node: NodeId,
+        incarnation: Incarnation,
+        progress: LogProgress,
+    ) -> Result<(), PeerError> {
+        if self.identity.incarnation_of(node).is_some() {
+            return self.identity.check_peer(node, incarnation, progress);
+        }
+        // The semaphore is never closed.
+        let permit = Arc::clone(&self.storing_peer).acquire_owned().await.ok();
+        let identity = Arc::clone(&self.identity);
+        let check = move || {
+            let _permit = permit;
+            identity.check_peer(node, incarnation, progress)
+        };
+        self.blocking.run(check).await.map_err(io::Error::other)?
     }
 
     /// Records the log progress that `node` reported.
@@ -256,5 +285,41 @@ impl Peer {
     pub(super) fn open_link(&self) -> Option<Arc<Link>> {
         let current = self.current.lock();
         current.as_ref().map(|(link, _)| link).filter(|link| !link.is_closed()).cloned()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{future::pending, path::Path};
+
+    use futures_util::FutureExt as _;
+    use oncekey_storage::disk::SimDisk;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_hanging_disk_delays_only_the_first_contact_with_a_member() {
+        let me = NodeId(1);
+        let known = NodeId(2);
+        let added = NodeId(3);
+        let disk = Arc::new(SimDisk::new().mount());
+        let identity = Arc::new(Identity::open(Path::new("data"), disk, "test", me).unwrap());
+        let progress = identity.progress();
+        identity.check_peer(known, Incarnation(7), progress).unwrap();
+        let hanging = Blocking::Inline(Arc::new(|_| pending().boxed()));
+        let pool = PeerPool::new(
+            identity,
+            KnownMembers::new(me, None),
+            Member::default(),
+            Protocols::default(),
+            Duration::ZERO,
+            &Environment { blocking: hanging, ..Environment::default() },
+            FaultSink::default(),
+        );
+
+        let mut first_contact = Box::pin(pool.check_peer(added, Incarnation(8), progress));
+        assert!((&mut first_contact).now_or_never().is_none(), "the async thread used the disk");
+        let later_contact = pool.check_peer(known, Incarnation(7), progress).now_or_never();
+        assert!(matches!(later_contact, Some(Ok(()))));
     }
 }
