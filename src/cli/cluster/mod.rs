@@ -305,13 +305,7 @@ async fn carry_out(
             let request = Regions { voting: voting.clone() };
             let effect = Effect::Placed(&voting);
             let after = operator.change(path::CLUSTER_REGIONS, &request, effect).await?;
-            let done = match voting.first() {
-                Some(first) => {
-                    format!("the voters are in {}, and {first} leads", voting.join(", "))
-                }
-                None => "any region can hold voters and leaders".to_owned(),
-            };
-            (done, after)
+            (view::after_regions(&after), after)
         }
     })
 }

@@ -172,6 +172,24 @@ pub(super) fn after_join(cluster: &Cluster, node: NodeId) -> String {
     }
 }
 
+pub(super) fn after_regions(cluster: &Cluster) -> String {
+    let Some(first) = cluster.voting_regions.first() else {
+        return "any region can hold voters and leaders".to_owned();
+    };
+    let regions = cluster.voting_regions.join(", ");
+    let votes = |node| cluster.placement.iter().any(|placed| placed.replicas.contains(&node));
+    let outside = cluster.members.iter().filter(|member| is_outside(cluster, member));
+    let voters: Vec<_> = outside.map(|member| member.id).filter(|node| votes(*node)).collect();
+    if voters.is_empty() {
+        return format!("the voters are in {regions}, and {first} leads");
+    }
+    format!(
+        "{first} leads, but these nodes outside {regions} still vote: {}. The voting regions lack room for all \
+         voters, or the cluster would not survive the loss of one",
+        nodes(&voters)
+    )
+}
+
 /// The reports of the nodes that answer.
 fn reports(cluster: &Cluster) -> impl Iterator<Item = (NodeId, &NodeReport)> {
     let alive = cluster.nodes.iter().filter(|node| node.alive);
@@ -395,6 +413,16 @@ round trip  to 1     to 2  to 3
 from 1         -  230.0ms  lost";
         let text = table(&Cluster { nodes, ..cluster() });
         assert!(text.contains(want), "{text}");
+    }
+
+    #[test]
+    fn voters_that_stay_outside_the_voting_regions_are_named() {
+        let mut cluster = Cluster { voting_regions: vec!["eu".to_owned()], ..cluster() };
+        cluster.members[2].region = "us".to_owned();
+        assert_eq!(after_regions(&cluster), "the voters are in eu, and eu leads");
+        cluster.members[1].region = "us".to_owned();
+        let text = after_regions(&cluster);
+        assert!(text.starts_with("eu leads, but these nodes outside eu still vote: 2."), "{text}");
     }
 
     #[test]
