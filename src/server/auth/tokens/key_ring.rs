@@ -88,7 +88,7 @@ struct Inner {
     keys: RwLock<Option<Arc<KeySet>>>,
     /// Grows with each change of the keys.
     generation: AtomicU64,
-    last: Mutex<LastLoad>,
+    last: Arc<Mutex<LastLoad>>,
     /// Why the last load has failed. It is not in `last`, which is locked while the issuer is asked.
     error: RwLock<Option<String>>,
     warned: Throttle,
@@ -113,15 +113,7 @@ impl KeyRing {
                 (Source::Url { url, issuer, client: client.map(Box::new) }, settings.refresh)
             }
         };
-        let inner = Arc::new(Inner {
-            source,
-            algorithm: settings.algorithm,
-            keys: RwLock::new(None),
-            generation: AtomicU64::new(0),
-            last: Mutex::default(),
-            error: RwLock::new(None),
-            warned: Throttle::default(),
-        });
+        let inner = Inner::new(source, settings.algorithm);
         let loaded = inner.load(&mut *inner.last.lock().await).await;
         match (loaded, &inner.source) {
             (Ok(()), _) => {}
@@ -195,13 +187,33 @@ impl Drop for KeyRing {
 }
 
 impl Inner {
+    fn new(source: Source, algorithm: Option<Algorithm>) -> Arc<Self> {
+        Arc::new(Self {
+            source,
+            algorithm,
+            keys: RwLock::new(None),
+            generation: AtomicU64::new(0),
+            last: Arc::default(),
+            error: RwLock::new(None),
+            warned: Throttle::default(),
+        })
+    }
+
     /// Loads the keys, unless that was tried less than `pause` ago.
-    async fn reload(&self, pause: Duration) {
-        let mut last = self.last.lock().await;
+    async fn reload(self: &Arc<Self>, pause: Duration) {
+        let mut last = Arc::clone(&self.last).lock_owned().await;
         if last.tried.is_some_and(|tried| tried.elapsed() < pause) {
             return;
         }
-        self.note(self.load(&mut last).await);
+        // The load runs in its own task, because every attempt postpones the next one. If it ended with the request,
+        // anybody could keep a revoked key in use by sending forged tokens and disconnecting.
+        let inner = Arc::clone(self);
+        let loading = tokio::spawn(async move {
+            let loaded = inner.load(&mut last).await;
+            inner.note(loaded);
+        });
+        // The task fails only if it panics or the node stops, and the old keys then stay in use.
+        let _ = loading.await;
     }
 
     /// Keeps and logs the result of a load.
@@ -252,5 +264,33 @@ impl Source {
                 download::key_set(client, url, issuer).await
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn keys_are_reloaded_even_if_the_client_that_caused_it_disconnects() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("jwks.json");
+        let key = json!({"kty": "OKP", "crv": "Ed25519", "x": "A".repeat(43)});
+        std::fs::write(&file, json!({ "keys": [key] }).to_string()).unwrap();
+        let inner = Inner::new(Source::File(file), None);
+        let runtime =
+            tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build().unwrap();
+        runtime.block_on(async {
+            // The only blocking thread is busy, so the file cannot be read before the request is dropped.
+            let (release, released) = std::sync::mpsc::channel();
+            spawn_blocking(move || released.recv());
+            assert_eq!(inner.reload(UNKNOWN_EVERY).now_or_never(), None);
+            release.send(()).unwrap();
+            inner.reload(UNKNOWN_EVERY).await;
+        });
+        assert!(inner.keys.read().is_some());
     }
 }
