@@ -9,9 +9,9 @@
 //! newer revision of the membership.
 //!
 //! No node becomes a member by its own claim, nor by that of a single other node: it must have
-//! connected to this node, and another member must name it with the same addresses. The exception is a joining node,
-//! which trusts the members that it asks until its own replica shows that it is admitted. A removed node is not a
-//! member, whatever the other sources say.
+//! connected to this node, and a member with another certificate must name it with the same addresses. The exception is
+//! a joining node, which trusts the members that it asks until its own replica shows that it is admitted. A removed
+//! node is not a member, whatever the other sources say.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -125,13 +125,23 @@ impl KnownMembers {
         }
     }
 
-    /// Adds those of the `unknown` nodes that another member names.
-    pub(crate) fn add_from_peer(&self, list: &MemberList, unknown: &BTreeMap<NodeId, Member>) {
+    /// Adds those of the `unknown` nodes that the member `peer` names in its `list`.
+    pub(crate) fn add_from_peer(
+        &self,
+        peer: NodeId,
+        list: &MemberList,
+        unknown: &BTreeMap<NodeId, Member>,
+    ) {
         let revision = list.revision;
         if self.known.read().revision >= revision {
             return;
         }
         for (node, member) in unknown {
+            // A certificate is valid for all ids of its place. A member could otherwise confirm more ids for itself,
+            // and would be served under them even after its removal.
+            if node.place() == peer.place() {
+                continue;
+            }
             if list.members.get(node) == Some(member) {
                 self.add(*node, member, None, Source::OtherMember { revision });
             }
@@ -324,9 +334,22 @@ mod tests {
         let unknown = members.take_unknown_nodes();
         let mut named = list(u64::MAX, &[1, 2, 3, 4, 5, 6, 7]);
         named.members.insert(NodeId(5), member(55));
-        members.add_from_peer(&named, &unknown);
+        members.add_from_peer(NodeId(3), &named, &unknown);
         assert_eq!(known(&members), [1, 2, 3, 4], "5 has another address, 6 and 7 never connected");
         assert_eq!(members.take_unknown_nodes(), BTreeMap::new());
+    }
+
+    #[test]
+    fn a_member_cannot_confirm_another_id_of_its_own_certificate() {
+        let members = KnownMembers::new(NodeId(1), None);
+        members.update(&state(&[1, 2, 3]));
+        members.note_unknown_node(NodeId(1003), &member(1003));
+        let unknown = members.take_unknown_nodes();
+        let named = list(u64::MAX, &[1, 2, 3, 1003]);
+        members.add_from_peer(NodeId(3), &named, &unknown);
+        assert_eq!(known(&members), [1, 2, 3]);
+        members.add_from_peer(NodeId(2), &named, &unknown);
+        assert_eq!(known(&members), [1, 2, 3, 1003]);
     }
 
     #[test]

@@ -257,10 +257,11 @@ impl Joining {
 
     /// Asks the other members whether the `unknown` nodes are members.
     async fn ask_about(&self, unknown: &BTreeMap<NodeId, Member>) {
-        let ask = |node| self.pool.call(node, ListPeers, CALL_TIMEOUT);
+        let ask = async |node| (node, self.pool.call(node, ListPeers, CALL_TIMEOUT).await);
         let replies = join_all(self.pool.others().into_keys().map(ask)).await;
-        for peers in replies.into_iter().flatten() {
-            self.pool.known_members.add_from_peer(&peers.members, unknown);
+        for (node, reply) in replies {
+            let Ok(peers) = reply else { continue };
+            self.pool.known_members.add_from_peer(node, &peers.members, unknown);
         }
     }
 }
