@@ -37,7 +37,6 @@ const DEVICE_REPORT_SHOWN_FOR: Duration = Duration::from_secs(60 * 60);
 const SPLIT_STALL_MAX: Duration = Duration::from_secs(30 * 60);
 const DAY_S: u64 = 24 * 60 * 60;
 const SCRUB_AGE_MAX: Duration = Duration::from_secs(DAY_S);
-const CERTIFICATE_NOTICE_DAYS: u64 = 14;
 
 /// Keeps the alarms in this node's report current, until it is dropped.
 pub(crate) async fn watch(app: Arc<App>) {
@@ -85,7 +84,7 @@ impl Watch {
         alarms.extend(self.trends.check(app));
         alarms.extend(transparency_log(app));
         alarms.extend(witnesses_missing(app));
-        alarms.extend(certificate_expiring(app));
+        alarms.extend(certificates_expiring(app));
         if let Some(failure) = app.authenticator.keys_failure() {
             alarms
                 .push(AlarmKind::TokenKeysUnavailable.alarm("refuses tokens", failure.to_string()));
@@ -199,26 +198,29 @@ fn witnesses_missing(app: &App) -> Option<Alarm> {
     Some(AlarmKind::WitnessMissing.alarm(summary, detail))
 }
 
-fn certificate_expiring(app: &App) -> Vec<Alarm> {
+fn certificates_expiring(app: &App) -> Vec<Alarm> {
     let now = app.now().to_seconds();
     let mut alarms = Vec::new();
     for certificate in &app.certificates {
         let left_s = certificate.expires().0.saturating_sub(now.0);
-        let (severity, when) = match left_s / DAY_S {
-            0 if left_s == 0 => (Severity::Page, "has expired".to_owned()),
-            0 => (Severity::Page, "expires within a day".to_owned()),
-            days @ 1..CERTIFICATE_NOTICE_DAYS => {
-                (Severity::Ticket, format!("expires within {} days", days + 1))
-            }
-            _ => continue,
-        };
-        let detail = format!("its {} certificate {when}; renew it", certificate.label);
-        alarms.push(Alarm {
-            severity,
-            ..AlarmKind::CertificateExpiring.alarm("needs a new certificate", detail)
-        });
+        alarms.extend(certificate_expiring(certificate.label, left_s, app.expiry_warning));
     }
     alarms
+}
+
+/// The alarm for a certificate that expires in `left_s` seconds, unless that is longer than `warning`.
+fn certificate_expiring(label: &str, left_s: u64, warning: Duration) -> Option<Alarm> {
+    if left_s > warning.as_secs() {
+        return None;
+    }
+    let (severity, when) = match left_s.div_ceil(DAY_S) {
+        0 => (Severity::Page, "has expired".to_owned()),
+        1 => (Severity::Page, "expires within a day".to_owned()),
+        days => (Severity::Ticket, format!("expires within {days} days")),
+    };
+    let detail = format!("its {label} certificate {when}; renew it");
+    let alarm = AlarmKind::CertificateExpiring.alarm("needs a new certificate", detail);
+    Some(Alarm { severity, ..alarm })
 }
 
 /// A series of seconds in which requests have failed, without a long pause between them.
@@ -290,6 +292,22 @@ mod tests {
             }
             assert_eq!(severities.pop(), Some(None));
             assert_eq!(severities.into_iter().min(), Some(Some(worst)), "after {failing_s} s");
+        }
+    }
+
+    #[test]
+    fn the_alarm_for_a_certificate_begins_when_the_operator_wants_a_warning() {
+        for (warning_days, left_s, expected) in [
+            (14, 20 * DAY_S, None),
+            (30, 20 * DAY_S, Some(Severity::Ticket)),
+            (14, DAY_S / 2, Some(Severity::Page)),
+            (0, DAY_S / 2, None),
+            (0, 0, Some(Severity::Page)),
+        ] {
+            let warning = Duration::from_secs(warning_days * DAY_S);
+            let severity =
+                certificate_expiring("peer", left_s, warning).map(|alarm| alarm.severity);
+            assert_eq!(severity, expected, "{warning_days} days, {left_s} s left");
         }
     }
 

@@ -64,6 +64,8 @@ pub(crate) struct App {
     /// The age at which a device is asked to replace its signed prekey.
     pub(crate) signed_prekey_due: Duration,
     pub(crate) certificates: Vec<Arc<Certificate>>,
+    /// How long before a certificate expires the node raises an alarm.
+    pub(crate) expiry_warning: Duration,
     pub(crate) metrics: Metrics,
     pub(crate) tracing: Tracing,
     pub(crate) streams: Arc<Streams>,
@@ -128,6 +130,7 @@ impl App {
             low_watermark: config.low_watermark,
             signed_prekey_due: config.signed_prekey_due,
             certificates,
+            expiry_warning: config.tls.expiry_warning,
             metrics,
             tracing,
             streams: Streams::new(http.event_streams_max.min(http.connections_max / 2)),

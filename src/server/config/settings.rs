@@ -83,7 +83,7 @@ settings! {
         handshake_timeout_ms: u64 = 30_000,
         /// How often the node checks its certificate, key, CA and CRL files for changes.
         reload_interval_ms: u64 = 10_000,
-        /// Number of days before a certificate expires from which the node logs a daily warning.
+        /// How many days before a certificate expires the node warns daily and raises an alarm.
         expiry_warning_days: u64 = 14,
     }
 
