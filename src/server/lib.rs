@@ -36,7 +36,8 @@
 //!
 //! - **A leader trusts the client's credentials, never another node.** That is why a write is forwarded as a request
 //!   and not as a command: one compromised member cannot make up a write, because that needs a device's signature or
-//!   a user's token. Only a fetch is forwarded as a command; `forward.rs` says why that is enough.
+//!   a user's token. It can reuse a token that it has seen, as a thief can. Only a fetch is forwarded as a command;
+//!   `forward.rs` says why that is enough.
 //! - **Checks run before the handlers, not in them.** The table of operations says who may call each one, and
 //!   admission enforces it, so a new handler cannot forget authentication or rate limits.
 //! - **Whoever causes work pays for it.** Unauthenticated requests have small budgets of their

@@ -45,7 +45,7 @@ async fn read_some(stream: &mut TcpStream) -> Option<Reply> {
 }
 
 #[tokio::test]
-async fn heads_without_a_body_and_without_credentials_are_refused_at_once() {
+async fn heads_without_a_body_and_without_credentials_take_no_permits() {
     let world = World::with(1, |config| {
         config.http.concurrency_max = 16;
         config.http.body_timeout = Duration::from_secs(1);
