@@ -205,8 +205,8 @@ async fn check_keys<T, F: Future<Output = Result<T, Problem>>>(
     let DevicePermission { user, device, .. } = permission;
     let known = permission.current(&app.node, app.write_deadline()).await?;
     let current = known.registration;
-    // A signature ties a write to one registration. A token does not, so a write with a token must name its
-    // registration.
+    // A signature ties a write to the registrations of one key. A token does not, so a write with a token must name
+    // its registration.
     let must_name = permission.registered.as_ref().is_some_and(StoredRegistration::uses_tokens);
     let is_wrong_registration = match named {
         Some(named) => named != current,
