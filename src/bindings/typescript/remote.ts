@@ -110,7 +110,8 @@ async function getToken(tokens: Options["tokens"]): Promise<string> {
 function redact(value: unknown): unknown {
   if (typeof value !== "object" || !value || ArrayBuffer.isView(value)) return value;
   Object.values(value).forEach(redact);
-  if (!["ticket", "sender", "user", "peer"].some((field) => field in value)) return value;
+  const hasAddress = "device" in value && typeof value.device === "string";
+  if (!hasAddress && !["ticket", "sender", "user", "peer"].some((field) => field in value)) return value;
   const inspect = () => `{ ${Object.keys(value).join(", ")} }`;
   return Object.defineProperty(value, Symbol.for("nodejs.util.inspect.custom"), { value: inspect });
 }
