@@ -10,6 +10,7 @@ mod derive;
 pub(crate) mod fault;
 mod network;
 mod peer_security;
+pub(crate) mod poll;
 pub mod throttle;
 pub mod trace;
 

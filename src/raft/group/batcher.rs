@@ -40,6 +40,7 @@ use crate::{
     cluster::state::ClusterState,
     environment::{
         Clock, RequestRefusal,
+        poll::poll_once,
         trace::{Attribute, Span, SpanKind, SpanSink, TraceContext},
     },
     group::{
@@ -195,7 +196,7 @@ impl InFlight {
             Finished { commands, upload_bytes, awaited_bytes, took: began.elapsed() }
         });
         // The first poll happens here, so that entries are proposed in order.
-        if proposing.as_mut().now_or_never().is_none() {
+        if poll_once(proposing.as_mut()).is_none() {
             self.commands += commands;
             self.upload_bytes += upload_bytes;
             self.entries.spawn(proposing);

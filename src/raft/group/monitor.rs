@@ -12,7 +12,6 @@ use std::{
     time::Duration,
 };
 
-use futures_util::FutureExt as _;
 use openraft::{async_runtime::Instant as _, metrics::RaftMetrics};
 use tokio::{
     task::JoinSet,
@@ -20,6 +19,7 @@ use tokio::{
 };
 
 use crate::{
+    environment::poll::poll_once,
     group::{
         alarm::{GroupAlarm, Stall},
         elections::{ElectionPriority, ElectionTimer},
@@ -208,7 +208,7 @@ impl Monitor {
         if node.liveness_changed || now >= self.heartbeat_at {
             self.heartbeat_at = self.group.liveness.ticks.next(HEARTBEAT_EVERY);
             // It is skipped if openraft's queue is full. `maintenance` reports groups that have stopped.
-            let _ = self.group.raft.trigger().heartbeat().now_or_never();
+            let _ = poll_once(self.group.raft.trigger().heartbeat());
         }
     }
 

@@ -12,7 +12,6 @@ use std::{
     time::Duration,
 };
 
-use futures_util::FutureExt as _;
 use oncekey_storage::state::ShardStore;
 use oncekey_types::{LogIndex, NodeId, ShardId};
 use openraft::{
@@ -25,7 +24,7 @@ use tokio::{sync::watch, time::Instant};
 
 use crate::{
     cluster::state::{ClusterState, group_name},
-    environment::{Blocking, fault::chain},
+    environment::{Blocking, fault::chain, poll::poll_once},
     group::{
         alarm::GroupAlarm,
         liveness::{Liveness, ReadPoint},
@@ -272,8 +271,8 @@ impl Group {
             return Some(chain(error));
         }
         // The first call may return an earlier change.
-        let _ = metrics.changed().now_or_never();
-        let is_closed = matches!(metrics.changed().now_or_never(), Some(Err(_)));
+        let _ = poll_once(metrics.changed());
+        let is_closed = matches!(poll_once(metrics.changed()), Some(Err(_)));
         is_closed.then(|| "its Raft task has panicked".to_owned())
     }
 

@@ -8,7 +8,7 @@
 
 use std::{collections::BTreeMap, mem, pin::pin, sync::Arc, time::Duration};
 
-use futures_util::{FutureExt, StreamExt};
+use futures_util::StreamExt;
 use oncekey_types::{NodeId, limits};
 use parking_lot::Mutex;
 use tokio::{
@@ -20,7 +20,7 @@ use tokio::{
 
 use crate::{
     cluster::identity::PeerPositions,
-    environment::{Listener, Stream, throttle::Throttle},
+    environment::{Listener, Stream, poll::poll_once, throttle::Throttle},
     transport::{
         greeter::{Greeted, ServedMember},
         greetings::{GREETING_TIMEOUT, PendingHandshake, PendingHandshakes},
@@ -201,7 +201,7 @@ async fn answer(
         let answer = Arc::clone(&service).answer(node, RawRequest { kind, body });
         let mut answering = Box::pin(Arc::clone(&replies).send(id, answer, room));
         // The first poll happens here, so that requests start in order.
-        if answering.as_mut().now_or_never().is_none() {
+        if poll_once(answering.as_mut()).is_none() {
             tasks.spawn(answering);
         }
         while tasks.try_join_next().is_some() {}
