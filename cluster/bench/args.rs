@@ -93,6 +93,10 @@ pub(crate) struct Arguments {
     /// the checks of a node. All but memory need a build with `--features rivals`, and their programs in PATH.
     #[arg(long, value_name = "NAME,…", value_delimiter = ',', conflicts_with = "endpoints", help_heading = LOCAL)]
     pub(crate) rivals: Vec<Rival>,
+    /// Draw the memory, disk space, threads and file descriptors of the nodes during the workloads to this file, as SVG.
+    /// Needs Linux.
+    #[arg(long, value_name = "FILE", conflicts_with = "endpoints", value_hint = ValueHint::FilePath, help_heading = LOCAL)]
+    pub(crate) resources: Option<PathBuf>,
     /// Kill the node that leads most shards, N times and under load.
     #[arg(long, value_name = "N", conflicts_with = "endpoints", num_args = 0..=1, default_missing_value = "1",
           value_parser = value_parser!(u16).range(1..=100), help_heading = LOCAL)]

@@ -16,6 +16,7 @@ use crate::{
     growth, import,
     load::Plan,
     report::{ONCEKEY, Report, Step, throughput_ratio},
+    resources::Sampler,
     rivals::{Rival, Running},
     target::{Credentials, TOKEN_LIFETIME, Target},
     usage::{REPLICAS, sync_ms},
@@ -59,12 +60,19 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<Report> {
         output::line(format_args!("{name}: {devices} are stored, {per_second:.0} a second"));
         report.publications.push(publication);
     }
+    let sampler = match arguments.resources {
+        Some(_) => Some(Sampler::start(oncekey.cluster()?)),
+        None => None,
+    };
     for &workload in arguments.workloads() {
         for &clients in &arguments.clients {
             let all = iter::once(&mut oncekey).chain(&mut rivals).collect();
             let plan = arguments.plan(workload, clients);
             report.steps.extend(compare(all, workload, plan, arguments.runs).await?);
         }
+    }
+    if let Some(sampler) = sampler {
+        report.resources = sampler.stop()?;
     }
     for rival in rivals {
         report.audits.insert(rival.name.clone(), rival.finish().await?);

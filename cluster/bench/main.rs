@@ -26,6 +26,7 @@ mod mutex;
 mod population;
 mod report;
 mod request;
+mod resources;
 mod rivals;
 mod sizing;
 mod svg;
@@ -65,7 +66,7 @@ fn main() -> ExitCode {
 
 fn run(arguments: &Arguments) -> Result<()> {
     // A wrong path must not show only after hours. An earlier result stays until there is a new one.
-    for path in arguments.json.iter().chain(&arguments.chart) {
+    for path in arguments.json.iter().chain(&arguments.chart).chain(&arguments.resources) {
         let file = fs::File::options().create(true).append(true).open(path);
         file.with_context(|| format!("cannot write {}", path.display()))?;
     }
@@ -83,6 +84,9 @@ fn run(arguments: &Arguments) -> Result<()> {
     }
     if let Some(path) = &arguments.chart {
         write(path, &chart::svg(&report)?)?;
+    }
+    if let Some(path) = &arguments.resources {
+        write(path, &resources::svg(&report.resources, &report.conditions())?)?;
     }
     report.audits[report::ONCEKEY].verdict()
 }

@@ -13,7 +13,7 @@ use crate::{
     figures::{Figures, median},
     growth::Growth,
     import::Import,
-    sizing,
+    resources, sizing,
     usage::to_f64,
     workload::Workload,
 };
@@ -38,6 +38,8 @@ pub(crate) struct Report {
     /// One for each server, first that of the nodes.
     pub(crate) publications: Vec<Publication>,
     pub(crate) steps: Vec<Step>,
+    /// For each node, if the command line asks for them.
+    pub(crate) resources: Vec<Vec<resources::Sample>>,
     pub(crate) failovers: Vec<Failover>,
     pub(crate) import: Option<Import>,
     pub(crate) growth: Option<Growth>,

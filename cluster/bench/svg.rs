@@ -40,6 +40,11 @@ impl Svg {
         writeln!(self.0, r#"<rect x="{x:.1}" y="{y}" {size} fill="{colour}"/>"#)
     }
 
+    pub(crate) fn line(&mut self, points: &[Pair], colour: &str) -> fmt::Result {
+        let points = Vec::from_iter(points.iter().map(|(x, y)| format!("{x:.1},{y:.1}"))).join(" ");
+        writeln!(self.0, r#"<polyline points="{points}" fill="none" stroke="{colour}"/>"#)
+    }
+
     pub(crate) fn text(
         &mut self,
         (x, y): Pair,

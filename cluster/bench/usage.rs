@@ -131,9 +131,14 @@ pub(crate) fn to_f64(count: u64) -> f64 {
 
 /// The most memory that the process `id` has had resident.
 pub(crate) fn peak_memory_bytes(id: u32) -> Option<u64> {
+    Some(status_field(id, "VmHWM:")? * 1024)
+}
+
+/// A number from `status` in proc(5), of the process `id`. Sizes are in KiB.
+pub(crate) fn status_field(id: u32, label: &str) -> Option<u64> {
     let status = fs::read_to_string(format!("/proc/{id}/status")).ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
-    Some(line.split_ascii_whitespace().next()?.parse::<u64>().ok()? * 1024)
+    let line = status.lines().find_map(|line| line.strip_prefix(label))?;
+    line.split_ascii_whitespace().next()?.parse().ok()
 }
 
 /// Disk space of the files below `dir`.

@@ -85,6 +85,8 @@ fn the_nodes_and_another_store_get_the_same_work_and_lose_no_key() {
     let (json, chart) = (dir.path().join("bench.json"), dir.path().join("chart.svg"));
     let mut bench = bench(&json);
     bench.args(["--rivals", "memory", "--chart"]).arg(&chart);
+    let resources = dir.path().join("resources.svg");
+    bench.arg("--resources").arg(&resources);
     let (report, said) = measured(bench, &json);
     assert_eq!(report["steps"].as_array().map(Vec::len), Some(6), "{report:#}");
     for figure in [
@@ -110,6 +112,11 @@ fn the_nodes_and_another_store_get_the_same_work_and_lose_no_key() {
         assert!(number(&report, "/publications/0/client_cpu_us") >= 0.0);
         assert!(report["publications"][1]["cost"]["write_amplification"].is_null(), "{said}");
         assert!(said.contains("100 million"), "{said}");
+        for resource in ["memory_bytes", "disk_bytes", "threads", "descriptors"] {
+            assert!(number(&report, &format!("/resources/2/0/{resource}")) > 0.0);
+        }
+        let resources = fs::read_to_string(resources).expect("the chart");
+        assert!(resources.contains(">File descriptors<"), "{resources}");
     }
 }
 
