@@ -146,8 +146,8 @@ pub(crate) async fn backup(arguments: &Backup) -> Result<()> {
             let operator_key =
                 operator.operator_key.as_ref().ok_or_else(|| Usage(missing.to_owned()))?;
             let location = Location::open(location)?.newest().await?;
-            let manifest = backup::verify(&location, &operator_key.0).await?;
-            describe(&manifest, &location);
+            let verified = backup::verify(&location, &operator_key.0).await?;
+            describe(&verified.manifest, &location);
             output::line("the backup is complete and signed with this key");
             return Ok(());
         }
@@ -176,16 +176,15 @@ pub(crate) async fn restore(arguments: &Restore) -> Result<()> {
     let recorded = arguments.erasures.as_deref().map(read_erasures).transpose()?;
     let location = Location::open(&arguments.from)?.newest().await?;
     let admin = arguments.nodes.open()?;
-    let manifest = backup::verify(&location, key.public()).await?;
-    describe(&manifest, &location);
-    let erasures = plan_erasures(recorded, &location, &manifest).await?;
+    let verified = backup::verify(&location, key.public()).await?;
+    describe(&verified.manifest, &location);
+    let erasures = plan_erasures(recorded, &location, &verified.manifest).await?;
     if !arguments.yes {
         confirm()?;
     }
     let signer = if arguments.drill { None } else { Some(&key) };
     let now = now();
-    let restored =
-        backup::restore(&admin, &location, &manifest, &erasures, signer, now, progress()).await?;
+    let restored = backup::restore(&admin, &verified, &erasures, signer, now, progress()).await?;
     let epoch = restored.epoch;
     output::line(format_args!(
         "the cluster is restored and serves, in epoch {epoch}. Devices refill their pools by themselves: \

@@ -63,7 +63,7 @@ impl Taken {
         let folder = tempfile::tempdir()?;
         let location = Location::create(&folder.path().display().to_string())?;
         backup::take(&admin, &location, &OPERATOR.1, now()?, read_from, |_| {}).await?;
-        let manifest = backup::verify(&location, OPERATOR.1.public()).await?;
+        let manifest = backup::verify(&location, OPERATOR.1.public()).await?.manifest;
         let totals = manifest.totals;
         ensure!((totals.users, totals.devices) == (users, users), "{manifest:?}");
         Ok(Self { folder, manifest })

@@ -31,4 +31,4 @@ pub use oncekey_state_machine::BackupTotals;
 pub use restore::{RestoreError, restore};
 pub use retention::prune;
 pub use take::{ReadFrom, TakeError, take};
-pub use verify::{VerifyError, verify};
+pub use verify::{VerifiedBackup, VerifyError, verify};

@@ -15,9 +15,8 @@ use oncekey_x3dh::keys::OperatorKeyPair;
 use crate::{
     backup::{
         erasures::ErasurePlan,
-        location::Location,
-        manifest::{BackupFile, Manifest},
-        verify::{VerifyError, read_file},
+        manifest::BackupFile,
+        verify::{VerifiedBackup, VerifyError},
     },
     nodes::{Admin, AdminError},
 };
@@ -48,19 +47,18 @@ pub enum RestoreError {
     Admin(#[from] AdminError),
 }
 
-/// Restores the new cluster of `admin` from the backup at `location`, whose `manifest` the caller
-/// has [verified](crate::backup::verify()). The new epoch is the time `now` in milliseconds. `operator`
+/// Restores the new cluster of `admin` from a `verified` backup. The new epoch is the time `now` in milliseconds. `operator`
 /// signs the epoch; without a signature, devices that know the operator's key refuse the cluster.
 /// Calls `progress` after each file. The cluster serves only after it has applied the `erasures`.
 pub async fn restore(
     admin: &Admin,
-    location: &Location,
-    manifest: &Manifest,
+    verified: &VerifiedBackup,
     erasures: &ErasurePlan,
     operator: Option<&OperatorKeyPair>,
     now: TimestampMs,
     mut progress: impl FnMut(&BackupFile),
 ) -> Result<Restored, RestoreError> {
+    let manifest = &verified.manifest;
     let earliest = Epoch(manifest.taken_ms.0).max(manifest.epoch);
     if Epoch(now.0) <= earliest {
         return Err(RestoreError::Clock { now, taken: manifest.taken_ms });
@@ -81,7 +79,7 @@ pub async fn restore(
         let records = path::restore_records(backup, epoch);
         for file in &manifest.files {
             let put = async |chunk| Ok::<_, RestoreError>(admin.post_bytes(&records, chunk).await?);
-            read_file(location, file, put).await?;
+            verified.read_again(file, put).await?;
             progress(file);
         }
     }

@@ -1,8 +1,11 @@
 //! Verifies a backup.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use oncekey_x3dh::keys::OperatorPublic;
+use sha2::{Digest as _, Sha256};
 
 use crate::backup::{
     frames::{Frames, LENGTH_BYTES, StreamError, Summary},
@@ -20,19 +23,61 @@ pub enum VerifyError {
     Stream(String, #[source] StreamError),
     #[error("the file {0} does not belong to this backup")]
     FileMismatch(String),
+    #[error("the file {0} has changed since it was verified")]
+    Changed(String),
 }
 
-/// Reads and checks the whole backup at `location`, which `operator` must have signed. Returns its
-/// manifest.
+/// A backup that [`verify`] has accepted.
+///
+/// The signature covers a file only as a whole, but a restore loads it chunk by chunk, and cannot take a chunk back.
+/// Whoever can write to the location could replace the file in between. So each chunk is recognized by its own digest.
+#[derive(Debug)]
+pub struct VerifiedBackup {
+    pub manifest: Manifest,
+    location: Location,
+    /// The SHA-256 of each chunk, by the name of its file.
+    digests: BTreeMap<String, Vec<[u8; 32]>>,
+}
+
+impl VerifiedBackup {
+    /// Reads `file` again, and calls `each` with its chunks. Fails before the first chunk that has changed.
+    pub(crate) async fn read_again<E: From<VerifyError>>(
+        &self,
+        file: &BackupFile,
+        mut each: impl AsyncFnMut(Bytes) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let mut digests = self.digests.get(&file.name).into_iter().flatten();
+        let pass_on = async |chunk: Bytes| {
+            if digests.next() != Some(&digest_of(&chunk)) {
+                return Err(E::from(VerifyError::Changed(file.name.clone())));
+            }
+            each(chunk).await
+        };
+        read_file(&self.location, file, pass_on).await
+    }
+}
+
+fn digest_of(chunk: &[u8]) -> [u8; 32] {
+    Sha256::digest(chunk).into()
+}
+
+/// Reads and checks the whole backup at `location`, which `operator` must have signed.
 pub async fn verify(
     location: &Location,
     operator: &OperatorPublic,
-) -> Result<Manifest, VerifyError> {
+) -> Result<VerifiedBackup, VerifyError> {
     let manifest = location.read_manifest(operator).await?;
+    let mut digests = BTreeMap::new();
     for file in &manifest.files {
-        read_file(location, file, async |_| Ok::<_, VerifyError>(())).await?;
+        let mut of_file = Vec::new();
+        let remember = async |chunk: Bytes| {
+            of_file.push(digest_of(&chunk));
+            Ok::<_, VerifyError>(())
+        };
+        read_file(location, file, remember).await?;
+        digests.insert(file.name.clone(), of_file);
     }
-    Ok(manifest)
+    Ok(VerifiedBackup { manifest, location: location.clone(), digests })
 }
 
 /// Reads and checks a file, and calls `each` with every chunk. The chunks count as verified only after this function
@@ -67,7 +112,7 @@ mod tests {
     use oncekey_state_machine::{
         BackupTotals, apply,
         command::{Batch, Command, Policy, Register},
-        snapshot::Writer,
+        snapshot::{Writer, records_of},
         state::MemoryState,
     };
     use oncekey_types::{DeviceId, HashRange, LogIndex, TimestampMs};
@@ -173,7 +218,7 @@ mod tests {
     #[tokio::test]
     async fn a_complete_backup_in_an_object_store_is_valid() {
         let location = back_up(&Arc::default(), 2000).await;
-        let manifest = verify(&location, operator().public()).await.unwrap();
+        let manifest = verify(&location, operator().public()).await.unwrap().manifest;
         let all = BackupTotals {
             users: 2000,
             devices: 2000,
@@ -182,6 +227,26 @@ mod tests {
         };
         assert_eq!(manifest.totals, all);
         assert!(manifest.files[0].bytes > 270_000, "several chunks: {manifest:?}");
+    }
+
+    #[tokio::test]
+    async fn no_record_is_loaded_from_a_file_that_was_replaced_after_its_verification() {
+        let store = Arc::<InMemory>::default();
+        let location = back_up(&store, 20).await;
+        let backup = verify(&location, operator().public()).await.unwrap();
+        let file = &backup.manifest.files[0];
+        let mut records = 0;
+        let count = async |chunk: Bytes| {
+            records += records_of(&chunk).unwrap().len();
+            Ok::<_, VerifyError>(())
+        };
+        back_up(&store, 40).await;
+        let replaced = backup.read_again(file, count).await.unwrap_err();
+        assert_eq!(records, 0);
+        assert!(matches!(replaced, VerifyError::Changed(_)), "{replaced}");
+
+        back_up(&store, 20).await;
+        backup.read_again(file, async |_| Ok::<_, VerifyError>(())).await.unwrap();
     }
 
     #[tokio::test]
