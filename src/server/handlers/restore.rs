@@ -39,6 +39,10 @@ use crate::{
 
 type Shared = State<Arc<App>>;
 
+/// The limit of a request with erasures. Users choose their names, and JSON needs six bytes for a control character. A
+/// lower limit would let erased users block every restore.
+pub(crate) const ERASURES_MAX_BYTES: usize = Erasures::MAX * (6 * limits::USER_ID_MAX_BYTES + 64);
+
 /// Begins a restore in every shard. Only this step forwards the operator's request. The later steps need no credentials
 /// at the leader, because a shard accepts them only while it is being restored.
 pub(crate) async fn begin(

@@ -471,6 +471,7 @@ pub(crate) static OPERATIONS: &[Operation] = &[
     operation(Post, path::RESTORE_ERASURES, "restore_erasures", handler!(restore::erasures))
         .summary("Erase the named users from the restored data. Send this after all chunks.")
         .body(json::<backup_types::Erasures>)
+        .body_max_bytes(restore::ERASURES_MAX_BYTES)
         .problems(&[&[ClusterNotNew, EpochChanged, LimitExceeded, NoQuorum]]),
     operation(Post, path::RESTORE_END, "restore_end", handler!(restore::end))
         .summary("Finish the restore. The cluster serves clients from then on.")
@@ -490,3 +491,22 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .replies(Json(json::<import_types::Imported>))
         .problems(&[IMPORT, ONE_TIME_PREKEYS, SIGNED_PREKEY]),
 ];
+
+#[cfg(test)]
+mod tests {
+    use oncekey_api::backup::{Erasure, Erasures};
+    use oncekey_types::{RegistrationId, UserId};
+
+    use super::*;
+
+    #[test]
+    fn a_restore_takes_the_erasures_of_the_longest_names() {
+        let user = UserId::new("\u{1}".repeat(limits::USER_ID_MAX_BYTES)).unwrap();
+        let erasure = Erasure { user, next_registration: RegistrationId(u32::MAX) };
+        let erasures = Erasures { erasures: vec![erasure; Erasures::MAX] };
+        let bytes = serde_json::to_vec(&erasures).unwrap().len();
+        let operation =
+            OPERATIONS.iter().find(|operation| operation.path == path::RESTORE_ERASURES).unwrap();
+        assert!(bytes <= operation.body_max_bytes.unwrap_or(limits::BODY_MAX_BYTES), "{bytes}");
+    }
+}
