@@ -159,6 +159,11 @@ impl Transition<'_> {
             was_verified: before.verified.is_some() && before.verified != after.verified,
             was_blocked: before.is_blocked && !after.is_blocked,
         };
+        // A verified key needs neither a second node nor the log. Without its verification, it must pass these checks
+        // before the next message.
+        if revoked.was_verified && self.record.is_unverified() {
+            self.record.pin.checked = None;
+        }
         for unseen in self.record.events.changes(EventFilter::New) {
             if let TrustChange::DecisionsRevoked(unseen) = unseen {
                 revoked.was_verified |= unseen.was_verified;
