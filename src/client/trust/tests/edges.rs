@@ -371,6 +371,18 @@ fn the_end_of_a_rejection_is_reported_also_while_its_device_is_not_listed() {
 }
 
 #[test]
+fn a_slow_lookup_from_before_a_reset_does_not_withdraw_the_offer() {
+    let bob = Account::new("bob");
+    let mut alice = Scene::confirmed(&bob);
+    let slow = alice.claim(bob.shown(), Support::Agreed);
+    alice.pass(MINUTE);
+    alice.agree(Account::new("bob").shown()).unwrap_err();
+    alice.apply(Evidence::Response(&slow, alice.policy)).unwrap_err();
+    assert_eq!(alice.events(), ["Account"]);
+    assert_eq!(alice.check(&bob.peer(1)), Err(Reason::Undecided));
+}
+
+#[test]
 fn an_identity_key_under_two_device_ids_does_not_avoid_the_decision() {
     let mut bob = Account::new("bob");
     let mut alice = Scene::confirmed(&bob);
@@ -434,6 +446,27 @@ fn a_restored_record_reports_the_return_of_a_device_that_had_logged_out() {
     alice.agree(bob.shown()).unwrap();
     assert_eq!(alice.events(), ["+2?"]);
     assert_eq!(alice.check(&laptop), Err(Reason::Undecided));
+}
+
+#[test]
+fn a_key_that_only_a_removed_device_has_verified_is_checked_before_the_next_message() {
+    let forger = Account::new("bob");
+    let mut thief = Scene::unknown("bob");
+    thief.decide(Decision::ScanCode(&forger.code()));
+    let mut phone = Scene::named("bob");
+    phone.policy.has_log = true;
+    phone.policy.require_confirmation = true;
+    phone.hear(&thief);
+    phone.agree(forger.shown()).unwrap();
+    assert_eq!(phone.check(&forger.peer(1)), Ok(()));
+
+    phone.apply(Evidence::OwnDevices(&[])).unwrap();
+    phone.fail(LookupFailure::Unavailable);
+    assert_eq!(phone.check(&forger.peer(1)), Err(Reason::Unavailable));
+    phone.agree(forger.shown()).unwrap_err();
+    assert_eq!(phone.check(&forger.peer(1)), Err(Reason::Unconfirmed));
+    phone.agree(forger.with_proof(Some(&forger), 1)).unwrap();
+    assert_eq!(phone.check(&forger.peer(1)), Ok(()));
 }
 
 #[test]

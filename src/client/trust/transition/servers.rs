@@ -133,7 +133,7 @@ impl Transition<'_> {
         let support = if self.record.pin.is_agreed { Support::Agreed } else { claim.support };
         let backing = self.check_backing(shown.list.as_ref(), support, policy, doubt)?;
 
-        if claim.is_authoritative() {
+        if claim.is_authoritative() && !self.predates_offer(claim.began) {
             self.withdraw_offer();
         }
         if self.record.has_offer() {
