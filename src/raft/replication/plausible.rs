@@ -5,7 +5,7 @@
 //! elected can still write valid entries; see the threat model.
 
 use oncekey_state_machine::{ClusterVersion, codec::entry};
-use oncekey_types::ShardId;
+use oncekey_types::{ShardId, limits};
 use openraft::{EntryPayload, raft::AppendEntriesRequest};
 
 use crate::{
@@ -65,8 +65,8 @@ fn check_payload(group: ShardId, entry: &Entry, pinned: ClusterVersion) -> Resul
         EntryPayload::Blank => Ok(()),
         EntryPayload::Normal(proposal) if group == MEMBERSHIP_GROUP => {
             codec::decode::<state::ClusterCommand>(&proposal.0)
-                .map(drop)
-                .map_err(|error| error.to_string())
+                .map_err(|error| error.to_string())?;
+            check_storable(entry)
         }
         EntryPayload::Normal(proposal) => {
             let version = entry::decode(&proposal.0).map_err(|error| error.to_string())?.version;
@@ -82,18 +82,31 @@ fn check_payload(group: ShardId, entry: &Entry, pinned: ClusterVersion) -> Resul
             if configs.is_empty() || configs.iter().any(|voters| voters.is_empty()) {
                 return Err("it leaves the group without voters".to_owned());
             }
-            membership.nodes().try_for_each(|(_, member)| member.check())
+            membership.nodes().try_for_each(|(_, member)| member.check())?;
+            check_storable(entry)
         }
     }
 }
 
+/// Refuses an entry that the log would not accept, or could not read again. openraft validates a membership when the
+/// log decodes it, but not when it arrives from another node.
+fn check_storable(entry: &Entry) -> Result<(), String> {
+    let bytes = codec::encode_entry(entry).map_err(|error| error.to_string())?;
+    if bytes.len() > limits::WAL_RECORD_MAX_BYTES {
+        return Err("it is too long for the log".to_owned());
+    }
+    codec::decode_entry(&bytes).map(drop).map_err(|error| error.to_string())
+}
+
 #[cfg(test)]
 mod tests {
+    use std::collections::{BTreeMap, BTreeSet};
+
     use oncekey_types::NodeId;
     use openraft::{Membership, vote::leader_id_adv::LeaderId};
 
     use super::*;
-    use crate::replication::types::Proposal;
+    use crate::{cluster::member::Member, replication::types::Proposal};
 
     fn log_id(term: u64, index: u64) -> LogId {
         LogId::new(LeaderId { term, node_id: NodeId(3) }, index)
@@ -145,6 +158,22 @@ mod tests {
         };
         assert_eq!(append_with(ClusterVersion::FIRST), Ok(()));
         append_with(ClusterVersion(2)).unwrap_err();
+    }
+
+    #[test]
+    fn a_membership_that_the_log_cannot_store_or_read_is_refused() {
+        let address = "a".repeat(limits::NODE_TEXT_MAX_BYTES);
+        let member = Member { peer: address.clone(), public: address };
+        let append_with = |node_count: u64| {
+            let voters = vec![BTreeSet::from([NodeId(3)])];
+            let nodes = BTreeMap::from_iter((1..=node_count).map(|id| (NodeId(id), &member)));
+            let unchecked = codec::decode(&codec::encode(&(voters, nodes)).unwrap()).unwrap();
+            let payload = EntryPayload::Membership(unchecked);
+            append(vec![Entry { log_id: log_id(7, 6), payload }])
+        };
+        assert_eq!(append_with(3), Ok(()));
+        append_with(2).expect_err("the voter has no address");
+        append_with(2200).expect_err("the entry is too long");
     }
 
     #[test]
