@@ -96,4 +96,13 @@ impl Placement {
     pub(crate) fn has_voter(&self, node: NodeId) -> bool {
         self.current.voters.contains(&node) || self.wanted().voters.contains(&node)
     }
+
+    /// Whether `node` may lead the shard, because it votes, will vote, or may have become its only voter.
+    ///
+    /// The node of a [replaced move](Self::move_to) may lead by now. If the next move keeps no voter, that node has
+    /// nobody to transfer leadership to, and must copy the shard to the new voters itself.
+    pub(crate) fn may_lead(&self, node: NodeId) -> bool {
+        let keeps_no_voter = self.wanted().voters.is_disjoint(&self.current.voters);
+        self.has_voter(node) || (keeps_no_voter && self.current.learners.contains(&node))
+    }
 }

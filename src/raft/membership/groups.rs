@@ -1,7 +1,7 @@
 //! The Raft groups of this node, and where the replicas and leaders of the shards are.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     sync::{
         Arc, OnceLock,
         atomic::{AtomicU16, Ordering},
@@ -16,7 +16,7 @@ use crate::{
     environment::cluster_clock::ClusterClock,
     group::{
         alarm::GroupAlarm,
-        liveness::{Fitness, Leads, Liveness, ReadPoint},
+        liveness::{Fitness, Leads, Liveness, PeerPath, ReadPoint},
         raft_group::Group,
         shard::Shard,
     },
@@ -131,13 +131,13 @@ impl Groups {
         fitness
     }
 
-    /// Whether `node` may lead `group` or campaign for it, because it votes or will vote.
+    /// Whether `node` [may lead](Placement::may_lead) `group` or campaign for it.
     pub(crate) fn may_lead(&self, node: NodeId, group: &Group) -> bool {
         if group.id == MEMBERSHIP_GROUP || group.leader() == Some(node) || group.has_voter(node) {
             return true;
         }
         let state = self.membership.state();
-        state.shards.get(&group.id).is_none_or(|placement| placement.has_voter(node))
+        state.shards.get(&group.id).is_none_or(|placement| placement.may_lead(node))
     }
 
     /// Whether `node` leads no group while another can, because its clock is wrong, it is not
@@ -184,10 +184,9 @@ impl Groups {
     fn nearest(&self, shard: ShardId, is_wanted: fn(&Placement, NodeId) -> bool) -> Vec<NodeId> {
         let state = self.membership.state();
         let Some(placement) = state.shards.get(&shard) else { return Vec::new() };
-        let mut paths = Vec::from_iter(self.liveness.paths());
-        paths.sort_by_key(|(_, path)| path.round_trip);
-        let nodes = paths.into_iter().map(|(node, _)| node);
-        nodes.filter(|node| is_wanted(placement, *node)).collect()
+        let mut paths = self.liveness.paths();
+        paths.retain(|node, _| is_wanted(placement, *node));
+        nearest_of_each_place(paths)
     }
 
     /// Whether `voter` is the only voter of `shard`, and this node has no replica. Then there may be no second one to
@@ -219,5 +218,34 @@ impl Groups {
                 group.note_read_point(*point, asked);
             }
         }
+    }
+}
+
+/// The nodes at the end of `paths`, the nearest first, and only one of each [place](NodeId::place).
+///
+/// While a node is being replaced by the next id of its place, one certificate can answer under both ids. These must
+/// not count as two replicas that agree.
+fn nearest_of_each_place(paths: BTreeMap<NodeId, PeerPath>) -> Vec<NodeId> {
+    let mut paths = Vec::from_iter(paths);
+    paths.sort_by_key(|(_, path)| path.round_trip);
+    let mut places = BTreeSet::new();
+    let nodes = paths.into_iter().map(|(node, _)| node);
+    nodes.filter(|node| places.insert(node.place())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn two_ids_of_one_certificate_count_as_one_replica() {
+        let path = |(node, millis)| {
+            let round_trip = Duration::from_millis(millis);
+            (NodeId(node), PeerPath { round_trip, relays: Vec::new() })
+        };
+        let paths = [(1, 30), (2, 20), (3, 10), (1003, 15)].map(path);
+        assert_eq!(nearest_of_each_place(paths.into()), [3, 2, 1].map(NodeId));
     }
 }

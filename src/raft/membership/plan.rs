@@ -157,7 +157,7 @@ impl<'a> Planner<'a> {
     /// Replaces or cancels a move, because one of its nodes was lost or drained after it was planned.
     ///
     /// A move to a drained node goes on if the voters that stay are no majority. That node may lead the shard by now,
-    /// and might find no voter to take over. The replicas of another move would refuse it as their leader.
+    /// and might find no voter to take over. The replicas of another move might refuse it as their leader.
     fn unblock(&self) -> Option<Move> {
         let is_gone = |voter: &NodeId| self.health.is_lost(*voter) || !self.state.admits(*voter);
         let is_blocked = |placement: &Placement| {

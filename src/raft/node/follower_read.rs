@@ -96,7 +96,8 @@ impl FollowerRead<'_> {
             return self.read_leader().await;
         }
         let mut followers = self.groups.nearest_members(self.shard.id());
-        followers.retain(|node| *node != self.leader);
+        // Another id of the leader's certificate would be no second opinion.
+        followers.retain(|node| node.place() != self.leader.place());
         let committed = self.shard.group.committed_index();
         // Records seldom change. So the nearest follower is asked before the index is known, which saves a round trip.
         let nearest =

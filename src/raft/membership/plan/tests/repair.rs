@@ -139,6 +139,7 @@ fn a_node_that_may_have_become_a_voter_is_removed_only_after_the_next_move() {
     drain(&mut state, &[4]);
     let Move { shard, to, .. } = begin_move(&mut state, &ClusterHealth::default()).unwrap();
     assert_eq!(to.voters, ids(&[1, 2, 5]));
+    assert!(!state.shards[&shard].may_lead(NodeId(4)), "it can transfer leadership to a voter");
     let remove = ClusterCommand::Remove { node: NodeId(4) };
     apply(&mut state, remove.clone()).expect_err("the shard may have finished the first move");
 
@@ -163,4 +164,19 @@ fn the_move_of_an_only_voter_finishes_although_its_new_node_is_drained() {
     apply(&mut state, ClusterCommand::FinishMove { shard, to }).unwrap();
     assert_eq!(settle(&mut state), 1);
     assert_eq!(state.shards[&shard].current.voters, ids(&[3]));
+}
+
+#[test]
+fn a_node_that_was_lost_as_it_became_the_only_voter_may_lead_the_next_move() {
+    let nodes: Vec<_> = (1..=3).map(|id| (id, ACTIVE, "", "")).collect();
+    let mut state = cluster(&nodes, &[&[1]]);
+    state.cluster.as_mut().unwrap().replicas = 1;
+    drain(&mut state, &[1]);
+    begin_move(&mut state, &ClusterHealth::default()).unwrap();
+
+    let Move { shard, to, .. } = begin_move(&mut state, &health_of(Health::Lost, &[2])).unwrap();
+    assert_eq!(to.voters, ids(&[3]));
+    assert!(state.shards[&shard].may_lead(NodeId(2)));
+    apply(&mut state, ClusterCommand::FinishMove { shard, to }).unwrap();
+    assert!(!state.shards[&shard].may_lead(NodeId(2)));
 }
