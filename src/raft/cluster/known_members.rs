@@ -136,6 +136,10 @@ impl KnownMembers {
         if self.known.read().revision >= revision {
             return;
         }
+        // The peer may have been removed since it replied.
+        if self.member(peer).is_none() {
+            return;
+        }
         for (node, member) in unknown {
             // A certificate is valid for all ids of its place. A member could otherwise confirm more ids for itself,
             // and would be served under them even after its removal.
@@ -166,13 +170,16 @@ impl KnownMembers {
         let mut known = self.known.write();
         let Known { nodes, removed, revision } = &mut *known;
         *revision = state.revision;
+        // A removed member may have confirmed nodes with a false revision, and those may have confirmed others. So a
+        // removal ends all confirmations, and real members are confirmed again when they reconnect.
+        let has_removed_node = *removed != state.removed;
         removed.clone_from(&state.removed);
         nodes.retain(|node, entry| {
             let is_kept = match entry.source {
                 Source::Initial | Source::Membership(_) => false,
                 Source::Shard => true,
                 Source::JoinReply => !state.admits(self.me),
-                Source::OtherMember { revision } => revision > state.revision,
+                Source::OtherMember { revision } => revision > state.revision && !has_removed_node,
             };
             !removed.contains(node) && (is_kept || state.admits(*node))
         });
@@ -350,6 +357,21 @@ mod tests {
         assert_eq!(known(&members), [1, 2, 3]);
         members.add_from_peer(NodeId(2), &named, &unknown);
         assert_eq!(known(&members), [1, 2, 3, 1003]);
+    }
+
+    #[test]
+    fn the_nodes_that_a_member_has_confirmed_go_when_it_is_removed() {
+        let members = KnownMembers::new(NodeId(1), None);
+        members.update(&state(&[1, 2, 3]));
+        let unknown = BTreeMap::from([(NodeId(9), member(9))]);
+        let named = list(u64::MAX, &[1, 2, 3, 9]);
+        members.add_from_peer(NodeId(3), &named, &unknown);
+        members.update(&state(&[1, 2, 3]));
+        assert_eq!(known(&members), [1, 2, 3, 9]);
+        members.update(&ClusterState { removed: [NodeId(3)].into(), ..state(&[1, 2]) });
+        assert_eq!(known(&members), [1, 2]);
+        members.add_from_peer(NodeId(3), &named, &unknown);
+        assert_eq!(known(&members), [1, 2], "its reply is late");
     }
 
     #[test]
