@@ -63,9 +63,9 @@ pub(crate) struct Rebalancer {
     plans: PlanCache,
     /// What was last logged about repairs and drains that wait.
     postponed: BTreeSet<Postponed>,
-    /// Running changes, and the groups that they change.
+    /// Running changes, and the members that they give to each group.
     changes: JoinSet<Changed>,
-    busy: BTreeSet<ShardId>,
+    busy: BTreeMap<ShardId, Replicas>,
     /// The transfer of leadership that is running. It returns its shard.
     transfer: JoinSet<(ShardId, Result<(), ChangeError>)>,
     /// When leadership may move again.
@@ -175,7 +175,7 @@ impl Rebalancer {
             plans: PlanCache::default(),
             postponed: BTreeSet::new(),
             changes: JoinSet::new(),
-            busy: BTreeSet::new(),
+            busy: BTreeMap::new(),
             transfer: JoinSet::new(),
             next_transfer,
             backoff: Backoff::default(),
@@ -309,9 +309,10 @@ impl Rebalancer {
 
     /// Starts to change the members of a group, unless it is changing already.
     fn start(&mut self, id: ShardId, to: Replicas, awaited: BTreeSet<NodeId>) {
-        if !self.busy.insert(id) {
+        if self.busy.contains_key(&id) {
             return;
         }
+        self.busy.insert(id, to.clone());
         let groups = Arc::clone(&self.groups);
         self.changes.spawn(async move {
             let change = GroupChange::SetMembers { to: to.clone(), awaited };
@@ -395,13 +396,29 @@ impl Rebalancer {
 
     /// Removes draining nodes that hold nothing any more.
     async fn finish_drains(&self, membership: &MembershipGroup, state: &ClusterState) {
-        for (id, node) in &state.nodes {
-            let draining = matches!(node.member_state, MemberState::Draining { .. });
-            if draining && !state.holds_any(*id) && !membership.group.has_voter(*id) {
-                decide(membership, ClusterCommand::Remove { node: *id }).await;
-            }
+        let voters = membership.group.members().voters;
+        for node in drained(state, &voters, self.busy.get(&MEMBERSHIP_GROUP)) {
+            decide(membership, ClusterCommand::Remove { node }).await;
         }
     }
+}
+
+/// The draining nodes that no group needs. The membership group has these `voters`, and may be `changing_to` others.
+///
+/// That change may have begun before the drain. If it made a removed node a voter, the group could lose its quorum.
+fn drained(
+    state: &ClusterState,
+    voters: &BTreeSet<NodeId>,
+    changing_to: Option<&Replicas>,
+) -> Vec<NodeId> {
+    let is_needed = |node: &NodeId| {
+        let will_vote = changing_to.is_some_and(|to| to.voters.contains(node));
+        state.holds_any(*node) || voters.contains(node) || will_vote
+    };
+    let nodes = state.nodes.iter();
+    let draining =
+        nodes.filter(|(_, node)| matches!(node.member_state, MemberState::Draining { .. }));
+    draining.map(|(id, _)| *id).filter(|node| !is_needed(node)).collect()
 }
 
 /// Returns when the change of the group `id` should give way to another, because it may wait for a lost node.
@@ -445,6 +462,30 @@ async fn decide(membership: &MembershipGroup, command: ClusterCommand) -> Option
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster::{
+        member::{Incarnation, Member},
+        state::MemberRecord,
+    };
+
+    #[test]
+    fn a_node_is_not_removed_while_it_becomes_a_voter_of_the_membership_group() {
+        let old = NodeId(1);
+        let new = NodeId(2);
+        let draining = MemberRecord {
+            member_state: MemberState::Draining { replacement: None },
+            member: Member::default(),
+            incarnation: Incarnation(2),
+            info: None,
+            since: 0,
+        };
+        let state = ClusterState { nodes: [(new, draining)].into(), ..ClusterState::default() };
+        let alone = Replicas::of_voters([old]);
+        let both = Replicas::of_voters([old, new]);
+        assert!(drained(&state, &alone.voters, Some(&both)).is_empty());
+        assert!(drained(&state, &both.voters, Some(&alone)).is_empty());
+        assert_eq!(drained(&state, &alone.voters, Some(&alone)), [new]);
+        assert_eq!(drained(&state, &alone.voters, None), [new]);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_node_that_keeps_losing_a_shard_gets_it_ever_more_seldom() {
