@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use oncekey_state_machine::split;
+use oncekey_storage::state::ShardStore;
 use oncekey_types::{ShardId, Split};
 use parking_lot::Mutex;
 use tokio::{
@@ -20,7 +21,7 @@ use crate::{
     },
     membership::groups::Groups,
     node::purge::Purger,
-    replication::outgoing::SnapshotTransfers,
+    replication::{integrity::Integrity, outgoing::SnapshotTransfers},
 };
 
 const EVERY: Duration = Duration::from_millis(500);
@@ -107,12 +108,22 @@ fn delete_outdated(
             let _ = group.integrity.observe(group.store.delete_outdated());
         }
         for (group, below) in split {
-            let deleted = group.store.delete_unused(&split::adopted_keys(below));
-            if let Ok(true) = group.integrity.observe(deleted) {
+            if delete_moved_users(&group.store, &group.integrity, below) {
                 deleted_below.lock().insert(group.id, below);
             }
         }
     }))
+}
+
+/// Deletes the records of the users `below` this hash, and returns whether they are gone.
+fn delete_moved_users(store: &ShardStore, integrity: &Integrity, below: u64) -> bool {
+    // The deletions before this one can take long. Meanwhile a repair may have installed an older state, which needs
+    // these records to replay the log.
+    if integrity.forbids_deleting() {
+        return false;
+    }
+    let deleted = store.delete_unused(&split::adopted_keys(below));
+    integrity.observe(deleted).unwrap_or(false)
 }
 
 /// Deletes expired records of the shards that this node leads. It proposes an empty entry for this; in a busy shard,
@@ -126,4 +137,29 @@ async fn delete_expired(groups: &Groups) {
         }
     });
     let _ = timeout(EVERY, join_all(batches)).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use oncekey_storage::state::{MemoryState, StateEngine};
+
+    use super::*;
+
+    #[test]
+    fn moved_users_are_not_deleted_during_a_repair() {
+        let engine = StateEngine::in_memory(&MemoryState::new(), 1 << 20);
+        let store = engine.shard(ShardId::FIRST).unwrap();
+        let below = 1 << 31;
+        let key = split::adopted_keys(below).remove(0).start;
+        store.commit(&[(key.clone(), Some(vec![1]))], b"header").unwrap();
+        let has_record = || store.view().unwrap().get(&key).unwrap().is_some();
+        let integrity = Integrity::new(ShardId::FIRST, FaultSink::default());
+
+        integrity.mark_damaged("a test has damaged it");
+        assert!(!delete_moved_users(&store, &integrity, below));
+        assert!(has_record());
+        integrity.mark_replaced();
+        assert!(delete_moved_users(&store, &integrity, below));
+        assert!(!has_record());
+    }
 }
