@@ -60,7 +60,11 @@ fn deleting_a_range_frees_the_disk_without_further_writes_but_not_under_a_snapsh
     tree.finish_maintenance().unwrap();
     assert_eq!(keys(&*tree), [4, 5, 6]);
     assert_eq!(keys(&*snapshot), [1, 2, 3, 4, 5, 6]);
+    let pause = tree.pause_maintenance();
     drop(snapshot);
+    assert!(values_on_disk(dir.path()) > 3, "the thread that drops it must not wait for the disk");
+    drop(pause);
+    tree.finish_maintenance().unwrap();
     assert_eq!(values_on_disk(dir.path()), 3);
 }
 
@@ -304,6 +308,7 @@ proptest! {
         for (snapshot, expected) in snapshots {
             prop_assert!(all(&*snapshot) == expected);
         }
+        tree.finish_maintenance().unwrap();
         let in_use: usize = model.values().map(Vec::len).sum();
         prop_assert!(values_on_disk(dir.path()) <= 2 * in_use as u64 / 100_000 + 1);
     }

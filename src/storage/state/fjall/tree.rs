@@ -78,6 +78,8 @@ struct Inner {
     resources: Resources,
     /// Held during a compaction and during a step of a collection.
     maintenance: Mutex<Maintenance>,
+    /// A handle of each [`Snapshot`], until the compactor finds that it is the last one.
+    snapshots: Mutex<Vec<Arc<dyn Reader>>>,
     is_queued: AtomicBool,
     /// Bytes that have changed since the last collection began.
     changed_bytes: AtomicU64,
@@ -112,6 +114,7 @@ impl Tree {
             store: Store::open(lsm, sequence, Arc::clone(&resources.open_value_files))?,
             resources,
             maintenance: Mutex::default(),
+            snapshots: Mutex::default(),
             is_queued: AtomicBool::new(false),
             changed_bytes: AtomicU64::new(0),
             // How much the last process has changed is not known.
@@ -139,12 +142,19 @@ impl Tree {
         while self.inner.maintain_once()? {}
         self.background_error().map_or(Ok(()), Err)
     }
+
+    /// Holds up the background work until the result is dropped.
+    #[cfg(test)]
+    pub(super) fn pause_maintenance(&self) -> impl Sized {
+        self.inner.maintenance.lock()
+    }
 }
 
 impl Drop for Tree {
     fn drop(&mut self) {
         let inner = &self.inner;
         *inner.maintenance.lock() = Maintenance { is_closed: true, collection: None };
+        inner.release_snapshots();
         inner.report_size(0);
         // A deleted file takes space for as long as it is open.
         let lsm = &inner.store.lsm;
@@ -170,9 +180,19 @@ impl Inner {
 
     /// Runs a compaction and a step of a collection, as far as they are due. Returns whether more may be due.
     fn maintain_once(&self) -> Result<bool, EngineError> {
+        self.release_snapshots();
         let has_compacted = self.compact_once()?;
         let has_collected = self.collect_once()?;
         Ok(has_compacted || has_collected)
+    }
+
+    /// Deletes the files that only dropped snapshots have kept.
+    fn release_snapshots(&self) {
+        let _maintenance = self.maintenance.lock();
+        let is_dropped = |snapshot: &mut Arc<dyn Reader>| Arc::strong_count(snapshot) == 1;
+        let dropped: Vec<_> = self.snapshots.lock().extract_if(.., is_dropped).collect();
+        // The list is unlocked by now, so a new snapshot does not wait for the disk.
+        drop(dropped);
     }
 
     /// Runs the most urgent compaction. Returns whether another one may be due.
@@ -287,7 +307,9 @@ impl Keyspace for Tree {
     }
 
     fn snapshot(&self) -> Option<Box<dyn Reader>> {
-        Some(self.inner.store.snapshot())
+        let reader: Arc<dyn Reader> = self.inner.store.snapshot().into();
+        self.inner.snapshots.lock().push(Arc::clone(&reader));
+        Some(Box::new(Snapshot { reader, _wake: WakeCompactor(Arc::clone(&self.inner)) }))
     }
 
     fn background_error(&self) -> Option<EngineError> {
@@ -310,5 +332,31 @@ impl Keyspace for Tree {
             files::verify_manifest(store.dir())
         }));
         checks
+    }
+}
+
+/// A snapshot that any thread may drop, even one of the async runtime. It may be the last user of many large files, so
+/// it leaves their deletion to the compactor.
+struct Snapshot {
+    reader: Arc<dyn Reader>,
+    /// It must be dropped after `reader`, so it comes last.
+    _wake: WakeCompactor,
+}
+
+struct WakeCompactor(Arc<Inner>);
+
+impl Drop for WakeCompactor {
+    fn drop(&mut self) {
+        self.0.request_maintenance();
+    }
+}
+
+impl Reader for Snapshot {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
+        self.reader.get(key)
+    }
+
+    fn range(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Record>, EngineError> {
+        self.reader.range(from, to, limit)
     }
 }
