@@ -51,7 +51,11 @@ fn commands_say_what_is_wrong_and_end_with_their_code() {
         (&["cluster", "split", "--help"], 0, "Splits are permanent"),
         (&["cluster", "split", "--shards", "0"], 2, "0 is not in 1..=256"),
         (&["cluster", "split", "--shards", "257"], 2, "257 is not in 1..=256"),
-        (&["config", "check", "/dev/null", "--set", "cluster.shards=4"], 2, "shards is not a setting"),
+        (
+            &["config", "check", "/dev/null", "--set", "cluster.shards=4"],
+            2,
+            "shards is not a setting",
+        ),
         (&plan, 0, "= 140 + 48 + 4 = 192"),
         (&[&plan[..], &["--json"]].concat(), 0, "\"watermark\":192"),
         (&plan[..4], 2, "--over-days"),
