@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Builds the release's program `oncekey` into FILE: deploy/build.sh FILE
 #
-# Uses profile-guided optimisation: builds the program twice, with a short benchmark in between. docs/internals/performance.md says
-# what that gains. Needs the llvm-profdata of the compiler's LLVM: `rustup component add llvm-tools`.
+# Uses profile-guided optimisation: builds the program twice, with a short benchmark in between.
+# Needs the llvm-profdata of the compiler's LLVM: `rustup component add llvm-tools`.
 #
 #   BENCH=…   an existing release build of `oncekey-bench`
 #   GLIBC=…   the oldest glibc that the program must run with, such as 2.17; needs zig and cargo-zigbuild
