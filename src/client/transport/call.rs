@@ -77,7 +77,7 @@ pub trait Transport: Send + Sync + 'static {
         None
     }
 
-    /// The second latest time among the nodes' clocks, or the time of the only node. If a transport returns `None`, old
+    /// At most the second latest time among the nodes' clocks, or the time of the only node. If a transport returns `None`, old
     /// secrets can be erased weeks late.
     fn server_time(&self) -> Option<TimestampMs> {
         None
