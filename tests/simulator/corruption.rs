@@ -49,6 +49,12 @@ pub(crate) enum Phase {
     GivenUp,
 }
 
+impl Phase {
+    pub(crate) fn is_diverged(self) -> bool {
+        matches!(self, Self::Injected(StateFault::Corrupt(Corruption::Divergence)) | Self::GivenUp)
+    }
+}
+
 /// Runs beside `node` for as long as its process does.
 pub(crate) async fn run(node: &Node, state: &MemoryState, phase: &Mutex<Phase>) -> ! {
     let mut undisputed = Instant::now();

@@ -7,7 +7,7 @@
 //!
 //! During a split, a user in transit needs such a majority in both shards, and the time that its round spends on the
 //! links. A node whose own disk hangs cannot start the group of a new shard or connect to a new node, so it need not
-//! serve while it lacks one.
+//! serve while it lacks one. Copies of one state cannot outvote a replica that has diverged, so they wait for the operator.
 //!
 //! The condition is read from the world again and again, because voters change, logs are purged and users move
 //! meanwhile. The time counts from when it became true, or from the node's last key.
@@ -101,6 +101,9 @@ impl Replicas {
             }
         }
         sets.retain(|set| 2 * set.len() > voters.len());
+        if voters.iter().any(|voter| world.has_diverged(*voter)) {
+            sets.retain(|set| has_two_sources(world, shard, set));
+        }
         sets
     }
 
@@ -131,6 +134,11 @@ impl Replicas {
         }
         (!world.is_whole()).then(|| "not all nodes know the current members".to_owned())
     }
+}
+
+fn has_two_sources(world: &World, shard: ShardId, replicas: &[NodeId]) -> bool {
+    let nodes = replicas.iter().filter_map(|id| world.node(*id));
+    BTreeSet::from_iter(nodes.map(|node| node.source_of_state(shard))).len() >= 2
 }
 
 /// Whether the node `id` has had a report from every other member that was added during the run.

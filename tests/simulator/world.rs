@@ -206,6 +206,10 @@ impl World {
         self.machines.values().any(|machine| *machine.state_fault.lock() != Phase::Intact)
     }
 
+    pub(crate) fn has_diverged(&self, id: NodeId) -> bool {
+        self.machine(id).is_some_and(|machine| machine.state_fault.lock().is_diverged())
+    }
+
     pub(crate) fn inject_state_fault(&mut self, id: NodeId, fault: StateFault) {
         self.event(fault.event(), Some(id), "");
         if let Some(machine) = self.machine(id) {

@@ -122,6 +122,13 @@ impl Node {
         false
     }
 
+    /// The node from which the replica of `shard` was copied, until the copy is corroborated; otherwise this node.
+    #[cfg(feature = "test-util")]
+    pub fn source_of_state(&self, shard: ShardId) -> NodeId {
+        let groups = &self.inner.groups;
+        groups.get(shard).map_or(groups.me, |group| group.integrity.origin().source(groups.me))
+    }
+
     /// Whether replicas are moving, or the rebalancer has more to move.
     pub fn is_rebalancing(&self) -> bool {
         let membership = &self.inner.groups.membership;
