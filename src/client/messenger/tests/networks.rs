@@ -161,7 +161,8 @@ async fn the_authorities_and_the_proxy_of_the_environment_are_used() {
     let mut child = Command::new(env::current_exe().unwrap());
     child.arg("the_authorities_and_the_proxy_of_the_environment_are_used");
     child.env(CHILD, "1").env("SSL_CERT_FILE", authorities.path());
-    child.env("HTTPS_PROXY", &proxy).env("HTTP_PROXY", &proxy).env("NO_PROXY", ".invalid");
+    child.env("HTTPS_PROXY", &proxy).env("NO_PROXY", ".invalid");
+    child.env("HTTP_PROXY", "").env("ALL_PROXY", "socks://user:secret@proxy");
     let output = String::from_utf8(child.output().await.unwrap().stdout).unwrap();
     assert!(output.contains("1 passed"), "{output}");
 }
@@ -170,9 +171,12 @@ async fn behind_proxy() {
     let nodes = |endpoint: &str| HttpTransport::new(config(endpoint));
     first_sync(nodes("https://node.example")).await.unwrap();
 
-    let refused = first_sync(nodes("https://other.example")).await.unwrap_err();
-    assert!(matches!(refused.network_error(), Some(NetworkError::Proxy(_))), "{refused}");
-    assert!(!format!("{refused:?}").contains("secret"), "{refused:?}");
+    // The proxy refuses the first. The proxy for the second has an unknown scheme, and must not be bypassed.
+    for endpoint in ["https://other.example", "http://node.example"] {
+        let refused = first_sync(nodes(endpoint)).await.unwrap_err();
+        assert!(matches!(refused.network_error(), Some(NetworkError::Proxy(_))), "{refused}");
+        assert!(!format!("{refused:?}").contains("secret"), "{refused:?}");
+    }
 
     let local = Node::start(World::new().server).await;
     first_sync(nodes(&local.endpoint.to_string())).await.unwrap();

@@ -26,7 +26,7 @@ use hyper_util::{
                 proxy::{SocksV5, Tunnel},
             },
         },
-        proxy::matcher::{Intercept, Matcher},
+        proxy::matcher::Intercept,
     },
     rt::{TokioExecutor, TokioIo, TokioTimer},
 };
@@ -38,14 +38,13 @@ use super::tls::{self, Tls};
 use super::{
     link::{ConnectedAt, LinkMonitor},
     metered::Metered,
+    proxies::Proxies,
 };
 use crate::{
     platform::Instant,
     transport::{AttemptFailure, NetworkError},
 };
 
-/// Loopback hosts bypass the proxy, which would connect to its own machine.
-const THIS_MACHINE: [&str; 3] = ["localhost", "127.0.0.1", "[::1]"];
 const SOCKS_PORT: u16 = 1080;
 
 /// A stream of bytes to a node, over which the transport speaks HTTP/1.1. Every stream of tokio is one.
@@ -89,7 +88,7 @@ impl Dial for AnonymousDial {
 pub struct Connector {
     /// It replaces TCP, the proxies and TLS.
     dial: Option<Arc<dyn Dial>>,
-    proxies: Option<Arc<Matcher>>,
+    proxies: Option<Arc<Proxies>>,
     #[cfg(feature = "tls")]
     pub(super) tls: Tls,
     /// A proxy is trusted by the system's store, whatever authorities are configured for the nodes.
@@ -107,7 +106,7 @@ impl Connector {
         let tls = Tls::system();
         Self {
             dial: None,
-            proxies: Some(Arc::new(Matcher::from_env())),
+            proxies: Some(Arc::new(Proxies::from_env())),
             #[cfg(feature = "tls")]
             proxy_tls: tls.without_resumption(),
             #[cfg(feature = "tls")]
@@ -147,15 +146,14 @@ impl Connector {
             let address = uri.authority().map_or("", |authority| authority.as_str());
             return self.meter(dial.dial(address)).await;
         }
-        let host = uri.host().unwrap_or_default();
-        let proxies = self.proxies.as_ref().filter(|_| !THIS_MACHINE.contains(&host));
-        let stream = match proxies.and_then(|proxies| proxies.intercept(&uri)) {
+        let proxy = self.proxies.as_ref().map_or(Ok(None), |proxies| proxies.select(&uri))?;
+        let stream = match proxy {
             Some(proxy) => self.tunnel(&proxy, uri.clone()).await?,
             None => self.meter(tcp(uri.clone())).await?,
         };
         #[cfg(feature = "tls")]
         if uri.scheme() == Some(&Scheme::HTTPS) {
-            let handshake = self.tls.connect(host, stream).await;
+            let handshake = self.tls.connect(uri.host().unwrap_or_default(), stream).await;
             return Ok(Box::new(handshake.map_err(|error| tls::cause_of(&error))?));
         }
         Ok(stream)

@@ -13,7 +13,8 @@
 //! its connections itself, so this does not hold there.
 //!
 //! `HTTPS_PROXY`, `HTTP_PROXY`, `ALL_PROXY` and `NO_PROXY` are read when a transport is made. They may name a SOCKS5 proxy, or
-//! an HTTP proxy that allows `CONNECT`. `localhost`, `127.0.0.1` and `::1` are always reached directly.
+//! an HTTP proxy that allows `CONNECT`; an invalid value never leads to a direct connection. `localhost`, `127.0.0.1` and
+//! `::1` are always reached directly.
 //!
 //! Endpoints with `https` need the cargo feature `tls`, which is on by default. For client certificates, use a
 //! [`Dial`] of your own.
@@ -36,6 +37,8 @@ mod metered;
 mod nodes;
 mod outage;
 mod pool;
+#[cfg(not(target_family = "wasm"))]
+mod proxies;
 mod retry;
 #[cfg(feature = "tls")]
 mod tls;
