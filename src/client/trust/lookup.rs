@@ -4,10 +4,16 @@
 //! another user takes its credentials from a [`Lookup`], and only the record makes one. So no retry, no check of the log and
 //! no refusal by a server can fall back to the token.
 
-use oncekey_types::{AccessKey, UserId};
+use std::sync::Arc;
 
-use super::{record::TrustRecord, statements::Topic};
-use crate::protocol::{Fact, PeerDevice};
+use oncekey_types::{AccessKey, Seq, UserId};
+use oncekey_x3dh::keys::AccountPublic;
+
+use super::{
+    record::{Failure, Offer, TrustRecord},
+    statements::Topic,
+};
+use crate::protocol::{Fact, PeerDevice, PinnedDeviceList};
 
 /// The maximum number of access keys from this user's devices that are tried. Each costs a request while the servers refuse them.
 const STATED_KEYS_MAX: usize = 3;
@@ -17,6 +23,16 @@ const STATED_KEYS_MAX: usize = 3;
 pub(crate) struct Lookup {
     user: UserId,
     pub(super) via: Via,
+    pub(super) baseline: Arc<Baseline>,
+}
+
+/// What the record had before the request. Concurrent lookups are answered in any order, so an honest response is at least
+/// as new as this, but may be older than the record to which it is applied.
+pub(super) struct Baseline {
+    pub(super) account: Option<AccountPublic>,
+    pub(super) list_seq: Option<Seq>,
+    pub(super) offer: Option<Offer>,
+    pub(super) failure: Option<Failure>,
 }
 
 #[derive(Clone)]
@@ -92,6 +108,12 @@ impl TrustRecord {
     }
 
     fn via(&self, via: Via) -> Lookup {
-        Lookup { user: self.user.clone(), via }
+        let baseline = Baseline {
+            account: self.account(),
+            list_seq: self.list().map(PinnedDeviceList::seq),
+            offer: self.offer.clone(),
+            failure: self.failure,
+        };
+        Lookup { user: self.user.clone(), via, baseline: Arc::new(baseline) }
     }
 }

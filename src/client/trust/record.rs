@@ -195,6 +195,16 @@ impl TrustRecord {
         rests_on_one_node && self.has_reported(Contradiction::BetweenNodes)
     }
 
+    /// Whether other nodes have contradicted what one node has shown of the user.
+    pub(super) fn was_contradicted(&self) -> bool {
+        self.is_withdrawn() || self.has_reported(Contradiction::BetweenNodes)
+    }
+
+    /// Whether two nodes do not know the user, after an unverified list was pinned.
+    pub(super) fn is_withdrawn(&self) -> bool {
+        self.has_no_devices() && self.has_reported(Contradiction::Withdrawn)
+    }
+
     /// Whether the record has an event about this contradiction, even a closed one.
     pub(super) fn has_reported(&self, kind: Contradiction) -> bool {
         self.events.history().any(

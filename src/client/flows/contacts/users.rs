@@ -30,8 +30,8 @@ use crate::{
     protocol::{DeviceListRefused, Method, PinnedDeviceList, wire},
     transport::{AttemptFailure, CallError, Transport},
     trust::{
-        self, CheckedUser, Context, Decision, Evidence, Lookup, NodeClaim, Outcome, Policy,
-        Refusal, ServersClaim, Support, TrustRecord, Unconfirmed, behind, is_day_over,
+        self, CheckedUser, Context, Decision, Evidence, Lookup, LookupFailure, NodeClaim, Outcome,
+        Policy, Refusal, ServersClaim, Support, TrustRecord, Unconfirmed, behind, is_day_over,
     },
 };
 
@@ -135,8 +135,16 @@ impl<T: Transport> Client<T> {
     /// Asks two nodes about a user, and applies what they say to the trust record.
     pub(crate) async fn look_up(&self, lookup: Lookup) -> Result<CheckedUser, ListError> {
         let record = self.trust(lookup.user()).await?;
-        let claim = self.ask_about(&record, lookup).await?;
-        self.check(record.user(), Some(claim)).await
+        let began = self.now();
+        let claim = self.ask_about(&record, lookup).await;
+        // One node may have made up the user. The record must remember that, for when the other nodes are down.
+        if record.is_unverified() && claim.as_ref().is_err_and(is_confirmed_unknown_user) {
+            self.apply(record.user(), began, |began| {
+                Evidence::LookupFailed(LookupFailure::UnknownUser, *began)
+            })
+            .await?;
+        }
+        self.check(record.user(), Some(claim?)).await
     }
 
     async fn look_up_again(&self, user: &UserId) -> Result<CheckedUser, ListError> {
@@ -375,6 +383,11 @@ impl<T: Transport> Client<T> {
         let user = user.clone();
         self.run_on_store(move |store| store.pinned_device_list(&user)).await
     }
+}
+
+fn is_confirmed_unknown_user(error: &CallError) -> bool {
+    let code = error.refusal().map(|problem| problem.code);
+    code == Some(Code::UnknownUser) && error.is_confirmed_refusal()
 }
 
 fn support_of(answer: &BestAnswer<Parsed>) -> Support {

@@ -371,15 +371,36 @@ fn the_end_of_a_rejection_is_reported_also_while_its_device_is_not_listed() {
 }
 
 #[test]
-fn a_slow_lookup_from_before_a_reset_does_not_withdraw_the_offer() {
+fn a_slow_lookup_from_before_a_reset_does_not_bring_the_old_key_back() {
+    for decision in [None, Some(Reject), Some(Accept)] {
+        let bob = Account::new("bob");
+        let mut alice = Scene::confirmed(&bob);
+        alice.answer(Account::new("bob").shown(), OneNode).unwrap_err();
+        let slow = alice.claim(bob.shown(), Support::Agreed);
+        alice.pass(MINUTE);
+        alice.agree(Account::new("bob").shown()).unwrap_err();
+        if let Some(decision) = decision {
+            alice.resolve(decision);
+        }
+        let events = alice.events();
+        alice.apply(Evidence::Response(&slow, alice.policy)).unwrap_err();
+        assert_eq!(alice.events(), events, "{decision:?}");
+        alice.check(&bob.peer(1)).unwrap_err();
+    }
+}
+
+#[test]
+fn a_slow_lookup_from_before_a_rotation_does_not_undo_the_refusal_of_the_access_key() {
     let bob = Account::new("bob");
     let mut alice = Scene::confirmed(&bob);
+    alice.decide(Decision::ScanCode(&bob.code()));
     let slow = alice.claim(bob.shown(), Support::Agreed);
     alice.pass(MINUTE);
-    alice.agree(Account::new("bob").shown()).unwrap_err();
-    alice.apply(Evidence::Response(&slow, alice.policy)).unwrap_err();
-    assert_eq!(alice.events(), ["Account"]);
-    assert_eq!(alice.check(&bob.peer(1)), Err(Reason::Undecided));
+    alice.fail(LookupFailure::AccessKeyRefused);
+    alice.apply(Evidence::Response(&slow, alice.policy)).unwrap();
+    assert_eq!(alice.check(&bob.peer(1)), Err(Reason::AccessKeyRefused));
+    alice.agree(bob.shown()).unwrap();
+    assert_eq!(alice.check(&bob.peer(1)), Ok(()));
 }
 
 #[test]
@@ -425,6 +446,8 @@ fn a_forger_cannot_bring_back_a_user_whom_two_nodes_do_not_know() {
     let mut alice = Scene::named("bob");
     alice.answer(forger.shown(), OneNode).unwrap();
     alice.fail(LookupFailure::UnknownUser);
+    alice.apply(Evidence::NoResponse(alice.policy)).unwrap_err();
+    alice.apply(Evidence::Restored).unwrap();
     alice.answer(forger.shown(), OneNode).unwrap_err();
     assert_eq!(alice.check(&forger.peer(1)), Err(Reason::Unconfirmed));
     alice.agree(forger.shown()).unwrap();

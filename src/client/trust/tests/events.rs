@@ -1,6 +1,6 @@
 //! Events close when their reason is gone.
 
-use super::scene::{Account, DAY, NO_EVENTS, Scene};
+use super::scene::{Account, DAY, MINUTE, NO_EVENTS, Scene};
 use crate::trust::{Decision, Evidence, LookupFailure, Support};
 
 #[test]
@@ -67,4 +67,38 @@ fn a_user_is_unreachable_from_a_day_of_refusals_until_a_key_works() {
     assert_eq!(scene.events(), ["Unreachable"]);
     scene.agree(bob.shown()).unwrap();
     assert_eq!(scene.events(), NO_EVENTS);
+}
+
+#[test]
+fn lookups_that_are_answered_out_of_order_are_no_rollback() {
+    for support in [Support::Agreed, Support::OneNode] {
+        let mut bob = Account::new("bob");
+        bob.add(2);
+        let mut scene = Scene::confirmed(&bob);
+        let old = bob.shown();
+        bob.remove(2);
+        let first = scene.claim(bob.shown(), support);
+        scene.pass(MINUTE);
+        let second = scene.claim(old.clone(), Support::Agreed);
+        scene.apply(Evidence::Response(&first, scene.policy)).unwrap();
+        scene.acknowledge();
+        scene.apply(Evidence::Response(&second, scene.policy)).unwrap_err();
+        assert_eq!(scene.events(), NO_EVENTS);
+        assert_eq!(scene.check(&bob.peer(1)), Ok(()));
+
+        scene.agree(old).unwrap_err();
+        assert_eq!(scene.events(), ["RolledBack"]);
+    }
+}
+
+#[test]
+fn a_contradicted_node_gains_nothing_by_leaving_out_the_list() {
+    let forger = Account::new("bob");
+    let mut scene = Scene::named("bob");
+    scene.answer(forger.shown(), Support::Contested).unwrap_err();
+    scene.answer(forger.without_list(), Support::OneNode).unwrap_err();
+    scene.apply(Evidence::NoResponse(scene.policy)).unwrap_err();
+    let bob = Account::new("bob");
+    scene.agree(bob.without_list()).unwrap();
+    scene.answer(bob.without_list(), Support::OneNode).unwrap();
 }

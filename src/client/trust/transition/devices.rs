@@ -221,7 +221,10 @@ impl Transition<'_> {
     }
 
     pub(super) fn on_restore(&mut self) {
-        self.record.pin.checked = None;
+        // The lookup that has exposed a made-up user must stay in force, or one node could bring that user back.
+        if !self.record.is_withdrawn() {
+            self.record.pin.checked = None;
+        }
         self.record.failure = None;
         self.record.pairing_secret = None;
     }

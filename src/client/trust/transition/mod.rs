@@ -8,6 +8,7 @@ mod decisions;
 mod devices;
 mod events;
 mod servers;
+mod staleness;
 mod state;
 
 pub(crate) use servers::behind;

@@ -31,6 +31,7 @@ impl Transition<'_> {
     ) -> Result<CheckedUser, Refusal> {
         self.drop_dispute_without_log(policy);
         let stays_refused = self.stays_refused(claim);
+        let is_stale = self.predates_pin(claim) || self.predates_refusal(claim);
         let verdict = match &claim.shown {
             Ok(shown) => self.check_response(shown, claim, policy),
             Err(malformed) => {
@@ -39,7 +40,7 @@ impl Transition<'_> {
             }
         };
         let has_trusted_credentials = self.learn_access_key(&claim.lookup.via);
-        if self.is_overtaken(claim.began) {
+        if is_stale || self.is_overtaken(claim.began) {
             return verdict;
         }
         match (&verdict, &claim.shown) {
@@ -69,7 +70,7 @@ impl Transition<'_> {
         if self.record.has_offer() {
             return Err(Refusal::List(DeviceListRefused::AccountChanged));
         }
-        if self.record.is_contested() {
+        if self.record.was_contradicted() && !self.is_pin_trusted() {
             return Err(Refusal::Unconfirmed(Unconfirmed::NodesDisagree));
         }
         let is_agreed = self.record.pin.is_agreed || self.record.list().is_none();
@@ -125,7 +126,7 @@ impl Transition<'_> {
         claim: &ServersClaim,
         policy: Policy,
     ) -> Result<CheckedUser, Refusal> {
-        self.compare_with_other_nodes(shown, claim.support)?;
+        self.compare_with_other_nodes(claim.support)?;
         self.compare_with_log(shown)?;
         self.compare_with_pin(shown, claim, policy)?;
         let doubt = self.record_proof(shown, policy);
@@ -133,7 +134,7 @@ impl Transition<'_> {
         let support = if self.record.pin.is_agreed { Support::Agreed } else { claim.support };
         let backing = self.check_backing(shown.list.as_ref(), support, policy, doubt)?;
 
-        if claim.is_authoritative() && !self.predates_offer(claim.began) {
+        if claim.is_authoritative() && !self.predates_offer(claim) {
             self.withdraw_offer();
         }
         if self.record.has_offer() {
@@ -145,6 +146,9 @@ impl Transition<'_> {
             self.record.pin.backing = backing;
         } else if claim.is_authoritative() {
             self.compare_identities(shown);
+            // Without a list, no pin remembers that two nodes have agreed.
+            let settled = self.contradiction(Contradiction::BetweenNodes);
+            self.record.events.delete(|change| *change == settled);
         }
         let devices = shown.devices.clone();
         let registered =
@@ -154,22 +158,13 @@ impl Transition<'_> {
 
     /// Refuses a response that another node contradicts, unless two nodes have already agreed on the pinned account key
     /// or the key is verified. The refusal also applies to later responses that only one node gives.
-    fn compare_with_other_nodes(
-        &mut self,
-        shown: &NodeClaim,
-        support: Support,
-    ) -> Result<(), Refusal> {
-        // Two nodes that do not know the user have contradicted the node that showed the pinned key.
-        let was_denied =
-            self.record.has_no_devices() && self.record.has_reported(Contradiction::Withdrawn);
-        let was_contested = was_denied || self.record.has_reported(Contradiction::BetweenNodes);
+    fn compare_with_other_nodes(&mut self, support: Support) -> Result<(), Refusal> {
         let is_contested = match support {
             Support::Agreed => false,
-            Support::OneNode => was_contested && shown.list.is_some(),
+            Support::OneNode => self.record.was_contradicted(),
             Support::Contested => true,
         };
-        let is_pin_trusted = self.record.pin.is_agreed || self.is_verified();
-        if is_contested && !is_pin_trusted {
+        if is_contested && !self.is_pin_trusted() {
             self.raise(self.contradiction(Contradiction::BetweenNodes));
             return Err(Refusal::Unconfirmed(Unconfirmed::NodesDisagree));
         }
@@ -199,11 +194,12 @@ impl Transition<'_> {
         policy: Policy,
     ) -> Result<(), Refusal> {
         let Err(refused) = self.check_succession(shown.list.as_ref()) else { return Ok(()) };
-        if self.is_provisional() {
+        let predates_pin = self.predates_pin(claim);
+        if self.is_provisional() && !predates_pin {
             self.forget_account();
             return Ok(());
         }
-        if self.may_be_behind(&refused, shown, claim) {
+        if predates_pin || self.may_be_behind(&refused, shown, claim) {
             self.note_unconfirmed(policy);
             let pinned = self.record.list().map_or(Seq(0), PinnedDeviceList::seq);
             return Err(Refusal::List(behind(shown.list.as_ref(), pinned)));
@@ -507,14 +503,6 @@ impl Transition<'_> {
         }
     }
 
-    /// Whether a lookup that began later has succeeded already.
-    fn is_overtaken(&self, began: TimestampMs) -> bool {
-        self.record
-            .pin
-            .checked
-            .is_some_and(|checked| began < checked && checked <= self.context.now)
-    }
-
     fn note_failure(&mut self, reason: Reason) {
         let now = self.context.now;
         let earlier = self.record.failure.filter(|failure| failure.reason == reason);
@@ -559,6 +547,10 @@ impl Transition<'_> {
         if self.record.log.is_disputed() {
             self.record.log = LogCheck::default();
         }
+    }
+
+    fn is_pin_trusted(&self) -> bool {
+        self.record.pin.is_agreed || self.is_verified()
     }
 
     fn is_verified(&self) -> bool {

@@ -5,7 +5,7 @@
 //!   names it. A rejected device has no session.
 //! * Whatever waits for a decision has an open event.
 
-use oncekey_types::{AccessKey, DeviceId, Epoch, Seq, TimestampMs, limits};
+use oncekey_types::{AccessKey, DeviceId, Epoch, Seq, limits};
 use oncekey_x3dh::{
     Address,
     device_list::ListedDevice,
@@ -90,14 +90,6 @@ impl<'a> Transition<'a> {
         if withdrawn.is_some() {
             self.raise_again(self.contradiction(Contradiction::Withdrawn));
         }
-    }
-
-    /// Whether the offer has arrived during a lookup that `began` at that time. That lookup may have read the user before
-    /// the reset of the account key, so it cannot show that the offer has ended.
-    pub(super) fn predates_offer(&self, began: TimestampMs) -> bool {
-        let events = self.record.events.pending(EventFilter::Open);
-        let offer = events.iter().find(|event| matches!(event.change, TrustChange::Account(_)));
-        offer.is_some_and(|offer| began < offer.noticed && offer.noticed <= self.context.now)
     }
 
     /// Marks the user as known. The application has seen nothing of an unknown sender, so the account key that was

@@ -246,6 +246,26 @@ async fn false_keys_from_the_only_node_that_answers_are_unverified_and_asked_abo
 }
 
 #[tokio::test]
+async fn a_user_whom_two_nodes_have_denied_is_refused_when_only_the_forger_answers() {
+    let three = Three::new().await;
+    let elsewhere = World::new();
+    User::new(&elsewhere, "bob").device(1).await;
+    let alice = three.device("alice");
+    let bob = user_id("bob");
+    let honest = &three.nodes[1..];
+    three.lie(another_world("bob", elsewhere.server.clone()));
+    honest.iter().for_each(|node| node.server.lie(refuses(Code::Overloaded)));
+    alice.refresh_device_list(&bob).await.unwrap();
+
+    three.nodes.iter().for_each(|node| node.server.be_honest());
+    alice.refresh_device_list(&bob).await.unwrap_err();
+
+    three.lie(another_world("bob", elsewhere.server.clone()));
+    honest.iter().for_each(|node| node.server.lie(refuses(Code::Overloaded)));
+    fetch(&alice, "bob").await.unwrap_err();
+}
+
+#[tokio::test]
 async fn one_node_cannot_hide_a_list_that_the_log_proves_while_the_third_is_down() {
     for before in [0, 1] {
         let three = Three { before, ..Three::new().await };

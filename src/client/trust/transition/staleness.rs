@@ -1,0 +1,49 @@
+//! Recognizes responses that are stale because the record has changed during their lookups.
+//!
+//! Such a response is no evidence of an attack, so it raises no event. But it must not undo the change either.
+
+use oncekey_types::TimestampMs;
+
+use super::state::Transition;
+use crate::{
+    protocol::{PinnedDeviceList, Reason},
+    trust::{
+        claim::{NodeClaim, ServersClaim},
+        lookup::Via,
+    },
+};
+
+impl Transition<'_> {
+    /// Whether a lookup that began later has succeeded already.
+    pub(super) fn is_overtaken(&self, began: TimestampMs) -> bool {
+        self.record
+            .pin
+            .checked
+            .is_some_and(|checked| began < checked && checked <= self.context.now)
+    }
+
+    /// Whether the response has a list or an account key that was replaced during the lookup.
+    pub(super) fn predates_pin(&self, claim: &ServersClaim) -> bool {
+        let Ok(NodeClaim { list: Some(shown), .. }) = &claim.shown else { return false };
+        let baseline = &claim.lookup.baseline;
+        let was_in_use = baseline.account == Some(*shown.account());
+        if self.record.account().is_some_and(|account| account != *shown.account()) {
+            return was_in_use;
+        }
+        let pinned_before = baseline.list_seq.filter(|_| was_in_use);
+        let pinned_now = self.record.list().map(PinnedDeviceList::seq);
+        (pinned_before..pinned_now).contains(&Some(shown.seq()))
+    }
+
+    /// Whether another account key was offered during the lookup, which may have read the user before that reset.
+    pub(super) fn predates_offer(&self, claim: &ServersClaim) -> bool {
+        self.record.offer != claim.lookup.baseline.offer
+    }
+
+    /// Whether the known access keys were refused during the lookup, which may have read the user before a rotation.
+    pub(super) fn predates_refusal(&self, claim: &ServersClaim) -> bool {
+        let has_known_key = matches!(claim.lookup.via, Via::Key(_));
+        let is_refused = self.record.failure() == Some(Reason::AccessKeyRefused);
+        has_known_key && is_refused && self.record.failure != claim.lookup.baseline.failure
+    }
+}
