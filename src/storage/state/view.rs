@@ -5,7 +5,7 @@
 //! [`REPLACED_MAX_BYTES`].
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use parking_lot::RwLock;
 
@@ -67,9 +67,9 @@ impl ShardView {
 pub(super) struct Generation {
     pub(super) id: KeyspaceId,
     pub(super) keyspace: Arc<dyn Keyspace>,
-    /// The open views by number, if the engine has no snapshots. Write-locked while the keyspace is written, and
-    /// read-locked while a view reads.
-    live_views: RwLock<BTreeMap<u64, Replaced>>,
+    /// The views, if the engine has no snapshots. Write-locked while the keyspace is written, and read-locked while a
+    /// view reads. The references are weak, so that an async thread can drop a view without waiting for a write.
+    live_views: RwLock<Vec<Weak<RwLock<Replaced>>>>,
 }
 
 impl Generation {
@@ -78,7 +78,7 @@ impl Generation {
     }
 
     pub(super) fn has_live_views(&self) -> bool {
-        !self.live_views.read().is_empty()
+        self.live_views.read().iter().any(|view| view.strong_count() > 0)
     }
 
     /// Applies `changes` without changing any view.
@@ -87,11 +87,13 @@ impl Generation {
         changes: &mut dyn Iterator<Item = ChangeRef<'_>>,
     ) -> Result<(), EngineError> {
         let mut views = self.live_views.write();
+        views.retain(|view| view.strong_count() > 0);
         if views.is_empty() {
             return self.keyspace.apply(changes);
         }
         let changes: Vec<_> = changes.collect();
-        for replaced in views.values_mut() {
+        for replaced in views.iter().filter_map(Weak::upgrade) {
+            let mut replaced = replaced.write();
             for (key, _) in &changes {
                 replaced.keep(&*self.keyspace, key)?;
             }
@@ -101,9 +103,10 @@ impl Generation {
 
     fn live_view(self: &Arc<Self>) -> LiveView {
         let mut views = self.live_views.write();
-        let number = views.last_key_value().map_or(0, |(last, _)| last + 1);
-        views.insert(number, Replaced::default());
-        LiveView { generation: Arc::clone(self), number }
+        views.retain(|view| view.strong_count() > 0);
+        let replaced = Arc::default();
+        views.push(Arc::downgrade(&replaced));
+        LiveView { generation: Arc::clone(self), replaced }
     }
 }
 
@@ -137,7 +140,7 @@ impl Replaced {
 /// Reads the engine, but uses the old values of records that were replaced.
 struct LiveView {
     generation: Arc<Generation>,
-    number: u64,
+    replaced: Arc<RwLock<Replaced>>,
 }
 
 impl LiveView {
@@ -145,10 +148,12 @@ impl LiveView {
         &self,
         read: impl FnOnce(&Replaced) -> Result<T, EngineError>,
     ) -> Result<T, EngineError> {
-        match self.generation.live_views.read().get(&self.number) {
-            Some(replaced) if !replaced.is_expired() => read(replaced),
-            _ => Err(EngineError::ViewExpired),
+        let _no_writer = self.generation.live_views.read();
+        let replaced = self.replaced.read();
+        if replaced.is_expired() {
+            return Err(EngineError::ViewExpired);
         }
+        read(&replaced)
     }
 }
 
@@ -185,12 +190,6 @@ impl Reader for LiveView {
     }
 }
 
-impl Drop for LiveView {
-    fn drop(&mut self) {
-        self.generation.live_views.write().remove(&self.number);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::super::{Engine as _, MemoryState};
@@ -211,10 +210,13 @@ mod tests {
         write(&[]);
         assert!(matches!(view.get(&[63]), Err(EngineError::ViewExpired)));
         assert!(matches!(view.range(&[], &[64], 1), Err(EngineError::ViewExpired)));
-        assert!(generation.live_views.read().values().all(|replaced| replaced.values.is_empty()));
+        assert!(view.replaced.read().values.is_empty());
         let new = generation.live_view();
         assert_eq!(new.range(&[], &[64], 99).unwrap().len(), 64);
+        // Dropping a view must not wait for a write.
+        let writing = generation.live_views.write();
         drop((view, new));
+        drop(writing);
         assert!(!generation.has_live_views());
     }
 }
