@@ -39,7 +39,7 @@ pub(crate) async fn run(
     blocking: Blocking,
 ) {
     let mut deleting = None;
-    let deleted_below = Arc::default();
+    let moved_users = Arc::default();
     let mut ticks = interval(EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     for round in 1u64.. {
@@ -61,7 +61,7 @@ pub(crate) async fn run(
         purger.step(&transfers).await;
         delete_expired(&groups).await;
         if deleting.as_ref().is_none_or(JoinHandle::is_finished) {
-            deleting = delete_outdated(&groups, &deleted_below, &blocking);
+            deleting = delete_outdated(&groups, &moved_users, &blocking);
         }
     }
 }
@@ -79,51 +79,72 @@ pub(crate) async fn save_progress(identity: Arc<Identity>, faults: FaultSink, bl
 }
 
 /// Starts to delete unused data: states that snapshots have replaced, and the records of users who have moved to
-/// another shard. For each shard, `deleted_below` is the hash up to which those records are already gone.
+/// another shard.
 ///
 /// The records are kept until their split has finished. Then the engine can drop whole tables, which frees the disk at
 /// once.
 fn delete_outdated(
     groups: &Groups,
-    deleted_below: &Arc<Mutex<BTreeMap<ShardId, u64>>>,
+    moved_users: &Arc<MovedUsers>,
     blocking: &Blocking,
 ) -> Option<JoinHandle<()>> {
     let replaced: Vec<_> =
         groups.all().filter(|group| group.store.has_outdated()).cloned().collect();
     let map = groups.membership.state().finished_map();
     let split = map.shards().filter_map(|id| {
+        let group = groups.get(id).filter(|group| !group.integrity.forbids_deleting())?;
+        let generation = group.store.generation();
         let below = groups.metas.ownership(id)?.kept_from.min(map.range(id).start);
-        let first = Split::creating(id).map_or(0, |split| split.range.start);
-        let is_due = below > deleted_below.lock().get(&id).copied().unwrap_or(first);
-        let group = groups.get(id).filter(|group| is_due && !group.integrity.forbids_deleting())?;
-        Some((Arc::clone(group), below))
+        let deletion = Deletion { generation, below };
+        moved_users.is_due(id, deletion).then(|| (Arc::clone(group), deletion))
     });
     let split: Vec<_> = split.collect();
     if replaced.is_empty() && split.is_empty() {
         return None;
     }
-    let deleted_below = Arc::clone(deleted_below);
+    let moved_users = Arc::clone(moved_users);
     Some(blocking.spawn(move || {
         for group in replaced {
             let _ = group.integrity.observe(group.store.delete_outdated());
         }
-        for (group, below) in split {
-            if delete_moved_users(&group.store, &group.integrity, below) {
-                deleted_below.lock().insert(group.id, below);
-            }
+        for (group, deletion) in split {
+            moved_users.delete(&group.store, &group.integrity, deletion);
         }
     }))
 }
 
-/// Deletes the records of the users `below` this hash, and returns whether they are gone.
-fn delete_moved_users(store: &ShardStore, integrity: &Integrity, below: u64) -> bool {
-    // The deletions before this one can take long. Meanwhile a repair may have installed an older state, which needs
-    // these records to replay the log.
-    if integrity.forbids_deleting() {
-        return false;
+/// Deletes the records of users who have moved to another shard, and remembers the last deletion in each shard.
+#[derive(Default)]
+struct MovedUsers(Mutex<BTreeMap<ShardId, Deletion>>);
+
+/// A deletion of the users `below` a hash. It covers only one `generation` of the state, because a snapshot from before
+/// their move brings them back.
+#[derive(Clone, Copy)]
+struct Deletion {
+    generation: u64,
+    below: u64,
+}
+
+impl MovedUsers {
+    fn is_due(&self, shard: ShardId, deletion: Deletion) -> bool {
+        let deleted_below = match self.0.lock().get(&shard) {
+            Some(last) if last.generation == deletion.generation => last.below,
+            _ => Split::creating(shard).map_or(0, |split| split.range.start),
+        };
+        deletion.below > deleted_below
     }
-    let deleted = store.delete_unused(&split::adopted_keys(below));
-    integrity.observe(deleted).unwrap_or(false)
+
+    fn delete(&self, store: &ShardStore, integrity: &Integrity, deletion: Deletion) {
+        // The deletions before this one can take long. Meanwhile a repair may have installed an older state, which needs
+        // these records to replay the log.
+        if integrity.forbids_deleting() || store.generation() != deletion.generation {
+            return;
+        }
+        let deleted = store.delete_unused(&split::adopted_keys(deletion.below));
+        if let Ok(true) = integrity.observe(deleted) {
+            self.0.lock().insert(store.id(), deletion);
+        }
+    }
 }
 
 /// Deletes expired records of the shards that this node leads. It proposes an empty entry for this; in a busy shard,
@@ -146,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn moved_users_are_not_deleted_during_a_repair() {
+    fn moved_users_are_deleted_once_from_each_generation_but_not_during_a_repair() {
         let engine = StateEngine::in_memory(&MemoryState::new(), 1 << 20);
         let store = engine.shard(ShardId::FIRST).unwrap();
         let below = 1 << 31;
@@ -154,12 +175,18 @@ mod tests {
         store.commit(&[(key.clone(), Some(vec![1]))], b"header").unwrap();
         let has_record = || store.view().unwrap().get(&key).unwrap().is_some();
         let integrity = Integrity::new(ShardId::FIRST, FaultSink::default());
+        let moved_users = MovedUsers::default();
+        let deletion = || Deletion { generation: store.generation(), below };
 
         integrity.mark_damaged("a test has damaged it");
-        assert!(!delete_moved_users(&store, &integrity, below));
+        moved_users.delete(&store, &integrity, deletion());
         assert!(has_record());
         integrity.mark_replaced();
-        assert!(delete_moved_users(&store, &integrity, below));
+        moved_users.delete(&store, &integrity, deletion());
         assert!(!has_record());
+        assert!(!moved_users.is_due(store.id(), deletion()));
+
+        store.stage().unwrap().install(b"header").unwrap();
+        assert!(moved_users.is_due(store.id(), deletion()));
     }
 }

@@ -96,6 +96,11 @@ impl ShardStore {
         Ok(ShardView::new(shard.generation()))
     }
 
+    /// The number of the current generation, which changes whenever a snapshot is installed. Never waits for the disk.
+    pub fn generation(&self) -> u64 {
+        self.shard.generation().id.generation
+    }
+
     /// Starts a new generation for a snapshot. Readers do not see it before it is installed.
     pub fn stage(&self) -> Result<Staging, EngineError> {
         let shard = Arc::clone(&self.shard);
