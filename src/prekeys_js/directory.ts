@@ -98,16 +98,22 @@ async function askForMany<Field extends "fetched" | "found", T extends wire.Resu
     const batch = rest.splice(0, USERS_PER_REQUEST);
     const reply = await nodes.call<wire.Results>(request(batch), "results").catch(asOutcome);
     const settle = async (user: string) => {
-      if (reply instanceof Error) return reply;
+      const askAlone = () => nodes.callForOne<T>(request([user]), user, field).catch(asOutcome);
+      if (reply instanceof Error) return batch.length > 1 && mayBeCausedByName(reply) ? askAlone() : reply;
       const { problem, [field]: value } = reply.body.results.find((result) => result.user === user) ?? {};
       if (value && value.as_of == null) return value as T;
       if (problem && !isTemporary(problem) && problem.code !== "reply_too_large") return new RefusedError(problem);
-      return nodes.callForOne<T>(request([user]), user, field).catch(asOutcome);
+      return askAlone();
     };
     const settled = await Promise.all(batch.map(settle));
     for (const [index, user] of batch.entries()) outcomes.set(user, settled[index]!);
   }
   return outcomes;
+}
+
+/** A node refuses the whole batch if one name is invalid, or if escaping makes the names too long for one request. */
+function mayBeCausedByName(error: Error): boolean {
+  return isRefusal(error, "malformed_json", "invalid_body", "body_too_large");
 }
 
 /** One user's failure must not lose the keys that were taken for the others. */

@@ -67,6 +67,16 @@ await step("more users than one request can have", async () => {
   assert.deepEqual(fetched.get("bob")[0].identityKey, read.get("bob").devices[0].identityKey);
 });
 
+await step("hostile names do not fail the other users of a request", async () => {
+  const sender = await open("sender-to-hostile-names");
+  const escaped = Array.from({ length: 50 }, (_, at) => "\u0001".repeat(250) + at);
+  for (const names of [escaped, ["x".repeat(256)], ["\ud800"]]) {
+    const fetched = await sender.device.fetchBundlesOfMany([...names, "bob"]);
+    assert.equal(fetched.get(names[0]).name, "RefusedError");
+    assert.equal(fetched.get("bob").length, 1);
+  }
+});
+
 await step("a refused token is refreshed once, and no error shows a token", async () => {
   const asked = [];
   const fetchWith = (fresh) =>
