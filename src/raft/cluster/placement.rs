@@ -8,10 +8,15 @@ use serde::{Deserialize, Serialize};
 /// Which nodes hold a shard.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Placement {
-    /// The replicas after the last finished change; see also [`Self::move_to`].
+    /// The replicas after the last finished change.
     pub(crate) current: Replicas,
     /// The replicas after the change that is in progress.
     pub(crate) target: Option<Replicas>,
+    /// The voters of the changes that were replaced since the last finished one.
+    ///
+    /// The shard may have carried out such a change, because the membership learns of that only afterwards. So it may need
+    /// the votes of these nodes, and one of them may lead it. But they may also have no replica at all.
+    pub(crate) possible_voters: BTreeSet<NodeId>,
 }
 
 /// The members of a Raft group.
@@ -56,19 +61,20 @@ impl Replicas {
 }
 
 impl Placement {
+    /// A placement without a change in progress.
+    pub(crate) fn new(current: Replicas) -> Self {
+        Self { current, ..Self::default() }
+    }
+
     /// The replicas after the change that is in progress, or the current ones.
     pub(crate) fn wanted(&self) -> &Replicas {
         self.target.as_ref().unwrap_or(&self.current)
     }
 
     /// Begins a change to the replicas `to`, in place of the one that is in progress.
-    ///
-    /// The shard may have carried out the earlier change already, because the membership learns of that only
-    /// afterwards. So a voter that it adds counts as a learner until the new change has finished. Otherwise its node
-    /// could be removed from the cluster while the shard needs its vote.
     pub(crate) fn move_to(&mut self, to: Replicas) {
         let added = &self.wanted().voters - &self.current.voters;
-        self.current.learners.extend(added.difference(&to.voters));
+        self.possible_voters.extend(added);
         self.target = Some(to);
     }
 
@@ -87,9 +93,11 @@ impl Placement {
         self.current.all().chain(self.wanted().all()).collect()
     }
 
-    /// Whether `node` has a replica or will have one.
+    /// Whether `node` has a replica, may have one or will have one.
     pub(crate) fn includes(&self, node: NodeId) -> bool {
-        self.current.contains(node) || self.wanted().contains(node)
+        self.current.contains(node)
+            || self.wanted().contains(node)
+            || self.possible_voters.contains(&node)
     }
 
     /// Whether `node` votes or will vote.
@@ -97,12 +105,8 @@ impl Placement {
         self.current.voters.contains(&node) || self.wanted().voters.contains(&node)
     }
 
-    /// Whether `node` may lead the shard, because it votes, will vote, or may have become its only voter.
-    ///
-    /// The node of a [replaced move](Self::move_to) may lead by now. If the next move keeps no voter, that node has
-    /// nobody to transfer leadership to, and must copy the shard to the new voters itself.
+    /// Whether `node` may lead the shard, because it votes, will vote, or may have become a voter.
     pub(crate) fn may_lead(&self, node: NodeId) -> bool {
-        let keeps_no_voter = self.wanted().voters.is_disjoint(&self.current.voters);
-        self.has_voter(node) || (keeps_no_voter && self.current.learners.contains(&node))
+        self.has_voter(node) || self.possible_voters.contains(&node)
     }
 }

@@ -278,7 +278,7 @@ fn apply_command(state: &mut ClusterState, command: ClusterCommand) -> ClusterRe
             if *placement.wanted() != to {
                 return Err(conflict);
             }
-            *placement = Placement { current: to, target: None };
+            *placement = Placement::new(to);
             Ok(())
         }
         ClusterCommand::Remove { node } => remove(state, node),
@@ -480,7 +480,7 @@ fn bootstrap(
         };
         state.nodes.insert(id, node);
     }
-    let placement = Placement { current: Replicas::of_voters(voters), target: None };
+    let placement = Placement::new(Replicas::of_voters(voters));
     state.shards = BTreeMap::from([(ShardId::FIRST, placement)]);
     state.growth.shards_wanted = 1;
     Ok(())

@@ -22,7 +22,7 @@ pub(crate) use self::{
 };
 use self::{
     chain::Hop,
-    voters::{Allocator, Step},
+    voters::{Allocator, FAULT_TOLERANT_MIN, Step},
 };
 use crate::{
     cluster::{
@@ -103,7 +103,16 @@ pub(crate) fn postponed(
 ) -> BTreeSet<Postponed> {
     let planner = Planner::new(state, health);
     let of_shards = planner.stable().map(|(_, placement)| planner.step(placement));
-    let steps = of_shards.chain([membership_step(state, health, membership)]);
+    let of_membership = match membership_step(state, health, membership) {
+        // The group has enough voters, and only could have more. An operator would take this for the shards' reason.
+        Err(Postponed::NoNode(node))
+            if !membership.contains(&node) && membership.len() >= FAULT_TOLERANT_MIN =>
+        {
+            Ok(None)
+        }
+        step => step,
+    };
+    let steps = of_shards.chain([of_membership]);
     let mut reasons: BTreeSet<_> = steps.filter_map(Result::err).collect();
     let suspects = health.nodes.iter().filter(|(_, health)| **health == Health::Suspect);
     for (node, _) in suspects {
@@ -156,16 +165,16 @@ impl<'a> Planner<'a> {
 
     /// Replaces or cancels a move, because one of its nodes was lost or drained after it was planned.
     ///
-    /// A move to a drained node goes on if the voters that stay are no majority. That node may lead the shard by now,
-    /// and might find no voter to take over. The replicas of another move might refuse it as their leader.
+    /// A move to a drained node goes on if no voter stays. That node may lead the shard by now, and would find no voter to
+    /// take over.
     fn unblock(&self) -> Option<Move> {
         let is_gone = |voter: &NodeId| self.health.is_lost(*voter) || !self.state.admits(*voter);
         let is_blocked = |placement: &Placement| {
             let wanted = &placement.wanted().voters;
             let added = wanted - &placement.current.voters;
             let adds_drained = !added.is_subset(&self.active);
-            let keeps_majority = 2 * added.len() < wanted.len();
-            wanted.iter().any(is_gone) || (adds_drained && keeps_majority)
+            let keeps_voter = added.len() < wanted.len();
+            wanted.iter().any(is_gone) || (adds_drained && keeps_voter)
         };
         let (shard, placement) = self.moving().find(|(_, placement)| is_blocked(placement))?;
         let cancel =

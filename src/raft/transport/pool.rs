@@ -268,7 +268,9 @@ impl PeerPool {
     }
 
     /// Stops this node, and makes sure that it does not start with this disk again.
-    pub(crate) fn exclude(&self, why: Exclusion) {
+    ///
+    /// It writes on the calling thread, so that no caller goes on, and the process does not end, before that is durable.
+    fn exclude(&self, why: Exclusion) {
         if let Err(error) = self.identity.exclude(why) {
             self.fault(&Fault::new(format!("cannot write identity.json: {error}")));
         }

@@ -95,7 +95,7 @@ impl ClusterState {
         // The rebalancer adds the learners, as it does for any shard.
         let current = Replicas::of_voters(on.voters.clone());
         let with_learners = (on != current).then_some(on);
-        self.shards.insert(target, Placement { current, target: with_learners });
+        self.shards.insert(target, Placement { target: with_learners, ..Placement::new(current) });
         Ok(())
     }
 }

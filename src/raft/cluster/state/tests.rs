@@ -270,7 +270,10 @@ fn a_new_shard_starts_with_its_voters_and_gets_its_learners_by_a_move() {
     let on = Replicas { learners: [NodeId(2)].into(), ..current.clone() };
     apply(&mut state, ClusterCommand::BeginSplit { target: ShardId(2), on: on.clone() }).unwrap();
     assert!(state.growth.first_voters.iter().flat_map(BTreeMap::keys).eq(&current.voters));
-    assert_eq!(state.shards[&ShardId(2)], Placement { current, target: Some(on) });
+    assert_eq!(
+        state.shards[&ShardId(2)],
+        Placement { target: Some(on), ..Placement::new(current) }
+    );
 }
 
 fn encoded_and_decoded<T: Serialize + DeserializeOwned>(value: &T) -> T {
@@ -293,7 +296,7 @@ fn command() -> impl Strategy<Value = ClusterCommand> {
             .prop_map(|regions| ClusterCommand::SetVotingRegions { regions }),
         (node(), node()).prop_map(|(old, new)| ClusterCommand::Replace { old, new }),
         ((0..2u16).prop_map(ShardId), set(), set()).prop_map(|(shard, from, to)| {
-            ClusterCommand::Move { shard, from: Placement { current: from, target: None }, to }
+            ClusterCommand::Move { shard, from: Placement::new(from), to }
         }),
         ((0..2u16).prop_map(ShardId), set())
             .prop_map(|(shard, to)| ClusterCommand::FinishMove { shard, to }),

@@ -28,7 +28,7 @@ fn node(member_state: MemberState, region: &str, zone: &str) -> MemberRecord {
 
 fn cluster(nodes: &[(u64, MemberState, &str, &str)], shards: &[&[u64]]) -> ClusterState {
     let cluster = Cluster { name: String::new(), id: 1, replicas: 3 };
-    let placed = |nodes: &&[u64]| Placement { current: replicas(nodes, &[]), target: None };
+    let placed = |nodes: &&[u64]| Placement::new(replicas(nodes, &[]));
     ClusterState {
         cluster: Some(cluster),
         nodes: nodes

@@ -26,7 +26,7 @@ use crate::{
 type Nodes = BTreeSet<NodeId>;
 
 /// The minimum number of voters with which a group survives the loss of one. The same minimum applies to regions.
-const FAULT_TOLERANT_MIN: usize = 3;
+pub(super) const FAULT_TOLERANT_MIN: usize = 3;
 /// The membership group has no more voters than this, unless the shards do.
 const MEMBERSHIP_VOTERS_MAX: usize = 5;
 

@@ -139,7 +139,11 @@ fn a_node_that_may_have_become_a_voter_is_removed_only_after_the_next_move() {
     drain(&mut state, &[4]);
     let Move { shard, to, .. } = begin_move(&mut state, &ClusterHealth::default()).unwrap();
     assert_eq!(to.voters, ids(&[1, 2, 5]));
-    assert!(!state.shards[&shard].may_lead(NodeId(4)), "it can transfer leadership to a voter");
+    assert!(state.shards[&shard].may_lead(NodeId(4)));
+    assert!(
+        !state.shards[&shard].current.contains(NodeId(4)),
+        "reads must not count on its replica"
+    );
     let remove = ClusterCommand::Remove { node: NodeId(4) };
     apply(&mut state, remove.clone()).expect_err("the shard may have finished the first move");
 
@@ -179,4 +183,21 @@ fn a_node_that_was_lost_as_it_became_the_only_voter_may_lead_the_next_move() {
     assert!(state.shards[&shard].may_lead(NodeId(2)));
     apply(&mut state, ClusterCommand::FinishMove { shard, to }).unwrap();
     assert!(!state.shards[&shard].may_lead(NodeId(2)));
+}
+
+#[test]
+fn draining_the_second_node_of_a_cluster_cancels_the_copy_to_it() {
+    let mut state = cluster(&[(1, ACTIVE, "", ""), (2, ACTIVE, "", "")], &[&[1]]);
+    let copy = begin_move(&mut state, &ClusterHealth::default()).unwrap();
+    assert_eq!(copy.to.voters, ids(&[1, 2]));
+    drain(&mut state, &[2]);
+    let cancelled = next_move(&state, &ClusterHealth::default()).unwrap();
+    assert_eq!(cancelled.to.voters, ids(&[1]));
+}
+
+#[test]
+fn a_membership_group_with_enough_voters_does_not_ask_for_a_node() {
+    let state = in_regions(&[""; 5], 1, &[]);
+    let reasons = postponed(&state, &health_of(Health::Lost, &[3]), &ids(&[1, 2, 4, 5]));
+    assert_eq!(reasons, [Postponed::NotDue(NodeId(3))].into());
 }

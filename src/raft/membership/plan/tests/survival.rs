@@ -77,9 +77,7 @@ impl Model {
             }
             Event::Split => {
                 let current = new_replicas(state);
-                state
-                    .shards
-                    .insert(ShardId(state.shard_count()), Placement { current, target: None });
+                state.shards.insert(ShardId(state.shard_count()), Placement::new(current));
             }
             Event::BeginMoves(count) => {
                 for _ in 0..count {
@@ -95,7 +93,7 @@ impl Model {
         // The moves that are in progress finish unless they are cancelled first.
         while begin_move(&mut self.state, health).is_some() {}
         for placement in self.state.shards.values_mut() {
-            *placement = Placement { current: placement.wanted().clone(), target: None };
+            *placement = Placement::new(placement.wanted().clone());
         }
         settle_with(&mut self.state, health);
         self.membership = membership_with(&self.state, health, &self.membership);
