@@ -261,7 +261,11 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
     );
   }
 
-  /** Reads the devices of any number of users, and takes no keys. Use it to find devices that you have no session with. */
+  /**
+   * Reads the devices of any number of users, and takes no keys. Use it to find devices that you have no session with.
+   *
+   * An unknown user has no devices. Any other failure, such as an invalid name, rejects the whole call.
+   */
   async readDevices(users: readonly string[], options?: { signal?: AbortSignal }): Promise<Map<string, UserDevices>> {
     refuseAccessKey(options);
     return readMany(this.#context.nodes, users, options?.signal);

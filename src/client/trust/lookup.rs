@@ -31,6 +31,7 @@ pub(crate) struct Lookup {
 pub(super) struct Baseline {
     pub(super) account: Option<AccountPublic>,
     pub(super) list_seq: Option<Seq>,
+    pub(super) access_key: Option<AccessKey>,
     pub(super) offer: Option<Offer>,
     pub(super) failure: Option<Failure>,
 }
@@ -72,7 +73,11 @@ impl TrustRecord {
         if self.allows_identified_lookup() {
             return Some(self.via(Via::Token));
         }
-        self.statements.access_keys().first().map(|key| self.via(Via::Key(*key)))
+        self.access_key_in_use().map(|key| self.via(Via::Key(key)))
+    }
+
+    pub(super) fn access_key_in_use(&self) -> Option<AccessKey> {
+        self.statements.access_keys().first().copied()
     }
 
     /// All ways to ask about the user, to be tried in turn while the servers refuse the access key.
@@ -111,6 +116,7 @@ impl TrustRecord {
         let baseline = Baseline {
             account: self.account(),
             list_seq: self.list().map(PinnedDeviceList::seq),
+            access_key: self.access_key_in_use(),
             offer: self.offer.clone(),
             failure: self.failure,
         };

@@ -121,6 +121,9 @@ impl<T: Transport> Client<T> {
     /// Fetches a bundle for each device of each of `users`, at most
     /// [`USERS_PER_FETCH_MAX`](limits::USERS_PER_FETCH_MAX), in one request. Each user is a fetch of its own; a retry
     /// with the same idempotency key may name fewer of them. An error for one user is reported in its [`UserFetched`].
+    ///
+    /// The names must fit into a request of [`BODY_MAX_BYTES`](limits::BODY_MAX_BYTES), or the whole call fails and takes
+    /// no key. Only long names of control characters, which JSON escapes, can exceed that; 32 names always fit.
     pub async fn fetch_many(
         &self,
         users: &[UserId],

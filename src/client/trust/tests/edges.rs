@@ -404,6 +404,18 @@ fn a_slow_lookup_from_before_a_rotation_does_not_undo_the_refusal_of_the_access_
 }
 
 #[test]
+fn a_slow_lookup_from_before_a_rotation_does_not_put_the_old_access_key_first() {
+    let bob = Account::new("bob");
+    let mut alice = Scene::confirmed(&bob);
+    alice.decide(Decision::ScanCode(&bob.code()));
+    let slow = alice.claim(bob.shown(), Support::Agreed);
+    alice.pass(MINUTE);
+    alice.agree_via(bob.peer(1), access_key(2), bob.shown()).unwrap();
+    alice.apply(Evidence::Response(&slow, alice.policy)).unwrap();
+    assert_eq!(alice.lookups(), [2, 1].map(|byte| Some(access_key(byte))));
+}
+
+#[test]
 fn an_identity_key_under_two_device_ids_does_not_avoid_the_decision() {
     let mut bob = Account::new("bob");
     let mut alice = Scene::confirmed(&bob);

@@ -39,7 +39,7 @@ impl Transition<'_> {
                 Err(Refusal::List(malformed.clone()))
             }
         };
-        let has_trusted_credentials = self.learn_access_key(&claim.lookup.via);
+        let has_trusted_credentials = self.learn_access_key(claim);
         if is_stale || self.is_overtaken(claim.began) {
             return verdict;
         }
@@ -412,9 +412,10 @@ impl Transition<'_> {
     /// Stores the access key that the servers have accepted. Returns false if they have refused the known keys and
     /// accepted one that no listed device has sent. The servers could forge an envelope with a key that they give to
     /// nobody else, and then recognize this device's requests by that key.
-    fn learn_access_key(&mut self, via: &Via) -> bool {
-        match via {
+    fn learn_access_key(&mut self, claim: &ServersClaim) -> bool {
+        match &claim.lookup.via {
             Via::Token => {}
+            Via::Key(_) if self.predates_access_key(claim) => {}
             Via::Key(key) => self.adopt_access_key(*key),
             Via::KeyOfOfferedAccount(_) => return false,
             Via::EnvelopeKey(offered) => {

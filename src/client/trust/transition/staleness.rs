@@ -40,6 +40,13 @@ impl Transition<'_> {
         self.record.offer != claim.lookup.baseline.offer
     }
 
+    /// Whether the lookup carried the access key in use, and another has replaced that key since.
+    pub(super) fn predates_access_key(&self, claim: &ServersClaim) -> bool {
+        let former = claim.lookup.baseline.access_key;
+        let current = self.record.access_key_in_use();
+        claim.lookup.access_key() == former && current.is_some() && current != former
+    }
+
     /// Whether the known access keys were refused during the lookup, which may have read the user before a rotation.
     pub(super) fn predates_refusal(&self, claim: &ServersClaim) -> bool {
         let has_known_key = matches!(claim.lookup.via, Via::Key(_));

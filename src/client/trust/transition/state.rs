@@ -123,7 +123,7 @@ impl<'a> Transition<'a> {
     }
 
     pub(super) fn add_spare_access_key(&mut self, key: AccessKey) {
-        let is_in_use = self.record.statements.access_keys().first() == Some(&key);
+        let is_in_use = self.record.access_key_in_use() == Some(key);
         let spares = &mut self.record.spare_access_keys;
         if !is_in_use && !spares.contains(&key) {
             spares.insert(0, key);
