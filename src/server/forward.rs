@@ -174,7 +174,7 @@ pub(crate) fn decode(bytes: &Bytes) -> Option<(Parts, Bytes)> {
     let (pairs, []) = headers.as_chunks::<2>() else { return None };
     for [name, value] in pairs {
         let value = HeaderValue::from_maybe_shared(value.clone()).ok()?;
-        head.headers.append(HeaderName::from_bytes(name).ok()?, value);
+        head.headers.try_append(HeaderName::from_bytes(name).ok()?, value).ok()?;
     }
     Some((head, body.clone()))
 }
@@ -208,5 +208,17 @@ mod tests {
             let cut = decode(&encoded.slice(..length));
             assert!(cut.is_none_or(|(cut, _)| cut.headers.len() <= decoded.headers.len()));
         }
+    }
+
+    #[test]
+    fn a_request_with_more_headers_than_a_map_can_hold_is_refused() {
+        let headers = (0..40_000).flat_map(|number| [format!("h{number}"), String::new()]);
+        let parts = ["PUT", "/"].map(str::to_owned).into_iter().chain(headers);
+        let mut bytes = Vec::new();
+        for part in parts.chain(["body".to_owned()]) {
+            bytes.extend(u32::try_from(part.len()).unwrap().to_be_bytes());
+            bytes.extend(part.as_bytes());
+        }
+        assert!(decode(&bytes.into()).is_none());
     }
 }
