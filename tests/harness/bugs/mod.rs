@@ -93,7 +93,9 @@ pub fn run(options: Options) -> Result<ExitCode> {
 /// Looks for one of `bugs` on each core. Prints and returns those that `layer` finds.
 fn search(layer: Layer, programs: &Programs, bugs: Vec<Bug>, limit: Duration) -> Result<Vec<Bug>> {
     let began = Instant::now();
-    if let Some(what) = layer.look(programs, None, limit)? {
+    // Tests that are cut off would count as hanging.
+    let control_limit = if layer.folder().is_some() { 10 * limit } else { limit };
+    if let Some(what) = layer.look(programs, None, control_limit)? {
         bail!("{layer} finds something although no bug is planted: {what}");
     }
     // Tests get a multiple of the time that they take without a bug, because they now share the machine.
