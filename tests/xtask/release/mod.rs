@@ -24,7 +24,7 @@ use crate::{
 /// The client library, and the crates that it may need.
 const CRATES: [&str; 6] = ["types", "x3dh", "tlog", "state-machine", "api", "client"];
 /// What the program's archive takes from the repository.
-const BESIDE_THE_PROGRAM: &str = "*.md docs deploy";
+const BESIDE_THE_PROGRAM: &str = ":(glob)*.md docs deploy";
 
 pub(crate) fn run() -> Result<NotRun> {
     let commit = clean_commit()?;
