@@ -20,6 +20,7 @@ use crate::{
         identity::{self, LogPosition, LogProgress},
         known_members::MemberList,
         member::{Announcement, Incarnation, Location, Member, NodeInfo, Protocols},
+        state::{ClusterCommand, ClusterState},
     },
     group::forwarder::{ForwardCommands, Outcomes},
     membership::{group::Propose, join::Join},
@@ -50,13 +51,23 @@ pub enum Format {
     /// The header of a group's state, which also comes with a snapshot.
     Header,
     Identity,
+    ClusterCommand,
+    ClusterState,
 }
 
 impl Format {
     /// The protocol between nodes.
     pub const PEERS: &[Self] = &[Self::Hello, Self::HelloReply, Self::Request, Self::Reply];
     /// The files of a node.
-    pub const DISK: &[Self] = &[Self::Entry, Self::Vote, Self::LogId, Self::Header, Self::Identity];
+    pub const DISK: &[Self] = &[
+        Self::Entry,
+        Self::Vote,
+        Self::LogId,
+        Self::Header,
+        Self::Identity,
+        Self::ClusterCommand,
+        Self::ClusterState,
+    ];
 
     /// Decodes `bytes` and encodes them again. Returns `None` if they are invalid.
     pub fn reencode(self, bytes: &[u8]) -> Option<Vec<u8>> {
@@ -85,6 +96,8 @@ impl Format {
                 codec::encode_header(&codec::decode_header(bytes).ok()?).ok().map(Into::into)
             }
             Self::Identity => identity::reencoded(bytes),
+            Self::ClusterCommand => stored(&codec::decode::<ClusterCommand>(bytes).ok()?),
+            Self::ClusterState => stored(&codec::decode::<ClusterState>(bytes).ok()?),
         }
     }
 
@@ -111,6 +124,10 @@ impl Format {
                 codec::encode_header(&header).ok().map(Into::into).into_iter().collect()
             }
             Self::Identity => vec![IDENTITY.to_vec()],
+            Self::ClusterCommand => {
+                Vec::from_iter(stored(&ClusterCommand::Remove { node: NodeId(2) }))
+            }
+            Self::ClusterState => Vec::from_iter(stored(&ClusterState::default())),
         }
     }
 }
@@ -129,6 +146,10 @@ const IDENTITY: &[u8] = br#"{
   "pinned_version": 1,
   "checksum": 2225348838
 }"#;
+
+fn stored(record: &impl Serialize) -> Option<Vec<u8>> {
+    codec::encode(record).ok().map(Into::into)
+}
 
 fn encoded(message: &impl Serialize) -> Vec<u8> {
     wire::encode(message).map(Into::into).unwrap_or_default()

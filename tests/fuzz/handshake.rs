@@ -2,8 +2,10 @@
 
 use std::sync::LazyLock;
 
-use oncekey_client::PairingCode;
-use oncekey_types::{DeviceId, OneTimePreKeyId, Seq, SignedPreKeyId, UnixSeconds, UserId, limits};
+use oncekey_client::{ContactCode, PairingCode};
+use oncekey_types::{
+    ByteString, DeviceId, OneTimePreKeyId, Seq, SignedPreKeyId, UnixSeconds, UserId, limits,
+};
 use oncekey_x3dh::{
     Address, AppAd, Bundle, Expectations, LocalDevice, ReceivedMessage, Suite,
     device_list::{DeviceList, FIRST_PREV_HASH, ListedDevice},
@@ -104,8 +106,22 @@ pub(crate) fn pairing_code(data: &[u8]) {
 pub(crate) fn pairing_codes() -> Vec<Vec<u8>> {
     let (address, authentication) = (DEVICE.address().clone(), *DEVICE.authentication().public());
     let data = PairingData::new(address, DEVICE.identity(), authentication, &mut rng(5));
-    let code = oncekey_types::ByteString([data.to_bytes(), vec![7; 16]].concat());
+    let code = ByteString([data.to_bytes(), vec![7; 16]].concat());
     vec![data.to_bytes(), format!("oncekey-device:{}", code.to_text()).into_bytes()]
+}
+
+/// The input is the code without its base64, through which a fuzzer would make little progress.
+pub(crate) fn contact_code(data: &[u8]) {
+    let text = format!("oncekey-contact:{}", ByteString(data.to_vec()).to_text());
+    if let Ok(code) = text.parse::<ContactCode>() {
+        take();
+        assert_eq!(code.to_string().parse(), Ok(code));
+    }
+}
+
+pub(crate) fn contact_codes() -> Vec<Vec<u8>> {
+    let account = DEVICE.identity().public().as_bytes();
+    vec![[&b"\x01\x03bob"[..], &[7; 16], account, &[8; 32], &[5]].concat()]
 }
 
 pub(crate) fn packet(data: &[u8]) {

@@ -1,4 +1,4 @@
-//! Fuzz targets for every decoder that faces a network, a disk or a person.
+//! Fuzz targets for the main decoders that face a network, a disk or a person.
 //!
 //! A [`Target`] takes any bytes and panics when a property fails: what is decoded and encoded again
 //! is the same (byte for byte, where a format has one encoding for each value), limits hold, and no
@@ -53,6 +53,7 @@ pub const TARGETS: &[Target] = &[
     target("device_list", handshake::device_list, handshake::device_lists),
     target("packet", handshake::packet, handshake::packets),
     target("pairing_code", handshake::pairing_code, handshake::pairing_codes),
+    target("contact_code", handshake::contact_code, handshake::contact_codes),
     target("public_key", handshake::public_key, handshake::public_keys),
     // Between clients and nodes.
     target("request_body", wire::request_body, wire::request_bodies),
@@ -69,6 +70,7 @@ pub const TARGETS: &[Target] = &[
     target("certificate", certs::certificate, certs::files),
     target("checkpoint", tlog::checkpoint, tlog::checkpoints),
     // Between nodes, and on their disks.
+    target("forwarded_request", edge::forwarded_request, edge::forwarded_requests),
     claims(
         decode_limit(limits::FRAME_MAX_BYTES),
         target(
