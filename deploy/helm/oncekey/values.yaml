@@ -33,7 +33,7 @@ config:
     issuer: ""
     audience: oncekey
   storage:
-    # Connections can take another 2 GiB. Both must fit into `resources.limits.memory`.
+    # Under attack, a node can take another 5 GiB. Both must fit into `resources.limits.memory`.
     cache_bytes: 536870912
   log:
     format: json
@@ -62,7 +62,7 @@ image:
 
 resources:
   requests: { cpu: 1, memory: 3Gi }
-  limits: { memory: 3Gi }
+  limits: { memory: 6Gi }
 
 # Kubernetes does not let these change after the installation.
 storage:

@@ -12,8 +12,8 @@ use super::{
 use crate::support::{file, program};
 
 const ZONE: &str = "topology.kubernetes.io/zone";
-/// What connections and requests can take besides the cache, as `docs/reference/limits.md` computes it.
-const CONNECTIONS_MAX_BYTES: u64 = 2 << 30;
+/// What a node can take besides its cache, as `docs/operate/sizing.md` computes it.
+const BESIDES_CACHE_BYTES: u64 = 5 << 30;
 const POLICY: &str = "log keys.example.org/0+1+key https://eu.keys.example.org/v1/tlog/0\n";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -162,7 +162,7 @@ async fn check_nodes(plane: &ControlPlane) -> Result<()> {
     let config = plane.get("configmap/oncekey").await?;
     let mut config = string(&config["data"]["node.toml"])?.lines();
     let cache = config.find_map(|line| line.strip_prefix("cache_bytes = "));
-    let needed = cache.context("the cache has no size")?.parse::<u64>()? + CONNECTIONS_MAX_BYTES;
+    let needed = cache.context("the cache has no size")?.parse::<u64>()? + BESIDES_CACHE_BYTES;
 
     let mut zones = Vec::new();
     for id in ["101", "102"] {
