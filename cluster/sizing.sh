@@ -32,16 +32,16 @@ until "$program" cluster --admin http://127.0.0.1:13851 init --peer 127.0.0.1:13
   > /dev/null 2>&1; do sleep 0.1; done
 timed restore "$program" restore --yes --from "$dir/backup" --admin "$admin" --key "$dir/operator.jwk"
 for id in 1 2 3; do ready $id; done
+for id in 1 2 3; do
+  echo "node $id: $(size "$dir/$id/state") of state, $(size "$dir/$id/log") of log," \
+    "$(awk '/VmHWM/ { print int($2 / 1024) "M" }' "/proc/${nodes[$id]}/status") of memory at most," \
+    "$(ps -o cputimes= -p "${nodes[$id]}") s of CPU since it started"
+done
 timed backup "$program" backup --to "$dir/again" --admin "$admin" --key "$dir/operator.jwk"
 rm -r "$dir/again"
 kill -9 "${nodes[3]}"
 wait "${nodes[3]}" 2> /dev/null || true
 node 3
 timed restart ready 3
-for id in 1 2 3; do
-  echo "node $id: $(size "$dir/$id/state") of state, $(size "$dir/$id/log") of log," \
-    "$(awk '/VmHWM/ { print int($2 / 1024) "M" }' "/proc/${nodes[$id]}/status") of memory at most," \
-    "$(ps -o cputimes= -p "${nodes[$id]}") s of CPU since it started"
-done
 "$program-bench" --endpoints http://127.0.0.1:13841,http://127.0.0.1:13842,http://127.0.0.1:13843 \
   --data-mb "${DATA_MB:-100}" --workloads steady-state --runs 1
