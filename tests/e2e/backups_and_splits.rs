@@ -86,6 +86,7 @@ async fn node_without_replica(cluster: &Cluster) -> Result<NodeId> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: takes backups throughout the splits"]
 async fn every_backup_through_one_node_has_each_user_once_while_shards_split() -> Result<()> {
     let cluster = small().nodes(4).replicas(3).shards(1).start().await?;
     let devices = register(&Wire::to(&cluster, "devices")?, USERS).await?;

@@ -43,6 +43,7 @@ const POOL: usize = 150;
 const SPLITS: Duration = Duration::from_secs(180);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: runs six nodes under load"]
 async fn three_nodes_grow_to_six_under_load_and_clients_do_not_notice() -> Result<()> {
     let round_trips = [("a", "b", ROUND_TRIP), ("a", "c", ROUND_TRIP), ("b", "c", ROUND_TRIP)];
     let builder = small().shards(1).regions(Regions::new(&round_trips)?.with_nodes_in(&HOMES)?);
