@@ -121,7 +121,7 @@ pub(crate) fn contact_code(data: &[u8]) {
 
 pub(crate) fn contact_codes() -> Vec<Vec<u8>> {
     let account = DEVICE.identity().public().as_bytes();
-    vec![[&b"\x01\x03bob"[..], &[7; 16], account, &[8; 32], &[5]].concat()]
+    vec![[&b"\x01\x03bob"[..], &[7; 16], account, &[32], &[8; 32], &[5]].concat()]
 }
 
 pub(crate) fn packet(data: &[u8]) {
