@@ -85,6 +85,8 @@ pub(crate) struct Header<'a> {
     pub(crate) sender: &'a PeerDevice,
     pub(crate) list: Seq,
     pub(crate) access_key: Option<AccessKey>,
+    /// When the envelope arrived, if it was held. A held envelope's header is applied again at each attempt to read it.
+    pub(crate) held_since: Option<TimestampMs>,
 }
 
 #[derive(Clone, Copy, PartialEq)]

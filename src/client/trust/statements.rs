@@ -108,6 +108,12 @@ impl Statements {
         !matches!(self.own_current_list(), Some(Fact::List(..)))
     }
 
+    /// When the user last rewound the list, by the clock of the device that scanned the code.
+    pub(super) fn last_rewind(&self) -> Option<TimestampMs> {
+        let clock = self.highest_clock(Topic::List);
+        (clock > 0).then_some(TimestampMs(clock))
+    }
+
     fn own_current_list(&self) -> Option<Fact> {
         self.current_lists()
             .find(|entry| entry.source == Source::ThisDevice)

@@ -6,7 +6,7 @@
 use std::{sync::Arc, time::Duration};
 
 use oncekey_api::device::Status;
-use oncekey_types::TimestampMs;
+use oncekey_types::{TimestampMs, limits};
 use oncekey_x3dh::keys::AccountKeyPair;
 
 use super::{WriteError, write::Listing};
@@ -40,9 +40,11 @@ impl<T: Transport> Client<T> {
             let next = AccountKeyPair::generate(&mut os_random());
             let next = self.run_on_store(move |store| store.begin_reset(next)).await?;
             let change = ListChange::AccountKeyReset(Box::new(self.listed()));
-            let list = self.device.next_device_list_of(&next, shown.as_ref(), &change);
+            let previous = predecessor(shown, self.pinned_list(self.user()).await?, &next);
+            let list = self.device.next_device_list_of(&next, previous.as_ref(), &change);
             // There is nothing to change if an earlier call has put the list and its reply was lost.
-            let list = list.map_err(ListError::from)?.or(shown).ok_or(WriteError::Contradicted)?;
+            let list =
+                list.map_err(ListError::from)?.or(previous).ok_or(WriteError::Contradicted)?;
             if let Some(valid_from) = self.send_device_list(&list).await? {
                 return Ok(Some(valid_from));
             }
@@ -97,4 +99,19 @@ impl<T: Transport> Client<T> {
         })
         .await
     }
+}
+
+/// The list that the first list of the `next` account key follows.
+///
+/// A restored cluster has lost lists that this device has named in its envelopes. If the new list had a lower position,
+/// contacts would take it for a rollback. So it follows the pinned list, unless the servers would refuse to skip so far.
+fn predecessor(
+    shown: Option<PinnedDeviceList>,
+    pinned: Option<PinnedDeviceList>,
+    next: &AccountKeyPair,
+) -> Option<PinnedDeviceList> {
+    let position = |list: Option<&PinnedDeviceList>| list.map_or(0, |list| list.seq().0);
+    let lost = position(pinned.as_ref()).saturating_sub(position(shown.as_ref()));
+    let is_published = shown.as_ref().is_some_and(|list| list.account() == next.public());
+    if !is_published && (1..=limits::LIST_JUMP_MAX).contains(&lost) { pinned } else { shown }
 }

@@ -6,7 +6,7 @@
 //! causes no lookup unless a listed device has sent it. Otherwise a node could send one under each name, and learn from
 //! the lookups who this device's contacts are.
 
-use oncekey_types::UserId;
+use oncekey_types::{TimestampMs, UserId};
 use oncekey_x3dh::{
     Failure,
     envelope::{self, EnvelopeError},
@@ -163,7 +163,7 @@ impl Step<'_> {
             return Ok(Admission::Done(Received::Duplicate.into()));
         }
         let before = self.tx.trust(&incoming.from.user)?;
-        let gate = self.apply_header(&incoming)?;
+        let gate = self.apply_header(&incoming, None)?;
         if gate.is_blocked() {
             return Ok(Admission::Done(Received::Refused(Reason::Blocked).into()));
         }
@@ -190,14 +190,16 @@ impl Step<'_> {
     }
 
     /// Applies what the packet says about its sender's user, and returns that user's gate.
-    fn apply_header(&self, Incoming { from, packet, .. }: &Incoming) -> Result<Gate> {
+    fn apply_header(&self, incoming: &Incoming, held_since: Option<TimestampMs>) -> Result<Gate> {
+        let Incoming { from, packet, .. } = incoming;
         if let Some(proof) = packet.pairing_proof.as_ref().filter(|_| from.user == *self.me()) {
             self.apply(self.me(), Evidence::PairingProof(proof))?;
         }
         if matches!(packet.body, Body::Logout) {
             self.apply(&from.user, Evidence::Logout(from))?;
         }
-        let header = Header { sender: from, list: packet.list, access_key: packet.access_key };
+        let header =
+            Header { sender: from, list: packet.list, access_key: packet.access_key, held_since };
         let outcome = self.apply(&from.user, Evidence::Header(header))?;
         Ok(self.gate_of(outcome.record))
     }
@@ -257,7 +259,7 @@ impl Step<'_> {
 
     fn process_held(&self, incoming: Incoming, held: &Held) -> Result<Processed> {
         // The sender may be on the list only since the envelope has arrived.
-        let gate = self.apply_header(&incoming)?;
+        let gate = self.apply_header(&incoming, Some(held.arrived))?;
         if gate.is_blocked() {
             self.tx.release(held.number)?;
             return Ok(Received::Refused(Reason::Blocked).into());

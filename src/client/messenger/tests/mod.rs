@@ -11,6 +11,7 @@ mod idle;
 mod later_version;
 mod links;
 mod logout;
+mod lost_lists;
 mod networks;
 mod new_phone;
 mod prekeys;

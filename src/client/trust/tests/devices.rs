@@ -19,7 +19,14 @@ fn announced_list() {
     alice.pass(MINUTE);
     let phone = bob.peer(1);
     let announce = |alice: &mut Scene, sender, seq| {
-        alice.apply(Evidence::Header(Header { sender, list: Seq(seq), access_key: None })).unwrap();
+        alice
+            .apply(Evidence::Header(Header {
+                sender,
+                list: Seq(seq),
+                access_key: None,
+                held_since: None,
+            }))
+            .unwrap();
         alice.check(&phone)
     };
     let impostor = Account::new("bob").peer(1);
@@ -48,8 +55,12 @@ fn spare_access_keys() {
     let mut alice = Scene::confirmed(&bob);
     alice.decide(Decision::ScanCode(&bob.code()));
     for byte in [2, 3, 4, 5, 5, 1] {
-        let header =
-            Header { sender: &bob.peer(1), list: Seq(1), access_key: Some(access_key(byte)) };
+        let header = Header {
+            sender: &bob.peer(1),
+            list: Seq(1),
+            access_key: Some(access_key(byte)),
+            held_since: None,
+        };
         alice.apply(Evidence::Header(header)).unwrap();
     }
     assert_eq!(alice.lookups(), [1, 5, 4, 3].map(|byte| Some(access_key(byte))));

@@ -56,7 +56,14 @@ fn an_announced_list_is_awaited_until_it_is_pinned_or_its_first_announcer_is_rej
     let phone = bob.peer(1);
     let mut alice = Scene::confirmed(&bob);
     for sender in [&phone, &laptop] {
-        alice.apply(Evidence::Header(Header { sender, list: Seq(3), access_key: None })).unwrap();
+        alice
+            .apply(Evidence::Header(Header {
+                sender,
+                list: Seq(3),
+                access_key: None,
+                held_since: None,
+            }))
+            .unwrap();
     }
     alice.apply(Evidence::SessionReplaced(&laptop, None, NewDevices::AskUser)).unwrap();
     alice.resolve(Reject);
@@ -522,7 +529,12 @@ fn a_forged_envelope_beside_a_first_message_leads_to_no_identified_lookup() {
     let impostor = Account::new("bob").peer(1);
     let mut alice = Scene::unknown("bob");
     alice.agree_via(impostor, access_key(9), bob.shown()).unwrap();
-    let header = Header { sender: &bob.peer(1), list: Seq(1), access_key: Some(access_key(1)) };
+    let header = Header {
+        sender: &bob.peer(1),
+        list: Seq(1),
+        access_key: Some(access_key(1)),
+        held_since: None,
+    };
     alice.apply(Evidence::Header(header)).unwrap();
     alice.apply(Evidence::MessageShown).unwrap();
     alice.decide(Decision::Write);

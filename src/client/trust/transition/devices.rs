@@ -20,13 +20,16 @@ use crate::{
 };
 
 impl Transition<'_> {
-    pub(super) fn on_header(&mut self, Header { sender, list, access_key }: Header<'_>) {
+    pub(super) fn on_header(&mut self, header: Header<'_>) {
+        let Header { sender, list, access_key, held_since } = header;
         if self.record.check_listed(sender.device, sender.fingerprint()).is_err() {
             return;
         }
         let pinned = self.record.list().map(PinnedDeviceList::seq);
         let announced = self.record.announced_list();
-        if Some(list) > pinned.max(announced.map(|position| position.seq)) {
+        let is_newer = Some(list) > pinned.max(announced.map(|position| position.seq));
+        let is_void = held_since.is_some_and(|arrived| self.predates_rewind(arrived));
+        if is_newer && !is_void {
             let device = sender.fingerprint();
             let arrived = self.context.now;
             self.record.pin.announced = Some(ListPosition { seq: list, device, arrived });

@@ -1,6 +1,6 @@
-//! Recognizes responses that are stale because the record has changed during their lookups.
+//! Recognizes evidence that is stale, because the record has changed during a lookup or while an envelope was held.
 //!
-//! Such a response is no evidence of an attack, so it raises no event. But it must not undo the change either.
+//! Such evidence is no sign of an attack, so it raises no event. But it must not undo the change either.
 
 use oncekey_types::TimestampMs;
 
@@ -45,6 +45,13 @@ impl Transition<'_> {
         let former = claim.lookup.baseline.access_key;
         let current = self.record.access_key_in_use();
         claim.lookup.access_key() == former && current.is_some() && current != former
+    }
+
+    /// Whether the user has rewound the list since an envelope `arrived`. A rewind that is dated in the future does not
+    /// count, because it would also void the lists that later envelopes name.
+    pub(super) fn predates_rewind(&self, arrived: TimestampMs) -> bool {
+        let rewound = self.record.statements.last_rewind();
+        rewound.is_some_and(|rewound| (arrived..=self.context.now).contains(&rewound))
     }
 
     /// Whether the known access keys were refused during the lookup, which may have read the user before a rotation.
