@@ -260,8 +260,9 @@ impl Statements {
             _ => None,
         };
         let slot = |entry: &Entry| (entry.source, topic_of(&entry.fact), rejected(entry));
+        let account = self.account().map(|(key, _)| key);
         match self.entries.iter_mut().find(|entry| slot(entry) == slot(&new)) {
-            Some(entry) if entry.version() <= new.version() => *entry = new,
+            Some(entry) if entry.version(account) <= new.version(account) => *entry = new,
             Some(_) => {}
             None => self.entries.push(new),
         }
@@ -278,11 +279,13 @@ impl Statements {
 
 impl Entry {
     /// Orders the statements of one source, which can arrive out of order. Statements about lists share a clock, so
-    /// their sequence number decides.
-    fn version(&self) -> (u64, Option<Seq>) {
+    /// their sequence number decides. But a new account key may start from 1, so lists of the `account` in use come last.
+    fn version(&self, account: Option<AccountPublic>) -> (u64, bool, Option<Seq>) {
         match (self.source, self.fact) {
-            (Source::OtherDevice { .. }, Fact::List(_, seq)) => (self.clock, Some(seq)),
-            _ => (self.clock, None),
+            (Source::OtherDevice { .. }, Fact::List(signer, seq)) => {
+                (self.clock, Some(signer) == account, Some(seq))
+            }
+            _ => (self.clock, false, None),
         }
     }
 

@@ -36,17 +36,25 @@ async fn a_reset_that_is_repeated_after_a_restore_does_not_look_like_a_rollback(
 async fn a_held_envelope_that_names_a_lost_list_does_not_undo_the_scan_of_a_code() {
     let world = World::new();
     let (alice, bob) = world.conversation().await;
+    let laptop = world.pair(&alice, "alice/2").await;
+    world.write(&laptop, "bob", "hello").await;
+    world.settle(&[&alice, &laptop, &bob]).await;
     world.server.back_up();
     let copy = copy_of(&bob);
     lose_two_lists(&world, &bob).await;
     let bob = world.open_in(copy, "bob/1", world.config()).await;
     bob.sync().await.unwrap();
-    world.collect(&alice).await;
-    assert_ne!(world.write(&alice, "bob", "waits").await, []);
+    for device in [&alice, &laptop] {
+        world.collect(device).await;
+        assert_ne!(world.write(device, "bob", "waits").await, []);
+    }
 
     world.pass(MINUTE);
     alice.add_contact(&bob.contact_code().await.unwrap()).await.unwrap();
     alice.sync().await.unwrap();
-    assert_eq!(world.write(&alice, "bob", "after").await, []);
-    assert!(read(&alice).await.contains(&"bob: before".to_owned()));
+    world.settle(&[&alice, &laptop]).await;
+    for device in [&alice, &laptop] {
+        assert_eq!(world.write(device, "bob", "after").await, []);
+        assert!(read(device).await.contains(&"bob: before".to_owned()));
+    }
 }

@@ -540,3 +540,22 @@ fn a_forged_envelope_beside_a_first_message_leads_to_no_identified_lookup() {
     alice.decide(Decision::Write);
     assert_eq!(alice.lookups(), [Some(access_key(1))]);
 }
+
+#[test]
+fn an_own_device_passes_on_the_lists_of_an_account_key_that_has_started_from_one() {
+    let mut former = Account::new("bob");
+    for device in 2..6 {
+        former.add(device);
+    }
+    let mut phone = Scene::confirmed(&former);
+    let mut laptop = Scene::confirmed(&former);
+    laptop.hear(&phone);
+    let mut bob = Account::new("bob");
+    let stolen = bob.add(2);
+    let before_removal = bob.shown();
+    bob.remove(2);
+    phone.decide(Decision::ScanCode(&bob.code()));
+    laptop.hear(&phone);
+    laptop.agree(before_removal).unwrap();
+    assert_eq!(laptop.check(&stolen), Err(Reason::Unconfirmed));
+}

@@ -105,6 +105,7 @@ impl Transition<'_> {
         }
         self.make_known();
         let former = self.record.account();
+        let former_rewind = self.record.statements.last_rewind();
         let was_in_conflict = self.has_conflicting_first_uses();
         let me = Fingerprint::of(self.context.me.identity().public());
         for statement in statements {
@@ -121,6 +122,11 @@ impl Transition<'_> {
             self.record.statements.merge(sender, statement, self.context.now);
         }
         self.record.statements.retain_sources(listed);
+        if self.record.statements.last_rewind() > former_rewind {
+            let announced = self.record.pin.announced;
+            self.record.pin.announced =
+                announced.filter(|list| !self.predates_rewind(list.arrived));
+        }
         let account = self.record.account();
         if former.is_some() && former != account && !self.has_shown_offer_of(account) {
             self.raise_again(self.contradiction(Contradiction::Replaced));
