@@ -265,8 +265,10 @@ impl Monitor {
         self.is_behind().then_some(GroupAlarm::Behind)
     }
 
+    /// A replica that has moved away gets no more entries, so it may never learn that it no longer votes, and no voter
+    /// can confirm it. Its dispute must not hide the leader, which this node needs to forward requests and to discard it.
     fn is_disputed(&self) -> bool {
-        self.group.integrity.condition() == Condition::Disputed
+        self.group.integrity.condition() == Condition::Disputed && self.group.is_placed_here()
     }
 
     fn is_without_leader(&mut self) -> bool {

@@ -282,6 +282,12 @@ impl Group {
         metrics.membership_config.voter_ids().any(|voter| voter == node)
     }
 
+    /// Whether this node has a replica or will have one, unless the membership says otherwise.
+    pub(crate) fn is_placed_here(&self) -> bool {
+        let cluster = self.cluster.borrow();
+        cluster.shards.get(&self.id).is_none_or(|placement| placement.includes(self.me))
+    }
+
     /// Whether this node is a voter or a learner, as far as it knows.
     pub(crate) fn is_member(&self) -> bool {
         let metrics = self.raft.metrics();

@@ -50,7 +50,7 @@ pub(crate) async fn run(groups: Arc<Groups>) {
         ticks.tick().await;
         for (shard, group) in groups.shards.iter().map(|shard| (&shard.group.id, &shard.group)) {
             let has_data = group.log.last().is_some() && !group.replica.is_discarded();
-            if groups.is_placed_here(*shard) || !(has_data || group.replica.is_fetching()) {
+            if group.is_placed_here() || !(has_data || group.replica.is_fetching()) {
                 moved_at.remove(shard);
                 continue;
             }

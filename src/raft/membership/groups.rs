@@ -197,12 +197,6 @@ impl Groups {
         current.voters.iter().eq([&voter]) && !current.contains(self.me)
     }
 
-    /// Whether this node has a replica of `shard` or will have one, unless the membership says otherwise.
-    pub(crate) fn is_placed_here(&self, shard: ShardId) -> bool {
-        let state = self.membership.state();
-        state.shards.get(&shard).is_none_or(|placement| placement.includes(self.me))
-    }
-
     /// Records that `node` leads the groups `led`, according to its reply to a ping that was sent at `asked`.
     pub(crate) fn note_leader(&self, node: NodeId, led: &Leads, asked: Instant) {
         for (id, point) in led {

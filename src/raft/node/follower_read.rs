@@ -63,7 +63,7 @@ impl FollowerRead<'_> {
     pub(super) async fn run(self) -> Result<Answer, LeaderError> {
         let result = if !is_compared_by_clients(self.query) {
             self.read_leader().await
-        } else if has_usable_replica(self.groups, self.shard) {
+        } else if has_usable_replica(self.shard) {
             self.read_own_replica().await
         } else {
             self.read_two_replicas().await
@@ -78,7 +78,7 @@ impl FollowerRead<'_> {
     async fn read_own_replica(&self) -> Result<Answer, LeaderError> {
         let request = GetReadIndex { shard: self.shard.id() };
         let index = self.groups.pool.call(self.leader, request, self.timeout).await??;
-        let own = read_applied(self.groups, self.shard, self.query, index);
+        let own = read_applied(self.shard, self.query, index);
         let others = async {
             sleep(HEDGE_AFTER).await;
             self.read_two_replicas().await
@@ -140,13 +140,8 @@ impl FollowerRead<'_> {
 
 /// Reads from this node's replica, once it has applied `index` and all that it knows to be committed. Returns none if
 /// that takes too long, or unless a majority has confirmed the replica's checksum.
-pub(super) async fn read_applied(
-    groups: &Groups,
-    shard: &Shard,
-    query: &Query,
-    index: LogIndex,
-) -> Option<Answer> {
-    if !has_usable_replica(groups, shard) {
+pub(super) async fn read_applied(shard: &Shard, query: &Query, index: LogIndex) -> Option<Answer> {
+    if !has_usable_replica(shard) {
         return None;
     }
     let index = index.max(shard.group.committed_index());
@@ -167,8 +162,8 @@ pub(super) async fn read_applied(
 }
 
 /// Unlike [`Groups::hosts`], this includes replicas that are moving, because a quorum may depend on them.
-fn has_usable_replica(groups: &Groups, shard: &Shard) -> bool {
-    groups.is_placed_here(shard.id()) && shard.group.has_joined() && shard.group.alarm().is_none()
+fn has_usable_replica(shard: &Shard) -> bool {
+    shard.group.is_placed_here() && shard.group.has_joined() && shard.group.alarm().is_none()
 }
 
 /// Whether the answer decides a reply or a refusal that clients compare between nodes. The other queries serve

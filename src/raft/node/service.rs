@@ -211,7 +211,7 @@ impl Started {
             }),
             ReadApplied::KIND => request.answer(|ReadApplied { shard, query, index }| async move {
                 let shard = self.shard(shard)?;
-                Ok(follower_read::read_applied(&self.groups, shard, &query, index).await)
+                Ok(follower_read::read_applied(shard, &query, index).await)
             }),
             OpenBackup::KIND => request.answer(move |request| self.open_backup(from, request)),
             PullBackup::KIND => request.answer(move |pull| async move {
@@ -260,7 +260,7 @@ impl Started {
         Append { group, rpc }: Append,
     ) -> Result<AppendEntriesResponse<TypeConfig>, String> {
         let group = self.group_led_by(from, &rpc.vote, group)?;
-        if group.replica.is_discarded() && self.groups.is_placed_here(group.id) {
+        if group.replica.is_discarded() && group.is_placed_here() {
             group.fetch_again(rpc.vote);
         }
         group.append(rpc).await

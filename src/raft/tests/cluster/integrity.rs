@@ -54,6 +54,14 @@ async fn expect_dispute(cluster: &Cluster) {
     cluster.wait("all report the dispute", disagrees).await;
 }
 
+/// The result of the check `id` for the replica on `node`.
+async fn scrub(cluster: &Cluster, node: NodeId, id: u64) -> ScrubResult {
+    let check = || block_in_place(|| Handle::current().block_on(cluster.nodes[&node].check(id)));
+    let progress = || check().remove(&node).unwrap().unwrap();
+    cluster.wait("the check ends", |_| !progress().is_running).await;
+    progress().replicas[&Some(ShardId::FIRST)].clone()
+}
+
 /// The number of records in a backup that `node` takes of the shard with the lowest hashes.
 async fn back_up(node: &Node) -> Result<usize, BackupError> {
     let mut backup = node.backup(UserHash(u32::MAX / 2), Instant::now() + DEADLINE).await?;
@@ -208,4 +216,61 @@ async fn a_wrong_record_does_not_travel_in_a_backup() {
         assert_eq!(back_up(&cluster.nodes[&WRONG]).await.unwrap_or(records), records);
         expect_repair(&cluster).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dispute_ends_for_a_node_whose_replica_has_moved_away() {
+    let mut cluster = Cluster::planned(4, 20);
+    for node in (1..=4).map(NodeId) {
+        let mut config = cluster.config(node);
+        config.timing.repair_after_ms = 2000;
+        cluster.start_with(config).await;
+    }
+    cluster.form(Some(3)).await;
+    for node in cluster.nodes.values() {
+        node.formed(Instant::now() + DEADLINE).await.unwrap();
+    }
+    submit(&cluster.nodes[&NodeId(1)], register()).await;
+    let voters = |node: &Node| node.status().placement[0].replicas.clone();
+    let [former, damaged, _] = voters(&cluster.nodes[&NodeId(1)])[..] else { panic!("not three") };
+    submit(&cluster.nodes[&former], fetch_command(0)).await;
+    cluster.stop(former).await;
+    cluster.wait("the replica has moved", |node| !voters(node).contains(&former)).await;
+    // The logs are purged, so the former voter's state is too old to be compared or to repair another.
+    let moved = shard(&cluster.nodes[&damaged], ShardId::FIRST).applied;
+    let deadline = Instant::now() + DEADLINE;
+    while cluster.nodes.values().any(|node| shard(node, ShardId::FIRST).purged < moved) {
+        assert!(Instant::now() < deadline, "the logs are not purged");
+        submit(&cluster.nodes[&damaged], fetch_command(0)).await;
+    }
+
+    let intact = Vec::from_iter(cluster.nodes.keys().copied().filter(|node| *node != damaged));
+    for node in &intact {
+        cluster.stop(*node).await;
+    }
+    // With the default timing, it does not move the replica back while the others are down.
+    cluster.stop(damaged).await;
+    cluster.start_node(damaged).await;
+    cluster.nodes[&damaged].corrupt(ShardId::FIRST, Corruption::Silent).await;
+    cluster.nodes[&damaged].check(1).await;
+    cluster.start_node(former).await;
+    // A comparison that finds a damaged voter and no intact one begins a dispute.
+    let deadline = Instant::now() + DEADLINE;
+    for id in 2.. {
+        let result = scrub(&cluster, former, id).await;
+        if matches!(&result, ScrubResult::Inconclusive(why) if why.contains("is damaged")) {
+            break;
+        }
+        assert!(Instant::now() < deadline, "there is no dispute: {result:?}");
+    }
+
+    for node in intact {
+        cluster.start_node(node).await;
+    }
+    let is_discarded = |_: &Node| {
+        cluster.nodes[&former].local_replicas().all(|replica| replica.shard != ShardId::FIRST)
+    };
+    cluster.wait("the replica is discarded", is_discarded).await;
+    cluster.wait("all serve", |node| node.status().group_alarms.is_empty()).await;
+    assert_eq!(issued(&submit(&cluster.nodes[&former], fetch_command(1)).await), 2);
 }
