@@ -54,10 +54,14 @@ pub(super) async fn drain_pool(world: &mut World, id: Id, other: Id) {
     let is_healthy = world.sync(id).await.is_some();
     while take_prekey(world, id).await {}
     world.end_sessions(other, world.user(id)).await;
+    let earlier = Vec::from_iter(world.ledger.first_sessions.values().copied());
     let (message, _) = world.send(other, &[world.user(id)]).await;
     world.post(other).await;
+    // The sender may instead answer in the session of an envelope that it has held.
+    let mut sessions = world.ledger.first_sessions.iter();
+    let is_first = sessions.any(|((_, to), session)| *to == id && !earlier.contains(session));
     world.turn(id).await;
-    if is_healthy && world.installs[id].screen.messages.contains(&message) {
+    if is_healthy && is_first && world.installs[id].screen.messages.contains(&message) {
         if world.chance(0.5) {
             lose_uploads(world, id);
             world.pass(MINUTE).await;
