@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use oncekey_types::ShardId;
+use oncekey_types::{NodeId, ShardId};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
@@ -16,7 +16,7 @@ use crate::{
         fault::{BoxError, chain},
         throttle::Throttle,
     },
-    group::{raft_group::Group, shard::Shard},
+    group::{raft_group::Group, shard::Shard, voters::GroupChange},
     membership::groups::Groups,
     replication::{codec::decode_header, network::is_plausible, types::Vote},
 };
@@ -32,6 +32,13 @@ pub(crate) struct GetHeader {
     pub(crate) shard: ShardId,
 }
 
+/// A replica that has moved away, and still has data on this node.
+struct MovedReplica {
+    since: Instant,
+    /// The number of attempts in which its vote was newer than the leader's.
+    vote_conflicts: u64,
+}
+
 /// Answers [`GetHeader`].
 pub(crate) async fn answer(shard: &Shard) -> Result<(Vote, Bytes), String> {
     // In an idle shard, the asking node may have the last entry, and Raft would ignore the snapshot.
@@ -44,20 +51,21 @@ pub(crate) async fn answer(shard: &Shard) -> Result<(Vote, Bytes), String> {
 pub(crate) async fn run(groups: Arc<Groups>) {
     let mut ticks = interval(CHECK_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut moved_at = BTreeMap::new();
+    let mut moved_replicas = BTreeMap::new();
     let warnings = Throttle::every(WARN_AFTER);
     loop {
         ticks.tick().await;
         for (shard, group) in groups.shards.iter().map(|shard| (&shard.group.id, &shard.group)) {
             let has_data = group.log.last().is_some() && !group.replica.is_discarded();
             if group.is_placed_here() || !(has_data || group.replica.is_fetching()) {
-                moved_at.remove(shard);
+                moved_replicas.remove(shard);
                 continue;
             }
-            let since = *moved_at.entry(*shard).or_insert_with(Instant::now);
-            match discard(&groups, group).await {
+            let just_moved = MovedReplica { since: Instant::now(), vote_conflicts: 0 };
+            let moved = moved_replicas.entry(*shard).or_insert(just_moved);
+            match discard(&groups, group, moved).await {
                 Ok(()) => tracing::info!(%shard, "discarded a replica that has moved away"),
-                Err(error) if since.elapsed() >= WARN_AFTER && warnings.is_due() => {
+                Err(error) if moved.since.elapsed() >= WARN_AFTER && warnings.is_due() => {
                     let error = chain(&*error);
                     tracing::warn!(%shard, error, "cannot yet discard a replica that has moved away");
                 }
@@ -67,7 +75,7 @@ pub(crate) async fn run(groups: Arc<Groups>) {
     }
 }
 
-async fn discard(groups: &Groups, group: &Group) -> Result<(), BoxError> {
+async fn discard(groups: &Groups, group: &Group, moved: &mut MovedReplica) -> Result<(), BoxError> {
     let leader = group.routing_leader().filter(|leader| groups.may_lead(*leader, group));
     let leader = leader.filter(|leader| *leader != groups.me).ok_or("no other node leads")?;
     let request = GetHeader { shard: group.id };
@@ -76,5 +84,34 @@ async fn discard(groups: &Groups, group: &Group) -> Result<(), BoxError> {
     if !is_leaders_vote || !is_plausible(&vote, group.voted_for().leader_id.term) {
         return Err(format!("node {leader} does not lead the shard").into());
     }
-    Ok(group.replica.discard(groups.me, &group.log, vote, decode_header(&header)?).await?)
+    let header = decode_header(&header)?;
+    if group.voted_for() > vote {
+        moved.vote_conflicts += 1;
+        // Elections back off exponentially, because a compromised member may have raised the term by a lot.
+        if moved.vote_conflicts.is_power_of_two() {
+            let voters = Vec::from_iter(header.membership.voter_ids());
+            raise_term(groups, group, leader, &voters).await?;
+        }
+    }
+    Ok(group.replica.discard(groups.me, &group.log, vote, header).await?)
+}
+
+/// Causes an election among the `voters`, by a transfer of leadership.
+///
+/// A replica that began a campaign just before it was cut off can have a higher term than its group. Raft then ignores
+/// the snapshot that discards it. A member would depose the leader with its next reply, but this replica is no longer
+/// asked.
+async fn raise_term(
+    groups: &Groups,
+    group: &Group,
+    leader: NodeId,
+    voters: &[NodeId],
+) -> Result<(), BoxError> {
+    let others = voters.iter().copied().filter(|voter| ![leader, groups.me].contains(voter));
+    let able = others.filter(|voter| groups.is_alive(*voter) && !groups.is_on_standby(*voter));
+    let state = groups.membership.state();
+    let Some(to) = able.min_by_key(|voter| state.rank(*voter)) else { return Ok(()) };
+    tracing::info!(shard = %group.id, "a replica that has moved away asks for an election");
+    let transfer = GroupChange::TransferLeadership { to };
+    Ok(group.change(&transfer, Instant::now() + CALL_TIMEOUT).await?)
 }

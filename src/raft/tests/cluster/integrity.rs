@@ -62,6 +62,35 @@ async fn scrub(cluster: &Cluster, node: NodeId, id: u64) -> ScrubResult {
     progress().replicas[&Some(ShardId::FIRST)].clone()
 }
 
+/// Stops a voter of the first shard, and waits until a fourth node has replaced it. Returns the former voter, and one
+/// that has stayed.
+pub(super) async fn with_moved_replica() -> (Cluster, NodeId, NodeId) {
+    let mut cluster = Cluster::planned(4, 20);
+    for node in (1..=4).map(NodeId) {
+        let mut config = cluster.config(node);
+        config.timing.repair_after_ms = 2000;
+        cluster.start_with(config).await;
+    }
+    cluster.form(Some(3)).await;
+    for node in cluster.nodes.values() {
+        node.formed(Instant::now() + DEADLINE).await.unwrap();
+    }
+    submit(&cluster.nodes[&NodeId(1)], register()).await;
+    let voters = |node: &Node| node.status().placement[0].replicas.clone();
+    let [former, voter, _] = voters(&cluster.nodes[&NodeId(1)])[..] else { panic!("not three") };
+    submit(&cluster.nodes[&former], fetch_command(0)).await;
+    cluster.stop(former).await;
+    cluster.wait("the replica has moved", |node| !voters(node).contains(&former)).await;
+    (cluster, former, voter)
+}
+
+pub(super) async fn wait_until_discarded(cluster: &Cluster, former: NodeId) {
+    let is_discarded = |_: &Node| {
+        cluster.nodes[&former].local_replicas().all(|replica| replica.shard != ShardId::FIRST)
+    };
+    cluster.wait("the replica is discarded", is_discarded).await;
+}
+
 /// The number of records in a backup that `node` takes of the shard with the lowest hashes.
 async fn back_up(node: &Node) -> Result<usize, BackupError> {
     let mut backup = node.backup(UserHash(u32::MAX / 2), Instant::now() + DEADLINE).await?;
@@ -220,22 +249,7 @@ async fn a_wrong_record_does_not_travel_in_a_backup() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dispute_ends_for_a_node_whose_replica_has_moved_away() {
-    let mut cluster = Cluster::planned(4, 20);
-    for node in (1..=4).map(NodeId) {
-        let mut config = cluster.config(node);
-        config.timing.repair_after_ms = 2000;
-        cluster.start_with(config).await;
-    }
-    cluster.form(Some(3)).await;
-    for node in cluster.nodes.values() {
-        node.formed(Instant::now() + DEADLINE).await.unwrap();
-    }
-    submit(&cluster.nodes[&NodeId(1)], register()).await;
-    let voters = |node: &Node| node.status().placement[0].replicas.clone();
-    let [former, damaged, _] = voters(&cluster.nodes[&NodeId(1)])[..] else { panic!("not three") };
-    submit(&cluster.nodes[&former], fetch_command(0)).await;
-    cluster.stop(former).await;
-    cluster.wait("the replica has moved", |node| !voters(node).contains(&former)).await;
+    let (mut cluster, former, damaged) = with_moved_replica().await;
     // The logs are purged, so the former voter's state is too old to be compared or to repair another.
     let moved = shard(&cluster.nodes[&damaged], ShardId::FIRST).applied;
     let deadline = Instant::now() + DEADLINE;
@@ -267,10 +281,7 @@ async fn a_dispute_ends_for_a_node_whose_replica_has_moved_away() {
     for node in intact {
         cluster.start_node(node).await;
     }
-    let is_discarded = |_: &Node| {
-        cluster.nodes[&former].local_replicas().all(|replica| replica.shard != ShardId::FIRST)
-    };
-    cluster.wait("the replica is discarded", is_discarded).await;
+    wait_until_discarded(&cluster, former).await;
     cluster.wait("all serve", |node| node.status().group_alarms.is_empty()).await;
     assert_eq!(issued(&submit(&cluster.nodes[&former], fetch_command(1)).await), 2);
 }

@@ -454,3 +454,26 @@ async fn silent_connections_do_not_block_others() {
     }
     drop(silent);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_that_has_moved_away_is_discarded_even_if_its_term_is_the_highest() {
+    let (mut cluster, former, voter) = integrity::with_moved_replica().await;
+    let others = Vec::from_iter(cluster.nodes.keys().copied());
+    let term = shard(&cluster.nodes[&voter], ShardId::FIRST).term;
+    for node in &others {
+        cluster.stop(*node).await;
+    }
+    cluster.start_node(former).await;
+    let speaker = Speaker::member(&cluster, voter);
+    let mut stream = speaker.served(&cluster.nodes[&former]).await;
+    let append = (0u16, ((term + 4, voter.0), true), 0u8, 0u8, 0u8);
+    let reply = ask(&mut stream, kind::APPEND, append).await;
+    assert_begins(reply.as_ref(), reply::ANSWERED, "an append of a later term");
+    drop(stream);
+
+    // The speaker has claimed a longer log than `voter` has, so that node would look rolled back.
+    for node in others.into_iter().filter(|node| *node != voter) {
+        cluster.start_node(node).await;
+    }
+    integrity::wait_until_discarded(&cluster, former).await;
+}
