@@ -559,3 +559,22 @@ fn an_own_device_passes_on_the_lists_of_an_account_key_that_has_started_from_one
     laptop.agree(before_removal).unwrap();
     assert_eq!(laptop.check(&stolen), Err(Reason::Unconfirmed));
 }
+
+#[test]
+fn a_rewind_voids_an_announced_list_on_a_device_whose_clock_is_a_little_behind() {
+    let bob = Account::new("bob");
+    let sender = &bob.peer(1);
+    for (skew, expected) in [(MINUTE, Ok(())), (DAY, Err(Reason::Unconfirmed))] {
+        let mut phone = Scene::confirmed(&bob);
+        let mut laptop = Scene::confirmed(&bob);
+        for device in [&mut phone, &mut laptop] {
+            let header = Header { sender, list: Seq(3), access_key: None, held_since: None };
+            device.apply(Evidence::Header(header)).unwrap();
+        }
+        phone.pass(skew);
+        phone.decide(Decision::ScanCode(&bob.code()));
+        laptop.hear(&phone);
+        laptop.agree(bob.shown()).unwrap();
+        assert_eq!(laptop.check(sender), expected, "{skew:?}");
+    }
+}

@@ -6,7 +6,7 @@ use oncekey_types::TimestampMs;
 
 use super::state::Transition;
 use crate::{
-    protocol::{PinnedDeviceList, Reason},
+    protocol::{CLOCK_TOLERANCE, PinnedDeviceList, Reason},
     trust::{
         claim::{NodeClaim, ServersClaim},
         lookup::Via,
@@ -47,11 +47,12 @@ impl Transition<'_> {
         claim.lookup.access_key() == former && current.is_some() && current != former
     }
 
-    /// Whether the user has rewound the list since an envelope `arrived`. A rewind that is dated in the future does not
-    /// count, because it would also void the lists that later envelopes name.
+    /// Whether the user has rewound the list since an envelope `arrived`. A rewind that is dated far in the future does
+    /// not count, because it would also void the lists that later envelopes name.
     pub(super) fn predates_rewind(&self, arrived: TimestampMs) -> bool {
         let rewound = self.record.statements.last_rewind();
-        rewound.is_some_and(|rewound| (arrived..=self.context.now).contains(&rewound))
+        let latest = self.context.now.plus(CLOCK_TOLERANCE);
+        rewound.is_some_and(|rewound| (arrived..=latest).contains(&rewound))
     }
 
     /// Whether the known access keys were refused during the lookup, which may have read the user before a rotation.
