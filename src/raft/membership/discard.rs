@@ -85,32 +85,37 @@ async fn discard(groups: &Groups, group: &Group, moved: &mut MovedReplica) -> Re
         return Err(format!("node {leader} does not lead the shard").into());
     }
     let header = decode_header(&header)?;
-    if group.voted_for() > vote {
-        moved.vote_conflicts += 1;
-        // Elections back off exponentially, because a compromised member may have raised the term by a lot.
-        if moved.vote_conflicts.is_power_of_two() {
-            let voters = Vec::from_iter(header.membership.voter_ids());
-            raise_term(groups, group, leader, &voters).await?;
-        }
+    let is_member = header.membership.nodes().any(|(node, _)| *node == groups.me);
+    if !is_member && group.voted_for() > vote {
+        let followers = header.membership.voter_ids().filter(|voter| *voter != leader);
+        let followers = Vec::from_iter(followers);
+        raise_term(groups, group, followers, moved).await?;
+        return Err("its term is higher than the leader's, so it waits for an election".into());
     }
     Ok(group.replica.discard(groups.me, &group.log, vote, header).await?)
 }
 
-/// Causes an election among the `voters`, by a transfer of leadership.
+/// Causes an election, by a transfer of leadership to one of the `followers`.
 ///
 /// A replica that began a campaign just before it was cut off can have a higher term than its group. Raft then ignores
-/// the snapshot that discards it. A member would depose the leader with its next reply, but this replica is no longer
-/// asked.
+/// the snapshot that discards it. A member would depose the leader with its next reply, but the leader sends this replica
+/// no more requests.
 async fn raise_term(
     groups: &Groups,
     group: &Group,
-    leader: NodeId,
-    voters: &[NodeId],
+    mut followers: Vec<NodeId>,
+    moved: &mut MovedReplica,
 ) -> Result<(), BoxError> {
-    let others = voters.iter().copied().filter(|voter| ![leader, groups.me].contains(voter));
-    let able = others.filter(|voter| groups.is_alive(*voter) && !groups.is_on_standby(*voter));
+    followers.retain(|node| groups.is_alive(*node) && !groups.is_on_standby(*node));
     let state = groups.membership.state();
-    let Some(to) = able.min_by_key(|voter| state.rank(*voter)) else { return Ok(()) };
+    let Some(to) = followers.into_iter().min_by_key(|node| state.rank(*node)) else {
+        return Err("its term is higher than the leader's; restart the leader".into());
+    };
+    moved.vote_conflicts += 1;
+    // Elections back off exponentially, because a compromised member may have raised the term by a lot.
+    if !moved.vote_conflicts.is_power_of_two() {
+        return Ok(());
+    }
     tracing::info!(shard = %group.id, "a replica that has moved away asks for an election");
     let transfer = GroupChange::TransferLeadership { to };
     Ok(group.change(&transfer, Instant::now() + CALL_TIMEOUT).await?)

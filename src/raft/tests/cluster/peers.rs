@@ -459,14 +459,15 @@ async fn silent_connections_do_not_block_others() {
 async fn a_replica_that_has_moved_away_is_discarded_even_if_its_term_is_the_highest() {
     let (mut cluster, former, voter) = integrity::with_moved_replica().await;
     let others = Vec::from_iter(cluster.nodes.keys().copied());
-    let term = shard(&cluster.nodes[&voter], ShardId::FIRST).term;
+    let mut term = 0;
     for node in &others {
+        term = term.max(shard(&cluster.nodes[node], ShardId::FIRST).term);
         cluster.stop(*node).await;
     }
     cluster.start_node(former).await;
     let speaker = Speaker::member(&cluster, voter);
     let mut stream = speaker.served(&cluster.nodes[&former]).await;
-    let append = (0u16, ((term + 4, voter.0), true), 0u8, 0u8, 0u8);
+    let append = (0u16, ((term + 3, voter.0), true), 0u8, 0u8, 0u8);
     let reply = ask(&mut stream, kind::APPEND, append).await;
     assert_begins(reply.as_ref(), reply::ANSWERED, "an append of a later term");
     drop(stream);
