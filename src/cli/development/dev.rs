@@ -97,6 +97,8 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
         served = served => served?,
         interrupted = &mut interrupted => interrupted?,
     }
+    // A node that has ended since the last check would otherwise count as a failure to stop.
+    report_exits(&mut cluster);
     output::line("stopping");
     let stopped = cluster.stop_all().await;
     output::line(format_args!(
@@ -209,9 +211,16 @@ fn print_usage(cluster: &Cluster, user: &UserId) {
 /// Reports nodes that end.
 async fn watch(cluster: &mut Cluster) -> Result<()> {
     loop {
+        report_exits(cluster);
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+}
+
+fn report_exits(cluster: &mut Cluster) {
+    // Each check finds at most one process: the witness or a node.
+    for _ in 0..=cluster.nodes().len() {
         if let Err(error) = cluster.check_running() {
             output::warn(format_args!("error: {error:#}"));
         }
-        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
