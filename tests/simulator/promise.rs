@@ -219,11 +219,14 @@ impl Watch {
                 let knows_all = || shards.iter().all(knows) && has_met_added_nodes(world, id);
                 let can_route = world.has_working_disks(id) || knows_all();
                 let has_moved = self.in_transit.get(&user).is_some_and(|at| *at > probed.served);
-                let limit = self.limit + u32::from(has_moved) * world.plan.transit_time();
+                let transit = u32::from(has_moved) * world.plan.transit_time();
                 let reached = reached.filter(|_| can_route && !is_joining);
-                let broken = self.check_keys(now, (id, user), reached, probed, limit);
-                let silent = self.check_report(world, id, running, probed, limit);
-                let unlisted = check_alarms(world, running, probed, limit);
+                let broken =
+                    self.check_keys(now, (id, user), reached, probed, self.limit + transit);
+                // A repair shortens the time for keys, but not the time in which a node notices an outage.
+                let report_limit = Limit::PROMISED.observed(world) + transit;
+                let silent = self.check_report(world, id, running, probed, report_limit);
+                let unlisted = check_alarms(world, running, probed, report_limit);
                 let violation = broken.or(silent).or(unlisted).map(|how| {
                     let shards: Vec<_> = shards.iter().map(ToString::to_string).collect();
                     format!(
