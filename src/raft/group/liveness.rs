@@ -44,6 +44,8 @@ pub(crate) struct ReadPoint {
     pub(crate) ago_ms: u64,
     /// The log time now, if the group is a shard.
     pub(crate) log_time: TimestampMs,
+    /// Whether entries have waited for seconds, and none was committed. A node without a replica cannot see that itself.
+    pub(crate) is_stuck: bool,
 }
 
 #[derive(Serialize, Deserialize)]

@@ -395,7 +395,8 @@ impl Group {
             acked => acked?.elapsed(),
         };
         let ago_ms = u64::try_from(ago.as_millis()).ok()?;
-        Some(ReadPoint { index: applied.index, ago_ms, log_time: self.log_clock.now() })
+        let is_stuck = self.is_stuck.load(Ordering::Relaxed);
+        Some(ReadPoint { index: applied.index, ago_ms, log_time: self.log_clock.now(), is_stuck })
     }
 
     /// Notes the read point that the leader had when it was `asked`.
@@ -407,15 +408,21 @@ impl Group {
         }
     }
 
-    /// Notes that a leader had a quorum at the time of `point`, which it sent in reply to a ping at `asked`.
-    pub(crate) fn note_quorum(&self, point: ReadPoint, asked: Instant) {
+    /// Notes whether `leader` had a quorum at the time of `point`, which it sent in reply to a ping at `asked`.
+    pub(crate) fn note_quorum(&self, leader: NodeId, point: ReadPoint, asked: Instant) {
+        // A deposed leader is stuck, too, but that says nothing about its successor.
+        let gets_requests = self.routing_leader() == Some(leader);
         let mut freshness = self.freshness.lock();
-        freshness.quorum_at =
-            freshness.quorum_at.max(asked.checked_sub(Duration::from_millis(point.ago_ms)));
+        if !point.is_stuck {
+            let quorum_at = asked.checked_sub(Duration::from_millis(point.ago_ms));
+            freshness.quorum_at = freshness.quorum_at.max(quorum_at);
+        } else if gets_requests {
+            freshness.quorum_at = None;
+        }
     }
 
-    /// Whether a leader on another node has had a quorum in the last seconds. A leader that was elected has none until
-    /// most voters take its entries, and one of them may need a snapshot first.
+    /// Whether a leader on another node has had a quorum in the last seconds. Only voters that take its entries
+    /// count, so one that fetches a snapshot does not.
     pub(crate) fn has_quorum_elsewhere(&self) -> bool {
         let quorum_at = self.freshness.lock().quorum_at;
         quorum_at.is_some_and(|at| at.elapsed() <= self.outage_after())

@@ -202,7 +202,7 @@ impl Groups {
         for (id, point) in led {
             let Some(group) = self.get(*id) else { continue };
             if let Some(point) = point {
-                group.note_quorum(*point, asked);
+                group.note_quorum(node, *point, asked);
             }
             if group.leader() != Some(node) {
                 continue;

@@ -191,7 +191,7 @@ async fn answer_all(
 
 /// Says to lead all shards, with the last possible entry and log time, until the other side gives up.
 async fn answer_pings(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> io::Result<()> {
-    let read_point = Some((u64::MAX, 0u64, u64::MAX));
+    let read_point = Some((u64::MAX, 0u64, u64::MAX, false));
     let leads: BTreeMap<_, _> =
         (0..oncekey_types::limits::SHARDS_MAX).map(|shard| (shard, read_point)).collect();
     loop {

@@ -210,3 +210,52 @@ async fn a_write_whose_reply_is_lost_is_not_reported_as_refused() {
     let retry = submit(&cluster.nodes[&OTHERS[1]], write).await;
     assert!(matches!(retry, Outcome::Refused(_)), "{retry:?}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_without_a_replica_knows_that_the_quorum_waits_for_a_snapshot() {
+    let mut cluster = Cluster::planned(4, 20);
+    for node in (1..=4).map(NodeId) {
+        cluster.start_node(node).await;
+    }
+    cluster.form(Some(3)).await;
+    for node in cluster.nodes.values() {
+        node.formed(Instant::now() + DEADLINE).await.unwrap();
+    }
+    let placement = |node: &Node| node.status().placement.remove(0);
+    let replica = |cluster: &Cluster, node| shard(&cluster.nodes[&node], ShardId::FIRST);
+    let voters = placement(&cluster.nodes[&NodeId(1)]).replicas;
+    let outsider = *cluster.nodes.keys().find(|node| !voters.contains(node)).unwrap();
+    let [one, other, late] = voters[..] else { panic!("{voters:?}") };
+    cluster.stop(late).await;
+    submit(&cluster.nodes[&one], register()).await;
+    let missed = replica(&cluster, one).last_log.max(replica(&cluster, other).last_log);
+    let deadline = Instant::now() + DEADLINE;
+    while [one, other].iter().any(|node| replica(&cluster, *node).purged <= missed) {
+        assert!(Instant::now() < deadline, "the logs are not purged");
+        submit(&cluster.nodes[&one], fetch_command(0)).await;
+    }
+    let leader = placement(&cluster.nodes[&one]).leader.unwrap();
+
+    // Heartbeats get through, and the snapshot does not.
+    let links = Links::of(&cluster, late);
+    for node in cluster.nodes.keys() {
+        links.to(&cluster.members[node]).packet_max_bytes.store(1000, Ordering::Relaxed);
+    }
+    let mut config = cluster.config(late);
+    config.environment.network = Arc::new(links);
+    cluster.start_with(config).await;
+    let is_alive = |node: &Node| node.status().members.get(&late).is_some_and(|seen| seen.is_alive);
+    cluster.wait("it is back", is_alive).await;
+    cluster.stop(if leader == one { other } else { one }).await;
+    let is_known = |_: &Node| {
+        let leading = replica(&cluster, leader);
+        let seen = placement(&cluster.nodes[&outsider]);
+        leading.is_stuck && leading.in_contact && !seen.has_quorum_elsewhere
+    };
+    tokio::select! {
+        () = cluster.wait("the node without a replica knows", is_known) => {}
+        Ok(outcome) = try_submit(&cluster.nodes[&leader], fetch_command(1)) => {
+            panic!("the shard has a quorum: {outcome:?}")
+        }
+    }
+}

@@ -84,11 +84,12 @@ pub(super) async fn with_moved_replica() -> (Cluster, NodeId, NodeId) {
     (cluster, former, voter)
 }
 
+pub(super) fn has_replica(node: &Node) -> bool {
+    node.local_replicas().any(|replica| replica.shard == ShardId::FIRST)
+}
+
 pub(super) async fn wait_until_discarded(cluster: &Cluster, former: NodeId) {
-    let is_discarded = |_: &Node| {
-        cluster.nodes[&former].local_replicas().all(|replica| replica.shard != ShardId::FIRST)
-    };
-    cluster.wait("the replica is discarded", is_discarded).await;
+    cluster.wait("the replica is discarded", |_| !has_replica(&cluster.nodes[&former])).await;
 }
 
 /// The number of records in a backup that `node` takes of the shard with the lowest hashes.

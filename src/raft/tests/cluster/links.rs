@@ -22,7 +22,7 @@ use super::*;
 pub(crate) struct Link {
     pub(crate) outbound: watch::Sender<bool>,
     pub(crate) inbound: watch::Sender<bool>,
-    /// An outbound connection is stuck for ever once more than this is sent at once, as with a wrong MTU.
+    /// A connection is stuck for ever once more than this is sent at once, as with a wrong MTU.
     pub(crate) packet_max_bytes: Arc<AtomicUsize>,
 }
 
@@ -30,6 +30,16 @@ pub(crate) struct Link {
 pub(crate) struct Links(BTreeMap<String, Link>);
 
 impl Links {
+    pub(crate) fn of(cluster: &Cluster, node: NodeId) -> Self {
+        let link = || Link {
+            outbound: watch::Sender::new(true),
+            inbound: watch::Sender::new(true),
+            packet_max_bytes: Arc::new(usize::MAX.into()),
+        };
+        let others = cluster.members.iter().filter(|(other, _)| **other != node);
+        Self(others.map(|(_, at)| (at.peer.clone(), link())).collect())
+    }
+
     pub(crate) fn to(&self, member: &Member) -> &Link {
         &self.0[&member.peer]
     }
@@ -53,8 +63,8 @@ impl Network for Links {
             let (near_read, near_write) = between.accept().await?.0.into_split();
             let max_bytes = Arc::clone(&link.packet_max_bytes);
             let fits = move |length| length <= max_bytes.load(Ordering::Relaxed);
-            tokio::spawn(forward(near_read, far_write, link.outbound.subscribe(), fits));
-            tokio::spawn(forward(far_read, near_write, link.inbound.subscribe(), |_| true));
+            tokio::spawn(forward(near_read, far_write, link.outbound.subscribe(), fits.clone()));
+            tokio::spawn(forward(far_read, near_write, link.inbound.subscribe(), fits));
             Ok(near)
         })
     }
@@ -86,13 +96,7 @@ pub(crate) async fn linked(patient: &[NodeId]) -> (Cluster, BTreeMap<NodeId, Arc
     let mut cluster = Cluster::planned(3, 1000);
     let mut all = BTreeMap::new();
     for id in cluster.members.keys().copied().collect::<Vec<_>>() {
-        let link = || Link {
-            outbound: watch::Sender::new(true),
-            inbound: watch::Sender::new(true),
-            packet_max_bytes: Arc::new(usize::MAX.into()),
-        };
-        let others = cluster.members.iter().filter(|(other, _)| **other != id);
-        let links = Arc::new(Links(others.map(|(_, at)| (at.peer.clone(), link())).collect()));
+        let links = Arc::new(Links::of(&cluster, id));
         let mut config = cluster.config(id);
         config.environment.network = Arc::<Links>::clone(&links);
         if patient.contains(&id) {

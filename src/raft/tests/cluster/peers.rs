@@ -143,7 +143,7 @@ impl Speaker {
         let protocol = Protocols::default().newest;
         let welcome = (hello_reply::WELCOME, protocol, self.node, self.incarnation, PROGRESS);
         send(&mut stream, welcome).await.ok()?;
-        let read_point = Some((u64::MAX, 0u64, u64::MAX));
+        let read_point = Some((u64::MAX, 0u64, u64::MAX, false));
         let leads: BTreeMap<_, _> = (0..SHARDS).map(|shard| (shard, read_point)).collect();
         loop {
             let request = receive(&mut stream).await?;
@@ -471,6 +471,7 @@ async fn a_replica_that_has_moved_away_is_discarded_even_if_its_term_is_the_high
     let reply = ask(&mut stream, kind::APPEND, append).await;
     assert_begins(reply.as_ref(), reply::ANSWERED, "an append of a later term");
     drop(stream);
+    assert!(integrity::has_replica(&cluster.nodes[&former]));
 
     // The speaker has claimed a longer log than `voter` has, so that node would look rolled back.
     for node in others.into_iter().filter(|node| *node != voter) {
