@@ -41,7 +41,7 @@ use crate::{
 
 const EVERY: Duration = Duration::from_secs(1);
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Minimum time between two log lines of a node that is not a member.
+/// Minimum time between two log lines of a node that cannot take part in its cluster.
 const LOG_EVERY: Duration = Duration::from_secs(60);
 /// How often a member that is refused asks the others whether they refuse it too.
 const CONFIRM_EVERY: Duration = Duration::from_secs(5);
@@ -127,6 +127,7 @@ impl Joining {
         let mut ticks = interval(EVERY);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let waiting_log = Throttle::every(LOG_EVERY);
+        let unconfirmed_log = Throttle::every(LOG_EVERY);
         let confirming = Throttle::every(CONFIRM_EVERY);
         let mut refused_since = None;
         loop {
@@ -152,7 +153,7 @@ impl Joining {
                 *known_members.waiting.lock() = None;
                 let unknown = known_members.take_unknown_nodes();
                 if !unknown.is_empty() {
-                    self.ask_about(&unknown).await;
+                    self.ask_about(&unknown, &unconfirmed_log).await;
                 }
             }
         }
@@ -255,10 +256,20 @@ impl Joining {
         replies
     }
 
-    /// Asks the other members whether the `unknown` nodes are members.
-    async fn ask_about(&self, unknown: &BTreeMap<NodeId, Member>) {
+    /// Asks the other members whether the `unknown` nodes are members. The nodes at `cluster.join` are not asked,
+    /// because certificates that no operator has admitted could then confirm each other.
+    async fn ask_about(&self, unknown: &BTreeMap<NodeId, Member>, unconfirmed_log: &Throttle) {
         let ask = async |node| (node, self.pool.call(node, ListPeers, CALL_TIMEOUT).await);
         let replies = join_all(self.pool.others().into_keys().map(ask)).await;
+        let is_isolated = !replies.is_empty() && replies.iter().all(|(_, reply)| reply.is_err());
+        if is_isolated && unconfirmed_log.is_due() {
+            tracing::warn!(
+                unknown = ?Vec::from_iter(unknown.keys().map(|node| node.0)),
+                known = ?Vec::from_iter(replies.iter().map(|(node, _)| node.0)),
+                "unknown nodes claim to be members, but no known member answers to confirm that: start one. \
+                 If they were all removed while this node was down, replace this node"
+            );
+        }
         for (node, reply) in replies {
             let Ok(peers) = reply else { continue };
             self.pool.known_members.add_from_peer(node, &peers.members, unknown);
