@@ -40,10 +40,26 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 pub enum AdminError {
     #[error("{0:?} is not an endpoint: use http://host:port or https://host:port")]
     Endpoint(String),
-    #[error("no node answered within {} s; {endpoint} failed with: {reason}", timeout.as_secs())]
-    Timeout { timeout: Duration, endpoint: String, reason: String },
+    /// `failures` has the last one of each node.
+    #[error("no node has served the request within {} s:\n{}", timeout.as_secs(), failures.join("\n"))]
+    Timeout { timeout: Duration, failures: Vec<String> },
     #[error("{endpoint} refused the request: {problem}")]
     Refused { endpoint: String, problem: Problem },
+}
+
+/// The endpoints lead to two clusters, each given by its name and id.
+#[derive(Debug, thiserror::Error)]
+#[error("--admin lists nodes of two clusters, {0} and {1}: list those of only one")]
+pub struct MixedClusters(String, String);
+
+impl MixedClusters {
+    pub(crate) fn check(one: &Plan, other: &Plan) -> Result<(), Self> {
+        if one.cluster_id == other.cluster_id {
+            return Ok(());
+        }
+        let name = |plan: &Plan| format!("{} ({})", plan.cluster, plan.cluster_id);
+        Err(Self(name(one), name(other)))
+    }
 }
 
 /// Retries the requests of backup, restore and import, each of which [`Http`] sends once.
@@ -210,8 +226,7 @@ impl Admin {
     ) -> Result<T, AdminError> {
         let started = Instant::now();
         loop {
-            let mut last_endpoint = String::new();
-            let mut last_reason = String::new();
+            let mut failures = Vec::new();
             let in_turn = self.endpoints.iter().enumerate().cycle();
             let first = self.first.load(Ordering::Relaxed);
             for (position, endpoint) in in_turn.skip(first).take(self.endpoints.len()) {
@@ -233,18 +248,11 @@ impl Admin {
                         self.first.store(position, Ordering::Relaxed);
                         return Ok(answer);
                     }
-                    Err(reason) => {
-                        last_endpoint.clone_from(endpoint);
-                        last_reason = format!("{reason:#}");
-                    }
+                    Err(reason) => failures.push(format!("{endpoint}: {reason:#}")),
                 }
             }
             if started.elapsed() >= self.timeout {
-                return Err(AdminError::Timeout {
-                    timeout: self.timeout,
-                    endpoint: last_endpoint,
-                    reason: last_reason,
-                });
+                return Err(AdminError::Timeout { timeout: self.timeout, failures });
             }
             sleep(RETRY_INTERVAL).await;
         }

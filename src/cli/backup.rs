@@ -186,17 +186,22 @@ pub(crate) async fn restore(arguments: &Restore) -> Result<()> {
     let now = now();
     let restored = backup::restore(&admin, &verified, &erasures, signer, now, progress()).await?;
     let epoch = restored.epoch;
+    if arguments.drill {
+        output::line(format_args!(
+            "the cluster is restored and serves as a drill, in epoch {epoch}. Devices and witnesses with the \
+             operator's key ignore it; do not change their configuration."
+        ));
+        return Ok(());
+    }
     output::line(format_args!(
         "the cluster is restored and serves, in epoch {epoch}. Devices refill their pools by themselves: \
          those with an event stream within five minutes, others that are online within six hours, \
          the rest when they come online."
     ));
-    if !arguments.drill {
-        output::line(format_args!(
-            "If you run a transparency log, witnesses and clients with the operator's key follow its new \
-             log by themselves. Give the others the output of `oncekey config tlog --epoch {epoch}`."
-        ));
-    }
+    output::line(format_args!(
+        "If you run a transparency log, witnesses and clients with the operator's key follow its new \
+         log by themselves. Give the others the output of `oncekey config tlog FILE --url URL --epoch {epoch}`."
+    ));
     Ok(())
 }
 

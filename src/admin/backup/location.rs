@@ -97,6 +97,9 @@ impl Location {
                 if folder.is_complete().await? {
                     return Ok(folder);
                 }
+                tracing::warn!(
+                    "skipping {folder}, which has no {MANIFEST}: it is no backup, or an incomplete one"
+                );
             }
         }
         Ok(self)

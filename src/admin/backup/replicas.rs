@@ -3,26 +3,32 @@
 //! Each replica covers a range of user hashes. If replicas stopped at different stages of a shard split, their ranges
 //! overlap or leave gaps. So the backup picks the newest replica for each range of hashes, not for each shard.
 
-use oncekey_api::{backup::Replica, path};
+use oncekey_api::{
+    backup::{Plan, Replica},
+    path,
+};
 use oncekey_types::HashRange;
 
-use crate::nodes::{Admin, UserStream};
+use crate::nodes::{Admin, MixedClusters, UserStream};
 
 /// Replicas, each with the node that has it.
 pub(crate) struct Replicas<Node = Admin>(Vec<(Node, Replica)>);
 
 impl Replicas {
-    /// Asks each node once for its replicas.
-    pub(crate) async fn ask(admin: &Admin) -> Self {
+    /// Asks each node once for its replicas. Fails if one is not in the cluster of the `first` plan.
+    pub(crate) async fn ask(admin: &Admin, first: &Plan) -> Result<Self, MixedClusters> {
         let mut replicas = Vec::new();
         for node in admin.each_node() {
             match node.plan().await {
-                Ok(plan) => replicas
-                    .extend(plan.replicas.into_iter().map(|replica| (node.clone(), replica))),
+                Ok(plan) => {
+                    MixedClusters::check(first, &plan)?;
+                    replicas
+                        .extend(plan.replicas.into_iter().map(|replica| (node.clone(), replica)));
+                }
                 Err(error) => tracing::warn!(%error, "the backup leaves out a node"),
             }
         }
-        Self(replicas)
+        Ok(Self(replicas))
     }
 
     /// Streams users below the hash `to`, from the newest replica that can still be read, if any can.

@@ -15,7 +15,7 @@ use crate::{
         manifest::{BackupFile, FORMAT, Manifest, ManifestError},
         replicas::Replicas,
     },
-    nodes::{Admin, AdminError, UserStream},
+    nodes::{Admin, AdminError, MixedClusters, UserStream},
 };
 
 /// Attempts per file: a node may stop while it streams.
@@ -34,6 +34,8 @@ pub enum ReadFrom {
 pub enum TakeError {
     #[error(transparent)]
     Admin(#[from] AdminError),
+    #[error(transparent)]
+    MixedClusters(#[from] MixedClusters),
     /// Only without a quorum.
     #[error(
         "none of these nodes has a replica of {}% of the users (the hashes {}): start all nodes that still have \
@@ -93,24 +95,27 @@ async fn write(
     let plan = admin.plan().await?;
     let mut replicas = match read_from {
         ReadFrom::Quorum => None,
-        ReadFrom::NewestReplica => Some(Replicas::ask(admin).await),
+        ReadFrom::NewestReplica => Some(Replicas::ask(admin, &plan).await?),
     };
     if let Some(gaps) = replicas.as_ref().map(Replicas::gaps).filter(|gaps| !gaps.is_empty()) {
         return Err(TakeError::NoReplicas(gaps));
     }
     let mut files = Vec::new();
     let mut totals = BackupTotals::default();
+    let mut cluster_version = plan.cluster_version;
     let mut to = HashRange::ALL.end;
     while to > 0 {
         let file = take_file(admin, replicas.as_mut(), to, location).await?;
+        // The request may have failed over to another node, and the cluster version may have risen.
+        let current = admin.plan().await?;
+        MixedClusters::check(&plan, &current)?;
+        cluster_version = cluster_version.max(current.cluster_version);
         to = file.hashes.start;
         totals += file.totals;
         progress(&file);
         files.push(file);
     }
     files.reverse();
-    // The version may have risen while the files were read.
-    let cluster_version = admin.plan().await?.cluster_version;
     let manifest = Manifest {
         format: FORMAT,
         backup: BackupId(rand::random()),

@@ -343,8 +343,8 @@ impl Publisher<'_> {
                 },
                 StatusCode::FORBIDDEN | StatusCode::NOT_FOUND => {
                     return Err(format!(
-                        "it does not know the key of this log: give it the output of \
-                         `oncekey config tlog --epoch {}` ({first_line})",
+                        "it does not know the key of this log: unless this cluster is a drill, give it the output of \
+                         `oncekey config tlog FILE --url URL --epoch {}` ({first_line})",
                         head.epoch
                     ));
                 }
