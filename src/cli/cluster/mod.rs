@@ -22,10 +22,7 @@ use serde::Serialize;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::effect::Effect;
-use crate::{
-    credentials::OperatorAccess,
-    exit::{HasAlarms, Usage},
-};
+use crate::{credentials::OperatorAccess, exit::HasAlarms};
 
 /// The default timeout of a change. `MOVE_TIMEOUT` is for changes that move replicas or users.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -107,8 +104,8 @@ enum Operation {
     },
     /// Add nodes that are waiting to join the cluster, or cancel a drain.
     Join {
-        /// Ids of the nodes to add. Default: the node at --admin.
-        #[arg(value_name = "NODE")]
+        /// Ids of the nodes to add.
+        #[arg(value_name = "NODE", required = true)]
         nodes: Vec<NodeId>,
     },
     /// Split shards now, to spread the users over all nodes. The cluster keeps serving.
@@ -195,6 +192,27 @@ impl Operation {
     }
 }
 
+impl Command {
+    /// Fails if the command cannot be run through the node that has reported `cluster`.
+    fn check_node(&self, cluster: &Cluster) -> Result<(), String> {
+        let Self::Operation(change) = self else { return Ok(()) };
+        let node = cluster.node;
+        if change.removes(node) {
+            return Err(format!(
+                "node {node} stops when it is removed, so it cannot report that; set --admin to another node"
+            ));
+        }
+        if let Some(why) = &cluster.not_a_member
+            && !matches!(change, Operation::Init { .. })
+        {
+            return Err(format!(
+                "only a member can change the cluster, so set --admin to one: {why}"
+            ));
+        }
+        Ok(())
+    }
+}
+
 pub(crate) async fn run(arguments: Arguments) -> Result<()> {
     let Arguments { access, json, timeout_s, watch, command } = arguments;
     let takes_long = matches!(
@@ -213,7 +231,7 @@ pub(crate) async fn run(arguments: Arguments) -> Result<()> {
     let http =
         Http::default().with_connector(access.connector()?).authorized(access.authorization()?);
     let mut operator = Operator { http, admin: String::new(), json, timeout };
-    let before = operator.connect(&access.admin).await?;
+    let before = operator.connect(&access.admin, &command).await?;
     match command {
         Command::Status if watch => operator.watch_status(before).await,
         Command::Status => operator.status(&before),
@@ -237,12 +255,6 @@ async fn carry_out(
     change: Operation,
     before: &Cluster,
 ) -> Result<(String, Cluster)> {
-    if change.removes(before.node) {
-        bail!(Usage(format!(
-            "node {} stops when it is removed, so it cannot report that; set --admin to another node",
-            before.node
-        )));
-    }
     Ok(match change {
         Operation::Init { peers, replicas } => {
             let request = Init { peers, replicas };
@@ -250,7 +262,6 @@ async fn carry_out(
             ("the nodes form a cluster, and every shard has a leader".to_owned(), after)
         }
         Operation::Join { nodes } => {
-            let nodes = if nodes.is_empty() { vec![before.node] } else { nodes };
             let request = Join { node: Some(NodeIds::Several(nodes.clone())) };
             let after =
                 operator.change(path::CLUSTER_JOIN, &request, Effect::Joined(&nodes)).await?;
@@ -283,7 +294,12 @@ async fn carry_out(
             let request = Replace { old, new };
             let after =
                 operator.change(path::CLUSTER_REPLACE, &request, Effect::Removed(&[old])).await?;
-            (format!("node {new} has replaced node {old}"), after)
+            // The cluster does not remember which node has replaced a removed one.
+            if before.members.iter().any(|member| member.id == old) {
+                (format!("node {new} has replaced node {old}"), after)
+            } else {
+                (format!("node {old} was already removed, and node {new} is a member"), after)
+            }
         }
         Operation::Pause { node } => {
             let request = Pause { node, paused: true };
@@ -299,9 +315,6 @@ async fn carry_out(
         }
         Operation::Finalize => finalize(operator, before).await?,
         Operation::Regions { voting, .. } => {
-            if let Some(why) = &before.not_a_member {
-                bail!("{why}");
-            }
             let request = Regions { voting: voting.clone() };
             let effect = Effect::Placed(&voting);
             let after = operator.change(path::CLUSTER_REGIONS, &request, effect).await?;
@@ -322,9 +335,6 @@ fn obstacles(cluster: &Cluster) -> impl Iterator<Item = String> {
 }
 
 async fn finalize(operator: &Operator, before: &Cluster) -> Result<(String, Cluster)> {
-    if let Some(why) = &before.not_a_member {
-        bail!("{why}");
-    }
     let version = before.cluster_version.available;
     // A lost node would keep the new version from becoming active, while the other nodes could no longer be downgraded.
     let lost =
@@ -363,13 +373,17 @@ struct Operator {
 }
 
 impl Operator {
-    /// Chooses the first of the admin listeners at `urls` that answers, and returns the cluster as that one sees it.
-    async fn connect(&mut self, urls: &[String]) -> Result<Cluster> {
+    /// Chooses the first of the admin listeners at `urls` that answers and can run the `command`. Returns the cluster as
+    /// that one sees it.
+    async fn connect(&mut self, urls: &[String], command: &Command) -> Result<Cluster> {
         let mut failures = Vec::new();
         for url in urls {
             self.admin.clone_from(url);
             match self.cluster().await {
-                Ok(cluster) => return Ok(cluster),
+                Ok(cluster) => match command.check_node(&cluster) {
+                    Ok(()) => return Ok(cluster),
+                    Err(why) => failures.push(why),
+                },
                 Err(error) => failures.push(format!("{error:#}")),
             }
         }
