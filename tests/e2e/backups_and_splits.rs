@@ -125,6 +125,24 @@ async fn every_backup_through_one_node_has_each_user_once_while_shards_split() -
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_fails_when_it_reaches_a_second_cluster() -> Result<()> {
+    let start = || small().nodes(1).start();
+    let (mut one, other) = tokio::try_join!(start(), start())?;
+    let endpoints = [&one, &other].map(|cluster| cluster.admin(NodeId(1)));
+    let admin = Admin::new(&endpoints, Connector::new(), LIMIT)?;
+    for read_from in [ReadFrom::NewestReplica, ReadFrom::Quorum] {
+        let folder = tempfile::tempdir()?;
+        let location = Location::create(&folder.path().display().to_string())?;
+        let fail_over = |_: &_| one.kill(NodeId(1)).unwrap();
+        let taken =
+            backup::take(&admin, &location, &OPERATOR.1, now()?, read_from, fail_over).await;
+        let error = taken.err().context("it was taken")?;
+        ensure!(error.to_string().contains("nodes of two clusters"), "{read_from:?}: {error}");
+    }
+    other.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_split_waits_for_a_restore_and_its_new_shard_refuses_the_old_epoch() -> Result<()> {
     let old = small().nodes(1).shards(3).start().await?;
     let wire = Wire::to(&old, "devices")?;

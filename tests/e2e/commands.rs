@@ -132,7 +132,8 @@ async fn join_drain_replace_and_split_succeed_only_when_the_replicas_have_moved(
     let joining = [cluster.launch_joining()?, cluster.launch_joining()?];
     for node in joining {
         wait::until(LIMIT, "the node to ask to join", async || {
-            Ok(Seen::when(is_member(&cluster, node).await?, String::new))
+            let answers = cluster.status(node).await.is_ok();
+            Ok(Seen::when(answers && is_member(&cluster, node).await?, String::new))
         })
         .await?;
     }
@@ -140,8 +141,12 @@ async fn join_drain_replace_and_split_succeed_only_when_the_replicas_have_moved(
         let placement = cluster.status(ASKED).await?.placement;
         anyhow::Ok(placement.iter().any(|it| it.replicas.contains(&NodeId(node))))
     };
-    succeeds(&cluster, "replace 3 4").await?;
+    let [leaving, waiting] = [3, 4].map(|node| cluster.admin(NodeId(node)));
+    program::fails(&["cluster", "join", "4", "--admin", &waiting], "must name a member").await?;
+    let admins = format!("{waiting},{leaving},{}", cluster.admin(ASKED));
+    program::succeeds(&["cluster", "replace", "3", "4", "--admin", &admins]).await?;
     ensure!(holds(&cluster, 4).await? && !is_member(&cluster, NodeId(3)).await?);
+    says(&cluster, "replace 3 2", "node 3 was already removed").await?;
     cluster.wait_exit(NodeId(3), LIMIT).await?;
     let next = "next: splitting from 2 to 4 shards; postponed: nodes were added";
     says(&cluster, "join 5", next).await?;

@@ -22,7 +22,10 @@ use serde::Serialize;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::effect::Effect;
-use crate::{credentials::OperatorAccess, exit::HasAlarms};
+use crate::{
+    credentials::OperatorAccess,
+    exit::{HasAlarms, Usage},
+};
 
 /// The default timeout of a change. `MOVE_TIMEOUT` is for changes that move replicas or users.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -205,9 +208,7 @@ impl Command {
         if let Some(why) = &cluster.not_a_member
             && !matches!(change, Operation::Init { .. })
         {
-            return Err(format!(
-                "only a member can change the cluster, so set --admin to one: {why}"
-            ));
+            return Err(format!("--admin must name a member of a cluster, but {why}"));
         }
         Ok(())
     }
@@ -377,17 +378,21 @@ impl Operator {
     /// that one sees it.
     async fn connect(&mut self, urls: &[String], command: &Command) -> Result<Cluster> {
         let mut failures = Vec::new();
+        let mut unsuitable = Vec::new();
         for url in urls {
             self.admin.clone_from(url);
             match self.cluster().await {
                 Ok(cluster) => match command.check_node(&cluster) {
                     Ok(()) => return Ok(cluster),
-                    Err(why) => failures.push(why),
+                    Err(why) => unsuitable.push(why),
                 },
                 Err(error) => failures.push(format!("{error:#}")),
             }
         }
-        bail!(failures.join("\n"))
+        if failures.is_empty() {
+            bail!(Usage(unsuitable.join("\n")));
+        }
+        bail!([failures, unsuitable].concat().join("\n"))
     }
 
     async fn cluster(&self) -> Result<Cluster> {
