@@ -421,8 +421,8 @@ impl Group {
         }
     }
 
-    /// Whether a leader on another node has had a quorum in the last seconds. Only voters that take its entries
-    /// count, so one that fetches a snapshot does not.
+    /// Whether a leader on another node has had a quorum in the last seconds. A leader has none while it cannot commit
+    /// its entries, for example because one of the voters needs a snapshot first.
     pub(crate) fn has_quorum_elsewhere(&self) -> bool {
         let quorum_at = self.freshness.lock().quorum_at;
         quorum_at.is_some_and(|at| at.elapsed() <= self.outage_after())

@@ -225,16 +225,19 @@ async fn a_node_without_a_replica_knows_that_the_quorum_waits_for_a_snapshot() {
     let replica = |cluster: &Cluster, node| shard(&cluster.nodes[&node], ShardId::FIRST);
     let voters = placement(&cluster.nodes[&NodeId(1)]).replicas;
     let outsider = *cluster.nodes.keys().find(|node| !voters.contains(node)).unwrap();
-    let [one, other, late] = voters[..] else { panic!("{voters:?}") };
-    cluster.stop(late).await;
-    submit(&cluster.nodes[&one], register()).await;
-    let missed = replica(&cluster, one).last_log.max(replica(&cluster, other).last_log);
-    let deadline = Instant::now() + DEADLINE;
-    while [one, other].iter().any(|node| replica(&cluster, *node).purged <= missed) {
-        assert!(Instant::now() < deadline, "the logs are not purged");
-        submit(&cluster.nodes[&one], fetch_command(0)).await;
+    let [leader, other, late] = voters[..] else { panic!("{voters:?}") };
+    for node in [other, late] {
+        let pause = MembershipChange::Pause { node, is_paused: true };
+        change_membership(&cluster.nodes[&leader], pause).await.unwrap();
     }
-    let leader = placement(&cluster.nodes[&one]).leader.unwrap();
+    cluster.stop(late).await;
+    submit(&cluster.nodes[&leader], register()).await;
+    let missed = replica(&cluster, leader).last_log.max(replica(&cluster, other).last_log);
+    let deadline = Instant::now() + DEADLINE;
+    while [leader, other].iter().any(|node| replica(&cluster, *node).purged <= missed) {
+        assert!(Instant::now() < deadline, "the logs are not purged");
+        submit(&cluster.nodes[&leader], fetch_command(0)).await;
+    }
 
     // Heartbeats get through, and the snapshot does not.
     let links = Links::of(&cluster, late);
@@ -246,11 +249,16 @@ async fn a_node_without_a_replica_knows_that_the_quorum_waits_for_a_snapshot() {
     cluster.start_with(config).await;
     let is_alive = |node: &Node| node.status().members.get(&late).is_some_and(|seen| seen.is_alive);
     cluster.wait("it is back", is_alive).await;
-    cluster.stop(if leader == one { other } else { one }).await;
-    let is_known = |_: &Node| {
-        let leading = replica(&cluster, leader);
+    let is_led = |_: &Node| {
         let seen = placement(&cluster.nodes[&outsider]);
-        leading.is_stuck && leading.in_contact && !seen.has_quorum_elsewhere
+        seen.leader == Some(leader) && seen.has_quorum_elsewhere
+    };
+    cluster.wait("the leader has a quorum", is_led).await;
+    submit(&cluster.nodes[&leader], fetch_command(0)).await;
+    cluster.stop(other).await;
+    let is_known = |_: &Node| {
+        let seen = placement(&cluster.nodes[&outsider]);
+        replica(&cluster, leader).is_stuck && !seen.has_quorum_elsewhere
     };
     tokio::select! {
         () = cluster.wait("the node without a replica knows", is_known) => {}
