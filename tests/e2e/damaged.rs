@@ -140,8 +140,13 @@ impl Scenario {
             if log.contains("was rolled back") {
                 return Ok(Outcome::Refused);
             }
-            // It has not taken part with the damaged files, so their copy is still current.
-            copy(&self.data.with_extension("intact"), &self.data)?;
+            if log.lines().last().is_some_and(|line| line.contains("sled failed")) {
+                // This is the runbook's advice. The node may have voted before sled met the damage.
+                fs::remove_dir_all(self.data.join("state"))?;
+            } else {
+                // It has not taken part with the damaged files, so their copy is still current.
+                copy(&self.data.with_extension("intact"), &self.data)?;
+            }
             self.cluster.restart(VICTIM).await?;
             return Ok(Outcome::Stopped);
         }

@@ -174,8 +174,11 @@ impl Integrity {
                 self.mark_damaged(&chain(error))
             }
             Some(_) | None => {
-                let fault =
-                    Fault::new(format!("shard {}: {}", group_name(self.group), chain(error)));
+                let fault = Fault::new(format!(
+                    "shard {}: {}; see docs/operate/runbook.md#node-does-not-start",
+                    group_name(self.group),
+                    chain(error)
+                ));
                 self.faults.raise(&fault);
                 return Err(fault);
             }
