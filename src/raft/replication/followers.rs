@@ -92,6 +92,12 @@ impl Followers {
         follower.failure = result.err().map(printable);
     }
 
+    /// Notes that `follower` is fetching a snapshot. It gets no entries meanwhile, so nothing else would clear the failure
+    /// of an append from before, such as the one that its crash cut off.
+    pub(super) fn note_fetching_snapshot(&self, follower: NodeId) {
+        self.0.lock().entry(follower).or_default().failure = None;
+    }
+
     /// Why `follower` did not accept the last entries that this node sent, if it did not.
     pub(crate) fn failure(&self, follower: NodeId) -> Option<String> {
         self.0.lock().get(&follower)?.failure.clone()

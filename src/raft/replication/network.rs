@@ -181,7 +181,10 @@ impl GroupClient {
             let is_recent = |last_reply: Instant| last_reply.elapsed() < transfer::SILENCE_MAX;
             match self.pool.call(self.target, request, transfer::SILENCE_MAX).await {
                 Ok(Some(voted)) => return checked(vote.leader_id.term, voted, &voted),
-                Ok(None) => last_reply = Some(Instant::now()),
+                Ok(None) => {
+                    last_reply = Some(Instant::now());
+                    self.followers.note_fetching_snapshot(self.target);
+                }
                 Err(error @ CallError::Refused(_)) => return Err(rpc_error(&error)),
                 Err(_) if last_reply.is_some_and(is_recent) => {
                     tokio::time::sleep(transfer::RETRY_PAUSE).await
