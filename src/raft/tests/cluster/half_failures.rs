@@ -1,9 +1,14 @@
-//! Links that are cut while all nodes run.
+//! Links that are cut and disks that hang, while all nodes run.
 
 use std::sync::atomic::Ordering;
 
-use oncekey_raft::GroupAlarm;
+use oncekey_raft::{
+    GroupAlarm,
+    environment::{Blocking, Disks, Resource},
+};
 use oncekey_state_machine::command::{Credentials, RemoveDevice};
+use oncekey_storage::SimDisks;
+use tokio::sync::watch;
 
 use super::{
     links::{Links, linked},
@@ -134,6 +139,46 @@ async fn a_leader_whose_entries_never_arrive_gives_up_although_its_pings_do() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_leader_whose_disk_hangs_is_replaced_and_says_why() {
+    tokio::join!(
+        hang_disk_of_leader(Resource::Log, GroupAlarm::LogStalled),
+        hang_disk_of_leader(Resource::State, GroupAlarm::StateStalled),
+    );
+}
+
+async fn hang_disk_of_leader(disk: Resource, alarm: GroupAlarm) {
+    let mut cluster = Cluster::planned(3, 1000);
+    let (hang, hanging) = watch::channel(None);
+    let mut config = cluster.config(LEADER);
+    config.environment.disks = Disks::Simulated(SimDisks::new());
+    config.environment.blocking = Blocking::Inline(Arc::new(move |resource| {
+        let mut hanging = hanging.clone();
+        async move { drop(hanging.wait_for(|disk| *disk != Some(resource)).await) }.boxed()
+    }));
+    cluster.start_with(config).await;
+    for node in OTHERS {
+        cluster.start_node(node).await;
+    }
+    cluster.formed().await;
+    let follower = &cluster.nodes[&OTHERS[0]];
+    submit(follower, register()).await;
+    let id = led_by(&cluster, LEADER).await;
+
+    hang.send_replace(Some(disk));
+    let deadline = Instant::now() + DEADLINE;
+    // On a busy machine, the election may take long enough to count as an outage.
+    while let Err(error) = try_submit(follower, fetch_command(1)).await {
+        assert!(Instant::now() < deadline, "{error}");
+    }
+    let says_why = |_: &Node| {
+        cluster.nodes[&LEADER].status().group_alarms.iter().any(|report| report.alarm == alarm)
+    };
+    cluster.wait("it says why", says_why).await;
+    let is_replaced = |_: &Node| shard(follower, id).leader.is_some_and(|leader| leader != LEADER);
+    cluster.wait("another node leads", is_replaced).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_is_behind_in_one_shard_hands_over_the_others() {
     let linked = Linked::start().await;
     let slow = OTHERS[0];
@@ -258,7 +303,10 @@ async fn a_node_without_a_replica_knows_that_the_quorum_waits_for_a_snapshot() {
     cluster.stop(other).await;
     let is_known = |_: &Node| {
         let seen = placement(&cluster.nodes[&outsider]);
-        replica(&cluster, leader).is_stuck && !seen.has_quorum_elsewhere
+        // An alarm would depose the leader, and its successor would have to begin the snapshot again.
+        let alarms = cluster.nodes[&leader].status().group_alarms;
+        let has_alarm = alarms.iter().any(|report| report.shards.contains(&ShardId::FIRST));
+        replica(&cluster, leader).is_stuck && !has_alarm && !seen.has_quorum_elsewhere
     };
     tokio::select! {
         () = cluster.wait("the node without a replica knows", is_known) => {}

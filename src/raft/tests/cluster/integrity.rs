@@ -145,6 +145,27 @@ async fn two_replicas_that_differ_hand_out_nothing_and_keep_their_states_until_a
     assert_eq!(issued(&submit(&cluster.nodes[&WRONG], fetch_command(1)).await), 2);
 }
 
+/// A node without a replica knows of no dispute, so only the leader can refuse its requests.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_disputed_leader_refuses_forwarded_fetches() {
+    let mut cluster = start(1000).await;
+    let outsider = NodeId(4);
+    membership::join(&mut cluster, outsider).await;
+    let activate = MembershipChange::Activate { nodes: [outsider].into() };
+    change_membership(&cluster.nodes[&RIGHT], activate).await.unwrap();
+    let knows_leader =
+        |node: &Node| node.status().placement.iter().any(|shard| shard.leader.is_some());
+    cluster.wait("all know the leader", knows_leader).await;
+    cluster.wait("all are members", |node| node.status().not_a_member.is_none()).await;
+    assert_eq!(issued(&submit(&cluster.nodes[&outsider], fetch_command(0)).await), 1);
+    cluster.stop(THIRD).await;
+    let outsider = cluster.nodes.remove(&outsider).unwrap();
+    corrupt(&cluster, Corruption::Divergence).await;
+    expect_dispute(&cluster).await;
+    let refused = outsider.fetch(fetch(1), Instant::now() + Duration::from_secs(2)).await;
+    assert!(matches!(refused, Err(SubmitError::NoQuorum(_))), "{refused:?}");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_diverged_replica_and_its_copy_do_not_outvote_the_third() {
     let mut cluster = start(1000).await;

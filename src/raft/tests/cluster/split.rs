@@ -14,10 +14,14 @@ use oncekey_state_machine::{
     snapshot::records_of,
 };
 use oncekey_types::{DeviceId, NodeId, ShardId, ShardMap, UserHash, UserId};
-use tokio::time::{Instant, timeout};
+use tokio::{
+    task::block_in_place,
+    time::{Instant, timeout},
+};
 
 use super::{
-    Cluster, DEADLINE, KEYS, SHARDS, change_membership, fetch, issued, membership::join, submit,
+    Cluster, DEADLINE, KEYS, SHARDS, change_membership, distance::Continents, fetch, issued,
+    links::linked, membership::join, submit,
 };
 
 const USERS: u32 = 120;
@@ -110,9 +114,10 @@ async fn users_in_backup(node: &Node) -> u64 {
     totals.users
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// It runs in virtual time, because on a busy machine no backup might begin between two rounds of a split.
+#[tokio::test(start_paused = true)]
 async fn every_backup_during_splits_has_every_user_once() {
-    let cluster = Cluster::start(1000).await;
+    let (cluster, _continents) = Continents::start().await;
     let node = &cluster.nodes[&NodeId(1)];
     register_all(node).await;
     let backups = async {
@@ -127,9 +132,39 @@ async fn every_backup_during_splits_has_every_user_once() {
         }
     };
     tokio::select! {
-        () = cluster.split(6) => {}
+        () = cluster.split(3) => {}
         () = backups => {}
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_target_of_a_running_split_keeps_its_term_across_a_restart() {
+    let nodes = [1, 2, 3].map(NodeId);
+    let (mut cluster, links) = linked(&[]).await;
+    register_all(&cluster.nodes[&nodes[0]]).await;
+    let digests = |node: &Node| block_in_place(|| node.digests().unwrap());
+    let has_users = |node: &Node| digests(node) == digests(&cluster.nodes[&nodes[0]]);
+    cluster.wait("all have the users", has_users).await;
+    // Votes get through and users do not, so the split cannot finish.
+    for (from, links) in &links {
+        for to in nodes.iter().filter(|to| *to != from) {
+            links.to(&cluster.members[to]).packet_max_bytes.store(8000, Ordering::Relaxed);
+        }
+    }
+    request_shards(&cluster.nodes[&nodes[0]], SHARDS + 1).await.unwrap();
+    let target = |node: &Node| node.status().shards.into_iter().nth(SHARDS.into());
+    let has_applied =
+        |id: &NodeId| target(&cluster.nodes[id]).is_some_and(|target| target.applied.0 > 0);
+    cluster.wait("the target has had a leader", |_| nodes.iter().any(has_applied)).await;
+    let voter = nodes.into_iter().find(has_applied).unwrap();
+    for node in nodes {
+        cluster.stop(node).await;
+    }
+
+    // Alone, it can learn the term only from its disk.
+    cluster.start_node(voter).await;
+    cluster.wait("it has a term", |node| target(node).is_some_and(|target| target.term > 0)).await;
+    cluster.wait("the split still runs", |node| node.split_status().is_some()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

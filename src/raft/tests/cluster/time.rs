@@ -9,7 +9,36 @@ use super::{links::linked, *};
 
 const LEADER: NodeId = NodeId(1);
 const LATE: NodeId = NodeId(3);
-const YEAR_MS: i64 = 365 * 24 * 60 * 60 * 1000;
+const HOUR_MS: i64 = 60 * 60 * 1000;
+const YEAR_MS: i64 = 365 * 24 * HOUR_MS;
+
+fn skewed_clock(off_by_ms: Arc<AtomicI64>) -> Clock {
+    Clock::new(move || {
+        let now = Clock::system().now();
+        TimestampMs(now.0.saturating_add_signed(off_by_ms.load(Ordering::Relaxed)))
+    })
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_retry_survives_a_clock_jump_that_no_other_node_corrects() {
+    let mut cluster = Cluster::planned(1, 1000);
+    let off_by = Arc::new(AtomicI64::new(0));
+    let mut config = cluster.config(LEADER);
+    config.environment.clock = skewed_clock(Arc::clone(&off_by));
+    cluster.start_with(config).await;
+    cluster.formed().await;
+    let node = &cluster.nodes[&LEADER];
+    submit(node, register()).await;
+    assert_eq!(issued(&submit(node, fetch_command(1)).await), 1);
+
+    off_by.store(HOUR_MS, Ordering::Relaxed);
+    let window = Duration::from_millis(Policy::default().retry_window_ms);
+    let is_ahead =
+        |node: &Node| node.environment().clock.now().since(Clock::system().now()) > window;
+    cluster.wait("the node uses the new time", is_ahead).await;
+    assert_eq!(issued(&submit(node, fetch_command(2)).await), 2);
+    assert_eq!(issued(&submit(node, fetch_command(1)).await), 1, "the retry is recognized");
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_with_a_wrong_clock_uses_the_time_of_the_others_and_leads_no_shard() {
@@ -18,12 +47,7 @@ async fn a_node_with_a_wrong_clock_uses_the_time_of_the_others_and_leads_no_shar
     for id in cluster.members.keys().copied().collect::<Vec<_>>() {
         let mut config = cluster.config(id);
         if id == LEADER {
-            let off_by = Arc::clone(&off_by);
-            config.environment.clock = Clock::new(move || {
-                TimestampMs(
-                    Clock::system().now().0.saturating_add_signed(off_by.load(Ordering::Relaxed)),
-                )
-            });
+            config.environment.clock = skewed_clock(Arc::clone(&off_by));
         }
         cluster.start_with(config).await;
     }

@@ -101,6 +101,8 @@ async fn a_list_stays_queued_if_the_leader_stops_before_it_is_in_the_log() {
         config.node.environment.blocking = blocking;
     });
     let node = node.await;
+    // The rebalancer stops first, where it computes its plan.
+    timeout(LONG, has_stopped.notified()).await.unwrap();
     node.register(&mut Device::new("bob", 1), 0).await;
     timeout(LONG, has_stopped.notified()).await.unwrap();
 
