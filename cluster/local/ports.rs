@@ -17,25 +17,25 @@ pub struct Port {
 }
 
 impl Port {
-    /// Any free port.
+    /// A port that is free on every address of this machine, so that a node can also listen on 0.0.0.0.
     pub fn any() -> Result<Self> {
-        Self::reserve(0).context("no free port on 127.0.0.1")
+        Self::reserve(Ipv4Addr::UNSPECIFIED, 0).context("this machine has no free port")
     }
 
     /// This very port.
     pub fn exactly(port: u16) -> Result<Self> {
-        Self::reserve(port).with_context(|| format!("port {port} of 127.0.0.1 is in use; stop the program that uses it, or choose another base port"))
+        Self::reserve(Ipv4Addr::LOCALHOST, port).with_context(|| format!("port {port} of 127.0.0.1 is in use; stop the program that uses it, or choose another base port"))
     }
 
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    fn reserve(port: u16) -> Result<Self> {
+    fn reserve(ip: Ipv4Addr, port: u16) -> Result<Self> {
         let socket = TcpSocket::new_v4()?;
         socket.set_reuseaddr(true)?;
-        socket.bind((Ipv4Addr::LOCALHOST, port).into())?;
-        let address = socket.local_addr()?;
+        socket.bind((ip, port).into())?;
+        let address = (Ipv4Addr::LOCALHOST, socket.local_addr()?.port()).into();
         Ok(Self { address, _hold: cfg!(target_os = "linux").then_some(socket) })
     }
 }
@@ -51,6 +51,21 @@ mod tests {
         let port = Port::any().unwrap();
         for _ in 0..3 {
             drop(TcpListener::bind(port.address()).unwrap());
+        }
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn a_port_in_use_on_another_address_is_not_chosen() {
+        let bind_elsewhere = |_| {
+            let socket = TcpSocket::new_v4().unwrap();
+            socket.bind(([127, 0, 0, 2], 0).into()).unwrap();
+            socket
+        };
+        let sockets = Vec::from_iter((0..200).map(bind_elsewhere));
+        let in_use = Vec::from_iter(sockets.iter().map(|it| it.local_addr().unwrap().port()));
+        for _ in 0..2000 {
+            assert!(!in_use.contains(&Port::any().unwrap().address().port()));
         }
     }
 
