@@ -39,9 +39,33 @@ static IN_JSON: OnceLock<()> = OnceLock::new();
 
 /// Prints the error that ended the command, with its causes, in the format of the log.
 pub fn error(error: &anyhow::Error) {
+    let error = with_causes(error);
     if IN_JSON.get().is_some() {
-        tracing::error!(error = format!("{error:#}"), "the command failed");
+        tracing::error!(error, "the command failed");
     } else {
-        output::warn(format_args!("error: {error:#}"));
+        output::warn(format_args!("error: {error}"));
+    }
+}
+
+/// Like `{error:#}`, but without repeating a cause that the error before it has quoted.
+fn with_causes(error: &anyhow::Error) -> String {
+    let mut text = error.to_string();
+    for cause in error.chain().skip(1).map(ToString::to_string) {
+        if !text.ends_with(&cause) {
+            text = format!("{text}: {cause}");
+        }
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_cause_is_printed_once() {
+        let error = anyhow!("port in use").context("cannot listen: port in use");
+        let error = error.context("cannot start");
+        assert_eq!(with_causes(&error), "cannot start: cannot listen: port in use");
     }
 }
