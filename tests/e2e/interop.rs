@@ -18,7 +18,8 @@ async fn a_cluster_and_the_libraries_agree_on_which_keys_are_valid() -> Result<(
     let mut node = Command::new(installed("node")?);
     node.arg(script).env("ONCEKEY_ENDPOINT", &cluster.endpoints()[0]).kill_on_drop(true);
     // ts-mls computes its post-quantum suites in JavaScript.
-    let status = timeout(10 * LIMIT, node.status()).await.context("the script hangs")??;
-    ensure!(status.success(), "the script ended with {status}");
+    let output = timeout(10 * LIMIT, node.output()).await.context("the script hangs")??;
+    println!("{}", String::from_utf8_lossy(&output.stdout));
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     cluster.finish().await
 }

@@ -11,8 +11,8 @@ use crate::support::{LIMIT, file, provider::Provider, small};
 async fn openmls_makes_groups_of_one_time_and_last_resort_key_packages() -> Result<()> {
     let mut cargo = Command::new(env!("CARGO"));
     cargo.args(["build", "--locked", "--manifest-path"]).arg(file("tests/openmls/Cargo.toml"));
-    let built = cargo.arg("--target-dir").arg(file("target/openmls")).status().await?;
-    ensure!(built.success(), "tests/openmls does not build");
+    let built = cargo.arg("--target-dir").arg(file("target/openmls")).output().await?;
+    ensure!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
 
     let mut provider = Provider::start().await?;
     let cluster = provider.trusted_by(small().nodes(1)).start().await?;
