@@ -214,21 +214,20 @@ impl SqliteKeyStore {
         Ok(())
     }
 
-    /// How many one-time prekeys in `ranges` have no secret here.
+    /// How many one-time prekeys in `ranges` this store neither holds nor has used. A used one does not count, because
+    /// its first message can overtake the status that still lists it.
     pub(crate) fn missing_secrets(
         &self,
         ranges: &[(OneTimePreKeyId, OneTimePreKeyId)],
     ) -> Result<u64, KeyStoreError> {
         self.read(|db| {
-            let mut held = db.prepare_cached(
-                "SELECT count(*) FROM one_time_prekey
-                 WHERE id BETWEEN ?1 AND ?2 AND sealed IS NOT NULL",
-            )?;
+            let sql = "SELECT count(*) FROM one_time_prekey WHERE id BETWEEN ?1 AND ?2";
+            let mut count = db.prepare_cached(sql)?;
             let mut missing = 0u64;
             for (first, last) in ranges {
-                let held: i64 = held.query_row(params![first.0, last.0], |row| row.get(0))?;
+                let known: i64 = count.query_row(params![first.0, last.0], |row| row.get(0))?;
                 let ids = (u64::from(last.0) + 1).saturating_sub(u64::from(first.0));
-                missing = missing.saturating_add(ids.saturating_sub(number(DEVICE, held)?));
+                missing = missing.saturating_add(ids.saturating_sub(number(DEVICE, known)?));
             }
             Ok(missing)
         })

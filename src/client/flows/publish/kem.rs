@@ -77,7 +77,8 @@ impl<T: Transport> Client<T> {
             return Ok(false);
         }
         let record = self.run_on_store(move |store| store.one_time_kem_prekey(newest)).await?;
-        Ok(!matches!(record, KemPreKeyRecord::Held(_)))
+        // A first message may have used the key since the servers responded.
+        Ok(matches!(record, KemPreKeyRecord::Gone(_)))
     }
 
     /// Replaces the pool if it has keys that have expired or are used, and refills it if it is low.

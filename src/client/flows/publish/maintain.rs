@@ -151,8 +151,8 @@ impl<T: Transport> Client<T> {
             }
             registered => registered?,
         };
-        // Another process may have used a prekey since the servers responded. A new status would no longer list that
-        // prekey.
+        // Another process may have erased expired prekeys since the servers responded. A new status would not count
+        // them.
         if shown.as_ref().is_some_and(|shown| shown.missing_secrets > 0) {
             shown = self.registered(before.epoch).await?;
         }

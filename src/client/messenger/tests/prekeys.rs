@@ -66,11 +66,13 @@ impl Transport for SlowLink {
         &self,
         call: &Call,
     ) -> Result<Response<R>, CallError> {
-        sleep(SECOND).await;
+        sleep(SECOND / 2).await;
         if is_upload(call) {
             self.carries_uploads.subscribe().wait_for(|carries| *carries).await.unwrap();
         }
-        self.server.call(call).await
+        let result = self.server.call(call).await;
+        sleep(SECOND / 2).await;
+        result
     }
 }
 
@@ -108,6 +110,27 @@ fn record(regions: &Regions) -> Arc<Mutex<Vec<Exchange>>> {
         }));
     }
     exchanges
+}
+
+#[tokio::test(start_paused = true)]
+async fn prekeys_that_are_used_during_a_sync_are_no_sign_of_an_old_copy() {
+    let world = World::new();
+    let alice = world.first("alice/1").await;
+    let link = SlowLink::stalled(&world);
+    link.carries_uploads.send_replace(true);
+    let (bob, _folder) = open(&world, link, "bob/1").await;
+    bob.sync().await.unwrap();
+    world.pass(2 * HOUR);
+    first_message(&world, &alice, &bob).await;
+
+    let writing = async {
+        for _ in 0..9 {
+            first_message(&world, &alice, &bob).await;
+            sleep(SECOND * 2 / 5).await;
+        }
+    };
+    let (synced, ()) = tokio::join!(bob.sync(), writing);
+    synced.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
