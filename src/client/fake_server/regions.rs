@@ -14,6 +14,8 @@ use hyper::{Request, body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use oncekey_api::path;
 use oncekey_types::{CallerId, TimestampMs};
+use parking_lot::Mutex;
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use tokio::{io::duplex, time::sleep};
 
 use super::{FakeServer, http::answer};
@@ -23,6 +25,8 @@ use crate::transport::http::{Dial, Dialing, HttpConfig, HttpTransport, NodeConne
 const QUORUM: Duration = Duration::from_millis(80);
 /// How long a node without a leader waits for one.
 const OUTAGE: Duration = Duration::from_millis(250);
+/// The longest random delay of a request.
+const JITTER: Duration = Duration::from_millis(600);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Region {
@@ -57,6 +61,7 @@ pub(crate) struct Regions {
     is_cut_off: Arc<AtomicBool>,
     /// The round trips that a new connection takes.
     handshakes: usize,
+    jitter: Option<Arc<Mutex<StdRng>>>,
 }
 
 impl Regions {
@@ -66,12 +71,18 @@ impl Regions {
             nodes: Region::ALL.map(|_| server.node()),
             is_cut_off: Arc::default(),
             handshakes: 2,
+            jitter: None,
         }
     }
 
     /// Makes new connections free, so that time counts only the round trips of requests.
     pub(crate) fn without_handshakes(self) -> Self {
         Self { handshakes: 0, ..self }
+    }
+
+    /// Delays each request by a random time, so that concurrent requests overtake each other.
+    pub(crate) fn with_jitter(self, seed: u64) -> Self {
+        Self { jitter: Some(Arc::new(Mutex::new(StdRng::seed_from_u64(seed)))), ..self }
     }
 
     pub(crate) fn node(&self, region: Region) -> &FakeServer {
@@ -118,7 +129,8 @@ impl Regions {
         } else if self.is_cut_off.load(Ordering::Relaxed) {
             OUTAGE
         } else {
-            region.round_through(region)
+            let jitter = self.jitter.as_ref().map(|rng| JITTER.mul_f64(rng.lock().random()));
+            region.round_through(region) + jitter.unwrap_or_default()
         }
     }
 }

@@ -72,15 +72,6 @@ impl CheckedUser {
                 .any(|listed| listed.device == device)
     }
 
-    /// Whether a device is registered with the key that the list has for it. None unless two nodes agree.
-    pub(crate) fn is_registered(&self, device: DeviceId) -> Option<bool> {
-        let RegisteredDevices::NodeClaim { devices, is_agreed: true, .. } = &self.registered else {
-            return None;
-        };
-        let shown = devices.iter().find(|(id, _)| *id == device);
-        Some(shown.zip(self.list()).is_some_and(|((_, key), list)| list.has_on_wire(device, key)))
-    }
-
     /// The status of the key in a bundle. The device list decides, and without one the servers.
     pub(crate) fn recipient(&self, device: DeviceId, identity: &IdentityPublic) -> KeyStatus {
         let is_backed = match (&self.list, &self.registered) {

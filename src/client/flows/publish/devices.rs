@@ -78,7 +78,7 @@ impl<T: Transport> Client<T> {
         if !has_objected || self.device.account().is_some() {
             match self.change_devices(&change).await {
                 Ok(list) => {
-                    self.remove_other(device).await?;
+                    self.remove_unlisted(device, Some(&list)).await?;
                     return Ok(Some(list));
                 }
                 Err(WriteError::NoAccountKey) => {}
@@ -92,9 +92,10 @@ impl<T: Transport> Client<T> {
             // device with the listed keys must stay registered, even on servers that have no authentication and would
             // allow its removal.
             let removed = if is_listed {
-                self.remove_replaced(device).await
+                let user = self.read_own_user().await?;
+                self.remove_unlisted(device, user.list()).await
             } else {
-                self.remove_other(device).await
+                self.remove_unlisted(device, None).await
             };
             match removed {
                 Err(WriteError::Call(error))
@@ -125,28 +126,32 @@ impl<T: Transport> Client<T> {
         Ok(self.read_own_user().await?.has(device))
     }
 
-    /// Removes the registration under a listed device id if its keys differ from the listed ones, so that the listed
-    /// device can register.
-    pub(crate) async fn remove_replaced(&self, device: DeviceId) -> Result<(), WriteError> {
-        let is_registered = self.read_own_user().await?.is_registered(device);
-        if !is_registered.ok_or(WriteError::Contradicted)? {
-            self.remove_other(device).await?;
-        }
-        Ok(())
-    }
-
-    /// Removes another device from the servers, if it is registered.
-    async fn remove_other(&self, device: DeviceId) -> Result<(), WriteError> {
+    /// Removes the registration of another `device` from the servers, unless it has the key that is on the `list`.
+    ///
+    /// A listed device may register at any moment. So the key and the registration are taken from the same answer, and
+    /// the nodes need not agree on whether that device has registered yet.
+    pub(crate) async fn remove_unlisted(
+        &self,
+        device: DeviceId,
+        list: Option<&PinnedDeviceList>,
+    ) -> Result<(), WriteError> {
+        let is_listed = |key: &_| list.is_some_and(|list| list.has_on_wire(device, key));
         let registration = |answer| {
             let devices = registered_user(answer)?.map(|user| user.devices).unwrap_or_default();
-            Ok(devices.iter().find(|shown| shown.device == device).map(|shown| shown.registration))
+            let shown = devices.iter().find(|shown| shown.device == device);
+            let unlisted = shown.filter(|shown| !is_listed(&shown.identity_key));
+            Ok(unlisted.map(|shown| shown.registration))
         };
         let call = self.own_user_call();
         let shown = self.ask_two(&call, registration, Option::is_some, PartialEq::eq).await?;
+        // One node alone could show a listed device with another key, to have it removed.
+        let is_id_listed = list.is_some_and(|list| !ListChange::Remove(device).is_done(list));
         match shown.value {
-            Some(registration) => Ok(self.remove_registration(device, registration).await?),
+            Some(registration) if shown.is_agreed || !is_id_listed => {
+                Ok(self.remove_registration(device, registration).await?)
+            }
             None if shown.is_agreed => Ok(()),
-            None => Err(WriteError::Contradicted),
+            Some(_) | None => Err(WriteError::Contradicted),
         }
     }
 

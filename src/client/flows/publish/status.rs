@@ -30,7 +30,7 @@ pub struct StatusReport {
     pub server: Status,
     /// The pool of one-time KEM prekeys; none if the device [keeps none](crate::Config::one_time_kem_prekeys).
     pub kem_pool: Option<Pool>,
-    /// One-time prekeys that the server may still hand out and whose secrets are not here, as
+    /// One-time prekeys that the server may still hand out and that the key store neither holds nor has used, as
     /// after restoring an old copy of the store. Of the KEM prekeys, only the newest is checked.
     pub missing_secrets: u64,
     /// The servers have lost an acknowledged write, or offer a one-time prekey that they have handed out. Then missing
@@ -44,6 +44,8 @@ pub struct StatusReport {
     /// knows.
     pub(super) is_agreed: bool,
     pub(super) reset: PendingReset,
+    /// The user's access key in the answer of each node.
+    access_keys: Vec<Option<HashedAccessKey>>,
 }
 
 /// Whether a device is about to reset the user's account key.
@@ -191,6 +193,7 @@ impl<T: Transport> Client<T> {
             self.report_pending_reset(Some(reset)).await?;
         }
         let missing_secrets = missing?;
+        let access_keys = statuses.lock().iter().map(|status| status.access_key).collect();
         let mut report = StatusReport {
             kem_pool: None,
             missing_secrets,
@@ -199,6 +202,7 @@ impl<T: Transport> Client<T> {
             issued: statuses.lock().iter().map(issued_up_to).min().unwrap_or(progress.issued),
             is_agreed: answer.is_agreed,
             reset,
+            access_keys,
             server,
         };
         if let Some(KemStatus { pool, lacks_secret, is_agreed }) = kem? {
@@ -226,10 +230,13 @@ impl<T: Transport> Client<T> {
         &self,
     ) -> Result<Option<HashedAccessKey>, WriteError> {
         let shown = self.own_status().await?;
-        if !shown.is_agreed {
-            return Err(WriteError::Contradicted);
+        if shown.is_agreed {
+            return Ok(shown.server.access_key);
         }
-        Ok(shown.server.access_key)
+        // This device may be uploading prekeys, so honest nodes can differ about the rest of the status.
+        let keys = shown.access_keys.iter().copied();
+        let is_confirmed = |key: &_| keys.clone().filter(|other| other == key).count() > 1;
+        keys.clone().find(is_confirmed).ok_or(WriteError::Contradicted)
     }
 
     /// The registration under this device's id, if any. Fails with

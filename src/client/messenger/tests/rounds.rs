@@ -2,14 +2,25 @@
 
 use std::time::Duration;
 
+use futures_util::future::join;
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
 use super::world::{HOUR, World, store_secret};
 use crate::{
-    Config, Item, Messenger, Preset, Reason, Received, Verification,
+    Config, Error, Item, Messenger, Preset, Reason, Received, Verification,
     fake_server::{FakeServer, Region, Regions, another_world},
 };
+
+/// A device that knows all three nodes, and has asked none of them yet.
+async fn install(regions: &Regions, address: &str, config: Config) -> (Messenger, TempDir) {
+    let folder = tempfile::tempdir().unwrap();
+    let nodes = regions.transport(regions.nearest_first());
+    let chat = Messenger::open(&folder, store_secret(), nodes, address.parse().unwrap(), config)
+        .await
+        .unwrap();
+    (chat, folder)
+}
 
 /// A registered device that knows all three nodes, and whose own user is due for a lookup.
 async fn open(
@@ -18,13 +29,9 @@ async fn open(
     address: &str,
     preset: Preset,
 ) -> (Messenger, TempDir) {
-    let folder = tempfile::tempdir().unwrap();
     let Config { clock, pool, one_time_kem_prekeys, .. } = world.config();
     let config = Config { clock, pool, one_time_kem_prekeys, ..preset.config() };
-    let nodes = regions.transport(regions.nearest_first());
-    let chat = Messenger::open(&folder, store_secret(), nodes, address.parse().unwrap(), config)
-        .await
-        .unwrap();
+    let (chat, folder) = install(regions, address, config).await;
     chat.sync().await.unwrap();
     // The transport measures the distances in the background.
     sleep(Duration::from_secs(20)).await;
@@ -64,6 +71,31 @@ async fn a_first_message_takes_one_round_trip_to_send_and_one_to_receive() {
         alice.send("2", &["bob"], "again").await.unwrap();
         assert_eq!(started.elapsed(), Duration::ZERO);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn pairing_succeeds_while_the_new_device_changes_what_the_nodes_show() {
+    for seed in 0..10 {
+        let world = World::new();
+        let regions = Regions::new(&world.server, Region::Eu).with_jitter(seed);
+        let (phone, _folder) = open(&world, &regions, "alice/1", Preset::default()).await;
+        // The default pools take several uploads.
+        let config = Config { clock: world.config().clock, ..Config::default() };
+        let (tablet, _folder) = install(&regions, "alice/2", config).await;
+        let code = tablet.pairing_code().await.unwrap();
+        let (added, synced) = join(phone.add_device(&code), sync_until_paired(&tablet)).await;
+        assert!(added.is_ok() && synced.is_ok(), "seed {seed}: {added:?}, {synced:?}");
+    }
+}
+
+async fn sync_until_paired(device: &Messenger) -> Result<Duration, Error> {
+    for _ in 0..100 {
+        match device.sync().await {
+            Err(Error::NotPaired) => {}
+            result => return result,
+        }
+    }
+    Err(Error::NotPaired)
 }
 
 #[tokio::test(start_paused = true)]
