@@ -16,8 +16,11 @@ async function sync(node, options) {
   return chat.sync().finally(() => chat.close());
 }
 
-function failsWith(networkError, node) {
-  return assert.rejects(sync(node, { deadline: 3000 }), { type: "Unavailable", networkError });
+// Some failures are retried until the deadline. The others keep the default, because a busy machine is slow at TLS.
+const BRIEFLY = { deadline: 3000 };
+
+function failsWith(networkError, node, options) {
+  return assert.rejects(sync(node, options), { type: "Unavailable", networkError });
 }
 
 await failsWith("UnknownAuthority", NODE);
@@ -27,7 +30,7 @@ const address = `127.0.0.1:${portal.address().port}`;
 await failsWith("CaptivePortal", address);
 await once(portal.close(), "close");
 // Another test may get the portal's port, but the system never hands out port 1.
-await failsWith("ConnectionRefused", "127.0.0.1:1");
+await failsWith("ConnectionRefused", "127.0.0.1:1", BRIEFLY);
 await assert.rejects(sync(NODE, { caCertificate: "" }), { type: "InvalidArgument" });
 await sync(NODE, { caCertificate: CA });
 
@@ -45,5 +48,5 @@ await once(proxy.listen(0, "127.0.0.1"), "listening");
 process.env.HTTPS_PROXY = `http://127.0.0.1:${proxy.address().port}`;
 await failsWith("WrongHostName", "https://node.invalid:443");
 proxy.close();
-await failsWith("Proxy", "https://node.invalid:443");
+await failsWith("Proxy", "https://node.invalid:443", BRIEFLY);
 console.log("checked");
