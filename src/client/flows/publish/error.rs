@@ -33,7 +33,7 @@ pub enum WriteError {
     #[error("another installation has registered under this device id")]
     Replaced,
     /// The server has accepted writes that the key store does not know, or hands out one-time
-    /// prekeys whose secrets are not here: the store is an old copy, or another copy of it is in use.
+    /// prekeys that it does not know: the store is an old copy, or another copy of it is in use.
     /// [Discard](crate::handshake::Client::discard_prekeys) its prekeys, then publish.
     #[error("the key store is older than what the server has")]
     KeyStoreRolledBack,

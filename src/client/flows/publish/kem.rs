@@ -24,7 +24,7 @@ const KEM_UPLOAD_MAX: usize = 20;
 /// The pool of one-time KEM prekeys on the servers, compared with the key store.
 pub(super) struct KemStatus {
     pub(super) pool: Pool,
-    /// The key store does not have the secret of the pool's newest key.
+    /// The key store neither holds nor has used the pool's newest key.
     pub(super) lacks_secret: bool,
     /// Two nodes agree on it, or there is only one.
     pub(super) is_agreed: bool,
@@ -62,9 +62,9 @@ impl<T: Transport> Client<T> {
         Ok(Some(KemStatus { pool, lacks_secret: lacks?, is_agreed }))
     }
 
-    /// Whether the key store lacks the secret of the pool's newest key. The servers do not list the ids in this pool,
-    /// but checking the newest key is enough: it is handed out last, and an old copy of the key store that lacks any
-    /// key lacks this one.
+    /// Whether the key store neither holds nor has used the pool's newest key. The servers do not list the ids in this
+    /// pool, but checking the newest key is enough: it is handed out last, and an old copy of the key store that lacks
+    /// any key lacks this one.
     async fn lacks_kem_secret(
         &self,
         pool: &Pool,

@@ -47,7 +47,7 @@ impl<T: Transport> Messenger<T> {
         let pairing = code.clone();
         self.transaction(move |step| step.prepare_pairing(&pairing)).await?;
         let list = self.client.add_paired(code).await.map_err(Error::from_write)?;
-        // An earlier installation under this device id would keep the new one from registering.
+        // The servers must stop handing out the keys of an earlier installation under this device id.
         let device = code.data().owner().device();
         self.client.remove_unlisted(device, Some(&list)).await.map_err(Error::from_write)?;
         self.refresh_own_user().await
