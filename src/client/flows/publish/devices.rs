@@ -22,6 +22,15 @@ use crate::{
     transport::{CallError, Transport},
 };
 
+/// What one node says about a registration whose key is not on the list.
+#[derive(PartialEq)]
+enum Unlisted {
+    Registered(RegistrationId),
+    Absent,
+    /// The node has no quorum, so it may have missed the registration.
+    Unknown,
+}
+
 impl<T: Transport> Client<T> {
     /// The code that this device shows to another of the user's devices that has the account key; see
     /// [`PairingCode`].
@@ -136,22 +145,26 @@ impl<T: Transport> Client<T> {
         list: Option<&PinnedDeviceList>,
     ) -> Result<(), WriteError> {
         let is_listed = |key: &_| list.is_some_and(|list| list.has_on_wire(device, key));
-        let registration = |answer| {
-            let devices = registered_user(answer)?.map(|user| user.devices).unwrap_or_default();
-            let shown = devices.iter().find(|shown| shown.device == device);
-            let unlisted = shown.filter(|shown| !is_listed(&shown.identity_key));
-            Ok(unlisted.map(|shown| shown.registration))
+        let view = |answer| {
+            let Some(user) = registered_user(answer)? else { return Ok(Unlisted::Absent) };
+            let shown = user.devices.iter().find(|shown| shown.device == device);
+            Ok(match shown.filter(|shown| !is_listed(&shown.identity_key)) {
+                _ if user.as_of.is_some() => Unlisted::Unknown,
+                Some(shown) => Unlisted::Registered(shown.registration),
+                None => Unlisted::Absent,
+            })
         };
-        let call = self.own_user_call();
-        let shown = self.ask_two(&call, registration, Option::is_some, PartialEq::eq).await?;
+        let is_registered = |shown: &_| matches!(shown, Unlisted::Registered(_));
+        let is_same = |one: &_, two: &_| one == two && *one != Unlisted::Unknown;
+        let shown = self.ask_two(&self.own_user_call(), view, is_registered, is_same).await?;
         // One node alone could show a listed device with another key, to have it removed.
         let is_id_listed = list.is_some_and(|list| !ListChange::Remove(device).is_done(list));
         match shown.value {
-            Some(registration) if shown.is_agreed || !is_id_listed => {
+            Unlisted::Registered(registration) if shown.is_agreed || !is_id_listed => {
                 Ok(self.remove_registration(device, registration).await?)
             }
-            None if shown.is_agreed => Ok(()),
-            Some(_) | None => Err(WriteError::Contradicted),
+            Unlisted::Absent if shown.is_agreed => Ok(()),
+            _ => Err(WriteError::Contradicted),
         }
     }
 

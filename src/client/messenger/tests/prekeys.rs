@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, pin::pin, sync::Arc, time::Duration};
 
-use oncekey_api::device::Pool;
+use oncekey_api::device::{Pool, Status};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use tempfile::TempDir;
@@ -16,6 +16,7 @@ use crate::{
     Config, Error, Messenger, Received,
     fake_server::{FakeServer, Region, Regions},
     http::TokenError,
+    protocol::Method,
     transport::{AttemptFailure, Attempts, Call, CallError, Credentials, Response, Transport},
 };
 
@@ -131,6 +132,23 @@ async fn prekeys_that_are_used_during_a_sync_are_no_sign_of_an_old_copy() {
     };
     let (synced, ()) = tokio::join!(bob.sync(), writing);
     synced.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_last_kem_prekey_is_not_missing_if_its_message_overtakes_the_status() {
+    let world = World::new();
+    let alice = world.first("alice/1").await;
+    let bob = world.first("bob/1").await;
+    let before = bob.client.status().await.unwrap().kem_pool.unwrap();
+    for _ in 0..before.count {
+        first_message(&world, &alice, &bob).await;
+    }
+    world.server.lie(Box::new(move |call, reply| {
+        if call.method == Method::Get && call.path.contains("kem") {
+            reply.change(&mut |status: &mut Status| status.pool.count = 1);
+        }
+    }));
+    assert_eq!(bob.client.status().await.unwrap().missing_secrets, 0);
 }
 
 #[tokio::test(start_paused = true)]

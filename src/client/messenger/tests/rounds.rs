@@ -8,8 +8,8 @@ use tokio::time::{Instant, sleep};
 
 use super::world::{HOUR, World, store_secret};
 use crate::{
-    Config, Error, Item, Messenger, Preset, Reason, Received, Verification,
-    fake_server::{FakeServer, Region, Regions, another_world},
+    Config, Error, Item, Messenger, PairingCode, Preset, Reason, Received, Verification,
+    fake_server::{FakeServer, Region, Regions, another_world, shown, status},
 };
 
 /// A device that knows all three nodes, and has asked none of them yet.
@@ -85,6 +85,74 @@ async fn pairing_succeeds_while_the_new_device_changes_what_the_nodes_show() {
         let code = tablet.pairing_code().await.unwrap();
         let (added, synced) = join(phone.add_device(&code), sync_until_paired(&tablet)).await;
         assert!(added.is_ok() && synced.is_ok(), "seed {seed}: {added:?}, {synced:?}");
+    }
+}
+
+/// Alice's phone, with a tablet that is paired and registered, and the tablet's pairing code.
+async fn phone_with_tablet(world: &World, regions: &Regions) -> (Messenger, TempDir, PairingCode) {
+    let (phone, folder) = open(world, regions, "alice/1", Preset::default()).await;
+    let (tablet, _folder) = install(regions, "alice/2", world.config()).await;
+    let code = tablet.pairing_code().await.unwrap();
+    phone.add_device(&code).await.unwrap();
+    tablet.sync().await.unwrap();
+    (phone, folder, code)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lying_node_and_a_stale_one_cannot_hide_a_registration_from_its_removal() {
+    for is_replaced in [false, true] {
+        let world = World::new();
+        let regions = Regions::new(&world.server, Region::Eu);
+        let (phone, _folder, _) = phone_with_tablet(&world, &regions).await;
+        let [lying, stale, _] = regions.nearest_first();
+        for (region, as_of) in [(lying, None), (stale, Some(world.now()))] {
+            regions.node(region).lie(shown(move |user| {
+                user.devices.truncate(1);
+                user.as_of = as_of;
+            }));
+        }
+        let (tablet, _folder) = install(&regions, "alice/2", world.config()).await;
+        if is_replaced {
+            let added = phone.add_device(&tablet.pairing_code().await.unwrap()).await;
+            assert!(added.unwrap_err().is_retryable());
+        } else {
+            phone.remove_device(2).await.unwrap();
+            assert_eq!(world.server.user("alice").devices.len(), 1);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_node_cannot_have_a_listed_device_removed_by_showing_another_key() {
+    let world = World::new();
+    let regions = Regions::new(&world.server, Region::Eu);
+    let (phone, _folder, code) = phone_with_tablet(&world, &regions).await;
+    let [lying, stale, _] = regions.nearest_first();
+    regions.node(lying).lie(shown(|user| {
+        user.devices[1].identity_key = user.devices[0].identity_key.clone();
+    }));
+    phone.add_device(&code).await.unwrap();
+
+    let as_of = world.now();
+    regions.node(stale).lie(shown(move |user| user.as_of = Some(as_of)));
+    assert!(phone.add_device(&code).await.unwrap_err().is_retryable());
+    assert_eq!(world.server.user("alice").devices.len(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_access_key_is_that_of_two_nodes_even_if_they_differ_about_the_pool() {
+    for lying in Region::ALL {
+        let world = World::new();
+        let regions = Regions::new(&world.server, Region::Eu);
+        let (alice, _folder) = open(&world, &regions, "alice/1", Preset::default()).await;
+        let key = alice.client.access_key_on_servers().await.unwrap().unwrap();
+        for (region, uploaded) in Region::ALL.into_iter().zip(0..) {
+            regions.node(region).lie(status(move |status| {
+                status.pool.highest_accepted.as_mut().unwrap().0 += uploaded;
+            }));
+        }
+        regions.node(lying).lie(status(|status| status.access_key = None));
+        assert_eq!(alice.client.access_key_on_servers().await.unwrap(), Some(key));
     }
 }
 
