@@ -33,6 +33,7 @@ use std::{
     time::Duration,
 };
 
+use ahash::random_state::{RandomSource, set_random_source};
 use anyhow::{Context as _, Result, anyhow};
 use clap::Parser;
 use parking_lot::Mutex;
@@ -62,6 +63,16 @@ struct Arguments {
     /// Log to the standard error, as this filter says: `info`, `oncekey_raft=debug`.
     #[arg(long, value_name = "FILTER")]
     log: Option<String>,
+}
+
+/// Replaces the addresses that `ahash` mixes into its seeds, which differ between processes. Hashes decide the order in
+/// which a flush updates the cache, and so which later read waits for the disk.
+struct FixedHashSeed;
+
+impl RandomSource for FixedHashSeed {
+    fn gen_hasher_seed(&self) -> usize {
+        0
+    }
 }
 
 fn main() -> ExitCode {
@@ -105,6 +116,7 @@ fn simulate(arguments: Arguments) -> Result<bool> {
     let folder = tempfile::tempdir()?;
     let key_stores = folder.path().to_owned();
     mad_turmoil::rand::set_rng(StdRng::seed_from_u64(plan.seed));
+    set_random_source(FixedHashSeed).map_err(|_| anyhow!("ahash was used before it was seeded"))?;
     let _clocks = mad_turmoil::time::SimClocksGuard::init();
     // On a fresh thread: what hashes are keyed with is drawn once for each.
     let running = std::thread::spawn(move || {
