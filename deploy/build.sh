@@ -27,19 +27,27 @@ trap 'rm -rf "$profile"' EXIT
 export CARGO_PROFILE_RELEASE_LTO=fat CARGO_PROFILE_RELEASE_CODEGEN_UNITS=1
 # Asked to strip debug information, zig also strips the function names that backtraces show.
 [ -z "${GLIBC:-}" ] || export CARGO_PROFILE_RELEASE_STRIP=false
-# build RUSTFLAGS [GLIBC]
+# build RUSTFLAGS
 # With --target, the flags do not apply to build scripts. Builds with other flags would only fill the usual folder.
 build() {
-  RUSTFLAGS=$1 cargo "${2:+zig}build" --release --locked --target "$host${2:+.$2}" \
+  RUSTFLAGS=$1 cargo "${GLIBC:+zig}build" --release --locked --target "$host${GLIBC:+.$GLIBC}" \
     --target-dir "$profile/target" --features otlp,s3,sled
 }
 program=$profile/target/$host/release/oncekey
 
-# zig cannot link the instrumented program, which only has to run here.
-build "-Cprofile-generate=$profile"
+# A profile finds functions by their symbols, which differ between `build` and `zigbuild`. So both builds use the same
+# command. But zig cannot link the instrumented program, which only has to run here.
+build "-Cprofile-generate=$profile${GLIBC:+ -Clinker=cc}"
 export ONCEKEY_BIN=$program LLVM_PROFILE_FILE=$profile/%p.profraw
 # Code that is missing from the profile is optimised for size. So the run includes flushes and an import.
 "$bench" --data-mb 100 --workloads steady-state,fetches --import 100 --runs 1 --duration-ms 2000 --clients 1,64,256
 llvm-profdata merge --output "$profile/merged" "$profile"/*.profraw
-build "-Cprofile-use=$profile/merged" "${GLIBC:-}"
+build "-Cprofile-use=$profile/merged"
+
+# The compiler silently ignores a profile that has other symbols.
+nm "$program" | grep -o '[^ ]*14oncekey_server[^ ]*' > "$profile/symbols"
+if ! llvm-profdata show --all-functions "$profile/merged" | grep -F -f "$profile/symbols" > /dev/null; then
+  echo "the profile has no function of the program: the two builds must differ only in RUSTFLAGS" >&2
+  exit 1
+fi
 cp "$program" "$file"
