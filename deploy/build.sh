@@ -44,8 +44,8 @@ export ONCEKEY_BIN=$program LLVM_PROFILE_FILE=$profile/%p.profraw
 llvm-profdata merge --output "$profile/merged" "$profile"/*.profraw
 build "-Cprofile-use=$profile/merged"
 
-# The compiler silently ignores a profile that has other symbols.
-nm "$program" | grep -o '[^ ]*14oncekey_server[^ ]*' > "$profile/symbols"
+# The compiler silently ignores a profile that has other symbols. The pattern skips the underscore that macOS prepends.
+nm "$program" | grep -o '_[RZ][^ ]*14oncekey_server[^ ]*' > "$profile/symbols"
 if ! llvm-profdata show --all-functions "$profile/merged" | grep -F -f "$profile/symbols" > /dev/null; then
   echo "the profile has no function of the program: the two builds must differ only in RUSTFLAGS" >&2
   exit 1
