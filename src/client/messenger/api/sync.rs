@@ -21,7 +21,7 @@ impl<T: Transport> Messenger<T> {
     /// day and an unverified one each time, processes held envelopes, and retransmits messages that have no receipt.
     /// The first device of a user creates the account key.
     ///
-    /// The first call uploads about 115 kB. After the first 12 kB, the device can be written to, and other calls work,
+    /// The first call uploads about 130 kB. After the first 13 kB, the device can be written to, and other calls work,
     /// even if this one is still running, has failed or was dropped.
     ///
     /// # Errors
