@@ -78,11 +78,11 @@ impl Leader {
         }
     }
 
-    /// Sequences a full batch of other users, whose names begin with `prefix`.
-    fn sequence_others(&mut self, prefix: &str) {
+    /// Sequences the list `seq` for a full batch of other users, whose names begin with `prefix`.
+    fn sequence_others(&mut self, prefix: &str, seq: Seq) {
         let list = |number| {
             let user = UserId::new(format!("{prefix}{number}")).unwrap();
-            let listed = Listed { seq: Seq(1), ..Listed::none() };
+            let listed = Listed { seq, ..Listed::none() };
             TlogList::new(&self.vrf, &user, ListVersion { resets: 0, listed })
         };
         let lists = (0..TLOG_BATCH_MAX).map(list).collect();
@@ -332,12 +332,12 @@ fn entries_that_wait_for_witnesses_change_neither_a_proof_nor_the_cost_of_a_read
         TlogQuery::Entries { epoch, index: 1, width: 1 },
     ];
     let mut leader = Leader::new();
-    leader.sequence_others("a");
+    leader.sequence_others("a", Seq(1));
     leader.publish();
     let proof = leader.proof();
     let before = of_published.each_ref().map(|query| cost(&leader, query));
 
-    leader.sequence_others("b");
+    leader.sequence_others("b", Seq(1));
     assert_eq!(leader.proof(), proof);
     let queries = of_published.iter().chain(&of_sequenced);
     let waiting = Vec::from_iter(queries.map(|query| cost(&leader, query)));
@@ -349,6 +349,22 @@ fn entries_that_wait_for_witnesses_change_neither_a_proof_nor_the_cost_of_a_read
         // The number of waiting entries takes two bytes more than a zero.
         assert!(reads == usual_reads && bytes <= usual_bytes + 2, "{waiting:?}, not {usual:?}");
     }
+}
+
+/// ADR 15 states these figures.
+#[test]
+fn a_logged_list_takes_a_few_hundred_bytes_of_state() {
+    let state_bytes = |shard: &Shard| -> usize {
+        shard.state.records().map(|(key, value)| key.len() + value.len()).sum()
+    };
+    let mut leader = Leader::new();
+    let [first, change] = [Seq(1), Seq(2)].map(|seq| {
+        let before = state_bytes(&leader.first);
+        leader.sequence_others("a", seq);
+        assert_eq!(leader.publish(), Outcome::TlogAdvanced);
+        (state_bytes(&leader.first) - before) / TLOG_BATCH_MAX
+    });
+    assert!(first <= 410 && change <= 200, "{first} bytes at first, and {change} for a change");
 }
 
 #[test]
