@@ -23,7 +23,9 @@ async fn the_demo_succeeds() -> Result<()> {
         .stderr(Stdio::piped())
         .kill_on_drop(true)
         .spawn()?;
-    let output = tokio::time::timeout(2 * LIMIT, child.wait_with_output())
+    // Each step of the demo has its own deadline, and says what it has waited for. This one must outlast them on a
+    // machine that is busy with other tests.
+    let output = tokio::time::timeout(10 * LIMIT, child.wait_with_output())
         .await
         .context("the demo does not end")??;
     let text = String::from_utf8_lossy(&output.stdout);
