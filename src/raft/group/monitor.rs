@@ -265,10 +265,21 @@ impl Monitor {
         self.is_behind().then_some(GroupAlarm::Behind)
     }
 
-    /// A replica that has moved away gets no more entries, so it may never learn that it no longer votes, and no voter
-    /// can confirm it. Its dispute must not hide the leader, which this node needs to forward requests and to discard it.
+    /// Whether this replica's dispute is also that of the shard.
+    ///
+    /// Voters remember only recent checksums. So a replica that lags or has moved away may stay disputed although they
+    /// agree again. That must not hide the leader, which this node needs to forward requests and to discard the replica.
+    ///
+    /// A disputed leader reports no quorum. But a lagging replica that has seen another checksum may be the only one that
+    /// knows of a divergence, so its dispute counts whatever the leader reports.
     fn is_disputed(&self) -> bool {
-        self.group.integrity.condition() == Condition::Disputed && self.group.is_placed_here()
+        let group = &self.group;
+        let is_outdated = || {
+            self.is_lagging() && group.has_quorum_elsewhere() && !group.integrity.has_dissenters()
+        };
+        group.integrity.condition() == Condition::Disputed
+            && group.is_placed_here()
+            && !is_outdated()
     }
 
     fn is_without_leader(&mut self) -> bool {
@@ -281,15 +292,20 @@ impl Monitor {
         is_outage && self.joined.elapsed() > group.outage_after()
     }
 
-    /// Whether this replica has not been up to date for a while, although it follows a leader. A new learner is exempt
-    /// until it has caught up once, because it serves no clients until then.
-    fn is_behind(&mut self) -> bool {
+    /// Whether this replica is not up to date, although it follows a leader. A new learner is exempt until it has
+    /// caught up once, because it serves no clients until then.
+    fn is_lagging(&self) -> bool {
         let group = &self.group;
         let is_old = |at: Instant| at.elapsed() > group.outage_after();
-        let is_behind = group.followed_leader().is_some()
+        group.followed_leader().is_some()
             && group.is_member()
-            && group.current_at().map_or_else(|| group.has_voter(group.me), is_old);
-        self.lags.check(WorkStatus { is_waiting: is_behind, progress: 0 }) > self.stall_max()
+            && group.current_at().map_or_else(|| group.has_voter(group.me), is_old)
+    }
+
+    /// Whether this replica has lagged for long enough to raise an alarm.
+    fn is_behind(&mut self) -> bool {
+        let status = WorkStatus { is_waiting: self.is_lagging(), progress: 0 };
+        self.lags.check(status) > self.stall_max()
     }
 
     /// A voter that fetches a snapshot answers heartbeats, so a leader can have a quorum and yet commit nothing. That

@@ -1,9 +1,11 @@
 //! Replicas that are wrong although their engine reports no error.
 
+use std::sync::atomic::Ordering;
+
 use oncekey_raft::{BackupError, Corruption, GroupAlarm, ScrubResult};
 use oncekey_types::UserHash;
 
-use super::*;
+use super::{links::Links, *};
 
 const WRONG: NodeId = NodeId(1);
 const RIGHT: NodeId = NodeId(2);
@@ -47,10 +49,11 @@ async fn expect_repair(cluster: &Cluster) {
     converge(cluster).await;
 }
 
+fn disagrees(node: &Node) -> bool {
+    node.status().group_alarms.iter().any(|report| report.alarm == GroupAlarm::ReplicasDisagree)
+}
+
 async fn expect_dispute(cluster: &Cluster) {
-    let disagrees = |node: &Node| {
-        node.status().group_alarms.iter().any(|report| report.alarm == GroupAlarm::ReplicasDisagree)
-    };
     cluster.wait("all report the dispute", disagrees).await;
 }
 
@@ -273,12 +276,7 @@ async fn a_wrong_record_does_not_travel_in_a_backup() {
 async fn a_dispute_ends_for_a_node_whose_replica_has_moved_away() {
     let (mut cluster, former, damaged) = with_moved_replica().await;
     // The logs are purged, so the former voter's state is too old to be compared or to repair another.
-    let moved = shard(&cluster.nodes[&damaged], ShardId::FIRST).applied;
-    let deadline = Instant::now() + DEADLINE;
-    while cluster.nodes.values().any(|node| shard(node, ShardId::FIRST).purged < moved) {
-        assert!(Instant::now() < deadline, "the logs are not purged");
-        submit(&cluster.nodes[&damaged], fetch_command(0)).await;
-    }
+    purge_logs(&cluster, damaged, &bob()).await;
 
     let intact = Vec::from_iter(cluster.nodes.keys().copied().filter(|node| *node != damaged));
     for node in &intact {
@@ -306,4 +304,37 @@ async fn a_dispute_ends_for_a_node_whose_replica_has_moved_away() {
     wait_until_discarded(&cluster, former).await;
     cluster.wait("all serve", |node| node.status().group_alarms.is_empty()).await;
     assert_eq!(issued(&submit(&cluster.nodes[&former], fetch_command(1)).await), 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dispute_ends_for_a_voter_that_still_waits_for_a_snapshot() {
+    let mut cluster = start(20).await;
+    cluster.stop(THIRD).await;
+    purge_logs(&cluster, WRONG, &bob()).await;
+    cluster.stop(RIGHT).await;
+    corrupt(&cluster, Corruption::Silent).await;
+    cluster.nodes[&WRONG].check(1).await;
+    let is_damaged = |node: &Node| {
+        let alarms = node.status().group_alarms;
+        alarms.iter().any(|report| matches!(report.alarm, GroupAlarm::ReplicaDamaged(_)))
+    };
+    cluster.wait("it finds the damage", is_damaged).await;
+
+    // Heartbeats and fetches get through, and the snapshot does not.
+    let links = Links::of(&cluster, THIRD);
+    for node in [WRONG, RIGHT] {
+        links.to(&cluster.members[&node]).packet_max_bytes.store(1000, Ordering::Relaxed);
+    }
+    let mut config = cluster.config(THIRD);
+    config.environment.network = Arc::new(links);
+    cluster.start_with(config).await;
+    cluster.wait("it reports a dispute", |_| disagrees(&cluster.nodes[&THIRD])).await;
+
+    cluster.start_node(RIGHT).await;
+    let late = &cluster.nodes[&THIRD];
+    cluster.wait("the majority is intact", |_| is_repaired(&cluster.nodes[&WRONG])).await;
+    cluster.wait("the dispute is over", |node| !disagrees(node)).await;
+    assert_eq!(issued(&submit(late, fetch_command(1)).await), 2);
+    let purged = shard(&cluster.nodes[&RIGHT], ShardId::FIRST).purged;
+    assert!(shard(late, ShardId::FIRST).applied < purged, "the snapshot has arrived");
 }

@@ -329,6 +329,18 @@ fn shard(node: &Node, id: ShardId) -> ShardStatus {
     node.status().shards.into_iter().find(|shard| shard.shard == id).unwrap()
 }
 
+/// Repeats a fetch of `user` through `node`, until a replica of that shard that is down needs a snapshot.
+async fn purge_logs(cluster: &Cluster, node: NodeId, user: &UserId) {
+    let node = &cluster.nodes[&node];
+    let id = node.shard_of(user);
+    let missed = shard(node, id).last_log;
+    let deadline = Instant::now() + DEADLINE;
+    while cluster.nodes.values().any(|node| shard(node, id).purged <= missed) {
+        assert!(Instant::now() < deadline, "the logs are not purged");
+        submit(node, Command::Fetch(Fetch { user: user.clone(), ..fetch(0) })).await;
+    }
+}
+
 /// Makes `node` lead the shard of Bob.
 async fn led_by(cluster: &Cluster, node: NodeId) -> ShardId {
     let id = cluster.nodes[&node].shard_of(&bob());
