@@ -1,5 +1,6 @@
 //! A node on standby leads a group only if no other node can. A node is on standby while its clock is wrong, while it
-//! has a local alarm or is behind in any group, and while an operator has paused it.
+//! has a local alarm or is behind in any group, and while an operator has paused it. A voter that is being removed does
+//! not count as able to lead.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -27,7 +28,11 @@ pub(crate) async fn run(groups: Arc<Groups>) {
         let can_lead = |node: NodeId| groups.liveness.is_alive(node) && !groups.is_on_standby(node);
         let able: BTreeSet<NodeId> = state.active().filter(|node| can_lead(*node)).collect();
         for group in groups.all().filter(|group| group.leads()) {
-            let voters = group.members().voters.intersection(&able).copied().collect();
+            let mut voters = &group.members().voters & &able;
+            // A voter that is being removed would return it, too, and each new leader begins its snapshots again.
+            if let Some(placement) = state.shards.get(&group.id) {
+                voters.retain(|voter| placement.wanted().voters.contains(voter));
+            }
             let Some(to) = group.transfer_target(&voters) else { continue };
             if let Err(error) =
                 group.change_as_leader(&GroupChange::TransferLeadership { to }).await

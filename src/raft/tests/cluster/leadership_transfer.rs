@@ -9,7 +9,10 @@ use oncekey_raft::environment::Blocking;
 use oncekey_state_machine::command::{Credentials, RemoveDevice};
 use oncekey_types::{RegistrationId, UnixSeconds};
 
-use super::{links::linked, *};
+use super::{
+    links::{Links, linked},
+    *,
+};
 
 const LEADER: NodeId = NodeId(1);
 const TARGET: NodeId = NodeId(3);
@@ -129,4 +132,52 @@ async fn a_removal_whose_answer_is_lost_with_its_leader_is_answered_by_the_next(
     let removal = submit(&cluster.nodes[&asked], Command::RemoveDevice(removal));
     let (outcome, ()) = tokio::join!(removal, change_leader);
     assert_eq!(outcome, Outcome::DeviceRemoved);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_paused_leader_does_not_transfer_to_a_voter_that_is_being_removed() {
+    let mut cluster = Cluster::planned(3, 20);
+    for node in (1..=3).map(NodeId) {
+        let mut config = cluster.config(node);
+        // A busy machine must not cause an election.
+        config.timing.node_timeout_ms = 10_000;
+        cluster.start_with(config).await;
+    }
+    cluster.formed().await;
+    for id in [ShardId(0), ShardId(1)] {
+        let node = &cluster.nodes[&LEADER];
+        let mut users = (0..).map(|number| UserId::new(format!("user {number}")).unwrap());
+        let user = users.find(|user| node.shard_of(user) == id).unwrap();
+        let registration = Register::sample(user.clone(), DeviceId(1), 1..=KEYS);
+        submit(node, Command::Register(registration.into())).await;
+        purge_logs(&cluster, LEADER, &user).await;
+    }
+
+    // No snapshot reaches the new node, so the move to it never ends.
+    let new = NodeId(4);
+    let links = Arc::new(Links::of(&cluster, new));
+    membership::join_over(&mut cluster, new, Arc::clone(&links) as _).await;
+    for node in (1..=3).map(NodeId) {
+        links.to(&cluster.members[&node]).packet_max_bytes.store(1000, Ordering::Relaxed);
+    }
+    let node = &cluster.nodes[&LEADER];
+    change_membership(node, MembershipChange::Activate { nodes: [new].into() }).await.unwrap();
+    let moving = |node: &Node| {
+        let mut placement = node.status().placement.into_iter();
+        placement.find_map(|placed| Some((placed.shard, placed.target?.0)))
+    };
+    cluster.wait("a shard moves", |_| moving(node).is_some()).await;
+    let (id, mut staying) = moving(node).unwrap();
+    staying.retain(|voter| *voter != new);
+    for voter in &staying {
+        let pause = MembershipChange::Pause { node: *voter, is_paused: true };
+        change_membership(node, pause).await.unwrap();
+    }
+
+    // A transfer may have begun before the pauses. Each further round would take two terms and one second.
+    let node = &cluster.nodes[&staying[0]];
+    let term = shard(node, id).term;
+    let alternates = cluster.wait("leaders alternate", |_| shard(node, id).term >= term + 4);
+    tokio::time::timeout(Duration::from_secs(5), alternates).await.expect_err("leaders alternate");
+    assert!(moving(node).is_some(), "the move has ended");
 }
