@@ -2,9 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
+use oncekey_types::NodeId;
 use tokio::{
     task::JoinSet,
-    time::{sleep, sleep_until},
+    time::{Instant, sleep, sleep_until},
 };
 
 use crate::{
@@ -86,7 +87,13 @@ async fn repair(group: &Group) -> Result<(), BoxError> {
     });
     let sources = paths.into_iter().map(|(node, _)| node).collect();
     let Group { pool, blocking, store, log, applier, .. } = group;
-    let fetch = |node| transfer::fetch(pool, blocking, node, store, log.purged());
+    let fetch = |node| async move {
+        tokio::select! {
+            biased;
+            fetched = transfer::fetch(pool, blocking, node, store, log.purged()) => fetched,
+            () = source_lost(group, node) => Err(format!("node {node} no longer answers").into()),
+        }
+    };
     let snapshot = transfer::from_any(sources, fetch).await?;
     let is_damaged_too = "the new state is damaged as well; check the disk";
     applier.run(|applier| applier.install_for_repair(snapshot)).await?.ok_or(is_damaged_too)?;
@@ -96,5 +103,24 @@ async fn repair(group: &Group) -> Result<(), BoxError> {
         if !has_more.ok_or(is_damaged_too)? {
             return Ok(());
         }
+    }
+}
+
+/// Completes once a transfer that begins now should turn from its `source` to another member.
+///
+/// Without the source, the shard may serve nobody until this replica is repaired. Starting again costs about as long as
+/// the transfer had run, so the source gets that long to come back, but at least [`Group::outage_after`]. If no member
+/// answers, the fault is probably this node's, and the transfer can continue afterwards.
+async fn source_lost(group: &Group, source: NodeId) {
+    let began = Instant::now();
+    let is_alive = |node| node != group.me && group.liveness.is_alive(node);
+    loop {
+        let can_switch = !is_alive(source) && group.members().all.into_iter().any(is_alive);
+        let silence = group.liveness.silent_for(source);
+        let transfer_time = began.elapsed().saturating_sub(silence);
+        if can_switch && silence > transfer_time.max(group.outage_after()) {
+            return;
+        }
+        sleep(transfer::RETRY_PAUSE).await;
     }
 }

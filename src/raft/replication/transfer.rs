@@ -3,8 +3,8 @@
 //! The node that needs the state pulls it in pieces from a view that the other node [holds
 //! open](crate::replication::outgoing), as many at a time as the [`Window`] allows. So both need little memory,
 //! whatever the size of the state. A transfer continues after a broken connection, and fails only when nothing arrives
-//! for [`SILENCE_MAX`]. The state arrives complete and consistent, is staged beside the current one, and replaces it in
-//! one step.
+//! for [`SILENCE_MAX`]; a repair may cancel it sooner. The state arrives complete and consistent, is staged beside the
+//! current one, and replaces it in one step.
 
 use std::time::Duration;
 

@@ -338,3 +338,33 @@ async fn a_dispute_ends_for_a_voter_that_still_waits_for_a_snapshot() {
     let purged = shard(&cluster.nodes[&RIGHT], ShardId::FIRST).purged;
     assert!(shard(late, ShardId::FIRST).applied < purged, "the snapshot has arrived");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repair_turns_to_another_node_when_its_source_is_lost() {
+    let mut cluster = start(1000).await;
+    cluster.stop(WRONG).await;
+    let links = Arc::new(Links::of(&cluster, WRONG));
+    let mut config = cluster.config(WRONG);
+    config.environment.network = Arc::<Links>::clone(&links);
+    cluster.start_with(config).await;
+    led_by(&cluster, THIRD).await;
+    converge(&cluster).await;
+    let follows = |node: &Node| shard(node, ShardId::FIRST).leader == Some(THIRD);
+    cluster.wait("all follow the leader", follows).await;
+    cluster.wait("all reach the leader", |node| node.status().members[&THIRD].is_alive).await;
+
+    // The repair asks the leader first, and the first piece of the snapshot blocks that connection.
+    let limits = [RIGHT, THIRD].map(|node| &links.to(&cluster.members[&node]).packet_max_bytes);
+    limits.iter().for_each(|limit| limit.store(1000, Ordering::Relaxed));
+    corrupt(&cluster, Corruption::Silent).await;
+    cluster.nodes[&WRONG].check(1).await;
+    let was_stuck = &links.to(&cluster.members[&THIRD]).was_stuck;
+    cluster.wait("the transfer has begun", |_| was_stuck.load(Ordering::Relaxed)).await;
+    cluster.stop(THIRD).await;
+    limits.iter().for_each(|limit| limit.store(usize::MAX, Ordering::Relaxed));
+
+    // The transfer itself would wait 30 seconds for the source to come back.
+    let repair = tokio::time::timeout(Duration::from_secs(20), expect_repair(&cluster));
+    repair.await.expect("the repair waits for the lost node");
+    assert_eq!(issued(&submit(&cluster.nodes[&WRONG], fetch_command(0)).await), 1);
+}

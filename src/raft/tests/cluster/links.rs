@@ -5,7 +5,7 @@ use std::{
     net::SocketAddr,
     sync::{
         Arc,
-        atomic::{AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
 };
 
@@ -24,6 +24,8 @@ pub(crate) struct Link {
     pub(crate) inbound: watch::Sender<bool>,
     /// A connection is stuck for ever once more than this is sent at once, as with a wrong MTU.
     pub(crate) packet_max_bytes: Arc<AtomicUsize>,
+    /// Whether that has happened to a connection.
+    pub(crate) was_stuck: Arc<AtomicBool>,
 }
 
 /// The links of one node to the addresses of the others.
@@ -35,6 +37,7 @@ impl Links {
             outbound: watch::Sender::new(true),
             inbound: watch::Sender::new(true),
             packet_max_bytes: Arc::new(usize::MAX.into()),
+            was_stuck: Arc::default(),
         };
         let others = cluster.members.iter().filter(|(other, _)| **other != node);
         Self(others.map(|(_, at)| (at.peer.clone(), link())).collect())
@@ -62,7 +65,12 @@ impl Network for Links {
             let near = Tcp.connect(&between.local_addr()?.to_string()).await?;
             let (near_read, near_write) = between.accept().await?.0.into_split();
             let max_bytes = Arc::clone(&link.packet_max_bytes);
-            let fits = move |length| length <= max_bytes.load(Ordering::Relaxed);
+            let was_stuck = Arc::clone(&link.was_stuck);
+            let fits = move |length| {
+                let fits = length <= max_bytes.load(Ordering::Relaxed);
+                was_stuck.fetch_or(!fits, Ordering::Relaxed);
+                fits
+            };
             tokio::spawn(forward(near_read, far_write, link.outbound.subscribe(), fits.clone()));
             tokio::spawn(forward(far_read, near_write, link.inbound.subscribe(), fits));
             Ok(near)

@@ -252,7 +252,8 @@ fn fetch_command(request: u32) -> Command {
 }
 
 async fn submit(node: &Node, command: Command) -> Outcome {
-    try_submit(node, command).await.unwrap()
+    let result = try_submit(node, command).await;
+    result.unwrap_or_else(|error| panic!("{error}; last seen: {:#?}", node.status()))
 }
 
 async fn try_submit(node: &Node, command: Command) -> Result<Outcome, SubmitError> {
