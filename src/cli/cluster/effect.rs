@@ -36,7 +36,10 @@ impl Effect<'_> {
     pub(super) fn missing(self, cluster: &Cluster) -> Vec<String> {
         if cluster.placement.is_empty() {
             let why = "the nodes have not all connected to each other, or elect no leader; see their logs";
-            return vec![cluster.not_a_member.clone().unwrap_or_else(|| why.to_owned())];
+            // While `cluster init` runs, the node's own reason would advise running it.
+            let own_reason =
+                cluster.not_a_member.as_deref().filter(|_| !matches!(self, Self::Formed));
+            return vec![own_reason.unwrap_or(why).to_owned()];
         }
         let shards = cluster.placement.iter();
         match self {
@@ -223,7 +226,8 @@ fn still_led(cluster: &Cluster, node: NodeId) -> Vec<String> {
             return why_not_serving(cluster, placed);
         }
         let others = placed.replicas.iter().filter(|other| **other != node);
-        let why: Option<Vec<_>> = others.map(|other| cannot_lead(cluster, *other)).collect();
+        let why: Option<Vec<_>> =
+            others.map(|other| cannot_lead(cluster, placed, *other)).collect();
         let why = match why {
             Some(why) if why.is_empty() => ": it has the only replica".to_owned(),
             Some(why) => format!(": {}", why.join(", ")),
@@ -271,7 +275,7 @@ fn misplaced(cluster: &Cluster, placed: &Placement) -> Option<String> {
         return why_not_serving(cluster, placed);
     };
     let wanted = placed.replicas.iter().filter(|node| is_first(node));
-    let why: Option<Vec<_>> = wanted.map(|node| cannot_lead(cluster, *node)).collect();
+    let why: Option<Vec<_>> = wanted.map(|node| cannot_lead(cluster, placed, *node)).collect();
     let why = match why {
         None => "the next leader must have been up for ten seconds".to_owned(),
         Some(why) if why.is_empty() => {
@@ -282,11 +286,13 @@ fn misplaced(cluster: &Cluster, placed: &Placement) -> Option<String> {
     Some(format!("node {leader} still leads shard {shard}: {why}"))
 }
 
-fn cannot_lead(cluster: &Cluster, node: NodeId) -> Option<String> {
+fn cannot_lead(cluster: &Cluster, placed: &Placement, node: NodeId) -> Option<String> {
+    let is_leaving = placed.target.as_ref().is_some_and(|voters| !voters.contains(&node));
     let why = match member(cluster, node)? {
         MemberStatus { alive: false, .. } => "does not answer",
         MemberStatus { paused: true, .. } => "is paused",
         MemberStatus { state: MemberState::Draining, .. } => "is being drained",
+        MemberStatus { .. } if is_leaving => "is being removed as a voter",
         MemberStatus { .. } => return None,
     };
     Some(format!("node {node} {why}"))

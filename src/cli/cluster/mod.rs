@@ -153,8 +153,8 @@ enum Operation {
     },
     /// Transfer leadership away from a node until `resume`, for example during maintenance.
     ///
-    /// The node keeps its replicas. If no other node can lead one of its shards, it remains the leader of that shard,
-    /// and the command times out.
+    /// The node keeps its replicas. If every other voter of a shard is unable to lead or is being removed, the node
+    /// remains its leader, and the command times out.
     Pause {
         /// Id of the node to pause.
         node: NodeId,

@@ -1,6 +1,6 @@
 //! A node on standby leads a group only if no other node can. A node is on standby while its clock is wrong, while it
-//! has a local alarm or is behind in any group, and while an operator has paused it. A voter that is being removed does
-//! not count as able to lead.
+//! has a local alarm or is behind in any group, and while an operator has paused it. A voter that is being removed
+//! from a shard does not count as able to lead that shard.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
