@@ -1,13 +1,17 @@
 //! Decides whether this node should get clients, and says why not. Probes and the log both show the reasons.
 
+use std::time::Duration;
+
 use oncekey_api::{Code, Problem, cluster::Serving};
-use oncekey_raft::{GroupAlarm, MemberState, MemberStatus, NodeStatus, ShardStatus};
-use oncekey_types::NodeId;
+use oncekey_raft::{GroupAlarm, MemberState, MemberStatus, NodeHealth, NodeStatus, ShardStatus};
+use oncekey_types::{NodeId, ShardId};
 
 use super::App;
 
 /// The node is not ready if a replica has more than this many committed entries left to apply.
 const READY_LAG_MAX: u64 = 1000;
+/// A leader's alarm in an older report may have cleared. Nodes fetch each other's reports every second.
+const ALARM_AGE_MAX: Duration = Duration::from_secs(3);
 
 /// Fails if a load balancer should send clients elsewhere. Unauthenticated clients can read the problem, so it has no
 /// details.
@@ -46,7 +50,9 @@ pub(crate) fn why_not_ready(app: &App) -> Vec<String> {
         reasons.push("the node is shutting down".to_owned());
     }
     reasons.extend(app.authenticator.missing_keys().map(|failure| failure.to_string()));
-    reasons.extend(cluster_problems(&app.node.status()));
+    let status = app.node.status();
+    reasons.extend(cluster_problems(&status));
+    reasons.extend(unhealthy_leaders(app, &status));
     reasons.extend(app.check_restored().err().map(|problem| problem.detail));
     reasons
 }
@@ -91,6 +97,28 @@ fn cluster_problems(status: &NodeStatus) -> Vec<String> {
     own.chain(hosted).chain(others).collect()
 }
 
+/// One sentence for each shard whose leader has stepped down because of an alarm, and has no successor yet.
+///
+/// A leader needs seconds to notice a hanging disk, and reports a quorum until then. The usual wait for a lost leader
+/// would come on top of that, while clients get no keys.
+fn unhealthy_leaders(app: &App, status: &NodeStatus) -> Vec<String> {
+    let others = app.node.others();
+    let needed = status.placement.iter().filter(|placed| placed.has_users());
+    let reasons = needed.filter_map(|placed| {
+        let shard = placed.shard;
+        let leader = placed.leader?;
+        has_local_alarm(others.get(&leader)?, shard)
+            .then(|| format!("shard {shard} has no leader, because node {leader} is unhealthy"))
+    });
+    reasons.collect()
+}
+
+fn has_local_alarm(node: &NodeHealth, shard: ShardId) -> bool {
+    let recent = node.report.iter().filter(|(_, age)| *age <= ALARM_AGE_MAX);
+    let mut alarms = recent.flat_map(|(report, _)| &report.group_alarms);
+    alarms.any(|reported| reported.alarm.is_local() && reported.shards.contains(&shard))
+}
+
 fn why_shard_not_ready(shard: &ShardStatus, status: &NodeStatus) -> Option<String> {
     // Only members are pinged.
     let is_unreachable =
@@ -110,5 +138,26 @@ fn why_shard_not_ready(shard: &ShardStatus, status: &NodeStatus) -> Option<Strin
         Some(format!("is {lag} entries behind"))
     } else {
         None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use oncekey_raft::{GroupAlarmReport, NodeReport};
+
+    use super::*;
+
+    #[test]
+    fn only_a_recent_local_alarm_about_its_shard_makes_a_leader_unhealthy() {
+        let is_unhealthy = |alarm, shard, age_s| {
+            let alarm = GroupAlarmReport { alarm, shards: vec![ShardId(shard)], membership: false };
+            let report = NodeReport { group_alarms: vec![alarm], ..NodeReport::default() };
+            let report = Some((report, Duration::from_secs(age_s)));
+            has_local_alarm(&NodeHealth { alive: true, report }, ShardId(0))
+        };
+        assert!(is_unhealthy(GroupAlarm::LogStalled, 0, 1));
+        assert!(!is_unhealthy(GroupAlarm::LogStalled, 0, 10));
+        assert!(!is_unhealthy(GroupAlarm::StateStalled, 1, 1));
+        assert!(!is_unhealthy(GroupAlarm::NoLeader, 0, 1), "it has won the election since");
     }
 }
