@@ -41,7 +41,7 @@ pub(crate) async fn healthz(State(app): State<Arc<App>>) -> Result<Json<Serving>
 
 /// `GET /readyz`: the node is a member with keys for tokens and without a local alarm, every shard has a
 /// leader, and every replica here is in contact with a quorum and caught up. The node stays ready during a leader
-/// election, because clients would have to wait at the other nodes, too.
+/// election, because clients would have to wait at the other nodes, too, unless the old leader has a local alarm.
 pub(crate) async fn readyz(State(app): State<Arc<App>>) -> Result<Json<Health>, Rejection> {
     let reasons = why_not_ready(&app);
     if reasons.is_empty() {
