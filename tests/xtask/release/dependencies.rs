@@ -33,20 +33,27 @@ const PARTS: [(&str, &str); 3] = [
 ];
 /// How the names of files with a notice begin.
 const NOTICES: [&str; 4] = ["LICENSE", "LICENCE", "COPY", "NOTICE"];
+const SOURCES: &str = "The source of each crate is on crates.io, under its name and version.";
+const NO_NOTICE: &str =
+    "These crates are published without a license file. The lists above name their licenses.";
 
 pub(super) fn describe(commit: &str) -> Result<String> {
     let sources = empty_folder("target/drafts/vendor")?;
     command("cargo vendor --quiet --locked --versioned-dirs --sync src/bindings/Cargo.toml")
         .arg(&sources)
         .read()?;
-    let mut text = format!("# Dependencies of Oncekey {VERSION}, commit {commit}\n");
+    let mut text = format!("# Dependencies of Oncekey {VERSION}, commit {commit}\n\n{SOURCES}\n");
     let mut crates_by_notice = BTreeMap::<String, BTreeSet<String>>::new();
     for (part, selection) in PARTS {
         writeln!(text, "\n## {part}\n")?;
         for (name, license) in licenses(selection)? {
             writeln!(text, "{name:<48} {license}")?;
-            let notices = notices_in(&sources.join(&name));
-            for notice in notices.with_context(|| format!("cannot read the source of {name}"))? {
+            let mut notices = notices_in(&sources.join(&name))
+                .with_context(|| format!("cannot read the source of {name}"))?;
+            if notices.is_empty() {
+                notices.push(NO_NOTICE.to_owned());
+            }
+            for notice in notices {
                 crates_by_notice.entry(notice).or_default().insert(name.clone());
             }
         }
