@@ -10,7 +10,7 @@ cd "$(dirname "$0")/.."
 users=$1 program=$(realpath "${ONCEKEY:-target/release/oncekey}")
 dir=$(mktemp -d "${TMPDIR:-/var/tmp}/oncekey-sizing.XXXXXX")
 nodes=()
-trap 'kill "${nodes[@]}" 2> /dev/null; wait; rm -rf "$dir"' EXIT
+trap 'kill "${nodes[@]}" 2> /dev/null || true; wait; rm -rf "$dir"' EXIT
 node() {
   "$program" serve --set "node.id=$1" --set "node.data_dir=$dir/$1" --set "listen.public=127.0.0.1:1384$1" \
     --set "listen.admin=127.0.0.1:1385$1" --set "listen.peer=127.0.0.1:1386$1" --set auth.mode=open \
