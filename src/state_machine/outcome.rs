@@ -486,4 +486,6 @@ pub struct PeekedBundles {
     /// Version of the device list; none when the user has no account key.
     pub device_list_seq: Option<Seq>,
     pub devices: Vec<DeviceView>,
+    /// The server compares it with the key of an anonymous fetch, and sends it to no caller.
+    pub access_key: Option<AccessKeyHash>,
 }

@@ -329,7 +329,8 @@ fn peek(
             devices.push(view(state, user, entry)?);
         }
     }
-    Ok(Some(PeekedBundles { device_list_seq: account.list, devices }))
+    let access_key = account.access_key_hash();
+    Ok(Some(PeekedBundles { device_list_seq: account.list, devices, access_key }))
 }
 
 fn view(

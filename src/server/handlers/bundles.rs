@@ -161,8 +161,8 @@ fn from_commit(app: &App, user: UserId, committed: Committed) -> (Route, Result<
     (app.route(shard, Some(leader), Some(index)), outcome)
 }
 
-/// Makes bundles without one-time prekeys from any replica. If the caller requires a one-time prekey, or no replica
-/// knows the user, it fails with the `error` of the commit.
+/// Makes bundles without one-time prekeys from any replica. If the caller requires a one-time prekey, or the replica
+/// does not know the user or the caller's access key, it fails with the `error` of the commit.
 async fn from_replica(
     app: &App,
     fetch: command::Fetch,
@@ -172,7 +172,7 @@ async fn from_replica(
     if fetch.require_one_time_prekey {
         return (no_leader, Err(unanswered(error)));
     }
-    let command::Fetch { user, devices, kinds, .. } = fetch;
+    let command::Fetch { user, devices, kinds, caller, .. } = fetch;
     let query = Query::Peek { user: user.clone(), devices };
     let read = match app.node.query_any_replica(&query, app.nearby_deadline()).await {
         Ok(Some(read)) => read,
@@ -182,6 +182,10 @@ async fn from_replica(
     let now = app.now().to_seconds();
     let as_of = read.as_of.unwrap_or_default();
     let mut peeked = if let QueryResult::Peek(peeked) = read.answer { peeked } else { None };
+    if let Caller::Anonymous(presented) = caller {
+        // Admission has checked the key before the body arrived, and perhaps against another replica.
+        peeked = peeked.filter(|peeked| peeked.access_key == Some(presented));
+    }
     if let Some(peeked) = &mut peeked {
         peeked.devices.retain(|device| !app.policy.has_expired(device.last_active, now));
     }

@@ -5,11 +5,15 @@ use std::time::Duration;
 use oncekey_server::config::UnitRate;
 use oncekey_types::AccessKey;
 use serde_json::json;
-use tokio::time::Instant;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+    time::Instant,
+};
 
 use crate::{
     outage::three_nodes,
-    support::{Device, Fixture, Request, World, case, registration, until},
+    support::{Device, Fixture, Request, World, case, http, registration, until},
 };
 
 const HEADER: &str = "Oncekey-Access-Key";
@@ -192,4 +196,32 @@ async fn without_a_quorum_a_replica_serves_the_key_that_it_has_and_judges_no_oth
     for request in [read("bob", 2), fetch("bob", 2, "a"), read("nobody", 1)] {
         assert_eq!(nodes[0].send(request).await.problem_code(), "no_quorum");
     }
+}
+
+#[tokio::test]
+async fn without_a_quorum_a_key_that_was_rotated_after_admission_gets_no_bundle() {
+    const CONTINUE: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
+    let (mut nodes, _held) = three_nodes(|_| {}).await;
+    let mut bob = Device::new("bob", 1);
+    for request in [bob.register(3), put(&bob, 1, 1), read("bob", 1)] {
+        until(async || nodes[0].send(request.clone()).await.status < 300).await;
+    }
+    // The node asks for the body once it has admitted the request.
+    let fetch = fetch("bob", 1, "a").header("Expect", "100-continue");
+    let mut stream = TcpStream::connect(nodes[0].public).await.unwrap();
+    stream.write_all(fetch.head().as_bytes()).await.unwrap();
+    let mut interim = [0; CONTINUE.len()];
+    stream.read_exact(&mut interim).await.unwrap();
+    assert_eq!(interim, CONTINUE);
+
+    for request in [put(&bob, 2, 2), read("bob", 2)] {
+        until(async || nodes[0].send(request.clone()).await.status < 300).await;
+    }
+    while nodes.len() > 1 {
+        nodes.pop().unwrap().ended().await.unwrap();
+    }
+    stream.write_all(&fetch.body).await.unwrap();
+    let reply = http::read_reply(&mut stream).await.unwrap();
+    assert_eq!(reply.status, 503, "{reply:?}");
+    assert_eq!(reply.problem_code(), "no_quorum");
 }

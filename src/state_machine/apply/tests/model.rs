@@ -435,7 +435,8 @@ impl Model {
                 let found = found.collect::<Option<Vec<_>>>()?;
                 let devices = found.iter().map(|device| device.view()).collect();
                 let device_list_seq = user.lists.last().map(|list| list.seq);
-                Some(PeekedBundles { device_list_seq, devices })
+                let access_key = user.access_key.map(|key| key.hash);
+                Some(PeekedBundles { device_list_seq, devices, access_key })
             })),
         }
     }
