@@ -49,6 +49,7 @@ impl ImportPlan {
             let detail = format!("the name of the user is invalid: {NOT_NFC}");
             return Err(Problem::with(Code::InvalidBody, detail, at("/user")));
         }
+        check_pool_count(given.pools.len())?;
         let mut parts = Vec::new();
         let mut kinds = BTreeSet::new();
         for (position, pool) in given.pools.iter().enumerate() {
@@ -165,6 +166,16 @@ impl ImportPlan {
     fn part(&self, position: usize) -> Option<&Part> {
         self.parts.get(position.checked_sub(1)?)
     }
+}
+
+/// The state machine has the same limit, but the dry run of a much longer plan would not fit into a message to the leader.
+fn check_pool_count(count: usize) -> Result<(), Problem> {
+    let limit = limits::PREKEY_KINDS_MAX;
+    if count > limit {
+        let detail = format!("the device has {count} pools, but at most {limit} are allowed");
+        return Err(over_limit("/pools", limit, detail));
+    }
+    Ok(())
 }
 
 /// Duplicates are refused, because the state machine would mistake a part that equals the previous one for a retry,

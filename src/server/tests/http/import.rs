@@ -161,11 +161,13 @@ async fn a_refused_line_names_its_item_and_leaves_nothing_behind() {
     let last = "/pools/1/one_time_prekeys/201";
     let first = &line["pools"][1]["one_time_prekeys"][0];
     let repeated = json!([{"id": 1, "key": package}]);
+    let nine_pools = (1..=9).map(|suite| json!({"kind": format!("mls-{suite}")}));
     for (item, value, code) in [
         (format!("{last}/signature"), first["signature"].clone(), "invalid_signature"),
         (format!("{last}/id"), first["id"].clone(), "prekey_id_used"),
         ("/pools/2/one_time_prekeys/0/key".into(), first["key"].clone(), "invalid_key"),
         ("/pools/2/one_time_prekeys".into(), vec![first.clone(); 1001].into(), "limit_exceeded"),
+        ("/pools".into(), nine_pools.collect(), "limit_exceeded"),
         ("/pools/2/kind".into(), "x25519".into(), "invalid_body"),
         ("/signed_prekey/expires".into(), 1.into(), "invalid_validity"),
         ("/user".into(), "o\u{308}".into(), "invalid_body"),
