@@ -66,7 +66,7 @@ struct Erase {
     /// Erase without asking for confirmation.
     #[arg(long)]
     yes: bool,
-    /// Identifies this erasure, so that a retry never erases someone who has registered the name in the meantime.
+    /// Identifies this erasure, so that a retry does not erase someone who has registered the name in the meantime.
     /// Default: a random key.
     #[arg(long, value_name = "KEY")]
     idempotency_key: Option<IdempotencyKey>,
