@@ -5,8 +5,9 @@ set -euo pipefail
 cd "$(dirname "$0")"
 image=${ONCEKEY_IMAGE:-oncekey}
 rm -rf secrets
-# The user of the image creates the files, so that the nodes can read their keys.
-mkdir -m 0777 secrets
+# The user of the image creates the files, so that the nodes can read their keys. You own the folders, so that the
+# next run can remove the files without root.
+mkdir -m 0777 secrets secrets/issuer
 oncekey() {
   docker run --rm --network none --read-only --cap-drop ALL --volume "$PWD/secrets:/secrets" "$image" "$@"
 }
