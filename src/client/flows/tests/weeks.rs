@@ -257,9 +257,12 @@ impl Weeks {
         for id in receiver.current..current {
             receiver.replaced.entry(id).or_insert(now);
         }
-        let record = receiver.client.store.signed_prekey(SignedPreKeyId(current)).unwrap();
-        if record.held().is_some_and(|held| held.expires <= now.to_seconds()) {
-            receiver.replaced.entry(current).or_insert(now);
+        // The next signed prekey can expire, too, while its upload is pending.
+        for id in [current, current + 1] {
+            let record = receiver.client.store.signed_prekey(SignedPreKeyId(id)).unwrap();
+            if record.held().is_some_and(|held| held.expires <= now.to_seconds()) {
+                receiver.replaced.entry(id).or_insert(now);
+            }
         }
         receiver.current = current;
         for (id, replaced) in &receiver.replaced {
