@@ -3,7 +3,7 @@
 mod dependencies;
 
 use std::{
-    fs,
+    fs::{self, File},
     path::{Path, PathBuf},
 };
 
@@ -134,7 +134,7 @@ fn archive(dist: &Path, program: &Path, target: Target) -> Result<()> {
 
 fn image(dist: &Path, program: &Path) -> Result<()> {
     let tag = format!("oncekey:{VERSION}");
-    let file = format!("oncekey-{VERSION}-image.tar");
+    let file = dist.join(format!("oncekey-{VERSION}-image.tar"));
     command("bash deploy/image.sh")
         .arg(&tag)
         .env("ONCEKEY", program)
@@ -143,8 +143,9 @@ fn image(dist: &Path, program: &Path) -> Result<()> {
     command(&format!("docker run --rm --network none --no-healthcheck {tag} --version"))
         .run()
         .context("the program does not run in the image; BASE needs glibc")?;
-    command(&format!("docker save --output {file} {tag}")).current_dir(dist).run()?;
-    command("gzip").arg(dist.join(file)).run()
+    // With `--output`, only the owner could read the file.
+    command("docker save").arg(tag).stdout(File::create(&file)?).run()?;
+    command("gzip").arg(file).run()
 }
 
 /// Copies the files that `git archive` selects into a new folder. A plain copy would also take the keys that a test deployment has
