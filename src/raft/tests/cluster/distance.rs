@@ -49,7 +49,6 @@ impl Continents {
             cluster.start_with(config).await;
         }
         cluster.form(None).await;
-        cluster.wait("the cluster is formed", |node| node.status().cluster_id.is_some()).await;
         (cluster, continents)
     }
 

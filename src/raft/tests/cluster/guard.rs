@@ -59,6 +59,8 @@ async fn accept_each_other(first: u64, second: u64) -> bool {
     config.environment.peer_security = Arc::<Claims>::clone(&first);
     cluster.start_with(config).await;
     cluster.nodes[&NodeId(1)].bootstrap(&[], None).await.unwrap();
+    // Until then, it refuses every node.
+    cluster.nodes[&NodeId(1)].formed(Instant::now() + DEADLINE).await.unwrap();
     let mut config = cluster.config(NodeId(2));
     config.join = vec![cluster.members[&NodeId(1)].peer.clone()];
     config.environment.peer_security = Arc::<Claims>::clone(&second);

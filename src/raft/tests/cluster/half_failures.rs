@@ -196,11 +196,14 @@ async fn a_node_that_is_behind_in_one_shard_hands_over_the_others() {
     }
     let large = Register::sample(bob(), DeviceId(2), 1..=KEYS);
     submit(leader, Command::Register(large.into())).await;
+    let is_behind = |_: &Node| {
+        let alarms = linked.cluster.nodes[&slow].status().group_alarms;
+        alarms.iter().any(|report| report.alarm == GroupAlarm::Behind)
+    };
+    linked.cluster.wait("it knows that it is behind", is_behind).await;
     let is_led_by_another =
         |node: &Node| shard(node, other).leader.is_some_and(|leader| leader != slow);
     linked.cluster.wait("another node leads", is_led_by_another).await;
-    let alarms = linked.cluster.nodes[&slow].status().group_alarms;
-    assert!(alarms.iter().any(|report| report.alarm == GroupAlarm::Behind), "{alarms:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -263,9 +266,6 @@ async fn a_node_without_a_replica_knows_that_the_quorum_waits_for_a_snapshot() {
         cluster.start_node(node).await;
     }
     cluster.form(Some(3)).await;
-    for node in cluster.nodes.values() {
-        node.formed(Instant::now() + DEADLINE).await.unwrap();
-    }
     let placement = |node: &Node| node.status().placement.remove(0);
     let replica = |cluster: &Cluster, node| shard(&cluster.nodes[&node], ShardId::FIRST);
     let voters = placement(&cluster.nodes[&NodeId(1)]).replicas;

@@ -18,9 +18,6 @@ async fn start(log_entries_max: u64) -> Cluster {
         cluster.start_node(node).await;
     }
     cluster.form(None).await;
-    for node in cluster.nodes.values() {
-        node.formed(Instant::now() + DEADLINE).await.unwrap();
-    }
     submit(&cluster.nodes[&WRONG], register()).await;
     led_by(&cluster, WRONG).await;
     converge(&cluster).await;
@@ -75,9 +72,6 @@ pub(super) async fn with_moved_replica() -> (Cluster, NodeId, NodeId) {
         cluster.start_with(config).await;
     }
     cluster.form(Some(3)).await;
-    for node in cluster.nodes.values() {
-        node.formed(Instant::now() + DEADLINE).await.unwrap();
-    }
     submit(&cluster.nodes[&NodeId(1)], register()).await;
     let voters = |node: &Node| node.status().placement[0].replicas.clone();
     let [former, voter, _] = voters(&cluster.nodes[&NodeId(1)])[..] else { panic!("not three") };

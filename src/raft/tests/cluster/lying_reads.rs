@@ -247,6 +247,12 @@ async fn two_replicas_may_differ_only_in_prekeys_that_were_fetched() {
     let before = scene.status_at(scene.leader).await;
     submit(&scene.cluster.nodes[&scene.leader], fetch_command(1)).await;
     let after = scene.status_at(scene.followers[0]).await;
+    // The other replicas may have answered for the follower.
+    let follower = &scene.cluster.nodes[&scene.followers[0]];
+    let expected = QueryResult::Status(Some(after.clone()));
+    let has_fetch =
+        |_: &Node| read_replica(follower, &query()).is_some_and(|read| read.answer == expected);
+    scene.cluster.wait("the follower has applied the fetch", has_fetch).await;
     scene.cluster.stop(scene.followers[1]).await;
     let claim = |status| {
         let answer = QueryResult::Status(Some(status));

@@ -106,6 +106,9 @@ impl Cluster {
         let others = self.members.iter().filter(|(id, _)| *id != first);
         let others: Vec<_> = others.map(|(_, member)| member.peer.clone()).collect();
         node.bootstrap(&others, replicas).await.unwrap();
+        for node in self.nodes.values() {
+            node.formed(Instant::now() + DEADLINE).await.unwrap();
+        }
     }
 
     /// Splits the cluster into so many `shards`, and waits until that is done.

@@ -63,14 +63,14 @@ async fn a_node_without_a_replica_is_notified_when_records_change() {
         Query::Summary { user: bob(), device: DeviceId(1), now: oncekey_types::UnixSeconds(0) };
     let replicas = holders(&cluster.nodes[&NodeId(2)].status()).remove(0);
     let holds = |node: &&Node| replicas.contains(&node.status().node.0);
-    // The write has waited only for a quorum, but any replica may answer.
-    let knows_its_age = |node: &Node| {
-        !holds(&node) || read_replica(node, &query).is_some_and(|read| read.as_of.is_some())
-    };
-    cluster.wait("every replica has caught up", knows_its_age).await;
     let without = cluster.nodes.values().find(|node| !holds(node)).unwrap();
-    let read = without.query_any_replica(&query, deadline()).await.unwrap().unwrap();
-    assert!(read.as_of.is_some(), "another node's replica knows its age: {read:?}");
+    // The write has waited only for a quorum, so the nearest replica may not have heard from the leader yet.
+    let knows_its_age = |_: &Node| {
+        let read = without.query_any_replica(&query, deadline());
+        let read = block_in_place(|| Handle::current().block_on(read)).unwrap();
+        read.is_some_and(|read| read.as_of.is_some())
+    };
+    cluster.wait("another node's replica knows its age", knows_its_age).await;
 
     let known = without.query(&query, deadline()).await.unwrap().answer;
     // No change is missed, neither before the call nor during it.

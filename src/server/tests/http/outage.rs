@@ -5,6 +5,7 @@ use std::{net::SocketAddr, time::Duration};
 use futures_util::future::join_all;
 use oncekey_raft::Member;
 use oncekey_server::Config;
+use oncekey_state_machine::query::{Query, QueryResult};
 use oncekey_types::NodeId;
 use serde_json::{Value, json};
 use tokio::net::TcpSocket;
@@ -45,6 +46,14 @@ async fn without_a_quorum_a_node_answers_from_its_replica_and_pops_nothing() {
     let mut bob = Device::new("bob", 1);
     let register = bob.register(3);
     until(async || nodes[0].send(register.clone()).await.status == 200).await;
+    // If the node has only forwarded the registration, its own replica may lag.
+    let query = Query::status(bob.user.clone(), bob.device);
+    until(async || {
+        let read = nodes[0].raft.query_local(&query).await.unwrap();
+        let dated_read = read.filter(|read| read.as_of.is_some());
+        dated_read.is_some_and(|read| matches!(read.answer, QueryResult::Status(Some(_))))
+    })
+    .await;
     let rotate = bob.rotate();
     while nodes.len() > 1 {
         nodes.pop().unwrap().ended().await.unwrap();
@@ -54,7 +63,6 @@ async fn without_a_quorum_a_node_answers_from_its_replica_and_pops_nothing() {
     let fetch = |body: &Value| Request::fetch(bob.bundles_path(), "key", body);
     let local = eventually(async || {
         let reply = node.send(fetch(&json!({}))).await;
-        // The replica may have to apply what was committed before.
         if reply.status == 200 { Ok(reply) } else { Err(format!("{reply:?}")) }
     })
     .await;
