@@ -125,11 +125,7 @@ impl Week {
         let http = http::HttpConfig::new(endpoints, USERS[user].parse()?)?.with_tokens(token);
         let nodes = HttpTransport::with_dial(http, self.wiretap.clone());
         let hours = Arc::clone(&self.hours);
-        let clock = Box::new(move || {
-            let ahead = Duration::from_secs(hours.load(Ordering::Relaxed) * 3600);
-            TimestampMs(0)
-                .plus(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default() + ahead)
-        });
+        let clock = Box::new(move || hours_from_now(hours.load(Ordering::Relaxed)));
         let address: Address = format!("{}/{device}", USERS[user]).parse()?;
         let (folder, unlock) =
             (self.dir.path().join(address.to_string()), StoreSecret::Key(StoreKey::generate()));
@@ -138,13 +134,33 @@ impl Week {
         Ok(())
     }
 
-    /// Moves all clocks, and lets every device sync and carry its envelopes until nothing is left to do.
-    async fn pass(&mut self, hours: u64) -> Result<()> {
+    /// Moves all clocks, and waits until every node uses the new time.
+    ///
+    /// A node checks signatures against the median of the clocks in the nodes' last reports. So it keeps the old time
+    /// until new reports arrive, even if another node already accepts a device's requests.
+    async fn move_clocks(&self, hours: u64) -> Result<()> {
         let hours = self.hours.fetch_add(hours, Ordering::Relaxed) + hours;
+        let new_time = hours_from_now(hours);
         fs::File::create(self.dir.path().join("next"))?.set_len(hours)?;
         fs::rename(self.dir.path().join("next"), self.dir.path().join("ahead"))?;
+        for node in self.cluster.nodes() {
+            wait::until(LIMIT, &format!("node {node} to use the new time"), async || {
+                let states = self.cluster.status(node).await?.nodes;
+                let outdated = states.iter().find(|state| {
+                    state.report.as_ref().is_none_or(|report| report.clock_ms < new_time.0)
+                });
+                Ok(Seen::when(outdated.is_none(), || format!("{outdated:?}")))
+            })
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// Moves all clocks, and lets every device sync and carry its envelopes until nothing is left to do.
+    async fn pass(&mut self, hours: u64) -> Result<()> {
+        self.move_clocks(hours).await?;
         for device in &self.devices {
-            // The nodes take a moment to agree on the new time.
+            // A leader that took its own clock for wrong may still be transferring its leadership.
             let synced = async || Ok(Seen::from(device.sync().await.context("it fails")));
             wait::until(LIMIT, "a sync", synced).await?;
         }
@@ -279,6 +295,11 @@ async fn no_request_and_no_disk_names_both_users_of_a_conversation_that_began_by
         ensure!(!USERS.iter().any(|user| has(envelope, user)), "an envelope has a name");
     }
     week.cluster.finish().await
+}
+
+fn hours_from_now(hours: u64) -> TimestampMs {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    TimestampMs(0).plus(now + Duration::from_secs(hours * 3600))
 }
 
 fn all_pairs() -> impl Iterator<Item = [&'static str; 2]> {
