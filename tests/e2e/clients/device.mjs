@@ -106,7 +106,12 @@ await step("a registration that any version has saved is finished by this one", 
     writeFileSync(file(VERSION), JSON.stringify([...bob.storage]));
   }
   for (const version of readdirSync(FIXTURES).filter((name) => /^\d/.test(name))) {
-    const bob = Object.assign(await device(version), { storage: new Map(JSON.parse(readFileSync(file(version)))) });
+    // An expired registration would be replaced instead of finished. libsignal's signature does not cover the dates.
+    const now = Math.floor(Date.now() / 1000);
+    const saved = readFileSync(file(version), "utf8")
+      .replace(/(?<="created\\+":)\d+/, now)
+      .replace(/(?<="expires\\+":)\d+/, now + 84 * 24 * 3600);
+    const bob = Object.assign(await device(version), { storage: new Map(JSON.parse(saved)) });
     await bob.open().register();
     await bob.open().rotate();
     const [{ signedPreKey }] = await bob.open().fetchBundles(bob.address.name());
