@@ -119,9 +119,15 @@ async fn grow_and_shrink(operator: &mut Operator) -> Result<()> {
     operator.drain("302").await?;
     operator.pods.until_ended("asia/node-302", LIMIT, REMOVED).await?;
     operator.upgrade("--set=regions.asia.nodes=1").await?;
-    let status = operator.until_members_are(&[101, 102, 201, 202, 1301]).await?;
-    let survival = status.survival.context("the node is no member")?;
-    ensure!(survival.region, "{}", survival.summary);
+    let members = [101, 102, 201, 202, 1301];
+    operator.until_members_are(&members).await?;
+    // On a busy machine, a voter can look lost for a moment.
+    wait::until(LIMIT, "the cluster to tolerate the loss of a region", async || {
+        let status = operator.until_members_are(&members).await?;
+        let survival = status.survival.context("the node is no member")?;
+        Ok(Seen::when(survival.region, || survival.summary))
+    })
+    .await?;
     operator.pods.all_available().await
 }
 

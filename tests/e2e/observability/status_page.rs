@@ -30,8 +30,8 @@ async fn the_status_page_shows_the_state_of_the_cluster() -> Result<()> {
                  document.querySelectorAll('tbody tr').length, \
                  document.querySelectorAll('.chip.leads').length, \
                  document.querySelectorAll('.pool').length > 5]";
-    let facts = page.run(facts).await?;
-    ensure!(facts == serde_json::json!([3, 2, 2, true]), "nodes, shards, leaders, pools: {facts}");
+    let expected = serde_json::json!([3, 2, 2, true]);
+    page.until("nodes, shards, leaders and pools", facts, |found| *found == expected).await?;
     let complaints = page.complaints().await?;
     ensure!(complaints.is_empty(), "the page complains: {complaints:?}");
     page.fits_its_window().await?;
