@@ -137,7 +137,7 @@ impl Week {
     /// Moves all clocks, and waits until every node uses the new time.
     ///
     /// A node checks signatures against the median of the clocks in the nodes' last reports. So it keeps the old time
-    /// until new reports arrive, even if another node already accepts a device's requests.
+    /// until new reports arrive.
     async fn move_clocks(&self, hours: u64) -> Result<()> {
         let hours = self.hours.fetch_add(hours, Ordering::Relaxed) + hours;
         let new_time = hours_from_now(hours);
@@ -160,8 +160,11 @@ impl Week {
     async fn pass(&mut self, hours: u64) -> Result<()> {
         self.move_clocks(hours).await?;
         for device in &self.devices {
-            // A leader that took its own clock for wrong may still be transferring its leadership.
-            let synced = async || Ok(Seen::from(device.sync().await.context("it fails")));
+            // A leader that has detected clock skew may still be transferring its leadership.
+            let synced = async || match device.sync().await {
+                Err(error) if error.is_retryable() => Ok(Seen::not_yet(error.to_string())),
+                result => Ok(Seen::Done(result?)),
+            };
             wait::until(LIMIT, "a sync", synced).await?;
         }
         let mut carried = usize::MAX;
