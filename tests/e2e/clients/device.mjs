@@ -90,6 +90,14 @@ await step("a crash at any point loses nothing, and a write is repeated unchange
   }
 });
 
+// An expired registration would be replaced instead of finished. libsignal's signature does not cover the dates.
+function withCurrentDates(saved) {
+  const dates = /(?<="(?:created|expires)\\+":)\d+/g;
+  const [created] = saved.match(dates) ?? assert.fail("the saved registration has no dates");
+  const age = Math.floor(Date.now() / 1000) - Number(created);
+  return saved.replace(dates, (date) => Number(date) + age);
+}
+
 await step("a registration that any version has saved is finished by this one", async () => {
   const { FIXTURES, VERSION, KEEP_FIXTURES } = process.env;
   const file = (version) => `${FIXTURES}/${version}/libsignal.json`;
@@ -106,11 +114,7 @@ await step("a registration that any version has saved is finished by this one", 
     writeFileSync(file(VERSION), JSON.stringify([...bob.storage]));
   }
   for (const version of readdirSync(FIXTURES).filter((name) => /^\d/.test(name))) {
-    // An expired registration would be replaced instead of finished. libsignal's signature does not cover the dates.
-    const now = Math.floor(Date.now() / 1000);
-    const saved = readFileSync(file(version), "utf8")
-      .replace(/(?<="created\\+":)\d+/, now)
-      .replace(/(?<="expires\\+":)\d+/, now + 84 * 24 * 3600);
+    const saved = withCurrentDates(readFileSync(file(version), "utf8"));
     const bob = Object.assign(await device(version), { storage: new Map(JSON.parse(saved)) });
     await bob.open().register();
     await bob.open().rotate();

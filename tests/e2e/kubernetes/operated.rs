@@ -121,7 +121,7 @@ async fn grow_and_shrink(operator: &mut Operator) -> Result<()> {
     operator.upgrade("--set=regions.asia.nodes=1").await?;
     let members = [101, 102, 201, 202, 1301];
     operator.until_members_are(&members).await?;
-    // On a busy machine, a voter can look lost for a moment.
+    // The moves are over, but on a busy machine a voter can look lost for a moment.
     wait::until(LIMIT, "the cluster to tolerate the loss of a region", async || {
         let status = operator.until_members_are(&members).await?;
         let survival = status.survival.context("the node is no member")?;
