@@ -3,7 +3,7 @@
 # long a restore, a backup and a restart take, and how fast devices upload. With X3DH=1, the devices have no KEM
 # prekeys, which are most of the data.
 #
-#   cargo build --release -p oncekey-cli -p oncekey-bench && cluster/sizing.sh 1000000
+#   cargo build --release -p oncekey-cli -p oncekey-bench --features jemalloc && cluster/sizing.sh 1000000
 #   X3DH=1 cluster/sizing.sh 5000000
 set -euo pipefail
 cd "$(dirname "$0")/.."

@@ -31,7 +31,7 @@ export CARGO_PROFILE_RELEASE_LTO=fat CARGO_PROFILE_RELEASE_CODEGEN_UNITS=1
 # With --target, the flags do not apply to build scripts. Builds with other flags would only fill the usual folder.
 build() {
   RUSTFLAGS=$1 cargo "${GLIBC:+zig}build" --release --locked --target "$host${GLIBC:+.$GLIBC}" \
-    --target-dir "$profile/target" --features otlp,s3,sled
+    --target-dir "$profile/target" -p oncekey-cli --features full
 }
 program=$profile/target/$host/release/oncekey
 

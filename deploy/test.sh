@@ -37,7 +37,7 @@ if ! docker info > /dev/null 2>&1; then
 fi
 
 program=${ONCEKEY:-target/release/oncekey}
-[ -n "${ONCEKEY:-}" ] || cargo build --release --locked -p oncekey-cli --features otlp,s3,sled
+[ -n "${ONCEKEY:-}" ] || cargo build --release --locked -p oncekey-cli --features full
 cargo build --release --locked -p oncekey-bench
 if [ -z "${BASE:-}" ]; then
   deploy/base.sh "$program" oncekey-base > /dev/null

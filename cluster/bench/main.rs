@@ -44,6 +44,7 @@ use oncekey_server::config::LogFormat;
 use self::args::{Arguments, Command};
 
 // The clients allocate for every request, and should leave the CPU to the nodes.
+#[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 

@@ -9,8 +9,7 @@ use std::{
 
 use anyhow::Result;
 use oncekey_client::{
-    Address, Config, Envelope, Item, Messenger, StoreKey, StoreSecret, UserId, http::HttpTransport,
-    internal::Transport,
+    Address, Config, Envelope, Item, Messenger, StoreKey, StoreSecret, UserId, internal::Transport,
 };
 
 use crate::wait::{self, Seen};
@@ -34,20 +33,20 @@ impl Mailboxes {
 }
 
 /// The application on one device.
-pub struct App<T = HttpTransport> {
+pub struct App {
     pub user: UserId,
-    pub messenger: Messenger<T>,
+    pub messenger: Messenger,
     mailboxes: Mailboxes,
 }
 
-impl<T: Transport> App<T> {
+impl App {
     /// Creates a device with its key store below `folder`. Asks no server.
     pub async fn create(
         folder: &Path,
         mailboxes: &Mailboxes,
         user: &str,
         device: u32,
-        nodes: T,
+        nodes: impl Transport,
         config: Config,
     ) -> Result<Self> {
         let address = format!("{user}/{device}").parse()?;

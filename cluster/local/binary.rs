@@ -1,9 +1,9 @@
 //! Finds the program that the nodes run.
 //!
-//! Cargo builds a program only for the tests of that program's own crate, and it puts the builds with all features at
-//! the same path. A test of another crate would therefore run whatever was built last: the server before an edit, or
-//! the smaller program of `cargo run -- demo`. So a test process first has cargo build the programs, once. That takes
-//! no time after `cargo test --workspace`, because it asks for the same features.
+//! Cargo builds a program only for the tests of that program's own crate, and it puts builds with
+//! different features at the same path. A test of another crate would therefore run whatever was
+//! built last, such as the server before an edit. So a test process first has cargo build the
+//! programs, once, with the features of its tier.
 
 use std::{
     collections::BTreeMap,
@@ -19,15 +19,19 @@ use serde::Deserialize;
 /// Names the program, before any guess.
 pub const VARIABLE: &str = "ONCEKEY_BIN";
 
-/// What tests run. With `--examples`, cargo also enables the features of dev-dependencies, as it does for tests.
-const FOR_TESTS: [&str; 4] = ["--workspace", "--bin", "oncekey", "--examples"];
+/// The crates that a test selects to build the programs, which decides their features.
+const PACKAGES: &[&str] = if cfg!(feature = "second-tier") {
+    &["--workspace"]
+} else {
+    &["--package=oncekey-cli", "--package=oncekey-client", "--package=oncekey-smoke"]
+};
 
-/// How the variables begin in which cargo describes a crate to its test. The build script of ring watches some of
-/// them, so a cargo that inherited them would build ring again, and everything that depends on it.
-const CRATE_VARIABLES: [&str; 2] = ["CARGO_PKG_", "CARGO_MANIFEST_"];
+/// The prefixes of variables that are meant for the test alone. Build scripts watch some of them,
+/// so a cargo that inherited them would compile most crates again.
+const TEST_VARIABLES: [&str; 3] = ["CARGO_PKG_", "CARGO_MANIFEST_", "RUSTC_BOOTSTRAP"];
 
 /// The paths of programs and examples, by their names.
-pub type Programs = BTreeMap<String, PathBuf>;
+type Programs = BTreeMap<String, PathBuf>;
 
 /// The program `oncekey`: the one that `ONCEKEY_BIN` names, or else a current build if a test asks, or else the one
 /// beside the running program.
@@ -48,25 +52,25 @@ pub fn find() -> Result<PathBuf> {
 
 /// A current build of `oncekey` or an example, for the running test.
 pub fn built(name: &str) -> Result<PathBuf> {
-    static PROGRAMS: LazyLock<Result<Programs>> = LazyLock::new(|| build(&FOR_TESTS));
+    static PROGRAMS: LazyLock<Result<Programs>> = LazyLock::new(build);
     let programs = PROGRAMS.as_ref().map_err(|error| anyhow!("{error:#}"))?;
     programs.get(name).cloned().with_context(|| format!("cargo has built no program {name}"))
 }
 
-/// Runs `cargo build` with the arguments `selection`, in the profile of the running test.
-pub fn build(selection: &[&str]) -> Result<Programs> {
+/// Builds `oncekey` and the examples in the profile of the running test.
+fn build() -> Result<Programs> {
     let running = env::current_exe().context("the running program has no path")?;
     let profile = profile_of_test(&running).context("only a test can build programs")?;
     let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     cargo.args(["build", "--profile", profile, "--message-format", "json-render-diagnostics"]);
+    cargo.args(PACKAGES).args(["--bin=oncekey", "--examples"]);
     for (name, _) in env::vars_os() {
-        if CRATE_VARIABLES.iter().any(|start| name.to_string_lossy().starts_with(start)) {
+        if TEST_VARIABLES.iter().any(|start| name.to_string_lossy().starts_with(start)) {
             cargo.env_remove(name);
         }
     }
-    let output =
-        cargo.args(selection).stderr(Stdio::inherit()).output().context("cannot run cargo")?;
-    ensure!(output.status.success(), "`cargo build {}` failed", selection.join(" "));
+    let output = cargo.stderr(Stdio::inherit()).output().context("cannot run cargo")?;
+    ensure!(output.status.success(), "cargo cannot build the programs that the test runs");
     let lines = output.stdout.split(|byte| *byte == b'\n');
     let artifacts = lines.filter_map(|line| serde_json::from_slice::<Artifact>(line).ok());
     Ok(artifacts.map(|artifact| (artifact.target.name, artifact.executable)).collect())

@@ -4,13 +4,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use oncekey_api::bundle::Fetched;
 use oncekey_client::{
-    handshake::error::CallError,
     http::HttpTransport,
-    internal::{AttemptFailure, Call, Response, SignedEpoch, Transport},
+    internal::{Backend, Call, Decoder, Sending, Subscribing, Transport},
 };
-use oncekey_types::{DeviceId, Epoch, OneTimePreKeyId, PreKeyKind, TimestampMs, UserId};
-use serde::{Deserialize as _, de::DeserializeOwned};
-use serde_json::Value;
+use oncekey_types::{DeviceId, OneTimePreKeyId, PreKeyKind, UserId};
 
 /// Identifies a one-time prekey among those of all users.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -68,62 +65,29 @@ impl Observed {
         fetches.retain(|fetch| fetch.call.idempotency_key != call.idempotency_key);
         fetches.push(Fetch { call: call.clone(), keys });
     }
-
-    async fn fetch(&self, call: &Call) -> Result<Response<Value>, CallError> {
-        self.note(call, Vec::new());
-        let response = self.nodes.call::<Value>(call).await?;
-        if let Ok(fetched) = Fetched::deserialize(&response.reply) {
-            self.note(call, IssuedKey::all_in(&fetched));
-        }
-        Ok(response)
-    }
-}
-
-/// Parses a reply that a transport has looked into.
-pub fn parse<R: DeserializeOwned>(response: Response<Value>) -> Result<Response<R>, CallError> {
-    let Response { reply, route, attempts } = response;
-    match R::deserialize(&reply) {
-        Ok(reply) => Ok(Response { reply, route, attempts }),
-        Err(_) => Err(CallError::Unknown { failure: AttemptFailure::ReplyMalformed, attempts }),
-    }
 }
 
 impl Transport for Observed {
-    async fn call<R: DeserializeOwned + Send>(
-        &self,
-        call: &Call,
-    ) -> Result<Response<R>, CallError> {
-        match call.idempotency_key {
-            Some(_) => parse(self.fetch(call).await?),
-            None => self.nodes.call(call).await,
+    fn send<'a>(&'a self, call: &'a Call, decode: Decoder<'a>) -> Sending<'a> {
+        if call.idempotency_key.is_none() {
+            return self.nodes.send(call, decode);
         }
+
+        Box::pin(async move {
+            self.note(call, Vec::new());
+            let response = self.nodes.send(call, decode).await?;
+            if let Ok(fetched) = serde_json::from_slice::<Fetched>(&response.reply) {
+                self.note(call, IssuedKey::all_in(&fetched));
+            }
+            Ok(response)
+        })
     }
 
-    fn first_node(&self, call: &Call) -> Option<String> {
-        self.nodes.first_node(call)
+    fn subscribe<'a>(&'a self, call: &'a Call) -> Subscribing<'a> {
+        self.nodes.subscribe(call)
     }
 
-    async fn call_others<R: DeserializeOwned + Send>(
-        &self,
-        call: &Call,
-        asked: &[String],
-    ) -> Result<Option<Response<R>>, CallError> {
-        self.nodes.call_others(call, asked).await
-    }
-
-    fn epoch(&self) -> Option<Epoch> {
-        self.nodes.epoch()
-    }
-
-    fn server_time(&self) -> Option<TimestampMs> {
-        self.nodes.server_time()
-    }
-
-    fn signed_epoch(&self) -> Option<SignedEpoch> {
-        self.nodes.signed_epoch()
-    }
-
-    fn expect_epoch(&self, signed: &SignedEpoch) {
-        self.nodes.expect_epoch(signed);
+    fn backend(&self) -> Backend<'_> {
+        self.nodes.backend()
     }
 }

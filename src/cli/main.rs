@@ -29,6 +29,7 @@ use oncekey_cli::{logging, runtime};
 use crate::development::{demo, dev};
 
 // A node allocates on many threads at once; glibc's arenas contend there.
+#[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 

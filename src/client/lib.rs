@@ -82,7 +82,7 @@
 #[cfg(test)]
 mod fake_server;
 mod flows;
-#[cfg(feature = "fuzzing")]
+#[cfg(feature = "test-util")]
 pub mod fuzzing;
 pub mod handshake;
 mod keystore;
@@ -131,9 +131,9 @@ pub mod internal {
             Signing,
         },
         transport::{
-            Attempt, AttemptFailure, AttemptVerdict, Attempts, Call, Credentials, EventSource,
-            Patience, Response, ResponseRoute, SignedEpoch, Subscribe, Transport, decode_reply,
-            http::events::EventStream,
+            Attempt, AttemptFailure, AttemptVerdict, Attempts, Backend, Call, Credentials, Decoder,
+            EventStream, Patience, Response, ResponseRoute, Sending, SignedEpoch, Subscribing,
+            Transport, decode_reply,
         },
     };
 }

@@ -80,7 +80,7 @@
 //! The membership group only records decisions (`cluster/state.rs`, ADR 14). Its leader plans the next move of a
 //! replica, with voters in the voting regions and learners in the others (`membership/plan.rs`, ADR 17 and 25).
 //! Repairs of nodes that `membership/health.rs` finds dead come first.
-//! `membership/rebalancer.rs` asks the shard to carry it out by joint consensus (`group/voters.rs`). Shards serve
+//! `membership/rebalancer.rs` asks the shard to carry it out through its log (`group/voters.rs`). Shards serve
 //! requests even while the membership group has no quorum.
 //!
 //! Raft is only safe if no voter forgets its votes or its log. So nodes remember each other's disks, and refuse a known
@@ -125,7 +125,7 @@
 
 mod cluster;
 pub mod environment;
-#[cfg(feature = "fuzzing")]
+#[cfg(feature = "test-util")]
 pub mod fuzzing;
 mod group;
 mod membership;

@@ -78,7 +78,7 @@
 //! | `dry_run` | checks a configuration without starting a node |
 //! | [`standalone`] | the checks of a request without a cluster, which the benchmark puts in front of other stores |
 //! | [`witness`] | a server of its own, which others run to cosign the transparency log |
-//! | `fuzzing` | exposes parsers to the fuzz targets; only with the feature of that name |
+//! | `fuzzing` | exposes parsers to the fuzz targets; only with the feature `test-util` |
 
 // The futures of handlers nest those of Raft, and computing their size goes deeper than the default limit.
 #![recursion_limit = "256"]
@@ -90,7 +90,7 @@ mod background;
 pub mod config;
 mod dry_run;
 mod forward;
-#[cfg(feature = "fuzzing")]
+#[cfg(feature = "test-util")]
 pub mod fuzzing;
 mod handlers;
 mod http;

@@ -69,7 +69,7 @@ pub mod codec;
 pub mod command;
 mod digest;
 mod fault;
-#[cfg(any(test, feature = "fuzzing"))]
+#[cfg(any(test, feature = "test-util"))]
 pub mod fuzzing;
 pub mod inspection;
 mod origin;

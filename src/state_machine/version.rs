@@ -29,14 +29,14 @@ impl ClusterVersion {
 
     /// A later version that only test builds have. Its rules change what registrations and fetches write: the
     /// registration ids of a new user begin at 1000, and idempotency records last one millisecond longer.
-    #[cfg(any(test, feature = "fuzzing"))]
+    #[cfg(any(test, feature = "test-util"))]
     pub const TEST: Self = Self(Self::SUPPORTED.0 + 1);
 
     /// The highest version whose records this build can read.
-    #[cfg(not(feature = "fuzzing"))]
+    #[cfg(not(feature = "test-util"))]
     pub const READABLE: Self = Self::SUPPORTED;
     /// The highest version whose records this build can read.
-    #[cfg(feature = "fuzzing")]
+    #[cfg(feature = "test-util")]
     pub const READABLE: Self = Self::TEST;
 }
 

@@ -75,17 +75,15 @@
 //! An attacker can compute SK with these secret keys: `(ik_a ∨ spk_b) ∧ (ek_a ∨ (ik_b ∧ spk_b ∧
 //! (opk_b ∨ no OPK))) ∧ (kem_b ∨ X3DH)`. So one-time prekeys provide forward secrecy only if the
 //! device deletes their secrets. A quantum computer can recover all of these keys except `kem_b`.
-#![no_std]
+#![cfg_attr(not(test), no_std)]
 #![deny(missing_docs)]
 
 extern crate alloc;
-#[cfg(test)]
-extern crate std;
 
 mod address;
 pub mod aead;
 pub mod bundle;
-#[cfg(feature = "conformance")]
+#[cfg(any(test, feature = "conformance"))]
 pub mod conformance;
 pub mod device_list;
 mod encode;
@@ -102,6 +100,8 @@ pub mod responder;
 mod safety_number;
 pub mod schedule;
 mod suite;
+#[cfg(test)]
+mod tests;
 
 pub use address::{Address, InvalidAddress, UserTooLong};
 pub use bundle::{Bundle, Expectations, VerifiedBundle};

@@ -274,7 +274,7 @@ impl SharedKey {
         (InitialKey { key: part(0), th }, session)
     }
 
-    #[cfg(feature = "conformance")]
+    #[cfg(any(test, feature = "conformance"))]
     pub(crate) fn as_bytes(&self) -> &[u8; 32] {
         &self.0
     }
@@ -305,7 +305,7 @@ impl InitialKey {
         Ok(buffer)
     }
 
-    #[cfg(feature = "conformance")]
+    #[cfg(any(test, feature = "conformance"))]
     pub(crate) fn as_bytes(&self) -> &[u8; 32] {
         &self.key
     }

@@ -14,7 +14,7 @@ use oncekey_api::{
 use oncekey_client::{
     handshake::{Client, error::CallError},
     http::HttpTransport,
-    internal::{Call, Credentials, Method, Transport as _},
+    internal::{Call, Credentials, Method},
 };
 use oncekey_harness::{Cluster, workload::fetch_call};
 use oncekey_local::wait::{self, Seen};
@@ -141,7 +141,7 @@ async fn applied(cluster: &Cluster) -> Result<BTreeSet<u64>> {
     Ok(shards.map(|shard| shard.applied).collect())
 }
 
-async fn publish(cluster: &Cluster, user: &str, key: &AccessKey) -> Result<Client<HttpTransport>> {
+async fn publish(cluster: &Cluster, user: &str, key: &AccessKey) -> Result<Client> {
     let client = device(user, nodes(cluster, &cluster.endpoints(), user)?)?;
     client.publish(POOL).await?;
     put(&forwarding(cluster, &client).await?, &client, key, 1).await?;
@@ -149,22 +149,17 @@ async fn publish(cluster: &Cluster, user: &str, key: &AccessKey) -> Result<Clien
 }
 
 /// A node that does not lead the shard of `owner`.
-async fn follower(cluster: &Cluster, owner: &Client<HttpTransport>) -> Result<NodeId> {
+async fn follower(cluster: &Cluster, owner: &Client) -> Result<NodeId> {
     let leader = cluster.leader_of(owner.user()).await?;
     cluster.nodes().into_iter().find(|node| *node != leader).context("one node")
 }
 
 /// A node that has to forward the writes of `owner`.
-async fn forwarding(cluster: &Cluster, owner: &Client<HttpTransport>) -> Result<HttpTransport> {
+async fn forwarding(cluster: &Cluster, owner: &Client) -> Result<HttpTransport> {
     nodes(cluster, &[cluster.endpoint(follower(cluster, owner).await?)], owner.user().as_str())
 }
 
-async fn put(
-    through: &HttpTransport,
-    owner: &Client<HttpTransport>,
-    key: &AccessKey,
-    version: u64,
-) -> Result<()> {
+async fn put(through: &HttpTransport, owner: &Client, key: &AccessKey, version: u64) -> Result<()> {
     let (user, now) = (owner.user(), TimestampMs(0).plus(SystemTime::UNIX_EPOCH.elapsed()?));
     let put = PutAccessKey { version, hash: key.hash_for(user), registration: None };
     let (path, body) = (path::access_key(user, DeviceId(1)), serde_json::to_vec(&put)?);

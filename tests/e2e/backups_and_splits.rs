@@ -11,14 +11,16 @@ use oncekey_admin::{
     nodes::Admin,
 };
 use oncekey_api::{backup::Restore, header, path};
-use oncekey_client::internal::Connector;
-use oncekey_harness::Cluster;
+use oncekey_client::{handshake::Client, internal::Connector};
+use oncekey_harness::{
+    Cluster,
+    backups::{OPERATOR, Wire, admins, awaiting_restore, device, refuse_all, restore},
+};
 use oncekey_local::wait::{self, Seen};
 use oncekey_types::{Epoch, NodeId, ShardId, ShardMap, TimestampMs};
 use tempfile::TempDir;
 
 use crate::{
-    restored::{Device, OPERATOR, Wire, admins, awaiting_restore, device, refuse_all, restore},
     support::{
         LIMIT,
         program::{fails, succeeds},
@@ -30,7 +32,7 @@ use crate::{
 /// Enough for a split to take several rounds.
 const USERS: u64 = 60;
 
-async fn register(wire: &Wire, users: u64) -> Result<Vec<Device>> {
+async fn register(wire: &Wire, users: u64) -> Result<Vec<Client>> {
     let publish = async |number| {
         let device = device(&format!("user-{number}"), 1, wire)?;
         device.publish(1).await?;
@@ -86,7 +88,6 @@ async fn node_without_replica(cluster: &Cluster) -> Result<NodeId> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow: takes backups throughout the splits"]
 async fn every_backup_through_one_node_has_each_user_once_while_shards_split() -> Result<()> {
     let cluster = small().nodes(4).replicas(3).shards(1).start().await?;
     let devices = register(&Wire::to(&cluster, "devices")?, USERS).await?;
@@ -219,7 +220,7 @@ async fn a_backup_is_restored_into_more_shards_while_these_are_still_splitting()
 }
 
 /// Fails unless the cluster knows each device, and has none of its one-time prekeys.
-async fn expect_restored(devices: Vec<Device>, cluster: &Cluster) -> Result<()> {
+async fn expect_restored(devices: Vec<Client>, cluster: &Cluster) -> Result<()> {
     let wire = Wire::to(cluster, "devices")?;
     for device in devices {
         let device = device.with_transport(wire.clone());

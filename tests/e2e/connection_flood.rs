@@ -118,7 +118,6 @@ async fn attack(cluster: &Cluster) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow: floods a node with connections"]
 async fn unauthenticated_clients_cannot_use_up_the_descriptors_or_the_memory_of_a_node()
 -> Result<()> {
     // This process needs more than the node.

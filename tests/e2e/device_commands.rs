@@ -341,7 +341,6 @@ fn is_private(path: &Path) -> Result<bool> {
 }
 
 #[tokio::test]
-#[ignore = "slow: each command derives a key from the passphrase"]
 async fn a_user_who_lost_the_account_key_resets_it_when_the_operator_allows_it() -> Result<()> {
     let cluster =
         small().set("policy.account_key_reset_wait_ms", 1500).authenticated().start().await?;

@@ -6,14 +6,19 @@ use anyhow::{Context as _, Result, bail, ensure};
 use hyper::{Method, StatusCode};
 use oncekey_admin::{backup::ReadFrom, http::Http};
 use oncekey_api::path;
-use oncekey_client::{Config, TrustDecision, handshake::trust::TrustChange};
-use oncekey_harness::Cluster;
+use oncekey_client::{
+    Config, TrustDecision,
+    handshake::{Client, trust::TrustChange},
+};
+use oncekey_harness::{
+    Cluster,
+    backups::{self, Wire, admins, awaiting_restore, restore},
+};
 use oncekey_local::wait::{self, Seen};
 use oncekey_types::{ShardId, ShardMap, UserId};
 
 use crate::{
     backups_and_splits::Taken,
-    restored::{self, Device, Wire, admins, awaiting_restore, restore},
     support::{
         LIMIT,
         program::{fails, succeeds},
@@ -128,15 +133,15 @@ async fn a_restore_repeats_erasures_before_it_serves_and_spares_next_owners() ->
 }
 
 /// A new user with a device list, who checks others against the cluster's transparency log.
-async fn join(cluster: &Cluster, name: &str) -> Result<Device> {
+async fn join(cluster: &Cluster, name: &str) -> Result<Client> {
     let config = Config { tlog_policy: cluster.tlog_policy()?, ..Config::default() };
-    let device = restored::device(name, 1, &Wire::to(cluster, name)?)?.with_config(config);
+    let device = backups::device(name, 1, &Wire::to(cluster, name)?)?.with_config(config);
     device.publish(5).await?;
     Ok(device)
 }
 
 /// Waits until `device` gets a bundle of `user` that the transparency log confirms.
-async fn expect_confirmed(device: &Device, user: &UserId) -> Result<()> {
+async fn expect_confirmed(device: &Client, user: &UserId) -> Result<()> {
     wait::until(LIMIT, "a user in the log", async || {
         let fetched = device.fetch(user, &Default::default()).await?;
         let is_confirmed = fetched.bundles.len() == 1 && fetched.unconfirmed_since.is_none();
@@ -146,7 +151,7 @@ async fn expect_confirmed(device: &Device, user: &UserId) -> Result<()> {
 }
 
 /// A device that is not registered registers again when it publishes. That must not undo the erasure.
-async fn expect_refused(erased: &Device) -> Result<()> {
+async fn expect_refused(erased: &Client) -> Result<()> {
     let error = erased.publish(5).await.err().context("the erased user is back")?;
     ensure!(format!("{error:?}").contains("UserErased"), "{error:?}");
     Ok(())

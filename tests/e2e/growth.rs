@@ -4,6 +4,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
+use futures_util::StreamExt as _;
 use hyper::Method;
 use oncekey_admin::http::Http;
 use oncekey_api::event::Event;
@@ -12,8 +13,7 @@ use oncekey_client::{
     Config,
     config::TlogPolicy,
     handshake::{Client, FetchOptions, NewDevice, SqliteKeyStore},
-    http::HttpTransport,
-    internal::{Call, EventSource as _, EventStream, Subscribe as _},
+    internal::{Call, EventStream, Transport as _},
 };
 use oncekey_harness::{
     Cluster,
@@ -28,7 +28,7 @@ use tokio::time::timeout;
 
 use crate::support::{Bob, LIMIT, check_history, nodes, program, small};
 
-type Device = Client<HttpTransport>;
+type Device = Client;
 
 /// The regions of the nodes 1 to 6. The new nodes have the fewest replicas, but cannot have a shard to themselves.
 const HOMES: [&str; 6] = ["a", "b", "c", "a", "a", "b"];
@@ -43,7 +43,6 @@ const POOL: usize = 150;
 const SPLITS: Duration = Duration::from_secs(180);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow: runs six nodes under load"]
 async fn three_nodes_grow_to_six_under_load_and_clients_do_not_notice() -> Result<()> {
     let round_trips = [("a", "b", ROUND_TRIP), ("a", "c", ROUND_TRIP), ("b", "c", ROUND_TRIP)];
     let builder = small().shards(1).regions(Regions::new(&round_trips)?.with_nodes_in(&HOMES)?);

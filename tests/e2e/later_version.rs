@@ -11,6 +11,7 @@ use axum::{
     response::{IntoResponse as _, Response},
     routing::get,
 };
+use futures_util::StreamExt as _;
 use oncekey_admin::http::{Http, Reply};
 use oncekey_api::{
     event::{EVENT_STREAM, Event},
@@ -19,23 +20,21 @@ use oncekey_api::{
 use oncekey_client::{
     Config, Messenger, Reason, StoreKey, StoreSecret,
     handshake::FetchManyOptions,
-    internal::{Call, EventSource as _, Method, Subscribe as _},
+    internal::{Call, Method, Transport as _},
 };
+use oncekey_harness::backups::{awaiting_restore, backup, restore};
 use oncekey_local::wait::{self, Seen};
 use oncekey_types::{NodeId, Seq};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
-use crate::{
-    restored::{awaiting_restore, backup, restore},
-    support::{
-        LIMIT,
-        chat::exchange,
-        device, nodes,
-        program::{self, succeeds},
-        small,
-    },
+use crate::support::{
+    LIMIT,
+    chat::exchange,
+    device, nodes,
+    program::{self, succeeds},
+    small,
 };
 
 const EVENTS: &str = r#"event: later

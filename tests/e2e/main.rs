@@ -1,15 +1,13 @@
-//! End-to-end tests with real processes. They share one test binary, so that they run in parallel.
+//! The end-to-end tests of the second tier. They share one test program, so that they run in
+//! parallel.
 
 mod access_keys;
-mod all_killed;
 mod backups_and_splits;
 mod book;
-mod chat;
 mod commands;
 mod compose;
 mod compromised_node;
 mod connection_flood;
-mod damaged;
 mod demo;
 mod device_commands;
 #[cfg(target_os = "linux")]
@@ -17,8 +15,6 @@ mod disk_faults;
 mod disk_lost;
 mod drained;
 mod erased;
-mod events;
-mod examples;
 mod formation;
 #[cfg(target_os = "linux")]
 mod formats;
@@ -26,13 +22,11 @@ mod formats;
 mod growth;
 mod imported;
 mod interop;
-mod kem_prekeys;
 #[cfg(target_os = "linux")]
 mod kubernetes;
 mod lagging;
 mod languages;
 mod later_version;
-mod leader_killed;
 mod load_balancer;
 mod logins;
 mod membership;
@@ -46,20 +40,14 @@ mod privacy;
 #[cfg(target_os = "linux")]
 mod production;
 mod proxies;
-mod quorum_lost;
-#[cfg(target_os = "linux")]
-mod regions;
 mod removed;
-mod restored;
 mod restored_log;
 mod rolled_back;
-mod rolling;
 mod s3;
 mod self_repair;
 mod structure;
 mod support;
 mod threat_model;
-mod tls;
 mod transparency;
 mod typescript;
 #[cfg(target_os = "linux")]

@@ -45,7 +45,6 @@ fn has_three_each(status: &api::Cluster) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow: moves replicas several times under load"]
 async fn nodes_are_added_replaced_and_drained_while_fetches_go_on() -> Result<()> {
     let mut cluster = small().shards(4).start().await?;
     let bob = Bob::publish(&cluster, "bob", 1, POOL).await?;

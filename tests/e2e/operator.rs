@@ -4,15 +4,12 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use oncekey_admin::issuer::Claims;
-use oncekey_harness::Cluster;
+use oncekey_harness::{Cluster, backups::awaiting_restore};
 use oncekey_local::wait::{self, Seen};
 use oncekey_types::NodeId;
 use serde_json::Value;
 
-use crate::{
-    restored::awaiting_restore,
-    support::{LIMIT, program, small},
-};
+use crate::support::{LIMIT, program, small};
 
 async fn succeeds(command: &str) -> Result<String> {
     program::succeeds(&command.split_whitespace().collect::<Vec<_>>()).await

@@ -234,7 +234,6 @@ impl Week {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow: searches a week of traffic and disks"]
 async fn no_request_and_no_disk_names_both_users_of_a_conversation_that_began_by_code() -> Result<()>
 {
     let mut week = Week::begin().await?;

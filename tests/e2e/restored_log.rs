@@ -9,14 +9,14 @@ use oncekey_client::{
     config::PoolPlan,
     http::{self, HttpTransport},
 };
-use oncekey_harness::Cluster;
+use oncekey_harness::{
+    Cluster,
+    backups::{OPERATOR, admins, backup, operator_key, restore},
+};
 use oncekey_local::wait;
 use oncekey_types::NodeId;
 
-use crate::{
-    restored::{OPERATOR, admins, backup, operator_key, restore},
-    support::{LIMIT, chat::exchange, nodes, program::succeeds, small},
-};
+use crate::support::{LIMIT, chat::exchange, nodes, program::succeeds, small};
 
 const NODE: NodeId = NodeId(1);
 

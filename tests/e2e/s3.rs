@@ -6,6 +6,7 @@ use anyhow::{Context, Result, bail, ensure};
 use hyper::Method;
 use oncekey_admin::http::Http;
 use oncekey_api::{import::Device, path, user::User};
+use oncekey_harness::backups::{admins, awaiting_restore, backup, restore, verify};
 use oncekey_local::{
     Process, binary, log_tail,
     ports::Port,
@@ -14,10 +15,7 @@ use oncekey_local::{
 use oncekey_types::{NodeId, UnixSeconds};
 use serde_json::json;
 
-use crate::{
-    restored::{admins, awaiting_restore, backup, restore, verify},
-    support::{LIMIT, file, program::succeeds, server},
-};
+use crate::support::{LIMIT, file, program::succeeds, server};
 
 const PLACE: &str = "s3://backups/of/oncekey";
 const SECRET: &str = "the-secret-of-both-keys";

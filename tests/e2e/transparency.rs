@@ -16,7 +16,6 @@ use crate::support::{LIMIT, expect_log_line, nodes, small};
 const ROUNDS: usize = 6;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow: kills leaders under load"]
 async fn the_transparency_log_stays_consistent_while_leaders_are_killed() -> Result<()> {
     let mut cluster =
         small().shards(2).witnessed(None).set("tlog.publish_interval_ms", 20).start().await?;

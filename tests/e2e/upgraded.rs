@@ -15,6 +15,7 @@ use oncekey_admin::{backup::ReadFrom, http::Http};
 use oncekey_api::{cluster as api, path, user::User, version::Finalize};
 use oncekey_harness::{
     Cluster,
+    backups::{admins, awaiting_restore, restore},
     workload::{Load, Workload},
 };
 use oncekey_local::{
@@ -26,7 +27,6 @@ use tempfile::TempDir;
 
 use crate::{
     backups_and_splits::Taken,
-    restored::{admins, awaiting_restore, restore},
     support::{
         Bob, LIMIT, check_history, expect_log_line,
         program::{fails, succeeds},
@@ -59,12 +59,12 @@ async fn new_rules_take_effect_under_load_once_no_node_can_go_back() -> Result<(
 }
 
 /// The same from a program that really lacks the new rules. It must have a version of the peer protocol in common with
-/// this one. `cargo xtask ignored` names a build of this version without the features for tests.
+/// this one. `cargo xtask second-tier` names a build of this version without the features for tests.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an earlier program in ONCEKEY_EARLIER"]
 async fn every_node_can_be_upgraded_from_another_program() -> Result<()> {
     let earlier = env::var_os("ONCEKEY_EARLIER")
-        .context("name an earlier program in ONCEKEY_EARLIER, or run `cargo xtask ignored`")?;
+        .context("name an earlier program in ONCEKEY_EARLIER, or run `cargo xtask second-tier`")?;
     let earlier = fs::canonicalize(&earlier).with_context(|| format!("no program {earlier:?}"))?;
     let is_same = fs::read(&earlier)? == fs::read(binary::find()?)?;
     ensure!(!is_same, "ONCEKEY_EARLIER names the same program");

@@ -26,13 +26,11 @@ const RESEND_MAX: usize = 200;
 /// How often a device tries a write that may succeed later.
 const TRIES: usize = 10;
 
-pub type Nodes = Recorded<HttpTransport>;
-
 /// A user whose devices publish with the client library.
 pub struct Bob {
     pub user: UserId,
     /// In the order of their ids.
-    pub devices: Vec<Client<Nodes>>,
+    pub devices: Vec<Client>,
     recorder: Recorder,
     issuer: Option<Arc<Issuer>>,
 }
@@ -140,7 +138,7 @@ impl Bob {
         Ok(self)
     }
 
-    fn nodes(&self, endpoints: &[String], device: u32) -> Result<Nodes> {
+    fn nodes(&self, endpoints: &[String], device: u32) -> Result<Recorded> {
         let caller = format!("{}/{device}", self.user);
         of_user(endpoints, &caller, &self.user, &self.recorder, self.issuer.as_ref())
     }
@@ -157,7 +155,7 @@ async fn retry<T>(mut call: impl AsyncFnMut() -> Result<T, WriteError>) -> Resul
 }
 
 /// The nodes at `endpoints` for `caller`, who has no token.
-pub fn any_node(endpoints: &[String], caller: &str, recorder: &Recorder) -> Result<Nodes> {
+pub fn any_node(endpoints: &[String], caller: &str, recorder: &Recorder) -> Result<Recorded> {
     recorded(endpoints, caller, recorder, |config| config)
 }
 
@@ -168,7 +166,7 @@ pub(crate) fn of_user(
     user: &UserId,
     recorder: &Recorder,
     issuer: Option<&Arc<Issuer>>,
-) -> Result<Nodes> {
+) -> Result<Recorded> {
     recorded(endpoints, caller, recorder, |config| match issuer {
         Some(issuer) => config.with_tokens(issuer.source(user.as_str())),
         None => config,
@@ -180,7 +178,7 @@ fn recorded(
     caller: &str,
     recorder: &Recorder,
     configure: impl FnOnce(HttpConfig) -> HttpConfig,
-) -> Result<Nodes> {
+) -> Result<Recorded> {
     let endpoints = endpoints.iter().map(|endpoint| endpoint.parse()).collect::<Result<_, _>>()?;
     let config = HttpConfig::new(endpoints, caller.parse()?)?;
     Ok(Recorded::new(HttpTransport::new(configure(config)), recorder.clone(), caller.parse()?))

@@ -14,7 +14,7 @@ use oncekey_api::{
     path,
     user::User,
 };
-use oncekey_client::internal::{Call, Credentials, Method, Transport as _};
+use oncekey_client::internal::{Call, Credentials, Method};
 use oncekey_types::{AccessKey, CallerId, DeviceId, PreKeyKind, RegistrationId, UserId};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde::de::{DeserializeOwned, IgnoredAny};

@@ -1,5 +1,6 @@
 //! Test harness: clusters of real node processes, faults, recorded histories and their checkers.
 
+pub mod backups;
 pub mod bob;
 pub mod bugs;
 #[cfg(target_os = "linux")]
@@ -14,6 +15,7 @@ pub mod program;
 mod recorded;
 mod report;
 pub mod simulate;
+pub mod support;
 pub mod workload;
 
 use std::fs;

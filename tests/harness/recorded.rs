@@ -10,74 +10,75 @@ use oncekey_api::{
 };
 use oncekey_client::{
     handshake::error::CallError,
+    http::HttpTransport,
     internal::{
-        Attempt, AttemptFailure, AttemptVerdict, Call as WireCall, Method, Response, SignedEpoch,
-        Transport,
+        Attempt, AttemptVerdict, Backend, Call as WireCall, Decoder, Method, Response,
+        ResponseRoute, Sending, Subscribing, Transport,
     },
 };
-use oncekey_types::{CallerId, Epoch, PreKeyKind, UserId};
+use oncekey_types::{CallerId, PreKeyKind, UserId};
 use percent_encoding::percent_decode_str;
-use serde::{Deserialize, de::DeserializeOwned};
-use serde_json::{Value, from_slice};
+use serde::de::DeserializeOwned;
+use serde_json::from_slice;
 
 use crate::history::{
     Recorder,
     record::{Bundle, Call, Issue, Opk, Outcome, Place, Pool},
 };
 
-/// Carries calls as `T` does, and records them.
+/// Carries calls over HTTP, and records them.
 #[derive(Clone, Debug)]
-pub struct Recorded<T> {
-    inner: T,
+pub struct Recorded {
+    inner: HttpTransport,
     recorder: Recorder,
     client: CallerId,
 }
 
-impl<T> Recorded<T> {
+impl Recorded {
     /// Records what `client` sends through `inner`.
-    pub fn new(inner: T, recorder: Recorder, client: CallerId) -> Self {
+    pub fn new(inner: HttpTransport, recorder: Recorder, client: CallerId) -> Self {
         Self { inner, recorder, client }
     }
 
+    /// Carries one call, and parses its reply.
+    pub async fn call<R: DeserializeOwned + Send>(
+        &self,
+        call: &WireCall,
+    ) -> Result<Response<R>, CallError> {
+        <dyn Transport>::call(self, call).await
+    }
+
     /// The transport, for calls that a history cannot explain.
-    pub(crate) fn unrecorded(self) -> T {
+    pub(crate) fn unrecorded(self) -> HttpTransport {
         self.inner
     }
 }
 
-impl<T: Transport> Transport for Recorded<T> {
-    fn epoch(&self) -> Option<Epoch> {
-        self.inner.epoch()
+impl Transport for Recorded {
+    fn send<'a>(&'a self, call: &'a WireCall, decode: Decoder<'a>) -> Sending<'a> {
+        let Some(asked) = asked(call) else { return self.inner.send(call, decode) };
+        Box::pin(async move {
+            let number = self.recorder.invoke(self.client.as_str(), asked.clone());
+            let result = self.inner.send(call, decode).await;
+            let (attempts, outcome) = match &result {
+                Ok(answer) => (&answer.attempts, answered(&asked, &answer.reply, &answer.route)),
+                Err(error) => (error.attempts(), Some(failed(error))),
+            };
+            let node = attempts.iter().last().map(|last| last.endpoint.clone());
+            let sent = u32::try_from(attempts.len()).unwrap_or(u32::MAX);
+            let malformed = || Outcome::Unknown { why: "the reply is malformed".to_owned() };
+            self.recorder.complete(number, node, sent, outcome.unwrap_or_else(malformed));
+            result
+        })
     }
 
-    fn signed_epoch(&self) -> Option<SignedEpoch> {
-        self.inner.signed_epoch()
+    fn subscribe<'a>(&'a self, call: &'a WireCall) -> Subscribing<'a> {
+        self.inner.subscribe(call)
     }
 
-    fn expect_epoch(&self, signed: &SignedEpoch) {
-        self.inner.expect_epoch(signed);
-    }
-
-    async fn call<R: DeserializeOwned + Send>(
-        &self,
-        call: &WireCall,
-    ) -> Result<Response<R>, CallError> {
-        let Some(asked) = asked(call) else { return self.inner.call(call).await };
-        let number = self.recorder.invoke(self.client.as_str(), asked.clone());
-        let result = self.inner.call::<Value>(call).await;
-        let (attempts, outcome) = match &result {
-            Ok(answer) => (&answer.attempts, answered(&asked, answer)),
-            Err(error) => (error.attempts(), Some(failed(error))),
-        };
-        let node = attempts.iter().last().map(|last| last.endpoint.clone());
-        let sent = u32::try_from(attempts.len()).unwrap_or(u32::MAX);
-        let malformed = || Outcome::Unknown { why: "the reply is malformed".to_owned() };
-        self.recorder.complete(number, node, sent, outcome.unwrap_or_else(malformed));
-        let Response { reply, route, attempts } = result?;
-        match serde_json::from_value(reply) {
-            Ok(reply) => Ok(Response { reply, route, attempts }),
-            Err(_) => Err(CallError::Unknown { failure: AttemptFailure::ReplyMalformed, attempts }),
-        }
+    fn backend(&self) -> Backend<'_> {
+        // A second opinion would be missing from the history.
+        Backend::EpochsOnly(&self.inner)
     }
 }
 
@@ -132,11 +133,11 @@ fn asked(call: &WireCall) -> Option<Call> {
 }
 
 /// What the reply to `call` says; none when it cannot be read.
-fn answered(call: &Call, Response { reply, route, .. }: &Response<Value>) -> Option<Outcome> {
+fn answered(call: &Call, reply: &[u8], route: &ResponseRoute) -> Option<Outcome> {
     let at = Place { shard: route.shard, index: route.index, leader: route.leader.clone() };
     Some(match call {
         Call::Fetch { .. } => {
-            let fetched = Fetched::deserialize(reply).ok()?;
+            let fetched = from_slice::<Fetched>(reply).ok()?;
             let pools = fetched.bundles.iter();
             let pools = pools.flat_map(|it| it.one_time_prekeys.iter().map(|key| bundle(it, key)));
             let bundles = pools.collect::<Option<_>>()?;
@@ -146,16 +147,16 @@ fn answered(call: &Call, Response { reply, route, .. }: &Response<Value>) -> Opt
             }
         }
         Call::Register { .. } => {
-            let Registered { registration, pool } = Registered::deserialize(reply).ok()?;
+            let Registered { registration, pool } = from_slice::<Registered>(reply).ok()?;
             Outcome::Written { at, registration: Some(registration), pool: pool_of(&pool)? }
         }
         Call::Upload { .. } | Call::Rotate { .. } => {
-            let pool = WirePool::deserialize(reply).ok()?;
+            let pool = from_slice::<WirePool>(reply).ok()?;
             Outcome::Written { at, registration: None, pool: pool_of(&pool)? }
         }
         Call::Remove { .. } => Outcome::Removed { at },
         Call::Status { .. } => {
-            let Status { registration, pool, ids, .. } = Status::deserialize(reply).ok()?;
+            let Status { registration, pool, ids, .. } = from_slice::<Status>(reply).ok()?;
             Outcome::Status { at, registration, pool: pool_of(&pool)?, ids }
         }
     })

@@ -20,7 +20,7 @@ use oncekey_api::{
 };
 use oncekey_client::{
     http::{HttpConfig, HttpTransport},
-    internal::{Call, Credentials, Method, Transport as _},
+    internal::{Call, Credentials, Method},
 };
 use oncekey_local::wait::{self, Seen};
 use oncekey_types::{CallerId, IdempotencyKey, Slot, UserId};
@@ -111,7 +111,7 @@ impl Fetcher {
     }
 
     /// The nodes for `caller`, asked in their order from the one at `first` on.
-    fn nodes_from(&self, first: usize, caller: &CallerId) -> Result<Recorded<HttpTransport>> {
+    fn nodes_from(&self, first: usize, caller: &CallerId) -> Result<Recorded> {
         let order = [&self.endpoints[first..], &self.endpoints[..first]].concat();
         let mut config = config(&order, caller.clone())?;
         if let Some(issuer) = &self.issuer {

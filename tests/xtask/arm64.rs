@@ -38,7 +38,7 @@ pub(crate) fn build_program(profile: Profile) -> Result<PathBuf> {
     require_extra(&["cargo-zigbuild", "python-zig"])?;
     let triple = LINUX_ARM64.triple;
     let built = target_dir().join("cross");
-    command("cargo zigbuild --locked --features otlp,s3,sled")
+    command("cargo zigbuild --locked -p oncekey-cli --features full")
         .args(["--profile", profile.name(), "--target", &format!("{triple}.{}", glibc::OLDEST)])
         .env("RUSTC", compiler_for(triple)?)
         .env("CARGO_TARGET_DIR", &built)

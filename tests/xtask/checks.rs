@@ -1,9 +1,7 @@
 //! The tasks that are a few commands each.
 //!
 //! Cargo builds the dependencies again for every selection of crates and features, which takes minutes. So the tasks
-//! use the selections of the README's two commands wherever they can.
-
-use std::fs;
+//! share their selections wherever they can.
 
 use anyhow::{Context, Result, ensure};
 
@@ -11,12 +9,12 @@ use crate::{
     languages,
     not_run::NotRun,
     setup::ADVISORIES_FETCHED,
-    shell::{Run as _, command, is_root, require, root, target_dir},
-    soak::PROPERTY_PREFIX,
+    shell::{Run as _, command, require, root},
 };
 
-/// This test mounts a file system.
-const MOUNTING_TEST: &str = "a_full_disk_stops_the_node_and_not_the_cluster";
+/// The lints and the documentation select the same features, so they check the dependencies once.
+const WORKSPACE: [&str; 2] =
+    ["--workspace", "--features=oncekey-bench/criterion,oncekey-bench/rivals"];
 
 pub(crate) fn format() -> Result<NotRun> {
     command("cargo fmt --all --check").run()?;
@@ -26,21 +24,20 @@ pub(crate) fn format() -> Result<NotRun> {
 }
 
 pub(crate) fn lints() -> Result<NotRun> {
-    lint_workspace()?;
+    command("cargo clippy --locked --all-targets")
+        .args(WORKSPACE)
+        .args(["--", "-D", "warnings"])
+        .run()?;
     // A build of the workspace enables `otlp` and `sled`. Built alone, the programs have no optional features.
     command("cargo clippy --locked -p oncekey-cli -p oncekey-bench -- -D warnings").run()?;
     Ok(Vec::new())
 }
 
-pub(crate) fn lint_workspace() -> Result<()> {
-    command("cargo clippy --locked --workspace --all-targets")
-        .args(["--features", "oncekey-bench/criterion,oncekey-bench/rivals"])
-        .args(["--", "-D", "warnings"])
-        .run()
-}
-
 pub(crate) fn docs() -> Result<NotRun> {
-    command("cargo doc --locked --workspace --no-deps").env("RUSTDOCFLAGS", "-D warnings").run()?;
+    command("cargo doc --locked --no-deps")
+        .args(WORKSPACE)
+        .env("RUSTDOCFLAGS", "-D warnings")
+        .run()?;
     Ok(Vec::new())
 }
 
@@ -76,31 +73,6 @@ pub(crate) fn typescript() -> Result<NotRun> {
         .run()
         .context("the format differs; run the same command with `--write` in place of `--check`")?;
     Ok(Vec::new())
-}
-
-pub(crate) fn ignored() -> Result<NotRun> {
-    // No earlier program is at hand, so the upgrade starts from that of the demo, which has other features than the
-    // one that tests run. It is copied, because cargo puts both at the same path.
-    let earlier = target_dir().join("debug/oncekey-earlier");
-    command("cargo build --locked").run()?;
-    fs::copy(target_dir().join("debug/oncekey"), &earlier).context("cannot copy the program")?;
-
-    let mut tests = command("cargo test --locked --workspace --tests --no-fail-fast -- --ignored");
-    // Browsers, Kubernetes and simulations need more of the machine than other tests.
-    tests.arg("--test-threads=4");
-    // It is no test: it writes a backup for cluster/sizing.sh.
-    tests.args(["--skip", "many_users"]).env("ONCEKEY_EARLIER", earlier);
-    // They have tasks of their own, which build the packages first.
-    tests.args(["--skip", "languages::"]);
-    // The task `soak-slice` runs the property tests.
-    tests.args(["--skip", PROPERTY_PREFIX]);
-    let mut not_run = Vec::new();
-    if !is_root()? || !cfg!(target_os = "linux") {
-        tests.args(["--skip", MOUNTING_TEST]);
-        not_run.push(format!("{MOUNTING_TEST}, which needs root on Linux"));
-    }
-    tests.run()?;
-    Ok(not_run)
 }
 
 pub(crate) fn openapi() -> Result<NotRun> {

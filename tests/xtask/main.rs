@@ -12,16 +12,17 @@ mod compiler;
 mod coverage;
 mod glibc;
 mod languages;
-mod member;
 mod no_std;
 mod not_run;
 mod packages;
 mod platforms;
 mod quick;
 mod release;
+mod second_tier;
 mod setup;
 mod shell;
 mod soak;
+mod targets;
 
 use std::{env, process::ExitCode, time::Instant};
 
@@ -48,9 +49,9 @@ type Call<'a> = Box<dyn Fn() -> Result<NotRun> + 'a>;
 #[rustfmt::skip]
 const TASKS: &[Task] = &[
     Task { name: "quick", run: quick::run,
-        about: "Check a change in two minutes: format, lints, and unit tests of the changed crates" },
+        about: "Check a change: format, lints, and the fast tests of the changed crates" },
     Task { name: "prebuild", run: checks::prebuild,
-        about: "Compile OpenMLS and the bindings ahead of the tasks `ignored` and `languages`" },
+        about: "Compile OpenMLS and the bindings ahead of the tasks `second-tier` and `languages`" },
     Task { name: "setup", run: setup::run,
         about: "Install the programs and libraries that the tasks below need" },
     Task { name: "setup-extra", run: setup::run_extra,
@@ -69,10 +70,10 @@ const TASKS: &[Task] = &[
         about: "Check that the patch with the planted bugs applies" },
     Task { name: "typescript", run: checks::typescript,
         about: "Check the format of all TypeScript and JavaScript, and the types of @oncekey/prekeys" },
-    Task { name: "ignored", run: checks::ignored,
-        about: "Run the tests that `cargo test` ignores: they need other programs, root or time" },
+    Task { name: "second-tier", run: second_tier::run,
+        about: "Run the tests that `cargo test` leaves out: they need time, other programs or root" },
     Task { name: "soak-slice", run: soak::run_slice,
-        about: "Run a short soak with fixed seeds, on the build of `cargo test --workspace`" },
+        about: "Run a short soak with fixed seeds, on the builds of the tests" },
     Task { name: "languages", run: languages::run,
         about: "Test the packages for Python, Kotlin, Node.js and browsers, in one conversation" },
     Task { name: "swift", run: languages::run_with_swift,
@@ -214,10 +215,10 @@ A TARGET is one of Rust's, such as aarch64-unknown-linux-gnu; docs/reference/pla
 Without one, a package is built for this machine.
 
 Examples:
-  cargo xtask quick            after an edit
-  cargo xtask setup ignored    the tests with Chromium, nginx, libsignal and others
-  cargo xtask soak             search for bugs with new seeds; it has a --help of its own
-  .ci/run                      everything that must pass, with `cargo test --workspace` and the demo
+  cargo xtask quick                after an edit
+  cargo xtask setup second-tier    the slow tests, and those with Chromium, nginx, libsignal and others
+  cargo xtask soak                 search for bugs with new seeds; it has a --help of its own
+  .ci/run                          everything that must pass, with the demo and `cargo test`
 
 The last lines say how each task ended: ok, FAILED, or NOT RUN with the part that was left out.
 The exit code is 1 if a task failed."

@@ -30,7 +30,7 @@ pub(crate) fn run(targets: &[String]) -> Result<NotRun> {
         // The facade contains the client library.
         check(packages::cargo("check --locked -p oncekey-facade --features uniffi"), target)?;
         if target == MACOS {
-            let mut program = command("cargo check --locked -p oncekey-cli");
+            let mut program = command("cargo check --locked -p oncekey-cli --features jemalloc");
             program.env("CARGO_TARGET_DIR", target_dir().join("cross"));
             check(program, target)?;
         }

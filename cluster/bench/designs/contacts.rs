@@ -60,7 +60,7 @@ impl Outcome {
 
 struct Person {
     region: String,
-    app: App<Observed>,
+    app: App,
     observed: Observed,
 }
 

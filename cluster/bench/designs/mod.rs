@@ -138,7 +138,6 @@ mod tests {
 
     /// The region that is cut off hands out 14 of the 40 KEM prekeys, and the two others 28. So some are the same.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "slow: registers 43 messengers"]
     async fn a_key_that_comes_twice_makes_a_message_unreadable_until_it_is_resent() {
         let load = Load {
             regions: Regions::continents().unwrap(),

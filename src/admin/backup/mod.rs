@@ -13,7 +13,7 @@
 
 mod erasures;
 mod frames;
-#[cfg(feature = "fuzzing")]
+#[cfg(feature = "test-util")]
 pub mod fuzzing;
 mod location;
 mod manifest;

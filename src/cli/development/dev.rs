@@ -146,11 +146,7 @@ async fn publish(cluster: &Cluster) -> Result<UserId> {
     Ok(user)
 }
 
-fn open_or_create(
-    dir: &Path,
-    nodes: &HttpTransport,
-    user: &UserId,
-) -> Result<Client<HttpTransport>> {
+fn open_or_create(dir: &Path, nodes: &HttpTransport, user: &UserId) -> Result<Client> {
     let secret = StoreKey::from_bytes(STORE_KEY).into();
     match Client::open(SqliteKeyStore::open(dir, &secret)?, nodes.clone()) {
         Err(KeyStoreError::NoDevice) => {

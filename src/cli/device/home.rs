@@ -126,7 +126,7 @@ impl<'a> Home<'a> {
     }
 
     /// Opens the device's handshake client without a messenger, for reading.
-    pub(super) fn client(&self) -> Result<Client<HttpTransport>> {
+    pub(super) fn client(&self) -> Result<Client> {
         let (_, nodes, config) = self.read()?;
         let store = SqliteKeyStore::open(self.folder, &self.passphrase.read_existing()?);
         let client = store.and_then(|store| Client::open(store, nodes));

@@ -44,7 +44,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
 }
 
 /// The first device of a new user. Its keys are only in memory, so each run needs new names.
-async fn publish_new_user(name: &str) -> Result<Client<HttpTransport>, Box<dyn Error>> {
+async fn publish_new_user(name: &str) -> Result<Client, Box<dyn Error>> {
     let user = format!("{name}-{}", UNIX_EPOCH.elapsed()?.as_millis());
     let endpoints = env::args().skip(1).map(|node| node.parse()).collect::<Result<_, _>>()?;
     let transport = HttpTransport::new(HttpConfig::new(endpoints, user.parse()?)?);

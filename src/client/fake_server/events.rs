@@ -1,13 +1,14 @@
 //! Streams of events that a test fills.
 
+use futures_util::stream::poll_fn;
 use oncekey_api::event::Event;
 use tokio::sync::{
-    mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel},
+    mpsc::{UnboundedSender, unbounded_channel},
     watch,
 };
 
 use super::FakeServer;
-use crate::transport::{AttemptFailure, Attempts, Call, CallError, EventSource, Subscribe};
+use crate::transport::{AttemptFailure, Attempts, CallError, EventStream};
 
 /// The streams of a server; the newest gets the events.
 #[derive(Default)]
@@ -17,32 +18,20 @@ pub(super) struct Streams {
     are_refused: bool,
 }
 
-pub(crate) struct FakeEvents(UnboundedReceiver<Event>);
-
-impl EventSource for FakeEvents {
-    async fn next(&mut self) -> Option<Event> {
-        self.0.recv().await
-    }
-}
-
-impl Subscribe for FakeServer {
-    type Events = FakeEvents;
-
-    async fn subscribe(&self, _: &Call) -> Result<FakeEvents, CallError> {
+impl FakeServer {
+    pub(super) fn open_events(&self) -> Result<EventStream, CallError> {
         let streams = &mut self.0.lock().streams;
         if streams.are_refused {
             let failure = AttemptFailure::Status(404);
             let attempts = Attempts::default();
             return Err(CallError::Refused { failure, attempts });
         }
-        let (sender, receiver) = unbounded_channel();
+        let (sender, mut receiver) = unbounded_channel();
         streams.newest = Some(sender);
         streams.opened.send_modify(|opened| *opened += 1);
-        Ok(FakeEvents(receiver))
+        Ok(Box::pin(poll_fn(move |context| receiver.poll_recv(context))))
     }
-}
 
-impl FakeServer {
     /// Refuses to open streams from now on.
     pub(crate) fn refuse_streams(&self) {
         self.0.lock().streams.are_refused = true;

@@ -21,7 +21,7 @@ use super::{FakeServer, Reply, json, user_id};
 use crate::{
     protocol::Method,
     transport::{
-        Call, Credentials, Transport as _,
+        Call, Credentials,
         http::{Endpoint, NodeConnection},
     },
 };
@@ -79,7 +79,7 @@ pub(super) async fn answer(
         Err(problem) => (problem.code.status(), json(&problem)),
     };
     let as_of = serde_json::from_slice(&body).ok().and_then(|body: Value| body["as_of"].as_u64());
-    let now = Duration::from_millis(server.server_time().unwrap().0);
+    let now = Duration::from_millis(server.0.lock().now().0);
     let response = Response::builder()
         .status(status)
         .header(header::EPOCH, epoch.0)

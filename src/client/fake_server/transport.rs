@@ -1,12 +1,11 @@
 //! Calls to the server, and the faults that a test injects into them.
 
-use oncekey_types::{Epoch, TimestampMs};
-use serde::de::DeserializeOwned;
+use bytes::Bytes;
 
 use super::{FakeServer, Fault};
 use crate::transport::{
-    AttemptFailure, AttemptVerdict, Attempts, Call, CallError, Response, ResponseRoute, Transport,
-    decode_reply,
+    AttemptFailure, AttemptVerdict, Attempts, Backend, Call, CallError, Decoder, Response,
+    ResponseRoute, Sending, Subscribing, Transport,
 };
 
 impl FakeServer {
@@ -14,21 +13,8 @@ impl FakeServer {
     pub(crate) fn take_calls(&self) -> Vec<Call> {
         std::mem::take(&mut self.0.lock().calls)
     }
-}
 
-impl Transport for FakeServer {
-    fn server_time(&self) -> Option<TimestampMs> {
-        Some(self.0.lock().now())
-    }
-
-    fn epoch(&self) -> Option<Epoch> {
-        Some(self.0.lock().epoch())
-    }
-
-    async fn call<R: DeserializeOwned + Send>(
-        &self,
-        call: &Call,
-    ) -> Result<Response<R>, CallError> {
+    fn carry(&self, call: &Call, decode: Decoder<'_>) -> Result<Response<Bytes>, CallError> {
         let fault = self.0.lock().receive(call);
         let reply = match fault {
             Some(Fault::LoseRequest) => Err(AttemptFailure::Connect),
@@ -38,7 +24,7 @@ impl Transport for FakeServer {
                 Err(AttemptFailure::Timeout)
             }
             None => match self.answer(call).body {
-                Ok(body) => decode_reply(200, &body),
+                Ok(body) => decode(200, &body).map(|()| Bytes::from(body)),
                 Err(problem) => Err(AttemptFailure::Problem(problem)),
             },
         };
@@ -46,7 +32,8 @@ impl Transport for FakeServer {
         attempts.record("fake:1".to_owned(), &reply, std::time::Duration::ZERO);
         match reply {
             Ok(reply) => {
-                let route = ResponseRoute { epoch: self.epoch(), ..ResponseRoute::default() };
+                let epoch = Some(self.0.lock().epoch());
+                let route = ResponseRoute { epoch, ..ResponseRoute::default() };
                 Ok(Response { reply, route, attempts })
             }
             Err(failure) => Err(match failure.verdict() {
@@ -55,5 +42,20 @@ impl Transport for FakeServer {
                 AttemptVerdict::Unknown => CallError::Unknown { failure, attempts },
             }),
         }
+    }
+}
+
+impl Transport for FakeServer {
+    fn send<'a>(&'a self, call: &'a Call, decode: Decoder<'a>) -> Sending<'a> {
+        Box::pin(async move { self.carry(call, decode) })
+    }
+
+    fn subscribe<'a>(&'a self, _: &'a Call) -> Subscribing<'a> {
+        Box::pin(async move { self.open_events() })
+    }
+
+    fn backend(&self) -> Backend<'_> {
+        let inner = self.0.lock();
+        Backend::InProcess(inner.epoch(), inner.now())
     }
 }

@@ -23,7 +23,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use super::Client;
 use crate::{
     protocol::Method,
-    transport::{Call, CallError, Credentials, Response, Transport},
+    transport::{Call, CallError, Credentials, Response},
     trust::Lookup,
 };
 
@@ -40,7 +40,7 @@ pub(super) struct BestAnswer<V> {
     pub(super) dissent: Vec<Result<V, Code>>,
 }
 
-impl<T: Transport> Client<T> {
+impl Client {
     /// A request that this device signs.
     pub(super) fn signed_call(&self, method: Method, path: String, body: Bytes) -> Call {
         // Sign with the uncorrected clock, so that the servers refuse the request and the user learns of a wrong date.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use getrandom::SysRng;
 use oncekey_types::{DeviceId, TimestampMs, UserId};
 use oncekey_x3dh::{
@@ -21,6 +22,10 @@ use crate::{
     protocol::Device,
     transport::Transport,
 };
+
+/// The future of a large method. The body of an `async fn` is compiled again in every crate that
+/// awaits it. A function that is neither async nor generic and returns this is compiled only here.
+pub(crate) type Flow<'a, R, E> = BoxFuture<'a, Result<R, E>>;
 
 /// The address of a device that [`Client::create`] is to create, and the account key that it gets, if any.
 pub struct NewDevice {
@@ -50,14 +55,18 @@ impl NewDevice {
         self.account = Some(account);
         self
     }
+
+    pub(crate) fn create_in(self, store: &SqliteKeyStore) -> Result<(), KeyStoreError> {
+        store.create(&Device::generate(self.user, self.device, self.account, &mut os_random()))
+    }
 }
 
 /// One device of a user: it publishes its keys, fetches those of others, and starts and accepts sessions. Tasks may
 /// share it. The [module's page](crate::handshake) has an example.
-pub struct Client<T> {
+pub struct Client {
     pub(crate) device: Arc<Device>,
     pub(crate) store: Arc<SqliteKeyStore>,
-    pub(crate) transport: T,
+    pub(crate) transport: Arc<dyn Transport>,
     pub(crate) config: Config,
     /// Held until a write is answered, because the key store keeps only one pending write.
     write_lock: tokio::sync::Mutex<()>,
@@ -66,15 +75,15 @@ pub struct Client<T> {
     pub(super) wakeups: Mutex<Wakeups>,
 }
 
-impl<T: Transport> Client<T> {
+impl Client {
     /// Creates a device with new keys in an empty store; [publish](Self::publish) next. Fails with
     /// [`KeyStoreError::DeviceExists`] if the store has a device.
     pub fn create(
         store: SqliteKeyStore,
-        transport: T,
+        transport: impl Transport,
         new: NewDevice,
     ) -> Result<Self, KeyStoreError> {
-        store.create(&Device::generate(new.user, new.device, new.account, &mut os_random()))?;
+        new.create_in(&store)?;
         Self::open(store, transport)
     }
 
@@ -82,7 +91,7 @@ impl<T: Transport> Client<T> {
     /// that the servers hand out new ones. See [`Export`] for what a backup means.
     pub fn import(
         store: SqliteKeyStore,
-        transport: T,
+        transport: impl Transport,
         export: &Export,
     ) -> Result<Self, KeyStoreError> {
         store.import(export, system_time())?;
@@ -91,7 +100,14 @@ impl<T: Transport> Client<T> {
 
     /// Opens the device in a store, with the default [`Config`]. Fails with [`KeyStoreError::NoDevice`] if there is
     /// none.
-    pub fn open(store: SqliteKeyStore, transport: T) -> Result<Self, KeyStoreError> {
+    pub fn open(store: SqliteKeyStore, transport: impl Transport) -> Result<Self, KeyStoreError> {
+        Self::open_dyn(store, Arc::new(transport))
+    }
+
+    pub(crate) fn open_dyn(
+        store: SqliteKeyStore,
+        transport: Arc<dyn Transport>,
+    ) -> Result<Self, KeyStoreError> {
         let device = Arc::new(store.device()?);
         if let Some(signed) = store.signed_epoch()? {
             transport.expect_epoch(&signed);
@@ -133,21 +149,12 @@ impl<T: Transport> Client<T> {
     /// The same device with another transport.
     #[must_use]
     #[doc(hidden)]
-    pub fn with_transport<U: Transport>(self, transport: U) -> Client<U> {
+    pub fn with_transport(self, transport: impl Transport) -> Self {
+        let transport: Arc<dyn Transport> = Arc::new(transport);
         if let Some(signed) = self.transport.signed_epoch() {
             transport.expect_epoch(&signed);
         }
-        let Self { device, store, config, write_lock, failure_counts, wakeups, .. } = self;
-        Client {
-            device,
-            store,
-            transport,
-            config,
-            write_lock,
-            polls: Mutex::default(),
-            failure_counts,
-            wakeups,
-        }
+        Self { transport, polls: Mutex::default(), ..self }
     }
 
     /// The user who owns this device.

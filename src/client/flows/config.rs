@@ -78,7 +78,7 @@ pub enum Reports {
     Disabled,
 }
 
-pub(super) fn system_time() -> TimestampMs {
+pub(crate) fn system_time() -> TimestampMs {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     TimestampMs(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }

@@ -25,7 +25,8 @@ mod wakeups;
 
 pub(crate) use ask::{READS_MAX, concurrently};
 pub use client::{Client, NewDevice};
-pub(crate) use client::{blocking, os_random};
+pub(crate) use client::{Flow, blocking, os_random};
+pub(crate) use config::system_time;
 pub use config::{Config, Reports};
 pub(crate) use contacts::Comparison;
 pub use contacts::{ListError, SafetyNumberError, SafetyNumbers};

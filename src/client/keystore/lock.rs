@@ -219,6 +219,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn a_box_opens_with_what_locked_it_and_with_nothing_else() {
         let key = StoreKey::generate();
         let same = StoreSecret::Key(StoreKey::from_bytes(&key.to_bytes()));

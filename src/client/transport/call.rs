@@ -1,12 +1,12 @@
-//! Calls to the server, as the client sees them. [`HttpTransport`](crate::http::HttpTransport) sends them
-//! over HTTP.
+//! Calls to the server, as the client sees them.
 //!
 //! An error says whether the request *may* have been carried out. A timeout or a lost connection is not
 //! reported as a refusal, unless a node refuses the retry.
 
-use std::{collections::BTreeSet, future::Future, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
+use futures_util::{future::BoxFuture, stream::BoxStream};
 use oncekey_api::{Code, Problem, event::Event};
 use oncekey_types::{
     AccessKey, Epoch, IdempotencyKey, LogIndex, ShardId, Slot, TimestampMs, UserId, limits,
@@ -30,67 +30,14 @@ pub enum Patience {
     UntilOutage,
 }
 
-/// Carries calls to the servers. Applications use [`HttpTransport`](crate::http::HttpTransport); implement this to
-/// record calls or to tunnel them. Only [`call`](Self::call) is required, but without
-/// [`call_others`](Self::call_others) the client has to trust a single node.
-pub trait Transport: Send + Sync + 'static {
-    /// Carries one call, trying as often and at as many nodes as it sees fit. Every attempt is
-    /// the same request, byte for byte.
-    fn call<R: DeserializeOwned + Send>(
-        &self,
-        call: &Call,
-    ) -> impl Future<Output = Result<Response<R>, CallError>> + Send;
-
-    /// The node that [`call`](Self::call) would try first now, named as in an [`Attempt`]. If the node is known, the
-    /// client asks [other nodes](Self::call_others) at the same time. Otherwise it asks them after the first answer.
-    fn first_node(&self, _call: &Call) -> Option<String> {
-        None
-    }
-
-    /// Sends the call to nodes other than `asked`, which are named as in an [`Attempt`], to confirm an
-    /// answer. Tries each of them once. None when there are no others.
-    fn call_others<R: DeserializeOwned + Send>(
-        &self,
-        _call: &Call,
-        _asked: &[String],
-    ) -> impl Future<Output = Result<Option<Response<R>>, CallError>> + Send {
-        std::future::ready(Ok(None))
-    }
-
-    /// Completes when a caller with this `patience` should drop its calls. Poll this future before polling the calls.
-    fn give_up(&self, patience: Patience) -> impl Future<Output = ()> + Send {
-        async move {
-            match patience {
-                Patience::Brief => crate::platform::sleep(BRIEF_WAIT).await,
-                Patience::UntilOutage => std::future::pending().await,
-            }
-        }
-    }
-
-    /// Why the servers count as down, if they do.
-    fn outage(&self) -> Option<CallError> {
-        None
-    }
-
-    /// The epoch of the cluster that the last reply reported.
-    fn epoch(&self) -> Option<Epoch> {
-        None
-    }
-
-    /// At most the second latest time among the nodes' clocks, or the time of the only node. If a transport returns `None`, old
-    /// secrets can be erased weeks late.
-    fn server_time(&self) -> Option<TimestampMs> {
-        None
-    }
-
-    /// The cluster's epoch with the operator's signature, when the transport has verified one.
-    fn signed_epoch(&self) -> Option<SignedEpoch> {
-        None
-    }
-
-    /// Gives the transport the signed epoch of an earlier run.
-    fn expect_epoch(&self, _signed: &SignedEpoch) {}
-}
+/// Parses a reply from its HTTP status and its body, and keeps the value for the caller.
+pub type Decoder<'a> = &'a (dyn Fn(u16, &[u8]) -> Result<(), AttemptFailure> + Sync);
+/// A call that is on its way.
+pub type Sending<'a> = BoxFuture<'a, Result<Response<Bytes>, CallError>>;
+/// A stream of events that is being opened.
+pub type Subscribing<'a> = BoxFuture<'a, Result<EventStream, CallError>>;
+/// The events that one node pushes to one device, such as that its pool is low.
+pub type EventStream = BoxStream<'static, Event>;
 
 /// An epoch of a cluster that was restored, and the operator's signature over it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -99,25 +46,6 @@ pub struct SignedEpoch {
     pub epoch: Epoch,
     /// The signature; see [`epoch_statement`](oncekey_api::operator::epoch_statement).
     pub signature: Signature,
-}
-
-/// A transport over which servers can push.
-pub trait Subscribe: Transport {
-    /// An open stream.
-    type Events: EventSource;
-
-    /// Opens a stream of events, at any node.
-    fn subscribe(
-        &self,
-        call: &Call,
-    ) -> impl Future<Output = Result<Self::Events, CallError>> + Send;
-}
-
-/// The events that one node pushes to one device, such as that its pool is low.
-pub trait EventSource: Send {
-    /// The next event; none when the stream has ended or is of no further use. Nothing is lost
-    /// when the future is dropped.
-    fn next(&mut self) -> impl Future<Output = Option<Event>> + Send;
 }
 
 /// A request that is not addressed to a node yet, so that it can be sent to any, and more than once.

@@ -511,7 +511,7 @@ fn parse(
 }
 
 /// Decodes an identity file and encodes it again. Returns `None` if the file is invalid.
-#[cfg(feature = "fuzzing")]
+#[cfg(feature = "test-util")]
 pub(crate) fn reencoded(bytes: &[u8]) -> Option<Vec<u8>> {
     let stated: IdentityFile = serde_json::from_slice(bytes).ok()?;
     let path = Path::new(FILE);

@@ -55,7 +55,7 @@ impl Blocking {
         T: Send + 'static,
         F: FnOnce() -> T + Send + 'static,
     {
-        self.run_on(Resource::State, work).await
+        self.run_on(Resource::State, Box::new(work)).await
     }
 
     /// Like [`run`](Self::run), for `work` that uses no disk and so goes on while one hangs.
@@ -68,13 +68,14 @@ impl Blocking {
         T: Send + 'static,
         F: FnOnce() -> T + Send + 'static,
     {
-        self.run_on(Resource::Processor, work).await
+        self.run_on(Resource::Processor, Box::new(work)).await
     }
 
+    /// `work` is boxed, because tokio generates a lot of code for each type of closure.
     async fn run_on<T: Send + 'static>(
         &self,
         resource: Resource,
-        work: impl FnOnce() -> T + Send + 'static,
+        work: Box<dyn FnOnce() -> T + Send>,
     ) -> Result<T, JoinError> {
         match self {
             Self::Threads => spawn_blocking(work).await,
@@ -90,6 +91,7 @@ impl Blocking {
     where
         F: FnOnce() + Send + 'static,
     {
+        let work: Box<dyn FnOnce() + Send> = Box::new(work);
         match self {
             Self::Threads => spawn_blocking(work),
             Self::Inline(pause) => {

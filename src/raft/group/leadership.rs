@@ -1,28 +1,25 @@
 //! Confirms leadership before a read, and checks other nodes before leadership is transferred.
 //!
 //! A read needs proof that a quorum followed this leader after the read began, so that no other
-//! leader had been elected. openraft has a round for this, but may count the reply to an earlier
-//! request if the later one carries no entries: a leader that wakes up after a pause could confirm
-//! itself with old replies. Here only the replies to heartbeats that were sent for this read count.
+//! leader had been elected. openraft counts only the replies to requests that it sent after the
+//! read began. Its leader lease is not used, because a paused process or a clock jump can break it.
 
 use std::{collections::BTreeSet, time::Duration};
 
-use futures_util::{
-    FutureExt as _, StreamExt as _, TryFutureExt as _, future::try_join, stream::FuturesUnordered,
-};
+use futures_util::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use oncekey_types::{LogIndex, NodeId, ShardId};
 use openraft::{
     ReadPolicy,
     errors::{LinearizableReadError, RaftError},
-    raft::{AppendEntriesRequest, AppendEntriesResponse},
+    raft::{AppendEntriesRequest, linearizable_read::LinearizerOption},
 };
 use serde::{Deserialize, Serialize};
 
 use crate::{
     group::{batcher::LeaderError, raft_group::Group},
     replication::{
-        network::{Append, Heartbeat},
-        types::{Vote, is_quorum},
+        network::{Append, AppendResponse, Heartbeat},
+        types::{LogId, Vote, is_quorum},
     },
 };
 
@@ -45,20 +42,18 @@ impl Group {
     ///
     /// openraft's round carries the commit index to all replicas, so they need not wait for a later heartbeat.
     pub(crate) async fn confirm_leadership(&self) -> Result<LogIndex, LeaderError> {
-        // `ensure_linearizable` waits until the read index is applied. `is_followed_by_quorum` confirms leadership.
-        let applied =
-            self.raft.ensure_linearizable(ReadPolicy::ReadIndex).map_err(|error| match error {
-                RaftError::APIError(LinearizableReadError::ForwardToLeader(forward)) => {
-                    LeaderError::NotLeader { leader: forward.leader_id }
-                }
-                RaftError::APIError(_) => LeaderError::NotLeader { leader: None },
-                RaftError::Fatal(_) => LeaderError::Unknown,
-            });
-        let confirmed = self.is_followed_by_quorum();
-        let confirmed = confirmed.map(|is_followed| {
-            if is_followed { Ok(()) } else { Err(LeaderError::NotLeader { leader: None }) }
-        });
-        let (read_log_id, ()) = try_join(applied, confirmed).await?;
+        // The heartbeat for this read may have to wait for the reply to an earlier one.
+        let timeout = CONFIRM_TIMEOUT + self.node_timeout() + 4 * self.liveness.round_trip();
+        let read = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(timeout);
+        let confirmed = self.raft.ensure_linearizable(read).await;
+        let read_log_id = confirmed.map_err(|error| match error {
+            RaftError::APIError(LinearizableReadError::ForwardToLeader(forward)) => {
+                LeaderError::NotLeader { leader: forward.leader_id }
+            }
+            RaftError::APIError(_) => LeaderError::NotLeader { leader: None },
+            RaftError::Fatal(_) => LeaderError::Unknown,
+        })?;
+
         // Check integrity last: a damaged replica skips entries, but Raft still counts them as applied.
         if !self.integrity.may_serve().await {
             return Err(LeaderError::NotLeader { leader: None });
@@ -76,8 +71,9 @@ impl Group {
         if !is_near(matched.map(|id| id.index)) {
             return false;
         }
-        let (is_followed, applied) =
-            tokio::join!(self.is_followed_by(node, metrics.vote), self.applied_by(node));
+
+        let is_followed = self.is_followed_by(node, metrics.vote, metrics.local_committed);
+        let (is_followed, applied) = tokio::join!(is_followed, self.applied_by(node));
         is_followed && is_near(applied)
     }
 
@@ -85,23 +81,6 @@ impl Group {
     pub(crate) async fn applied_by(&self, node: NodeId) -> Option<u64> {
         let request = GetApplied { group: self.id };
         self.pool.call(node, request, self.transfer_timeout()).await.ok().flatten()
-    }
-
-    /// Whether a quorum of the voters confirms in time that it follows this node.
-    async fn is_followed_by_quorum(&self) -> bool {
-        let known = self.raft.with_raft_state(|state| {
-            let voters = state.membership_state.effective().membership().get_joint_config().clone();
-            (*state.vote_ref(), voters)
-        });
-        let Ok((vote, voter_sets)) = known.await else { return false };
-        // After a transfer of leadership, another node may be about to lead.
-        if !vote.is_committed()
-            || vote.leader_id.node_id != self.me
-            || self.has_transferred_leadership()
-        {
-            return false;
-        }
-        self.quorum_agrees(&voter_sets, |voter| self.is_followed_by(voter, vote)).await
     }
 
     /// Asks all other voters concurrently. Returns true as soon as this node and the voters that agree form a majority
@@ -129,16 +108,19 @@ impl Group {
     }
 
     /// Asks `voter` with a heartbeat whether it follows the leader of `vote`.
-    async fn is_followed_by(&self, voter: NodeId, vote: Vote) -> bool {
+    ///
+    /// A voter that has received the entry `committed` replies only when that is on its disk, so
+    /// one whose disk hangs fails the check. A conflict means that the entry is still on its way.
+    async fn is_followed_by(&self, voter: NodeId, vote: Vote, committed: Option<LogId>) -> bool {
         let rpc = AppendEntriesRequest {
             vote,
-            prev_log_id: None,
+            prev_log_id: committed,
             entries: Vec::new(),
             leader_commit: None,
         };
         let heartbeat = Heartbeat(Append { group: self.id, rpc });
         let reply =
             self.pool.call(voter, heartbeat, CONFIRM_TIMEOUT + self.liveness.timeout(voter)).await;
-        matches!(reply, Ok(AppendEntriesResponse::Success))
+        matches!(reply, Ok(AppendResponse::Success | AppendResponse::Conflict { .. }))
     }
 }

@@ -355,8 +355,9 @@ impl Group {
 
     /// Transfers leadership to `to`, which campaigns when it has the whole log.
     ///
-    /// From now on openraft accepts no writes in this term, even if `to` never campaigns
-    /// (openraft#2088). So this node stops reporting that it leads, and any voter may campaign.
+    /// From now on openraft accepts no writes in this term, even if `to` never campaigns. Only its
+    /// election timer would end that, which is off and would take many seconds. So this node stops
+    /// reporting that it leads, and any voter may campaign.
     pub(crate) async fn transfer_leadership(&self, to: NodeId) -> Result<(), Fatal<TypeConfig>> {
         self.transferred_term.store(self.raft_metrics().current_term, Ordering::Relaxed);
         self.raft.trigger().transfer_leader(to).await

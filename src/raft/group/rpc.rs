@@ -4,13 +4,14 @@
 use std::{sync::atomic::Ordering, time::Duration};
 
 use oncekey_types::NodeId;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, VoteRequest, VoteResponse};
 use tokio::time::Instant;
 
 use crate::{
     environment::fault::chain,
     group::{alarm::GroupAlarm, elections, raft_group::Group},
     replication::{
+        network::AppendResponse,
         plausible,
         types::{LogId, TypeConfig, Vote},
     },
@@ -58,10 +59,21 @@ impl Group {
         self.node_timeout() + 4 * self.liveness.round_trip()
     }
 
+    /// Refuses a heartbeat while entries of this group wait for a disk that hangs.
+    ///
+    /// openraft answers a heartbeat without waiting for earlier entries. The leader would then count
+    /// this node towards its quorum, and might even transfer its leadership here.
+    pub(crate) fn check_log_progress(&self) -> Result<(), String> {
+        if self.log.writing.status().is_waiting && self.alarm() == Some(GroupAlarm::LogStalled) {
+            return Err("the disk of the log hangs".to_owned());
+        }
+        Ok(())
+    }
+
     pub(crate) async fn append(
         &self,
         rpc: AppendEntriesRequest<TypeConfig>,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, String> {
+    ) -> Result<AppendResponse, String> {
         self.check_leader(&rpc.vote)?;
         plausible::check_append(
             self.id,
@@ -75,12 +87,12 @@ impl Group {
         let Some(_permit) = self.replica.permit_append() else {
             let own = self.voted_for();
             if own > rpc.vote {
-                return Ok(AppendEntriesResponse::HigherVote(own));
+                return Ok(AppendResponse::HigherVote(own));
             }
             return Err("the replica is discarded".to_owned());
         };
         self.note_new_leader(&rpc.vote);
-        self.raft.append_entries(rpc).await.map_err(|error| chain(&error))
+        self.raft.append_entries(rpc).await.map(AppendResponse::from).map_err(|error| chain(&error))
     }
 
     /// Whether this node denies `candidate` both votes and pre-votes, however up to date the candidate's log is.
@@ -114,10 +126,17 @@ impl Group {
             return Ok(VoteResponse::new(self.voted_for(), self.log.last(), false));
         }
         self.vote_requests.fetch_add(1, Ordering::Relaxed);
-        // openraft refuses votes during its leader lease, unless the request is marked as a transfer of leadership.
-        // `has_other_leader` has made that decision already, so every request is marked.
-        rpc.leadership_transfer = true;
+
+        // openraft refuses votes during its leader lease, unless the request says that the current
+        // leader has transferred its leadership. `has_other_leader` has made that decision already,
+        // so every request says so.
+        rpc.leadership_transfer_from = Some(self.current_vote().await?);
         self.raft.vote(rpc).await.map_err(|error| chain(&error))
+    }
+
+    /// The vote that openraft holds now. [`Self::voted_for`] reads its metrics, which lag behind.
+    async fn current_vote(&self) -> Result<Vote, String> {
+        self.raft.with_raft_state(|state| *state.vote_ref()).await.map_err(|error| chain(&error))
     }
 
     /// Answers [`InstallSnapshot`](crate::replication::network::InstallSnapshot).
@@ -127,10 +146,14 @@ impl Group {
         needed: Option<LogId>,
     ) -> Result<Option<Vote>, String> {
         self.check_leader(&vote)?;
-        let own = self.voted_for();
+
+        // The reply confirms the leader for reads, but `install` may return the vote from an
+        // earlier request. So this check needs the current vote.
+        let own = self.current_vote().await?;
         if own > vote {
             return Ok(Some(own));
         }
+
         self.note_new_leader(&vote);
         self.replica.install(vote, needed).await
     }

@@ -1,9 +1,10 @@
 //! Changes of a group's members and of its leader.
 //!
 //! A new node votes only after it has applied the group's log, and only if every other voter has
-//! connected to it, so that they would recognize another disk under its id. Voters change through a
-//! joint consensus, and only while most of the new ones are up: otherwise the group could commit
-//! nothing any more. A repeated change continues where the last one stopped.
+//! connected to it, so that they would recognize another disk under its id. Voters change only while
+//! most of the new ones are up: otherwise the group could commit nothing any more. openraft uses
+//! joint consensus, or a single entry if every old quorum overlaps every new one. A repeated change
+//! continues where the last one stopped.
 //!
 //! Leadership is transferred only to a node that can take over, and only once per request: until
 //! there is a new leader, the group accepts no writes.

@@ -5,8 +5,8 @@
 //! runs the [rebalancer](crate::membership::rebalancer), which carries decisions out.
 //!
 //! A change is committed before anything is done about it, and every step can be repeated, so a new
-//! leader can continue. Shards do not depend on this group: voters change by joint consensus
-//! of their own. A cluster whose membership group has no quorum serves all requests, but cannot
+//! leader can continue. Shards do not depend on this group: their voters change through their
+//! own logs. A cluster whose membership group has no quorum serves all requests, but cannot
 //! change its members.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};

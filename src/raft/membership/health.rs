@@ -2,7 +2,7 @@
 //!
 //! Every node judges this from its own pings, and nothing of it is replicated. Only the judgement of the membership
 //! group's leader moves replicas. A wrong judgement causes a needless copy, but is never unsafe, because voters change
-//! only through joint consensus. See ADR 25.
+//! only through the group's own log. See ADR 25.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -4,7 +4,7 @@ use std::sync::{Arc, atomic::AtomicU64};
 
 use oncekey_storage::{failpoint, state::ShardStore};
 use oncekey_types::ShardId;
-use openraft::{SnapshotPolicy, errors::Fatal};
+use openraft::{ConfigError, SnapshotPolicy, errors::RaftError};
 use parking_lot::Mutex;
 use tokio::{
     sync::{Semaphore, watch},
@@ -203,7 +203,7 @@ impl GroupBuilder {
         network: NetworkFactory,
         log: LogStore,
         machine: StateMachine,
-    ) -> Result<Raft, Fatal<TypeConfig>> {
+    ) -> Result<Raft, RaftError<TypeConfig, ConfigError>> {
         let config = Arc::clone(&self.raft_config);
         let raft = Raft::new(self.config.node, config, network, log, machine).await?;
         // The log may have members that the state does not have yet.
@@ -291,9 +291,11 @@ fn raft_config(config: &NodeConfig) -> Result<openraft::Config, StartError> {
         cluster_name: config.cluster.clone(),
         // The `monitor` starts elections and heartbeats.
         enable_tick: false,
-        // Without its timers, openraft uses these as the timeout of a heartbeat, the timeout of a vote, and the time
-        // for which a leader accepts writes after a quorum has answered. They cannot change while it runs, so they are
-        // long enough for any distance. No failover waits for them.
+        enable_elect: false,
+        // Without its timers, openraft uses these as the time that a removed leader waits for its
+        // successor, the timeout of a vote, and the time for which a leader accepts writes after a
+        // quorum has answered. They cannot change while it runs, so they are long enough for any
+        // distance. No failover waits for them.
         heartbeat_interval: 3_000,
         election_timeout_min: 5_000,
         election_timeout_max: 10_000,
@@ -303,8 +305,8 @@ fn raft_config(config: &NodeConfig) -> Result<openraft::Config, StartError> {
         max_in_snapshot_log_to_keep: u64::MAX,
         // Appends must never wait for room in the queue, because they would lose their order.
         api_channel_size: Some(16 * 1024),
-        // The state is not synced at every apply. So a leader that restarts must be elected again
-        // before it knows what was committed.
+        // A leader that restarts would campaign at once and without a pre-vote, and could depose
+        // its successor.
         enable_leader_restore: Some(false),
         ..openraft::Config::default()
     }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use oncekey_state_machine::{outcome::Outcome, query::QueryResult};
 use oncekey_types::LogIndex;
-use openraft::raft::{AppendEntriesResponse, TransferLeaderResponse, VoteResponse};
+use openraft::raft::{TransferLeaderResponse, VoteResponse};
 
 use crate::{
     cluster::state::ClusterResult,
@@ -31,7 +31,9 @@ use crate::{
     },
     replication::{
         comparison::{ChecksumReply, GetChecksum},
-        network::{Append, Heartbeat, InstallSnapshot, RequestVote, TransferLeader},
+        network::{
+            Append, AppendResponse, Heartbeat, InstallSnapshot, RequestVote, TransferLeader,
+        },
         outgoing::{OpenSnapshot, OpenedSnapshot, PullSnapshot},
         types::{TypeConfig, Vote},
     },
@@ -51,7 +53,7 @@ macro_rules! requests {
         })*
 
         /// Decodes a request and encodes it again. Returns `None` if it is invalid.
-        #[cfg(feature = "fuzzing")]
+        #[cfg(feature = "test-util")]
         pub(crate) fn reencoded_request(kind: u8, body: &[u8]) -> Option<Vec<u8>> {
             match kind {
                 $($kind => crate::transport::wire::reencoded::<$request>(body),)*
@@ -60,7 +62,7 @@ macro_rules! requests {
         }
 
         /// Decodes a reply and encodes it again. Returns `None` if it is invalid.
-        #[cfg(feature = "fuzzing")]
+        #[cfg(feature = "test-util")]
         pub(crate) fn reencoded_reply(kind: u8, body: &[u8]) -> Option<Vec<u8>> {
             match kind {
                 $($kind => crate::transport::wire::reencoded::<Result<$reply, String>>(body),)*
@@ -74,7 +76,7 @@ macro_rules! requests {
 // entries that the next leader needs.
 requests! {
     0: Data, ListPeers => Peers,
-    1: Data, Append => AppendEntriesResponse<TypeConfig>,
+    1: Data, Append => AppendResponse,
     2: Control, RequestVote => VoteResponse<TypeConfig>,
     3: Data, TransferLeader => TransferLeaderResponse<TypeConfig>,
     4: Data, InstallSnapshot => Option<Vote>,
@@ -92,7 +94,7 @@ requests! {
     16: Data, ReadLeader => Result<Answer, LeaderError>,
     18: Data, AwaitChange => Option<QueryResult>,
     19: Data, GetReport => NodeReport,
-    20: Control, Heartbeat => AppendEntriesResponse<TypeConfig>,
+    20: Control, Heartbeat => AppendResponse,
     21: Data, KeepAlive => (),
     22: Data, GetHeader => (Vote, Bytes),
     23: Control, GetApplied => Option<u64>,

@@ -194,7 +194,7 @@ impl Node {
         tasks.shutdown().await;
         for group in self.inner.groups.all() {
             group.replica.stop_fetching();
-            if let Err(error) = group.raft.shutdown().await {
+            if let Err(error) = group.raft.try_shutdown().await {
                 tracing::warn!(shard = %group.name(), %error, "a group did not stop cleanly");
             }
         }

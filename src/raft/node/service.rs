@@ -13,7 +13,6 @@ use oncekey_state_machine::{
 };
 use oncekey_storage::state::StateEngine;
 use oncekey_types::{HashRange, LogIndex, NodeId, ShardId, limits};
-use openraft::raft::AppendEntriesResponse;
 use tokio::sync::Semaphore;
 
 use crate::{
@@ -47,9 +46,12 @@ use crate::{
     replication::{
         comparison::GetChecksum,
         integrity::{Integrity, IntegrityRegistry},
-        network::{Append, Heartbeat, InstallSnapshot, RequestVote, TransferLeader, is_plausible},
+        network::{
+            Append, AppendResponse, Heartbeat, InstallSnapshot, RequestVote, TransferLeader,
+            is_plausible,
+        },
         outgoing::{OpenSnapshot, OpenedSnapshot, PullSnapshot, SnapshotTransfers},
-        types::{TypeConfig, Vote},
+        types::Vote,
     },
     transport::{
         link::KeepAlive,
@@ -176,7 +178,10 @@ impl Started {
     fn answer(self: Arc<Self>, from: NodeId, request: RawRequest) -> PendingReply {
         match request.kind {
             Append::KIND => request.answer(|request| self.append(from, request)),
-            Heartbeat::KIND => request.answer(|Heartbeat(request)| self.append(from, request)),
+            Heartbeat::KIND => request.answer(move |Heartbeat(request)| async move {
+                self.group_led_by(from, &request.rpc.vote, request.group)?.check_log_progress()?;
+                self.append(from, request).await
+            }),
             RequestVote::KIND => request.answer(move |request: RequestVote| async move {
                 let RequestVote { group, is_pre_vote, rpc } = request;
                 let group = self.group_led_by(from, &rpc.vote, group)?;
@@ -258,7 +263,7 @@ impl Started {
         self: Arc<Self>,
         from: NodeId,
         Append { group, rpc }: Append,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, String> {
+    ) -> Result<AppendResponse, String> {
         let group = self.group_led_by(from, &rpc.vote, group)?;
         if group.replica.is_discarded() && group.is_placed_here() {
             group.fetch_again(rpc.vote);

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::BoxFuture;
+use futures_util::{FutureExt as _, future::BoxFuture};
 use parking_lot::Mutex;
 use tokio::{sync::Semaphore, task::JoinSet};
 
@@ -86,13 +86,14 @@ impl Node {
         let mut tasks = JoinSet::new();
         let join = joining.addresses.clone();
         let info = joining.info.clone();
-        tasks.spawn(Search { pool: Arc::clone(&pool), join, info }.run());
-        tasks.spawn(joining.run());
+        // Tasks are boxed, because tokio generates a lot of code for each type of future.
+        tasks.spawn(Search { pool: Arc::clone(&pool), join, info }.run().boxed());
+        tasks.spawn(joining.run().boxed());
 
         let (groups, builder) =
             group_builder::start(&config, &disk, &pool, &faults, &clock).await?;
         let groups = Arc::new(groups);
-        tasks.spawn(builder.run(Arc::clone(&groups)));
+        tasks.spawn(builder.run(Arc::clone(&groups)).boxed());
         let bootstrap = Arc::new(Bootstrap {
             identity: Arc::clone(&disk.identity),
             groups: Arc::clone(&groups),
@@ -102,7 +103,7 @@ impl Node {
         let reporter = Arc::new(Reporter::new(&config, own_clock, &groups, &disk.engine));
         let scrubber = Arc::new(Scrubber::new(Arc::clone(&groups), disk.engine.clone()));
         let backups = BackupTransfers::default();
-        tasks.spawn(backups.clone().drop_idle());
+        tasks.spawn(backups.clone().drop_idle().boxed());
         service.open(Started {
             groups: Arc::clone(&groups),
             bootstrap: Arc::clone(&bootstrap),
@@ -130,7 +131,7 @@ impl Node {
             tasks: Mutex::default(),
         };
         if let Some(initial) = initial {
-            tasks.spawn(Arc::clone(&node.bootstrap).form_groups(initial));
+            tasks.spawn(Arc::clone(&node.bootstrap).form_groups(initial).boxed());
         }
         spawn_tasks(&node, &config, transfers, &mut tasks);
         *node.tasks.lock() = tasks;
@@ -212,42 +213,43 @@ fn spawn_tasks(
     let liveness = || Arc::clone(&groups.liveness);
     let clock = || Arc::clone(&groups.clock);
     let settings = config.shared_settings.clone();
-    tasks.spawn(reports::gather(pool(), Arc::clone(&node.reports), clock(), settings));
-    tasks.spawn(standby::run(Arc::clone(groups)));
+    tasks.spawn(reports::gather(pool(), Arc::clone(&node.reports), clock(), settings).boxed());
+    tasks.spawn(standby::run(Arc::clone(groups)).boxed());
     let contacted = Arc::clone(groups);
     let contact = move |node, leads: &_, asked| contacted.note_leader(node, leads, asked);
-    tasks.spawn(pings::run(pool(), liveness(), Arc::new(contact)));
+    tasks.spawn(pings::run(pool(), liveness(), Arc::new(contact)).boxed());
     let known = Arc::clone(groups);
     let groups_after = move |count| known.all().skip(count).cloned().collect();
     let known = Arc::clone(groups);
     let is_on_standby = move || known.is_on_standby(known.me);
-    tasks.spawn(monitor::run(groups_after, liveness(), is_on_standby));
+    tasks.spawn(monitor::run(groups_after, liveness(), is_on_standby).boxed());
     let announcement = Announcement {
         member: config.me.clone(),
         incarnation: node.identity.incarnation,
         info: node_info(config, &node.identity),
     };
     let membership = Arc::clone(&groups.membership);
-    tasks.spawn(upgrade::announce_versions(
-        membership,
-        announcement,
-        config.environment.blocking.clone(),
-    ));
-    tasks.spawn(Arc::clone(&groups.membership).update_connections());
+    tasks.spawn(
+        upgrade::announce_versions(membership, announcement, config.environment.blocking.clone())
+            .boxed(),
+    );
+    tasks.spawn(Arc::clone(&groups.membership).update_connections().boxed());
     let identity = Arc::clone(&node.identity);
     let growth = node.growth();
-    tasks.spawn(Rebalancer::new(Arc::clone(groups), identity, move || growth.health()).run());
-    tasks.spawn(discard::run(Arc::clone(groups)));
-    tasks.spawn(epoch::poll_epoch(Arc::clone(groups)));
-    tasks.spawn(node.growth().run());
-    tasks.spawn(split::run(node.growth(), config.environment.blocking.clone()));
+    tasks.spawn(
+        Rebalancer::new(Arc::clone(groups), identity, move || growth.health()).run().boxed(),
+    );
+    tasks.spawn(discard::run(Arc::clone(groups)).boxed());
+    tasks.spawn(epoch::poll_epoch(Arc::clone(groups)).boxed());
+    tasks.spawn(node.growth().run().boxed());
+    tasks.spawn(split::run(node.growth(), config.environment.blocking.clone()).boxed());
     let purger =
         Purger::new(config, Arc::clone(groups), node.wal.clone(), Arc::clone(&node.reporter));
     let identity = Arc::clone(&node.identity);
     let faults = node.faults.clone();
     let groups = Arc::clone(groups);
     let blocking = config.environment.blocking.clone();
-    tasks.spawn(Arc::clone(&node.scrubber).run());
-    tasks.spawn(maintenance::save_progress(identity, faults.clone(), blocking.clone()));
-    tasks.spawn(maintenance::run(purger, groups, transfers, faults, blocking));
+    tasks.spawn(Arc::clone(&node.scrubber).run().boxed());
+    tasks.spawn(maintenance::save_progress(identity, faults.clone(), blocking.clone()).boxed());
+    tasks.spawn(maintenance::run(purger, groups, transfers, faults, blocking).boxed());
 }

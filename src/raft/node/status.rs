@@ -236,7 +236,7 @@ fn hosted(shard: &Shard) -> ShardStatus {
         applied: index(metrics.last_applied),
         purged: index(metrics.purged),
         voters: known.voter_ids().collect(),
-        learners: known.membership().learner_ids().collect(),
+        learners: known.membership().non_write_voter_ids().collect(),
         in_contact: is_in_contact(&shard.group),
         is_stuck: shard.group.is_stuck.load(Ordering::Relaxed),
         queued: shard.batcher.queued(),

@@ -14,7 +14,7 @@ use openraft::{
     errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable},
     network::{Backoff, RPCOption},
     raft::{
-        AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
+        AppendEntriesRequest, AppendError, AppendResult, ConflictHint, SnapshotResponse,
         TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
     },
 };
@@ -45,6 +45,8 @@ const COMMIT_DELAY_MAX: Duration = Duration::from_millis(10);
 /// Timeout of an append. A full pipeline on a slow link can take minutes, and starting again would only add to it. A
 /// connection that is broken or silent ends the wait much sooner.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(300);
+/// Timeout of a heartbeat. openraft sends a follower no other one while it waits for the reply.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time after which a follower replies that it is still fetching a snapshot.
 pub(crate) const INSTALL_HELD_FOR: Duration = Duration::from_secs(1);
 
@@ -59,6 +61,31 @@ pub(crate) struct Append {
 /// An append without entries that depends on no earlier append, so that it need not wait behind them.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Heartbeat(pub(crate) Append);
+
+/// openraft's [`AppendResult`], which cannot be serialized, without the log ids that the leader
+/// knows from its request.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum AppendResponse {
+    /// The follower has the log on disk up to the end of the request.
+    Success,
+    /// The follower lacks the previous entry. The `hint` has some ids from its log, which spare the
+    /// leader a binary search with a round trip for each step.
+    Conflict { hint: Option<Vec<LogId>> },
+    /// The follower knows a later leader or candidate.
+    HigherVote(Vote),
+}
+
+impl From<AppendResult<TypeConfig>> for AppendResponse {
+    fn from(result: AppendResult<TypeConfig>) -> Self {
+        match result {
+            Ok(_) => Self::Success,
+            Err(AppendError::Conflict { hint, .. }) => {
+                Self::Conflict { hint: hint.map(|hint| hint.log_ids) }
+            }
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote),
+        }
+    }
+}
 
 /// A vote or pre-vote request.
 #[derive(Serialize, Deserialize)]
@@ -121,20 +148,26 @@ fn checked<R>(term: u64, response: R, vote: &Vote) -> Result<R, RpcError> {
     if is_plausible(vote, term) { Ok(response) } else { Err(implausible("term")) }
 }
 
-/// Checks the response to an append after `prev`. openraft panics on a conflict if there is no previous entry.
+/// Converts the response to an append of the entries after `prev` up to `last`. openraft panics on
+/// a conflict if there is no previous entry, or if an index in the hint overflows.
 fn checked_append(
     term: u64,
     prev: Option<LogId>,
-    response: AppendEntriesResponse<TypeConfig>,
-) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
-    match &response {
-        AppendEntriesResponse::Conflict if prev.is_none() => Err(implausible("conflict")),
-        // No node accepts a part of an append.
-        AppendEntriesResponse::PartialSuccess(_) => Err(implausible("partial success")),
-        AppendEntriesResponse::HigherVote(vote) if !is_plausible(vote, term) => {
-            Err(implausible("term"))
+    last: Option<LogId>,
+    response: AppendResponse,
+) -> Result<AppendResult<TypeConfig>, RpcError> {
+    match response {
+        AppendResponse::Success => Ok(Ok(last)),
+        AppendResponse::Conflict { hint } => {
+            let log_id = prev.ok_or_else(|| implausible("conflict"))?;
+            if hint.iter().flatten().any(|log_id| log_id.index == u64::MAX) {
+                return Err(implausible("hint"));
+            }
+            Ok(Err(AppendError::Conflict { log_id, hint: hint.map(ConflictHint::new) }))
         }
-        _ => Ok(response),
+        AppendResponse::HigherVote(vote) => {
+            checked(term, Err(AppendError::HigherVote(vote)), &vote)
+        }
     }
 }
 
@@ -183,7 +216,9 @@ impl GroupClient {
                 Ok(Some(voted)) => return checked(vote.leader_id.term, voted, &voted),
                 Ok(None) => {
                     last_reply = Some(Instant::now());
-                    self.followers.note_fetching_snapshot(self.target);
+                    // The follower gets no entries meanwhile, so nothing else would clear an
+                    // earlier failure, such as that of the append that its crash cut off.
+                    self.followers.clear_failure(self.target);
                 }
                 Err(error @ CallError::Refused(_)) => return Err(rpc_error(&error)),
                 Err(_) if last_reply.is_some_and(is_recent) => {
@@ -194,30 +229,34 @@ impl GroupClient {
         }
     }
 
-    /// Sends one append, without the entries that the follower is known to have.
+    /// Sends one append. Every result must come from the follower, because openraft counts it as
+    /// a confirmation of leadership for reads.
     async fn append(
         &self,
         link: &Link,
-        mut rpc: AppendEntriesRequest<TypeConfig>,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
+        rpc: AppendEntriesRequest<TypeConfig>,
+    ) -> Result<AppendResult<TypeConfig>, RpcError> {
         let term = rpc.vote.leader_id.term;
         let prev = rpc.prev_log_id;
+        let last = rpc.last_log_id();
         let has_entries = !rpc.entries.is_empty();
         if has_entries {
             self.check_kept_after(prev)?;
         }
-        if has_entries && self.followers.skip_known(self.target, &mut rpc) {
-            return Ok(AppendEntriesResponse::Success);
-        }
+
         let append = Append { group: self.group, rpc };
         let response = match self.class {
             Class::Data | Class::Writes => link.call(append, APPEND_TIMEOUT).await,
-            Class::Control => link.call(Heartbeat(append), APPEND_TIMEOUT).await,
+            Class::Control => link.call(Heartbeat(append), HEARTBEAT_TIMEOUT).await,
         };
+
         if has_entries {
-            self.followers.note_append(self.target, response.as_ref().map_err(ToString::to_string));
+            match &response {
+                Ok(_) => self.followers.clear_failure(self.target),
+                Err(error) => self.followers.note_failure(self.target, error),
+            }
         }
-        checked_append(term, prev, response.map_err(|error| rpc_error(&error))?)
+        checked_append(term, prev, last, response.map_err(|error| rpc_error(&error))?)
     }
 
     async fn link(&self) -> Result<Arc<Link>, RpcError> {
@@ -232,7 +271,7 @@ impl RaftNetworkV2<TypeConfig> for GroupClient {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
+    ) -> Result<AppendResult<TypeConfig>, RpcError> {
         self.append(&*self.link().await?, rpc).await
     }
 
@@ -246,25 +285,13 @@ impl RaftNetworkV2<TypeConfig> for GroupClient {
     {
         Box::pin(async move {
             let network = &*self;
-            // openraft pauses after a failure before it makes the next request. So wait for one;
-            // otherwise a leader would retry a node that is down in a busy loop.
-            let mut requests = Box::pin(merge_commits(input).fuse());
-            let first = requests.next().await;
             let link = network.link().await?;
-            let responses = stream::iter(first).chain(requests).map(move |(merged, rpc)| {
+
+            let responses = merge_commits(input).map(move |rpc| {
                 let link = Arc::clone(&link);
-                let prev = rpc.prev_log_id;
-                let last = rpc.entries.last().map(|entry| entry.log_id).or(prev);
-                async move {
-                    let response = network.append(&link, rpc).await;
-                    let result = response.map(|response| response.into_stream_result(prev, last));
-                    // A follower that accepts the last request would have accepted the merged ones.
-                    let count = if matches!(result, Ok(Ok(_))) { merged.len() } else { 0 };
-                    let merged = merged.into_iter().take(count).map(|prev| Ok(Ok(prev)));
-                    stream::iter(merged.chain([result]).collect::<Vec<_>>())
-                }
+                async move { network.append(&link, rpc).await }
             });
-            let responses = responses.buffered(PIPELINE_MAX).flatten();
+            let responses = responses.buffered(PIPELINE_MAX);
             Ok(Box::pin(until_first_failure(responses)) as AppendResults<'s>)
         })
     }
@@ -274,11 +301,15 @@ impl RaftNetworkV2<TypeConfig> for GroupClient {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        let request = RequestVote { group: self.group, is_pre_vote: false, rpc: rpc.clone() };
+        let term = rpc.vote.leader_id.term;
+        let request = RequestVote { group: self.group, is_pre_vote: false, rpc };
         let response = self.call(request, option.hard_ttl()).await?;
-        self.followers.note_vote(self.target, &rpc, &response);
+
+        // A failure from an earlier term must not raise an alarm in this one.
+        self.followers.clear_failure(self.target);
+
         let vote = response.vote;
-        checked(rpc.vote.leader_id.term, response, &vote)
+        checked(term, response, &vote)
     }
 
     async fn full_snapshot(
@@ -309,27 +340,22 @@ impl RaftNetworkV2<TypeConfig> for GroupClient {
     }
 }
 
-type AppendResults<'s> = BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RpcError>>;
+type AppendResults<'s> = BoxStream<'s, Result<AppendResult<TypeConfig>, RpcError>>;
 
 /// Merges a request without entries, which only has a new commit index, with the next request if
-/// that comes within [`COMMIT_DELAY_MAX`]. Yields requests, each with the previous log ids of those
-/// merged into it.
-fn merge_commits<S>(
-    requests: S,
-) -> impl Stream<Item = (Vec<Option<LogId>>, AppendEntriesRequest<TypeConfig>)>
+/// that comes within [`COMMIT_DELAY_MAX`].
+fn merge_commits<S>(requests: S) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
 {
     stream::unfold(requests.fuse(), |mut requests| async {
         let mut request = requests.next().await?;
-        let mut merged = Vec::new();
         let until = Instant::now() + COMMIT_DELAY_MAX;
         while request.entries.is_empty() {
             let Ok(Some(next)) = timeout_at(until, requests.next()).await else { break };
-            merged.push(request.prev_log_id);
             request = next;
         }
-        Some(((merged, request), requests))
+        Some((request, requests))
     })
 }
 
@@ -363,18 +389,38 @@ mod tests {
 
     use super::*;
 
+    fn log_id(index: u64) -> LogId {
+        LogId { leader_id: LeaderId { term: 1, node_id: NodeId(1) }, index }
+    }
+
     #[test]
     fn impossible_responses_do_not_reach_openraft() {
         let vote = |term| Vote::new(term, NodeId(3));
-        let higher = |term| AppendEntriesResponse::HigherVote(vote(term));
-        assert!(checked_append(7, None, higher(8)).is_ok());
-        assert!(checked_append(7, None, higher(u64::MAX)).is_err(), "no term would be left");
+        let higher = |term| AppendResponse::HigherVote(vote(term));
+        assert!(checked_append(7, None, None, higher(8)).is_ok());
+        assert!(checked_append(7, None, None, higher(u64::MAX)).is_err(), "no term would be left");
         assert!(checked(7, (), &vote(u64::MAX)).is_err());
 
-        let log_id = LogId { leader_id: LeaderId { term: 1, node_id: NodeId(1) }, index: 1 };
-        assert!(checked_append(7, Some(log_id), AppendEntriesResponse::Conflict).is_ok());
-        assert!(checked_append(7, None, AppendEntriesResponse::Conflict).is_err());
-        let partial = AppendEntriesResponse::PartialSuccess(Some(log_id));
-        assert!(checked_append(7, None, partial).is_err());
+        let prev = Some(log_id(5));
+        let conflict = |index| AppendResponse::Conflict { hint: Some(vec![log_id(index)]) };
+        assert!(checked_append(7, prev, prev, conflict(1)).is_ok());
+        assert!(checked_append(7, None, None, conflict(1)).is_err());
+        assert!(checked_append(7, prev, prev, conflict(u64::MAX)).is_err());
+    }
+
+    #[test]
+    fn the_leader_gets_the_result_of_the_follower_with_its_hint() {
+        let hint = Some(ConflictHint::new(vec![log_id(2), log_id(3)]));
+        let results: [AppendResult<TypeConfig>; 3] = [
+            Ok(Some(log_id(9))),
+            Err(AppendError::Conflict { log_id: log_id(5), hint }),
+            Err(AppendError::HigherVote(Vote::new(8, NodeId(3)))),
+        ];
+
+        for result in results {
+            let response = AppendResponse::from(result.clone());
+            let received = checked_append(7, Some(log_id(5)), Some(log_id(9)), response);
+            assert_eq!(received.unwrap(), result);
+        }
     }
 }

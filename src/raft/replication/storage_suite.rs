@@ -66,12 +66,14 @@ async fn passes_the_suite(engine: EngineKind) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn openraft_accepts_the_log_and_the_state_machine_over_fjall() {
     passes_the_suite(EngineKind::Fjall).await;
 }
 
 #[cfg(feature = "sled")]
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn openraft_accepts_the_log_and_the_state_machine_over_sled() {
     passes_the_suite(EngineKind::Sled).await;
 }

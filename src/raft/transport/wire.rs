@@ -183,7 +183,7 @@ fn take<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, usize), DecodeError> {
 }
 
 /// Decodes a message and encodes it again. Returns `None` if it is invalid.
-#[cfg(feature = "fuzzing")]
+#[cfg(feature = "test-util")]
 pub(crate) fn reencoded<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Option<Vec<u8>> {
     encode(&decode::<T>(bytes).ok()?).ok().map(Into::into)
 }

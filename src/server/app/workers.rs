@@ -46,14 +46,11 @@ impl Workers {
             return work();
         }
         // Boxed to keep the futures of small requests small.
-        Box::pin(self.queue(work)).await.unwrap_or_else(|| Err(internal()))
+        Box::pin(self.queue(Box::new(work))).await.unwrap_or_else(|| Err(internal()))
     }
 
     /// Waits for a permit, and runs `work` on a blocking thread. Returns none if it panics.
-    async fn queue<T: Send + 'static>(
-        &self,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> Option<T> {
+    async fn queue<T: Send + 'static>(&self, work: Box<dyn FnOnce() -> T + Send>) -> Option<T> {
         let permit = Arc::clone(&self.permits).acquire_owned().await.ok()?;
         // The work goes on if the client hangs up, so the work holds the permit, and not the request.
         let work = move || {

@@ -167,7 +167,7 @@ fn node(settings: &Settings, sources: &Sources) -> Result<NodeConfig, Error> {
 
 /// A test build acts as the next release if `ONCEKEY_TEST_VERSION` is `next`, which spares the tests a second build.
 fn supported_version() -> ClusterVersion {
-    #[cfg(feature = "fuzzing")]
+    #[cfg(feature = "test-util")]
     if std::env::var_os("ONCEKEY_TEST_VERSION").is_some_and(|value| value == "next") {
         return ClusterVersion::TEST;
     }
@@ -216,7 +216,7 @@ fn label(setting: &Setting<String>) -> Result<String, Error> {
 fn engine(settings: &Settings) -> Result<EngineKind, Error> {
     let setting = &settings.storage.engine;
     if cfg!(not(feature = "sled")) && setting.parsed()? == "sled" {
-        return Err(setting.error("is sled; build `oncekey` with `--features sled`"));
+        return Err(setting.error("is sled; build `oncekey` with `--features full`"));
     }
     let engines = [
         ("fjall", EngineKind::Fjall),
@@ -277,7 +277,7 @@ fn trace_endpoint(setting: &Setting<String>) -> Result<Option<String>, Error> {
     let endpoint: Option<String> = setting.optional()?;
     if let Some(endpoint) = &endpoint {
         if !cfg!(feature = "otlp") {
-            return Err(setting.error("is set; build `oncekey` with `--features otlp`"));
+            return Err(setting.error("is set; build `oncekey` with `--features full`"));
         }
         let host = endpoint.strip_prefix("http://").unwrap_or_default();
         host_port(host.trim_end_matches('/'))

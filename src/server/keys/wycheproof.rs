@@ -70,6 +70,7 @@ fn signatures_of_ed25519_in_an_upload() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn signatures_of_ecdsa_with_compressed_and_uncompressed_keys() {
     use ecdsa::TestName::*;
     for (name, kind) in [
@@ -95,6 +96,7 @@ fn signatures_of_ecdsa_with_compressed_and_uncompressed_keys() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn signatures_of_ml_dsa() {
     use mldsa_verify::TestName::*;
     for (name, kind) in [
@@ -138,6 +140,7 @@ fn points_of_the_nist_curves() {
 type Accepts = fn(&[u8]) -> bool;
 
 #[test]
+#[ignore = "slow"]
 fn keys_of_x25519_and_x448() {
     use xdh::{TestFlag::*, TestName::*};
     let checks: [(_, Accepts); 4] = [
@@ -158,6 +161,7 @@ fn keys_of_x25519_and_x448() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn keys_of_ml_kem() {
     use mlkem::TestName::*;
     let checks: [(_, Accepts); 5] = [

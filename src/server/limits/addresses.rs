@@ -193,7 +193,7 @@ fn address(text: &str) -> Option<IpAddr> {
 
 /// For the fuzz targets: the client of a request that a proxy in 10.0.0.0/8 sends with these headers;
 /// `None` if the values are not valid in a header.
-#[cfg(feature = "fuzzing")]
+#[cfg(feature = "test-util")]
 pub fn forwarded_client(header: ForwardedHeader, values: &[&[u8]]) -> Option<IpAddr> {
     let mut headers = HeaderMap::new();
     for value in values {

@@ -81,7 +81,7 @@ impl<S: StateRead> Machine<'_, S> {
     pub(super) fn new_account(&mut self, user: &UserId) -> Result<Account, ApplyFault> {
         let Erased { next_registration, resets, .. } = self.erased(user)?.unwrap_or_default();
         let first = first_registration(self.meta.origin.epoch());
-        #[cfg(any(test, feature = "fuzzing"))]
+        #[cfg(any(test, feature = "test-util"))]
         let first = if self.meta.version >= crate::ClusterVersion::TEST {
             first.max(oncekey_types::RegistrationId(1000))
         } else {

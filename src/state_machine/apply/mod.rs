@@ -204,7 +204,7 @@ fn apply_within(
     let policy = batch.policy;
     let wall = batch.wall;
     let expires = meta.time.plus(Duration::from_millis(policy.retry_window_ms));
-    #[cfg(any(test, feature = "fuzzing"))]
+    #[cfg(any(test, feature = "test-util"))]
     let expires = if meta.version >= crate::ClusterVersion::TEST {
         expires.plus(Duration::from_millis(1))
     } else {

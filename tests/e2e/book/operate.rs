@@ -4,15 +4,15 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use oncekey_admin::issuer::Claims;
-use oncekey_harness::Cluster;
+use oncekey_harness::{
+    Cluster,
+    backups::{admins, awaiting_restore},
+};
 use oncekey_local::wait::{self, Seen};
 use oncekey_types::NodeId;
 
 use super::{page::Page, shell::Shell};
-use crate::{
-    restored::{admins, awaiting_restore},
-    support::{LIMIT, installed},
-};
+use crate::support::{LIMIT, installed};
 
 pub(super) const CLUSTER_PAGES: [&str; 5] = [
     "docs/operate/membership.md",
@@ -45,7 +45,6 @@ async fn start_joining(cluster: &mut Cluster) -> Result<NodeId> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow: starts seven nodes and splits the cluster"]
 async fn the_commands_that_change_a_cluster_succeed() -> Result<()> {
     let mut page = Page::read_all(&CLUSTER_PAGES)?;
     let mut builder = oncekey_harness::builder().shards(1);
@@ -117,7 +116,7 @@ async fn register(shell: &Shell, cluster: &Cluster, user: &str, home: &str) -> R
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow: restores a cluster; needs curl"]
+#[ignore = "needs curl"]
 async fn the_commands_for_users_and_backups_succeed() -> Result<()> {
     installed("curl")?;
     let mut page = Page::read_all(&USER_PAGES)?;

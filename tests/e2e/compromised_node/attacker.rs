@@ -319,7 +319,8 @@ impl Request<'_> {
             Self::Write { shard, request } => encode((ID, AHEAD, 15u8, shard, request, None::<u8>)),
             Self::Vote { shard, candidate, term } => {
                 let leader = (term, candidate);
-                let vote = ((leader, false), Some((leader, AHEAD.0)), true);
+                let transfer_from = Some((leader, true));
+                let vote = ((leader, false), Some((leader, AHEAD.0)), transfer_from);
                 encode((ID, AHEAD, 2u8, shard, false, vote))
             }
             Self::Follow { shard, leader, term } => {

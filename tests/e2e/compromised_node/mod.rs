@@ -8,10 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use attacker::{Command, Compromised, Lie, Reaction, Request};
-use oncekey_client::{
-    handshake::{Client, FetchOptions},
-    http::HttpTransport,
-};
+use oncekey_client::handshake::{Client, FetchOptions};
 use oncekey_harness::Cluster;
 use oncekey_local::wait::{self, Seen};
 use oncekey_types::NodeId;
@@ -19,7 +16,7 @@ use tokio::task::JoinSet;
 
 use crate::support::{LIMIT, nodes, small};
 
-type Device = Client<HttpTransport>;
+type Device = Client;
 
 const TAKEN: NodeId = NodeId(3);
 const POOL: usize = 100;

@@ -16,7 +16,10 @@ use oncekey_api::{
     path,
     user::User,
 };
-use oncekey_harness::{Builder, Cluster};
+use oncekey_harness::{
+    Builder, Cluster,
+    backups::{admins, awaiting_restore},
+};
 use oncekey_local::{
     ports::Port,
     wait::{self, Seen},
@@ -24,10 +27,7 @@ use oncekey_local::{
 use oncekey_types::{NodeId, OneTimePreKeyId, Seq, key::OneTimePreKey};
 use serde_json::{Value, json};
 
-use crate::{
-    restored::{admins, awaiting_restore},
-    support::{LIMIT, program::succeeds},
-};
+use crate::support::{LIMIT, program::succeeds};
 
 pub(super) const DEVICES: &str = "devices.jsonl";
 /// The users who are erased in the first and in the second half.

@@ -163,7 +163,7 @@ async fn take_backup(operator: &Operator, region: &str) -> Result<PathBuf> {
 }
 
 /// The first device of a new user.
-fn client(operator: &Operator, name: &str) -> Result<Client<HttpTransport>> {
+fn client(operator: &Operator, name: &str) -> Result<Client> {
     let nodes = http::HttpConfig::new(vec![operator.url.parse()?], name.parse()?)?;
     let seed = key_file::open(&operator.pods.dir().join("operator.jwk"))?;
     let nodes = nodes.with_operator_key(*OperatorKeyPair::from_seed(&seed).public());

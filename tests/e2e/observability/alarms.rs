@@ -1,15 +1,12 @@
 //! The alarms in `oncekey cluster status` and in the metrics, with a cluster of real processes.
 
 use anyhow::{Result, ensure};
-use oncekey_harness::Cluster;
+use oncekey_harness::{Cluster, backups::awaiting_restore};
 use oncekey_local::wait::{self, Seen};
 use oncekey_types::NodeId;
 
 use super::{LIMIT, metrics};
-use crate::{
-    restored::awaiting_restore,
-    support::{program, small},
-};
+use crate::support::{program, small};
 
 /// Waits until the status at `node` lists exactly the alarms with these runbook `sections`, and says `text`.
 async fn lists(cluster: &Cluster, node: u64, sections: &[&str], text: &str) -> Result<()> {

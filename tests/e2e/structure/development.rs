@@ -1,13 +1,16 @@
 //! What is there for development and tests stays out of the commands that run in production.
 
-use std::{collections::BTreeSet, process::Command};
+use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
 
-use super::source::{self, Crate};
+use super::{
+    import_walls::crates_with_features,
+    source::{self, Crate},
+};
 
 /// Features that open internals to tests, or let a test kill a node.
-const TEST_FEATURES: [&str; 3] = ["conformance", "failpoints", "fuzzing"];
+const TEST_FEATURES: [&str; 3] = ["conformance", "failpoints", "test-util"];
 
 #[test]
 fn only_demo_and_dev_start_local_clusters() -> Result<()> {
@@ -28,16 +31,21 @@ fn only_demo_and_dev_start_local_clusters() -> Result<()> {
 
 #[test]
 fn the_program_is_built_without_features_for_tests() -> Result<()> {
-    let tree = Command::new(env!("CARGO"))
-        .args(["tree", "--locked", "--quiet", "-p", "oncekey-cli"])
-        .args(["-e", "normal", "--prefix", "none", "--format", "{p} {f}"])
-        .output()?;
-    ensure!(tree.status.success(), "{}", String::from_utf8_lossy(&tree.stderr));
-    let text = String::from_utf8_lossy(&tree.stdout);
-    ensure!(text.contains("oncekey-storage "), "the tree lacks oncekey-storage:\n{text}");
-    for line in text.lines().filter(|line| line.starts_with("oncekey-")) {
-        let feature = line.split([' ', ',']).find(|word| TEST_FEATURES.contains(word));
-        ensure!(feature.is_none(), "the program is built with a feature for tests: {line}");
+    let release = crates_with_features(&["-p", "oncekey-cli", "--features=full", "-e", "normal"])?;
+    let has_jemalloc = release.iter().any(|line| line.starts_with("tikv-jemallocator "));
+    ensure!(has_jemalloc, "a release lacks its allocator");
+
+    // The demo shares its build with the first tier, whose tests pause tokio's clock.
+    let mut demo = crates_with_features(&["-e", "normal"])?;
+    demo.retain(|line| !line.starts_with("tokio "));
+
+    for build in [release, demo] {
+        let has_storage = build.iter().any(|line| line.starts_with("oncekey-storage "));
+        ensure!(has_storage, "the tree lacks oncekey-storage: {build:#?}");
+        for line in build {
+            let feature = line.split([' ', ',']).find(|word| TEST_FEATURES.contains(word));
+            ensure!(feature.is_none(), "the program is built with a feature for tests: {line}");
+        }
     }
     Ok(())
 }

@@ -9,6 +9,8 @@ use std::{
 use anyhow::{Result, ensure};
 use cargo_metadata::{DependencyKind, MetadataCommand};
 
+use crate::support::file;
+
 /// Libraries that stay behind one crate, so that they can be exchanged.
 const FENCED: &[(&str, &[&str])] = &[
     ("openraft", &["raft"]),
@@ -16,7 +18,8 @@ const FENCED: &[(&str, &[&str])] = &[
     ("sled", &["storage"]),
     // The demo has a lying server, and the benchmark has the servers that it compares nodes with.
     ("axum", &["server", "cli", "bench"]),
-    ("rusqlite", &["client"]),
+    // The smoke tests only enable a feature for the tests of the client.
+    ("rusqlite", &["client", "smoke"]),
     ("object_store", &["admin"]),
 ];
 
@@ -65,8 +68,28 @@ fn the_libraries_stay_light() -> Result<()> {
 /// Crates that the demo may build, the build scripts' included.
 const PROGRAM_CRATES_MAX: usize = 340;
 
-/// Many crates depend on these. If the tests enable another feature of one, they compile all of those again.
-const WIDELY_USED: [&str; 9] = [
+#[test]
+fn the_demo_stays_light() -> Result<()> {
+    let demo = crates_with_features(&["-e", "normal,build"])?;
+    ensure!(demo.len() <= PROGRAM_CRATES_MAX, "the demo builds {} crates", demo.len());
+    Ok(())
+}
+
+#[test]
+fn the_first_tier_compiles_no_crate_of_the_demo_again() -> Result<()> {
+    let shared = crates_with_features(&["-p", "oncekey-smoke", "-e", "normal,build"])?;
+    let first_tier = crates_with_features(&[])?;
+
+    let rebuilt = Vec::from_iter(shared.difference(&first_tier));
+    ensure!(
+        rebuilt.is_empty(),
+        "the tests enable more features of {rebuilt:#?}; enable them in tests/smoke/Cargo.toml"
+    );
+    Ok(())
+}
+
+/// Many crates depend on these, so another feature of one compiles all of those again.
+const WIDELY_USED: [&str; 10] = [
     "crossbeam-epoch",
     "libc",
     "num-traits",
@@ -75,29 +98,31 @@ const WIDELY_USED: [&str; 9] = [
     "serde",
     "serde_json",
     "syn",
+    "tokio",
     "zerocopy",
 ];
 
 #[test]
-fn the_demo_stays_light_and_the_tests_reuse_its_dependencies() -> Result<()> {
-    let demo = crates_with_features(&["-p", "oncekey-cli", "-e", "normal,build"])?;
-    let tests = crates_with_features(&["--workspace"])?;
-    ensure!(demo.len() <= PROGRAM_CRATES_MAX, "the demo builds {} crates", demo.len());
-    for rebuilt in demo.difference(&tests) {
+fn the_second_tier_reuses_the_widely_used_crates() -> Result<()> {
+    let first_tier = crates_with_features(&[])?;
+    let second_tier = crates_with_features(&["--workspace"])?;
+
+    for rebuilt in first_tier.difference(&second_tier) {
         let name = rebuilt.split(' ').next().unwrap_or_default();
         ensure!(
             !WIDELY_USED.contains(&name),
-            "the tests need more features than `{rebuilt}`; enable them in src/cli/Cargo.toml"
+            "the tests need more features than `{rebuilt}`; enable them in tests/smoke/Cargo.toml"
         );
     }
     Ok(())
 }
 
 /// The name, version and features of each crate that cargo builds for `selection`.
-fn crates_with_features(selection: &[&str]) -> Result<BTreeSet<String>> {
+pub(super) fn crates_with_features(selection: &[&str]) -> Result<BTreeSet<String>> {
     let tree = Command::new(env!("CARGO"))
         .args(["tree", "--locked", "--quiet", "--prefix", "none", "--format", "{p} {f}"])
         .args(selection)
+        .current_dir(file(""))
         .output()?;
     ensure!(tree.status.success(), "{}", String::from_utf8_lossy(&tree.stderr));
     let text = String::from_utf8(tree.stdout)?;

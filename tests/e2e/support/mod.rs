@@ -14,38 +14,12 @@ use std::{
     env, fs,
     path::{Path, PathBuf},
     process::Command,
-    time::Duration,
 };
 
 use anyhow::{Context, Result, ensure};
-use oncekey_client::{
-    handshake::{Client, NewDevice, SqliteKeyStore},
-    internal::Transport,
-};
-pub(crate) use oncekey_harness::bob::{Bob, any_node};
-use oncekey_harness::{
-    Builder, Cluster,
-    check::{self, Invariant, Report},
-    history::Recorder,
-};
-pub(crate) use oncekey_harness::{nodes, program};
-use oncekey_local::Engine;
-use oncekey_types::NodeId;
+pub(crate) use oncekey_harness::{bob::Bob, nodes, program, support::*};
 
-/// Time for anything that a test waits for.
-pub(crate) const LIMIT: Duration = Duration::from_secs(60);
-
-/// Three nodes, two shards, short logs, no limits on callers, a history.
-pub(crate) fn small() -> Builder {
-    oncekey_harness::builder()
-        .shards(2)
-        .set("policy.per_caller_capacity", 0)
-        .set("policy.per_target_capacity", 0)
-        .set("storage.wal_segment_bytes", 8 * 1024 * 1024)
-        .set("raft.log_entries_max", 30)
-}
-
-/// The path of `program`, which a test needs. Such a test is `#[ignore]`d, and `cargo xtask ignored` runs it.
+/// The path of `program`, which a test needs. Such a test is `#[ignore]`d, and `cargo xtask second-tier` runs it.
 pub(crate) fn installed(program: &str) -> Result<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
     let folders = env::split_paths(&path).chain(["/usr/sbin".into()]);
@@ -82,34 +56,4 @@ pub(crate) fn rust_files() -> Result<Vec<PathBuf>> {
         }
     }
     Ok(files)
-}
-
-pub(crate) async fn for_every_engine(
-    mut test: impl AsyncFnMut(Engine) -> Result<()>,
-) -> Result<()> {
-    for engine in [Engine::Fjall, Engine::Sled] {
-        test(engine).await.with_context(|| format!("with {engine}"))?;
-    }
-    Ok(())
-}
-
-pub(crate) fn device<T: Transport>(user: &str, nodes: T) -> Result<Client<T>> {
-    Ok(Client::create(SqliteKeyStore::in_memory()?, nodes, NewDevice::new(user.parse()?, 1))?)
-}
-
-/// Checks a history whose users have all been [settled](Bob::settle). The states of replicas are
-/// not compared.
-pub(crate) fn check_history(recorder: &Recorder) -> Result<Report> {
-    let required = [Invariant::Unique, Invariant::Idempotence, Invariant::Linearizability];
-    check::check(&recorder.history()?).require(&required)
-}
-
-pub(crate) fn expect_log_line(cluster: &Cluster, node: NodeId, text: &str) -> Result<()> {
-    let log = fs::read_to_string(cluster.log(node))?;
-    ensure!(
-        log.lines().any(|line| line.contains(text)),
-        "the log of node {node} has no line with {text:?}; its end:\n{}",
-        cluster.log_tail(node, 20)?
-    );
-    Ok(())
 }

@@ -8,13 +8,15 @@ use std::fs;
 
 use anyhow::{Context, Result, bail, ensure};
 use oncekey_admin::issuer::Claims;
-use oncekey_harness::{Builder, Cluster};
+use oncekey_harness::{
+    Builder, Cluster,
+    backups::{OPERATOR, admins, awaiting_restore, restore},
+};
 use oncekey_types::DeviceId;
 use tokio::time::timeout;
 
 use crate::{
     later_version,
-    restored::{OPERATOR, admins, awaiting_restore, restore},
     support::{
         LIMIT,
         node::{Project, Script},

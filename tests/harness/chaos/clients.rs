@@ -48,9 +48,9 @@ const STEP_LIMIT: Duration = Duration::from_secs(240);
 pub(super) struct Clients {
     users: Vec<(Arc<Bob>, Fetcher)>,
     /// Changes her device list all the time.
-    carol: Arc<Client<HttpTransport>>,
+    carol: Arc<Client>,
     /// Checks it against the transparency log.
-    auditor: Client<HttpTransport>,
+    auditor: Client,
     workloads: Vec<Workload>,
     writers: JoinSet<Result<()>>,
     is_stopped: Arc<AtomicBool>,
@@ -213,7 +213,7 @@ async fn send_large(mut large: LargeUser, stop: Arc<AtomicBool>) -> Result<()> {
 }
 
 /// Lists another new device every few seconds. A user may sign only some lists at once.
-async fn sign(carol: Arc<Client<HttpTransport>>, stop: Arc<AtomicBool>) -> Result<()> {
+async fn sign(carol: Arc<Client>, stop: Arc<AtomicBool>) -> Result<()> {
     while !stop.load(Ordering::SeqCst) {
         let (user, id) = (carol.user().clone(), DeviceId(2));
         let new = Device::generate(user, id, None, &mut rand::rng()).listed(TimestampMs(0));

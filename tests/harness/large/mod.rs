@@ -13,11 +13,7 @@ use oncekey_api::{
     bundle::{Fetch, Fetched},
     device::{Pool, Registered, Status},
 };
-use oncekey_client::{
-    handshake::error::CallError,
-    http::HttpTransport,
-    internal::{Call, Transport as _},
-};
+use oncekey_client::{handshake::error::CallError, internal::Call};
 use oncekey_types::{CallerId, DeviceId, PreKeyKind, UserId, limits};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde::de::DeserializeOwned;
@@ -43,8 +39,7 @@ const FETCHES: usize = 8;
 const PAUSE_MAX_MS: RangeInclusive<u64> = 200..=20_000;
 
 /// Returns the nodes for one attempt of a caller, who has a token of this user if the cluster needs one.
-pub type Connect =
-    dyn Fn(&CallerId, &UserId, &mut StdRng) -> Result<Recorded<HttpTransport>> + Send + Sync;
+pub type Connect = dyn Fn(&CallerId, &UserId, &mut StdRng) -> Result<Recorded> + Send + Sync;
 
 pub struct LargeUser {
     user: UserId,

@@ -26,7 +26,6 @@ fn run(seed: u64, seconds: u64) -> Result<Run> {
 const SEEDS: [u64; 3] = [51, 15, 19];
 
 #[test]
-#[ignore = "slow: simulates four clusters"]
 fn short_runs_break_no_invariant_keep_the_promise_and_can_be_repeated() -> Result<()> {
     let start = |seed| thread::spawn(move || run(seed, 6));
     let finish = |thread: JoinHandle<Result<Run>>| {

@@ -31,7 +31,7 @@ use oncekey_client::{
     config::TlogPolicy,
     handshake::error::CallError,
     http::{HttpConfig, HttpTransport},
-    internal::{Call, Credentials, Method, Transport as _},
+    internal::{Call, Credentials, Method},
 };
 use oncekey_harness::{
     Recorded,
@@ -251,7 +251,7 @@ impl Clients {
     }
 
     /// Nodes in an order that changes from call to call.
-    fn nodes(&self, caller: &CallerId, rng: &mut StdRng) -> Result<Recorded<HttpTransport>> {
+    fn nodes(&self, caller: &CallerId, rng: &mut StdRng) -> Result<Recorded> {
         let public = |id: &NodeId| format!("{}:{PUBLIC}", Host::Node(*id));
         let mut endpoints: Vec<_> = self.shared.members.lock().iter().map(public).collect();
         endpoints.shuffle(rng);

@@ -7,7 +7,7 @@ use oncekey_api::{
     cluster::{Drain, Init, Join, NodeIds, Regions, Replace, Split},
     path,
 };
-use oncekey_client::internal::{Method, Transport as _};
+use oncekey_client::internal::Method;
 use oncekey_types::{CallerId, NodeId, UserId};
 use rand::{RngExt as _, rngs::StdRng, seq::SliceRandom as _};
 use serde::Serialize;

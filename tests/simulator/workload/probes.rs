@@ -15,7 +15,7 @@ use oncekey_api::{
 };
 use oncekey_client::{
     http::{Backoff, HttpTransport},
-    internal::{AttemptFailure, Call, Method, Transport as _},
+    internal::{AttemptFailure, Call, Method},
 };
 use oncekey_harness::Recorded;
 use oncekey_types::{CallerId, NodeId, UserHash, UserId};

@@ -18,7 +18,7 @@ use crate::{
 const PARTS: [(&str, &str); 3] = [
     (
         "The program and the image",
-        "-p oncekey-cli --features otlp,s3,sled \
+        "-p oncekey-cli --features full \
          --target x86_64-unknown-linux-gnu --target aarch64-unknown-linux-gnu",
     ),
     (

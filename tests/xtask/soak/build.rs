@@ -1,21 +1,15 @@
-//! Builds everything that the soak runs, with one call of cargo.
+//! Builds what the searches run, and nothing else.
 
-use std::{
-    collections::BTreeSet,
-    path::{Path, PathBuf},
-    process::Command,
-};
+use std::{collections::BTreeSet, path::PathBuf};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::Result;
 use serde::Deserialize;
 
+use super::options::{Search, targets_with_test};
 use crate::{
-    member::Member,
-    shell::{Run as _, command},
+    shell::{Run as _, command, line_of, target_dir},
+    targets::{self, Target},
 };
-
-/// The name of every property test begins with this. A test in `tests/e2e/structure` checks it.
-pub(crate) const PROPERTY_PREFIX: &str = "prop_";
 
 pub(super) struct Build {
     /// The folder with `oncekey`, `oncekey-harness` and `oncekey-simulator`.
@@ -27,6 +21,8 @@ pub(super) struct TestProgram {
     pub(super) path: PathBuf,
     /// Tests expect to run in the folder of their crate.
     pub(super) crate_folder: PathBuf,
+    /// The call of cargo that builds and runs this program.
+    pub(super) cargo_test: String,
 }
 
 /// What cargo says about a program that it has built or found current. Its other messages lack these fields.
@@ -43,46 +39,66 @@ struct Profile {
 }
 
 impl Build {
-    /// Leaves out the tests of crates that have no property test, because optimising them would take minutes.
-    pub(super) fn optimised() -> Result<Self> {
-        let mut cargo = command("cargo build --profile soak");
-        cargo.args(["--features", "oncekey-cli/failpoints,oncekey-cli/sled"]);
-        let mut crates = crates_with_test(PROPERTY_PREFIX)?;
-        crates.extend(["oncekey-cli", "oncekey-harness", "oncekey-simulator"].map(str::to_owned));
-        cargo.args(crates.iter().flat_map(|name| ["--package", name]));
-        Self::run(cargo)
-    }
-
-    /// Compiles nothing after `cargo test --workspace`.
-    pub(super) fn of_tests() -> Result<Self> {
-        Self::run(command("cargo build --profile test --workspace"))
-    }
-
-    fn run(mut cargo: Command) -> Result<Self> {
-        cargo.args(["--locked", "--bins", "--tests", "--message-format=json-render-diagnostics"]);
-        let mut folder = None;
-        let mut test_programs = Vec::new();
-        for line in cargo.read()?.lines() {
-            let Ok(artifact) = serde_json::from_str::<Artifact>(line) else { continue };
-            if artifact.profile.test {
-                let crate_folder = artifact.manifest_path.with_file_name("");
-                test_programs.push(TestProgram { path: artifact.executable, crate_folder });
-            } else {
-                folder = artifact.executable.parent().map(Path::to_owned);
-            }
+    /// Optimises the programs. The property tests run as `cargo test` builds them, because
+    /// optimising them would take longer than the search.
+    pub(super) fn optimised(searches: &[Search]) -> Result<Self> {
+        let tests = property_tests(searches)?;
+        let mut programs = BTreeSet::new();
+        if searches.contains(&Search::Chaos) {
+            programs.extend(["oncekey-harness", "oncekey"]);
         }
-        Ok(Self { folder: folder.context("cargo has built no program")?, test_programs })
+        if searches.contains(&Search::Simulation) {
+            programs.extend(["oncekey-harness", "oncekey-simulator"]);
+        }
+        // The tests of the harness start real nodes.
+        if tests.iter().any(|target| target.package == "oncekey-harness") {
+            programs.insert("oncekey");
+        }
+
+        if !programs.is_empty() {
+            // All searches select the same crates, so that they share the dependencies.
+            command("cargo build --locked --profile soak")
+                .args(["-p", "oncekey-cli", "-p", "oncekey-harness", "-p", "oncekey-simulator"])
+                .args(["--features", "oncekey-cli/failpoints,oncekey-cli/sled"])
+                .args(programs.iter().map(|name| format!("--bin={name}")))
+                .run()?;
+        }
+        Ok(Self { folder: target_dir().join("soak"), test_programs: compile(&tests)? })
+    }
+
+    /// Uses the programs that the second tier of the tests has built.
+    pub(super) fn of_tests(searches: &[Search]) -> Result<Self> {
+        let test_programs = compile(&property_tests(searches)?)?;
+        // With `--examples`, cargo enables the features of dev-dependencies, as it does for tests.
+        command("cargo build --locked --workspace --bins --examples").run()?;
+        Ok(Self { folder: target_dir().join("debug"), test_programs })
     }
 }
 
-/// The names of the crates that have a function whose name begins with `prefix`.
-pub(super) fn crates_with_test(prefix: &str) -> Result<BTreeSet<String>> {
-    let mut grep = command("git grep --no-index --exclude-standard --files-with-matches -F");
-    grep.arg(format!("fn {prefix}")).args(["--", "*.rs"]);
-    let output = grep.output().context("cannot run git")?;
-    // Git exits with 1 if nothing matches.
-    let has_searched = matches!(output.status.code(), Some(0 | 1));
-    ensure!(has_searched, "`git grep` failed: {}", String::from_utf8_lossy(&output.stderr));
-    let files = String::from_utf8_lossy(&output.stdout);
-    Ok(files.lines().filter_map(Member::containing).map(|member| member.name).collect())
+fn property_tests(searches: &[Search]) -> Result<Vec<Target>> {
+    let mut tests = Vec::new();
+    for search in searches {
+        if let Search::Properties { filter } = search {
+            tests.extend(targets_with_test(filter)?);
+        }
+    }
+    Ok(tests)
+}
+
+fn compile(tests: &[Target]) -> Result<Vec<TestProgram>> {
+    let mut programs = Vec::new();
+    for mut cargo in targets::test_commands(tests) {
+        let cargo_test = line_of(&cargo);
+        let output = cargo.args(["--no-run", "--message-format=json-render-diagnostics"]).read()?;
+        let artifacts = output.lines().flat_map(serde_json::from_str::<Artifact>);
+        for artifact in artifacts.filter(|artifact| artifact.profile.test) {
+            let crate_folder = artifact.manifest_path.with_file_name("");
+            programs.push(TestProgram {
+                path: artifact.executable,
+                crate_folder,
+                cargo_test: cargo_test.clone(),
+            });
+        }
+    }
+    Ok(programs)
 }

@@ -1,8 +1,8 @@
 //! The tasks `soak` and `soak-slice`, which search for bugs with chaos, the simulator and the property tests.
 //!
-//! The soak has an optimised build of its own, a time budget and new seeds. Its slice runs in `.ci/run`, so it uses the
-//! build of `cargo test --workspace` and a few fixed seeds: a change must not be refused for an old bug that a new seed
-//! happens to find.
+//! The soak has optimised programs, a time budget and new seeds. Its slice runs in `.ci/run`, so it
+//! uses the builds of the tests and a few fixed seeds: a change must not be refused for an old bug
+//! that a new seed happens to find.
 
 mod build;
 mod harness;
@@ -14,22 +14,19 @@ use std::{fs::File, path::Path, time::Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 
+pub(crate) use self::options::{HELP, Options};
 use self::{
     build::Build,
     options::Search,
     properties::Budget,
     report::{Conclusion, Report, Verdict},
 };
-pub(crate) use self::{
-    build::PROPERTY_PREFIX,
-    options::{HELP, Options},
-};
 use crate::{
     not_run::NotRun,
     shell::{is_root, root},
 };
 
-/// `cargo test` has already run the property tests with the seed 0.
+/// The two tiers have already run the property tests with the seed 0.
 const SLICE_FIRST_SEED: u64 = 1;
 /// The number of seeds that the slice gives to each property test.
 const SLICE_SEEDS: u64 = 2;
@@ -44,7 +41,7 @@ pub(crate) fn run(options: &Options) -> Result<NotRun> {
     ensure!(lock.try_lock().is_ok(), "another soak runs in this checkout; wait for its end");
     let seed = options.seed;
     let mut report = Report::new(seed);
-    let build = Build::optimised()?;
+    let build = Build::optimised(&options.searches)?;
     let end = Instant::now() + options.duration;
     for (done, search) in options.searches.iter().enumerate() {
         // The shares are of the remaining time, because a search may overrun its own or be unable to run.
@@ -64,7 +61,7 @@ pub(crate) fn run(options: &Options) -> Result<NotRun> {
 
 pub(crate) fn run_slice() -> Result<NotRun> {
     let mut report = Report::new(SLICE_FIRST_SEED);
-    let build = Build::of_tests()?;
+    let build = Build::of_tests(&Search::all())?;
     for search in Search::all() {
         report.add(search.name(), || match &search {
             Search::Chaos => chaos_slice(&build),

@@ -7,12 +7,18 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 
-use super::build::{PROPERTY_PREFIX, crates_with_test};
+use crate::{
+    shell::command,
+    targets::{self, Target},
+};
+
+/// The name of every property test begins with this. A test in `tests/e2e/structure` checks it.
+const PROPERTY_PREFIX: &str = "prop_";
 
 pub(crate) const HELP: &str = "\
 Usage: cargo xtask soak [--minutes N] [--only SEARCH] [--seed N]
 
-Builds once with optimisation, then shares the time equally among chaos, the simulation and the property tests.
+Builds what it runs, then shares the time equally among chaos, the simulation and the property tests.
 Chaos needs Linux, root and some packages. If it cannot run, the report says why, and the others get its time.
 
 Options:
@@ -84,11 +90,10 @@ impl Search {
     }
 
     fn parse(name: &str) -> Result<Self> {
-        let function = name.rsplit("::").next().unwrap_or(name);
-        if function.starts_with(PROPERTY_PREFIX) {
+        if function_of(name).starts_with(PROPERTY_PREFIX) {
             // A misspelled name should be refused before the build, which takes minutes.
-            let crates = crates_with_test(function)?;
-            ensure!(!crates.is_empty(), "no property test has a name that begins with {name}");
+            let targets = targets_with_test(name)?;
+            ensure!(!targets.is_empty(), "no property test has a name that begins with {name}");
             return Ok(Self::Properties { filter: name.to_owned() });
         }
         let search = Self::all().into_iter().find(|search| search.name() == name);
@@ -103,6 +108,25 @@ impl Search {
             Self::Properties { filter } => filter,
         }
     }
+}
+
+/// The name of a test without its modules.
+fn function_of(name: &str) -> &str {
+    name.rsplit("::").next().unwrap_or(name)
+}
+
+/// The targets that have a test whose name begins with `prefix`.
+pub(super) fn targets_with_test(prefix: &str) -> Result<Vec<Target>> {
+    let mut grep = command("git grep --no-index --exclude-standard --files-with-matches -F");
+    grep.arg(format!("fn {}", function_of(prefix))).args(["--", "*.rs"]);
+    let output = grep.output().context("cannot run git")?;
+
+    // Git exits with 1 if nothing matches.
+    let has_searched = matches!(output.status.code(), Some(0 | 1));
+    ensure!(has_searched, "`git grep` failed: {}", String::from_utf8_lossy(&output.stderr));
+
+    let files = String::from_utf8_lossy(&output.stdout);
+    targets::containing(&Vec::from_iter(files.lines()))
 }
 
 #[cfg(test)]

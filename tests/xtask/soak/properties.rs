@@ -148,7 +148,7 @@ impl Test<'_> {
 
     fn run(&self, build: &Build, seed: u64) -> Result<()> {
         // A pipe that nobody reads would block a test that prints a lot.
-        let output = NamedTempFile::with_prefix_in("property-", &build.folder)?;
+        let output = NamedTempFile::with_prefix("oncekey-property-")?;
         let mut child = program(&self.program.path)
             .args(["--include-ignored", "--no-capture", "--exact", &self.name])
             .current_dir(&self.program.crate_folder)
@@ -182,7 +182,7 @@ impl Test<'_> {
 
     fn repeat_command(&self) -> Option<String> {
         let seed = self.failing_seed.get()?;
-        let cargo = "cargo test --workspace --tests --quiet";
+        let cargo = &self.program.cargo_test;
         Some(format!("{SEED_VARIABLE}={seed} {cargo} -- --include-ignored --exact {}", self.name))
     }
 }
@@ -203,7 +203,11 @@ mod tests {
 
     #[test]
     fn a_search_finds_the_failing_seed_and_says_how_to_repeat_it() {
-        let this = TestProgram { path: env::current_exe().unwrap(), crate_folder: ".".into() };
+        let this = TestProgram {
+            path: env::current_exe().unwrap(),
+            crate_folder: ".".into(),
+            cargo_test: "cargo test".into(),
+        };
         let folder = tempfile::tempdir().unwrap();
         let build = Build { folder: folder.path().into(), test_programs: vec![this] };
         let search = |budget| run(&build, "fixture_", FAILING_SEED - 2, budget).unwrap();

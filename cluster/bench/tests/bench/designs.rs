@@ -3,7 +3,6 @@
 use std::fs;
 
 #[test]
-#[ignore = "slow: starts four clusters, one after the other"]
 fn four_designs_are_measured_and_replace_the_results_of_the_page() {
     let dir = tempfile::tempdir().unwrap();
     let page = dir.path().join("designs.md");

@@ -133,7 +133,6 @@ fn the_nodes_lose_their_leader_and_import_devices_under_load() {
 }
 
 #[test]
-#[ignore = "slow: waits for three splits"]
 fn a_cluster_grows_under_load() {
     let dir = tempfile::tempdir().expect("a folder");
     let json = dir.path().join("bench.json");

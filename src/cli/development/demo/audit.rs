@@ -7,10 +7,7 @@ use oncekey_api::{
     bundle::{Fetched, OneTimePreKeyStatus},
     path,
 };
-use oncekey_client::{
-    http::HttpTransport,
-    internal::{Call, Transport as _},
-};
+use oncekey_client::{http::HttpTransport, internal::Call};
 use oncekey_local::{
     Cluster,
     continents::{FARTHEST, LEADING},

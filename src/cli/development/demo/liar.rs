@@ -7,16 +7,16 @@ use oncekey_client::{
     config::TlogPolicy,
     handshake::error::CallError,
     http::HttpTransport,
-    internal::{Call, Credentials, Method, Response, Transport},
+    internal::{
+        Backend, Call, Credentials, Decoder, Method, Response, Sending, Subscribing, Transport,
+    },
 };
 use oncekey_local::{
     Cluster,
     app::{App, Mailboxes},
-    observed,
     wait::{self, Seen},
 };
 use oncekey_types::UserId;
-use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::people::{TIMEOUT, nodes};
@@ -33,18 +33,32 @@ struct Liar {
 }
 
 impl Transport for Liar {
-    async fn call<R: DeserializeOwned + Send>(
-        &self,
-        call: &Call,
-    ) -> Result<Response<R>, CallError> {
+    fn send<'a>(&'a self, call: &'a Call, decode: Decoder<'a>) -> Sending<'a> {
         if !call.path.starts_with(&self.about) {
-            return self.honest.call(call).await;
+            return self.honest.send(call, decode);
         }
-        let mut response = self.other.call::<Value>(call).await?;
-        if call.method == Method::Get {
-            response.reply["tlog"] = self.proof.clone();
-        }
-        observed::parse(response)
+
+        Box::pin(async move {
+            let Response { mut reply, route, attempts } = self.other.call::<Value>(call).await?;
+            if call.method == Method::Get {
+                reply["tlog"] = self.proof.clone();
+            }
+
+            let body = reply.to_string();
+            match decode(200, body.as_bytes()) {
+                Ok(()) => Ok(Response { reply: body.into(), route, attempts }),
+                Err(failure) => Err(CallError::Unknown { failure, attempts }),
+            }
+        })
+    }
+
+    fn subscribe<'a>(&'a self, call: &'a Call) -> Subscribing<'a> {
+        self.honest.subscribe(call)
+    }
+
+    fn backend(&self) -> Backend<'_> {
+        // A second opinion would bypass the lie.
+        Backend::EpochsOnly(&self.honest)
     }
 }
 

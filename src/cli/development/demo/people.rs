@@ -22,7 +22,7 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(super) struct Bob {
     pub(super) user: UserId,
-    devices: Vec<App<Observed>>,
+    devices: Vec<App>,
     /// The transport of all his devices.
     pub(super) observed: Observed,
 }
@@ -80,7 +80,7 @@ impl Bob {
 }
 
 /// Waits for `count` messages or reports of unreadable ones. No sender is online to send a message again.
-async fn read_at_least(device: &App<Observed>, count: usize) -> Result<Vec<Item>> {
+async fn read_at_least(device: &App, count: usize) -> Result<Vec<Item>> {
     device.receive_mailbox().await?;
     let mut items = Vec::new();
     wait::until(TIMEOUT, "Bob's messages", async || {
@@ -98,7 +98,7 @@ async fn read_at_least(device: &App<Observed>, count: usize) -> Result<Vec<Item>
 
 pub(super) struct Alice {
     pub(super) region: String,
-    pub(super) app: App<Observed>,
+    pub(super) app: App,
     pub(super) observed: Observed,
 }
 

@@ -8,11 +8,10 @@ use crate::{
     flows::Client,
     keystore::KeyStoreError,
     protocol::{AccountKeyReset, PendingTrustChange, TrustDecision},
-    transport::Transport,
     trust::{Decision, EventFilter, Evidence, Verification},
 };
 
-impl<T: Transport> Client<T> {
+impl Client {
     /// The changes of trust that wait for a decision, in the order in which they were noticed. Ask
     /// for them after each [`fetch`](Self::fetch), [`receive`](Self::receive) and
     /// [`refresh_device_list`](Self::refresh_device_list).

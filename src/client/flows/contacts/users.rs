@@ -23,12 +23,12 @@ use oncekey_types::{Epoch, UserId};
 
 use crate::{
     flows::{
-        Client,
+        Client, Flow,
         ask::{BestAnswer, call_about, concurrently},
     },
     keystore::KeyStoreError,
     protocol::{DeviceListRefused, Method, PinnedDeviceList, wire},
-    transport::{AttemptFailure, CallError, Transport},
+    transport::{AttemptFailure, CallError},
     trust::{
         self, CheckedUser, Context, Decision, Evidence, Lookup, LookupFailure, NodeClaim, Outcome,
         Policy, Refusal, ServersClaim, Support, TrustRecord, Unconfirmed, behind, is_day_over,
@@ -105,7 +105,7 @@ impl ListError {
     }
 }
 
-impl<T: Transport> Client<T> {
+impl Client {
     /// Reads the signed device list of `user` and pins it, when it follows the one pinned. Call it when a message comes from
     /// a device that the pinned list does not have, and for the own user, to learn of devices that were added.
     pub async fn refresh_device_list(
@@ -133,18 +133,21 @@ impl<T: Transport> Client<T> {
     }
 
     /// Asks two nodes about a user, and applies what they say to the trust record.
-    pub(crate) async fn look_up(&self, lookup: Lookup) -> Result<CheckedUser, ListError> {
-        let record = self.trust(lookup.user()).await?;
-        let began = self.now();
-        let claim = self.ask_about(&record, lookup).await;
-        // One node may have made up the user. The record must remember that, for when the other nodes are down.
-        if record.is_unverified() && claim.as_ref().is_err_and(is_confirmed_unknown_user) {
-            self.apply(record.user(), began, |began| {
-                Evidence::LookupFailed(LookupFailure::UnknownUser, *began)
-            })
-            .await?;
-        }
-        self.check(record.user(), Some(claim?)).await
+    pub(crate) fn look_up(&self, lookup: Lookup) -> Flow<'_, CheckedUser, ListError> {
+        Box::pin(async move {
+            let record = self.trust(lookup.user()).await?;
+            let began = self.now();
+            let claim = self.ask_about(&record, lookup).await;
+            // One node may have made up the user. The record must remember that, for when the other
+            // nodes are down.
+            if record.is_unverified() && claim.as_ref().is_err_and(is_confirmed_unknown_user) {
+                self.apply(record.user(), began, |began| {
+                    Evidence::LookupFailed(LookupFailure::UnknownUser, *began)
+                })
+                .await?;
+            }
+            self.check(record.user(), Some(claim?)).await
+        })
     }
 
     async fn look_up_again(&self, user: &UserId) -> Result<CheckedUser, ListError> {

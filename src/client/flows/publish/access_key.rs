@@ -6,10 +6,10 @@ use oncekey_types::AccessKey;
 use crate::{
     flows::{Client, ask::json},
     protocol::Method,
-    transport::{CallError, Transport},
+    transport::CallError,
 };
 
-impl<T: Transport> Client<T> {
+impl Client {
     /// Makes `key` the user's access key. The servers get only its hash. The same key and `version` may be sent again.
     ///
     /// It is refused with `stale_access_key` if the servers have a higher version, or another key with this one.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::StreamExt as _;
 use oncekey_api::{event::Event, path};
 use oncekey_types::Seq;
 
@@ -11,7 +12,7 @@ use crate::{
     flows::{Client, ListError},
     platform::{Instant, sleep, sleep_until, timeout_at},
     protocol::{Method, PinnedDeviceList},
-    transport::{EventSource, Subscribe, http::Backoff},
+    transport::{EventStream, http::Backoff},
 };
 
 /// Pauses before a lost event stream is opened again.
@@ -25,7 +26,7 @@ pub(super) const AFTER_FAILURE: Backoff =
 /// Shortest time from one run to the next.
 const RUN_EVERY: Duration = Duration::from_secs(1);
 
-impl<T: Subscribe> Client<T> {
+impl Client {
     /// [Maintains](Self::maintain) the device now, whenever a server sends an event, and whenever
     /// something is due. Calls `done` after each run. Run it in a task of its own, and drop it to stop.
     ///
@@ -76,11 +77,7 @@ impl<T: Subscribe> Client<T> {
     }
 
     /// Waits for an event that asks for maintenance, until `due`.
-    async fn wait_for_event(
-        &self,
-        events: &mut Events<T::Events>,
-        due: Instant,
-    ) -> Result<(), WriteError> {
+    async fn wait_for_event(&self, events: &mut Events, due: Instant) -> Result<(), WriteError> {
         loop {
             let Ok(event) = timeout_at(due, events.next(self)).await else { return Ok(()) };
             match event {
@@ -113,16 +110,16 @@ impl<T: Subscribe> Client<T> {
 }
 
 /// A stream of events that is opened again when it ends.
-struct Events<E> {
-    open: Option<(E, Instant)>,
+struct Events {
+    open: Option<(EventStream, Instant)>,
     /// How many streams in a row were lost or could not be opened.
     lost: usize,
     reopen_at: Instant,
 }
 
-impl<E: EventSource> Events<E> {
+impl Events {
     /// Waits for the next event, and reopens the stream as often as necessary. The future may be dropped at any time.
-    async fn next<T: Subscribe<Events = E>>(&mut self, client: &Client<T>) -> Event {
+    async fn next(&mut self, client: &Client) -> Event {
         loop {
             match &mut self.open {
                 Some((stream, _)) => match stream.next().await {

@@ -19,7 +19,7 @@ use crate::{
     protocol::{
         DeviceListRefused, ListChange, Method, PairingCode, PairingSecret, PinnedDeviceList,
     },
-    transport::{CallError, Transport},
+    transport::CallError,
 };
 
 /// What one node says about a registration whose key is not on the list.
@@ -31,7 +31,7 @@ enum Unlisted {
     Unknown,
 }
 
-impl<T: Transport> Client<T> {
+impl Client {
     /// The code that this device shows to another of the user's devices that has the account key; see
     /// [`PairingCode`].
     pub fn pairing_code(&self) -> PairingCode {

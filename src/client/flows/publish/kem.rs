@@ -15,7 +15,7 @@ use crate::{
     },
     keystore::{KemPreKeyRecord, KeyStoreError},
     protocol::{Progress, Upload},
-    transport::{CallError, Transport},
+    transport::CallError,
 };
 
 /// KEM prekeys in one upload. They take 47 kB of the [64 KiB](limits::BODY_MAX_BYTES) that a request may have.
@@ -30,7 +30,7 @@ pub(super) struct KemStatus {
     pub(super) is_agreed: bool,
 }
 
-impl<T: Transport> Client<T> {
+impl Client {
     /// Asks two nodes about the pool. Returns `None` if the device keeps no such pool.
     pub(super) async fn kem_status(
         &self,

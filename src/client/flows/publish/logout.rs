@@ -3,15 +3,12 @@
 use tokio::sync::MutexGuard;
 
 use super::{WriteError, write::Intent};
-use crate::{
-    flows::{
-        Client,
-        ask::{is_key_mismatch, is_unregistered},
-    },
-    transport::Transport,
+use crate::flows::{
+    Client,
+    ask::{is_key_mismatch, is_unregistered},
 };
 
-impl<T: Transport> Client<T> {
+impl Client {
     /// Removes the registration that belongs to this key store, if there is one. No other task can register the device again
     /// while the caller holds the returned lock.
     pub(crate) async fn unregister(&self) -> Result<MutexGuard<'_, ()>, WriteError> {

@@ -11,10 +11,9 @@ use super::{
     write::{Intent, Listing},
 };
 use crate::{
-    flows::{Client, ListError},
+    flows::{Client, Flow, ListError},
     keystore::{KeyStoreError, SignedPreKeyRecord},
     protocol::{DeviceState, PoolPlan, Upload},
-    transport::Transport,
 };
 
 /// Longest time between two polls.
@@ -43,7 +42,7 @@ pub struct MaintenanceResult {
     pub next_run_after: Duration,
 }
 
-impl<T: Transport> Client<T> {
+impl Client {
     /// Does what is due: deletes secrets whose time is over, sends a write that was left
     /// unanswered, rotates prekeys that are old, adds one-time prekeys when the pool
     /// is at the watermark of the [`PoolPlan`] or of the server, does the same for
@@ -61,7 +60,7 @@ impl<T: Transport> Client<T> {
     /// old copy, it fails with [`KeyStoreRolledBack`](WriteError::KeyStoreRolledBack) before it uploads
     /// anything.
     pub async fn maintain(&self) -> Result<Option<MaintenanceResult>, WriteError> {
-        let Some(result) = Box::pin(self.maintain_keys(Rotation::WhenDue)).await? else {
+        let Some(result) = self.maintain_keys(Rotation::WhenDue).await? else {
             return Ok(None);
         };
         self.check_lists().await?;
@@ -70,57 +69,64 @@ impl<T: Transport> Client<T> {
     }
 
     /// The part of [`maintain`](Self::maintain) that asks about no other user.
-    pub(crate) async fn maintain_keys(
+    pub(crate) fn maintain_keys(
         &self,
         rotation: Rotation,
-    ) -> Result<Option<MaintenanceResult>, WriteError> {
-        let _writing = self.lock_writes().await?;
-        // Erase expired secrets first, so that no server error can prevent the erasure.
-        self.drop_expired_secrets().await?;
-        let before = self.state().await?;
-        if before.pending.is_some() && before.registration.is_some() {
-            Box::pin(self.note_rollback_before_write()).await?;
-        }
-        self.resend_pending().await?;
-        let Some((status, kem_pool)) = self.checked_status(&before).await? else { return Ok(None) };
-        Box::pin(self.finish_interrupted_reset(&status)).await?;
-        let restored = (status.epoch != before.epoch).then_some(status.epoch);
-        match self.restore_device_list(status.epoch).await {
-            // A refused list has already raised a trust event.
-            Ok(()) | Err(ListError::Refused(_)) => {}
-            Err(error) => return Err(error.into()),
-        }
-        let mut pool = status.pool;
-        let mut rotated = None;
-        let is_lost = pool.signed_prekey < self.state().await?.current;
-        if rotation == Rotation::Now || is_lost || self.due_in(pool.signed_prekey).await?.is_zero()
-        {
-            pool = self.write_pool(Intent::Rotate).await?;
-            rotated = pool.signed_prekey;
-        }
-        // The servers have now confirmed the time, even in a newly started process, so more secrets may have expired.
-        self.drop_expired_secrets().await?;
-        let expired = self.run_on_store(|store| store.progress()).await?.expired;
-        if status.ids.iter().any(|(first, _)| *first <= expired) {
-            pool = self.write_pool(Intent::Replenish(Upload::Replace)).await?;
-        }
-        let count = pool.count;
-        let plan = self.effective_plan(&pool);
-        if plan.missing(count) > 0 {
-            let target = usize::try_from(plan.target).unwrap_or(limits::POOL_MAX);
-            self.fill(target, &mut pool).await?;
-        }
-        if let Some(kem_pool) = kem_pool {
-            Box::pin(self.maintain_kem(kem_pool)).await?;
-        }
-        let due = self.due_in(pool.signed_prekey).await?;
-        Ok(Some(MaintenanceResult {
-            rotated,
-            added: pool.count.saturating_sub(count),
-            restored,
-            pool,
-            next_run_after: due.min(POLL_EVERY),
-        }))
+    ) -> Flow<'_, Option<MaintenanceResult>, WriteError> {
+        Box::pin(async move {
+            let _writing = self.lock_writes().await?;
+            // Erase expired secrets first, so that no server error can prevent the erasure.
+            self.drop_expired_secrets().await?;
+            let before = self.state().await?;
+            if before.pending.is_some() && before.registration.is_some() {
+                Box::pin(self.note_rollback_before_write()).await?;
+            }
+            self.resend_pending().await?;
+            let Some((status, kem_pool)) = self.checked_status(&before).await? else {
+                return Ok(None);
+            };
+            Box::pin(self.finish_interrupted_reset(&status)).await?;
+            let restored = (status.epoch != before.epoch).then_some(status.epoch);
+            match self.restore_device_list(status.epoch).await {
+                // A refused list has already raised a trust event.
+                Ok(()) | Err(ListError::Refused(_)) => {}
+                Err(error) => return Err(error.into()),
+            }
+            let mut pool = status.pool;
+            let mut rotated = None;
+            let is_lost = pool.signed_prekey < self.state().await?.current;
+            if rotation == Rotation::Now
+                || is_lost
+                || self.due_in(pool.signed_prekey).await?.is_zero()
+            {
+                pool = self.write_pool(Intent::Rotate).await?;
+                rotated = pool.signed_prekey;
+            }
+            // The servers have now confirmed the time, even in a newly started process, so more
+            // secrets may have expired.
+            self.drop_expired_secrets().await?;
+            let expired = self.run_on_store(|store| store.progress()).await?.expired;
+            if status.ids.iter().any(|(first, _)| *first <= expired) {
+                pool = self.write_pool(Intent::Replenish(Upload::Replace)).await?;
+            }
+            let count = pool.count;
+            let plan = self.effective_plan(&pool);
+            if plan.missing(count) > 0 {
+                let target = usize::try_from(plan.target).unwrap_or(limits::POOL_MAX);
+                self.fill(target, &mut pool).await?;
+            }
+            if let Some(kem_pool) = kem_pool {
+                Box::pin(self.maintain_kem(kem_pool)).await?;
+            }
+            let due = self.due_in(pool.signed_prekey).await?;
+            Ok(Some(MaintenanceResult {
+                rotated,
+                added: pool.count.saturating_sub(count),
+                restored,
+                pool,
+                next_run_after: due.min(POLL_EVERY),
+            }))
+        })
     }
 
     /// Deletes every prekey, and the registration, of a store that is an old copy.

@@ -13,10 +13,10 @@ use crate::{
     flows::{Client, polls::Idle},
     keystore::KeyStoreError,
     protocol::Method,
-    transport::{Response, Transport},
+    transport::Response,
 };
 
-impl<T: Transport> Client<T> {
+impl Client {
     /// Notes that a maintenance has left nothing to do.
     pub(crate) fn begin_polling(&self) {
         let now = self.now();

@@ -16,7 +16,7 @@ use crate::{
     flows::{Client, ListError},
     keystore::PreKeysLeft,
     platform::{spawn, timeout},
-    transport::{Transport, http::Backoff},
+    transport::http::Backoff,
 };
 
 const DELAY_MIN: Duration = Duration::from_secs(5);
@@ -35,7 +35,7 @@ pub(crate) struct Refiller {
 
 impl Refiller {
     /// Requests a refill if a first message has left a pool at its watermark.
-    pub(crate) fn note<T: Transport>(&self, client: &Arc<Client<T>>, left: PreKeysLeft) {
+    pub(crate) fn note(&self, client: &Arc<Client>, left: PreKeysLeft) {
         let is_low = |count: u32, watermark: u32, target: u32| {
             count <= watermark && target.saturating_sub(count) >= BURST
         };
@@ -47,7 +47,7 @@ impl Refiller {
         }
     }
 
-    pub(crate) fn request<T: Transport>(&self, client: &Arc<Client<T>>) {
+    pub(crate) fn request(&self, client: &Arc<Client>) {
         // The closure holds the lock of the channel, so two callers cannot both start a task.
         self.requests.send_modify(|requests| {
             if self.requests.is_closed() {
@@ -58,17 +58,13 @@ impl Refiller {
     }
 }
 
-async fn run<T: Transport>(client: Arc<Client<T>>, requests: watch::Receiver<u64>, served: u64) {
+async fn run(client: Arc<Client>, requests: watch::Receiver<u64>, served: u64) {
     let mut owner = requests.clone();
     let dropped = pin!(async { while owner.changed().await.is_ok() {} });
     select(dropped, Box::pin(serve(&client, requests, served))).await;
 }
 
-async fn serve<T: Transport>(
-    client: &Client<T>,
-    mut requests: watch::Receiver<u64>,
-    mut served: u64,
-) {
+async fn serve(client: &Client, mut requests: watch::Receiver<u64>, mut served: u64) {
     while requests.wait_for(|count| *count > served).await.is_ok() {
         for failures in 0.. {
             let burst = requests.wait_for(|count| *count >= served + u64::from(BURST));

@@ -6,10 +6,10 @@ use oncekey_api::{path, report::Report};
 use crate::{
     flows::{Client, Reports, ask::json},
     protocol::Method,
-    transport::{CallError, Transport},
+    transport::CallError,
 };
 
-impl<T: Transport> Client<T> {
+impl Client {
     /// Reports to a server how many handshakes have failed since the last report, by reason. None when
     /// there is nothing to report, or when reports are [disabled](Reports::Disabled). After an error, the
     /// counts are reported next time, unless a server may have received them.

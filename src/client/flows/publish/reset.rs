@@ -14,13 +14,12 @@ use crate::{
     flows::{Client, ListError, client::os_random},
     keystore::KeyStoreError,
     protocol::{ListChange, PinnedDeviceList},
-    transport::Transport,
 };
 
 /// For how long a call counts as the retry of one that has taken effect without returning.
 const RETRY_WINDOW: Duration = Duration::from_secs(24 * 60 * 60);
 
-impl<T: Transport> Client<T> {
+impl Client {
     /// Gives the user a new account key in place of one that is lost or has leaked, with this device as the only one on
     /// the list, and erases the old key if it is here. It first [publishes](Self::publish) the device. The account system
     /// must have approved the reset with the scope of the token. Every peer is asked whether to trust the new key.

@@ -17,10 +17,9 @@ use crate::{
         ask::{is_refused_with, registered_user},
     },
     protocol::{PinnedDeviceList, wire},
-    transport::Transport,
 };
 
-impl<T: Transport> Client<T> {
+impl Client {
     /// Like [`registered`](Self::registered), but first repairs a rollback if the status shows one.
     pub(super) async fn check_and_repair(
         &self,

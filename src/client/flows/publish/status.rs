@@ -15,12 +15,12 @@ use parking_lot::Mutex;
 use super::{WriteError, kem::KemStatus};
 use crate::{
     flows::{
-        Client,
+        Client, Flow,
         ask::{is_key_mismatch, is_unregistered, registered_user},
     },
     keystore::KeyStoreError,
     protocol::{DeviceState, PinnedDeviceList, issued_up_to, wire},
-    transport::{CallError, Transport},
+    transport::CallError,
 };
 
 /// What the server holds, and how it compares with the device.
@@ -84,7 +84,7 @@ impl StatusReport {
     }
 }
 
-impl<T: Transport> Client<T> {
+impl Client {
     /// Returns the device's status, or `None` if the key store or the servers say that it is not registered. `known` is
     /// the epoch for which the device's keys were made. From now on, keys are made for the servers' epoch.
     pub(super) async fn registered(
@@ -120,27 +120,29 @@ impl<T: Transport> Client<T> {
     }
 
     /// Returns the device's status. Fails if another installation is registered under this device id.
-    pub(super) async fn own_status(&self) -> Result<StatusReport, WriteError> {
-        let shown = match self.status().await {
-            Ok(shown) => shown,
-            // If this device was replaced, the servers no longer have its authentication key.
-            Err(WriteError::Call(error)) if is_key_mismatch(&error) => {
-                return Err(match self.own_registration().await {
-                    Err(WriteError::Replaced) => WriteError::Replaced,
-                    Ok(_) | Err(_) => error.into(),
-                });
+    pub(super) fn own_status(&self) -> Flow<'_, StatusReport, WriteError> {
+        Box::pin(async move {
+            let shown = match self.status().await {
+                Ok(shown) => shown,
+                // If this device was replaced, the servers no longer have its authentication key.
+                Err(WriteError::Call(error)) if is_key_mismatch(&error) => {
+                    return Err(match self.own_registration().await {
+                        Err(WriteError::Replaced) => WriteError::Replaced,
+                        Ok(_) | Err(_) => error.into(),
+                    });
+                }
+                Err(error) => return Err(error),
+            };
+            let own = self.state().await?.registration;
+            // An unexpected registration is this device's own if the reply to it was lost or the
+            // servers were restored. Its identity key shows whether it is ours.
+            if own.is_some_and(|own| own != shown.server.registration)
+                && self.own_registration().await?.is_none()
+            {
+                return Err(WriteError::Replaced);
             }
-            Err(error) => return Err(error),
-        };
-        let own = self.state().await?.registration;
-        // An unexpected registration is this device's own if the reply to it was lost or the servers were restored.
-        // Its identity key shows whether it is ours.
-        if own.is_some_and(|own| own != shown.server.registration)
-            && self.own_registration().await?.is_none()
-        {
-            return Err(WriteError::Replaced);
-        }
-        Ok(shown)
+            Ok(shown)
+        })
     }
 
     /// Asks two nodes what they hold under this device's id, and compares it with the key store. It warns of a

@@ -14,14 +14,14 @@ use oncekey_types::{PreKeyKind, Seq};
 use crate::{
     flows::Client,
     protocol::Method,
-    transport::{Call, CallError, Transport},
+    transport::{Call, CallError},
 };
 
 /// How many keys senders may take between the answers of the two nodes. A node can overstate a pool by as many, until the
 /// next maintenance.
 const TAKEN_MEANWHILE_MAX: u32 = 8;
 
-impl<T: Transport> Client<T> {
+impl Client {
     /// Sends an upload until two nodes have it, and returns its pool.
     pub(super) async fn upload(
         &self,

@@ -18,7 +18,7 @@ use serde::de::DeserializeOwned;
 use super::WriteError;
 use crate::{
     flows::{
-        Client, ListError,
+        Client, Flow, ListError,
         ask::{is_key_mismatch, is_refused_with, is_unregistered},
         client::{blocking, os_random},
     },
@@ -27,7 +27,7 @@ use crate::{
         DeviceListRefused, DeviceState, ListChange, Method, PendingWrite, PinnedDeviceList,
         PreparedWrite, Resync, Signing, Upload, WriteKind, WriteOutcome, refused,
     },
-    transport::{Call, CallError, Transport},
+    transport::{Call, CallError},
 };
 
 /// One-time prekeys in the registration of a messenger. The request then has 6 kB, which takes only seconds even on the
@@ -77,7 +77,7 @@ enum Submission {
     },
 }
 
-impl<T: Transport> Client<T> {
+impl Client {
     /// Registers the device if it is not registered, and fills its pool up to
     /// `one_time_prekeys`, at most [`POOL_MAX`](limits::POOL_MAX). It publishes as many one-time KEM prekeys, but no
     /// more than [configured](crate::Config::one_time_kem_prekeys). The call is idempotent.
@@ -102,18 +102,20 @@ impl<T: Transport> Client<T> {
     }
 
     /// Publishes while the caller holds the write lock.
-    pub(super) async fn publish_as(
+    pub(super) fn publish_as(
         &self,
         one_time_prekeys: usize,
         listing: Listing,
-    ) -> Result<Registered, WriteError> {
-        let target = one_time_prekeys.min(limits::POOL_MAX);
-        let (mut registered, kem_count) =
-            self.ensure_registered(target.min(limits::UPLOAD_MAX), listing).await?;
-        self.fill(target, &mut registered.pool).await?;
-        self.fill_kem(kem_count, target).await?;
-        self.drop_expired_secrets().await?;
-        Ok(registered)
+    ) -> Flow<'_, Registered, WriteError> {
+        Box::pin(async move {
+            let target = one_time_prekeys.min(limits::POOL_MAX);
+            let (mut registered, kem_count) =
+                self.ensure_registered(target.min(limits::UPLOAD_MAX), listing).await?;
+            self.fill(target, &mut registered.pool).await?;
+            self.fill_kem(kem_count, target).await?;
+            self.drop_expired_secrets().await?;
+            Ok(registered)
+        })
     }
 
     /// Returns the registration, and how many one-time KEM prekeys it has.

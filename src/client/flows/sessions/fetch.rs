@@ -32,7 +32,7 @@ use crate::{
         contacts::UserRead,
     },
     protocol::{IdentityChanged, Method, PinnedDeviceList, wire},
-    transport::{Attempts, Call, Response, ResponseRoute, Transport},
+    transport::{Attempts, Call, Response, ResponseRoute},
     trust::{CheckedUser, Evidence, KeyStatus, Lookup, TrustRecord},
 };
 
@@ -51,7 +51,7 @@ struct Request {
     parts: Vec<UserFetch>,
 }
 
-impl<T: Transport> Client<T> {
+impl Client {
     /// Fetches a bundle for each device of `user`. When a node returns bundles or a device list that must
     /// not be used, others are asked for theirs, under the same idempotency key. An error for one device is reported in
     /// its [`DeviceBundle`].

@@ -11,7 +11,6 @@ use crate::{
     flows::{Client, client::os_random},
     keystore::{KeyStoreError, Peer, Role, Session, SessionId, Started},
     protocol::Device,
-    transport::Transport,
     trust::Vouched,
 };
 
@@ -100,7 +99,7 @@ pub enum InitiateError {
     Store(#[from] KeyStoreError),
 }
 
-impl<T: Transport> Client<T> {
+impl Client {
     /// Starts a handshake with the owner of `bundle` and seals `payload` as its first message. The payload may have 64
     /// KiB. `app_ad` is associated data of up to 65,535 bytes that is not sent; the receiver must give the same. Blocks
     /// until the session and the message are on disk.

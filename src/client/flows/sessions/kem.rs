@@ -10,7 +10,7 @@ use crate::{
     protocol::wire,
 };
 
-impl<T> Client<T> {
+impl Client {
     /// The kinds of one-time prekeys that a fetch asks for.
     pub(super) fn kinds_to_fetch(&self) -> Vec<PreKeyKind> {
         match self.config.one_time_kem_prekeys {

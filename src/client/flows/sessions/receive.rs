@@ -24,7 +24,6 @@ use crate::{
         SqliteKeyStore,
     },
     protocol::{Device, HeldSignedPreKey, Lifetimes},
-    transport::Transport,
     trust::{Evidence, KeyStatus},
 };
 
@@ -55,7 +54,7 @@ impl fmt::Debug for ReceivedHandshake {
     }
 }
 
-impl<T: Transport> Client<T> {
+impl Client {
     /// Opens a first message and asks the servers whether its sender is a device of the user that it
     /// names. Uses none of the sender's one-time prekeys. `app_ad` must be what the sender gave to
     /// [`initiate`](Self::initiate). After an error, the message may be received again.

@@ -12,11 +12,10 @@ use crate::{
     flows::{Client, ListError, ask::is_refused_with},
     keystore::{KeyStoreError, Session, SessionId, SqliteKeyStore},
     protocol::{IdentityChanged, PinnedDeviceList},
-    transport::Transport,
     trust::{KeyStatus, TrustRecord},
 };
 
-impl<T: Transport> Client<T> {
+impl Client {
     /// Asks the servers whether the peer of an unverified session is who it claims to be, and updates
     /// the session. It stays unverified when no server answers. None when there is no such session. Fails
     /// when the peer is not who it claims to be.

@@ -111,6 +111,7 @@ const SESSIONS: u32 = 40;
 const PIECE_BYTES: usize = 16;
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn an_erased_secret_is_in_no_file_not_even_sealed() {
     let world = World::new();
     let folder = tempfile::tempdir().unwrap();

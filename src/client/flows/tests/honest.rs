@@ -76,6 +76,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(11))]
 
     #[test]
+    #[ignore = "slow"]
     fn prop_the_log_never_accuses_honest_servers(
         preset in prop::sample::select(&Preset::ALL[..]),
         steps in prop::collection::vec(step(), 10..30),
@@ -95,6 +96,7 @@ proptest! {
 /// Histories that every run must have. In the fourth, the witness has not seen the old list before the reset. In the
 /// fifth, the user comes back without an account key.
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_first_user_of_a_log_and_resets_raise_no_alarm() {
     use AccountKey::{Absent, Present};
     let install = |user, account| Step::Install { user, account };

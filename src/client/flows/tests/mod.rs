@@ -43,7 +43,7 @@ use crate::{
         Contradiction, DeviceListRefused, DevicesChanged, Method, PendingTrustChange, PoolPlan,
         TrustChange,
     },
-    transport::{Call, Transport},
+    transport::Call,
 };
 
 const DAY_S: u64 = 24 * 60 * 60;
@@ -52,7 +52,7 @@ const SMALL_POOL: PoolPlan = PoolPlan { watermark: 10, batch: 5, target: 15, cov
 /// u8 version ‖ u16 suite ‖ u8 flags ‖ lp("alice") ‖ u32 ‖ lp("bob") ‖ u32 ‖ IK_A ‖ EK_A.
 const EPHEMERAL: usize = 4 + (2 + 5) + 4 + (2 + 3) + 4 + 32;
 
-type TestClient = Client<FakeServer>;
+type TestClient = Client;
 
 /// A clock that stands still until it is moved.
 #[derive(Clone)]
@@ -170,17 +170,17 @@ fn user_id(name: &str) -> UserId {
     UserId::new(name).unwrap()
 }
 
-async fn fetch<T: Transport>(client: &Client<T>, user: &str) -> Result<Fetched, FetchError> {
+async fn fetch(client: &Client, user: &str) -> Result<Fetched, FetchError> {
     client.fetch(&user_id(user), &FetchOptions::default()).await
 }
 
 /// Why the first bundle of a fetch must not be used.
-async fn refusal<T: Transport>(client: &Client<T>, user: &str) -> BundleRefused {
+async fn refusal(client: &Client, user: &str) -> BundleRefused {
     fetch(client, user).await.unwrap().bundles.remove(0).bundle.unwrap_err()
 }
 
 /// A first message of `alice` to the first device of `user`.
-async fn first_message<T: Transport>(alice: &Client<T>, user: &str) -> Outgoing {
+async fn first_message(alice: &Client, user: &str) -> Outgoing {
     let bundle = fetch(alice, user).await.unwrap().bundles.remove(0).bundle.unwrap();
     alice.initiate(bundle, b"hello", b"ad").unwrap()
 }
@@ -198,7 +198,7 @@ async fn first_messages(
 }
 
 /// Opens a message for the first time.
-fn open<T: Transport>(device: &Client<T>, message: &Outgoing) -> Session {
+fn open(device: &Client, message: &Outgoing) -> Session {
     new_session(device.receive_offline(&message.message, b"ad").unwrap())
 }
 
@@ -209,22 +209,22 @@ fn new_session(received: ReceivedHandshake) -> Session {
 }
 
 /// Receives a message that was opened before.
-fn open_again<T: Transport>(device: &Client<T>, message: &Outgoing) -> Session {
+fn open_again(device: &Client, message: &Outgoing) -> Session {
     match device.receive_offline(&message.message, b"ad").unwrap() {
         ReceivedHandshake::Duplicate { session } => session,
         ReceivedHandshake::New { .. } => panic!("delivered twice"),
     }
 }
 
-fn receive_error<T: Transport>(device: &Client<T>, message: &[u8]) -> ReceiveError {
+fn receive_error(device: &Client, message: &[u8]) -> ReceiveError {
     device.receive_offline(message, b"ad").unwrap_err()
 }
 
-fn pending_changes<T: Transport>(client: &Client<T>) -> Vec<PendingTrustChange> {
+fn pending_changes(client: &Client) -> Vec<PendingTrustChange> {
     client.pending_trust_changes().unwrap()
 }
 
-fn only_change<T: Transport>(client: &Client<T>) -> PendingTrustChange {
+fn only_change(client: &Client) -> PendingTrustChange {
     let mut changes = pending_changes(client);
     assert_eq!(changes.len(), 1, "{changes:#?}");
     changes.remove(0)
@@ -240,7 +240,7 @@ fn numbers(listed: &[ListedDevice]) -> Vec<u32> {
 }
 
 /// Resolves the only pending change, which is about a contradiction.
-fn contradiction<T: Transport>(client: &Client<T>) -> Contradiction {
+fn contradiction(client: &Client) -> Contradiction {
     let event = only_change(client);
     let TrustChange::Contradiction(contradiction) = &event.change else { panic!("{event:?}") };
     // No answer makes it true.

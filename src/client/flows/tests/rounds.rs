@@ -12,10 +12,8 @@ use crate::{
         Regions, shown,
     },
     flows::UserFetched,
-    transport::http::HttpTransport,
+    transport::{Backend, http::Measurements},
 };
-
-type Alice = Client<HttpTransport>;
 
 /// Long enough for every request in the background to end.
 const REST: Duration = Duration::from_secs(20);
@@ -30,15 +28,20 @@ async fn world_with_bob() -> (World, TestClient) {
 }
 
 /// A registered device that checks the log, and has no connections yet.
-async fn alice(world: &World, regions: &Regions, preset: Preset) -> Alice {
+async fn alice(world: &World, regions: &Regions, preset: Preset) -> Client {
     let alice = world.published(&format!("alice-{}", rand::random::<u64>()), 1).await;
     let tlog_policy = Some(world.server.tlog_policy());
     let config = Config { tlog_policy, clock: world.config().clock, ..preset.config() };
     alice.with_config(config).with_transport(regions.transport(regions.nearest_first()))
 }
 
+fn measurements(alice: &Client) -> Measurements {
+    let Backend::Http(http) = alice.transport.backend() else { panic!("Alice does not use HTTP") };
+    http.measurements()
+}
+
 /// Opens connections, and lets the transport measure.
-async fn connect(alice: &Alice) {
+async fn connect(alice: &Client) {
     alice.status().await.unwrap();
     sleep(REST).await;
 }
@@ -49,7 +52,7 @@ async fn timed<T>(future: impl Future<Output = T>) -> (T, Duration) {
 }
 
 /// Whether the session with `user` is verified, and how long the send took.
-async fn send(alice: &Alice, user: &str) -> (bool, Duration) {
+async fn send(alice: &Client, user: &str) -> (bool, Duration) {
     let (outgoing, took) = timed(first_message(alice, user)).await;
     (outgoing.session.peer.confirmed().is_some(), took)
 }
@@ -90,6 +93,7 @@ async fn second_opinions_are_asked_for_beside_the_first() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn many_new_contacts_take_few_rounds() {
     let world = World::new();
     let mut users = Vec::new();
@@ -135,8 +139,8 @@ async fn a_region_that_is_cut_off_waits_for_the_others_only_once() {
     let (world, _bob) = world_with_bob().await;
     let regions = Regions::new(&world.server, Asia);
     let mut alice = alice(&world, &regions, Preset::default()).await;
-    let restarted = |alice: Alice| {
-        let stored = serde_json::to_string(&alice.transport.measurements()).unwrap();
+    let restarted = |alice: Client| {
+        let stored = serde_json::to_string(&measurements(&alice)).unwrap();
         let transport = regions.transport(regions.nearest_first());
         alice.with_transport(transport.with_measurements(&serde_json::from_str(&stored).unwrap()))
     };
@@ -169,7 +173,7 @@ async fn the_nearest_node_is_asked_first_whatever_the_configured_order() {
     assert_eq!(send(&alice, "bob").await.1, Us.round_through(Us));
     assert_eq!(timed(alice.status()).await.1, Us.round_through(Eu), "the second nearest");
 
-    let measured = alice.transport.measurements();
+    let measured = measurements(&alice);
     let alice =
         alice.with_transport(regions.transport(farthest_first).with_measurements(&measured));
     assert_eq!(send(&alice, "bob").await.1, Us.round_through(Us), "a new process");

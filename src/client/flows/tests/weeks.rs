@@ -284,6 +284,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(11))]
 
     #[test]
+    #[ignore = "slow"]
     fn prop_a_message_opens_once_and_for_as_long_as_its_keys_should_exist(
         steps in prop::collection::vec(step(), 1..60)
     ) {

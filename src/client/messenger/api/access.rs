@@ -4,11 +4,11 @@ use super::{Messenger, messenger::users};
 use crate::{
     messenger::{Error, steps::Action},
     protocol::Reason,
-    transport::{Patience, Transport},
+    transport::Patience,
     trust::Decision,
 };
 
-impl<T: Transport> Messenger<T> {
+impl Messenger {
     /// Rotates this user's access key, which invalidates the old contact codes. Empty the outbox next: it gives the new
     /// key to the user's other devices and to everybody whom this user has written to, except the users in `exclude`.
     /// Writing to one of these again gives them the key.

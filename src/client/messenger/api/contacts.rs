@@ -9,11 +9,10 @@ use crate::{
     flows::{Comparison, SafetyNumbers},
     messenger::{ContactInfo, DeviceInfo, Error},
     protocol::{ContactCode, Fingerprint, Reason, TrustDecision},
-    transport::Transport,
     trust::{Decision, Gate, Traffic},
 };
 
-impl<T: Transport> Messenger<T> {
+impl Messenger {
     /// What this device knows about a user. Makes no network request.
     pub async fn contact(&self, user: &str) -> Result<ContactInfo, Error> {
         Ok(ContactInfo::of(&self.client.trust(&UserId::new(user)?).await?))

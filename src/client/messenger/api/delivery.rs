@@ -11,11 +11,11 @@ use oncekey_types::UserId;
 
 use super::{Messenger, lookups::Wait};
 use crate::{
-    flows::{FetchError, FetchOptions, ListError, READS_MAX, UncheckedFetch, concurrently},
+    flows::{FetchError, FetchOptions, Flow, ListError, READS_MAX, UncheckedFetch, concurrently},
     keystore::{Durability, queues::PlannedFetch},
     messenger::{Error, steps::PAGE_MAX},
     protocol::Reason,
-    transport::{CallError, Patience, Transport},
+    transport::{CallError, Patience},
     trust::{Lookup, Traffic},
 };
 
@@ -49,29 +49,32 @@ struct FirstRound {
 /// None if the servers have not answered in time.
 type BundleReply = Option<Result<UncheckedFetch, FetchError>>;
 
-impl<T: Transport> Messenger<T> {
+impl Messenger {
     /// Retries the held envelopes, then moves due messages and pending replies to the outbox. Returns the users whose
     /// device lists were checked and, if stale, refreshed. They include the recipients on the first page of the outbox.
-    pub(super) async fn deliver_due(&self) -> Result<Vec<UserId>, Error> {
-        self.retry_held().await?;
-        let users = self.transaction(|step| {
-            // The call that has changed the device list may have failed before it could tell the contacts.
-            step.announce_devices()?;
-            step.send_statements()?;
-            step.tx.users_to_serve(step.now, PAGE_MAX)
-        });
-        let users = users.await?;
-        if users.is_empty() {
-            return Ok(users);
-        }
-        self.deliver(users.clone(), Urgency::Routine).await?;
-        self.transaction(move |step| {
-            for user in &users {
-                step.reply(user)?;
+    pub(super) fn deliver_due(&self) -> Flow<'_, Vec<UserId>, Error> {
+        Box::pin(async move {
+            self.retry_held().await?;
+            let users = self.transaction(|step| {
+                // The call that has changed the device list may have failed before it could tell
+                // the contacts.
+                step.announce_devices()?;
+                step.send_statements()?;
+                step.tx.users_to_serve(step.now, PAGE_MAX)
+            });
+            let users = users.await?;
+            if users.is_empty() {
+                return Ok(users);
             }
-            Ok(users)
+            self.deliver(users.clone(), Urgency::Routine).await?;
+            self.transaction(move |step| {
+                for user in &users {
+                    step.reply(user)?;
+                }
+                Ok(users)
+            })
+            .await
         })
-        .await
     }
 
     async fn retry_held(&self) -> Result<(), Error> {

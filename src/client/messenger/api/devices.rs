@@ -9,11 +9,10 @@ use crate::{
     flows::os_random,
     messenger::{Error, SessionInfo},
     protocol::{PairingCode, PairingSecret},
-    transport::Transport,
     trust::Evidence,
 };
 
-impl<T: Transport> Messenger<T> {
+impl Messenger {
     /// The code that a new device shows, as a string or a QR code, to its user's first device, which passes it to
     /// [`add_device`](Self::add_device). It must not travel through a server, which could replace it.
     ///
@@ -105,7 +104,7 @@ impl<T: Transport> Messenger<T> {
         let is_logged_in = self.last_envelopes.lock().is_none();
         if is_logged_in {
             self.transaction(|step| step.tx.wake(None, step.now)).await?;
-            Box::pin(self.deliver_due()).await?;
+            self.deliver_due().await?;
             let _unregistered =
                 Box::pin(self.client.unregister()).await.map_err(Error::from_write)?;
             let last_envelopes = Arc::clone(&self.last_envelopes);

@@ -6,11 +6,10 @@ use super::Messenger;
 use crate::{
     messenger::{Error, TrustEvent, TrustEventKind},
     protocol::{AccountChanged, Contradiction, ListContradiction, TrustChange, TrustDecision},
-    transport::Transport,
     trust::{Decision, EventFilter},
 };
 
-impl<T: Transport> Messenger<T> {
+impl Messenger {
     /// All open trust events, including those that were acknowledged without a decision. Makes no network request.
     pub async fn trust_events(&self) -> Result<Vec<TrustEvent>, Error> {
         self.list_events(EventFilter::Open).await

@@ -8,14 +8,14 @@ use oncekey_types::{AccessKey, UserId};
 
 use super::Messenger;
 use crate::{
-    flows::{ListError, concurrently},
+    flows::{Flow, ListError, concurrently},
     keystore::queues::HeldId,
     messenger::{
         Error, Received,
         steps::{HeldKeys, Processed},
     },
     protocol::Reason,
-    transport::{CallError, Patience, Transport},
+    transport::{CallError, Patience},
     trust::{Decision, Evidence, Gate, Lookup, LookupFailure, Traffic},
 };
 
@@ -58,7 +58,7 @@ impl LookupResult {
     }
 }
 
-impl<T: Transport> Messenger<T> {
+impl Messenger {
     /// Runs `requests`, or returns none when the timeout that `patience` selects is over. All requests of `send`,
     /// `receive` and `outbox` go through here, so that an outage delays them only once.
     pub(super) async fn with_patience<F: Future>(
@@ -90,17 +90,21 @@ impl<T: Transport> Messenger<T> {
 
     /// Looks a user up, and then processes the envelopes that are held for the user. Fails only if the key store fails.
     /// A failure of the servers is stored in the trust record, and is reported as the reason why messages wait.
-    pub(super) async fn refresh(
-        &self,
-        user: &UserId,
+    pub(super) fn refresh<'a>(
+        &'a self,
+        user: &'a UserId,
         wait: Wait,
-    ) -> Result<Vec<(HeldId, Received)>, Error> {
-        match self.plan_refresh(user).await? {
-            Some(plan) if user == self.me() => Box::pin(self.look_up_own_user(plan, wait)).await?,
-            Some(plan) => Box::pin(self.look_up(plan, wait)).await?,
-            None => {}
-        }
-        self.process_held(user).await
+    ) -> Flow<'a, Vec<(HeldId, Received)>, Error> {
+        Box::pin(async move {
+            match self.plan_refresh(user).await? {
+                Some(plan) if user == self.me() => {
+                    Box::pin(self.look_up_own_user(plan, wait)).await?
+                }
+                Some(plan) => Box::pin(self.look_up(plan, wait)).await?,
+                None => {}
+            }
+            self.process_held(user).await
+        })
     }
 
     /// None if the servers must not be asked now.
@@ -176,7 +180,7 @@ impl<T: Transport> Messenger<T> {
     ) -> Result<LookupResult, Error> {
         for lookup in lookups {
             let key = lookup.access_key();
-            let latest = match Box::pin(self.client.look_up(lookup)).await {
+            let latest = match self.client.look_up(lookup).await {
                 Ok(_) => None,
                 Err(ListError::Store(error)) => return Err(error.into()),
                 Err(ListError::Call(error)) => Some(failure_of(&error)),

@@ -11,14 +11,14 @@ use oncekey_x3dh::Address;
 use parking_lot::Mutex;
 
 use crate::{
-    flows::{Client, Config, NewDevice, Refiller, blocking},
+    flows::{Client, Config, Flow, NewDevice, Refiller, blocking, system_time},
     keystore::{Durability, Export, KeyStoreError, SqliteKeyStore, StoreSecret},
     messenger::{
         Envelope, Error,
         steps::{Step, StepContext},
     },
     platform::FolderLock,
-    transport::{Transport, http::HttpTransport},
+    transport::Transport,
 };
 
 /// One device of a user, in conversation with all devices of other users and with its user's other devices.
@@ -33,8 +33,8 @@ use crate::{
 /// task of its own.
 ///
 /// Dropping a messenger closes it. That waits for a transaction that is still running, and releases all locks on the folder.
-pub struct Messenger<T = HttpTransport> {
-    pub(in crate::messenger) client: Arc<Client<T>>,
+pub struct Messenger {
+    pub(in crate::messenger) client: Arc<Client>,
     /// The outbox of a device that has logged out.
     pub(super) last_envelopes: Arc<Mutex<Option<VecDeque<Envelope>>>>,
     /// Held while this user's access key is compared with the servers' or rotated.
@@ -49,12 +49,19 @@ pub struct Messenger<T = HttpTransport> {
     _folder_lock: FolderLock,
 }
 
-impl<T: Transport> Messenger<T> {
+/// Where the device in a folder comes from.
+enum Origin {
+    StoredOr(Box<NewDevice>),
+    Backup(Box<Export>),
+}
+
+impl Messenger {
     /// Opens the device in `folder`, and creates both if they do not exist. Makes no network request; call
     /// [`sync`](Self::sync) next.
     ///
     /// The application chooses the device's id in `address`, which must differ from those of the user's other
     /// devices. `secret` encrypts the folder; deriving its key from a passphrase can take most of a second.
+    /// `transport` is an [`HttpTransport`](crate::http::HttpTransport).
     ///
     /// # Errors
     ///
@@ -62,17 +69,15 @@ impl<T: Transport> Messenger<T> {
     pub async fn open(
         folder: impl AsRef<Path>,
         secret: StoreSecret,
-        transport: T,
+        transport: impl Transport,
         address: Address,
         config: Config,
     ) -> Result<Self, Error> {
         let user = address.user_id().ok_or(TextError::Empty)?;
         let new = NewDevice::new(user, address.device().0);
+        let origin = Origin::StoredOr(Box::new(new));
         let messenger =
-            Self::open_with(folder.as_ref(), secret, config, move |store| match store.device() {
-                Err(KeyStoreError::NoDevice) => Client::create(store, transport, new),
-                _ => Client::open(store, transport),
-            });
+            Self::open_with(folder.as_ref(), secret, Arc::new(transport), config, origin);
         let messenger = messenger.await?;
         if *messenger.address() != address {
             return Err(Error::DeviceMismatch);
@@ -91,45 +96,55 @@ impl<T: Transport> Messenger<T> {
     pub async fn restore(
         folder: impl AsRef<Path>,
         secret: StoreSecret,
-        transport: T,
+        transport: impl Transport,
         (backup, backup_secret): (Vec<u8>, StoreSecret),
         config: Config,
     ) -> Result<Self, Error> {
         let export = blocking(move || Export::from_bytes(&backup, &backup_secret)).await?;
-        Self::open_with(folder.as_ref(), secret, config, move |store| {
-            Client::import(store, transport, &export)
-        })
-        .await
+        let origin = Origin::Backup(Box::new(export));
+        Self::open_with(folder.as_ref(), secret, Arc::new(transport), config, origin).await
     }
 
-    async fn open_with(
+    fn open_with(
         folder: &Path,
         secret: StoreSecret,
+        transport: Arc<dyn Transport>,
         config: Config,
-        client: impl FnOnce(SqliteKeyStore) -> Result<Client<T>, KeyStoreError> + Send + 'static,
-    ) -> Result<Self, Error> {
-        let folder = PathBuf::from(folder);
-        let opened = blocking(move || {
-            // The lock comes first, so that a second process neither touches the store nor derives a key in vain.
-            let lock =
-                FolderLock::take(&folder).map_err(|error| KeyStoreError::Backend(error.into()))?;
-            let Some(lock) = lock else { return Ok(None) };
-            if lock.is_inherited() {
-                return Err(KeyStoreError::Forked);
-            }
-            let store = SqliteKeyStore::open(&folder, &secret)?;
-            Ok(Some((client(store)?, lock)))
-        });
-        let (client, lock) = opened.await?.ok_or(Error::InUse)?;
-        Ok(Self {
-            client: Arc::new(client.with_config(config)),
-            last_envelopes: Arc::default(),
-            access_key_lock: tokio::sync::Mutex::default(),
-            registration_lock: tokio::sync::Mutex::default(),
-            refiller: Refiller::default(),
-            rescheduled: tokio::sync::Notify::new(),
-            failed_sync: Mutex::default(),
-            _folder_lock: lock,
+        origin: Origin,
+    ) -> Flow<'_, Self, Error> {
+        Box::pin(async move {
+            let folder = PathBuf::from(folder);
+            let opened = blocking(move || {
+                // The lock comes first, so that a second process neither touches the store nor
+                // derives a key in vain.
+                let lock = FolderLock::take(&folder)
+                    .map_err(|error| KeyStoreError::Backend(error.into()))?;
+                let Some(lock) = lock else { return Ok(None) };
+                if lock.is_inherited() {
+                    return Err(KeyStoreError::Forked);
+                }
+                let store = SqliteKeyStore::open(&folder, &secret)?;
+                match origin {
+                    Origin::Backup(export) => store.import(&export, system_time())?,
+                    Origin::StoredOr(new) => {
+                        if let Err(KeyStoreError::NoDevice) = store.device() {
+                            new.create_in(&store)?;
+                        }
+                    }
+                }
+                Ok(Some((Client::open_dyn(store, transport)?, lock)))
+            });
+            let (client, lock) = opened.await?.ok_or(Error::InUse)?;
+            Ok(Self {
+                client: Arc::new(client.with_config(config)),
+                last_envelopes: Arc::default(),
+                access_key_lock: tokio::sync::Mutex::default(),
+                registration_lock: tokio::sync::Mutex::default(),
+                refiller: Refiller::default(),
+                rescheduled: tokio::sync::Notify::new(),
+                failed_sync: Mutex::default(),
+                _folder_lock: lock,
+            })
         })
     }
 
@@ -207,7 +222,7 @@ impl<T: Transport> Messenger<T> {
     }
 }
 
-impl<T> Drop for Messenger<T> {
+impl Drop for Messenger {
     fn drop(&mut self) {
         match self.client.store.check_process() {
             Ok(()) => self.client.store.close(),
@@ -217,7 +232,7 @@ impl<T> Drop for Messenger<T> {
     }
 }
 
-impl<T> std::fmt::Debug for Messenger<T> {
+impl std::fmt::Debug for Messenger {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Messenger").finish_non_exhaustive()
     }

@@ -6,6 +6,7 @@ use oncekey_types::UserId;
 
 use super::{Messenger, delivery::Urgency, lookups::Wait, messenger::users};
 use crate::{
+    flows::Flow,
     keystore::{
         Durability,
         queues::{HeldId, InboxId, OutboxId},
@@ -18,7 +19,6 @@ use crate::{
         Reason,
         packet::{BODY_MAX_BYTES, Content, ID_MAX_BYTES},
     },
-    transport::Transport,
     trust::{Decision, EventFilter},
 };
 
@@ -28,7 +28,7 @@ const RECIPIENTS_BYTES: RangeInclusive<usize> = 1..=28 * 1024;
 /// The overhead of a recipient in addition to its name. It bounds the number of recipients with short names.
 const BYTES_PER_RECIPIENT: usize = 53;
 
-impl<T: Transport> Messenger<T> {
+impl Messenger {
     /// Sends `body` to all devices of the users `to`, and to this user's other devices. Empty the
     /// [`outbox`](Self::outbox) next.
     ///
@@ -77,35 +77,37 @@ impl<T: Transport> Messenger<T> {
         self.submit(id, users(to)?, body, Some(lifetime)).await
     }
 
-    async fn submit(
-        &self,
-        id: &str,
+    fn submit<'a>(
+        &'a self,
+        id: &'a str,
         mut to: Vec<UserId>,
         body: Vec<u8>,
         lifetime: Option<Duration>,
-    ) -> Result<Vec<UnsentRecipient>, Error> {
-        let content = Content { id: id.to_owned(), body };
-        let recipients_bytes =
-            to.iter().map(|user| user.as_bytes().len() + BYTES_PER_RECIPIENT).sum();
-        check_size("the id", id.len(), &(1..=ID_MAX_BYTES))?;
-        check_size("the body", content.body.len(), &(0..=BODY_MAX_BYTES))?;
-        check_size("the list of recipients", recipients_bytes, &RECIPIENTS_BYTES)?;
-        self.ensure_published().await?;
-        let recipients = to.clone();
-        let is_stored = self
-            .transaction_with(Durability::Synced, move |step| {
-                step.store_message(content, &recipients, lifetime)
-            })
-            .await?;
-        if !is_stored {
-            return Err(Error::MessageIdReused);
-        }
-        if !to.contains(self.me()) {
-            to.push(self.me().clone());
-        }
-        self.deliver(to, Urgency::Now).await?;
-        let id = id.to_owned();
-        self.transaction(move |step| step.unsent(&id)).await
+    ) -> Flow<'a, Vec<UnsentRecipient>, Error> {
+        Box::pin(async move {
+            let content = Content { id: id.to_owned(), body };
+            let recipients_bytes =
+                to.iter().map(|user| user.as_bytes().len() + BYTES_PER_RECIPIENT).sum();
+            check_size("the id", id.len(), &(1..=ID_MAX_BYTES))?;
+            check_size("the body", content.body.len(), &(0..=BODY_MAX_BYTES))?;
+            check_size("the list of recipients", recipients_bytes, &RECIPIENTS_BYTES)?;
+            self.ensure_published().await?;
+            let recipients = to.clone();
+            let is_stored = self
+                .transaction_with(Durability::Synced, move |step| {
+                    step.store_message(content, &recipients, lifetime)
+                })
+                .await?;
+            if !is_stored {
+                return Err(Error::MessageIdReused);
+            }
+            if !to.contains(self.me()) {
+                to.push(self.me().clone());
+            }
+            self.deliver(to, Urgency::Now).await?;
+            let id = id.to_owned();
+            self.transaction(move |step| step.unsent(&id)).await
+        })
     }
 
     /// Stops sending the message `id`, and erases it. Drop any envelopes with that [`message_id`](Envelope::message_id)
@@ -166,18 +168,25 @@ impl<T: Transport> Messenger<T> {
     /// If this returns `Ok`, with any value, the mailbox may delete the envelope. It fails only if the key store fails,
     /// for example on a full disk; then receive the envelope again later.
     pub async fn receive(&self, envelope: &[u8]) -> Result<Received, Error> {
-        let envelope = envelope.to_vec();
-        let next_key = async || self.transaction(|step| Ok(step.tx.own_state()?.next)).await;
-        let next_before = next_key().await?;
-        match self.with_store(move |context, store| context.receive(store, &envelope)).await? {
-            Admission::NeedsLookup(user, number) => self.receive_after_lookup(&user, number).await,
-            Admission::Done(processed) => {
-                if next_key().await? != next_before {
-                    self.adopt_next_access_key().await?;
+        self.admit(envelope.to_vec()).await
+    }
+
+    fn admit(&self, envelope: Vec<u8>) -> Flow<'_, Received, Error> {
+        Box::pin(async move {
+            let next_key = async || self.transaction(|step| Ok(step.tx.own_state()?.next)).await;
+            let next_before = next_key().await?;
+            match self.with_store(move |context, store| context.receive(store, &envelope)).await? {
+                Admission::NeedsLookup(user, number) => {
+                    self.receive_after_lookup(&user, number).await
                 }
-                Ok(self.note_outcome(&processed))
+                Admission::Done(processed) => {
+                    if next_key().await? != next_before {
+                        self.adopt_next_access_key().await?;
+                    }
+                    Ok(self.note_outcome(&processed))
+                }
             }
-        }
+        })
     }
 
     async fn receive_after_lookup(&self, user: &UserId, number: HeldId) -> Result<Received, Error> {

@@ -7,13 +7,12 @@ use oncekey_types::RegistrationId;
 
 use super::{Messenger, lookups::Wait};
 use crate::{
-    flows::{ListError, Rotation, WriteError},
+    flows::{Flow, ListError, Rotation, WriteError},
     messenger::Error,
     protocol::{DeviceListRefused, Reason},
-    transport::Transport,
 };
 
-impl<T: Transport> Messenger<T> {
+impl Messenger {
     /// Runs all periodic work that is due, and returns the time after which to call it again: at most an hour. Also
     /// call it at every start, ideally after receiving the waiting envelopes. Then read the inbox and empty the outbox.
     ///
@@ -40,21 +39,24 @@ impl<T: Transport> Messenger<T> {
         result
     }
 
-    async fn try_sync(&self) -> Result<Duration, Error> {
-        let published = Box::pin(self.poll_or_publish()).await;
-        self.transaction(|step| step.clean_up()).await?;
-        let wait = match published {
-            Ok(_) => Wait::UntilOutage,
-            Err(error @ (Error::Store(_) | Error::NotPaired)) => return Err(error),
-            // A problem with this device's own keys must not stop it from checking the keys of its contacts.
-            Err(_) => Wait::Briefly,
-        };
-        let users = self.transaction(|step| step.users_to_refresh()).await?;
-        self.refresh_all(&users, wait).await?;
-        self.deliver_due().await?;
-        let maintain_after = published?;
-        let next_sync = self.transaction(move |step| step.next_sync(&users, None)).await?;
-        Ok(next_sync.min(maintain_after.max(Duration::from_secs(1))))
+    fn try_sync(&self) -> Flow<'_, Duration, Error> {
+        Box::pin(async move {
+            let published = Box::pin(self.poll_or_publish()).await;
+            self.transaction(|step| step.clean_up()).await?;
+            let wait = match published {
+                Ok(_) => Wait::UntilOutage,
+                Err(error @ (Error::Store(_) | Error::NotPaired)) => return Err(error),
+                // A problem with this device's own keys must not stop it from checking the keys of
+                // its contacts.
+                Err(_) => Wait::Briefly,
+            };
+            let users = self.transaction(|step| step.users_to_refresh()).await?;
+            self.refresh_all(&users, wait).await?;
+            self.deliver_due().await?;
+            let maintain_after = published?;
+            let next_sync = self.transaction(move |step| step.next_sync(&users, None)).await?;
+            Ok(next_sync.min(maintain_after.max(Duration::from_secs(1))))
+        })
     }
 
     /// Like [`publish`](Self::publish), but with one request if nothing has changed in the last hour.
@@ -85,7 +87,7 @@ impl<T: Transport> Messenger<T> {
     /// Those of [`sync`](Self::sync). The keys may have been rotated nevertheless; repeating the call is harmless.
     pub async fn rotate_signed_prekey(&self) -> Result<(), Error> {
         self.ensure_published().await?;
-        match Box::pin(self.client.maintain_keys(Rotation::Now)).await {
+        match self.client.maintain_keys(Rotation::Now).await {
             Ok(Some(_)) => Ok(()),
             // A new registration has a new signed prekey.
             Ok(None) => Box::pin(self.register_and_fill()).await.map(drop),
@@ -94,22 +96,24 @@ impl<T: Transport> Messenger<T> {
     }
 
     /// Makes sure that the device is registered and can send. Does not wait until the prekey pools are filled.
-    pub(super) async fn ensure_published(&self) -> Result<(), Error> {
-        if self.registration().await?.is_none() {
-            Box::pin(self.register(None)).await?;
-            self.refiller.request(&self.client);
-            return Box::pin(self.check_own_user()).await;
-        }
-        if !self.transaction(|step| step.is_listed()).await? {
-            return Box::pin(self.publish()).await.map(drop);
-        }
-        // The call that has registered a first device may still be running, or was dropped.
-        if self.client.device.account().is_some()
-            && self.transaction(|step| step.tx.own_state()).await?.access_key.is_none()
-        {
-            self.try_to_agree_on_access_key().await?;
-        }
-        Ok(())
+    pub(super) fn ensure_published(&self) -> Flow<'_, (), Error> {
+        Box::pin(async move {
+            if self.registration().await?.is_none() {
+                Box::pin(self.register(None)).await?;
+                self.refiller.request(&self.client);
+                return Box::pin(self.check_own_user()).await;
+            }
+            if !self.transaction(|step| step.is_listed()).await? {
+                return Box::pin(self.publish()).await.map(drop);
+            }
+            // The call that has registered a first device may still be running, or was dropped.
+            if self.client.device.account().is_some()
+                && self.transaction(|step| step.tx.own_state()).await?.access_key.is_none()
+            {
+                self.try_to_agree_on_access_key().await?;
+            }
+            Ok(())
+        })
     }
 
     /// Fails until this device has the proof of its pairing. Before that, it can tell its user's other devices nothing.

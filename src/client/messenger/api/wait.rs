@@ -5,9 +5,9 @@ use std::{pin::pin, time::Duration};
 use futures_util::future::select;
 
 use super::Messenger;
-use crate::{platform::timeout, transport::Subscribe};
+use crate::platform::timeout;
 
-impl<T: Subscribe> Messenger<T> {
+impl Messenger {
     /// Waits for the time that [`sync`](Self::sync) has returned. Call `sync` next.
     ///
     /// It returns earlier when an unsent message or a held envelope is due for another attempt, even if it came after that

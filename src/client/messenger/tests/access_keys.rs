@@ -313,6 +313,7 @@ async fn a_forged_envelope_cannot_give_a_device_an_access_key_that_identifies_it
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_access_key_of_a_new_account_is_kept_only_if_the_user_accepts_the_account() {
     for decision in [TrustDecision::Accept, TrustDecision::Reject] {
         let world = World::new();

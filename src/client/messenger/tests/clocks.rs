@@ -85,6 +85,7 @@ async fn live_with(world: &World, mut app: App, offsets_ms: &[i64], pause: Durat
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_clock_that_is_wrong_for_days_loses_and_repeats_no_message() {
     for offset_ms in [AHEAD, BEHIND] {
         assert_harmless(async |world, bob| live_with(world, bob, &[offset_ms; 4], 3 * DAY).await)

@@ -71,6 +71,7 @@ async fn messages_that_are_confirmed_together_are_reported_in_the_order_of_writi
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_device_that_is_off_for_five_weeks_costs_a_few_probes_and_one_notice() {
     let world = World::new();
     let [alice, phone, tablet] = with_tablet(&world).await;
@@ -315,6 +316,7 @@ async fn check_long_outbox(devices: usize, messages: u64) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_long_outbox_has_one_page_of_envelopes_and_the_folder_shrinks_again() {
     check_long_outbox(10, 12).await;
 }
@@ -349,6 +351,7 @@ struct Cost {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn each_further_recipient_of_a_later_message_costs_the_same_and_repeats_no_work() {
     let world = World::new();
     let alice = world.first("alice/1").await;

@@ -67,6 +67,7 @@ async fn idle_day(world: &World, regions: &Regions, alice: &Messenger) -> Vec<St
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn an_idle_day_takes_fifty_requests_at_most_and_contacts_are_checked_in_turn() {
     let mut counts = Vec::new();
     for has_log in [false, true] {

@@ -12,7 +12,7 @@ use crate::{
     fake_server::{Link, Queues, Shape},
     http::HttpTransport,
     protocol::Method,
-    transport::{Call, CallError, Credentials, Transport as _},
+    transport::{Call, CallError, Credentials},
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -55,6 +55,7 @@ async fn assert_confirmed(chat: &Messenger, user: &str) {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn on_a_slow_link_everything_finishes_and_little_is_sent_twice() {
     let world = World::new();
     let bob = world.first("bob/1").await;

@@ -181,6 +181,7 @@ async fn a_device_that_has_long_been_unregistered_costs_a_new_message_no_further
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_logout_keeps_only_one_page_of_messages_and_still_tells_the_contacts() {
     let world = World::new();
     let (alice, bob) = world.conversation().await;

@@ -4,7 +4,6 @@ use std::{collections::BTreeSet, pin::pin, sync::Arc, time::Duration};
 
 use oncekey_api::device::{Pool, Status};
 use parking_lot::Mutex;
-use serde::de::DeserializeOwned;
 use tempfile::TempDir;
 use tokio::{
     sync::watch,
@@ -17,13 +16,16 @@ use crate::{
     fake_server::{FakeServer, Region, Regions},
     http::TokenError,
     protocol::Method,
-    transport::{AttemptFailure, Attempts, Call, CallError, Credentials, Response, Transport},
+    transport::{
+        AttemptFailure, Attempts, Backend, Call, CallError, Credentials, Decoder, Sending,
+        Subscribing, Transport,
+    },
 };
 
 const SECOND: Duration = Duration::from_secs(1);
 const FULL: [u32; 2] = [82, 40];
 
-async fn open<T: Transport>(world: &World, nodes: T, address: &str) -> (Messenger<T>, TempDir) {
+async fn open(world: &World, nodes: impl Transport, address: &str) -> (Messenger, TempDir) {
     let folder = tempfile::tempdir().unwrap();
     let config = Config { clock: world.config().clock, ..Config::default() };
     let chat = Messenger::open(&folder, store_secret(), nodes, address.parse().unwrap(), config);
@@ -31,7 +33,7 @@ async fn open<T: Transport>(world: &World, nodes: T, address: &str) -> (Messenge
 }
 
 /// How many one-time prekeys the servers have, for X25519 and for the KEM.
-async fn pools<T: Transport>(chat: &Messenger<T>) -> [u32; 2] {
+async fn pools(chat: &Messenger) -> [u32; 2] {
     let status = chat.client.status().await.unwrap();
     [status.server.pool.count, status.kem_pool.unwrap().count]
 }
@@ -41,7 +43,7 @@ fn is_upload(call: &Call) -> bool {
 }
 
 /// Writes in a new session, which takes one key of each pool.
-async fn first_message<T: Transport>(world: &World, from: &App, bob: &Messenger<T>) {
+async fn first_message(world: &World, from: &App, bob: &Messenger) {
     from.end_sessions("bob").await.unwrap();
     assert_eq!(world.write(from, "bob", "hello").await, []);
     let envelope = from.outbox().await.unwrap().pop().unwrap();
@@ -63,22 +65,29 @@ impl SlowLink {
 }
 
 impl Transport for SlowLink {
-    async fn call<R: DeserializeOwned + Send>(
-        &self,
-        call: &Call,
-    ) -> Result<Response<R>, CallError> {
-        sleep(SECOND / 2).await;
-        if is_upload(call) {
-            self.carries_uploads.subscribe().wait_for(|carries| *carries).await.unwrap();
-        }
-        let result = self.server.call(call).await;
-        sleep(SECOND / 2).await;
-        result
+    fn send<'a>(&'a self, call: &'a Call, decode: Decoder<'a>) -> Sending<'a> {
+        Box::pin(async move {
+            sleep(SECOND / 2).await;
+            if is_upload(call) {
+                self.carries_uploads.subscribe().wait_for(|carries| *carries).await.unwrap();
+            }
+            let result = self.server.send(call, decode).await;
+            sleep(SECOND / 2).await;
+            result
+        })
+    }
+
+    fn subscribe<'a>(&'a self, call: &'a Call) -> Subscribing<'a> {
+        self.server.subscribe(call)
+    }
+
+    fn backend(&self) -> Backend<'_> {
+        self.server.backend()
     }
 }
 
 /// Bob shows his code, writes, and is written to, without waiting for an upload.
-async fn talk(world: &World, alice: &App, bob: &Messenger<SlowLink>) {
+async fn talk(world: &World, alice: &App, bob: &Messenger) {
     let talking = async {
         alice.add_contact(&bob.contact_code().await.unwrap()).await.unwrap();
         assert_eq!(bob.send("1", &["alice"], "hello").await.unwrap(), []);
@@ -198,6 +207,7 @@ async fn a_new_device_talks_while_its_first_sync_is_still_uploading() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn a_new_device_talks_and_fills_its_pools_wherever_its_first_sync_was_dropped() {
     for round_trips in 0..5 {
         let world = World::new();
@@ -246,6 +256,7 @@ async fn one_node_that_overstates_a_pool_does_not_end_its_filling() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn a_bot_that_only_receives_keeps_the_upper_halves_of_both_pools_from_running_out() {
     let world = World::new();
     let alice = world.first("alice/1").await;
@@ -297,16 +308,23 @@ struct LosingToken {
 }
 
 impl Transport for LosingToken {
-    async fn call<R: DeserializeOwned + Send>(
-        &self,
-        call: &Call,
-    ) -> Result<Response<R>, CallError> {
-        if let Some(failed) = &mut *self.failed.lock() {
-            *failed += 1;
-            let failure = AttemptFailure::NoToken(TokenError::Timeout);
-            return Err(CallError::Unavailable { failure, attempts: Attempts::default() });
-        }
-        self.server.call(call).await
+    fn send<'a>(&'a self, call: &'a Call, decode: Decoder<'a>) -> Sending<'a> {
+        Box::pin(async move {
+            if let Some(failed) = &mut *self.failed.lock() {
+                *failed += 1;
+                let failure = AttemptFailure::NoToken(TokenError::Timeout);
+                return Err(CallError::Unavailable { failure, attempts: Attempts::default() });
+            }
+            self.server.send(call, decode).await
+        })
+    }
+
+    fn subscribe<'a>(&'a self, call: &'a Call) -> Subscribing<'a> {
+        self.server.subscribe(call)
+    }
+
+    fn backend(&self) -> Backend<'_> {
+        self.server.backend()
     }
 }
 

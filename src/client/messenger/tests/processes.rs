@@ -14,7 +14,6 @@ use futures_util::FutureExt as _;
 use super::world::{HOUR, World, read, store_secret};
 use crate::{
     Error, Messenger, StoreSecret,
-    fake_server::FakeServer,
     platform::{OtherProcess, run_blocking_work_inline},
 };
 
@@ -82,7 +81,7 @@ fn assert_forked<R>(call: impl Future<Output = Result<R, Error>>) {
     assert!(matches!(call.now_or_never(), Some(Err(Error::Forked))));
 }
 
-fn assert_that_calls_fail_at_once(chat: &Messenger<FakeServer>) {
+fn assert_that_calls_fail_at_once(chat: &Messenger) {
     assert_forked(chat.sync());
     assert_forked(chat.send("1", &["alice"], "hello"));
     assert_forked(chat.receive(b"envelope"));

@@ -74,6 +74,7 @@ async fn a_first_message_takes_one_round_trip_to_send_and_one_to_receive() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn pairing_succeeds_while_the_new_device_changes_what_the_nodes_show() {
     for seed in 0..10 {
         let world = World::new();

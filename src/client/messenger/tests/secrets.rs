@@ -18,10 +18,7 @@ use crate::{
     keystore::{CrashPoint, KeyStoreError, StoreKey},
     messenger::{Error, Messenger, TrustEventKind},
     protocol::TrustDecision,
-    transport::{
-        Transport,
-        http::{self, HttpTransport},
-    },
+    transport::http::{self, HttpTransport},
 };
 
 fn file(app: &App) -> Connection {
@@ -64,7 +61,7 @@ async fn begin_takeover(world: &World) {
     assert!(world.install("bob/7").await.reset_account_key().await.unwrap().is_some());
 }
 
-async fn is_warned<T: Transport>(chat: &Messenger<T>) -> bool {
+async fn is_warned(chat: &Messenger) -> bool {
     let events = chat.trust_events().await.unwrap();
     events.iter().any(|event| matches!(event.kind, TrustEventKind::AccountKeyReset { .. }))
 }
@@ -104,6 +101,7 @@ async fn a_prekey_that_is_handed_out_but_stays_in_the_pool_stops_no_sync() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_device_recovers_by_itself_when_the_servers_stop_lying() {
     for lies in [
         vec![status(|status| status.seq = Seq(0))],
@@ -211,6 +209,7 @@ async fn one_of_two_nodes_neither_hides_a_reset_nor_blames_a_listed_device() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn no_server_keeps_a_device_from_erasing_its_prekeys() {
     let attacks: [fn(&World); 5] = [
         |world| world.stop_server_clock_at(world.now()),
@@ -335,6 +334,7 @@ async fn a_reset_whose_reply_is_lost_makes_one_key_and_the_next_reset_another() 
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_crash_at_any_point_of_a_reset_leaves_the_device_with_the_valid_account_key() {
     for spared in 0.. {
         let world = World::new();

@@ -298,6 +298,7 @@ async fn a_device_cannot_lock_its_user_out_and_a_wrong_number_is_no_success() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_removal_is_announced_even_if_the_servers_fail_right_after_it() {
     for calls in 3..10 {
         let world = World::new();

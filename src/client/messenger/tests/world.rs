@@ -38,12 +38,12 @@ pub(super) struct World {
 
 /// A messenger in a folder of its own.
 pub(super) struct App {
-    chat: Messenger<FakeServer>,
+    chat: Messenger,
     pub(super) folder: TempDir,
 }
 
 impl Deref for App {
-    type Target = Messenger<FakeServer>;
+    type Target = Messenger;
 
     fn deref(&self) -> &Self::Target {
         &self.chat
@@ -103,7 +103,7 @@ impl World {
         folder: &Path,
         address: &str,
         config: Config,
-    ) -> Result<Messenger<FakeServer>, Error> {
+    ) -> Result<Messenger, Error> {
         Messenger::open(
             folder,
             store_secret(),

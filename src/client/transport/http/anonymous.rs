@@ -59,7 +59,7 @@ mod tests {
     use crate::{
         protocol::Method,
         transport::{
-            Call, Credentials, Transport as _,
+            Call, Credentials,
             http::{Dial, Dialing, HttpConfig, HttpTransport, NodeConnection},
         },
     };

@@ -19,6 +19,7 @@ use hyper::{
 };
 use oncekey_api::header;
 use oncekey_types::{Epoch, TimestampMs, limits};
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 
 #[cfg(not(target_family = "wasm"))]
@@ -39,8 +40,9 @@ use super::{
 use crate::{
     platform::{Instant, sleep, spawn, timeout_at},
     transport::{
-        AttemptFailure, AttemptVerdict, Attempts, Call, CallError, Credentials, Patience, Response,
-        SignedEpoch, Transport, decode_reply, token::TokenError,
+        AttemptFailure, AttemptVerdict, Attempts, BRIEF_WAIT, Call, CallError, Credentials,
+        Decoder, Patience, Response, Sending, SignedEpoch, Subscribing, decode_reply,
+        token::TokenError,
     },
 };
 
@@ -204,11 +206,6 @@ impl HttpTransport {
         endpoints
     }
 
-    /// The endpoints to try, over and over.
-    fn order(&self, call: &Call) -> impl Iterator<Item = &Endpoint> {
-        self.ranked(call).into_iter().cycle()
-    }
-
     /// The connections that may carry `call`.
     pub(super) fn pool(&self, call: &Call) -> Arc<ConnectionPool> {
         match &call.credentials {
@@ -289,13 +286,14 @@ impl HttpTransport {
         Ok(None)
     }
 
-    async fn attempt<R: DeserializeOwned>(
+    async fn attempt(
         &self,
         endpoint: &Endpoint,
         call: &Call,
+        decode: Decoder<'_>,
         budget: &mut Budget,
         purpose: Purpose,
-    ) -> Result<Response<R>, AttemptFailure> {
+    ) -> Result<Response<Bytes>, AttemptFailure> {
         self.check_probe(endpoint, call, purpose).await?;
         let reference = Box::pin(self.prepare_upload(endpoint, call, budget)).await?;
         let sender = self.sender(call, budget.deadline).await?;
@@ -323,11 +321,8 @@ impl HttpTransport {
         let Reply { route, status, body } = reply?;
         self.shared.nodes.dates.note(endpoint, route.date);
         self.shared.epochs.check(self.config.operator.as_ref(), &route)?;
-        Ok(Response {
-            reply: decode_reply(status.as_u16(), &body)?,
-            route,
-            attempts: Attempts::default(),
-        })
+        decode(status.as_u16(), &body)?;
+        Ok(Response { reply: body, route, attempts: Attempts::default() })
     }
 
     /// The header that identifies the caller or carries the access key. `None` if no token is available and the call is
@@ -359,72 +354,176 @@ impl HttpTransport {
             (Err(error), _) => Err(AttemptFailure::NoToken(error)),
         }
     }
-}
 
-impl Transport for HttpTransport {
-    fn epoch(&self) -> Option<Epoch> {
-        self.shared.epochs.current(self.config.operator.as_ref())
-    }
-
-    fn server_time(&self) -> Option<TimestampMs> {
-        self.shared.nodes.dates.agreed(&self.config.endpoints)
-    }
-
-    fn signed_epoch(&self) -> Option<SignedEpoch> {
-        self.shared.epochs.signed()
-    }
-
-    fn expect_epoch(&self, signed: &SignedEpoch) {
-        if let Some(operator) = &self.config.operator {
-            self.shared.epochs.learn(operator, signed);
-        }
-    }
-
-    async fn call<R: DeserializeOwned + Send>(
+    /// Carries one call, and parses its reply.
+    #[doc(hidden)]
+    pub async fn call<R: DeserializeOwned + Send>(
         &self,
         call: &Call,
     ) -> Result<Response<R>, CallError> {
-        let order = self.order(call).take(limits::ATTEMPTS_MAX);
-        let beginning = self.shared.breaker.begin();
-        let result = self
-            .try_endpoints(call, order, self.config.endpoints.len(), Purpose::FirstAnswer)
-            .await;
-        if let Err(CallError::Unavailable { failure, .. } | CallError::Unknown { failure, .. }) =
-            &result
-            && !matches!(failure, AttemptFailure::NoToken(_))
-        {
-            self.shared.breaker.note_failure(&beginning, failure.clone(), &self.shared.link);
-        }
-        result
+        <dyn Transport>::call(self, call).await
     }
 
-    async fn give_up(&self, patience: Patience) {
-        self.shared.breaker.give_up(patience, &self.shared.link).await;
+    /// At most the second latest time among the nodes' clocks, or the time of the only node.
+    #[doc(hidden)]
+    pub fn server_time(&self) -> Option<TimestampMs> {
+        self.shared.nodes.dates.agreed(&self.config.endpoints)
+    }
+}
+
+/// Carries calls to the servers. Applications use [`HttpTransport`], which tests and tools wrap.
+/// The client holds a trait object, so that it is compiled only once.
+pub trait Transport: Send + Sync + 'static {
+    /// Carries one call, with the same bytes in every attempt. An attempt fails if `decode` rejects
+    /// its reply. The caller gets the last reply that `decode` has accepted.
+    fn send<'a>(&'a self, call: &'a Call, decode: Decoder<'a>) -> Sending<'a>;
+
+    /// Opens a stream of events, at any node.
+    fn subscribe<'a>(&'a self, call: &'a Call) -> Subscribing<'a>;
+
+    /// Says where the client gets everything else, so that a wrapper need not forward it.
+    fn backend(&self) -> Backend<'_>;
+}
+
+/// The source of second opinions, outages, epochs and the servers' time.
+pub enum Backend<'a> {
+    /// The client uses all of these. Second opinions bypass [`Transport::send`].
+    Http(&'a HttpTransport),
+    /// The client uses only the epochs, so [`Transport::send`] sees every call.
+    EpochsOnly(&'a HttpTransport),
+    /// A single server in this process reports its epoch and its time.
+    InProcess(Epoch, TimestampMs),
+}
+
+impl dyn Transport {
+    /// Carries one call, and parses its reply.
+    pub async fn call<R: DeserializeOwned + Send>(
+        &self,
+        call: &Call,
+    ) -> Result<Response<R>, CallError> {
+        let parsed = Parsed::<R>(Mutex::new(None));
+        let response = self.send(call, &|status, body| parsed.decode(status, body)).await?;
+        parsed.attach_to(response)
     }
 
-    fn outage(&self) -> Option<CallError> {
-        let failure = self.shared.breaker.cause()?;
-        Some(CallError::Unavailable { failure, attempts: Attempts::default() })
-    }
-
-    fn first_node(&self, call: &Call) -> Option<String> {
-        self.order(call).next().map(Endpoint::to_string)
-    }
-
-    async fn call_others<R: DeserializeOwned + Send>(
+    /// Sends the call to nodes other than `asked` to confirm an answer, and tries each of them
+    /// once. Returns `None` if there are no others.
+    pub(crate) async fn call_others<R: DeserializeOwned + Send>(
         &self,
         call: &Call,
         asked: &[String],
     ) -> Result<Option<Response<R>>, CallError> {
-        let is_other = |endpoint: &&Endpoint| !asked.contains(&endpoint.to_string());
-        let others: Vec<_> = self.ranked(call).into_iter().filter(is_other).collect();
-        if others.is_empty() || !self.config.ask_others {
+        let Backend::Http(http) = self.backend() else { return Ok(None) };
+        let mut others = http.ranked(call);
+        others.retain(|endpoint| !asked.contains(&endpoint.to_string()));
+        if others.is_empty() || !http.config.ask_others {
             return Ok(None);
         }
-        let endpoints = others.len();
-        self.try_endpoints(call, others.into_iter(), endpoints, Purpose::SecondOpinion)
-            .await
-            .map(Some)
+
+        let parsed = Parsed::<R>(Mutex::new(None));
+        let decode: Decoder<'_> = &|status, body| parsed.decode(status, body);
+        parsed.attach_to(http.send_to_others(call, decode, others).await?).map(Some)
+    }
+
+    /// The node that a call would try first now, so that others can be asked at the same time.
+    pub(crate) fn first_node(&self, call: &Call) -> Option<String> {
+        let Backend::Http(http) = self.backend() else { return None };
+        http.ranked(call).into_iter().next().map(Endpoint::to_string)
+    }
+
+    /// Completes when a caller with this `patience` should drop its calls. Poll it before them.
+    pub(crate) async fn give_up(&self, patience: Patience) {
+        match (self.backend(), patience) {
+            (Backend::Http(http), _) => {
+                http.shared.breaker.give_up(patience, &http.shared.link).await
+            }
+            (_, Patience::Brief) => sleep(BRIEF_WAIT).await,
+            (_, Patience::UntilOutage) => pending().await,
+        }
+    }
+
+    /// Why the servers count as down, if they do.
+    pub(crate) fn outage(&self) -> Option<CallError> {
+        let Backend::Http(http) = self.backend() else { return None };
+        let failure = http.shared.breaker.cause()?;
+        Some(CallError::Unavailable { failure, attempts: Attempts::default() })
+    }
+
+    /// The epoch of the cluster that the last reply reported.
+    pub(crate) fn epoch(&self) -> Option<Epoch> {
+        match self.backend() {
+            Backend::Http(http) | Backend::EpochsOnly(http) => {
+                http.shared.epochs.current(http.config.operator.as_ref())
+            }
+            Backend::InProcess(epoch, _) => Some(epoch),
+        }
+    }
+
+    /// Without the servers' time, old secrets can be erased weeks late.
+    pub(crate) fn server_time(&self) -> Option<TimestampMs> {
+        match self.backend() {
+            Backend::Http(http) => http.server_time(),
+            Backend::EpochsOnly(_) => None,
+            Backend::InProcess(_, now) => Some(now),
+        }
+    }
+
+    /// The cluster's epoch with the operator's signature, when the transport has verified one.
+    pub(crate) fn signed_epoch(&self) -> Option<SignedEpoch> {
+        let (Backend::Http(http) | Backend::EpochsOnly(http)) = self.backend() else { return None };
+        http.shared.epochs.signed()
+    }
+
+    /// Gives the transport the signed epoch of an earlier run.
+    pub(crate) fn expect_epoch(&self, signed: &SignedEpoch) {
+        if let Backend::Http(http) | Backend::EpochsOnly(http) = self.backend()
+            && let Some(operator) = &http.config.operator
+        {
+            http.shared.epochs.learn(operator, signed);
+        }
+    }
+}
+
+/// Keeps the last reply that a [`Decoder`] has accepted, so that no reply is parsed twice.
+struct Parsed<R>(Mutex<Option<R>>);
+
+impl<R: DeserializeOwned> Parsed<R> {
+    fn decode(&self, status: u16, body: &[u8]) -> Result<(), AttemptFailure> {
+        *self.0.lock() = Some(decode_reply(status, body)?);
+        Ok(())
+    }
+
+    fn attach_to(&self, response: Response<Bytes>) -> Result<Response<R>, CallError> {
+        let Response { route, attempts, .. } = response;
+        match self.0.lock().take() {
+            Some(reply) => Ok(Response { reply, route, attempts }),
+            None => Err(CallError::Unknown { failure: AttemptFailure::ReplyMalformed, attempts }),
+        }
+    }
+}
+
+impl Transport for HttpTransport {
+    fn send<'a>(&'a self, call: &'a Call, decode: Decoder<'a>) -> Sending<'a> {
+        Box::pin(async move {
+            let ranked = self.ranked(call);
+            let beginning = self.shared.breaker.begin();
+            let result = self.try_endpoints(call, decode, ranked, Purpose::FirstAnswer).await;
+            if let Err(CallError::Unavailable { failure, .. } | CallError::Unknown { failure, .. }) =
+                &result
+                && !matches!(failure, AttemptFailure::NoToken(_))
+            {
+                self.shared.breaker.note_failure(&beginning, failure.clone(), &self.shared.link);
+            }
+            result
+        })
+    }
+
+    fn subscribe<'a>(&'a self, call: &'a Call) -> Subscribing<'a> {
+        Box::pin(self.open_events(call))
+    }
+
+    fn backend(&self) -> Backend<'_> {
+        Backend::Http(self)
     }
 }
 
@@ -445,15 +544,27 @@ impl Purpose {
 }
 
 impl HttpTransport {
-    /// Tries the endpoints of `order` until one answers with a quorum, a refusal is final, or the deadline passes.
-    /// `order` may repeat itself; its first `endpoints` entries are all different.
-    async fn try_endpoints<'a, R: DeserializeOwned + Send>(
+    fn send_to_others<'a>(
+        &'a self,
+        call: &'a Call,
+        decode: Decoder<'a>,
+        others: Vec<&'a Endpoint>,
+    ) -> Sending<'a> {
+        Box::pin(self.try_endpoints(call, decode, others, Purpose::SecondOpinion))
+    }
+
+    /// Tries the `ranked` endpoints until one answers with a quorum, a refusal is final, or the
+    /// deadline passes. For a second opinion, it tries each of them only once.
+    async fn try_endpoints(
         &self,
         call: &Call,
-        order: impl Iterator<Item = &'a Endpoint>,
-        endpoints: usize,
+        decode: Decoder<'_>,
+        ranked: Vec<&Endpoint>,
         mut purpose: Purpose,
-    ) -> Result<Response<R>, CallError> {
+    ) -> Result<Response<Bytes>, CallError> {
+        let endpoints = ranked.len();
+        let turns = if purpose == Purpose::FirstAnswer { limits::ATTEMPTS_MAX } else { endpoints };
+
         self.probe(call, purpose);
         let mut budget = Budget::new(&self.config, &self.shared.breaker.begin());
         let mut attempts = Attempts::default();
@@ -461,12 +572,12 @@ impl HttpTransport {
         // An answer without a quorum is kept, in case no node has a better one.
         let mut without_quorum = None;
         let mut refusals = Refusals::default();
-        for endpoint in order {
+        for endpoint in ranked.into_iter().cycle().take(turns) {
             if refusals.contains(endpoint) {
                 continue;
             }
             let started = Instant::now();
-            let result = self.attempt(endpoint, call, &mut budget, purpose).await;
+            let result = self.attempt(endpoint, call, decode, &mut budget, purpose).await;
             attempts.record(endpoint.to_string(), &result, started.elapsed());
             let number = attempts.len();
             let has_others = number < endpoints;
@@ -530,12 +641,12 @@ struct Failures {
 }
 
 /// The outcome of a call that got no answer with a quorum.
-fn conclude<R>(
-    without_quorum: Option<Response<R>>,
+fn conclude(
+    without_quorum: Option<Response<Bytes>>,
     refusals: &Refusals<'_>,
     Failures { last, may_be_done }: Failures,
     attempts: Attempts,
-) -> Result<Response<R>, CallError> {
+) -> Result<Response<Bytes>, CallError> {
     // A timeout says less than a cause that another attempt has found.
     let is_vague = matches!(last, AttemptFailure::Timeout | AttemptFailure::Connect);
     let last = attempts.network_failure().filter(|_| is_vague).cloned().unwrap_or(last);

@@ -2,33 +2,31 @@
 
 use std::{collections::VecDeque, time::Duration};
 
+use futures_util::stream::unfold;
 use http_body_util::BodyExt as _;
 use oncekey_api::event::{Event, EventReader, RawEvent};
 
 use super::{Endpoint, HttpTransport, ReplyBody, pool};
 use crate::{
     platform::{Instant, timeout},
-    transport::{
-        AttemptFailure, AttemptVerdict, Attempts, Call, CallError, EventSource, Subscribe,
-    },
+    transport::{AttemptFailure, AttemptVerdict, Attempts, Call, CallError, EventStream},
 };
 
 /// A stream is closed after this much silence, which is three missed heartbeats.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// Server-sent events from one node. The stream ends when the node has been silent for a minute.
-#[derive(Debug)]
-pub struct EventStream {
+struct EventBody {
     body: ReplyBody,
     reader: EventReader,
     ready: VecDeque<Event>,
 }
 
-impl EventSource for EventStream {
-    async fn next(&mut self) -> Option<Event> {
+impl EventBody {
+    async fn next(mut self) -> Option<(Event, Self)> {
         loop {
             if let Some(event) = self.ready.pop_front() {
-                return Some(event);
+                return Some((event, self));
             }
             // A timeout, the end of the body and a read error all end the stream.
             let next = timeout(SILENCE_MAX, self.body.frame()).await.ok()?;
@@ -41,10 +39,8 @@ impl EventSource for EventStream {
     }
 }
 
-impl Subscribe for HttpTransport {
-    type Events = EventStream;
-
-    async fn subscribe(&self, call: &Call) -> Result<EventStream, CallError> {
+impl HttpTransport {
+    pub(super) async fn open_events(&self, call: &Call) -> Result<EventStream, CallError> {
         let called = Instant::now();
         let mut attempts = Attempts::default();
         let mut last = AttemptFailure::Connect;
@@ -66,9 +62,7 @@ impl Subscribe for HttpTransport {
             None => CallError::Unavailable { failure: last, attempts },
         })
     }
-}
 
-impl HttpTransport {
     async fn open(
         &self,
         endpoint: &Endpoint,
@@ -78,7 +72,8 @@ impl HttpTransport {
         let sender = self.sender(call, Instant::now() + self.config.deadline).await?;
         let request = pool::request(endpoint, call, sender, elapsed)?;
         let body = self.pool(call).open_events(request, self.config.attempt_timeout).await?;
-        Ok(EventStream { body, reader: EventReader::default(), ready: VecDeque::new() })
+        let events = EventBody { body, reader: EventReader::default(), ready: VecDeque::new() };
+        Ok(Box::pin(unfold(events, EventBody::next)))
     }
 }
 

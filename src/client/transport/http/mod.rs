@@ -21,14 +21,14 @@
 
 mod anonymous;
 mod budget;
-mod client;
+pub(super) mod client;
 mod config;
 #[cfg(not(target_family = "wasm"))]
 pub(crate) mod connect;
 mod dates;
 mod endpoint;
 mod epochs;
-pub(crate) mod events;
+mod events;
 #[cfg(target_family = "wasm")]
 mod fetch;
 mod link;

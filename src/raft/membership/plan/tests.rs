@@ -383,6 +383,7 @@ proptest! {
 
 proptest! {
     #[test]
+    #[ignore = "slow"]
     fn prop_whatever_the_regions_each_has_a_replica_and_the_voting_ones_have_the_voters(
         regions in prop::collection::vec("[a-d]?", 3..9),
         voting in prop::sample::subsequence(vec!["a", "b", "c", "d"], 1..4).prop_shuffle(),

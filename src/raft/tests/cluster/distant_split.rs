@@ -110,7 +110,6 @@ fn registration(user: &UserId) -> Command {
 }
 
 #[tokio::test(start_paused = true)]
-#[ignore = "slow: moves enough keys to fill a link"]
 async fn a_split_is_limited_by_bandwidth_and_not_by_round_trips() {
     let figures = Scene::new(40, 10 * MEGABYTE).await.split().await;
     assert!(figures.utilization >= 30, "{figures:?}");

@@ -146,16 +146,51 @@ async fn a_leader_whose_disk_hangs_is_replaced_and_says_why() {
     );
 }
 
-async fn hang_disk_of_leader(disk: Resource, alarm: GroupAlarm) {
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_whose_followers_cannot_write_knows_that_it_has_no_quorum() {
     let mut cluster = Cluster::planned(3, 1000);
     let (hang, hanging) = watch::channel(None);
-    let mut config = cluster.config(LEADER);
+    cluster.start_node(LEADER).await;
+    for node in OTHERS {
+        start_with_hanging_disk(&mut cluster, node, hanging.clone()).await;
+    }
+    cluster.formed().await;
+    let leader = &cluster.nodes[&LEADER];
+    submit(leader, register()).await;
+    led_by(&cluster, LEADER).await;
+
+    hang.send_replace(Some(Resource::Log));
+    let says_why = |_: &Node| {
+        leader.status().group_alarms.iter().any(|report| report.alarm == GroupAlarm::NoQuorum)
+    };
+    tokio::select! {
+        () = cluster.wait("it says why", says_why) => {}
+        Ok(outcome) = try_submit(leader, fetch_command(1)) => panic!("no quorum has {outcome:?}"),
+    }
+
+    hang.send_replace(None);
+    cluster.wait("the alarms are over", |node| node.status().group_alarms.is_empty()).await;
+}
+
+/// Starts `node` with disks that hang while `hanging` names them.
+async fn start_with_hanging_disk(
+    cluster: &mut Cluster,
+    node: NodeId,
+    hanging: watch::Receiver<Option<Resource>>,
+) {
+    let mut config = cluster.config(node);
     config.environment.disks = Disks::Simulated(SimDisks::new());
     config.environment.blocking = Blocking::Inline(Arc::new(move |resource| {
         let mut hanging = hanging.clone();
         async move { drop(hanging.wait_for(|disk| *disk != Some(resource)).await) }.boxed()
     }));
     cluster.start_with(config).await;
+}
+
+async fn hang_disk_of_leader(disk: Resource, alarm: GroupAlarm) {
+    let mut cluster = Cluster::planned(3, 1000);
+    let (hang, hanging) = watch::channel(None);
+    start_with_hanging_disk(&mut cluster, LEADER, hanging).await;
     for node in OTHERS {
         cluster.start_node(node).await;
     }

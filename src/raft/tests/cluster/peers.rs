@@ -349,9 +349,8 @@ async fn a_member_can_send_requests_only_for_itself() {
     let append = (shard.0, ((1000u64, 2u64), true), 0u8, 0u8, 0u8);
     let reply = ask(&mut stream, kind::APPEND, append).await;
     assert_begins(reply.as_ref(), reply::REFUSED, "an append of another leader");
-    let vote = |is_pre_vote: bool, node: u64| {
-        (shard.0, is_pre_vote, (((1000u64, node), false), 0u8, false))
-    };
+    let vote =
+        |is_pre_vote: bool, node: u64| (shard.0, is_pre_vote, (((1000u64, node), false), 0u8, 0u8));
     for is_pre_vote in [false, true] {
         let reply = ask(&mut stream, kind::ASK_FOR_VOTE, vote(is_pre_vote, 2)).await;
         assert_begins(reply.as_ref(), reply::REFUSED, "a vote for another candidate");
@@ -381,7 +380,7 @@ async fn a_learner_cannot_campaign() {
     for (node, answer) in [(NodeId(4), reply::REFUSED), (TAKEN, reply::ANSWERED)] {
         cluster.stop(node).await;
         let mut stream = Speaker::member(&cluster, node).served(&cluster.nodes[&NodeId(1)]).await;
-        let pre_vote = (0u16, true, (((1000u64, node.0), false), 0u8, false));
+        let pre_vote = (0u16, true, (((1000u64, node.0), false), 0u8, 0u8));
         let reply = ask(&mut stream, kind::ASK_FOR_VOTE, pre_vote).await;
         assert_begins(reply.as_ref(), answer, &format!("a pre-vote for node {node}"));
     }

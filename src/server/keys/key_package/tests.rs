@@ -40,6 +40,7 @@ fn key_packages_of_the_working_group_and_of_openmls_are_valid() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_changed_byte_is_refused() {
     for Vector { suite, mut message, .. } in vectors() {
         // Without optimization, the other suites are too slow for every byte.

@@ -112,7 +112,7 @@ fn parse(header: &str) -> Option<(TraceContext, bool)> {
 }
 
 /// For the fuzz targets: trace, span and sampled flag of a `traceparent`.
-#[cfg(feature = "fuzzing")]
+#[cfg(feature = "test-util")]
 pub fn traceparent(header: &str) -> Option<(u128, u64, bool)> {
     parse(header).map(|(context, asked)| (context.trace, context.span, asked))
 }

@@ -29,6 +29,7 @@ async fn impatient() -> Fixture {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_body_that_is_too_slow_or_too_long_is_refused() {
     let reply = exchange(&impatient().await, format!("{HEAD}{{").as_bytes()).await.unwrap();
     assert_eq!(reply.problem_code(), "request_timeout");

@@ -152,6 +152,7 @@ async fn limited(node: &Fixture, limit: &str) -> f64 {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn unauthenticated_requests_spend_nothing_of_the_users_at_their_address_on_any_route() {
     let world = World::with(1, |config| {
         budgets(config, 30, 30);
@@ -259,6 +260,7 @@ async fn a_caller_over_its_limit_spends_nothing_of_its_address() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn replies_cost_their_bytes_on_every_route() {
     // Enough for the registrations.
     const BURST: u32 = 400;

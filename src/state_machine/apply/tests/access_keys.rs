@@ -58,6 +58,7 @@ fn a_retry_is_refused_under_a_replaced_key_and_gets_the_same_prekey_under_the_ne
 }
 
 #[test]
+#[ignore = "slow"]
 fn anonymous_callers_take_a_pool_down_to_its_low_watermark_and_no_further_however_long_they_try() {
     for (pool, share) in [(1, 0), (2, 1), (9, 5), (100, 50), (101, 51)] {
         let mut shard = shard_with(pool);

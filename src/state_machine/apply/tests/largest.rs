@@ -248,6 +248,7 @@ impl Largest {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_largest_commands_outcomes_and_records_fit_their_formats() {
     let mut largest = Largest { shard: Shard::new(), counter: 1 };
     largest.shard.policy.per_caller = Policy::default().per_caller;

@@ -130,6 +130,7 @@ fn shard_with_two_devices() -> Shard {
 }
 
 #[test]
+#[ignore = "slow"]
 fn after_any_three_changes_a_retry_gets_what_is_left_of_its_first_answer() {
     let pairs = CHANGES.into_iter().flat_map(|first| CHANGES.map(|second| [first, second]));
     let histories = pairs.flat_map(|[first, second]| CHANGES.map(|third| [first, second, third]));

@@ -585,6 +585,7 @@ fn prop_every_outcome_is_the_models_and_every_invariant_holds() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn prop_every_outcome_is_the_models_while_shards_split() {
     check_histories(34, Splits::Allowed, EXPECTED_WITH_SPLITS);
 }

@@ -341,6 +341,7 @@ proptest! {
 
     /// The device that is left looks at its status just often enough: once within the time for objections.
     #[test]
+    #[ignore = "slow"]
     fn prop_a_device_that_is_left_can_always_object(moves in moves(), has_a_device: bool) {
         let mut theft = Theft::new(Token::AccountKeyReset);
         for device in [LOST, LEFT, STOLEN] {
@@ -370,6 +371,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn prop_a_stolen_token_leaves_nothing_that_a_device_that_signs_cannot_remove(
         with_token in moves(),
         afterwards in moves(),

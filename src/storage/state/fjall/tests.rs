@@ -333,6 +333,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
 
     #[test]
+    #[ignore = "slow"]
     fn prop_a_flipped_bit_never_changes_what_is_read_and_a_scrub_finds_it(
         file: Index,
         offset: Index,

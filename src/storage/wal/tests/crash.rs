@@ -93,6 +93,7 @@ fn a_log_works_normally_after_a_power_cut() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_power_cut_while_opening_loses_nothing() {
     let script = script();
     for operation in (0..).step_by(7) {

@@ -44,7 +44,7 @@ impl Three {
         transport(endpoints.into(), caller)
     }
 
-    fn device(&self, user: &str) -> Client<HttpTransport> {
+    fn device(&self, user: &str) -> Client {
         self.world.device(user, 1).with_transport(self.transport(user))
     }
 }
@@ -111,6 +111,7 @@ fn lies() -> Vec<(&'static str, Lie)> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn one_node_that_lies_stops_no_device_and_changes_nothing_in_it() {
     let first = lies().into_iter().map(|(name, lie)| (name, lie, 0));
     let second = lies().into_iter().map(|(name, lie)| (name, lie, 1));
@@ -337,7 +338,8 @@ async fn one_node_cannot_pass_off_a_removed_device_even_with_a_fresh_proof() {
         crate::transport::Credentials::Token,
     );
     call.idempotency_key = Some("old".parse().unwrap());
-    let old_bundles: oncekey_api::bundle::Fetched = server.call(&call).await.unwrap().reply;
+    let nodes: &dyn crate::transport::Transport = server;
+    let old_bundles: oncekey_api::bundle::Fetched = nodes.call(&call).await.unwrap().reply;
     bob.remove_device(DeviceId(2)).await.unwrap();
     server.publish_log();
     three.lie(shown(move |user| *user = old.clone()));

@@ -3,6 +3,7 @@
 use std::{collections::VecDeque, convert::Infallible, slice::from_ref};
 
 use bytes::Bytes;
+use futures_util::StreamExt as _;
 use http_body_util::{BodyExt as _, Full};
 use hyper::{
     Request, Response as HttpResponse, body::Incoming, server::conn::http1, service::service_fn,
@@ -18,11 +19,7 @@ use tokio::{
 };
 
 use super::*;
-use crate::{
-    fake_server::serve,
-    protocol::Method,
-    transport::{EventSource as _, Subscribe as _, http::*},
-};
+use crate::{fake_server::serve, protocol::Method, transport::http::*};
 
 /// What a node does with one request. When its script is over it answers well.
 #[derive(Clone, Debug)]

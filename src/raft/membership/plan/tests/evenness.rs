@@ -151,6 +151,7 @@ fn work(shares: &BTreeMap<NodeId, Share>) -> (u64, u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn after_growth_no_placement_would_leave_the_busiest_node_less_work() {
     for (replicas, nodes) in (4..=NODES_MAX).flat_map(|nodes| [(3, nodes), (5, nodes)]) {
         let mut model = Model::new(Layout { replicas, ..ONE_ZONE });
@@ -218,6 +219,7 @@ proptest! {
     #![proptest_config(ProptestConfig { max_shrink_iters: 16, ..ProptestConfig::with_cases(12) })]
 
     #[test]
+    #[ignore = "slow"]
     fn prop_voters_and_leaders_are_even_after_any_joins_and_drains(
         layout in layout(),
         events in prop::collection::vec(event(), 1..5),

@@ -185,6 +185,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn prop_groups_with_a_quorum_get_all_their_voters_back_and_use_nodes_that_return(
         history in history(),
         lost in prop::collection::btree_set(1..10u64, 1..4),

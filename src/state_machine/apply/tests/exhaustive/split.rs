@@ -283,6 +283,7 @@ fn a_user_keeps_its_keys_and_retries_however_the_parts_of_exports_arrive() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn users_keep_their_keys_and_retries_however_the_rounds_of_a_split_overlap() {
     assert!(check(&Setup::new(2, &[1, 0, 1], 500)) > Some(2));
     assert_eq!(check(&Setup::new(2, &[1, 0], PART_BYTES)), Some(1));

@@ -17,9 +17,9 @@ use self::{
     scene::Scene,
 };
 use super::*;
-use crate::{Preset, keystore::SessionId, protocol::TrustDecision, transport::http::HttpTransport};
+use crate::{Preset, keystore::SessionId, protocol::TrustDecision};
 
-type Alice = Client<HttpTransport>;
+type Alice = Client;
 
 #[derive(Clone, Debug)]
 struct Case {

@@ -4,15 +4,16 @@ use std::{fs, path::Path};
 
 use anyhow::{Context, Result, ensure};
 use oncekey_client::http::{HttpConfig, HttpTransport, Tls};
-use oncekey_harness::Cluster;
+use oncekey_harness::{
+    Cluster,
+    support::{LIMIT, device, expect_log_line, small},
+};
 use oncekey_local::{
     Certs,
     wait::{self, Seen},
 };
 use oncekey_types::NodeId;
 use tokio::net::TcpStream;
-
-use crate::support::{LIMIT, device, expect_log_line, small};
 
 /// Files are looked at this often.
 const POLL_MS: i64 = 50;

@@ -4,16 +4,12 @@
 use std::{
     collections::BTreeMap,
     fs,
-    sync::{
-        Arc, LazyLock, Mutex,
-        atomic::{AtomicBool, AtomicUsize, Ordering},
-    },
+    sync::atomic::{AtomicUsize, Ordering},
 };
 
 use anyhow::{Context, Result, bail, ensure};
-use oncekey_admin::{http::Http, key_file};
+use oncekey_admin::http::Http;
 use oncekey_api::{
-    Code,
     bundle::{Fetch, Fetched},
     path,
 };
@@ -22,95 +18,20 @@ use oncekey_client::{
     handshake::{
         Client, FetchOptions, NewDevice, ReceivedHandshake, SqliteKeyStore, error::CallError,
     },
-    http::{HttpConfig, HttpTransport},
-    internal::{AttemptFailure, Attempts, Call, Method, Response, SignedEpoch, Transport},
 };
-use oncekey_harness::{Builder, Cluster, workload::fetch_call};
-use oncekey_local::wait::{self, Seen};
-use oncekey_types::{
-    ByteString, CallerId, DeviceId, Epoch, NodeId, OneTimePreKeyId, PreKeyKind, UserId,
-};
-use oncekey_x3dh::keys::OperatorKeyPair;
-use serde::de::DeserializeOwned;
-use serde_json::Value;
-
-use crate::support::{
-    Bob, LIMIT, check_history,
+use oncekey_harness::{
+    Builder, Cluster,
+    backups::{Wire, admins, awaiting_restore, backup, device, refuse_all, restore, verify},
+    bob::Bob,
     program::{fails, succeeds},
-    small,
+    support::{LIMIT, check_history, small},
+    workload::fetch_call,
 };
+use oncekey_local::wait::{self, Seen};
+use oncekey_types::{DeviceId, NodeId, OneTimePreKeyId, PreKeyKind, UserId};
 
 /// One-time prekeys that a device keeps out at first.
 const POOL: usize = 40;
-
-/// The operator's key, and the file that it is in.
-#[expect(clippy::expect_used, reason = "without the key there is no test")]
-pub(crate) static OPERATOR: LazyLock<(String, OperatorKeyPair)> = LazyLock::new(|| {
-    let folder = tempfile::tempdir().expect("a folder").keep();
-    let path = folder.join("operator.jwk");
-    let seed = key_file::create(&path).expect("a key");
-    (path.display().to_string(), OperatorKeyPair::from_seed(&seed))
-});
-
-/// Any node; keeps what was sent, and loses a reply on demand.
-#[derive(Clone)]
-pub(crate) struct Wire {
-    nodes: HttpTransport,
-    sent: Arc<Mutex<Vec<Call>>>,
-    loses_next: Arc<AtomicBool>,
-}
-
-impl Wire {
-    pub(crate) fn to(cluster: &Cluster, caller: &str) -> Result<Self> {
-        let endpoints = cluster.endpoints();
-        let endpoints = endpoints.iter().map(|url| url.parse()).collect::<Result<_, _>>()?;
-        let config = HttpConfig::new(endpoints, caller.parse::<CallerId>()?)?;
-        let nodes = HttpTransport::new(config.with_operator_key(*OPERATOR.1.public()));
-        Ok(Self { nodes, sent: Arc::default(), loses_next: Arc::default() })
-    }
-
-    /// What was written so far, byte for byte.
-    pub(crate) fn writes(&self) -> Vec<Call> {
-        let sent = self.sent.lock().map(|sent| sent.clone()).unwrap_or_default();
-        sent.into_iter().filter(|call| call.method != Method::Get).collect()
-    }
-}
-
-impl Transport for Wire {
-    fn epoch(&self) -> Option<Epoch> {
-        self.nodes.epoch()
-    }
-
-    fn signed_epoch(&self) -> Option<SignedEpoch> {
-        self.nodes.signed_epoch()
-    }
-
-    fn expect_epoch(&self, signed: &SignedEpoch) {
-        self.nodes.expect_epoch(signed);
-    }
-
-    async fn call<R: DeserializeOwned + Send>(
-        &self,
-        call: &Call,
-    ) -> Result<Response<R>, CallError> {
-        if let Ok(mut sent) = self.sent.lock() {
-            sent.push(call.clone());
-        }
-        let answer = self.nodes.call(call).await?;
-        if call.method != Method::Get && self.loses_next.swap(false, Ordering::Relaxed) {
-            let attempts = Attempts::default();
-            return Err(CallError::Unknown { failure: AttemptFailure::Timeout, attempts });
-        }
-        Ok(answer)
-    }
-}
-
-pub(crate) type Device = Client<Wire>;
-
-pub(crate) fn device(user: &str, number: u32, wire: &Wire) -> Result<Device> {
-    let new = NewDevice::new(user.parse()?, number).with_new_account();
-    Ok(Client::create(SqliteKeyStore::in_memory()?, wire.clone(), new)?)
-}
 
 /// Keys that were handed out, each with the fetch that got it.
 #[derive(Default)]
@@ -149,7 +70,7 @@ impl Issued {
     }
 
     /// Fetches until the servers hold no key of `devices`, which are those of `user`.
-    async fn drain(&mut self, wire: &Wire, user: &str, devices: &[&Device]) -> Result<()> {
+    async fn drain(&mut self, wire: &Wire, user: &str, devices: &[&Client]) -> Result<()> {
         // More than a pool has, because a fetch without a quorum gets no key.
         for number in 0..2 * PoolPlan::default().target {
             self.fetch(wire, user, &format!("drain-{user}-{number}")).await?;
@@ -169,37 +90,6 @@ fn nodes() -> Builder {
     small().set("policy.low_watermark", 1)
 }
 
-pub(crate) fn admins(cluster: &Cluster) -> String {
-    let urls: Vec<_> = cluster.nodes().into_iter().map(|node| cluster.admin(node)).collect();
-    urls.join(",")
-}
-
-pub(crate) fn backup<'a>(place: &'a str, admin: &'a str) -> [&'a str; 7] {
-    ["backup", "--admin", admin, "--to", place, "--key", &OPERATOR.0]
-}
-
-pub(crate) fn operator_key() -> String {
-    ByteString(OPERATOR.1.public().as_bytes().to_vec()).to_text()
-}
-
-pub(crate) fn verify(place: &str) -> Vec<String> {
-    ["backup", "verify", place, "--operator-key", &operator_key()].map(str::to_owned).to_vec()
-}
-
-pub(crate) fn restore<'a>(place: &'a str, admin: &'a str) -> [&'a str; 8] {
-    ["restore", "--yes", "--from", place, "--admin", admin, "--key", &OPERATOR.0]
-}
-
-/// Forms a cluster that serves nobody before it is restored.
-pub(crate) async fn awaiting_restore(nodes: Builder) -> Result<Cluster> {
-    let mut cluster = nodes.set("cluster.starts_from", "backup").prepare()?;
-    for node in cluster.nodes() {
-        cluster.launch(node)?;
-    }
-    cluster.form().await?;
-    Ok(cluster)
-}
-
 /// Has a new cluster made from the backup in `place`.
 async fn restored(place: &str) -> Result<Cluster> {
     let mut cluster = awaiting_restore(nodes()).await?;
@@ -212,11 +102,11 @@ async fn restored(place: &str) -> Result<Cluster> {
 
 /// What the old cluster did.
 struct Before {
-    bob: Device,
+    bob: Client,
     /// The other device of Bob, whose last upload got no answer.
-    tablet: Device,
+    tablet: Client,
     /// Registered after the backup.
-    carol: Device,
+    carol: Client,
     wires: Vec<Wire>,
     issued: Issued,
 }
@@ -251,7 +141,7 @@ async fn before(place: &str) -> Result<Before> {
     issued.fetch_some(&alice, "bob", "late", 20).await?;
     bob.publish(POOL).await?;
     bob.rotate().await?;
-    wires[1].loses_next.store(true, Ordering::Relaxed);
+    wires[1].lose_next_reply();
     let lost = tablet.replenish(POOL).await;
     ensure!(lost.is_err(), "the reply was to be lost");
     let carol = device("carol", 1, &wires[2])?;
@@ -303,25 +193,8 @@ async fn what_the_old_cluster_handed_out_never_comes_again() -> Result<()> {
     new.finish().await
 }
 
-/// Sends writes that were made for the old cluster. Nothing of them may be taken.
-pub(crate) async fn refuse_all(wire: &Wire, writes: &[Call]) -> Result<()> {
-    let keys = |call: &&Call| !call.path.ends_with("device-list");
-    for call in writes.iter().filter(keys) {
-        match wire.nodes.call::<Value>(call).await {
-            Ok(answer) => bail!("{} was taken: {}", call.path, answer.reply),
-            Err(error) => {
-                let code = error.refusal().map(|problem| problem.code);
-                let refused = [Code::EpochChanged, Code::UnknownUser, Code::UnknownDevice];
-                ensure!(code.is_some_and(|code| refused.contains(&code)), "{}: {error}", call.path);
-            }
-        }
-    }
-    ensure!(!writes.is_empty(), "nothing was sent");
-    Ok(())
-}
-
 /// A new contact writes to both devices of Bob, as the list says that came after the backup.
-async fn handshake(cluster: &Cluster, bob: &Device, tablet: &Device) -> Result<()> {
+async fn handshake(cluster: &Cluster, bob: &Client, tablet: &Client) -> Result<()> {
     let eve = device("eve", 1, &Wire::to(cluster, "eve")?)?;
     eve.publish(1).await?;
     let fetched = eve.fetch(bob.user(), &FetchOptions::default()).await?;
@@ -392,7 +265,7 @@ async fn the_last_of_three_disks_is_enough_for_a_new_cluster() -> Result<()> {
 async fn use_until_lost(
     issued: &mut Issued,
     alice: &Wire,
-    bob: &Device,
+    bob: &Client,
     fetched: &AtomicUsize,
 ) -> Result<()> {
     for number in 0.. {

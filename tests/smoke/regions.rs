@@ -13,6 +13,8 @@ use oncekey_client::{
 };
 use oncekey_harness::{
     Cluster,
+    bob::Bob,
+    support::{LIMIT, check_history},
     workload::{FetchOutcome, Load, Workload},
 };
 use oncekey_local::{
@@ -20,8 +22,6 @@ use oncekey_local::{
     wait::{self, Seen},
 };
 use oncekey_types::{NodeId, PreKeyKind};
-
-use crate::support::{Bob, LIMIT, check_history};
 
 /// More keys than fetches, so that every fetch must get one.
 const POOL: usize = 60;

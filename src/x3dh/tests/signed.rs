@@ -1,7 +1,14 @@
 //! Signed prekeys and device lists: vectors of `tests/vectors/native.py` and invalid signatures.
 
 use oncekey_types::{DeviceId, OneTimePreKeyId, Seq, SignedPreKeyId, UnixSeconds};
-use oncekey_x3dh::{
+use rand::{SeedableRng, rngs::StdRng};
+use serde::Deserialize;
+
+use super::{
+    party::address,
+    vectors::{Hex, assert_hex, read},
+};
+use crate::{
     Address, SafetyNumber, Suite,
     conformance::FixedRng,
     device_list::{
@@ -14,13 +21,6 @@ use oncekey_x3dh::{
         OneTimePreKeyPublic, Signature, SignedPreKeyPair,
     },
     prekey::{KemPreKey, OneTimePreKey, SignedPreKey},
-};
-use rand::{SeedableRng, rngs::StdRng};
-use serde::Deserialize;
-
-use crate::{
-    party::address,
-    vectors::{Hex, assert_hex, read},
 };
 
 /// A vector; each kind uses some of the fields.
@@ -302,7 +302,7 @@ fn only_the_first_device_list_has_no_predecessor() {
     for (seq, prev) in [
         (0, FIRST_PREV_HASH),
         (2, FIRST_PREV_HASH),
-        (1, oncekey_x3dh::device_list::DeviceListHash([1; 32])),
+        (1, crate::device_list::DeviceListHash([1; 32])),
     ] {
         let refused = DeviceList::new(&bob, Seq(seq), prev, vec![]);
         assert_eq!(refused, Err(DeviceListError::Start), "list {seq}");

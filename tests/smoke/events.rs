@@ -7,21 +7,21 @@ use oncekey_client::{
     Config,
     config::PoolPlan,
     handshake::{Client, FetchOptions},
-    http::HttpTransport,
 };
-use oncekey_harness::Cluster;
+use oncekey_harness::{
+    Cluster, nodes,
+    support::{self, LIMIT, small},
+};
 use tokio::{sync::mpsc::unbounded_channel, time::timeout};
-
-use crate::support::{LIMIT, nodes, small};
 
 /// Below the watermark of the nodes, which counts then.
 const PLAN: PoolPlan = PoolPlan { watermark: 10, batch: 5, target: 15, covers_s: 0 };
 /// The watermark of the nodes.
 const LOW: usize = 20;
 
-fn device(cluster: &Cluster, endpoint: &str, user: &str) -> Result<Client<HttpTransport>> {
+fn device(cluster: &Cluster, endpoint: &str, user: &str) -> Result<Client> {
     let nodes = nodes(cluster, &[endpoint.to_owned()], user)?;
-    Ok(crate::support::device(user, nodes)?.with_config(Config { pool: PLAN, ..Config::default() }))
+    Ok(support::device(user, nodes)?.with_config(Config { pool: PLAN, ..Config::default() }))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

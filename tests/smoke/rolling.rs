@@ -4,11 +4,11 @@
 use anyhow::{Result, ensure};
 use oncekey_harness::{
     Cluster,
+    bob::Bob,
+    support::{LIMIT, check_history, small},
     workload::{Load, Workload},
 };
 use oncekey_types::NodeId;
-
-use crate::support::{Bob, LIMIT, check_history, small};
 
 const POOL: usize = 150;
 /// Fetches that must be answered between two steps.

@@ -3,15 +3,15 @@
 use std::collections::BTreeSet;
 
 use oncekey_types::{Seq, SignedPreKeyId, UnixSeconds};
-use oncekey_x3dh::{
+
+use super::party::{CREATED, EXPIRES, NOW, Party};
+use crate::{
     AppAd, Bundle, Expectations, Failure, LocalDevice, ReceivedMessage, SessionKeys, Suite,
     bundle::{BundleError, IdentityError},
     device_list::{DeviceList, FIRST_PREV_HASH, ListedDevice},
     keys::{AccountKeyPair, AuthenticationKeyPair, KemPreKeyKind, SignedPreKeyPair},
     responder::OpenError,
 };
-
-use crate::party::{CREATED, EXPIRES, NOW, Party};
 
 fn alice() -> Party {
     Party::new("alice", 1)
@@ -261,8 +261,7 @@ fn when_ik_b_leaks_and_the_attacker_controls_the_server_it_impersonates_bob_in_f
     let mut alice = alice();
     let bob = bob();
     let mut server = Party::new("bob", 5);
-    server.identity =
-        oncekey_x3dh::keys::IdentityKeyPair::from_seed(&bob.identity.to_seed().unwrap());
+    server.identity = crate::keys::IdentityKeyPair::from_seed(&bob.identity.to_seed().unwrap());
     let pin = Expectations { identity: Some(bob.identity.public()), ..Expectations::default() };
     assert!(server.bundle().verify(NOW, &pin).is_ok());
     let sealed = alice.start(server.bundle(), b"secret").unwrap();

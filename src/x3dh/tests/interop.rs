@@ -6,16 +6,16 @@ use std::{
     process::{Child, ChildStdout, Command, Stdio},
 };
 
-use oncekey_x3dh::{
+use rand::{RngExt, SeedableRng, rngs::StdRng, seq::SliceRandom};
+
+use super::{
+    envelope::seal,
+    party::{NOW, Party},
+};
+use crate::{
     SessionKeys,
     envelope::BODY_MAX_BYTES,
     ratchet::{Ratchet, SKIPPED_MAX},
-};
-use rand::{RngExt, SeedableRng, rngs::StdRng, seq::SliceRandom};
-
-use crate::{
-    envelope::seal,
-    party::{NOW, Party},
 };
 
 /// The running script. It ends when its input is closed.
@@ -28,7 +28,7 @@ impl Python {
     fn start() -> Self {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR"));
         let mut child = Command::new(folder.join("../../target/venv/bin/python"))
-            .arg(folder.join("tests/handshake/interop.py"))
+            .arg(folder.join("tests/interop.py"))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()

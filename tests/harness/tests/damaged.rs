@@ -13,8 +13,11 @@ use anyhow::{Context, Result, anyhow, ensure};
 use futures_util::future::try_join_all;
 use oncekey_harness::{
     Cluster,
+    bob::Bob,
     check::{self, Invariant},
     damage::Damage,
+    program,
+    support::{LIMIT, check_history, expect_log_line, small},
     workload::{Load, Workload},
 };
 use oncekey_local::{
@@ -24,8 +27,6 @@ use oncekey_local::{
 use oncekey_types::NodeId;
 use proptest::prelude::{ProptestConfig, Strategy as _, TestCaseError, any, proptest};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
-
-use crate::support::{Bob, LIMIT, check_history, expect_log_line, program, small};
 
 const VICTIM: NodeId = NodeId(1);
 const OTHERS: [NodeId; 2] = [NodeId(2), NodeId(3)];

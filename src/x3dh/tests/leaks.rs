@@ -9,7 +9,12 @@ use ed25519_dalek::SigningKey;
 use hkdf::Hkdf;
 use ml_kem::{Decapsulate, DecapsulationKey1024};
 use oncekey_types::{OneTimePreKeyId, SignedPreKeyId};
-use oncekey_x3dh::{
+use rand::{Rng, SeedableRng, rngs::StdRng};
+use sha2::Sha256;
+use x25519_dalek::{PublicKey, StaticSecret};
+
+use super::party::address;
+use crate::{
     AppAd, Suite,
     conformance::{Native, Trace},
     keys::{
@@ -17,11 +22,6 @@ use oncekey_x3dh::{
         SignedPreKeyPair,
     },
 };
-use rand::{Rng, SeedableRng, rngs::StdRng};
-use sha2::Sha256;
-use x25519_dalek::{PublicKey, StaticSecret};
-
-use crate::party::address;
 
 fn public(secret: &[u8; 32]) -> [u8; 32] {
     PublicKey::from(&StaticSecret::from(*secret)).to_bytes()

@@ -3,15 +3,16 @@
 use std::{path::Path, process::Stdio};
 
 use anyhow::{Context as _, Result, ensure};
-use oncekey_harness::Cluster;
+use oncekey_harness::{
+    Cluster,
+    support::{LIMIT, small},
+};
 use oncekey_local::binary;
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines},
     process::{Child, ChildStdout, Command},
     time::timeout,
 };
-
-use crate::support::{LIMIT, small};
 
 struct Terminal {
     child: Child,

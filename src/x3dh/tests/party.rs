@@ -1,7 +1,9 @@
 //! Devices with their keys.
 
 use oncekey_types::{DeviceId, OneTimePreKeyId, SignedPreKeyId, UnixSeconds};
-use oncekey_x3dh::{
+use rand::{SeedableRng, rngs::StdRng};
+
+use crate::{
     Address, AppAd, Bundle, Expectations, Failure, LocalDevice, ReceivedMessage, Suite,
     initiator::Sealed,
     keys::{
@@ -10,7 +12,6 @@ use oncekey_x3dh::{
     },
     responder::Accepted,
 };
-use rand::{SeedableRng, rngs::StdRng};
 
 pub(crate) const CREATED: UnixSeconds = UnixSeconds(1_000);
 pub(crate) const NOW: UnixSeconds = UnixSeconds(1_500);

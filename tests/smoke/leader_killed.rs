@@ -2,10 +2,12 @@
 //! key goes to two requests.
 
 use anyhow::{Result, ensure};
-use oncekey_harness::workload::{Load, Workload};
+use oncekey_harness::{
+    bob::Bob,
+    support::{LIMIT, check_history, for_every_engine, small},
+    workload::{Load, Workload},
+};
 use oncekey_local::Engine;
-
-use crate::support::{Bob, LIMIT, check_history, for_every_engine, small};
 
 const ROUNDS: usize = 3;
 const CALLERS: usize = 24;

@@ -1,7 +1,10 @@
 //! Vectors of the plain profile, computed by the Python package X3DH (`tests/vectors/plain.py`).
 
 use oncekey_types::{OneTimePreKeyId, SignedPreKeyId};
-use oncekey_x3dh::{
+use serde::Deserialize;
+
+use super::vectors::{Hex, assert_hex, read};
+use crate::{
     Suite,
     conformance::FixedRng,
     keys::{
@@ -10,9 +13,6 @@ use oncekey_x3dh::{
     },
     plain::{Bundle, Error, HashFunction, KeyEncoding, Profile},
 };
-use serde::Deserialize;
-
-use crate::vectors::{Hex, assert_hex, read};
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -8,8 +8,10 @@ use oncekey_client::{
     Config,
     handshake::{FetchOptions, ReceivedHandshake},
 };
-
-use crate::support::{device, nodes, small};
+use oncekey_harness::{
+    nodes,
+    support::{device, small},
+};
 
 const KEM_PREKEYS: u32 = 4;
 const SENDERS: usize = 6;

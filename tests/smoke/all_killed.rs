@@ -1,10 +1,12 @@
 //! All nodes are killed at once and restarted: every acknowledged upload and pop is there.
 
 use anyhow::{Result, ensure};
-use oncekey_harness::workload::{Load, Workload};
+use oncekey_harness::{
+    bob::Bob,
+    support::{LIMIT, check_history, for_every_engine, small},
+    workload::{Load, Workload},
+};
 use oncekey_types::limits;
-
-use crate::support::{Bob, LIMIT, check_history, for_every_engine, small};
 
 const POOL: usize = 150;
 /// Uploaded in several writes, so that the kill falls between two of them.

@@ -1,19 +1,19 @@
 //! Vectors of the native profile, computed by `tests/vectors/native.py`.
 
 use oncekey_types::{OneTimePreKeyId, SignedPreKeyId};
-use oncekey_x3dh::{
+use serde::Deserialize;
+
+use super::{
+    party::address,
+    vectors::{Hex, assert_hex, read},
+};
+use crate::{
     AppAd, Suite,
     conformance::Native,
     keys::{
         IdentityKeyPair, KemPreKeyId, KemPreKeyKind, KemPreKeyPair, OneTimePreKeyPair,
         SignedPreKeyPair,
     },
-};
-use serde::Deserialize;
-
-use crate::{
-    party::address,
-    vectors::{Hex, assert_hex, read},
 };
 
 #[derive(Deserialize)]

@@ -1,13 +1,13 @@
 //! Envelopes: what they hold, what they show, and what is refused.
 
 use oncekey_types::limits::USER_ID_MAX_BYTES;
-use oncekey_x3dh::{
+
+use super::party::{Party, address};
+use crate::{
     LocalDevice,
     envelope::{self, BODY_MAX_BYTES, EnvelopeError, SIZES, SealError},
     ratchet::OVERHEAD_BYTES,
 };
-
-use crate::party::{Party, address};
 
 pub(crate) fn seal(from: &Party, to: &Party, body: &[u8]) -> Result<Vec<u8>, SealError> {
     envelope::seal(from.local(), &to.address, to.identity.public(), body, &mut rand::rng())

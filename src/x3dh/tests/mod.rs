@@ -1,6 +1,5 @@
 //! Tests of the handshake, the ratchet and envelopes: other implementations, leaked keys, and attacks.
 
-#![expect(clippy::expect_used, clippy::panic, reason = "tests may panic")]
 #![expect(clippy::print_stdout, reason = "a failed test prints the name of its vector")]
 
 mod envelope;

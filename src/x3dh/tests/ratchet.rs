@@ -1,14 +1,14 @@
 //! The Double Ratchet: late, repeated and forged messages, erased keys, and stolen or restored copies.
 
 use oncekey_types::UnixSeconds;
-use oncekey_x3dh::{
-    SessionKeys,
-    ratchet::{OVERHEAD_BYTES, Ratchet, RatchetError, SKIPPED_MAX},
-};
 use proptest::{prelude::*, sample::Index};
 use rand::{SeedableRng, rngs::StdRng};
 
-use crate::party::{NOW, Party};
+use super::party::{NOW, Party};
+use crate::{
+    SessionKeys,
+    ratchet::{OVERHEAD_BYTES, Ratchet, RatchetError, SKIPPED_MAX},
+};
 
 /// Alice's ratchet after a real handshake, and what Bob needs to start his.
 fn handshake() -> (Ratchet, SessionKeys, Party) {

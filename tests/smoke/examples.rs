@@ -3,11 +3,12 @@
 use std::{path::Path, process::Stdio};
 
 use anyhow::{Context, Result, ensure};
-use oncekey_harness::Cluster;
+use oncekey_harness::{
+    Cluster,
+    support::{LIMIT, small},
+};
 use oncekey_local::binary;
 use tokio::{process::Command, time::timeout};
-
-use crate::support::{LIMIT, small};
 
 /// Runs an example, which must succeed, and returns what it printed.
 async fn run(cluster: &Cluster, example: &Path) -> Result<String> {

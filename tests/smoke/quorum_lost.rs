@@ -7,10 +7,12 @@ use std::fs;
 use anyhow::{Context, Result, ensure};
 use oncekey_api::bundle::OneTimePreKeyStatus;
 use oncekey_client::handshake::FetchOptions;
-use oncekey_harness::workload::{Load, Workload};
+use oncekey_harness::{
+    bob::{Bob, any_node},
+    support::{LIMIT, check_history, device, small},
+    workload::{Load, Workload},
+};
 use oncekey_local::wait::{self, Seen};
-
-use crate::support::{Bob, LIMIT, any_node, check_history, device, small};
 
 const POOL: usize = 60;
 
