@@ -1,7 +1,5 @@
 //! Tests of the handshake, the ratchet and envelopes: other implementations, leaked keys, and attacks.
 
-#![expect(clippy::print_stdout, reason = "a failed test prints the name of its vector")]
-
 mod envelope;
 mod interop;
 mod leaks;
