@@ -73,7 +73,7 @@ const TASKS: &[Task] = &[
     Task { name: "second-tier", run: second_tier::run,
         about: "Run the tests that `cargo test` leaves out: they need time, other programs or root" },
     Task { name: "soak-slice", run: soak::run_slice,
-        about: "Run a short soak with fixed seeds, on the builds of the tests" },
+        about: "Run a short soak with a fixed seed, on the builds of the tests" },
     Task { name: "languages", run: languages::run,
         about: "Test the packages for Python, Kotlin, Node.js and browsers, in one conversation" },
     Task { name: "swift", run: languages::run_with_swift,

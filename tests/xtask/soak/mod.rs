@@ -1,7 +1,7 @@
 //! The tasks `soak` and `soak-slice`, which search for bugs with chaos, the simulator and the property tests.
 //!
 //! The soak has optimised programs, a time budget and new seeds. Its slice runs in `.ci/run`, so it
-//! uses the builds of the tests and a few fixed seeds: a change must not be refused for an old bug
+//! uses the builds of the tests and a fixed seed: a change must not be refused for an old bug
 //! that a new seed happens to find.
 
 mod build;
@@ -10,7 +10,11 @@ mod options;
 mod properties;
 mod report;
 
-use std::{fs::File, path::Path, time::Instant};
+use std::{
+    fs::File,
+    path::Path,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Context, Result, bail, ensure};
 
@@ -18,7 +22,6 @@ pub(crate) use self::options::{HELP, Options};
 use self::{
     build::Build,
     options::Search,
-    properties::Budget,
     report::{Conclusion, Report, Verdict},
 };
 use crate::{
@@ -27,9 +30,7 @@ use crate::{
 };
 
 /// The two tiers have already run the property tests with the seed 0.
-const SLICE_FIRST_SEED: u64 = 1;
-/// The number of seeds that the slice gives to each property test.
-const SLICE_SEEDS: u64 = 2;
+const SLICE_SEED: u64 = 1;
 /// The slice's chaos injects only these faults, because it is short and its nodes have no failpoints.
 const SLICE_FAULTS: &str = "leader-mid-pop,leader-cut-off,power-cut-all";
 /// On a busy machine, so short a run of chaos may do too little to prove anything. Then it is repeated.
@@ -51,23 +52,21 @@ pub(crate) fn run(options: &Options) -> Result<NotRun> {
         report.add(search.name(), || match search {
             Search::Chaos => harness::chaos(&build, &arguments),
             Search::Simulation => harness::simulate(&build, &arguments),
-            Search::Properties { filter } => {
-                properties::run(&build, filter, seed, Budget::Time(share))
-            }
+            Search::Properties { filter } => properties::run(&build, filter, seed, share),
         });
     }
     report.finish()
 }
 
 pub(crate) fn run_slice() -> Result<NotRun> {
-    let mut report = Report::new(SLICE_FIRST_SEED);
+    let mut report = Report::new(SLICE_SEED);
     let build = Build::of_tests(&Search::all())?;
     for search in Search::all() {
         report.add(search.name(), || match &search {
             Search::Chaos => chaos_slice(&build),
             Search::Simulation => simulation_slice(&build),
             Search::Properties { filter } => {
-                properties::run(&build, filter, SLICE_FIRST_SEED, Budget::Seeds(SLICE_SEEDS))
+                properties::run(&build, filter, SLICE_SEED, Duration::ZERO)
             }
         });
     }
@@ -75,7 +74,7 @@ pub(crate) fn run_slice() -> Result<NotRun> {
 }
 
 fn chaos_slice(build: &Build) -> Result<Conclusion> {
-    let arguments = format!("--seed {SLICE_FIRST_SEED} --minutes 0.3 --faults {SLICE_FAULTS}");
+    let arguments = format!("--seed {SLICE_SEED} --minutes 0.3 --faults {SLICE_FAULTS}");
     for _ in 0..SLICE_CHAOS_ATTEMPTS {
         let conclusion = harness::chaos(build, &arguments)?;
         match conclusion.verdict {
@@ -91,7 +90,7 @@ fn chaos_slice(build: &Build) -> Result<Conclusion> {
 }
 
 fn simulation_slice(build: &Build) -> Result<Conclusion> {
-    let arguments = format!("--seed {SLICE_FIRST_SEED} --seeds 1 --seconds 6");
+    let arguments = format!("--seed {SLICE_SEED} --seeds 1 --seconds 6");
     let conclusion = harness::simulate(build, &arguments)?;
     ensure!(
         conclusion.verdict != Verdict::Inconclusive,

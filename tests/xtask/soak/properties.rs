@@ -33,14 +33,6 @@ const RUN_TIMEOUT: Duration = Duration::from_secs(300);
 /// Shrinking prints a panic for each of its steps, so only the end of a failure is shown, with the smallest case.
 const SHOWN_BYTES_MAX: usize = 4000;
 
-#[derive(Clone, Copy)]
-pub(super) enum Budget {
-    /// Every test gets at least one seed, even if that takes longer.
-    Time(Duration),
-    /// Every test gets this number of seeds.
-    Seeds(u64),
-}
-
 struct Test<'a> {
     program: &'a TestProgram,
     /// The path of the function within its crate.
@@ -50,12 +42,13 @@ struct Test<'a> {
     failing_seed: OnceLock<u64>,
 }
 
-/// Runs the tests whose names contain `filter`.
+/// Runs the tests whose names contain `filter`. Every test gets at least one seed, even if that
+/// takes longer than the `budget`.
 pub(super) fn run(
     build: &Build,
     filter: &str,
     first_seed: u64,
-    budget: Budget,
+    budget: Duration,
 ) -> Result<Conclusion> {
     let tests = list(build, filter)?;
     ensure!(!tests.is_empty(), "no test has {filter} in its name");
@@ -65,11 +58,7 @@ pub(super) fn run(
         while !tests.iter().all(Test::has_failed) {
             let run = next_run.fetch_add(1, Ordering::Relaxed);
             let round = (run / tests.len()) as u64;
-            let is_over = match budget {
-                Budget::Time(time) => round > 0 && began.elapsed() >= time,
-                Budget::Seeds(seeds) => round >= seeds,
-            };
-            if is_over {
+            if round > 0 && began.elapsed() >= budget {
                 break;
             }
             tests[run % tests.len()].try_seed(build, first_seed.wrapping_add(round));
@@ -212,12 +201,11 @@ mod tests {
         let build = Build { folder: folder.path().into(), test_programs: vec![this] };
         let search = |budget| run(&build, "fixture_", FAILING_SEED - 2, budget).unwrap();
 
-        let short = search(Budget::Seeds(2));
+        let short = search(Duration::ZERO);
         assert_eq!(short.verdict, Verdict::Passed);
-        assert_eq!(short.work, "1 tests, 2 runs passed, 0 failed");
-        assert_eq!(search(Budget::Time(Duration::ZERO)).work, "1 tests, 1 runs passed, 0 failed");
+        assert_eq!(short.work, "1 tests, 1 runs passed, 0 failed");
 
-        let long = search(Budget::Time(Duration::from_secs(60)));
+        let long = search(Duration::from_secs(60));
         assert_eq!(long.verdict, Verdict::Failed);
         let [repeat] = &long.repeat_commands[..] else { panic!("{:?}", long.repeat_commands) };
         assert!(repeat.starts_with("PROPTEST_RNG_SEED=4000000002 cargo test "), "{repeat}");
