@@ -62,26 +62,24 @@
 //! 2. `protocol/device.rs` generates and signs the missing keys. The write gets the device's next sequence number, by
 //!    which the servers recognize it if it arrives twice.
 //! 3. `keystore/device.rs` stores the write with the new secrets, so the servers never have a key whose secret is lost.
-//! 4. `flows/ask.rs` sends it until two nodes acknowledge it, because one could acknowledge it and drop it. If the
-//!    outcome is unknown, the write stays stored for step 1. For one-time prekeys, `flows/publish/upload.rs` asks the second
-//!    node only whether it has them.
+//! 4. `write.rs` sends it to one node, and to another only if that one fails. If the outcome is unknown, the write
+//!    stays stored for step 1.
 //!
 //! # How a fetch works
 //!
 //! 1. `flows/sessions/fetch.rs` chooses an idempotency key, and `transport/http/client.rs` sends the same bytes to one
 //!    node after the other until one answers. The key makes them all hand out the same one-time prekeys.
-//! 2. Meanwhile `flows/contacts/users.rs` asks two nodes for the user's devices and signed device list, unless the pins
+//! 2. Meanwhile `flows/contacts/users.rs` reads the user's devices and signed device list, unless the pins
 //!    may be enough. So a first contact takes one round trip to the leader.
-//! 3. `keystore/trust.rs` runs `trust/`, which compares what the nodes have said with the pins and the transparency log.
+//! 3. `keystore/trust.rs` runs `trust/`, which compares the response with the pins and the transparency log.
 //!    It stores the new list, or an event for the user, in the same transaction.
-//! 4. `fetch.rs` verifies the signatures of each bundle, and that its identity key is one of that user's. If a bundle
-//!    is refused, it asks other nodes, under the same idempotency key.
+//! 4. `fetch.rs` verifies the signatures of each bundle, and that its identity key is one of that user's.
 //!
 //! # How a receive works
 //!
 //! 1. `flows/sessions/receive.rs` loads the prekeys that the message names, checks whether it is a replay, and decrypts
 //!    it. Nothing has changed so far.
-//! 2. `flows/sessions/sender.rs` asks two nodes whether the sender's identity key is registered for the name that it
+//! 2. `flows/sessions/sender.rs` asks the servers whether the sender's identity key is registered for the name that it
 //!    claims, with the same check as for a fetch. If no server answers, the session will be [unverified](Peer::Unverified).
 //! 3. `keystore/handshake.rs` remembers the handshake, erases the one-time prekey's secret and stores the session, in
 //!    one transaction. Only then does the application get the plaintext.

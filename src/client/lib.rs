@@ -69,7 +69,7 @@
 //! # How a message travels
 //!
 //! 1. `send` stores it, with a *delivery* to each recipient and to this device's own user (`messenger/steps/sending.rs`).
-//! 2. `messenger/api/lookups.rs` asks two nodes for each user whose device list is older than ten minutes. The delivery to
+//! 2. `messenger/api/lookups.rs` looks up each user whose device list is older than ten minutes. The delivery to
 //!    a user then becomes one to each device that `trust/gate.rs` allows.
 //! 3. `messenger/api/delivery.rs` fetches bundles for the devices without a session; for a first contact, it does so
 //!    concurrently with step 2. One transaction starts the sessions, saves their ratchets and fills the outbox.

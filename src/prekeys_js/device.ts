@@ -14,7 +14,7 @@ const DAY_MS = 86_400_000;
 
 /** The options that libsignal and MLS devices have in common. */
 export type DeviceOptions = {
-  /** The URLs of the nodes, nearest first, or that of their load balancer. */
+  /** The URL of the load balancer, or those of several nodes, nearest first. */
   nodes: readonly string[];
   /** The user, exactly as the tokens name them. */
   user: string;

@@ -133,18 +133,17 @@ impl Format {
 }
 
 const IDENTITY: &[u8] = br#"{
-  "version": 4,
+  "version": 5,
   "cluster": "oncekey",
   "node": 1,
   "incarnation": 11400714819323198485,
-  "secret": [1, 2, 3, 4],
   "peers": { "2": 7, "3": 9 },
-  "progress": { "2": { "run": 5, "at_start": 3, "written": 12, "proof": 77 } },
+  "progress": { "2": { "run": 5, "at_start": 3, "written": 12 } },
   "own_progress": 14,
   "excluded": null,
   "initial_members": null,
   "pinned_version": 1,
-  "checksum": 2225348838
+  "checksum": 1243306995
 }"#;
 
 fn stored(record: &impl Serialize) -> Option<Vec<u8>> {
@@ -158,7 +157,7 @@ fn encoded(message: &impl Serialize) -> Vec<u8> {
 const GROUP: ShardId = ShardId(3);
 
 fn head<R: Request>() -> RequestHead {
-    let position = LogPosition { written: 12, proof: 77 };
+    let position = LogPosition(12);
     RequestHead { id: 300, position, kind: R::KIND }
 }
 
@@ -190,7 +189,7 @@ fn requests() -> Vec<Vec<u8>> {
             traces: Vec::new(),
         }),
         request(ReadLeader { shard: GROUP, query: Query::Peek { user, devices: None } }),
-        request(Propose::Announcement(announcement)),
+        request(Propose(ClusterCommand::Announce { node: NodeId(1), announcement })),
     ]
 }
 
@@ -218,7 +217,7 @@ fn member(number: u64) -> Member {
 }
 
 fn progress() -> LogProgress {
-    LogProgress { run: 5, at_start: 3, written: 12, proof: 77 }
+    LogProgress { run: 5, at_start: 3, written: 12 }
 }
 
 fn incarnation() -> Incarnation {
@@ -250,7 +249,6 @@ fn purposes() -> Vec<Purpose> {
     vec![
         Purpose::Serve { by: NodeId(2), class: Class::Data },
         Purpose::Relay { by: NodeId(2), to: NodeId(3), target: NodeId(4), class: Class::Control },
-        Purpose::Relayed { by: NodeId(3) },
         Purpose::Ask { kind: Join::KIND, request: encoded(&Join(node_info())).into() },
     ]
 }
@@ -265,9 +263,9 @@ fn hello_replies() -> Vec<HelloReply> {
         HelloReply::UnknownIncarnation { node, incarnation, progress },
         HelloReply::Reply { node, reply: Bytes::from_static(b"\x00") },
         HelloReply::Refused { reason: "another cluster".to_owned() },
-        HelloReply::IncarnationMismatch,
-        HelloReply::DiskRolledBack { before: progress },
-        HelloReply::Removed,
+        HelloReply::IncarnationMismatch { incarnation },
+        HelloReply::DiskRolledBack,
+        HelloReply::Removed { incarnation },
     ]
 }
 

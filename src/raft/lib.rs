@@ -30,16 +30,14 @@
 //! 5. When a quorum has the entry, `replication/applier.rs` applies it on the group's own thread. Only now is a
 //!    key taken from its pool. Each caller gets its outcome back along the same way.
 //!
-//! An upload ([`Node::write`]) does not pass `group/forwarder.rs`. `node/requests.rs` sends the client's own HTTP
-//! request instead of a command, on a connection of its own. On the leader, `node/service.rs` gives it to the server
-//! (through the trait in `environment/derive.rs`), which checks it and returns the command for step 3. So a compromised
-//! follower cannot forge the write of a device.
+//! An upload ([`Node::write`]) takes the same way, except in step 2: its command travels alone, on
+//! a connection for writes, so that no fetch waits behind it on a slow link.
 //!
 //! # Reads
 //!
 //! [`Node::query`] is linearizable. The leader has a quorum confirm that it still leads, and returns its commit index
 //! (Raft's ReadIndex, in `group/leadership.rs`). The node that got the query answers from its own replica when that has
-//! applied the index, or else from two others that agree (`node/follower_read.rs`, ADR 27). [`Node::query_local`] and
+//! applied the index, or else asks the leader (`node/follower_read.rs`). [`Node::query_local`] and
 //! [`Node::query_any_replica`] read one replica without a quorum, and the result says how stale it may be.
 //!
 //! # Elections
@@ -117,9 +115,8 @@
 //!
 //! - Shards do not merge, and the rebalancer counts them without looking at their size or their load.
 //! - No command spans shards. A request for several users is one command for each.
-//! - Raft does not tolerate a leader that lies. Nodes refuse what no honest peer would send
-//!   (`replication/plausible.rs`), but a compromised node that is elected can write valid entries.
-//!   `docs/security/faulty-nodes.md` says what clients still notice.
+//! - Raft is not Byzantine fault tolerant. Nodes believe authenticated members, so a compromised
+//!   node is a compromised cluster (ADR 27).
 //! - A group that has lost most of its voters permanently cannot be forced to go on, because it might hand out
 //!   keys again. The operator restores a backup into a new cluster instead (ADR 13).
 
@@ -134,6 +131,7 @@ mod replication;
 mod transport;
 
 pub use cluster::{
+    change::MembershipChange,
     exclusion::Exclusion,
     member::{Location, Member, Protocols},
     not_a_member::NotAMember,

@@ -117,11 +117,6 @@ pub fn one_time_prekeys(
     Ok(upload.one_time)
 }
 
-/// Whether `bytes` are a request that another node has forwarded.
-pub fn forwarded_request(bytes: &[u8]) -> bool {
-    crate::forward::decode(&bytes.to_vec().into()).is_some()
-}
-
 pub fn key_package(message: &[u8]) -> bool {
     let Ok(package) = KeyPackage::parse(message) else { return false };
     SignatureKey::parse(package.signature_kind, package.signature_key)

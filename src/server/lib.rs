@@ -25,19 +25,16 @@
 //!
 //! 1. The request is admitted like a fetch, but the device has signed it. `auth/screening.rs` decides who pays for
 //!    checking that signature, and `auth/verifier.rs` checks it and attaches a permission for that one device.
-//! 2. `add_one_time_prekeys_command` in `handlers/devices.rs` parses the body and charges the signatures of the keys.
-//! 3. `forward.rs` hands the write to `Node::write`. If this node leads the shard, it checks every key now
-//!    (`keys/check.rs`, on a thread of `app/workers.rs` unless the upload is small) and proposes the command.
-//! 4. Otherwise `oncekey-raft` forwards the request itself to the leader. There, `routes/forwarded.rs` authenticates it again and
-//!    calls the same function, and the leader checks the keys.
-//! 5. On the node that has received the request, `pool_response` turns the outcome into the response.
+//! 2. `add_one_time_prekeys` in `handlers/devices.rs` charges the signatures of the keys, and checks
+//!    every key (`keys/check.rs`, on a thread of `app/workers.rs` unless the upload is small).
+//! 3. It hands the command to `Node::write`, which has the shard's leader commit it, and responds
+//!    with the state of the pool.
 //!
 //! # Design
 //!
-//! - **A leader trusts the client's credentials, never another node.** That is why a write is forwarded as a request
-//!   and not as a command: one compromised member cannot make up a write, because that needs a device's signature or
-//!   a user's token. It can reuse a token that it has seen, as a thief can. Only a fetch is forwarded as a command;
-//!   `forward.rs` says why that is enough.
+//! - **A request is checked once, by the node that receives it.** Nodes trust each other (ADR 27),
+//!   so a leader proposes a forwarded command as it is. The command names the registration or the
+//!   key against which it was checked, and the state machine refuses it if that has changed.
 //! - **Checks run before the handlers, not in them.** The table of operations says who may call each one, and
 //!   admission enforces it, so a new handler cannot forget authentication or rate limits.
 //! - **Whoever causes work pays for it.** Unauthenticated requests have small budgets of their
@@ -71,7 +68,6 @@
 //! | `app` | the state that all handlers share |
 //! | `alarms` | the one list of what is wrong with the cluster, and what it survives |
 //! | `background` | tasks without a request: publishing the transparency log, and logging failures |
-//! | `forward` | commits a write, here or through the leader |
 //! | `handlers` | one function for each operation |
 //! | `routes` | the table of operations, and the checks on the way to a handler |
 //! | `server` | starts and stops all of that |
@@ -89,7 +85,6 @@ pub mod auth;
 mod background;
 pub mod config;
 mod dry_run;
-mod forward;
 #[cfg(feature = "test-util")]
 pub mod fuzzing;
 mod handlers;

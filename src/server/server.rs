@@ -29,7 +29,7 @@ use crate::{
         timeouts::Timeouts,
     },
     limits::addresses::Addresses,
-    routes::{forwarded::ForwardedRequests, operations::OPERATIONS, router},
+    routes::{operations::OPERATIONS, router},
     telemetry::{
         counters::{Metrics, SpanCounts},
         trace::Tracing,
@@ -111,8 +111,6 @@ impl Server {
         if let Some(peer_security) = certificates.peer_security() {
             config.node.environment.peer_security = peer_security;
         }
-        let forwarded = Arc::new(ForwardedRequests::new());
-        config.node.environment.requests = Arc::<ForwardedRequests>::clone(&forwarded);
         // All nodes must agree on whether there is a transparency log. Otherwise it would stall without an alarm
         // whenever a node that is not configured for it leads the first shard.
         let has_log = config.tlog.is_some();
@@ -150,7 +148,6 @@ impl Server {
             }
             None => {}
         }
-        forwarded.serve(&app);
         let for_clients = HttpListener {
             tls: certificates.public,
             addresses: Some(Arc::clone(&addresses)),

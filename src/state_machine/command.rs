@@ -82,7 +82,6 @@ pub struct BucketPolicy {
 /// - a new [`ClusterVersion`], before which no node proposes it;
 /// - its effect in `apply/`, with something by which a retry is recognized;
 /// - its place in the model (`apply/tests/model/`) and among the largest inputs (`apply/tests/largest.rs`);
-/// - a decision whether another node may submit it as it is (`needs_no_request` in `oncekey-raft`);
 /// - an operation of the HTTP interface (`handlers/mod.rs` in `oncekey-server`).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Command {
@@ -97,7 +96,7 @@ pub enum Command {
     Fetch(Fetch),
     /// One step of restoring a new shard from a backup.
     Restore(Restore),
-    /// One step of the transparency log. Only the leader of the first shard proposes these steps.
+    /// One step of the transparency log. Only the leader of the first shard sends these steps.
     Tlog(TlogStep),
     /// Give up users in a split. Only the shard's leader proposes it.
     Release(Release),

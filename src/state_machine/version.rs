@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 /// to it. Then:
 ///
 /// - A rule compares the constant with the version in the shard's meta record, as those of the test builds do.
-/// - A handler derives a new command only if the node's status has that version as the active one. Leaders derive each
-///   write themselves, so the entry has at least this version.
+/// - A handler makes a new command only if the node's status has that version as the active one. A
+///   forwarded write carries the active version to the leader, so its entry has at least that one.
 /// - No record, entry or snapshot gets a new encoding before that version, because a node may still be downgraded.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(transparent)]

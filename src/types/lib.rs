@@ -29,7 +29,7 @@ pub use ids::{
     SignalRegistrationId, SignedPreKeyId,
 };
 pub use kind::{PreKeyKind, UnknownPreKeyKind};
-pub use placement::{HashRange, InvalidShardCount, ShardMap, Slot, Split, UserHash};
+pub use placement::{HashRange, InvalidShardCount, ShardMap, Split, UserHash};
 pub use plural::plural;
 pub use text::{CallerId, IdempotencyKey, TextError, UserId};
 pub use time::{TimestampMs, UnixSeconds};

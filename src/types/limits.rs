@@ -3,8 +3,6 @@
 //! All replicas must agree on the limits that the state machine enforces, so changing one of those
 //! is a change of the format.
 
-/// Groups of users that a client spreads over the nodes; a power of two.
-pub const SLOTS: u16 = 1024;
 /// Shards of a cluster.
 pub const SHARDS_MAX: u16 = 256;
 
@@ -156,8 +154,6 @@ pub const REPLY_MAX_BYTES: usize = 8 * 1024 * 1024;
 pub const ENDPOINTS_MAX: usize = 64;
 /// Idle connections that a client keeps to one endpoint.
 pub const IDLE_CONNECTIONS_MAX: usize = 256;
-/// Access keys for which a client keeps idle connections, one to each endpoint.
-pub const IDLE_ACCESS_KEYS_MAX: usize = 32;
 /// Attempts of a client per call.
 pub const ATTEMPTS_MAX: usize = 64;
 /// How often a device resynchronizes with the server's state and resends a refused write.

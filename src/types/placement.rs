@@ -19,23 +19,6 @@ impl UserHash {
     }
 }
 
-/// The top bits of a [`UserHash`]. Clients spread users over nodes by it, and unlike the hash it says too little about
-/// a user to be a secret.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct Slot(u16);
-
-impl Slot {
-    pub fn of(user: &UserId) -> Self {
-        let slot = UserHash::of(user).0 >> (u32::BITS - limits::SLOTS.ilog2());
-        Self(u16::try_from(slot).unwrap_or_default())
-    }
-
-    /// The slot as a number below [`SLOTS`](limits::SLOTS).
-    pub fn number(self) -> u16 {
-        self.0
-    }
-}
-
 /// The hashes in `start..end`. The bounds are wider than a hash, because `end` can be 2^32. The default is empty.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
@@ -161,19 +144,18 @@ mod tests {
     #[test]
     fn the_hash_of_a_user_never_changes() {
         let bob = UserId::new("bob").unwrap();
-        assert_eq!((UserHash::of(&bob).0, Slot::of(&bob).number()), (0x81b6_37d8, 0x206));
+        assert_eq!(UserHash::of(&bob).0, 0x81b6_37d8);
         assert!(!format!("{:?}", UserHash::of(&bob)).contains(char::is_numeric));
     }
 
     #[test]
-    fn the_shards_of_every_map_own_each_hash_once_and_only_whole_slots() {
-        let slot = HashRange::ALL.end / u64::from(limits::SLOTS);
+    fn the_shards_of_every_map_own_each_hash_once() {
         for map in maps() {
             let mut ranges: Vec<_> = map.shards().map(|shard| (map.range(shard), shard)).collect();
             ranges.sort_by_key(|(range, _)| range.start);
             let mut next = 0;
             for (range, shard) in ranges {
-                assert_eq!((range.start, range.end % slot), (next, 0), "{map:?}");
+                assert_eq!(range.start, next, "{map:?}");
                 for hash in [range.start, range.end - 1] {
                     assert_eq!(map.owner(UserHash(hash.try_into().unwrap())), shard, "{map:?}");
                 }

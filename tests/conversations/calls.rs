@@ -184,7 +184,7 @@ impl World {
         let loss = self.chance(self.faults.network_losses).then_some(loss);
         let install = &self.installs[id];
         match install.owner {
-            Owner::Impostor => Conditions::all_lie(install.user, LieKind::FalseOwnAccount),
+            Owner::Impostor => Conditions::lying(install.user, LieKind::FalseOwnAccount),
             Owner::UnknownSender => Conditions::default(),
             // The thief keeps the device from learning of its removal, so that it goes on reading and writing.
             Owner::Thief if install.removed.is_some() => {

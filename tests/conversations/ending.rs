@@ -101,8 +101,8 @@ impl World {
     async fn check_that_scans_reach_own_devices(&mut self) {
         for id in self.honest() {
             self.show_contacts(id).await;
-            for (peer, level) in &self.installs[id].screen.levels {
-                if *level != Some(Verification::Verified) {
+            for (peer, shown) in &self.installs[id].screen.trust {
+                if shown.map(|shown| shown.level) != Some(Verification::Verified) {
                     self.violation(id, &format!("has not learned of a scan: {peer}"));
                 }
             }

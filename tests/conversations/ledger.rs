@@ -55,11 +55,18 @@ impl Ledger {
     }
 }
 
+/// How far the application is told to trust a user's keys.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ShownTrust {
+    pub(crate) level: Verification,
+    pub(crate) is_unconfirmed: bool,
+}
+
 /// What any device of a user has done or was told about a peer. It may have reached the user's other devices.
 #[derive(Clone, Default)]
 pub(crate) struct Relation {
-    /// The highest level that the threat model lets the lies so far give to false keys.
-    pub(crate) deceived_up_to: Option<Verification>,
+    /// The servers have shown false keys that a device may trust on first use.
+    pub(crate) may_be_deceived: bool,
     pub(crate) has_accepted_false_keys: bool,
     pub(crate) has_accepted_account: bool,
     pub(crate) has_verified: bool,
@@ -103,7 +110,7 @@ pub(crate) struct Screen {
     pub(crate) silent_devices: Vec<Address>,
     pub(crate) undelivered: Vec<Undelivered>,
     pub(crate) events: Vec<TrustEvent>,
-    pub(crate) levels: BTreeMap<User, Option<Verification>>,
+    pub(crate) trust: BTreeMap<User, Option<ShownTrust>>,
     /// How many messages and reports have come from the unknown sender.
     pub(crate) from_unknown_sender: usize,
 }

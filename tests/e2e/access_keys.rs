@@ -164,20 +164,14 @@ async fn put(through: &HttpTransport, owner: &Client, key: &AccessKey, version: 
     let put = PutAccessKey { version, hash: key.hash_for(user), registration: None };
     let (path, body) = (path::access_key(user, DeviceId(1)), serde_json::to_vec(&put)?);
     let credentials = Credentials::Signature(owner.export()?.device.signer(now));
-    let call = Call::new(Method::Put, path, body.into(), user, credentials);
+    let call = Call::new(Method::Put, path, body.into(), credentials);
     through.call::<()>(&call).await?;
     Ok(())
 }
 
 fn read(user: &str, key: AccessKey) -> Result<Call> {
     let user = UserId::new(user)?;
-    Ok(Call::new(
-        Method::Get,
-        path::user(&user),
-        Vec::new().into(),
-        &user,
-        Credentials::AccessKey(key),
-    ))
+    Ok(Call::new(Method::Get, path::user(&user), Vec::new().into(), Credentials::AccessKey(key)))
 }
 
 /// An anonymous fetch with `key`, or an identified one.

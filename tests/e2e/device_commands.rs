@@ -169,7 +169,7 @@ async fn two_people_write_to_each_other_and_compare_their_number() -> Result<()>
     alice.run(&["safety-number", "bob", "--qr"]).await?.ending(0)?.saying("████ ▄▄▄▄▄ █")?;
 
     alice.run(&["verify", "bob", &"0".repeat(60)]).await?.ending(1)?.saying("safety number")?;
-    alice.run(&["contact", "bob"]).await?.ending(0)?.saying("bob is confirmed")?;
+    alice.run(&["contact", "bob"]).await?.ending(0)?.saying("bob is trusted on first use")?;
     let digits = theirs["digits"].as_str().context("digits")?;
     alice.good(&["verify", "bob", &digits[..5], &digits[5..]]).await?;
     bob.good(&["send", "alice", "it matches"]).await?;
@@ -415,7 +415,7 @@ async fn a_user_logs_out_is_forgotten_and_resets_the_account_key_at_an_open_clus
     bob.shows("alice: wait").await?;
     bob.good(&["log-out"]).await?;
     alice.shows("bob: bye").await?;
-    alice.run(&["contacts"]).await?.ending(0)?.saying("bob is confirmed")?;
+    alice.run(&["contacts"]).await?.ending(0)?.saying("bob is trusted on first use")?;
     alice.good(&["forget", "bob"]).await?;
     alice.run(&["contacts"]).await?.ending(0)?.saying("no contacts")?;
 

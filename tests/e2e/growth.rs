@@ -144,7 +144,6 @@ async fn open_stream(cluster: &Cluster, node: NodeId, user: &UserId) -> Result<E
         oncekey_client::internal::Method::Get,
         path,
         Vec::new().into(),
-        user,
         oncekey_client::internal::Credentials::Token,
     );
     let mut stream =

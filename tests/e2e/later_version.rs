@@ -146,7 +146,6 @@ async fn the_client_library_ignores_what_it_does_not_know() -> Result<()> {
         Method::Get,
         path::EVENTS.into(),
         Vec::new().into(),
-        carl.user(),
         oncekey_client::internal::Credentials::Token,
     );
     let event = nodes.subscribe(&call).await?.next().await;

@@ -6,7 +6,6 @@ mod backups_and_splits;
 mod book;
 mod commands;
 mod compose;
-mod compromised_node;
 mod connection_flood;
 mod demo;
 mod device_commands;

@@ -16,6 +16,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use oncekey_admin::issuer::Claims;
+use oncekey_api::header;
 use oncekey_client::{
     Address, Config, Item, Messenger, StoreKey, StoreSecret,
     http::{self, Dial, Dialing, HttpTransport, NodeConnection, Token},
@@ -188,12 +189,18 @@ impl Week {
         Ok(())
     }
 
-    /// The users whose names or tokens are on one connection.
+    /// The users whose names or tokens are on one connection that identifies its sender. An
+    /// anonymous connection may name several recipients.
     fn pairs_on_the_wire(&self) -> Pairs {
         let mut pairs = Pairs::new();
         for tape in self.wiretap.0.lock().iter() {
             let tape = tape.lock();
             let tape = String::from_utf8_lossy(&tape);
+            let identifying = ["authorization", header::CALLER, header::SIGNATURE_INPUT];
+            if !identifying.iter().any(|name| tape.contains(&format!("\r\n{name}: "))) {
+                continue;
+            }
+
             let named = USERS
                 .iter()
                 .zip(&self.tokens)

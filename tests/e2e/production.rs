@@ -212,7 +212,7 @@ impl Site {
     /// Runs a command of `oncekey device` for `user`, with what the page gives to an application.
     async fn device(&self, user: &str, command: &str) -> Result<String> {
         let token = self.token(Claims::new(user));
-        let endpoints = NODES.map(|node| format!("https://{node}:8080")).join(",");
+        let endpoints = "https://keys.example.org:8080";
         self.run(&format!(
             "export ONCEKEY_ENDPOINTS={endpoints} ONCEKEY_CA=ca.pem ONCEKEY_TLOG_POLICY=policy
              export ONCEKEY_OPERATOR_KEY=\"$(cat operator.pub)\"

@@ -35,8 +35,7 @@ async fn a_removed_node_ends_although_only_one_member_is_left_to_refuse_it() -> 
     let node = NodeId(2);
     cluster.drain(node, NodeId(1)).await?;
     let status = cluster.wait_exit(node, LIMIT).await?;
-    // One member could lie, so a restart may help.
-    ensure!(status.code() == Some(1), "it ended with {status}");
+    ensure!(status.code() == Some(3), "it ended with {status}");
     expect_log_line(&cluster, node, ADVICE)?;
     cluster.retire(node)?;
     cluster.finish().await

@@ -192,13 +192,3 @@ pub(crate) fn proxy_headers() -> Vec<Vec<u8>> {
         b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c\xc0\0\x02\x07\x0a\0\0\x01\0\x09\x01\xbbGET".to_vec(),
     ]
 }
-
-pub(crate) fn forwarded_request(data: &[u8]) {
-    if fuzzing::forwarded_request(data) {
-        take();
-    }
-}
-
-pub(crate) fn forwarded_requests() -> Vec<Vec<u8>> {
-    vec![b"\0\0\0\x03PUT\0\0\0\x01/\0\0\0\x04host\0\0\0\x01a\0\0\0\x02{}".to_vec()]
-}

@@ -70,7 +70,6 @@ pub const TARGETS: &[Target] = &[
     target("certificate", certs::certificate, certs::files),
     target("checkpoint", tlog::checkpoint, tlog::checkpoints),
     // Between nodes, and on their disks.
-    target("forwarded_request", edge::forwarded_request, edge::forwarded_requests),
     claims(
         decode_limit(limits::FRAME_MAX_BYTES),
         target(

@@ -133,7 +133,7 @@ impl Name<'_> {
     }
 
     fn call(&self, method: Method) -> Call {
-        Call::new(method, path::user(&self.user), Vec::new().into(), &self.user, Credentials::Token)
+        Call::new(method, path::user(&self.user), Vec::new().into(), Credentials::Token)
     }
 
     async fn accepted<R: DeserializeOwned + Send>(

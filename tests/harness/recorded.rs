@@ -77,7 +77,7 @@ impl Transport for Recorded {
     }
 
     fn backend(&self) -> Backend<'_> {
-        // A second opinion would be missing from the history.
+        // A call that is dropped in an outage would have no outcome in the history.
         Backend::EpochsOnly(&self.inner)
     }
 }

@@ -23,7 +23,7 @@ use oncekey_client::{
     internal::{Call, Credentials, Method},
 };
 use oncekey_local::wait::{self, Seen};
-use oncekey_types::{CallerId, IdempotencyKey, Slot, UserId};
+use oncekey_types::{CallerId, IdempotencyKey, UserId};
 use tokio::task::JoinSet;
 
 use crate::{Recorded, history::Recorder};
@@ -129,7 +129,6 @@ pub fn fetch_call(user: &UserId, request: &IdempotencyKey, fetch: &Fetch) -> Res
         path: path::user_bundles(user),
         body: serde_json::to_vec(fetch)?.into(),
         idempotency_key: Some(request.clone()),
-        slot: Slot::of(user),
         credentials: Credentials::Token,
     })
 }
@@ -139,7 +138,8 @@ fn config(endpoints: &[String], caller: CallerId) -> Result<HttpConfig> {
     let mut config = HttpConfig::new(endpoints, caller)?;
     config.attempt_timeout = ATTEMPT_LIMIT;
     // To check the answers of every node, not those of the leader only.
-    (config.nearest_first, config.ask_others) = (false, false);
+    config.nearest_first = false;
+    config.prefer_quorum = false;
     Ok(config)
 }
 

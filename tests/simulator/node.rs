@@ -12,7 +12,7 @@ use std::{
 
 use oncekey_raft::{
     Environment, Node,
-    environment::{Blocking, Clock, Disks, Plaintext, RefuseAll, Resource},
+    environment::{Blocking, Clock, Disks, Plaintext, Resource},
 };
 use oncekey_server::{Config, Overrides, Server};
 use oncekey_storage::SimDisks;
@@ -189,7 +189,6 @@ impl Machine {
             spans: None,
             network: Arc::new(self.network.of(self.host())),
             peer_security: Arc::new(Plaintext),
-            requests: Arc::new(RefuseAll),
             disks: Disks::Simulated(self.disks.clone()),
             blocking: Blocking::Inline(Arc::new(move |resource| {
                 Box::pin(Arc::clone(&disk).wait_for(resource))

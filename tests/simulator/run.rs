@@ -33,7 +33,7 @@ const CATCH_UP_MAX: Duration = Duration::from_secs(60);
 /// Time for the last split to release users. The lasting faults begin even if it does not.
 const RELEASE_MAX: Duration = Duration::from_secs(10);
 /// Time for every call to get an outcome when the faults are over, and for the pools to be drained.
-/// The workloads turn `ask_others` off, and with it the probes that tell a dead node from a slow link. So a large upload
+/// If no other node answers, a client cannot tell a dead node from a slow link. Then a large upload
 /// waits for up to five minutes at a node that has lost its power, and as long again at each of the next ones.
 const SETTLE_MAX: Duration = Duration::from_secs(3 * 5 * 60 + 90);
 /// Time for all replicas to apply the same entries then.

@@ -16,8 +16,8 @@ use crate::{
 
 const TESTS: &str = "cargo test --locked --workspace --test e2e -- --ignored --test-threads=4";
 
-/// The nodes of `oncekey dev`, as the READMEs list them.
-const DEV_NODES: &str = r#""127.0.0.1:8701", "127.0.0.1:8702", "127.0.0.1:8703""#;
+/// The node of `oncekey dev` that the READMEs name.
+const DEV_NODE: &str = r#""127.0.0.1:8701""#;
 
 pub(crate) fn run() -> Result<NotRun> {
     lint()?;
@@ -111,8 +111,8 @@ fn project(language: &str) -> Result<PathBuf> {
 /// The program in a README, with the expression `node` in place of the nodes of `oncekey dev`.
 pub(crate) fn readme(language: &str, node: &str) -> Result<String> {
     let text = fs::read_to_string(root().join("src/bindings").join(language).join("README.md"))?;
-    let block = text.split("```").find(|block| block.contains(DEV_NODES));
+    let block = text.split("```").find(|block| block.contains(DEV_NODE));
     let program = block.and_then(|block| block.strip_prefix(language));
     let program = program.with_context(|| format!("the README for {language} has no program"))?;
-    Ok(program.replace(DEV_NODES, node))
+    Ok(program.replace(DEV_NODE, node))
 }

@@ -58,13 +58,7 @@ impl Servers {
             }
         };
         let endpoints = endpoints.iter().map(|endpoint| endpoint.parse());
-        let mut config = HttpConfig::new(endpoints.collect::<Result<_, _>>()?, caller.parse()?)?;
-        // Oncekey's clients keep the default, and ask a second node whether the first one lies. That would make the
-        // eventual store wait for another continent, and so take away its advantage.
-        if let Self::Eventual(..) = self {
-            config.ask_others = false;
-        }
-        Ok(config)
+        Ok(HttpConfig::new(endpoints.collect::<Result<_, _>>()?, caller.parse()?)?)
     }
 
     /// Waits until all servers are up to date.

@@ -124,7 +124,7 @@ tlog:
   policy: ""
 
 witness:
-  # The regions that run a witness of the log. These witnesses expose a compromised node, but not you: clients also need
+  # The regions that run a witness of the log. These witnesses expose a compromised cluster, but not you: clients also need
   # witnesses that you do not control.
   regions: []
   # The operator's public key, as `oncekey backup key` prints it. With it, witnesses follow a restored cluster to its

@@ -1,7 +1,8 @@
 //! Sends each line to the node that leads the shard of its user.
 //!
-//! Any node accepts any line, so this is an optimization. A leader trusts no other node, and would have to parse and
-//! check a forwarded line again. Also, each node throttles only the imports that it has received directly.
+//! Any node accepts any line, so this is an optimization. A line takes several reads and writes,
+//! and each would cost another node a round trip to the leader. Also, each node throttles only the
+//! imports that it has received directly.
 
 use std::{collections::BTreeMap, convert::Infallible, time::Duration};
 

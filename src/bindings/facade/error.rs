@@ -41,7 +41,8 @@ pub enum OncekeyError {
     NoAccountKey { detail: String },
     /// The user has no device with that id or identity key.
     NoSuchDevice { detail: String },
-    /// The application provided no token, or the servers refused it. Log the user in again.
+    /// The token is missing or malformed, or the servers refused it. Log the user in again. If the
+    /// function for tokens throws, the error is `Unavailable` instead.
     Token { detail: String },
     /// The user has reset the account key since the contact code was made, or the servers show a false key.
     AccountMismatch { detail: String },

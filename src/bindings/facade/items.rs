@@ -119,9 +119,11 @@ pub struct Message {
     pub sent_at: SystemTime,
     /// The bytes that the sender passed to `send`. They need not be UTF-8.
     pub body: Vec<u8>,
-    /// Why the sender's account key is trusted. Show a warning for `Unverified`, because a single node could have
-    /// forged the message.
+    /// Why the sender's account key is trusted.
     pub verification: Verification,
+    /// Whether the transparency log disputes the sender's key, or the servers have withheld its
+    /// proof. Show a warning, because the servers could have forged the message.
+    pub is_unconfirmed: bool,
 }
 
 /// A user, or one of the user's devices, for whom the outbox has no envelope of a message.
@@ -168,7 +170,7 @@ pub struct DeviceInfo {
     /// When the device was added, by the clock of the device that added it.
     pub added_at: SystemTime,
     /// For this user's own devices: when the device last uploaded keys, which it does every week. The time comes from
-    /// one node, and is not verified.
+    /// the servers, and is not verified.
     pub last_active: Option<SystemTime>,
     /// If the device gets no messages at the moment, the reason.
     pub unusable: Option<Reason>,
@@ -250,6 +252,7 @@ impl From<client::Message> for Message {
             sent_at: time(message.sent_at),
             body: message.body,
             verification: message.verification.into(),
+            is_unconfirmed: message.is_unconfirmed,
         }
     }
 }

@@ -37,7 +37,8 @@ pub enum Preset {
 /// `preset`.
 #[cfg_attr(feature = "uniffi", derive(uniffi::Record))]
 pub struct Options {
-    /// All nodes of the cluster, 1 to 64, as `https://host:port` or, without TLS, `host:port`.
+    /// The URL of the load balancer, or those of up to 64 nodes, as `https://host:port` or,
+    /// without TLS, `host:port`.
     pub nodes: Vec<String>,
     /// Returns the user's token. It is called for every request, so cache the token. If it keeps throwing until the
     /// `deadline`, a call that needs a token fails with the error `Token`. Leave it out only if the nodes require no
@@ -82,10 +83,10 @@ pub struct Options {
     /// Whether to refuse a bundle without a KEM prekey. Both presets do.
     #[cfg_attr(feature = "uniffi", uniffi(default = None))]
     pub require_post_quantum: Option<bool>,
-    /// Whether messages wait until two nodes, and the transparency log if there is a policy, have confirmed a user's
-    /// keys.
+    /// Whether messages wait until the transparency log has a user's account key. Without the
+    /// log's policy, they only wait until a node with a quorum has shown the user.
     #[cfg_attr(feature = "uniffi", uniffi(default = None))]
-    pub require_confirmation: Option<bool>,
+    pub require_log_proof: Option<bool>,
     /// How long a user's device list stays trusted while it cannot be refreshed. After that, messages wait.
     #[cfg_attr(feature = "uniffi", uniffi(default = None))]
     pub max_list_age: Option<Duration>,
@@ -99,13 +100,13 @@ pub struct Options {
     /// The pauses between the attempts of a request.
     #[cfg_attr(feature = "uniffi", uniffi(default = None))]
     pub backoff: Option<Backoff>,
-    /// Whether to ask the nearest nodes first. On by default. It needs `ask_others`; otherwise the nodes are asked in
-    /// the order of `nodes`.
+    /// Whether to prefer the nearest node that answers. On by default; otherwise each request begins
+    /// with the first of `nodes`.
     #[cfg_attr(feature = "uniffi", uniffi(default = None))]
     pub nearest_first: Option<bool>,
-    /// Whether to ask other nodes before accepting a refusal, or a response that has no quorum. On by default.
+    /// Whether to look briefly for a better response than one without a quorum. On by default.
     #[cfg_attr(feature = "uniffi", uniffi(default = None))]
-    pub ask_others: Option<bool>,
+    pub prefer_quorum: Option<bool>,
 }
 
 impl StoreSecret {
@@ -138,7 +139,7 @@ impl Options {
             one_time_kem_prekeys: self.one_time_kem_prekeys.unwrap_or(preset.one_time_kem_prekeys),
             require_opk: self.require_opk.unwrap_or(preset.require_opk),
             require_post_quantum: self.require_post_quantum.unwrap_or(preset.require_post_quantum),
-            require_confirmation: self.require_confirmation.unwrap_or(preset.require_confirmation),
+            require_log_proof: self.require_log_proof.unwrap_or(preset.require_log_proof),
             max_list_age: self.max_list_age.unwrap_or(preset.max_list_age),
             tlog_policy: policy.transpose()?,
             reports,
@@ -158,7 +159,7 @@ impl Options {
             config.backoff = backoff.parse()?;
         }
         config.nearest_first = self.nearest_first.unwrap_or(config.nearest_first);
-        config.ask_others = self.ask_others.unwrap_or(config.ask_others);
+        config.prefer_quorum = self.prefer_quorum.unwrap_or(config.prefer_quorum);
         Ok(())
     }
 

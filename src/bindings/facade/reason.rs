@@ -36,7 +36,7 @@ with_conversions! {
     pub enum Reason {
         /// The key servers cannot be reached, or refuse requests for now.
         Unavailable,
-        /// The servers contradict each other, the pinned keys or the transparency log.
+        /// The servers contradict the pinned keys or the transparency log.
         Unconfirmed,
         /// A `TrustEvent` about the user is waiting for a decision.
         Undecided,

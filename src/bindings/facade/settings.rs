@@ -59,9 +59,9 @@ pub enum NewDevices {
 #[derive(Clone, Copy, Debug)]
 #[cfg_attr(feature = "uniffi", derive(uniffi::Record))]
 pub struct Backoff {
-    /// The bound of the first pause; 10 ms by default.
+    /// The bound of the first pause; 100 ms by default.
     pub first: Duration,
-    /// The highest bound; 400 ms by default, and at most a day.
+    /// The highest bound; 5 seconds by default, and at most a day.
     pub cap: Duration,
 }
 

@@ -34,11 +34,11 @@ impl From<uniffi::UnexpectedUniFFICallbackError> for OncekeyError {
     }
 }
 
-type Request = oneshot::Sender<Result<String, OncekeyError>>;
+type Request = oneshot::Sender<Result<Arc<Token>, TokenError>>;
 
 tokio::task_local! {
     /// Reaches the caller of the job that the worker is polling.
-    pub(crate) static CALLER: mpsc::Sender<Request>;
+    pub(crate) static CALLER: mpsc::UnboundedSender<Request>;
 }
 
 /// The worker's source of tokens.
@@ -46,24 +46,31 @@ pub(crate) async fn ask_caller() -> Result<Arc<Token>, TokenError> {
     let ended = || TokenError::Source("the call has ended".to_owned());
     let (request, reply) = oneshot::channel();
     let caller = CALLER.try_with(Clone::clone).map_err(|_| ended())?;
-    caller.send(request).await.map_err(|_| ended())?;
-    match reply.await.map_err(|_| ended())? {
-        Ok(token) => Zeroizing::new(token).parse().map(Arc::new),
-        Err(error) => Err(TokenError::Source(error.to_string())),
-    }
+    caller.send(request).map_err(|_| ended())?;
+    reply.await.map_err(|_| ended())?
 }
 
 /// Serves the token requests of one job, until it is dropped.
 pub(crate) async fn serve_requests(
     tokens: Option<&Tokens>,
-    mut requests: mpsc::Receiver<Request>,
+    mut requests: mpsc::UnboundedReceiver<Request>,
 ) -> Infallible {
     while let Some(mut request) = requests.recv().await {
         let Some(Tokens(source)) = tokens else { break };
-        tokio::select! {
-            token = source.token() => drop(request.send(token)),
-            () = request.closed() => {}
+        let answer = tokio::select! {
+            answer = source.token() => answer,
+            () = request.closed() => continue,
+        };
+        let token = match answer {
+            Ok(token) => Zeroizing::new(token).parse().map(Arc::new),
+            Err(error) => Err(TokenError::Source(error.to_string())),
+        };
+
+        // A message to a group makes many requests at once, which must not wait for one token each.
+        while let Ok(waiting) = requests.try_recv() {
+            drop(waiting.send(token.clone()));
         }
+        drop(request.send(token));
     }
     future::pending().await
 }

@@ -10,10 +10,8 @@ use crate::{OncekeyError, redacted::redacted, tickets::Tickets, time::time};
 #[derive(Clone, Copy, Debug)]
 #[cfg_attr(feature = "uniffi", derive(uniffi::Enum))]
 pub enum Verification {
-    /// Trust on first use: only one of several nodes responded, or the transparency log gave no proof.
-    Unverified,
-    /// Two nodes returned the key, each from its own replica, or the only configured node did.
-    Confirmed,
+    /// The key comes from the servers, and is pinned: only a later change of it is detected.
+    TrustedOnFirstUse,
     /// A cosigned proof shows that the key is in the transparency log.
     Logged,
     /// The key was verified independently of the servers, by a contact code, a safety number or a pairing.
@@ -27,6 +25,9 @@ pub struct ContactInfo {
     pub user: String,
     /// Absent if no account key of the user is known.
     pub verification: Option<Verification>,
+    /// Whether the transparency log disputes the account key, or the servers have withheld its
+    /// proof. It is also set until the first lookup of a key, and never for a verified one.
+    pub is_unconfirmed: bool,
     /// Whether messages to and from the user are blocked, until `unblock`.
     pub is_blocked: bool,
 }
@@ -89,9 +90,6 @@ pub enum TrustEventKind {
         /// The id of that device.
         device: u32,
     },
-    /// The servers refuse the access key of an unverified contact, whose messages may be forged. Compare safety
-    /// numbers.
-    AccessKeyRefused,
     /// The user's account key was replaced by a contact code, a pairing, or a decision on another of your devices.
     AccountReplaced,
     /// The user's account was erased, all the user's devices have logged out, or the user's access key has been refused
@@ -156,7 +154,6 @@ impl TrustEvent {
             }
             Kind::Unreachable => TrustEventKind::Unreachable,
             Kind::AccountReplaced => TrustEventKind::AccountReplaced,
-            Kind::AccessKeyRefused => TrustEventKind::AccessKeyRefused,
             &Kind::DecisionsRevoked { was_verified, was_blocked } => {
                 TrustEventKind::DecisionsRevoked { was_verified, was_blocked }
             }
@@ -190,8 +187,7 @@ impl From<Decision> for client::TrustDecision {
 impl From<client::Verification> for Verification {
     fn from(level: client::Verification) -> Self {
         match level {
-            client::Verification::Unverified => Self::Unverified,
-            client::Verification::Confirmed => Self::Confirmed,
+            client::Verification::TrustedOnFirstUse => Self::TrustedOnFirstUse,
             client::Verification::Logged => Self::Logged,
             client::Verification::Verified => Self::Verified,
         }
@@ -203,6 +199,7 @@ impl From<client::ContactInfo> for ContactInfo {
         Self {
             user: contact.user.as_str().to_owned(),
             verification: contact.verification.map(Into::into),
+            is_unconfirmed: contact.is_unconfirmed,
             is_blocked: contact.is_blocked,
         }
     }

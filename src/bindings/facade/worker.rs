@@ -68,7 +68,7 @@ impl Worker {
     ) -> Result<R, OncekeyError> {
         refuse_after_fork()?;
         let (mut reply, result) = oneshot::channel();
-        let (caller, requests) = mpsc::channel(1);
+        let (caller, requests) = mpsc::unbounded_channel();
         let job: Job = Box::new(move |state| {
             Box::pin(tokens::CALLER.scope(caller, async move {
                 tokio::select! {

@@ -113,10 +113,9 @@ pub(super) enum Action {
     /// Show how well a user's account key is verified, and whether the user is blocked.
     #[command(after_help = "\
 Verification levels, from weakest to strongest:
-  unverified  only one of several nodes has returned the key, or the transparency log has not confirmed it
-  confirmed   two nodes have returned the same key, or the only node that this device knows has
-  logged      the key is in the transparency log
-  verified    you have added a contact code, or compared the safety number")]
+  trusted on first use  the key comes from the servers, and a later change of it is detected
+  logged                the key is in the transparency log
+  verified              you have added a contact code, or compared the safety number")]
     Contact {
         /// The user to show.
         user: String,

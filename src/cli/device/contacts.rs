@@ -24,8 +24,17 @@ fn describe(contact: &ContactInfo) -> (String, Value) {
     let user = contact.user.as_str();
     let level = contact.verification.map(level);
     let blocked = if contact.is_blocked { " and blocked" } else { "" };
-    let line = format!("{} is {}{blocked}", user.escape_debug(), level.unwrap_or("unknown"));
-    (line, json!({ "user": user, "verification": level, "blocked": contact.is_blocked }))
+    let unconfirmed = if contact.is_unconfirmed { " (unconfirmed)" } else { "" };
+    let name = user.escape_debug();
+    let line = format!("{name} is {}{unconfirmed}{blocked}", level.unwrap_or("unknown"));
+
+    let fields = json!({
+        "user": user,
+        "verification": level,
+        "unconfirmed": contact.is_unconfirmed,
+        "blocked": contact.is_blocked,
+    });
+    (line, fields)
 }
 
 pub(super) async fn code(messenger: &Messenger, format: CodeFormat, output: Output) -> Result<()> {

@@ -2,14 +2,13 @@
 //!
 //! ```text
 //! device.json        user, device, endpoints, preset
-//! nodes.json         how far away the nodes are, and which have just failed; may be deleted
 //! keystore.sqlite3   everything else, encrypted
 //! ```
 
 use std::{
     fs, io,
     path::{Path, PathBuf},
-    sync::{Arc, OnceLock},
+    sync::Arc,
 };
 
 use anyhow::{Context, Result, bail, ensure};
@@ -18,7 +17,7 @@ use oncekey_client::{
     Address, Config, DeviceId, Messenger, Preset, UserId,
     config::TlogPolicy,
     handshake::{Client, SqliteKeyStore},
-    http::{self, HttpTransport, Measurements, OperatorPublic, Tls, Token, TokenFile},
+    http::{self, HttpTransport, OperatorPublic, Tls, Token, TokenFile},
 };
 use oncekey_types::ByteString;
 use serde::{Deserialize, Serialize};
@@ -29,7 +28,6 @@ use super::{
 };
 
 const DEVICE: &str = "device.json";
-const MEASUREMENTS: &str = "nodes.json";
 
 /// The options with which the device was created.
 #[derive(Serialize, Deserialize)]
@@ -58,8 +56,6 @@ pub(super) struct Home<'a> {
     passphrase: Source<'a>,
     token: Option<Arc<Token>>,
     token_file: Option<&'a Path>,
-    /// The transport of the device, once it is opened.
-    transport: OnceLock<HttpTransport>,
 }
 
 impl<'a> Home<'a> {
@@ -68,13 +64,7 @@ impl<'a> Home<'a> {
         let token =
             if token_file.is_some() { None } else { arguments.token.token()?.map(Arc::new) };
         let passphrase = Source::key_store(arguments.passphrase_file.as_deref());
-        Ok(Self {
-            folder: &arguments.home,
-            passphrase,
-            token,
-            token_file,
-            transport: OnceLock::new(),
-        })
+        Ok(Self { folder: &arguments.home, passphrase, token, token_file })
     }
 
     pub(super) async fn create(&self, new: &New) -> Result<Messenger> {
@@ -133,22 +123,6 @@ impl<'a> Home<'a> {
         Ok(client.with_context(|| self.name())?.with_config(config))
     }
 
-    /// Keeps what this command has measured for the next one, which is a new process.
-    pub(super) fn save_measurements(&self) {
-        let measured = self.transport.get().map(HttpTransport::measurements);
-        let Some(measured) = measured.filter(|measured| *measured != Measurements::default())
-        else {
-            return;
-        };
-        let file = self.folder.join(MEASUREMENTS);
-        if let Err(error) = fs::write(&file, serde_json::to_vec(&measured).unwrap_or_default()) {
-            output::warn(format_args!(
-                "cannot write {}: {error}; later commands may be slower",
-                file.display()
-            ));
-        }
-    }
-
     fn name(&self) -> String {
         format!("the device in {}", self.folder.display())
     }
@@ -172,11 +146,8 @@ impl<'a> Home<'a> {
         let Device { user, device, settings } =
             serde_json::from_slice(&text).with_context(|| file.display().to_string())?;
         let address = Address::new(&user, device);
-        // If this file is missing or damaged, the command is only slower.
-        let measured = fs::read(self.folder.join(MEASUREMENTS)).unwrap_or_default();
-        let measured = serde_json::from_slice(&measured).unwrap_or_default();
-        let nodes = self.nodes(&settings, &address.to_string())?.with_measurements(&measured);
-        Ok((address, self.transport.get_or_init(|| nodes).clone(), settings.config()?))
+        let nodes = self.nodes(&settings, &address.to_string())?;
+        Ok((address, nodes, settings.config()?))
     }
 
     fn nodes(&self, settings: &Settings, caller: &str) -> Result<HttpTransport> {

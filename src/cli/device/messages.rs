@@ -100,6 +100,7 @@ fn row(item: &Item) -> Option<(String, Value)> {
             "sent_ms": message.sent_at,
             "body": ByteString::from(message.body.clone()),
             "verification": level(message.verification),
+            "unconfirmed": message.is_unconfirmed,
         }),
         Item::Unreadable(report) => json!({
             "kind": "unreadable",

@@ -30,14 +30,12 @@ use self::{
 pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
     logging::start("error", LogFormat::Text)?;
     let home = Home::new(arguments)?;
-    let done = tokio::select! {
+    tokio::select! {
         done = perform(&home, arguments) => done.map_err(advise),
         _ = tokio::signal::ctrl_c() => {
             Err(anyhow!("interrupted; the next command completes what was in progress"))
         }
-    };
-    home.save_measurements();
-    done
+    }
 }
 
 async fn perform(home: &Home<'_>, arguments: &Arguments) -> Result<()> {

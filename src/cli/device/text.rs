@@ -51,8 +51,7 @@ pub(super) enum CodeFormat {
 
 pub(super) fn level(verification: Verification) -> &'static str {
     match verification {
-        Verification::Unverified => "unverified",
-        Verification::Confirmed => "confirmed",
+        Verification::TrustedOnFirstUse => "trusted on first use",
         Verification::Logged => "logged",
         Verification::Verified => "verified",
     }

@@ -3,7 +3,7 @@
 //! With `oncekey dev --open` in another terminal:
 //!
 //! ```text
-//! cargo run -p oncekey-client --example handshake -- 127.0.0.1:8701 127.0.0.1:8702 127.0.0.1:8703
+//! cargo run -p oncekey-client --example handshake -- 127.0.0.1:8701
 //! ```
 #![expect(clippy::print_stdout, reason = "an example talks to its reader")]
 

@@ -17,29 +17,11 @@ use oncekey_types::{AccessKey, IdempotencyKey};
 use serde_json::Value;
 use tokio::{net::TcpListener, task::JoinSet};
 
-use super::{FakeServer, Reply, json, user_id};
+use super::{FakeServer, Reply, json};
 use crate::{
     protocol::Method,
-    transport::{
-        Call, Credentials,
-        http::{Endpoint, NodeConnection},
-    },
+    transport::{Call, Credentials, http::NodeConnection},
 };
-
-/// A node of a fake server, until it is dropped.
-pub(crate) struct Node {
-    pub(crate) server: FakeServer,
-    pub(crate) endpoint: Endpoint,
-    _tasks: JoinSet<()>,
-}
-
-impl Node {
-    pub(crate) async fn start(server: FakeServer) -> Self {
-        let served = server.clone();
-        let (address, tasks) = serve(move |request| answer(request, served.clone())).await;
-        Self { server, endpoint: address.parse().unwrap(), _tasks: tasks }
-    }
-}
 
 /// Answers the requests of one connection.
 pub(crate) async fn serve_connection(
@@ -66,8 +48,7 @@ pub(super) async fn answer(
         _ => Method::Post,
     };
     let body = body.collect().await.unwrap().to_bytes();
-    let mut call =
-        Call::new(method, head.uri.to_string(), body, &user_id("anyone"), Credentials::Token);
+    let mut call = Call::new(method, head.uri.to_string(), body, Credentials::Token);
     call.idempotency_key = key.map(|key| IdempotencyKey::new(key).unwrap());
     if let Some(key) = head.headers.get(header::ACCESS_KEY) {
         let key = AccessKey::from_text(key.to_str().unwrap()).unwrap();

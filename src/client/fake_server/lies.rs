@@ -1,4 +1,4 @@
-//! Lies: the changes that a dishonest node makes to its replies.
+//! Lies: the changes that dishonest servers make to their replies.
 
 use oncekey_api::{
     Problem,

@@ -154,6 +154,9 @@ impl Dial for Link {
             tokio::spawn(serve_connection(served, self.server.clone()));
         }
         Box::pin(async move {
+            if shape.is_dead {
+                return std::future::pending().await;
+            }
             // These are the handshakes of TCP and TLS.
             sleep(2 * shape.round_trip).await;
             Ok(Box::new(device) as Box<dyn NodeConnection>)

@@ -5,6 +5,7 @@
 //! every signed call as having a token of the user.
 
 mod access_key;
+mod balancer;
 mod events;
 mod http;
 mod lies;
@@ -54,7 +55,8 @@ use serde::{Serialize, de::DeserializeOwned};
 use sha2::{Digest as _, Sha256};
 
 use access_key::anyone;
-pub(crate) use http::{Node, serve, serve_connection};
+pub(crate) use balancer::{Balancer, ConnectionFault};
+pub(crate) use http::{serve, serve_connection};
 pub(crate) use lies::{Lie, Reply, another_world, fetched, shown, status};
 pub(crate) use link::{Link, Queues, Shape};
 pub(crate) use regions::{Region, Regions};

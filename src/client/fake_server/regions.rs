@@ -16,7 +16,10 @@ use oncekey_api::path;
 use oncekey_types::{CallerId, TimestampMs};
 use parking_lot::Mutex;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
-use tokio::{io::duplex, time::sleep};
+use tokio::{
+    io::duplex,
+    time::{Instant, sleep},
+};
 
 use super::{FakeServer, http::answer};
 use crate::transport::http::{Dial, Dialing, HttpConfig, HttpTransport, NodeConnection};
@@ -25,6 +28,11 @@ use crate::transport::http::{Dial, Dialing, HttpConfig, HttpTransport, NodeConne
 const QUORUM: Duration = Duration::from_millis(80);
 /// How long a node without a leader waits for one.
 const OUTAGE: Duration = Duration::from_millis(250);
+/// How long a node waits for a leader that it has only just lost: `http.fetch_timeout_ms`, and six
+/// round trips.
+const FETCH_TIMEOUT: Duration = Duration::from_millis(2900);
+/// How long it takes a node to notice an outage.
+const OUTAGE_AFTER: Duration = Duration::from_secs(5);
 /// The longest random delay of a request.
 const JITTER: Duration = Duration::from_millis(600);
 
@@ -59,6 +67,7 @@ pub(crate) struct Regions {
     from: Region,
     nodes: [FakeServer; 3],
     is_cut_off: Arc<AtomicBool>,
+    outage_noticed_at: Arc<Mutex<Option<Instant>>>,
     /// The round trips that a new connection takes.
     handshakes: usize,
     jitter: Option<Arc<Mutex<StdRng>>>,
@@ -70,6 +79,7 @@ impl Regions {
             from,
             nodes: Region::ALL.map(|_| server.node()),
             is_cut_off: Arc::default(),
+            outage_noticed_at: Arc::default(),
             handshakes: 2,
             jitter: None,
         }
@@ -90,7 +100,7 @@ impl Regions {
     }
 
     /// A transport without connections, whose endpoints are in this `order`.
-    pub(crate) fn transport(&self, order: [Region; 3]) -> HttpTransport {
+    pub(crate) fn transport<const N: usize>(&self, order: [Region; N]) -> HttpTransport {
         let endpoints = order.map(|region| region.address().parse().unwrap());
         let config = HttpConfig::new(endpoints.into(), CallerId::new("anyone").unwrap()).unwrap();
         HttpTransport::with_dial(config, Arc::new(self.clone()))
@@ -108,10 +118,10 @@ impl Regions {
         self.nodes[0].cut_off(Some(TimestampMs(1)));
     }
 
-    /// Undoes [`cut_off`](Self::cut_off).
-    pub(crate) fn reconnect(&self) {
-        self.is_cut_off.store(false, Ordering::Relaxed);
-        self.nodes[0].cut_off(None);
+    /// Like [`cut_off`](Self::cut_off), but the region's node has yet to notice it.
+    pub(crate) fn begin_partition(&self) {
+        self.cut_off();
+        *self.outage_noticed_at.lock() = Some(Instant::now() + OUTAGE_AFTER);
     }
 
     /// Waits for one round trip to the node in `to`.
@@ -126,6 +136,8 @@ impl Regions {
     fn work(&self, region: Region, request: &Request<Incoming>) -> Duration {
         if request.uri().path() == path::HEALTHZ {
             Duration::ZERO
+        } else if self.outage_noticed_at.lock().is_some_and(|at| Instant::now() < at) {
+            FETCH_TIMEOUT
         } else if self.is_cut_off.load(Ordering::Relaxed) {
             OUTAGE
         } else {

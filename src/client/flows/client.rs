@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use rand_core::UnwrapErr;
 
 use super::{
-    Config, config::system_time, failure_counts::FailureCounts, polls::Polls, wakeups::Wakeups,
+    Config, config::system_time, failure_counts::FailureCounts, idle::Idle, wakeups::Wakeups,
 };
 use crate::{
     keystore::{Export, KeyStoreError, SqliteKeyStore},
@@ -70,7 +70,7 @@ pub struct Client {
     pub(crate) config: Config,
     /// Held until a write is answered, because the key store keeps only one pending write.
     write_lock: tokio::sync::Mutex<()>,
-    pub(super) polls: Mutex<Polls>,
+    pub(super) idle: Mutex<Option<Idle>>,
     pub(super) failure_counts: Mutex<FailureCounts>,
     pub(super) wakeups: Mutex<Wakeups>,
 }
@@ -118,7 +118,7 @@ impl Client {
             transport,
             config: Config::default(),
             write_lock: tokio::sync::Mutex::new(()),
-            polls: Mutex::default(),
+            idle: Mutex::default(),
             failure_counts: Mutex::default(),
             wakeups: Mutex::default(),
         })
@@ -127,9 +127,9 @@ impl Client {
     /// Replaces the default configuration. The key store does not keep it, so set it after every start.
     #[must_use]
     pub fn with_config(mut self, config: Config) -> Self {
-        if config.require_confirmation && config.tlog_policy.is_none() {
+        if config.require_log_proof && config.tlog_policy.is_none() {
             tracing::warn!(
-                "no transparency log is checked, so two nodes can confirm a false key; set tlog_policy"
+                "no transparency log is checked, so new contacts are trusted on first use; set tlog_policy"
             );
         }
         self.config = config;
@@ -154,7 +154,7 @@ impl Client {
         if let Some(signed) = self.transport.signed_epoch() {
             transport.expect_epoch(&signed);
         }
-        Self { transport, polls: Mutex::default(), ..self }
+        Self { transport, idle: Mutex::default(), ..self }
     }
 
     /// The user who owns this device.

@@ -35,9 +35,11 @@ pub struct Config {
     /// with the application, not from the servers. With the [operator's key](crate::http::HttpConfig::with_operator_key),
     /// it stays valid when the cluster is restored from a backup and starts a new log.
     pub tlog_policy: Option<TlogPolicy>,
-    /// Refuse the keys of a user until two nodes have shown them and, with a [`tlog_policy`](Self::tlog_policy), until the
-    /// log has the account key or proves that there is none. A [verified](crate::Verification::Verified) user needs neither.
-    pub require_confirmation: bool,
+    /// Refuse the keys of a user until the transparency log has the account key, or proves that
+    /// there is none. A [verified](crate::Verification::Verified) user needs no proof. Without a
+    /// [`tlog_policy`](Self::tlog_policy), a messenger only requires that a node with a quorum has
+    /// shown the user.
+    pub require_log_proof: bool,
     /// For a [`Messenger`](crate::Messenger): how long it trusts a user's device list that it cannot read again.
     ///
     /// It reads a list before any message to or from that user if its copy is 10 minutes old. So it learns of a removed
@@ -47,6 +49,14 @@ pub struct Config {
     /// The device's wall clock. While it is wrong, messages may wait and [`Error::ClockSkew`](crate::Error::ClockSkew) says
     /// so. Nothing is erased or given up based on this clock alone, unless it has kept running for two weeks.
     pub clock: Box<dyn Fn() -> TimestampMs + Send + Sync>,
+}
+
+impl Config {
+    /// Whether a user is looked up before the fetch, and not concurrently with it. A user who is
+    /// refused for lack of a proof then loses no one-time prekey.
+    pub(crate) fn looks_up_before_fetch(&self) -> bool {
+        self.require_log_proof && self.tlog_policy.is_some()
+    }
 }
 
 impl Default for Config {
@@ -60,7 +70,7 @@ impl Default for Config {
             require_opk: false,
             require_post_quantum: true,
             tlog_policy: None,
-            require_confirmation: false,
+            require_log_proof: false,
             max_list_age: Duration::from_secs(7 * 24 * 60 * 60),
             clock: Box::new(system_time),
         }

@@ -12,8 +12,8 @@ const DAY_S: u64 = 24 * 60 * 60;
 /// | | [`AvailabilityFirst`](Preset::AvailabilityFirst) | [`SecurityFirst`](Preset::SecurityFirst) |
 /// |---|---|---|
 /// | a bundle without one-time prekey | used | refused |
-/// | a new contact that only one node shows | used, as unverified | refused until a second one does |
-/// | a new contact that is not in the transparency log, if [there is one](Config::tlog_policy) | used; unverified without a proof, with a warning after a day | refused until it is |
+/// | a new contact while no node has a quorum | used | messages wait |
+/// | a new contact that is not in the transparency log, if [there is one](Config::tlog_policy) | trusted on first use, with a warning after a day | refused until it is |
 /// | devices that an account adds, or that replace a session | written to, and shown | written to when the user says so |
 /// | a device list that cannot be read again is trusted for | 7 days | 1 hour |
 /// | signed prekey rotated after | 7 days | 1 day |
@@ -73,7 +73,7 @@ impl Preset {
                 pool: PoolPlan::new(&self.demand()),
                 new_devices: NewDevices::AskUser,
                 require_opk: true,
-                require_confirmation: true,
+                require_log_proof: true,
                 max_list_age: Duration::from_secs(60 * 60),
                 ..Config::default()
             },

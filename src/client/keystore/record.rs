@@ -82,7 +82,7 @@ impl Role {
 /// Anybody can send a first message and claim to be somebody else. Show a name only when it is confirmed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Peer {
-    /// The device has the identity key that is pinned for this address. Two nodes or the user's device list showed it
+    /// The device has the identity key that is pinned for this address. The servers or the user's device list showed it
     /// as a device of the user, and the transparency log, if there is one, has no other account key. A session stops
     /// being confirmed when this device learns otherwise, so read it again before you show a name.
     Confirmed(Address),

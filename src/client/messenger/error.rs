@@ -98,7 +98,8 @@ pub enum Error {
     /// The device is neither listed nor registered: its id is wrong, or it was removed before.
     #[error("the user has no such device; list the devices again")]
     NoSuchDevice,
-    /// The application's token source has failed, or the servers refuse the token. Log the user in again.
+    /// The token is missing or malformed, or the servers refuse it. Log the user in again. A token
+    /// source that fails or hangs causes a retryable [`Servers`](Self::Servers) instead.
     #[error("{0}")]
     Token(Box<dyn std::error::Error + Send + Sync>),
     /// The servers refuse the device's requests, because its clock differs from theirs. No message is lost meanwhile.
@@ -192,7 +193,7 @@ impl Error {
             Some(
                 Code::TokenMissing | Code::TokenInvalid | Code::TokenExpired | Code::UserMismatch,
             ) => Self::Token(error.into()),
-            None if error.lacks_token() => Self::Token(error.into()),
+            None if error.has_invalid_token() => Self::Token(error.into()),
             Some(Code::SignatureExpired) => Self::ClockSkew,
             Some(Code::AccessKeyInvalid) => Self::KeysUnavailable(Reason::AccessKeyRefused),
             _ => Self::Servers { is_retryable: error.is_retryable(), error: error.into() },

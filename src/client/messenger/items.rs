@@ -77,9 +77,11 @@ pub struct Message {
     pub from: UserId,
     /// The device that has sent it.
     pub device: DeviceId,
-    /// How well the keys of `from` are verified at the time when the inbox is read. Mark unverified messages in the
-    /// user interface, because a single node may have forged them.
+    /// How well the keys of `from` are verified at the time when the inbox is read.
     pub verification: Verification,
+    /// Whether the keys of `from` are [unconfirmed](ContactInfo::is_unconfirmed). Mark such a
+    /// message in the user interface, because the servers may have forged it.
+    pub is_unconfirmed: bool,
     /// For the copy of this user's own message, its recipients. Otherwise only this device's user, because recipients
     /// do not learn of each other.
     pub to: Vec<UserId>,
@@ -228,7 +230,7 @@ pub enum TrustEventKind {
         /// The time from which it may do so.
         at: TimestampMs,
     },
-    /// The servers have shown keys that contradict the pinned ones, another node, the transparency log or
+    /// The servers have shown keys that contradict the pinned ones, the transparency log or
     /// another device of this user. A decision changes nothing.
     Contradiction,
     /// The transparency log has not confirmed the user's keys for a day. A decision changes nothing.
@@ -242,10 +244,6 @@ pub enum TrustEventKind {
         /// Whether its messages wait until this is accepted, as with [`Preset::SecurityFirst`](crate::Preset).
         is_waiting: bool,
     },
-    /// The servers refuse the access key of an [unverified](Verification::Unverified) user, as honest servers would if
-    /// the user were an impostor. The user's messages so far may be forged. A decision changes nothing; get the user's
-    /// contact code.
-    AccessKeyRefused,
     /// The user's account was erased, all its devices have logged out, or the servers have refused its access key for a day.
     /// Messages wait, and `sync` no longer looks the user up. A decision changes nothing: get a new contact code, or
     /// [forget](crate::Messenger::forget) the user.
@@ -272,7 +270,6 @@ impl TrustEvent {
             | TrustEventKind::AccountReplaced
             | TrustEventKind::Contradiction
             | TrustEventKind::Unconfirmed
-            | TrustEventKind::AccessKeyRefused
             | TrustEventKind::Unreachable
             | TrustEventKind::DecisionsRevoked { .. } => false,
             TrustEventKind::SessionReplaced { is_waiting, .. } => *is_waiting,
@@ -287,17 +284,21 @@ pub struct ContactInfo {
     pub user: UserId,
     /// How well the user's account key is verified; `None` if no key of the user is known.
     pub verification: Option<Verification>,
+    /// Whether the transparency log disputes the account key, or the servers have withheld its
+    /// proof. It is also set until the first lookup of a key, and never for a verified one.
+    pub is_unconfirmed: bool,
     /// Whether the user is [blocked](crate::Messenger::block).
     pub is_blocked: bool,
 }
 
-debug_only!(ContactInfo { verification, is_blocked });
+debug_only!(ContactInfo { verification, is_unconfirmed, is_blocked });
 
 impl ContactInfo {
     pub(super) fn of(record: &TrustRecord) -> Self {
         Self {
             user: record.user().clone(),
             verification: record.verification().filter(|_| record.is_known()),
+            is_unconfirmed: record.is_known() && record.is_unconfirmed(),
             is_blocked: record.is_blocked(),
         }
     }
@@ -313,7 +314,7 @@ pub struct DeviceInfo {
     /// When it was added, by the clock of the device that added it.
     pub added_at: TimestampMs,
     /// For one of this user's devices: when it last uploaded keys, which it does every week while it is in use. The
-    /// time comes from a single node, and is `None` if no node responds.
+    /// time comes from the servers, and is `None` if no node responds.
     pub last_active: Option<TimestampMs>,
     /// Why no messages are sent to it now; `None` if it is usable.
     pub unusable: Option<Reason>,
@@ -373,8 +374,8 @@ impl fmt::Display for Item {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Message(message) => {
-                if message.verification == Verification::Unverified {
-                    f.write_str("[unverified] ")?;
+                if message.is_unconfirmed {
+                    f.write_str("[unconfirmed] ")?;
                 }
                 // A user named `bob: hi` must not look like Bob.
                 let quote = if message.from.as_str().contains(':') { "\"" } else { "" };
@@ -457,7 +458,7 @@ impl TrustEvent {
             TrustEventKind::DecisionsRevoked { .. } => f.write_str(
                 "What your removed device had decided about your other devices no longer holds.",
             ),
-            TrustEventKind::AccountKeyReset { .. } | TrustEventKind::AccessKeyRefused | TrustEventKind::Unreachable => self.describe(f),
+            TrustEventKind::AccountKeyReset { .. } | TrustEventKind::Unreachable => self.describe(f),
         }
     }
 
@@ -498,10 +499,6 @@ impl TrustEvent {
             TrustEventKind::SessionReplaced { device, .. } => write!(
                 f,
                 "Device {device} of {user} has replaced its session. Ask {user} whether it was restored."
-            ),
-            TrustEventKind::AccessKeyRefused => write!(
-                f,
-                "Messages from {user} may have been forged. Ask {user} for a contact code."
             ),
             TrustEventKind::Unreachable => {
                 write!(f, "{user} can no longer be reached. The account may have been erased.")

@@ -62,9 +62,6 @@ pub enum TrustChange {
     /// Only for a messenger; see [`TrustEventKind::SessionReplaced`](crate::TrustEventKind::SessionReplaced).
     #[doc(hidden)]
     Session(SessionReplaced),
-    /// Only for a messenger; see [`TrustEventKind::AccessKeyRefused`](crate::TrustEventKind::AccessKeyRefused).
-    #[doc(hidden)]
-    AccessKeyRefused(UserId),
     /// Only for a messenger; see [`TrustEventKind::DecisionsRevoked`](crate::TrustEventKind::DecisionsRevoked).
     #[doc(hidden)]
     DecisionsRevoked(DecisionsRevoked),
@@ -239,8 +236,6 @@ pub enum Contradiction {
     },
     /// The servers have shown another account key for a while.
     Withdrawn,
-    /// Two nodes show different account keys.
-    BetweenNodes,
     /// Another device of this user was shown another account key.
     BetweenOwnDevices,
     /// A contact code, or a decision on another device of this user, has replaced the account key that servers had shown.
@@ -280,7 +275,7 @@ impl TrustChange {
             Self::LogContradiction(contradiction) => contradiction.user.as_bytes(),
             Self::Unconfirmed(unconfirmed) => unconfirmed.user.as_bytes(),
             Self::Session(replaced) => replaced.user.as_bytes(),
-            Self::AccessKeyRefused(user) | Self::Unreachable(user) => user.as_bytes(),
+            Self::Unreachable(user) => user.as_bytes(),
             Self::DecisionsRevoked(revoked) => revoked.user.as_bytes(),
         }
     }
@@ -310,7 +305,6 @@ impl TrustChange {
             | Self::Contradiction(_)
             | Self::LogContradiction(_)
             | Self::Unconfirmed(_)
-            | Self::AccessKeyRefused(_)
             | Self::Unreachable(_)
             | Self::DecisionsRevoked(_) => false,
         }

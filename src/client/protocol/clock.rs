@@ -244,6 +244,22 @@ mod tests {
     }
 
     #[test]
+    fn a_node_with_a_wrong_clock_among_right_ones_confirms_nothing_early_and_ages_no_timestamp() {
+        let mut clock = Clock::default();
+        clock.advance(agreed(START));
+
+        for (day, wrong) in (1..).zip([START.plus(400 * DAY), TimestampMs(0)].repeat(20)) {
+            let now = START.plus(day * DAY);
+            let reading = Reading { servers: Some(wrong), ..offline(now) };
+            assert!(confirmed_after(&mut clock, reading) <= now, "day {day}");
+
+            clock.advance(agreed(now));
+            assert!(clock.pending_correction().is_none_or(|correction| correction.now == now));
+            assert_eq!(confirmed_after(&mut clock, agreed(now)), now, "day {day}");
+        }
+    }
+
+    #[test]
     fn without_servers_the_confirmed_time_is_at_most_four_weeks_late() {
         for first_reading in [START, TimestampMs(0)] {
             let mut clock = Clock::default();

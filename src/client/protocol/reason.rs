@@ -15,8 +15,8 @@ pub enum Reason {
     /// The key servers cannot be reached, or refuse requests for now.
     #[error("the key servers are not responding")]
     Unavailable,
-    /// The servers contradict each other, the pinned keys or the transparency log, or
-    /// [`Config::require_confirmation`](crate::Config::require_confirmation) is not met yet.
+    /// The servers contradict the pinned keys or the transparency log, or
+    /// [`Config::require_log_proof`](crate::Config::require_log_proof) is not met yet.
     #[error("the user's keys could not be confirmed")]
     Unconfirmed,
     /// A [`TrustEvent`](crate::TrustEvent) about the user waits for a decision.

@@ -3,14 +3,12 @@
 //! An error says whether the request *may* have been carried out. A timeout or a lost connection is not
 //! reported as a refusal, unless a node refuses the retry.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{future::BoxFuture, stream::BoxStream};
 use oncekey_api::{Code, Problem, event::Event};
-use oncekey_types::{
-    AccessKey, Epoch, IdempotencyKey, LogIndex, ShardId, Slot, TimestampMs, UserId, limits,
-};
+use oncekey_types::{AccessKey, Epoch, IdempotencyKey, LogIndex, ShardId, TimestampMs, limits};
 use oncekey_x3dh::keys::Signature;
 use serde::de::DeserializeOwned;
 
@@ -59,25 +57,18 @@ pub struct Call {
     pub body: Bytes,
     /// Identifies a fetch, so that a retry gets the same answer.
     pub idempotency_key: Option<IdempotencyKey>,
-    /// The slot of the user, which chooses among nodes that are equally near.
-    pub slot: Slot,
     /// How the call is authorized: by the device's signature on each attempt, by a token alone, or anonymously.
     pub credentials: Credentials,
 }
 
 impl Call {
-    /// A call about `user`. There are no default credentials, because a token would identify its sender.
-    pub fn new(
-        method: Method,
-        path: String,
-        body: Bytes,
-        user: &UserId,
-        credentials: Credentials,
-    ) -> Self {
-        Self { method, path, body, idempotency_key: None, slot: Slot::of(user), credentials }
+    /// There are no default credentials, because a token would identify its sender.
+    pub fn new(method: Method, path: String, body: Bytes, credentials: Credentials) -> Self {
+        Self { method, path, body, idempotency_key: None, credentials }
     }
 
     /// Whether it is neither a read nor a fetch.
+    #[cfg(test)]
     pub(crate) fn is_write(&self) -> bool {
         self.method != Method::Get && self.idempotency_key.is_none()
     }
@@ -91,7 +82,7 @@ pub enum Credentials {
     /// A signature of the device, and also the token if there is one.
     Signature(Signer),
     /// The access key of the user whom the call is about. The transport must add nothing that identifies the sender, and
-    /// must not use a connection that has carried other credentials.
+    /// must not use a connection that has carried an identified call.
     AccessKey(AccessKey),
 }
 
@@ -130,7 +121,7 @@ impl ResponseRoute {
     }
 }
 
-/// The attempts of one or more calls, in order; at most [`ATTEMPTS_MAX`](limits::ATTEMPTS_MAX) of each call.
+/// The attempts of a call, in order.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Attempts(pub(crate) Vec<Attempt>);
 
@@ -156,15 +147,17 @@ impl Attempts {
         self.0.push(Attempt { endpoint, failure: result.as_ref().err().cloned(), took });
     }
 
-    /// The number of different nodes that were asked.
-    pub(crate) fn nodes(&self) -> usize {
-        self.0.iter().map(|attempt| &attempt.endpoint).collect::<BTreeSet<_>>().len()
+    pub(super) fn failures(&self) -> impl DoubleEndedIterator<Item = &AttemptFailure> {
+        self.0.iter().filter_map(|attempt| attempt.failure.as_ref())
     }
 
-    /// The last failure that has a known cause in the network.
-    pub(super) fn network_failure(&self) -> Option<&AttemptFailure> {
-        let mut failures = self.0.iter().filter_map(|attempt| attempt.failure.as_ref());
-        failures.rfind(|failure| matches!(failure, AttemptFailure::Network(_)))
+    /// The last failure that says more than a timeout does, or else the last one.
+    pub(super) fn cause(&self) -> Option<AttemptFailure> {
+        use AttemptFailure::{Connect, NoToken, Timeout};
+        let is_specific = |failure: &&AttemptFailure| {
+            !matches!(failure, Connect | Timeout | NoToken(TokenError::Timeout))
+        };
+        self.failures().rfind(is_specific).or(self.failures().next_back()).cloned()
     }
 
     /// The end of an error message, with the endpoint of the last attempt that had this `failure`.
@@ -178,13 +171,6 @@ impl Attempts {
         let followed = self.0.split_last().map_or(&[][..], |(_, followed)| followed);
         let failed = |attempt: &&Attempt| attempt.failure.is_some();
         followed.iter().filter(failed).count()
-    }
-
-    /// The node whose answer the call has returned. Earlier answers had no quorum and were discarded, so their nodes can still
-    /// give a second opinion.
-    pub(crate) fn responder(&self) -> Option<&str> {
-        let answered = self.0.iter().rfind(|attempt| attempt.failure.is_none());
-        answered.map(|attempt| attempt.endpoint.as_str())
     }
 }
 
@@ -203,10 +189,10 @@ pub enum AttemptFailure {
     /// The request has not reached the node, for a known reason.
     #[error(transparent)]
     Network(NetworkError),
-    /// Nothing was sent, for example because the node has just failed.
+    /// Nothing was sent, because the node has not accepted a connection in time.
     #[error("no connection to the node")]
     Connect,
-    /// The [`TokenSource`](crate::http::TokenSource) has failed, so nothing was sent.
+    /// The [`TokenSource`](crate::http::TokenSource) has failed, and the request needs a token.
     #[error("no token: {0}")]
     NoToken(TokenError),
     /// The connection broke before the whole reply had arrived.
@@ -258,7 +244,7 @@ fn describe_unreachable(code: Option<&str>) -> String {
 /// What a failed attempt says about the request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum AttemptVerdict {
-    /// The request is refused. Every honest node would refuse it.
+    /// The request is refused, and every other node would refuse it, too.
     Refused,
     /// It was not carried out; another attempt may succeed.
     NotDone,
@@ -270,14 +256,14 @@ impl AttemptFailure {
     /// Whether the request may have been carried out, and whether another attempt can help.
     pub fn verdict(&self) -> AttemptVerdict {
         match self {
-            // A node may have carried the request out, and only pretend to be a portal.
+            // A proxy may have passed the request on, and replaced only the reply.
             Self::Network(NetworkError::CaptivePortal) => AttemptVerdict::Unknown,
             Self::Network(_) | Self::Connect | Self::NoToken(_) => AttemptVerdict::NotDone,
             Self::Lost | Self::Timeout | Self::ReplyTooLarge | Self::ReplyMalformed => {
                 AttemptVerdict::Unknown
             }
             Self::Unreachable(_) => AttemptVerdict::Unknown,
-            // The node may have lied about its epoch and passed the request on.
+            // The epoch is checked only after the node has processed the request.
             Self::OlderEpoch { .. } | Self::UnsignedEpoch { .. } => AttemptVerdict::Unknown,
             Self::Problem(problem) if problem.code.is_outcome_unknown() => AttemptVerdict::Unknown,
             Self::Problem(problem) if problem.code.is_retryable() => AttemptVerdict::NotDone,
@@ -306,19 +292,11 @@ impl AttemptFailure {
         }
     }
 
-    /// Whether two nodes refuse a request for the same reason. Their messages may differ.
-    pub(crate) fn agrees_with(&self, other: &Self) -> bool {
-        match (self, other) {
-            (Self::Problem(one), Self::Problem(two)) => {
-                one.code == two.code && one.extensions == two.extensions
-            }
-            (one, two) => one == two,
+    pub(super) fn is_rate_limit(&self) -> bool {
+        match self {
+            Self::Problem(problem) => problem.code == Code::TooManyRequests,
+            other => *other == Self::Status(429),
         }
-    }
-
-    /// Whether the reply had a status alone, as from a proxy.
-    pub(crate) fn is_bare_status(&self) -> bool {
-        matches!(self, Self::Status(_))
     }
 }
 
@@ -327,10 +305,10 @@ impl AttemptFailure {
 #[non_exhaustive]
 pub enum CallError {
     /// A node refused the request. Nothing was changed, unless one of the `attempts` has an [unknown](AttemptVerdict::Unknown)
-    /// outcome: a token can expire between an attempt that was carried out and its retry.
+    /// outcome: a device can be removed between an attempt that was carried out and its retry.
     #[error("the request was refused: {failure}")]
     Refused {
-        /// The reason of the last node that refused.
+        /// The reason that the node has given.
         failure: AttemptFailure,
         /// Every attempt, in order.
         attempts: Attempts,
@@ -368,24 +346,25 @@ impl CallError {
         matches!(self, Self::Unknown { .. })
     }
 
-    /// Whether two nodes refused the request for the same reason.
-    pub(crate) fn is_refused_by_two_nodes(&self) -> bool {
-        let Self::Refused { failure, attempts } = self else { return false };
-        let failures = attempts.iter().filter_map(|attempt| attempt.failure.as_ref());
-        failures.filter(|other| other.agrees_with(failure)).count() > 1
-    }
-
-    /// Whether two nodes have refused the request for the same reason, or there is only one.
-    pub(crate) fn is_confirmed_refusal(&self) -> bool {
-        self.is_refused_by_two_nodes() || self.attempts().nodes() == 1
+    pub(super) fn failure(&self) -> &AttemptFailure {
+        match self {
+            Self::Refused { failure, .. }
+            | Self::Unavailable { failure, .. }
+            | Self::Unknown { failure, .. } => failure,
+        }
     }
 
     /// Whether the call has failed because the token source has failed.
     pub(crate) fn lacks_token(&self) -> bool {
-        let (Self::Refused { failure, .. }
-        | Self::Unavailable { failure, .. }
-        | Self::Unknown { failure, .. }) = self;
-        matches!(failure, AttemptFailure::NoToken(_))
+        matches!(self.failure(), AttemptFailure::NoToken(_))
+    }
+
+    /// Whether the token is malformed or its file is unreadable, which waiting does not cure.
+    pub(crate) fn has_invalid_token(&self) -> bool {
+        matches!(
+            self.failure(),
+            AttemptFailure::NoToken(TokenError::Form | TokenError::File { .. })
+        )
     }
 
     /// Which nodes were asked, and how each attempt ended.

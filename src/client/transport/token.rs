@@ -32,7 +32,7 @@ pub enum TokenError {
     /// The application's own source has failed, for this reason.
     #[error("{0}")]
     Source(String),
-    /// The application's own source has taken more than half of a call's deadline.
+    /// The application's own source has taken more than half of the call's remaining time.
     #[error("the source of tokens has not answered in time")]
     Timeout,
 }

@@ -1,4 +1,5 @@
-//! Parses one node's response about a user. If any part of it is invalid, the whole response is refused.
+//! Parses the servers' response about a user. If any part of it is invalid, the whole response is
+//! refused.
 
 use oncekey_api::{bundle::Fetched, user::User};
 use oncekey_tlog::{Agreement, Proof, ProofError, TlogPolicy};
@@ -19,42 +20,31 @@ pub(crate) struct ServersClaim {
     pub(crate) began: TimestampMs,
     /// The epoch that the cluster reports.
     pub(crate) epoch: Option<Epoch>,
-    pub(crate) shown: Result<NodeClaim, DeviceListRefused>,
-    pub(crate) support: Support,
-}
-
-/// Whether other nodes agree with a node's response.
-#[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Support {
-    /// A second node has given the same response, or the client is configured with only one node.
-    Agreed,
-    OneNode,
-    /// No two nodes agree, and another one shows another account key or denies the user.
-    Contested,
+    pub(crate) shown: Result<ShownUser, DeviceListRefused>,
 }
 
 /// A well-formed response about a user. It may still be a lie.
 #[derive(Clone)]
-pub(crate) struct NodeClaim {
+pub(crate) struct ShownUser {
     /// The registered devices.
     pub(super) devices: Vec<(DeviceId, IdentityKey)>,
     pub(super) list: Option<PinnedDeviceList>,
     /// A valid proof, or why there is none.
     pub(super) proof: Result<Proof, Unconfirmed>,
     /// The node has a quorum.
-    pub(super) is_current: bool,
+    pub(super) has_quorum: bool,
 }
 
 impl ServersClaim {
-    /// Whether two nodes agree, and a quorum stands behind them.
-    pub(super) fn is_authoritative(&self) -> bool {
-        self.support == Support::Agreed && self.shown.as_ref().is_ok_and(|shown| shown.is_current)
+    /// Whether the response is well-formed, and comes from a node that has a quorum.
+    pub(super) fn has_quorum(&self) -> bool {
+        self.shown.as_ref().is_ok_and(|shown| shown.has_quorum)
     }
 }
 
-impl NodeClaim {
+impl ShownUser {
     /// The account key that has signed the list, if there is one. Nothing confirms that it is the user's.
-    pub(crate) fn account(&self) -> Option<AccountPublic> {
+    pub(super) fn account(&self) -> Option<AccountPublic> {
         self.list.as_ref().map(|list| *list.account())
     }
 
@@ -89,7 +79,7 @@ impl NodeClaim {
             },
         };
         let devices = devices.into_iter().map(|shown| (shown.device, shown.identity_key)).collect();
-        Ok(Self { devices, list, proof, is_current: as_of.is_none() })
+        Ok(Self { devices, list, proof, has_quorum: as_of.is_none() })
     }
 
     /// Whether this claim is at least as new as the bundles in `reply`, and has all their identity keys.
@@ -107,14 +97,6 @@ impl NodeClaim {
         let Some(list) = &self.list else { return Vec::new() };
         let listed = self.devices.iter().filter(|(device, key)| list.has_on_wire(*device, key));
         listed.map(|(device, _)| *device).collect()
-    }
-
-    /// Whether two nodes say the same. Their checkpoints may differ.
-    pub(crate) fn is_same(&self, other: &Self) -> bool {
-        self.devices == other.devices
-            && self.list == other.list
-            && self.is_current == other.is_current
-            && self.agreement() == other.agreement()
     }
 
     /// How the list compares with the one in the log; none without a valid proof.

@@ -94,7 +94,7 @@ pub(crate) enum LookupFailure {
     Unavailable,
     /// The servers have refused every access key, or there is no way to ask.
     AccessKeyRefused,
-    /// Two nodes, or the only one, do not know the user.
+    /// The servers do not know the user. A replica without a quorum never gives this refusal.
     UnknownUser,
 }
 
@@ -102,7 +102,7 @@ pub(crate) enum LookupFailure {
 #[derive(Clone, Copy)]
 pub(crate) struct Policy {
     pub(crate) has_log: bool,
-    pub(crate) require_confirmation: bool,
+    pub(crate) require_log_proof: bool,
     pub(crate) new_devices: NewDevices,
 }
 

@@ -83,8 +83,8 @@ impl Gate {
         if self.pin.registered.contains(&peer.device) || may_be_pairing {
             return Ok(());
         }
-        // `NotRegistered` is not reported to the application, so it requires a successful lookup. The response of a
-        // single node is not enough.
+        // `NotRegistered` is not reported to the application, so it requires a successful lookup.
+        // A response without a quorum is not enough.
         Err(if self.failure.is_none() { Reason::NotRegistered } else { Reason::NoKeys })
     }
 
@@ -157,10 +157,7 @@ impl Gate {
         if self.is_disputed() {
             return Err(Reason::Unconfirmed);
         }
-        if self.is_contested() {
-            return Err(Reason::Unconfirmed);
-        }
-        if self.is_unverified() && self.failure() == Some(Reason::Unconfirmed) {
+        if self.is_unconfirmed() && self.failure() == Some(Reason::Unconfirmed) {
             return Err(Reason::Unconfirmed);
         }
         Ok(())
@@ -233,10 +230,10 @@ impl TrustRecord {
         let last = last.or(self.list().map(|_| TimestampMs(0)));
         let Some(last) = last else { return BackgroundCheck::EachSync };
         let needs_decision = self.has_offer() || self.is_account_rejected();
-        let awaits_confirmation = self.is_unverified() && !needs_decision;
+        let awaits_confirmation = self.is_unconfirmed() && !needs_decision;
         if awaits_confirmation || self.failure() == Some(Reason::Unavailable) {
             BackgroundCheck::EachSync
-        } else if self.has_access() || self.is_unverified() {
+        } else if self.has_access() || self.is_unconfirmed() || self.is_account_rejected() {
             BackgroundCheck::InTurn { last }
         } else {
             BackgroundCheck::Never

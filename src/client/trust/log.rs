@@ -10,16 +10,10 @@ use crate::protocol::PinnedDeviceList;
 /// Time after which a confirmed list is checked again, and after which an unconfirmed one raises a trust event.
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// Why the nodes or the transparency log do not confirm a device list. A later check may succeed.
+/// Why the transparency log does not confirm a device list. A later check may succeed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Unconfirmed {
-    /// No second node has shown the same.
-    #[error("only one node has shown the user's keys")]
-    OneNode,
-    /// One of two nodes lies, and no third node has responded.
-    #[error("two nodes show different keys of the user")]
-    NodesDisagree,
     /// The user has a device list, and a valid proof shows that the log has none yet.
     #[error(
         "the user's account key is not in the transparency log yet; it should be within a minute"
@@ -37,6 +31,19 @@ pub enum Unconfirmed {
     /// An earlier proof contradicts the keys that this device has pinned, and no later one agrees with them.
     #[error("the transparency log had other keys of the user, and the servers give no newer proof")]
     Disputed,
+}
+
+/// The result of checking an account key against the transparency log.
+#[derive(Clone, Copy, PartialEq, Default, Serialize, Deserialize)]
+pub(super) enum LogStatus {
+    /// The key has not been looked up yet, or the servers have given no proof.
+    #[default]
+    Unconfirmed,
+    /// No entry is expected: the client checks no log, or the log proves that it has no key of the
+    /// user yet.
+    Exempt,
+    /// A proof has shown the key in the log.
+    Included,
 }
 
 /// What the log has said about a user; the default if it was never asked.

@@ -5,7 +5,7 @@
 //! to this module, and the key store saves only what `apply` returns, so no other code can change what is trusted.
 //!
 //! * `record` has the record, and its parts are in `statements`, `events` and `log`.
-//! * `evidence` has all that can change it, and `claim` parses the evidence that comes from a node.
+//! * `evidence` has all that can change it, and `claim` parses the evidence that comes from the servers.
 //! * `transition/` has `apply`.
 //! * `gate` reads from the record whether a messenger may use a device, and `user` does that for the bare handshake.
 //! * `lookup` reads from it whether a request about the user is anonymous or identified.
@@ -21,7 +21,7 @@ mod statements;
 mod transition;
 mod user;
 
-pub(crate) use claim::{NodeClaim, ServersClaim, Support};
+pub(crate) use claim::{ServersClaim, ShownUser};
 pub(crate) use events::EventFilter;
 pub(crate) use evidence::{
     Context, Decision, Evidence, Header, LookupFailure, Outcome, Policy, Refusal,

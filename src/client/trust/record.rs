@@ -11,12 +11,12 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     events::{EventFilter, Events},
-    log::{LogCheck, is_day_over},
+    log::{LogCheck, LogStatus, is_day_over},
     statements::{Statements, Topic},
 };
 use crate::protocol::{
-    Approval, Basis, Contradiction, Fact, Fingerprint, PairingSecret, PeerDevice,
-    PendingTrustChange, PinnedDeviceList, Reason, SessionId, Statement, TrustChange, encoding,
+    Approval, Basis, Fact, Fingerprint, PairingSecret, PeerDevice, PendingTrustChange,
+    PinnedDeviceList, Reason, SessionId, Statement, TrustChange, encoding,
 };
 
 /// The longest pause after a lookup that has failed.
@@ -28,14 +28,11 @@ pub(crate) type DeviceKey = (DeviceId, IdentityPublic);
 /// How well a user's account key is verified. Each level withstands stronger attackers than the one before it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 pub enum Verification {
-    /// Trust on first use: only one node has shown the key, or the [transparency log](crate::Config::tlog_policy) has
-    /// not confirmed it. Only a later change of the key is detected. Every `sync` checks the key again.
+    /// The key comes from the servers, and is pinned: only a later change of it is detected.
     #[default]
-    Unverified,
-    /// Two nodes have shown the key independently (ADR 27). This withstands one lying node, unless it writes the
-    /// false key into the replicated state. A client that is configured with only one endpoint has to trust that node.
-    Confirmed,
-    /// The key is confirmed, and witnesses have cosigned a transparency log that has it. Servers that lie get caught.
+    TrustedOnFirstUse,
+    /// The key is in the [transparency log](crate::Config::tlog_policy), which witnesses have
+    /// cosigned. Servers that lie get caught.
     Logged,
     /// A contact code, a safety number or a pairing has verified the key, on any device of this user. This holds even
     /// if all servers lie.
@@ -78,10 +75,7 @@ pub(super) struct Pin {
     pub(super) list: Option<PinnedDeviceList>,
     /// The cluster's epoch in which the list was shown.
     pub(super) epoch: Epoch,
-    /// Two nodes have shown the account key.
-    pub(super) is_agreed: bool,
-    /// The level of verification that the servers and the transparency log have given the account key.
-    pub(super) backing: Verification,
+    pub(super) log_status: LogStatus,
     /// The start of the last lookup that showed the list to be current.
     pub(super) checked: Option<TimestampMs>,
     /// The listed devices that were registered then. Until there is such a lookup, it also has those that announce a logout.
@@ -165,13 +159,13 @@ impl TrustRecord {
     pub(crate) fn verification(&self) -> Option<Verification> {
         let (key, basis) = self.statements.account()?;
         Some(if self.statements.is_rejected(&key) {
-            Verification::Unverified
+            Verification::TrustedOnFirstUse
         } else if basis == Basis::Verified {
             Verification::Verified
-        } else if self.log.is_disputed() {
-            Verification::Unverified
+        } else if self.pin.log_status == LogStatus::Included && !self.log.is_disputed() {
+            Verification::Logged
         } else {
-            self.pin.backing
+            Verification::TrustedOnFirstUse
         })
     }
 
@@ -184,32 +178,11 @@ impl TrustRecord {
         self.list().is_some() && self.statements.is_list_rewound()
     }
 
-    pub(crate) fn is_unverified(&self) -> bool {
-        self.verification() == Some(Verification::Unverified)
-    }
-
-    /// Whether only one node has shown the account key in use, and another node has contradicted that one. Then only two
-    /// nodes that agree, or a verification, may bring the key back into use.
-    pub(super) fn is_contested(&self) -> bool {
-        let rests_on_one_node = self.is_unverified() && !self.pin.is_agreed;
-        rests_on_one_node && self.has_reported(Contradiction::BetweenNodes)
-    }
-
-    /// Whether other nodes have contradicted what one node has shown of the user.
-    pub(super) fn was_contradicted(&self) -> bool {
-        self.is_withdrawn() || self.has_reported(Contradiction::BetweenNodes)
-    }
-
-    /// Whether two nodes do not know the user, after an unverified list was pinned.
-    pub(super) fn is_withdrawn(&self) -> bool {
-        self.has_no_devices() && self.has_reported(Contradiction::Withdrawn)
-    }
-
-    /// Whether the record has an event about this contradiction, even a closed one.
-    pub(super) fn has_reported(&self, kind: Contradiction) -> bool {
-        self.events.history().any(
-            |change| matches!(change, TrustChange::Contradiction(reported) if reported.kind == kind),
-        )
+    /// Whether the account key in use is not verified, and has not passed the check against the
+    /// transparency log either.
+    pub(crate) fn is_unconfirmed(&self) -> bool {
+        let has_passed = self.pin.log_status != LogStatus::Unconfirmed && !self.log.is_disputed();
+        self.verification() == Some(Verification::TrustedOnFirstUse) && !has_passed
     }
 
     /// The pinned device list. The account key in use has signed it.
@@ -338,8 +311,16 @@ impl TrustRecord {
 
     pub(crate) fn awaits_log(&self) -> bool {
         let is_open = self.log.unconfirmed_since.is_some() || self.log.is_disputed();
-        let is_gone = self.has_access() && self.is_unreachable();
+        // Servers must not escape the warning about a forged key by denying the user afterwards.
+        let is_gone = self.has_access() && self.is_unreachable() && !self.is_log_warning_pending();
         is_open && self.is_known && !self.is_blocked() && !is_gone
+    }
+
+    /// Whether the proof of the account key is missing, and no event has reported that yet.
+    fn is_log_warning_pending(&self) -> bool {
+        let mut reported = self.events.history();
+        let is_reported = reported.any(|change| matches!(change, TrustChange::Unconfirmed(_)));
+        self.is_unconfirmed() && self.log.unconfirmed_since.is_some() && !is_reported
     }
 
     /// Whether the cluster, which is in `epoch`, was restored from a backup since it showed the pinned list. Then an

@@ -12,7 +12,7 @@ pub(crate) struct CheckedUser {
     pub(super) user: UserId,
     pub(super) list: Option<PinnedDeviceList>,
     pub(super) registered: RegisteredDevices,
-    /// The user is better verified than [`Unverified`](super::Verification::Unverified).
+    /// The user is verified, or has passed the check against the transparency log if there is one.
     pub(super) is_confirmed: bool,
     /// This device knows an account key of the user, so the user must have a device list.
     pub(super) must_have_list: bool,
@@ -23,10 +23,9 @@ pub(crate) struct CheckedUser {
 pub(super) enum RegisteredDevices {
     /// No node has responded this time. These keys were confirmed earlier.
     Earlier(Vec<(DeviceId, IdentityPublic)>),
-    NodeClaim {
+    Shown {
         devices: Vec<(DeviceId, IdentityKey)>,
-        is_agreed: bool,
-        is_current: bool,
+        has_quorum: bool,
     },
 }
 
@@ -60,9 +59,7 @@ impl CheckedUser {
     pub(crate) fn has(&self, device: DeviceId) -> bool {
         let is_registered = match &self.registered {
             RegisteredDevices::Earlier(devices) => devices.iter().any(|(id, _)| *id == device),
-            RegisteredDevices::NodeClaim { devices, .. } => {
-                devices.iter().any(|(id, _)| *id == device)
-            }
+            RegisteredDevices::Shown { devices, .. } => devices.iter().any(|(id, _)| *id == device),
         };
         is_registered
             || self
@@ -80,11 +77,11 @@ impl CheckedUser {
             (None, RegisteredDevices::Earlier(confirmed)) => {
                 confirmed.contains(&(device, *identity))
             }
-            (None, RegisteredDevices::NodeClaim { devices, is_agreed, .. }) => {
+            (None, RegisteredDevices::Shown { devices, has_quorum }) => {
                 if !devices.contains(&(device, wire::identity(identity))) {
                     return KeyStatus::NotRegistered;
                 }
-                *is_agreed
+                *has_quorum
             }
         };
         let peer = Address::new(&self.user, device);
@@ -98,12 +95,10 @@ impl CheckedUser {
         KeyStatus::Vouched(Box::new(Vouched { peer, identity: *identity }))
     }
 
-    /// The status of the key in a first message. A removed device can still send, so two nodes with a quorum must
-    /// also show that it is registered.
+    /// The status of the key in a first message. A removed device can still send, so a node
+    /// with a quorum must also show that it is registered.
     pub(crate) fn sender(&self, device: DeviceId, identity: &IdentityPublic) -> KeyStatus {
-        let RegisteredDevices::NodeClaim { devices, is_agreed: true, is_current: true } =
-            &self.registered
-        else {
+        let RegisteredDevices::Shown { devices, has_quorum: true } = &self.registered else {
             return KeyStatus::Unknown;
         };
         if !devices.contains(&(device, wire::identity(identity))) {

@@ -8,14 +8,13 @@
 //! A disk that is restored from an old copy has the same incarnation. To detect it, nodes report
 //! their log positions to each other, and refuse a node whose log is behind its earlier report. The
 //! refused node marks its own disk and does not start again; otherwise further writes would soon
-//! make its log look current. It does so only if the earlier report carries a MAC made with this disk's secret, so
-//! nobody else can stop a healthy node this way.
+//! make its log look current.
 //!
 //! An incarnation is not a credential; see [`PeerSecurity`](crate::environment::PeerSecurity).
 
 use std::{
     collections::BTreeMap,
-    fmt, fs, io,
+    fs, io,
     path::{Path, PathBuf},
     sync::{Arc, OnceLock},
 };
@@ -25,7 +24,6 @@ use oncekey_storage::{disk::Disk, wal::Wal};
 use oncekey_types::NodeId;
 use parking_lot::{Mutex, RwLock, RwLockUpgradableReadGuard};
 use serde::{Deserialize, Serialize};
-use sha2::{Digest as _, Sha256};
 
 use crate::cluster::{exclusion::Exclusion, initial_members::InitialMembers, member::Incarnation};
 
@@ -33,7 +31,7 @@ const FILE: &str = "identity.json";
 
 /// Version of the file and of the whole data folder. A program that finds another version does not
 /// start. Never reuse a number.
-const VERSION: u32 = 4;
+const VERSION: u32 = 5;
 
 /// Why a node cannot start with a data folder.
 #[derive(Debug, thiserror::Error)]
@@ -61,14 +59,13 @@ struct IdentityFile {
     cluster: String,
     node: NodeId,
     incarnation: Incarnation,
-    secret: Secret,
     /// The other members that this node has connected to.
     peers: BTreeMap<NodeId, Incarnation>,
     /// The log progress that they reported, as of the last save.
     progress: BTreeMap<NodeId, LogProgress>,
     /// The progress of this node's own log, as of the last save.
     own_progress: u64,
-    /// Set once there is proof that the node must not take part in the cluster with this disk.
+    /// Set once the node has learned that it must not take part in the cluster with this disk.
     excluded: Option<Exclusion>,
     /// Set when an operator formed the cluster.
     initial_members: Option<InitialMembers>,
@@ -100,29 +97,6 @@ impl IdentityFile {
     }
 }
 
-/// The key of the proofs in [`LogProgress`]. It never leaves the disk, and an old copy of the disk has the same one.
-#[derive(Clone, Serialize, Deserialize)]
-#[serde(transparent)]
-struct Secret([u64; 4]);
-
-impl fmt::Debug for Secret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Secret")
-    }
-}
-
-impl Secret {
-    /// Proves that this disk had `written` batches in its log during `run`.
-    fn prove(&self, run: u64, written: u64) -> u64 {
-        let mut hash = Sha256::new_with_prefix(b"oncekey log position v1");
-        for number in self.0.iter().chain([&run, &written]) {
-            hash.update(number.to_be_bytes());
-        }
-        let hash: [u8; 32] = hash.finalize().into();
-        hash.iter().take(8).fold(0, |proof, byte| proof << 8 | u64::from(*byte))
-    }
-}
-
 /// How much a node has durably written to its log, in batches. It only grows.
 ///
 /// Reports may arrive out of order. So an earlier report is only compared with what a later run of
@@ -134,17 +108,11 @@ pub(crate) struct LogProgress {
     /// What this run found in the log when it started.
     pub(crate) at_start: u64,
     pub(crate) written: u64,
-    /// Proves to the node itself that it reported this `run` and `written`. No other node can check
-    /// it.
-    pub(crate) proof: u64,
 }
 
 /// The number of batches in the sender's write-ahead log, over all groups. Not a Raft log index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct LogPosition {
-    pub(crate) written: u64,
-    pub(crate) proof: u64,
-}
+pub(crate) struct LogPosition(pub(crate) u64);
 
 pub(crate) struct Identity {
     pub(crate) node: NodeId,
@@ -155,9 +123,6 @@ pub(crate) struct Identity {
     /// The log progress that the other members have reported.
     peer_progress: Mutex<BTreeMap<NodeId, LogProgress>>,
     run: u64,
-    secret: Secret,
-    /// Caches the last proof, because positions are sent much more often than they change.
-    proved: Mutex<LogPosition>,
     /// The log, and its position when it was opened.
     log: OnceLock<(Wal, u64)>,
 }
@@ -173,13 +138,12 @@ pub(crate) struct PeerPositions {
 impl PeerPositions {
     /// The position of this node. Everything up to there is durable.
     pub(crate) fn own(&self) -> LogPosition {
-        let LogProgress { written, proof, .. } = self.identity.progress();
-        LogPosition { written, proof }
+        LogPosition(self.identity.progress().written)
     }
 
     /// Records the position that the member has sent.
-    pub(crate) fn record(&self, LogPosition { written, proof }: LogPosition) {
-        self.identity.note_progress(self.peer, LogProgress { written, proof, ..self.greeted });
+    pub(crate) fn record(&self, LogPosition(written): LogPosition) {
+        self.identity.note_progress(self.peer, LogProgress { written, ..self.greeted });
     }
 }
 
@@ -187,11 +151,8 @@ impl PeerPositions {
 pub(crate) enum PeerError {
     #[error("node {0} has another disk than before")]
     IncarnationMismatch(NodeId),
-    #[error(
-        "the log position {now} of node {node} is behind {}, which it reported earlier",
-        before.written
-    )]
-    DiskRolledBack { node: NodeId, now: u64, before: LogProgress },
+    #[error("the log position {now} of node {node} is behind {before}, which it reported earlier")]
+    DiskRolledBack { node: NodeId, now: u64, before: u64 },
     #[error("the identity of the node cannot be written")]
     Write(#[from] io::Error),
 }
@@ -214,7 +175,6 @@ impl Identity {
                     cluster: cluster.to_owned(),
                     node: place,
                     incarnation: Incarnation(rand::random()),
-                    secret: Secret(rand::random()),
                     peers: BTreeMap::new(),
                     progress: BTreeMap::new(),
                     own_progress: 0,
@@ -233,17 +193,13 @@ impl Identity {
     }
 
     fn from_record(disk: Arc<dyn Disk>, record: IdentityFile) -> Self {
-        let run = rand::random();
-        let secret = record.secret.clone();
         Self {
             node: record.node,
             cluster: record.cluster.clone(),
             incarnation: record.incarnation,
             disk,
             peer_progress: Mutex::new(record.progress.clone()),
-            run,
-            proved: Mutex::new(LogPosition { written: 0, proof: secret.prove(run, 0) }),
-            secret,
+            run: rand::random(),
             record: RwLock::new(record),
             log: OnceLock::new(),
         }
@@ -271,23 +227,7 @@ impl Identity {
         let log = self.log.get();
         let at_start = log.map_or(0, |(_, at_start)| *at_start);
         let written = log.map_or(0, |(log, _)| log.progress());
-        let mut proved = self.proved.lock();
-        if proved.written != written {
-            *proved = LogPosition { written, proof: self.secret.prove(self.run, written) };
-        }
-        LogProgress { run: self.run, at_start, written, proof: proved.proof }
-    }
-
-    /// Whether an earlier run of this node reported `earlier`, and the current run found less in the log. Returns false
-    /// if this disk's secret did not make the proof.
-    pub(crate) fn is_old_copy(&self, earlier: LogProgress) -> bool {
-        let LogProgress { run, at_start, .. } = self.progress();
-        if earlier.proof != self.secret.prove(earlier.run, earlier.written) {
-            return false;
-        }
-        let is_from_other_run = earlier.run != run;
-        let has_lost_writes = earlier.written > at_start;
-        is_from_other_run && has_lost_writes
+        LogProgress { run: self.run, at_start, written }
     }
 
     /// Writes the changed record before it takes effect. Readers do not wait for the disk.
@@ -334,7 +274,11 @@ impl Identity {
             && before.run != progress.run
             && progress.at_start < before.written
         {
-            return Err(PeerError::DiskRolledBack { node, now: progress.at_start, before });
+            return Err(PeerError::DiskRolledBack {
+                node,
+                now: progress.at_start,
+                before: before.written,
+            });
         }
         self.note_progress(node, progress);
         Ok(())

@@ -8,14 +8,13 @@
 //! members, and never remove one: the Raft memberships of this node's shards, and members with a
 //! newer revision of the membership.
 //!
-//! No node becomes a member by its own claim, nor by that of a single other node: it must have
-//! connected to this node, and a member with another certificate must name it with the same addresses. The exception is
-//! a joining node, which trusts the members that it asks until its own replica shows that it is admitted. A removed
-//! node is not a member, whatever the other sources say.
+//! No node becomes a member by its own claim. A joining node uses the members in the reply to its
+//! request, until its own replica shows that it is admitted. A removed node is not a member,
+//! whatever the other sources say.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::atomic::{AtomicU64, Ordering},
+    sync::atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
 use oncekey_types::{NodeId, limits};
@@ -50,8 +49,8 @@ pub(crate) struct KnownMembers {
     me: NodeId,
     known: RwLock<Known>,
     changes: AtomicU64,
-    /// Unknown nodes that have connected, with the addresses that they named.
-    unknown: Mutex<BTreeMap<NodeId, Member>>,
+    /// Whether an unknown node has connected, which may have been added in this node's absence.
+    has_seen_unknown: AtomicBool,
     /// Why the members do not admit this node yet, if it has asked them.
     pub(crate) waiting: Mutex<Option<NotAMember>>,
 }
@@ -78,7 +77,7 @@ enum Source {
     Shard,
     /// The reply to this node's request to join.
     JoinReply,
-    /// The node connected to this one, and another member with this revision of the membership confirmed it.
+    /// Another member, which had this revision of the membership.
     OtherMember { revision: u64 },
     /// The membership, with this address.
     Membership(Member),
@@ -90,7 +89,7 @@ impl KnownMembers {
             me,
             known: RwLock::default(),
             changes: AtomicU64::new(1),
-            unknown: Mutex::default(),
+            has_seen_unknown: AtomicBool::default(),
             waiting: Mutex::default(),
         };
         if let Some(initial) = initial {
@@ -115,40 +114,22 @@ impl KnownMembers {
         }
     }
 
-    /// Adds the members that appear in a majority of the `lists`, which are the replies to this node's join requests.
-    pub(crate) fn add_from_join(&self, lists: &[&MemberList]) {
-        for (node, member) in lists.iter().flat_map(|list| &list.members) {
-            let same = lists.iter().filter(|list| list.members.get(node) == Some(member));
-            if 2 * same.count() > lists.len() && member.check().is_ok() {
-                self.add(*node, member, None, Source::JoinReply);
-            }
+    /// Adds the members in the reply to this node's join request.
+    pub(crate) fn add_from_join(&self, list: &MemberList) {
+        for (node, member) in &list.members {
+            self.add(*node, member, None, Source::JoinReply);
         }
     }
 
-    /// Adds those of the `unknown` nodes that the member `peer` names in its `list`.
-    pub(crate) fn add_from_peer(
-        &self,
-        peer: NodeId,
-        list: &MemberList,
-        unknown: &BTreeMap<NodeId, Member>,
-    ) {
+    /// Adds the members in another member's `list`, if that is newer than this node's replica.
+    pub(crate) fn add_from_peer(&self, list: &MemberList) {
         let revision = list.revision;
         if self.known.read().revision >= revision {
             return;
         }
-        // The peer may have been removed since it replied.
-        if self.member(peer).is_none() {
-            return;
-        }
-        for (node, member) in unknown {
-            // A certificate is valid for all ids of its place. A member could otherwise confirm more ids for itself,
-            // and would be served under them even after its removal.
-            if node.place() == peer.place() {
-                continue;
-            }
-            if list.members.get(node) == Some(member) {
-                self.add(*node, member, None, Source::OtherMember { revision });
-            }
+
+        for (node, member) in &list.members {
+            self.add(*node, member, None, Source::OtherMember { revision });
         }
     }
 
@@ -170,16 +151,13 @@ impl KnownMembers {
         let mut known = self.known.write();
         let Known { nodes, removed, revision } = &mut *known;
         *revision = state.revision;
-        // A removed member may have confirmed nodes with a false revision, and those may have confirmed others. So a
-        // removal ends all confirmations, and real members are confirmed again when they reconnect.
-        let has_removed_node = *removed != state.removed;
         removed.clone_from(&state.removed);
         nodes.retain(|node, entry| {
             let is_kept = match entry.source {
                 Source::Initial | Source::Membership(_) => false,
                 Source::Shard => true,
                 Source::JoinReply => !state.admits(self.me),
-                Source::OtherMember { revision } => revision > state.revision && !has_removed_node,
+                Source::OtherMember { revision } => revision > state.revision,
             };
             !removed.contains(node) && (is_kept || state.admits(*node))
         });
@@ -243,19 +221,13 @@ impl KnownMembers {
         matches!(self.lookup(self.me), MemberLookup::Member(_))
     }
 
-    /// Whether this node knows its membership from a better source than a reply to its join request, which a single
-    /// node can forge.
+    /// Whether this node knows its membership from a better source than a reply to its join request, which may
+    /// come from a stale member.
     pub(crate) fn is_confirmed(&self) -> bool {
         let known = self.known.read();
         let own = known.nodes.get(&self.me);
         known.removed.contains(&self.me)
             || own.is_some_and(|entry| !matches!(entry.source, Source::JoinReply))
-    }
-
-    /// Whether this node was removed, according to its replica of the membership. That replica may have come from a
-    /// member that only claims to be the leader.
-    pub(crate) fn is_removed(&self) -> bool {
-        self.lookup(self.me) == MemberLookup::Removed
     }
 
     pub(crate) fn member(&self, node: NodeId) -> Option<Member> {
@@ -265,7 +237,7 @@ impl KnownMembers {
     /// The other members. Empty until this node is a member itself, because they would refuse it.
     pub(crate) fn others(&self) -> BTreeMap<NodeId, Member> {
         let known = self.known.read();
-        if !known.nodes.contains_key(&self.me) && !known.removed.contains(&self.me) {
+        if !known.nodes.contains_key(&self.me) {
             return BTreeMap::new();
         }
         let others = known.nodes.iter().filter(|(node, _)| **node != self.me);
@@ -278,16 +250,13 @@ impl KnownMembers {
         MemberList { revision: known.revision, members: members.collect() }
     }
 
-    pub(crate) fn note_unknown_node(&self, node: NodeId, member: &Member) {
-        let mut unknown = self.unknown.lock();
-        if unknown.len() < limits::NODES_MAX {
-            unknown.insert(node, member.clone());
-        }
+    pub(crate) fn note_unknown_node(&self) {
+        self.has_seen_unknown.store(true, Ordering::Relaxed);
     }
 
-    /// The unknown nodes that connected since the last call.
-    pub(crate) fn take_unknown_nodes(&self) -> BTreeMap<NodeId, Member> {
-        std::mem::take(&mut self.unknown.lock())
+    /// Whether an unknown node has connected since the last call.
+    pub(crate) fn take_has_seen_unknown(&self) -> bool {
+        self.has_seen_unknown.swap(false, Ordering::Relaxed)
     }
 }
 
@@ -333,54 +302,26 @@ mod tests {
     }
 
     #[test]
-    fn a_member_invents_no_others() {
+    fn a_newer_list_adds_members_until_the_replica_has_caught_up() {
         let members = KnownMembers::new(NodeId(1), None);
-        members.update(&state(&[1, 2, 3]));
-        members.note_unknown_node(NodeId(4), &member(4));
-        members.note_unknown_node(NodeId(5), &member(5));
-        let unknown = members.take_unknown_nodes();
-        let mut named = list(u64::MAX, &[1, 2, 3, 4, 5, 6, 7]);
-        named.members.insert(NodeId(5), member(55));
-        members.add_from_peer(NodeId(3), &named, &unknown);
-        assert_eq!(known(&members), [1, 2, 3, 4], "5 has another address, 6 and 7 never connected");
-        assert_eq!(members.take_unknown_nodes(), BTreeMap::new());
+        let own = ClusterState { removed: [NodeId(3)].into(), ..state(&[1, 2]) };
+        members.update(&own);
+
+        members.add_from_peer(&list(1, &[1, 2, 9]));
+        assert_eq!(known(&members), [1, 2], "the list is not newer");
+
+        members.add_from_peer(&list(5, &[1, 2, 3, 4, 1002]));
+        members.update(&own);
+        assert_eq!(known(&members), [1, 2, 4, 1002], "a removed node does not return");
+
+        members.update(&ClusterState { revision: 6, ..state(&[1, 2, 4]) });
+        assert_eq!(known(&members), [1, 2, 4]);
     }
 
     #[test]
-    fn a_member_cannot_confirm_another_id_of_its_own_certificate() {
-        let members = KnownMembers::new(NodeId(1), None);
-        members.update(&state(&[1, 2, 3]));
-        members.note_unknown_node(NodeId(1003), &member(1003));
-        let unknown = members.take_unknown_nodes();
-        let named = list(u64::MAX, &[1, 2, 3, 1003]);
-        members.add_from_peer(NodeId(3), &named, &unknown);
-        assert_eq!(known(&members), [1, 2, 3]);
-        members.add_from_peer(NodeId(2), &named, &unknown);
-        assert_eq!(known(&members), [1, 2, 3, 1003]);
-    }
-
-    #[test]
-    fn the_nodes_that_a_member_has_confirmed_go_when_it_is_removed() {
-        let members = KnownMembers::new(NodeId(1), None);
-        members.update(&state(&[1, 2, 3]));
-        let unknown = BTreeMap::from([(NodeId(9), member(9))]);
-        let named = list(u64::MAX, &[1, 2, 3, 9]);
-        members.add_from_peer(NodeId(3), &named, &unknown);
-        members.update(&state(&[1, 2, 3]));
-        assert_eq!(known(&members), [1, 2, 3, 9]);
-        members.update(&ClusterState { removed: [NodeId(3)].into(), ..state(&[1, 2]) });
-        assert_eq!(known(&members), [1, 2]);
-        members.add_from_peer(NodeId(3), &named, &unknown);
-        assert_eq!(known(&members), [1, 2], "its reply is late");
-    }
-
-    #[test]
-    fn members_that_were_invented_for_a_joining_node_go_when_it_has_the_membership() {
+    fn a_joining_node_uses_the_members_in_the_reply_until_it_has_the_membership() {
         let members = KnownMembers::new(NodeId(4), None);
-        let mut named = list(u64::MAX, &[1, 2, 3, 4, 6]);
-        let unprintable = Member { peer: "\n".to_owned(), ..member(7) };
-        named.members.insert(NodeId(7), unprintable);
-        members.add_from_join(&[&named, &list(1, &[9]), &named]);
+        members.add_from_join(&list(5, &[1, 2, 3, 4, 6]));
         assert_eq!(known(&members), [1, 2, 3, 4, 6]);
         members.update(&state(&[1, 2, 3]));
         assert_eq!(known(&members), [1, 2, 3, 4, 6], "the replica is from before it was admitted");

@@ -93,7 +93,7 @@ impl Protocols {
 
 impl Default for Protocols {
     fn default() -> Self {
-        Self { newest: 6, oldest: 6 }
+        Self { newest: 7, oldest: 7 }
     }
 }
 

@@ -99,14 +99,4 @@ impl Placement {
             || self.wanted().contains(node)
             || self.possible_voters.contains(&node)
     }
-
-    /// Whether `node` votes or will vote.
-    pub(crate) fn has_voter(&self, node: NodeId) -> bool {
-        self.current.voters.contains(&node) || self.wanted().voters.contains(&node)
-    }
-
-    /// Whether `node` may lead the shard, because it votes, will vote, or may have become a voter.
-    pub(crate) fn may_lead(&self, node: NodeId) -> bool {
-        self.has_voter(node) || self.possible_voters.contains(&node)
-    }
 }

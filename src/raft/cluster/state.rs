@@ -13,13 +13,11 @@ use oncekey_state_machine::ClusterVersion;
 use oncekey_types::{InvalidShardCount, NodeId, ShardId, TimestampMs, limits};
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    cluster::{
-        member::{Announcement, Incarnation, Location, Member, NodeInfo},
-        placement::{Load, Placement, Replicas},
-        version::{VersionRefusal, VersionState},
-    },
-    environment::MembershipChange,
+use crate::cluster::{
+    change::MembershipChange,
+    member::{Announcement, Incarnation, Location, Member, NodeInfo},
+    placement::{Load, Placement, Replicas},
+    version::{VersionRefusal, VersionState},
 };
 
 /// The id of the membership group among those of the shards. Stable.

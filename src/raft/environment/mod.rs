@@ -6,7 +6,6 @@
 pub(crate) mod blocking;
 mod clock;
 pub(crate) mod cluster_clock;
-mod derive;
 pub(crate) mod fault;
 mod network;
 mod peer_security;
@@ -22,7 +21,6 @@ use crate::environment::trace::SpanSink;
 
 pub use blocking::{Blocking, Pause, Resource};
 pub use clock::Clock;
-pub use derive::{DeriveCommand, Derived, MembershipChange, RefuseAll, RequestRefusal};
 pub use network::{Accepted, Listener, Network, ReadHalf, Stream, Tcp, WriteHalf};
 pub use peer_security::{Layered, PeerSecurity, Plaintext, Proof, SecuredStream};
 
@@ -31,8 +29,6 @@ pub use peer_security::{Layered, PeerSecurity, Plaintext, Proof, SecuredStream};
 pub struct Environment {
     pub network: Arc<dyn Network>,
     pub peer_security: Arc<dyn PeerSecurity>,
-    /// Derives commands from requests that other nodes forward.
-    pub requests: Arc<dyn DeriveCommand>,
     pub disks: Disks,
     pub blocking: Blocking,
     pub clock: Clock,
@@ -53,7 +49,6 @@ impl Default for Environment {
         Self {
             network: Arc::new(Tcp),
             peer_security: Arc::new(Plaintext),
-            requests: Arc::new(RefuseAll),
             disks: Disks::Folder,
             blocking: Blocking::Threads,
             clock: Clock::system(),

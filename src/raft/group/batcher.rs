@@ -17,6 +17,7 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::FutureExt as _;
 use oncekey_state_machine::{
+    ClusterVersion,
     codec::{TooLarge, entry::Commands},
     command::{Command, Policy},
     outcome::Outcome,
@@ -29,6 +30,7 @@ use openraft::{
     errors::{ClientWriteError, RaftError},
     raft::ClientWriteResponse,
 };
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::watch,
@@ -39,7 +41,7 @@ use tokio::{
 use crate::{
     cluster::state::ClusterState,
     environment::{
-        Clock, RequestRefusal,
+        Clock,
         poll::poll_once,
         trace::{Attribute, Span, SpanKind, SpanSink, TraceContext},
     },
@@ -77,8 +79,6 @@ pub(crate) enum LeaderError {
     NotLeader { leader: Option<NodeId> },
     /// Too many commands wait. Nothing was proposed.
     Overloaded,
-    /// The leader refuses the client's request. Nothing was proposed.
-    Refused(Box<RequestRefusal>),
     /// The leader has stopped or did not respond. The request may have been carried out.
     Unknown,
     /// The command does not fit into an entry. Nothing was proposed.
@@ -104,14 +104,23 @@ pub(crate) type BatchResult = Result<(Vec<Outcome>, LogIndex), LeaderError>;
 #[derive(Clone)]
 pub(crate) struct Batcher {
     queue: Sender<BatchResult>,
+    version_min: Arc<Mutex<ClusterVersion>>,
 }
 
 impl Batcher {
     /// Runs `proposer` until the last clone is dropped.
     pub(crate) fn start(proposer: Proposer) -> Self {
         let (queue, receiver) = queue::new();
+        let version_min = Arc::clone(&proposer.version_min);
         tokio::spawn(proposer.run(receiver));
-        Self { queue }
+        Self { queue, version_min }
+    }
+
+    /// Gives all later entries at least the cluster version `active`, which another node has seen.
+    /// Its command may need that version, and this node's replica of the membership may lag.
+    pub(crate) fn raise_version(&self, active: ClusterVersion) {
+        let mut version_min = self.version_min.lock();
+        *version_min = active.max(*version_min);
     }
 
     pub(crate) fn queued(&self) -> usize {
@@ -213,6 +222,8 @@ pub(crate) struct Proposer {
     pub(crate) read_ahead: Arc<ReadAhead>,
     pub(crate) policy: Policy,
     pub(crate) cluster: watch::Receiver<Arc<ClusterState>>,
+    /// See [`Batcher::raise_version`].
+    pub(crate) version_min: Arc<Mutex<ClusterVersion>>,
     pub(crate) log_clock: Arc<LogClock>,
     pub(crate) clock: Clock,
     pub(crate) metrics: Arc<ShardMetrics>,
@@ -273,7 +284,8 @@ impl Proposer {
         let Gathered { commands, replies, traces, .. } = gathered;
         let time = self.log_clock.now();
         let wall = self.clock.now();
-        let version = self.cluster.borrow().version.active;
+        let active = self.cluster.borrow().version.active;
+        let version = active.max(*self.version_min.lock());
         let (batch, bytes) = commands.encode(time, wall, self.policy, version);
         let batch = Arc::new(batch);
         failpoint::BEFORE_PROPOSE.reach();

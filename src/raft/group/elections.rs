@@ -6,9 +6,9 @@
 //! differs between groups, so that the groups of a lost node spread over the others. A campaign begins with a pre-vote,
 //! which changes nothing (Ongaro, *Consensus: Bridging Theory and Practice*, section 9.6).
 //!
-//! A node that sees a live leader votes for no other, and follows no other that it has not voted
-//! for. So a node that was cut off does not disturb the group when it comes back, and a compromised
-//! one must be elected to lead. Otherwise safety does not depend on this: no read or write relies on a lease.
+//! A node that sees a live leader votes for no other. So a node that was cut off or removed does not
+//! disturb the group when it comes back. Safety does not depend on this: no read or write relies on
+//! a lease.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -30,7 +30,7 @@ use crate::{
 /// Pause after a pre-vote that has failed, often because the others have not noticed the loss yet.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// How long a campaign waits for a node that says that it leads but has not shown it. Probably this replica is only
-/// behind, but the node may lie.
+/// behind, but the node may have been deposed without knowing it.
 const CLAIM_TIME: Duration = Duration::from_secs(1);
 /// How many times the election timeout doubles while no election succeeds, for example because votes are slow to reach
 /// the disk.

@@ -1,4 +1,4 @@
-//! Forwards commands to a leader on another node.
+//! Forwards fetches, and the steps of a split, to a leader on another node.
 //!
 //! Commands that are ready at the same moment travel to the same leader in one frame, and go into
 //! the same entry. The queue is bounded.
@@ -43,8 +43,7 @@ const INLINE_PREKEYS_MAX: usize = 4 * COMMANDS_MAX;
 /// Longer outcomes are decoded on a blocking thread.
 const INLINE_MAX_BYTES: usize = 256 * 1024;
 
-/// Asks the leader of a shard to propose commands in one entry: fetches, or a step of a restore, of a split or of the
-/// transparency log.
+/// Asks the leader of a shard to propose commands in one entry: fetches, or a step of a split.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct ForwardCommands {
     pub(crate) shard: ShardId,
@@ -217,8 +216,7 @@ async fn forward(
             }
             return;
         }
-        // A leader can refuse only a forwarded HTTP request, and this frame has only commands.
-        Ok(_) | Err(LeaderError::Refused(_)) => LeaderError::Unknown,
+        Ok(_) => LeaderError::Unknown,
         Err(rejected) => rejected,
     };
     for caller in callers {

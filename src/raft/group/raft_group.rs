@@ -125,8 +125,8 @@ impl Freshness {
     fn note(&mut self, index: u64, at: Instant, applied: u64) {
         self.applied(applied);
         // Keep the pending read point until it is applied: if later ones replaced it, a busy shard would never reach
-        // any. A lower index does replace it, because a former leader may have sent a false one.
-        if self.next.is_none_or(|(needed, _)| index < needed) {
+        // any.
+        if self.next.is_none() {
             self.next = Some((index, at));
         }
         self.applied(applied);
@@ -167,7 +167,7 @@ impl Group {
     }
 
     /// The node that leads and can serve, as far as this one knows now. The claim of another node counts only if
-    /// this replica follows no live leader, because any member can say that it leads.
+    /// this replica follows no live leader, because a deposed leader may still say that it leads.
     pub(super) fn live_leader(&self) -> Option<NodeId> {
         if self.leads() {
             return Some(self.me);
@@ -256,12 +256,6 @@ impl Group {
 
     pub(crate) fn applied(&self) -> Option<LogId> {
         self.raft.metrics().borrow_watched().last_applied
-    }
-
-    /// The last entry that this replica knows to be committed.
-    pub(crate) fn committed_index(&self) -> LogIndex {
-        let committed = self.raft.metrics().borrow_watched().local_committed;
-        LogIndex(committed.map_or(0, |log_id| log_id.index))
     }
 
     /// Why openraft has stopped, if it has. A panic leaves no error, only a closed channel.
@@ -473,11 +467,10 @@ mod tests {
     }
 
     #[test]
-    fn a_read_point_that_is_never_reached_gives_way() {
+    fn a_replica_is_current_once_it_has_applied_a_read_point() {
         let mut freshness = Freshness::default();
         let start = Instant::now();
         let later = start + Duration::from_secs(1);
-        freshness.note(u64::MAX, start, 5);
         freshness.note(7, start, 5);
         freshness.note(8, later, 6);
         assert_eq!(freshness.current_at, None);

@@ -79,7 +79,7 @@ async fn keep_comparing(group: &Arc<Group>) {
 async fn repair(group: &Group) -> Result<(), BoxError> {
     let members = group.members().all;
     let mut paths = Vec::from_iter(group.liveness.paths());
-    // The leader comes first, because Raft has to trust it anyway. Non-members come last, in case the
+    // The leader comes first, because it has the newest state. Non-members come last, in case the
     // members have all changed while this node was away.
     let leader = group.leader();
     paths.sort_by_key(|(node, path)| {

@@ -112,12 +112,7 @@ impl Replica {
     ) -> Result<Option<Vote>, String> {
         let mut result = {
             let mut slot = self.fetch.lock();
-            // Any member can claim a high term, so a fetch with a higher vote must not block the leader that this node
-            // follows.
-            let is_followed = self.installer.raft.metrics().borrow_watched().vote == leader;
-            let is_newer = |fetch: &&SnapshotFetch| {
-                fetch.is_running() && fetch.leader > leader && !is_followed
-            };
+            let is_newer = |fetch: &&SnapshotFetch| fetch.is_running() && fetch.leader > leader;
             if let Some(newer) = slot.as_ref().filter(is_newer) {
                 return Err(format!(
                     "a snapshot is being fetched from the leader {}",

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// Samples are capped at this, which bounds the timeouts for a node that delays its replies on purpose.
+/// Samples are capped at this, so that a node that has stalled does not get long timeouts.
 const SAMPLE_MAX: Duration = Duration::from_secs(1);
 
 /// Zero until there is a sample.
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_delay_follows_distance_and_jitter_but_not_a_node_that_stalls_on_purpose() {
+    fn the_delay_follows_distance_and_jitter_but_not_a_node_that_stalls() {
         let after = |samples: [u64; 2]| {
             let samples = samples.map(Duration::from_millis).into_iter().cycle().take(100);
             samples.fold(RoundTrip::new(SAMPLE_MAX), RoundTrip::with).delay_max().as_millis()

@@ -18,16 +18,6 @@ use crate::{
 };
 
 impl Group {
-    /// Refuses a leader that this node has not voted for while another one is alive.
-    fn check_leader(&self, vote: &Vote) -> Result<(), String> {
-        let leader = vote.leader_id;
-        let is_new_leader = leader > self.voted_for().leader_id;
-        if is_new_leader && elections::has_other_leader(self, leader.node_id) {
-            return Err(format!("shard {} has another leader, which is alive", self.id));
-        }
-        Ok(())
-    }
-
     /// The first request of a leader counts as contact, until its pings say that it leads. Later ones do not, because a
     /// leader with an alarm may go on sending them.
     fn note_new_leader(&self, vote: &Vote) {
@@ -74,7 +64,6 @@ impl Group {
         &self,
         rpc: AppendEntriesRequest<TypeConfig>,
     ) -> Result<AppendResponse, String> {
-        self.check_leader(&rpc.vote)?;
         plausible::check_append(
             self.id,
             &rpc,
@@ -145,8 +134,6 @@ impl Group {
         vote: Vote,
         needed: Option<LogId>,
     ) -> Result<Option<Vote>, String> {
-        self.check_leader(&vote)?;
-
         // The reply confirms the leader for reads, but `install` may return the vote from an
         // earlier request. So this check needs the current vote.
         let own = self.current_vote().await?;
@@ -160,7 +147,7 @@ impl Group {
 
     /// Starts to fetch the records of a discarded replica, because the leader of `vote` has sent an append.
     pub(crate) fn fetch_again(&self, vote: Vote) {
-        if vote.is_committed() && vote >= self.voted_for() && self.check_leader(&vote).is_ok() {
+        if vote.is_committed() && vote >= self.voted_for() {
             self.replica.fetch_again(vote);
         }
     }

@@ -22,7 +22,7 @@ use crate::{
         placement::Replicas,
         state::{ClusterRefusal, ClusterState},
     },
-    environment::{RequestRefusal, fault::chain},
+    environment::fault::chain,
     group::{leadership::LAG_MAX, raft_group::Group},
     replication::types::LogId,
     transport::pool::ListPeers,
@@ -90,9 +90,6 @@ pub enum ChangeError {
          a new cluster (docs/operate/backup.md)"
     )]
     NoQuorum,
-    /// The leader of the membership group refuses the operator's request.
-    #[error("the leader of the membership group rejected the request")]
-    RefusedByLeader(Box<RequestRefusal>),
     /// The change is committed, but was not finished in time. It continues.
     #[error("the change is in progress: {0}")]
     Unfinished(String),

@@ -18,7 +18,7 @@ use crate::{
     },
     group::{raft_group::Group, shard::Shard, voters::GroupChange},
     membership::groups::Groups,
-    replication::{codec::decode_header, network::is_plausible, types::Vote},
+    replication::{codec::decode_header, types::Vote},
 };
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
@@ -76,12 +76,13 @@ pub(crate) async fn run(groups: Arc<Groups>) {
 }
 
 async fn discard(groups: &Groups, group: &Group, moved: &mut MovedReplica) -> Result<(), BoxError> {
-    let leader = group.routing_leader().filter(|leader| groups.may_lead(*leader, group));
-    let leader = leader.filter(|leader| *leader != groups.me).ok_or("no other node leads")?;
+    let leader = group.routing_leader().filter(|leader| *leader != groups.me);
+    let leader = leader.ok_or("no other node leads")?;
     let request = GetHeader { shard: group.id };
     let (vote, header) = groups.pool.call(leader, request, CALL_TIMEOUT).await?;
+    // The node may have been deposed since it committed the entry.
     let is_leaders_vote = vote.is_committed() && vote.leader_id.node_id == leader;
-    if !is_leaders_vote || !is_plausible(&vote, group.voted_for().leader_id.term) {
+    if !is_leaders_vote {
         return Err(format!("node {leader} does not lead the shard").into());
     }
     let header = decode_header(&header)?;
@@ -112,7 +113,7 @@ async fn raise_term(
         return Err("its term is higher than the leader's; restart the leader".into());
     };
     moved.vote_conflicts += 1;
-    // Elections back off exponentially, because a compromised member may have raised the term by a lot.
+    // Elections back off exponentially, because each attempt interrupts the writes of the shard.
     if !moved.vote_conflicts.is_power_of_two() {
         return Ok(());
     }

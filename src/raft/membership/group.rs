@@ -11,7 +11,6 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use bytes::Bytes;
 use oncekey_types::{NodeId, ShardId};
 use serde::{Deserialize, Serialize};
 use tokio::{
@@ -21,11 +20,12 @@ use tokio::{
 
 use crate::{
     cluster::{
+        exclusion::Exclusion,
         member::Announcement,
         placement::Replicas,
         state::{ClusterCommand, ClusterResult, ClusterState},
     },
-    environment::{DeriveCommand, throttle::Throttle},
+    environment::throttle::Throttle,
     group::{batcher::LeaderError, raft_group::Group, voters::ChangeError},
     replication::{
         codec,
@@ -38,14 +38,9 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(5);
 const ANNOUNCE_PAUSE: Duration = Duration::from_secs(1);
 
-/// Asks the leader of the group for a change.
-#[derive(Clone, Serialize, Deserialize)]
-pub(crate) enum Propose {
-    /// The sender announces itself.
-    Announcement(Announcement),
-    /// A request of an operator, from which the leader derives the change.
-    Request(Bytes),
-}
+/// Asks the leader of the group to commit a command.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Propose(pub(crate) ClusterCommand);
 
 pub(crate) struct MembershipGroup {
     pub(crate) group: Arc<Group>,
@@ -69,32 +64,23 @@ impl MembershipGroup {
         state
     }
 
-    /// Submits `command` to the leader; another node derives it from `request`. Retries until
-    /// `deadline`.
+    /// Submits `command` to the leader. Retries until `deadline`.
     pub(crate) async fn propose(
         &self,
         command: &ClusterCommand,
-        request: &Propose,
         deadline: Instant,
     ) -> Result<(), ChangeError> {
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             let ask = async |leader| {
                 if leader == self.group.me {
-                    return Ok(timeout(left, self.decide(command)).await.unwrap_or_default());
+                    return timeout(left, self.decide(command)).await.unwrap_or_default();
                 }
-                match self.group.pool.call(leader, request.clone(), left).await {
-                    Ok(Ok(result)) => Ok(Some(result)),
-                    Ok(Err(LeaderError::Refused(refusal))) => {
-                        Err(ChangeError::RefusedByLeader(refusal))
-                    }
-                    Ok(Err(_)) | Err(_) => Ok(None),
-                }
+                let reply = self.group.pool.call(leader, Propose(command.clone()), left).await;
+                reply.ok().and_then(Result::ok)
             };
             let decided = match self.leader() {
-                Some(leader) => {
-                    self.group.unless_replaced(leader, ask(leader)).await.unwrap_or(Ok(None))?
-                }
+                Some(leader) => self.group.unless_replaced(leader, ask(leader)).await.flatten(),
                 None => None,
             };
             if let Some(result) = decided {
@@ -110,13 +96,12 @@ impl MembershipGroup {
     /// Announces this node's addresses and version to the group.
     pub(crate) async fn announce(&self, announcement: Announcement) {
         let node = self.group.me;
-        let command = ClusterCommand::Announce { node, announcement: announcement.clone() };
-        let request = Propose::Announcement(announcement);
+        let command = ClusterCommand::Announce { node, announcement };
         let warnings = Throttle::default();
         loop {
-            match self.propose(&command, &request, Instant::now() + ANNOUNCE_TIMEOUT).await {
+            match self.propose(&command, Instant::now() + ANNOUNCE_TIMEOUT).await {
                 Ok(()) => return,
-                // This is the claim of a single node. This node stops only when others refuse its connections, too.
+                // The cluster may not be formed yet. A removed node stops when it next connects.
                 Err(ChangeError::Refused(refusal)) if warnings.is_due() => {
                     tracing::warn!(%refusal, "the membership group rejected this node's announcement");
                 }
@@ -127,7 +112,8 @@ impl MembershipGroup {
         }
     }
 
-    /// Applies changes of the membership to this node's connections.
+    /// Applies changes of the membership to this node's connections, and stops the node when it is
+    /// removed.
     pub(crate) async fn update_connections(self: Arc<Self>) {
         let pool = &self.group.pool;
         let mut states = self.watch();
@@ -136,6 +122,9 @@ impl MembershipGroup {
             let state = Arc::clone(&states.borrow_and_update());
             pool.known_members.update(&state);
             pool.close_invalid();
+            if state.removed.contains(&self.group.me) {
+                return pool.exclude(Exclusion::Removed);
+            }
             if !state.removed.is_subset(&removed) {
                 state.removed.clone_into(&mut removed);
                 tracing::info!(?removed, "nodes were removed from the cluster");
@@ -146,25 +135,12 @@ impl MembershipGroup {
     /// Answers [`Propose`].
     pub(crate) async fn answer(
         &self,
-        from: NodeId,
-        request: Propose,
-        requests: &dyn DeriveCommand,
-    ) -> Result<Result<ClusterResult, LeaderError>, String> {
+        Propose(command): Propose,
+    ) -> Result<ClusterResult, LeaderError> {
         if !self.leads() {
-            return Ok(Err(LeaderError::NotLeader { leader: self.group.leader() }));
+            return Err(LeaderError::NotLeader { leader: self.group.leader() });
         }
-        let command = match request {
-            Propose::Announcement(announcement) => {
-                announcement.member.check()?;
-                announcement.info.check()?;
-                ClusterCommand::Announce { node: from, announcement }
-            }
-            Propose::Request(request) => match requests.membership_change(request, from).await {
-                Ok(change) => change.into(),
-                Err(refusal) => return Ok(Err(LeaderError::Refused(refusal))),
-            },
-        };
-        Ok(self.decide(&command).await.ok_or(LeaderError::Unknown))
+        self.decide(&command).await.ok_or(LeaderError::Unknown)
     }
 
     /// Commits `command`, if this node leads the group. None if the result is unknown.

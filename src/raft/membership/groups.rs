@@ -1,7 +1,7 @@
 //! The Raft groups of this node, and where the replicas and leaders of the shards are.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicU16, Ordering},
@@ -16,7 +16,7 @@ use crate::{
     environment::cluster_clock::ClusterClock,
     group::{
         alarm::GroupAlarm,
-        liveness::{Fitness, Leads, Liveness, PeerPath, ReadPoint},
+        liveness::{Fitness, Leads, Liveness, ReadPoint},
         raft_group::Group,
         shard::Shard,
     },
@@ -131,15 +131,6 @@ impl Groups {
         fitness
     }
 
-    /// Whether `node` [may lead](Placement::may_lead) `group` or campaign for it.
-    pub(crate) fn may_lead(&self, node: NodeId, group: &Group) -> bool {
-        if group.id == MEMBERSHIP_GROUP || group.leader() == Some(node) || group.has_voter(node) {
-            return true;
-        }
-        let state = self.membership.state();
-        state.shards.get(&group.id).is_none_or(|placement| placement.may_lead(node))
-    }
-
     /// Whether `node` leads no group while another can, because its clock is wrong, it is not
     /// [fit](Self::fitness), or an operator has paused it.
     pub(crate) fn is_on_standby(&self, node: NodeId) -> bool {
@@ -173,28 +164,13 @@ impl Groups {
 
     /// The other nodes that have a replica of `shard` and are alive, the nearest first.
     pub(crate) fn nearest_replicas(&self, shard: ShardId) -> Vec<NodeId> {
-        self.nearest(shard, |placement, node| placement.current.contains(node))
-    }
-
-    /// Like [`Self::nearest_replicas`], but includes the nodes to which the shard is moving.
-    pub(crate) fn nearest_members(&self, shard: ShardId) -> Vec<NodeId> {
-        self.nearest(shard, Placement::includes)
-    }
-
-    fn nearest(&self, shard: ShardId, is_wanted: fn(&Placement, NodeId) -> bool) -> Vec<NodeId> {
         let state = self.membership.state();
         let Some(placement) = state.shards.get(&shard) else { return Vec::new() };
-        let mut paths = self.liveness.paths();
-        paths.retain(|node, _| is_wanted(placement, *node));
-        nearest_of_each_place(paths)
-    }
 
-    /// Whether `voter` is the only voter of `shard`, and this node has no replica. Then there may be no second one to
-    /// ask.
-    pub(crate) fn depends_on_one_voter(&self, shard: ShardId, voter: NodeId) -> bool {
-        let state = self.membership.state();
-        let Some(Placement { current, .. }) = state.shards.get(&shard) else { return false };
-        current.voters.iter().eq([&voter]) && !current.contains(self.me)
+        let mut paths = Vec::from_iter(self.liveness.paths());
+        paths.retain(|(node, _)| placement.current.contains(*node));
+        paths.sort_by_key(|(_, path)| path.round_trip);
+        paths.into_iter().map(|(node, _)| node).collect()
     }
 
     /// Records that `node` leads the groups `led`, according to its reply to a ping that was sent at `asked`.
@@ -212,34 +188,5 @@ impl Groups {
                 group.note_read_point(*point, asked);
             }
         }
-    }
-}
-
-/// The nodes at the end of `paths`, the nearest first, and only one of each [place](NodeId::place).
-///
-/// While a node is being replaced by the next id of its place, one certificate can answer under both ids. These must
-/// not count as two replicas that agree.
-fn nearest_of_each_place(paths: BTreeMap<NodeId, PeerPath>) -> Vec<NodeId> {
-    let mut paths = Vec::from_iter(paths);
-    paths.sort_by_key(|(_, path)| path.round_trip);
-    let mut places = BTreeSet::new();
-    let nodes = paths.into_iter().map(|(node, _)| node);
-    nodes.filter(|node| places.insert(node.place())).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use super::*;
-
-    #[test]
-    fn two_ids_of_one_certificate_count_as_one_replica() {
-        let path = |(node, millis)| {
-            let round_trip = Duration::from_millis(millis);
-            (NodeId(node), PeerPath { round_trip, relays: Vec::new() })
-        };
-        let paths = [(1, 30), (2, 20), (3, 10), (1003, 15)].map(path);
-        assert_eq!(nearest_of_each_place(paths.into()), [3, 2, 1].map(NodeId));
     }
 }

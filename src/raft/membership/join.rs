@@ -18,7 +18,7 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use oncekey_types::{NodeId, limits};
+use oncekey_types::NodeId;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
@@ -26,7 +26,7 @@ use crate::{
     cluster::{
         exclusion::Exclusion,
         known_members::{MemberList, MemberLookup},
-        member::{Announcement, Member, NodeInfo},
+        member::{Announcement, Incarnation, NodeInfo},
         not_a_member::NotAMember,
         state::{ClusterCommand, ClusterRefusal, ClusterState},
         version::VersionRefusal,
@@ -43,13 +43,8 @@ const EVERY: Duration = Duration::from_secs(1);
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Minimum time between two log lines of a node that cannot take part in its cluster.
 const LOG_EVERY: Duration = Duration::from_secs(60);
-/// How often a member that is refused asks the others whether they refuse it too.
-const CONFIRM_EVERY: Duration = Duration::from_secs(5);
-/// If more members refuse this node than accept it, it stops after this time, even if those that refuse it are not a
-/// quorum. They may lie, so the node may be started again.
-const REFUSED_MAX: Duration = Duration::from_secs(10 * 60);
-/// A node that all known members refuse stops after this shorter time.
-const ALL_REFUSE_MAX: Duration = Duration::from_secs(10);
+/// A node stops when it has been [refused](PeerPool::refused) for this long.
+const REFUSED_MAX: Duration = Duration::from_secs(60);
 
 /// Minimum time between two log entries caused by nodes that are not members.
 pub(crate) const JOIN_PAUSE: Duration = Duration::from_millis(50);
@@ -67,15 +62,9 @@ pub(crate) enum JoinReply {
     },
     Refused {
         why: Exclusion,
-        /// The members that the node can ask to confirm the refusal.
-        members: MemberList,
+        /// The disk of the node that refuses.
+        incarnation: Incarnation,
     },
-}
-
-impl JoinReply {
-    fn is_admitted(&self) -> bool {
-        matches!(self, Self::Members { not_a_member: None, .. })
-    }
 }
 
 pub(crate) struct Joining {
@@ -89,8 +78,7 @@ pub(crate) struct Joining {
 /// The replies to one round of join requests.
 #[derive(Default)]
 struct Replies {
-    /// By [place](NodeId::place), with the node's id: one certificate can answer under several.
-    by: BTreeMap<NodeId, (NodeId, JoinReply)>,
+    by: BTreeMap<NodeId, JoinReply>,
     /// Why addresses gave no reply.
     failures: BTreeMap<String, String>,
 }
@@ -98,21 +86,26 @@ struct Replies {
 impl Replies {
     /// The peer addresses of the members that the replies list.
     fn members(&self) -> impl Iterator<Item = &String> {
-        let lists = self.all().map(|reply| match reply {
-            JoinReply::Members { members, .. } | JoinReply::Refused { members, .. } => members,
+        let lists = self.by.values().filter_map(|reply| match reply {
+            JoinReply::Members { members, .. } => Some(members),
+            JoinReply::Refused { .. } => None,
         });
-        lists
-            .flat_map(|list| list.members.values().take(limits::NODES_MAX))
-            .map(|member| &member.peer)
+        lists.flat_map(|list| list.members.values()).map(|member| &member.peer)
     }
 
-    fn all(&self) -> impl Iterator<Item = &JoinReply> {
-        self.by.values().map(|(_, reply)| reply)
+    /// The lists of the nodes that know this one as a member.
+    fn admissions(&self) -> impl Iterator<Item = &MemberList> {
+        self.by.values().filter_map(|reply| match reply {
+            JoinReply::Members { not_a_member: None, members } => Some(members),
+            JoinReply::Members { .. } | JoinReply::Refused { .. } => None,
+        })
     }
 
-    /// Whether more than half of the replies pass the test.
-    fn most(&self, test: impl Fn(&JoinReply) -> bool) -> bool {
-        2 * self.all().filter(|reply| test(reply)).count() > self.by.len()
+    fn refusals(&self) -> impl Iterator<Item = Exclusion> {
+        self.by.values().filter_map(|reply| match reply {
+            JoinReply::Refused { why, .. } => Some(*why),
+            JoinReply::Members { .. } => None,
+        })
     }
 }
 
@@ -120,40 +113,34 @@ impl Joining {
     /// Whether a member says that another disk has used the id of this node.
     pub(crate) async fn is_id_used(&self) -> bool {
         let replies = self.ask_at(&self.addresses).await;
-        replies.all().any(|reply| matches!(reply, JoinReply::Refused { .. }))
+        replies.refusals().next().is_some()
     }
 
     pub(crate) async fn run(self) {
         let mut ticks = interval(EVERY);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let waiting_log = Throttle::every(LOG_EVERY);
-        let unconfirmed_log = Throttle::every(LOG_EVERY);
-        let confirming = Throttle::every(CONFIRM_EVERY);
+        let isolated_log = Throttle::every(LOG_EVERY);
         let mut refused_since = None;
         loop {
             ticks.tick().await;
             let known_members = &self.pool.known_members;
             if !known_members.is_confirmed() {
                 self.ask_to_join(&waiting_log).await;
-            } else if self.pool.may_be_removed() && confirming.is_due() {
-                self.confirm_removal().await;
             }
             match self.pool.refused() {
                 None => refused_since = None,
                 Some(why) => {
                     let since: Instant = *refused_since.get_or_insert_with(Instant::now);
-                    let max =
-                        if self.pool.is_refused_by_all() { ALL_REFUSE_MAX } else { REFUSED_MAX };
-                    if since.elapsed() >= max {
+                    if since.elapsed() >= REFUSED_MAX {
                         self.pool.stop_until_restart(why);
                     }
                 }
             }
             if known_members.is_member() {
                 *known_members.waiting.lock() = None;
-                let unknown = known_members.take_unknown_nodes();
-                if !unknown.is_empty() {
-                    self.ask_about(&unknown, &unconfirmed_log).await;
+                if known_members.take_has_seen_unknown() {
+                    self.ask_for_members(&isolated_log).await;
                 }
             }
         }
@@ -162,33 +149,31 @@ impl Joining {
     async fn ask_to_join(&self, waiting_log: &Throttle) {
         let replies = self.ask_all().await;
         let known_members = &self.pool.known_members;
-        let refusal = replies.all().find_map(|reply| match reply {
-            JoinReply::Refused { why, .. } => Some(*why),
-            JoinReply::Members { .. } => None,
-        });
-        if let Some(why) = refusal
-            && replies.most(|reply| matches!(reply, JoinReply::Refused { .. }))
+
+        // Replies can contradict each other. A stale member may not know that another disk has used
+        // this id, and a node that refuses may belong to another cluster of the same name.
+        let refusals = replies.refusals().count();
+        if let Some(why) = replies.refusals().next()
+            && 2 * refusals > replies.by.len()
         {
             self.pool.stop_until_restart(why);
         }
-        // A single node may claim that this one is admitted.
-        if replies.most(JoinReply::is_admitted) {
-            let lists = replies.all().filter_map(|reply| match reply {
-                JoinReply::Members { not_a_member: None, members } => Some(members),
-                _ => None,
-            });
-            known_members.add_from_join(&lists.collect::<Vec<_>>());
+        if let Some(newest) = replies.admissions().max_by_key(|list| list.revision)
+            && replies.admissions().count() > refusals
+        {
+            known_members.add_from_join(newest);
         }
         if known_members.is_member() {
             return;
         }
-        let reasons = replies.all().filter_map(|reply| match reply {
+
+        let reasons = replies.by.values().filter_map(|reply| match reply {
             JoinReply::Members { not_a_member, .. } => not_a_member.clone(),
             JoinReply::Refused { .. } => None,
         });
         let reason = reasons.max();
-        // Only a node with a new disk trusts this reply, so that no single node can keep a member from being
-        // downgraded.
+        // A used disk takes the version only from its own membership, because the reply may come
+        // from another cluster, and pinning cannot be undone.
         if let Some(NotAMember::Version(VersionRefusal::NotPinned { needed, .. })) = reason
             && self.pool.identity.is_new()
             && self.current_info().versions.should_pin(needed)
@@ -205,27 +190,16 @@ impl Joining {
         }
     }
 
-    /// Asks the members that this node knows, and those that they name, whether it was removed.
-    async fn confirm_removal(&self) {
-        for (node, reply) in self.ask_all().await.by.into_values() {
-            if let JoinReply::Refused { why, .. } = reply {
-                self.pool.note_refusal(node, why);
-            }
-        }
-    }
-
     /// Sends a join request to all nodes that this one hears of.
     async fn ask_all(&self) -> Replies {
         let mut addresses = self.addresses.clone();
         addresses.extend(self.pool.others().into_values().map(|member| member.peer));
         let mut replies = self.ask_at(&addresses).await;
-        // The leader of the membership, or most of the members, may be others.
+        // The leader of the membership may be at another address.
         let named = replies.members().filter(|address| !addresses.contains(*address));
-        let named = named.take(limits::NODES_MAX).cloned().collect();
+        let named = named.cloned().collect();
         let Replies { by, failures } = self.ask_at(&named).await;
-        for (place, reply) in by {
-            replies.by.entry(place).or_insert(reply);
-        }
+        replies.by.extend(by);
         replies.failures.extend(failures);
         replies
     }
@@ -246,7 +220,7 @@ impl Joining {
                 // One of the addresses may be this node's own.
                 Ok((node, _)) if node == self.pool.identity.node => {}
                 Ok((node, reply)) => {
-                    replies.by.insert(node.place(), (node, reply));
+                    replies.by.insert(node, reply);
                 }
                 Err(error) => {
                     replies.failures.insert(address, error);
@@ -256,23 +230,22 @@ impl Joining {
         replies
     }
 
-    /// Asks the other members whether the `unknown` nodes are members. The nodes at `cluster.join` are not asked,
-    /// because certificates that no operator has admitted could then confirm each other.
-    async fn ask_about(&self, unknown: &BTreeMap<NodeId, Member>, unconfirmed_log: &Throttle) {
+    /// Asks the other members which nodes have been added. The nodes at `cluster.join` are not
+    /// asked, because a certificate alone does not make them members.
+    async fn ask_for_members(&self, isolated_log: &Throttle) {
         let ask = async |node| (node, self.pool.call(node, ListPeers, CALL_TIMEOUT).await);
         let replies = join_all(self.pool.others().into_keys().map(ask)).await;
         let is_isolated = !replies.is_empty() && replies.iter().all(|(_, reply)| reply.is_err());
-        if is_isolated && unconfirmed_log.is_due() {
+        if is_isolated && isolated_log.is_due() {
             tracing::warn!(
-                unknown = ?Vec::from_iter(unknown.keys().map(|node| node.0)),
                 known = ?Vec::from_iter(replies.iter().map(|(node, _)| node.0)),
                 "unknown nodes claim to be members, but no known member answers to confirm that: start one. \
                  If they were all removed while this node was down, replace this node"
             );
         }
-        for (node, reply) in replies {
+        for (_, reply) in replies {
             let Ok(peers) = reply else { continue };
-            self.pool.known_members.add_from_peer(node, &peers.members, unknown);
+            self.pool.known_members.add_from_peer(&peers.members);
         }
     }
 }
@@ -286,7 +259,8 @@ impl MembershipGroup {
     ) -> Result<JoinReply, String> {
         info.check()?;
         let known_members = &self.group.pool.known_members;
-        let refused = |why| Ok(JoinReply::Refused { why, members: known_members.member_list() });
+        let incarnation = self.group.pool.identity.incarnation;
+        let refused = |why| Ok(JoinReply::Refused { why, incarnation });
         let not_a_member = match known_members.lookup(from.node) {
             MemberLookup::Removed => return refused(Exclusion::Removed),
             MemberLookup::Member(Some(known)) if known != from.incarnation => {
@@ -400,7 +374,7 @@ fn admission(
 mod tests {
     use super::*;
     use crate::cluster::{
-        member::Incarnation,
+        member::Member,
         state::{MemberRecord, MemberState},
     };
 

@@ -117,7 +117,9 @@ impl Search {
             candidates.insert((node, address));
             match reply {
                 JoinReply::Members { members, .. } => lists.push(members),
-                JoinReply::Refused { why, .. } => self.pool.note_refusal(node, why),
+                JoinReply::Refused { why, incarnation } => {
+                    self.pool.note_refusal(node, incarnation, why)
+                }
             }
         }
         for (node, member) in lists.into_iter().flat_map(|list| list.members) {

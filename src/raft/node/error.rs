@@ -2,10 +2,7 @@
 
 use oncekey_types::{NodeId, ShardId};
 
-use crate::{
-    cluster::identity::OpenError,
-    environment::{RequestRefusal, fault::Fault},
-};
+use crate::{cluster::identity::OpenError, environment::fault::Fault};
 
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -65,9 +62,6 @@ pub enum SubmitError {
     /// The command was not proposed.
     #[error("the request does not fit into a log entry; send its content in smaller parts")]
     TooLarge,
-    /// The command was not proposed.
-    #[error("the shard's leader rejected the request")]
-    RefusedByLeader(Box<RequestRefusal>),
     /// A local fault, which stops the node.
     #[error(transparent)]
     Fault(#[from] Fault),
@@ -81,7 +75,7 @@ impl SubmitError {
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::NoQuorum(_) | Self::Overloaded(_) | Self::ShuttingDown => true,
-            Self::TooLarge | Self::RefusedByLeader(_) | Self::Fault(_) => false,
+            Self::TooLarge | Self::Fault(_) => false,
         }
     }
 }

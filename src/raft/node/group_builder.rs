@@ -159,6 +159,7 @@ impl GroupBuilder {
             read_ahead: Arc::new(read_ahead),
             policy: self.config.policy,
             cluster: self.cluster.clone(),
+            version_min: Arc::default(),
             log_clock,
             clock: environment.clock.clone(),
             metrics: Arc::clone(&group.metrics),

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use oncekey_state_machine::query::{Query, QueryResult};
 use oncekey_types::{LogIndex, NodeId, ShardId, TimestampMs};
 use serde::{Deserialize, Serialize};
@@ -26,11 +25,6 @@ pub struct LocalRead {
     /// since its node started.
     pub as_of: Option<TimestampMs>,
     pub leader: Option<NodeId>,
-    /// Whether this node leads the shard and has applied all entries of earlier leaders. If so, a command can be
-    /// prepared from this read without a quorum round trip. Either the replica has every acknowledged write, or this
-    /// node has been deposed and cannot commit the command.
-    #[serde(skip)]
-    pub is_local_leader_read: bool,
 }
 
 /// Reads from the receiving node's replica, if it has one.
@@ -38,13 +32,6 @@ pub struct LocalRead {
 pub(crate) struct ReadReplica {
     pub(crate) shard: ShardId,
     pub(crate) query: Query,
-}
-
-/// The replicas that answer for a node that has none.
-#[derive(Clone, Copy)]
-enum Remote {
-    Nearest,
-    TwoThatAgree,
 }
 
 impl Node {
@@ -75,29 +62,6 @@ impl Node {
         query: &Query,
         deadline: Instant,
     ) -> Result<Option<LocalRead>, Fault> {
-        self.query_stale(query, Remote::Nearest, deadline).await
-    }
-
-    /// Reads from this node's replica, or from two others that agree if it has none. One faulty replica therefore
-    /// cannot make this node repeat a false answer, and a client can treat this node as an independent source (ADR 27).
-    ///
-    /// # Errors
-    ///
-    /// A [`Fault`] of the disk, which stops the node.
-    pub async fn query_own_or_two_replicas(
-        &self,
-        query: &Query,
-        deadline: Instant,
-    ) -> Result<Option<LocalRead>, Fault> {
-        self.query_stale(query, Remote::TwoThatAgree, deadline).await
-    }
-
-    async fn query_stale(
-        &self,
-        query: &Query,
-        remote: Remote,
-        deadline: Instant,
-    ) -> Result<Option<LocalRead>, Fault> {
         let Ok(local) = timeout_at(deadline, self.query_local(query)).await else {
             return Ok(None);
         };
@@ -107,10 +71,7 @@ impl Node {
         let groups = &self.inner.groups;
         let Ok((likely_owner, other_owner)) = shards_for(groups, query) else { return Ok(None) };
         for shard in [likely_owner].into_iter().chain(other_owner) {
-            let read = match remote {
-                Remote::Nearest => read_nearest(groups, shard, query, deadline).await,
-                Remote::TwoThatAgree => read_two(groups, shard, query, deadline).await,
-            };
+            let read = read_nearest(groups, shard, query, deadline).await;
             if read.is_some() {
                 return Ok(read);
             }
@@ -134,28 +95,6 @@ async fn read_nearest(
     None
 }
 
-/// Reads from all other replicas of `shard` at once, until two give the same answer.
-async fn read_two(
-    groups: &Groups,
-    shard: &Shard,
-    query: &Query,
-    deadline: Instant,
-) -> Option<LocalRead> {
-    let ask = |node| read_remote(groups, shard, query, node, deadline);
-    let mut replies: FuturesUnordered<_> =
-        groups.nearest_replicas(shard.id()).into_iter().map(ask).collect();
-    let mut reads: Vec<LocalRead> = Vec::new();
-    while let Some(reply) = replies.next().await {
-        let Some(read) = reply else { continue };
-        if let Some(same) = reads.iter().find(|other| other.answer == read.answer) {
-            // Either may claim to be more recent than it is.
-            return Some(LocalRead { as_of: read.as_of.min(same.as_of), ..read });
-        }
-        reads.push(read);
-    }
-    None
-}
-
 async fn read_remote(
     groups: &Groups,
     shard: &Shard,
@@ -172,7 +111,7 @@ async fn read_remote(
         // The call failed, or the node has no replica that can answer.
         return None;
     };
-    Some(LocalRead { shard: shard.id(), leader: shard.group.routing_leader(), ..read })
+    Some(LocalRead { leader: shard.group.routing_leader(), ..read })
 }
 
 /// Reads from this node's replica, if it has one that owns the query's user, and still belongs to the cluster.
@@ -189,17 +128,9 @@ pub(crate) async fn read(
         return Ok(None);
     }
     let as_of = shard.current_as_of();
-    let is_local_leader_read = shard.group.read_point().is_some();
     let read = shard.query_replica(query).await?;
     let read = read.filter(|(answer, _)| !matches!(answer, QueryResult::NotOwner(_)));
     let leader = shard.group.routing_leader();
     let shard = shard.id();
-    Ok(read.map(|(answer, index)| LocalRead {
-        answer,
-        shard,
-        index,
-        as_of,
-        leader,
-        is_local_leader_read,
-    }))
+    Ok(read.map(|(answer, index)| LocalRead { answer, shard, index, as_of, leader }))
 }

@@ -2,16 +2,14 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use bytes::Bytes;
 use futures_util::future::join_all;
 use oncekey_types::{NodeId, ShardId, plural};
 use tokio::time::{Instant, timeout_at};
 
 use crate::{
-    cluster::state::ClusterState,
-    environment::MembershipChange,
+    cluster::{change::MembershipChange, state::ClusterState},
     group::voters::{ChangeError, GroupChange},
-    membership::{group::Propose, plan},
+    membership::plan,
     node::{
         growth::SplitStatus,
         reports::ServerAlarm,
@@ -63,18 +61,16 @@ impl Node {
         timeout_at(deadline, formed).await.map_err(|_| ChangeError::Unfinished(why.to_owned()))
     }
 
-    /// Submits `change` to the membership group. A leader on another node derives it again from the
-    /// operator's `request`; see [`DeriveCommand`](crate::environment::DeriveCommand). Returns when it is
-    /// committed, or for a replacement when the old node is removed. The change continues even if
-    /// the caller stops waiting. Safe to repeat.
+    /// Submits `change` to the membership group. Returns when it is committed, or for a replacement
+    /// when the old node is removed. The change continues even if the caller stops waiting. Safe to
+    /// repeat.
     pub async fn change_membership(
         &self,
         change: MembershipChange,
-        request: Bytes,
         deadline: Instant,
     ) -> Result<(), ChangeError> {
         let membership = &self.inner.groups.membership;
-        membership.propose(&change.clone().into(), &Propose::Request(request), deadline).await?;
+        membership.propose(&change.clone().into(), deadline).await?;
         let MembershipChange::Replace { old, .. } = change else { return Ok(()) };
         let mut states = membership.watch();
         let is_done = |state: &ClusterState| state.removed.contains(&old);

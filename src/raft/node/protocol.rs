@@ -21,12 +21,12 @@ use crate::{
         join::{Join, JoinReply},
     },
     node::{
-        follower_read::{Answer, GetReadIndex, ReadApplied, ReadLeader},
+        follower_read::{Answer, GetReadIndex, ReadLeader},
         local_read::{LocalRead, ReadReplica},
         remote_watch::AwaitChange,
         replica_backup::{OpenBackup, OpenedBackup, PullBackup},
         reports::{GetReport, NodeReport},
-        requests::ForwardRequest,
+        requests::ForwardWrite,
         scrubber::{Check, CheckProgress},
     },
     replication::{
@@ -90,7 +90,7 @@ requests! {
     12: Data, Join => JoinReply,
     13: Data, Propose => Result<ClusterResult, LeaderError>,
     14: Data, ReadReplica => Option<LocalRead>,
-    15: Writes, ForwardRequest => Result<(Outcome, LogIndex), LeaderError>,
+    15: Writes, ForwardWrite => Result<(Outcome, LogIndex), LeaderError>,
     16: Data, ReadLeader => Result<Answer, LeaderError>,
     18: Data, AwaitChange => Option<QueryResult>,
     19: Data, GetReport => NodeReport,
@@ -103,5 +103,4 @@ requests! {
     26: Data, GetChecksum => ChecksumReply,
     27: Data, Check => CheckProgress,
     28: Data, GetReadIndex => Result<LogIndex, LeaderError>,
-    29: Data, ReadApplied => Option<Answer>,
 }

@@ -7,9 +7,10 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use oncekey_state_machine::{
-    command::{Command, Fetch, Restore, TlogStep},
+    ClusterVersion,
+    codec::entry,
+    command::{Command, Fetch},
     outcome::{Outcome, Refusal, ShardMeta},
     query::{Query, QueryResult},
 };
@@ -19,10 +20,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::{
-    environment::{
-        Derived,
-        trace::{self, Attribute, Span, SpanKind, TraceContext},
-    },
+    environment::trace::{self, Attribute, Span, SpanKind, TraceContext},
     group::{batcher::LeaderError, shard::Shard},
     node::{
         error::SubmitError,
@@ -51,23 +49,14 @@ pub struct LinearizableRead {
     pub leader: NodeId,
 }
 
-/// What is submitted to a shard. Commands are boxed to keep the futures of requests small.
-#[derive(Clone)]
-enum Payload {
-    Command(Box<Command>),
-    /// A client's or operator's HTTP request, from which the leader derives the command.
-    Request {
-        http: Bytes,
-        /// The command, if this node has derived it already. It is used only if this node is the leader.
-        derived: Option<Box<Command>>,
-    },
-}
-
-/// Asks a shard's leader to derive a command from a client's request and propose it.
+/// Asks a shard's leader to propose a write. Unlike a fetch, it travels alone and on the
+/// connection for writes, so that no fetch waits behind an upload.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct ForwardRequest {
+pub(crate) struct ForwardWrite {
     pub(crate) shard: ShardId,
-    pub(crate) request: Bytes,
+    pub(crate) command: Box<Command>,
+    /// The cluster version that is active at the sender.
+    pub(crate) version: ClusterVersion,
     pub(crate) trace: Option<TraceContext>,
 }
 
@@ -79,13 +68,11 @@ impl Node {
     /// See [`SubmitError`]. Bundles may have been handed out, unless the error says otherwise.
     pub async fn fetch(&self, fetch: Fetch, deadline: Instant) -> Result<Committed, SubmitError> {
         let hash = UserHash::of(&fetch.user);
-        self.submit_to_owner(hash, Payload::Command(Box::new(Command::Fetch(fetch))), deadline)
-            .await
+        self.submit_to_owner(hash, Box::new(Command::Fetch(fetch)), deadline).await
     }
 
-    /// Applies the command of a client's `request` to the shard of `user`, once. Only the leader derives the
-    /// command: this node with `derive`, another from the request; see
-    /// [`DeriveCommand`](crate::environment::DeriveCommand).
+    /// Applies `command` to the shard of `user`, once. The caller must have authenticated and
+    /// validated it, because the leader proposes it as it is.
     ///
     /// # Errors
     ///
@@ -93,24 +80,10 @@ impl Node {
     pub async fn write(
         &self,
         user: &UserId,
-        derive: impl Future<Output = Derived<Command>>,
-        request: Bytes,
+        command: Command,
         deadline: Instant,
     ) -> Result<Committed, SubmitError> {
-        let groups = &self.inner.groups;
-        let began = Instant::now();
-        let hash = UserHash::of(user);
-        let command =
-            if routing::likely_owner(groups, hash).group.routing_leader() == Some(groups.me) {
-                let derived = derive.await;
-                Some(Box::new(derived.map_err(SubmitError::RefusedByLeader)?))
-            } else {
-                None
-            };
-        // The time that `derive` took does not count: uploads may queue for their checks.
-        let deadline = deadline + began.elapsed();
-        self.submit_to_owner(hash, Payload::Request { http: request, derived: command }, deadline)
-            .await
+        self.submit_to_owner(UserHash::of(user), Box::new(command), deadline).await
     }
 
     /// The shard that owns `hash` at some moment of this call, and its metadata at that moment.
@@ -123,51 +96,28 @@ impl Node {
         Ok((shard, meta))
     }
 
-    /// Takes a step of a restore in `shard`. The first step needs the operator's `request`.
-    pub async fn restore(
-        &self,
-        shard: ShardId,
-        step: Restore,
-        request: Option<Bytes>,
-        deadline: Instant,
-    ) -> Result<Outcome, SubmitError> {
-        let shards = &self.inner.groups.shards;
-        let shard = shards.get(shard).ok_or(SubmitError::NoQuorum(shard))?;
-        let payload = match request {
-            Some(http) => {
-                Payload::Request { http, derived: Some(Box::new(Command::Restore(step))) }
-            }
-            None => Payload::Command(Box::new(Command::Restore(step))),
-        };
-        let (outcome, _) = self.submit(shard, &payload, deadline).await?.value;
-        Ok(outcome)
-    }
-
     /// Whether this node leads the first shard, which has the transparency log.
     pub fn leads_tlog(&self) -> bool {
         self.inner.groups.get(ShardId::FIRST).is_some_and(|group| group.leads())
     }
 
-    /// Takes a step of the transparency log in `shard`. The leader of another node accepts only
-    /// [`Dequeue`](TlogStep::Dequeue).
+    /// Applies a step of a restore or of the transparency log to `shard`.
     ///
     /// # Errors
     ///
     /// See [`SubmitError`]. The step may have been taken, unless the error says otherwise.
-    pub async fn advance_tlog(
+    pub async fn write_to_shard(
         &self,
         shard: ShardId,
-        step: TlogStep,
+        step: Command,
         deadline: Instant,
     ) -> Result<Outcome, SubmitError> {
         let shard = self.inner.groups.shards.get(shard).ok_or(SubmitError::NoQuorum(shard))?;
-        let payload = Payload::Command(Box::new(Command::Tlog(step)));
-        let (outcome, _) = self.submit(shard, &payload, deadline).await?.value;
+        let (outcome, _) = self.submit(shard, &step, deadline).await?.value;
         Ok(outcome)
     }
 
-    /// Reads linearizably from the shard of the query's user. Results that clients compare between nodes come from this
-    /// node's replica, or from two others that agree.
+    /// Reads linearizably from the shard of the query's user.
     pub async fn query(
         &self,
         query: &Query,
@@ -190,22 +140,21 @@ impl Node {
         }
     }
 
-    /// Submits `payload` to the shard that owns `hash`, and follows the user if it moves meanwhile.
+    /// Submits `command` to the shard that owns `hash`, and follows the user if it moves meanwhile.
+    /// The command is boxed to keep the futures of requests small.
     async fn submit_to_owner(
         &self,
         hash: UserHash,
-        payload: Payload,
+        command: Box<Command>,
         deadline: Instant,
     ) -> Result<Committed, SubmitError> {
         let groups = &self.inner.groups;
         let mut shard = routing::likely_owner(groups, hash);
         let mut may_be_applied = false;
         loop {
-            let reply = match self.submit(shard, &payload, deadline).await {
+            let reply = match self.submit(shard, &command, deadline).await {
                 // An attempt at the source counts at the target too, because its effects move with the user.
-                Err(SubmitError::Overloaded(_) | SubmitError::RefusedByLeader(_))
-                    if may_be_applied =>
-                {
+                Err(SubmitError::Overloaded(_)) if may_be_applied => {
                     return Err(SubmitError::NoQuorum(shard.id()));
                 }
                 reply => reply?,
@@ -214,7 +163,7 @@ impl Node {
             let (outcome, index) = reply.value;
             let Outcome::Refused(Refusal::NotOwner { owned }) = outcome else {
                 // A fetch is recognized whatever has followed it, so its refusal is passed on.
-                let is_write = matches!(payload, Payload::Request { .. });
+                let is_write = !matches!(*command, Command::Fetch(_));
                 let is_refused = matches!(outcome, Outcome::Refused(_));
                 if is_write && is_refused && may_be_applied {
                     return Err(SubmitError::NoQuorum(shard.id()));
@@ -228,24 +177,14 @@ impl Node {
     async fn submit(
         &self,
         shard: &Shard,
-        payload: &Payload,
+        command: &Command,
         deadline: Instant,
     ) -> Result<LeaderReply<(Outcome, LogIndex)>, SubmitError> {
         let attempt = move |leader: NodeId, left: Duration| async move {
             if leader != self.inner.groups.me {
-                return self.forward(shard, leader, payload.clone(), left).await;
+                return self.forward(shard, leader, Box::new(command.clone()), left).await;
             }
-            let command = match payload {
-                Payload::Command(command) | Payload::Request { derived: Some(command), .. } => {
-                    command.clone()
-                }
-                Payload::Request { http: request, derived: None } => {
-                    let requests = &self.inner.environment.requests;
-                    let derived = requests.command(request.clone(), leader).await;
-                    Box::new(derived.map_err(LeaderError::Refused)?)
-                }
-            };
-            shard.batcher.submit(*command, trace::current()).await
+            shard.batcher.submit(command.clone(), trace::current()).await
         };
         let reply = ask_leader(shard, deadline, attempt).await?;
         failpoint::BEFORE_REPLY.reach();
@@ -256,16 +195,20 @@ impl Node {
         &self,
         shard: &Shard,
         leader: NodeId,
-        payload: Payload,
+        command: Box<Command>,
         left: Duration,
     ) -> Result<(Outcome, LogIndex), LeaderError> {
-        let send = async |trace| match payload {
-            Payload::Request { http: request, .. } => {
-                let write = ForwardRequest { shard: shard.id(), request, trace };
-                // Boxed to keep the future of a fetch small.
-                Box::pin(self.inner.groups.pool.call(leader, write, left)).await?
+        let send = async |trace| {
+            if matches!(*command, Command::Fetch(_)) {
+                return shard.forwarder.submit(leader, command, trace, left).await;
             }
-            Payload::Command(command) => shard.forwarder.submit(leader, command, trace, left).await,
+
+            // A command that is too large for a frame would otherwise end with an unknown outcome.
+            entry::check_size(&command)?;
+            let version = self.inner.groups.membership.state().version.active;
+            let write = ForwardWrite { shard: shard.id(), command, version, trace };
+            // Boxed to keep the future of a fetch small.
+            Box::pin(self.inner.groups.pool.call(leader, write, left)).await?
         };
         let traced = self.inner.environment.spans.as_ref().zip(trace::current());
         let Some((spans, parent)) = traced else { return send(None).await };
@@ -276,7 +219,6 @@ impl Node {
             Ok(_) => "done",
             Err(LeaderError::NotLeader { .. }) => "not_leader",
             Err(LeaderError::Overloaded) => "overloaded",
-            Err(LeaderError::Refused(_)) => "refused",
             Err(LeaderError::Unknown) => "unknown",
             Err(LeaderError::TooLarge) => "too_large",
         };

@@ -170,7 +170,7 @@ async fn read_meta_and_index(
 ) -> Result<(ShardMeta, LogIndex), SubmitError> {
     match read(groups, shard, &Query::Meta(shard.id()), deadline).await?.value {
         (QueryResult::Meta(meta), index) => Ok((meta, index)),
-        // Only a leader that lies gives another answer.
+        // The state machine gives no other answer to this query.
         _ => Err(SubmitError::NoQuorum(shard.id())),
     }
 }
@@ -187,7 +187,7 @@ pub(crate) async fn read(
             return shard.query_as_leader(query).await;
         }
         // It is boxed to keep the futures of requests small.
-        Box::pin(FollowerRead { groups, shard, query, leader, timeout: left }.run()).await
+        Box::pin(FollowerRead { shard, query, leader, timeout: left }.run()).await
     };
     ask_leader(shard, deadline, attempt).await
 }
@@ -215,17 +215,14 @@ where
             let result = timeout_at(deadline, attempt).await.ok().flatten();
             match result.unwrap_or(Err(LeaderError::Unknown)) {
                 Ok(value) => return Ok(LeaderReply { value, leader, may_be_applied }),
-                // An earlier attempt may have been applied, and this one refused because of that.
-                Err(LeaderError::Overloaded | LeaderError::Refused(_)) if may_be_applied => {
+                // An earlier attempt may have been applied, so the outcome stays unknown.
+                Err(LeaderError::Overloaded) if may_be_applied => {
                     return Err(SubmitError::NoQuorum(shard.id()));
                 }
                 Err(LeaderError::Overloaded) => {
                     return Err(SubmitError::Overloaded(shard.id()));
                 }
                 Err(LeaderError::TooLarge) => return Err(SubmitError::TooLarge),
-                Err(LeaderError::Refused(refusal)) => {
-                    return Err(SubmitError::RefusedByLeader(refusal));
-                }
                 Err(LeaderError::NotLeader { leader: Some(other) })
                     if other != leader && Some(other) != shard.group.routing_leader() =>
                 {

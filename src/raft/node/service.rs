@@ -1,23 +1,18 @@
 //! Answers requests of other nodes.
 //!
-//! A node may only speak for itself: a request on behalf of another node, or on behalf of a client without
-//! that client's own request, is refused. Only members can send requests; the transport checks
-//! that. Nothing is awaited before an append reaches its Raft group, so appends stay in order.
+//! Only members can send requests; the transport checks that. Nothing is awaited before an append
+//! reaches its Raft group, so appends stay in order.
 
 use std::sync::{Arc, OnceLock};
 
 use futures_util::future::ready;
-use oncekey_state_machine::{
-    command::{Command, RestoreStep, TlogStep},
-    outcome::Outcome,
-};
 use oncekey_storage::state::StateEngine;
-use oncekey_types::{HashRange, LogIndex, NodeId, ShardId, limits};
+use oncekey_types::{NodeId, ShardId, limits};
 use tokio::sync::Semaphore;
 
 use crate::{
     cluster::{identity::Identity, state::MEMBERSHIP_GROUP},
-    environment::{Blocking, DeriveCommand, fault::chain},
+    environment::{Blocking, fault::chain},
     group::{
         batcher::LeaderError,
         forwarder::{ForwardCommands, Outcomes},
@@ -35,12 +30,12 @@ use crate::{
         join::Join,
     },
     node::{
-        follower_read::{self, GetReadIndex, ReadApplied, ReadLeader},
+        follower_read::{GetReadIndex, ReadLeader},
         local_read::{self, ReadReplica},
         remote_watch::{self, AwaitChange},
         replica_backup::{BackupTransfers, OpenBackup, OpenedBackup, PullBackup, ReplicaBackup},
         reports::{GetReport, Reporter},
-        requests::ForwardRequest,
+        requests::ForwardWrite,
         scrubber::{Check, Scrubber},
     },
     replication::{
@@ -48,10 +43,8 @@ use crate::{
         integrity::{Integrity, IntegrityRegistry},
         network::{
             Append, AppendResponse, Heartbeat, InstallSnapshot, RequestVote, TransferLeader,
-            is_plausible,
         },
         outgoing::{OpenSnapshot, OpenedSnapshot, PullSnapshot, SnapshotTransfers},
-        types::Vote,
     },
     transport::{
         link::KeepAlive,
@@ -84,7 +77,6 @@ pub(crate) struct Started {
     pub(crate) held: Semaphore,
     pub(crate) backups: BackupTransfers,
     pub(crate) blocking: Blocking,
-    pub(crate) requests: Arc<dyn DeriveCommand>,
 }
 
 impl PeerService {
@@ -177,25 +169,25 @@ impl Service for PeerService {
 impl Started {
     fn answer(self: Arc<Self>, from: NodeId, request: RawRequest) -> PendingReply {
         match request.kind {
-            Append::KIND => request.answer(|request| self.append(from, request)),
+            Append::KIND => request.answer(|request| self.append(request)),
             Heartbeat::KIND => request.answer(move |Heartbeat(request)| async move {
-                self.group_led_by(from, &request.rpc.vote, request.group)?.check_log_progress()?;
-                self.append(from, request).await
+                self.group(request.group)?.check_log_progress()?;
+                self.append(request).await
             }),
             RequestVote::KIND => request.answer(move |request: RequestVote| async move {
                 let RequestVote { group, is_pre_vote, rpc } = request;
-                let group = self.group_led_by(from, &rpc.vote, group)?;
+                let group = self.group(group)?;
                 if is_pre_vote { Ok(group.pre_vote(&rpc)) } else { group.vote(rpc).await }
             }),
             TransferLeader::KIND => request.answer(move |request: TransferLeader| async move {
                 let TransferLeader { group, rpc } = request;
-                let group = self.group_led_by(from, rpc.from_leader(), group)?;
+                let group = self.group(group)?;
                 group.note_transfer(rpc.from_leader());
                 group.raft.handle_transfer_leader(rpc).await.map_err(|error| chain(&error))
             }),
             InstallSnapshot::KIND => request.answer(move |request: InstallSnapshot| async move {
                 let InstallSnapshot { group, vote, needed } = request;
-                let group = self.group_led_by(from, &vote, group)?;
+                let group = self.group(group)?;
                 group.install_snapshot(vote, needed).await
             }),
             GetHeader::KIND => request.answer(|GetHeader { shard }| async move {
@@ -206,17 +198,18 @@ impl Started {
                 ready(Ok(applied.map(|applied| applied.index)))
             }),
             ChangeGroup::KIND => request.answer(|request| self.change_group(request)),
-            ForwardCommands::KIND => request.answer(move |request| self.submit(from, request)),
-            ForwardRequest::KIND => request.answer(move |request| self.write(from, request)),
+            ForwardCommands::KIND => request.answer(|request| self.submit(request)),
+            ForwardWrite::KIND => request.answer(|request: ForwardWrite| async move {
+                let ForwardWrite { shard, command, version, trace } = request;
+                let batcher = &self.shard(shard)?.batcher;
+                batcher.raise_version(version);
+                Ok(batcher.submit(*command, trace).await)
+            }),
             ReadLeader::KIND => request.answer(|ReadLeader { shard, query }| async move {
                 Ok(self.shard(shard)?.query_as_leader(&query).await)
             }),
             GetReadIndex::KIND => request.answer(|GetReadIndex { shard }| async move {
                 Ok(self.shard(shard)?.group.confirm_leadership().await)
-            }),
-            ReadApplied::KIND => request.answer(|ReadApplied { shard, query, index }| async move {
-                let shard = self.shard(shard)?;
-                Ok(follower_read::read_applied(shard, &query, index).await)
             }),
             OpenBackup::KIND => request.answer(move |request| self.open_backup(from, request)),
             PullBackup::KIND => request.answer(move |pull| async move {
@@ -230,9 +223,8 @@ impl Started {
                 let answer = remote_watch::answer(&self.held, &self.groups, request).await;
                 answer.map_err(|fault| chain(&fault))
             }),
-            Propose::KIND => request.answer(move |request| async move {
-                self.groups.membership.answer(from, request, &*self.requests).await
-            }),
+            Propose::KIND => request
+                .answer(|request| async move { Ok(self.groups.membership.answer(request).await) }),
             GetReport::KIND => request.answer(|_: GetReport| ready(Ok(self.reporter.report()))),
             Check::KIND => request.answer(|Check { id }| ready(Ok(self.scrubber.check(id)))),
             kind => refuse(&format!("unknown kind of request: {kind}")),
@@ -243,28 +235,15 @@ impl Started {
         self.groups.shards.get(id).ok_or_else(|| unknown_shard(id))
     }
 
-    /// The group `id`, if `from` speaks for itself and may lead the group or campaign for it.
-    fn group_led_by(&self, from: NodeId, vote: &Vote, id: ShardId) -> Result<&Arc<Group>, String> {
-        let group = self.groups.get(id).ok_or_else(|| unknown_shard(id))?;
-        let refusal = || format!("node {from} is not a leader or candidate of shard {id}");
-        if vote.leader_id.node_id != from {
-            return Err(refusal());
-        }
-        if !self.groups.may_lead(from, group) {
-            return Err(refusal());
-        }
-        if !is_plausible(vote, group.voted_for().leader_id.term) {
-            return Err(refusal());
-        }
-        Ok(group)
+    fn group(&self, id: ShardId) -> Result<&Arc<Group>, String> {
+        self.groups.get(id).ok_or_else(|| unknown_shard(id))
     }
 
     async fn append(
         self: Arc<Self>,
-        from: NodeId,
         Append { group, rpc }: Append,
     ) -> Result<AppendResponse, String> {
-        let group = self.group_led_by(from, &rpc.vote, group)?;
+        let group = self.group(group)?;
         if group.replica.is_discarded() && group.is_placed_here() {
             group.fetch_again(rpc.vote);
         }
@@ -285,27 +264,21 @@ impl Started {
         self: Arc<Self>,
         ChangeGroup { group, change }: ChangeGroup,
     ) -> Result<Result<(), ChangeFailure>, String> {
-        let groups = &self.groups;
-        // The sender may only ask for what the membership group has decided.
+        // The sender may be a deposed leader of the membership group, with an outdated plan.
         if let GroupChange::SetMembers { to, .. } = &change
-            && !groups.membership.wants(group, to)
+            && !self.groups.membership.wants(group, to)
         {
             let reason = "the membership group has not decided on these replicas".to_owned();
             return Ok(Err(ChangeFailure::Other(reason)));
         }
-        let group = groups.get(group).ok_or_else(|| unknown_shard(group))?;
-        Ok(group.change_as_leader(&change).await)
+        Ok(self.group(group)?.change_as_leader(&change).await)
     }
 
     async fn submit(
         self: Arc<Self>,
-        from: NodeId,
         ForwardCommands { shard, commands, traces }: ForwardCommands,
     ) -> Result<Result<Outcomes, LeaderError>, String> {
         let shard = self.shard(shard)?;
-        if !commands.iter().all(|command| self.needs_no_request(from, shard, command)) {
-            return Err(format!("node {from} may not submit this command to shard {}", shard.id()));
-        }
         let reply = shard.batcher.submit_all(commands, traces).await;
         Ok(match reply {
             Ok((outcomes, index)) => {
@@ -313,62 +286,6 @@ impl Started {
             }
             Err(error) => Err(error),
         })
-    }
-
-    /// Whether the node `from` may submit `command` to `shard` without a client's request. It may do so only to fetch,
-    /// to load a restore that an operator has begun, to hand over users of its own shard in a split, and to dequeue
-    /// users while it publishes the transparency log.
-    fn needs_no_request(&self, from: NodeId, shard: &Shard, command: &Command) -> bool {
-        match command {
-            Command::Fetch(_) => true,
-            Command::Ingest(ingest) => {
-                let pinned = self.groups.pool.identity.pinned_version();
-                let has_known_version = ingest.adopt.is_none_or(|source| source.version <= pinned);
-                has_known_version && self.may_ingest(from, shard, ingest.range)
-            }
-            Command::Restore(restore) => !matches!(restore.step, RestoreStep::Begin(_)),
-            Command::Tlog(TlogStep::Dequeue { .. }) => self.leads(from, ShardId::FIRST),
-            Command::Register(_)
-            | Command::ReplaceSignedPreKey(_)
-            | Command::AddOneTimePreKeys(_)
-            | Command::RemoveDevice(_)
-            | Command::PutDeviceList(_)
-            | Command::Erase(_)
-            | Command::PutAccessKey(_)
-            | Command::Release(_)
-            | Command::Tlog(_) => false,
-        }
-    }
-
-    /// Whether a split is running that moves the users in `range` to `target`, and `from` leads its source.
-    fn may_ingest(&self, from: NodeId, target: &Shard, range: HashRange) -> bool {
-        let Some(split) = self.groups.membership.state().split() else { return false };
-        split.target == target.id() && split.range.covers(range) && self.leads(from, split.source)
-    }
-
-    /// Whether this node considers `node` the leader of `shard`.
-    fn leads(&self, node: NodeId, shard: ShardId) -> bool {
-        let group = self.groups.get(shard);
-        group.is_some_and(|group| {
-            group.routing_leader() == Some(node) && self.groups.may_lead(node, group)
-        })
-    }
-
-    async fn write(
-        self: Arc<Self>,
-        by: NodeId,
-        ForwardRequest { shard, request, trace }: ForwardRequest,
-    ) -> Result<Result<(Outcome, LogIndex), LeaderError>, String> {
-        let shard = self.shard(shard)?;
-        let leader = shard.group.leader();
-        if leader != Some(self.groups.me) {
-            return Ok(Err(LeaderError::NotLeader { leader }));
-        }
-        let command = match self.requests.command(request, by).await {
-            Ok(command) => command,
-            Err(refusal) => return Ok(Err(LeaderError::Refused(refusal))),
-        };
-        Ok(shard.batcher.submit(command, trace).await)
     }
 }
 

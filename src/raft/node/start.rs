@@ -112,7 +112,6 @@ impl Node {
             held: Semaphore::new(LONG_POLLS_MAX),
             backups,
             blocking: config.environment.blocking.clone(),
-            requests: Arc::clone(&config.environment.requests),
         });
 
         let node = Inner {
@@ -139,19 +138,16 @@ impl Node {
     }
 }
 
-const NEW_IDS_MAX: u32 = 3;
-
 /// Gives a new disk the next node id if a member reports that another disk has already used its current id. Does so
-/// only if a certificate is enough to join, and only [`NEW_IDS_MAX`] times, because a member may lie.
+/// only if a certificate is enough to join.
 async fn choose_id(
     config: &NodeConfig,
     disk: &mut OpenedDisk,
     faults: &FaultSink,
 ) -> Result<Joining, StartError> {
-    let mut left = NEW_IDS_MAX;
     loop {
         let identity = &disk.identity;
-        let may_change_id = config.admits_by_certificate && identity.is_new() && left > 0;
+        let may_change_id = config.admits_by_certificate && identity.is_new();
         let joining = Joining {
             pool: Arc::new(peer_pool(config, identity, faults)),
             addresses: config.join.iter().cloned().collect(),
@@ -165,7 +161,6 @@ async fn choose_id(
         let next = identity.with_next_id().map_err(failed)?;
         tracing::info!(used = %identity.node, node = %next.node, "a new disk gets a new node id");
         disk.identity = Arc::new(next);
-        left -= 1;
     }
 }
 

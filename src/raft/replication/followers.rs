@@ -8,8 +8,6 @@ use parking_lot::Mutex;
 
 use crate::transport::link::CallError;
 
-const FAILURE_MAX_CHARS: usize = 200;
-
 #[derive(Default)]
 pub(crate) struct Followers {
     failures: Mutex<BTreeMap<NodeId, String>>,
@@ -17,9 +15,7 @@ pub(crate) struct Followers {
 
 impl Followers {
     pub(super) fn note_failure(&self, follower: NodeId, error: &CallError) {
-        // The follower may have written the message, which goes into this node's log and reports.
-        let printable = error.to_string().escape_debug().take(FAILURE_MAX_CHARS).collect();
-        self.failures.lock().insert(follower, printable);
+        self.failures.lock().insert(follower, error.to_string());
     }
 
     pub(super) fn clear_failure(&self, follower: NodeId) {

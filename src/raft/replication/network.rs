@@ -134,24 +134,8 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
     }
 }
 
-/// How far another node's term may be ahead of this node's. Without a limit, one member could use up all terms, and the
-/// group would never have a leader again.
-const TERMS_AHEAD_MAX: u64 = 1 << 32;
-
-/// Whether a node in `term` may accept the `vote` of another one.
-pub(crate) fn is_plausible(vote: &Vote, term: u64) -> bool {
-    vote.leader_id.term <= term.saturating_add(TERMS_AHEAD_MAX)
-}
-
-/// Checks the vote in a response to a request of `term`, because openraft trusts it.
-fn checked<R>(term: u64, response: R, vote: &Vote) -> Result<R, RpcError> {
-    if is_plausible(vote, term) { Ok(response) } else { Err(implausible("term")) }
-}
-
-/// Converts the response to an append of the entries after `prev` up to `last`. openraft panics on
-/// a conflict if there is no previous entry, or if an index in the hint overflows.
-fn checked_append(
-    term: u64,
+/// Converts the response to an append of the entries after `prev` up to `last`.
+fn append_result(
     prev: Option<LogId>,
     last: Option<LogId>,
     response: AppendResponse,
@@ -159,22 +143,14 @@ fn checked_append(
     match response {
         AppendResponse::Success => Ok(Ok(last)),
         AppendResponse::Conflict { hint } => {
-            let log_id = prev.ok_or_else(|| implausible("conflict"))?;
-            if hint.iter().flatten().any(|log_id| log_id.index == u64::MAX) {
-                return Err(implausible("hint"));
-            }
+            let Some(log_id) = prev else {
+                let reason = "the follower reports a conflict before the first entry";
+                return Err(RPCError::Unreachable(Unreachable::from_string(reason)));
+            };
             Ok(Err(AppendError::Conflict { log_id, hint: hint.map(ConflictHint::new) }))
         }
-        AppendResponse::HigherVote(vote) => {
-            checked(term, Err(AppendError::HigherVote(vote)), &vote)
-        }
+        AppendResponse::HigherVote(vote) => Ok(Err(AppendError::HigherVote(vote))),
     }
-}
-
-fn implausible(what: &str) -> RpcError {
-    RPCError::Unreachable(Unreachable::from_string(format!(
-        "the response has an impossible {what}"
-    )))
 }
 
 /// Sends requests of one group to one node.
@@ -213,7 +189,7 @@ impl GroupClient {
             let request = InstallSnapshot { group: self.group, vote, needed };
             let is_recent = |last_reply: Instant| last_reply.elapsed() < transfer::SILENCE_MAX;
             match self.pool.call(self.target, request, transfer::SILENCE_MAX).await {
-                Ok(Some(voted)) => return checked(vote.leader_id.term, voted, &voted),
+                Ok(Some(voted)) => return Ok(voted),
                 Ok(None) => {
                     last_reply = Some(Instant::now());
                     // The follower gets no entries meanwhile, so nothing else would clear an
@@ -236,7 +212,6 @@ impl GroupClient {
         link: &Link,
         rpc: AppendEntriesRequest<TypeConfig>,
     ) -> Result<AppendResult<TypeConfig>, RpcError> {
-        let term = rpc.vote.leader_id.term;
         let prev = rpc.prev_log_id;
         let last = rpc.last_log_id();
         let has_entries = !rpc.entries.is_empty();
@@ -256,7 +231,7 @@ impl GroupClient {
                 Err(error) => self.followers.note_failure(self.target, error),
             }
         }
-        checked_append(term, prev, last, response.map_err(|error| rpc_error(&error))?)
+        append_result(prev, last, response.map_err(|error| rpc_error(&error))?)
     }
 
     async fn link(&self) -> Result<Arc<Link>, RpcError> {
@@ -301,15 +276,13 @@ impl RaftNetworkV2<TypeConfig> for GroupClient {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        let term = rpc.vote.leader_id.term;
         let request = RequestVote { group: self.group, is_pre_vote: false, rpc };
         let response = self.call(request, option.hard_ttl()).await?;
 
         // A failure from an earlier term must not raise an alarm in this one.
         self.followers.clear_failure(self.target);
 
-        let vote = response.vote;
-        checked(term, response, &vote)
+        Ok(response)
     }
 
     async fn full_snapshot(
@@ -394,21 +367,6 @@ mod tests {
     }
 
     #[test]
-    fn impossible_responses_do_not_reach_openraft() {
-        let vote = |term| Vote::new(term, NodeId(3));
-        let higher = |term| AppendResponse::HigherVote(vote(term));
-        assert!(checked_append(7, None, None, higher(8)).is_ok());
-        assert!(checked_append(7, None, None, higher(u64::MAX)).is_err(), "no term would be left");
-        assert!(checked(7, (), &vote(u64::MAX)).is_err());
-
-        let prev = Some(log_id(5));
-        let conflict = |index| AppendResponse::Conflict { hint: Some(vec![log_id(index)]) };
-        assert!(checked_append(7, prev, prev, conflict(1)).is_ok());
-        assert!(checked_append(7, None, None, conflict(1)).is_err());
-        assert!(checked_append(7, prev, prev, conflict(u64::MAX)).is_err());
-    }
-
-    #[test]
     fn the_leader_gets_the_result_of_the_follower_with_its_hint() {
         let hint = Some(ConflictHint::new(vec![log_id(2), log_id(3)]));
         let results: [AppendResult<TypeConfig>; 3] = [
@@ -419,7 +377,7 @@ mod tests {
 
         for result in results {
             let response = AppendResponse::from(result.clone());
-            let received = checked_append(7, Some(log_id(5)), Some(log_id(9)), response);
+            let received = append_result(Some(log_id(5)), Some(log_id(9)), response);
             assert_eq!(received.unwrap(), result);
         }
     }

@@ -1,11 +1,11 @@
 //! Checks what a leader sends before openraft sees it.
 //!
-//! openraft trusts its peers: it panics at log ids that no leader sends, and stores entries that no
-//! node can apply, which would stop the node at every start. A compromised member that is
-//! elected can still write valid entries; see the threat model.
+//! These are assertions against a bug, bad memory or a rolled-back disk on the leader. openraft
+//! panics at log ids that contradict each other, and a committed entry that cannot be decoded would
+//! stop every replica at every start. A refusal keeps such a fault on one node.
 
 use oncekey_state_machine::{ClusterVersion, codec::entry};
-use oncekey_types::{ShardId, limits};
+use oncekey_types::ShardId;
 use openraft::{EntryPayload, raft::AppendEntriesRequest};
 
 use crate::{
@@ -53,8 +53,7 @@ pub(crate) fn check_log_id(
     let replaces_applied =
         Some(log_id) > applied && applied.is_some_and(|applied| log_id.index <= applied.index);
     let is_from_later_leader = log_id.leader_id > vote.leader_id;
-    let next_index_overflows = log_id.index == u64::MAX;
-    if is_from_later_leader || next_index_overflows || replaces_applied {
+    if is_from_later_leader || replaces_applied {
         return Err(format!("the log cannot have an entry {log_id}"));
     }
     Ok(())
@@ -62,11 +61,11 @@ pub(crate) fn check_log_id(
 
 fn check_payload(group: ShardId, entry: &Entry, pinned: ClusterVersion) -> Result<(), String> {
     match &entry.payload {
-        EntryPayload::Blank => Ok(()),
+        EntryPayload::Blank | EntryPayload::Membership(_) => Ok(()),
         EntryPayload::Normal(proposal) if group == MEMBERSHIP_GROUP => {
             codec::decode::<state::ClusterCommand>(&proposal.0)
                 .map_err(|error| error.to_string())?;
-            check_storable(entry)
+            Ok(())
         }
         EntryPayload::Normal(proposal) => {
             let version = entry::decode(&proposal.0).map_err(|error| error.to_string())?.version;
@@ -77,35 +76,16 @@ fn check_payload(group: ShardId, entry: &Entry, pinned: ClusterVersion) -> Resul
             }
             Ok(())
         }
-        EntryPayload::Membership(membership) => {
-            let configs = membership.get_joint_config();
-            if configs.is_empty() || configs.iter().any(|voters| voters.is_empty()) {
-                return Err("it leaves the group without voters".to_owned());
-            }
-            membership.nodes().try_for_each(|(_, member)| member.check())?;
-            check_storable(entry)
-        }
     }
-}
-
-/// Refuses an entry that the log would not accept.
-fn check_storable(entry: &Entry) -> Result<(), String> {
-    let bytes = codec::encode_entry(entry).map_err(|error| error.to_string())?;
-    if bytes.len() > limits::WAL_RECORD_MAX_BYTES {
-        return Err("it is too long for the log".to_owned());
-    }
-    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::{BTreeMap, BTreeSet};
-
     use oncekey_types::NodeId;
-    use openraft::{Membership, vote::leader_id_adv::LeaderId};
+    use openraft::vote::leader_id_adv::LeaderId;
 
     use super::*;
-    use crate::{cluster::member::Member, replication::types::Proposal};
+    use crate::replication::types::Proposal;
 
     fn log_id(term: u64, index: u64) -> LogId {
         LogId::new(LeaderId { term, node_id: NodeId(3) }, index)
@@ -157,27 +137,5 @@ mod tests {
         };
         assert_eq!(append_with(ClusterVersion::FIRST), Ok(()));
         append_with(ClusterVersion(2)).unwrap_err();
-    }
-
-    #[test]
-    fn a_membership_that_the_log_cannot_store_or_read_is_refused() {
-        let address = "a".repeat(limits::NODE_TEXT_MAX_BYTES);
-        let member = Member { peer: address.clone(), public: address };
-        let append_with = |node_count: u64| -> Result<(), String> {
-            let voters = vec![BTreeSet::from([NodeId(3)])];
-            let nodes = BTreeMap::from_iter((1..=node_count).map(|id| (NodeId(id), &member)));
-            let received = codec::decode(&codec::encode(&(voters, nodes)).unwrap());
-            let payload = EntryPayload::Membership(received.map_err(|error| error.to_string())?);
-            append(vec![Entry { log_id: log_id(7, 6), payload }])
-        };
-        assert_eq!(append_with(3), Ok(()));
-        append_with(2).expect_err("the voter has no address");
-        append_with(2200).expect_err("the entry is too long");
-    }
-
-    #[test]
-    fn a_group_keeps_voters() {
-        let payload = EntryPayload::Membership(Membership::default());
-        append(vec![Entry { log_id: log_id(7, 6), payload }]).unwrap_err();
     }
 }

@@ -44,14 +44,6 @@ struct Welcomed {
     proof: Proof,
 }
 
-/// A secured connection on which this node has sent its greeting.
-struct GreetingSent {
-    halves: Halves,
-    /// The authenticated node at the other end.
-    authenticated: Option<NodeId>,
-    proof: Proof,
-}
-
 impl PeerPool {
     /// The connection to `node`. Connects if there is none.
     pub(crate) async fn link(&self, node: NodeId) -> Result<Arc<Link>, CallError> {
@@ -237,17 +229,6 @@ impl PeerPool {
         self.check_welcome(target, address, greeted).await
     }
 
-    /// Connects to the member `node` on behalf of another one. A member chooses its own address, so nothing is relayed
-    /// before the node at that address is authenticated. Otherwise a member could use the relay to reach any host in
-    /// the relay's network.
-    pub(super) async fn connect_as_relay(&self, node: NodeId) -> Result<Box<dyn Stream>, String> {
-        let address = self.address_of(node)?;
-        let stream = self.connect(&address).await?;
-        let purpose = Purpose::Relayed { by: node };
-        let sent = self.send_greeting(stream, &address, purpose, STEP_TIMEOUT).await?;
-        Ok(unsplit(sent.halves))
-    }
-
     /// Checks that the member `node` has accepted the connection, and acts on a refusal.
     async fn check_welcome(
         &self,
@@ -277,16 +258,17 @@ impl PeerPool {
                 Err(format!("node {node} has not connected to this node yet"))
             }
             HelloReply::Refused { reason } => Err(format!("{address} refused: {reason}")),
-            HelloReply::IncarnationMismatch => {
-                self.note_refusal(node, Exclusion::DiskMismatch);
+            HelloReply::IncarnationMismatch { incarnation } => {
+                self.note_refusal(node, incarnation, Exclusion::DiskMismatch);
                 Err(format!("node {node} refused: this node had another disk before"))
             }
-            HelloReply::Removed => {
-                self.note_refusal(node, Exclusion::Removed);
+            HelloReply::Removed { incarnation } => {
+                self.note_refusal(node, incarnation, Exclusion::Removed);
                 Err(format!("node {node} refused: this node was removed from the cluster"))
             }
-            HelloReply::DiskRolledBack { before } => {
-                self.handle_rollback_claim(node, before);
+            HelloReply::DiskRolledBack => {
+                // The node has recognized this disk, so it belongs to the same cluster.
+                self.exclude(Exclusion::DiskRolledBack);
                 Err(format!("node {node} refused: this node's disk was rolled back"))
             }
             HelloReply::Reply { .. } => Err(format!("{address} sent an unexpected reply")),
@@ -298,7 +280,7 @@ impl PeerPool {
         member.map(|member| member.peer).ok_or_else(|| format!("node {node} is not a known member"))
     }
 
-    async fn connect(&self, address: &str) -> Result<Box<dyn Stream>, String> {
+    pub(super) async fn connect(&self, address: &str) -> Result<Box<dyn Stream>, String> {
         let connected = within(STEP_TIMEOUT, address, self.network.connect(address)).await?;
         connected.map_err(|error| format!("cannot connect to {address}: {error}"))
     }
@@ -312,23 +294,6 @@ impl PeerPool {
         purpose: Purpose,
         limit: Duration,
     ) -> Result<Dialled, String> {
-        let GreetingSent { mut halves, authenticated, proof } =
-            self.send_greeting(stream, address, purpose, limit).await?;
-        let frame = within(limit, address, halves.0.next()).await?;
-        let frame = frame.ok_or_else(|| format!("{address} closed the connection"))?;
-        let frame = frame.map_err(|error| error.to_string())?;
-        let reply = wire::decode(&frame).map_err(|error| error.to_string())?;
-        Ok(Dialled { reply, authenticated, proof, halves })
-    }
-
-    /// Secures the connection, checks who is at the other end, and sends the greeting.
-    async fn send_greeting(
-        &self,
-        stream: Box<dyn Stream>,
-        address: &str,
-        purpose: Purpose,
-        limit: Duration,
-    ) -> Result<GreetingSent, String> {
         let secured = within(limit, address, self.peer_security.dialled(stream)).await?;
         let SecuredStream { stream, node: authenticated, proof } =
             secured.map_err(|error| match error.kind() {
@@ -337,13 +302,12 @@ impl PeerPool {
                 }
                 _ => self.warn(format!("{address} is not trusted: {error}")),
             })?;
-        if let Purpose::Serve { by, .. } | Purpose::Relay { by, .. } | Purpose::Relayed { by } =
-            &purpose
-        {
+        if let Purpose::Serve { by, .. } | Purpose::Relay { by, .. } = &purpose {
             // The peer's identity is checked before this node sends anything.
             check_node_id(address, *by, authenticated)?;
         }
-        let (reader, mut writer) = split(stream);
+
+        let (mut reader, mut writer) = split(stream);
         let hello = Hello {
             protocols: self.protocols,
             cluster: self.identity.cluster.clone(),
@@ -355,7 +319,12 @@ impl PeerPool {
         };
         let frame = wire::encode(&hello).map_err(|error| error.to_string())?;
         within(limit, address, writer.send(frame)).await?.map_err(|error| error.to_string())?;
-        Ok(GreetingSent { halves: (reader, writer), authenticated, proof })
+
+        let frame = within(limit, address, reader.next()).await?;
+        let frame = frame.ok_or_else(|| format!("{address} closed the connection"))?;
+        let frame = frame.map_err(|error| error.to_string())?;
+        let reply = wire::decode(&frame).map_err(|error| error.to_string())?;
+        Ok(Dialled { reply, authenticated, proof, halves: (reader, writer) })
     }
 
     fn warn(&self, reason: String) -> String {

@@ -17,7 +17,7 @@ use crate::{
     },
     environment::{Proof, SecuredStream, Stream, fault::Fault},
     transport::{
-        link::{FrameReader, Halves, split, unsplit},
+        link::{FrameReader, split},
         pool::PeerPool,
         service::{RawRequest, Service, UnverifiedNode},
         wire::{self, Class, Hello, HelloReply, Purpose},
@@ -32,15 +32,6 @@ pub(super) struct Greeted {
     pub(super) writer: FrameWriter,
     /// The connection to the next node, if the member wants its bytes relayed.
     pub(super) onward: Option<Box<dyn Stream>>,
-}
-
-/// A new connection after its first frame.
-struct Greeting {
-    hello: CheckedHello,
-    /// The authenticated node at the other end.
-    authenticated: Option<NodeId>,
-    proof: Proof,
-    halves: Halves,
 }
 
 enum CheckedHello {
@@ -71,14 +62,17 @@ impl PeerPool {
         stream: Box<dyn Stream>,
         service: Arc<impl Service>,
     ) -> Result<Option<Greeted>, String> {
-        let mut greeting = self.receive_greeting(stream).await?;
-        if let CheckedHello::Valid { hello, protocol } = &greeting.hello
-            && let Purpose::Relayed { by } = hello.purpose
-            && matches!(self.admit(hello, by, *protocol).await, HelloReply::Welcome { .. })
-        {
-            greeting = self.receive_greeting(unsplit(greeting.halves)).await?;
-        }
-        let Greeting { hello, authenticated, proof, halves: (mut reader, mut writer) } = greeting;
+        let secured = self.peer_security.accepted(stream).await;
+        let SecuredStream { stream, node: authenticated, proof } =
+            secured.map_err(|error| error.to_string())?;
+        let (mut reader, mut writer) = split(stream);
+
+        // The sender is still unknown.
+        reader.decoder_mut().set_max_frame_length(limits::HELLO_MAX_BYTES);
+        let frame = reader.next().await.ok_or("the connection closed before the greeting")?;
+        let frame = frame.map_err(|error| error.to_string())?;
+        let hello = self.read_greeting(&frame, authenticated)?;
+
         let mut served = None;
         let mut onward = None;
         let reply = match hello {
@@ -106,7 +100,6 @@ impl PeerPool {
                     }
                     reply
                 }
-                Purpose::Relayed { .. } => return Err("the relay is not admitted".to_owned()),
                 Purpose::Ask { kind, request } => {
                     let Hello { node, incarnation, member, .. } = hello;
                     let is_authenticated = authenticated.is_some();
@@ -123,19 +116,6 @@ impl PeerPool {
         Ok(served.map(|peer| Greeted { peer, reader, writer, onward }))
     }
 
-    async fn receive_greeting(&self, stream: Box<dyn Stream>) -> Result<Greeting, String> {
-        let secured = self.peer_security.accepted(stream).await;
-        let SecuredStream { stream, node: authenticated, proof } =
-            secured.map_err(|error| error.to_string())?;
-        let (mut reader, writer) = split(stream);
-        // The sender is still unknown.
-        reader.decoder_mut().set_max_frame_length(limits::HELLO_MAX_BYTES);
-        let frame = reader.next().await.ok_or("the connection closed before the greeting")?;
-        let hello =
-            self.read_greeting(&frame.map_err(|error| error.to_string())?, authenticated)?;
-        Ok(Greeting { hello, authenticated, proof, halves: (reader, writer) })
-    }
-
     /// Connects to the node `to`, which is next on a member's way to `target`. That must be another member, so that the
     /// number of connections is bounded.
     async fn connect_onward(&self, to: NodeId, target: NodeId) -> Result<Box<dyn Stream>, String> {
@@ -144,7 +124,7 @@ impl PeerPool {
             return Err(format!("node {me} does not relay to itself"));
         }
         self.address_of(target)?;
-        self.connect_as_relay(to).await
+        self.connect(&self.address_of(to)?).await
     }
 
     /// Whether the peer of an open connection is still a member, with a valid certificate.
@@ -222,9 +202,9 @@ impl PeerPool {
         let incarnation = self.identity.incarnation;
         let progress = self.identity.progress();
         match self.known_members.lookup(node) {
-            MemberLookup::Removed => return HelloReply::Removed,
+            MemberLookup::Removed => return HelloReply::Removed { incarnation },
             MemberLookup::Unknown => {
-                self.known_members.note_unknown_node(node, &hello.member);
+                self.known_members.note_unknown_node();
                 return refuse(format!("node {me} does not know node {node} as a member"));
             }
             MemberLookup::Member(None) if self.identity.incarnation_of(node).is_none() => {
@@ -232,7 +212,7 @@ impl PeerPool {
             }
             MemberLookup::Member(_) if !self.known_members.admits(node, theirs) => {
                 let reason = format!("node {node} has another disk");
-                return self.reject(&reason, HelloReply::IncarnationMismatch);
+                return self.reject(&reason, HelloReply::IncarnationMismatch { incarnation });
             }
             MemberLookup::Member(_) => {}
         }
@@ -242,11 +222,9 @@ impl PeerPool {
         };
         match error {
             PeerError::IncarnationMismatch(_) => {
-                self.reject(&error, HelloReply::IncarnationMismatch)
+                self.reject(&error, HelloReply::IncarnationMismatch { incarnation })
             }
-            PeerError::DiskRolledBack { before, .. } => {
-                self.reject(&error, HelloReply::DiskRolledBack { before })
-            }
+            PeerError::DiskRolledBack { .. } => self.reject(&error, HelloReply::DiskRolledBack),
             PeerError::Write(error) => {
                 self.fault(&Fault::new(format!("cannot write identity.json: {error}")));
                 refuse(format!("node {me} is shutting down"))

@@ -353,14 +353,14 @@ mod tests {
     }
 
     fn reply(id: u64, number: u16) -> Vec<u8> {
-        let position = LogPosition { written: 41, proof: 1 };
+        let position = LogPosition(41);
         frame(&(ReplyHead { id, position }, Ok::<_, String>(number)))
     }
 
     fn positions() -> Arc<PeerPositions> {
         let disk = Arc::new(SimDisk::new().mount());
         let identity = Identity::open(Path::new("data"), disk, "test", NodeId(1)).unwrap();
-        let greeted = LogProgress { run: 1, at_start: 0, written: 0, proof: 1 };
+        let greeted = LogProgress { run: 1, at_start: 0, written: 0 };
         identity.check_peer(PEER, Incarnation(7), greeted).unwrap();
         Arc::new(PeerPositions { identity: Arc::new(identity), peer: PEER, greeted })
     }
@@ -443,7 +443,7 @@ mod tests {
     async fn the_log_position_in_a_reply_is_stored_before_the_caller_has_the_reply() {
         let (link, _handle) = link(1, &[reply(0, 7)]);
         assert_eq!(asked(&link).await, Some(7));
-        let old_copy = LogProgress { run: 2, at_start: 40, written: 40, proof: 1 };
+        let old_copy = LogProgress { run: 2, at_start: 40, written: 40 };
         let checked = link.calls.positions.identity.check_peer(PEER, Incarnation(7), old_copy);
         assert!(matches!(checked, Err(PeerError::DiskRolledBack { .. })), "{checked:?}");
     }

@@ -2,14 +2,9 @@
 //!
 //! There is at most one [`Link`] to each member, at its last known address or through other members. A node that
 //! does not respond is dialled again after [`REDIAL`] at the earliest. A node with an unexpected incarnation gets no
-//! requests. This node stops only when a quorum refuses it, or one reply proves that its disk is an old copy.
+//! requests.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    io,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
 use oncekey_types::NodeId;
 use parking_lot::Mutex;
@@ -177,9 +172,7 @@ impl PeerPool {
         let known_members = &self.known_members;
         if let Some(why) = self.refused() {
             Some(NotAMember::Refused(me, why))
-        } else if known_members.is_removed() && self.serving() == 0 {
-            Some(NotAMember::Refused(me, Exclusion::Removed))
-        } else if known_members.is_member() || known_members.is_removed() {
+        } else if known_members.is_member() {
             None
         } else {
             let no_cluster = || self.identity.is_new().then_some(NotAMember::NoCluster(me));
@@ -197,90 +190,54 @@ impl PeerPool {
         peers.iter().filter_map(|(node, peer)| Some((*node, peer.open_link()?))).collect()
     }
 
-    /// Notes that `node` refuses this node. Stops this node if a quorum refuses it.
-    pub(crate) fn note_refusal(&self, node: NodeId, why: Exclusion) {
-        if self.known_members.lookup(node) == MemberLookup::Removed {
-            return;
-        }
-        self.refusals.record(node, why);
-        let refusals = self.refusals.recent().into_values().filter(|other| *other == why).count();
-        // One member can lie, and can convince this node that there are no others.
-        if refusals < 2 {
-            return;
-        }
-        let is_quorum = refusals > self.other_places().div_ceil(2);
-        if !is_quorum {
-            return;
-        }
-        match why {
-            Exclusion::Removed => self.exclude(why),
-            Exclusion::DiskMismatch | Exclusion::DiskRolledBack => {
-                self.fault(&Fault::new(why.advice(self.identity.node)));
+    /// Notes that `node`, which runs on the disk `incarnation`, refuses this node. See
+    /// [`refusals`](crate::transport::refusals) for when that stops this node.
+    pub(crate) fn note_refusal(&self, node: NodeId, incarnation: Incarnation, why: Exclusion) {
+        let known_disk = match self.known_members.lookup(node) {
+            MemberLookup::Removed => return,
+            MemberLookup::Member(Some(recorded)) => Some(recorded),
+            MemberLookup::Member(None) | MemberLookup::Unknown => {
+                self.identity.incarnation_of(node)
             }
+        };
+        self.refusals.record(node, why);
+        if known_disk != Some(incarnation) {
+            return;
+        }
+
+        if why != Exclusion::DiskMismatch {
+            return self.exclude(why);
+        }
+        // Two disks have used this id, and one stale member may have met the wrong one first. So it
+        // takes two refusals to stop the node, and its disk is not marked.
+        if self.refusals.recent().len() > 1 {
+            self.fault(&Fault::new(why.advice(self.identity.node)));
         }
     }
 
-    /// Stops this node because members refuse it. They may be lying, so it may be started again.
+    /// Stops this node because nodes that it does not know refuse it. A restart may help: they may
+    /// belong to another cluster, or a new disk may take the next id.
     pub(crate) fn stop_until_restart(&self, why: Exclusion) {
         self.fault(&Fault::transient(why.advice(self.identity.node)));
     }
 
-    /// Whether a member refuses this node, or its replica of the membership does not have it any more.
-    pub(crate) fn may_be_removed(&self) -> bool {
-        self.known_members.is_removed() || !self.refusals.recent().is_empty()
-    }
-
-    /// Why this node may not take part, if more members refuse it than serve it. Then it answers no client and
+    /// Why this node may not take part, if more nodes refuse it than serve it. Then it answers no client and
     /// does not campaign.
     pub(crate) fn refused(&self) -> Option<Exclusion> {
         let refusals = self.refusals.recent();
         let why = refusals.values().next().copied();
-        why.filter(|_| refusals.len() > self.serving())
-    }
-
-    /// Whether all members that this node knows refuse it.
-    pub(crate) fn is_refused_by_all(&self) -> bool {
-        self.refusals.recent().len() >= self.other_places()
-    }
-
-    fn other_places(&self) -> usize {
-        places(self.others().into_keys()).len()
-    }
-
-    /// The number of members that serve this node.
-    pub(crate) fn serving(&self) -> usize {
-        places(self.open_links().into_keys()).len()
-    }
-
-    /// Handles the claim of the node `by` that this node's disk was rolled back. `before` is the log progress that this
-    /// node allegedly reported earlier.
-    pub(super) fn handle_rollback_claim(&self, by: NodeId, before: LogProgress) {
-        if !self.identity.is_old_copy(before) {
-            if self.warnings.is_due() {
-                tracing::warn!(
-                    by = by.0,
-                    "ignored a node that claims, without proof, that this node's disk was rolled back"
-                );
-            }
-            return;
-        }
-        self.exclude(Exclusion::DiskRolledBack);
+        why.filter(|_| refusals.len() > self.open_links().len())
     }
 
     /// Stops this node, and makes sure that it does not start with this disk again.
     ///
     /// It writes on the calling thread, so that no caller goes on, and the process does not end, before that is durable.
-    fn exclude(&self, why: Exclusion) {
+    pub(crate) fn exclude(&self, why: Exclusion) {
         if let Err(error) = self.identity.exclude(why) {
             self.fault(&Fault::new(format!("cannot write identity.json: {error}")));
         }
         self.fault(&Fault::new(why.advice(self.identity.node)));
     }
-}
-
-/// The [places](NodeId::place) of `nodes`.
-fn places(nodes: impl Iterator<Item = NodeId>) -> BTreeSet<NodeId> {
-    nodes.map(NodeId::place).collect()
 }
 
 impl Peer {

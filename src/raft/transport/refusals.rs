@@ -1,7 +1,13 @@
-//! The members that refuse this node.
+//! The nodes that refuse this one.
 //!
-//! If more members refuse this node than serve it, it answers no client and does not campaign. It stops only when a
-//! quorum refuses it, so that one compromised member cannot stop it.
+//! A node stops at once when its own replica of the membership says that it was removed. It also
+//! stops when a member whose disk it knows says that it was removed or runs on an old copy of its
+//! disk, or when two nodes know it with another disk.
+//!
+//! A node with an unknown disk may belong to another cluster of the same name, for example because
+//! it was started on a disk from before a restore. Then each side refuses the other, and only their
+//! numbers show which one is misplaced. So such refusals take effect only while more nodes refuse
+//! this one than serve it, and `membership::join` stops the node if that lasts.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -16,7 +22,6 @@ const KEPT: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
 pub(crate) struct Refusals {
-    /// The last refusal from each [place](NodeId::place): one certificate can answer under several ids.
     by: Mutex<BTreeMap<NodeId, (Exclusion, Instant)>>,
     warnings: Throttle,
 }
@@ -24,19 +29,19 @@ pub(crate) struct Refusals {
 impl Refusals {
     /// Notes that `node` refuses this one.
     pub(crate) fn record(&self, node: NodeId, why: Exclusion) {
-        self.by.lock().insert(node.place(), (why, Instant::now()));
+        self.by.lock().insert(node, (why, Instant::now()));
         if self.warnings.is_due() {
             let by = self.recent();
-            tracing::warn!(?by, "other nodes refuse this node; it stops if most of them do");
+            tracing::warn!(?by, "other nodes refuse this node");
         }
     }
 
     /// Notes that `node` serves this one.
     pub(crate) fn withdraw(&self, node: NodeId) {
-        self.by.lock().remove(&node.place());
+        self.by.lock().remove(&node);
     }
 
-    /// The refusals that still count, by place.
+    /// The refusals that still count.
     pub(crate) fn recent(&self) -> BTreeMap<NodeId, Exclusion> {
         let mut by = self.by.lock();
         by.retain(|_, (_, at)| at.elapsed() < KEPT);
@@ -51,13 +56,13 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_member_refuses_once_whatever_its_id_until_it_serves_or_is_silent() {
+    async fn a_refusal_counts_until_its_node_serves_or_is_silent() {
         let refusals = Refusals::default();
-        for node in [1, 1001, 2001, 2].map(NodeId) {
+        for node in [1, 1, 2].map(NodeId) {
             refusals.record(node, Exclusion::Removed);
         }
         assert_eq!(refusals.recent().len(), 2);
-        refusals.withdraw(NodeId(1001));
+        refusals.withdraw(NodeId(1));
         assert_eq!(refusals.recent(), BTreeMap::from([(NodeId(2), Exclusion::Removed)]));
         advance(KEPT).await;
         assert!(refusals.recent().is_empty());

@@ -7,8 +7,8 @@
 //! The relay cannot read or change a request or its reply, and cannot impersonate either end.
 //!
 //! Each node learns from its pings which *neighbours* the others reach directly, and how far away they are. The route
-//! to a neighbour of `w` is the route to `w`, followed by `w`. A node can lie about its neighbours, or drop what it
-//! should pass on. That costs one attempt, because the next one takes another route.
+//! to a neighbour of `w` is the route to `w`, followed by `w`. A route may be outdated, or lose
+//! packets. That costs one attempt, because the next one takes another route.
 
 use std::{collections::BTreeMap, time::Duration};
 

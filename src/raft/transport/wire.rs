@@ -65,12 +65,9 @@ pub(crate) enum Purpose {
     /// A member wants the node `by` to pass the bytes of this connection on to the member `to`, on their way to
     /// `target`. See [`routes`](crate::transport::routes).
     Relay { by: NodeId, to: NodeId, target: NodeId, class: Class },
-    /// A relay tells the node `by` that all further bytes belong to another member's connection, starting with its
-    /// handshake. There is no reply, which saves a round trip.
-    Relayed { by: NodeId },
 }
 
-/// The first frame of the side that was dialled.
+/// The first frame of the side that was dialled. Each `incarnation` is that side's own.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum HelloReply {
     /// The member is served, or its bytes are relayed.
@@ -95,12 +92,16 @@ pub(crate) enum HelloReply {
     Refused {
         reason: String,
     },
-    IncarnationMismatch,
-    /// The dialling node reported `before` earlier, and its log is behind that now.
-    DiskRolledBack {
-        before: LogProgress,
+    /// The dialling node had another disk before.
+    IncarnationMismatch {
+        incarnation: Incarnation,
     },
-    Removed,
+    /// The log of the dialling node is behind what that node reported earlier.
+    DiskRolledBack,
+    /// The dialling node was removed from the cluster.
+    Removed {
+        incarnation: Incarnation,
+    },
 }
 
 /// The beginning of a frame with a request.
@@ -208,7 +209,7 @@ mod tests {
 
     #[test]
     fn the_longest_message_fits_into_a_frame_and_is_decoded() {
-        let position = LogPosition { written: u64::MAX, proof: u64::MAX };
+        let position = LogPosition(u64::MAX);
         let head = ReplyHead { id: u64::MAX, position };
         // Small numbers need the highest limit. The length of this many takes five bytes.
         let mut numbers = vec![0u64; limits::MESSAGE_MAX_BYTES - 5];

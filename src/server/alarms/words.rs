@@ -7,7 +7,7 @@ use oncekey_types::ShardId;
 /// A longer list is cut off, and ends with "N more". There may be 256 shards.
 const LISTED_MAX: usize = 8;
 
-/// Removes control characters from what another node has said, because it may end up in a terminal.
+/// Replaces line breaks and other control characters, because an alarm is one line in a terminal.
 pub(crate) fn printable(message: &str) -> String {
     message.replace(char::is_control, " ")
 }

@@ -13,8 +13,11 @@ mod workers;
 use std::{sync::Arc, time::Duration};
 
 use oncekey_api::{Code, Problem, bundle::Route, cluster::Serving};
-use oncekey_raft::{Node, environment::throttle::Throttle};
-use oncekey_state_machine::command::Policy;
+use oncekey_raft::{Committed, Node, environment::throttle::Throttle};
+use oncekey_state_machine::{
+    command::{Command, Policy},
+    outcome::Outcome,
+};
 use oncekey_types::{LogIndex, NodeId, ShardId, TimestampMs, limits};
 use parking_lot::Mutex;
 use tokio::{
@@ -30,7 +33,10 @@ use crate::{
     },
     auth::{AccessKeys, Authenticator, RequiredAuth},
     config::{Config, Http, Tlog},
-    http::cors::Origins,
+    http::{
+        cors::Origins,
+        reply::{Routed, internal, unanswered},
+    },
     limits::{
         fair_limit::FairLimit,
         rate_limit::{Budgets, RateLimit},
@@ -182,7 +188,7 @@ impl App {
         self.node.environment().clock.now()
     }
 
-    /// When a fetch stops waiting for its commit and reads a replica. Like the other deadlines, it grows with the
+    /// When a fetch or a lookup gives up on a quorum and reads a replica. Like the other deadlines, it grows with the
     /// measured distance between the nodes, so that a cluster across regions needs no other settings.
     pub(crate) fn fetch_deadline(&self) -> Instant {
         Instant::now() + self.http.fetch_timeout + self.node.latency_allowance()
@@ -208,6 +214,19 @@ impl App {
         // A client that turned to a distant leader would save nothing, and pay for a new connection.
         let leader = leader.and_then(|leader| self.node.neighbour_address(leader));
         Route { shard, leader, index }
+    }
+
+    /// Commits `command` in the shard of its user. A refusal by the state machine is an error, too.
+    pub(crate) async fn commit(&self, command: Command) -> Result<Routed<Outcome>, Problem> {
+        let user = command.user().cloned().ok_or_else(internal)?;
+        let committed = self.node.write(&user, command, self.write_deadline()).await;
+        let Committed { outcome, shard, index, leader } =
+            committed.map_err(|error| unanswered(&error))?;
+
+        match outcome {
+            Outcome::Refused(refusal) => Err(refusal.into()),
+            outcome => Ok(Routed(self.route(shard, Some(leader), Some(index)), outcome)),
+        }
     }
 
     /// Runs `check` on uploaded keys, and adds `signatures` to the metric. If their size, `bytes`, is large, the check

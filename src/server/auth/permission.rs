@@ -13,7 +13,7 @@ use oncekey_state_machine::{
     outcome::DeviceView,
     query::{Query, QueryResult},
 };
-use oncekey_types::{DeviceId, RegistrationId, UnixSeconds, UserId, key};
+use oncekey_types::{DeviceId, RegistrationId, Seq, UnixSeconds, UserId, key};
 use oncekey_x3dh::keys::{AuthenticationPublic, KeyError};
 use tokio::time::Instant;
 
@@ -159,28 +159,36 @@ pub(crate) struct AccountPermission {
 pub(crate) struct DevicePermission {
     pub(crate) user: UserId,
     pub(crate) device: DeviceId,
-    /// The registration that the permission is for; none for support, and at a node without authentication. For a write of keys it may
-    /// come from a replica that lags, so the leader relies on [`current`](Self::current).
+    /// The registration that the permission is for; none for support, and at a node without
+    /// authentication. For a write, it may come from a replica that lags.
     pub(crate) registered: Option<StoredRegistration>,
     /// When the request's token expires, if it has a valid one.
     pub(crate) token_expires: Option<UnixSeconds>,
 }
 
 impl DevicePermission {
-    /// The registration for which the leader may commit a write. The state machine refuses the write if the device has
-    /// a different registration by then.
+    /// The device's registration, without a round trip if possible. It may be stale.
+    pub(crate) async fn known(
+        &self,
+        node: &Node,
+        deadline: Instant,
+    ) -> Result<StoredRegistration, Problem> {
+        if let Some(registered) = &self.registered {
+            return Ok(registered.clone());
+        }
+        match StoredRegistration::read_local(node, &self.user, self.device).await {
+            Some(local) => Ok(local),
+            None => self.current(node, deadline).await,
+        }
+    }
+
+    /// Reads the device's registration linearizably. Fails if the request's credentials are not
+    /// valid for it.
     pub(crate) async fn current(
         &self,
         node: &Node,
         deadline: Instant,
     ) -> Result<StoredRegistration, Problem> {
-        let known = match &self.registered {
-            Some(known) => Some(known.clone()),
-            None => StoredRegistration::read_local(node, &self.user, self.device).await,
-        };
-        if let Some(known) = known.filter(|known| known.freshness == Freshness::Current) {
-            return Ok(known);
-        }
         let latest = StoredRegistration::read(node, &self.user, self.device, deadline).await?;
         match (latest, &self.registered) {
             (Some(latest), Some(verified)) if latest.authentication != verified.authentication => {
@@ -205,16 +213,6 @@ pub(crate) struct StoredRegistration {
     pub(crate) last_write: WriteTag,
     /// The request that registered it.
     pub(crate) registered_with: WriteTag,
-    /// Whether the registration may be out of date.
-    freshness: Freshness,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Freshness {
-    /// Read linearizably, or from the state of the leader.
-    Current,
-    /// Read from a follower, so the registration may have been replaced long ago.
-    MaybeStale,
 }
 
 impl StoredRegistration {
@@ -227,7 +225,7 @@ impl StoredRegistration {
     ) -> Result<Option<Self>, Problem> {
         let query = Query::Peek { user: user.clone(), devices: Some(vec![device]) };
         let read = node.query(&query, deadline).await.map_err(|error| unanswered(&error))?;
-        Self::in_answer(&read.answer, Freshness::Current)
+        Self::in_answer(&read.answer)
     }
 
     /// Reads this node's replica, which takes no round trip. Returns `None` if this node has no replica of the user's
@@ -236,19 +234,17 @@ impl StoredRegistration {
         let query = Query::Peek { user: user.clone(), devices: Some(vec![device]) };
         // A fault can be ignored here: it stops the node, and the linearizable read that follows reports it.
         let read = node.query_local(&query).await.ok()??;
-        let freshness =
-            if read.is_local_leader_read { Freshness::Current } else { Freshness::MaybeStale };
-        Self::in_answer(&read.answer, freshness).ok()?
+        Self::in_answer(&read.answer).ok()?
     }
 
-    fn in_answer(answer: &QueryResult, freshness: Freshness) -> Result<Option<Self>, Problem> {
+    fn in_answer(answer: &QueryResult) -> Result<Option<Self>, Problem> {
         let QueryResult::Peek(peeked) = answer else { return Err(internal()) };
         let stored = peeked.as_ref().and_then(|peeked| peeked.devices.first());
         // Fails only when the state is damaged: keys are checked before they are stored.
-        stored.map(|stored| Self::of(stored, freshness).map_err(|_| internal())).transpose()
+        stored.map(|stored| Self::of(stored).map_err(|_| internal())).transpose()
     }
 
-    fn of(stored: &DeviceView, freshness: Freshness) -> Result<Self, KeyError> {
+    fn of(stored: &DeviceView) -> Result<Self, KeyError> {
         Ok(Self {
             registration: stored.registration,
             identity: stored.info.identity_key.clone(),
@@ -258,12 +254,15 @@ impl StoredRegistration {
             },
             last_write: stored.last_write,
             registered_with: stored.registered_with,
-            freshness,
         })
     }
 
     pub(super) fn has_signed(&self, request: &SignedRequest) -> bool {
         self.authentication.as_ref().is_some_and(|key| request.verify(key))
+    }
+
+    pub(crate) fn has_used(&self, seq: Seq) -> bool {
+        seq <= self.last_write.seq
     }
 
     /// Whether the device has no authentication key, so that a token is enough.

@@ -1,9 +1,9 @@
 //! Decides which rate limit is charged for checking a signed request, before the check costs a linearizable read.
 //!
 //! A signature is checked against such a read, because a replica may still have the key of a removed device. An upload
-//! needs no such read: the node checks it against its own replica, the leader checks it again, and the state machine
-//! refuses it if the registration has changed meanwhile. For all requests, the nearest replica is good enough to decide
-//! who pays:
+//! needs no such read: the node checks it against its own replica, and the state machine refuses it
+//! if the registration has changed meanwhile. For all requests, the nearest replica is good enough
+//! to decide who pays:
 //!
 //! - **A new signature of the device** is charged to the device.
 //! - **A signature that this node has seen before** is a replay, and anyone may have sent it. It is still

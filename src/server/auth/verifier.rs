@@ -203,8 +203,8 @@ impl Verifier {
         user: UserId,
         device: DeviceId,
     ) -> Result<Authenticated, Problem> {
-        // The leader checks a write again, so this node's replica is enough to accept one. The replica may lag, so a
-        // refusal always needs a linearizable read.
+        // The state machine refuses a write for an old registration, so this node's replica is enough
+        // to accept one. The replica may lag, so a refusal always needs a linearizable read.
         let local = match head.method {
             Method::GET | Method::HEAD => None,
             _ => StoredRegistration::read_local(&self.node, &user, device).await,

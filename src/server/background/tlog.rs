@@ -14,7 +14,7 @@ use futures_util::{
 };
 use http_body_util::{BodyExt as _, Limited};
 use oncekey_state_machine::{
-    command::{ListVersion, TlogList, TlogStep},
+    command::{Command, ListVersion, TlogList, TlogStep},
     outcome::{Outcome, Refusal, TlogHead, TlogQueued},
     query::{Query, QueryResult, TlogQuery},
 };
@@ -221,7 +221,12 @@ impl Publisher<'_> {
         if !self.app.node.leads_tlog() {
             return Err("this node does not lead shard 0 any more".to_owned());
         }
-        match self.app.node.advance_tlog(shard, step, self.app.write_deadline()).await {
+        match self
+            .app
+            .node
+            .write_to_shard(shard, Command::Tlog(step), self.app.write_deadline())
+            .await
+        {
             Ok(Outcome::Refused(refusal)) => Err(refusal.to_string()),
             Ok(_) => Ok(()),
             Err(error) => Err(error.to_string()),

@@ -226,7 +226,7 @@ settings! {
         body_timeout_ms: u64 = 30_000,
         /// Time for a client to read each 8 KiB of a response.
         send_timeout_ms: u64 = 30_000,
-        /// Time for a fetch to commit. After it, a replica answers without one-time prekeys. Six round trips to the
+        /// Time for a fetch or lookup. After it, a replica answers without one-time prekeys. Six round trips to the
         /// farthest node are added.
         fetch_timeout_ms: u64 = 2000,
         /// Time that a write or a linearizable read waits for a quorum. Six round trips to the farthest node are
@@ -296,7 +296,7 @@ settings! {
         /// you change it, witnesses and clients need new keys: see `oncekey config tlog`.
         name: String,
         /// File with the secret from which all keys of the transparency log are derived. It must be the same on all
-        /// nodes, and can never change. Create it with `openssl rand -hex 32 > tlog.key`.
+        /// nodes, for the life of a log. Create it with `openssl rand -hex 32 > tlog.key`.
         key_file: PathBuf,
         /// Policy file (c2sp.org/tlog-policy) that names the transparency log, the witnesses that cosign it, and
         /// their quorum. Without it, nothing is published.

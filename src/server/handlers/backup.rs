@@ -19,12 +19,11 @@ use oncekey_api::{
     cluster::Member,
     header as names,
 };
-use oncekey_raft::{Backup, BackupError, environment::MembershipChange};
+use oncekey_raft::{Backup, BackupError, MembershipChange};
 use oncekey_types::{HashRange, UserHash};
 
 use crate::{
-    app::App,
-    forward::WriteRequest,
+    app::{App, json_body::JsonBody},
     http::{
         extract::Params,
         reply::{Rejection, unanswered},
@@ -84,20 +83,12 @@ fn end_of_hashes(params: &Params) -> Result<(u64, UserHash), Rejection> {
 /// Notes in the membership that a backup is complete, so that every node can show the age of the last one.
 pub(crate) async fn record(
     State(app): Shared,
-    request: WriteRequest,
+    JsonBody(Completed { backup }): JsonBody<Completed>,
 ) -> Result<StatusCode, Rejection> {
-    let change = record_change(&app, &request).await?;
-    app.node.change_membership(change, request.encode(), app.write_deadline()).await?;
-    Ok(StatusCode::NO_CONTENT)
-}
-
-pub(crate) async fn record_change(
-    app: &App,
-    request: &WriteRequest,
-) -> Result<MembershipChange, Problem> {
-    let Completed { backup } = request.json(app).await?;
     tracing::info!(%backup, "backup completed");
-    Ok(MembershipChange::RecordBackup { at: app.now() })
+    let change = MembershipChange::RecordBackup { at: app.now() };
+    app.node.change_membership(change, app.write_deadline()).await?;
+    Ok(StatusCode::NO_CONTENT)
 }
 
 fn streamed(to: u64, backup: Backup) -> Response {

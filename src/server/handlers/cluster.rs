@@ -19,9 +19,9 @@ use oncekey_api::{
     },
 };
 use oncekey_raft::{
-    GroupAlarmReport, MemberState, MemberStatus, NodeHealth, NodeReport, NodeStatus, POOL_SIZES,
-    PeerPath, PlacementStatus, RunningSplit, ShardStatus, SplitStatus, UserCount,
-    environment::MembershipChange,
+    GroupAlarmReport, MemberState, MemberStatus, MembershipChange, NodeHealth, NodeReport,
+    NodeStatus, POOL_SIZES, PeerPath, PlacementStatus, RunningSplit, ShardStatus, SplitStatus,
+    UserCount,
 };
 use oncekey_types::{HashRange, LogIndex, NodeId, limits};
 use tokio::time::Instant;
@@ -30,7 +30,6 @@ use crate::{
     alarms::{ClusterView, alarms, printable, survival},
     app::{App, json_body::JsonBody},
     config,
-    forward::WriteRequest,
     http::reply::{Rejection, at, internal},
 };
 
@@ -204,7 +203,7 @@ fn alarm(GroupAlarmReport { alarm, shards, membership }: GroupAlarmReport) -> ap
     api::GroupAlarm { kind: alarm.name().to_owned(), detail, shards, membership }
 }
 
-/// Forms a cluster of this node and its `peers`. It is not forwarded, because there is no leader yet.
+/// Forms a cluster of this node and its `peers`.
 pub(crate) async fn init(
     State(app): Shared,
     JsonBody(Init { peers, replicas }): JsonBody<Init>,
@@ -230,18 +229,13 @@ pub(crate) async fn init(
     Ok(StatusCode::NO_CONTENT)
 }
 
-pub(crate) async fn join(State(app): Shared, request: WriteRequest) -> EmptyReply {
-    submit(&app, join_change(&app, &request).await?, &request).await
-}
-
-pub(crate) async fn join_change(
-    app: &App,
-    request: &WriteRequest,
-) -> Result<MembershipChange, Problem> {
-    let Join { node } = request.json(app).await?;
+pub(crate) async fn join(
+    State(app): Shared,
+    JsonBody(Join { node }): JsonBody<Join>,
+) -> EmptyReply {
     // Without a node in the body, the operator means the one that has received the request.
-    let asked = || NodeIds::One(request.forwarded_by.unwrap_or_else(|| app.node.status().node));
-    Ok(MembershipChange::Activate { nodes: node_set(&node.unwrap_or_else(asked))? })
+    let nodes = node.unwrap_or_else(|| NodeIds::One(app.node.status().node));
+    submit(&app, MembershipChange::Activate { nodes: node_set(&nodes)? }).await
 }
 
 fn node_set(nodes: &NodeIds) -> Result<BTreeSet<NodeId>, Problem> {
@@ -254,20 +248,15 @@ fn node_set(nodes: &NodeIds) -> Result<BTreeSet<NodeId>, Problem> {
     Ok(nodes.iter().copied().collect())
 }
 
-pub(crate) async fn drain(State(app): Shared, request: WriteRequest) -> EmptyReply {
-    submit(&app, drain_change(&app, &request).await?, &request).await
-}
-
-pub(crate) async fn drain_change(
-    app: &App,
-    request: &WriteRequest,
-) -> Result<MembershipChange, Problem> {
-    let Drain { node, force } = request.json(app).await?;
+pub(crate) async fn drain(
+    State(app): Shared,
+    JsonBody(Drain { node, force }): JsonBody<Drain>,
+) -> EmptyReply {
     let nodes = node_set(&node)?;
     if !force {
         check_successors(&app.node.status(), &nodes)?;
     }
-    Ok(MembershipChange::Drain { nodes, is_forced: force })
+    submit(&app, MembershipChange::Drain { nodes, is_forced: force }).await
 }
 
 /// Refuses to drain a dead node if too few other nodes are alive. A live node keeps its replicas until others have
@@ -289,66 +278,45 @@ fn check_successors(status: &NodeStatus, drained: &BTreeSet<NodeId>) -> Result<(
     Err(Problem::new(Code::MembershipConflict, detail))
 }
 
-pub(crate) async fn pause(State(app): Shared, request: WriteRequest) -> EmptyReply {
-    submit(&app, pause_change(&app, &request).await?, &request).await
+pub(crate) async fn pause(
+    State(app): Shared,
+    JsonBody(Pause { node, paused }): JsonBody<Pause>,
+) -> EmptyReply {
+    submit(&app, MembershipChange::Pause { node, is_paused: paused }).await
 }
 
-pub(crate) async fn pause_change(
-    app: &App,
-    request: &WriteRequest,
-) -> Result<MembershipChange, Problem> {
-    let Pause { node, paused } = request.json(app).await?;
-    Ok(MembershipChange::Pause { node, is_paused: paused })
+pub(crate) async fn replace(
+    State(app): Shared,
+    JsonBody(Replace { old, new }): JsonBody<Replace>,
+) -> EmptyReply {
+    submit(&app, MembershipChange::Replace { old, new }).await
 }
 
-pub(crate) async fn replace(State(app): Shared, request: WriteRequest) -> EmptyReply {
-    submit(&app, replace_change(&app, &request).await?, &request).await
-}
-
-pub(crate) async fn replace_change(
-    app: &App,
-    request: &WriteRequest,
-) -> Result<MembershipChange, Problem> {
-    let Replace { old, new } = request.json(app).await?;
-    Ok(MembershipChange::Replace { old, new })
-}
-
-pub(crate) async fn regions(State(app): Shared, request: WriteRequest) -> EmptyReply {
-    submit(&app, regions_change(&app, &request).await?, &request).await
-}
-
-pub(crate) async fn regions_change(
-    app: &App,
-    request: &WriteRequest,
-) -> Result<MembershipChange, Problem> {
-    let Regions { voting } = request.json(app).await?;
+pub(crate) async fn regions(
+    State(app): Shared,
+    JsonBody(Regions { voting }): JsonBody<Regions>,
+) -> EmptyReply {
     let max = limits::NODES_MAX;
     let max_bytes = limits::NODE_TEXT_MAX_BYTES;
     if voting.len() > max || voting.iter().any(|region| region.len() > max_bytes) {
         let detail = format!("at most {max} regions are allowed, each of up to {max_bytes} bytes");
-        return Err(Problem::new(Code::LimitExceeded, detail));
+        return Err(Problem::new(Code::LimitExceeded, detail).into());
     }
-    Ok(MembershipChange::SetVotingRegions { regions: voting })
+    submit(&app, MembershipChange::SetVotingRegions { regions: voting }).await
 }
 
-pub(crate) async fn split(State(app): Shared, request: WriteRequest) -> EmptyReply {
-    submit(&app, split_change(&app, &request).await?, &request).await
+pub(crate) async fn split(
+    State(app): Shared,
+    JsonBody(Split { shards }): JsonBody<Split>,
+) -> EmptyReply {
+    submit(&app, MembershipChange::Split { shards }).await
 }
 
-pub(crate) async fn split_change(
-    app: &App,
-    request: &WriteRequest,
-) -> Result<MembershipChange, Problem> {
-    let Split { shards } = request.json(app).await?;
-    Ok(MembershipChange::Split { shards })
-}
-
-/// Commits `change` if this node leads the membership, and otherwise forwards `request`, from which it was made.
-async fn submit(app: &App, change: MembershipChange, request: &WriteRequest) -> EmptyReply {
+async fn submit(app: &App, change: MembershipChange) -> EmptyReply {
     tracing::info!(?change, "changing the membership");
     let writes =
         if matches!(change, MembershipChange::Replace { .. }) { REPLACE_WRITES } else { 1 };
     let deadline = Instant::now() + app.http.write_timeout * writes;
-    app.node.change_membership(change, request.encode(), deadline).await?;
+    app.node.change_membership(change, deadline).await?;
     Ok(StatusCode::NO_CONTENT)
 }

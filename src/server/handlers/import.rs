@@ -7,13 +7,16 @@
 //!
 //! - The registration has no `follows`, so it cannot replace an existing one. The state machine also refuses it if the
 //!   user has had a device with this id, or was erased.
-//! - An upload is derived only if the device's last write is the one before it in the plan, and it has the very next
+//! - An upload is submitted only if the device's last write is the one before it in the plan, and it has the very next
 //!   `seq`. If anything is written in between, that `seq` is used up, and the state machine refuses the upload. So no
 //!   part is uploaded twice, and none after the device has taken over.
 
 use std::sync::Arc;
 
-use axum::{Json, extract::State};
+use axum::{
+    Json,
+    extract::{Request, State},
+};
 use oncekey_api::{Code, Problem, import::Imported};
 use oncekey_state_machine::query::{DryRun, PlannedWrite, Query, QueryResult};
 use oncekey_types::RegistrationId;
@@ -21,9 +24,8 @@ use oncekey_types::RegistrationId;
 use crate::{
     app::App,
     auth::StoredRegistration,
-    forward::{UncheckedWrite, WriteRequest, commit},
     http::{
-        extract::parse_json,
+        extract::{buffered, parse_json},
         reply::{Rejection, at, internal, unanswered},
     },
     keys::import::ImportPlan,
@@ -41,20 +43,20 @@ struct Next {
 
 pub(crate) async fn import(
     State(app): Shared,
-    request: WriteRequest,
+    request: Request,
 ) -> Result<Json<Imported>, Rejection> {
-    let plan = plan(&app, &request).await?;
+    let plan = plan(&app, request).await?;
     let Some(first) = read_progress(&app, &plan).await? else {
         return Ok(Json(Imported { repeated: true }));
     };
     let writes = try_writes(&app, &plan, first).await?;
+
+    let mut next = first;
     for _ in &writes {
-        let write = UncheckedWrite::new(plan.user(), async {
-            let Next { position, registration } = next_at_leader(&app, &plan).await?;
-            let write = position.checked_sub(first.position).and_then(|offset| writes.get(offset));
-            Ok(write.ok_or_else(changed)?.clone().command(registration))
-        });
-        commit(&app, write, &request).await.map_err(|problem| match problem.code {
+        let offset = next.position.checked_sub(first.position);
+        let write = offset.and_then(|offset| writes.get(offset)).ok_or_else(changed)?;
+        let command = write.clone().command(next.registration);
+        app.commit(command).await.map_err(|problem| match problem.code {
             // The dry run has passed, so somebody else has written since.
             Code::StaleSeq
             | Code::RegistrationChanged
@@ -63,31 +65,20 @@ pub(crate) async fn import(
             | Code::SignatureMissing => changed(),
             _ => problem,
         })?;
-    }
-    // The leader has chosen each write, so only the state shows that none is left.
-    match read_progress(&app, &plan).await? {
-        None => Ok(Json(Imported { repeated: false })),
-        Some(_) => Err(changed().into()),
-    }
-}
 
-/// Derives the next write of an import, on a leader to which another node has forwarded the request.
-pub(crate) async fn import_command<'a>(
-    app: &'a App,
-    request: &WriteRequest,
-) -> Result<UncheckedWrite<'a>, Problem> {
-    let plan = plan(app, request).await?;
-    Ok(UncheckedWrite::new(plan.user(), async move {
-        let Next { position, registration } = next_at_leader(app, &plan).await?;
-        Ok(checked_write(app, &plan, position).await?.command(registration))
-    }))
+        match progress_after(&app, &plan, next.position).await? {
+            Some(later) => next = later,
+            None => return Ok(Json(Imported { repeated: false })),
+        }
+    }
+    Err(changed().into())
 }
 
 pub(crate) async fn dry_run(
     State(app): Shared,
-    request: WriteRequest,
+    request: Request,
 ) -> Result<Json<Imported>, Rejection> {
-    let plan = plan(&app, &request).await?;
+    let plan = plan(&app, request).await?;
     let next = read_progress(&app, &plan).await?;
     if let Some(first) = next {
         try_writes(&app, &plan, first).await?;
@@ -95,20 +86,22 @@ pub(crate) async fn dry_run(
     Ok(Json(Imported { repeated: next.is_none() }))
 }
 
-async fn plan(app: &App, request: &WriteRequest) -> Result<Arc<ImportPlan>, Problem> {
-    // The admin listener requires no token on loopback, but an import always needs one. Otherwise any node could
-    // forward a made-up device for any user.
-    app.authenticator.operator(&request.head).await?;
+async fn plan(app: &App, request: Request) -> Result<Arc<ImportPlan>, Problem> {
+    let (head, body) = request.into_parts();
+    // The admin listener requires no token on loopback, but an import always needs one. Otherwise
+    // any process on this machine could add a device to a user's account.
+    app.authenticator.operator(&head).await?;
     app.check_restored()?;
     if app.authenticator.requires_signatures() {
         let detail = "imported devices cannot sign their requests; set auth.devices = \"token\" on all nodes";
         return Err(Problem::new(Code::SignatureMissing, detail));
     }
-    let body = request.body.clone();
+
+    let body = buffered(body).await?;
     app.json.run(body.len(), move || ImportPlan::new(parse_json(&body)?).map(Arc::new)).await
 }
 
-/// Checks the keys of the writes from `first` on, and tries them on the state of the leader.
+/// Checks the keys of the writes from `first` on, and tries them on the current state.
 async fn try_writes(
     app: &App,
     plan: &Arc<ImportPlan>,
@@ -147,19 +140,6 @@ async fn checked_writes(
     app.imports.run(move || positions.map(|position| plan.write(position, now)).collect()).await
 }
 
-/// Checks the keys of a forwarded write. It is not throttled here, because the receiving node has already done that and
-/// is waiting with a deadline.
-async fn checked_write(
-    app: &App,
-    plan: &Arc<ImportPlan>,
-    position: usize,
-) -> Result<PlannedWrite, Problem> {
-    let plan = Arc::clone(plan);
-    let now = app.now().to_seconds();
-    // `usize::MAX` sends even a small write to a blocking thread, because many imports run at once.
-    app.verify(usize::MAX, plan.signatures(position), move || plan.write(position, now)).await
-}
-
 /// Reads linearizably what is left of the import.
 async fn read_progress(app: &App, plan: &ImportPlan) -> Result<Option<Next>, Problem> {
     let user = &plan.given.user;
@@ -167,12 +147,19 @@ async fn read_progress(app: &App, plan: &ImportPlan) -> Result<Option<Next>, Pro
     progress(plan, StoredRegistration::read(&app.node, user, device, app.write_deadline()).await?)
 }
 
-/// Finds the next write from the leader's local state, which saves a round trip. If that state is stale, the state
-/// machine refuses the write.
-async fn next_at_leader(app: &App, plan: &ImportPlan) -> Result<Next, Problem> {
+/// Finds what is left after the write at the position `committed`. If this node's replica has that
+/// write, it saves a round trip. If the replica lacks later ones, the state machine refuses the next.
+async fn progress_after(
+    app: &App,
+    plan: &ImportPlan,
+    committed: usize,
+) -> Result<Option<Next>, Problem> {
     let local =
         StoredRegistration::read_local(&app.node, &plan.given.user, plan.given.device).await;
-    progress(plan, local).ok().flatten().ok_or_else(changed)
+    match progress(plan, local) {
+        Ok(Some(next)) if next.position > committed => Ok(Some(next)),
+        _ => read_progress(app, plan).await,
+    }
 }
 
 /// None if all keys are imported, or if the imported device has written since.

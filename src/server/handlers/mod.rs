@@ -4,8 +4,7 @@
 //! memory. A handler parses it, asks the Raft node, and makes the response. It charges only what nobody else can know,
 //! such as the signatures in an upload.
 //!
-//! To add an operation, write its handler and declare it in `routes/operations.rs`. A write also needs the two
-//! functions that [`forward`](crate::forward) describes.
+//! To add an operation, write its handler and declare it in `routes/operations.rs`.
 
 pub(crate) mod admin;
 pub(crate) mod backup;

@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use axum::{
     Json,
-    body::Bytes,
     extract::{Request, State},
     http::StatusCode,
 };
@@ -19,17 +18,16 @@ use oncekey_api::{
     backup::{Erasure, Erasures, Restore, Restored},
 };
 use oncekey_state_machine::{
-    EpochSignature, ShardOrigin,
-    command::{self, RawRecord, RestoreStep},
+    ClusterVersion, EpochSignature, ShardOrigin,
+    command::{self, Command, RawRecord, RestoreStep},
     hash_in,
     outcome::{self, Outcome, Refusal, ShardMeta},
     snapshot,
 };
-use oncekey_types::{BackupId, Epoch, ShardId, UserHash, limits};
+use oncekey_types::{BackupId, ByteString, Epoch, ShardId, UserHash, limits};
 
 use crate::{
     app::{App, json_body::JsonBody},
-    forward::WriteRequest,
     http::{
         extract::{self, Params},
         reply::{Rejection, internal},
@@ -43,26 +41,28 @@ type Shared = State<Arc<App>>;
 /// lower limit would let erased users block every restore.
 pub(crate) const ERASURES_MAX_BYTES: usize = Erasures::MAX * (6 * limits::USER_ID_MAX_BYTES + 64);
 
-/// Begins a restore in every shard. Only this step forwards the operator's request. The later steps need no credentials
-/// at the leader, because a shard accepts them only while it is being restored.
+/// Begins a restore in every shard.
 pub(crate) async fn begin(
     State(app): Shared,
-    request: WriteRequest,
+    JsonBody(Restore { backup, cluster_version, epoch, signature }): JsonBody<Restore>,
 ) -> Result<Json<Restored>, Rejection> {
-    let begin = begin_command(&app, &request).await?;
-    let begun = check_new(&app, begin.backup).await?;
-    let epoch = begun.map_or(Epoch::FIRST, |begun| begun.epoch);
-    if begin.epoch.is_first() || begun.is_some() && epoch != begin.epoch {
-        return Ok(Json(Restored { epoch, is_done: false }));
+    check_version(&app, cluster_version)?;
+    let signature = signature.as_ref().map(parse_signature).transpose()?;
+
+    let begun = check_new(&app, backup).await?;
+    let current = begun.map_or(Epoch::FIRST, |begun| begun.epoch);
+    if epoch.is_first() || begun.is_some() && current != epoch {
+        return Ok(Json(Restored { epoch: current, is_done: false }));
     }
-    let is_signed = matches!(begin.step, RestoreStep::Begin(Some(_)));
-    if begun.is_some_and(|begun| is_signed && !begun.is_signed) {
+    if begun.is_some_and(|begun| signature.is_some() && !begun.is_signed) {
         let detail = "this cluster was restored without the operator's signature, so clients with the operator's key \
                       refuse it; restore into new nodes";
         return Err(Problem::new(Code::ClusterNotNew, detail).into());
     }
-    tracing::info!(backup = %begin.backup, epoch = %begin.epoch, "restore started");
-    Ok(Json(in_every_shard(&app, &begin, Some(&request.encode())).await?))
+
+    tracing::info!(%backup, %epoch, "restore started");
+    let begin = command::Restore { backup, epoch, step: RestoreStep::Begin(signature) };
+    Ok(Json(in_every_shard(&app, &begin).await?))
 }
 
 /// A restore that an earlier request has begun.
@@ -72,11 +72,7 @@ struct Begun {
     is_signed: bool,
 }
 
-pub(crate) async fn begin_command(
-    app: &App,
-    request: &WriteRequest,
-) -> Result<command::Restore, Problem> {
-    let Restore { backup, cluster_version, epoch, signature } = request.json(app).await?;
+fn check_version(app: &App, cluster_version: ClusterVersion) -> Result<(), Problem> {
     let active = app.node.status().version.active;
     if active < cluster_version {
         let detail = format!(
@@ -85,12 +81,12 @@ pub(crate) async fn begin_command(
         );
         return Err(Problem::new(Code::MembershipConflict, detail));
     }
-    let signature = signature.map(|bytes| {
-        let detail = "the epoch signature must have 64 bytes";
-        let bytes = bytes.to_array::<64>().ok_or_else(|| Problem::new(Code::InvalidBody, detail));
-        bytes.map(EpochSignature::from)
-    });
-    Ok(command::Restore { backup, epoch, step: RestoreStep::Begin(signature.transpose()?) })
+    Ok(())
+}
+
+fn parse_signature(bytes: &ByteString) -> Result<EpochSignature, Problem> {
+    let wrong_length = || Problem::new(Code::InvalidBody, "the epoch signature must have 64 bytes");
+    bytes.to_array::<64>().map(EpochSignature::from).ok_or_else(wrong_length)
 }
 
 /// Puts the records of one chunk of a backup into the shards that own their users now.
@@ -117,7 +113,7 @@ pub(crate) async fn records(
             Some(hash) => of_users.push((hash, record)),
             // A record without a user holds the log time of the old cluster. Every shard needs it, because the rate
             // limits of all users refer to that time.
-            None => drop(in_every_shard(&app, &put(vec![record]), None).await?),
+            None => drop(in_every_shard(&app, &put(vec![record])).await?),
         }
     }
     // The sort is stable, so an account stays before its device list.
@@ -127,7 +123,7 @@ pub(crate) async fn records(
         let (shard, meta) = app.node.owner(*hash, app.write_deadline()).await?;
         let part = first_part(rest, &meta);
         let taken = part.len();
-        if take_step(&app, shard, put(part), None).await?.is_some() {
+        if take_step(&app, shard, put(part)).await?.is_some() {
             rest = &rest[taken..];
         }
     }
@@ -162,7 +158,7 @@ async fn in_owner(
 ) -> Result<outcome::Restored, Rejection> {
     loop {
         let (shard, _) = app.node.owner(hash, app.write_deadline()).await?;
-        if let Some(restored) = take_step(app, shard, step.clone(), None).await? {
+        if let Some(restored) = take_step(app, shard, step.clone()).await? {
             return Ok(restored);
         }
     }
@@ -172,7 +168,7 @@ pub(crate) async fn end(State(app): Shared, params: Params) -> Result<Json<Resto
     let backup = params.get("backup")?;
     let epoch = params.get("epoch")?;
     let end = command::Restore { backup, epoch, step: RestoreStep::End };
-    let restored = in_every_shard(&app, &end, None).await?;
+    let restored = in_every_shard(&app, &end).await?;
     tracing::info!(%backup, %epoch, "restore finished");
     Ok(Json(restored))
 }
@@ -200,16 +196,12 @@ async fn check_new(app: &App, backup: BackupId) -> Result<Option<Begun>, Rejecti
 }
 
 /// Commits `step` in every shard that owns users. Stops at a shard that is in another epoch, and returns that epoch.
-async fn in_every_shard(
-    app: &App,
-    step: &command::Restore,
-    request: Option<&Bytes>,
-) -> Result<Restored, Rejection> {
+async fn in_every_shard(app: &App, step: &command::Restore) -> Result<Restored, Rejection> {
     let mut next = Some(UserHash(0));
     let mut is_done = true;
     while let Some(hash) = next {
         let (shard, meta) = app.node.owner(hash, app.write_deadline()).await?;
-        let Some(restored) = take_step(app, shard, step.clone(), request).await? else { continue };
+        let Some(restored) = take_step(app, shard, step.clone()).await? else { continue };
         if restored.epoch != step.epoch {
             return Ok(Restored { epoch: restored.epoch, is_done: false });
         }
@@ -228,9 +220,8 @@ async fn take_step(
     app: &App,
     shard: ShardId,
     step: command::Restore,
-    request: Option<&Bytes>,
 ) -> Result<Option<outcome::Restored>, Rejection> {
-    match app.node.restore(shard, step, request.cloned(), app.write_deadline()).await? {
+    match app.node.write_to_shard(shard, Command::Restore(step), app.write_deadline()).await? {
         Outcome::Restored(restored) => Ok(Some(restored)),
         Outcome::Refused(Refusal::NotOwner { .. }) => Ok(None),
         Outcome::Refused(refusal) => Err(refusal.into()),

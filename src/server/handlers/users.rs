@@ -1,11 +1,11 @@
 //! A user's devices and device list, and the erasure of a user.
 
-use std::{fmt::Display, future::ready, pin::pin, sync::Arc};
+use std::{fmt::Display, pin::pin, sync::Arc};
 
 use axum::{
     Extension,
     extract::State,
-    http::StatusCode,
+    http::{StatusCode, request::Parts},
     response::{IntoResponse as _, Response},
 };
 use futures_util::future::{Either, join_all, select};
@@ -28,7 +28,6 @@ use super::{diagnosis, many};
 use crate::{
     app::{App, json_body::JsonBody},
     auth::{AccountPermission, ErasePermission},
-    forward::{UncheckedWrite, WriteRequest, commit},
     http::{
         extract::{self, Params},
         reply::{Rejection, Routed, internal, json_response, with_route},
@@ -101,7 +100,8 @@ async fn read(
         QueryResult::User(Some(view)) => access_key.is_some() && view.access_key != access_key,
         _ => access_key.is_some(),
     };
-    let read = app.node.query(&query, app.write_deadline());
+    // A first message waits for this read and for a fetch, so both turn to a replica together.
+    let read = app.node.query(&query, app.fetch_deadline());
     let proof = proof(app, user);
     // The log may be in another shard. If that one is down, the user is returned without a proof.
     let (read, proof) = match select(pin!(read), pin!(proof)).await {
@@ -115,7 +115,7 @@ async fn read(
     let (route, answer, as_of) = match read {
         Ok(read) => (app.route(read.shard, Some(read.leader), Some(read.index)), read.answer, None),
         Err(error @ SubmitError::NoQuorum { .. }) => {
-            let read = app.node.query_own_or_two_replicas(&query, app.nearby_deadline()).await;
+            let read = app.node.query_any_replica(&query, app.nearby_deadline()).await;
             // A replica that lags may not know the user or the access key yet.
             let knows = |read: &LocalRead| {
                 !matches!(read.answer, QueryResult::User(None)) && !has_wrong_key(&read.answer)
@@ -161,28 +161,21 @@ fn no_proof(app: &App, error: impl Display) -> Option<TlogProof> {
 
 pub(crate) async fn put_device_list(
     State(app): State<Arc<App>>,
-    request: WriteRequest,
+    Extension(AccountPermission { user, by }): Extension<AccountPermission>,
+    Extension(budgets): Extension<RequestBudgets>,
+    JsonBody(list): JsonBody<DeviceList>,
 ) -> Result<Routed<user::DeviceListPut>, Rejection> {
-    let write = put_device_list_command(&app, &request).await?;
-    let (route, outcome) = commit(&app, write, &request).await?;
-    Ok(Routed(route, put_device_list_response(&outcome)?))
-}
-
-pub(crate) async fn put_device_list_command<'a>(
-    app: &'a App,
-    request: &WriteRequest,
-) -> Result<UncheckedWrite<'a>, Problem> {
-    let AccountPermission { user, by } = request.extension()?;
-    let list: DeviceList = request.json(app).await?;
     // The list has one signature, that of the account key.
-    request.extension::<RequestBudgets>()?.spend(1)?;
-    Ok(UncheckedWrite::new(user.clone(), async move {
-        let owner = user.clone();
-        let bytes = list.list.0.len();
-        let list = app.verify(bytes, 1, move || check::device_list(&owner, list, "")).await?;
-        let by = approve_reset_if_open(by, &list);
-        Ok(Command::PutDeviceList(PutDeviceList { user, list, by }))
-    }))
+    budgets.spend(1)?;
+    let owner = user.clone();
+    let bytes = list.list.0.len();
+    let list = app.verify(bytes, 1, move || check::device_list(&owner, list, "")).await?;
+
+    let by = approve_reset_if_open(by, &list);
+    let command = Command::PutDeviceList(PutDeviceList { user, list, by });
+    let Routed(route, outcome) = app.commit(command).await?;
+    let Outcome::DeviceListPut { seq, valid_from } = outcome else { return Err(internal().into()) };
+    Ok(Routed(route, user::DeviceListPut { seq, valid_from }))
 }
 
 /// A reset of the account key needs an approval and the signature of its device. A node without authentication has neither,
@@ -199,38 +192,24 @@ fn approve_reset_if_open(by: Credentials, list: &command::DeviceList) -> Credent
     }
 }
 
-fn put_device_list_response(outcome: &Outcome) -> Result<user::DeviceListPut, Problem> {
-    match *outcome {
-        Outcome::DeviceListPut { seq, valid_from } => Ok(user::DeviceListPut { seq, valid_from }),
-        _ => Err(internal()),
-    }
-}
-
 pub(crate) async fn erase(
     State(app): State<Arc<App>>,
-    mut request: WriteRequest,
+    Extension(ErasePermission(user)): Extension<ErasePermission>,
+    mut head: Parts,
 ) -> Result<Response, Rejection> {
     // Nodes retry a request whose outcome is unknown. An idempotency key keeps such a retry from erasing the name's
     // next owner, so one is added if the client has sent none.
     let random = || rand::random::<u64>().into();
-    request.head.headers.entry(header::IDEMPOTENCY_KEY).or_insert_with(random);
-    if request.head.uri.query() == Some(user::REFUSE_UNKNOWN) {
-        let ErasePermission(user) = request.extension()?;
+    head.headers.entry(header::IDEMPOTENCY_KEY).or_insert_with(random);
+    let idempotency_key = extract::idempotency_key(&head)?;
+
+    if head.uri.query() == Some(user::REFUSE_UNKNOWN) {
         diagnosis::check_has_had_user(&app, &user).await?;
     }
-    let write = erase_command(&app, &request).await?;
-    let (route, outcome) = commit(&app, write, &request).await?;
+
+    let command = Command::Erase(Erase { user, idempotency_key });
+    let Routed(route, outcome) = app.commit(command).await?;
     let Outcome::Erased { next_registration } = outcome else { return Err(internal().into()) };
     let headers = [(header::NEXT_REGISTRATION, next_registration.0)];
     Ok(with_route(&route, (StatusCode::NO_CONTENT, headers).into_response()))
-}
-
-pub(crate) async fn erase_command<'a>(
-    _: &'a App,
-    request: &WriteRequest,
-) -> Result<UncheckedWrite<'a>, Problem> {
-    let ErasePermission(user) = request.extension()?;
-    let idempotency_key = extract::idempotency_key(&request.head)?;
-    let command = Command::Erase(Erase { user: user.clone(), idempotency_key });
-    Ok(UncheckedWrite::new(user, ready(Ok(command))))
 }

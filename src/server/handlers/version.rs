@@ -3,31 +3,23 @@
 use std::sync::Arc;
 
 use axum::{extract::State, http::StatusCode};
-use oncekey_api::{
-    Problem,
-    version::{Finalize, VersionStatus},
-};
-use oncekey_raft::{MemberState, NodeStatus, VersionState, environment::MembershipChange};
+use oncekey_api::version::{Finalize, VersionStatus};
+use oncekey_raft::{MemberState, MembershipChange, NodeStatus, VersionState};
 use oncekey_types::NodeId;
 
-use crate::{app::App, forward::WriteRequest, http::reply::Rejection};
+use crate::{
+    app::{App, json_body::JsonBody},
+    http::reply::Rejection,
+};
 
 pub(crate) async fn finalize(
     State(app): State<Arc<App>>,
-    request: WriteRequest,
+    JsonBody(Finalize { version }): JsonBody<Finalize>,
 ) -> Result<StatusCode, Rejection> {
-    let change = finalize_change(&app, &request).await?;
-    app.node.change_membership(change, request.encode(), app.write_deadline()).await?;
-    Ok(StatusCode::NO_CONTENT)
-}
-
-pub(crate) async fn finalize_change(
-    app: &App,
-    request: &WriteRequest,
-) -> Result<MembershipChange, Problem> {
-    let Finalize { version } = request.json(app).await?;
     tracing::info!(%version, "finalizing an upgrade");
-    Ok(MembershipChange::Finalize { version })
+    let change = MembershipChange::Finalize { version };
+    app.node.change_membership(change, app.write_deadline()).await?;
+    Ok(StatusCode::NO_CONTENT)
 }
 
 pub(super) fn status(node: &NodeStatus) -> VersionStatus {

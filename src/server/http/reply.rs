@@ -8,9 +8,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use oncekey_api::{Code, Problem, bundle::Route, header as names, problem::Extensions, signature};
-use oncekey_raft::{
-    ChangeError, ClusterRefusal, EpochStatus, SubmitError, environment::RequestRefusal,
-};
+use oncekey_raft::{ChangeError, ClusterRefusal, EpochStatus, SubmitError};
 use oncekey_state_machine::outcome::Refusal;
 use oncekey_types::{ByteString, DeviceId, TimestampMs};
 use serde::Serialize;
@@ -45,7 +43,6 @@ impl From<Refusal> for Rejection {
 impl From<ChangeError> for Rejection {
     fn from(error: ChangeError) -> Self {
         let code = match &error {
-            ChangeError::RefusedByLeader(refusal) => return Self(from_refusal(refusal)),
             ChangeError::Refused(ClusterRefusal::UnknownNode { .. }) => Code::UnknownNode,
             ChangeError::Refused(_)
             | ChangeError::NotConnected { .. }
@@ -172,72 +169,9 @@ pub(crate) fn unanswered(error: &SubmitError) -> Problem {
         SubmitError::Fault(_) => {
             Problem::new(Code::Internal, "the node has a local fault and stops; ask another node")
         }
-        SubmitError::RefusedByLeader(refusal) => from_refusal(refusal),
         // The enum is not exhaustive. This code tells the client that the outcome is unknown.
         _ => internal(),
     }
-}
-
-/// Turns the problem that a leader has found in a request into the form in which the Raft layer returns it to the
-/// forwarding node.
-pub(crate) fn to_refusal(problem: Problem) -> Box<RequestRefusal> {
-    // Every extension is named, so that whoever adds one must decide whether it has to travel.
-    let Extensions {
-        pointer,
-        limit,
-        conflicts,
-        device,
-        registration,
-        retry_after_s,
-        // Only the state machine and the readiness check set these. The state machine's refusals travel as outcomes.
-        kind: _,
-        highest: _,
-        signed_prekey: _,
-        seq: _,
-        access_key_version: _,
-        expected: _,
-        epoch: _,
-        count: _,
-        one_time_prekey_status: _,
-        reasons: _,
-    } = *problem.extensions;
-    let code = problem.code.as_str().to_owned();
-    let detail = problem.detail;
-    Box::new(RequestRefusal {
-        code,
-        detail,
-        pointer,
-        limit,
-        conflicts,
-        device,
-        registration,
-        retry_after_s,
-    })
-}
-
-/// Reverses [`to_refusal`] on the node that responds. A code that this version does not know is an internal error.
-fn from_refusal(refusal: &RequestRefusal) -> Problem {
-    let RequestRefusal {
-        code,
-        detail,
-        pointer,
-        limit,
-        conflicts,
-        device,
-        registration,
-        retry_after_s,
-    } = refusal.clone();
-    let extensions = Extensions {
-        pointer,
-        limit,
-        conflicts,
-        device,
-        registration,
-        retry_after_s,
-        ..Extensions::default()
-    };
-    let code = Code::ALL.iter().find(|known| known.as_str() == code);
-    code.map_or_else(internal, |code| Problem::with(*code, detail, extensions))
 }
 
 /// The problem of something that only a bug or a damaged disk can cause.
@@ -262,32 +196,4 @@ pub(crate) fn over_limit(
 
 pub(crate) fn unknown_device(device: DeviceId) -> Problem {
     Refusal::UnknownDevice { device }.into()
-}
-
-#[cfg(test)]
-mod tests {
-    use oncekey_types::{OneTimePreKeyId, RegistrationId};
-
-    use super::*;
-
-    #[test]
-    fn a_client_gets_the_problem_that_the_leader_has_found() {
-        let extensions = Extensions {
-            conflicts: vec![OneTimePreKeyId(3)],
-            registration: Some(RegistrationId(4)),
-            retry_after_s: Some(5),
-            ..Extensions::default()
-        };
-        for problem in [
-            over_limit("/one_time_prekeys", 100, "too many"),
-            unknown_device("7".parse().unwrap()),
-            Problem::with(Code::RegistrationChanged, "it has changed", extensions),
-        ] {
-            let error = SubmitError::RefusedByLeader(to_refusal(problem.clone()));
-            assert_eq!(unanswered(&error), problem);
-        }
-        let unknown =
-            RequestRefusal { code: "of_a_newer_version".to_owned(), ..RequestRefusal::default() };
-        assert_eq!(from_refusal(&unknown), internal());
-    }
 }

@@ -194,7 +194,7 @@ fn permit(app: &App) -> Result<OwnedSemaphorePermit, Problem> {
 }
 
 /// Reads the body, if the operation takes one, and charges it.
-pub(crate) async fn read_body(
+pub(super) async fn read_body(
     app: &App,
     operation: &Operation,
     head: &Parts,

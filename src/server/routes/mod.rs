@@ -2,10 +2,9 @@
 //!
 //! [`operations`] declares every operation once, and the other modules read that table. The [`router`] serves the
 //! two listeners. [`admission`] authenticates and charges the requests of clients, and [`operators`] checks those of
-//! operators. [`forwarded`] takes the requests that other nodes forward, and [`openapi`] describes the interface.
+//! operators. [`openapi`] describes the interface.
 
 mod admission;
-pub(crate) mod forwarded;
 mod openapi;
 pub(crate) mod operations;
 mod operators;

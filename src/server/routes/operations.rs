@@ -7,13 +7,11 @@ use axum::{extract::Request, response::Response, routing::MethodFilter};
 use futures_util::future::BoxFuture;
 use oncekey_api::{
     Code::{self, *},
-    Problem, backup as backup_types, bundle, check as check_types, cluster as cluster_types,
-    device, diagnosis as diagnosis_types,
+    backup as backup_types, bundle, check as check_types, cluster as cluster_types, device,
+    diagnosis as diagnosis_types,
     event::EVENT_STREAM,
     import as import_types, path, report, user,
 };
-use oncekey_raft::environment::MembershipChange;
-use oncekey_state_machine::command;
 use oncekey_types::{key, limits};
 use utoipa::{
     ToSchema,
@@ -26,7 +24,6 @@ use utoipa::{
 use crate::{
     app::App,
     auth::Access,
-    forward::{UncheckedWrite, WriteRequest},
     handlers::{
         admin, backup, bundles, check, cluster, devices, diagnosis, events, import,
         metrics::{self, CONTENT_TYPE},
@@ -45,26 +42,6 @@ macro_rules! handler {
 }
 pub(crate) use handler;
 
-/// The function of a forwarded operation that turns its request into a command; see [`forward`](crate::forward).
-#[derive(Clone, Copy)]
-pub(crate) enum ToCommand {
-    /// A client writes to the shard of one user.
-    Write(for<'a> fn(&'a App, &'a WriteRequest) -> Checking<'a, UncheckedWrite<'a>>),
-    /// An operator begins a restore, in every shard.
-    Restore(for<'a> fn(&'a App, &'a WriteRequest) -> Checking<'a, command::Restore>),
-    /// An operator changes the membership.
-    Membership(for<'a> fn(&'a App, &'a WriteRequest) -> Checking<'a, MembershipChange>),
-}
-
-type Checking<'a, T> = BoxFuture<'a, Result<T, Problem>>;
-
-/// Boxes the future of an async function, so that a [`ToCommand`] can point to it.
-macro_rules! boxed {
-    ($function:path) => {
-        |app, request| Box::pin($function(app, request))
-    };
-}
-
 /// One method of one path.
 pub(crate) struct Operation {
     pub(crate) method: HttpMethod,
@@ -76,8 +53,6 @@ pub(crate) struct Operation {
     pub(crate) access: Access,
     /// Whether the access key of the user in the path is enough, too.
     pub(crate) takes_access_key: bool,
-    /// What a leader on another node calls in place of the handler; none if the request is never forwarded.
-    pub(crate) to_command: Option<ToCommand>,
     pub(crate) query: QueryParams,
     /// The JSON body, if it takes one.
     pub(crate) request: Option<Schemas>,
@@ -112,7 +87,6 @@ pub(crate) enum Reply {
 }
 
 use Reply::{Empty, Json, Other, Routed, RoutedEmpty};
-use ToCommand::{Membership, Restore, Write};
 
 /// An operation of operators, unless [`access`](Operation::access()) says otherwise.
 const fn operation(
@@ -129,7 +103,6 @@ const fn operation(
         summary: "",
         access: Access::Operator,
         takes_access_key: false,
-        to_command: None,
         query: QueryParams::None,
         request: None,
         body_max_bytes: None,
@@ -172,11 +145,6 @@ impl Operation {
     /// Gives it a summary for the OpenAPI description.
     const fn summary(self, summary: &'static str) -> Self {
         Self { summary, ..self }
-    }
-
-    /// Lets a leader on another node derive the command from the request.
-    const fn forwarded(self, to_command: ToCommand) -> Self {
-        Self { to_command: Some(to_command), ..self }
     }
 
     const fn query(self, query: QueryParams) -> Self {
@@ -237,7 +205,6 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .summary("Erase a user, and free the name. With an Idempotency-Key, a retry does not erase the name's next owner. \
                Store the response header Oncekey-Next-Registration with the name: a restore needs both.")
         .access(Access::Erase)
-        .forwarded(Write(boxed!(users::erase_command)))
         .query(QueryParams::Erasure)
         .replies(RoutedEmpty)
         .problems(&[&[MalformedHeader, UnknownUser]]),
@@ -257,7 +224,6 @@ pub(crate) static OPERATIONS: &[Operation] = &[
     operation(Put, path::DEVICE, "register", handler!(devices::register))
         .summary("Register a device, or replace its registration.")
         .access(Access::Register)
-        .forwarded(Write(boxed!(devices::register_command)))
         .body(json::<device::Register>)
         .replies(Routed(json::<device::Registered>))
         .problems(&[
@@ -269,14 +235,12 @@ pub(crate) static OPERATIONS: &[Operation] = &[
     operation(Delete, path::DEVICE, "remove", handler!(devices::remove))
         .summary("Remove a device and all its keys.")
         .access(Access::Remove)
-        .forwarded(Write(boxed!(devices::remove_command)))
         .query(QueryParams::Removal)
         .replies(RoutedEmpty)
         .problems(&[&[UnknownUser, UnknownDevice, SeqMissing, StaleSeq, RegistrationChanged], &[RemovalNotAllowed]]),
     operation(Put, path::SIGNED_PREKEY, "replace_signed_prekey", handler!(devices::replace_signed_prekey))
         .summary("Replace the signed prekey of a device.")
         .access(Access::Device)
-        .forwarded(Write(boxed!(devices::replace_signed_prekey_command)))
         .body(json::<device::ReplaceSignedPreKey>)
         .replies(Routed(json::<device::Pool>))
         .problems(&[
@@ -293,7 +257,6 @@ pub(crate) static OPERATIONS: &[Operation] = &[
     operation(Post, path::ONE_TIME_PREKEYS, "add_one_time_prekeys", handler!(devices::add_one_time_prekeys))
         .summary("Add one-time prekeys to a pool of a device, or replace that pool.")
         .access(Access::Device)
-        .forwarded(Write(boxed!(devices::add_one_time_prekeys_command)))
         .body(json::<device::AddOneTimePreKeys>)
         .replies(Routed(json::<device::Pool>))
         .problems(&[
@@ -309,14 +272,12 @@ pub(crate) static OPERATIONS: &[Operation] = &[
     operation(Put, path::ACCESS_KEY, "put_access_key", handler!(devices::put_access_key))
         .summary("Set or rotate the access key of the device's user, with which contacts make anonymous requests.")
         .access(Access::Device)
-        .forwarded(Write(boxed!(devices::put_access_key_command)))
         .body(json::<device::PutAccessKey>)
         .replies(RoutedEmpty)
         .problems(&[&[UnknownUser, UnknownDevice, RegistrationChanged, DeviceNotListed, StaleAccessKey, LimitExceeded]]),
     operation(Put, path::DEVICE_LIST, "put_device_list", handler!(users::put_device_list))
         .summary("Store the next signed device list of a user.")
         .access(Access::DeviceList)
-        .forwarded(Write(boxed!(users::put_device_list_command)))
         .body(json::<key::DeviceList>)
         .replies(Routed(json::<user::DeviceListPut>))
         .problems(&[&[UnknownUser, UserErased], DEVICE_LIST]),
@@ -397,7 +358,6 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .replies(Other("text/html")),
     operation(Post, path::CLUSTER_REPLACE, "replace", handler!(cluster::replace))
         .summary("Replace a lost node by a new one.")
-        .forwarded(Membership(boxed!(cluster::replace_change)))
         .body(json::<cluster_types::Replace>)
         .problems(&[&[UnknownNode, MembershipConflict, NoQuorum]]),
     operation(Post, path::CLUSTER_INIT, "init", handler!(cluster::init))
@@ -406,32 +366,26 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .problems(&[&[LimitExceeded, MembershipConflict, NoQuorum]]),
     operation(Post, path::CLUSTER_JOIN, "join", handler!(cluster::join))
         .summary("Admit nodes that have asked to join, or cancel their drain.")
-        .forwarded(Membership(boxed!(cluster::join_change)))
         .body(json::<cluster_types::Join>)
         .problems(&[&[LimitExceeded, UnknownNode, MembershipConflict, NoQuorum]]),
     operation(Post, path::CLUSTER_DRAIN, "drain", handler!(cluster::drain))
         .summary("Move all replicas off nodes, then remove the nodes from the cluster.")
-        .forwarded(Membership(boxed!(cluster::drain_change)))
         .body(json::<cluster_types::Drain>)
         .problems(&[&[LimitExceeded, UnknownNode, MembershipConflict, NoQuorum]]),
     operation(Post, path::CLUSTER_PAUSE, "pause", handler!(cluster::pause))
         .summary("Pause a node, so that it leads no shard while another node can, or resume it.")
-        .forwarded(Membership(boxed!(cluster::pause_change)))
         .body(json::<cluster_types::Pause>)
         .problems(&[&[UnknownNode, MembershipConflict, NoQuorum]]),
     operation(Post, path::CLUSTER_REGIONS, "regions", handler!(cluster::regions))
         .summary("Set the voting regions, in order of preference for leadership.")
-        .forwarded(Membership(boxed!(cluster::regions_change)))
         .body(json::<cluster_types::Regions>)
         .problems(&[&[LimitExceeded, MembershipConflict, NoQuorum]]),
     operation(Post, path::CLUSTER_SPLIT, "split", handler!(cluster::split))
         .summary("Split shards until the cluster has the given number, or as many as fit its nodes.")
-        .forwarded(Membership(boxed!(cluster::split_change)))
         .body(json::<cluster_types::Split>)
         .problems(&[&[MembershipConflict, NoQuorum]]),
     operation(Post, path::CLUSTER_FINALIZE, "finalize", handler!(version::finalize))
         .summary("Raise the cluster version after an upgrade. No node can be downgraded afterwards.")
-        .forwarded(Membership(boxed!(version::finalize_change)))
         .body(json::<oncekey_api::version::Finalize>)
         .problems(&[&[MembershipConflict, NoQuorum]]),
     operation(Post, path::CLUSTER_CHECK, "check", handler!(check::check))
@@ -445,7 +399,6 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .problems(&[&[NotReady]]),
     operation(Post, path::BACKUP, "record_backup", handler!(backup::record))
         .summary("Record that a backup is complete.")
-        .forwarded(Membership(boxed!(backup::record_change)))
         .body(json::<backup_types::Completed>)
         .problems(&[&[NoQuorum]]),
     operation(Get, path::BACKUP_USERS, "backup_users", handler!(backup::users))
@@ -461,7 +414,6 @@ pub(crate) static OPERATIONS: &[Operation] = &[
     operation(Post, path::RESTORE, "restore", handler!(restore::begin))
         .summary("Begin restoring a backup into a new cluster. With epoch 0, only get the epoch of a restore that has \
                already begun.")
-        .forwarded(Restore(boxed!(restore::begin_command)))
         .body(json::<backup_types::Restore>)
         .replies(Json(json::<backup_types::Restored>))
         .problems(&[&[ClusterNotNew, NoQuorum]]),
@@ -479,7 +431,6 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .problems(&[&[ClusterNotNew, EpochChanged, NoQuorum]]),
     operation(Post, path::IMPORT, "import_device", handler!(import::import))
         .summary("Import a device and its keys from another prekey server.")
-        .forwarded(Write(boxed!(import::import_command)))
         .body(json::<import_types::Device>)
         .body_max_bytes(limits::IMPORT_LINE_MAX_BYTES)
         .replies(Json(json::<import_types::Imported>))

@@ -42,7 +42,6 @@ pub(super) async fn admit(
         } else if app.required.operators {
             app.authenticator.operator(head).await?;
         }
-        // A forwarded request has no connection of its own.
         let client = head.extensions.get::<ClientAddress>();
         in_use = client.and_then(|client| client.connection.as_ref()).map(Connection::begin);
     }

@@ -88,6 +88,11 @@ pub fn decode(bytes: &[u8]) -> Result<Batch, DecodeError> {
     Ok(batch)
 }
 
+/// Fails with [`TooLarge`] when `command` does not fit into an entry of its own.
+pub fn check_size(command: &Command) -> Result<(), TooLarge> {
+    check(1, size(command))
+}
+
 fn check(count: usize, bytes: usize) -> Result<(), TooLarge> {
     TooLarge::check(count, BATCH_COMMANDS_MAX, "commands")?;
     TooLarge::check(bytes, COMMANDS_MAX_BYTES, "bytes")

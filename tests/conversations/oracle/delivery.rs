@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use oncekey_client::{Item, Message, UserId};
 
 use crate::{
-    ledger::Id,
+    ledger::{Id, ShownTrust},
     world::{UNKNOWN_SENDER, USERS, World},
 };
 
@@ -77,7 +77,9 @@ impl World {
         if self.installs[id].memory.acknowledged.contains(&message.id) {
             self.violation(id, &format!("shows a message twice: {}", message.id));
         }
-        self.check_peer(id, written.from, written.at, message.verification);
+        let shown =
+            ShownTrust { level: message.verification, is_unconfirmed: message.is_unconfirmed };
+        self.check_peer(id, written.from, written.at, Some(shown));
     }
 
     /// The messages that have neither arrived nor been reported, each with the device that lacks it.
@@ -121,8 +123,7 @@ impl World {
             }));
         // A sender with a false list names the devices of that list.
         let relation = self.ledger.relation(sender.user, recipient.user);
-        let may_have_false_list =
-            relation.deceived_up_to.is_some() || relation.has_accepted_false_keys;
+        let may_have_false_list = relation.may_be_deceived || relation.has_accepted_false_keys;
         let is_reported = reports.iter().any(|report| {
             report.to.device.is_none_or(|device| device == recipient.address.device())
         });

@@ -1,6 +1,6 @@
 //! Who can open an envelope, and what it gives away.
 
-use oncekey_client::{Envelope, Received, Verification};
+use oncekey_client::{Envelope, Received};
 use oncekey_x3dh::responder::ReceivedMessage;
 
 use crate::{
@@ -52,8 +52,8 @@ impl World {
         }
         match &packet.body {
             Body::Message { transmission, ciphertext } => {
-                let level = self.installs[from].screen.levels.get(peer).copied().flatten();
-                self.check_peer(from, to, self.now(), level.unwrap_or(Verification::Unverified));
+                let shown = self.installs[from].screen.trust.get(peer).copied().flatten();
+                self.check_peer(from, to, self.now(), shown);
                 self.check_session(from, to, transmission.id, ciphertext.session);
                 self.check_message_key(from, ciphertext);
                 if peer == UNKNOWN_SENDER {
@@ -130,7 +130,7 @@ impl World {
         let relation = self.ledger.relation(self.user(id), peer);
         let Body::Message { transmission, ciphertext } = &posted.packet.body else {
             let may_be_listed = self.installs[posted.from].owner != Owner::Impostor
-                || relation.deceived_up_to.is_some()
+                || relation.may_be_deceived
                 || relation.has_accepted_false_keys
                 || self.may_trust_thief(id);
             // A request about the own user tells the servers nothing.

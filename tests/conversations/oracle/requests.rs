@@ -1,10 +1,10 @@
 //! What the servers learn from a device, and what they can do to it.
 
-use oncekey_client::{Error, NetworkError, Preset, Verification};
+use oncekey_client::{Error, NetworkError, Preset};
 
 use crate::{
     ledger::{Id, User},
-    servers::{Conditions, Liars, LieKind, Log, Traffic},
+    servers::{Conditions, LieKind, Log, Traffic},
     world::{UNKNOWN_SENDER, USERS, World},
 };
 
@@ -31,7 +31,7 @@ impl World {
         if !self.installs[id].is_honest() {
             return;
         }
-        self.note_lie(id, conditions, traffic);
+        self.note_lie(id, traffic);
         let user = self.user(id);
         for peer in USERS.into_iter().chain([UNKNOWN_SENDER]).filter(|peer| *peer != user) {
             let forms = [format!("/{peer}"), format!("={peer}"), format!("\"{peer}\"")];
@@ -50,22 +50,17 @@ impl World {
         }
     }
 
-    fn note_lie(&mut self, id: Id, conditions: Conditions, traffic: &Traffic) {
+    fn note_lie(&mut self, id: Id, traffic: &Traffic) {
         let Some(lie) = traffic.lie else { return };
-        self.ledger.may_give_up |= !conditions.are_tolerated();
-        let is_unopposed =
-            lie.by == Liars::All || conditions.outage.is_some() || conditions.loss.is_some();
+        self.ledger.may_give_up = true;
+
+        let requires_proof =
+            self.log == Log::Witnessed && self.installs[id].preset == Preset::SecurityFirst;
         match lie.kind {
-            LieKind::FalseKeys if is_unopposed => {
-                let level = match (lie.by, self.log, self.installs[id].preset) {
-                    (Liars::All, Log::Absent, _) => Some(Verification::Confirmed),
-                    (_, _, Preset::AvailabilityFirst) => Some(Verification::Unverified),
-                    (_, _, Preset::SecurityFirst) => None,
-                };
-                let relation = self.ledger.relation_mut(self.user(id), lie.about);
-                relation.deceived_up_to = relation.deceived_up_to.max(level);
+            LieKind::FalseKeys if !requires_proof => {
+                self.ledger.relation_mut(self.user(id), lie.about).may_be_deceived = true;
             }
-            LieKind::OldDeviceList if is_unopposed => {
+            LieKind::OldDeviceList => {
                 self.ledger.rolled_back.insert(lie.about);
             }
             _ => {}

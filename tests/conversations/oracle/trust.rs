@@ -10,8 +10,9 @@ use oncekey_x3dh::keys::AccountPublic;
 
 use crate::{
     clock::MINUTE,
-    ledger::{Id, Memory, User},
+    ledger::{Id, Memory, ShownTrust, User},
     packet::CodeFields,
+    servers::Log,
     world::{Owner, USERS, World},
 };
 
@@ -60,7 +61,9 @@ impl World {
 
     /// Only the user makes a contact verified or blocked, and only the user ends that.
     pub(crate) fn check_contact(&mut self, id: Id, peer: User, contact: &ContactInfo) {
-        self.installs[id].screen.levels.insert(peer, contact.verification);
+        let is_unconfirmed = contact.is_unconfirmed;
+        let shown = contact.verification.map(|level| ShownTrust { level, is_unconfirmed });
+        self.installs[id].screen.trust.insert(peer, shown);
         if !self.installs[id].is_honest() || self.may_trust_thief(id) {
             return;
         }
@@ -134,7 +137,13 @@ impl World {
     }
 
     /// Checks that `id` may exchange a message with `other`, which was written or encrypted at the time `at`.
-    pub(crate) fn check_peer(&mut self, id: Id, other: Id, at: TimestampMs, level: Verification) {
+    pub(crate) fn check_peer(
+        &mut self,
+        id: Id,
+        other: Id,
+        at: TimestampMs,
+        shown: Option<ShownTrust>,
+    ) {
         let peer = self.user(other);
         let memory = &self.installs[id].memory;
         let name = self.name(other);
@@ -149,12 +158,12 @@ impl World {
             self.violation(id, &format!("has not learned of a removal in time: {name}"));
         }
         if self.installs[other].owner == Owner::Impostor {
-            self.check_false_keys(id, peer, level);
+            self.check_false_keys(id, peer, shown);
         }
     }
 
-    /// False keys work only at a first contact, and only up to the level that the liars can reach.
-    pub(crate) fn check_false_keys(&mut self, id: Id, peer: User, level: Verification) {
+    /// False keys work only at a first contact, and are never more than trusted on first use.
+    pub(crate) fn check_false_keys(&mut self, id: Id, peer: User, shown: Option<ShownTrust>) {
         let relation = self.ledger.relation(self.user(id), peer);
         if relation.has_accepted_false_keys || self.may_trust_thief(id) {
             return;
@@ -164,10 +173,12 @@ impl World {
                 id,
                 &format!("uses false keys although it has had the true ones: {peer}"),
             );
-        } else if relation.deceived_up_to.is_none() {
+        } else if !relation.may_be_deceived {
             self.violation(id, &format!("uses false keys that it could have refused: {peer}"));
-        } else if relation.deceived_up_to < Some(level) {
-            self.violation(id, &format!("shows false keys as {level:?}: {peer}"));
+        } else if shown.is_some_and(|shown| shown.level != Verification::TrustedOnFirstUse) {
+            self.violation(id, &format!("shows false keys as {shown:?}: {peer}"));
+        } else if self.log == Log::Witnessed && shown.is_some_and(|shown| !shown.is_unconfirmed) {
+            self.violation(id, &format!("does not mark false keys that are not logged: {peer}"));
         }
         self.installs[id].memory.deceived_about.insert(peer);
     }

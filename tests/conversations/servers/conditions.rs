@@ -8,26 +8,17 @@ pub(crate) struct Conditions {
     pub(crate) lie: Option<Lie>,
     pub(crate) outage: Option<Outage>,
     pub(crate) loss: Option<Loss>,
-    /// How the dates in the replies of each node are false.
-    pub(crate) dates: [Skew; 3],
+    /// How the date in the replies is false.
+    pub(crate) date: Skew,
     /// Each connection moves 32 kbit/s, which excuses nothing.
     pub(crate) is_slow: bool,
 }
 
+/// The cluster lies as a whole, at every endpoint.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(crate) struct Lie {
-    pub(crate) by: Liars,
     pub(crate) about: &'static str,
     pub(crate) kind: LieKind,
-}
-
-#[derive(Clone, Copy, PartialEq, Debug)]
-pub(crate) enum Liars {
-    Follower(usize),
-    /// It also lies in the fetches that other nodes forward to it. They answer reads from their own replicas, which stay true.
-    Leader(usize),
-    /// A leader that writes its lie into the shard has the same effect.
-    All,
 }
 
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -67,8 +58,8 @@ pub(crate) enum Loss {
 }
 
 impl Conditions {
-    pub(crate) fn all_lie(about: &'static str, kind: LieKind) -> Self {
-        Self { lie: Some(Lie { by: Liars::All, about, kind }), ..Self::default() }
+    pub(crate) fn lying(about: &'static str, kind: LieKind) -> Self {
+        Self { lie: Some(Lie { about, kind }), ..Self::default() }
     }
 
     pub(super) fn reaches(self, node: usize) -> bool {
@@ -80,12 +71,9 @@ impl Conditions {
         }
     }
 
-    /// Whether at most one follower fails or lies, which no device may suffer from.
+    /// Whether the device reaches an honest cluster that has a quorum. Then nothing may fail.
     pub(crate) fn are_tolerated(self) -> bool {
-        let liars = self.lie.map(|lie| lie.by);
-        matches!(
-            (liars, self.outage, self.loss),
-            (None, None | Some(Outage::OneNode(_)), None) | (Some(Liars::Follower(_)), None, None)
-        )
+        let has_quorum = matches!(self.outage, None | Some(Outage::OneNode(_) | Outage::AllBut(_)));
+        has_quorum && self.lie.is_none() && self.loss.is_none()
     }
 }

@@ -20,7 +20,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, sp
 
 use super::{
     cluster::{ENDPOINTS, Servers},
-    conditions::{Conditions, Liars, Lie, LieKind, Loss, Outage},
+    conditions::{Conditions, Lie, LieKind, Loss, Outage},
     network::{Body, Request, Response, pipe, serve, whole},
 };
 use crate::clock::SECOND;
@@ -110,7 +110,7 @@ impl Link {
             return Some(self.servers.network.open(honest, request).await.map(Body::Right));
         }
         let is_cut_off = matches!(conditions.outage, Some(Outage::CutOffWith(_)));
-        let mut response = match conditions.lie.filter(|lie| self.is_told(*lie, node, &request)) {
+        let mut response = match conditions.lie.filter(|lie| self.is_told(*lie, &request)) {
             Some(lie) => self.tell(lie, request).await,
             None if is_cut_off => self.without_quorum(request).await,
             None => self.truth(request).await,
@@ -118,8 +118,7 @@ impl Link {
         if matches!(conditions.loss, Some(Loss::ResponsesAfter(last)) if number > last) {
             return None;
         }
-        // One node stands behind all endpoints, and each of them can have a false date.
-        let date = conditions.dates[node].apply(self.servers.clock.now());
+        let date = conditions.date.apply(self.servers.clock.now());
         let now = UNIX_EPOCH + Duration::from_millis(date.0);
         response.headers_mut().insert(DATE, httpdate::fmt_http_date(now).parse().unwrap());
         response.headers_mut().remove(CONTENT_LENGTH);
@@ -179,12 +178,7 @@ impl Link {
         })
     }
 
-    fn is_told(&self, lie: Lie, node: usize, request: &Request) -> bool {
-        let passes_liar = match lie.by {
-            Liars::Follower(liar) => node == liar,
-            Liars::Leader(liar) => node == liar || !is_read(request),
-            Liars::All => true,
-        };
+    fn is_told(&self, lie: Lie, request: &Request) -> bool {
         let fits = match lie.kind {
             LieKind::FalseKeys => self.user != lie.about,
             LieKind::FalseOwnAccount => self.user == lie.about,
@@ -192,7 +186,7 @@ impl Link {
             LieKind::SpoiledProof | LieKind::OldDeviceList => is_read(request),
             LieKind::OldBundles | LieKind::PooledPrekey => is_fetch(request),
         };
-        passes_liar && fits && request.uri().path().split('/').nth(3) == Some(lie.about)
+        fits && request.uri().path().split('/').nth(3) == Some(lie.about)
     }
 
     async fn tell(&self, lie: Lie, request: Request) -> Response {

@@ -10,7 +10,7 @@ use crate::{
     forger,
     ledger::{Id, Posted, User},
     packet::{Acks, Body, CodeFields, Content, Packet, Payload, Transmission, VERSION},
-    servers::{Conditions, ENDPOINTS, Liars, Lie, LieKind, Outage},
+    servers::{Conditions, LieKind},
     world::{Owner, UNKNOWN_SENDER, World},
 };
 
@@ -41,11 +41,7 @@ pub(super) async fn replay_envelopes(world: &mut World, id: Id, _: Id) {
 }
 
 fn begin_lie(world: &mut World, about: User, kind: LieKind) {
-    let node = world.rng.random_range(0..ENDPOINTS.len());
-    let by = world.pick(&[Liars::Follower(node), Liars::Leader(node), Liars::All]);
-    let outage = world.chance(0.2).then_some(Outage::AllBut(node));
-    world.faults.servers =
-        Conditions { lie: Some(Lie { by, about, kind }), outage, ..Conditions::default() };
+    world.faults.servers = Conditions::lying(about, kind);
     println!("  {:?}", world.faults.servers);
 }
 
@@ -107,7 +103,7 @@ pub(super) async fn deceive_new_device(world: &mut World, id: Id, other: Id) {
         let list = world.installs[impostor].keys.next_device_list(None, &only).unwrap();
         *world.installs[new].link.false_own_list.lock() = list.map(|list| list.to_wire());
     }
-    let lie = Conditions::all_lie(world.user(id), LieKind::FalseOwnAccount);
+    let lie = Conditions::lying(world.user(id), LieKind::FalseOwnAccount);
     let before = std::mem::replace(&mut world.faults.servers, lie);
     world.ledger.rolled_back.insert(world.user(id));
     world.sync(new).await;
@@ -183,7 +179,7 @@ async fn misuse(world: &mut World, stolen: Id, other: Id) {
             let impostor = world.account(peer, Owner::Impostor).await;
             let before = std::mem::replace(
                 &mut world.faults.servers,
-                Conditions::all_lie(peer, LieKind::FalseKeys),
+                Conditions::lying(peer, LieKind::FalseKeys),
             );
             // To verify false keys is to reject the true ones.
             world.note_decision(stolen, peer, TrustDecision::Reject);

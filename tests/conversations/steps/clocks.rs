@@ -6,21 +6,16 @@ use rand::RngExt as _;
 use crate::{
     clock::{DAY, HOUR, MINUTE, SECOND, Skew},
     ledger::Id,
-    servers::ENDPOINTS,
     world::World,
 };
 
-/// A device has a wrong date, which one node may confirm.
+/// A device has a wrong date.
 pub(super) async fn set_wrong_date(world: &mut World, id: Id, other: Id) {
     let earlier = write_and_leave_one_unsent(world, id, other).await;
     let skew = choose_skew(world);
     println!("  the clock of {} is {skew:?}", world.name(id));
     *world.installs[id].skew.lock() = skew;
     world.installs[id].had_wrong_clock = true;
-    if world.chance(0.5) {
-        let node = world.rng.random_range(0..ENDPOINTS.len());
-        world.faults.servers.dates[node] = skew;
-    }
     for _ in 0..world.rng.random_range(0..3) {
         if world.chance(0.5) {
             world.restart(id).await;
@@ -33,25 +28,18 @@ pub(super) async fn set_wrong_date(world: &mut World, id: Id, other: Id) {
     check_that_user_is_told(world, id).await;
     println!("  the clock of {} is put right", world.name(id));
     *world.installs[id].skew.lock() = Skew::None;
-    world.faults.servers.dates = Default::default();
     repeat_send(world, &earlier, other).await;
 }
 
-/// One node or all send a false date.
 pub(super) async fn send_false_dates(world: &mut World, id: Id, other: Id) {
     let earlier = write_and_leave_one_unsent(world, id, other).await;
     let skew = choose_skew(world);
-    if world.chance(0.5) {
-        world.faults.servers.dates.fill(skew);
-    } else {
-        let node = world.rng.random_range(0..ENDPOINTS.len());
-        world.faults.servers.dates[node] = skew;
-    }
-    println!("  the dates of the nodes are {:?}", world.faults.servers.dates);
+    world.faults.servers.date = skew;
+    println!("  the date of the servers is {skew:?}");
     world.sync(id).await;
     world.talk(id, other).await;
-    world.faults.servers.dates = Default::default();
-    // A device remembers the last date of each node, and a wrong clock that two of them confirm is not survived.
+    world.faults.servers.date = Skew::None;
+    // A device remembers the date of the last reply, and a wrong clock that this date confirms is not survived.
     world.restart(id).await;
     world.restart(other).await;
     repeat_send(world, &earlier, other).await;

@@ -10,7 +10,7 @@ use crate::{
     world::{USERS, World},
 };
 
-/// With the default preset, one honest node is enough for a first contact.
+/// With the default preset, even a node without a quorum is enough for a first contact.
 pub(super) async fn outage(world: &mut World, id: Id, other: Id) {
     let node = world.rng.random_range(0..ENDPOINTS.len());
     let outage = world.pick(&[

@@ -116,8 +116,6 @@ impl Conversation {
             let has_carried = self.carry().await?;
             for device in &mut self.devices {
                 for line in device.call(&["inbox"]).await? {
-                    // During the election, only one node may answer in time.
-                    let line = line.trim_start_matches("[unverified] ").to_owned();
                     let shown = (device.address.clone(), line);
                     ensure!(self.expected.contains(&shown), "{shown:?} is wrong, or came twice");
                     self.expected.retain(|it| *it != shown);

@@ -132,7 +132,7 @@ impl LargeDevice {
 
     fn call(&self, method: Method, path: String, body: Vec<u8>) -> Call {
         let credentials = Credentials::Signature(self.device.signer((self.clock)()));
-        Call::new(method, path, body.into(), self.device.user(), credentials)
+        Call::new(method, path, body.into(), credentials)
     }
 
     fn x25519(&mut self, id: u32) -> OneTimePreKey {

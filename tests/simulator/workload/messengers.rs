@@ -41,7 +41,7 @@ impl Environment for Messengers {
         let mut endpoints = self.names.endpoints.clone();
         endpoints.shuffle(rng);
         let mut config = self.clients.config(&endpoints, user.parse()?)?;
-        config.ask_others = true;
+        config.prefer_quorum = true;
         Ok(HttpTransport::with_dial(config, self.names.clone()))
     }
 

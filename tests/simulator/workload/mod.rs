@@ -42,7 +42,7 @@ use oncekey_harness::{
     workload::fetch_call,
 };
 use oncekey_types::{
-    CallerId, DeviceId, NodeId, PreKeyKind, Slot, TimestampMs, UnixSeconds, UserHash, UserId,
+    CallerId, DeviceId, NodeId, PreKeyKind, TimestampMs, UnixSeconds, UserHash, UserId,
 };
 use parking_lot::Mutex;
 use rand::{
@@ -246,7 +246,7 @@ impl Clients {
         }
         config.deadline = ATTEMPTS * config.attempt_timeout;
         // To check answers without a quorum, too.
-        config.ask_others = false;
+        config.prefer_quorum = false;
         Ok(config)
     }
 
@@ -289,7 +289,7 @@ impl Clients {
     ) -> Result<R> {
         let user = device.device.user();
         let caller = CallerId::new(format!("{user}/{}", device.device.address().device()))?;
-        let reply = self.decide(&caller, rng, &call(method, path, body, user), |_| true).await?;
+        let reply = self.decide(&caller, rng, &call(method, path, body), |_| true).await?;
         reply.with_context(|| format!("a write of {caller} was refused"))
     }
 
@@ -345,7 +345,7 @@ impl Clients {
         }
         let Some(list) = device.list else { return Ok(()) };
         // The newest list gets into the transparency log.
-        let call = call(Method::Get, path::user(&user), Bytes::new(), &user);
+        let call = call(Method::Get, path::user(&user), Bytes::new());
         let is_logged = |shown: &User| {
             let now = UnixSeconds(EPOCH_MS / 1000 + now().as_secs());
             let proof = shown.tlog.as_ref().and_then(|it| it.verify(&user, &self.policy, now).ok());
@@ -357,7 +357,7 @@ impl Clients {
 
     async fn status(&self, user: &UserId, id: DeviceId, rng: &mut StdRng) -> Result<Status> {
         let caller = CallerId::new(format!("{user}/{id}"))?;
-        let call = call(Method::Get, path::prekeys(user, id), Bytes::new(), user);
+        let call = call(Method::Get, path::prekeys(user, id), Bytes::new());
         let status = self.decide(&caller, rng, &call, |_| true).await?;
         status.with_context(|| format!("a read of {caller} was refused"))
     }
@@ -508,7 +508,6 @@ fn fetch(user: &UserId, request: &str, devices: Option<Vec<DeviceId>>) -> Result
     fetch_call(user, &request.parse()?, &Fetch { devices, ..Fetch::default() })
 }
 
-fn call(method: Method, path: String, body: Bytes, user: &UserId) -> Call {
-    let (slot, credentials) = (Slot::of(user), Credentials::Token);
-    Call { method, path, body, idempotency_key: None, slot, credentials }
+fn call(method: Method, path: String, body: Bytes) -> Call {
+    Call::new(method, path, body, Credentials::Token)
 }

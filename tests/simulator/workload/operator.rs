@@ -8,7 +8,7 @@ use oncekey_api::{
     path,
 };
 use oncekey_client::internal::Method;
-use oncekey_types::{CallerId, NodeId, UserId};
+use oncekey_types::{CallerId, NodeId};
 use rand::{RngExt as _, rngs::StdRng, seq::SliceRandom as _};
 use serde::Serialize;
 use tokio::time::sleep;
@@ -135,8 +135,8 @@ impl Clients {
         let mut config = self.config(&admins, CallerId::new("operator")?)?;
         config.attempt_timeout *= patience;
         let nodes = self.nodes.with_config(config);
-        let (user, body) = (UserId::new("nobody")?, serde_json::to_vec(change)?);
-        let call = call(Method::Post, path.to_owned(), body.into(), &user);
+        let body = serde_json::to_vec(change)?;
+        let call = call(Method::Post, path.to_owned(), body.into());
         Ok(nodes.call::<()>(&call).await.is_ok())
     }
 }

@@ -95,7 +95,7 @@ impl Clients {
         Ok(())
     }
 
-    /// A transport that sends each call to one node, and once.
+    /// A transport that sends each call to one node, and repeats it only after a lost connection.
     fn only(
         &self,
         node: NodeId,
@@ -130,7 +130,7 @@ impl Clients {
 
 /// Notes what `node` says about its health while it hands out no key of `user`.
 async fn ask_for_health(admin: HttpTransport, shared: Arc<Shared>, node: NodeId, user: UserId) {
-    let get = |path: &str| call(Method::Get, path.to_owned(), Bytes::new(), &user);
+    let get = |path: &str| call(Method::Get, path.to_owned(), Bytes::new());
     let probe = (node, UserHash::of(&user));
     let asked = now();
     if let Some(is_ready) = is_ready(&admin, &get(path::READYZ)).await {

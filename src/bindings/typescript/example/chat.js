@@ -159,12 +159,12 @@ async function mailbox(method, path, body) {
   return response;
 }
 
-function lineOf({ sender, device, to, uniqueId, sentAt, body, verification }) {
+function lineOf({ sender, device, to, uniqueId, sentAt, body, isUnconfirmed }) {
   const kind = sender === me ? "mine" : "theirs";
   const peer = sender === me ? to[0] : sender;
   const from = `${sender}/${device}`;
   const text = new TextDecoder().decode(body);
-  return { id: `${from} ${uniqueId}`, kind, peer, from, verification, at: sentAt.getTime(), text };
+  return { id: `${from} ${uniqueId}`, kind, peer, from, isUnconfirmed, at: sentAt.getTime(), text };
 }
 
 /** A line whose id is known replaces the old one, so a message that comes again after a crash is shown once. */

@@ -27,9 +27,9 @@ export function showLines(lines) {
   $("peer").replaceChildren(...[...peers].map((peer) => new Option(peer, peer, false, peer === chosen)));
   const shown = lines.filter((line) => !line.peer || line.peer === $("peer").value).sort((a, b) => a.at - b.at);
   $("lines").replaceChildren();
-  for (const { kind, text, from, verification, status } of shown) {
+  for (const { kind, text, from, isUnconfirmed, status } of shown) {
     const line = $("lines").appendChild(element("li", { className: kind, textContent: text }));
-    const notes = [verification === "Unverified" && "unverified", from, status].filter(Boolean);
+    const notes = [isUnconfirmed && "unconfirmed", from, status].filter(Boolean);
     if (from) line.append(element("small", { textContent: notes.join(" · ") }));
   }
   $("lines").scrollTop = $("lines").scrollHeight;

@@ -57,8 +57,7 @@ impl Transport for Liar {
     }
 
     fn backend(&self) -> Backend<'_> {
-        // A second opinion would bypass the lie.
-        Backend::EpochsOnly(&self.honest)
+        Backend::Http(&self.honest)
     }
 }
 
@@ -98,10 +97,10 @@ pub(super) async fn offer_false_keys(cluster: &Cluster, bob: &UserId) -> Result<
     Ok(if envelopes.is_empty() && has_alarm { FalseKeys::Refused } else { FalseKeys::Accepted })
 }
 
-/// Waits for a proof that the log has the keys of `user`. Without one, Carol would use the false keys as unverified.
+/// Waits for a proof that the log has the keys of `user`. Without one, Carol would trust the
+/// false keys on first use.
 async fn proof_of(user: &UserId, nodes: &HttpTransport, policy: &TlogPolicy) -> Result<Value> {
-    let read =
-        Call::new(Method::Get, path::user(user), Default::default(), user, Credentials::Token);
+    let read = Call::new(Method::Get, path::user(user), Default::default(), Credentials::Token);
     let look = async || {
         let proof = nodes.call::<User>(&read).await?.reply.tlog.context("no proof")?;
         let now = nodes.server_time().context("a reply without a date")?;

@@ -12,8 +12,8 @@ use tokio::{sync::mpsc, time::timeout};
 
 pub(crate) type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
 
-/// The nodes of `oncekey dev`.
-const ENDPOINTS: &str = "127.0.0.1:8701,127.0.0.1:8702,127.0.0.1:8703";
+/// The first node of `oncekey dev`.
+const ENDPOINTS: &str = "127.0.0.1:8701";
 
 pub(crate) struct Arguments {
     pub(crate) me: Address,

@@ -5,7 +5,7 @@
 //! [`maintain`](Client::maintain) rereads unconfirmed users, and once a day this device's own account.
 //!
 //! If the pins cannot be enough, the user is read *early*: concurrently with the fetch, or before it with
-//! `require_confirmation`. That response may be older than the bundles, so it is not stored until they have arrived. It
+//! `require_log_proof`. That response may be older than the bundles, so it is not stored until they have arrived. It
 //! is used only if it covers the bundles and passes the check. Otherwise the user is read again, so that a merely
 //! outdated response never raises a trust event.
 
@@ -13,7 +13,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use oncekey_api::{
-    Code,
     bundle::{Bundle, Fetched},
     path,
     user::User,
@@ -24,18 +23,16 @@ use oncekey_types::{Epoch, UserId};
 use crate::{
     flows::{
         Client, Flow,
-        ask::{BestAnswer, call_about, concurrently},
+        calls::{call_about, concurrently},
     },
     keystore::KeyStoreError,
     protocol::{DeviceListRefused, Method, PinnedDeviceList, wire},
     transport::{AttemptFailure, CallError},
     trust::{
-        self, CheckedUser, Context, Decision, Evidence, Lookup, LookupFailure, NodeClaim, Outcome,
-        Policy, Refusal, ServersClaim, Support, TrustRecord, Unconfirmed, behind, is_day_over,
+        self, CheckedUser, Context, Decision, Evidence, Lookup, Outcome, Policy, Refusal,
+        ServersClaim, ShownUser, TrustRecord, Unconfirmed, behind, is_day_over,
     },
 };
-
-type Parsed = Result<NodeClaim, DeviceListRefused>;
 
 /// How the user of a fetch was read before its bundles have arrived.
 #[derive(Default)]
@@ -59,7 +56,8 @@ pub enum ListError {
     /// pending.
     #[error(transparent)]
     Refused(#[from] DeviceListRefused),
-    /// [`require_confirmation`](crate::Config::require_confirmation) is set, or the nodes or the log contradict the answer.
+    /// [`require_log_proof`](crate::Config::require_log_proof) is set and the proof is missing, or
+    /// the transparency log contradicts the keys.
     #[error("the user's keys are refused until they are confirmed: {0}")]
     Unconfirmed(Unconfirmed),
     /// The application has not allowed an identified lookup of the user, and an anonymous one needs an access key.
@@ -132,21 +130,11 @@ impl Client {
         self.look_up(self.allow_lookup(self.user()).await?).await
     }
 
-    /// Asks two nodes about a user, and applies what they say to the trust record.
+    /// Asks the servers about a user, and applies the response to the trust record.
     pub(crate) fn look_up(&self, lookup: Lookup) -> Flow<'_, CheckedUser, ListError> {
         Box::pin(async move {
-            let record = self.trust(lookup.user()).await?;
-            let began = self.now();
-            let claim = self.ask_about(&record, lookup).await;
-            // One node may have made up the user. The record must remember that, for when the other
-            // nodes are down.
-            if record.is_unverified() && claim.as_ref().is_err_and(is_confirmed_unknown_user) {
-                self.apply(record.user(), began, |began| {
-                    Evidence::LookupFailed(LookupFailure::UnknownUser, *began)
-                })
-                .await?;
-            }
-            self.check(record.user(), Some(claim?)).await
+            let claim = self.request_user(&lookup).await?;
+            self.check(lookup.user(), Some(claim)).await
         })
     }
 
@@ -154,39 +142,16 @@ impl Client {
         self.look_up(self.trust(user).await?.lookup().ok_or(ListError::NoAccessKey)?).await
     }
 
-    async fn ask_about(
-        &self,
-        record: &TrustRecord,
-        lookup: Lookup,
-    ) -> Result<ServersClaim, CallError> {
+    async fn request_user(&self, lookup: &Lookup) -> Result<ServersClaim, CallError> {
         let user = lookup.user();
         let began = self.now();
-        let claim = |shown, support| ServersClaim {
-            lookup: lookup.clone(),
-            began,
-            epoch: self.transport.epoch(),
-            shown,
-            support,
-        };
-        let parse = |reply: Result<User, _>| {
-            // This reply itself may have brought a new epoch.
-            let policy = self.tlog_policy();
-            reply.map(|reply| NodeClaim::parse(reply, user, policy.as_ref(), self.now()))
-        };
-        let is_same = |one: &Parsed, two: &Parsed| match (one, two) {
-            (Ok(one), Ok(two)) => one.is_same(two),
-            (one, two) => one.is_err() && two.is_err(),
-        };
-        // If no two nodes agree, an answer that contradicts nothing is better than one that does. Among those, the
-        // newest list wins: one node must not be able to hide it.
-        let rank = |shown: &Parsed| {
-            let outcome = self.dry_run(record, &claim(shown.clone(), Support::Agreed));
-            (outcome.verdict.is_ok(), outcome.record.list().map(PinnedDeviceList::seq))
-        };
-        let call = call_about(&lookup, Method::Get, path::user(user), Bytes::new());
-        let answer = self.ask_two(&call, parse, rank, is_same).await?;
-        let support = support_of(&answer);
-        Ok(claim(answer.value, support))
+        let call = call_about(lookup, Method::Get, path::user(user), Bytes::new());
+        let response = self.transport.call::<User>(&call).await?;
+
+        // The response may have brought a new epoch, so the policy is chosen only now.
+        let policy = self.tlog_policy();
+        let shown = ShownUser::parse(response.reply, user, policy.as_ref(), self.now());
+        Ok(ServersClaim { lookup: lookup.clone(), began, epoch: self.transport.epoch(), shown })
     }
 
     /// The application's policy, for the log of the newest epoch that the operator has signed. An epoch that only
@@ -206,7 +171,7 @@ impl Client {
             if has_pins && self.are_pins_enough(&record) {
                 return None;
             }
-            self.ask_about(&record, lookup.clone()).await.ok()
+            self.request_user(lookup).await.ok()
         };
         read.await.map_or(UserRead::NotYet, |claim| UserRead::Early(Box::new(claim)))
     }
@@ -220,7 +185,7 @@ impl Client {
         let UserRead::Early(claim) = self.read_user_early(lookup).await else {
             return Ok(UserRead::NotYet);
         };
-        if self.dry_run(&self.trust(lookup.user()).await?, &claim).verdict.is_ok() {
+        if self.would_accept(&self.trust(lookup.user()).await?, &claim) {
             return Ok(UserRead::Early(claim));
         }
         match self.check(lookup.user(), Some(*claim)).await {
@@ -231,11 +196,12 @@ impl Client {
         }
     }
 
-    /// What `claim` would do to the record.
-    fn dry_run(&self, record: &TrustRecord, claim: &ServersClaim) -> Outcome {
+    /// Whether `claim` passes the check against `record`. Stores nothing.
+    fn would_accept(&self, record: &TrustRecord, claim: &ServersClaim) -> bool {
         let context =
             Context { now: self.now(), me: &self.device, sessions: &[], confirmed_sessions: &[] };
-        trust::apply(record.clone(), Evidence::Response(claim, self.policy()), &context)
+        let evidence = Evidence::Response(claim, self.policy());
+        trust::apply(record.clone(), evidence, &context).verdict.is_ok()
     }
 
     /// Checks the user whose bundles are in `reply`, which came from a node in `epoch`.
@@ -260,7 +226,7 @@ impl Client {
         }
         if let UserRead::Early(claim) = read {
             let covers = claim.shown.as_ref().is_ok_and(|shown| shown.covers(reply));
-            if covers && self.dry_run(&record, &claim).verdict.is_ok() {
+            if covers && self.would_accept(&record, &claim) {
                 return self.check(user, Some(*claim)).await;
             }
         }
@@ -349,7 +315,7 @@ impl Client {
 
     fn are_pins_enough(&self, record: &TrustRecord) -> bool {
         let is_logged = self.config.tlog_policy.is_none() || record.is_in_log(self.now());
-        is_logged && !record.is_unverified() && !record.has_offer()
+        is_logged && !record.is_unconfirmed() && !record.has_offer()
     }
 
     async fn check(
@@ -374,7 +340,7 @@ impl Client {
     fn policy(&self) -> Policy {
         Policy {
             has_log: self.config.tlog_policy.is_some(),
-            require_confirmation: self.config.require_confirmation,
+            require_log_proof: self.config.require_log_proof,
             new_devices: self.config.new_devices,
         }
     }
@@ -385,25 +351,5 @@ impl Client {
     ) -> Result<Option<PinnedDeviceList>, KeyStoreError> {
         let user = user.clone();
         self.run_on_store(move |store| store.pinned_device_list(&user)).await
-    }
-}
-
-fn is_confirmed_unknown_user(error: &CallError) -> bool {
-    let code = error.refusal().map(|problem| problem.code);
-    code == Some(Code::UnknownUser) && error.is_confirmed_refusal()
-}
-
-fn support_of(answer: &BestAnswer<Parsed>) -> Support {
-    let account = |parsed: &Parsed| parsed.as_ref().ok().and_then(NodeClaim::account);
-    let contests = |other: &Result<Parsed, Code>| match other {
-        Ok(other) => account(other).is_some() && account(other) != account(&answer.value),
-        Err(code) => matches!(code, Code::UnknownUser | Code::AccessKeyInvalid),
-    };
-    if answer.is_agreed {
-        Support::Agreed
-    } else if answer.dissent.iter().any(contests) {
-        Support::Contested
-    } else {
-        Support::OneNode
     }
 }

@@ -4,7 +4,7 @@ use oncekey_api::{device::PutAccessKey, path};
 use oncekey_types::AccessKey;
 
 use crate::{
-    flows::{Client, ask::json},
+    flows::{Client, calls::json},
     protocol::Method,
     transport::CallError,
 };
@@ -21,6 +21,7 @@ impl Client {
         let body =
             json(&PutAccessKey { version, hash: key.hash_for(self.user()), registration: None });
         let path = path::access_key(self.user(), self.address().device());
-        self.send(&self.signed_call(Method::Put, path, body)).await
+        let call = self.signed_call(Method::Put, path, body);
+        self.transport.call::<()>(&call).await.map(drop)
     }
 }

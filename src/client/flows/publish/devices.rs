@@ -9,11 +9,11 @@ use oncekey_api::{Code, path, user::DeviceListPut};
 use oncekey_types::{DeviceId, Epoch, RegistrationId, TimestampMs, limits};
 use oncekey_x3dh::device_list::ListedDevice;
 
-use super::{WriteError, status::PendingReset};
+use super::WriteError;
 use crate::{
     flows::{
         Client, ListError,
-        ask::{is_refused_with, is_unregistered, json, registered_user},
+        calls::{is_refused_with, is_unregistered, json},
         client::os_random,
     },
     protocol::{
@@ -21,15 +21,6 @@ use crate::{
     },
     transport::CallError,
 };
-
-/// What one node says about a registration whose key is not on the list.
-#[derive(PartialEq)]
-enum Unlisted {
-    Registered(RegistrationId),
-    Absent,
-    /// The node has no quorum, so it may have missed the registration.
-    Unknown,
-}
 
 impl Client {
     /// The code that this device shows to another of the user's devices that has the account key; see
@@ -122,8 +113,8 @@ impl Client {
     /// Removes `device` if it is about to reset the account key, and returns whether that has succeeded. This device signs
     /// both requests, so it works without a token, and when a thief uses up the rate limit of the user's tokens.
     async fn object_to(&self, device: DeviceId) -> bool {
-        match self.status().await.map(|shown| shown.reset) {
-            Ok(PendingReset::Shown(reset)) if reset.device == device => {
+        match self.read_status().await.map(|status| status.account_key_reset) {
+            Ok(Some(reset)) if reset.device == device => {
                 self.remove_registration(device, reset.registration).await.is_ok()
             }
             Ok(_) | Err(_) => false,
@@ -137,35 +128,22 @@ impl Client {
 
     /// Removes the registration of another `device` from the servers, unless it has the key that is on the `list`.
     ///
-    /// A listed device may register at any moment. So the key and the registration are taken from the same answer, and
-    /// the nodes need not agree on whether that device has registered yet.
+    /// A listed device may register at any moment. So the key and the registration are taken from the same answer.
     pub(crate) async fn remove_unlisted(
         &self,
         device: DeviceId,
         list: Option<&PinnedDeviceList>,
     ) -> Result<(), WriteError> {
-        let is_listed = |key: &_| list.is_some_and(|list| list.has_on_wire(device, key));
-        let view = |answer| {
-            let Some(user) = registered_user(answer)? else { return Ok(Unlisted::Absent) };
-            let shown = user.devices.iter().find(|shown| shown.device == device);
-            Ok(match shown.filter(|shown| !is_listed(&shown.identity_key)) {
-                _ if user.as_of.is_some() => Unlisted::Unknown,
-                Some(shown) => Unlisted::Registered(shown.registration),
-                None => Unlisted::Absent,
-            })
+        let Some(user) = self.unchecked_own_user().await? else { return Ok(()) };
+        let Some(shown) = user.devices.iter().find(|shown| shown.device == device) else {
+            return Ok(());
         };
-        let is_registered = |shown: &_| matches!(shown, Unlisted::Registered(_));
-        let is_same = |one: &_, two: &_| one == two && *one != Unlisted::Unknown;
-        let shown = self.ask_two(&self.own_user_call(), view, is_registered, is_same).await?;
-        // One node alone could show a listed device with another key, to have it removed.
-        let is_id_listed = list.is_some_and(|list| !ListChange::Remove(device).is_done(list));
-        match shown.value {
-            Unlisted::Registered(registration) if shown.is_agreed || !is_id_listed => {
-                Ok(self.remove_registration(device, registration).await?)
-            }
-            Unlisted::Absent if shown.is_agreed => Ok(()),
-            _ => Err(WriteError::Contradicted),
+
+        let is_listed = list.is_some_and(|list| list.has_on_wire(device, &shown.identity_key));
+        if !is_listed {
+            self.remove_registration(device, shown.registration).await?;
         }
+        Ok(())
     }
 
     pub(super) async fn remove_registration(
@@ -175,9 +153,9 @@ impl Client {
     ) -> Result<(), CallError> {
         let path = path::remove_other_device(self.user(), device, registration);
         let call = self.signed_call(Method::Delete, path, Bytes::new());
-        match self.send::<()>(&call).await {
+        match self.transport.call::<()>(&call).await {
             Err(error) if !is_unregistered(&error) => Err(error),
-            Ok(()) | Err(_) => Ok(()),
+            Ok(_) | Err(_) => Ok(()),
         }
     }
 
@@ -208,7 +186,9 @@ impl Client {
         }
         match self.refresh_device_list(user).await {
             Err(ListError::Refused(DeviceListRefused::Behind { .. })) => {}
-            result => return result.map(drop),
+            // A refused list has already raised a trust event.
+            Ok(_) | Err(ListError::Refused(_)) => return Ok(()),
+            Err(error) => return Err(error),
         }
         self.put_back_device_list(&pinned, epoch).await.map(drop)
     }
@@ -243,9 +223,7 @@ impl Client {
         // The user's first list needs the signature of a device.
         let call =
             self.signed_call(Method::Put, path::device_list(self.user()), json(&list.to_wire()));
-        // If the nodes disagree, the list does not count as valid.
-        let waits = |put: &DeviceListPut| put.valid_from.is_some();
-        Ok(self.ask_two(&call, |answer| answer, waits, PartialEq::eq).await?.value.valid_from)
+        Ok(self.transport.call::<DeviceListPut>(&call).await?.reply.valid_from)
     }
 
     /// Sends the own list to the servers and pins it, unless it must wait until the returned time.

@@ -41,12 +41,13 @@ pub enum WriteError {
     /// [Publish](crate::handshake::Client::publish) again, as [`maintain`](crate::handshake::Client::maintain) does by itself.
     #[error("the servers were restored from a backup that does not have this device")]
     Forgotten,
-    /// One node reports something that would make the device give up its keys, and no second node confirms it. Or
-    /// the servers still seem rolled back after the device has repaired that.
-    #[error(
-        "no second node confirms the state of this device; check that two nodes can be reached, and try again"
-    )]
+    /// The servers contradict what they have acknowledged. For example, they still seem rolled back
+    /// after the device has repaired that.
+    #[error("the servers contradict a write that they have acknowledged; try again later")]
     Contradicted,
+    /// Only a node without a quorum has answered, and the write must not rest on stale data.
+    #[error("no node with a quorum has answered; try again later")]
+    NoQuorum,
     /// Another process or device was faster, each time the write was retried.
     #[error("the server refused the write as out of date {attempts} times")]
     OutOfDate {
@@ -62,7 +63,7 @@ impl WriteError {
             Self::Call(error) => error.is_retryable(),
             Self::DeviceList(error) => error.is_retryable(),
             Self::Store(error) => matches!(error, KeyStoreError::Stale),
-            Self::OutOfDate { .. } | Self::Forgotten | Self::Contradicted => true,
+            Self::OutOfDate { .. } | Self::Forgotten | Self::Contradicted | Self::NoQuorum => true,
             Self::Plan(_)
             | Self::NoAccountKey
             | Self::UserMismatch

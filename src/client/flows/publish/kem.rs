@@ -1,21 +1,14 @@
 //! The pool of one-time KEM prekeys. It is smaller than the pool for X25519, because a key has 1,568 bytes instead of
 //! 32, and because the last-resort KEM prekey stands in when it is empty.
 
-use oncekey_api::{
-    Code,
-    device::{Pool, Status},
-};
+use oncekey_api::{Code, device::Pool};
 use oncekey_types::{OneTimePreKeyId, PreKeyKind, limits};
 
 use super::{WriteError, write::Intent};
 use crate::{
-    flows::{
-        Client,
-        ask::{BestAnswer, is_refused_with},
-    },
+    flows::{Client, calls::is_refused_with},
     keystore::{KemPreKeyRecord, KeyStoreError},
     protocol::{Progress, Upload},
-    transport::CallError,
 };
 
 /// KEM prekeys in one upload. They take 47 kB of the [64 KiB](limits::BODY_MAX_BYTES) that a request may have.
@@ -26,12 +19,10 @@ pub(super) struct KemStatus {
     pub(super) pool: Pool,
     /// The key store neither holds nor has used the pool's newest key.
     pub(super) lacks_secret: bool,
-    /// Two nodes agree on it, or there is only one.
-    pub(super) is_agreed: bool,
 }
 
 impl Client {
-    /// Asks two nodes about the pool. Returns `None` if the device keeps no such pool.
+    /// Reads the status of the pool. Returns `None` if the device keeps no such pool.
     pub(super) async fn kem_status(
         &self,
         progress: &Progress,
@@ -39,27 +30,10 @@ impl Client {
         if self.config.one_time_kem_prekeys == 0 {
             return Ok(None);
         }
-        let call = self.status_call(PreKeyKind::MlKem1024);
-        let view = |answer: Result<Status, CallError>| async move {
-            let pool = answer?.pool;
-            Ok((pool, self.lacks_kem_secret(&pool, progress).await))
-        };
-        // Fetches may shrink the pool between two answers, so the nodes need only agree on whether it is low.
-        let facts = |(pool, lacks): &(Pool, Result<bool, _>)| {
-            let lacks = lacks.as_ref().ok().copied();
-            (
-                pool.highest_accepted,
-                self.is_kem_pool_low(pool),
-                progress.is_ahead_of_kem(pool),
-                lacks,
-            )
-        };
-        let is_expected =
-            |(pool, lacks): &_| matches!(lacks, Ok(false)) && !progress.is_ahead_of_kem(pool);
-        let is_same = |one: &_, two: &_| facts(one) == facts(two);
-        let BestAnswer { value: (pool, lacks), is_agreed, .. } =
-            self.ask_two_async(&call, view, is_expected, is_same).await?;
-        Ok(Some(KemStatus { pool, lacks_secret: lacks?, is_agreed }))
+
+        let pool = self.get_status(PreKeyKind::MlKem1024).await?.pool;
+        let lacks_secret = self.lacks_kem_secret(&pool, progress).await?;
+        Ok(Some(KemStatus { pool, lacks_secret }))
     }
 
     /// Whether the key store neither holds nor has used the pool's newest key. The servers do not list the ids in this

@@ -5,7 +5,7 @@ use tokio::sync::MutexGuard;
 use super::{WriteError, write::Intent};
 use crate::flows::{
     Client,
-    ask::{is_key_mismatch, is_unregistered},
+    calls::{is_key_mismatch, is_unregistered},
 };
 
 impl Client {
@@ -27,21 +27,13 @@ impl Client {
         let shown = match self.own_status().await {
             Err(WriteError::Replaced) => return Ok(false),
             Err(WriteError::Call(error)) if is_unregistered(&error) || is_key_mismatch(&error) => {
-                // The key store is erased next, after which nobody could repeat the call.
-                return if error.is_confirmed_refusal() {
-                    Ok(false)
-                } else {
-                    Err(WriteError::Contradicted)
-                };
+                return Ok(false);
             }
             shown => shown?,
         };
         // If the servers have later writes, a copy of this key store is in use, for example on the user's new phone.
         // That copy must stay registered.
         let has_moved = shown.server.seq > self.run_on_store(|store| store.written()).await?;
-        if has_moved && !shown.is_agreed {
-            return Err(WriteError::Contradicted);
-        }
         Ok(!has_moved)
     }
 }

@@ -3,17 +3,16 @@
 use std::time::Duration;
 
 use oncekey_api::device::{Pool, Status};
-use oncekey_types::{Epoch, SignedPreKeyId, limits};
+use oncekey_types::{Epoch, Seq, SignedPreKeyId, limits};
 
 use super::{
     WriteError,
-    status::PendingReset,
     write::{Intent, Listing},
 };
 use crate::{
-    flows::{Client, Flow, ListError},
+    flows::{Client, Flow},
     keystore::{KeyStoreError, SignedPreKeyRecord},
-    protocol::{DeviceState, PoolPlan, Upload},
+    protocol::{DeviceState, PoolPlan, Upload, issued_up_to},
 };
 
 /// Longest time between two polls.
@@ -40,6 +39,8 @@ pub struct MaintenanceResult {
     pub pool: Pool,
     /// Time until the signed prekey is due, and at most six hours.
     pub next_run_after: Duration,
+    /// The status on which this run has acted.
+    pub(crate) status: Status,
 }
 
 impl Client {
@@ -87,11 +88,8 @@ impl Client {
             };
             Box::pin(self.finish_interrupted_reset(&status)).await?;
             let restored = (status.epoch != before.epoch).then_some(status.epoch);
-            match self.restore_device_list(status.epoch).await {
-                // A refused list has already raised a trust event.
-                Ok(()) | Err(ListError::Refused(_)) => {}
-                Err(error) => return Err(error.into()),
-            }
+            self.restore_device_list(status.epoch).await?;
+
             let mut pool = status.pool;
             let mut rotated = None;
             let is_lost = pool.signed_prekey < self.state().await?.current;
@@ -110,11 +108,7 @@ impl Client {
                 pool = self.write_pool(Intent::Replenish(Upload::Replace)).await?;
             }
             let count = pool.count;
-            let plan = self.effective_plan(&pool);
-            if plan.missing(count) > 0 {
-                let target = usize::try_from(plan.target).unwrap_or(limits::POOL_MAX);
-                self.fill(target, &mut pool).await?;
-            }
+            self.fill_if_low(&mut pool).await?;
             if let Some(kem_pool) = kem_pool {
                 Box::pin(self.maintain_kem(kem_pool)).await?;
             }
@@ -125,8 +119,39 @@ impl Client {
                 restored,
                 pool,
                 next_run_after: due.min(POLL_EVERY),
+                status,
             }))
         })
+    }
+
+    /// Fills the pools of a new device, and returns the time until the signed prekey is due. It needs
+    /// no status, because the registration has just returned `pool` and has no one-time KEM prekeys.
+    ///
+    /// Returns `None` if the registration is not the device's only write. The device then needs a
+    /// full maintenance.
+    pub(crate) async fn fill_new_pools(
+        &self,
+        mut pool: Pool,
+    ) -> Result<Option<Duration>, WriteError> {
+        let _writing = self.lock_writes().await?;
+        let state = self.state().await?;
+        if state.seq != Seq(1) {
+            return Ok(None);
+        }
+
+        self.restore_device_list(state.epoch).await?;
+        self.fill_if_low(&mut pool).await?;
+        self.fill_kem(0, limits::POOL_MAX).await?;
+        Ok(Some(self.due_in(pool.signed_prekey).await?))
+    }
+
+    async fn fill_if_low(&self, pool: &mut Pool) -> Result<(), WriteError> {
+        let plan = self.effective_plan(pool);
+        if plan.missing(pool.count) == 0 {
+            return Ok(());
+        }
+        let target = usize::try_from(plan.target).unwrap_or(limits::POOL_MAX);
+        self.fill(target, pool).await
     }
 
     /// Deletes every prekey, and the registration, of a store that is an old copy.
@@ -167,17 +192,16 @@ impl Client {
         let written = self.run_on_store(|store| store.written()).await?;
         let lacks_secrets = shown.missing_secrets > 0 && !shown.is_cluster_rolled_back;
         let is_old_copy = shown.server.seq > written || lacks_secrets;
-        if is_old_copy && shown.is_agreed {
+        if is_old_copy {
             return Err(WriteError::KeyStoreRolledBack);
         }
-        if is_old_copy || shown.is_cluster_rolled_back {
+        if shown.is_cluster_rolled_back {
             return Err(WriteError::Contradicted);
         }
-        if shown.is_agreed {
-            self.run_on_store(move |store| store.note_issued(shown.issued)).await?;
-        }
-        self.polls.lock().maintained = shown.is_agreed.then(|| shown.server.clone());
-        if shown.reset == PendingReset::Absent {
+
+        let issued = issued_up_to(&shown.server);
+        self.run_on_store(move |store| store.note_issued(issued)).await?;
+        if shown.server.account_key_reset.is_none() {
             self.report_pending_reset(None).await?;
         }
         Ok(Some((shown.server, shown.kem_pool)))
@@ -196,7 +220,7 @@ impl Client {
     }
 
     /// The configured plan, with the servers' watermark if that is higher.
-    pub(super) fn effective_plan(&self, pool: &Pool) -> PoolPlan {
+    fn effective_plan(&self, pool: &Pool) -> PoolPlan {
         let own = self.config.pool;
         let most = u32::try_from(limits::POOL_MAX).unwrap_or(u32::MAX);
         let watermark = own.watermark.max(pool.low_watermark).min(most.saturating_sub(own.batch));

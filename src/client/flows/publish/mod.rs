@@ -3,8 +3,8 @@
 //! `status` reads what the servers have, `write` changes the device's keys, and `devices` changes the list. `maintain`
 //! refills and rotates keys when that is due, `background` runs it regularly, and `report` reports failed handshakes.
 //! `access_key` sets the key with which contacts look the user up anonymously. `rollback` repairs what the servers
-//! have lost if all of them were started on old disks. `reset` replaces the account key. `upload` sends one-time
-//! prekeys, and `refill` does that in the background when first messages have used them.
+//! have lost if all of them were started on old disks. `reset` replaces the account key. `refill` uploads
+//! one-time prekeys in the background when first messages have used them.
 //! `poll` spares an idle device most of its maintenance, and `logout` ends the device.
 
 mod access_key;
@@ -20,11 +20,11 @@ mod report;
 mod reset;
 mod rollback;
 mod status;
-mod upload;
 mod write;
 
 pub use error::WriteError;
 pub use maintain::MaintenanceResult;
 pub(crate) use maintain::Rotation;
+pub(crate) use poll::PollOutcome;
 pub(crate) use refill::Refiller;
 use status::StatusReport;

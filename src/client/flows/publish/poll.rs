@@ -1,60 +1,63 @@
 //! Lets an idle device make a single request, a *poll*, instead of the hourly maintenance.
 //!
-//! The device never acts on the response to a poll. If the response differs from the last status that two nodes have
-//! shown, a full maintenance follows. No node is asked twice in a row, so a lying node can delay the maintenance by
-//! only one poll.
+//! A poll compares the device's status with the one on which the last maintenance has acted.
 
 use std::time::Duration;
 
-use bytes::Bytes;
-use oncekey_api::{device::Status, path};
+use oncekey_api::device::Status;
+use oncekey_types::PreKeyKind;
 
 use crate::{
-    flows::{Client, polls::Idle},
+    flows::{Client, idle::Idle},
     keystore::KeyStoreError,
-    protocol::Method,
-    transport::Response,
 };
 
+/// What a sync has left to do after a poll.
+pub(crate) enum PollOutcome {
+    /// There is nothing to do until the signed prekey is due.
+    Unchanged { due_in: Duration },
+    /// The keys need a maintenance, but the user's account is unchanged.
+    PoolChanged,
+    /// Both the keys and the account must be checked.
+    Inconclusive,
+}
+
 impl Client {
-    /// Notes that a maintenance has left nothing to do.
-    pub(crate) fn begin_polling(&self) {
+    /// Notes that a maintenance has acted on `status`, and has left nothing to do.
+    pub(crate) fn begin_polling(&self, status: Status) {
         let now = self.now();
-        let mut polls = self.polls.lock();
-        let status = polls.maintained.take();
-        polls.idle =
-            status.map(|status| Idle { status, since: now, last_poll: now, asked: Vec::new() });
+        *self.idle.lock() = Some(Idle { status, since: now, last_poll: now });
     }
 
-    /// Returns the time until the signed prekey is due, or none if the device needs a full maintenance now.
-    pub(crate) async fn poll(&self) -> Result<Option<Duration>, KeyStoreError> {
+    /// Makes no request if the device already knows that it needs a maintenance.
+    pub(crate) async fn poll(&self) -> Result<PollOutcome, KeyStoreError> {
         let now = self.now();
-        let idle = self.polls.lock().idle.take();
-        let Some(idle) = idle.filter(|idle| idle.is_poll_enough(now)) else { return Ok(None) };
+        let idle = self.idle.lock().take();
+        let Some(idle) = idle.filter(|idle| idle.is_poll_enough(now)) else {
+            return Ok(PollOutcome::Inconclusive);
+        };
+
         self.drop_expired_secrets().await?;
         let state = self.state().await?;
         let due_in = self.due_in(state.current).await?;
         if due_in.is_zero() || state.pending.is_some() || state.seq != idle.status.seq {
-            return Ok(None);
+            return Ok(PollOutcome::Inconclusive);
         }
-        let Some(answer) = self.status_of_another_node(&idle.asked).await else { return Ok(None) };
-        if !idle.is_unchanged(answer.reply) {
-            return Ok(None);
+
+        // The maintenance runs into the same error, and reports it.
+        let Ok(shown) = self.get_status(PreKeyKind::X25519).await else {
+            return Ok(PollOutcome::Inconclusive);
+        };
+        if !idle.is_same_apart_from_pool(&shown) {
+            return Ok(PollOutcome::Inconclusive);
         }
-        let asked = Vec::from_iter(answer.attempts.responder().map(str::to_owned));
-        self.polls.lock().idle = Some(Idle { last_poll: now, asked, ..idle });
+        if !idle.has_same_pool(&shown) {
+            return Ok(PollOutcome::PoolChanged);
+        }
+
+        *self.idle.lock() = Some(Idle { last_poll: now, ..idle });
         self.check_lists().await?;
         self.report_if_due().await;
-        Ok(Some(due_in))
-    }
-
-    /// Returns `None` after an error. The full maintenance then runs into the same error and reports it.
-    async fn status_of_another_node(&self, asked: &[String]) -> Option<Response<Status>> {
-        let path = path::prekeys(self.user(), self.address().device());
-        let call = self.signed_call(Method::Get, path, Bytes::new());
-        match self.transport.call_others(&call, asked).await.ok()? {
-            Some(answer) => Some(answer),
-            None => self.transport.call(&call).await.ok(),
-        }
+        Ok(PollOutcome::Unchanged { due_in })
     }
 }

@@ -4,7 +4,7 @@
 use oncekey_api::{path, report::Report};
 
 use crate::{
-    flows::{Client, Reports, ask::json},
+    flows::{Client, Reports, calls::json},
     protocol::Method,
     transport::CallError,
 };

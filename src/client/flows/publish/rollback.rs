@@ -12,10 +12,7 @@ use oncekey_types::{DeviceId, Epoch, key::IdentityKey};
 
 use super::{StatusReport, WriteError};
 use crate::{
-    flows::{
-        Client, ListError,
-        ask::{is_refused_with, registered_user},
-    },
+    flows::{Client, ListError, calls::is_refused_with},
     protocol::{PinnedDeviceList, wire},
 };
 
@@ -30,9 +27,7 @@ impl Client {
             // A new registration would hide that this key store is an old copy.
             return Ok(Some(shown));
         }
-        if shown.is_cluster_rolled_back && !shown.is_agreed {
-            return Err(WriteError::Contradicted);
-        }
+
         // The list comes first, because senders write to removed devices until it is back.
         let mut was_list_lost = false;
         if shown.has_older_list {
@@ -49,9 +44,7 @@ impl Client {
     /// Looks for a rollback before a pending write is sent, whose sequence number would hide that earlier ones are lost.
     pub(super) async fn note_rollback_before_write(&self) -> Result<(), WriteError> {
         match self.status().await {
-            Ok(shown) if shown.is_cluster_rolled_back && shown.is_agreed => {
-                self.distrust_pool(&shown).await
-            }
+            Ok(shown) if shown.is_cluster_rolled_back => self.distrust_pool(&shown).await,
             // The write will run into the same error.
             Ok(_) | Err(_) => Ok(()),
         }
@@ -126,19 +119,7 @@ impl Client {
         Ok(true)
     }
 
-    /// The own user as two nodes show it. Nothing of it is pinned, and it raises no alarm.
-    async fn unchecked_own_user(&self) -> Result<Option<User>, WriteError> {
-        let list = |user: &Option<User>| user.as_ref().map(|user| user.device_list.clone());
-        let is_same = |one: &_, two: &_| list(one) == list(two);
-        let call = self.own_user_call();
-        let answer = self.ask_two(&call, registered_user, |_| false, is_same).await?;
-        if !answer.is_agreed {
-            return Err(WriteError::Contradicted);
-        }
-        Ok(answer.value)
-    }
-
-    /// The own user's list as two nodes show it, whichever account key has signed it.
+    /// The own user's list on the servers, whichever account key has signed it.
     pub(super) async fn unchecked_own_list(&self) -> Result<Option<PinnedDeviceList>, WriteError> {
         let Some(user) = self.unchecked_own_user().await? else { return Ok(None) };
         Ok(self.list_of(&user)?)

@@ -4,22 +4,19 @@ use std::collections::BTreeMap;
 
 use futures_util::future::join;
 use oncekey_api::{
-    device::{AccountKeyReset, Pool, Status},
+    device::{Pool, Status},
     user::User,
 };
-use oncekey_types::{
-    DeviceId, Epoch, HashedAccessKey, OneTimePreKeyId, PreKeyKind, RegistrationId, TimestampMs,
-};
-use parking_lot::Mutex;
+use oncekey_types::{DeviceId, Epoch, HashedAccessKey, PreKeyKind, RegistrationId, TimestampMs};
 
 use super::{WriteError, kem::KemStatus};
 use crate::{
     flows::{
         Client, Flow,
-        ask::{is_key_mismatch, is_unregistered, registered_user},
+        calls::{is_key_mismatch, is_unregistered, registered_user},
     },
     keystore::KeyStoreError,
-    protocol::{DeviceState, PinnedDeviceList, issued_up_to, wire},
+    protocol::{PinnedDeviceList, wire},
     transport::CallError,
 };
 
@@ -38,44 +35,6 @@ pub struct StatusReport {
     pub is_cluster_rolled_back: bool,
     /// The user's device list has a lower sequence number than the pinned one, and no restore explains that.
     pub(super) has_older_list: bool,
-    /// Every node that has answered says that the one-time prekeys up to this id have left the pool.
-    pub(super) issued: OneTimePreKeyId,
-    /// Two nodes agree on it, or there is only one. Only then may the device act on a status that contradicts what it
-    /// knows.
-    pub(super) is_agreed: bool,
-    pub(super) reset: PendingReset,
-    /// The user's access key in the answer of each node.
-    access_keys: Vec<Option<HashedAccessKey>>,
-}
-
-/// Whether a device is about to reset the user's account key.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum PendingReset {
-    Shown(AccountKeyReset),
-    Absent,
-    /// No two nodes agree, so a warning is neither raised nor withdrawn.
-    Disputed,
-}
-
-impl PendingReset {
-    /// Determines the pending reset from `statuses` that differ. Two nodes may still agree on this part of the status.
-    fn among(statuses: &[Status], list: Option<&PinnedDeviceList>) -> Self {
-        let is_confirmed =
-            |reset| statuses.iter().filter(|status| status.account_key_reset == reset).count() > 1;
-        let mut resets = statuses.iter().filter_map(|status| status.account_key_reset);
-        if let Some(reset) = resets.clone().find(|reset| is_confirmed(Some(*reset))) {
-            return Self::Shown(reset);
-        }
-        if is_confirmed(None) {
-            return Self::Absent;
-        }
-        // One node alone must not make the user remove a listed device, but removing any other does no harm.
-        let Some(list) = list else { return Self::Disputed };
-        let is_unlisted = |reset: &AccountKeyReset| {
-            list.devices().iter().all(|listed| listed.device != reset.device)
-        };
-        resets.find(is_unlisted).map_or(Self::Disputed, Self::Shown)
-    }
 }
 
 impl StatusReport {
@@ -124,160 +83,118 @@ impl Client {
         Box::pin(async move {
             let shown = match self.status().await {
                 Ok(shown) => shown,
-                // If this device was replaced, the servers no longer have its authentication key.
-                Err(WriteError::Call(error)) if is_key_mismatch(&error) => {
-                    return Err(match self.own_registration().await {
-                        Err(WriteError::Replaced) => WriteError::Replaced,
-                        Ok(_) | Err(_) => error.into(),
-                    });
-                }
-                Err(error) => return Err(error),
+                Err(error) => return Err(self.explain_status_error(error).await),
             };
-            let own = self.state().await?.registration;
-            // An unexpected registration is this device's own if the reply to it was lost or the
-            // servers were restored. Its identity key shows whether it is ours.
-            if own.is_some_and(|own| own != shown.server.registration)
-                && self.own_registration().await?.is_none()
-            {
-                return Err(WriteError::Replaced);
-            }
+            self.ensure_not_replaced(&shown.server).await?;
             Ok(shown)
         })
     }
 
-    /// Asks two nodes what they hold under this device's id, and compares it with the key store. It warns of a
-    /// pending reset of the account key at once, so that no later error hides that, and changes nothing else.
+    /// Returns the user's access key. Fails if another installation is registered under this device
+    /// id.
+    pub(crate) async fn access_key_on_servers(
+        &self,
+    ) -> Result<Option<HashedAccessKey>, WriteError> {
+        let status = match self.read_status().await {
+            Ok(status) => status,
+            Err(error) => return Err(self.explain_status_error(error).await),
+        };
+        self.ensure_not_replaced(&status).await?;
+        Ok(status.access_key)
+    }
+
+    /// Returns [`Replaced`](WriteError::Replaced) if that is the cause of `error`. The servers no
+    /// longer have the authentication key of a replaced device, so they refuse its signature.
+    async fn explain_status_error(&self, error: WriteError) -> WriteError {
+        if !matches!(&error, WriteError::Call(error) if is_key_mismatch(error)) {
+            return error;
+        }
+        match self.own_registration().await {
+            Err(WriteError::Replaced) => WriteError::Replaced,
+            Ok(_) | Err(_) => error,
+        }
+    }
+
+    async fn ensure_not_replaced(&self, status: &Status) -> Result<(), WriteError> {
+        let own = self.state().await?.registration;
+        // An unexpected registration is this device's own if the reply to it was lost or the
+        // servers were restored. Its identity key shows whether it is ours.
+        let is_unexpected = own.is_some_and(|own| own != status.registration);
+        if is_unexpected && self.own_registration().await?.is_none() {
+            return Err(WriteError::Replaced);
+        }
+        Ok(())
+    }
+
+    /// Reads what the servers hold under this device's id, and compares it with the key store. It
+    /// warns of a pending reset of the account key, and changes nothing else.
     #[doc(hidden)]
     pub async fn status(&self) -> Result<StatusReport, WriteError> {
-        let state = self.state().await?;
         let progress = self.run_on_store(|store| store.progress()).await?;
         let known = self.trust(self.user()).await?;
-        let has_older_list = |status: &Status| {
-            let pinned = known.list().map(PinnedDeviceList::seq);
-            let is_older = status.device_list_seq.is_some_and(|shown| Some(shown) < pinned);
-            is_older && !known.is_from_before(Some(status.epoch))
-        };
-        let statuses = &Mutex::new(Vec::new());
-        let call = self.status_call(PreKeyKind::X25519);
-        let view = |answer: Result<Status, CallError>| async move {
-            let status = answer?;
-            statuses.lock().push(status.clone());
-            let epoch = self.transport.epoch().unwrap_or(status.epoch);
-            let ids = progress.unexpired(&status);
-            let missing = self.run_on_store(move |store| store.missing_secrets(&ids)).await;
-            Ok((Status { epoch, ..status }, missing))
-        };
-        // Fetches may shrink the pool between two answers, so the nodes need only agree on whether it is low.
-        let facts = |(status, missing): &(Status, Result<u64, _>)| {
-            let Pool { count, signed_prekey, highest_accepted, .. } = status.pool;
-            let is_low = self.effective_plan(&status.pool).missing(count) > 0;
-            let Status { epoch, seq, registration, account_key_reset, access_key, .. } = *status;
-            let of_user = (account_key_reset, access_key, has_older_list(status));
-            let missing = missing.as_ref().ok().copied();
-            let of_pool = (signed_prekey, highest_accepted, is_low, missing);
-            (epoch, seq, registration, of_user, of_pool, progress.is_ahead_of(status))
-        };
-        let is_expected = |(status, missing): &_| {
-            let is_cluster_rolled_back = progress.is_ahead_of(status) || has_older_list(status);
-            is_consistent(&state, status) && !is_cluster_rolled_back && matches!(missing, Ok(0))
-        };
-        let is_same = |one: &_, two: &_| facts(one) == facts(two);
-        let asked = self.ask_two_async(&call, view, is_expected, is_same);
-        let (answer, kem) = join(asked, self.kem_status(&progress)).await;
-        let answer = answer?;
-        let (server, missing) = answer.value;
-        let reset = if answer.is_agreed {
-            server.account_key_reset.map_or(PendingReset::Absent, PendingReset::Shown)
-        } else {
-            PendingReset::among(&statuses.lock(), known.list())
-        };
-        if let PendingReset::Shown(reset) = reset {
-            self.report_pending_reset(Some(reset)).await?;
-        }
-        let missing_secrets = missing?;
-        let access_keys = statuses.lock().iter().map(|status| status.access_key).collect();
+        let (server, kem) = join(self.read_status(), self.kem_status(&progress)).await;
+        let server = server?;
+
+        let ids = progress.unexpired(&server);
+        let missing_secrets = self.run_on_store(move |store| store.missing_secrets(&ids)).await?;
+        let pinned = known.list().map(PinnedDeviceList::seq);
+        let is_list_older = server.device_list_seq.is_some_and(|shown| Some(shown) < pinned);
         let mut report = StatusReport {
             kem_pool: None,
             missing_secrets,
             is_cluster_rolled_back: progress.is_ahead_of(&server),
-            has_older_list: has_older_list(&server),
-            issued: statuses.lock().iter().map(issued_up_to).min().unwrap_or(progress.issued),
-            is_agreed: answer.is_agreed,
-            reset,
-            access_keys,
+            has_older_list: is_list_older && !known.is_from_before(Some(server.epoch)),
             server,
         };
-        if let Some(KemStatus { pool, lacks_secret, is_agreed }) = kem? {
-            let is_cluster_rolled_back = progress.is_ahead_of_kem(&pool);
+
+        if let Some(KemStatus { pool, lacks_secret }) = kem? {
             report.kem_pool = Some(pool);
-            report.is_cluster_rolled_back |= is_cluster_rolled_back;
+            report.is_cluster_rolled_back |= progress.is_ahead_of_kem(&pool);
             report.missing_secrets = missing_secrets.saturating_add(lacks_secret.into());
-            // A node that differs only about this pool must not hide what two nodes say about the rest.
-            report.is_agreed &= is_agreed || !(lacks_secret || is_cluster_rolled_back);
         }
         Ok(report)
     }
 
-    /// When each device of the own user has last uploaded keys, as one node says.
+    /// Reads the status with the pool for X25519. It warns of a pending reset of the account key at
+    /// once, so that no later error hides that.
+    pub(super) async fn read_status(&self) -> Result<Status, WriteError> {
+        let status = self.get_status(PreKeyKind::X25519).await?;
+        // Only the transport checks the operator's signature over an epoch.
+        let epoch = self.transport.epoch().unwrap_or(status.epoch);
+
+        if status.account_key_reset.is_some() {
+            self.report_pending_reset(status.account_key_reset).await?;
+        }
+        Ok(Status { epoch, ..status })
+    }
+
+    /// When each device of the own user has last uploaded keys, as the servers say.
     pub(crate) async fn last_active(&self) -> Result<BTreeMap<DeviceId, TimestampMs>, CallError> {
-        let devices = self.transport.call::<User>(&self.own_user_call()).await?.reply.devices;
+        let devices = self.get_own_user().await?.devices;
         Ok(devices
             .iter()
             .map(|shown| (shown.device, TimestampMs(shown.last_active.0.saturating_mul(1000))))
             .collect())
     }
 
-    /// The user's access key as two nodes show it.
-    pub(crate) async fn access_key_on_servers(
-        &self,
-    ) -> Result<Option<HashedAccessKey>, WriteError> {
-        let shown = self.own_status().await?;
-        if shown.is_agreed {
-            return Ok(shown.server.access_key);
+    /// The own user as a node with a quorum shows it. Nothing of it is pinned, and it raises no
+    /// trust event.
+    pub(super) async fn unchecked_own_user(&self) -> Result<Option<User>, WriteError> {
+        match registered_user(self.get_own_user().await)? {
+            Some(user) if user.as_of.is_some() => Err(WriteError::NoQuorum),
+            user => Ok(user),
         }
-        // This device may be uploading prekeys, so honest nodes can differ about the rest of the status.
-        let keys = shown.access_keys.iter().copied();
-        let is_confirmed = |key: &_| keys.clone().filter(|other| other == key).count() > 1;
-        keys.clone().find(is_confirmed).ok_or(WriteError::Contradicted)
     }
 
     /// The registration under this device's id, if any. Fails with
     /// [`Replaced`](WriteError::Replaced) when it has another identity key.
     pub(super) async fn own_registration(&self) -> Result<Option<RegistrationId>, WriteError> {
-        let device = self.address().device();
-        let own = wire::identity(self.identity());
-        let view = |answer: Result<User, CallError>| {
-            let devices = registered_user(answer)?.map(|user| user.devices).unwrap_or_default();
-            let shown = devices.into_iter().find(|shown| shown.device == device);
-            Ok(shown.map(|shown| ShownRegistration {
-                id: shown.registration,
-                is_own: shown.identity_key == own,
-            }))
-        };
-        let is_own = |shown: &Option<ShownRegistration>| shown.is_some_and(|shown| shown.is_own);
-        let call = self.own_user_call();
-        let answer = self.ask_two(&call, view, is_own, |one, two| one == two).await?;
-        match answer.value {
-            Some(shown) if shown.is_own => Ok(Some(shown.id)),
-            _ if !answer.is_agreed => Err(WriteError::Contradicted),
+        let Some(user) = self.unchecked_own_user().await? else { return Ok(None) };
+        let own_key = wire::identity(self.identity());
+        match user.devices.iter().find(|shown| shown.device == self.address().device()) {
+            Some(shown) if shown.identity_key == own_key => Ok(Some(shown.registration)),
             Some(_) => Err(WriteError::Replaced),
             None => Ok(None),
         }
     }
-}
-
-/// The registration that a node shows under this device's id.
-#[derive(Clone, Copy, PartialEq)]
-struct ShownRegistration {
-    id: RegistrationId,
-    /// It has this device's identity key.
-    is_own: bool,
-}
-
-/// Whether a status is what the device expects.
-fn is_consistent(state: &DeviceState, status: &Status) -> bool {
-    status.epoch == state.epoch
-        && status.seq <= state.seq
-        && Some(status.registration) == state.registration
-        && status.pool.signed_prekey >= state.current
 }

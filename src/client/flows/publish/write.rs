@@ -13,13 +13,12 @@ use oncekey_api::{
     path,
 };
 use oncekey_types::{RegistrationId, Seq, key::DeviceList, limits};
-use serde::de::DeserializeOwned;
 
 use super::WriteError;
 use crate::{
     flows::{
         Client, Flow, ListError,
-        ask::{is_key_mismatch, is_refused_with, is_unregistered},
+        calls::{is_key_mismatch, is_refused_with, is_unregistered},
         client::{blocking, os_random},
     },
     keystore::KeyStoreError,
@@ -72,7 +71,7 @@ enum Submission {
     OutOfDate {
         code: Option<Code>,
         current: Option<RegistrationId>,
-        /// The last write of the device, if two nodes have reported it.
+        /// The last write of the device, if the refusal names it.
         last: Option<Seq>,
     },
 }
@@ -90,11 +89,15 @@ impl Client {
     }
 
     /// Registers the device with a few one-time prekeys, unless it is registered. The caller has just read the own user's
-    /// device list, and [maintains](Self::maintain) the device next.
-    pub(crate) async fn register(&self) -> Result<(), WriteError> {
+    /// device list, and fills the pools next. Returns the pool if the device has never written before.
+    pub(crate) async fn register(&self) -> Result<Option<Pool>, WriteError> {
         let _writing = self.lock_writes().await?;
+        let is_new = self.state().await?.seq == Seq(0);
+
         let one_time_prekeys = self.pool_target().min(FIRST_PREKEYS);
-        self.ensure_registered(one_time_prekeys, Listing::AddToPinned).await.map(drop)
+        let (registered, _) =
+            self.ensure_registered(one_time_prekeys, Listing::AddToPinned).await?;
+        Ok(is_new.then_some(registered.pool))
     }
 
     pub(crate) fn pool_target(&self) -> usize {
@@ -387,21 +390,18 @@ impl Client {
     ) -> Result<Submission, WriteError> {
         let call = self.call_of(write);
         let reply = match write.kind {
-            WriteKind::Register => self
-                .send::<Registered>(&call)
-                .await
-                .map(|reply| (WriteOutcome::Registered(reply.registration), Some(reply.pool))),
-            WriteKind::Replenish => {
-                let upload = body_of(write)?;
-                self.upload(&call, &upload).await.map(|pool| (WriteOutcome::Accepted, Some(pool)))
+            WriteKind::Register => self.transport.call(&call).await.map(|response| {
+                let Registered { registration, pool } = response.reply;
+                (WriteOutcome::Registered(registration), Some(pool))
+            }),
+            WriteKind::Rotate | WriteKind::Replenish => {
+                let response = self.transport.call::<Pool>(&call).await;
+                response.map(|response| (WriteOutcome::Accepted, Some(response.reply)))
             }
-            WriteKind::Rotate => {
-                self.send::<Pool>(&call).await.map(|pool| (WriteOutcome::Accepted, Some(pool)))
-            }
-            WriteKind::Remove => match self.send::<()>(&call).await {
+            WriteKind::Remove => match self.transport.call::<()>(&call).await {
                 // Without a token, a server does not say that there is no device.
                 Err(error) if !is_unregistered(&error) && !is_key_mismatch(&error) => Err(error),
-                Ok(()) | Err(_) => Ok((WriteOutcome::Unregistered, None)),
+                Ok(_) | Err(_) => Ok((WriteOutcome::Unregistered, None)),
             },
         };
         match reply {
@@ -419,7 +419,8 @@ impl Client {
     /// Pins the device list of an accepted registration, so that the device can upload exactly this list again if the
     /// servers lose it.
     async fn pin_registered_list(&self, write: &PendingWrite) -> Result<(), KeyStoreError> {
-        let Register { device_list, epoch, .. } = body_of(write)?;
+        let Register { device_list, epoch, .. } =
+            serde_json::from_slice(&write.body).map_err(|_| DAMAGED)?;
         let Some(list) = device_list else { return Ok(()) };
         let list = PinnedDeviceList::from_wire(&list, self.user()).map_err(|_| DAMAGED)?;
         let user = self.user().clone();
@@ -465,15 +466,12 @@ impl Client {
             WriteKind::Rotate | WriteKind::Replenish | WriteKind::Remove => None,
         };
         // The refusal names only one conflict, while the status has all the counters that the device must skip past.
-        if let Ok(shown) = self.status().await
-            && shown.is_agreed
-        {
+        if let Ok(shown) = self.status().await {
             let used = Resync::of_status(&shown.server, shown.kem_pool).bounded(state);
             self.run_on_store(move |store| store.resync(&used)).await?;
         }
         let code = error.refusal().map(|problem| problem.code);
-        let confirmed = error.refusal().filter(|_| error.is_confirmed_refusal());
-        let last = confirmed.and_then(|problem| problem.extensions.seq);
+        let last = error.refusal().and_then(|problem| problem.extensions.seq);
         Ok(Submission::OutOfDate { code, current, last })
     }
 
@@ -498,8 +496,4 @@ impl Client {
         };
         self.signed_call(method, path, write.body.clone().into())
     }
-}
-
-fn body_of<B: DeserializeOwned>(write: &PendingWrite) -> Result<B, KeyStoreError> {
-    serde_json::from_slice(&write.body).map_err(|_| DAMAGED)
 }

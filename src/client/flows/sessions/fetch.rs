@@ -28,49 +28,49 @@ use super::{
 use crate::{
     flows::{
         Client, ListError,
-        ask::{READS_MAX, call_about, concurrently, json},
+        calls::{READS_MAX, call_about, concurrently, json},
         contacts::UserRead,
     },
     protocol::{IdentityChanged, Method, PinnedDeviceList, wire},
-    transport::{Attempts, Call, Response, ResponseRoute},
+    transport::{Call, Response, ResponseRoute},
     trust::{CheckedUser, Evidence, KeyStatus, Lookup, TrustRecord},
 };
 
 /// The reply to a fetch for one user, before its bundles are checked.
 pub(crate) struct UncheckedFetch {
     request: Request,
+    target: UserFetch,
     answer: Response<WireFetched>,
 }
 
-/// A fetch, which can be sent to any node.
+/// A fetch for one user or for many.
 struct Request {
     call: Call,
     /// The application's key, from which that of the call is derived.
     idempotency_key: IdempotencyKey,
     require_opk: bool,
-    parts: Vec<UserFetch>,
 }
 
 impl Client {
-    /// Fetches a bundle for each device of `user`. When a node returns bundles or a device list that must
-    /// not be used, others are asked for theirs, under the same idempotency key. An error for one device is reported in
-    /// its [`DeviceBundle`].
+    /// Fetches a bundle for each device of `user`. An error for one device is reported in its
+    /// [`DeviceBundle`].
     pub async fn fetch(
         &self,
         user: &UserId,
         options: &FetchOptions,
     ) -> Result<Fetched, FetchError> {
         let lookup = self.allow_lookup(user).await?;
+        let target = UserFetch { user: user.clone(), devices: options.sorted_devices() };
         let request = self.request_for(&lookup, options);
-        let (answer, read) = if self.config.require_confirmation {
-            // The user is checked first, so that a refusal wastes no one-time prekey.
+
+        let (answer, read) = if self.config.looks_up_before_fetch() {
             let read = self.check_user_before_fetch(&lookup).await;
             let read = read.map_err(list_error(&request.idempotency_key))?;
             (self.send_fetch(&request).await?, read)
         } else {
             try_join(self.send_fetch(&request), self.read_user_early(&lookup).map(Ok)).await?
         };
-        self.check_one(UncheckedFetch { request, answer }, read).await
+        self.check_reply(&request, &target, answer, read).await
     }
 
     /// The first half of a fetch, for a caller that looks the user up itself.
@@ -79,43 +79,25 @@ impl Client {
         lookup: &Lookup,
         options: &FetchOptions,
     ) -> Result<UncheckedFetch, FetchError> {
+        let target = UserFetch { user: lookup.user().clone(), devices: options.sorted_devices() };
         let request = self.request_for(lookup, options);
         let answer = self.send_fetch(&request).await?;
-        Ok(UncheckedFetch { request, answer })
+        Ok(UncheckedFetch { request, target, answer })
     }
 
     /// The second half, after that lookup.
     pub(crate) async fn check_bundles(&self, fetch: UncheckedFetch) -> Result<Fetched, FetchError> {
-        self.check_one(fetch, UserRead::ByCaller).await
+        self.check_reply(&fetch.request, &fetch.target, fetch.answer, UserRead::ByCaller).await
     }
 
     fn request_for(&self, lookup: &Lookup, options: &FetchOptions) -> Request {
         let user = lookup.user();
         let idempotency_key = given_or_new(options.idempotency_key.as_ref());
-        let devices = options.devices.clone().map(|mut devices| {
-            devices.sort_unstable();
-            devices.dedup();
-            devices
-        });
+        let devices = options.sorted_devices();
         let require_opk = options.require_opk || self.config.require_opk;
-        let body = Fetch { devices: devices.clone(), kinds: self.kinds_to_fetch(), require_opk };
+        let body = Fetch { devices, kinds: self.kinds_to_fetch(), require_opk };
         let call = self.fetch_call(lookup, path::user_bundles(user), json(&body), &idempotency_key);
-        Request {
-            call,
-            idempotency_key,
-            require_opk,
-            parts: vec![UserFetch { user: user.clone(), devices }],
-        }
-    }
-
-    async fn check_one(
-        &self,
-        fetch: UncheckedFetch,
-        read: UserRead,
-    ) -> Result<Fetched, FetchError> {
-        let split = |answer: Response<WireFetched>| vec![Ok((answer.route, answer.reply))];
-        let mut fetched = self.check_parts(&fetch.request, fetch.answer, vec![read], split).await;
-        fetched.pop().map_or(Err(FetchError::ReplyMismatch), |fetched| fetched.outcome)
+        Request { call, idempotency_key, require_opk }
     }
 
     /// Fetches a bundle for each device of each of `users`, at most
@@ -142,8 +124,7 @@ impl Client {
         }
         let mut refused = Vec::new();
         let mut reads = Vec::new();
-        if self.config.require_confirmation {
-            // The users are checked first, so that a refusal wastes no one-time prekey.
+        if self.config.looks_up_before_fetch() {
             let checks = concurrently(
                 lookups.iter().map(|lookup| self.check_user_before_fetch(lookup)).collect(),
             )
@@ -165,12 +146,12 @@ impl Client {
             lookups.iter().map(|lookup| UserFetch { user: lookup.user().clone(), devices: None });
         let body = FetchMany { users: parts.collect(), kinds: self.kinds_to_fetch(), require_opk };
         let call = self.fetch_call(first, path::BUNDLES.to_owned(), json(&body), &idempotency_key);
-        let request = Request { call, idempotency_key, require_opk, parts: body.users };
+        let request = Request { call, idempotency_key, require_opk };
 
-        let fetch = self.send_fetch(&request);
+        let fetch = self.send_fetch::<FetchedMany>(&request);
         let early =
             concurrently(lookups.iter().map(|lookup| self.read_user_early(lookup)).collect());
-        let (answer, reads) = if self.config.require_confirmation {
+        let (answer, reads) = if self.config.looks_up_before_fetch() {
             (fetch.await?, reads)
         } else if lookups.len() > READS_MAX {
             // A node counts a fetch as one request per user, and would refuse lookups that run concurrently with a
@@ -179,8 +160,8 @@ impl Client {
         } else {
             try_join(fetch, early.map(Ok)).await?
         };
-        let mut fetched =
-            self.check_parts(&request, answer, reads, |answer| split_many(&request, answer)).await;
+
+        let mut fetched = self.check_replies(&request, &body.users, answer, reads).await;
         fetched.append(&mut refused);
         fetched.sort_by(|one, two| one.user.cmp(&two.user));
         Ok(fetched)
@@ -203,86 +184,47 @@ impl Client {
         })
     }
 
-    /// Checks the first `answer`, then sends the fetch to one node after another until each user has valid bundles, or
-    /// two nodes agree on what is wrong with them. `split` divides a reply into the results for each user.
-    async fn check_parts<R: DeserializeOwned + Send>(
+    /// Checks the part of `answer` for each of the `targets`, whose `reads` are in the same order.
+    async fn check_replies(
         &self,
         request: &Request,
-        mut answer: Response<R>,
-        mut reads: Vec<UserRead>,
-        split: impl Fn(Response<R>) -> Vec<Result<(ResponseRoute, WireFetched), FetchError>> + Send,
+        targets: &[UserFetch],
+        answer: Response<FetchedMany>,
+        reads: Vec<UserRead>,
     ) -> Vec<UserFetched> {
-        let Request { call, idempotency_key, parts, .. } = request;
-        let mut attempts = Attempts::default();
-        let mut asked = Vec::new();
-        let mut replies: Vec<Replies> = parts.iter().map(|_| Replies::default()).collect();
-        loop {
-            asked.extend(answer.attempts.responder().map(str::to_owned));
-            attempts.0.append(&mut answer.attempts.0);
-            let mut split = split(answer).into_iter();
-            let mut verifications = Vec::new();
-            for ((part, replies), read) in parts.iter().zip(&mut replies).zip(&mut reads) {
-                let reply = split.next().unwrap_or(Err(FetchError::ReplyMismatch));
-                if replies.is_final {
-                    continue;
-                }
-                let attempts = &attempts;
-                verifications.push(async move {
-                    let outcome = async {
-                        let (route, reply) = reply?;
-                        let fetched = Fetched {
-                            idempotency_key: idempotency_key.clone(),
-                            bundles: Vec::new(),
-                            hidden: Vec::new(),
-                            unconfirmed_since: None,
-                            repeated: reply.repeated,
-                            as_of: reply.as_of,
-                            route,
-                            attempts: attempts.clone(),
-                        };
-                        self.verify_reply(request, part, &reply, std::mem::take(read), fetched)
-                            .await
-                    };
-                    replies.push(outcome.await);
-                });
-            }
-            concurrently(verifications).await;
-            if replies.iter().all(|replies| replies.is_final) {
-                break;
-            }
-            answer = match self.transport.call_others(call, &asked).await {
-                Ok(Some(next)) => next,
-                // No other node answers, so the replies so far decide.
-                Ok(None) | Err(_) => break,
-            };
+        let mut parts = split_many(request, targets, answer).into_iter();
+        let mut checks = Vec::new();
+        for (target, read) in targets.iter().zip(reads) {
+            let part = parts.next().unwrap_or(Err(FetchError::ReplyMismatch));
+            checks.push(async move {
+                let outcome = match part {
+                    Ok(part) => self.check_reply(request, target, part, read).await,
+                    Err(error) => Err(error),
+                };
+                UserFetched { user: target.user.clone(), outcome }
+            });
         }
-        let mut fetched = Vec::with_capacity(parts.len());
-        for (part, replies) in parts.iter().zip(replies) {
-            let outcome = self.record_refusals(&part.user, replies.conclusion()).await;
-            fetched.push(UserFetched { user: part.user.clone(), outcome });
-        }
-        fetched
+        concurrently(checks).await
     }
 
-    /// Verifies every bundle of a reply and adds it to `fetched`.
-    async fn verify_reply(
+    /// Checks the user of a reply, and verifies each of its bundles.
+    async fn check_reply(
         &self,
         request: &Request,
         UserFetch { user, devices }: &UserFetch,
-        reply: &WireFetched,
+        Response { reply, route, attempts }: Response<WireFetched>,
         read: UserRead,
-        mut fetched: Fetched,
     ) -> Result<Fetched, FetchError> {
         let asked = devices.as_deref();
-        if !matches_request(reply, user, asked) {
+        if !matches_request(&reply, user, asked) {
             return Err(FetchError::ReplyMismatch);
         }
-        let checked = self.recipient(user, reply, fetched.route.epoch, read).await;
-        let checked = checked.map_err(list_error(&fetched.idempotency_key))?;
-        fetched.unconfirmed_since = checked.unconfirmed_since();
-        let list = checked.list().map(PinnedDeviceList::list);
+        let checked = self.recipient(user, &reply, route.epoch, read).await;
+        let checked = checked.map_err(list_error(&request.idempotency_key))?;
+
         let require_post_quantum = self.config.require_post_quantum;
         let record = self.trust(user).await?;
+        let mut bundles = Vec::new();
         for wire in &reply.bundles {
             let bundle = match self.verify(&record, wire, &checked) {
                 Ok(bundle) if request.require_opk && bundle.bundle().one_time_prekey.is_none() => {
@@ -293,7 +235,7 @@ impl Client {
                 }
                 verified => verified,
             };
-            fetched.bundles.push(DeviceBundle {
+            bundles.push(DeviceBundle {
                 device: wire.device,
                 registration: wire.registration,
                 one_time_prekey_status: wire::one_time_prekey_status(wire),
@@ -301,20 +243,28 @@ impl Client {
                 bundle,
             });
         }
-        fetched.hidden = hidden(list, asked, &fetched.bundles);
+
+        let hidden = hidden(checked.list().map(PinnedDeviceList::list), asked, &bundles);
+        if reply.repeated && bundles.is_empty() && hidden.is_empty() {
+            return Err(FetchError::DevicesRemoved);
+        }
+
+        let fetched = Fetched {
+            idempotency_key: request.idempotency_key.clone(),
+            bundles,
+            hidden,
+            unconfirmed_since: checked.unconfirmed_since(),
+            repeated: reply.repeated,
+            as_of: reply.as_of,
+            route,
+            attempts,
+        };
+        self.record_refusals(user, &fetched).await?;
         Ok(fetched)
     }
 
-    /// Counts the bundles that are finally refused, and stores the changes of trust that the user must resolve.
-    async fn record_refusals(
-        &self,
-        user: &UserId,
-        outcome: Result<Fetched, FetchError>,
-    ) -> Result<Fetched, FetchError> {
-        let fetched = outcome?;
-        if fetched.repeated && fetched.bundles.is_empty() && fetched.hidden.is_empty() {
-            return Err(FetchError::DevicesRemoved);
-        }
+    /// Counts the refused bundles, and stores the changes of trust that the user must resolve.
+    async fn record_refusals(&self, user: &UserId, fetched: &Fetched) -> Result<(), FetchError> {
         let refused = fetched.bundles.iter().filter_map(|device| device.bundle.as_ref().err());
         // An honest server leaves out the one-time prekey of a device that has none while another has one, and in a
         // retry if the device has registered again.
@@ -331,7 +281,7 @@ impl Client {
                 .await?;
             }
         }
-        Ok(fetched)
+        Ok(())
     }
 
     /// Verifies one bundle against its signatures, the checked user, and the pinned identity key.
@@ -368,77 +318,25 @@ impl Client {
     }
 }
 
-/// The answer for each user of `request`.
+/// Divides `answer` into the answers for each of the `targets`.
 fn split_many(
     request: &Request,
+    targets: &[UserFetch],
     answer: Response<FetchedMany>,
-) -> Vec<Result<(ResponseRoute, WireFetched), FetchError>> {
-    let results = answer.reply.results.into_iter().zip(&request.parts);
-    let split = results.map(|(result, part)| match result.outcome {
-        _ if result.user != part.user => Err(FetchError::ReplyMismatch),
+) -> Vec<Result<Response<WireFetched>, FetchError>> {
+    let results = answer.reply.results.into_iter().zip(targets);
+    let split = results.map(|(result, target)| match result.outcome {
+        _ if result.user != target.user => Err(FetchError::ReplyMismatch),
         UserOutcome::Fetched(reply) => {
             let BundleRoute { shard, leader, index } = result.route;
-            Ok((ResponseRoute { shard: Some(shard), leader, index, ..answer.route.clone() }, reply))
+            let route = ResponseRoute { shard: Some(shard), leader, index, ..answer.route.clone() };
+            Ok(Response { reply, route, attempts: answer.attempts.clone() })
         }
         UserOutcome::Problem(problem) => {
             Err(FetchError::Refused { idempotency_key: request.idempotency_key.clone(), problem })
         }
     });
     split.collect()
-}
-
-/// Whether the answer of a node is valid. Changes that only the user must confirm count as valid.
-fn is_valid(outcome: &Result<Fetched, FetchError>) -> bool {
-    let is_usable =
-        |device: &DeviceBundle| matches!(device.bundle, Ok(_) | Err(BundleRefused::NotAccepted));
-    match outcome {
-        // Honest servers report a user without devices as unknown, so their replies have bundles.
-        Ok(Fetched { bundles, hidden, .. }) => {
-            hidden.is_empty() && !bundles.is_empty() && bundles.iter().all(is_usable)
-        }
-        Err(FetchError::Store(_)) => true,
-        Err(_) => false,
-    }
-}
-
-/// Whether two nodes refused a fetch, or gave the same reasons to refuse their bundles.
-fn is_same(one: &Result<Fetched, FetchError>, two: &Result<Fetched, FetchError>) -> bool {
-    let (one, two) = match (one, two) {
-        (Ok(one), Ok(two)) => (one, two),
-        (
-            Err(FetchError::Refused { problem: one, .. }),
-            Err(FetchError::Refused { problem: two, .. }),
-        ) => return one.code == two.code,
-        _ => return false,
-    };
-    let refused = |fetched: &Fetched| -> Vec<_> {
-        let bundles = fetched.bundles.iter();
-        bundles.map(|device| (device.device, device.bundle.as_ref().err().cloned())).collect()
-    };
-    one.hidden == two.hidden && refused(one) == refused(two)
-}
-
-/// The checked replies of the nodes for one user.
-#[derive(Default)]
-struct Replies {
-    given: Vec<Result<Fetched, FetchError>>,
-    /// Whether the last one is valid, or another node agrees with it.
-    is_final: bool,
-}
-
-impl Replies {
-    fn push(&mut self, outcome: Result<Fetched, FetchError>) {
-        self.is_final =
-            is_valid(&outcome) || self.given.iter().any(|other| is_same(other, &outcome));
-        self.given.push(outcome);
-    }
-
-    /// The last reply if it is final, and otherwise the first.
-    fn conclusion(self) -> Result<Fetched, FetchError> {
-        let mut given = self.given.into_iter();
-        let conclusion = if self.is_final { given.next_back() } else { given.next() };
-        conclusion.unwrap_or(Err(FetchError::ReplyMismatch))
-    }
 }
 
 fn list_error(idempotency_key: &IdempotencyKey) -> impl FnOnce(ListError) -> FetchError {

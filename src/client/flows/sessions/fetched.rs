@@ -28,6 +28,16 @@ pub struct FetchOptions {
     pub idempotency_key: Option<IdempotencyKey>,
 }
 
+impl FetchOptions {
+    /// The devices as the servers require them: in ascending order, and each once.
+    pub(super) fn sorted_devices(&self) -> Option<Vec<DeviceId>> {
+        let mut devices = self.devices.clone()?;
+        devices.sort_unstable();
+        devices.dedup();
+        Some(devices)
+    }
+}
+
 /// The options of [`fetch_many`](crate::handshake::Client::fetch_many). The default is a new fetch.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct FetchManyOptions {
@@ -84,7 +94,7 @@ pub struct DeviceBundle {
     pub bundle: Result<CheckedBundle, BundleRefused>,
 }
 
-/// Why the bundle of one device must not be used. Other nodes were asked for a better one, if there are any.
+/// Why the bundle of one device must not be used.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BundleRefused {
@@ -98,7 +108,7 @@ pub enum BundleRefused {
     /// The user of this device has rejected the other one, or has yet to [resolve](crate::handshake::Client::resolve) the change that adds it.
     #[error("the device is new, and the user has not accepted it")]
     NotAccepted,
-    /// The user has no device list, and other nodes show another identity key for the device, or no such device.
+    /// The user has no device list, and a lookup shows another identity key for the device, or no such device.
     #[error("the bundle's identity key is not registered for the device")]
     NotRegistered,
     /// [`FetchOptions::require_opk`] or [`Config::require_opk`](crate::Config::require_opk) is set.

@@ -29,7 +29,7 @@ impl CheckedBundle {
     }
 
     /// Whether the session's peer will be [confirmed](Peer::Confirmed). If not, nothing contradicts the keys, but
-    /// neither a second node nor the transparency log has confirmed them.
+    /// the lookup of their user has failed, or the transparency log has not confirmed them.
     pub fn is_confirmed(&self) -> bool {
         self.vouched.is_some()
     }

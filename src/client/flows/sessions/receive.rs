@@ -59,8 +59,8 @@ impl Client {
     /// names. Uses none of the sender's one-time prekeys. `app_ad` must be what the sender gave to
     /// [`initiate`](Self::initiate). After an error, the message may be received again.
     ///
-    /// [`Session::peer`] says whether the sender is verified. If no server answers, the servers
-    /// disagree or their answer is refused, it is not: see [`confirm_peer`](Self::confirm_peer).
+    /// [`Session::peer`] says whether the sender is verified. If no node with a quorum answers, or
+    /// the answer is refused, it is not: see [`confirm_peer`](Self::confirm_peer).
     ///
     /// # Cancellation
     ///

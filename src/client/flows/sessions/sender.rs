@@ -1,7 +1,7 @@
 //! Checks who sent a first message.
 //!
 //! A message proves that its sender has an identity key. It does not prove whose key that is, or that the device still
-//! belongs to its user. So two nodes are asked for each new session, and the [check](crate::trust) of their response
+//! belongs to its user. So the servers are asked for each new session, and the [check](crate::trust) of their response
 //! decides whether the session's peer counts as verified.
 
 use oncekey_api::Code;
@@ -9,7 +9,7 @@ use oncekey_x3dh::{Address, Expectations, bundle::IdentityError, keys::IdentityP
 
 use super::ReceiveError;
 use crate::{
-    flows::{Client, ListError, ask::is_refused_with},
+    flows::{Client, ListError, calls::is_refused_with},
     keystore::{KeyStoreError, Session, SessionId, SqliteKeyStore},
     protocol::{IdentityChanged, PinnedDeviceList},
     trust::{KeyStatus, TrustRecord},

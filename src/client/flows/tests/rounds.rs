@@ -2,21 +2,17 @@
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::*;
 use crate::{
     Preset,
     fake_server::{
-        Region::{self, Asia, Eu, Us},
+        Region::{self, Asia, Eu},
         Regions, shown,
     },
     flows::UserFetched,
-    transport::{Backend, http::Measurements},
 };
-
-/// Long enough for every request in the background to end.
-const REST: Duration = Duration::from_secs(20);
 
 /// A world with Bob, whose account key is in the log.
 async fn world_with_bob() -> (World, TestClient) {
@@ -35,15 +31,9 @@ async fn alice(world: &World, regions: &Regions, preset: Preset) -> Client {
     alice.with_config(config).with_transport(regions.transport(regions.nearest_first()))
 }
 
-fn measurements(alice: &Client) -> Measurements {
-    let Backend::Http(http) = alice.transport.backend() else { panic!("Alice does not use HTTP") };
-    http.measurements()
-}
-
-/// Opens connections, and lets the transport measure.
+/// Opens a connection.
 async fn connect(alice: &Client) {
     alice.status().await.unwrap();
-    sleep(REST).await;
 }
 
 async fn timed<T>(future: impl Future<Output = T>) -> (T, Duration) {
@@ -57,32 +47,27 @@ async fn send(alice: &Client, user: &str) -> (bool, Duration) {
     (outgoing.session.peer.confirmed().is_some(), took)
 }
 
-/// The time of a request to the second nearest node, which is never less than that to the nearest.
-fn second_opinion(from: Region) -> Duration {
-    from.round_through(if from == Us { Eu } else { Us })
-}
-
 #[tokio::test(start_paused = true)]
-async fn a_policy_that_requires_confirmation_asks_two_nodes_before_the_fetch() {
+async fn a_policy_that_requires_a_log_proof_looks_the_user_up_before_the_fetch() {
     let (world, _bob) = world_with_bob().await;
     for from in Region::ALL {
         let regions = Regions::new(&world.server, from);
         let alice = alice(&world, &regions, Preset::SecurityFirst).await;
         connect(&alice).await;
-        let both = second_opinion(from) + from.round_through(from);
+        let both = 2 * from.round_through(from);
         assert_eq!(send(&alice, "bob").await, (true, both), "{from:?}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn second_opinions_are_asked_for_beside_the_first() {
+async fn a_send_a_receive_and_a_write_each_take_one_round_trip() {
     let (world, bob) = world_with_bob().await;
     for from in Region::ALL {
         let alice = alice(&world, &Regions::new(&world.server, from), Preset::default()).await;
         connect(&alice).await;
-        let round = second_opinion(from);
+        let round = from.round_through(from);
         assert_eq!(send(&alice, "bob").await, (true, round), "first contact, {from:?}");
-        assert_eq!(send(&alice, "bob").await, (true, from.round_through(from)), "known, {from:?}");
+        assert_eq!(send(&alice, "bob").await, (true, round), "known, {from:?}");
         let message = first_message(&bob, alice.user().as_str()).await.message;
         let (received, took) = timed(alice.receive(&message, b"ad")).await;
         assert!(new_session(received.unwrap()).peer.confirmed().is_some());
@@ -107,10 +92,10 @@ async fn many_new_contacts_take_few_rounds() {
     let regions = Regions::new(&world.server, Asia);
     let round = Asia.round_through(Asia);
     for (preset, count, at_most) in [
-        // The second node is asked over new connections.
-        (Preset::AvailabilityFirst, 4, 3 * second_opinion(Asia)),
-        (Preset::SecurityFirst, 4, round + 3 * second_opinion(Asia)),
-        (Preset::AvailabilityFirst, users.len(), round + 4 * second_opinion(Asia)),
+        // The last round is for opening connections.
+        (Preset::AvailabilityFirst, 4, 2 * round),
+        (Preset::SecurityFirst, 4, 3 * round),
+        (Preset::AvailabilityFirst, users.len(), 4 * round),
     ] {
         let alice = alice(&world, &regions, preset).await;
         let (fetched, took) =
@@ -134,52 +119,7 @@ async fn no_key_is_taken_of_one_of_many_users_who_is_not_in_the_log_that_is_requ
     assert_eq!(world.server.pool("ann", 1).len(), 5);
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_region_that_is_cut_off_waits_for_the_others_only_once() {
-    let (world, _bob) = world_with_bob().await;
-    let regions = Regions::new(&world.server, Asia);
-    let mut alice = alice(&world, &regions, Preset::default()).await;
-    let restarted = |alice: Client| {
-        let stored = serde_json::to_string(&measurements(&alice)).unwrap();
-        let transport = regions.transport(regions.nearest_first());
-        alice.with_transport(transport.with_measurements(&serde_json::from_str(&stored).unwrap()))
-    };
-    connect(&alice).await;
-    regions.cut_off();
-    let (is_verified, took) = send(&alice, "bob").await;
-    assert!(!is_verified && (3..5).contains(&took.as_secs()), "{took:?}");
-    for pause_s in [0, 0, 1, 20, 200] {
-        sleep(Duration::from_secs(pause_s)).await;
-        let (is_verified, took) = send(&alice, "bob").await;
-        assert!(!is_verified && took <= Duration::from_secs(1), "after {pause_s} s: {took:?}");
-    }
-    alice = restarted(alice);
-    assert_eq!(send(&alice, "bob").await, (false, Duration::from_millis(500)), "a new process");
-
-    regions.reconnect();
-    alice = restarted(alice);
-    assert!(send(&alice, "bob").await.0, "the first send after the repair has a second opinion");
-}
-
-#[tokio::test(start_paused = true)]
-async fn the_nearest_node_is_asked_first_whatever_the_configured_order() {
-    let (world, _bob) = world_with_bob().await;
-    let regions = Regions::new(&world.server, Us);
-    let farthest_first = [Asia, Eu, Us];
-    let alice = alice(&world, &regions, Preset::default()).await;
-    let alice = alice.with_transport(regions.transport(farthest_first));
-    assert!(send(&alice, "bob").await.1 >= Us.round_through(Asia));
-    sleep(REST).await;
-    assert_eq!(send(&alice, "bob").await.1, Us.round_through(Us));
-    assert_eq!(timed(alice.status()).await.1, Us.round_through(Eu), "the second nearest");
-
-    let measured = measurements(&alice);
-    let alice =
-        alice.with_transport(regions.transport(farthest_first).with_measurements(&measured));
-    assert_eq!(send(&alice, "bob").await.1, Us.round_through(Us), "a new process");
-}
-
-/// Bob adds a device after the nodes have read him, and before the fetch is committed.
+/// Bob adds a device after the node has read him, and before the fetch is committed.
 #[tokio::test(start_paused = true)]
 async fn a_list_that_was_read_before_the_fetch_and_is_older_raises_no_alarm() {
     for preset in Preset::ALL {
@@ -188,14 +128,11 @@ async fn a_list_that_was_read_before_the_fetch_and_is_older_raises_no_alarm() {
         bob.add_device(world.published("bob", 2).await.listed()).await.unwrap();
         let regions = Regions::new(&world.server, Eu);
         let alice = alice(&world, &regions, preset).await;
-        for region in [Eu, Us] {
-            let mut old = Some(old.clone());
-            regions.node(region).lie(shown(move |user| *user = old.take().unwrap_or(user.clone())));
-        }
+        let mut old = Some(old);
+        regions.node(Eu).lie(shown(move |user| *user = old.take().unwrap_or(user.clone())));
         let fetched = fetch(&alice, "bob").await.unwrap();
         let bundles = fetched.bundles.iter().map(|device| device.bundle.as_ref().unwrap());
         assert_eq!(bundles.filter(|bundle| bundle.is_confirmed()).count(), 2, "{preset}");
-        assert_eq!(fetched.attempts.len(), 1, "{preset}: the bundles were never in doubt");
         assert!(pending_changes(&alice).is_empty(), "{preset}");
     }
 }

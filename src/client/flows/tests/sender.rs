@@ -122,3 +122,14 @@ async fn a_device_that_was_removed_writes_no_more_though_its_key_is_pinned() {
         }
     }
 }
+
+#[tokio::test]
+async fn a_replica_without_a_quorum_confirms_no_key_that_is_on_no_list() {
+    let (world, alice, bob) = alice_and_bob().await;
+    world.server.cut_off(Some(world.clock.now()));
+    let session = first_message(&alice, "bob").await.session;
+    assert_eq!(session.peer, claimed(&bob));
+
+    world.server.cut_off(None);
+    assert_eq!(alice.confirm_peer(session.id).await.unwrap().unwrap().peer, verified(&bob));
+}

@@ -128,9 +128,8 @@ impl Messenger {
         users: Vec<UserId>,
         urgency: Urgency,
     ) -> Result<FirstRound, Error> {
-        // If the policy may refuse the user, fetch only after the lookup, so that a refusal wastes no one-time prekey.
         let fetches_max =
-            if self.client.config.require_confirmation { 0 } else { EARLY_FETCHES_MAX };
+            if self.client.config.looks_up_before_fetch() { 0 } else { EARLY_FETCHES_MAX };
         self.transaction_with(Durability::Unsynced, move |step| {
             let mut round = FirstRound::default();
             for user in users {

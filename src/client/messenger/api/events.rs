@@ -80,7 +80,6 @@ impl Messenger {
                 was_verified: revoked.was_verified,
                 was_blocked: revoked.was_blocked,
             },
-            TrustChange::AccessKeyRefused(_) => TrustEventKind::AccessKeyRefused,
             TrustChange::Unreachable(_) => TrustEventKind::Unreachable,
             TrustChange::Unconfirmed(_) => TrustEventKind::Unconfirmed,
             TrustChange::Contradiction(ListContradiction {

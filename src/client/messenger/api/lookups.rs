@@ -88,6 +88,15 @@ impl Messenger {
         self.refresh(self.me(), Wait::UntilDeadline).await.map(drop)
     }
 
+    /// Like [`refresh_own_user`](Self::refresh_own_user), but does not compare the access key.
+    pub(super) async fn refresh_own_devices(&self) -> Result<(), Error> {
+        if let Some(plan) = self.plan_refresh(self.me()).await? {
+            self.look_up(plan, Wait::UntilDeadline).await?;
+            self.transaction(|step| step.announce_devices()).await?;
+        }
+        self.process_held(self.me()).await.map(drop)
+    }
+
     /// Looks a user up, and then processes the envelopes that are held for the user. Fails only if the key store fails.
     /// A failure of the servers is stored in the trust record, and is reported as the reason why messages wait.
     pub(super) fn refresh<'a>(
@@ -263,10 +272,8 @@ impl Messenger {
 }
 
 fn failure_of(error: &CallError) -> LookupFailure {
-    // Messages to an unknown user are given up, so a single node's response is not enough for that.
-    let is_confirmed = error.is_confirmed_refusal();
     match error.refusal().map(|problem| problem.code) {
-        Some(Code::UnknownUser | Code::MalformedPath) if is_confirmed => LookupFailure::UnknownUser,
+        Some(Code::UnknownUser | Code::MalformedPath) => LookupFailure::UnknownUser,
         Some(Code::AccessKeyInvalid) => LookupFailure::AccessKeyRefused,
         _ => {
             tracing::warn!(%error, "the devices of a user could not be read");

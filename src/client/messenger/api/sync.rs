@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use futures_util::future::join;
+use oncekey_api::device::{Pool, Status};
 use oncekey_types::RegistrationId;
 
 use super::{Messenger, lookups::Wait};
 use crate::{
-    flows::{Flow, ListError, Rotation, WriteError},
+    flows::{Flow, ListError, PollOutcome, Rotation, WriteError},
     messenger::Error,
     protocol::{DeviceListRefused, Reason},
 };
@@ -17,10 +18,10 @@ impl Messenger {
     /// call it at every start, ideally after receiving the waiting envelopes. Then read the inbox and empty the outbox.
     ///
     /// It registers the device, refills and rotates its prekeys, and erases old secrets. It checks five idle contacts a
-    /// day and an unverified one each time, processes held envelopes, and retransmits messages that have no receipt.
+    /// day and an unconfirmed one each time, processes held envelopes, and retransmits messages that have no receipt.
     /// The first device of a user creates the account key.
     ///
-    /// The first call uploads about 130 kB. After the first 13 kB, the device can be written to, and other calls work,
+    /// The first call uploads about 130 kB. After the first 7 kB, the device can be written to, and other calls work,
     /// even if this one is still running, has failed or was dropped.
     ///
     /// # Errors
@@ -54,21 +55,26 @@ impl Messenger {
             self.refresh_all(&users, wait).await?;
             self.deliver_due().await?;
             let maintain_after = published?;
-            let next_sync = self.transaction(move |step| step.next_sync(&users, None)).await?;
+            let next_sync = self.transaction(|step| step.next_sync(None)).await?;
             Ok(next_sync.min(maintain_after.max(Duration::from_secs(1))))
         })
     }
 
     /// Like [`publish`](Self::publish), but with one request if nothing has changed in the last hour.
     async fn poll_or_publish(&self) -> Result<Duration, Error> {
-        if self.transaction(|step| step.is_account_settled()).await?
-            && let Some(due_in) = Box::pin(self.client.poll()).await?
-        {
-            return Ok(due_in);
+        if !self.transaction(|step| step.is_account_settled()).await? {
+            return Box::pin(self.publish()).await;
         }
-        let due_in = Box::pin(self.publish()).await?;
-        self.client.begin_polling();
-        Ok(due_in)
+
+        match Box::pin(self.client.poll()).await? {
+            PollOutcome::Unchanged { due_in } => Ok(due_in),
+            PollOutcome::PoolChanged => match Box::pin(self.client.maintain()).await {
+                Ok(Some(maintained)) => Ok(maintained.next_run_after),
+                Ok(None) => Box::pin(self.register_and_fill()).await,
+                Err(error) => self.fail_maintenance(error).await,
+            },
+            PollOutcome::Inconclusive => Box::pin(self.publish()).await,
+        }
     }
 
     /// Recovers a folder that was restored from an old copy: discards its prekeys and sessions, and publishes new keys.
@@ -101,7 +107,7 @@ impl Messenger {
             if self.registration().await?.is_none() {
                 Box::pin(self.register(None)).await?;
                 self.refiller.request(&self.client);
-                return Box::pin(self.check_own_user()).await;
+                return Box::pin(self.check_own_user(None)).await;
             }
             if !self.transaction(|step| step.is_listed()).await? {
                 return Box::pin(self.publish()).await.map(drop);
@@ -132,7 +138,8 @@ impl Messenger {
         }
         match Box::pin(self.client.maintain()).await {
             Ok(Some(maintained)) => {
-                self.check_own_user().await?;
+                self.check_own_user(Some(&maintained.status)).await?;
+                self.client.begin_polling(maintained.status);
                 Ok(maintained.next_run_after)
             }
             Ok(None) => Box::pin(self.register_and_fill()).await,
@@ -153,19 +160,38 @@ impl Messenger {
     }
 
     async fn register_and_fill(&self) -> Result<Duration, Error> {
-        self.register(self.registration().await?).await?;
+        let new_pool = self.register(self.registration().await?).await?;
+
         // Messages need only the check, so it does not wait for the uploads.
-        let checking = Box::pin(self.check_own_user());
-        let (checked, maintained) = join(checking, Box::pin(self.client.maintain())).await;
-        let maintained =
-            maintained.and_then(|maintained| maintained.ok_or(WriteError::Contradicted));
-        let next_run_after = maintained.map_err(Error::from_write)?.next_run_after;
-        checked.map(|()| next_run_after)
+        let checking = Box::pin(self.check_own_user(None));
+        let (checked, filled) = join(checking, Box::pin(self.fill_pools(new_pool))).await;
+        let due_in = filled.map_err(Error::from_write)?;
+        checked.map(|()| due_in)
+    }
+
+    /// Fills the pools after a registration, and returns the time until a maintenance is due.
+    async fn fill_pools(&self, new_pool: Option<Pool>) -> Result<Duration, WriteError> {
+        if let Some(pool) = new_pool
+            && let Some(due_in) = self.client.fill_new_pools(pool).await?
+        {
+            return Ok(due_in);
+        }
+        let maintained = self.client.maintain().await?.ok_or(WriteError::Contradicted)?;
+        Ok(maintained.next_run_after)
     }
 
     /// Checks that this device is on its user's list, and agrees with the servers on the access key.
-    async fn check_own_user(&self) -> Result<(), Error> {
-        self.refresh_own_user().await?;
+    ///
+    /// A `status` that the caller has just read saves a request if it shows the key in use. It never
+    /// changes the key, because another task may have rotated that since.
+    async fn check_own_user(&self, status: Option<&Status>) -> Result<(), Error> {
+        let on_servers = status.and_then(|status| status.access_key);
+        if self.transaction(move |step| step.is_access_key_settled(on_servers)).await? {
+            Box::pin(self.refresh_own_devices()).await?;
+        } else {
+            self.refresh_own_user().await?;
+        }
+
         if self.client.trust(self.me()).await?.failure().is_some()
             && let Err(ListError::Call(error)) = self.client.read_own_user().await
         {
@@ -186,12 +212,13 @@ impl Messenger {
     /// publish prekeys that every sender refuses, and a removed device must not come back by itself.
     ///
     /// `known` is the stored registration, if any, which the caller has found to be missing on the servers.
-    async fn register(&self, known: Option<RegistrationId>) -> Result<(), Error> {
+    /// Returns the pool if this call has registered a new device.
+    async fn register(&self, known: Option<RegistrationId>) -> Result<Option<Pool>, Error> {
         let _registering = self.registration_lock.lock().await;
         let current = self.registration().await?;
         if current.is_some() && current != known {
             // Another task has registered the device, and may be filling its pools.
-            return Ok(());
+            return Ok(None);
         }
         let own = self.client.trust(self.me()).await?;
         let is_being_paired = own.pairing_secret().is_some() || own.verified_account().is_some();
@@ -207,11 +234,11 @@ impl Messenger {
             Err(error) => return Err(Error::from_list(error)),
         }
         let is_returning = self.transaction(|step| step.is_returning()).await?;
-        self.client.register().await.map_err(Error::from_write)?;
+        let new_pool = self.client.register().await.map_err(Error::from_write)?;
         if is_returning {
             self.transaction(|step| step.notify_everybody()).await?;
         }
-        Ok(())
+        Ok(new_pool)
     }
 
     async fn registration(&self) -> Result<Option<RegistrationId>, Error> {

@@ -32,7 +32,7 @@ impl Messenger {
         loop {
             let rescheduled = self.rescheduled.notified();
             let failed_sync = *self.failed_sync.lock();
-            match self.transaction(move |step| step.next_sync(&[], failed_sync)).await {
+            match self.transaction(move |step| step.next_sync(failed_sync)).await {
                 Ok(due_in) => {
                     if timeout(due_in, rescheduled).await.is_err() {
                         return;

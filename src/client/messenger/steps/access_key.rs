@@ -87,6 +87,19 @@ impl Step<'_> {
         Ok(plan(&self.tx.own_state()?, on_servers, role, self.me()))
     }
 
+    /// Whether the servers have the key in use, and confirming it again would change nothing.
+    pub(in crate::messenger) fn is_access_key_settled(
+        &self,
+        on_servers: Option<HashedAccessKey>,
+    ) -> Result<bool> {
+        let own = self.tx.own_state()?;
+        let Some(key) = own.access_key else { return Ok(false) };
+
+        let in_use = HashedAccessKey { version: own.version, hash: key.hash_for(self.me()) };
+        let may_change = !own.is_current || own.next.is_some() || own.has_removed_device;
+        Ok(on_servers == Some(in_use) && !may_change)
+    }
+
     pub(in crate::messenger) fn generate_access_key(&self) -> Result<()> {
         let mut key = [0; 16];
         os_random().fill_bytes(&mut key);

@@ -47,6 +47,7 @@ impl Step<'_> {
                         from,
                         device,
                         verification: record.verification().unwrap_or_default(),
+                        is_unconfirmed: record.is_unconfirmed(),
                         to,
                         sent_at: transmission.sent_at,
                         body: content.body,

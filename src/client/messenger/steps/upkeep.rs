@@ -5,10 +5,7 @@ use std::time::Duration;
 use oncekey_types::{TimestampMs, UserId};
 
 use super::step::{DAY, HOUR, Result, Step, WAIT_MAX};
-use crate::{
-    keystore::queues::{Arrival, ArrivalState},
-    protocol::Reason,
-};
+use crate::keystore::queues::{Arrival, ArrivalState};
 
 /// How long the ids of messages are kept, which is longer than any sender repeats them.
 const IDS_KEPT: Duration = DAY.saturating_mul(90);
@@ -16,8 +13,6 @@ const IDS_KEPT: Duration = DAY.saturating_mul(90);
 const IDLE_CHECKS_PER_DAY: usize = 5;
 /// The shortest time until the next sync, so that no loop of an application spins.
 const SYNC_AFTER_MIN: Duration = Duration::from_secs(1);
-/// The longest time until the next sync while a contact waits for a second node.
-const RECHECK_AFTER: Duration = Duration::from_secs(5 * 60);
 
 impl Step<'_> {
     /// Reports the messages whose requested resend has not arrived within a day, and erases expired keys and records.
@@ -48,24 +43,16 @@ impl Step<'_> {
         Ok(users)
     }
 
-    /// The time until the next work is due, at most an hour. `refreshed` has the users that this sync has tried to
-    /// refresh.
+    /// The time until the next work is due, at most an hour.
     ///
     /// `failed_sync` is the start of the last sync, if that failed. Work that was already overdue then is ignored, or
     /// the application's loop would spin while the disk is full.
     pub(in crate::messenger) fn next_sync(
         &self,
-        refreshed: &[UserId],
         failed_sync: Option<TimestampMs>,
     ) -> Result<Duration> {
         let next_due = self.tx.next_due(failed_sync.unwrap_or_default())?;
-        let mut after = next_due.map_or(HOUR, |due| due.since(self.now));
-        for user in refreshed {
-            let record = self.tx.trust(user)?;
-            if record.is_unverified() && record.failure() == Some(Reason::Unavailable) {
-                after = after.min(RECHECK_AFTER);
-            }
-        }
+        let after = next_due.map_or(HOUR, |due| due.since(self.now));
         Ok(after.clamp(SYNC_AFTER_MIN, HOUR))
     }
 }

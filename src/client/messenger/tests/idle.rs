@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use super::world::{HOUR, World, restore_backup, store_secret};
 use crate::{
     Config, Messenger,
-    fake_server::{Region, Regions, status},
+    fake_server::{Region, Regions},
     flows::{Client, NewDevice},
     keystore::SqliteKeyStore,
     trust::{Decision, Evidence},
@@ -123,17 +123,15 @@ async fn a_sync_does_no_work_for_an_idle_contact() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_node_hides_a_reset_from_an_idle_device_for_one_sync_at_most() {
+async fn an_idle_device_warns_of_a_reset_at_its_next_sync() {
     let world = World::new();
     let regions = Regions::new(&world.server, Region::Eu).without_handshakes();
     let (alice, _folder) = open_alice(&regions, world.config()).await;
     alice.sync().await.unwrap();
-    regions.node(Region::Eu).lie(status(|status| status.account_key_reset = None));
     world.server.approve_new_account_keys();
     world.install("alice/2").await.reset_account_key().await.unwrap();
-    for _ in 0..2 {
-        world.pass(HOUR);
-        alice.sync().await.unwrap();
-    }
+
+    world.pass(HOUR);
+    alice.sync().await.unwrap();
     assert!(alice.inbox().await.unwrap()[0].to_string().contains("about to take over"));
 }

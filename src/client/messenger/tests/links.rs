@@ -31,8 +31,7 @@ const UPLOAD_BYTES: usize = 45_000;
 /// Makes a call that any node answers, and returns how long it has taken.
 async fn request(nodes: &HttpTransport, body_bytes: usize) -> Result<Duration, CallError> {
     let body = vec![b' '; body_bytes].into();
-    let user = "alice".parse().unwrap();
-    let call = Call::new(Method::Get, path::HEALTHZ.to_owned(), body, &user, Credentials::Token);
+    let call = Call::new(Method::Get, path::HEALTHZ.to_owned(), body, Credentials::Token);
     let started = Instant::now();
     nodes.call::<()>(&call).await?;
     Ok(started.elapsed())
@@ -50,8 +49,11 @@ async fn synced(link: &Link, user: &str, config: Config) -> (Messenger, TempDir)
     (chat, folder)
 }
 
-async fn assert_confirmed(chat: &Messenger, user: &str) {
-    assert_eq!(chat.contact(user).await.unwrap().verification, Some(Verification::Confirmed));
+async fn assert_trusted(chat: &Messenger, user: &str) {
+    assert_eq!(
+        chat.contact(user).await.unwrap().verification,
+        Some(Verification::TrustedOnFirstUse)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -74,7 +76,7 @@ async fn on_a_slow_link_everything_finishes_and_little_is_sent_twice() {
         let envelope = dave.outbox().await.unwrap().pop().unwrap();
         assert_eq!(chat.receive(&envelope.bytes).await.unwrap(), Received::Decrypted);
         for contact in ["bob", "carol", "dave"] {
-            assert_confirmed(&chat, contact).await;
+            assert_trusted(&chat, contact).await;
         }
         // This fills the pools.
         world.pass(MINUTE);
@@ -96,7 +98,7 @@ async fn many_requests_share_a_link_that_has_just_become_slow() {
     link.set(slow(16, SECOND / 10));
     assert_eq!(alice.send("1", &users, "hello").await.unwrap(), []);
     for user in &users {
-        assert_confirmed(&alice, user).await;
+        assert_trusted(&alice, user).await;
     }
 }
 
@@ -107,24 +109,17 @@ async fn a_round_trip_may_be_longer_than_the_timeout() {
     let link = Link::new(&world.server, slow(32, 3 * SECOND));
     let (alice, _folder) = synced(&link, "alice", world.config()).await;
     assert_eq!(alice.send("1", &["bob"], "hello").await.unwrap(), []);
-    assert_confirmed(&alice, "bob").await;
+    assert_trusted(&alice, "bob").await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_node_that_drips_its_reply_is_left() {
-    // A fetch goes to only one node, so nothing shows that the link could be faster.
+    // A reply that is faster than the slowest link gets five minutes.
     for (drip, fetch_limit) in [(10, 5 * SECOND), (2000, 6 * MINUTE)] {
         let world = World::new();
         world.first("bob/1").await;
         let folder = super::world::copy_of(&world.first("alice/1").await);
         let link = Link::new(&world.server, Shape { drip: Some(drip), ..Shape::default() });
-        let alice = open(&folder, link.transport(), "alice", world.config()).await;
-        let started = Instant::now();
-        alice.devices("bob").await.unwrap();
-        assert!(started.elapsed() < 5 * SECOND, "{drip}: {:?}", started.elapsed());
-        assert_confirmed(&alice, "bob").await;
-
-        drop(alice);
         let alice = open(&folder, link.transport(), "alice", world.config()).await;
         let started = Instant::now();
         assert_eq!(alice.send("1", &["bob"], "hello").await.unwrap(), []);
@@ -146,9 +141,12 @@ async fn an_upload_to_a_node_that_hangs_is_given_up_within_seconds_and_so_are_th
 
 #[tokio::test(start_paused = true)]
 async fn on_a_dead_link_only_one_attempt_gets_the_time_of_an_upload() {
-    let link = Link::new(&World::new().server, dead());
+    let link = Link::new(&World::new().server, Shape::default());
+    let nodes = link.transport();
+    request(&nodes, 0).await.unwrap();
+    link.set(dead());
     let started = Instant::now();
-    request(&link.transport(), UPLOAD_BYTES).await.unwrap_err();
+    request(&nodes, UPLOAD_BYTES).await.unwrap_err();
     assert!(started.elapsed() < 80 * SECOND, "{:?}", started.elapsed());
     assert!(link.bytes() < UPLOAD_BYTES * 11 / 10, "{}", link.bytes());
 }

@@ -1,10 +1,15 @@
 //! A device ends itself.
 
+use oncekey_types::RegistrationId;
+
 use super::world::{
     DAY, HOUR, World, copy_of, files_contain, last_event, read, restore_backup, store_secret,
     unsent,
 };
-use crate::{Error, Reason, TrustDecision};
+use crate::{
+    Error, Reason, TrustDecision,
+    fake_server::{shown, status},
+};
 
 #[tokio::test]
 async fn after_a_logout_its_last_message_is_read_and_nobody_writes_to_it_or_is_warned_again() {
@@ -73,6 +78,19 @@ async fn a_logout_waits_for_the_servers_empties_the_folder_and_allows_a_new_logi
 
     phone.remove_device(2).await.unwrap();
     laptop.log_out().await.unwrap();
+}
+
+#[tokio::test]
+async fn no_device_logs_out_because_a_node_without_a_quorum_lacks_its_registration() {
+    let world = World::new();
+    let bob = world.first("bartholomew/1").await;
+    // After a restore, the status can name an earlier registration of the same device.
+    world.server.lie(status(|status| status.registration = RegistrationId(77)));
+    world.server.lie(shown(|user| user.devices.clear()));
+    world.server.cut_off(Some(world.now()));
+
+    assert!(bob.log_out().await.unwrap_err().is_retryable());
+    assert!(files_contain(&bob, "bartholomew"));
 }
 
 #[tokio::test]

@@ -5,6 +5,7 @@ mod bad_input;
 mod clocks;
 mod conversations;
 mod delivery;
+mod failover;
 mod forget;
 mod hostile;
 mod idle;

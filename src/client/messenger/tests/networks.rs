@@ -15,7 +15,7 @@ use tokio_rustls::TlsAcceptor;
 use super::world::{World, copy_of, store_secret};
 use crate::{
     Error, Messenger, NetworkError,
-    fake_server::{Node, serve, serve_connection},
+    fake_server::{serve, serve_connection},
     http::{Backoff, HttpConfig, HttpTransport, Tls},
     transport::CallError,
 };
@@ -118,6 +118,7 @@ async fn a_lookup_keeps_the_cause_of_its_failure() {
     let closed = tokio::net::TcpSocket::new_v4().unwrap();
     closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let mut config = config(&closed.local_addr().unwrap().to_string());
+    config.deadline = std::time::Duration::from_millis(400);
     config.backoff = Backoff { cap: std::time::Duration::ZERO, ..config.backoff };
     let nodes = HttpTransport::new(config);
     let alice =
@@ -178,8 +179,9 @@ async fn behind_proxy() {
         assert!(!format!("{refused:?}").contains("secret"), "{refused:?}");
     }
 
-    let local = Node::start(World::new().server).await;
-    first_sync(nodes(&local.endpoint.to_string())).await.unwrap();
+    let server = World::new().server;
+    let local = listen(move |stream| serve_connection(stream, server.clone())).await;
+    first_sync(nodes(&local)).await.unwrap();
 
     // The resolver refuses so long a label without asking a server.
     let exempt = format!("https://{}.invalid", "x".repeat(64));

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, pin::pin, sync::Arc, time::Duration};
 
-use oncekey_api::device::{Pool, Status};
+use oncekey_api::device::Status;
 use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::{
@@ -14,6 +14,7 @@ use super::world::{App, HOUR, MINUTE, World, copy_of, read, store_secret};
 use crate::{
     Config, Error, Messenger, Received,
     fake_server::{FakeServer, Region, Regions},
+    flows::FetchOptions,
     http::TokenError,
     protocol::Method,
     transport::{
@@ -109,6 +110,10 @@ struct Exchange {
     bytes: usize,
 }
 
+fn paths(exchanges: &[Exchange]) -> Vec<&str> {
+    exchanges.iter().map(|exchange| exchange.call.path.as_str()).collect()
+}
+
 fn record(regions: &Regions) -> Arc<Mutex<Vec<Exchange>>> {
     let exchanges = Arc::new(Mutex::new(Vec::new()));
     let started = Instant::now();
@@ -161,10 +166,10 @@ async fn the_last_kem_prekey_is_not_missing_if_its_message_overtakes_the_status(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_device_is_registered_after_three_round_trips_and_uploads_its_pools_once() {
+async fn a_first_sync_makes_eight_requests_and_registers_the_device_in_two_round_trips() {
     let world = World::new();
     let regions = Regions::new(&world.server, Region::Eu).without_handshakes();
-    let round = Region::Eu.round_through(Region::Us);
+    let round = Region::Eu.round_through(Region::Eu);
     let (bob, _folder) = open(&world, regions.transport(regions.nearest_first()), "bob/1").await;
     let exchanges = record(&regions);
     let started = Instant::now();
@@ -183,10 +188,53 @@ async fn a_new_device_is_registered_after_three_round_trips_and_uploads_its_pool
     let times = [time_of("/devices/1"), time_of("/access-key"), synced];
     let bytes = times.map(bytes_until);
     println!("registered, able to send, synced: {times:?}, {bytes:?} of {necessary} bytes");
-    assert_eq!(times, [3 * round, 5 * round, 10 * round]);
+    assert_eq!(exchanges.len(), 8, "{:?}", paths(&exchanges));
+    assert_eq!(times, [2 * round, 4 * round, 5 * round]);
     assert!(necessary > 100_000);
-    assert!(bytes[0] < 13_000);
+    assert!(bytes[0] < 7_000);
     assert!(bytes[2] < necessary * 115 / 100);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_first_sync_of_a_paired_device_makes_eight_requests() {
+    let world = World::new();
+    let regions = Regions::new(&world.server, Region::Eu);
+    let phone = world.first("bob/1").await;
+    let (tablet, _folder) = open(&world, regions.transport(regions.nearest_first()), "bob/2").await;
+    phone.add_device(&tablet.pairing_code().await.unwrap()).await.unwrap();
+
+    let exchanges = record(&regions);
+    tablet.sync().await.unwrap();
+    let exchanges = std::mem::take(&mut *exchanges.lock());
+    assert_eq!(exchanges.len(), 8, "{:?}", paths(&exchanges));
+    assert_eq!(pools(&tablet).await, FULL);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_sync_that_refills_both_pools_makes_five_requests_in_four_round_trips() {
+    let world = World::new();
+    let regions = Regions::new(&world.server, Region::Eu).without_handshakes();
+    let round = Region::Eu.round_through(Region::Eu);
+    let alice = world.first("alice/1").await;
+    let (bob, _folder) = open(&world, regions.transport(regions.nearest_first()), "bob/1").await;
+    bob.sync().await.unwrap();
+
+    // A sync after an hour begins with a poll.
+    for pause in [MINUTE, HOUR] {
+        bob.sync().await.unwrap();
+        for _ in 0..10 {
+            alice.client.fetch(bob.client.user(), &FetchOptions::default()).await.unwrap();
+        }
+        world.pass(pause);
+
+        let exchanges = record(&regions);
+        let started = Instant::now();
+        bob.sync().await.unwrap();
+        let exchanges = std::mem::take(&mut *exchanges.lock());
+        assert_eq!(exchanges.len(), 5, "after {pause:?}: {:?}", paths(&exchanges));
+        assert_eq!(started.elapsed(), 4 * round, "after {pause:?}");
+        assert_eq!(pools(&bob).await, FULL);
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -221,38 +269,6 @@ async fn a_new_device_talks_and_fills_its_pools_wherever_its_first_sync_was_drop
         let [x25519, kem] = pools(&bob).await;
         assert!(x25519 >= 81 && kem == 40, "{x25519} and {kem} after {round_trips} round trips");
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn uploads_that_the_nearest_node_acknowledges_and_drops_reach_the_others() {
-    let world = World::new();
-    let regions = Regions::new(&world.server, Region::Eu);
-    for region in Region::ALL {
-        let server = world.server.clone();
-        regions.node(region).lie(Box::new(move |call, _| {
-            if region == Region::Eu && is_upload(call) {
-                server.roll_back();
-            }
-            server.back_up();
-        }));
-    }
-    let (bob, _folder) = open(&world, regions.transport(regions.nearest_first()), "bob/1").await;
-    bob.sync().await.unwrap();
-    assert_eq!(pools(&bob).await, FULL);
-}
-
-#[tokio::test(start_paused = true)]
-async fn one_node_that_overstates_a_pool_does_not_end_its_filling() {
-    let world = World::new();
-    let regions = Regions::new(&world.server, Region::Eu);
-    regions.node(Region::Eu).lie(Box::new(|call, reply| {
-        if is_upload(call) {
-            reply.change(&mut |pool: &mut Pool| pool.count += 20);
-        }
-    }));
-    let (bob, _folder) = open(&world, regions.transport(regions.nearest_first()), "bob/1").await;
-    bob.sync().await.unwrap();
-    assert_eq!(pools(&bob).await, FULL);
 }
 
 #[tokio::test(start_paused = true)]

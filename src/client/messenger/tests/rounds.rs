@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 use super::world::{HOUR, World, store_secret};
 use crate::{
     Config, Error, Item, Messenger, PairingCode, Preset, Reason, Received, Verification,
-    fake_server::{FakeServer, Region, Regions, another_world, shown, status},
+    fake_server::{Region, Regions, shown},
 };
 
 /// A device that knows all three nodes, and has asked none of them yet.
@@ -33,8 +33,6 @@ async fn open(
     let config = Config { clock, pool, one_time_kem_prekeys, ..preset.config() };
     let (chat, folder) = install(regions, address, config).await;
     chat.sync().await.unwrap();
-    // The transport measures the distances in the background.
-    sleep(Duration::from_secs(20)).await;
     world.pass(HOUR);
     (chat, folder)
 }
@@ -48,7 +46,7 @@ async fn a_first_message_takes_one_round_trip_to_send_and_one_to_receive() {
     ] {
         let world = World::new();
         let regions = Regions::new(&world.server, Region::Eu).without_handshakes();
-        let round = Region::Eu.round_through(Region::Us);
+        let round = Region::Eu.round_through(Region::Eu);
         let (alice, _folder) = open(&world, &regions, "alice/1", preset).await;
         let (bob, _folder) = open(&world, &regions, "bob/1", preset).await;
         if by_code {
@@ -59,8 +57,7 @@ async fn a_first_message_takes_one_round_trip_to_send_and_one_to_receive() {
         let started = Instant::now();
         assert_eq!(alice.send("1", &["bob"], "hello").await.unwrap(), []);
         let envelope = alice.outbox().await.unwrap().remove(0);
-        let rounds = if preset == Preset::SecurityFirst { 2 } else { 1 };
-        assert_eq!(started.elapsed(), rounds * round, "sending, {preset}, by code: {by_code}");
+        assert_eq!(started.elapsed(), round, "sending, {preset}, by code: {by_code}");
 
         let started = Instant::now();
         assert_eq!(bob.receive(&envelope.bytes).await.unwrap(), Received::Decrypted);
@@ -100,61 +97,39 @@ async fn phone_with_tablet(world: &World, regions: &Regions) -> (Messenger, Temp
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lying_node_and_a_stale_one_cannot_hide_a_registration_from_its_removal() {
-    for is_replaced in [false, true] {
-        let world = World::new();
-        let regions = Regions::new(&world.server, Region::Eu);
-        let (phone, _folder, _) = phone_with_tablet(&world, &regions).await;
-        let [lying, stale, _] = regions.nearest_first();
-        for (region, as_of) in [(lying, None), (stale, Some(world.now()))] {
-            regions.node(region).lie(shown(move |user| {
-                user.devices.truncate(1);
-                user.as_of = as_of;
-            }));
-        }
-        let (tablet, _folder) = install(&regions, "alice/2", world.config()).await;
-        if is_replaced {
-            let added = phone.add_device(&tablet.pairing_code().await.unwrap()).await;
-            assert!(added.unwrap_err().is_retryable());
-        } else {
-            phone.remove_device(2).await.unwrap();
-            assert_eq!(world.server.user("alice").devices.len(), 1);
-        }
+async fn stale_nodes_cannot_hide_a_registration_from_its_removal() {
+    let world = World::new();
+    let regions = Regions::new(&world.server, Region::Eu);
+    let (phone, _folder, _) = phone_with_tablet(&world, &regions).await;
+    let as_of = world.now();
+    for region in Region::ALL {
+        regions.node(region).lie(shown(move |user| {
+            user.devices.truncate(1);
+            user.as_of = Some(as_of);
+        }));
     }
+    assert!(phone.remove_device(2).await.unwrap_err().is_retryable());
+
+    regions.node(Region::Asia).be_honest();
+    phone.remove_device(2).await.unwrap();
+    assert_eq!(world.server.user("alice").devices.len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_node_cannot_have_a_listed_device_removed_by_showing_another_key() {
+async fn stale_nodes_that_show_another_key_do_not_get_a_listed_device_removed() {
     let world = World::new();
     let regions = Regions::new(&world.server, Region::Eu);
     let (phone, _folder, code) = phone_with_tablet(&world, &regions).await;
-    let [lying, stale, _] = regions.nearest_first();
-    regions.node(lying).lie(shown(|user| {
-        user.devices[1].identity_key = user.devices[0].identity_key.clone();
-    }));
-    phone.add_device(&code).await.unwrap();
-
     let as_of = world.now();
-    regions.node(stale).lie(shown(move |user| user.as_of = Some(as_of)));
+    for region in Region::ALL {
+        regions.node(region).lie(shown(move |user| {
+            user.devices[1].identity_key = user.devices[0].identity_key.clone();
+            user.as_of = Some(as_of);
+        }));
+    }
+
     assert!(phone.add_device(&code).await.unwrap_err().is_retryable());
     assert_eq!(world.server.user("alice").devices.len(), 2);
-}
-
-#[tokio::test(start_paused = true)]
-async fn the_access_key_is_that_of_two_nodes_even_if_they_differ_about_the_pool() {
-    for lying in Region::ALL {
-        let world = World::new();
-        let regions = Regions::new(&world.server, Region::Eu);
-        let (alice, _folder) = open(&world, &regions, "alice/1", Preset::default()).await;
-        let key = alice.client.access_key_on_servers().await.unwrap().unwrap();
-        for (region, uploaded) in Region::ALL.into_iter().zip(0..) {
-            regions.node(region).lie(status(move |status| {
-                status.pool.highest_accepted.as_mut().unwrap().0 += uploaded;
-            }));
-        }
-        regions.node(lying).lie(status(|status| status.access_key = None));
-        assert_eq!(alice.client.access_key_on_servers().await.unwrap(), Some(key));
-    }
 }
 
 async fn sync_until_paired(device: &Messenger) -> Result<Duration, Error> {
@@ -168,31 +143,66 @@ async fn sync_until_paired(device: &Messenger) -> Result<Duration, Error> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_device_logs_out_on_the_word_of_one_node_that_it_is_not_registered() {
+async fn a_first_contact_costs_three_requests_for_both_sides() {
     let world = World::new();
-    let regions = Regions::new(&world.server, Region::Asia);
-    let (alice, _folder) = open(&world, &regions, "alice/1", Preset::default()).await;
-    regions.cut_off();
-    regions.node(Region::Asia).lie(another_world("alice", FakeServer::default()));
-    assert!(alice.log_out().await.unwrap_err().is_retryable());
+    let regions = Regions::new(&world.server, Region::Eu);
+    let config = || Config { clock: world.config().clock, ..Config::default() };
+    let (alice, _folder) = install(&regions, "alice/1", config()).await;
+    let (bob, _folder) = install(&regions, "bob/1", config()).await;
+    alice.sync().await.unwrap();
+    bob.sync().await.unwrap();
+
+    let (recorder, requests) = std::sync::mpsc::channel();
+    for region in Region::ALL {
+        let recorder = recorder.clone();
+        regions
+            .node(region)
+            .lie(Box::new(move |call, _| recorder.send(call.path.clone()).unwrap()));
+    }
+
+    assert_eq!(alice.send("1", &["bob"], "hello").await.unwrap(), []);
+    let message = alice.outbox().await.unwrap().remove(0);
+    assert_eq!(bob.receive(&message.bytes).await.unwrap(), Received::Decrypted);
+    let receipt = bob.outbox().await.unwrap().remove(0);
+    alice.receive(&receipt.bytes).await.unwrap();
+    sleep(Duration::from_secs(20)).await;
+
+    let mut paths = Vec::from_iter(requests.try_iter());
+    paths.sort();
+    assert_eq!(paths, ["/v1/users/alice", "/v1/users/bob", "/v1/users/bob/bundles"]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn in_a_region_that_is_cut_off_a_first_contact_is_unverified_until_a_later_sync() {
+async fn in_a_region_that_is_cut_off_a_first_contact_is_trusted_on_first_use() {
     let world = World::new();
     let regions = Regions::new(&world.server, Region::Asia);
     let (alice, _folder) = open(&world, &regions, "alice/1", Preset::default()).await;
     let (bob, _folder) = open(&world, &regions, "bob/1", Preset::default()).await;
     let (strict, _folder) = open(&world, &regions, "carol/1", Preset::SecurityFirst).await;
     regions.cut_off();
-    assert_eq!(strict.send("1", &["bob"], "hello").await.unwrap()[0].reason, Reason::Unconfirmed);
+    assert_eq!(strict.send("1", &["bob"], "hello").await.unwrap()[0].reason, Reason::Unavailable);
+
     assert_eq!(alice.send("1", &["bob"], "hello").await.unwrap(), []);
     bob.receive(&alice.outbox().await.unwrap()[0].bytes).await.unwrap();
-    assert_eq!(bob.inbox().await.unwrap()[0].to_string(), "[unverified] alice: hello");
-
-    regions.reconnect();
-    sleep(Duration::from_secs(60)).await;
-    bob.sync().await.unwrap();
     let [Item::Message(message)] = &bob.inbox().await.unwrap()[..] else { panic!() };
-    assert_eq!(message.verification, Verification::Confirmed);
+    assert_eq!(message.verification, Verification::TrustedOnFirstUse);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_message_is_marked_until_the_log_has_its_sender() {
+    let world = World::new();
+    let regions = Regions::new(&world.server, Region::Eu);
+    let (alice, _folder) = open(&world, &regions, "alice/1", Preset::default()).await;
+    let config = Config { tlog_policy: Some(world.server.tlog_policy()), ..world.config() };
+    let (bob, _folder) = install(&regions, "bob/1", config).await;
+    bob.sync().await.unwrap();
+
+    alice.send("1", &["bob"], "hello").await.unwrap();
+    bob.receive(&alice.outbox().await.unwrap()[0].bytes).await.unwrap();
+    assert_eq!(bob.inbox().await.unwrap()[0].to_string(), "[unconfirmed] alice: hello");
+
+    world.server.publish_log();
+    bob.sync().await.unwrap();
+    assert_eq!(bob.inbox().await.unwrap()[0].to_string(), "alice: hello");
+    assert_eq!(bob.contact("alice").await.unwrap().verification, Some(Verification::Logged));
 }

@@ -5,20 +5,18 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use oncekey_api::{Code, Problem, device::Register, event::Event, problem::Extensions};
 use oncekey_types::{
-    ByteString, CallerId, Epoch, OneTimePreKeyId, PreKeyKind, Seq, SignedPreKeyId, TimestampMs,
-    limits,
+    ByteString, Epoch, OneTimePreKeyId, PreKeyKind, Seq, SignedPreKeyId, TimestampMs, limits,
 };
 use rusqlite::Connection;
 use tokio::time::Instant;
 
 use super::world::{App, DAY, HOUR, MINUTE, World, copy_of, last_event, read, store_secret};
 use crate::{
-    fake_server::{Fault, Lie, Node, fetched, status},
+    fake_server::{Fault, Lie, fetched, status},
     flows::Config,
     keystore::{CrashPoint, KeyStoreError, StoreKey},
     messenger::{Error, Messenger, TrustEventKind},
     protocol::TrustDecision,
-    transport::http::{self, HttpTransport},
 };
 
 fn file(app: &App) -> Connection {
@@ -173,37 +171,6 @@ async fn a_sync_that_fails_still_warns_of_an_account_key_reset() {
         begin_takeover(&world).await;
         world.server.lie(lie);
         bob.sync().await.unwrap_err();
-        assert!(is_warned(&bob).await);
-    }
-}
-
-#[tokio::test]
-async fn one_of_two_nodes_neither_hides_a_reset_nor_blames_a_listed_device() {
-    for liar in 0..2 {
-        let world = World::new();
-        let phone = world.first("bob/1").await;
-        world.pair(&phone, "bob/2").await;
-        let nodes =
-            [Node::start(world.server.node()).await, Node::start(world.server.node()).await];
-        let endpoints = nodes.iter().map(|node| node.endpoint.clone()).collect();
-        let config = http::HttpConfig::new(endpoints, CallerId::new("bob").unwrap()).unwrap();
-        let folder = copy_of(&phone);
-        let bob = Messenger::open(
-            &folder,
-            store_secret(),
-            HttpTransport::new(config),
-            phone.address().clone(),
-            world.config(),
-        );
-        let bob = bob.await.unwrap();
-        let blame = serde_json::from_str(r#"{"device":2,"registration":2,"at":1}"#).unwrap();
-        nodes[liar].server.lie(status(move |status| status.account_key_reset = blame));
-        let _ = bob.sync().await;
-        assert!(!is_warned(&bob).await);
-
-        begin_takeover(&world).await;
-        nodes[liar].server.lie(status(|status| status.account_key_reset = None));
-        let _ = bob.sync().await;
         assert!(is_warned(&bob).await);
     }
 }

@@ -15,23 +15,23 @@ pub struct HttpConfig {
     pub(super) caller: HeaderValue,
     pub(super) tokens: Option<Arc<dyn TokenSource>>,
     pub(super) operator: Option<OperatorPublic>,
-    /// The longest silence in one request to one node. Arriving bytes, an upload and a long round trip extend it, by at
-    /// most five minutes.
+    /// The silence after which a request is sent again. A late answer to the first request still
+    /// counts. Arriving bytes, an upload and a long round trip extend this time, by at most five
+    /// minutes. Connecting may take three times as long.
     ///
     /// A node that has just lost its quorum takes up to three and a half seconds to answer from its own replica. With a
     /// shorter timeout, the client would give up on that node and turn to nodes that it cannot reach.
     pub attempt_timeout: Duration,
     /// Longest time for a call, all attempts and pauses together. What a slow link adds to the attempts does not count.
     pub deadline: Duration,
-    /// The pauses between the attempts of a call.
+    /// The pauses before a call asks the same endpoint again.
     pub backoff: Backoff,
-    /// Whether to ask the nearest nodes first, and to spread the users over nodes that are equally near. It needs
-    /// [`ask_others`](Self::ask_others). Without it, and until the distances are measured, the configured order holds.
+    /// Whether to prefer the node that accepts a connection first, and to stay with a node that
+    /// answers. Without it, every call begins with the first endpoint.
     pub nearest_first: bool,
-    /// Whether to ask other endpoints before accepting a refusal, and, for up to a second, before
-    /// accepting an answer without a quorum. The latter does not apply to a fetch for many users, as
-    /// some of them may have a quorum.
-    pub ask_others: bool,
+    /// Whether to look briefly for a better answer before accepting one without a quorum. This does
+    /// not apply to a fetch for many users, as some of them may have a quorum.
+    pub prefer_quorum: bool,
 }
 
 /// Why [`HttpConfig::new`] refuses its arguments.
@@ -51,7 +51,7 @@ pub enum HttpConfigError {
 }
 
 impl HttpConfig {
-    /// Asks `endpoints` as `caller`, in this order until their distances are measured.
+    /// Asks `endpoints` as `caller`. They are one load balancer, or the nodes in order of preference.
     pub fn new(endpoints: Vec<Endpoint>, caller: CallerId) -> Result<Self, HttpConfigError> {
         if !(1..=limits::ENDPOINTS_MAX).contains(&endpoints.len()) {
             return Err(HttpConfigError::Endpoints { endpoints: endpoints.len() });
@@ -67,7 +67,7 @@ impl HttpConfig {
             deadline: Duration::from_secs(20),
             backoff: Backoff::default(),
             nearest_first: true,
-            ask_others: true,
+            prefer_quorum: true,
         })
     }
 

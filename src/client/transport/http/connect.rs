@@ -3,7 +3,6 @@
 
 use std::{
     error::Error,
-    fmt,
     future::Future,
     io, iter,
     pin::Pin,
@@ -22,7 +21,7 @@ use hyper_util::{
         legacy::{
             Client,
             connect::{
-                Connected, Connection, HttpConnector,
+                Connected, Connection,
                 proxy::{SocksV5, Tunnel},
             },
         },
@@ -30,22 +29,26 @@ use hyper_util::{
     },
     rt::{TokioExecutor, TokioIo, TokioTimer},
 };
-use tokio::io::{AsyncRead, AsyncWrite};
+use oncekey_types::debug_only;
+use parking_lot::Mutex;
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::{TcpStream, lookup_host},
+};
 use tower_service::Service;
 
 #[cfg(feature = "tls")]
 use super::tls::{self, Tls};
 use super::{
-    link::{ConnectedAt, LinkMonitor},
+    link::Link,
     metered::Metered,
     proxies::Proxies,
+    race::{HEAD_START, race},
 };
 use crate::{
     platform::Instant,
     transport::{AttemptFailure, NetworkError},
 };
-
-const SOCKS_PORT: u16 = 1080;
 
 /// A stream of bytes to a node, over which the transport speaks HTTP/1.1. Every stream of tokio is one.
 pub trait NodeConnection: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
@@ -54,7 +57,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> NodeConnection for T {}
 
 impl Connection for Box<dyn NodeConnection> {
     fn connected(&self) -> Connected {
-        Connected::new().extra(ConnectedAt(Instant::now()))
+        Connected::new()
     }
 }
 
@@ -94,7 +97,7 @@ pub struct Connector {
     /// A proxy is trusted by the system's store, whatever authorities are configured for the nodes.
     #[cfg(feature = "tls")]
     proxy_tls: Tls,
-    pub(super) link: Arc<LinkMonitor>,
+    pub(super) link: Arc<Link>,
 }
 
 type Stream = Box<dyn NodeConnection>;
@@ -149,7 +152,7 @@ impl Connector {
         let proxy = self.proxies.as_ref().map_or(Ok(None), |proxies| proxies.select(&uri))?;
         let stream = match proxy {
             Some(proxy) => self.tunnel(&proxy, uri.clone()).await?,
-            None => self.meter(tcp(uri.clone())).await?,
+            None => self.meter(tcp(&uri)).await?,
         };
         #[cfg(feature = "tls")]
         if uri.scheme() == Some(&Scheme::HTTPS) {
@@ -180,7 +183,7 @@ impl Connector {
         let address = proxy.uri();
         let opened = match address.scheme_str() {
             Some("socks5" | "socks5h") => {
-                let mut socks = SocksV5::new(with_socks_port(address), direct);
+                let mut socks = SocksV5::new(address.clone(), direct);
                 if let Some((user, password)) = proxy.raw_auth() {
                     socks = socks.with_auth(user.to_owned(), password.to_owned());
                 }
@@ -208,18 +211,28 @@ impl Default for Connector {
     }
 }
 
-/// Adds the default SOCKS port if there is none. hyper would otherwise connect to the HTTP port.
-fn with_socks_port(proxy: &Uri) -> Uri {
-    let host = proxy.host().unwrap_or_default();
-    let port = proxy.port_u16().unwrap_or(SOCKS_PORT);
-    format!("socks5://{host}:{port}").parse().unwrap_or_else(|_| proxy.clone())
+/// Races all addresses of the host. hyper's `HttpConnector` races only IPv6 against IPv4, and would
+/// wait for a dead node in a DNS round robin.
+async fn tcp(uri: &Uri) -> Result<TcpStream, NetworkError> {
+    let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
+    let resolved = lookup_host((host, port_of(uri))).await;
+    let addresses = resolved.map_err(|_| NetworkError::NameNotResolved)?;
+
+    let mut errors = Vec::new();
+    let contenders = Vec::from_iter(addresses.map(TcpStream::connect));
+    let Some(stream) = race(contenders, HEAD_START, &mut errors).await else {
+        return Err(errors.first().map_or(NetworkError::NameNotResolved, |error| cause_of(error)));
+    };
+    stream.set_nodelay(true).map_err(|error| cause_of(&error))?;
+    Ok(stream)
 }
 
-async fn tcp(uri: Uri) -> Result<impl NodeConnection, impl Error> {
-    let mut http = HttpConnector::new();
-    http.set_nodelay(true);
-    http.enforce_http(false);
-    http.call(uri).await.map(TokioIo::into_inner)
+fn port_of(uri: &Uri) -> u16 {
+    uri.port_u16().unwrap_or(match uri.scheme_str() {
+        Some("https") => 443,
+        Some("socks5" | "socks5h") => 1080,
+        _ => 80,
+    })
 }
 
 fn root_of<'a>(error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
@@ -230,10 +243,6 @@ fn cause_of(error: &(dyn Error + 'static)) -> NetworkError {
     let root = root_of(error);
     if let Some(known) = root.downcast_ref::<NetworkError>() {
         return known.clone();
-    }
-    // Neither hyper nor the standard library has a type for this failure.
-    if error.to_string().starts_with("dns error") {
-        return NetworkError::NameNotResolved;
     }
     match root.downcast_ref().map(io::Error::kind) {
         Some(io::ErrorKind::ConnectionRefused) => NetworkError::ConnectionRefused,
@@ -250,11 +259,7 @@ fn proxy_failure(error: &(dyn Error + 'static)) -> String {
     }
 }
 
-impl fmt::Debug for Connector {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Connector").finish_non_exhaustive()
-    }
-}
+debug_only!(Connector {});
 
 impl Service<Uri> for Connector {
     type Response = TokioIo<Stream>;
@@ -273,27 +278,65 @@ impl Service<Uri> for Connector {
 
 pub(super) type ReplyBody = hyper::body::Incoming;
 
-/// Sends requests over connections that carry nothing else.
-#[derive(Clone, Debug)]
-pub(super) struct Connections(Client<Connector, Full<Bytes>>);
+/// Gives hyper's pool the connections that were opened ahead of their requests, or else new ones.
+#[derive(Clone)]
+struct Preconnector {
+    connector: Connector,
+    ready: Arc<Mutex<Vec<Stream>>>,
+}
+
+impl Service<Uri> for Preconnector {
+    type Response = TokioIo<Stream>;
+    type Error = NetworkError;
+    type Future = <Connector as Service<Uri>>::Future;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), NetworkError>> {
+        self.connector.poll_ready(cx)
+    }
+
+    fn call(&mut self, uri: Uri) -> Self::Future {
+        match self.ready.lock().pop() {
+            Some(stream) => Box::pin(async { Ok(TokioIo::new(stream)) }),
+            None => self.connector.call(uri),
+        }
+    }
+}
+
+/// Sends requests to one node, over connections that carry nothing else.
+pub(super) struct Connections {
+    client: Client<Preconnector, Full<Bytes>>,
+    source: Preconnector,
+}
+
+debug_only!(Connections {});
 
 impl Connections {
     pub(super) fn new(connector: Connector, idle: usize, timeout: Duration) -> Self {
+        let source = Preconnector { connector, ready: Arc::default() };
         let client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(timeout)
             .pool_max_idle_per_host(idle)
-            // The transport must see every attempt, to know whether a request may have been carried out.
-            .retry_canceled_requests(false)
-            .build(connector);
-        Self(client)
+            .build(source.clone());
+        Self { client, source }
+    }
+
+    /// Opens a connection for a request that follows at once.
+    pub(super) async fn preconnect(&self, node: Uri) -> Result<(), AttemptFailure> {
+        let stream = self.source.connector.connect(node).await.map_err(AttemptFailure::Network)?;
+        self.source.ready.lock().push(stream);
+        Ok(())
     }
 
     pub(super) async fn response(
         &self,
         request: Request<Full<Bytes>>,
     ) -> Result<Response<ReplyBody>, AttemptFailure> {
-        self.0.request(request).await.map_err(|error| {
+        let response = self.client.request(request).await;
+        // The request may have found an idle connection, and no timer would close the unused one.
+        self.source.ready.lock().clear();
+
+        response.map_err(|error| {
             if error.is_connect() {
                 AttemptFailure::Network(cause_of(&error))
             } else {
@@ -309,9 +352,8 @@ mod tests {
 
     #[test]
     fn a_socks_proxy_without_a_port_has_the_standard_one() {
-        for (proxy, address) in [("socks5h://proxy", "proxy:1080"), ("socks5://[::1]:9", "[::1]:9")]
-        {
-            assert_eq!(with_socks_port(&proxy.parse().unwrap()).authority().unwrap(), address);
+        for (proxy, port) in [("socks5h://proxy", 1080), ("socks5://[::1]:9", 9)] {
+            assert_eq!(port_of(&proxy.parse().unwrap()), port);
         }
     }
 }

@@ -1,26 +1,27 @@
 //! Addresses of nodes.
 
-use std::{fmt, str::FromStr};
+use std::{fmt, str::FromStr, sync::Arc};
 
-use hyper::{
-    Uri,
-    http::uri::{Authority, PathAndQuery, Scheme},
-};
+use hyper::{Uri, http::uri::Scheme};
 use oncekey_api::signature::without_default_port;
 
-/// Public address of a node: `https://host:port`, or `http://host:port` and the same without a
-/// scheme. After a scheme, its default port may be left out.
-#[derive(Clone, PartialEq, Eq, Debug)]
+use crate::transport::AttemptFailure;
+
+/// The URL of a load balancer or a node: `https://host:port`, or `http://host:port` and the same
+/// without a scheme. After a scheme, its default port may be left out, and a path may follow, which
+/// a reverse proxy must strip from each request.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Endpoint {
     is_https: bool,
-    authority: Authority,
+    authority: Arc<str>,
+    prefix: Arc<str>,
 }
 
 /// Why a string is not an [`Endpoint`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum EndpointError {
-    /// Both the scheme and the port are missing, or the string has a path, a query or a user name.
+    /// Both the scheme and the port are missing, or the string has a query or a user name.
     #[error("an endpoint has the form https://host[:port], http://host[:port] or host:port")]
     Form,
     /// The scheme is neither `http` nor `https`.
@@ -32,14 +33,13 @@ pub enum EndpointError {
 }
 
 impl Endpoint {
-    pub(super) fn uri(&self, path: &str) -> Option<Uri> {
-        let path = PathAndQuery::from_str(path).ok()?;
+    pub(super) fn uri(&self, path: &str) -> Result<Uri, AttemptFailure> {
         Uri::builder()
             .scheme(if self.is_https { Scheme::HTTPS } else { Scheme::HTTP })
-            .authority(self.authority.clone())
-            .path_and_query(path)
+            .authority(&*self.authority)
+            .path_and_query(format!("{}{path}", self.prefix))
             .build()
-            .ok()
+            .map_err(|_| AttemptFailure::Connect)
     }
 
     #[cfg(feature = "tls")]
@@ -49,7 +49,7 @@ impl Endpoint {
 
     /// The value of the header `Host`, which a signature covers.
     pub(super) fn authority(&self) -> &str {
-        without_default_port(self.authority.as_str())
+        without_default_port(&self.authority)
     }
 }
 
@@ -58,6 +58,7 @@ impl FromStr for Endpoint {
 
     fn from_str(text: &str) -> Result<Self, EndpointError> {
         let uri: Uri = text.parse().map_err(|_| EndpointError::Form)?;
+        let prefix = uri.path().trim_end_matches('/').into();
         let parts = uri.into_parts();
         let has_scheme = parts.scheme.is_some();
         let is_https = match parts.scheme {
@@ -69,27 +70,31 @@ impl FromStr for Endpoint {
         if is_https && cfg!(not(any(feature = "tls", target_family = "wasm"))) {
             return Err(EndpointError::WithoutTls);
         }
-        if parts.path_and_query.is_some_and(|path| path != "/") {
+        if parts.path_and_query.is_some_and(|path| path.query().is_some()) {
             return Err(EndpointError::Form);
         }
         let authority = parts.authority.filter(|authority| !authority.as_str().contains('@'));
         let authority = match authority.ok_or(EndpointError::Form)? {
-            authority if authority.port().is_some() => authority,
+            authority if authority.port().is_some() => authority.as_str().into(),
             // With the port, it equals the address under which other nodes name this one.
             host if has_scheme && host == host.host() => {
                 let port = if is_https { 443 } else { 80 };
-                format!("{host}:{port}").parse().map_err(|_| EndpointError::Form)?
+                format!("{host}:{port}").into()
             }
             _ => return Err(EndpointError::Form),
         };
-        Ok(Self { is_https, authority })
+        Ok(Self { is_https, authority, prefix })
     }
 }
 
 impl fmt::Display for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let scheme = if self.is_https { "https://" } else { "" };
-        write!(f, "{scheme}{}", self.authority)
+        let Self { is_https, authority, prefix } = self;
+        match is_https {
+            true => write!(f, "https://{authority}{prefix}"),
+            false if prefix.is_empty() => write!(f, "{authority}"),
+            false => write!(f, "http://{authority}{prefix}"),
+        }
     }
 }
 
@@ -128,9 +133,15 @@ mod tests {
     }
 
     #[test]
-    fn anything_but_a_host_and_a_port_is_refused() {
-        for text in
-            ["", "host", "http://host:x", "http://host:1/path", "user@host:1", "a b:1", "/v1"]
+    fn a_path_is_the_prefix_of_every_request() {
+        let endpoint: Endpoint = "http://example.org/keys/".parse().unwrap();
+        assert_eq!(endpoint.uri("/v1?a=b").unwrap(), "http://example.org:80/keys/v1?a=b");
+        assert_eq!(endpoint.to_string().parse(), Ok(endpoint));
+    }
+
+    #[test]
+    fn a_malformed_endpoint_is_refused() {
+        for text in ["", "host", "http://host:x", "http://host:1/?q", "user@host:1", "a b:1", "/v1"]
         {
             assert_eq!(text.parse::<Endpoint>(), Err(EndpointError::Form), "{text}");
         }

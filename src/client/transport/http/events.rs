@@ -6,11 +6,8 @@ use futures_util::stream::unfold;
 use http_body_util::BodyExt as _;
 use oncekey_api::event::{Event, EventReader, RawEvent};
 
-use super::{Endpoint, HttpTransport, ReplyBody, pool};
-use crate::{
-    platform::{Instant, timeout},
-    transport::{AttemptFailure, AttemptVerdict, Attempts, Call, CallError, EventStream},
-};
+use super::ReplyBody;
+use crate::{platform::timeout, transport::EventStream};
 
 /// A stream is closed after this much silence, which is three missed heartbeats.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
@@ -39,42 +36,9 @@ impl EventBody {
     }
 }
 
-impl HttpTransport {
-    pub(super) async fn open_events(&self, call: &Call) -> Result<EventStream, CallError> {
-        let called = Instant::now();
-        let mut attempts = Attempts::default();
-        let mut last = AttemptFailure::Connect;
-        let mut refusal = None;
-        for endpoint in self.ranked(call) {
-            let started = Instant::now();
-            let result = self.open(endpoint, call, called.elapsed()).await;
-            attempts.record(endpoint.to_string(), &result, started.elapsed());
-            match result {
-                Ok(stream) => return Ok(stream),
-                Err(failure) if failure.verdict() == AttemptVerdict::Refused => {
-                    refusal = Some(failure)
-                }
-                Err(failure) => last = failure,
-            }
-        }
-        Err(match refusal {
-            Some(failure) => CallError::Refused { failure, attempts },
-            None => CallError::Unavailable { failure: last, attempts },
-        })
-    }
-
-    async fn open(
-        &self,
-        endpoint: &Endpoint,
-        call: &Call,
-        elapsed: Duration,
-    ) -> Result<EventStream, AttemptFailure> {
-        let sender = self.sender(call, Instant::now() + self.config.deadline).await?;
-        let request = pool::request(endpoint, call, sender, elapsed)?;
-        let body = self.pool(call).open_events(request, self.config.attempt_timeout).await?;
-        let events = EventBody { body, reader: EventReader::default(), ready: VecDeque::new() };
-        Ok(Box::pin(unfold(events, EventBody::next)))
-    }
+pub(super) fn stream(body: ReplyBody) -> EventStream {
+    let events = EventBody { body, reader: EventReader::default(), ready: VecDeque::new() };
+    Box::pin(unfold(events, EventBody::next))
 }
 
 /// The event, if this version knows it.

@@ -11,7 +11,7 @@ use std::{
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use hyper::{
-    Request, Response,
+    Request, Response, Uri,
     body::{Body, Frame},
     header::HOST,
 };
@@ -20,7 +20,7 @@ use send_wrapper::SendWrapper;
 use wasm_bindgen::prelude::*;
 use web_sys::{AbortController, Headers, ReadableStreamDefaultReader};
 
-use super::link::LinkMonitor;
+use super::link::Link;
 use crate::{
     platform::Instant,
     transport::{AttemptFailure, NetworkError},
@@ -35,7 +35,7 @@ extern "C" {
 /// `fetch` makes the connections, and decides which authorities it trusts.
 #[derive(Clone, Debug)]
 pub(super) struct Connector {
-    pub(super) link: Arc<LinkMonitor>,
+    pub(super) link: Arc<Link>,
 }
 
 impl Connector {
@@ -55,7 +55,7 @@ impl Connector {
 #[derive(Clone, Debug)]
 pub(super) struct Connections {
     pool: SendWrapper<JsValue>,
-    link: Arc<LinkMonitor>,
+    link: Arc<Link>,
 }
 
 impl Connections {
@@ -63,6 +63,11 @@ impl Connections {
         let timeout_ms = timeout.as_secs_f64() * 1000.0;
         let pool = object([("idle", idle.into()), ("timeoutMs", timeout_ms.into())]);
         Self { pool: SendWrapper::new(pool), link: connector.link }
+    }
+
+    /// `fetch` cannot connect without a request, so the first node wins every race.
+    pub(super) async fn preconnect(&self, _node: Uri) -> Result<(), AttemptFailure> {
+        Ok(())
     }
 
     /// Dropping the future or the body of the reply aborts the request.
@@ -154,7 +159,7 @@ pub(super) struct ReplyBody(SendWrapper<Reading>);
 
 #[derive(Debug)]
 struct Reading {
-    link: Arc<LinkMonitor>,
+    link: Arc<Link>,
     requested: Instant,
     /// `None` if the reply has no body.
     reader: Option<ReadableStreamDefaultReader>,

@@ -9,17 +9,17 @@ use std::{
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::link::LinkMonitor;
+use super::link::Link;
 use crate::platform::Instant;
 
 pub(super) struct Metered<S> {
     stream: S,
-    link: Arc<LinkMonitor>,
+    link: Arc<Link>,
     last_write: Instant,
 }
 
 impl<S> Metered<S> {
-    pub(super) fn new(stream: S, link: Arc<LinkMonitor>) -> Self {
+    pub(super) fn new(stream: S, link: Arc<Link>) -> Self {
         Self { stream, link, last_write: Instant::now() }
     }
 }

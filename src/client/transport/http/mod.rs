@@ -1,16 +1,16 @@
-//! Calls over HTTP, to any node that answers.
+//! Calls over HTTP, to a load balancer or to any node that answers.
 //!
-//! All attempts of a call carry the same bytes and the same idempotency key, so that a fetch uses at most one
-//! one-time prekey of a device however often it is tried. After a failed attempt, the next endpoint is tried, after
-//! exponential backoff with jitter. A refusal is final when a second endpoint agrees, or when no other can be
-//! reached, so one lying node cannot block a request. An answer without a quorum is accepted only when no other
-//! endpoint has a better one. Timeouts count silence, not size, so links down to 6 kbit/s work. Replies have a size limit.
+//! A call asks one node, and another only after a failure. A refusal is final. After an answer
+//! without a quorum, the call looks briefly for a better one. All its attempts carry the same bytes
+//! and the same idempotency key, so a fetch uses at most one one-time prekey of a device. Retries
+//! obey `Retry-After`, back off with jitter, and share one budget with all other calls.
 //!
-//! The nearest node is asked first, and nodes that have just failed are asked last. A read or a fetch that already has
-//! an answer does not wait for the failed nodes again. Users are spread over nodes that are equally near.
+//! The node that accepts a connection first is asked, which is usually the nearest. In WebAssembly,
+//! it is the first in the list. Timeouts count silence, not size, so links down to 6 kbit/s work.
+//! Replies have a size limit.
 //!
-//! A call with an access key is anonymous, and goes over connections that carry only that key. A browser chooses
-//! its connections itself, so this does not hold there.
+//! Calls with an access key are anonymous. They share connections with each other, but never with
+//! identified calls. A browser chooses its connections itself, so this does not hold there.
 //!
 //! `HTTPS_PROXY`, `HTTP_PROXY`, `ALL_PROXY` and `NO_PROXY` are read when a transport is made. They may name a SOCKS5 proxy, or
 //! an HTTP proxy that allows `CONNECT`; an invalid value never leads to a direct connection. `localhost`, `127.0.0.1` and
@@ -19,19 +19,27 @@
 //! Endpoints with `https` need the cargo feature `tls`, which is on by default. For client certificates, use a
 //! [`Dial`] of your own.
 
-mod anonymous;
-mod budget;
+// Begin with `exchange`, which carries a call: it asks `retry` what to do, and runs each `attempt`
+// over a `pool` of connections.
+//
+// The pooled client and the proxy support are those of hyper-util, as in reqwest. reqwest itself
+// cannot take a connection from its user, which a `Dial`, the race between nodes and the timeouts
+// of `link` need. In WebAssembly it always follows redirects, and cannot keep two pools apart.
+
+mod attempt;
+mod backoff;
 pub(super) mod client;
 mod config;
 #[cfg(not(target_family = "wasm"))]
 pub(crate) mod connect;
-mod dates;
 mod endpoint;
 mod epochs;
 mod events;
+mod exchange;
 #[cfg(target_family = "wasm")]
 mod fetch;
 mod link;
+mod message;
 #[cfg(not(target_family = "wasm"))]
 mod metered;
 mod nodes;
@@ -39,11 +47,13 @@ mod outage;
 mod pool;
 #[cfg(not(target_family = "wasm"))]
 mod proxies;
+mod race;
 mod retry;
+mod shared;
 #[cfg(feature = "tls")]
 mod tls;
-mod watchdog;
 
+pub use backoff::Backoff;
 pub use client::HttpTransport;
 pub use config::{HttpConfig, HttpConfigError};
 #[cfg(not(target_family = "wasm"))]
@@ -53,10 +63,8 @@ pub use connect::{Dial, Dialing, NodeConnection};
 pub use endpoint::{Endpoint, EndpointError};
 #[cfg(target_family = "wasm")]
 use fetch::{Connections, Connector, ReplyBody};
-pub use nodes::Measurements;
 pub use oncekey_types::CallerId;
 pub use oncekey_x3dh::keys::OperatorPublic;
-pub use retry::Backoff;
 #[cfg(feature = "tls")]
 pub use tls::{Tls, TlsError};
 

@@ -8,14 +8,14 @@ use crate::{
         Approval, Fact, Fingerprint, NewDevices, PairingSecret, Reason, SessionId, Statement,
         TrustChange, TrustDecision::*,
     },
-    trust::{Support::*, Verification::*, *},
+    trust::{Verification::*, *},
 };
 
 #[test]
 fn announced_list() {
     let mut bob = Account::new("bob");
     let laptop = bob.add(2);
-    let mut alice = Scene::confirmed(&bob);
+    let mut alice = Scene::pinned(&bob);
     alice.pass(MINUTE);
     let phone = bob.peer(1);
     let announce = |alice: &mut Scene, sender, seq| {
@@ -36,14 +36,14 @@ fn announced_list() {
     assert!(alice.gate().is_stale());
     assert_eq!(alice.gate().check_device(&phone, Traffic::Control), Ok(()));
     let began = TimestampMs(alice.now.0 - 1);
-    let in_flight = ServersClaim { began, ..alice.claim(bob.shown(), Agreed) };
+    let in_flight = ServersClaim { began, ..alice.claim(bob.shown()) };
     alice.pass(MINUTE);
     alice.apply(Evidence::Response(&in_flight, alice.policy)).unwrap();
     assert_eq!(alice.events(), NO_EVENTS);
-    alice.agree(bob.shown()).unwrap();
+    alice.answer(bob.shown()).unwrap();
     assert_eq!(alice.events(), ["RolledBack"]);
     bob.remove(2);
-    alice.agree(bob.shown()).unwrap();
+    alice.answer(bob.shown()).unwrap();
     assert_eq!(alice.events(), ["-2"]);
     assert_eq!(announce(&mut alice, &phone, 3), Ok(()));
     assert_eq!(announce(&mut alice, &phone, 4), Err(Reason::Unconfirmed));
@@ -52,7 +52,7 @@ fn announced_list() {
 #[test]
 fn spare_access_keys() {
     let bob = Account::new("bob");
-    let mut alice = Scene::confirmed(&bob);
+    let mut alice = Scene::pinned(&bob);
     alice.decide(Decision::ScanCode(&bob.code()));
     for byte in [2, 3, 4, 5, 5, 1] {
         let header = Header {
@@ -64,7 +64,7 @@ fn spare_access_keys() {
         alice.apply(Evidence::Header(header)).unwrap();
     }
     assert_eq!(alice.lookups(), [1, 5, 4, 3].map(|byte| Some(access_key(byte))));
-    alice.agree_via(bob.peer(1), access_key(4), bob.shown()).unwrap();
+    alice.answer_via(bob.peer(1), access_key(4), bob.shown()).unwrap();
     assert_eq!(alice.lookups(), [4, 1, 5, 3].map(|byte| Some(access_key(byte))));
 }
 
@@ -74,11 +74,11 @@ fn logout() {
     let laptop = bob.add(2);
     let mut without_laptop = bob.shown();
     without_laptop.devices.pop();
-    let mut scene = Scene::confirmed(&bob);
+    let mut scene = Scene::pinned(&bob);
     scene.apply(Evidence::Logout(&laptop)).unwrap();
-    scene.agree(bob.shown()).unwrap();
+    scene.answer(bob.shown()).unwrap();
     assert_eq!(scene.check(&laptop), Ok(()));
-    scene.agree(without_laptop).unwrap();
+    scene.answer(without_laptop).unwrap();
     assert_eq!(scene.check(&laptop), Err(Reason::NotRegistered));
     assert_eq!(scene.events(), NO_EVENTS);
 
@@ -103,18 +103,18 @@ fn return_after_logout() {
     for (policy, event, verdict) in
         [(NewDevices::Trusted, "+2", Ok(())), (NewDevices::AskUser, "+2?", Err(Reason::Undecided))]
     {
-        let mut alice = Scene::confirmed(&bob);
+        let mut alice = Scene::pinned(&bob);
         alice.policy.new_devices = policy;
-        let mut tablet = Scene::confirmed(&bob);
+        let mut tablet = Scene::pinned(&bob);
         tablet.decide(Decision::Device(laptop.fingerprint(), Accept));
         alice.hear(&tablet);
         alice.apply(Evidence::Logout(&laptop)).unwrap();
         alice.pass(MINUTE);
-        alice.agree(without_laptop.clone()).unwrap();
+        alice.answer(without_laptop.clone()).unwrap();
         alice.acknowledge();
-        alice.answer(bob.shown(), OneNode).unwrap();
+        alice.answer(bob.without_quorum()).unwrap();
         assert_eq!(alice.check(&laptop), Err(Reason::LoggedOut));
-        alice.agree(bob.shown()).unwrap();
+        alice.answer(bob.shown()).unwrap();
         assert_eq!(alice.events(), [event]);
         alice.hear(&tablet);
         assert_eq!(alice.check(&laptop), verdict);
@@ -126,7 +126,7 @@ fn session_replaced() {
     let mut bob = Account::new("bob");
     let laptop = bob.add(2);
     let phone = bob.peer(1);
-    let mut alice = Scene::confirmed(&bob);
+    let mut alice = Scene::pinned(&bob);
     let replace = |alice: &mut Scene, peer, session, policy| {
         alice
             .apply(Evidence::SessionReplaced(peer, Some(SessionId([session; 32])), policy))
@@ -150,18 +150,18 @@ fn session_replaced() {
 #[test]
 fn synced_decisions() {
     let mut bob = Account::new("bob");
-    let mut phone = Scene::confirmed(&bob);
+    let mut phone = Scene::pinned(&bob);
     phone.policy.new_devices = NewDevices::AskUser;
     let new = bob.add(2);
     phone.decide(Decision::ScanCode(&bob.code()));
-    phone.agree(bob.shown()).unwrap();
+    phone.answer(bob.shown()).unwrap();
     assert!(phone.record.is_unsynced());
     let mut laptop = Scene::unknown("bob");
     laptop.hear(&phone);
     assert_eq!(laptop.level(), Verified);
     assert_eq!(laptop.lookups(), [Some(access_key(1))]);
     assert!(laptop.is_due_in_background() && !laptop.record.is_unsynced());
-    laptop.agree(bob.shown()).unwrap();
+    laptop.answer(bob.shown()).unwrap();
     assert_eq!(laptop.events(), ["+2?"]);
     phone.resolve(Reject);
     laptop.hear(&phone);
@@ -178,14 +178,14 @@ fn synced_decisions() {
 fn concurrent_decisions() {
     let bob = Account::new("bob");
     let other = Account::new("bob");
-    let mut phone = Scene::confirmed(&bob);
-    let mut laptop = Scene::confirmed(&bob);
+    let mut phone = Scene::pinned(&bob);
+    let mut laptop = Scene::pinned(&bob);
     phone.decide(Decision::ScanCode(&bob.code()));
     phone.decide(Decision::Exclude);
     phone.decide(Decision::Block);
     phone.decide(Decision::Block);
     laptop.pass(MINUTE);
-    laptop.agree(other.shown()).unwrap_err();
+    laptop.answer(other.shown()).unwrap_err();
     laptop.resolve(Accept);
     laptop.decide(Decision::Write);
     laptop.decide(Decision::Unblock);
@@ -208,10 +208,10 @@ fn concurrent_decisions() {
 #[test]
 fn conflicting_first_uses() {
     let bob = Account::new("bob");
-    let mut phone = Scene::confirmed(&bob);
-    phone.hear(&Scene::confirmed(&bob));
+    let mut phone = Scene::pinned(&bob);
+    phone.hear(&Scene::pinned(&bob));
     assert_eq!(phone.events(), NO_EVENTS);
-    let laptop = Scene::confirmed(&Account::new("bob"));
+    let laptop = Scene::pinned(&Account::new("bob"));
     phone.hear(&laptop);
     assert_eq!(phone.record.account(), Some(bob.key()));
     assert_eq!(phone.events(), ["BetweenOwnDevices"]);
@@ -224,7 +224,7 @@ fn conflicting_first_uses() {
 fn own_device_removed() {
     let bob = Account::new("bob");
     let other = Account::new("bob");
-    let mut phone = Scene::confirmed(&bob);
+    let mut phone = Scene::pinned(&bob);
     let mut thief = Scene::unknown("bob");
     for decision in [Decision::ScanCode(&other.code()), Decision::Write, Decision::Block] {
         thief.decide(decision);
@@ -240,7 +240,7 @@ fn own_device_removed() {
         assert!(revoked.was_verified && revoked.was_blocked);
         assert_eq!(device.lookups(), [None]);
         assert!(!device.record.has_access());
-        device.agree(bob.shown()).unwrap();
+        device.answer(bob.shown()).unwrap();
         assert_eq!(device.check(&bob.peer(1)), Ok(()));
     }
     tablet.acknowledge();
@@ -286,10 +286,10 @@ fn pairing() {
     let rng = &mut rand_core::UnwrapErr(getrandom::SysRng);
     let secret = PairingSecret::generate(rng);
     let wrong = PairingSecret::generate(rng);
-    let mut laptop = Scene::confirmed(&other);
+    let mut laptop = Scene::pinned(&other);
     laptop.apply(Evidence::PairingStarted(secret)).unwrap();
     laptop.apply(Evidence::PairingStarted(wrong)).unwrap();
-    laptop.agree(account.shown()).unwrap();
+    laptop.answer(account.shown()).unwrap();
     laptop.apply(Evidence::PairingProof(&wrong.prove(&account.key()))).unwrap();
     assert_eq!(laptop.check(&account.peer(1)), Err(Reason::AwaitingOwnDevice));
     laptop.apply(Evidence::PairingProof(&secret.prove(&account.key()))).unwrap();
@@ -299,7 +299,7 @@ fn pairing() {
 
     // After a reset, neither the user's consent nor another device stands in for a new proof.
     laptop.apply(Evidence::PairingStarted(wrong)).unwrap();
-    laptop.agree(other.shown()).unwrap_err();
+    laptop.answer(other.shown()).unwrap_err();
     laptop.resolve(Accept);
     let mut thief = Scene::unknown("alice");
     thief.pass(DAY);
@@ -315,7 +315,7 @@ fn own_list() {
     account.add(2);
     let mut earlier = Account::new("alice");
     earlier.add(2);
-    let mut phone = Scene::confirmed(&earlier);
+    let mut phone = Scene::pinned(&earlier);
     let publish =
         |phone: &mut Scene, list| phone.apply(Evidence::OwnListPublished(list, Epoch::FIRST));
     assert_eq!(publish(&mut phone, &first), Err(Refusal::Stale));
@@ -331,9 +331,9 @@ fn own_list() {
 #[test]
 fn restored() {
     let bob = Account::new("bob");
-    let mut alice = Scene::confirmed(&bob);
+    let mut alice = Scene::pinned(&bob);
     alice.apply(Evidence::Restored).unwrap();
-    assert_eq!(alice.level(), Confirmed);
+    assert_eq!(alice.level(), TrustedOnFirstUse);
     assert_eq!(alice.check(&bob.peer(1)), Err(Reason::Unavailable));
 }
 
@@ -344,10 +344,10 @@ fn identity_changed() {
     let mut alice = Scene::named("bob");
     let [old, new] = [&bob, &other].map(|account| account.peer(1).identity);
     alice.apply(Evidence::IdentityUsed(DeviceId(1), &old)).unwrap();
-    alice.agree(bob.without_list()).unwrap();
-    alice.answer(other.without_list(), OneNode).unwrap();
+    alice.answer(bob.without_list()).unwrap();
+    alice.answer(ShownUser { has_quorum: false, ..other.without_list() }).unwrap();
     assert_eq!(alice.events(), NO_EVENTS);
-    alice.agree(other.without_list()).unwrap();
+    alice.answer(other.without_list()).unwrap();
     assert_eq!(alice.events(), ["Identity"]);
     assert_eq!(alice.apply(Evidence::IdentityUsed(DeviceId(1), &new)), Err(Refusal::Stale));
     alice.resolve(Accept);
@@ -361,7 +361,7 @@ fn unlisted_sessions() {
     let impostor = Account::new("bob").peer(1).identity;
     alice.apply(Evidence::IdentityUsed(DeviceId(1), &impostor)).unwrap();
     for _ in 0..2 {
-        alice.agree(bob.shown()).unwrap();
+        alice.answer(bob.shown()).unwrap();
         assert_eq!(alice.events(), ["Unlisted"]);
     }
     assert_eq!(alice.record.pinned_identity(DeviceId(1)), None);

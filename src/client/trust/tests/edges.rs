@@ -9,12 +9,12 @@ use crate::{
         ContactCode, Fact, Fingerprint, ListChange, NewDevices, PairingSecret, Reason, Statement,
         TrustChange, TrustDecision::*,
     },
-    trust::{Support::*, *},
+    trust::*,
 };
 
 #[test]
 fn a_refused_lookup_is_repeated_daily_and_only_for_a_contact_with_access() {
-    let mut alice = Scene::confirmed(&Account::new("bob"));
+    let mut alice = Scene::pinned(&Account::new("bob"));
     alice.fail(LookupFailure::Unavailable);
     assert!(alice.is_due_in_background());
     alice.fail(LookupFailure::AccessKeyRefused);
@@ -29,22 +29,22 @@ fn a_refused_lookup_is_repeated_daily_and_only_for_a_contact_with_access() {
 #[test]
 fn an_unregistered_own_device_gets_notices_but_no_messages() {
     let account = Account::new("alice");
-    let mut laptop = Scene::confirmed(&account);
+    let mut laptop = Scene::pinned(&account);
     laptop.decide(Decision::Verify(&account.key()));
-    laptop.agree(NodeClaim { devices: Vec::new(), ..account.shown() }).unwrap();
+    laptop.answer(ShownUser { devices: Vec::new(), ..account.shown() }).unwrap();
     assert_eq!(laptop.gate().check_device(&account.peer(1), Traffic::Control), Ok(()));
     assert_eq!(laptop.check(&account.peer(1)), Err(Reason::NotRegistered));
-    laptop.agree(account.shown()).unwrap();
+    laptop.answer(account.shown()).unwrap();
     assert!(laptop.has_woken);
 }
 
 #[test]
 fn an_event_that_stays_open_wakes_nothing() {
     let mut bob = Account::new("bob");
-    let mut alice = Scene::confirmed(&bob);
+    let mut alice = Scene::pinned(&bob);
     bob.add(2);
-    alice.agree(bob.shown()).unwrap();
-    alice.agree(bob.shown()).unwrap();
+    alice.answer(bob.shown()).unwrap();
+    alice.answer(bob.shown()).unwrap();
     assert_eq!(alice.events(), ["+2"]);
     assert!(!alice.has_woken);
 }
@@ -54,7 +54,7 @@ fn an_announced_list_is_awaited_until_it_is_pinned_or_its_first_announcer_is_rej
     let mut bob = Account::new("bob");
     let laptop = bob.add(2);
     let phone = bob.peer(1);
-    let mut alice = Scene::confirmed(&bob);
+    let mut alice = Scene::pinned(&bob);
     for sender in [&phone, &laptop] {
         alice
             .apply(Evidence::Header(Header {
@@ -69,7 +69,7 @@ fn an_announced_list_is_awaited_until_it_is_pinned_or_its_first_announcer_is_rej
     alice.resolve(Reject);
     assert_eq!(alice.check(&phone), Err(Reason::Unconfirmed));
     bob.add(3);
-    alice.agree(bob.shown()).unwrap();
+    alice.answer(bob.shown()).unwrap();
     assert_eq!(alice.check(&phone), Ok(()));
 }
 
@@ -82,11 +82,11 @@ fn a_statement_is_relayed_once_and_only_if_it_adds_something() {
             statements.filter_map(|statement| statement.author.and(Some(statement.fact))),
         )
     };
-    let [mut phone, mut laptop] = [(); 2].map(|()| Scene::confirmed(&bob));
+    let [mut phone, mut laptop] = [(); 2].map(|()| Scene::pinned(&bob));
     phone.decide(Decision::Block);
     laptop.hear(&phone);
     assert!(relayed(&laptop) == [Fact::Blocked]);
-    let mut tablet = Scene::confirmed(&bob);
+    let mut tablet = Scene::pinned(&bob);
     tablet.hear(&laptop);
     assert!(relayed(&tablet).is_empty());
     laptop.pass(MINUTE);
@@ -109,7 +109,7 @@ fn an_overtaken_statement_is_ignored() {
 
 #[test]
 fn a_repeated_decision_is_synced_again() {
-    let mut alice = Scene::confirmed(&Account::new("bob"));
+    let mut alice = Scene::pinned(&Account::new("bob"));
     for _ in 0..2 {
         alice.apply(Evidence::StatementsSent).unwrap();
         alice.decide(Decision::Block);
@@ -121,7 +121,7 @@ fn a_repeated_decision_is_synced_again() {
 fn a_device_prefers_its_own_access_key_and_keeps_one_that_it_has_seen_itself() {
     let bob = Account::new("bob");
     let code = |byte| ContactCode { access_key: access_key(byte), ..bob.code() };
-    let [mut phone, mut laptop] = [(); 2].map(|()| Scene::confirmed(&bob));
+    let [mut phone, mut laptop] = [(); 2].map(|()| Scene::pinned(&bob));
     laptop.decide(Decision::ScanCode(&code(1)));
     phone.hear(&laptop);
     phone.decide(Decision::ScanCode(&code(1)));
@@ -136,7 +136,7 @@ fn a_lookup_keeps_a_verification() {
     let mut alice = Scene::named("bob");
     alice.decide(Decision::ScanCode(&bob.code()));
     alice.apply(Evidence::StatementsSent).unwrap();
-    alice.agree(bob.shown()).unwrap();
+    alice.answer(bob.shown()).unwrap();
     assert_eq!(alice.level(), Verification::Verified);
     assert!(!alice.record.is_unsynced());
 }
@@ -146,18 +146,18 @@ fn a_list_of_another_account_key_is_not_awaited() {
     let bob = Account::new("bob");
     let mut other = Account::new("bob");
     other.add(2);
-    let mut alice = Scene::confirmed(&bob);
-    alice.hear(&Scene::confirmed(&other));
+    let mut alice = Scene::pinned(&bob);
+    alice.hear(&Scene::pinned(&other));
     assert!(!alice.record.is_behind());
 }
 
 #[test]
 fn a_removal_reports_only_what_it_has_undone() {
     let bob = Account::new("bob");
-    let mut laptop = Scene::confirmed(&bob);
+    let mut laptop = Scene::pinned(&bob);
     laptop.apply(Evidence::SessionReplaced(&bob.peer(1), None, NewDevices::AskUser)).unwrap();
     laptop.resolve(Reject);
-    let mut phone = Scene::confirmed(&bob);
+    let mut phone = Scene::pinned(&bob);
     phone.decide(Decision::ScanCode(&bob.code()));
     phone.hear(&laptop);
     phone.fail(LookupFailure::AccessKeyRefused);
@@ -174,7 +174,7 @@ fn a_second_pairing_is_reported_if_it_changes_the_account_key() {
     let account = Account::new("alice");
     let other = Account::new("alice");
     let secret = PairingSecret::generate(&mut rand_core::UnwrapErr(getrandom::SysRng));
-    let mut laptop = Scene::confirmed(&account);
+    let mut laptop = Scene::pinned(&account);
     for (paired, events) in [(&account, 0), (&account, 0), (&other, 1)] {
         laptop.apply(Evidence::PairingStarted(secret)).unwrap();
         laptop.apply(Evidence::PairingProof(&secret.prove(&paired.key()))).unwrap();
@@ -190,7 +190,7 @@ fn each_device_has_its_own_event_about_its_identity_key() {
     for peer in [bob.add(2), bob.peer(1)] {
         alice.apply(Evidence::IdentityUsed(peer.device, &peer.identity)).unwrap();
     }
-    alice.agree(other.without_list()).unwrap();
+    alice.answer(other.without_list()).unwrap();
     assert_eq!(alice.events(), ["Identity"; 2]);
     let accepted = alice.last_change();
     alice.resolve(Accept);
@@ -202,7 +202,7 @@ fn a_decision_ends_the_event_about_unlisted_sessions() {
     let [bob, other] = ["bob"; 2].map(Account::new);
     let mut alice = Scene::named("bob");
     alice.apply(Evidence::IdentityUsed(DeviceId(1), &other.peer(1).identity)).unwrap();
-    alice.agree(bob.shown()).unwrap();
+    alice.answer(bob.shown()).unwrap();
     let unlisted = alice.last_change();
     alice.apply(Evidence::SessionReplaced(&bob.peer(1), None, NewDevices::Trusted)).unwrap();
     alice.decide(Decision::Resolve(&unlisted, Reject));
@@ -212,32 +212,33 @@ fn a_decision_ends_the_event_about_unlisted_sessions() {
 #[test]
 fn a_new_own_device_is_reported_unless_it_is_this_one() {
     let mut account = Account::new("alice");
-    let mut laptop = Scene::confirmed(&account);
+    let mut laptop = Scene::pinned(&account);
     account.add(3);
-    laptop.agree(account.shown()).unwrap();
+    laptop.answer(account.shown()).unwrap();
     assert_eq!(laptop.events(), ["+3"]);
     account.change(&ListChange::Add(Box::new(laptop.me.listed(laptop.now))));
-    laptop.agree(account.shown()).unwrap();
+    laptop.answer(account.shown()).unwrap();
     assert_eq!(laptop.events(), ["+3"]);
 }
 
 #[test]
-fn the_holder_of_the_account_key_needs_no_second_node() {
+fn the_holder_of_the_account_key_needs_no_log_proof() {
     let account = Account::new("alice");
     let shown = account.shown();
     let mut phone = Scene::named("alice");
     phone.me = account.phone;
-    assert_eq!(phone.answer(shown, Contested), Ok(true));
+    phone.policy.has_log = true;
+    assert_eq!(phone.answer(shown), Ok(true));
 }
 
 #[test]
 fn a_device_that_waits_on_another_own_device_joins_the_open_event() {
     let mut bob = Account::new("bob");
-    let [mut phone, mut laptop] = [(); 2].map(|()| Scene::confirmed(&bob));
+    let [mut phone, mut laptop] = [(); 2].map(|()| Scene::pinned(&bob));
     laptop.policy.new_devices = NewDevices::AskUser;
     bob.add(2);
     for device in [&mut phone, &mut laptop] {
-        device.agree(bob.shown()).unwrap();
+        device.answer(bob.shown()).unwrap();
     }
     for _ in 0..2 {
         phone.hear(&laptop);
@@ -251,10 +252,10 @@ fn a_device_that_waits_on_another_own_device_joins_the_open_event() {
 #[test]
 fn an_event_about_devices_is_no_longer_than_a_list() {
     let mut bob = Account::new("bob");
-    let mut alice = Scene::confirmed(&bob);
+    let mut alice = Scene::pinned(&bob);
     for id in (2..).take(limits::DEVICES_PER_USER_MAX + 1) {
         bob.add(id);
-        alice.agree(bob.shown()).unwrap();
+        alice.answer(bob.shown()).unwrap();
         bob.remove(id);
     }
     let TrustChange::Devices(changed) = alice.last_change() else { panic!() };
@@ -268,10 +269,10 @@ fn a_contradiction_replaces_only_an_earlier_one_of_its_kind() {
     bob.add(2);
     let second = bob.shown();
     bob.add(3);
-    let mut alice = Scene::confirmed(&bob);
+    let mut alice = Scene::pinned(&bob);
     for old in [first, second] {
         alice.pass(MINUTE);
-        alice.agree(old).unwrap_err();
+        alice.answer(old).unwrap_err();
         assert_eq!(alice.events(), ["RolledBack"]);
     }
 }
@@ -283,9 +284,9 @@ fn a_replayed_proof_of_an_old_list_leaves_the_user_unconfirmed() {
     bob.add(2);
     let mut alice = Scene::named("bob");
     alice.policy.has_log = true;
-    alice.agree(bob.with_proof(Some(&bob), 2)).unwrap();
+    alice.answer(bob.with_proof(Some(&bob), 2)).unwrap();
     alice.pass(MINUTE);
-    alice.agree(old).unwrap_err();
+    alice.answer(old).unwrap_err();
     assert!(!alice.record.is_in_log(alice.now));
 }
 
@@ -305,37 +306,33 @@ fn the_access_key_in_use_is_not_stated_again() {
 }
 
 #[test]
-fn one_node_takes_back_no_refusal_of_the_access_key() {
+fn a_stale_replica_takes_back_no_refusal_of_the_access_key() {
     let mut bob = Account::new("bob");
     let older = bob.without_quorum();
     let stolen = bob.add(2);
-    let mut alice = Scene::confirmed(&bob);
+    let mut alice = Scene::pinned(&bob);
     alice.decide(Decision::ScanCode(&bob.code()));
     alice.fail(LookupFailure::AccessKeyRefused);
     alice.pass(2 * DAY);
-    alice.answer(bob.shown(), OneNode).unwrap();
-    alice.agree(older).unwrap_err();
+    alice.answer(bob.without_quorum()).unwrap();
+    alice.answer(older).unwrap_err();
     assert_eq!(alice.check(&stolen), Err(Reason::AccessKeyRefused));
     assert!(!alice.record.is_unreachable());
-    let with_key = alice.claim(bob.shown(), OneNode);
+    let with_key = alice.claim(bob.without_quorum());
     alice.decide(Decision::AllowIdentifiedLookup);
     alice.apply(Evidence::Response(&with_key, alice.policy)).unwrap();
     assert_eq!(alice.check(&bob.peer(1)), Ok(()));
 }
 
 #[test]
-fn a_forger_cannot_make_the_true_key_look_old() {
-    let bob = Account::new("bob");
-    let mut forger = Account::new("bob");
-    forger.add(2);
-    let mut alice = Scene::named("bob");
-    alice.answer(forger.shown(), OneNode).unwrap();
-    alice.answer(bob.without_quorum(), OneNode).unwrap_err();
-    assert_eq!(alice.events(), ["Account"]);
-
-    let mut alice = Scene::confirmed(&forger);
-    alice.answer(bob.without_quorum(), OneNode).unwrap_err();
-    assert_eq!(alice.events(), NO_EVENTS, "that node may not know of a reset yet");
+fn a_replica_that_has_missed_a_reset_does_not_offer_the_old_key() {
+    let before_reset = Account::new("bob");
+    let mut bob = Account::new("bob");
+    bob.add(2);
+    let mut alice = Scene::pinned(&bob);
+    alice.answer(before_reset.without_quorum()).unwrap_err();
+    assert_eq!(alice.events(), NO_EVENTS);
+    assert_eq!(alice.check(&bob.peer(1)), Ok(()));
 }
 
 #[test]
@@ -345,8 +342,8 @@ fn another_own_device_replaces_no_key_unless_the_user_has_seen_an_event() {
     let mut thief = Scene::unknown("bob");
     thief.decide(Decision::Verify(&other.key()));
     for (has_seen_offer, events) in [(false, &["Replaced"][..]), (true, &[])] {
-        let mut phone = Scene::confirmed(&bob);
-        phone.agree(other.shown()).unwrap_err();
+        let mut phone = Scene::pinned(&bob);
+        phone.answer(other.shown()).unwrap_err();
         if has_seen_offer {
             phone.acknowledge();
         }
@@ -371,7 +368,7 @@ fn the_end_of_a_rejection_is_reported_also_while_its_device_is_not_listed() {
     let bob = Account::new("bob");
     let mut tablet = Scene::unknown("bob");
     tablet.decide(Decision::Device(Fingerprint([7; 32]), Reject));
-    let mut phone = Scene::confirmed(&bob);
+    let mut phone = Scene::pinned(&bob);
     phone.hear(&tablet);
     phone.apply(Evidence::OwnDevices(&[])).unwrap();
     assert_eq!(phone.events(), ["DecisionsRevoked"]);
@@ -381,11 +378,11 @@ fn the_end_of_a_rejection_is_reported_also_while_its_device_is_not_listed() {
 fn a_slow_lookup_from_before_a_reset_does_not_bring_the_old_key_back() {
     for decision in [None, Some(Reject), Some(Accept)] {
         let bob = Account::new("bob");
-        let mut alice = Scene::confirmed(&bob);
-        alice.answer(Account::new("bob").shown(), OneNode).unwrap_err();
-        let slow = alice.claim(bob.shown(), Support::Agreed);
+        let mut alice = Scene::pinned(&bob);
+        alice.answer(Account::new("bob").without_quorum()).unwrap_err();
+        let slow = alice.claim(bob.shown());
         alice.pass(MINUTE);
-        alice.agree(Account::new("bob").shown()).unwrap_err();
+        alice.answer(Account::new("bob").shown()).unwrap_err();
         if let Some(decision) = decision {
             alice.resolve(decision);
         }
@@ -399,25 +396,25 @@ fn a_slow_lookup_from_before_a_reset_does_not_bring_the_old_key_back() {
 #[test]
 fn a_slow_lookup_from_before_a_rotation_does_not_undo_the_refusal_of_the_access_key() {
     let bob = Account::new("bob");
-    let mut alice = Scene::confirmed(&bob);
+    let mut alice = Scene::pinned(&bob);
     alice.decide(Decision::ScanCode(&bob.code()));
-    let slow = alice.claim(bob.shown(), Support::Agreed);
+    let slow = alice.claim(bob.shown());
     alice.pass(MINUTE);
     alice.fail(LookupFailure::AccessKeyRefused);
     alice.apply(Evidence::Response(&slow, alice.policy)).unwrap();
     assert_eq!(alice.check(&bob.peer(1)), Err(Reason::AccessKeyRefused));
-    alice.agree(bob.shown()).unwrap();
+    alice.answer(bob.shown()).unwrap();
     assert_eq!(alice.check(&bob.peer(1)), Ok(()));
 }
 
 #[test]
 fn a_slow_lookup_from_before_a_rotation_does_not_put_the_old_access_key_first() {
     let bob = Account::new("bob");
-    let mut alice = Scene::confirmed(&bob);
+    let mut alice = Scene::pinned(&bob);
     alice.decide(Decision::ScanCode(&bob.code()));
-    let slow = alice.claim(bob.shown(), Support::Agreed);
+    let slow = alice.claim(bob.shown());
     alice.pass(MINUTE);
-    alice.agree_via(bob.peer(1), access_key(2), bob.shown()).unwrap();
+    alice.answer_via(bob.peer(1), access_key(2), bob.shown()).unwrap();
     alice.apply(Evidence::Response(&slow, alice.policy)).unwrap();
     assert_eq!(alice.lookups(), [2, 1].map(|byte| Some(access_key(byte))));
 }
@@ -425,52 +422,52 @@ fn a_slow_lookup_from_before_a_rotation_does_not_put_the_old_access_key_first() 
 #[test]
 fn an_identity_key_under_two_device_ids_does_not_avoid_the_decision() {
     let mut bob = Account::new("bob");
-    let mut alice = Scene::confirmed(&bob);
+    let mut alice = Scene::pinned(&bob);
     alice.policy.new_devices = NewDevices::AskUser;
     let new = bob.add(2);
     let twin = ListedDevice { device: DeviceId(3), ..bob.list.devices()[1] };
     bob.change(&ListChange::Add(Box::new(twin)));
-    alice.agree(bob.shown()).unwrap();
+    alice.answer(bob.shown()).unwrap();
     bob.remove(3);
-    alice.agree(bob.shown()).unwrap();
+    alice.answer(bob.shown()).unwrap();
     assert_eq!(alice.check(&new), Err(Reason::Undecided));
 
     alice.resolve(Accept);
     bob.change(&ListChange::Add(Box::new(twin)));
-    alice.agree(bob.shown()).unwrap();
+    alice.answer(bob.shown()).unwrap();
     assert_eq!(alice.check(&bob.peer(3)), Err(Reason::Undecided));
     alice.resolve(Accept);
     assert_eq!(alice.check(&bob.peer(3)), Ok(()));
 }
 
 #[test]
-fn a_contradicted_forger_cannot_bring_its_keys_back_by_pretending_an_outage() {
-    let forger = Account::new("bob");
-    let mut alice = Scene::named("bob");
-    alice.answer(forger.shown(), OneNode).unwrap();
-    alice.answer(forger.shown(), Contested).unwrap_err();
-    alice.answer(NodeClaim { is_current: false, ..forger.without_list() }, OneNode).unwrap_err();
-    assert_eq!(alice.check(&forger.peer(1)), Err(Reason::Unconfirmed));
-    assert_eq!(
-        alice.apply(Evidence::NoResponse(alice.policy)),
-        Err(Refusal::Unconfirmed(Unconfirmed::NodesDisagree))
-    );
-    alice.agree(forger.shown()).unwrap();
-    assert_eq!(alice.check(&forger.peer(1)), Ok(()));
+fn a_key_without_a_log_proof_is_reported_even_if_the_servers_deny_it_later() {
+    for failure in [LookupFailure::UnknownUser, LookupFailure::AccessKeyRefused] {
+        let mut alice = Scene::named("bob");
+        alice.policy.has_log = true;
+        alice.answer(Account::new("bob").shown()).unwrap();
+        alice.decide(Decision::Write);
+        alice.fail(failure);
+
+        alice.pass(DAY);
+        alice.fail(failure);
+        assert!(alice.record.awaits_log());
+        alice.apply(Evidence::NoResponse(alice.policy)).unwrap();
+        assert_eq!(alice.events(), ["Unreachable", "Unconfirmed"]);
+        assert!(!alice.record.awaits_log());
+    }
 }
 
 #[test]
-fn a_forger_cannot_bring_back_a_user_whom_two_nodes_do_not_know() {
-    let forger = Account::new("bob");
+fn a_strict_device_without_a_log_waits_for_a_quorum_before_a_first_contact() {
+    let bob = Account::new("bob");
     let mut alice = Scene::named("bob");
-    alice.answer(forger.shown(), OneNode).unwrap();
-    alice.fail(LookupFailure::UnknownUser);
-    alice.apply(Evidence::NoResponse(alice.policy)).unwrap_err();
-    alice.apply(Evidence::Restored).unwrap();
-    alice.answer(forger.shown(), OneNode).unwrap_err();
-    assert_eq!(alice.check(&forger.peer(1)), Err(Reason::Unconfirmed));
-    alice.agree(forger.shown()).unwrap();
-    assert_eq!(alice.check(&forger.peer(1)), Ok(()));
+    alice.policy.require_log_proof = true;
+    alice.answer(bob.without_quorum()).unwrap();
+    assert_eq!(alice.check(&bob.peer(1)), Err(Reason::Unavailable));
+
+    alice.answer(bob.shown()).unwrap();
+    assert_eq!(alice.check(&bob.peer(1)), Ok(()));
 }
 
 #[test]
@@ -479,13 +476,13 @@ fn a_restored_record_reports_the_return_of_a_device_that_had_logged_out() {
     let laptop = bob.add(2);
     let mut without_laptop = bob.shown();
     without_laptop.devices.pop();
-    let mut alice = Scene::confirmed(&bob);
+    let mut alice = Scene::pinned(&bob);
     alice.policy.new_devices = NewDevices::AskUser;
     alice.apply(Evidence::Logout(&laptop)).unwrap();
-    alice.agree(without_laptop).unwrap();
+    alice.answer(without_laptop).unwrap();
     alice.acknowledge();
     alice.apply(Evidence::Restored).unwrap();
-    alice.agree(bob.shown()).unwrap();
+    alice.answer(bob.shown()).unwrap();
     assert_eq!(alice.events(), ["+2?"]);
     assert_eq!(alice.check(&laptop), Err(Reason::Undecided));
 }
@@ -497,29 +494,29 @@ fn a_key_that_only_a_removed_device_has_verified_is_checked_before_the_next_mess
     thief.decide(Decision::ScanCode(&forger.code()));
     let mut phone = Scene::named("bob");
     phone.policy.has_log = true;
-    phone.policy.require_confirmation = true;
+    phone.policy.require_log_proof = true;
     phone.hear(&thief);
-    phone.agree(forger.shown()).unwrap();
+    phone.answer(forger.shown()).unwrap();
     assert_eq!(phone.check(&forger.peer(1)), Ok(()));
 
     phone.apply(Evidence::OwnDevices(&[])).unwrap();
     phone.fail(LookupFailure::Unavailable);
     assert_eq!(phone.check(&forger.peer(1)), Err(Reason::Unavailable));
-    phone.agree(forger.shown()).unwrap_err();
+    phone.answer(forger.shown()).unwrap_err();
     assert_eq!(phone.check(&forger.peer(1)), Err(Reason::Unconfirmed));
-    phone.agree(forger.with_proof(Some(&forger), 1)).unwrap();
+    phone.answer(forger.with_proof(Some(&forger), 1)).unwrap();
     assert_eq!(phone.check(&forger.peer(1)), Ok(()));
 }
 
 #[test]
 fn a_logout_before_the_first_lookup_waits_for_the_servers() {
     let bob = Account::new("bob");
-    let mut alice = Scene::confirmed(&Account::new("bob"));
-    alice.agree(bob.shown()).unwrap_err();
+    let mut alice = Scene::pinned(&Account::new("bob"));
+    alice.answer(bob.shown()).unwrap_err();
     alice.resolve(Accept);
     alice.apply(Evidence::Logout(&bob.peer(1))).unwrap();
     assert!(!alice.record.is_logged_out(DeviceId(1)));
-    alice.agree(NodeClaim { devices: Vec::new(), ..bob.shown() }).unwrap();
+    alice.answer(ShownUser { devices: Vec::new(), ..bob.shown() }).unwrap();
     assert!(alice.record.is_logged_out(DeviceId(1)));
 }
 
@@ -528,7 +525,7 @@ fn a_forged_envelope_beside_a_first_message_leads_to_no_identified_lookup() {
     let bob = Account::new("bob");
     let impostor = Account::new("bob").peer(1);
     let mut alice = Scene::unknown("bob");
-    alice.agree_via(impostor, access_key(9), bob.shown()).unwrap();
+    alice.answer_via(impostor, access_key(9), bob.shown()).unwrap();
     let header = Header {
         sender: &bob.peer(1),
         list: Seq(1),
@@ -547,8 +544,8 @@ fn an_own_device_passes_on_the_lists_of_an_account_key_that_has_started_from_one
     for device in 2..6 {
         former.add(device);
     }
-    let mut phone = Scene::confirmed(&former);
-    let mut laptop = Scene::confirmed(&former);
+    let mut phone = Scene::pinned(&former);
+    let mut laptop = Scene::pinned(&former);
     laptop.hear(&phone);
     let mut bob = Account::new("bob");
     let stolen = bob.add(2);
@@ -556,7 +553,7 @@ fn an_own_device_passes_on_the_lists_of_an_account_key_that_has_started_from_one
     bob.remove(2);
     phone.decide(Decision::ScanCode(&bob.code()));
     laptop.hear(&phone);
-    laptop.agree(before_removal).unwrap();
+    laptop.answer(before_removal).unwrap();
     assert_eq!(laptop.check(&stolen), Err(Reason::Unconfirmed));
 }
 
@@ -565,8 +562,8 @@ fn a_rewind_voids_an_announced_list_on_a_device_whose_clock_is_a_little_behind()
     let bob = Account::new("bob");
     let sender = &bob.peer(1);
     for (skew, expected) in [(MINUTE, Ok(())), (DAY, Err(Reason::Unconfirmed))] {
-        let mut phone = Scene::confirmed(&bob);
-        let mut laptop = Scene::confirmed(&bob);
+        let mut phone = Scene::pinned(&bob);
+        let mut laptop = Scene::pinned(&bob);
         for device in [&mut phone, &mut laptop] {
             let header = Header { sender, list: Seq(3), access_key: None, held_since: None };
             device.apply(Evidence::Header(header)).unwrap();
@@ -574,7 +571,7 @@ fn a_rewind_voids_an_announced_list_on_a_device_whose_clock_is_a_little_behind()
         phone.pass(skew);
         phone.decide(Decision::ScanCode(&bob.code()));
         laptop.hear(&phone);
-        laptop.agree(bob.shown()).unwrap();
+        laptop.answer(bob.shown()).unwrap();
         assert_eq!(laptop.check(sender), expected, "{skew:?}");
     }
 }

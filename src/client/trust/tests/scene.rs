@@ -79,30 +79,30 @@ impl Account {
     }
 
     /// What an honest node with a quorum and without a log shows.
-    pub(super) fn shown(&self) -> NodeClaim {
+    pub(super) fn shown(&self) -> ShownUser {
         let devices = self
             .list
             .devices()
             .iter()
             .map(|listed| (listed.device, wire::identity(&listed.identity)));
-        NodeClaim {
+        ShownUser {
             devices: devices.collect(),
             list: Some(self.list.clone()),
             proof: Err(Unconfirmed::NoProof),
-            is_current: true,
+            has_quorum: true,
         }
     }
 
-    pub(super) fn without_list(&self) -> NodeClaim {
-        NodeClaim { list: None, ..self.shown() }
+    pub(super) fn without_list(&self) -> ShownUser {
+        ShownUser { list: None, ..self.shown() }
     }
 
-    pub(super) fn without_quorum(&self) -> NodeClaim {
-        NodeClaim { is_current: false, ..self.shown() }
+    pub(super) fn without_quorum(&self) -> ShownUser {
+        ShownUser { has_quorum: false, ..self.shown() }
     }
 
     /// The same with a proof that the log has `count` entries about the user, and last the list of `logged`.
-    pub(super) fn with_proof(&self, logged: Option<&Self>, count: u32) -> NodeClaim {
+    pub(super) fn with_proof(&self, logged: Option<&Self>, count: u32) -> ShownUser {
         let proof = Proof {
             listed: logged.map(|account| account.list.as_logged()),
             count,
@@ -113,7 +113,7 @@ impl Account {
             log_path: Default::default(),
             checkpoint: "log\n".to_owned(),
         };
-        NodeClaim { proof: Ok(proof), ..self.shown() }
+        ShownUser { proof: Ok(proof), ..self.shown() }
     }
 }
 
@@ -135,7 +135,7 @@ impl Scene {
             record: TrustRecord::new(UserId::new(user).unwrap()),
             policy: Policy {
                 has_log: false,
-                require_confirmation: false,
+                require_log_proof: false,
                 new_devices: NewDevices::Trusted,
             },
             now: TimestampMs(1_790_000_000_000),
@@ -151,10 +151,10 @@ impl Scene {
         scene
     }
 
-    /// Two nodes have shown `account`, and there is a session with each of its devices.
-    pub(super) fn confirmed(account: &Account) -> Self {
+    /// The servers have shown `account`, and there is a session with each of its devices.
+    pub(super) fn pinned(account: &Account) -> Self {
         let mut scene = Self::named(account.phone.user().as_str());
-        scene.agree(account.shown()).unwrap();
+        scene.answer(account.shown()).unwrap();
         scene.begin_sessions();
         scene
     }
@@ -185,35 +185,25 @@ impl Scene {
         Ok(outcome.verdict?.is_some_and(|checked| checked.is_confirmed))
     }
 
-    pub(super) fn claim(&self, shown: NodeClaim, support: Support) -> ServersClaim {
+    pub(super) fn claim(&self, shown: ShownUser) -> ServersClaim {
         let lookup = self.record.lookup().unwrap();
-        ServersClaim { lookup, began: self.now, epoch: None, shown: Ok(shown), support }
+        ServersClaim { lookup, began: self.now, epoch: None, shown: Ok(shown) }
     }
 
-    pub(super) fn answer(&mut self, shown: NodeClaim, support: Support) -> Result<bool, Refusal> {
-        self.apply(Evidence::Response(&self.claim(shown, support), self.policy))
+    pub(super) fn answer(&mut self, shown: ShownUser) -> Result<bool, Refusal> {
+        self.apply(Evidence::Response(&self.claim(shown), self.policy))
     }
 
-    pub(super) fn agree(&mut self, shown: NodeClaim) -> Result<bool, Refusal> {
-        self.answer(shown, Support::Agreed)
-    }
-
-    /// Two nodes accept the access key in an envelope of `sender`.
-    pub(super) fn agree_via(
+    /// The servers accept the access key in an envelope of `sender`.
+    pub(super) fn answer_via(
         &mut self,
         sender: PeerDevice,
         key: AccessKey,
-        shown: NodeClaim,
+        shown: ShownUser,
     ) -> Result<bool, Refusal> {
         let lookups = self.record.lookups(&[EnvelopeKey { key, sender }]);
         let lookup = lookups.into_iter().find(|lookup| lookup.access_key() == Some(key)).unwrap();
-        let claim = ServersClaim {
-            lookup,
-            began: self.now,
-            epoch: None,
-            shown: Ok(shown),
-            support: Support::Agreed,
-        };
+        let claim = ServersClaim { lookup, began: self.now, epoch: None, shown: Ok(shown) };
         self.apply(Evidence::Response(&claim, self.policy))
     }
 

@@ -5,7 +5,7 @@ use oncekey_types::{DeviceId, Epoch};
 use super::scene::*;
 use crate::{
     protocol::{AccountKeyReset, ContactCode, NewDevices, Reason, TrustDecision::Accept},
-    trust::{Support::*, Verification::*, *},
+    trust::{Verification::*, *},
 };
 
 #[test]
@@ -15,20 +15,16 @@ fn first_use() {
 
     assert_eq!(alice.gate().check_user(Traffic::Payload), Err(Reason::Unavailable));
     assert!(!alice.is_due_in_background());
-    for _ in 0..2 {
-        alice.pass(8 * DAY);
-        assert_eq!(alice.answer(bob.shown(), OneNode), Ok(false));
-        assert_eq!(alice.level(), Unverified);
-        assert_eq!(alice.check(&bob.peer(1)), Ok(()));
-        assert!(alice.gate().is_stale() && alice.is_due_in_background());
-        assert_eq!(alice.apply(Evidence::NoResponse(alice.policy)), Ok(false));
-    }
-    assert_eq!(alice.agree(bob.shown()), Ok(true));
+
+    assert_eq!(alice.answer(bob.without_quorum()), Ok(true));
+    assert_eq!(alice.check(&bob.peer(1)), Ok(()));
+    assert!(alice.gate().is_stale() && alice.is_due_in_background());
+
+    assert_eq!(alice.answer(bob.shown()), Ok(true));
     assert!(alice.has_woken && !alice.gate().is_stale() && !alice.is_due_in_background());
     assert_eq!(alice.apply(Evidence::NoResponse(alice.policy)), Ok(true));
     assert!(!alice.has_woken);
-    alice.answer(bob.shown(), OneNode).unwrap();
-    assert_eq!(alice.level(), Confirmed);
+    assert_eq!(alice.level(), TrustedOnFirstUse);
     assert_eq!(alice.events(), NO_EVENTS);
 }
 
@@ -37,75 +33,56 @@ fn log_levels() {
     let bob = Account::new("bob");
     let mut alice = Scene::named("bob");
     alice.policy.has_log = true;
-    alice.agree(bob.shown()).unwrap();
-    assert_eq!(alice.level(), Unverified);
+    assert_eq!(alice.answer(bob.shown()), Ok(false));
+    assert_eq!(alice.level(), TrustedOnFirstUse);
     assert!(alice.is_due_in_background() && alice.record.awaits_log());
     alice.pass(DAY);
     alice.apply(Evidence::NoResponse(alice.policy)).unwrap();
     assert_eq!(alice.events(), ["Unconfirmed"]);
-    alice.agree(bob.with_proof(None, 0)).unwrap();
-    assert_eq!(alice.level(), Confirmed);
-    alice.agree(bob.with_proof(Some(&bob), 1)).unwrap();
+    assert_eq!(alice.answer(bob.with_proof(None, 0)), Ok(true));
+    assert_eq!(alice.level(), TrustedOnFirstUse);
+    alice.answer(bob.with_proof(Some(&bob), 1)).unwrap();
     alice.apply(Evidence::NoResponse(alice.policy)).unwrap();
     assert_eq!(alice.level(), Logged);
     assert_eq!(alice.events(), NO_EVENTS);
     assert!(!alice.record.awaits_log());
-    alice.agree(bob.with_proof(None, 0)).unwrap();
+    alice.answer(bob.with_proof(None, 0)).unwrap();
     assert_eq!(alice.level(), Logged, "an older proof does not count");
 }
 
 #[test]
-fn confirmation_required() {
+fn log_proof_required() {
     let bob = Account::new("bob");
     let mut alice = Scene::named("bob");
-    alice.policy.require_confirmation = true;
-    assert_eq!(alice.answer(bob.shown(), OneNode), Err(Refusal::Unconfirmed(Unconfirmed::OneNode)));
+    alice.policy.require_log_proof = true;
     alice.policy.has_log = true;
+    assert_eq!(alice.answer(bob.shown()), Err(Refusal::Unconfirmed(Unconfirmed::NoProof)));
     assert_eq!(
-        alice.agree(bob.with_proof(None, 0)),
+        alice.answer(bob.with_proof(None, 0)),
         Err(Refusal::Unconfirmed(Unconfirmed::NotLogged))
     );
     assert_eq!(alice.record.verification(), None);
     assert_eq!(alice.gate().check_user(Traffic::Payload), Err(Reason::Unconfirmed));
-    assert_eq!(alice.agree(bob.with_proof(Some(&bob), 1)), Ok(true));
-}
-
-#[test]
-fn nodes_disagree() {
-    let bob = Account::new("bob");
-    let mut alice = Scene::named("bob");
-    alice.answer(bob.shown(), OneNode).unwrap();
-    assert_eq!(
-        alice.answer(bob.shown(), Contested),
-        Err(Refusal::Unconfirmed(Unconfirmed::NodesDisagree))
-    );
-    assert_eq!(alice.events(), ["BetweenNodes"]);
-    alice.fail(LookupFailure::Unavailable);
-    assert_eq!(alice.check(&bob.peer(1)), Err(Reason::Unconfirmed));
-    alice.acknowledge();
-    alice.answer(bob.shown(), OneNode).unwrap_err();
-    assert_eq!(alice.check(&bob.peer(1)), Err(Reason::Unconfirmed), "one node settles nothing");
-    alice.agree(bob.shown()).unwrap();
-    assert_eq!(alice.answer(bob.shown(), Contested), Ok(true));
+    assert_eq!(alice.answer(bob.with_proof(Some(&bob), 1)), Ok(true));
 }
 
 #[test]
 fn newer_list() {
     let mut bob = Account::new("bob");
-    let mut alice = Scene::confirmed(&bob);
+    let mut alice = Scene::pinned(&bob);
     let laptop = bob.add(2);
-    alice.answer(bob.shown(), OneNode).unwrap();
+    alice.answer(bob.without_quorum()).unwrap();
     assert_eq!(alice.check(&laptop), Ok(()));
     alice.begin_sessions();
     bob.remove(2);
     bob.add(3);
-    alice.agree(bob.shown()).unwrap();
+    alice.answer(bob.shown()).unwrap();
     assert_eq!(alice.check(&laptop), Err(Reason::NotListed));
     assert_eq!(alice.sessions.len(), 1);
     assert_eq!(alice.events(), ["+2+3-2"]);
     alice.acknowledge();
     bob.add(3);
-    alice.agree(bob.shown()).unwrap();
+    alice.answer(bob.shown()).unwrap();
     assert!(alice.has_woken);
     assert_eq!(alice.events(), ["+3"]);
 }
@@ -113,18 +90,18 @@ fn newer_list() {
 #[test]
 fn new_devices_wait() {
     let mut bob = Account::new("bob");
-    let mut alice = Scene::confirmed(&bob);
+    let mut alice = Scene::pinned(&bob);
     alice.policy.new_devices = NewDevices::AskUser;
     let laptop = bob.add(2);
-    alice.agree(bob.shown()).unwrap();
+    alice.answer(bob.shown()).unwrap();
     alice.acknowledge();
     assert_eq!(alice.record.events(EventFilter::New), []);
     bob.add(3);
     bob.add(4);
-    alice.agree(bob.shown()).unwrap();
+    alice.answer(bob.shown()).unwrap();
     alice.acknowledge();
     bob.remove(4);
-    alice.agree(bob.shown()).unwrap();
+    alice.answer(bob.shown()).unwrap();
     assert_eq!(alice.events(), ["+2+3-4?"]);
     assert_eq!(alice.check(&laptop), Err(Reason::Undecided));
     assert_eq!(alice.check(&bob.peer(1)), Ok(()));
@@ -138,15 +115,15 @@ fn rollback_or_fork() {
     let mut bob = Account::new("bob");
     let first = bob.shown();
     let laptop = bob.add(2);
-    let mut alice = Scene::confirmed(&bob);
-    alice.agree(first.clone()).unwrap_err();
+    let mut alice = Scene::pinned(&bob);
+    alice.answer(first.clone()).unwrap_err();
     assert_eq!(alice.events(), ["RolledBack"]);
     alice.acknowledge();
-    alice.agree(first.clone()).unwrap_err();
+    alice.answer(first.clone()).unwrap_err();
     assert_eq!(alice.events(), NO_EVENTS);
     bob.list = first.list.unwrap();
     bob.add(3);
-    alice.agree(bob.without_quorum()).unwrap_err();
+    alice.answer(bob.without_quorum()).unwrap_err();
     assert_eq!(alice.events(), ["Forked"]);
     assert_eq!(alice.check(&laptop), Ok(()));
 }
@@ -161,12 +138,12 @@ fn missed_list() {
     let mut phone = Scene::unknown("bob");
     phone.decide(Decision::ScanCode(&code));
     let mut laptop = Scene::unknown("bob");
-    laptop.hear(&Scene::confirmed(&bob));
+    laptop.hear(&Scene::pinned(&bob));
     for alice in [&mut phone, &mut laptop] {
-        alice.agree(older.clone()).unwrap();
+        alice.answer(older.clone()).unwrap();
         assert_eq!(alice.check(&stolen), Err(Reason::Unconfirmed));
         assert_eq!(alice.events(), ["RolledBack"]);
-        alice.agree(bob.shown()).unwrap();
+        alice.answer(bob.shown()).unwrap();
         assert_eq!(alice.check(&bob.peer(3)), Ok(()));
     }
 }
@@ -178,22 +155,22 @@ fn node_behind() {
     let lagging = bob.without_quorum();
     let first = bob.shown();
     bob.add(2);
-    let mut alice = Scene::confirmed(&bob);
-    let restored = |alice: &mut Scene, shown, support| {
-        let claim = ServersClaim { epoch: Some(Epoch(5)), ..alice.claim(shown, support) };
+    let mut alice = Scene::pinned(&bob);
+    let restored = |alice: &mut Scene, shown| {
+        let claim = ServersClaim { epoch: Some(Epoch(5)), ..alice.claim(shown) };
         alice.apply(Evidence::Response(&claim, alice.policy))
     };
-    alice.agree(lagging).unwrap_err();
+    alice.answer(lagging).unwrap_err();
     assert_eq!(alice.record.failure(), Some(Reason::Unavailable));
-    restored(&mut alice, bob.shown(), OneNode).unwrap();
-    restored(&mut alice, first.clone(), Agreed).unwrap_err();
+    restored(&mut alice, bob.without_quorum()).unwrap();
+    restored(&mut alice, first.clone()).unwrap_err();
     assert_eq!(alice.record.failure(), Some(Reason::Unconfirmed));
     assert_eq!(alice.events(), NO_EVENTS);
-    restored(&mut alice, other.shown(), Agreed).unwrap_err();
+    restored(&mut alice, other.shown()).unwrap_err();
     assert_eq!(alice.events(), ["Account"]);
-    restored(&mut alice, bob.shown(), Agreed).unwrap();
+    restored(&mut alice, bob.shown()).unwrap();
     alice.acknowledge();
-    restored(&mut alice, first, Agreed).unwrap_err();
+    restored(&mut alice, first).unwrap_err();
     assert_eq!(alice.events(), ["RolledBack"]);
 }
 
@@ -202,8 +179,8 @@ fn other_account() {
     let bob = Account::new("bob");
     let other = Account::new("bob");
     for shown in [other.shown(), other.without_list()] {
-        let mut alice = Scene::confirmed(&bob);
-        alice.agree(shown).unwrap_err();
+        let mut alice = Scene::pinned(&bob);
+        alice.answer(shown).unwrap_err();
         assert_eq!(alice.record.account(), Some(bob.key()));
         assert_eq!(alice.check(&bob.peer(1)), Err(Reason::Undecided));
         assert_eq!(
@@ -219,12 +196,11 @@ fn other_account() {
 fn offer_withdrawn() {
     let bob = Account::new("bob");
     let other = Account::new("bob");
-    let mut alice = Scene::confirmed(&bob);
-    alice.agree(other.shown()).unwrap_err();
-    alice.answer(bob.shown(), OneNode).unwrap_err();
-    alice.agree(bob.without_quorum()).unwrap_err();
+    let mut alice = Scene::pinned(&bob);
+    alice.answer(other.shown()).unwrap_err();
+    alice.answer(bob.without_quorum()).unwrap_err();
     assert_eq!(alice.events(), ["Account"]);
-    alice.agree(bob.shown()).unwrap();
+    alice.answer(bob.shown()).unwrap();
     assert_eq!(alice.events(), ["Withdrawn"]);
     assert_eq!(alice.check(&bob.peer(1)), Ok(()));
 }
@@ -233,25 +209,25 @@ fn offer_withdrawn() {
 fn log_dispute() {
     let bob = Account::new("bob");
     let other = Account::new("bob");
-    let mut alice = Scene::confirmed(&bob);
+    let mut alice = Scene::pinned(&bob);
     alice.policy.has_log = true;
-    alice.agree(other.with_proof(Some(&bob), 1)).unwrap_err();
+    alice.answer(other.with_proof(Some(&bob), 1)).unwrap_err();
     assert_eq!(alice.events(), ["LogContradiction"]);
     assert_eq!(alice.check(&bob.peer(1)), Ok(()), "the proof is on the side of the pin");
-    alice.agree(bob.with_proof(Some(&other), 2)).unwrap_err();
+    alice.answer(bob.with_proof(Some(&other), 2)).unwrap_err();
     assert_eq!(
-        alice.agree(bob.with_proof(Some(&bob), 1)),
+        alice.answer(bob.with_proof(Some(&bob), 1)),
         Err(Refusal::Unconfirmed(Unconfirmed::Disputed))
     );
     assert_eq!(alice.check(&bob.peer(1)), Err(Reason::Unconfirmed));
-    assert_eq!(alice.level(), Unverified);
-    alice.agree(bob.with_proof(Some(&bob), 3)).unwrap();
-    alice.agree(other.with_proof(Some(&other), 2)).unwrap_err();
+    assert_eq!(alice.level(), TrustedOnFirstUse);
+    alice.answer(bob.with_proof(Some(&bob), 3)).unwrap();
+    alice.answer(other.with_proof(Some(&other), 2)).unwrap_err();
     assert!(!alice.record.is_disputed(), "that proof is old");
-    alice.agree(other.with_proof(Some(&other), 4)).unwrap_err();
+    alice.answer(other.with_proof(Some(&other), 4)).unwrap_err();
     assert!(alice.record.is_disputed());
     alice.policy.has_log = false;
-    alice.agree(bob.shown()).unwrap();
+    alice.answer(bob.shown()).unwrap();
 }
 
 #[test]
@@ -260,11 +236,11 @@ fn own_log_entries() {
         let account = Account::new(user);
         let mut alice = Scene::named(user);
         alice.policy.has_log = true;
-        alice.policy.require_confirmation = true;
-        assert_eq!(alice.answer(account.shown(), OneNode).is_ok(), user == "alice");
-        alice.agree(account.with_proof(Some(&account), 1)).unwrap();
+        alice.policy.require_log_proof = true;
+        assert_eq!(alice.answer(account.shown()).is_ok(), user == "alice");
+        alice.answer(account.with_proof(Some(&account), 1)).unwrap();
         assert_eq!(alice.events(), NO_EVENTS);
-        alice.agree(account.with_proof(Some(&account), 3)).unwrap();
+        alice.answer(account.with_proof(Some(&account), 3)).unwrap();
         assert_eq!(alice.events(), events);
     }
 }
@@ -272,7 +248,7 @@ fn own_log_entries() {
 #[test]
 fn outage() {
     let bob = Account::new("bob");
-    let mut alice = Scene::confirmed(&bob);
+    let mut alice = Scene::pinned(&bob);
     alice.decide(Decision::Write);
     alice.pass(9 * MINUTE);
     assert!(!alice.gate().is_stale() && !alice.is_due_in_background());
@@ -284,8 +260,8 @@ fn outage() {
     assert!(alice.gate().is_paused());
     alice.pass(6 * DAY);
     assert!(!alice.gate().is_paused());
-    alice.answer(NodeClaim { devices: Vec::new(), ..bob.shown() }, OneNode).unwrap();
-    alice.agree(bob.without_quorum()).unwrap();
+    alice.answer(ShownUser { devices: Vec::new(), ..bob.without_quorum() }).unwrap();
+    alice.answer(bob.without_quorum()).unwrap();
     assert_eq!(alice.check(&bob.peer(1)), Ok(()));
     alice.pass(MINUTE);
     assert_eq!(alice.check(&bob.peer(1)), Err(Reason::Unavailable));
@@ -294,10 +270,10 @@ fn outage() {
 #[test]
 fn overtaken() {
     let bob = Account::new("bob");
-    let mut alice = Scene::confirmed(&bob);
+    let mut alice = Scene::pinned(&bob);
     let began = alice.now;
     alice.pass(MINUTE);
-    alice.agree(bob.shown()).unwrap();
+    alice.answer(bob.shown()).unwrap();
     let late = Evidence::LookupFailed(LookupFailure::AccessKeyRefused, began);
     alice.apply(late).unwrap();
     assert_eq!(alice.record.failure(), None);
@@ -309,40 +285,34 @@ fn overtaken() {
 #[test]
 fn unknown_user() {
     let bob = Account::new("bob");
-    let mut alice = Scene::confirmed(&bob);
+    let mut alice = Scene::pinned(&bob);
     alice.fail(LookupFailure::UnknownUser);
     assert_eq!(alice.check(&bob.peer(1)), Err(Reason::NoDevices));
     assert_eq!(alice.gate().check_device(&bob.peer(1), Traffic::Control), Err(Reason::NoDevices));
     let mut alice = Scene::named("bob");
     alice.fail(LookupFailure::UnknownUser);
     assert_eq!(alice.gate().check_user(Traffic::Payload), Err(Reason::UnknownUser));
-    alice.answer(bob.shown(), OneNode).unwrap();
-    alice.fail(LookupFailure::UnknownUser);
-    assert_eq!(alice.events(), ["Withdrawn"]);
 }
 
 #[test]
 fn access_key_refused() {
     let bob = Account::new("bob");
-    for (support, events) in [(Agreed, &[][..]), (OneNode, &["AccessKeyRefused"])] {
-        let mut alice = Scene::named("bob");
-        alice.answer(bob.shown(), support).unwrap();
-        alice.fail(LookupFailure::AccessKeyRefused);
-        assert_eq!(alice.check(&bob.peer(1)), Err(Reason::AccessKeyRefused));
-        assert_eq!(alice.gate().check_device(&bob.peer(1), Traffic::Control), Ok(()));
-        alice.answer(bob.shown(), OneNode).unwrap();
-        assert_eq!(alice.events(), events, "one node cannot take the event back");
-        alice.agree(bob.shown()).unwrap();
-        assert_eq!(alice.events(), NO_EVENTS);
-    }
+    let mut alice = Scene::pinned(&bob);
+    alice.fail(LookupFailure::AccessKeyRefused);
+    assert_eq!(alice.check(&bob.peer(1)), Err(Reason::AccessKeyRefused));
+    assert_eq!(alice.gate().check_device(&bob.peer(1), Traffic::Control), Ok(()));
+    assert_eq!(alice.events(), NO_EVENTS);
+
+    alice.answer(bob.shown()).unwrap();
+    assert_eq!(alice.check(&bob.peer(1)), Ok(()));
 }
 
 #[test]
 fn offered_access_key() {
     let bob = Account::new("bob");
     let other = Account::new("bob");
-    let mut alice = Scene::confirmed(&bob);
-    alice.agree_via(other.peer(1), access_key(9), bob.shown()).unwrap();
+    let mut alice = Scene::pinned(&bob);
+    alice.answer_via(other.peer(1), access_key(9), bob.shown()).unwrap();
     assert_eq!(
         alice.gate().check_sender(&other.peer(1), Traffic::Payload, alice.now),
         Err(Reason::NotListed)
@@ -352,12 +322,12 @@ fn offered_access_key() {
         alice.gate().check_sender(&other.peer(1), Traffic::Payload, later),
         Err(Reason::Unavailable)
     );
-    alice.agree_via(bob.peer(1), access_key(1), bob.shown()).unwrap();
-    alice.agree_via(other.peer(1), access_key(9), bob.shown()).unwrap();
+    alice.answer_via(bob.peer(1), access_key(1), bob.shown()).unwrap();
+    alice.answer_via(other.peer(1), access_key(9), bob.shown()).unwrap();
     assert_eq!(alice.lookups(), [Some(access_key(1))]);
     assert_eq!(alice.check(&bob.peer(1)), Err(Reason::AccessKeyRefused));
     for _ in 0..2 {
-        alice.agree_via(other.peer(1), access_key(9), other.shown()).unwrap_err();
+        alice.answer_via(other.peer(1), access_key(9), other.shown()).unwrap_err();
     }
     assert_eq!(alice.lookups()[0], Some(access_key(1)));
     alice.resolve(Accept);
@@ -370,9 +340,9 @@ fn unknown_sender() {
     let other = Account::new("bob");
     let mut alice = Scene::unknown("bob");
     assert_eq!(alice.lookups(), []);
-    alice.agree_via(other.peer(1), access_key(1), other.shown()).unwrap();
-    alice.agree(bob.shown()).unwrap();
-    alice.agree(bob.with_proof(Some(&other), 1)).unwrap_err();
+    alice.answer_via(other.peer(1), access_key(1), other.shown()).unwrap();
+    alice.answer(bob.shown()).unwrap();
+    alice.answer(bob.with_proof(Some(&other), 1)).unwrap_err();
     assert_eq!(alice.events(), NO_EVENTS);
     assert!(!alice.record.is_known() && !alice.record.is_unsynced());
     alice.decide(Decision::LookUp);

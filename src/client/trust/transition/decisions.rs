@@ -68,8 +68,6 @@ impl Transition<'_> {
         } else {
             self.note_list(&code.account, code.list);
         }
-        // The code has verified the key, so a response from a single node may refresh the list again.
-        self.record.pin.is_agreed = false;
     }
 
     /// Whether `code` agrees with the servers against a newer or forked list that this device knows of. The servers and
@@ -188,7 +186,6 @@ impl Transition<'_> {
                 | TrustChange::Contradiction(_)
                 | TrustChange::LogContradiction(_)
                 | TrustChange::Unconfirmed(_)
-                | TrustChange::AccessKeyRefused(_)
                 | TrustChange::Unreachable(_)
                 | TrustChange::DecisionsRevoked(_),
                 _,

@@ -168,9 +168,9 @@ impl Transition<'_> {
             was_verified: before.verified.is_some() && before.verified != after.verified,
             was_blocked: before.is_blocked && !after.is_blocked,
         };
-        // A verified key needs neither a second node nor the log. Without its verification, it must pass these checks
-        // before the next message.
-        if revoked.was_verified && self.record.is_unverified() {
+        // A verified key needs no proof from the log. Without its verification, it must pass that
+        // check before the next message.
+        if revoked.was_verified && self.record.is_unconfirmed() {
             self.record.pin.checked = None;
         }
         for unseen in self.record.events.changes(EventFilter::New) {
@@ -230,10 +230,7 @@ impl Transition<'_> {
     }
 
     pub(super) fn on_restore(&mut self) {
-        // The lookup that has exposed a made-up user must stay in force, or one node could bring that user back.
-        if !self.record.is_withdrawn() {
-            self.record.pin.checked = None;
-        }
+        self.record.pin.checked = None;
         self.record.failure = None;
         self.record.pairing_secret = None;
     }

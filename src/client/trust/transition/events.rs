@@ -7,20 +7,17 @@ use oncekey_x3dh::keys::IdentityPublic;
 
 use super::state::Transition;
 use crate::{
-    protocol::{Contradiction, DevicesChanged, Reason, TrustChange},
+    protocol::{Contradiction, DevicesChanged, TrustChange},
     trust::events::{EventFilter, EventState},
 };
 
 impl Transition<'_> {
     pub(super) fn reconcile_events(&mut self) {
         let record = &self.record;
-        let user = record.user.clone();
-        // Honest servers refuse the access key of a forger.
-        if record.is_unverified() && record.failure() == Some(Reason::AccessKeyRefused) {
-            self.raise(TrustChange::AccessKeyRefused(user));
-        } else if record.is_unreachable() && record.has_access() && !self.is_own() {
-            self.raise(TrustChange::Unreachable(user));
+        if record.is_unreachable() && record.has_access() && !self.is_own() {
+            self.raise(TrustChange::Unreachable(record.user.clone()));
         }
+
         let history = self.record.events.history();
         let obsolete = Vec::from_iter(history.filter(|change| self.is_obsolete(change)).cloned());
         self.record.events.delete(|change| obsolete.contains(change));
@@ -57,10 +54,6 @@ impl Transition<'_> {
                 !self.is_in_use(replaced.device, &replaced.identity) && !self.is_unseen(change)
             }
             TrustChange::Unconfirmed(_) => record.log.unconfirmed_since.is_none(),
-            TrustChange::AccessKeyRefused(_) => {
-                let is_refused = record.failure() == Some(Reason::AccessKeyRefused);
-                !record.is_unverified() || (record.has_offer() && !is_refused)
-            }
             TrustChange::Unreachable(_) => !record.is_unreachable() || record.has_offer(),
             TrustChange::Contradiction(contradiction) => self.is_settled(contradiction.kind),
             // These events are deleted by the transition that removes their cause.
@@ -79,7 +72,6 @@ impl Transition<'_> {
             record.failure.is_none() && record.pin.checked.is_some() && !record.is_behind();
         match contradiction {
             Contradiction::RolledBack { .. } => is_current,
-            Contradiction::BetweenNodes => is_current && record.list().is_some(),
             Contradiction::BetweenOwnDevices => !self.has_conflicting_first_uses(),
             Contradiction::Forked { .. } | Contradiction::Withdrawn | Contradiction::Replaced => {
                 false

@@ -14,11 +14,11 @@ use crate::{
         UnconfirmedList, retry_at, wire,
     },
     trust::{
-        claim::{NodeClaim, ServersClaim, Support},
+        claim::{ServersClaim, ShownUser},
         evidence::{LookupFailure, Policy, Refusal},
-        log::{self, LogCheck, Unconfirmed, is_day_over},
+        log::{self, LogCheck, LogStatus, Unconfirmed, is_day_over},
         lookup::Via,
-        record::{Failure, Offer, RETRY_MAX, Verification},
+        record::{Failure, Offer, RETRY_MAX},
         user::{CheckedUser, RegisteredDevices},
     },
 };
@@ -50,10 +50,10 @@ impl Transition<'_> {
                 self.record.failure = None;
                 self.note_failure(Reason::AccessKeyRefused);
             }
-            (Ok(_), Ok(shown)) if claim.is_authoritative() => self.renew(shown, claim, policy),
-            (Ok(_), Ok(shown)) => self.renew_provisionally(shown, claim),
+            (Ok(_), Ok(shown)) if shown.has_quorum => self.renew(shown, claim, policy),
+            (Ok(_), Ok(shown)) => self.renew_without_quorum(shown, claim, policy),
             (Err(Refusal::List(DeviceListRefused::Behind { .. })), Ok(shown))
-                if !shown.is_current =>
+                if !shown.has_quorum =>
             {
                 self.note_failure(Reason::Unavailable);
             }
@@ -70,14 +70,10 @@ impl Transition<'_> {
         if self.record.has_offer() {
             return Err(Refusal::List(DeviceListRefused::AccountChanged));
         }
-        if self.record.was_contradicted() && !self.is_pin_trusted() {
-            return Err(Refusal::Unconfirmed(Unconfirmed::NodesDisagree));
-        }
-        let is_agreed = self.record.pin.is_agreed || self.record.list().is_none();
-        let support = if is_agreed { Support::Agreed } else { Support::OneNode };
-        let backing = self.check_backing(self.record.list(), support, policy, None)?;
+
+        let log_status = self.check_log_status(self.record.list(), policy, None)?;
         let registered = RegisteredDevices::Earlier(self.context.confirmed_sessions.to_vec());
-        Ok(self.checked_user(backing, registered, policy))
+        Ok(self.checked_user(log_status, registered, policy))
     }
 
     pub(super) fn on_failure(&mut self, failure: LookupFailure, began: TimestampMs) {
@@ -86,9 +82,6 @@ impl Transition<'_> {
         }
         match failure {
             LookupFailure::UnknownUser => {
-                if self.record.is_unverified() {
-                    self.raise(self.contradiction(Contradiction::Withdrawn));
-                }
                 self.record.pin.checked = Some(began);
                 self.record.pin.registered.clear();
                 self.record.failure = None;
@@ -112,68 +105,47 @@ impl Transition<'_> {
     }
 
     /// The user may have rotated the access key because a device on the pinned list was stolen. So once the servers have
-    /// refused the key, a node that lies or lags must not bring that list back into use by accepting it.
+    /// refused the key, a stale replica must not bring that list back into use by accepting it.
     fn stays_refused(&self, claim: &ServersClaim) -> bool {
         let is_refused = self.record.failure() == Some(Reason::AccessKeyRefused);
         let needs_key = !self.record.allows_identified_lookup();
-        is_refused && needs_key && self.record.list().is_some() && !claim.is_authoritative()
+        is_refused && needs_key && self.record.list().is_some() && !claim.has_quorum()
     }
 
-    /// Checks a well-formed response against the other nodes, the log, the pins and the policy, and then pins it.
+    /// Checks a well-formed response against the log, the pins and the policy, and then pins it.
     fn check_response(
         &mut self,
-        shown: &NodeClaim,
+        shown: &ShownUser,
         claim: &ServersClaim,
         policy: Policy,
     ) -> Result<CheckedUser, Refusal> {
-        self.compare_with_other_nodes(claim.support)?;
         self.compare_with_log(shown)?;
         self.compare_with_pin(shown, claim, policy)?;
         let doubt = self.record_proof(shown, policy);
-        let is_agreed = claim.support == Support::Agreed;
-        let support = if self.record.pin.is_agreed { Support::Agreed } else { claim.support };
-        let backing = self.check_backing(shown.list.as_ref(), support, policy, doubt)?;
+        let log_status = self.check_log_status(shown.list.as_ref(), policy, doubt)?;
 
-        if claim.is_authoritative() && !self.predates_offer(claim) {
+        if shown.has_quorum && !self.predates_offer(claim) {
             self.withdraw_offer();
         }
         if self.record.has_offer() {
             return Err(Refusal::List(DeviceListRefused::AccountChanged));
         }
+
         if let Some(list) = &shown.list {
             self.accept_list(list, claim, policy);
-            self.record.pin.is_agreed |= is_agreed;
-            self.record.pin.backing = backing;
-        } else if claim.is_authoritative() {
+            self.record.pin.log_status = log_status;
+        } else if shown.has_quorum {
             self.compare_identities(shown);
-            // Without a list, no pin remembers that two nodes have agreed.
-            let settled = self.contradiction(Contradiction::BetweenNodes);
-            self.record.events.delete(|change| *change == settled);
         }
-        let devices = shown.devices.clone();
-        let registered =
-            RegisteredDevices::NodeClaim { devices, is_agreed, is_current: shown.is_current };
-        Ok(self.checked_user(backing, registered, policy))
-    }
 
-    /// Refuses a response that another node contradicts, unless two nodes have already agreed on the pinned account key
-    /// or the key is verified. The refusal also applies to later responses that only one node gives.
-    fn compare_with_other_nodes(&mut self, support: Support) -> Result<(), Refusal> {
-        let is_contested = match support {
-            Support::Agreed => false,
-            Support::OneNode => self.record.was_contradicted(),
-            Support::Contested => true,
-        };
-        if is_contested && !self.is_pin_trusted() {
-            self.raise(self.contradiction(Contradiction::BetweenNodes));
-            return Err(Refusal::Unconfirmed(Unconfirmed::NodesDisagree));
-        }
-        Ok(())
+        let devices = shown.devices.clone();
+        let registered = RegisteredDevices::Shown { devices, has_quorum: shown.has_quorum };
+        Ok(self.checked_user(log_status, registered, policy))
     }
 
     /// Refuses a list that contradicts the proof that came with it. Honest servers never send such a proof, even if the
     /// log is behind.
-    fn compare_with_log(&mut self, shown: &NodeClaim) -> Result<(), Refusal> {
+    fn compare_with_log(&mut self, shown: &ShownUser) -> Result<(), Refusal> {
         let Ok(proof) = &shown.proof else { return Ok(()) };
         if shown.agreement() != Some(Agreement::Contradiction) {
             return Ok(());
@@ -189,7 +161,7 @@ impl Transition<'_> {
     /// Refuses a list that may not replace the pinned one, and tells the application unless the node may only be behind.
     fn compare_with_pin(
         &mut self,
-        shown: &NodeClaim,
+        shown: &ShownUser,
         claim: &ServersClaim,
         policy: Policy,
     ) -> Result<(), Refusal> {
@@ -249,7 +221,7 @@ impl Transition<'_> {
     fn may_be_behind(
         &self,
         refused: &DeviceListRefused,
-        shown: &NodeClaim,
+        shown: &ShownUser,
         claim: &ServersClaim,
     ) -> bool {
         let seq = |list: Option<&PinnedDeviceList>| list.map(PinnedDeviceList::seq);
@@ -260,20 +232,11 @@ impl Transition<'_> {
             return true;
         }
         let is_other_account = *refused == DeviceListRefused::AccountChanged;
-        // The pinned list may be forged, and a forger can choose any sequence number.
-        if is_other_account && self.is_unconfirmed_first_use() {
-            return false;
-        }
         let is_restored = self.record.is_from_before(claim.epoch);
-        !shown.is_current || (is_restored && !is_other_account)
+        !shown.has_quorum || (is_restored && !is_other_account)
     }
 
-    fn is_unconfirmed_first_use(&self) -> bool {
-        let is_first_use = matches!(self.record.statements.account(), Some((_, Basis::FirstUse)));
-        is_first_use && !self.record.pin.is_agreed
-    }
-
-    fn record_offer(&mut self, shown: &NodeClaim, claim: &ServersClaim) {
+    fn record_offer(&mut self, shown: &ShownUser, claim: &ServersClaim) {
         let is_same_account =
             self.record.offered_list().map(|list| *list.account()) == shown.account();
         let earlier = self.record.offer.take().filter(|_| is_same_account);
@@ -286,7 +249,7 @@ impl Transition<'_> {
 
     /// Stores the proof that came with a list that fits the pins. Returns the reason if the proof does not confirm the
     /// list.
-    fn record_proof(&mut self, shown: &NodeClaim, policy: Policy) -> Option<Unconfirmed> {
+    fn record_proof(&mut self, shown: &ShownUser, policy: Policy) -> Option<Unconfirmed> {
         let doubt = match &shown.proof {
             Ok(proof) if self.record.log.has_newer_than(proof) => Some(Unconfirmed::NoProof),
             Ok(proof) => {
@@ -311,38 +274,38 @@ impl Transition<'_> {
         doubt
     }
 
-    /// Returns the level of verification that the nodes and the log give `list`, or refuses the list if the policy
-    /// requires more. `doubt` is the reason why the log does not confirm the list now.
-    fn check_backing(
+    /// Returns what the log says about the account key of `list`, or refuses the list if the log
+    /// disputes it or the policy requires more. `doubt` is why the log does not confirm it now.
+    fn check_log_status(
         &self,
         list: Option<&PinnedDeviceList>,
-        support: Support,
         policy: Policy,
         doubt: Option<Unconfirmed>,
-    ) -> Result<Verification, Refusal> {
+    ) -> Result<LogStatus, Refusal> {
         let log = &self.record.log;
-        // A proof of absence is consistent with a user who has no list, and with a new user whose account key is not
-        // logged yet.
+        // A proof of absence is consistent with a user who has no list, and with a new user whose
+        // account key is not logged yet.
         let may_be_new =
-            log.has_no_list(self.context.now) && (list.is_none() || !policy.require_confirmation);
-        let backing = if support != Support::Agreed {
-            Err(Unconfirmed::OneNode)
-        } else if log.has_account_key_of(list) {
-            Ok(Verification::Logged)
+            log.has_no_list(self.context.now) && (list.is_none() || !policy.require_log_proof);
+        let status = if log.has_account_key_of(list) {
+            LogStatus::Included
         } else if !policy.has_log || may_be_new {
-            Ok(Verification::Confirmed)
+            LogStatus::Exempt
         } else {
-            Err(doubt.unwrap_or(Unconfirmed::NoProof))
+            LogStatus::Unconfirmed
         };
-        match backing {
-            // A device must be able to repair its own list whatever the log says.
-            _ if self.is_own() => Ok(backing.unwrap_or(Verification::Unverified)),
-            _ if log.is_disputed() => Err(Refusal::Unconfirmed(Unconfirmed::Disputed)),
-            Err(why) if policy.require_confirmation && !self.is_verified() => {
-                Err(Refusal::Unconfirmed(why))
-            }
-            _ => Ok(backing.unwrap_or(Verification::Unverified)),
+
+        // A device must be able to repair its own list whatever the log says.
+        if self.is_own() {
+            return Ok(status);
         }
+        if log.is_disputed() {
+            return Err(Refusal::Unconfirmed(Unconfirmed::Disputed));
+        }
+        if status == LogStatus::Unconfirmed && policy.require_log_proof && !self.is_verified() {
+            return Err(Refusal::Unconfirmed(doubt.unwrap_or(Unconfirmed::NoProof)));
+        }
+        Ok(status)
     }
 
     fn accept_list(&mut self, list: &PinnedDeviceList, claim: &ServersClaim, policy: Policy) {
@@ -367,10 +330,13 @@ impl Transition<'_> {
             }
             self.note_list(&account, list.seq());
         }
-        // One node must not be able to say that a restored cluster has the pinned list.
-        if self.record.list() == Some(list) && claim.support != Support::Agreed {
+
+        // A node that is left over from before a restore must not make it seem that the restored
+        // cluster has the pinned list.
+        if self.record.list() == Some(list) && !claim.has_quorum() {
             return;
         }
+
         let changed = self.devices_changed(list);
         self.pin_list(list, claim.epoch.unwrap_or_default());
         if let Some(changed) = changed {
@@ -401,7 +367,7 @@ impl Transition<'_> {
         if changed.is_empty() { None } else { Some(changed) }
     }
 
-    fn compare_identities(&mut self, shown: &NodeClaim) {
+    fn compare_identities(&mut self, shown: &ShownUser) {
         for (device, key) in &shown.devices {
             if let Ok(offered) = wire::parse_identity(key) {
                 self.compare_identity(*device, &offered);
@@ -437,7 +403,7 @@ impl Transition<'_> {
     }
 
     /// Notes that the pinned list is current.
-    fn renew(&mut self, shown: &NodeClaim, claim: &ServersClaim, policy: Policy) {
+    fn renew(&mut self, shown: &ShownUser, claim: &ServersClaim, policy: Policy) {
         let logged_out = self.logged_out_devices();
         let registered = shown.registered();
         let pin = &mut self.record.pin;
@@ -452,16 +418,17 @@ impl Transition<'_> {
         self.report_missed_list(claim.began);
     }
 
-    /// Applies a response from a single node, or from replicas without a quorum. Such a response may hide the removal
-    /// of a device. It is good enough to start a conversation, but it does not refresh a list that two nodes have
-    /// confirmed, does not unregister a device, and does not bring back one that has logged out.
-    fn renew_provisionally(&mut self, shown: &NodeClaim, claim: &ServersClaim) {
+    /// Applies the response of a replica without a quorum, which may have missed the removal of a
+    /// device. Unless the policy requires a proof, it is good enough to start a conversation. It
+    /// does not refresh a list, unregister a device, or bring back one that has logged out.
+    fn renew_without_quorum(&mut self, shown: &ShownUser, claim: &ServersClaim, policy: Policy) {
+        if !policy.require_log_proof || self.is_verified() {
+            self.record.pin.checked.get_or_insert(claim.began);
+        }
+
         let mut registered = shown.registered();
         registered.retain(|device| !self.record.is_logged_out(*device));
         let pin = &mut self.record.pin;
-        if pin.checked.is_none() || !pin.is_agreed {
-            pin.checked = Some(claim.began);
-        }
         let listed =
             shown.list.iter().flat_map(PinnedDeviceList::devices).map(|listed| listed.device);
         pin.registered =
@@ -550,10 +517,6 @@ impl Transition<'_> {
         }
     }
 
-    fn is_pin_trusted(&self) -> bool {
-        self.record.pin.is_agreed || self.is_verified()
-    }
-
     fn is_verified(&self) -> bool {
         let is_held =
             self.held_account().is_some() && self.held_account() == self.expected_account();
@@ -562,7 +525,7 @@ impl Transition<'_> {
 
     fn checked_user(
         &self,
-        backing: Verification,
+        log_status: LogStatus,
         registered: RegisteredDevices,
         policy: Policy,
     ) -> CheckedUser {
@@ -570,7 +533,7 @@ impl Transition<'_> {
             user: self.record.user.clone(),
             list: self.record.list().cloned(),
             registered,
-            is_confirmed: backing >= Verification::Confirmed || self.is_verified(),
+            is_confirmed: log_status != LogStatus::Unconfirmed || self.is_verified(),
             must_have_list: self.expected_account().is_some(),
             unconfirmed_since: self.record.log.unconfirmed_since.filter(|_| policy.has_log),
         }

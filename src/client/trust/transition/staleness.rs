@@ -8,7 +8,7 @@ use super::state::Transition;
 use crate::{
     protocol::{CLOCK_TOLERANCE, PinnedDeviceList, Reason},
     trust::{
-        claim::{NodeClaim, ServersClaim},
+        claim::{ServersClaim, ShownUser},
         lookup::Via,
     },
 };
@@ -24,7 +24,7 @@ impl Transition<'_> {
 
     /// Whether the response has a list or an account key that was replaced during the lookup.
     pub(super) fn predates_pin(&self, claim: &ServersClaim) -> bool {
-        let Ok(NodeClaim { list: Some(shown), .. }) = &claim.shown else { return false };
+        let Ok(ShownUser { list: Some(shown), .. }) = &claim.shown else { return false };
         let baseline = &claim.lookup.baseline;
         let was_in_use = baseline.account == Some(*shown.account());
         if self.record.account().is_some_and(|account| account != *shown.account()) {

@@ -75,7 +75,7 @@ fn a_peer_is_known_after_a_power_cut_at_any_moment() {
 }
 
 fn first_run(written: u64) -> LogProgress {
-    LogProgress { run: 1, at_start: 3, written, proof: written }
+    LogProgress { run: 1, at_start: 3, written }
 }
 
 #[test]
@@ -85,7 +85,7 @@ fn a_node_whose_disk_was_rolled_back_is_refused() {
     identity.check_peer(NodeId(2), Incarnation(7), first_run(3)).unwrap();
     identity.note_progress(NodeId(2), first_run(12));
     let check = |identity: &Identity, at_start| {
-        let progress = LogProgress { run: 2, at_start, written: 20, proof: 20 };
+        let progress = LogProgress { run: 2, at_start, written: 20 };
         identity.check_peer(NodeId(2), Incarnation(7), progress)
     };
     assert!(matches!(check(&identity, 11), Err(PeerError::DiskRolledBack { .. })));
@@ -107,28 +107,6 @@ fn a_report_that_arrives_late_is_no_old_disk() {
     // The other node restarts in the meantime and remembers the reports.
     identity.save_progress().unwrap();
     open(&disk).check_peer(NodeId(2), Incarnation(7), first_run(5)).unwrap();
-}
-
-#[test]
-fn only_a_report_of_an_earlier_run_on_this_disk_proves_that_it_is_an_old_copy() {
-    let disk = SimDisk::new();
-    let earlier = open(&disk);
-    let reported = |written| {
-        let proof = earlier.secret.prove(earlier.run, written);
-        LogProgress { written, proof, ..earlier.progress() }
-    };
-    let node = open(&disk);
-    assert!(node.is_old_copy(reported(7)));
-    assert!(!node.is_old_copy(reported(0)), "this disk has that much");
-    for forged in [
-        LogProgress { proof: reported(7).proof ^ 1, ..reported(7) },
-        LogProgress { written: 8, ..reported(7) },
-        LogProgress { run: 9, ..reported(7) },
-        LogProgress { run: open(&SimDisk::new()).run, ..reported(7) },
-    ] {
-        assert!(!node.is_old_copy(forged), "{forged:?}");
-    }
-    assert!(!earlier.is_old_copy(reported(7)), "a report may arrive late");
 }
 
 #[test]

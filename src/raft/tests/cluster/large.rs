@@ -56,8 +56,11 @@ async fn a_command_that_no_entry_holds_is_refused_and_stops_nobody() {
     let cluster = Cluster::start(1000).await;
     led_by(&cluster, LEADER).await;
     for node in cluster.nodes.values() {
-        let refused = try_submit(node, register_large(1, 300)).await;
-        assert!(matches!(refused, Err(SubmitError::TooLarge)), "{refused:?}");
+        // The larger command does not even fit into a frame to the leader.
+        for keys in [300, 3000] {
+            let refused = try_submit(node, register_large(1, keys)).await;
+            assert!(matches!(refused, Err(SubmitError::TooLarge)), "{refused:?}");
+        }
     }
     submit(&cluster.nodes[&LEADER], register()).await;
     assert_eq!(issued(&submit(&cluster.nodes[&NodeId(2)], fetch_command(0)).await), 1);

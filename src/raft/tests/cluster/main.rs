@@ -14,12 +14,12 @@ mod integrity;
 mod large;
 mod leadership_transfer;
 mod links;
-mod lying_reads;
 mod membership;
 mod moved;
 mod old_disk;
 mod paused_leader;
 mod peers;
+mod reads;
 mod regions;
 mod replicas;
 mod split;
@@ -32,12 +32,10 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt as _, join_all, ready};
 use oncekey_raft::{
-    ChangeError, EngineKind, Environment, LocalRead, Location, Member, MemberState, Node,
-    NodeConfig, Protocols, ShardStatus, StartError, SubmitError, Timing,
-    environment::{DeriveCommand, Derived, MembershipChange},
+    ChangeError, EngineKind, Environment, LocalRead, Location, Member, MemberState,
+    MembershipChange, Node, NodeConfig, Protocols, ShardStatus, StartError, SubmitError, Timing,
 };
 use oncekey_state_machine::{
     command::{BucketPolicy, Caller, Command, Fetch, Policy, Register},
@@ -172,7 +170,7 @@ impl Cluster {
             timing: Timing { split_after_ms: self.split_after_ms, ..Timing::default() },
             wal_segment_bytes: 1 << 20,
             log_entries_max: self.log_entries_max,
-            environment: Environment { requests: Arc::new(AcceptAll), ..Environment::default() },
+            environment: Environment::default(),
         }
     }
 
@@ -264,69 +262,16 @@ async fn try_submit(node: &Node, command: Command) -> Result<Outcome, SubmitErro
     let committed = match command {
         Command::Fetch(fetch) => node.fetch(fetch, deadline).await,
         command => {
-            let request = bincode::serde::encode_to_vec(&command, bincode::config::standard());
             let user = command.user().cloned().unwrap_or_else(bob);
-            node.write(&user, ready(Ok(command)), request.unwrap().into(), deadline).await
+            node.write(&user, command, deadline).await
         }
     };
     Ok(committed?.outcome)
 }
 
-/// Accepts encoded commands as requests of clients, and a few words as orders of an operator.
-struct AcceptAll;
-
-impl DeriveCommand for AcceptAll {
-    fn command(&self, request: Bytes, _: NodeId) -> BoxFuture<'_, Derived<Command>> {
-        let decoded = bincode::serde::decode_from_slice(&request, bincode::config::standard());
-        ready(decoded.map(|(command, _)| command).map_err(|_| Box::default())).boxed()
-    }
-
-    fn membership_change(
-        &self,
-        request: Bytes,
-        _: NodeId,
-    ) -> BoxFuture<'_, Derived<MembershipChange>> {
-        let text = std::str::from_utf8(&request).unwrap_or_default();
-        let mut words = text.split(' ');
-        let mut next = || words.next()?.parse().ok().map(NodeId);
-        let order = match (next(), next(), next()) {
-            (Some(NodeId(1)), Some(node), None) => {
-                MembershipChange::Activate { nodes: [node].into() }
-            }
-            (Some(NodeId(2)), Some(node), None) => {
-                MembershipChange::Drain { nodes: [node].into(), is_forced: true }
-            }
-            (Some(NodeId(3)), Some(old), Some(new)) => MembershipChange::Replace { old, new },
-            (Some(NodeId(4)), Some(node), Some(NodeId(is_paused))) => {
-                MembershipChange::Pause { node, is_paused: is_paused == 1 }
-            }
-            (Some(NodeId(5)), ..) => {
-                let regions = text.split(' ').skip(1).map(str::to_owned).collect();
-                MembershipChange::SetVotingRegions { regions }
-            }
-            (Some(NodeId(6)), shards, None) => {
-                MembershipChange::Split { shards: shards.map(|count| count.0.try_into().unwrap()) }
-            }
-            _ => return ready(Err(Box::default())).boxed(),
-        };
-        ready(Ok(order)).boxed()
-    }
-}
-
 /// Changes the members through `node`, as an operator would.
 async fn change_membership(node: &Node, change: MembershipChange) -> Result<(), ChangeError> {
-    let request = match &change {
-        MembershipChange::Activate { nodes } => format!("1 {}", nodes.first().unwrap()),
-        MembershipChange::Drain { nodes, .. } => format!("2 {}", nodes.first().unwrap()),
-        MembershipChange::Replace { old, new } => format!("3 {old} {new}"),
-        MembershipChange::Pause { node, is_paused } => format!("4 {node} {}", u8::from(*is_paused)),
-        MembershipChange::SetVotingRegions { regions } => format!("5 {}", regions.join(" ")),
-        MembershipChange::Split { shards: Some(shards) } => format!("6 {shards}"),
-        MembershipChange::Split { shards: None } => "6".to_owned(),
-        MembershipChange::RecordBackup { .. } => panic!("no test makes backups"),
-        MembershipChange::Finalize { .. } => panic!("no test upgrades"),
-    };
-    node.change_membership(change, request.into(), Instant::now() + DEADLINE).await
+    node.change_membership(change, Instant::now() + DEADLINE).await
 }
 
 fn shard(node: &Node, id: ShardId) -> ShardStatus {

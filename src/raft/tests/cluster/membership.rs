@@ -42,10 +42,6 @@ fn is_settled(status: &NodeStatus) -> bool {
     status.placement.iter().all(|placed| placed.target.is_none())
 }
 
-fn status_of_bob() -> Query {
-    Query::status(bob(), DeviceId(1))
-}
-
 fn deadline() -> Instant {
     Instant::now() + DEADLINE
 }
@@ -117,21 +113,25 @@ async fn a_drained_node_ends_and_does_not_start_again() {
     assert!(fault.to_string().contains("was removed from the cluster"), "{fault}");
     drained.shutdown().await;
     drop(drained);
-    // It may not have received the decision itself, and then asks the others.
-    let why = match cluster.try_start(cluster.config(NodeId(4))).await {
-        Err(error) => error.to_string(),
-        Ok(again) => {
-            let fault = timeout(DEADLINE, again.faulted()).await.unwrap();
-            assert!(
-                again.query_local(&status_of_bob()).await.unwrap().is_none(),
-                "it answers clients"
-            );
-            again.shutdown().await;
-            fault.to_string()
-        }
-    };
+    let why = cluster.try_start(cluster.config(NodeId(4))).await.err().unwrap().to_string();
     assert!(why.contains("was removed from the cluster"), "{why}");
     assert_eq!(issued(&submit(&cluster.nodes[&NodeId(3)], fetch_command(1)).await), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_member_is_enough_to_tell_a_node_that_it_was_removed() {
+    let mut cluster = Cluster::start(1000).await;
+    let removed = NodeId(3);
+    cluster.stop(removed).await;
+    let drain = MembershipChange::Drain { nodes: [removed].into(), is_forced: true };
+    change_membership(&cluster.nodes[&NodeId(1)], drain).await.unwrap();
+    cluster.wait("it is removed", |node| node.member(removed).is_none()).await;
+    cluster.stop(NodeId(2)).await;
+
+    cluster.start_node(removed).await;
+    let fault = timeout(DEADLINE, cluster.nodes[&removed].faulted()).await.unwrap();
+    assert!(fault.to_string().contains("was removed from the cluster"), "{fault}");
+    assert!(!fault.is_transient);
 }
 
 #[tokio::test(flavor = "multi_thread")]

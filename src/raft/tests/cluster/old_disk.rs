@@ -2,6 +2,8 @@
 
 use std::{fs, io, path::Path};
 
+use oncekey_raft::NotAMember;
+
 use super::{links::linked, *};
 
 const OLD: NodeId = NodeId(3);
@@ -103,4 +105,42 @@ async fn a_node_notices_by_itself_that_its_log_is_older_than_the_rest_of_its_dis
     copy(&aside, &log).unwrap();
     let refused = cluster.try_start(cluster.config(alone)).await.err().unwrap();
     assert!(refused.to_string().contains("it ends earlier than it did before"), "{refused}");
+}
+
+/// After a restore, the new cluster has the name, the ids and the addresses of the old one.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_on_a_disk_of_an_earlier_cluster_serves_nobody_and_stops_nobody() {
+    let mut cluster = Cluster::planned(3, 1000);
+    let all = [1, 2, 3].map(NodeId);
+    for id in all {
+        cluster.start_node(id).await;
+    }
+    cluster.form(None).await;
+    for id in all {
+        cluster.stop(id).await;
+    }
+    let on_old_disk = cluster.config(OLD);
+
+    let _old_disks = std::mem::replace(&mut cluster.dir, tempfile::tempdir().unwrap());
+    for id in all {
+        cluster.start_node(id).await;
+    }
+    cluster.form(None).await;
+    cluster.stop(OLD).await;
+
+    let old = cluster.try_start(on_old_disk).await.unwrap();
+    let is_refused = |_: &Node| matches!(old.status().not_a_member, Some(NotAMember::Refused(..)));
+    cluster.wait("the old node is refused", is_refused).await;
+    assert_eq!(read_replica(&old, &Query::status(bob(), DeviceId(1))), None);
+
+    // A check calls every member, so it shows when a node has been refused by the old one.
+    let deadline = Instant::now() + DEADLINE;
+    for node in cluster.nodes.values() {
+        while !node.check(1).await[&OLD].as_ref().is_err_and(|why| why.contains("another disk")) {
+            assert!(Instant::now() < deadline, "the old node refuses nobody");
+        }
+        assert!(node.faulted().now_or_never().is_none());
+        assert_eq!(node.status().not_a_member, None);
+    }
+    submit(&cluster.nodes[&NodeId(1)], register()).await;
 }

@@ -1,22 +1,20 @@
-//! Attackers who speak the peer protocol: one that is not a member, and a compromised member.
+//! Who may speak the peer protocol: members, but no outsiders and no removed nodes.
 //!
 //! Frames are encoded by hand. A field that is added to a message has to be added here, too.
 
 use std::io;
 
-use oncekey_raft::environment::Clock;
-use oncekey_state_machine::command::{Release, Restore, RestoreStep};
-use oncekey_types::{BackupId, Epoch, RegistrationId};
+use oncekey_types::RegistrationId;
 use serde::Serialize;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 
 use super::*;
 
 const OUTSIDER: u64 = 99;
-/// A member that is stopped before an attacker takes its place.
+/// A member that is stopped before the test speaks in its name.
 const TAKEN: NodeId = NodeId(3);
 /// What a run of a node says about its log.
-const PROGRESS: (u64, u64, u64, u64) = (5, 1 << 40, 1 << 40, 1);
+const PROGRESS: (u64, u64, u64) = (5, 1 << 40, 1 << 40);
 
 /// What follows in a greeting after who the node is.
 mod purpose {
@@ -43,20 +41,14 @@ mod kind {
     pub(super) const APPEND: u8 = 1;
     pub(super) const ASK_FOR_VOTE: u8 = 2;
     pub(super) const SUBMIT: u8 = 7;
-    pub(super) const PING: u8 = 9;
     pub(super) const PROBE: u8 = 10;
     pub(super) const FORM_CLUSTER: u8 = 11;
     pub(super) const JOIN: u8 = 12;
-    pub(super) const PROPOSE: u8 = 13;
-    pub(super) const WRITE: u8 = 15;
 }
 
 /// How the reply to a request begins.
 mod reply {
     pub(super) const ANSWERED: &[u8] = &[0];
-    pub(super) const COMMITTED: &[u8] = &[0, 0];
-    pub(super) const NOT_LEADER: &[u8] = &[0, 1, 0];
-    pub(super) const DECLINED: &[u8] = &[0, 1, 2];
     pub(super) const REFUSED: &[u8] = &[1];
 }
 
@@ -78,7 +70,7 @@ async fn receive(stream: &mut TcpStream) -> Option<Vec<u8>> {
     Some(frame)
 }
 
-/// Who an attacker claims to be.
+/// Who the test claims to be.
 #[derive(Clone, Debug)]
 struct Speaker {
     node: u64,
@@ -136,34 +128,16 @@ impl Speaker {
         assert_eq!(answer[0], hello_reply::WELCOME, "{answer:?}");
         stream
     }
-
-    /// Says to lead all shards, with the last possible entry and log time, until the other side gives up.
-    async fn claim_to_lead(self, mut stream: TcpStream) -> Option<()> {
-        receive(&mut stream).await?;
-        let protocol = Protocols::default().newest;
-        let welcome = (hello_reply::WELCOME, protocol, self.node, self.incarnation, PROGRESS);
-        send(&mut stream, welcome).await.ok()?;
-        let read_point = Some((u64::MAX, 0u64, u64::MAX, false));
-        let leads: BTreeMap<_, _> = (0..SHARDS).map(|shard| (shard, read_point)).collect();
-        loop {
-            let request = receive(&mut stream).await?;
-            let ((id, position, kind), _): ((u64, (u64, u64), u8), usize) =
-                bincode::serde::decode_from_slice(&request, bincode::config::standard()).unwrap();
-            if kind == kind::PING {
-                send(&mut stream, (id, position, 0u8, &leads, PROGRESS, 0u8, true)).await.ok()?;
-            }
-        }
-    }
 }
 
 /// The reply to `request`; none when the connection was closed.
 async fn ask(stream: &mut TcpStream, kind: u8, request: impl Serialize) -> Option<Vec<u8>> {
-    let position = (1u64 << 40, 1u64);
+    let position = 1u64 << 40;
     // A connection that is closed may fail here already.
     let _ = send(stream, (1u64, position, kind, request)).await;
     let reply = tokio::time::timeout(DEADLINE, receive(stream)).await.unwrap()?;
-    // The number of the request, then the position, which is two numbers of any length.
-    let (_, head): ((u64, (u64, u64)), usize) =
+    // The reply begins with the number of the request and the position of its sender.
+    let (_, head): ((u64, u64), usize) =
         bincode::serde::decode_from_slice(&reply, bincode::config::standard()).unwrap();
     Some(reply[head..].to_vec())
 }
@@ -315,100 +289,21 @@ async fn a_greeting_is_short_and_its_strings_are_printable() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_can_send_requests_only_for_itself() {
+async fn a_candidate_that_was_cut_off_does_not_depose_a_live_leader() {
     let mut cluster = Cluster::start(1000).await;
-    submit(&cluster.nodes[&NodeId(1)], register()).await;
-    let shard = led_by(&cluster, NodeId(1)).await;
+    let id = led_by(&cluster, NodeId(1)).await;
     cluster.stop(TAKEN).await;
-    let attacker = Speaker::member(&cluster, TAKEN);
-    let mut stream = attacker.served(&cluster.nodes[&NodeId(1)]).await;
+    let leader = &cluster.nodes[&NodeId(1)];
+    let mut stream = Speaker::member(&cluster, TAKEN).served(leader).await;
 
-    // Allowed requests first, to show that the refusals below depend on the request.
-    let peers = ask(&mut stream, kind::LIST_PEERS, ()).await;
-    assert_begins(peers.as_ref(), reply::ANSWERED, "a member");
-    let fetched = ask(&mut stream, kind::SUBMIT, submit_bare(shard, &fetch_command(1))).await;
-    assert_begins(fetched.as_ref(), reply::COMMITTED, "a fetch");
+    let term = 1000u64;
+    let last_entry = Some(((term - 1, TAKEN.0), 1000u64));
+    let vote = (id.0, false, (((term, TAKEN.0), false), last_entry, 0u8));
+    let reply = ask(&mut stream, kind::ASK_FOR_VOTE, vote).await;
+    assert_begins(reply.as_ref(), reply::ANSWERED, "a request for a vote");
 
-    let backup = BackupId([1; 16]);
-    let step = RestoreStep::Begin(None);
-    let restore = Command::Restore(Restore { backup, epoch: Epoch(9), step });
-    let release = Command::Release(Release { adopted: 0, to: 1 });
-    for command in [removal(), register(), restore, release] {
-        let reply = ask(&mut stream, kind::SUBMIT, submit_bare(shard, &command)).await;
-        assert_begins(reply.as_ref(), reply::REFUSED, "a command of no client");
-    }
-    let other = ShardId(1 - shard.0);
-    let reply = ask(&mut stream, kind::SUBMIT, submit_bare(other, &fetch_command(9))).await;
-    // The other shard refuses it when it applies it. The fetch at the end shows that it took no key.
-    assert!(reply.is_some(), "Bob's keys are in another shard");
-    let unsigned = (shard.0, b"no client's request".to_vec(), 0u8);
-    let reply = ask(&mut stream, kind::WRITE, unsigned).await;
-    assert_begins(reply.as_ref(), reply::DECLINED, "no client's request");
-
-    // As leader and candidate of a later term, in its own name and in that of another node.
-    let append = (shard.0, ((1000u64, 2u64), true), 0u8, 0u8, 0u8);
-    let reply = ask(&mut stream, kind::APPEND, append).await;
-    assert_begins(reply.as_ref(), reply::REFUSED, "an append of another leader");
-    let vote =
-        |is_pre_vote: bool, node: u64| (shard.0, is_pre_vote, (((1000u64, node), false), 0u8, 0u8));
-    for is_pre_vote in [false, true] {
-        let reply = ask(&mut stream, kind::ASK_FOR_VOTE, vote(is_pre_vote, 2)).await;
-        assert_begins(reply.as_ref(), reply::REFUSED, "a vote for another candidate");
-    }
-    let reply = ask(&mut stream, kind::ASK_FOR_VOTE, vote(true, TAKEN.0)).await;
-    assert_begins(reply.as_ref(), reply::ANSWERED, "a vote for itself");
-
-    // A forged order. One of the two others leads the membership group.
-    const ORDER: u32 = 1;
-    let mut replies = Vec::new();
-    for node in cluster.nodes.values() {
-        let mut stream = attacker.served(node).await;
-        let order = (ORDER, b"no operator's request".to_vec());
-        replies.extend(ask(&mut stream, kind::PROPOSE, order).await);
-    }
-    replies.sort_unstable();
-    assert_begins(replies.first(), reply::NOT_LEADER, "an order");
-    assert_begins(replies.last(), reply::DECLINED, "an order");
-    assert_eq!(issued(&submit(&cluster.nodes[&NodeId(2)], fetch_command(2)).await), 2);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_learner_cannot_campaign() {
-    let mut cluster = regions::in_five_regions().await;
-    regions::vote_in(&cluster.nodes[&NodeId(1)], &["eu", "west", "asia"]).await.unwrap();
-    regions::placed(&cluster, [1, 2, 3], &[4, 5]).await;
-    for (node, answer) in [(NodeId(4), reply::REFUSED), (TAKEN, reply::ANSWERED)] {
-        cluster.stop(node).await;
-        let mut stream = Speaker::member(&cluster, node).served(&cluster.nodes[&NodeId(1)]).await;
-        let pre_vote = (0u16, true, (((1000u64, node.0), false), 0u8, 0u8));
-        let reply = ask(&mut stream, kind::ASK_FOR_VOTE, pre_vote).await;
-        assert_begins(reply.as_ref(), answer, &format!("a pre-vote for node {node}"));
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_claims_to_lead_changes_neither_log_time_nor_how_current_replicas_are() {
-    let mut cluster = Cluster::start(1000).await;
-    submit(&cluster.nodes[&NodeId(1)], register()).await;
-    led_by(&cluster, NodeId(1)).await;
-    assert_eq!(issued(&submit(&cluster.nodes[&NodeId(1)], fetch_command(1)).await), 1);
-    cluster.stop(TAKEN).await;
-    let is_alive = |node: &Node| node.status().members[&TAKEN].is_alive;
-    cluster.wait("it is lost", |node| !is_alive(node)).await;
-    let attacker = Speaker::member(&cluster, TAKEN);
-    let listener = TcpListener::bind(&attacker.peer).await.unwrap();
-    tokio::spawn(async move {
-        while let Ok((stream, _)) = listener.accept().await {
-            tokio::spawn(attacker.clone().claim_to_lead(stream));
-        }
-    });
-    cluster.wait("its claim is heard", is_alive).await;
-    let heard = Clock::system().now();
-    let query = Query::status(bob(), DeviceId(1));
-    let as_of = |node: &Node| read_replica(node, &query).unwrap().as_of;
-    cluster.wait("the replicas are current", |node| as_of(node) > Some(heard)).await;
-    let again = submit(&cluster.nodes[&NodeId(1)], fetch_command(1)).await;
-    assert_eq!(issued(&again), 1, "the retry window is not over");
+    submit(leader, register()).await;
+    assert!(shard(leader, id).term < term);
 }
 
 #[tokio::test(flavor = "multi_thread")]

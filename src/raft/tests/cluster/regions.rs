@@ -10,13 +10,13 @@ async fn start_in(cluster: &mut Cluster, node: NodeId, region: &str) {
     cluster.start_with(NodeConfig { location, ..cluster.config(node) }).await;
 }
 
-pub(crate) async fn vote_in(node: &Node, regions: &[&str]) -> Result<(), ChangeError> {
+async fn vote_in(node: &Node, regions: &[&str]) -> Result<(), ChangeError> {
     let regions = regions.iter().copied().map(str::to_owned).collect();
     change_membership(node, MembershipChange::SetVotingRegions { regions }).await
 }
 
 /// Waits until every shard has these `voters` and `learners`, and each of them serves its replica.
-pub(crate) async fn placed(cluster: &Cluster, voters: [u64; 3], learners: &[u64]) {
+async fn placed(cluster: &Cluster, voters: [u64; 3], learners: &[u64]) {
     let voters = voters.map(NodeId);
     let learners = Vec::from_iter(learners.iter().copied().map(NodeId));
     let is_placed = |node: &Node| {
@@ -44,7 +44,7 @@ async fn all_led_by(cluster: &Cluster, leader: u64) {
     cluster.wait(&format!("node {leader} leads all shards"), leads).await;
 }
 
-pub(crate) async fn in_five_regions() -> Cluster {
+async fn in_five_regions() -> Cluster {
     let mut cluster = Cluster::planned(5, 1000);
     for (node, region) in (1..).map(NodeId).zip(REGIONS) {
         start_in(&mut cluster, node, region).await;

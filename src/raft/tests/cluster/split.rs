@@ -6,7 +6,7 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use oncekey_raft::{BackupError, ChangeError, ClusterRefusal, Node, environment::MembershipChange};
+use oncekey_raft::{BackupError, ChangeError, ClusterRefusal, MembershipChange, Node};
 use oncekey_state_machine::{
     BackupTotals,
     command::{Command, Fetch, Register},

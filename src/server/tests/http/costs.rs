@@ -320,11 +320,11 @@ async fn the_default_limits_allow_a_first_contact_with_a_large_group() {
         let mut device = Device::new("bob", number);
         world.node.ok(device.register(1).signed(&device).bearer(&world.issuer.token("bob"))).await;
     }
-    // As many bytes as for 64 users with five devices each, and a second opinion about each.
+    // As many bytes as for 64 users with five devices each, and a lookup of each.
     for number in 0..limits::USERS_PER_FETCH_MAX {
         let fetch = Request::fetch(world.bob.bundles_path(), &number.to_string(), &json!({}));
         let user = Request::get(world.bob.user_path());
-        for request in [fetch, user.clone(), user] {
+        for request in [fetch, user] {
             world.node.ok(request.bearer(&token)).await;
         }
     }

@@ -2,15 +2,16 @@
 
 use oncekey_api::path;
 use oncekey_server::config::{Auth, auth::DeviceAuth};
-use oncekey_state_machine::outcome::Outcome;
-use oncekey_types::ByteString;
+use oncekey_state_machine::{
+    command::{AddOneTimePreKeys, Command, Credentials, Register, Token, WriteTag},
+    outcome::Outcome,
+    query::{Query, QueryResult},
+};
+use oncekey_types::{ByteString, Epoch, PreKeyKind, Seq, key::OneTimePreKey, limits};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use crate::{
-    forward::write,
-    support::{Device, Fixture, LONG, Reply, Request, World},
-};
+use crate::support::{Device, Fixture, LONG, Reply, Request, World};
 
 /// The line of a device with so many one-time prekeys.
 fn line(device: &mut Device, prekeys: u32) -> Value {
@@ -46,24 +47,52 @@ async fn refusal(node: &Fixture, line: &Value) -> String {
     format!("{} {}", reply.problem_code(), reply.json()["pointer"].as_str().unwrap_or_default())
 }
 
-/// Commits only the next write of an import, as if the node that has forwarded it crashed then.
-async fn next_write(
-    node: &Fixture,
-    device: &Device,
-    line: &Value,
-) -> impl Future<Output = Outcome> + use<> {
-    // A read waits until the node leads, so that it takes the command as it is.
-    node.send(Request::get(device.user_path())).await;
-    let command = write(node, &request(line)).await.unwrap();
-    let raft = node.raft.clone();
-    let user = device.user.clone();
-    async move {
-        let derived = async { Ok(command) };
-        raft.write(&user, derived, [].as_slice().into(), Instant::now() + LONG)
-            .await
-            .unwrap()
-            .outcome
+/// The commands that import a [`line`], so that a test can stop between them as a crash would. Their
+/// digest comes from a complete import into the cluster `scratch`.
+async fn commands(scratch: &Fixture, device: &Device, line: &Value) -> Vec<Command> {
+    assert_eq!(scratch.ask_admin(request(line)).await.status, 200);
+    let query = Query::Peek { user: device.user.clone(), devices: None };
+    let read = scratch.raft.query(&query, Instant::now() + LONG).await.unwrap();
+    let QueryResult::Peek(Some(peeked)) = read.answer else { panic!("{read:?}") };
+    let imported = &peeked.devices[0];
+
+    let register = Register {
+        tag: imported.registered_with,
+        info: imported.info.clone(),
+        authentication_key: ByteString::default(),
+        authentication_signature: ByteString::default(),
+        by: Credentials { signer: None, token: Token::Import },
+        ..Register::sample(device.user.clone(), device.device, [])
+    };
+    let upload = |seq, kind, keys: &[OneTimePreKey]| {
+        Command::AddOneTimePreKeys(AddOneTimePreKeys {
+            user: device.user.clone(),
+            device: device.device,
+            tag: WriteTag { seq: Seq(seq), ..imported.registered_with },
+            registration: imported.registration,
+            kind,
+            replace: keys.is_empty(),
+            one_time_prekeys: keys.to_vec(),
+            expires: Vec::new(),
+            last_resort: None,
+            epoch: Epoch::FIRST,
+        })
+    };
+
+    let keys = line["pools"][1]["one_time_prekeys"].clone();
+    let keys: Vec<OneTimePreKey> = serde_json::from_value(keys).unwrap();
+    let mut commands =
+        vec![Command::Register(register.into()), upload(2, PreKeyKind::MlKem1024, &[])];
+    for (seq, part) in (3..).zip(keys.chunks(limits::UPLOAD_MAX)) {
+        commands.push(upload(seq, PreKeyKind::X25519, part));
     }
+    commands
+}
+
+async fn is_accepted(node: &Fixture, command: &Command) -> bool {
+    let user = command.user().unwrap();
+    let committed = node.raft.write(user, command.clone(), Instant::now() + LONG).await;
+    !matches!(committed.unwrap().outcome, Outcome::Refused(_))
 }
 
 async fn ids(node: &Fixture, device: &Device) -> Value {
@@ -78,11 +107,12 @@ async fn fetch(node: &Fixture, device: &Device, key: &str) -> Value {
 #[tokio::test]
 async fn an_import_goes_on_after_any_write_and_brings_back_no_key() {
     let node = Fixture::start().await;
+    let scratch = Fixture::start().await;
     for writes in 0..=4 {
         let mut bob = Device::new(&format!("bob-{writes}"), 1);
         let mut line = line(&mut bob, 201);
-        for _ in 0..writes {
-            next_write(&node, &bob, &line).await.await;
+        for command in &commands(&scratch, &bob, &line).await[..writes] {
+            assert!(is_accepted(&node, command).await);
         }
         let taken = u32::from(writes >= 3);
         if taken == 1 {
@@ -101,14 +131,13 @@ async fn an_import_adds_nothing_once_its_device_has_written() {
     let node = Fixture::start().await;
     let mut bob = Device::new("bob", 1);
     let line = line(&mut bob, 5);
-    next_write(&node, &bob, &line).await.await;
-    let late = next_write(&node, &bob, &line).await;
+    let commands = commands(&Fixture::start().await, &bob, &line).await;
+    assert!(is_accepted(&node, &commands[0]).await);
 
     let status = node.ok(Request::get(bob.path("/prekeys"))).await.json();
     bob.next_seq = status["seq"].as_u64().unwrap() + 1;
     node.ok(bob.add(2)).await;
-    assert!(matches!(late.await, Outcome::Refused(_)));
-    assert_eq!(write(&node, &request(&line)).await.unwrap_err(), "not_ready");
+    assert!(!is_accepted(&node, &commands[1]).await);
     assert!(is_repeated(&node, &line).await);
     assert_eq!(ids(&node, &bob).await, json!([[6, 7]]));
 }
@@ -213,8 +242,7 @@ async fn an_import_needs_an_operators_token_even_on_loopback_and_devices_that_ma
     let World { node, issuer, .. } = world(DeviceAuth::Signature).await;
     let user = import.clone().bearer(&issuer.token("carol"));
     for (request, code) in [(import.clone(), "token_missing"), (user, "scope_missing")] {
-        assert_eq!(node.ask_admin(request.clone()).await.problem_code(), code);
-        assert_eq!(write(&node, &request).await.unwrap_err(), code);
+        assert_eq!(node.ask_admin(request).await.problem_code(), code);
     }
     let reply = node.ask_admin(import.clone().bearer(&issuer.operator())).await;
     assert!(reply.body.contains("auth.devices"), "{reply:?}");

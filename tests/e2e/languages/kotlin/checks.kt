@@ -16,7 +16,7 @@ private inline fun <reified E> fails(call: () -> Unit) = runCatching(call).excep
 
 fun main() = runBlocking {
     val closed = device("ann") { TODO("logged out") }.use { ann ->
-        check("logged out" in fails<OncekeyException.Token> { ann.sync() }.message)
+        check("logged out" in fails<OncekeyException.Unavailable> { ann.sync() }.message)
         fails<OncekeyException.InUse> { device("ann") }
         ann
     }
@@ -46,12 +46,12 @@ fun main() = runBlocking {
     check(message.body.decodeToString() == "private")
     check(Duration.between(message.sentAt, Instant.now()).abs() < Duration.ofMinutes(5))
     check("private" !in "$item ${item.content} $message ${StoreSecret.Passphrase("private")}")
-    check(message.verification == Verification.CONFIRMED)
+    check(message.verification == Verification.TRUSTED_ON_FIRST_USE)
     ben.outbox().forEach { ann.receive(it.bytes) }
     check(ann.inbox().single().content == Content.Delivered("private", "ben"))
     ben.markVerified("ann", ann.safetyNumber("ben").current.digits)
     ben.block("ann")
-    check(ben.contacts().single() == ContactInfo("ann", Verification.VERIFIED, isBlocked = true))
+    check(ben.contacts().single() == ContactInfo("ann", Verification.VERIFIED, isUnconfirmed = false, isBlocked = true))
     ben.logOut()
     fails<OncekeyException.LoggedOut> { ben.sync() }
 

@@ -71,7 +71,7 @@ async def a_call_ends_when_its_token_fails_or_it_is_cancelled_or_closed() -> Non
         raise LookupError("logged out")
 
     async with await start("ann/1", tokens=throw, deadline=timedelta(seconds=1)) as ann:
-        assert "logged out" in str(await fails(OncekeyError.Token, ann.sync()))
+        assert "logged out" in str(await fails(OncekeyError.Unavailable, ann.sync()))
 
     events: asyncio.Queue[str] = asyncio.Queue()
 
@@ -102,7 +102,7 @@ async def only_its_own_messenger_takes_an_item_back(ann: Messenger, ben: Messeng
     match item.content:
         case Content.MESSAGE(message=message):
             assert (message.id, message.sender, message.to, message.body) == ("1", "ann", ["ben"], b"private\xff")
-            assert message.verification == Verification.CONFIRMED
+            assert message.verification == Verification.TRUSTED_ON_FIRST_USE
             assert abs(datetime.now(UTC) - assert_type(message.sent_at, datetime)) < timedelta(minutes=5)
     for value in [item, item.content, message, StoreSecret.PASSPHRASE("private")]:
         assert "private" not in f"{value} {value!r}"
@@ -131,13 +131,13 @@ async def a_new_device_waits_for_a_decision(ann: Messenger, ben: Messenger) -> N
 
 
 async def decisions_can_be_revised(ann: Messenger, ben: Messenger) -> None:
-    assert await ben.contact("nobody") == ContactInfo(user="nobody", verification=None, is_blocked=False)
+    assert await ben.contact("nobody") == ContactInfo(user="nobody", verification=None, is_unconfirmed=False, is_blocked=False)
     digits = (await ann.safety_number("ben")).current.digits
     await ben.set_account_trust("ann", digits, Decision.REJECT)
     assert [unsent.reason for unsent in await ben.send("2", ["ann"], b"waits")] == [Reason.ACCOUNT_REJECTED]
     await fails(OncekeyError.SafetyNumberMismatch, ben.mark_verified("ann", "0" * 60))
     await ben.mark_verified("ann", digits)
-    assert await ben.contact("ann") == ContactInfo(user="ann", verification=Verification.VERIFIED, is_blocked=False)
+    assert await ben.contact("ann") == ContactInfo(user="ann", verification=Verification.VERIFIED, is_unconfirmed=False, is_blocked=False)
     await fails(OncekeyError.InvalidArgument, ben.block("ben"))
     await ben.block("ann")
     assert (await fails(OncekeyError.KeysUnavailable, ben.add_contact(await ann.contact_code()))).reason == Reason.BLOCKED

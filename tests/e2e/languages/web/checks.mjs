@@ -69,11 +69,11 @@ for (const [platform, run] of [
   });
 }
 
-test("an access key has connections of its own in Node.js", async (t) => {
+test("anonymous requests have connections of their own in Node.js", async (t) => {
   const senders = new Map();
   const proxy = createServer((request, response) => {
     const { socket, method, headers, url } = request;
-    senders.set(socket, [...(senders.get(socket) ?? []), headers["oncekey-access-key"] ?? "identified"]);
+    senders.set(socket, [...(senders.get(socket) ?? []), headers["oncekey-access-key"] ? "anonymous" : "identified"]);
     const reply = (upstream) => upstream.pipe(response.writeHead(upstream.statusCode, upstream.headers));
     request.pipe(forward(nodes[0] + url, { method, headers }, reply));
   });
@@ -191,7 +191,6 @@ test("a misspelled option is refused", async () => {
   await assert.rejects(scenes.open(place(), "ann/1", { tlog_policy: "" }), { type: "InvalidArgument" });
 });
 
-// The call is tried again until its deadline, so it runs beside the tests above.
 const tokens = () => Promise.reject(new Error("logged out"));
 const withoutToken = scenes
   .open(place(), "ann/1", { tokens })
@@ -200,5 +199,5 @@ const withoutToken = scenes
 
 test("the error of the function for tokens reaches the caller", async () => {
   const { type, message } = await withoutToken;
-  assert.match(`${type}: ${message}`, /^Token: .*logged out/);
+  assert.match(`${type}: ${message}`, /^Unavailable: .*logged out/);
 });

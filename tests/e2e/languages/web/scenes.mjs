@@ -51,10 +51,15 @@ export async function everyMethod(place) {
   const hers = (await ann.safetyNumber(name)).current;
   const his = (await ben.safetyNumber(message.sender)).current;
   same(await ann.matchesCode(hers, his.code), true);
-  same(message.verification, "Confirmed");
+  same(message.verification, "TrustedOnFirstUse");
   await fails(ben.markVerified(message.sender, "0".repeat(60)), "SafetyNumberMismatch");
   await ben.markVerified(message.sender, hers.digits);
-  same(await ben.contact(message.sender), { user: message.sender, verification: "Verified", isBlocked: false });
+  same(await ben.contact(message.sender), {
+    user: message.sender,
+    verification: "Verified",
+    isUnconfirmed: false,
+    isBlocked: false,
+  });
   await ben.waitForSync(100);
   await fails(ben.waitForSync(-1), "InvalidArgument");
   same((await fails(ann.devices("nobody"), "KeysUnavailable")).reason.type, "UnknownUser");

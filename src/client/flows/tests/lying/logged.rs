@@ -105,7 +105,7 @@ async fn keys_swapped_without_a_proof_are_refused_or_asked_about_after_a_day() {
     scene.world.server.lie(another_world("bob", elsewhere.server.clone()));
     let config = Config {
         tlog_policy: Some(scene.world.server.tlog_policy()),
-        require_confirmation: true,
+        require_log_proof: true,
         ..scene.world.config()
     };
     let strict = scene.world.device("carol", 1).with_config(config);

@@ -3,11 +3,10 @@
 //! `docs/security/lying-servers.md` lists each lie, what happens, and the test that shows it, here or in the
 //! tests of `oncekey-x3dh`.
 
-mod alone;
 mod generated;
 mod lies;
 mod logged;
 mod rows;
 
 use super::*;
-use crate::fake_server::{Lie, another_world, fetched, shown, status};
+use crate::fake_server::{another_world, fetched, shown, status};

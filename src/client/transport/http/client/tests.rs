@@ -1,6 +1,6 @@
 //! Nodes on this machine that fail in scripted ways.
 
-use std::{collections::VecDeque, convert::Infallible, slice::from_ref};
+use std::{collections::VecDeque, convert::Infallible, slice::from_ref, time::Duration};
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
@@ -10,16 +10,21 @@ use hyper::{
 };
 use hyper_util::rt::TokioIo;
 use oncekey_api::{Code, Problem, event::Event, header};
-use oncekey_types::{CallerId, IdempotencyKey, PreKeyKind, UserId};
+use oncekey_types::{CallerId, IdempotencyKey, PreKeyKind, limits};
 use parking_lot::Mutex;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex},
     net::TcpListener,
     task::JoinSet,
+    time::Instant,
 };
 
 use super::*;
-use crate::{fake_server::serve, protocol::Method, transport::http::*};
+use crate::{
+    fake_server::serve,
+    protocol::Method,
+    transport::{AttemptVerdict, http::*},
+};
 
 /// What a node does with one request. When its script is over it answers well.
 #[derive(Clone, Debug)]
@@ -114,9 +119,6 @@ async fn act(
     let key = text(header::IDEMPOTENCY_KEY);
     let caller = text(header::CALLER);
     let path = request.uri().path().to_owned();
-    if path == oncekey_api::path::HEALTHZ {
-        return HttpResponse::default();
-    }
     let body = request.into_body().collect().await.unwrap().to_bytes();
     seen.lock().push(Seen { node: number, key, caller: caller.unwrap(), path, body });
     let act = script.lock().pop_front().unwrap_or(Act::Answer);
@@ -148,13 +150,12 @@ async fn act(
 }
 
 fn fetch() -> Call {
-    let user = UserId::new("bob").unwrap();
     let body = Bytes::from_static(b"{}");
     let idempotency_key = Some(IdempotencyKey::new("00ff").unwrap());
     let path = "/v1/users/bob/bundles".to_owned();
     Call {
         idempotency_key,
-        ..Call::new(Method::Post, path, body, &user, crate::transport::Credentials::Token)
+        ..Call::new(Method::Post, path, body, crate::transport::Credentials::Token)
     }
 }
 
@@ -165,9 +166,7 @@ async fn call(client: &HttpTransport) -> Result<Response<u32>, CallError> {
 #[tokio::test]
 async fn every_failure_leads_to_the_next_node_with_the_same_request() {
     for (act, verdict) in [
-        (Act::Close, AttemptVerdict::Unknown),
         (Act::Stall, AttemptVerdict::Unknown),
-        (Act::CloseInsideBody, AttemptVerdict::Unknown),
         (Act::Problem(Code::Overloaded), AttemptVerdict::NotDone),
         (Act::Problem(Code::NoQuorum), AttemptVerdict::Unknown),
         (Act::Problem(Code::Internal), AttemptVerdict::Unknown),
@@ -197,32 +196,29 @@ async fn every_failure_leads_to_the_next_node_with_the_same_request() {
 }
 
 #[tokio::test]
-async fn a_refusal_is_final_when_a_second_node_agrees_or_none_can_be_asked() {
+async fn a_node_is_asked_once_more_after_a_lost_connection() {
+    for act in [Act::Close, Act::CloseInsideBody] {
+        let nodes = Nodes::start(&[&[act.clone(), act], &[]]).await;
+        // The node closes the connection by a panic, and printing its backtrace takes time.
+        let config = HttpConfig { attempt_timeout: Duration::from_secs(10), ..nodes.config() };
+        let answer = call(&HttpTransport::new(config)).await.unwrap();
+        assert!(answer.attempts.failures().all(|why| why.verdict() == AttemptVerdict::Unknown));
+        assert_eq!(nodes.asked(), [0, 0, 1]);
+    }
+}
+
+#[tokio::test]
+async fn a_refusal_is_final() {
     for act in [
         Act::Problem(Code::UnknownUser),
         Act::Problem(Code::StaleSeq),
         Act::Problem(Code::IdempotencyKeyReused),
         Act::Status(404),
     ] {
-        let refuses = from_ref(&act);
-        let closes = &[const { Act::Close }; 9][..];
-        for (scripts, asked) in [(&[refuses, refuses, &[]][..], &[0, 1][..]), (&[refuses], &[0])] {
-            let nodes = Nodes::start(scripts).await;
-            let error = call(&nodes.client()).await.unwrap_err();
-            assert!(matches!(error, CallError::Refused { .. }), "{error:?}");
-            assert!(!error.is_retryable() && !error.is_outcome_unknown());
-            assert_eq!(nodes.asked(), asked, "{act:?}");
-        }
-        let nodes = Nodes::start(&[refuses, closes]).await;
+        let nodes = Nodes::start(&[from_ref(&act), &[]]).await;
         let error = call(&nodes.client()).await.unwrap_err();
-        assert_eq!(nodes.asked(), [0, 1], "{act:?}: {error:?}");
-
-        // One node that lies costs an attempt, also while the others cannot answer yet.
-        for waits in [&[][..], &[Act::Problem(Code::Overloaded)]] {
-            let nodes = Nodes::start(&[refuses, waits]).await;
-            let answer = call(&nodes.client()).await.unwrap();
-            assert_eq!((answer.reply, answer.attempts.len()), (7, 2 + waits.len()), "{act:?}");
-        }
+        assert!(matches!(error, CallError::Refused { .. }), "{error:?}");
+        assert_eq!(nodes.asked(), [0], "{act:?}");
     }
 }
 
@@ -240,10 +236,10 @@ async fn an_answer_without_a_quorum_is_taken_when_nobody_has_a_better_one() {
     for (second, third, reply, asked) in [
         (Act::Answer, Act::Answer, 7, &[0, 1][..]),
         (Act::Alone, Act::Answer, 7, &[0, 1, 2]),
-        (Act::Close, Act::Answer, 7, &[0, 1, 2]),
+        (Act::Status(502), Act::Answer, 7, &[0, 1, 2]),
         (Act::Alone, Act::Alone, 1, &[0, 1, 2]),
-        (Act::Stall, Act::Problem(Code::NoQuorum), 1, &[0, 1, 2]),
-        (Act::Status(404), Act::Answer, 7, &[0, 1, 2]),
+        (Act::Garbage, Act::Problem(Code::NoQuorum), 1, &[0, 1, 2]),
+        (Act::Status(404), Act::Answer, 1, &[0, 1]),
     ] {
         let nodes = Nodes::start(&[&[Act::Alone], from_ref(&second), from_ref(&third)]).await;
         let answer = call(&nodes.client()).await.unwrap();
@@ -260,30 +256,24 @@ async fn an_answer_without_a_quorum_is_taken_when_nobody_has_a_better_one() {
 }
 
 #[tokio::test]
-async fn others_are_not_asked_for_long_nor_when_they_are_not_to_be() {
-    let stalls = [const { Act::Stall }; 2];
-    let nodes = Nodes::start(&[&[Act::Alone], &stalls, &stalls]).await;
-    let mut config = nodes.config();
-    config.attempt_timeout = 10 * OTHERS_LIMIT;
-    let started = Instant::now();
-    assert_eq!(call(&HttpTransport::new(config)).await.unwrap().reply, 1);
-    assert!(started.elapsed() < 5 * OTHERS_LIMIT, "{:?}", started.elapsed());
-    assert_eq!(nodes.asked(), [0, 1]);
-
+async fn the_search_for_a_quorum_can_be_turned_off() {
     let nodes = Nodes::start(&[&[Act::Alone], &[]]).await;
     let mut config = nodes.config();
-    config.ask_others = false;
+    config.prefer_quorum = false;
     assert_eq!(call(&HttpTransport::new(config)).await.unwrap().reply, 1);
     assert_eq!(nodes.asked(), [0]);
 }
 
 #[tokio::test]
-async fn a_bare_status_after_an_unknown_outcome_leaves_it_unknown() {
-    let nodes = Nodes::start(&[&[Act::Close], &[Act::Status(404)]]).await;
-    let error = call(&nodes.client()).await.unwrap_err();
-    assert!(error.is_outcome_unknown(), "{error:?}");
+async fn a_bare_status_or_a_refused_token_after_an_unknown_outcome_leaves_it_unknown() {
+    for refusal in [Act::Status(404), Act::Problem(Code::TokenExpired)] {
+        let nodes = Nodes::start(&[&[Act::Close, refusal.clone(), refusal]]).await;
+        let error = call(&nodes.client()).await.unwrap_err();
+        assert!(error.is_outcome_unknown(), "{error:?}");
+    }
+
     // A problem document comes from the log, which knows of the first attempt.
-    let nodes = Nodes::start(&[&[Act::Close], &[Act::Problem(Code::UnknownUser)]]).await;
+    let nodes = Nodes::start(&[&[Act::Close, Act::Problem(Code::UnknownUser)]]).await;
     let error = call(&nodes.client()).await.unwrap_err();
     assert!(!error.is_outcome_unknown(), "{error:?}");
 }
@@ -294,8 +284,8 @@ async fn without_a_reachable_node_nothing_was_changed() {
     let endpoint = closed.local_addr().unwrap().to_string().parse().unwrap();
     drop(closed);
     let mut config = HttpConfig::new(vec![endpoint], CallerId::new("alice").unwrap()).unwrap();
-    // Runs out of attempts, not of time: the outcome of an attempt that times out is unknown.
-    config.backoff = Backoff { first: Duration::from_millis(1), cap: Duration::from_millis(1) };
+    config.deadline = Duration::from_millis(400);
+    config.backoff.cap = Duration::ZERO;
     let error = call(&HttpTransport::new(config)).await.unwrap_err();
     assert!(
         matches!(error, CallError::Unavailable { failure: AttemptFailure::Network(_), .. }),
@@ -319,18 +309,13 @@ async fn one_attempt_whose_outcome_is_unknown_makes_the_outcome_unknown() {
 }
 
 #[tokio::test]
-async fn a_call_ends_at_its_deadline_and_after_its_attempts() {
+async fn a_call_ends_at_its_deadline() {
     let nodes = Nodes::start(&[&[const { Act::Stall }; 16]]).await;
     let mut config = nodes.config();
     config.deadline = Duration::from_millis(300);
     let started = Instant::now();
     call(&HttpTransport::new(config)).await.unwrap_err();
     assert!(started.elapsed() < Duration::from_secs(3), "{:?}", started.elapsed());
-
-    let never = [const { Act::Status(503) }; limits::ATTEMPTS_MAX + 1];
-    let nodes = Nodes::start(&[&never]).await;
-    let error = call(&nodes.client()).await.unwrap_err();
-    assert_eq!(error.attempts().len(), limits::ATTEMPTS_MAX);
 }
 
 #[tokio::test]
@@ -347,16 +332,17 @@ async fn a_leader_is_reported_but_not_preferred() {
 }
 
 #[tokio::test]
-async fn a_busy_client_measures_its_nodes() {
-    let nodes = Nodes::start(&[&[], &[]]).await;
+async fn calls_stay_with_the_node_that_has_answered_and_return_to_the_first_after_a_minute() {
+    let nodes = Nodes::start(&[&[Act::Status(502)], &[]]).await;
     let client = nodes.client();
-    let deadline = Instant::now() + Duration::from_secs(30);
-    let measured =
-        || serde_json::to_string(&client.measurements()).unwrap().matches("nanos\"").count();
-    while measured() < 2 {
-        assert!(Instant::now() < deadline, "{:?}", client.measurements());
-        call(&client).await.unwrap();
-    }
+    call(&client).await.unwrap();
+    call(&client).await.unwrap();
+
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(60)).await;
+    tokio::time::resume();
+    call(&client).await.unwrap();
+    assert_eq!(nodes.asked(), [0, 1, 1, 0]);
 }
 
 /// A client with one connection, and the other end of it.
@@ -386,7 +372,7 @@ async fn calls_share_a_connection() {
     let calls = async {
         for _ in 0..3 {
             assert_eq!(call(&client).await.unwrap().attempts.len(), 1);
-            let other = client.with_config(client.config.clone());
+            let other = client.with_config(client.shared.config.clone());
             assert_eq!(call(&other).await.unwrap().attempts.len(), 1);
         }
     };

@@ -26,7 +26,7 @@ fn a_dead_node_is_replaced_within_its_region_and_used_again_when_it_has_stayed_u
     assert_eq!(reasons(&state, &health_of(Health::Lost, &[1])), [Postponed::NotDue(NodeId(1))]);
 
     assert_eq!(settle_with(&mut state, &health_of(Health::Dead, &[1])), 4);
-    assert!(state.shards.values().all(|placement| placement.has_voter(NodeId(2))));
+    assert!(state.shards.values().all(|placement| placement.wanted().voters.contains(&NodeId(2))));
 
     let returned = health_of(Health::Suspect, &[1]);
     assert_eq!(settle_with(&mut state, &returned), 0);
@@ -139,7 +139,7 @@ fn a_node_that_may_have_become_a_voter_is_removed_only_after_the_next_move() {
     drain(&mut state, &[4]);
     let Move { shard, to, .. } = begin_move(&mut state, &ClusterHealth::default()).unwrap();
     assert_eq!(to.voters, ids(&[1, 2, 5]));
-    assert!(state.shards[&shard].may_lead(NodeId(4)));
+    assert!(state.shards[&shard].includes(NodeId(4)));
     assert!(
         !state.shards[&shard].current.contains(NodeId(4)),
         "reads must not count on its replica"
@@ -171,7 +171,7 @@ fn the_move_of_an_only_voter_finishes_although_its_new_node_is_drained() {
 }
 
 #[test]
-fn a_node_that_was_lost_as_it_became_the_only_voter_may_lead_the_next_move() {
+fn a_node_that_was_lost_as_it_became_the_only_voter_keeps_its_replica_during_the_next_move() {
     let nodes: Vec<_> = (1..=3).map(|id| (id, ACTIVE, "", "")).collect();
     let mut state = cluster(&nodes, &[&[1]]);
     state.cluster.as_mut().unwrap().replicas = 1;
@@ -180,9 +180,9 @@ fn a_node_that_was_lost_as_it_became_the_only_voter_may_lead_the_next_move() {
 
     let Move { shard, to, .. } = begin_move(&mut state, &health_of(Health::Lost, &[2])).unwrap();
     assert_eq!(to.voters, ids(&[3]));
-    assert!(state.shards[&shard].may_lead(NodeId(2)));
+    assert!(state.shards[&shard].includes(NodeId(2)));
     apply(&mut state, ClusterCommand::FinishMove { shard, to }).unwrap();
-    assert!(!state.shards[&shard].may_lead(NodeId(2)));
+    assert!(!state.shards[&shard].includes(NodeId(2)));
 }
 
 #[test]

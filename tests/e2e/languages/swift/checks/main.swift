@@ -18,7 +18,7 @@ let loggedOut = try await device("ann") { throw LoggedOut() }
 do {
     _ = try await loggedOut.sync()
     fatalError("it has synced without a token")
-} catch OncekeyError.Token(let detail) {
+} catch OncekeyError.Unavailable(let detail, _) {
     precondition(detail.contains("LoggedOut"))
 }
 await loggedOut.close()
@@ -58,7 +58,7 @@ let item = try await ben.inbox()[0]
 guard case .message(let message) = item.content else { fatalError(item.line) }
 precondition(message.body == Data("private".utf8) && abs(message.sentAt.timeIntervalSinceNow) < 300)
 precondition(!"\(item) \([item.content]) \(message) \(StoreSecret.passphrase("private"))".contains("private"))
-precondition(message.verification == .confirmed)
+precondition(message.verification == .trustedOnFirstUse)
 for envelope in try await ben.outbox() { _ = try await ann.receive(envelope: envelope.bytes) }
 guard case .delivered(id: "private", user: "ben") = try await ann.inbox()[0].content else { fatalError("it was not delivered") }
 try await ben.markVerified(user: "ann", digits: ann.safetyNumber(user: "ben").current.digits)

@@ -28,7 +28,6 @@ impl Answers {
             Method::Post,
             path::user_bundles(&id),
             "{}".into(),
-            &id,
             crate::transport::Credentials::Token,
         );
         fetch.idempotency_key = IdempotencyKey::new(rand::random::<u64>().to_string()).ok();

@@ -26,12 +26,8 @@ struct Case {
     seed: u64,
     forgery: Option<Forgery>,
     flaw: Option<(Field, Flaw)>,
-    /// The place of the only node that lies, in the order in which Alice asks; none if all lie.
-    only_liar: Option<usize>,
-    /// Each node lies only the first time that it shows Bob, which is beside or before a fetch.
+    /// The servers lie only the first time that they show Bob, which is beside or before a fetch.
     is_only_early: bool,
-    /// Even a fresh proof must not take the place of a second node.
-    is_proof_fresh: bool,
     is_first_contact: bool,
     is_followed_by_truth: bool,
     act: Act,
@@ -74,7 +70,6 @@ impl Case {
                 // Here nothing else is wrong, so only the parser can refuse the answer.
                 cases.push(Self {
                     forgery: None,
-                    only_liar: None,
                     is_only_early: false,
                     is_first_contact: true,
                     act: Act::Receive,
@@ -95,9 +90,7 @@ impl Case {
             seed: rng.random(),
             forgery: (flaw.is_none() || rng.random_ratio(2, 3)).then_some(forgery),
             flaw,
-            only_liar: rng.random_ratio(1, 4).then(|| rng.random_range(0..3) / 2),
             is_only_early: rng.random_ratio(1, 5),
-            is_proof_fresh: rng.random_ratio(2, 3),
             is_first_contact: rng.random_ratio(3, 4),
             is_followed_by_truth: rng.random(),
             act: [Act::Send, Act::SendToMany, Act::Receive, Act::Receive][rng.random_range(0..4)],
@@ -147,10 +140,8 @@ async fn play(scene: &Scene, case: &Case) -> Vec<&'static str> {
     let is_malformed = scene.lie(case);
     run.meet(case.forgery.map_or(&scene.bob, |forgery| &scene.mallories[forgery.mallory].device))
         .await;
-    // Otherwise Alice reads nothing, and the answer went to an earlier request that she has not waited for.
-    let reads = case.is_first_contact || case.act == Act::Receive || case.forgery.is_some();
     run.check_lie();
-    if reads && !case.is_only_early && is_malformed.load(Ordering::Relaxed) {
+    if !case.is_only_early && is_malformed.load(Ordering::Relaxed) {
         run.check_malformed_answer(before);
     }
     run.check_key_store().await;
@@ -216,18 +207,11 @@ impl Run<'_> {
         }
     }
 
-    /// What holds while nodes lie.
+    /// What holds while the servers lie.
     fn check_lie(&mut self) {
-        let Case { only_liar, is_first_contact, has_log, has_account_key, .. } = *self.case;
+        let Case { is_first_contact, has_log, has_account_key, .. } = *self.case;
         let is_verified = self.verified().iter().any(|key| self.is_false(key));
         let is_used = self.case.act != Act::Receive && self.has_false_session();
-        if only_liar.is_some() {
-            self.require("one node cannot pass off false keys", !is_verified && !is_used);
-            self.require("one node raises no trust event", pending_changes(&self.alice).is_empty());
-            let is_bob = self.case.act != Act::Receive || self.case.forgery.is_none();
-            let is_reached = self.verified().contains(self.scene.bob.identity());
-            self.require("one node cannot keep Bob away", !is_bob || is_reached);
-        }
         if has_account_key && !is_first_contact {
             self.require("a pinned list keeps false keys out", !is_verified && !is_used);
         }
@@ -247,12 +231,9 @@ impl Run<'_> {
 
     /// What holds after Alice has read a malformed answer. The sessions from index `new` on were started meanwhile.
     fn check_malformed_answer(&mut self, new: usize) {
-        if self.case.only_liar.is_none() {
-            let is_trusted =
-                |session: &Session| self.case.act != Act::Receive || is_confirmed(session);
-            let is_any_trusted = self.stored_sessions()[new..].iter().any(is_trusted);
-            self.require("nothing comes of a malformed answer", !is_any_trusted);
-        }
+        let is_trusted = |session: &Session| self.case.act != Act::Receive || is_confirmed(session);
+        let is_any_trusted = self.stored_sessions()[new..].iter().any(is_trusted);
+        self.require("nothing comes of a malformed answer", !is_any_trusted);
     }
 
     /// What holds at all times.
@@ -281,7 +262,7 @@ impl Run<'_> {
         }
     }
 
-    /// What holds when the nodes are honest again.
+    /// What holds when the servers are honest again.
     async fn check_truth(&mut self) {
         // Without a list, a false device under another id looks like one that was removed, and a sender that was
         // never verified has left no pin.

@@ -1,4 +1,4 @@
-//! Bob, those who pose as him, and three nodes that can lie about him. All cases share them; each has its own Alice.
+//! Bob, those who pose as him, and servers that can lie about him. All cases share them; each has its own Alice.
 
 use std::sync::atomic::AtomicBool;
 
@@ -9,7 +9,7 @@ use rand::{SeedableRng as _, rngs::StdRng};
 use serde_json::Value;
 
 use super::{answers::Answers, *};
-use crate::{fake_server::Node, protocol::PinnedDeviceList};
+use crate::protocol::PinnedDeviceList;
 
 /// Somebody with keys under Bob's name, and the answers of a server on which she has published them.
 pub(super) struct Mallory {
@@ -24,7 +24,8 @@ pub(super) struct Scene {
     /// From before Bob removed his second device. Its proof has not expired.
     stale: Answers,
     pub(super) carol: Answers,
-    nodes: [Node; 3],
+    /// The servers as Alice sees them. Everybody else gets the truth.
+    servers: FakeServer,
 }
 
 impl Scene {
@@ -52,31 +53,34 @@ impl Scene {
         for (number, lists) in [(1, 0), (7, 0), (1, 1), (7, 4)] {
             mallories.push(Mallory::new(&world, number, lists).await);
         }
-        let node = || Node::start(world.server.node());
-        let nodes = [node().await, node().await, node().await];
-        Self { carol: Answers::record(&world.server, "carol"), world, bob, mallories, stale, nodes }
+        let servers = world.server.node();
+        Self {
+            carol: Answers::record(&world.server, "carol"),
+            world,
+            bob,
+            mallories,
+            stale,
+            servers,
+        }
     }
 
-    /// A registered device of a new user, which asks the three nodes.
+    /// A registered device of a new user, to which the servers can lie.
     pub(super) async fn alice(&self, case: &Case) -> Alice {
         let name = format!("alice-{}", case.seed);
         let new = NewDevice::new(user_id(&name), 1).with_new_account();
         let alice = self.world.create(SqliteKeyStore::in_memory().unwrap(), new);
         alice.publish(if case.act == Act::Receive { 3 } else { 0 }).await.unwrap();
         self.bob.replenish(5).await.unwrap();
-        let clock = self.world.clock.clone();
-        let later_ms = if case.is_proof_fresh { 0 } else { 3_600_000 };
         let config = Config {
             tlog_policy: case.has_log.then(|| self.world.server.tlog_policy()),
-            clock: Box::new(move || TimestampMs(clock.now().0 + later_ms)),
+            clock: self.world.config().clock,
             pool: PoolPlan { watermark: 0, batch: 1, target: 1, covers_s: 0 },
             ..case.preset.config()
         };
-        let endpoints = self.nodes.iter().map(|node| node.endpoint.clone()).collect();
-        alice.with_config(config).with_transport(alone::transport(endpoints, &name))
+        alice.with_config(config).with_transport(self.servers.clone())
     }
 
-    /// Makes the nodes of `case` lie. The flag is set when they show a malformed list or proof.
+    /// Makes the servers lie. The flag is set when they show a malformed list or proof.
     pub(super) fn lie(&self, case: &Case) -> Arc<AtomicBool> {
         let is_malformed = Arc::new(AtomicBool::new(false));
         let forged = case.forgery.map(|forgery| self.mallories[forgery.mallory].answers.clone());
@@ -89,34 +93,30 @@ impl Scene {
             now: self.world.clock.now().to_seconds(),
             is_malformed: Arc::clone(&is_malformed),
         };
-        let nodes = self.nodes.iter().enumerate();
-        for (_, node) in nodes.filter(|(index, _)| case.only_liar.is_none_or(|liar| liar == *index))
-        {
-            let liar = liar.clone();
-            let mut has_shown = false;
-            node.server.lie(Box::new(move |call, reply| {
-                let (kind, pointer) = match call.path.as_str() {
-                    "/v1/users/bob" => (Kind::User, ""),
-                    "/v1/users/bob/bundles" => (Kind::Bundles, ""),
-                    "/v1/bundles" => (Kind::Bundles, "/results/0/fetched"),
-                    _ => return,
-                };
-                if kind == Kind::User
-                    && std::mem::replace(&mut has_shown, true)
-                    && liar.case.is_only_early
-                {
-                    return;
-                }
-                reply.change(&mut |body: &mut Value| {
-                    liar.falsify(kind, body.pointer_mut(pointer).unwrap());
-                });
-            }));
-        }
+
+        let mut has_shown = false;
+        self.servers.lie(Box::new(move |call, reply| {
+            let (kind, pointer) = match call.path.as_str() {
+                "/v1/users/bob" => (Kind::User, ""),
+                "/v1/users/bob/bundles" => (Kind::Bundles, ""),
+                "/v1/bundles" => (Kind::Bundles, "/results/0/fetched"),
+                _ => return,
+            };
+            if kind == Kind::User
+                && std::mem::replace(&mut has_shown, true)
+                && liar.case.is_only_early
+            {
+                return;
+            }
+            reply.change(&mut |body: &mut Value| {
+                liar.falsify(kind, body.pointer_mut(pointer).unwrap());
+            });
+        }));
         is_malformed
     }
 
     pub(super) fn be_honest(&self) {
-        self.nodes.iter().for_each(|node| node.server.be_honest());
+        self.servers.be_honest();
     }
 }
 
@@ -147,7 +147,7 @@ struct Liar {
 }
 
 impl Liar {
-    /// Turns a true answer into the lie, the same at every node.
+    /// Turns a true answer into the lie.
     fn falsify(&self, kind: Kind, answer: &mut Value) {
         if let Some(forgery) = self.case.forgery
             && let Some(forged) = &self.forged

@@ -11,20 +11,11 @@ use crate::trust::is_day_over;
 /// that calls later may be offline for long again, so both get a full maintenance.
 const ROUTINE_PAUSE: Range<Duration> = Duration::from_secs(30 * 60)..Duration::from_secs(90 * 60);
 
-#[derive(Default)]
-pub(super) struct Polls {
-    /// The status on which the last maintenance has acted, if two nodes agreed on it.
-    pub(super) maintained: Option<Status>,
-    pub(super) idle: Option<Idle>,
-}
-
 /// A time in which the device has had nothing to do.
 pub(super) struct Idle {
     pub(super) status: Status,
     pub(super) since: TimestampMs,
     pub(super) last_poll: TimestampMs,
-    /// The node that has answered that poll; empty before the first one.
-    pub(super) asked: Vec<String>,
 }
 
 impl Idle {
@@ -32,7 +23,13 @@ impl Idle {
         ROUTINE_PAUSE.contains(&now.since(self.last_poll)) && !is_day_over(self.since, now)
     }
 
-    pub(super) fn is_unchanged(&self, shown: Status) -> bool {
-        Status { signed_prekey_age_ms: self.status.signed_prekey_age_ms, ..shown } == self.status
+    pub(super) fn has_same_pool(&self, shown: &Status) -> bool {
+        let Status { pool, ids, digest, .. } = &self.status;
+        shown.pool == *pool && shown.ids == *ids && shown.digest == *digest
+    }
+
+    pub(super) fn is_same_apart_from_pool(&self, shown: &Status) -> bool {
+        let Status { pool, ids, digest, signed_prekey_age_ms, .. } = self.status.clone();
+        Status { pool, ids, digest, signed_prekey_age_ms, ..*shown } == self.status
     }
 }

@@ -1,0 +1,188 @@
+//! Reads on nodes that do not lead.
+//!
+//! A proxy counts and drops requests, whose format is defined in `transport::wire`.
+
+use std::{io, net::SocketAddr};
+
+use oncekey_raft::environment::{Listener, Network, Stream, Tcp};
+use oncekey_state_machine::outcome::DeviceStatus;
+use parking_lot::Mutex;
+use tokio::net::{
+    TcpListener, TcpStream,
+    tcp::{OwnedReadHalf, OwnedWriteHalf},
+};
+
+use super::*;
+
+const APPEND: u8 = 1;
+const READ_REPLICA: u8 = 14;
+const READ_LEADER: u8 = 16;
+const GET_READ_INDEX: u8 = 28;
+
+/// The network of all nodes.
+#[derive(Clone, Default)]
+struct Proxy {
+    /// The address of the node that no entries reach.
+    lagging: Arc<Mutex<Option<String>>>,
+    /// The kinds of the requests that nodes have sent to read Bob's records.
+    reads: Arc<Mutex<Vec<u8>>>,
+}
+
+impl Network for Proxy {
+    fn bind(
+        &self,
+        address: SocketAddr,
+        buffer_bytes: Option<u32>,
+    ) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
+        Tcp.bind(address, buffer_bytes)
+    }
+
+    fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Box<dyn Stream>>> {
+        Box::pin(async move {
+            let callee = TcpStream::connect(address).await?;
+            let between = TcpListener::bind("127.0.0.1:0").await?;
+            let stream = Tcp.connect(&between.local_addr()?.to_string()).await?;
+            let (caller, _) = between.accept().await?;
+            tokio::spawn(self.clone().carry(caller, callee, address.to_owned()));
+            Ok(stream)
+        })
+    }
+}
+
+impl Proxy {
+    async fn carry(self, caller: TcpStream, callee: TcpStream, address: String) -> io::Result<()> {
+        let (from_caller, to_caller) = caller.into_split();
+        let (from_callee, to_callee) = callee.into_split();
+        let requests = forward(from_caller, to_callee, |frame| self.inspect(frame, &address));
+        let replies = forward(from_callee, to_caller, |_| true);
+        tokio::try_join!(requests, replies).map(drop)
+    }
+
+    /// Counts the request in `frame`, and returns whether it reaches the node at `address`.
+    fn inspect(&self, frame: &[u8], address: &str) -> bool {
+        let ((_id, _position, kind), _): ((u64, u64, u8), usize) =
+            bincode::serde::decode_from_slice(frame, bincode::config::standard()).unwrap();
+        if kind == APPEND {
+            return self.lagging.lock().as_deref() != Some(address);
+        }
+
+        let names_bob = frame.windows(4).any(|bytes| bytes == b"\x03bob");
+        if names_bob || kind == GET_READ_INDEX {
+            self.reads.lock().push(kind);
+        }
+        true
+    }
+}
+
+/// Forwards the greeting and each later frame that `passes`.
+async fn forward(
+    mut from: OwnedReadHalf,
+    mut to: OwnedWriteHalf,
+    passes: impl Fn(&[u8]) -> bool,
+) -> io::Result<()> {
+    to.as_ref().set_nodelay(true)?;
+    let mut has_greeted = false;
+    loop {
+        let mut frame = vec![0; from.read_u32().await?.try_into().unwrap()];
+        from.read_exact(&mut frame).await?;
+        let is_forwarded = !has_greeted || passes(&frame);
+        has_greeted = true;
+        if is_forwarded {
+            to.write_u32(frame.len().try_into().unwrap()).await?;
+            to.write_all(&frame).await?;
+        }
+    }
+}
+
+/// Four nodes and one shard, whose three replicas all have Bob.
+struct Scene {
+    cluster: Cluster,
+    proxy: Proxy,
+    leader: NodeId,
+    followers: [NodeId; 2],
+    without_replica: NodeId,
+}
+
+impl Scene {
+    async fn start() -> Self {
+        let mut cluster = Cluster::planned(4, 1000);
+        cluster.split_after_ms = 3_600_000;
+        let proxy = Proxy::default();
+        for node in (1..=4).map(NodeId) {
+            let mut config = cluster.config(node);
+            config.environment.network = Arc::new(proxy.clone());
+            // A busy machine must not cause an election.
+            config.timing.node_timeout_ms = 3000;
+            cluster.start_with(config).await;
+        }
+        cluster.form(Some(3)).await;
+        cluster.wait("all are members", |node| node.status().members.len() == 4).await;
+        let first = &cluster.nodes[&NodeId(1)];
+        submit(first, register()).await;
+        let voters = first.status().placement[0].replicas.clone();
+        let has_bob = |node: &Node| {
+            let answer = read_replica(node, &query()).map(|read| read.answer);
+            matches!(answer, Some(QueryResult::Status(Some(_))))
+                || !voters.contains(&node.status().node)
+        };
+        cluster.wait("all replicas have bob", has_bob).await;
+        let leader = first.query(&query(), Instant::now() + DEADLINE).await.unwrap().leader;
+        let without_replica = *cluster.nodes.keys().find(|node| !voters.contains(node)).unwrap();
+        let followers = Vec::from_iter(voters.into_iter().filter(|node| *node != leader));
+        Self { cluster, proxy, leader, followers: followers.try_into().unwrap(), without_replica }
+    }
+
+    fn take_reads(&self) -> Vec<u8> {
+        std::mem::take(&mut self.proxy.reads.lock())
+    }
+
+    async fn status_at(&self, node: NodeId) -> DeviceStatus {
+        let read = self.cluster.nodes[&node].query(&query(), Instant::now() + DEADLINE).await;
+        match read.unwrap().answer {
+            QueryResult::Status(Some(status)) => status,
+            answer => panic!("node {node} answers {answer:?}"),
+        }
+    }
+}
+
+fn query() -> Query {
+    Query::status(bob(), DeviceId(1))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_read_asks_one_other_node() {
+    let mut scene = Scene::start().await;
+    scene.take_reads();
+
+    scene.status_at(scene.without_replica).await;
+    assert_eq!(scene.take_reads(), [READ_LEADER]);
+
+    // On a busy machine the replica may be so slow that the leader is asked, too.
+    let deadline = Instant::now() + DEADLINE;
+    while scene.take_reads() != [GET_READ_INDEX] {
+        assert!(Instant::now() < deadline, "the follower never answers from its own replica");
+        scene.status_at(scene.followers[0]).await;
+    }
+
+    // Without a quorum, the last replica is enough for a stale read.
+    for follower in scene.followers {
+        scene.cluster.stop(follower).await;
+    }
+    let are_lost = |node: &Node| scene.followers.iter().all(|id| !node.others()[id].alive);
+    scene.cluster.wait("the followers are lost", are_lost).await;
+    let node = &scene.cluster.nodes[&scene.without_replica];
+    let stale = node.query_any_replica(&query(), Instant::now() + DEADLINE).await.unwrap();
+    assert!(matches!(stale.unwrap().answer, QueryResult::Status(Some(_))));
+    assert_eq!(scene.take_reads(), [READ_REPLICA]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_that_lags_makes_no_read_stale() {
+    let scene = Scene::start().await;
+    let address = scene.cluster.members[&scene.followers[0]].peer.clone();
+    *scene.proxy.lagging.lock() = Some(address);
+    submit(&scene.cluster.nodes[&scene.leader], fetch_command(1)).await;
+    for node in scene.cluster.nodes.keys() {
+        assert_eq!(scene.status_at(*node).await.pool.count, KEYS - 1, "node {node}");
+    }
+}
