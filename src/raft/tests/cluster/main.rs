@@ -205,9 +205,9 @@ impl Cluster {
     async fn wait(&self, what: &str, condition: impl Fn(&Node) -> bool) {
         let deadline = Instant::now() + DEADLINE;
         let mut poll = tokio::time::interval(Duration::from_millis(10));
+        let status = || Vec::from_iter(self.nodes.values().map(Node::status));
         while !self.nodes.values().all(&condition) {
-            let status: Vec<_> = self.nodes.values().map(Node::status).collect();
-            assert!(Instant::now() < deadline, "never happened: {what}; last seen: {status:#?}");
+            assert!(Instant::now() < deadline, "never happened: {what}; now: {:#?}", status());
             poll.tick().await;
         }
     }
