@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use super::Endpoint;
 use crate::{platform::Instant, transport::AttemptFailure};
 
-/// After this time the nodes are ranked anew, so that a device returns to the nearest one.
+/// After this time the nodes are ranked again, so that a device returns to the nearest one.
 const RANKING_LIFETIME: Duration = Duration::from_secs(60);
 
 /// The order in which the nodes are asked.
