@@ -12,7 +12,7 @@ use hyper::{
 };
 use hyper_util::{client::legacy::Client, rt::TokioExecutor};
 use oncekey_api::Problem;
-use oncekey_client::internal::Connector;
+use oncekey_http::Connector;
 use oncekey_types::limits::REPLY_MAX_BYTES;
 use serde::{Serialize, de::DeserializeOwned};
 

@@ -11,7 +11,7 @@ use std::{
 use anyhow::{Context, Result};
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use ed25519_dalek::{Signer as _, SigningKey};
-use oncekey_client::http::{TokenError, TokenSource};
+use oncekey_http::{TokenError, TokenSource};
 use oncekey_types::DeviceId;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};

@@ -23,7 +23,7 @@ use oncekey_api::{
     backup::{Completed, Erasures, Plan},
     header as names, path,
 };
-use oncekey_client::internal::Connector;
+use oncekey_http::Connector;
 use oncekey_types::{BackupId, HashRange};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::{sleep, timeout};

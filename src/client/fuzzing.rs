@@ -1,13 +1,20 @@
 //! Exposes this crate's private decoders to the fuzz targets.
 
 use oncekey_api::bundle::Bundle as WireBundle;
+use oncekey_trust::{
+    Context, Evidence, TrustRecord,
+    protocol::{
+        BundleMalformed, PinnedDeviceList,
+        encoding::{decode, encode},
+        wire,
+    },
+};
 use oncekey_types::{Epoch, OneTimePreKeyId, Seq, SignedPreKeyId, TimestampMs, UserId};
 use oncekey_x3dh::Bundle;
 
 use crate::{
     keystore::{Export, export, queues::OwnState},
-    protocol::{BundleMalformed, Device, PinnedDeviceList, packet, wire},
-    trust::{self, Context, Evidence, TrustRecord},
+    protocol::{Device, packet},
 };
 
 /// Parses the bundle of a device of `user`, as it comes in a reply.
@@ -50,15 +57,15 @@ pub fn trust_record_again(bytes: &[u8]) -> Option<Vec<u8>> {
 }
 
 fn own_record(me: &Device, list: &PinnedDeviceList) -> TrustRecord {
-    let context = Context { now: TimestampMs(0), me, sessions: &[], confirmed_sessions: &[] };
+    let context = Context { now: TimestampMs(0), me: me.public(), sessions: &[] };
     let evidence = Evidence::OwnListPublished(list, Epoch::FIRST);
-    trust::apply(TrustRecord::new(me.user().clone()), evidence, &context).record
+    oncekey_trust::apply(TrustRecord::new(me.user().clone()), evidence, &context).record
 }
 
 /// A packet or a payload, decoded and encoded again; none when the bytes are neither.
 pub fn packet_again(bytes: &[u8]) -> Option<Vec<u8>> {
-    let payload: Option<packet::Payload> = packet::decode(bytes);
-    let as_payload = payload.map(|payload| packet::encode(&payload).to_vec());
-    let packet: Option<packet::Packet> = packet::decode(bytes);
-    packet.map(|packet| packet::encode(&packet).to_vec()).or(as_payload)
+    let payload: Option<packet::Payload> = decode(bytes);
+    let as_payload = payload.map(|payload| encode(&payload).to_vec());
+    let packet: Option<packet::Packet> = decode(bytes);
+    packet.map(|packet| encode(&packet).to_vec()).or(as_payload)
 }

@@ -4,6 +4,10 @@
 //! A device has a [`Client`]. Bob publishes; Alice fetches, gets one bundle for each of Bob's devices, and sends a first
 //! message to each. Then both sides have a [`Session`] with the same keys. `examples/handshake.rs` runs this.
 //!
+//! A client trusts the same devices as a messenger: those on their user's signed device list. So a
+//! user's first device needs an [account key](NewDevice::with_new_account), and
+//! [adds](Client::add_paired) the others.
+//!
 //! ```no_run
 //! # use oncekey_client::{StoreSecret, http::HttpTransport};
 //! # async fn example(nodes: HttpTransport, secret: StoreSecret) -> Result<(), Box<dyn std::error::Error>> {
@@ -49,8 +53,9 @@
 //! * Send the [first message](Client::first_message) again until the peer answers. It is delivered at most once, and its
 //!   payload is not stored: a crash right after [`receive`](Client::receive) loses it.
 //! * Call [`maintain`](Client::maintain) regularly, or [run](Client::run_maintenance) it in a task.
-//! * Show the [pending trust changes](Client::pending_trust_changes). A change that contradicts a pinned key takes no
-//!   effect until you [resolve](Client::resolve) it.
+//! * Show the [trust events](Client::trust_events). While a user's account key has changed, no
+//!   session with that user starts and none is [confirmed](Peer::Confirmed), until you
+//!   [accept](Client::resolve) the key.
 //! * [Refresh](Client::refresh_device_list) the device lists of your peers, and [read a session](Client::session) before
 //!   you use its ratchet. If it [has ended](Session::is_ended), its device was removed: delete the ratchet.
 //!
@@ -67,23 +72,24 @@
 //!
 //! # How a fetch works
 //!
-//! 1. `flows/sessions/fetch.rs` chooses an idempotency key, and `transport/http/client.rs` sends the same bytes to one
+//! 1. `flows/sessions/fetch.rs` chooses an idempotency key, and `oncekey-http` sends the same bytes to one
 //!    node after the other until one answers. The key makes them all hand out the same one-time prekeys.
-//! 2. Meanwhile `flows/contacts/users.rs` reads the user's devices and signed device list, unless the pins
-//!    may be enough. So a first contact takes one round trip to the leader.
-//! 3. `keystore/trust.rs` runs `trust/`, which compares the response with the pins and the transparency log.
+//! 2. Meanwhile `flows/contacts/directory.rs` reads the user's signed device list, unless the pinned
+//!    one is fresh. So a first contact takes one round trip to the leader.
+//! 3. `keystore/trust.rs` runs `oncekey-trust`, which compares the response with the pins and the transparency log.
 //!    It stores the new list, or an event for the user, in the same transaction.
-//! 4. `fetch.rs` verifies the signatures of each bundle, and that its identity key is one of that user's.
+//! 4. `fetch.rs` asks the [`Gate`](oncekey_trust::Gate) about each bundle, and verifies its signatures.
 //!
 //! # How a receive works
 //!
 //! 1. `flows/sessions/receive.rs` loads the prekeys that the message names, checks whether it is a replay, and decrypts
 //!    it. Nothing has changed so far.
-//! 2. `flows/sessions/sender.rs` asks the servers whether the sender's identity key is registered for the name that it
-//!    claims, with the same check as for a fetch. If no server answers, the session will be [unverified](Peer::Unverified).
+//! 2. It looks up the user whom the sender names, and asks the gate about the sender's device.
+//!    If no server answers, the session will be [unverified](Peer::Unverified).
 //! 3. `keystore/handshake.rs` remembers the handshake, erases the one-time prekey's secret and stores the session, in
 //!    one transaction. Only then does the application get the plaintext.
 
+pub use oncekey_trust::protocol::PinnedDeviceList;
 pub use oncekey_types::IdempotencyKey;
 pub use oncekey_x3dh::SessionKeys;
 
@@ -98,6 +104,8 @@ pub use crate::{
 /// Why the methods of a [`Client`] fail.
 pub mod error {
     pub use oncekey_api::Code;
+    pub use oncekey_http::CallError;
+    pub use oncekey_trust::{Unconfirmed, protocol::DeviceListRefused};
 
     pub use crate::{
         flows::{
@@ -105,17 +113,5 @@ pub mod error {
             WriteError,
         },
         keystore::MissingPreKey,
-        protocol::DeviceListRefused,
-        transport::CallError,
-        trust::Unconfirmed,
-    };
-}
-
-/// The changes of keys that a [`Client`] asks its user about.
-pub mod trust {
-    pub use crate::protocol::{
-        AccountChanged, AccountKeyReset, Contradiction, DevicesChanged, IdentityChanged,
-        ListContradiction, LogContradiction, PendingTrustChange, PinnedDeviceList, TrustChange,
-        UnconfirmedList, UnlistedDevices,
     };
 }

@@ -49,19 +49,19 @@
 //! * Sessions begin with PQXDH and continue with the Double Ratchet. A broken session is repaired, and messages that
 //!   could not be decrypted are sent again.
 //! * An [`Envelope`] hides its sender (sealed sender). If a conversation begins with a [`ContactCode`], no request to
-//!   the servers identifies both users.
+//!   the servers identifies both users, unless they refuse the access key and the device
+//!   [falls back](Config::token_fallback) to its token.
 //! * Secrets and messages are encrypted on disk, and erased when they are no longer needed.
 //!
 //! # The folders
 //!
-//! Each folder imports only from those listed before it.
+//! [`oncekey_trust`] decides what is trusted about a user, and [`oncekey_http`] carries calls to the
+//! servers. Each folder imports only from those listed before it.
 //!
 //! | folder | what it does |
 //! |---|---|
-//! | `platform/` | has the clocks, tasks and files of an operating system, or of WebAssembly |
-//! | `protocol/` | makes writes; parses bundles, device lists, packets and codes; no I/O |
-//! | `trust/` | decides what is trusted about a user, and why; no I/O |
-//! | `transport/` | carries a call to some node, and tries others if that fails |
+//! | `platform/` | has the files and locks of an operating system, or of WebAssembly |
+//! | `protocol/` | makes writes; parses packets and pairing codes; no I/O |
 //! | `keystore/` | keeps keys, sessions, trust records and queues in SQLite |
 //! | `flows/` | publishes, fetches and runs handshakes, in an order that survives a crash |
 //! | `messenger/` | moves messages between the queues and the ratchets |
@@ -70,7 +70,7 @@
 //!
 //! 1. `send` stores it, with a *delivery* to each recipient and to this device's own user (`messenger/steps/sending.rs`).
 //! 2. `messenger/api/lookups.rs` looks up each user whose device list is older than ten minutes. The delivery to
-//!    a user then becomes one to each device that `trust/gate.rs` allows.
+//!    a user then becomes one to each device that [`oncekey_trust::Gate`] allows.
 //! 3. `messenger/api/delivery.rs` fetches bundles for the devices without a session; for a first contact, it does so
 //!    concurrently with step 2. One transaction starts the sessions, saves their ratchets and fills the outbox.
 //! 4. The recipient opens the envelope, and holds it until it has checked the sender's user in the same way. One
@@ -89,25 +89,37 @@ mod keystore;
 mod messenger;
 mod platform;
 mod protocol;
-mod transport;
-mod trust;
 
 pub use flows::{Config, Preset, SafetyNumbers};
 pub use keystore::{KeyStoreError, Passphrase, StoreKey, StoreSecret};
 pub use messenger::{
     Cancellation, ContactInfo, Delivered, DeviceInfo, Envelope, Error, Item, Message, Messenger,
-    Received, SessionInfo, SilentDevice, TrustEvent, TrustEventKind, UnconfirmedDelivery,
-    Undelivered, Unreadable, UnsentRecipient,
+    Received, SessionInfo, SilentDevice, UnconfirmedDelivery, Undelivered, Unreadable,
+    UnsentRecipient,
+};
+pub use oncekey_http::NetworkError;
+pub use oncekey_trust::{
+    Lookups, TrustEvent, TrustEventKind, Verification,
+    protocol::{ContactCode, ContactCodeError, Reason, TrustDecision},
 };
 pub use oncekey_types::{DeviceId, TimestampMs, UserId};
 pub use oncekey_x3dh::{Address, SafetyNumber};
 #[cfg(feature = "qr")]
 pub use protocol::qr;
-pub use protocol::{
-    ContactCode, ContactCodeError, PairingCode, PairingCodeError, Reason, TrustDecision,
-};
-pub use transport::{NetworkError, http};
-pub use trust::Verification;
+pub use protocol::{PairingCode, PairingCodeError};
+
+/// Calls over HTTP, to a load balancer or to any node that answers. [`oncekey_http`] describes
+/// retries, timeouts, proxies and TLS.
+pub mod http {
+    pub use oncekey_http::{
+        Backoff, CallerId, Endpoint, EndpointError, HttpConfig, HttpConfigError, HttpTransport,
+        OperatorPublic, Token, TokenError, TokenFile, TokenFuture, TokenSource,
+    };
+    #[cfg(not(target_family = "wasm"))]
+    pub use oncekey_http::{Dial, Dialing, NodeConnection};
+    #[cfg(feature = "tls")]
+    pub use oncekey_http::{Tls, TlsError};
+}
 
 /// The types of the fields of [`Config`]. Most applications use a [`Preset`] and need none of them.
 pub mod config {
@@ -115,7 +127,7 @@ pub mod config {
 
     pub use crate::{
         flows::Reports,
-        protocol::{Demand, Lifetimes, NewDevices, PoolPlan},
+        protocol::{Demand, Lifetimes, PoolPlan},
     };
 }
 
@@ -123,19 +135,16 @@ pub mod config {
 /// It may change in any version, as may the methods that are hidden from the documentation.
 #[doc(hidden)]
 pub mod internal {
-    #[cfg(not(target_family = "wasm"))]
-    pub use crate::{platform::run_blocking_work_inline, transport::http::connect::Connector};
-    pub use crate::{
-        protocol::{
-            Device, DeviceState, ListChange, Method, PreparedWrite, SignatureFields, Signer,
-            Signing,
-        },
-        transport::{
-            Attempt, AttemptFailure, AttemptVerdict, Attempts, Backend, Call, Credentials, Decoder,
-            EventStream, Patience, Response, ResponseRoute, Sending, SignedEpoch, Subscribing,
-            Transport, decode_reply,
-        },
+    pub use oncekey_http::{
+        Attempt, AttemptFailure, AttemptVerdict, Attempts, Backend, Call, Credentials, Decoder,
+        EventStream, Method, Patience, Response, ResponseRoute, Sending, SignatureFields,
+        SignedEpoch, Signer, Subscribing, Transport, decode_reply,
     };
+    #[cfg(not(target_family = "wasm"))]
+    pub use oncekey_http::{Connector, runtime::run_blocking_work_inline};
+    pub use oncekey_trust::protocol::ListChange;
+
+    pub use crate::protocol::{Device, DeviceState, PreparedWrite, Signing};
 }
 
 /// Compiles the program in the guide.

@@ -6,7 +6,7 @@ use crate::{UserId, debug_only};
 
 /// A secret that a user shares with all contacts. A request about that user may carry it in place of a token.
 ///
-/// The servers store only its [hash](Self::hash_for). A user excludes a contact by rotating the key.
+/// The servers store only its [hash](Self::hash_for).
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct AccessKey([u8; 16]);
 

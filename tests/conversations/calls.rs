@@ -14,7 +14,7 @@ use crate::{
     clock::SharedSkew,
     ledger::{Id, Memory, Screen, User},
     servers::{Conditions, LieKind, Link, Loss, Outage},
-    world::{Install, Owner, World, folder},
+    world::{Install, Owner, Scenario, World, folder},
 };
 
 const FIRST_SECRET: [u8; 32] = [1; 32];
@@ -54,7 +54,8 @@ impl World {
 
     pub(crate) async fn install(&mut self, user: User, device: u32, owner: Owner) -> Id {
         let id = self.installs.len();
-        let is_careful = owner == Owner::User && self.chance(0.25);
+        let is_careful =
+            owner == Owner::User && self.scenario != Scenario::Defaults && self.chance(0.4);
         let preset = if is_careful { Preset::SecurityFirst } else { Preset::AvailabilityFirst };
         let address: Address = format!("{user}/{device}").parse().unwrap();
         println!("  {address}#{id} is installed by {owner:?} with {preset}");
@@ -78,7 +79,9 @@ impl World {
             skew,
             had_wrong_clock: false,
             mailbox: Vec::new(),
-            added: self.now(),
+            online: Vec::new(),
+            off_until: self.now(),
+            logged_out: None,
             removed: None,
             has_leaked_key: false,
             last_failure: TimestampMs(0),
@@ -110,6 +113,11 @@ impl World {
         what: &str,
         call: impl AsyncFn(&Messenger) -> Result<R, Error>,
     ) -> Option<R> {
+        // An application may stop between any two calls.
+        if self.installs[id].is_honest() && self.chance(self.faults.interruptions / 4.0) {
+            self.restart(id).await;
+        }
+
         let messenger = self.messenger(id);
         let mut result = None;
         let returned = &mut result;

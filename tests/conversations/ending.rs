@@ -1,146 +1,205 @@
-//! The attacks and faults stop. Then every lie must come to light, there must be a way out, and all must come to rest.
+//! The faults stop, and each message gets its verdict.
+//!
+//! Nothing is repaired before the verdict: devices come online, users accept true account keys, and
+//! time passes.
 
-use oncekey_client::{Reason, Verification};
+use oncekey_client::{Preset, Reason, Received, Verification};
 
 use crate::{
-    clock::{DAY, HOUR, MINUTE, START},
+    clock::{DAY, HOUR, MINUTE},
     ledger::Id,
-    world::{Faults, USERS, World},
+    oracle::{Exception, Owed},
+    world::{Faults, Scenario, USERS, World},
 };
 
 impl World {
     pub(crate) async fn end(&mut self) {
         println!("The faults stop.");
         self.faults = Faults::default();
-        // A message is sent in a new session for a week, and the next transmission may be three days away.
-        self.ledger.may_give_up |= self.now().since(START) >= 3 * DAY;
-        Box::pin(self.replace_compromised_devices()).await;
-        self.pass(DAY + HOUR).await;
-        self.wake_up().await;
-        Box::pin(self.check_that_users_were_told()).await;
-        Box::pin(self.check_way_out()).await;
-        self.check_that_scans_reach_own_devices().await;
-        Box::pin(self.check_that_all_comes_to_rest()).await;
+        Box::pin(self.wait_for_deliveries()).await;
+
+        println!("The verdict is due.");
+        let waiting = self.check_promise().await;
+        if self.scenario == Scenario::Attackers {
+            Box::pin(self.check_that_lies_come_to_light()).await;
+            Box::pin(self.check_way_out(&waiting)).await;
+        } else if !waiting.is_empty() {
+            Box::pin(self.check_that_waiting_ends(&waiting)).await;
+        }
+        Box::pin(self.check_that_senders_are_told()).await;
+        if self.chance(0.2) {
+            Box::pin(self.check_that_all_comes_to_rest()).await;
+        }
+        self.print_exceptions(&waiting);
     }
 
-    async fn replace_compromised_devices(&mut self) {
-        while let Some(&id) =
-            self.select(|install| install.is_compromised() && install.removed.is_none()).first()
-        {
-            if self.installs[id].primary == id {
-                let new = self.replacement_device(self.user(id)).await;
-                self.reset_account_key(new).await;
-            } else {
-                self.remove(id).await;
+    async fn wait_for_deliveries(&mut self) {
+        for pause in [11 * MINUTE, 2 * HOUR, DAY, DAY, 2 * DAY, 2 * DAY, 8 * DAY, 14 * DAY] {
+            self.pass(pause).await;
+            self.wake_up().await;
+
+            let mut is_done = self.honest().iter().all(|id| self.outdated_blocks(*id).is_empty());
+            for owed in self.unexcused() {
+                is_done &= pause >= DAY && self.is_waiting(&owed).await;
             }
-            assert!(self.installs[id].removed.is_some(), "{:#?}", self.violations);
+            if is_done {
+                return;
+            }
         }
     }
 
-    /// A device that has used false keys gets an event, and a conflict of keys is never a silent wait.
-    async fn check_that_users_were_told(&mut self) {
-        println!("Everybody must have been told.");
+    fn unexcused(&self) -> Vec<Owed> {
+        self.missing().into_iter().filter(|owed| self.exception(owed).is_none()).collect()
+    }
+
+    /// Returns the messages that wait because of `SecurityFirst`.
+    async fn check_promise(&self) -> Vec<Owed> {
+        for id in self.honest() {
+            for peer in self.outdated_blocks(id) {
+                self.violation(id, &format!("lacks the last decision about a block: {peer}"));
+            }
+        }
+
+        let mut waiting = Vec::new();
+        for owed in self.unexcused() {
+            if self.is_waiting(&owed).await {
+                waiting.push(owed);
+            } else {
+                self.report(&owed, "lacks a message").await;
+            }
+        }
+        waiting
+    }
+
+    async fn is_waiting(&self, owed: &Owed) -> bool {
+        let written = &self.ledger.messages[&owed.message];
+        let is_strict = |id: Id| self.installs[id].preset == Preset::SecurityFirst;
+        let is_unsent = self.senders_reason(owed).await == Some(Reason::AccessKeyRefused);
+        let is_held =
+            written.deliveries[&owed.to].received == Some(Received::Held(Reason::AccessKeyRefused));
+        is_strict(written.from) && is_unsent || is_strict(owed.to) && is_held
+    }
+
+    async fn senders_reason(&self, owed: &Owed) -> Option<Reason> {
+        let sender = self.messenger(self.ledger.messages[&owed.message].from);
+        let recipient = &self.installs[owed.to];
+        let mut deliveries = sender.unconfirmed_deliveries(&owed.message).await.ok()?;
+        deliveries.retain(|delivery| delivery.user.as_str() == recipient.user);
+        deliveries.retain(|delivery| {
+            delivery.device.is_none_or(|device| device == recipient.address.device())
+        });
+        deliveries.first()?.reason
+    }
+
+    async fn report(&self, owed: &Owed, what: &str) {
+        let Owed { message, to } = owed;
+        let written = &self.ledger.messages[message];
+        let sender = self.name(written.from);
+        let reason = self.senders_reason(owed).await;
+        let history = &written.deliveries[to];
+        self.violation(*to, &format!("{what}: {message} of {sender}, {reason:?}, {history:?}"));
+    }
+
+    async fn check_that_lies_come_to_light(&mut self) {
+        self.pass(DAY + HOUR).await;
+        self.wake_up().await;
         for id in self.honest() {
             for peer in &self.installs[id].memory.deceived_about {
-                if !self.was_warned(id, peer) {
+                // The user may have answered the warning on another device.
+                if !self.was_warned(id, peer)
+                    && !self.ledger.relation(self.user(id), peer).has_resolved
+                {
                     self.violation(id, &format!("is not told that it has used false keys: {peer}"));
                 }
             }
-            let (_, unsent) = self.send(id, &USERS).await;
-            self.show_events(id).await;
-            for recipient in unsent {
-                if recipient.reason == Reason::Unconfirmed
-                    && !self.was_warned(id, recipient.user.as_str())
-                {
-                    self.violation(
-                        id,
-                        &format!("refuses true keys without an event: {}", recipient.user),
-                    );
-                }
-            }
         }
-        self.settle().await;
     }
 
-    /// From any state, two users who scan each other's codes can talk.
-    async fn check_way_out(&mut self) {
-        println!("One device of each user scans the codes of the others.");
-        for id in self.honest() {
-            self.end_wait_for_own_device(id).await;
+    /// Does what [`Reason::AccessKeyRefused`] says.
+    async fn check_that_waiting_ends(&mut self, waiting: &[Owed]) {
+        for owed in waiting {
+            let from = self.ledger.messages[&owed.message].from;
+            for (id, peer) in [(from, self.user(owed.to)), (owed.to, self.user(from))] {
+                self.allow_name(self.user(id), peer);
+                self.call(id, "allows an identified lookup", async |messenger| {
+                    messenger.allow_identified_lookup(peer).await
+                })
+                .await;
+            }
         }
+        self.wait_for_deliveries().await;
+        for owed in self.unexcused().iter().filter(|owed| waiting.contains(owed)) {
+            self.report(owed, "lacks a message that has waited").await;
+        }
+    }
+
+    /// From any state, users who scan each other's codes can talk, and no waiting message is lost.
+    async fn check_way_out(&mut self, waiting: &[Owed]) {
+        println!("One device of each user scans the codes of the others.");
+        let mut lost = self.unexcused();
+        lost.retain(|owed| !waiting.contains(owed));
+
+        for id in self.honest() {
+            if self.is_pairing_undone(id) {
+                let code = self.pairing_code(id).await;
+                self.add_device(self.installs[id].primary, &code).await;
+                self.installs[id].memory.has_pairing_proof = true;
+                self.wait_for_deliveries().await;
+            }
+        }
+
         let devices = USERS.map(|user| self.pick(&self.devices_of(user)));
         for guest in devices {
             for host in devices.into_iter().filter(|host| *host != guest) {
-                if self.ledger.relation(self.user(guest), self.user(host)).has_blocked {
-                    self.unblock(guest, self.user(host)).await;
+                if self.known_block(guest, self.user(host)).is_blocked {
+                    self.toggle_block(guest, self.user(host)).await;
                 }
                 if self.scan(guest, host).await.is_none() {
                     self.violation(guest, &format!("cannot scan a code: {}", self.name(host)));
                 }
             }
+            self.send(guest, &USERS).await;
         }
-        let mut messages = Vec::new();
-        for id in devices {
-            messages.push(self.send(id, &USERS).await.0);
-        }
-        self.settle().await;
-        self.pass(11 * MINUTE).await;
         self.wake_up().await;
-        for (from, message) in devices.into_iter().zip(messages) {
-            for to in devices {
-                if to != from && !self.installs[to].screen.messages.contains(&message) {
-                    self.violation(
-                        to,
-                        &format!("has no way out: it lacks {message} of {}", self.name(from)),
-                    );
-                }
-            }
-        }
-    }
+        self.wait_for_deliveries().await;
 
-    async fn check_that_scans_reach_own_devices(&mut self) {
+        for owed in self.unexcused().iter().filter(|owed| !lost.contains(owed)) {
+            self.report(owed, "has no way out").await;
+        }
         for id in self.honest() {
-            self.show_contacts(id).await;
-            for (peer, shown) in &self.installs[id].screen.trust {
-                if shown.map(|shown| shown.level) != Some(Verification::Verified) {
+            for peer in USERS.into_iter().filter(|peer| *peer != self.user(id)) {
+                let shown = self.installs[id].screen.trust[peer];
+                if shown.is_none_or(|shown| shown.level != Verification::Verified) {
                     self.violation(id, &format!("has not learned of a scan: {peer}"));
                 }
             }
         }
     }
 
-    /// Does what the docs of [`Reason::AwaitingOwnDevice`] say.
-    async fn end_wait_for_own_device(&mut self, id: Id) {
-        if self.contact_code(id).await.is_some() {
-            return;
-        }
-        let primary = self.installs[id].primary;
-        if primary == id {
-            self.rotate_access_key(id, &[]).await;
-        } else {
-            let code = self.pairing_code(id).await;
-            self.add_device(primary, &code).await;
-        }
-        self.settle().await;
-        self.pass(11 * MINUTE).await;
-        self.wake_up().await;
-    }
-
     /// A message may wait 30 days for keys, and then 30 days for its receipt.
-    async fn check_that_all_comes_to_rest(&mut self) {
-        println!("Every message must arrive or be reported.");
-        for pause in [HOUR, DAY, 3 * DAY, 8 * DAY] {
-            if !self.missing_messages().is_empty() && !self.ledger.may_give_up {
-                self.pass(pause).await;
-                self.wake_up().await;
+    async fn check_that_senders_are_told(&mut self) {
+        for pause in [DAY, 31 * DAY, 31 * DAY] {
+            let have_outcomes = self.honest().iter().all(|id| self.without_outcome(*id).is_empty());
+            if have_outcomes && self.missing().iter().all(|owed| self.is_sender_told(owed)) {
+                return;
+            }
+            self.pass(pause).await;
+            self.wake_up().await;
+        }
+
+        for id in self.honest() {
+            for message in self.without_outcome(id) {
+                self.violation(id, &format!("never learns the outcome of a message: {message}"));
             }
         }
+        for owed in self.missing().iter().filter(|owed| !self.is_sender_told(owed)) {
+            self.report(owed, "lacks a message whose sender is not told").await;
+        }
+    }
+
+    async fn check_that_all_comes_to_rest(&mut self) {
         self.pass(61 * DAY).await;
         self.wake_up().await;
-        for (message, id) in self.missing_messages() {
-            self.violation(id, &format!("lacks a message: {message}"));
-        }
-        self.honest().into_iter().for_each(|id| self.check_outcomes(id));
         self.pass(20 * DAY).await;
         for id in self.honest() {
             if self.sync(id).await.is_none() {
@@ -152,25 +211,45 @@ impl World {
         }
     }
 
-    async fn wake_up(&mut self) {
-        for id in self.honest() {
-            self.insist(id, "syncs", async |messenger| messenger.sync().await).await;
-        }
-        self.settle().await;
+    fn print_exceptions(&self, waiting: &[Owed]) {
+        let deliveries = Vec::from_iter(
+            self.ledger.messages.values().flat_map(|written| written.deliveries.values()),
+        );
+        let repeated = deliveries.iter().filter(|delivery| delivery.times_read > 1);
+        let mut exceptions =
+            Vec::from_iter(self.missing().iter().filter_map(|owed| self.exception(owed)));
+        exceptions.extend(waiting.iter().map(|_| Exception::Waiting));
+        exceptions.extend(repeated.map(|_| Exception::RepeatedAfterRestore));
+        println!(
+            "RESULT: {:?}, {} deliveries, {} exceptions: {exceptions:?}",
+            self.scenario,
+            deliveries.len(),
+            exceptions.len()
+        );
     }
 
-    /// Carries envelopes and decides events until there are none.
-    async fn settle(&mut self) {
-        for _ in 0..20 {
-            let mut activity = 0;
-            for id in self.honest() {
-                activity += Box::pin(self.turn(id)).await.unwrap_or(1);
-                activity += Box::pin(self.resolve_carefully(id)).await;
-            }
-            if activity == 0 {
-                return;
+    /// Every device comes online, until no envelope and no decision is left.
+    async fn wake_up(&mut self) {
+        let mut busy = self.honest();
+        for &id in &busy {
+            self.come_online(id).await;
+            self.resolve_carefully(id).await;
+            for peer in USERS {
+                if self.ledger.relation(self.user(id), peer).has_rejected {
+                    self.accept_true_key(id, peer).await;
+                }
             }
         }
-        panic!("the envelopes or events do not stop");
+        for _ in 0..20 {
+            for id in busy {
+                Box::pin(self.turn(id)).await;
+                if Box::pin(self.resolve_carefully(id)).await > 0 {
+                    Box::pin(self.turn(id)).await;
+                }
+                self.show_contacts(id).await;
+            }
+            busy = self.select(|install| install.is_honest() && !install.mailbox.is_empty());
+        }
+        assert!(busy.is_empty(), "the envelopes do not stop");
     }
 }

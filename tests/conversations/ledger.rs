@@ -1,9 +1,12 @@
 //! What has really happened in a run. The oracle compares the messengers with this, and never looks into a key store.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
-use oncekey_client::{Address, Delivered, TrustEvent, Undelivered, Verification};
-use oncekey_types::{AccessKey, TimestampMs};
+use oncekey_client::{Address, Delivered, Received, TrustEvent, Undelivered, Verification};
+use oncekey_types::TimestampMs;
 use oncekey_x3dh::keys::AccountPublic;
 
 use crate::packet::{Ciphertext, MessageId, Packet, SessionId};
@@ -16,10 +19,10 @@ pub(crate) type Id = usize;
 pub(crate) struct Ledger {
     pub(crate) messages: BTreeMap<String, Written>,
     pub(crate) envelopes: Vec<Posted>,
-    /// The recipients of each message whom its sender has forgotten since, which erases the outcome.
-    pub(crate) forgotten_recipients: BTreeMap<String, BTreeSet<User>>,
-    /// The users for whom an outbox has returned each message.
-    pub(crate) sent_to: BTreeMap<String, BTreeSet<User>>,
+    /// What each user has done or suffered that justifies a trust event.
+    pub(crate) causes: BTreeSet<(User, Cause)>,
+    /// When the mailbox has lost or damaged an envelope from one device to another.
+    pub(crate) losses: BTreeMap<(Id, Id), Vec<TimestampMs>>,
     /// The true, the false and the replaced ones.
     pub(crate) account_keys: Vec<AccountPublic>,
     /// What each message key has encrypted, and how often its sender had been restored by then.
@@ -36,8 +39,6 @@ pub(crate) struct Ledger {
     pub(crate) reset_since_backup: BTreeSet<User>,
     /// Those of them whose old key a restore has brought back.
     pub(crate) lost_resets: BTreeSet<User>,
-    /// Something has happened after which a message may be reported instead of delivered.
-    pub(crate) may_give_up: bool,
     relations: BTreeMap<(User, User), Relation>,
 }
 
@@ -50,9 +51,48 @@ impl Ledger {
         self.relations.entry((user, peer)).or_default()
     }
 
+    pub(crate) fn message_mut(&mut self, message: &str) -> &mut Written {
+        self.messages.get_mut(message).unwrap()
+    }
+
+    /// The delivery that an envelope belongs to, if it carries a message.
+    pub(crate) fn delivery_mut(&mut self, posted: &Posted) -> Option<&mut Delivery> {
+        self.message_mut(posted.message.as_ref()?).deliveries.get_mut(&posted.to)
+    }
+
     pub(crate) fn find(&self, bytes: &[u8]) -> Option<usize> {
         self.envelopes.iter().position(|posted| posted.bytes == bytes)
     }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Cause {
+    NewAccountKey,
+    /// The device was restored, or has ended sessions.
+    LostSessions(Id),
+    /// Its folder was replaced by an old copy, so it cannot tell which side has broken a session.
+    OldFolder(Id),
+    /// The thief of an identity key has made the device `to` give up its true session with `from`.
+    ForgedSession {
+        from: Id,
+        to: Id,
+    },
+    /// The servers have lied about the user, or somebody has written in the user's name.
+    Attack,
+}
+
+/// A call of `block` or `unblock`. The default stands for a user who has made neither.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct BlockDecision {
+    pub(crate) at: TimestampMs,
+    pub(crate) is_blocked: bool,
+}
+
+/// The user has accepted, scanned or verified an account key on this device.
+#[derive(Clone, Copy)]
+pub(crate) struct Acceptance {
+    pub(crate) at: TimestampMs,
+    pub(crate) on: Id,
 }
 
 /// How far the application is told to trust a user's keys.
@@ -68,31 +108,33 @@ pub(crate) struct Relation {
     /// The servers have shown false keys that a device may trust on first use.
     pub(crate) may_be_deceived: bool,
     pub(crate) has_accepted_false_keys: bool,
-    pub(crate) has_accepted_account: bool,
+    /// The user has accepted or rejected a changed account key.
+    pub(crate) has_resolved: bool,
     pub(crate) has_verified: bool,
-    /// The user has rejected or blocked something of the peer.
-    pub(crate) has_refused: bool,
-    pub(crate) has_blocked: bool,
+    pub(crate) has_rejected: bool,
+    pub(crate) acceptances: Vec<Acceptance>,
+    pub(crate) blocks: Vec<BlockDecision>,
     /// The application has named the peer on a device that may lack the peer's access key.
     pub(crate) may_look_up_identified: bool,
-    /// The user's access keys that the peer must not get.
-    pub(crate) withheld_keys: Vec<AccessKey>,
 }
 
 /// What a device must have in its folder. It goes back when an older copy is restored.
 #[derive(Clone, Default)]
 pub(crate) struct Memory {
+    pub(crate) has_pairing_proof: bool,
     /// The users whose true account key it has from a code, or has written to.
     pub(crate) pinned: BTreeSet<User>,
     /// The users whose access key it has from a code.
     pub(crate) anonymous: BTreeSet<User>,
     /// The users whom it has shown as verified. That may rest on another device, and end with its removal.
     pub(crate) verified: BTreeSet<User>,
-    pub(crate) blocked: BTreeSet<User>,
+    /// The latest decision about each user that it has made or shown.
+    pub(crate) blocks: BTreeMap<User, BlockDecision>,
+    /// When it has last asked its user about a changed account key.
+    pub(crate) key_changes: BTreeMap<User, TimestampMs>,
     /// The users whose false keys it has used.
     pub(crate) deceived_about: BTreeSet<User>,
     pub(crate) known_removed: BTreeSet<Id>,
-    pub(crate) rejected: BTreeSet<Id>,
     /// The devices to which it has written in a true session that it has not ended.
     pub(crate) sessions: BTreeSet<Id>,
     pub(crate) used_prekeys: BTreeMap<u32, SessionId>,
@@ -120,8 +162,29 @@ pub(crate) struct Written {
     pub(crate) to: BTreeSet<User>,
     pub(crate) body: Vec<u8>,
     pub(crate) at: TimestampMs,
-    /// The devices that its sender had to know.
-    pub(crate) expected: Vec<Id>,
+    pub(crate) lifetime: Duration,
+    /// The users for whom an outbox has returned it.
+    pub(crate) sent_to: BTreeSet<User>,
+    /// The recipients for whom its sender has withdrawn it, with `cancel` or `forget`.
+    pub(crate) cancelled_for: BTreeSet<User>,
+    /// It is owed to each device that its recipients and its sender had when `send` took it.
+    pub(crate) deliveries: BTreeMap<Id, Delivery>,
+}
+
+/// The history of one message on its way to one device.
+#[derive(Default, Debug)]
+pub(crate) struct Delivery {
+    pub(crate) first_sent: Option<TimestampMs>,
+    /// What `receive` has last done with an intact envelope.
+    pub(crate) received: Option<Received>,
+    /// The sending device showed the recipient as blocked when its user wrote the message.
+    pub(crate) is_blocked_by_sender: bool,
+    /// One side has lost the session in which the message was sent.
+    pub(crate) has_lost_session: bool,
+    /// It went to an impostor's keys.
+    pub(crate) is_attacked: bool,
+    /// How often the application has shown and acknowledged it.
+    pub(crate) times_read: u32,
 }
 
 /// An envelope that the mailbox has got.
@@ -130,6 +193,7 @@ pub(crate) struct Posted {
     pub(crate) from: Id,
     /// The installation whose identity key opens it.
     pub(crate) to: Id,
+    pub(crate) message: Option<String>,
     pub(crate) packet: Packet,
     pub(crate) bytes: Vec<u8>,
 }

@@ -7,10 +7,10 @@
 //! | `servers` | a real node behind three endpoints, which can fail and lie |
 //! | `packet`, `forger` | an attacker's own implementation of the packets |
 //! | `ledger`, `world` | the devices, and what has really happened to them |
-//! | `oracle` | the promises of `docs/security/threat-model.md` |
+//! | `oracle` | the promise of delivery with its exceptions, and the threat model |
 //! | `calls`, `app` | the application: each call of `Messenger`, with crashes, and its mailbox |
 //! | `steps` | what users, operators and attackers do; add new kinds of steps there |
-//! | `ending` | the attacks stop, and everybody must be able to talk again |
+//! | `ending` | the faults stop, time passes, and each message gets its verdict |
 //!
 //! A seed chooses the steps and faults. It does not choose the keys, or how far the key store's thread has come when a
 //! future is dropped, so a failure may take a few tries to repeat. Its output has the whole history.
@@ -45,7 +45,6 @@ proptest! {
 
     #[test]
     fn prop_conversations_keep_the_promises_of_the_threat_model(seed in any::<u64>().no_shrink()) {
-        println!("The seed of this run is {seed}.");
         // The paused clock stands still while a key store works, so a slow machine causes no timeout.
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = runtime.enable_all().start_paused(true).max_blocking_threads(1).build()?;

@@ -1,8 +1,7 @@
 //! The format of `src/client/protocol/packet.rs`, as an attacker would write it down. The test fails if it cannot decode a
 //! messenger's packet with it.
 
-use oncekey_client::ContactCode;
-use oncekey_types::{AccessKey, Seq, TimestampMs, UserId};
+use oncekey_types::{AccessKey, Seq, TimestampMs};
 use serde::{Deserialize, Serialize};
 
 pub(crate) const HANDSHAKE_AD: &[u8] = b"Oncekey v1 messenger";
@@ -95,19 +94,5 @@ impl std::fmt::Display for Body {
                 write!(f, "{} receipts, {} resend requests", receipts.len(), unreadable.len())
             }
         }
-    }
-}
-
-/// The first fields of a contact code.
-#[derive(Deserialize)]
-pub(crate) struct CodeFields {
-    _user: UserId,
-    pub(crate) access_key: AccessKey,
-    pub(crate) account: [u8; 32],
-}
-
-impl CodeFields {
-    pub(crate) fn of(code: &ContactCode) -> Self {
-        postcard::from_bytes(&postcard::to_allocvec(code).unwrap()).unwrap()
     }
 }

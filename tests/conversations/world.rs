@@ -14,11 +14,14 @@ use crate::{
 };
 
 pub(crate) const USERS: [User; 3] = ["alice", "bob", "carol"];
-/// The attacker's own account. No honest user ever names it.
+/// The account of a spammer or an attacker. No honest user ever writes to it.
 pub(crate) const UNKNOWN_SENDER: User = "mallory";
 
 pub(crate) struct World {
     pub(crate) rng: StdRng,
+    pub(crate) scenario: Scenario,
+    /// This user reads messages, and does not answer them.
+    pub(crate) quiet_user: Option<User>,
     pub(crate) log: Log,
     pub(crate) servers: Arc<Servers>,
     pub(crate) cluster_backup: Option<Vec<u8>>,
@@ -27,6 +30,16 @@ pub(crate) struct World {
     pub(crate) ledger: Ledger,
     /// A run goes on after a violation, so that one bug does not hide another.
     pub(crate) violations: RefCell<BTreeSet<String>>,
+}
+
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub(crate) enum Scenario {
+    /// Everybody is honest, and has the default settings.
+    Defaults,
+    /// Everybody is honest, and some devices have [`Preset::SecurityFirst`].
+    MixedPresets,
+    /// The presets are mixed, and there are attackers.
+    Attackers,
 }
 
 /// What goes wrong at the moment. The numbers are probabilities, for each call or envelope.
@@ -56,7 +69,10 @@ pub(crate) struct Install {
     /// The dates of its messages may be wrong.
     pub(crate) had_wrong_clock: bool,
     pub(crate) mailbox: Vec<Vec<u8>>,
-    pub(crate) added: TimestampMs,
+    /// When it has synced, and emptied its mailbox and its outbox, without a fault.
+    pub(crate) online: Vec<TimestampMs>,
+    pub(crate) off_until: TimestampMs,
+    pub(crate) logged_out: Option<TimestampMs>,
     pub(crate) removed: Option<TimestampMs>,
     pub(crate) has_leaked_key: bool,
     /// When the servers last failed it.
@@ -89,7 +105,11 @@ pub(crate) struct Saved {
 impl Install {
     /// Whether it is on its user's list and in its user's hands. The promises are made to these.
     pub(crate) fn is_honest(&self) -> bool {
-        self.owner == Owner::User && self.removed.is_none()
+        self.owner == Owner::User && self.is_current()
+    }
+
+    pub(crate) fn is_current(&self) -> bool {
+        self.removed.is_none() && self.logged_out.is_none()
     }
 
     pub(crate) fn has_wrong_clock(&self) -> bool {
@@ -104,9 +124,17 @@ impl Install {
 impl World {
     pub(crate) async fn new(seed: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
-        let log = if rng.random() { Log::Witnessed } else { Log::Absent };
+        let scenario = match rng.random_range(0..100) {
+            0..74 => Scenario::Defaults,
+            74..80 => Scenario::MixedPresets,
+            _ => Scenario::Attackers,
+        };
+        let has_log = rng.random_bool(if scenario == Scenario::Defaults { 0.1 } else { 0.5 });
+        let log = if has_log { Log::Witnessed } else { Log::Absent };
         Self {
+            quiet_user: rng.random_bool(0.4).then(|| *USERS.choose(&mut rng).unwrap()),
             rng,
+            scenario,
             log,
             servers: Servers::start(log).await,
             cluster_backup: None,
@@ -150,6 +178,10 @@ impl World {
         self.select(Install::is_honest)
     }
 
+    pub(crate) fn switched_on(&self) -> Vec<Id> {
+        self.select(|install| install.is_honest() && install.off_until <= self.now())
+    }
+
     pub(crate) fn devices_of(&self, user: &str) -> Vec<Id> {
         self.select(|install| install.user == user && install.is_honest())
     }
@@ -159,6 +191,10 @@ impl World {
         println!("VIOLATION: {violation}");
         self.violations.borrow_mut().insert(violation);
     }
+}
+
+pub(crate) fn user_named(name: &str) -> User {
+    USERS.into_iter().find(|user| *user == name).unwrap_or(UNKNOWN_SENDER)
 }
 
 /// A folder in memory where there is such a place, because a run commits thousands of times.

@@ -208,25 +208,37 @@ async fn a_message_outlasts_dead_nodes_a_broken_mailbox_and_a_closed_pipe() -> R
 }
 
 #[tokio::test]
-async fn a_contact_code_works_until_the_access_key_is_replaced() -> Result<()> {
+async fn a_contact_code_works_for_its_user_also_after_the_access_key_is_rotated() -> Result<()> {
     let cluster = small().authenticated().start().await?;
     let homes = tempfile::tempdir()?;
     let alice = Terminal::published(&cluster, homes.path().join("alice"), "alice").await?;
     let bob = Terminal::published(&cluster, homes.path().join("bob"), "bob").await?;
     let code = bob.good(&["contact-code"]).await?;
     bob.run(&["contact-code", "--qr"]).await?.ending(0)?.saying("▄▄▄▄▄")?.saying(&code)?;
-    alice.run(&["add-contact", &code[..30]]).await?.ending(1)?.saying("contact code")?;
-    alice.run(&["add-contact", &code]).await?.ending(0)?.saying("bob is a contact")?;
+    alice.run(&["add-contact", "bob", &code[..30]]).await?.ending(1)?.saying("contact code")?;
+    alice.run(&["add-contact", "carol", &code]).await?.ending(1)?.saying("another user")?;
+    alice.run(&["contacts"]).await?.ending(0)?.saying("no contacts")?;
+    alice.run(&["add-contact", "bob", &code]).await?.ending(0)?.saying("bob is a contact")?;
+    ensure!(alice.json(&["contact", "bob"]).await?["lookups"] == "anonymous");
 
-    bob.good(&["rotate-access-key", "--exclude", "alice"]).await?;
-    alice.run(&["add-contact", &code]).await?.ending(1)?.saying("refuse the user's access key")?;
-    alice.run(&["send", "bob", "hello"]).await?.ending(6)?.saying("access key")?;
-    alice.good(&["allow-identified-lookup", "bob"]).await?;
+    // Bob has no contacts, so nobody gets his new key.
+    bob.good(&["rotate-access-key"]).await?;
+    alice.good(&["send", "bob", "hello"]).await?;
+    alice.run(&["contact", "bob"]).await?.ending(0)?.saying("lookups identify you")?;
     bob.shows("alice: hello").await?;
+
+    let token = cluster.issuer().map(|issuer| issuer.token(&Claims::new("eve")));
+    let strict = Terminal { token, ..Terminal::new(&cluster, homes.path().join("strict")) };
+    strict.good(&["new", "--user", "eve", "--preset", "security-first"]).await?;
+    strict.good(&["sync"]).await?;
+    strict.run(&["add-contact", "bob", &code]).await?.ending(1)?.saying("access key")?;
+    strict.run(&["send", "bob", "hello"]).await?.ending(6)?.saying("allow-identified-lookup")?;
+    strict.good(&["allow-identified-lookup", "bob"]).await?;
+    bob.shows("eve: hello").await?;
 
     alice.good(&["block", "bob"]).await?;
     alice.run(&["contact", "bob"]).await?.ending(0)?.saying("bob is verified and blocked")?;
-    bob.run(&["send", "alice", "unwanted"]).await?;
+    bob.good(&["send", "alice", "unwanted"]).await?;
     alice.shows("").await?;
     alice.good(&["unblock", "bob"]).await?;
     alice.good(&["send", "bob", "sorry"]).await?;
@@ -284,18 +296,13 @@ async fn a_second_device_is_written_to_once_the_first_has_signed_for_it() -> Res
     phone.good(&["add", code]).await?;
     laptop.good(&["sync"]).await?;
     phone.good(&["sync"]).await?;
-    strict.run(&["devices", "bob"]).await?.ending(0)?.saying("it receives no messages")?;
-    let listed = strict.json(&["devices", "bob"]).await?;
-    let key = listed["devices"][1]["identity_key"].as_str().context("no identity key")?;
-    strict.good(&["trust", "device", "reject", "bob", key]).await?;
-    strict.run(&["devices", "bob"]).await?.ending(0)?.saying("rejected")?;
-    strict.good(&["trust", "device", "accept", "bob", key]).await?;
-    ensure!(!strict.good(&["devices", "bob"]).await?.contains("it receives no messages"));
+    let listed = strict.run(&["devices", "bob"]).await?.ending(0)?.saying("added device 2")?;
+    ensure!(!listed.out.contains("it receives no messages"), "{}", listed.out);
 
     laptop.good(&["send", "alice", "from the laptop"]).await?;
     phone.shows("bob: from the laptop").await?;
     alice.run(&["inbox"]).await?.ending(0)?.saying("from the laptop")?.saying("added device 2")?;
-    alice.good(&["trust", "accept", &alice.last_event().await?]).await?;
+    alice.run(&["trust"]).await?.ending(0)?.saying("no events")?;
     alice.good(&["send", "bob", "hello, both"]).await?;
     for device in [&phone, &laptop] {
         device.shows("alice: hello, both").await?;
@@ -356,6 +363,11 @@ async fn a_user_who_lost_the_account_key_resets_it_when_the_operator_allows_it()
     lost.good(&["add", laptop.good(&["pair"]).await?.trim()]).await?;
     laptop.good(&["sync"]).await?;
     let before = carol.json(&["safety-number", "mia"]).await?;
+
+    // The finder of the lost device tries a reset, and the laptop objects.
+    let lost = Terminal { token: token("oncekey:reset-account-key"), ..lost };
+    lost.run(&["reset-account-key"]).await?.ending(0)?.saying("can object")?;
+    laptop.run(&["remove", "1"]).await?.ending(0)?.saying("its reset is cancelled")?;
 
     let mut phone = Terminal { token: token(""), ..Terminal::new(&cluster, home("phone")) };
     phone.good(&["new", "--user", "mia", "--device", "3"]).await?;

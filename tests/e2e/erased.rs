@@ -6,10 +6,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use hyper::{Method, StatusCode};
 use oncekey_admin::{backup::ReadFrom, http::Http};
 use oncekey_api::path;
-use oncekey_client::{
-    Config, TrustDecision,
-    handshake::{Client, trust::TrustChange},
-};
+use oncekey_client::{Config, TrustDecision, TrustEventKind, handshake::Client};
 use oncekey_harness::{
     Cluster,
     backups::{self, Wire, admins, awaiting_restore, restore},
@@ -57,14 +54,14 @@ async fn an_erased_name_is_in_no_byte_of_a_new_backup_and_works_for_its_next_own
     expect_confirmed(&newcomer, &name).await?;
     // The old contact must not mistake the next owner for the erased user.
     ensure!(contact.fetch(&name, &Default::default()).await.is_err());
-    let events = contact.pending_trust_changes()?;
+    let events = contact.trust_events()?;
     let [event] = &events[..] else { bail!("{events:?}") };
-    ensure!(matches!(event.change, TrustChange::Account(_)), "{event:?}");
+    ensure!(matches!(event.kind, TrustEventKind::AccountChanged { .. }), "{event:?}");
     contact.resolve(event, TrustDecision::Accept)?;
     expect_confirmed(&contact, &name).await?;
     next.maintain().await?;
     for device in [&next, &newcomer, &contact] {
-        let events = device.pending_trust_changes()?;
+        let events = device.trust_events()?;
         ensure!(events.is_empty(), "{}: {events:?}", device.user());
     }
     ensure!(cluster.witness_refusals()?.is_empty());

@@ -132,7 +132,7 @@ async fn is_proven(cluster: &Cluster, policy: &TlogPolicy, user: &UserId, seq: S
         Ok(Seen::when(fetched.unconfirmed_since.is_none(), || "unconfirmed".to_owned()))
     })
     .await?;
-    let changes = auditor.pending_trust_changes()?;
+    let changes = auditor.trust_events()?;
     ensure!(changes.is_empty(), "the log contradicts the servers: {changes:?}");
     Ok(())
 }

@@ -130,7 +130,8 @@ impl Week {
         let address: Address = format!("{}/{device}", USERS[user]).parse()?;
         let (folder, unlock) =
             (self.dir.path().join(address.to_string()), StoreSecret::Key(StoreKey::generate()));
-        let config = Config { clock, one_time_kem_prekeys: 4, ..Config::default() };
+        let token_fallback = user != DAVE;
+        let config = Config { clock, token_fallback, one_time_kem_prekeys: 4, ..Config::default() };
         self.devices.push(Messenger::open(folder, unlock, nodes, address, config).await?);
         Ok(())
     }
@@ -157,7 +158,7 @@ impl Week {
         Ok(())
     }
 
-    /// Moves all clocks, and lets every device sync and carry its envelopes until nothing is left to do.
+    /// Moves all clocks, and lets every device sync and carry its envelopes.
     async fn pass(&mut self, hours: u64) -> Result<()> {
         self.move_clocks(hours).await?;
         for device in &self.devices {
@@ -168,6 +169,11 @@ impl Week {
             };
             wait::until(LIMIT, "a sync", synced).await?;
         }
+        self.carry().await
+    }
+
+    /// Carries envelopes and reads inboxes until nothing is left to do.
+    async fn carry(&mut self) -> Result<()> {
         let mut carried = usize::MAX;
         while carried != self.envelopes.len() {
             carried = self.envelopes.len();
@@ -250,7 +256,8 @@ async fn no_request_and_no_disk_names_both_users_of_a_conversation_that_began_by
     week.pass(0).await?;
     let mut talks = vec![(ALICE, BOB), (CAROL, BOB), (DAVE, ALICE), (CAROL, DAVE)];
     for (guest, host) in talks.iter().copied() {
-        week.devices[guest].add_contact(&week.devices[host].contact_code().await?).await?;
+        let code = week.devices[host].contact_code().await?;
+        week.devices[guest].add_contact(USERS[host], &code).await?;
     }
     talks.push((OUTSIDER, BOB));
     let (mut beside, mut limited, mut written) = (Pairs::new(), Pairs::new(), 0);
@@ -260,7 +267,11 @@ async fn no_request_and_no_disk_names_both_users_of_a_conversation_that_began_by
                 week.install(BOB, 2).await?;
                 week.devices[BOB].add_device(&week.devices[5].pairing_code().await?).await?;
             }
-            3 => week.devices[ALICE].rotate_access_key(&[""; 0]).await?,
+            3 => {
+                week.devices[ALICE].rotate_access_key().await?;
+                // A contact who syncs before the new key has arrived falls back to the token.
+                week.carry().await?;
+            }
             4 => drop(week.devices[DAVE].end_sessions(USERS[CAROL]).await?),
             6 => {
                 week.devices.pop();

@@ -45,7 +45,7 @@ async fn the_transparency_log_stays_consistent_while_leaders_are_killed() -> Res
         })
         .await?;
     }
-    let changes = auditor.pending_trust_changes()?;
+    let changes = auditor.trust_events()?;
     ensure!(changes.is_empty(), "the log contradicts the servers: {changes:?}");
     let refusals = cluster.witness_refusals()?;
     ensure!(refusals.is_empty(), "the witness refused:\n{refusals}");

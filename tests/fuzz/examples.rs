@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 
 use oncekey_client::{
     config::Lifetimes,
-    handshake::trust::PinnedDeviceList,
+    handshake::PinnedDeviceList,
     internal::{Device, DeviceState, ListChange, Signing},
 };
 use oncekey_types::{DeviceId, Epoch, OneTimePreKeyId, Seq, SignedPreKeyId, TimestampMs, UserId};

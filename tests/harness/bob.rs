@@ -46,6 +46,14 @@ impl Bob {
         Ok(bob)
     }
 
+    /// A user with one device and a signed device list, without which no client accepts a bundle.
+    pub async fn publish_listed(cluster: &Cluster, name: &str, keys: usize) -> Result<Self> {
+        let mut bob = Self::publish(cluster, name, 0, keys).await?;
+        bob.add(&cluster.endpoints(), NewDevice::new(bob.user.clone(), 1).with_new_account())?;
+        retry(async || bob.devices[0].publish(keys).await).await?;
+        Ok(bob)
+    }
+
     /// A user whose devices have published nothing yet. The nodes at `endpoints` need tokens of
     /// `issuer`.
     pub fn at(
@@ -57,14 +65,18 @@ impl Bob {
     ) -> Result<Self> {
         let mut bob = Self { user: name.parse()?, devices: Vec::new(), recorder, issuer };
         for device in 1..=devices {
-            let nodes = bob.nodes(endpoints, device)?;
-            let new = NewDevice::new(bob.user.clone(), device);
-            // The workloads fetch only prekeys for X25519.
-            let config = oncekey_client::Config { one_time_kem_prekeys: 0, ..Default::default() };
-            let device = Client::create(SqliteKeyStore::in_memory()?, nodes, new)?;
-            bob.devices.push(device.with_config(config));
+            bob.add(endpoints, NewDevice::new(bob.user.clone(), device))?;
         }
         Ok(bob)
+    }
+
+    fn add(&mut self, endpoints: &[String], new: NewDevice) -> Result<()> {
+        let nodes = self.nodes(endpoints, u32::try_from(self.devices.len() + 1)?)?;
+        // The workloads fetch only prekeys for X25519.
+        let config = oncekey_client::Config { one_time_kem_prekeys: 0, ..Default::default() };
+        let device = Client::create(SqliteKeyStore::in_memory()?, nodes, new)?;
+        self.devices.push(device.with_config(config));
+        Ok(())
     }
 
     pub async fn replenish(&self, keys: usize) -> Result<()> {

@@ -36,8 +36,15 @@ pub async fn for_every_engine(mut test: impl AsyncFnMut(Engine) -> Result<()>) -
     Ok(())
 }
 
+/// A device without an account key. It can publish and fetch, but nobody accepts its bundles.
 pub fn device(user: &str, nodes: impl Transport) -> Result<Client> {
     Ok(Client::create(SqliteKeyStore::in_memory()?, nodes, NewDevice::new(user.parse()?, 1))?)
+}
+
+/// A device that publishes a signed device list, so that others can start sessions with it.
+pub fn listed_device(user: &str, nodes: impl Transport) -> Result<Client> {
+    let new = NewDevice::new(user.parse()?, 1).with_new_account();
+    Ok(Client::create(SqliteKeyStore::in_memory()?, nodes, new)?)
 }
 
 /// Checks a history whose users have all been [settled](crate::bob::Bob::settle). The states of replicas are

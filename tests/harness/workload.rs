@@ -130,6 +130,7 @@ pub fn fetch_call(user: &UserId, request: &IdempotencyKey, fetch: &Fetch) -> Res
         body: serde_json::to_vec(fetch)?.into(),
         idempotency_key: Some(request.clone()),
         credentials: Credentials::Token,
+        has_fallback: false,
     })
 }
 

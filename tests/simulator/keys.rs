@@ -4,7 +4,7 @@ use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use oncekey_client::{
     config::Lifetimes,
-    handshake::trust::PinnedDeviceList,
+    handshake::PinnedDeviceList,
     internal::{Device, DeviceState, ListChange, PreparedWrite, Signing},
 };
 use oncekey_types::{

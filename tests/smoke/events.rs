@@ -21,7 +21,7 @@ const LOW: usize = 20;
 
 fn device(cluster: &Cluster, endpoint: &str, user: &str) -> Result<Client> {
     let nodes = nodes(cluster, &[endpoint.to_owned()], user)?;
-    Ok(support::device(user, nodes)?.with_config(Config { pool: PLAN, ..Config::default() }))
+    Ok(support::listed_device(user, nodes)?.with_config(Config { pool: PLAN, ..Config::default() }))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -10,7 +10,7 @@ use oncekey_client::{
 };
 use oncekey_harness::{
     nodes,
-    support::{device, small},
+    support::{device, listed_device, small},
 };
 
 const KEM_PREKEYS: u32 = 4;
@@ -21,7 +21,7 @@ async fn each_one_time_kem_prekey_serves_one_sender_and_the_last_resort_the_othe
     let cluster = small().start().await?;
     let endpoints = cluster.endpoints();
     let config = Config { one_time_kem_prekeys: KEM_PREKEYS, ..Config::default() };
-    let bob = device("bob", nodes(&cluster, &endpoints, "bob")?)?.with_config(config);
+    let bob = listed_device("bob", nodes(&cluster, &endpoints, "bob")?)?.with_config(config);
     bob.publish(SENDERS).await?;
 
     // All at once, and through different nodes.

@@ -19,7 +19,7 @@ const POOL: usize = 60;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_quorum_bundles_have_no_one_time_prekey_and_say_so() -> Result<()> {
     let mut cluster = small().set("http.fetch_timeout_ms", 800).start().await?;
-    let bob = Bob::publish(&cluster, "bob", 1, POOL).await?;
+    let bob = Bob::publish_listed(&cluster, "bob", POOL).await?;
     let fetcher = bob.fetcher(&cluster.endpoints())?;
     Workload::start(&fetcher, &Load::new("before", 1, 10)).finish().await?;
 

@@ -4,13 +4,13 @@ use anyhow::{Result, ensure};
 use oncekey_client::handshake::{FetchOptions, ReceivedHandshake};
 use oncekey_harness::{
     nodes,
-    support::{device, small},
+    support::{device, listed_device, small},
 };
 
 #[tokio::test]
 async fn every_node_serves_a_rotated_prekey_and_earlier_messages_still_open() -> Result<()> {
     let cluster = small().start().await?;
-    let bob = device("bob", nodes(&cluster, &cluster.endpoints(), "bob")?)?;
+    let bob = listed_device("bob", nodes(&cluster, &cluster.endpoints(), "bob")?)?;
     bob.publish(5).await?;
 
     // This returns the id of the signed prekey that the sender got, and the first message.

@@ -107,7 +107,7 @@ mod tests {
     use std::{future::pending, pin::pin};
 
     use futures_util::FutureExt as _;
-    use oncekey_client::internal::Connector;
+    use oncekey_http::Connector;
 
     use super::*;
 

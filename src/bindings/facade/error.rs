@@ -39,11 +39,13 @@ pub enum OncekeyError {
     DeviceIdTaken { detail: String },
     /// Only the user's first device, or the one that has reset the account key, can add and remove devices.
     NoAccountKey { detail: String },
-    /// The user has no device with that id or identity key.
+    /// The user has no device with that id.
     NoSuchDevice { detail: String },
     /// The token is missing or malformed, or the servers refused it. Log the user in again. If the
     /// function for tokens throws, the error is `Unavailable` instead.
     Token { detail: String },
+    /// The contact code belongs to another user than the one who was named. Nothing was changed.
+    ContactCodeMismatch { detail: String },
     /// The user has reset the account key since the contact code was made, or the servers show a false key.
     AccountMismatch { detail: String },
     /// The digits match neither the current nor the offered safety number. Nothing was changed.
@@ -100,8 +102,7 @@ impl OncekeyError {
         match self {
             Self::Store { .. } | Self::Unavailable { .. } => true,
             Self::KeysUnavailable {
-                reason: Reason::AccessKeyRefused | Reason::AccountRejected | Reason::Undecided,
-                ..
+                reason: Reason::AccessKeyRefused | Reason::Undecided, ..
             } => false,
             Self::KeysUnavailable { reason, .. } => !reason.is_final(),
             _ => false,
@@ -140,6 +141,7 @@ impl From<Error> for OncekeyError {
             Error::DeviceIdTaken => Self::DeviceIdTaken { detail },
             Error::NoAccountKey => Self::NoAccountKey { detail },
             Error::NoSuchDevice => Self::NoSuchDevice { detail },
+            Error::ContactCodeMismatch => Self::ContactCodeMismatch { detail },
             Error::AccountMismatch => Self::AccountMismatch { detail },
             Error::SafetyNumberMismatch => Self::SafetyNumberMismatch { detail },
             Error::EventClosed => Self::EventClosed { detail },

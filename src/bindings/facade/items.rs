@@ -121,8 +121,9 @@ pub struct Message {
     pub body: Vec<u8>,
     /// Why the sender's account key is trusted.
     pub verification: Verification,
-    /// Whether the transparency log disputes the sender's key, or the servers have withheld its
-    /// proof. Show a warning, because the servers could have forged the message.
+    /// Whether the transparency log disputes the sender's key, the servers have withheld its proof,
+    /// or the sender's device list is too old. Show a warning, because the servers or a removed
+    /// device could have written the message.
     pub is_unconfirmed: bool,
 }
 
@@ -165,7 +166,7 @@ pub enum Cancellation {
 pub struct DeviceInfo {
     /// The device id.
     pub device: u32,
-    /// The public identity key, 32 bytes long. `set_device_trust` takes it.
+    /// The public identity key, 32 bytes long.
     pub identity_key: Vec<u8>,
     /// When the device was added, by the clock of the device that added it.
     pub added_at: SystemTime,

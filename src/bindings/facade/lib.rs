@@ -32,12 +32,13 @@ pub use items::{
 pub use messenger::Messenger;
 pub use options::{Options, Preset, StoreSecret};
 pub use reason::Reason;
-pub use settings::{Backoff, Lifetimes, NewDevices, PoolPlan};
+pub use settings::{Backoff, Lifetimes, PoolPlan};
 #[cfg(not(target_family = "wasm"))]
 pub use threads::close_all;
 pub use tokens::{TokenSource, Tokens};
 pub use trust::{
-    ContactInfo, Decision, SafetyNumber, SafetyNumbers, TrustEvent, TrustEventKind, Verification,
+    ContactInfo, Decision, Lookups, SafetyNumber, SafetyNumbers, TrustEvent, TrustEventKind,
+    Verification,
 };
 
 #[cfg(feature = "uniffi")]

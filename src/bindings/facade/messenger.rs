@@ -233,8 +233,8 @@ impl Messenger {
             .await
     }
 
-    /// Removes an item from the inbox, and erases its body. It does not accept a new key or device: a trust event that
-    /// needs a decision stays in `trust_events`.
+    /// Removes an item from the inbox, and erases its body. It does not accept a new key: a trust
+    /// event that needs a decision stays in `trust_events`.
     pub async fn acknowledge(&self, item: Item) -> Result<(), OncekeyError> {
         self.worker
             .run(async move |state| {
@@ -284,7 +284,8 @@ impl Messenger {
             .await
     }
 
-    /// How well a user's account key is verified, and whether the user is blocked. It makes no network request.
+    /// How well a user's account key is verified, whether the user is blocked, and whether lookups
+    /// are anonymous. It makes no network request.
     pub async fn contact(&self, user: String) -> Result<ContactInfo, OncekeyError> {
         self.worker.run(async move |state| Ok(state.messenger.contact(&user).await?.into())).await
     }
@@ -326,22 +327,8 @@ impl Messenger {
             .await
     }
 
-    /// Changes the decision about one of the user's `devices`. Fails with `NoSuchDevice`.
-    pub async fn set_device_trust(
-        &self,
-        user: String,
-        identity_key: Vec<u8>,
-        decision: Decision,
-    ) -> Result<(), OncekeyError> {
-        self.worker
-            .run(async move |state| {
-                Ok(state.messenger.set_device_trust(&user, &identity_key, decision.into()).await?)
-            })
-            .await
-    }
-
-    /// Stops messages and receipts to and from a user. It also rotates the access key, which invalidates the old
-    /// contact codes.
+    /// Stops messages and receipts to and from a user, on all of this user's devices. Empty the
+    /// outbox next. It makes no network request, and contact codes stay valid.
     pub async fn block(&self, user: String) -> Result<(), OncekeyError> {
         self.worker.run(async move |state| Ok(state.messenger.block(&user).await?)).await
     }
@@ -364,9 +351,12 @@ impl Messenger {
         self.worker.run(async move |state| Ok(state.messenger.add_device(&code).await?)).await
     }
 
-    /// Revokes one of this user's devices, and removes its keys from the servers. Empty the outbox next, which notifies
-    /// the contacts. If the device was stolen, also call `rotate_access_key`. Fails with `NoAccountKey` or
-    /// `NoSuchDevice`.
+    /// Revokes one of this user's devices, and removes its keys from the servers. Empty the outbox
+    /// next, which notifies the contacts. If the device was stolen, also call `rotate_access_key`.
+    /// Fails with `NoAccountKey` or `NoSuchDevice`.
+    ///
+    /// Removing a device that waits to reset the account key cancels that reset, and needs no
+    /// account key. Without that key, a listed device stays on the list, as `devices` shows.
     pub async fn remove_device(&self, device: u32) -> Result<(), OncekeyError> {
         self.worker.run(async move |state| Ok(state.messenger.remove_device(device).await?)).await
     }
@@ -407,31 +397,29 @@ impl Messenger {
         self.worker.run(async |state| Ok(state.messenger.contact_code().await?.to_string())).await
     }
 
-    /// Marks the keys in a contact code as verified, and returns the name of its user. From now on, requests about that
-    /// user are anonymous. A browser, however, sends them over the same connections as identified requests.
+    /// Marks the keys in `user`'s contact code as verified. From now on, requests about that user
+    /// are anonymous while the servers accept the access key. A browser, however, sends them over
+    /// the same connections as identified requests.
     ///
-    /// Fails with `KeysUnavailable` or `AccountMismatch` if the code is out of date. The code is stored anyway, and
-    /// messages wait for a new one.
-    pub async fn add_contact(&self, code: String) -> Result<String, OncekeyError> {
-        let code: client::ContactCode = parse("the code", &code)?;
-        let user = code.user().as_str().to_owned();
-        self.worker.run(async move |state| Ok(state.messenger.add_contact(&code).await?)).await?;
-        Ok(user)
-    }
-
-    /// Rotates the access key, which invalidates the old contact codes. Empty the outbox next: it sends the new key to
-    /// everybody whom this user has written to, except the users in `exclude`.
-    ///
-    /// Excluded users can no longer make anonymous requests, but can still send messages. A later `send` to one of them
-    /// gives that user the new key.
-    pub async fn rotate_access_key(&self, exclude: Vec<String>) -> Result<(), OncekeyError> {
+    /// Fails with `ContactCodeMismatch`, and stores nothing, if the code is another user's. If the
+    /// code is out of date, it fails with `AccountMismatch`, or without `token_fallback` with
+    /// `KeysUnavailable`. Such a code is stored anyway, and messages wait.
+    pub async fn add_contact(&self, user: String, code: String) -> Result<(), OncekeyError> {
+        let code = parse("the code", &code)?;
         self.worker
-            .run(async move |state| Ok(state.messenger.rotate_access_key(&exclude).await?))
+            .run(async move |state| Ok(state.messenger.add_contact(&user, &code).await?))
             .await
     }
 
-    /// Allows identified requests about a user while the servers refuse that user's access key. Such requests show the
-    /// servers that the two users are in contact.
+    /// Rotates the access key, so that the old one, which is also in old contact codes, allows no
+    /// more anonymous requests. Empty the outbox next: it sends the new key to all contacts who are
+    /// not blocked.
+    pub async fn rotate_access_key(&self) -> Result<(), OncekeyError> {
+        self.worker.run(async |state| Ok(state.messenger.rotate_access_key().await?)).await
+    }
+
+    /// Allows identified requests about one user whose access key is refused, although the option
+    /// `token_fallback` is off. Such requests show the servers that the two users are in contact.
     pub async fn allow_identified_lookup(&self, user: String) -> Result<(), OncekeyError> {
         self.worker
             .run(async move |state| Ok(state.messenger.allow_identified_lookup(&user).await?))
@@ -452,8 +440,8 @@ impl Messenger {
         Ok(ended.try_into().unwrap_or(u32::MAX))
     }
 
-    /// Exports the device's identity and contacts, without messages, encrypted under `secret` for `restore`. Whoever
-    /// can decrypt the backup can impersonate the device. Make a new one after `rotate_access_key`.
+    /// Exports the device's identity and contacts, without messages, encrypted under `secret` for
+    /// `restore`. Whoever can decrypt the backup can impersonate the device.
     pub async fn backup(&self, secret: StoreSecret) -> Result<Vec<u8>, OncekeyError> {
         self.worker.run(async |state| Ok(state.messenger.backup(secret.parse()?).await?)).await
     }

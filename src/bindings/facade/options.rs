@@ -7,7 +7,7 @@ use oncekey_types::{ByteString, limits};
 use zeroize::Zeroizing;
 
 use crate::{
-    Backoff, Lifetimes, NewDevices, OncekeyError, PoolPlan, Tokens, redacted::redacted,
+    Backoff, Lifetimes, OncekeyError, PoolPlan, Tokens, redacted::redacted,
     settings::check_timeout, tokens,
 };
 
@@ -23,13 +23,14 @@ pub enum StoreSecret {
 
 redacted!(StoreSecret);
 
-/// Whether availability or security has priority. The client guide compares them.
+/// A set of values for the other options. The client guide lists them.
 #[derive(Clone, Copy, Debug)]
 #[cfg_attr(feature = "uniffi", derive(uniffi::Enum))]
 pub enum Preset {
-    /// Messages are also sent to devices that have no one-time prekeys left, and to new devices of a contact.
+    /// Messages are sent even if a device has no one-time prekeys left, or an access key is
+    /// refused.
     AvailabilityFirst,
-    /// Messages wait for a one-time prekey, for confirmed keys, and until the user accepts a new device or session.
+    /// Messages wait for a one-time prekey, for confirmed keys, and for a valid access key.
     SecurityFirst,
 }
 
@@ -74,19 +75,23 @@ pub struct Options {
     /// fetches any, and handshakes use the last-resort KEM prekey.
     #[cfg_attr(feature = "uniffi", uniffi(default = None))]
     pub one_time_kem_prekeys: Option<u32>,
-    /// What to do with devices that a contact adds, and with devices that replace a session.
+    /// Whether a request is repeated with the token if the servers refuse a contact's access key,
+    /// which shows them who is asking. Otherwise messages to that contact wait.
     #[cfg_attr(feature = "uniffi", uniffi(default = None))]
-    pub new_devices: Option<NewDevices>,
+    pub token_fallback: Option<bool>,
     /// Whether a first message waits until its recipient has a one-time prekey.
     #[cfg_attr(feature = "uniffi", uniffi(default = None))]
     pub require_opk: Option<bool>,
     /// Whether to refuse a bundle without a KEM prekey. Both presets do.
     #[cfg_attr(feature = "uniffi", uniffi(default = None))]
     pub require_post_quantum: Option<bool>,
-    /// Whether messages wait until the transparency log has a user's account key. Without the
-    /// log's policy, they only wait until a node with a quorum has shown the user.
+    /// Whether messages wait until the transparency log has a user's account key. It has no effect
+    /// without the log's policy.
     #[cfg_attr(feature = "uniffi", uniffi(default = None))]
     pub require_log_proof: Option<bool>,
+    /// Whether messages wait until a node with a quorum has shown a new contact.
+    #[cfg_attr(feature = "uniffi", uniffi(default = None))]
+    pub require_quorum: Option<bool>,
     /// How long a user's device list stays trusted while it cannot be refreshed. After that, messages wait.
     #[cfg_attr(feature = "uniffi", uniffi(default = None))]
     pub max_list_age: Option<Duration>,
@@ -135,11 +140,12 @@ impl Options {
         Ok(client::Config {
             lifetimes: self.lifetimes.map_or(Ok(preset.lifetimes), Lifetimes::parse)?,
             pool: self.pool.map_or(Ok(preset.pool), PoolPlan::parse)?,
-            new_devices: self.new_devices.map_or(preset.new_devices, Into::into),
+            token_fallback: self.token_fallback.unwrap_or(preset.token_fallback),
             one_time_kem_prekeys: self.one_time_kem_prekeys.unwrap_or(preset.one_time_kem_prekeys),
             require_opk: self.require_opk.unwrap_or(preset.require_opk),
             require_post_quantum: self.require_post_quantum.unwrap_or(preset.require_post_quantum),
             require_log_proof: self.require_log_proof.unwrap_or(preset.require_log_proof),
+            require_quorum: self.require_quorum.unwrap_or(preset.require_quorum),
             max_list_age: self.max_list_age.unwrap_or(preset.max_list_age),
             tlog_policy: policy.transpose()?,
             reports,

@@ -34,62 +34,48 @@ with_conversions! {
     #[derive(Clone, Copy, PartialEq, Eq, Debug)]
     #[cfg_attr(feature = "uniffi", derive(uniffi::Enum))]
     pub enum Reason {
-        /// The key servers cannot be reached, or refuse requests for now.
+        /// The key servers cannot be reached, refuse requests for now, or have not yet confirmed
+        /// that the message has expired.
         Unavailable,
-        /// The servers contradict the pinned keys or the transparency log.
+        /// The servers contradict the pinned keys or the transparency log, or have not given the
+        /// proof that the options require.
         Unconfirmed,
-        /// A `TrustEvent` about the user is waiting for a decision.
+        /// The user's account key has changed or was rejected. Messages wait until a key is
+        /// accepted or verified.
         Undecided,
-        /// The device is on its user's device list but has no usable prekeys: it has been offline for months, or has
-        /// none of the one-time prekeys that the preset requires.
+        /// The servers have no usable keys of the user or device. It was just paired, has logged
+        /// out, has been offline for months, or has none of the one-time prekeys that the options
+        /// require.
         NoKeys,
-        /// The user has rotated the access key or no longer exists. The new key may be in the mailbox; if it does not
-        /// arrive, get a new contact code or call `allow_identified_lookup`.
+        /// The servers refuse the user's access key, and the option `token_fallback` is off. The
+        /// new key may be in the mailbox; if it does not arrive, get a new contact code or call
+        /// `allow_identified_lookup`.
         AccessKeyRefused,
-        /// This device was just paired, or another device of its user has rotated the access key, and it is waiting for
-        /// a message from that device. If none arrives, pair this device again. If the other device is lost, call
-        /// `rotate_access_key`.
+        /// This device was just paired, and is waiting for a message from its user's first device.
+        /// If none arrives, pair this device again.
         AwaitingOwnDevice,
-        /// The servers do not know the user, or the user has no signed device list, which a messenger needs.
+        /// The servers do not know the user, or the user has no signed device list.
         UnknownUser,
-        /// The device is not on its user's device list: it was removed or reinstalled, or never was the user's.
+        /// The device is not one of its user's current devices: it was removed or reinstalled, has
+        /// logged out, or is not known to be the user's.
         NotListed,
-        /// This user has rejected the other device.
-        Rejected,
-        /// The user's account key was rejected. Messages wait until a key is accepted or verified.
-        AccountRejected,
         /// The user is blocked.
         Blocked,
-        /// The envelope contains no message, and comes from a user whom this user has never written to.
-        UnknownSender,
-        /// No receipt has arrived for 30 days, or for 7 days if the session has ended. The message may still have been
+        /// The message is too old: its lifetime has ended, no receipt has arrived in time, or it
+        /// has arrived too late to be shown. A message without a receipt may still have been
         /// delivered.
-        NoReceipt,
-        /// The message could not be decrypted, and asking the sender to resend it has not helped so far.
-        Undecryptable,
-        /// The bytes are truncated or modified, or are not an envelope at all.
-        Damaged,
-        /// The message claims to be from a later version of this library. The claim is not authenticated.
-        NewerVersion,
-        /// The mailbox has delivered the message to the wrong address.
-        DeviceMismatch,
-        /// The message was sealed for an earlier installation under this address.
-        InstallationMismatch,
-        /// The message is so old that this device no longer knows whether it has shown it.
-        TooLate,
-        /// The message's lifetime has ended.
         Expired,
         /// The application has cancelled the message.
         Cancelled,
-        /// The device has logged out.
-        LoggedOut,
-        /// The device is on its user's device list, but the servers have no keys for it: it was just paired, or has
-        /// logged out.
-        NotRegistered,
-        /// The user has logged out of all devices, or the account was erased.
-        NoDevices,
-        /// The message has expired by this device's clock, and waits until that is confirmed.
-        ExpiryUnconfirmed,
+        /// The message could not be decrypted, and asking the sender to resend it has not helped so
+        /// far.
+        Undecryptable,
+        /// The bytes are truncated or modified, or were sealed for another device or an earlier
+        /// installation.
+        Damaged,
+        /// The message claims to be from a later version of this library. The claim is not
+        /// authenticated.
+        NewerVersion,
     }
 }
 

@@ -45,16 +45,6 @@ pub enum PoolPlan {
     },
 }
 
-/// When a new device of a contact gets messages.
-#[derive(Clone, Copy, Debug)]
-#[cfg_attr(feature = "uniffi", derive(uniffi::Enum))]
-pub enum NewDevices {
-    /// Immediately, because the contact's account key has signed the device. A trust event informs the user.
-    Trusted,
-    /// After the user has accepted the trust event about the device.
-    AskUser,
-}
-
 /// Exponential backoff with jitter: each pause is random, below a bound that doubles with every attempt.
 #[derive(Clone, Copy, Debug)]
 #[cfg_attr(feature = "uniffi", derive(uniffi::Record))]
@@ -96,15 +86,6 @@ impl PoolPlan {
                 }
                 Ok(config::PoolPlan { watermark, batch: target - watermark, target, covers_s: 0 })
             }
-        }
-    }
-}
-
-impl From<NewDevices> for config::NewDevices {
-    fn from(policy: NewDevices) -> Self {
-        match policy {
-            NewDevices::Trusted => Self::Trusted,
-            NewDevices::AskUser => Self::AskUser,
         }
     }
 }

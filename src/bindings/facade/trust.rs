@@ -18,6 +18,19 @@ pub enum Verification {
     Verified,
 }
 
+/// Whether the requests about a user show the servers who is asking.
+#[derive(Clone, Copy, Debug)]
+#[cfg_attr(feature = "uniffi", derive(uniffi::Enum))]
+pub enum Lookups {
+    /// They carry the user's access key, and no token.
+    Anonymous,
+    /// They carry the token, because this device has no access key of the user.
+    Identified,
+    /// The servers have refused or rate limited the access key, so this device has used its token.
+    /// This lasts until an access key works again.
+    FellBack,
+}
+
 /// What this device has stored about a user.
 #[cfg_attr(feature = "uniffi", derive(uniffi::Record), uniffi::export(Debug, Display))]
 pub struct ContactInfo {
@@ -30,6 +43,8 @@ pub struct ContactInfo {
     pub is_unconfirmed: bool,
     /// Whether messages to and from the user are blocked, until `unblock`.
     pub is_blocked: bool,
+    /// Whether the servers learn that this device asks about the user.
+    pub lookups: Lookups,
 }
 
 /// The safety numbers for a user. There are two while the servers show an account key that differs from the one in use.
@@ -58,10 +73,10 @@ pub struct TrustEvent {
 
 redacted!(TrustEvent, ContactInfo { verification });
 
-/// What a trust event is about, and what a decision does.
+/// What a trust event is about. Only `AccountChanged` needs a decision.
 #[cfg_attr(feature = "uniffi", derive(uniffi::Enum))]
 pub enum TrustEventKind {
-    /// The user has signed a new device list. Rejecting refuses the added devices.
+    /// The user has signed a new device list, or a device has logged out.
     DevicesChanged {
         /// Devices that are new or reinstalled.
         added: Vec<u32>,
@@ -73,35 +88,24 @@ pub enum TrustEventKind {
         /// The safety number after accepting. Accept only if the other user sees the same number.
         safety_number: Option<SafetyNumber>,
     },
-    /// Another device is about to reset this user's account key. To object, call `remove_device`; a decision has no
-    /// effect.
+    /// Another device is about to reset this user's account key. To object, call `remove_device`.
     AccountKeyReset {
         /// The id of that device.
         device: u32,
         /// The time from which the device can complete the reset.
         at: SystemTime,
     },
-    /// The servers have shown keys that contradict what this device knows. A decision has no effect.
+    /// The servers have shown keys that contradict what this device knows, or the transparency log
+    /// has not confirmed the user's keys for a day.
     Contradiction,
-    /// The transparency log has not confirmed the user's keys for a day. A decision has no effect.
-    Unconfirmed,
-    /// A device has replaced its session: it was restored, or an attacker has its keys. Rejecting refuses the device.
+    /// A device has replaced its session: it was restored, or an attacker has its keys.
     SessionReplaced {
         /// The id of that device.
         device: u32,
     },
-    /// The user's account key was replaced by a contact code, a pairing, or a decision on another of your devices.
-    AccountReplaced,
-    /// The user's account was erased, all the user's devices have logged out, or the user's access key has been refused
-    /// for a day.
-    Unreachable,
-    /// One of your devices was removed, so its decisions about the user no longer apply.
-    DecisionsRevoked {
-        /// Whether that device had verified the user.
-        was_verified: bool,
-        /// Whether that device had blocked the user.
-        was_blocked: bool,
-    },
+    /// A code or another of your devices has replaced the user's account key, or the device of
+    /// yours that had vouched for it was removed.
+    TrustRevised,
 }
 
 /// The user's decision about a trust event.
@@ -110,7 +114,7 @@ pub enum TrustEventKind {
 pub enum Decision {
     /// The new keys replace the pinned ones.
     Accept,
-    /// The pinned keys stay in use, and the new ones are refused.
+    /// The new keys are refused, and messages wait until a key is accepted or verified.
     Reject,
 }
 
@@ -139,7 +143,7 @@ impl TrustEvent {
         use client::TrustEventKind as Kind;
         let ids = |devices: &[DeviceId]| devices.iter().map(|device| device.0).collect();
         let kind = match &event.kind {
-            Kind::DevicesChanged { added, removed, .. } => {
+            Kind::DevicesChanged { added, removed } => {
                 TrustEventKind::DevicesChanged { added: ids(added), removed: ids(removed) }
             }
             Kind::AccountChanged { safety_number } => {
@@ -148,15 +152,10 @@ impl TrustEvent {
             Kind::AccountKeyReset { device, at } => {
                 TrustEventKind::AccountKeyReset { device: device.0, at: time(*at) }
             }
-            Kind::Unconfirmed => TrustEventKind::Unconfirmed,
-            Kind::SessionReplaced { device, .. } => {
+            Kind::SessionReplaced { device } => {
                 TrustEventKind::SessionReplaced { device: device.0 }
             }
-            Kind::Unreachable => TrustEventKind::Unreachable,
-            Kind::AccountReplaced => TrustEventKind::AccountReplaced,
-            &Kind::DecisionsRevoked { was_verified, was_blocked } => {
-                TrustEventKind::DecisionsRevoked { was_verified, was_blocked }
-            }
+            Kind::TrustRevised => TrustEventKind::TrustRevised,
             _ => TrustEventKind::Contradiction,
         };
         Self {
@@ -194,6 +193,16 @@ impl From<client::Verification> for Verification {
     }
 }
 
+impl From<client::Lookups> for Lookups {
+    fn from(lookups: client::Lookups) -> Self {
+        match lookups {
+            client::Lookups::Anonymous => Self::Anonymous,
+            client::Lookups::Identified => Self::Identified,
+            client::Lookups::FellBack => Self::FellBack,
+        }
+    }
+}
+
 impl From<client::ContactInfo> for ContactInfo {
     fn from(contact: client::ContactInfo) -> Self {
         Self {
@@ -201,6 +210,7 @@ impl From<client::ContactInfo> for ContactInfo {
             verification: contact.verification.map(Into::into),
             is_unconfirmed: contact.is_unconfirmed,
             is_blocked: contact.is_blocked,
+            lookups: contact.lookups.into(),
         }
     }
 }

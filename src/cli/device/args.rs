@@ -127,7 +127,7 @@ Verification levels, from weakest to strongest:
         /// The user to forget.
         user: String,
     },
-    /// Block all messages to and from a user. This also rotates your access key, which invalidates your contact codes.
+    /// Block all messages to and from a user, on all your devices.
     Block {
         /// The user to block.
         user: String,
@@ -144,17 +144,16 @@ Verification levels, from weakest to strongest:
     },
     /// Add a contact from their contact code. No server can then give you forged keys for that user.
     AddContact {
+        /// The user who gave you the code. Anybody else's code is refused.
+        user: String,
         /// The code that the other user got from `oncekey device contact-code`.
         code: String,
     },
-    /// Rotate your access key, which invalidates your contact codes. Users you have messaged receive the new key.
-    RotateAccessKey {
-        /// A user who should not receive the new key. May be repeated.
-        #[arg(long, value_name = "USER")]
-        exclude: Vec<String>,
-    },
-    /// Look up a user under your own identity when their access key is refused. The servers then learn that you message
-    /// this user.
+    /// Rotate your access key, so that the old one allows no more anonymous lookups. Your contacts
+    /// receive the new key, unless they are blocked.
+    RotateAccessKey,
+    /// Look up a user under your own identity when their access key is refused. The servers then
+    /// learn that you message this user. Only the security-first preset waits for this permission.
     AllowIdentifiedLookup {
         /// The user to look up.
         user: String,
@@ -250,9 +249,10 @@ pub(super) struct New {
 /// Settings that are stored in the device's home.
 #[derive(Debug, Args)]
 pub(super) struct NewSettings {
-    /// Security preset: availability-first or security-first. The security-first preset refuses bundles without a
-    /// one-time prekey and new contacts whose keys are unconfirmed, asks you before it uses a peer's new device or
-    /// session, and rotates the signed prekey every day.
+    /// Security preset: availability-first or security-first. The security-first preset refuses
+    /// bundles without a one-time prekey and new contacts whose keys are unconfirmed, does not
+    /// identify you to the servers when an access key is refused, and rotates the signed prekey
+    /// every day.
     #[arg(long, value_name = "PRESET", default_value_t)]
     pub(super) preset: Preset,
     /// Comma-separated URLs of one or more nodes.
@@ -302,16 +302,6 @@ pub(super) enum Trust {
         /// The safety number for that key, as shown by `oncekey device safety-number`.
         #[arg(required = true)]
         digits: Vec<String>,
-    },
-    /// Revise your decision about a device.
-    Device {
-        /// Whether to exchange messages with the device.
-        decision: Decision,
-        /// The user who owns the device.
-        user: String,
-        /// The device's identity key, as shown by `oncekey device devices`.
-        #[arg(allow_hyphen_values = true)]
-        identity_key: String,
     },
 }
 

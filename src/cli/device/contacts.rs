@@ -3,7 +3,7 @@
 use anyhow::Result;
 use oncekey_cli::progress::busy;
 use oncekey_client::{
-    ContactCode, ContactInfo, Messenger, SafetyNumber,
+    ContactCode, ContactInfo, Lookups, Messenger, SafetyNumber,
     qr::{self, Background},
 };
 use oncekey_types::ByteString;
@@ -26,13 +26,22 @@ fn describe(contact: &ContactInfo) -> (String, Value) {
     let blocked = if contact.is_blocked { " and blocked" } else { "" };
     let unconfirmed = if contact.is_unconfirmed { " (unconfirmed)" } else { "" };
     let name = user.escape_debug();
-    let line = format!("{name} is {}{unconfirmed}{blocked}", level.unwrap_or("unknown"));
+    let mut line = format!("{name} is {}{unconfirmed}{blocked}", level.unwrap_or("unknown"));
+    if contact.lookups == Lookups::FellBack {
+        line += "; the access key was refused, so lookups identify you to the servers";
+    }
 
+    let lookups = match contact.lookups {
+        Lookups::Anonymous => "anonymous",
+        Lookups::Identified => "identified",
+        Lookups::FellBack => "fell_back",
+    };
     let fields = json!({
         "user": user,
         "verification": level,
         "unconfirmed": contact.is_unconfirmed,
         "blocked": contact.is_blocked,
+        "lookups": lookups,
     });
     (line, fields)
 }
@@ -46,10 +55,14 @@ pub(super) async fn code(messenger: &Messenger, format: CodeFormat, output: Outp
     output.show(format_args!("{drawn}{code}"), &json!({ "code": code.to_string() }))
 }
 
-pub(super) async fn add(messenger: &Messenger, code: &str, output: Output) -> Result<()> {
+pub(super) async fn add(
+    messenger: &Messenger,
+    user: &str,
+    code: &str,
+    output: Output,
+) -> Result<()> {
     let code: ContactCode = code.parse()?;
-    busy("asking a node", messenger.add_contact(&code)).await?;
-    let user = code.user().as_str();
+    busy("asking a node", messenger.add_contact(user, &code)).await?;
     output.show(format_args!("{} is a contact", user.escape_debug()), &json!({ "user": user }))
 }
 

@@ -108,6 +108,22 @@ pub(super) async fn pair(messenger: &Messenger, format: CodeFormat, output: Outp
     output.show(format_args!("{drawn}{code}"), &json!({ "code": code.to_string() }))
 }
 
+pub(super) async fn remove(messenger: &Messenger, device: u32, output: Output) -> Result<()> {
+    busy("removing the device", messenger.remove_device(device)).await?;
+
+    // The removal has succeeded, whether or not the list can be read.
+    let own = String::from_utf8_lossy(messenger.address().user());
+    let listed = busy("asking a node", messenger.devices(&own)).await.unwrap_or_default();
+    if listed.iter().any(|info| info.device.0 == device) {
+        return output.done(format_args!(
+            "device {device} is removed from the servers, and its reset is cancelled; it stays on \
+             your device list until you remove it on the device with the account key, or run \
+             `oncekey device reset-account-key`"
+        ));
+    }
+    output.done(format_args!("device {device} is removed"))
+}
+
 pub(super) async fn reset_account_key(messenger: &Messenger, output: Output) -> Result<()> {
     let waits_until = busy("resetting the account key", messenger.reset_account_key()).await?;
     let text = match waits_until {

@@ -32,6 +32,10 @@ pub(super) async fn send(messenger: &Messenger, send: &Send, output: Output) -> 
     let id = send.id.clone().unwrap_or_else(|| hex(&rand::random::<[u8; 8]>()));
     let unsent = busy("sending", messenger.send(&id, &[&send.user], body)).await?;
     unsent.iter().for_each(|recipient| warn(format_args!("not sent to {recipient}")));
+    if unsent.iter().any(|recipient| recipient.reason == Reason::AccessKeyRefused) {
+        warn("see `oncekey device add-contact` and `oncekey device allow-identified-lookup`");
+    }
+
     let json = json!({ "id": id, "unsent": Value::from_iter(unsent.iter().map(describe)) });
     output.show(format_args!("message {id}"), &json)?;
     ensure!(
@@ -87,8 +91,7 @@ pub(super) async fn inbox(messenger: &Messenger, output: Output) -> Result<()> {
     Ok(())
 }
 
-/// Returns `None` for a trust event, which stays open for `oncekey device trust`, where a new device can still be
-/// rejected.
+/// Returns `None` for a trust event, because every command ends by warning of those.
 fn row(item: &Item) -> Option<(String, Value)> {
     let json = match item {
         Item::Message(message) => json!({

@@ -99,25 +99,26 @@ async fn act(
             output.done("the user is erased from this device")
         }
         Action::Block { user } => {
-            busy("rotating the access key", messenger.block(user)).await?;
-            output.done("the user is blocked, and your old contact codes no longer work")
+            messenger.block(user).await?;
+            output.done("the user is blocked")
         }
         Action::Unblock { user } => {
-            busy("asking a node", messenger.unblock(user)).await?;
+            messenger.unblock(user).await?;
             output.done("the user is not blocked")
         }
         Action::SafetyNumber { user, qr } => {
             contacts::safety_number(messenger, user, qr.format(), output).await
         }
         Action::ContactCode { qr } => contacts::code(messenger, qr.format(), output).await,
-        Action::AddContact { code } => contacts::add(messenger, code, output).await,
-        Action::RotateAccessKey { exclude } => {
-            busy("rotating the access key", messenger.rotate_access_key(exclude)).await?;
-            output.done("the access key is rotated, and the old contact codes no longer work")
+        Action::AddContact { user, code } => contacts::add(messenger, user, code, output).await,
+        Action::RotateAccessKey => {
+            busy("rotating the access key", messenger.rotate_access_key()).await?;
+            output.done("the access key is rotated; your contact code has changed")
         }
         Action::AllowIdentifiedLookup { user } => {
             busy("asking a node", messenger.allow_identified_lookup(user)).await?;
-            output.done("lookups of this user now identify you to the servers")
+            output
+                .done("lookups identify you to the servers while this user's access key is refused")
         }
         Action::Sessions => messages::sessions(messenger, output).await,
         Action::EndSessions { user } => messages::end_sessions(messenger, user, output).await,
@@ -127,10 +128,7 @@ async fn act(
             busy("signing the device list", messenger.add_device(&code.parse()?)).await?;
             output.done("the device is added; run `oncekey device sync` there, and then here")
         }
-        Action::Remove { device } => {
-            busy("removing the device", messenger.remove_device(*device)).await?;
-            output.done(format_args!("device {device} is removed"))
-        }
+        Action::Remove { device } => devices::remove(messenger, *device, output).await,
         Action::ResetAccountKey => devices::reset_account_key(messenger, output).await,
         Action::LogOut => devices::log_out(home, messenger, mailbox, output).await,
         Action::Recover => {

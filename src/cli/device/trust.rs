@@ -3,7 +3,6 @@
 use anyhow::{Context, Result, bail};
 use oncekey_cli::{output::warn, progress::busy};
 use oncekey_client::{Item, Messenger, TrustDecision, TrustEvent, TrustEventKind};
-use oncekey_types::ByteString;
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
@@ -38,18 +37,19 @@ pub(super) async fn warn_of_events(messenger: &Messenger) -> Result<()> {
     let mut events = messenger.trust_events().await?;
     events.retain(|event| !is_routine(event));
     events.iter().map(line).for_each(warn);
-    if !events.is_empty() {
+    if events.iter().any(TrustEvent::needs_decision) {
         warn("decide with `oncekey device trust accept EVENT` or `reject EVENT`");
+    } else if !events.is_empty() {
+        warn("dismiss a warning with `oncekey device trust accept EVENT`");
     }
     Ok(())
 }
 
 fn is_routine(event: &TrustEvent) -> bool {
-    let is_about_device = matches!(
+    matches!(
         event.kind,
         TrustEventKind::DevicesChanged { .. } | TrustEventKind::SessionReplaced { .. }
-    );
-    is_about_device && !event.needs_decision()
+    )
 }
 
 pub(super) async fn decide(messenger: &Messenger, command: &Trust, output: Output) -> Result<()> {
@@ -64,11 +64,6 @@ async fn store(messenger: &Messenger, command: &Trust) -> Result<()> {
         Trust::Account { decision, user, digits } => {
             Ok(messenger.set_account_trust(user, &digits.concat(), (*decision).into()).await?)
         }
-        Trust::Device { decision, user, identity_key } => {
-            let key = ByteString::from_text(identity_key)
-                .context("the identity key is not base64url; see `oncekey device devices`")?;
-            Ok(messenger.set_device_trust(user, &key.0, (*decision).into()).await?)
-        }
     }
 }
 
@@ -76,13 +71,19 @@ async fn resolve(messenger: &Messenger, id: &str, decision: TrustDecision) -> Re
     let event = messenger.trust_events().await?.into_iter().find(|event| event_id(event) == id);
     let event =
         event.with_context(|| format!("no event {id} is open; see `oncekey device trust`"))?;
-    if let TrustEventKind::AccountKeyReset { device, .. } = &event.kind
-        && decision == TrustDecision::Reject
-    {
+
+    // The user must not believe that a rejection has stopped a device.
+    if decision == TrustDecision::Reject && !event.needs_decision() {
+        if let TrustEventKind::AccountKeyReset { device, .. } = &event.kind {
+            bail!(
+                "rejecting does not stop the device; to object, run `oncekey device remove {device}`"
+            );
+        }
         bail!(
-            "rejecting does not stop the device; to object, run `oncekey device remove {device}`"
+            "this event has no keys to reject; dismiss it with `oncekey device trust accept {id}`"
         );
     }
+
     Ok(messenger.resolve(&event, decision).await?)
 }
 

@@ -1,6 +1,7 @@
 //! Access keys: setting one, calls that carry one, and the erasure that ends one.
 
 use oncekey_api::{Problem, device};
+use oncekey_http::{Call, Credentials};
 use oncekey_state_machine::{
     command::{Caller, Command, Erase, PutAccessKey},
     outcome::Refusal,
@@ -9,7 +10,6 @@ use oncekey_state_machine::{
 use oncekey_types::{CallerId, HashedAccessKey, IdempotencyKey, UserId};
 
 use super::{Body, FakeServer, Inner, Owner, parse, user_id};
-use crate::transport::{Call, Credentials};
 
 /// The caller of all identified fetches.
 pub(super) fn anyone() -> Caller {

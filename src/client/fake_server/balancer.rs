@@ -7,11 +7,11 @@ use http_body_util::Full;
 use hyper::{Request, Response, body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use oncekey_api::header;
+use oncekey_http::{Dial, Dialing, HttpConfig, HttpTransport, NodeConnection};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{io::duplex, time::sleep};
 
 use super::{FakeServer, http::answer};
-use crate::transport::http::{Dial, Dialing, HttpConfig, HttpTransport, NodeConnection};
 
 #[derive(Clone)]
 pub(crate) struct Balancer {

@@ -2,13 +2,13 @@
 
 use futures_util::stream::poll_fn;
 use oncekey_api::event::Event;
+use oncekey_http::{AttemptFailure, Attempts, CallError, EventStream};
 use tokio::sync::{
     mpsc::{UnboundedSender, unbounded_channel},
     watch,
 };
 
 use super::FakeServer;
-use crate::transport::{AttemptFailure, Attempts, CallError, EventStream};
 
 /// The streams of a server; the newest gets the events.
 #[derive(Default)]

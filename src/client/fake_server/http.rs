@@ -13,15 +13,12 @@ use hyper::{
 };
 use hyper_util::rt::TokioIo;
 use oncekey_api::header;
+use oncekey_http::{Call, Credentials, Method, NodeConnection};
 use oncekey_types::{AccessKey, IdempotencyKey};
 use serde_json::Value;
 use tokio::{net::TcpListener, task::JoinSet};
 
 use super::{FakeServer, Reply, json};
-use crate::{
-    protocol::Method,
-    transport::{Call, Credentials, http::NodeConnection},
-};
 
 /// Answers the requests of one connection.
 pub(crate) async fn serve_connection(

@@ -7,11 +7,11 @@ use oncekey_api::{
     path,
     user::User,
 };
+use oncekey_http::{Call, Method};
 use oncekey_types::{Epoch, key::DeviceList};
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{FakeServer, linked, user_id};
-use crate::{protocol::Method, transport::Call};
 
 /// A reply on its way out.
 pub(crate) struct Reply {

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use oncekey_http::{Dial, Dialing, HttpConfig, HttpTransport, NodeConnection};
 use oncekey_types::CallerId;
 use parking_lot::Mutex;
 use tokio::{
@@ -11,7 +12,6 @@ use tokio::{
 };
 
 use super::{FakeServer, serve_connection};
-use crate::transport::http::{Dial, Dialing, HttpConfig, HttpTransport, NodeConnection};
 
 const NODES: [&str; 3] = ["one:80", "two:80", "three:80"];
 const PACKET_BYTES: usize = 1400;

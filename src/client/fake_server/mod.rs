@@ -19,6 +19,11 @@ use std::sync::{
     atomic::{AtomicU64, Ordering},
 };
 
+use access_key::anyone;
+pub(crate) use balancer::{Balancer, ConnectionFault};
+pub(crate) use http::{serve, serve_connection};
+pub(crate) use lies::{Lie, Reply, another_world, fetched, shown, status};
+pub(crate) use link::{Link, Queues, Shape};
 use oncekey_api::{
     Problem,
     bundle::{
@@ -29,6 +34,7 @@ use oncekey_api::{
     report::Report,
     user::{Device, DeviceListPut, User},
 };
+use oncekey_http::{Call, Credentials, Method};
 use oncekey_state_machine::{
     Kind,
     command::{
@@ -40,6 +46,7 @@ use oncekey_state_machine::{
     query::{self, Query, QueryResult},
     state::MemoryState,
 };
+use oncekey_trust::protocol::wire;
 use oncekey_types::{
     BackupId, DeviceId, Epoch, IdempotencyKey, LogIndex, PreKeyKind, RegistrationId, Seq, ShardId,
     TimestampMs, UserId,
@@ -51,20 +58,9 @@ use oncekey_x3dh::{
     keys::{AuthenticationPublic, IdentityPublic},
 };
 use parking_lot::Mutex;
+pub(crate) use regions::{Region, Regions};
 use serde::{Serialize, de::DeserializeOwned};
 use sha2::{Digest as _, Sha256};
-
-use access_key::anyone;
-pub(crate) use balancer::{Balancer, ConnectionFault};
-pub(crate) use http::{serve, serve_connection};
-pub(crate) use lies::{Lie, Reply, another_world, fetched, shown, status};
-pub(crate) use link::{Link, Queues, Shape};
-pub(crate) use regions::{Region, Regions};
-
-use crate::{
-    protocol::{Method, wire},
-    transport::{Call, Credentials},
-};
 
 /// What happens to the next call.
 #[derive(Clone, Debug)]
@@ -431,8 +427,8 @@ impl Inner {
             return command::Credentials::OPERATOR;
         };
         let signer = Some(command::Signer {
-            device: path::device_of_key_id(&signer.key_id).unwrap().1,
-            key: (*signer.key.public().as_bytes()).into(),
+            device: path::device_of_key_id(signer.key_id()).unwrap().1,
+            key: (*signer.public_key().as_bytes()).into(),
         });
         let token = if self.is_approved { Token::AccountKeyReset } else { Token::User };
         command::Credentials { signer, token }

@@ -13,6 +13,7 @@ use std::{
 use hyper::{Request, body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use oncekey_api::path;
+use oncekey_http::{Dial, Dialing, HttpConfig, HttpTransport, NodeConnection};
 use oncekey_types::{CallerId, TimestampMs};
 use parking_lot::Mutex;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
@@ -22,7 +23,6 @@ use tokio::{
 };
 
 use super::{FakeServer, http::answer};
-use crate::transport::http::{Dial, Dialing, HttpConfig, HttpTransport, NodeConnection};
 
 /// The leader's round trip to a quorum.
 const QUORUM: Duration = Duration::from_millis(80);

@@ -1,12 +1,12 @@
 //! Calls to the server, and the faults that a test injects into them.
 
 use bytes::Bytes;
-
-use super::{FakeServer, Fault};
-use crate::transport::{
+use oncekey_http::{
     AttemptFailure, AttemptVerdict, Attempts, Backend, Call, CallError, Decoder, Response,
     ResponseRoute, Sending, Subscribing, Transport,
 };
+
+use super::{FakeServer, Fault};
 
 impl FakeServer {
     /// The calls since this was last called.

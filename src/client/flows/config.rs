@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
+use oncekey_http::runtime::SystemTime;
 use oncekey_tlog::TlogPolicy;
+use oncekey_trust::Policy;
 use oncekey_types::TimestampMs;
 
-use crate::{
-    platform::SystemTime,
-    protocol::{Lifetimes, NewDevices, PoolPlan},
-};
+use crate::protocol::{Lifetimes, PoolPlan};
 
 /// How a client behaves; start from a [`Preset`](crate::Preset). The nodes and timeouts are in
 /// [`http::HttpConfig`](crate::http::HttpConfig).
@@ -21,8 +20,6 @@ pub struct Config {
     /// [`maintain`](crate::handshake::Client::maintain) uploads more when a quarter of them are gone. When all are gone, senders use the
     /// last-resort KEM prekey. With 0, the device neither publishes one-time KEM prekeys nor fetches those of others.
     pub one_time_kem_prekeys: u32,
-    /// What to do with devices that a pinned account key adds, and with devices that replace a session.
-    pub new_devices: NewDevices,
     /// Whether to report to the servers why handshakes fail.
     pub reports: Reports,
     /// Refuse every bundle without a one-time prekey, whatever a single fetch says.
@@ -35,12 +32,22 @@ pub struct Config {
     /// with the application, not from the servers. With the [operator's key](crate::http::HttpConfig::with_operator_key),
     /// it stays valid when the cluster is restored from a backup and starts a new log.
     pub tlog_policy: Option<TlogPolicy>,
-    /// Refuse the keys of a user until the transparency log has the account key, or proves that
-    /// there is none. A [verified](crate::Verification::Verified) user needs no proof. Without a
-    /// [`tlog_policy`](Self::tlog_policy), a messenger only requires that a node with a quorum has
-    /// shown the user.
+    /// Refuse the keys of a user until the transparency log has the account key. A
+    /// [verified](crate::Verification::Verified) user needs no proof. It has no effect without a
+    /// [`tlog_policy`](Self::tlog_policy).
     pub require_log_proof: bool,
-    /// For a [`Messenger`](crate::Messenger): how long it trusts a user's device list that it cannot read again.
+    /// Use the keys of a new contact only after a node with a quorum has shown them, because any
+    /// other node may have missed the removal of a device. This does not apply to a
+    /// [verified](crate::Verification::Verified) user.
+    pub require_quorum: bool,
+    /// Repeat a lookup or a fetch with this user's token if the servers refuse or rate limit the
+    /// contact's access key. They then learn who asks about whom, which
+    /// [`ContactInfo::lookups`](crate::ContactInfo::lookups) shows. It is set by default.
+    ///
+    /// Without it, messages to a contact whose key is refused wait with
+    /// [`Reason::AccessKeyRefused`](crate::Reason::AccessKeyRefused).
+    pub token_fallback: bool,
+    /// How long the device trusts a user's device list that it cannot read again.
     ///
     /// It reads a list before any message to or from that user if its copy is 10 minutes old. So it learns of a removed
     /// device within 10 minutes, or within this time if the servers are down or hide the list; after that, messages wait.
@@ -52,6 +59,17 @@ pub struct Config {
 }
 
 impl Config {
+    /// The settings that decisions about trust depend on.
+    pub(crate) fn policy(&self) -> Policy {
+        Policy {
+            has_log: self.tlog_policy.is_some(),
+            require_log_proof: self.require_log_proof,
+            require_quorum: self.require_quorum,
+            token_fallback: self.token_fallback,
+            max_list_age: self.max_list_age,
+        }
+    }
+
     /// Whether a user is looked up before the fetch, and not concurrently with it. A user who is
     /// refused for lack of a proof then loses no one-time prekey.
     pub(crate) fn looks_up_before_fetch(&self) -> bool {
@@ -65,12 +83,13 @@ impl Default for Config {
             lifetimes: Lifetimes::default(),
             pool: PoolPlan::default(),
             one_time_kem_prekeys: 40,
-            new_devices: NewDevices::default(),
             reports: Reports::default(),
             require_opk: false,
             require_post_quantum: true,
             tlog_policy: None,
             require_log_proof: false,
+            require_quorum: false,
+            token_fallback: true,
             max_list_age: Duration::from_secs(7 * 24 * 60 * 60),
             clock: Box::new(system_time),
         }

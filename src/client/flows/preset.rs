@@ -3,34 +3,34 @@
 use std::{fmt, str::FromStr, time::Duration};
 
 use super::Config;
-use crate::protocol::{Demand, Lifetimes, NewDevices, PoolPlan};
+use crate::protocol::{Demand, Lifetimes, PoolPlan};
 
 const DAY_S: u64 = 24 * 60 * 60;
 
 /// Two ready-made configurations, for when availability or security has priority.
 ///
-/// | | [`AvailabilityFirst`](Preset::AvailabilityFirst) | [`SecurityFirst`](Preset::SecurityFirst) |
+/// | setting | [`AvailabilityFirst`](Preset::AvailabilityFirst) | [`SecurityFirst`](Preset::SecurityFirst) |
 /// |---|---|---|
-/// | a bundle without one-time prekey | used | refused |
-/// | a new contact while no node has a quorum | used | messages wait |
-/// | a new contact that is not in the transparency log, if [there is one](Config::tlog_policy) | trusted on first use, with a warning after a day | refused until it is |
-/// | devices that an account adds, or that replace a session | written to, and shown | written to when the user says so |
-/// | a device list that cannot be read again is trusted for | 7 days | 1 hour |
-/// | signed prekey rotated after | 7 days | 1 day |
-/// | signed prekey signed as valid for | 90 days | 21 days |
-/// | its secret kept after it was rotated | 30 days | 7 days |
-/// | pool lasts for an absence of | 14 days | 21 days |
+/// | [`require_opk`](Config::require_opk) | no | yes |
+/// | [`require_quorum`](Config::require_quorum) | no | yes |
+/// | [`require_log_proof`](Config::require_log_proof) | no | yes |
+/// | [`token_fallback`](Config::token_fallback) | yes | no |
+/// | [`max_list_age`](Config::max_list_age) | 7 days | 1 hour |
+/// | [`lifetimes`](Config::lifetimes): the signed prekey is rotated after | 7 days | 1 day |
+/// | `lifetimes`: it is signed as valid for | 90 days | 21 days |
+/// | `lifetimes`: its secret is kept after the rotation for | 30 days | 7 days |
+/// | [`pool`](Config::pool): it lasts for an absence of | 14 days | 21 days |
 ///
 /// With `AvailabilityFirst`, a first message may have no one-time prekey. An attacker who later steals both the
 /// identity key and the signed prekey of its receiver can read it. A stolen signed prekey alone is enough to
 /// impersonate any user to its owner. The owner holds it for up to 37 days, and longer while it is away.
 ///
 /// With `SecurityFirst`, nobody can start a session with a device whose pool is empty, or while no quorum can be reached.
-/// First messages that arrive more than 7 days after their signed prekey was rotated are lost.
+/// First messages that arrive more than 7 days after their signed prekey was rotated cannot be read.
 ///
 /// Both refuse a handshake that is not [post-quantum](Config::require_post_quantum).
 ///
-/// A preset is a plain [`Config`]; every field of it can be changed.
+/// A preset is only these values in a [`Config`], and each of them can be changed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Preset {
     /// Sends even without a one-time prekey. The same as [`Config::default`].
@@ -71,9 +71,10 @@ impl Preset {
                     retain_for_s: 7 * DAY_S,
                 },
                 pool: PoolPlan::new(&self.demand()),
-                new_devices: NewDevices::AskUser,
                 require_opk: true,
                 require_log_proof: true,
+                require_quorum: true,
+                token_fallback: false,
                 max_list_age: Duration::from_secs(60 * 60),
                 ..Config::default()
             },

@@ -1,5 +1,6 @@
 //! The account key, and its successor during a reset.
 
+use oncekey_trust::{Evidence, protocol::PinnedDeviceList};
 use oncekey_types::{Epoch, TimestampMs};
 use oncekey_x3dh::keys::AccountKeyPair;
 use rusqlite::params;
@@ -11,7 +12,6 @@ use super::{
     seal::Record,
     trust,
 };
-use crate::{protocol::PinnedDeviceList, trust::Evidence};
 
 impl SqliteKeyStore {
     /// Stores an account key, unless there is one. Returns the one that is stored.

@@ -3,10 +3,9 @@
 
 use std::{cell::RefCell, collections::BTreeMap};
 
+use oncekey_trust::TrustRecord;
 use oncekey_types::UserId;
 use oncekey_x3dh::keys::IdentityPublic;
-
-use crate::trust::TrustRecord;
 
 /// The maximum total size of the cached sealed records. It is enough for a message with the maximum number of
 /// recipients, if each has a device or two.

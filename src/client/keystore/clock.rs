@@ -5,6 +5,11 @@
 
 use std::time::Duration;
 
+use oncekey_http::runtime::Instant;
+use oncekey_trust::protocol::{
+    Clock, Correction, Reading, SessionId, Time,
+    encoding::{decode, encode},
+};
 use oncekey_types::TimestampMs;
 use rusqlite::params;
 
@@ -12,13 +17,6 @@ use super::{
     KeyStoreError,
     db::{Db, blob, int},
     ratchet,
-};
-use crate::{
-    platform::Instant,
-    protocol::{
-        Clock, Correction, Reading, SessionId, Time,
-        packet::{decode, encode},
-    },
 };
 
 /// The tables and columns with a timestamp from which an age is measured.

@@ -1,5 +1,6 @@
 //! The device, its counters and its writes.
 
+use oncekey_http::SignedEpoch;
 use oncekey_types::{
     DeviceId, Epoch, OneTimePreKeyId, RegistrationId, Seq, SignedPreKeyId, TimestampMs,
 };
@@ -16,12 +17,9 @@ use super::{
     prekeys::insert_kem_prekeys,
     seal::Record,
 };
-use crate::{
-    protocol::{
-        Device, DeviceState, HeldSignedPreKey, PendingWrite, PreparedWrite, Progress, Resync,
-        WriteKind, WriteOutcome,
-    },
-    transport::SignedEpoch,
+use crate::protocol::{
+    Device, DeviceState, HeldSignedPreKey, PendingWrite, PreparedWrite, Progress, Resync,
+    WriteKind, WriteOutcome,
 };
 
 const DEVICE: &str = "device";

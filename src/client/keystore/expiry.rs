@@ -5,18 +5,23 @@
 //! * A one-time prekey is retired when it has left the servers' pool, and at the latest when the signed prekey that was
 //!   current at its creation expires. It is erased together with the last signed prekey that can share a bundle with
 //!   it.
+//! * A held message may need a prekey. So the retention period pauses, for a month at most, while
+//!   one is held that comes from a contact or waits for the user's decision.
 
 use std::time::Duration;
 
-use oncekey_types::{OneTimePreKeyId, limits};
+use oncekey_trust::protocol::{ConfirmedTime, Reason, Time, encoding::encode};
+use oncekey_types::{OneTimePreKeyId, TimestampMs, limits};
 
 use super::{
     KeyStoreError, SqliteKeyStore, clock,
-    db::{Db, int},
+    db::{Db, int, number},
 };
-use crate::protocol::{ConfirmedTime, Lifetimes, Time};
+use crate::protocol::Lifetimes;
 
 const POOLS: [&str; 2] = ["one_time_prekey", "one_time_kem_prekey"];
+/// The longest time for which held messages delay the erasure of a prekey.
+const DELAY_MAX: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 impl SqliteKeyStore {
     /// Erases the prekeys that are too old or over the limits, with the handshakes that are remembered under them.
@@ -26,7 +31,7 @@ impl SqliteKeyStore {
             clock::save_probation(db, &clock)?;
             let time = clock.time();
             retire(db, time, lifetimes)?;
-            let erased = erase_retired(db, lifetimes.retention_cutoff(time.confirmed))?;
+            let erased = erase_retired(db, retention_cutoff(db, lifetimes, time.confirmed)?)?;
             Ok(erased + enforce_limits(db)?)
         })?;
         if erased > 0 {
@@ -35,11 +40,38 @@ impl SqliteKeyStore {
         Ok(())
     }
 
+    /// Whether a signed prekey that was `replaced` at that time may still be used.
+    pub(crate) fn is_retained(
+        &self,
+        replaced: TimestampMs,
+        lifetimes: &Lifetimes,
+    ) -> Result<bool, KeyStoreError> {
+        let now = self.time().confirmed;
+        let cutoff = self.read(|db| retention_cutoff(db, lifetimes, now))?;
+        Ok(!cutoff.has_reached(replaced))
+    }
+
     /// How many one-time KEM prekeys up to the id `newest` are unused and have not expired.
     pub(crate) fn usable_kem_prekeys(&self, newest: OneTimePreKeyId) -> Result<u32, KeyStoreError> {
         let sql = "SELECT count(sealed) FROM one_time_kem_prekey, device WHERE id > expired_opk AND id <= ?1";
         self.read(|db| Ok(db.query_row(sql, [newest.0], |row| row.get(0))?))
     }
+}
+
+/// The signed prekeys that were replaced at or before this time are no longer accepted.
+fn retention_cutoff(
+    db: Db<'_>,
+    lifetimes: &Lifetimes,
+    now: ConfirmedTime,
+) -> Result<ConfirmedTime, KeyStoreError> {
+    let sql = "SELECT arrived_ms FROM held WHERE has_payload AND (is_from_contact OR reason = ?1)
+         ORDER BY 1 LIMIT 1";
+    let arrived =
+        db.row(sql, [&*encode(&Reason::Undecided)], |row| number("queue", row.get(0)?))?;
+    let held_for = arrived.map(|arrived| now.timestamp().since(TimestampMs(arrived)));
+
+    let delay = held_for.unwrap_or_default().min(DELAY_MAX);
+    Ok(now.minus(delay).minus(Duration::from_secs(lifetimes.retain_for_s)))
 }
 
 /// Starts the retention period of the prekeys that senders should no longer get.

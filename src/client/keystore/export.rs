@@ -4,6 +4,7 @@
 //! secret = IK[32] ‖ AK[32] ‖ (0x01 ‖ UK[32] | 0x00) ‖ the rest in JSON
 //! ```
 
+use oncekey_trust::TrustRecord;
 use oncekey_types::{
     DeviceId, OneTimePreKeyId, Seq, SignedPreKeyId, TimestampMs, UserId, debug_only,
 };
@@ -22,7 +23,7 @@ use super::{
     tombstone::{self, Tombstone},
     trust,
 };
-use crate::{protocol::Device, trust::TrustRecord};
+use crate::protocol::Device;
 
 const RECORD: &str = "export";
 
@@ -176,13 +177,7 @@ impl SqliteKeyStore {
             for tombstone in &export.tombstones {
                 tombstone::put(db, tombstone)?;
             }
-            let own = OwnState {
-                is_current: false,
-                next: None,
-                partial_snapshot: None,
-                ..export.own.clone()
-            };
-            Tx(db).update_own_state(|stored| *stored = own)?;
+            Tx(db).update_own_state(|stored| *stored = export.own.restored())?;
             for (user, conversation) in &export.conversations {
                 Tx(db).update_conversation(user, |stored| {
                     stored.forgotten_until.clone_from(&conversation.forgotten_until);

@@ -1,8 +1,9 @@
 //! Prekeys, accepted handshakes and sessions.
 
+use oncekey_trust::{TrustRecord, protocol::Reason};
 use oncekey_types::{OneTimePreKeyId, SignedPreKeyId, TimestampMs, UnixSeconds};
 use oncekey_x3dh::{
-    DedupKey, SessionKeys, Suite,
+    Address, DedupKey, SessionKeys, Suite,
     keys::{
         IdentityPublic, KemPreKeyId, KemPreKeyKind, KemPreKeyPair, OneTimePreKeyPair,
         OneTimePreKeyPublic, SignedPreKeyPair,
@@ -20,7 +21,7 @@ use super::{
     seal::Record,
     trust,
 };
-use crate::{protocol::HeldSignedPreKey, trust::Vouched};
+use crate::protocol::HeldSignedPreKey;
 
 const SPK: &str = "signed prekey";
 const OPK: &str = "one-time prekey";
@@ -59,30 +60,19 @@ impl SqliteKeyStore {
         })
     }
 
-    /// Accepts a handshake: records it against replays, replaces the one-time prekey's secret by a tombstone, and
-    /// stores the session. If `vouched` is given, also pins the sender's identity key and confirms its sessions. Fails
-    /// with [`KeyStoreError::Stale`] if, since the message was decrypted, another task has accepted the handshake,
-    /// erased one of its prekeys or changed the pins.
+    /// Accepts a handshake if the sender's trust record passes `check`: records it against replays,
+    /// replaces the one-time prekey's secret by a tombstone, and stores the session. Fails with
+    /// [`KeyStoreError::Stale`] if, since the message was decrypted, another task has accepted the
+    /// handshake or erased one of its prekeys.
     pub(crate) fn accept(
         &self,
         commit: &Commit,
-        vouched: Option<&Vouched>,
         now: TimestampMs,
-    ) -> Result<Session, KeyStoreError> {
-        let session = self.write(|db| {
-            let sender = commit.sender();
-            let record = sender.user_id().map(|user| trust::read(db, &user)).transpose()?;
-            let is_allowed = record.is_none_or(|record| {
-                record.allows_session(sender.device(), commit.sender_identity())
-            });
-            if !is_allowed {
-                return Err(KeyStoreError::Stale);
-            }
-            let id = accept(db, commit, now)?;
-            if let Some(vouched) = vouched {
-                trust::confirm(db, vouched, now)?;
-            }
-            stored_session(db, id)
+        check: impl FnOnce(TrustRecord) -> Result<Peer, Reason>,
+    ) -> Result<Result<Session, Reason>, KeyStoreError> {
+        let session = self.write(|db| match check(record_of(db, commit.sender())?) {
+            Ok(peer) => stored_session(db, accept(db, commit, peer, now)?).map(Ok),
+            Err(reason) => Ok(Err(reason)),
         })?;
         if commit.one_time_prekey_id().is_some() || commit.one_time_kem_prekey_id().is_some() {
             self.truncate_wal();
@@ -90,19 +80,28 @@ impl SqliteKeyStore {
         Ok(session)
     }
 
-    /// Stores a session that this device starts, with its first message. Pins the peer's identity key even without
-    /// `vouched`, because the user has written to that key and must learn if it changes.
+    /// Stores a session that this device starts, with its first message.
     ///
-    /// Nothing is stored if the pins do not allow the key. Nor is anything stored if another session has used the same
-    /// one-time prekey, because the peer could accept only one of the two.
+    /// Nothing is stored if the peer's trust record fails `check`. Nor is anything stored if another
+    /// session has used the same one-time prekey, because the peer could accept only one of the two.
     pub(crate) fn start(
         &self,
         session: &Session,
         message: &[u8],
-        vouched: Option<&Vouched>,
         now: TimestampMs,
+        check: impl FnOnce(TrustRecord) -> Result<(), Reason>,
     ) -> Result<Started, KeyStoreError> {
-        self.write(|db| start(db, session, message, vouched, now))
+        let keys = session.keys.as_ref().ok_or(KeyStoreError::Damaged { record: SESSION })?;
+        self.write(|db| {
+            if let Err(reason) = check(record_of(db, session.peer.claimed())?) {
+                return Ok(Started::Untrusted(reason));
+            }
+            if let Some(earlier) = session_with_same_prekey(db, session)? {
+                return Ok(Started::OneTimePreKeyUsed(earlier));
+            }
+            insert(db, session, keys, Some(message), now)?;
+            Ok(Started::Stored(stored_session(db, session.id)?.peer))
+        })
     }
 
     pub(crate) fn session(&self, id: SessionId) -> Result<Option<Session>, KeyStoreError> {
@@ -171,28 +170,8 @@ fn one_time_prekey(
     }
 }
 
-fn start(
-    db: Db<'_>,
-    session: &Session,
-    message: &[u8],
-    vouched: Option<&Vouched>,
-    now: TimestampMs,
-) -> Result<Started, KeyStoreError> {
-    let keys = session.keys.as_ref().ok_or(KeyStoreError::Damaged { record: SESSION })?;
-    if let Some(earlier) = session_with_same_prekey(db, session)? {
-        return Ok(Started::OneTimePreKeyUsed(earlier));
-    }
-    let peer = session.peer.claimed();
-    let user = peer.user_id().ok_or(KeyStoreError::Damaged { record: SESSION })?;
-    let is_pinned = trust::pin_identity(db, &user, &(peer.device(), session.peer_identity), now)?;
-    if !is_pinned {
-        return Ok(Started::IdentityChanged);
-    }
-    insert(db, session, keys, Some(message), now)?;
-    if let Some(vouched) = vouched {
-        trust::confirm(db, vouched, now)?;
-    }
-    Ok(Started::Stored(stored_session(db, session.id)?.peer))
+fn record_of(db: Db<'_>, peer: &Address) -> Result<TrustRecord, KeyStoreError> {
+    trust::read(db, &peer.user_id().ok_or(KeyStoreError::Damaged { record: SESSION })?)
 }
 
 /// The session that this device has started with the one-time prekey of `session`, if there is one.
@@ -216,9 +195,9 @@ pub(super) fn session_with_same_prekey(
 pub(super) fn accept(
     db: Db<'_>,
     commit: &Commit,
+    peer: Peer,
     now: TimestampMs,
 ) -> Result<SessionId, KeyStoreError> {
-    let sender = commit.sender().clone();
     let identity = *commit.sender_identity();
     let id = SessionId::of(commit.session());
     let opk = commit.one_time_prekey_id();
@@ -242,7 +221,7 @@ pub(super) fn accept(
     let session = Session {
         id,
         role: Role::Responder,
-        peer: Peer::Unverified { claimed: sender },
+        peer,
         peer_identity: identity,
         signed_prekey: commit.signed_prekey_id(),
         one_time_prekey: opk,
@@ -254,7 +233,7 @@ pub(super) fn accept(
     Ok(id)
 }
 
-/// Stores a session with its keys, unverified. Only one that this device started has a `first_message`.
+/// Stores a session with its keys. Only one that this device started has a `first_message`.
 pub(super) fn insert(
     db: Db<'_>,
     session: &Session,
@@ -268,8 +247,8 @@ pub(super) fn insert(
     let peer = session.peer.claimed();
     db.execute(
         "INSERT INTO session (id, role, peer_user, peer_device, peer_identity, spk,
-             opk, suite, sealed, first_message, created_ms)
-         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11)",
+             opk, suite, sealed, first_message, created_ms, peer_confirmed)
+         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12)",
         params![
             session.id.0,
             session.role as u8,
@@ -281,7 +260,8 @@ pub(super) fn insert(
             session.suite.number(),
             db.sealer.seal(Record::Session(session.id), &*secret)?,
             first_message,
-            int(now.0)
+            int(now.0),
+            session.peer.confirmed().is_some()
         ],
     )?;
     Ok(())
@@ -304,10 +284,10 @@ fn session(db: Db<'_>, id: SessionId) -> Result<Option<Session>, KeyStoreError> 
         let address = address_of(blob(row, 1, SESSION)?, row.get(2)?)?;
         let peer_identity =
             IdentityPublic::from_tagged_bytes(blob(row, 3, SESSION)?).map_err(|_| damaged())?;
-        let record = address.user_id().map(|user| trust::read(db, &user)).transpose()?;
-        let peer = match record.and_then(|record| record.pinned_identity(address.device())) {
-            Some(pinned) if pinned == peer_identity && row.get(7)? => Peer::Confirmed(address),
-            Some(_) | None => Peer::Unverified { claimed: address },
+        let peer = if row.get(7)? && trust::is_account_confirmed(&record_of(db, &address)?) {
+            Peer::Confirmed(address)
+        } else {
+            Peer::Unverified { claimed: address }
         };
         Ok(Session {
             id,

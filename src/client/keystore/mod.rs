@@ -10,6 +10,7 @@
 //! * `clock` keeps the confirmed time, and corrects timestamps that were written while the clock was wrong.
 //! * `trust` has the trust record of each user, and `tombstone` what stays of a forgotten one. `erase` empties the file.
 //! * `queues/` has the tables of a messenger, which combines their changes into transactions itself.
+//!   `new_devices` extends its open deliveries when a device list changes.
 //! * `export` makes a backup of the identity, and `export_file` locks it.
 
 mod account;
@@ -25,6 +26,7 @@ pub(crate) mod export;
 mod export_file;
 mod handshake;
 mod lock;
+mod new_devices;
 mod prekeys;
 pub(crate) mod queues;
 mod ratchet;
@@ -36,17 +38,18 @@ mod store;
 mod tombstone;
 mod trust;
 
-pub use crate::protocol::SessionId;
 pub(crate) use durability::Durability;
 pub use error::KeyStoreError;
 pub use export::Export;
 pub use lock::{Passphrase, StoreKey, StoreSecret};
+pub use oncekey_trust::protocol::SessionId;
 pub(crate) use prekeys::{KemPreKeyRecord, PreKeysLeft};
 pub use record::{MissingPreKey, Peer, Role, Session};
 pub(crate) use record::{OneTimePreKeyRecord, SignedPreKeyRecord, Started};
 #[cfg(test)]
 pub(crate) use store::CrashPoint;
 pub use store::SqliteKeyStore;
+pub(crate) use trust::is_account_confirmed;
 
 #[cfg(test)]
 mod tests;

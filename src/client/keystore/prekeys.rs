@@ -2,6 +2,7 @@
 //!
 //! A one-time KEM prekey serves one handshake, which erases its secret and leaves a tombstone.
 
+use oncekey_trust::protocol::wire;
 use oncekey_types::OneTimePreKeyId;
 use oncekey_x3dh::{
     keys::{KemPreKeyId, KemPreKeyKind, KemPreKeyPair},
@@ -15,7 +16,6 @@ use super::{
     db::{Db, blob_or_null},
     seal::Record,
 };
-use crate::protocol::wire;
 
 /// What a device knows of one of its one-time KEM prekeys.
 pub(crate) enum KemPreKeyRecord {

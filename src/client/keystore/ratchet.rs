@@ -1,15 +1,13 @@
 //! How a ratchet is stored.
 
+use oncekey_trust::protocol::{Fingerprint, PeerDevice, SessionId, encoding::encode};
 use oncekey_types::{DeviceId, UserId};
 use oncekey_x3dh::ratchet::Ratchet;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use super::{KeyStoreError, Role, db::Db, seal::Record};
-use crate::protocol::{
-    Fingerprint, PeerDevice, SessionId,
-    packet::{RenewalToken, encode},
-};
+use crate::protocol::packet::RenewalToken;
 
 /// What is sealed with a ratchet, so that an attacker who can write to the file cannot move it to another peer.
 #[derive(PartialEq, Serialize, Deserialize)]

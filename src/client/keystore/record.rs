@@ -1,12 +1,13 @@
 //! Sessions and prekeys as the key store keeps them.
 
+use oncekey_trust::protocol::{Reason, SessionId};
 use oncekey_types::{OneTimePreKeyId, SignedPreKeyId, TimestampMs, debug_only};
 use oncekey_x3dh::{
     Address, SessionKeys, Suite,
     keys::{IdentityPublic, OneTimePreKeyPair, OneTimePreKeyPublic},
 };
 
-use crate::protocol::{HeldSignedPreKey, SessionId};
+use crate::protocol::HeldSignedPreKey;
 
 /// Why a device does not hold the secret of one of its prekeys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -55,8 +56,7 @@ pub(crate) enum OneTimePreKeyRecord {
 /// The result of storing a session that this device starts.
 pub(crate) enum Started {
     Stored(Peer),
-    /// The pins do not allow the peer's identity key.
-    IdentityChanged,
+    Untrusted(Reason),
     /// This device has used the same one-time prekey of the peer before, in this session.
     OneTimePreKeyUsed(SessionId),
 }
@@ -82,12 +82,12 @@ impl Role {
 /// Anybody can send a first message and claim to be somebody else. Show a name only when it is confirmed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Peer {
-    /// The device has the identity key that is pinned for this address. The servers or the user's device list showed it
-    /// as a device of the user, and the transparency log, if there is one, has no other account key. A session stops
-    /// being confirmed when this device learns otherwise, so read it again before you show a name.
+    /// The device is on its user's signed list, and the transparency log, if there is one, has no
+    /// other account key. A session is not confirmed while a change of that key is undecided or
+    /// rejected, so read it again before you show a name or send in it.
     Confirmed(Address),
     /// The device claims this address; nobody has confirmed it, or something contradicts it. See
-    /// [`confirm_peer`](crate::handshake::Client::confirm_peer).
+    /// [`refresh_device_list`](crate::handshake::Client::refresh_device_list).
     Unverified {
         /// The user and the device that the peer says it is. Do not show it as a fact.
         claimed: Address,

@@ -208,7 +208,7 @@ CREATE TABLE delivery (
     in_flight     INTEGER,
     -- Its receipt is overdue, and it waits until the device answers a probe.
     is_suspended  INTEGER NOT NULL DEFAULT 0,
-    -- Another device of the user has confirmed the message.
+    -- A device of the user has confirmed the message.
     user_has_it   INTEGER NOT NULL DEFAULT 0
 ) STRICT;
 

@@ -2,6 +2,7 @@
 
 use std::{path::Path, time::Duration};
 
+use oncekey_trust::protocol::Time;
 use oncekey_types::{TimestampMs, debug_only};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use rusqlite::{Connection, ErrorCode, config::DbConfig};
@@ -15,10 +16,7 @@ use super::{
     schema::{self, MIGRATIONS, Migrations, Unlocked},
     seal::Sealer,
 };
-use crate::{
-    platform::{Process, create_private},
-    protocol::Time,
-};
+use crate::platform::{Process, create_private};
 
 pub(super) const FILE_NAME: &str = "keystore.sqlite3";
 /// The package for Node.js keeps its keys in this subfolder. Creating a store next to it would give the device a second

@@ -6,6 +6,10 @@
 use std::collections::BTreeMap;
 
 use hkdf::HkdfExtract;
+use oncekey_trust::{
+    Forgotten,
+    protocol::encoding::{decode, encode},
+};
 use oncekey_types::{DeviceId, TimestampMs, UserId};
 use rusqlite::{Row, params};
 use serde::{Deserialize, Serialize};
@@ -17,10 +21,7 @@ use super::{
     device::device,
     seal::Record,
 };
-use crate::protocol::{
-    Statement,
-    packet::{MessageId, Transmission, decode, encode},
-};
+use crate::protocol::packet::{MessageId, Transmission};
 
 type Result<T> = std::result::Result<T, KeyStoreError>;
 
@@ -29,12 +30,10 @@ const TOMBSTONE: &str = "tombstone";
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Tombstone {
     name_hash: [u8; 32],
-    /// When the user was forgotten, if the user was blocked then.
-    pub(super) blocked: Option<TimestampMs>,
-    /// The logical clocks of the trust decisions that were forgotten.
-    pub(super) decisions: Vec<u64>,
-    /// The ids of the most recent messages from the user.
-    pub(super) messages: Vec<MessageId>,
+    pub(crate) trust: Forgotten,
+    /// The most recent messages from the user, each with the last transmission that is a replay. If
+    /// a message could not be decrypted, its resend must still be read.
+    pub(super) messages: Vec<(MessageId, u32)>,
     /// For each device, the send time of the newest message that is not in `messages`, by that device's clock.
     arrived_until: BTreeMap<DeviceId, TimestampMs>,
 }
@@ -43,16 +42,13 @@ impl Tombstone {
     pub(crate) fn has_message(&self, device: DeviceId, transmission: &Transmission) -> bool {
         let is_older =
             self.arrived_until.get(&device).is_some_and(|until| transmission.sent_at <= *until);
-        self.messages.contains(&transmission.id) || is_older
+        let is_replay = |&(id, last): &_| transmission.id == id && transmission.number <= last;
+        self.messages.iter().any(is_replay) || is_older
     }
 
     pub(super) fn note_arrived_until(&mut self, device: DeviceId, sent: TimestampMs) {
         let until = self.arrived_until.entry(device).or_default();
         *until = sent.max(*until);
-    }
-
-    pub(crate) fn is_new_decision(&self, statement: &Statement) -> bool {
-        statement.fact.is_deliberate() && !self.decisions.contains(&statement.clock)
     }
 }
 

@@ -1,23 +1,22 @@
-//! Stores the [trust records](crate::trust). A record changes only through a state transition, and [`apply`] updates
+//! Stores the [trust records](TrustRecord). A record changes only through a state transition, and [`apply`] updates
 //! the sessions and the queues to match in the same transaction.
 
+use oncekey_trust::{
+    BackgroundCheck, Context, DeviceKey, EventFilter, Evidence, Outcome, TrustEvent, TrustRecord,
+    protocol::PinnedDeviceList,
+};
 use oncekey_types::{DeviceId, Epoch, TimestampMs, UserId};
 use rusqlite::{Params, params};
 
 use super::{
     KeyStoreError, SqliteKeyStore,
     db::{Db, blob, int, user_of},
-    device,
+    new_devices::extend_deliveries,
+    queues::Tx,
     seal::Record,
     tombstone,
 };
-use crate::{
-    protocol::{Device, PendingTrustChange, PinnedDeviceList},
-    trust::{
-        self, BackgroundCheck, Context, DeviceKey, EventFilter, Evidence, Outcome, TrustRecord,
-        Vouched,
-    },
-};
+use crate::protocol::Device;
 
 type Result<T> = std::result::Result<T, KeyStoreError>;
 
@@ -49,6 +48,7 @@ impl SqliteKeyStore {
         Ok(outcome)
     }
 
+    #[cfg(test)]
     pub(crate) fn pinned_device_list(&self, user: &UserId) -> Result<Option<PinnedDeviceList>> {
         Ok(self.trust(user)?.list().cloned())
     }
@@ -64,26 +64,11 @@ impl SqliteKeyStore {
     ) -> Result<()> {
         let evidence = Evidence::OwnListPublished(list, epoch);
         let outcome = self.apply(&self.device()?, user, evidence, now)?;
-        outcome.verdict.map(drop).map_err(|_| KeyStoreError::Stale)
-    }
-
-    /// Pins the key and confirms its sessions. Returns false if the trust record has changed since the check, and now
-    /// forbids the key.
-    pub(crate) fn confirm(&self, vouched: &Vouched, now: TimestampMs) -> Result<bool> {
-        self.write(|db| confirm(db, vouched, now))
-    }
-
-    /// The keys of the sessions with `user` that have not ended.
-    pub(crate) fn session_keys(&self, user: &UserId) -> Result<Vec<DeviceKey>> {
-        self.read(|db| session_keys(db, user, "NOT ended"))
-    }
-
-    pub(crate) fn confirmed_session_keys(&self, user: &UserId) -> Result<Vec<DeviceKey>> {
-        self.read(|db| session_keys(db, user, "peer_confirmed"))
+        outcome.verdict.map_err(|_| KeyStoreError::Stale)
     }
 
     /// The events of all users, in the order in which they were noticed.
-    pub(crate) fn trust_events(&self, filter: EventFilter) -> Result<Vec<PendingTrustChange>> {
+    pub(crate) fn trust_events(&self, filter: EventFilter) -> Result<Vec<TrustEvent>> {
         let condition = match filter {
             EventFilter::New => "has_new_events",
             EventFilter::Open => "has_open_events",
@@ -106,8 +91,8 @@ pub(super) fn read(db: Db<'_>, user: &UserId) -> Result<TrustRecord> {
     if let Some(stored) = select(db, "user = ?1", [user.as_str()])?.pop() {
         return Ok(stored);
     }
-    Ok(match tombstone::read(db, user)?.and_then(|tombstone| tombstone.blocked) {
-        Some(forgotten) => TrustRecord::blocked(user.clone(), forgotten),
+    Ok(match tombstone::read(db, user)? {
+        Some(tombstone) => tombstone.trust.record(user.clone()),
         None => TrustRecord::new(user.clone()),
     })
 }
@@ -140,38 +125,33 @@ pub(super) fn apply(
     now: TimestampMs,
 ) -> Result<Outcome> {
     let before = read(db, user)?;
-    let sessions = &session_keys(db, user, "NOT ended")?;
-    let confirmed_sessions = &session_keys(db, user, "peer_confirmed")?;
-    let outcome =
-        trust::apply(before.clone(), evidence, &Context { now, me, sessions, confirmed_sessions });
+    let sessions = &session_keys(db, user)?;
+    let context = Context { now, me: me.public(), sessions };
+    let outcome = oncekey_trust::apply(before.clone(), evidence, &context);
     let record = &outcome.record;
 
     for key in &outcome.ended_sessions {
-        update_sessions(db, END_SESSION, user, key)?;
+        update_sessions(db, &format!("{END_SESSION} WHERE {WITH_PEER} AND NOT ended"), user, key)?;
+    }
+    if matches!(evidence, Evidence::Response(..)) && outcome.verdict.is_ok() {
+        confirm_sessions(db, record)?;
     }
     if *record == before {
         return Ok(outcome);
     }
     put(db, record)?;
-    for key in confirmed_sessions {
-        let (device, identity) = key;
-        let is_pinned = record.pinned_identity(*device) == Some(*identity);
-        if record.is_disputed() || !is_pinned {
-            update_sessions(db, "UPDATE session SET peer_confirmed = 0", user, key)?;
-        }
-    }
-    if matches!(evidence, Evidence::PairingProof(_))
-        && record.pairing_secret() != before.pairing_secret()
-    {
+    extend_deliveries(db, me, &before, record, now)?;
+    if record.pairing_secret() != before.pairing_secret() {
         db.execute("UPDATE session SET predates_pairing = 1 WHERE NOT ended", [])?;
     }
     if record.may_release(&before) {
-        wake_queues(db, user, now)?;
+        Tx(db).wake(Some(user), now)?;
+        Tx(db).wake_held(user, now)?;
     }
     if user == me.user() && record.list().is_some() && record.list() != before.list() {
-        let listed = record.fingerprints();
+        let own_devices = Evidence::OwnDevices { before: &before, after: record };
         for contact in db.rows("SELECT user FROM trust", [], |row| user_of(row, 0, TRUST))? {
-            apply(db, me, &contact, Evidence::OwnDevices(&listed), now)?;
+            apply(db, me, &contact, own_devices, now)?;
         }
     }
     Ok(outcome)
@@ -184,35 +164,29 @@ pub(super) fn import(
     record: &TrustRecord,
     now: TimestampMs,
 ) -> Result<()> {
-    let context = Context { now, me, sessions: &[], confirmed_sessions: &[] };
-    put(db, &trust::apply(record.clone(), Evidence::Restored, &context).record)
+    let context = Context { now, me: me.public(), sessions: &[] };
+    put(db, &oncekey_trust::apply(record.clone(), Evidence::Restored, &context).record)
 }
 
-/// Pins an identity key for the handshake API, which works without a messenger. Returns false if the trust record
-/// forbids the key.
-pub(super) fn pin_identity(
-    db: Db<'_>,
-    user: &UserId,
-    key: &DeviceKey,
-    now: TimestampMs,
-) -> Result<bool> {
-    let evidence = Evidence::IdentityUsed(key.0, &key.1);
-    Ok(apply(db, &device::device(db)?, user, evidence, now)?.verdict.is_ok())
+/// Whether nothing casts doubt on the user's account key, so that a session may show the name.
+pub(crate) fn is_account_confirmed(record: &TrustRecord) -> bool {
+    let is_in_doubt = record.is_undecided() || record.is_disputed() || record.is_unconfirmed();
+    record.list().is_some() && !is_in_doubt
 }
 
-/// The only place that marks sessions as confirmed; see [`SqliteKeyStore::confirm`].
-pub(super) fn confirm(db: Db<'_>, vouched: &Vouched, now: TimestampMs) -> Result<bool> {
-    let Some(user) = vouched.peer().user_id() else { return Ok(false) };
-    let key = (vouched.peer().device(), *vouched.identity());
-    if read(db, &user)?.is_disputed() {
-        return Ok(false);
+/// Confirms the sessions with the devices that a node with a quorum has just shown.
+fn confirm_sessions(db: Db<'_>, record: &TrustRecord) -> Result<()> {
+    if record.failure().is_some() {
+        return Ok(());
     }
-    let is_pinned = pin_identity(db, &user, &key, now)?;
-    if !is_pinned {
-        return Ok(false);
+
+    let sql = format!(
+        "UPDATE session SET peer_confirmed = 1 WHERE {WITH_PEER} AND NOT (ended OR peer_confirmed)"
+    );
+    for listed in record.listed().iter().filter(|listed| record.is_registered(listed.device)) {
+        update_sessions(db, &sql, record.user(), &(listed.device, listed.identity))?;
     }
-    update_sessions(db, "UPDATE session SET peer_confirmed = 1", &user, &key)?;
-    Ok(true)
+    Ok(())
 }
 
 fn put(db: Db<'_>, record: &TrustRecord) -> Result<()> {
@@ -238,22 +212,11 @@ fn put(db: Db<'_>, record: &TrustRecord) -> Result<()> {
     Ok(())
 }
 
-/// Makes the postponed deliveries to `user`, and the held envelopes from `user`, due now.
-fn wake_queues(db: Db<'_>, user: &UserId, now: TimestampMs) -> Result<()> {
-    let deliveries =
-        "UPDATE delivery SET due_ms = ?2 WHERE user = ?1 AND reason NOT NULL AND due_ms > ?2";
-    let held = "UPDATE held SET due_ms = ?2 WHERE user = ?1 AND due_ms > ?2";
-    for sql in [deliveries, held] {
-        db.prepare_cached(sql)?.execute(params![user.as_str(), int(now.0)])?;
-    }
-    Ok(())
-}
-
-fn session_keys(db: Db<'_>, user: &UserId, condition: &str) -> Result<Vec<DeviceKey>> {
-    let sql = format!(
-        "SELECT DISTINCT peer_device, peer_identity FROM session WHERE peer_user = ?1 AND {condition} ORDER BY 1, 2"
-    );
-    db.rows(&sql, [user.as_bytes()], |row| {
+/// The keys of the sessions with `user` that have not ended.
+fn session_keys(db: Db<'_>, user: &UserId) -> Result<Vec<DeviceKey>> {
+    let sql = "SELECT DISTINCT peer_device, peer_identity FROM session
+         WHERE peer_user = ?1 AND NOT ended ORDER BY 1, 2";
+    db.rows(sql, [user.as_bytes()], |row| {
         let key = db.identity_cache.decode(blob(row, 1, "session")?);
         Ok((DeviceId(row.get(0)?), key.ok_or(KeyStoreError::Damaged { record: "session" })?))
     })
@@ -261,11 +224,14 @@ fn session_keys(db: Db<'_>, user: &UserId, condition: &str) -> Result<Vec<Device
 
 fn update_sessions(
     db: Db<'_>,
-    update: &str,
+    sql: &str,
     user: &UserId,
     (device, identity): &DeviceKey,
 ) -> Result<()> {
-    let sql = format!("{update} WHERE {WITH_PEER} AND NOT ended");
-    db.execute(&sql, params![user.as_bytes(), device.0, identity.to_tagged_bytes()])?;
+    db.prepare_cached(sql)?.execute(params![
+        user.as_bytes(),
+        device.0,
+        identity.to_tagged_bytes()
+    ])?;
     Ok(())
 }

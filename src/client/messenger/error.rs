@@ -1,13 +1,14 @@
 //! Why a call of a messenger has failed.
 
 use oncekey_api::Code;
+use oncekey_http::{CallError, NetworkError};
+use oncekey_trust::protocol::{ContactCodeError, Reason};
 use oncekey_types::TextError;
 
 use crate::{
     flows::{ListError, SafetyNumberError, WriteError},
     keystore::KeyStoreError,
-    protocol::{ContactCodeError, PairingCodeError, Reason},
-    transport::{CallError, NetworkError},
+    protocol::PairingCodeError,
 };
 
 /// Why a call of a [`Messenger`](crate::Messenger) has failed. Nothing is lost, and the call can be repeated.
@@ -88,12 +89,15 @@ pub enum Error {
     /// The string is not a valid contact code.
     #[error(transparent)]
     ContactCode(#[from] ContactCodeError),
+    /// The contact code names another user than the application does. Nothing was stored.
+    #[error("the contact code belongs to another user; ask this user for their own code")]
+    ContactCodeMismatch,
     /// The pairing code belongs to another user's device.
     #[error("the pairing code belongs to another user's device")]
     UserMismatch,
-    /// The call names this device. A device cannot remove, replace or reject itself, because its user would lose the
+    /// The call names this device. A device cannot remove or replace itself, because its user would lose the
     /// account key.
-    #[error("a device cannot remove, replace or reject itself; log out instead")]
+    #[error("a device cannot remove or replace itself; log out instead")]
     OwnDevice,
     /// The device is neither listed nor registered: its id is wrong, or it was removed before.
     #[error("the user has no such device; list the devices again")]
@@ -150,10 +154,8 @@ impl Error {
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Servers { is_retryable, .. } => *is_retryable,
-            // A message can wait for the next access key, but an old contact code never works again.
-            Self::KeysUnavailable(
-                Reason::AccessKeyRefused | Reason::AccountRejected | Reason::Undecided,
-            ) => false,
+            // Messages wait in these cases, but a repeated call needs a new code or a decision.
+            Self::KeysUnavailable(Reason::AccessKeyRefused | Reason::Undecided) => false,
             Self::KeysUnavailable(reason) => !reason.is_final(),
             Self::Store(error) => matches!(error, KeyStoreError::Stale | KeyStoreError::Backend(_)),
             _ => false,
@@ -195,7 +197,6 @@ impl Error {
             ) => Self::Token(error.into()),
             None if error.has_invalid_token() => Self::Token(error.into()),
             Some(Code::SignatureExpired) => Self::ClockSkew,
-            Some(Code::AccessKeyInvalid) => Self::KeysUnavailable(Reason::AccessKeyRefused),
             _ => Self::Servers { is_retryable: error.is_retryable(), error: error.into() },
         }
     }

@@ -2,14 +2,14 @@
 
 use std::fmt;
 
-use oncekey_types::{DeviceId, TimestampMs, UserId, debug_only};
-use oncekey_x3dh::{Address, SafetyNumber};
-
-use crate::{
-    keystore::queues::{InboxId, OutboxId},
-    protocol::{Reason, TrustChange},
-    trust::{TrustRecord, Verification},
+use oncekey_trust::{
+    Lookups, TrustEvent, TrustRecord, Verification,
+    protocol::{Escaped, Reason},
 };
+use oncekey_types::{DeviceId, TimestampMs, UserId, debug_only};
+use oncekey_x3dh::Address;
+
+use crate::keystore::queues::{InboxId, OutboxId};
 
 /// Bytes that the application has to put into the mailbox of a device.
 ///
@@ -79,8 +79,9 @@ pub struct Message {
     pub device: DeviceId,
     /// How well the keys of `from` are verified at the time when the inbox is read.
     pub verification: Verification,
-    /// Whether the keys of `from` are [unconfirmed](ContactInfo::is_unconfirmed). Mark such a
-    /// message in the user interface, because the servers may have forged it.
+    /// Whether the keys of `from` are [unconfirmed](ContactInfo::is_unconfirmed), or the message
+    /// was read with a device list [that was too old](crate::Config::max_list_age). Mark such a
+    /// message in the user interface, because the servers or a removed device may have forged it.
     pub is_unconfirmed: bool,
     /// For the copy of this user's own message, its recipients. Otherwise only this device's user, because recipients
     /// do not learn of each other.
@@ -185,98 +186,6 @@ pub enum Cancellation {
     MayArrive,
 }
 
-/// A change of a user's keys. `Display` gives a sentence in English.
-#[derive(Clone)]
-pub struct TrustEvent {
-    /// The user whose keys have changed; it may be this device's own.
-    pub user: UserId,
-    /// What has changed.
-    pub kind: TrustEventKind,
-    pub(super) change: Box<TrustChange>,
-    pub(super) is_own: bool,
-}
-
-debug_only!(TrustEvent { kind });
-
-/// What a [`TrustEvent`] is about, and what a decision does.
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub enum TrustEventKind {
-    /// The user's account key has signed a new device list. Rejecting stops all messages to and from the added ones.
-    DevicesChanged {
-        /// Devices that are new or reinstalled.
-        added: Vec<DeviceId>,
-        /// Devices that can no longer send or receive, because they were removed or have logged out.
-        removed: Vec<DeviceId>,
-        /// Whether the added devices wait until they are accepted, as with [`Preset::SecurityFirst`](crate::Preset).
-        are_waiting: bool,
-    },
-    /// The user has reset the account key, or somebody is intercepting. Messages to and from the user wait until the
-    /// new key is accepted, which replaces all devices of the user, or until the servers show the old key again.
-    ///
-    /// For this device's own user it needs no decision, and lasts until this device is paired again.
-    AccountChanged {
-        /// The safety number for the new key. Accept only if the other user sees the same.
-        safety_number: Option<SafetyNumber>,
-    },
-    /// A contact code, a pairing or a decision on another device of this user has replaced the user's account key. Unless
-    /// the user has reset it, the earlier key was false. A decision changes nothing.
-    AccountReplaced,
-    /// Another device is about to take over this user's account. To object,
-    /// [remove](crate::Messenger::remove_device) it; a decision changes nothing.
-    AccountKeyReset {
-        /// The id of that device.
-        device: DeviceId,
-        /// The time from which it may do so.
-        at: TimestampMs,
-    },
-    /// The servers have shown keys that contradict the pinned ones, the transparency log or
-    /// another device of this user. A decision changes nothing.
-    Contradiction,
-    /// The transparency log has not confirmed the user's keys for a day. A decision changes nothing.
-    Unconfirmed,
-    /// A device has replaced its session with a new one. It was restored from a backup, it could not use a prekey, or
-    /// somebody has stolen its keys; these cases cannot be told apart. Rejecting stops all messages to and from the
-    /// device.
-    SessionReplaced {
-        /// The id of that device.
-        device: DeviceId,
-        /// Whether its messages wait until this is accepted, as with [`Preset::SecurityFirst`](crate::Preset).
-        is_waiting: bool,
-    },
-    /// The user's account was erased, all its devices have logged out, or the servers have refused its access key for a day.
-    /// Messages wait, and `sync` no longer looks the user up. A decision changes nothing: get a new contact code, or
-    /// [forget](crate::Messenger::forget) the user.
-    Unreachable,
-    /// One of this user's devices was removed, and the decisions about the user that only it had made are revoked. If
-    /// they were right, verify, block or write to the user again. A decision changes nothing.
-    DecisionsRevoked {
-        /// The user is no longer verified.
-        was_verified: bool,
-        /// The user is no longer blocked.
-        was_blocked: bool,
-    },
-}
-
-impl TrustEvent {
-    /// Whether messages wait for the [decision](crate::Messenger::resolve).
-    pub fn needs_decision(&self) -> bool {
-        match &self.kind {
-            TrustEventKind::DevicesChanged { added, are_waiting, .. } => {
-                *are_waiting && !added.is_empty()
-            }
-            TrustEventKind::AccountChanged { .. } => !self.is_own,
-            TrustEventKind::AccountKeyReset { .. }
-            | TrustEventKind::AccountReplaced
-            | TrustEventKind::Contradiction
-            | TrustEventKind::Unconfirmed
-            | TrustEventKind::Unreachable
-            | TrustEventKind::DecisionsRevoked { .. } => false,
-            TrustEventKind::SessionReplaced { is_waiting, .. } => *is_waiting,
-        }
-    }
-}
-
 /// What a device knows about a user.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ContactInfo {
@@ -289,9 +198,11 @@ pub struct ContactInfo {
     pub is_unconfirmed: bool,
     /// Whether the user is [blocked](crate::Messenger::block).
     pub is_blocked: bool,
+    /// Whether this device's requests about the user tell the servers who is asking.
+    pub lookups: Lookups,
 }
 
-debug_only!(ContactInfo { verification, is_unconfirmed, is_blocked });
+debug_only!(ContactInfo { verification, is_unconfirmed, is_blocked, lookups });
 
 impl ContactInfo {
     pub(super) fn of(record: &TrustRecord) -> Self {
@@ -300,6 +211,7 @@ impl ContactInfo {
             verification: record.verification().filter(|_| record.is_known()),
             is_unconfirmed: record.is_known() && record.is_unconfirmed(),
             is_blocked: record.is_blocked(),
+            lookups: record.lookup_mode(),
         }
     }
 }
@@ -363,13 +275,6 @@ impl Item {
     }
 }
 
-/// Two events are the same if they are about the same change to the same keys.
-impl PartialEq for TrustEvent {
-    fn eq(&self, other: &Self) -> bool {
-        self.change == other.change
-    }
-}
-
 impl fmt::Display for Item {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -417,121 +322,5 @@ impl fmt::Display for UnsentRecipient {
             Some(device) => write!(f, "{user}/{device}: {}", self.reason),
             None => write!(f, "{user}: {}", self.reason),
         }
-    }
-}
-
-impl fmt::Display for TrustEvent {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.is_own { self.describe_own(f) } else { self.describe(f) }
-    }
-}
-
-impl TrustEvent {
-    /// Describes the changes. The wording for a `removed` device must also be true if the device has logged out.
-    fn device_changes(&self, added: &[DeviceId], removed: &[DeviceId]) -> String {
-        let has_added = if self.is_own { "have added" } else { "has added" };
-        let no_longer_uses = if self.is_own { "no longer use" } else { "no longer uses" };
-        let added = added.iter().map(|device| format!("{has_added} device {device}"));
-        let removed = removed.iter().map(|device| format!("{no_longer_uses} device {device}"));
-        Vec::from_iter(added.chain(removed)).join(" and ")
-    }
-
-    fn describe_own(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.kind {
-            TrustEventKind::DevicesChanged { added, removed, .. } => {
-                write!(f, "You {}.", self.device_changes(added, removed))?;
-                if !added.is_empty() {
-                    f.write_str(" If that was not you, reset your account key.")?;
-                }
-                Ok(())
-            }
-            TrustEventKind::AccountChanged { .. } => f.write_str(
-                "Your account has another key. If you have reset it, pair this device again. If not, tell the service.",
-            ),
-            TrustEventKind::AccountReplaced => f.write_str("A pairing has given this device your new account key."),
-            TrustEventKind::Contradiction => f.write_str("The service has shown contradictory keys for your account."),
-            TrustEventKind::Unconfirmed => f.write_str("Your keys could not be confirmed for a day."),
-            TrustEventKind::SessionReplaced { device, .. } => write!(
-                f,
-                "Your device {device} has replaced its session. If you have not restored it, remove it."
-            ),
-            TrustEventKind::DecisionsRevoked { .. } => f.write_str(
-                "What your removed device had decided about your other devices no longer holds.",
-            ),
-            TrustEventKind::AccountKeyReset { .. } | TrustEventKind::Unreachable => self.describe(f),
-        }
-    }
-
-    fn describe(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let user = Escaped(self.user.as_str());
-        match &self.kind {
-            TrustEventKind::DevicesChanged { added, removed, .. } => {
-                write!(f, "{user} {}.", self.device_changes(added, removed))?;
-                if self.needs_decision() {
-                    write!(f, " Ask {user} whether that is right.")?;
-                }
-                Ok(())
-            }
-            TrustEventKind::AccountChanged { safety_number } => {
-                write!(f, "{user} has new keys, or somebody is intercepting.")?;
-                match safety_number {
-                    Some(number) => {
-                        write!(f, " Accept only if {user} sees this number, too: {number}")
-                    }
-                    None => write!(f, " Ask {user} before you accept."),
-                }
-            }
-            TrustEventKind::AccountKeyReset { device, .. } => write!(
-                f,
-                "Device {device} is about to take over your account. If it is not yours, remove it."
-            ),
-            TrustEventKind::AccountReplaced => {
-                write!(f, "A code or another of your devices has replaced the keys of {user}.")
-            }
-            TrustEventKind::Contradiction => write!(
-                f,
-                "The service has shown contradictory keys for {user}. Compare your safety numbers."
-            ),
-            TrustEventKind::Unconfirmed => write!(
-                f,
-                "The keys of {user} could not be confirmed for a day. Compare your safety numbers."
-            ),
-            TrustEventKind::SessionReplaced { device, .. } => write!(
-                f,
-                "Device {device} of {user} has replaced its session. Ask {user} whether it was restored."
-            ),
-            TrustEventKind::Unreachable => {
-                write!(f, "{user} can no longer be reached. The account may have been erased.")
-            }
-            TrustEventKind::DecisionsRevoked { was_verified, was_blocked } => {
-                write!(f, "What your removed device had decided about {user} no longer holds.")?;
-                if *was_verified {
-                    write!(f, " Verify {user} again.")?;
-                }
-                if *was_blocked {
-                    write!(f, " The block has ended.")?;
-                }
-                Ok(())
-            }
-        }
-    }
-}
-
-/// Displays a string that another user has chosen. It escapes control characters and bidirectional overrides, with
-/// which that user could forge a line.
-struct Escaped<'a>(&'a str);
-
-impl fmt::Display for Escaped<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let is_direction =
-            |character| matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-        for character in self.0.chars() {
-            if character.is_control() || is_direction(character) {
-                character.escape_default().fmt(f)?;
-            } else {
-                character.fmt(f)?;
-            }
-        }
-        Ok(())
     }
 }

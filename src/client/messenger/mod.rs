@@ -18,8 +18,7 @@ pub use api::Messenger;
 pub use error::Error;
 pub use items::{
     Cancellation, ContactInfo, Delivered, DeviceInfo, Envelope, Item, Message, Received,
-    SessionInfo, SilentDevice, TrustEvent, TrustEventKind, UnconfirmedDelivery, Undelivered,
-    Unreadable, UnsentRecipient,
+    SessionInfo, SilentDevice, UnconfirmedDelivery, Undelivered, Unreadable, UnsentRecipient,
 };
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
-//! Clocks, tasks and folder access: from the operating system in native builds, and from JavaScript in WebAssembly.
+//! Folder access: from the operating system in native builds, and from JavaScript in WebAssembly.
 //!
-//! The only other difference between the two is how one request is sent (`transport/http/connect.rs` and `fetch.rs`).
+//! The other differences between the two are in `oncekey-http`: clocks, tasks and connections.
 
 #[cfg(not(target_family = "wasm"))]
 mod folder_lock;
@@ -13,8 +13,6 @@ mod web;
 
 #[cfg(not(target_family = "wasm"))]
 pub(crate) use folder_lock::FolderLock;
-#[cfg(not(target_family = "wasm"))]
-pub use native::run_blocking_work_inline;
 #[cfg(not(target_family = "wasm"))]
 pub(crate) use native::*;
 #[cfg(test)]

@@ -5,24 +5,6 @@
 
 use std::{io, path::Path};
 
-use tokio::sync::oneshot;
-pub(crate) use wasmtimer::{
-    std::{Instant, SystemTime},
-    tokio::{sleep, sleep_until, timeout, timeout_at},
-};
-
-/// Runs `task` to its end, whether or not somebody waits for its result.
-pub(crate) fn spawn<R: 'static>(task: impl Future<Output = R> + 'static) -> oneshot::Receiver<R> {
-    let (done, result) = oneshot::channel();
-    js_sys::futures::spawn_local(async { drop(done.send(task.await)) });
-    result
-}
-
-/// Runs `run` at once, since a worker may block.
-pub(crate) async fn run_blocking<R>(run: impl FnOnce() -> R) -> Option<R> {
-    Some(run())
-}
-
 /// SQLite's file system creates the file, and decides who may read it.
 pub(crate) fn create_private(_folder: &Path, _file: &Path) -> io::Result<()> {
     Ok(())

@@ -10,6 +10,11 @@ use oncekey_api::{
     device::{AddOneTimePreKeys, Register, ReplaceSignedPreKey},
     path,
 };
+use oncekey_http::Signer;
+use oncekey_trust::{
+    OwnDevice,
+    protocol::{CLOCK_TOLERANCE, DeviceListRefused, ListChange, PinnedDeviceList, wire},
+};
 use oncekey_types::{
     DeviceId, OneTimePreKeyId, PreKeyKind, RegistrationId, Seq, SignedPreKeyId, TimestampMs,
     UnixSeconds, UserId, debug_only,
@@ -18,6 +23,7 @@ use oncekey_types::{
 };
 use oncekey_x3dh::{
     Address, LocalDevice, Suite,
+    device_list::ListedDevice,
     keys::{
         AccountKeyPair, AuthenticationKeyPair, IdentityKeyPair, KemPreKeyId, KemPreKeyKind,
         KemPreKeyPair, OneTimePreKeyPair, SignedPreKeyPair,
@@ -27,8 +33,6 @@ use parking_lot::Mutex;
 use rand_core::CryptoRng;
 
 use super::{DeviceState, HeldSignedPreKey, PendingWrite, PreparedWrite, WriteKind};
-
-use super::{CLOCK_TOLERANCE, ConfirmedTime, Signer, wire};
 
 /// How long keys live, in seconds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -51,16 +55,6 @@ impl Default for Lifetimes {
 }
 
 impl Lifetimes {
-    /// Signed prekeys that were replaced at or before this time are no longer accepted at `now`.
-    pub(crate) fn retention_cutoff(&self, now: ConfirmedTime) -> ConfirmedTime {
-        now.minus(Duration::from_secs(self.retain_for_s))
-    }
-
-    /// Whether the secret of `spk` may still be used at `now`.
-    pub(crate) fn is_retained(&self, spk: &HeldSignedPreKey, now: ConfirmedTime) -> bool {
-        spk.replaced.is_none_or(|replaced| !self.retention_cutoff(now).has_reached(replaced))
-    }
-
     /// Time until a device that is online should replace `spk`.
     pub(crate) fn due_in(&self, spk: &HeldSignedPreKey, now: TimestampMs) -> Duration {
         if spk.created > now.plus(CLOCK_TOLERANCE).to_seconds() {
@@ -160,12 +154,42 @@ impl Device {
     /// Returns the signer for a call that starts at `started_at`, and for its retries.
     pub fn signer(&self, started_at: TimestampMs) -> Signer {
         let key_id = path::key_id(&self.user, self.address.device());
-        Signer { key_id, key: Arc::clone(&self.authentication), started_at }
+        Signer::new(key_id, Arc::clone(&self.authentication), started_at)
     }
 
     /// The user's account key pair (UK), if this device has it.
     pub fn account(&self) -> Option<Arc<AccountKeyPair>> {
         self.account.lock().clone()
+    }
+
+    /// This device as a list names it.
+    pub fn listed(&self, now: TimestampMs) -> ListedDevice {
+        ListedDevice {
+            device: self.address().device(),
+            identity: *self.identity().public(),
+            authentication: *self.authentication().public(),
+            added_at: now.to_seconds(),
+        }
+    }
+
+    /// The user's next device list, signed, with `change` made in `current`. None when there is
+    /// nothing to change, or when this device does not have the account key. Fails when the list would break
+    /// a limit, or when the current one is of another account key and `change` is not to reset the account key.
+    pub fn next_device_list(
+        &self,
+        current: Option<&PinnedDeviceList>,
+        change: &ListChange,
+    ) -> Result<Option<PinnedDeviceList>, DeviceListRefused> {
+        let Some(account) = self.account() else {
+            return Ok(None);
+        };
+        PinnedDeviceList::sign_next(self.address(), &account, current, change)
+    }
+
+    /// The public keys that the trust rules need of this device.
+    pub(crate) fn public(&self) -> OwnDevice<'_> {
+        let account = self.account().map(|account| *account.public());
+        OwnDevice { user: &self.user, identity: self.identity.public(), account }
     }
 
     /// This device's half of a handshake.

@@ -8,11 +8,14 @@
 //! or a [`Payload`], and confirms the message. So a later version may append fields that an earlier one does not need.
 //! Any other change needs a new [`VERSION`]. An older reader reports such a packet to its user and does not confirm it.
 
-use oncekey_types::{AccessKey, Seq, TimestampMs, UserId};
-use serde::{Deserialize, Serialize};
-use zeroize::Zeroizing;
+use std::time::Duration;
 
-use super::{PairingProof, SessionId, Statement};
+use oncekey_trust::{
+    Statements,
+    protocol::{PairingProof, SessionId, SharedAccessKey},
+};
+use oncekey_types::{AccessKey, Seq, TimestampMs, UserId};
+use serde::{Deserialize, Deserializer, Serialize};
 
 /// The associated data of a messenger's handshakes, which keeps them apart from those of other applications.
 pub(crate) const HANDSHAKE_AD: &[u8] = b"Oncekey v1 messenger";
@@ -24,6 +27,9 @@ pub(crate) const VERSION: u8 = 1;
 pub(crate) const ID_MAX_BYTES: usize = 64;
 /// The longest body of a message.
 pub(crate) const BODY_MAX_BYTES: usize = 64 * 1024;
+
+/// How long after its first transmission a message may still move to another session.
+pub(crate) const REPAIR_WINDOW: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
 /// Names a message on all devices that get it. It is random.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -45,11 +51,25 @@ pub(crate) struct Packet {
     pub(crate) version: u8,
     /// The position of the device list of the sender's user. A recipient stops trusting an older one.
     pub(crate) list: Seq,
-    /// The access key of the sender's user, if the recipient may have it.
+    /// The access key of the sender's user, for that user's contacts and other devices.
     pub(crate) access_key: Option<AccessKey>,
     /// For a device that the sender has paired, the [proof](super::PairingCode) of the account key.
     pub(crate) pairing_proof: Option<PairingProof>,
     pub(crate) body: Body,
+    /// The version under which the servers have `access_key`. A sender may leave it out.
+    #[serde(deserialize_with = "zero_if_absent")]
+    pub(crate) access_key_version: u64,
+}
+
+impl Packet {
+    pub(crate) fn shared_access_key(&self) -> Option<SharedAccessKey> {
+        let key = self.access_key?;
+        Some(SharedAccessKey { key, list: self.list, version: self.access_key_version })
+    }
+}
+
+fn zero_if_absent<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
+    u64::deserialize(deserializer).or(Ok(0))
 }
 
 #[derive(Serialize, Deserialize)]
@@ -75,9 +95,18 @@ pub(crate) enum Body {
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Ciphertext {
     pub(crate) session: SessionId,
-    /// The first message of the handshake, until it is acknowledged. Its payload is a [`RenewalToken`].
+    /// The first message of the handshake, until it is acknowledged. It has a [`HandshakePayload`].
     pub(crate) handshake: Option<Vec<u8>>,
     pub(crate) bytes: Vec<u8>,
+}
+
+/// What tells a new session from a replacement.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct HandshakePayload {
+    pub(crate) renewal_token: RenewalToken,
+    /// A ratchet message in the active session that the recipient has begun. The thief of an
+    /// identity key cannot make one.
+    pub(crate) crossing_proof: Option<Vec<u8>>,
 }
 
 /// Random bytes that a session shares with the one that renews it. The thief of an identity key does not know them, so
@@ -139,32 +168,14 @@ pub(crate) struct SyncMessage {
     /// The users to whom the content was sent.
     pub(crate) recipients: Vec<UserId>,
     pub(crate) contacts: Vec<ContactUpdate>,
-    /// Set in the last of the messages that together have all contacts.
-    pub(crate) snapshot: Option<Snapshot>,
+    /// In the last of the messages that together have all contacts: the ids of the others.
+    pub(crate) snapshot: Option<Vec<MessageId>>,
+    /// The sender was restored from a backup, and asks for all contacts.
+    pub(crate) requests_snapshot: bool,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct ContactUpdate {
     pub(crate) user: UserId,
-    pub(crate) statements: Vec<Statement>,
-}
-
-/// The user's access key. It is sent only together with all contacts, because their statements say who must not get it.
-#[derive(Clone, Serialize, Deserialize)]
-pub(crate) struct Snapshot {
-    pub(crate) access_key: AccessKey,
-    pub(crate) version: u64,
-    /// The messages with the other contacts, if there are too many for one.
-    pub(crate) other_parts: Vec<MessageId>,
-}
-
-/// Encodes a value of this module, or a record of the key store.
-pub(crate) fn encode(value: &impl Serialize) -> Zeroizing<Vec<u8>> {
-    #[expect(clippy::expect_used, reason = "only a sequence of unknown length cannot be encoded")]
-    Zeroizing::new(postcard::to_allocvec(value).expect("the value can be encoded"))
-}
-
-/// Decodes what [`encode`] has made. It allocates no more than the bytes can fill.
-pub(crate) fn decode<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Option<T> {
-    postcard::from_bytes(bytes).ok()
+    pub(crate) statements: Statements,
 }

@@ -2,10 +2,11 @@
 //!
 //! To compare a safety number that a camera has read, use [`SafetyNumber::matches_code`].
 
+use oncekey_trust::protocol::ContactCode;
 use oncekey_x3dh::SafetyNumber;
 use qrcode::{EcLevel, QrCode, render::unicode::Dense1x2, types::QrError};
 
-use super::{ContactCode, PairingCode};
+use super::PairingCode;
 
 /// The content does not fit into a QR code.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]

@@ -1,14 +1,12 @@
 //! Codes, safety numbers and decisions about other users.
 
 use oncekey_client::{
-    ContactCode, Error, SafetyNumber, TrustDecision, TrustEvent, TrustEventKind, Verification,
+    ContactCode, Error, Reason, SafetyNumber, TrustDecision, TrustEvent, Verification,
 };
-use oncekey_types::AccessKey;
 
 use crate::{
-    ledger::{Id, User},
-    packet::CodeFields,
-    world::{UNKNOWN_SENDER, USERS, World},
+    ledger::{BlockDecision, Id, User},
+    world::{UNKNOWN_SENDER, USERS, World, user_named},
 };
 
 impl World {
@@ -25,7 +23,8 @@ impl World {
         let peer = self.user(host);
         self.note_verification(guest, peer);
         let what = format!("scans the code of {}", self.name(host));
-        self.insist(guest, &what, async |messenger| messenger.add_contact(&code).await).await?;
+        self.insist(guest, &what, async |messenger| messenger.add_contact(peer, &code).await)
+            .await?;
         self.installs[guest].memory.anonymous.insert(peer);
         self.expect_verified(guest, peer).await;
         Some(())
@@ -43,21 +42,21 @@ impl World {
         }
     }
 
-    /// The number of the offered account key, or else of the one in use.
-    async fn safety_number(&mut self, id: Id, peer: User) -> Option<SafetyNumber> {
+    /// The number of the account key in use, and that of an offered one.
+    async fn safety_numbers(&mut self, id: Id, peer: User) -> Option<Vec<SafetyNumber>> {
         self.note_naming(id, peer);
         let what = format!("shows the safety number with {peer}");
         let numbers =
             self.call(id, &what, async |messenger| messenger.safety_number(peer).await).await?;
         self.check_safety_number(id, peer, &numbers.current);
-        Some(numbers.offered.unwrap_or(numbers.current))
+        Some([numbers.current].into_iter().chain(numbers.offered).collect())
     }
 
     /// The user of `id` types in the digits that `other` shows.
     pub(crate) async fn compare_safety_numbers(&mut self, id: Id, other: Id) -> Option<()> {
         let peer = self.user(other);
-        self.safety_number(id, peer).await?;
-        let number = self.safety_number(other, self.user(id)).await?;
+        self.safety_numbers(id, peer).await?;
+        let number = self.safety_numbers(other, self.user(id)).await?.pop()?;
         let digits = number.to_string();
         self.note_verification(id, peer);
         let what = format!("marks {peer} as verified");
@@ -77,123 +76,84 @@ impl World {
         Some(())
     }
 
-    pub(crate) async fn set_account_trust(
-        &mut self,
-        id: Id,
-        peer: User,
-        decision: TrustDecision,
-    ) -> Option<()> {
-        let number = self.safety_number(id, peer).await?;
-        let digits = number.to_string();
-        self.note_decision(id, peer, decision);
-        if decision == TrustDecision::Accept {
-            self.note_accepted_account(id, peer, Some(&number));
-        }
-        self.call(
-            id,
-            &format!("decides {decision:?} about the account of {peer}"),
-            async |messenger| {
-                match messenger.set_account_trust(peer, &digits, decision).await {
-                    // A concurrent `sync` has ended the offer.
-                    Err(Error::SafetyNumberMismatch) => Ok(()),
-                    decided => decided,
-                }
-            },
-        )
-        .await
-    }
-
-    pub(crate) async fn set_device_trust(
-        &mut self,
-        id: Id,
-        other: Id,
-        decision: TrustDecision,
-    ) -> Option<()> {
-        let peer = self.user(other);
-        self.note_naming(id, peer);
-        let devices = self
-            .call(id, &format!("looks up {peer}"), async |messenger| messenger.devices(peer).await)
+    /// Blocks `peer`, or lifts the block if this device shows one.
+    pub(crate) async fn toggle_block(&mut self, id: Id, peer: User) -> Option<()> {
+        let was_blocked = self.messenger(id).contact(peer).await.unwrap().is_blocked;
+        if was_blocked {
+            self.insist(id, &format!("unblocks {peer}"), async |messenger| {
+                messenger.unblock(peer).await
+            })
             .await?;
-        let key = *self.installs[other].keys.identity().public().as_bytes();
-        devices.iter().find(|device| device.identity_key == key)?;
-        self.note_decision(id, peer, decision);
-        let what = format!("decides {decision:?} about {}", self.name(other));
-        self.insist(id, &what, async |messenger| {
-            messenger.set_device_trust(peer, &key, decision).await
-        })
-        .await?;
-        if decision == TrustDecision::Reject {
-            self.installs[id].memory.rejected.insert(other);
+        } else {
+            self.insist(id, &format!("blocks {peer}"), async |messenger| {
+                messenger.block(peer).await
+            })
+            .await?;
         }
+
+        let decision = BlockDecision { at: self.now(), is_blocked: !was_blocked };
+        self.ledger.relation_mut(self.user(id), peer).blocks.push(decision);
+        self.installs[id].memory.blocks.insert(peer, decision);
         Some(())
     }
 
-    pub(crate) async fn block(&mut self, id: Id, peer: User) {
-        self.note_decision(id, peer, TrustDecision::Reject);
-        self.ledger.relation_mut(self.user(id), peer).has_blocked |= self.installs[id].is_honest();
-        let blocked = self
-            .insist(id, &format!("blocks {peer}"), async |messenger| messenger.block(peer).await)
-            .await;
-        self.installs[id].memory.blocked.extend(blocked.map(|()| peer));
-    }
-
-    pub(crate) async fn unblock(&mut self, id: Id, peer: User) {
-        for own in self.devices_of(self.user(id)) {
-            self.installs[own].memory.blocked.remove(peer);
+    /// Ends a rejection, if one of the keys that the device shows for `peer` is the true one.
+    pub(crate) async fn accept_true_key(&mut self, id: Id, peer: User) -> Option<()> {
+        self.note_naming(id, peer);
+        let devices =
+            self.call(id, "looks up", async |messenger| messenger.devices(peer).await).await;
+        if devices.is_some_and(|devices| {
+            devices.iter().all(|device| device.unusable != Some(Reason::Undecided))
+        }) {
+            return None;
         }
-        self.insist(id, &format!("unblocks {peer}"), async |messenger| {
-            messenger.unblock(peer).await
+
+        let numbers = self.safety_numbers(id, peer).await?;
+        let digits =
+            numbers.iter().find(|number| self.is_true_number(id, peer, number))?.to_string();
+        self.note_decision(id, peer, TrustDecision::Accept);
+        self.call(id, &format!("accepts the key of {peer}"), async |messenger| {
+            messenger.set_account_trust(peer, &digits, TrustDecision::Accept).await
         })
-        .await;
+        .await
     }
 
-    /// Shows the level of each contact.
-    pub(crate) async fn show_contacts(&mut self, id: Id) {
-        let user = self.user(id);
-        let contacts = self.messenger(id).contacts().await.unwrap();
-        for peer in USERS.into_iter().filter(|peer| *peer != user) {
-            let contact = self.messenger(id).contact(peer).await.unwrap();
-            if contact.verification.is_some() && !contacts.contains(&contact) {
-                self.violation(id, &format!("does not list a contact: {peer}"));
-            }
-            self.check_contact(id, peer, &contact);
-        }
-    }
-
-    pub(crate) async fn allow_identified_lookup(&mut self, id: Id, peer: User) {
-        self.allow_name(self.user(id), peer);
-        self.call(id, &format!("allows an identified lookup of {peer}"), async |messenger| {
-            messenger.allow_identified_lookup(peer).await
-        })
-        .await;
-    }
-
-    pub(crate) async fn show_events(&mut self, id: Id) -> Vec<TrustEvent> {
-        let events = self.messenger(id).trust_events().await.unwrap();
-        self.installs[id].screen.events.extend(events.clone());
-        events
-    }
-
-    /// Decides all open events about other users in the same way, without a look at them.
+    /// Decides the events for which messages wait in the same way, without a look at them.
     pub(crate) async fn resolve_blindly(&mut self, id: Id, decision: TrustDecision) {
         for event in self.show_events(id).await {
-            if event.user.as_str() != self.user(id) {
+            if event.needs_decision() {
                 self.resolve(id, &event, decision).await;
             }
         }
     }
 
-    /// Decides the events for which messages wait, as a user who asks the peer does. Returns how many there were.
+    /// Shows the open events, and the state of each contact.
+    pub(crate) async fn show_contacts(&mut self, id: Id) {
+        self.show_events(id).await;
+        let user = self.user(id);
+        let contacts = self.messenger(id).contacts().await.unwrap();
+        for peer in USERS.into_iter().chain([UNKNOWN_SENDER]).filter(|peer| *peer != user) {
+            let contact = self.messenger(id).contact(peer).await.unwrap();
+            if contact.verification.is_some() && !contacts.contains(&contact) {
+                self.violation(id, &format!("does not list a contact: {peer}"));
+            }
+            self.check_block(id, peer, &contact);
+            self.check_contact(id, peer, &contact);
+        }
+    }
+
+    pub(crate) async fn show_events(&mut self, id: Id) -> Vec<TrustEvent> {
+        let events = self.messenger(id).trust_events().await.unwrap();
+        events.iter().for_each(|event| self.check_event(id, event));
+        events
+    }
+
+    /// Decides about changed keys as a user who asks the peer does. Returns how many there were.
     pub(crate) async fn resolve_carefully(&mut self, id: Id) -> usize {
         let mut events = self.show_events(id).await;
         events.retain(TrustEvent::needs_decision);
         for event in &events {
-            let is_true = match &event.kind {
-                TrustEventKind::AccountChanged { safety_number } => safety_number
-                    .as_ref()
-                    .is_some_and(|number| self.is_true_number(id, event.user.as_str(), number)),
-                _ => true,
-            };
+            let is_true = self.is_true_key(event.user.as_str(), event.offered_account());
             let decision = if is_true { TrustDecision::Accept } else { TrustDecision::Reject };
             self.resolve(id, event, decision).await;
         }
@@ -201,13 +161,11 @@ impl World {
     }
 
     async fn resolve(&mut self, id: Id, event: &TrustEvent, decision: TrustDecision) {
-        let mut users = USERS.into_iter().chain([UNKNOWN_SENDER]);
-        let peer = users.find(|user| *user == event.user.as_str()).unwrap();
+        let peer = user_named(event.user.as_str());
         self.note_decision(id, peer, decision);
-        if decision == TrustDecision::Accept
-            && let TrustEventKind::AccountChanged { safety_number } = &event.kind
-        {
-            self.note_accepted_account(id, peer, safety_number.as_ref());
+        self.ledger.relation_mut(self.user(id), peer).has_resolved = true;
+        if decision == TrustDecision::Accept && !self.is_true_key(peer, event.offered_account()) {
+            self.ledger.relation_mut(self.user(id), peer).has_accepted_false_keys = true;
         }
         self.insist(id, &format!("decides {decision:?}: {event}"), async |messenger| {
             match messenger.resolve(event, decision).await {
@@ -219,24 +177,10 @@ impl World {
         .await;
     }
 
-    pub(crate) async fn rotate_access_key(
-        &mut self,
-        id: Id,
-        exclude: &[User],
-    ) -> Option<AccessKey> {
-        let user = self.user(id);
-        if self.contact_code(id).await.is_none() {
-            // The user gives up waiting for the contacts, so this device has to make an identified lookup.
-            USERS.into_iter().for_each(|peer| self.allow_name(user, peer));
-        }
-        self.ledger.may_give_up |= !exclude.is_empty();
-        let what = format!("rotates the access key without {exclude:?}");
-        self.insist(id, &what, async |messenger| messenger.rotate_access_key(exclude).await)
-            .await?;
-        let key = CodeFields::of(&self.contact_code(id).await?).access_key;
-        for peer in exclude {
-            self.ledger.relation_mut(user, peer).withheld_keys.push(key);
-        }
-        Some(key)
+    pub(crate) async fn rotate_access_key(&mut self, id: Id) {
+        self.insist(id, "rotates the access key", async |messenger| {
+            messenger.rotate_access_key().await
+        })
+        .await;
     }
 }

@@ -8,8 +8,8 @@ use rand::RngExt as _;
 use crate::{
     calls::{BACKUP_SECRET, keys_of, secret},
     clock::SECOND,
-    ledger::{Id, User},
-    world::{Owner, Saved, UNKNOWN_SENDER, World, folder},
+    ledger::{Cause, Id, User},
+    world::{Owner, Saved, World, folder},
 };
 
 impl World {
@@ -53,7 +53,6 @@ impl World {
             self.installs[new].removed = Some(self.now());
             return None;
         }
-        self.installs[new].added = self.now();
         for old in self.select(|install| install.address == self.installs[new].address) {
             if old != new {
                 self.note_removal(primary, old);
@@ -63,8 +62,7 @@ impl World {
     }
 
     /// Does what the guide says after a theft.
-    pub(crate) async fn remove(&mut self, id: Id) {
-        let primary = self.installs[id].primary;
+    pub(crate) async fn remove(&mut self, primary: Id, id: Id) {
         let device = self.installs[id].address.device().0;
         let what = format!("removes {}", self.name(id));
         let removed = self.insist(primary, &what, async |messenger| {
@@ -79,8 +77,7 @@ impl World {
         }
         self.note_removal(primary, id);
         if self.installs[id].is_compromised() {
-            let key = self.rotate_access_key(primary, &[]).await;
-            self.ledger.relation_mut(self.user(id), UNKNOWN_SENDER).withheld_keys.extend(key);
+            self.rotate_access_key(primary).await;
         }
     }
 
@@ -102,7 +99,7 @@ impl World {
         }
         // An older backup lacks the new key.
         self.installs[new].saved = None;
-        self.ledger.may_give_up = true;
+        self.ledger.causes.insert((self.user(new), Cause::NewAccountKey));
         let reset = async |messenger: &Messenger| messenger.reset_account_key().await;
         let mut outcome = self.insist(new, "resets the account key", reset).await;
         if let Some(Some(until)) = outcome {
@@ -117,9 +114,11 @@ impl World {
         }
         self.note_account_key(new).await;
         self.ledger.reset_since_backup.insert(self.user(new));
-        self.installs[new].added = self.now();
         old.into_iter().for_each(|id| self.note_removal(new, id));
         self.sync(new).await;
+        if primary != new {
+            self.remove(new, primary).await;
+        }
     }
 
     async fn expect_warning_of_reset(&mut self, id: Id) {
@@ -162,7 +161,7 @@ impl World {
         // What only the inbox of the newer folder has would be lost with it.
         while self.read(id).await.is_none() {}
         self.note_restore(id, saved.memory);
-        let is_from_copy = self.chance(0.5);
+        let is_from_copy = self.chance(0.3);
         let config = self.config(self.installs[id].preset, &self.installs[id].skew);
         let install = &mut self.installs[id];
         install.messenger = None;
@@ -170,6 +169,7 @@ impl World {
         if is_from_copy {
             println!("  the folder of #{id} is replaced by its copy");
             install.folder = saved.folder;
+            self.ledger.causes.insert((install.user, Cause::OldFolder(id)));
             return self.restart(id).await;
         }
         println!("  #{id} is restored from its backup");

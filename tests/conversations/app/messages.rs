@@ -2,11 +2,13 @@
 //!
 //! The loop ends at the first call that fails, as it does when its process dies.
 
-use oncekey_client::{Item, Messenger, Received, UnsentRecipient};
+use std::collections::{BTreeMap, BTreeSet};
+
+use oncekey_client::{Item, Messenger, Preset, Reason, Received, UnsentRecipient};
 use rand::{RngExt as _, seq::SliceRandom as _};
 
 use crate::{
-    clock::SECOND,
+    clock::{DAY, SECOND},
     ledger::{Id, Posted, User, Written},
     packet::Body,
     world::{Owner, World},
@@ -17,30 +19,36 @@ impl World {
     pub(crate) fn compose(&mut self, from: Id, to: &[User]) -> String {
         let id = format!("m{}", self.ledger.messages.len());
         let body = format!("{id} {}", self.rng.random::<u32>()).into_bytes();
-        let to = to.iter().copied().collect();
-        self.ledger
-            .messages
-            .insert(id.clone(), Written { from, to, body, at: self.now(), expected: Vec::new() });
+        let written = Written {
+            from,
+            to: to.iter().copied().collect(),
+            body,
+            at: self.now(),
+            lifetime: 30 * DAY,
+            sent_to: BTreeSet::new(),
+            cancelled_for: BTreeSet::new(),
+            deliveries: BTreeMap::new(),
+        };
+        self.ledger.messages.insert(id.clone(), written);
         id
-    }
-
-    pub(crate) fn note_writing(&mut self, from: Id, to: &[User]) {
-        for peer in to {
-            self.note_naming(from, peer);
-            self.ledger.relation_mut(self.user(from), peer).withheld_keys.clear();
-        }
     }
 
     /// Sends a new message, and returns its id and for whom it waits.
     pub(crate) async fn send(&mut self, from: Id, to: &[User]) -> (String, Vec<UnsentRecipient>) {
+        self.show_contacts(from).await;
         let id = self.compose(from, to);
         let body = self.ledger.messages[&id].body.clone();
-        self.note_writing(from, to);
+        to.iter().for_each(|peer| self.note_naming(from, peer));
         let send = async |messenger: &Messenger| messenger.send(&id, to, &body).await;
         let Some(unsent) = self.insist(from, &format!("sends {id} to {to:?}"), send).await else {
             return (id, Vec::new());
         };
         unsent.iter().for_each(|recipient| println!("    not sent to {recipient}"));
+        // A later message of the recipient would bring a new key, and hide this from the verdict.
+        let needs_key = unsent.iter().any(|recipient| recipient.reason == Reason::AccessKeyRefused);
+        if needs_key && self.installs[from].preset == Preset::AvailabilityFirst {
+            self.violation(from, &format!("lets a message wait for an access key: {id}"));
+        }
         if self.chance(self.faults.interruptions) {
             self.call(from, &format!("sends {id} again"), send).await;
         }
@@ -56,8 +64,8 @@ impl World {
     pub(crate) async fn post(&mut self, id: Id) -> Option<usize> {
         let outbox =
             self.call(id, "reads the outbox", async |messenger| messenger.outbox().await).await?;
+        outbox.iter().for_each(|envelope| self.check_release(id, envelope));
         if !outbox.is_empty() {
-            self.show_events(id).await;
             self.show_contacts(id).await;
         }
         let posted =
@@ -98,6 +106,11 @@ impl World {
             Some(3 | 4) => (2, "repeated"),
             Some(_) => (0, "lost"),
         };
+        if copies == 0 || bytes != posted.bytes || to != posted.to {
+            let now = self.now();
+            self.ledger.losses.entry((posted.from, posted.to)).or_default().push(now);
+        }
+
         let number = self.ledger.find(&posted.bytes).unwrap_or(self.ledger.envelopes.len());
         println!("    e{number} ({}) for {} is {fate}", posted.packet.body, self.name(posted.to));
         for id in self.select(|install| install.address == self.installs[to].address) {
@@ -150,6 +163,8 @@ impl World {
             self.call(id, "acknowledges", async |messenger| messenger.acknowledge(&item).await)
                 .await?;
             if let Item::Message(message) = item {
+                let deliveries = &mut self.ledger.message_mut(&message.id).deliveries;
+                deliveries.entry(id).and_modify(|delivery| delivery.times_read += 1);
                 self.installs[id].memory.acknowledged.insert(message.id);
             }
         }
@@ -163,6 +178,20 @@ impl World {
         self.read(id).await?;
         self.check_answers_to_unknown_sender(id);
         Some(received + sent)
+    }
+
+    /// The user opens the application.
+    pub(crate) async fn come_online(&mut self, id: Id) -> Option<()> {
+        let began = self.now();
+        self.collect(id).await?;
+        let synced = self.sync(id).await;
+        self.turn(id).await?;
+
+        let install = &mut self.installs[id];
+        if synced.is_some() && install.last_failure < began && install.mailbox.is_empty() {
+            install.online.push(began);
+        }
+        synced
     }
 
     /// Writes to the user of another device, which looks into its mailbox.
@@ -182,15 +211,16 @@ impl World {
     /// Lets the listed devices of a user exchange their sync messages.
     pub(crate) async fn turn_all_of(&mut self, user: User) {
         let devices = self.select(|install| {
-            install.user == user && install.removed.is_none() && install.owner != Owner::Impostor
+            install.user == user && install.is_current() && install.owner != Owner::Impostor
         });
         for id in devices.repeat(2) {
             self.turn(id).await;
+            self.show_contacts(id).await;
         }
     }
 
     pub(crate) async fn end_sessions(&mut self, id: Id, peer: User) {
-        self.installs[id].memory.sessions.clear();
+        self.note_lost_sessions(id, peer);
         let messenger = self.messenger(id);
         println!("  {} ends its sessions with {peer}", self.name(id));
         messenger.end_sessions(peer).await.unwrap();

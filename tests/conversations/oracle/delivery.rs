@@ -4,27 +4,42 @@ use std::collections::BTreeSet;
 
 use oncekey_client::{Item, Message, UserId};
 
+use super::{Exception, Owed};
 use crate::{
-    ledger::{Id, ShownTrust},
-    world::{UNKNOWN_SENDER, USERS, World},
+    ledger::{Cause, Delivery, Id, ShownTrust, User},
+    world::{UNKNOWN_SENDER, World},
 };
 
 impl World {
     /// Notes who must get a message that `send` has taken.
     pub(crate) fn expect_delivery(&mut self, message: &str) {
-        let written = &self.ledger.messages[message];
-        let from = written.from;
-        let mut expected = self.honest();
-        expected.retain(|&id| {
-            let install = &self.installs[id];
-            let is_addressed = written.to.contains(install.user) || install.user == self.user(from);
-            let is_on_first_list = id < USERS.len();
-            let is_known =
-                is_on_first_list || self.must_know(from, install.user, install.added, written.at);
-            id != from && is_addressed && is_known
-        });
-        self.ledger.messages.get_mut(message).unwrap().expected = expected;
+        let from = self.ledger.messages[message].from;
+        if !self.installs[from].is_honest() {
+            return;
+        }
+
         self.installs[from].memory.written.insert(message.to_owned());
+        for id in self.honest().into_iter().filter(|id| *id != from) {
+            let user = self.user(id);
+            if user == self.user(from) || self.ledger.messages[message].to.contains(user) {
+                let is_blocked_by_sender = self.known_block(from, user).is_blocked;
+                let delivery = Delivery { is_blocked_by_sender, ..Delivery::default() };
+                self.ledger.message_mut(message).deliveries.insert(id, delivery);
+            }
+        }
+    }
+
+    pub(crate) fn note_lost_sessions(&mut self, id: Id, peer: User) {
+        self.installs[id].memory.sessions.clear();
+        self.ledger.causes.insert((self.user(id), Cause::LostSessions(id)));
+        for written in self.ledger.messages.values_mut() {
+            for (to, delivery) in &mut written.deliveries {
+                let is_outgoing = written.from == id && self.installs[*to].user == peer;
+                let is_incoming = *to == id && self.installs[written.from].user == peer;
+                delivery.has_lost_session |=
+                    delivery.first_sent.is_some() && (is_outgoing || is_incoming);
+            }
+        }
     }
 
     pub(crate) fn check_item(&mut self, id: Id, item: &Item) {
@@ -47,8 +62,7 @@ impl World {
             }
             Item::Delivered(report) => {
                 screen.delivered.push(report.clone());
-                let sent_to = self.ledger.sent_to.get(&report.id);
-                if !sent_to.is_some_and(|users| users.contains(report.user.as_str())) {
+                if !self.ledger.messages[&report.id].sent_to.contains(report.user.as_str()) {
                     self.violation(
                         id,
                         &format!("reports a delivery that cannot have happened: {}", report.id),
@@ -57,7 +71,7 @@ impl World {
             }
             Item::SilentDevice(report) => screen.silent_devices.push(report.device.clone()),
             Item::Undelivered(report) => screen.undelivered.push(report.clone()),
-            Item::TrustEvent(event) => screen.events.push(event.clone()),
+            Item::TrustEvent(event) => self.check_event(id, event),
         }
     }
 
@@ -82,60 +96,57 @@ impl World {
         self.check_peer(id, written.from, written.at, Some(shown));
     }
 
-    /// The messages that have neither arrived nor been reported, each with the device that lacks it.
-    pub(crate) fn missing_messages(&self) -> Vec<(&str, Id)> {
-        let expected = self.ledger.messages.iter().flat_map(|(message, written)| {
-            written.expected.iter().map(move |to| (message.as_str(), *to))
+    /// The messages that a device has not shown.
+    pub(crate) fn missing(&self) -> Vec<Owed> {
+        let owed = self.ledger.messages.iter().flat_map(|(message, written)| {
+            written.deliveries.keys().map(|&to| Owed { message: message.clone(), to })
         });
-        expected.filter(|(message, to)| self.is_missing(message, *to)).collect()
+        owed.filter(|owed| !self.installs[owed.to].screen.messages.contains(&owed.message))
+            .collect()
     }
 
-    /// In the end, a sender has learned the outcome for each recipient.
-    pub(crate) fn check_outcomes(&self, id: Id) {
-        let install = &self.installs[id];
-        for message in &install.memory.written {
-            let delivered = install.screen.delivered.iter().filter(|report| report.id == *message);
-            let undelivered =
-                install.screen.undelivered.iter().filter(|report| report.id == *message);
-            let mut known = BTreeSet::from([install.user]);
-            known.extend(
-                self.ledger.forgotten_recipients.get(message).into_iter().flatten().copied(),
-            );
-            known.extend(delivered.map(|report| report.user.as_str()));
-            known.extend(undelivered.map(|report| report.to.user.as_str()));
-            if !self.ledger.messages[message].to.iter().all(|user| known.contains(user)) {
-                self.violation(
-                    id,
-                    &format!("never learns what has become of a message: {message}"),
-                );
+    /// A sender that still has the message learns that this device lacks it, unless the user has it
+    /// on another one. A message that forward secrecy has stopped is reported even then.
+    pub(crate) fn is_sender_told(&self, owed: &Owed) -> bool {
+        let written = &self.ledger.messages[&owed.message];
+        let sender = &self.installs[written.from];
+        let recipient = &self.installs[owed.to];
+        let is_reported = sender.screen.undelivered.iter().any(|report| {
+            report.id == owed.message
+                && report.to.user.as_str() == recipient.user
+                && report.to.device.is_none_or(|device| device == recipient.address.device())
+        });
+        let readers = self.select(|install| {
+            install.user == recipient.user && install.screen.messages.contains(&owed.message)
+        });
+
+        match self.exception(owed) {
+            Some(Exception::ForwardSecrecy) => is_reported,
+            Some(Exception::Expired) => {
+                is_reported
+                    || !readers.is_empty()
+                    || sender.user == recipient.user
+                    || !sender.is_current()
+                    || !sender.memory.written.contains(&owed.message)
             }
+            _ => true,
         }
     }
 
-    fn is_missing(&self, message: &str, to: Id) -> bool {
-        let sender = &self.installs[self.ledger.messages[message].from];
-        let recipient = &self.installs[to];
-        let is_owed =
-            sender.is_honest() && recipient.is_honest() && sender.memory.written.contains(message);
-        let reports =
-            Vec::from_iter(sender.screen.undelivered.iter().filter(|report| {
-                report.id == message && report.to.user.as_str() == recipient.user
-            }));
-        // A sender with a false list names the devices of that list.
-        let relation = self.ledger.relation(sender.user, recipient.user);
-        let may_have_false_list = relation.may_be_deceived || relation.has_accepted_false_keys;
-        let is_reported = reports.iter().any(|report| {
-            report.to.device.is_none_or(|device| device == recipient.address.device())
-        });
-        let is_reported = is_reported
-            || sender.screen.silent_devices.contains(&recipient.address)
-            || relation.has_refused;
-        // The inbox withdraws a message whose sender was rejected after its receipt.
-        let reverse = self.ledger.relation(recipient.user, sender.user);
-        let may_be_withdrawn = reverse.has_refused || reverse.has_accepted_false_keys;
-        // A report needs a cause, or a messenger could report everything.
-        let is_excused =
-            is_reported && self.ledger.may_give_up || may_have_false_list || may_be_withdrawn;
-        is_owed && !recipient.screen.messages.contains(message) && !is_excused
+    /// The messages of this device that lack a `Delivered` or an `Undelivered` for a recipient.
+    pub(crate) fn without_outcome(&self, id: Id) -> Vec<&String> {
+        let install = &self.installs[id];
+        let lacks_outcome = |message: &&String| {
+            let written = &self.ledger.messages[*message];
+            let delivered = install.screen.delivered.iter().filter(|report| report.id == **message);
+            let undelivered =
+                install.screen.undelivered.iter().filter(|report| report.id == **message);
+            let mut known = BTreeSet::from([install.user]);
+            known.extend(written.cancelled_for.iter().copied());
+            known.extend(delivered.map(|report| report.user.as_str()));
+            known.extend(undelivered.map(|report| report.to.user.as_str()));
+            !written.to.is_subset(&known)
+        };
+        install.memory.written.iter().filter(lacks_outcome).collect()
     }
 }

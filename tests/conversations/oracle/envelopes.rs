@@ -1,11 +1,13 @@
 //! Who can open an envelope, and what it gives away.
 
+use std::collections::BTreeSet;
+
 use oncekey_client::{Envelope, Received};
 use oncekey_x3dh::responder::ReceivedMessage;
 
 use crate::{
     forger,
-    ledger::{Id, Posted, User},
+    ledger::{Id, Posted},
     packet::{Body, Ciphertext, MessageId, SessionId},
     world::{Owner, UNKNOWN_SENDER, World},
 };
@@ -15,17 +17,19 @@ impl World {
     pub(crate) fn check_envelope(&mut self, from: Id, envelope: &Envelope) -> Posted {
         let mut readers = self.installs.iter().enumerate().filter_map(|(to, install)| {
             let packet = forger::open(&install.keys, &envelope.bytes)?;
-            Some(Posted { from, to, packet, bytes: envelope.bytes.clone() })
+            Some(Posted {
+                from,
+                to,
+                message: envelope.message_id.clone(),
+                packet,
+                bytes: envelope.bytes.clone(),
+            })
         });
         let posted = readers.next().expect("some device can open the envelope");
         assert!(readers.next().is_none(), "two devices can open the envelope");
         assert_eq!(self.installs[posted.to].address, envelope.to);
         if let Some(message) = &envelope.message_id {
-            self.ledger
-                .sent_to
-                .entry(message.clone())
-                .or_default()
-                .insert(self.installs[posted.to].user);
+            self.note_transmission(message, &posted);
             if self.installs[from].memory.withdrawn.contains(message) {
                 self.violation(
                     from,
@@ -41,12 +45,6 @@ impl World {
 
     fn check_packet(&mut self, &Posted { from, to, ref packet, .. }: &Posted) {
         let peer = self.user(to);
-        let relation = self.ledger.relation(self.user(from), peer);
-        let is_withheld =
-            packet.access_key.is_some_and(|key| relation.withheld_keys.contains(&key));
-        if is_withheld && !self.may_trust_thief(from) {
-            self.violation(from, &format!("gives the access key to an excluded user: {peer}"));
-        }
         if self.is_blocking(from, peer) {
             self.violation(from, &format!("sends an envelope to a blocked user: {peer}"));
         }
@@ -64,16 +62,38 @@ impl World {
                     self.installs[from].memory.pinned.insert(peer);
                 }
             }
-            Body::Reply { answers, .. } => {
+            Body::Reply { answers, unreadable, .. } => {
+                for (message, _) in unreadable {
+                    self.note_resend_request(from, *message);
+                }
                 answers.iter().for_each(|answer| self.check_message_key(from, answer))
             }
             Body::Notice { .. } | Body::Logout => {}
         }
     }
 
-    fn is_blocking(&self, id: Id, peer: User) -> bool {
-        let install = &self.installs[id];
-        install.is_honest() && install.memory.blocked.contains(peer) && !self.may_trust_thief(id)
+    fn note_transmission(&mut self, message: &str, posted: &Posted) {
+        let now = self.now();
+        if let Some(delivery) = self.ledger.delivery_mut(posted) {
+            delivery.first_sent.get_or_insert(now);
+        }
+
+        let reader = &self.installs[posted.to];
+        let written = self.ledger.message_mut(message);
+        written.sent_to.insert(reader.user);
+        for (to, delivery) in &mut written.deliveries {
+            delivery.is_attacked |=
+                reader.owner == Owner::Impostor && self.installs[*to].user == reader.user;
+        }
+    }
+
+    fn note_resend_request(&mut self, id: Id, message: MessageId) -> Option<()> {
+        let posted = self.ledger.envelopes.iter().find(|posted| {
+            let Body::Message { transmission, .. } = &posted.packet.body else { return false };
+            posted.to == id && transmission.id == message
+        });
+        self.ledger.delivery_mut(&posted?.clone())?.has_lost_session = true;
+        Some(())
     }
 
     /// A leaked identity key opens no earlier message, and later ones only after the application was told.
@@ -116,15 +136,27 @@ impl World {
 
     /// Checks what `receive` has done with the envelope of this number, or with a damaged one.
     pub(crate) fn check_received(&mut self, id: Id, number: Option<usize>, received: Received) {
-        let posted = number.map(|number| &self.ledger.envelopes[number]);
+        let posted = number.map(|number| self.ledger.envelopes[number].clone());
         let Some(posted) = posted.filter(|posted| posted.to == id) else {
             if !matches!(received, Received::Refused(_)) {
                 self.violation(id, "takes an envelope that is damaged or another device's");
             }
             return;
         };
+        if let Some(delivery) = self.ledger.delivery_mut(&posted)
+            && received != Received::Duplicate
+        {
+            delivery.received = Some(received);
+        }
+
+        let has_proof =
+            posted.packet.pairing_proof.is_some() && posted.from == self.installs[id].primary;
+        self.installs[id].memory.has_pairing_proof |= has_proof && self.installs[id].restores == 0;
+
         let peer = self.user(posted.from);
-        if self.is_blocking(id, peer) && !matches!(received, Received::Refused(_)) {
+        if self.is_blocking(id, peer)
+            && !matches!(received, Received::Refused(_) | Received::Duplicate)
+        {
             self.violation(id, &format!("takes an envelope of a blocked user: {peer}"));
         }
         let relation = self.ledger.relation(self.user(id), peer);
@@ -155,7 +187,7 @@ impl World {
             self.installs[id].memory.known_removed.extend(removed);
         }
         if received == Received::Decrypted {
-            self.check_one_time_prekey(id, &ciphertext.clone());
+            self.check_one_time_prekey(id, ciphertext);
         }
     }
 
@@ -172,15 +204,21 @@ impl World {
 
     /// An unknown sender gets no answer for what the application does not see.
     pub(crate) fn check_answers_to_unknown_sender(&self, id: Id) {
-        let answers = self.ledger.envelopes.iter().filter(|posted| {
-            posted.from == id
-                && self.user(posted.to) == UNKNOWN_SENDER
-                && matches!(posted.packet.body, Body::Reply { .. })
-        });
+        let mut answered = BTreeSet::<&MessageId>::new();
+        for Posted { from, to, packet, .. } in &self.ledger.envelopes {
+            if let Body::Reply { receipts, unreadable, .. } = &packet.body
+                && *from == id
+                && self.user(*to) == UNKNOWN_SENDER
+            {
+                answered.extend(receipts);
+                answered.extend(unreadable.iter().map(|(message, _)| message));
+            }
+        }
+
         let install = &self.installs[id];
         // A thief may have made the sender a contact.
         let is_contact = self.ledger.relation(install.user, UNKNOWN_SENDER).may_look_up_identified;
-        if !is_contact && answers.count() > install.screen.from_unknown_sender {
+        if !is_contact && answered.len() > install.screen.from_unknown_sender {
             self.violation(id, "answers an unknown sender without showing anything");
         }
     }

@@ -3,7 +3,7 @@
 use oncekey_client::{Error, NetworkError, Preset};
 
 use crate::{
-    ledger::{Id, User},
+    ledger::{Cause, Id, User},
     servers::{Conditions, LieKind, Log, Traffic},
     world::{UNKNOWN_SENDER, USERS, World},
 };
@@ -23,7 +23,7 @@ impl World {
         }
     }
 
-    /// No request names both users, unless the application has chosen that.
+    /// No request names both users, unless the application has chosen that or allows the fallback.
     pub(crate) fn check_traffic(&mut self, id: Id, conditions: Conditions, traffic: &Traffic) {
         if !conditions.are_tolerated() {
             self.installs[id].last_failure = self.now();
@@ -33,7 +33,11 @@ impl World {
         }
         self.note_lie(id, traffic);
         let user = self.user(id);
+        let may_fall_back = self.installs[id].preset.config().token_fallback;
         for peer in USERS.into_iter().chain([UNKNOWN_SENDER]).filter(|peer| *peer != user) {
+            if may_fall_back && traffic.refused_keys.contains(peer) {
+                self.allow_name(user, peer);
+            }
             let forms = [format!("/{peer}"), format!("={peer}"), format!("\"{peer}\"")];
             let names_peer = |request: &String| forms.iter().any(|form| request.contains(form));
             if !traffic.identified.iter().any(names_peer) {
@@ -41,7 +45,7 @@ impl World {
             }
             if self.installs[id].memory.anonymous.contains(peer) {
                 self.violation(id, &format!("makes an identified lookup despite a code: {peer}"));
-            } else if !self.ledger.relation(user, peer).may_look_up_identified {
+            } else if !may_fall_back && !self.ledger.relation(user, peer).may_look_up_identified {
                 self.violation(
                     id,
                     &format!("makes an identified lookup of its own accord: {peer}"),
@@ -52,8 +56,8 @@ impl World {
 
     fn note_lie(&mut self, id: Id, traffic: &Traffic) {
         let Some(lie) = traffic.lie else { return };
-        self.ledger.may_give_up = true;
 
+        self.ledger.causes.insert((lie.about, Cause::Attack));
         let requires_proof =
             self.log == Log::Witnessed && self.installs[id].preset == Preset::SecurityFirst;
         match lie.kind {

@@ -10,8 +10,7 @@ use oncekey_x3dh::keys::AccountPublic;
 
 use crate::{
     clock::MINUTE,
-    ledger::{Id, Memory, ShownTrust, User},
-    packet::CodeFields,
+    ledger::{Acceptance, Id, Memory, ShownTrust, User},
     servers::Log,
     world::{Owner, USERS, World},
 };
@@ -24,20 +23,14 @@ impl World {
         let now = self.now();
         self.installs[id].removed.get_or_insert(now);
         self.installs[by].memory.known_removed.insert(id);
-        // It may be the only one that has a new access key.
-        self.ledger.may_give_up = true;
     }
 
-    /// An acceptance may revise a rejection, on every device of the user.
     pub(crate) fn note_decision(&mut self, id: Id, peer: User, decision: TrustDecision) {
-        if decision == TrustDecision::Reject {
-            self.ledger.relation_mut(self.user(id), peer).has_refused = true;
-            self.ledger.may_give_up = true;
-        } else if self.installs[id].is_honest() {
-            let accepted = self.select(|install| install.user == peer);
-            for own in self.devices_of(self.user(id)) {
-                self.installs[own].memory.rejected.retain(|device| !accepted.contains(device));
-            }
+        let at = self.now();
+        let relation = self.ledger.relation_mut(self.user(id), peer);
+        match decision {
+            TrustDecision::Accept => relation.acceptances.push(Acceptance { at, on: id }),
+            TrustDecision::Reject => relation.has_rejected = true,
         }
     }
 
@@ -46,20 +39,7 @@ impl World {
         self.ledger.relation_mut(self.user(id), peer).has_verified |= self.installs[id].is_honest();
     }
 
-    /// The user accepts the account key with this safety number, without a comparison.
-    pub(crate) fn note_accepted_account(
-        &mut self,
-        id: Id,
-        peer: User,
-        number: Option<&SafetyNumber>,
-    ) {
-        let may_be_false = number.is_none_or(|number| !self.is_true_number(id, peer, number));
-        let relation = self.ledger.relation_mut(self.user(id), peer);
-        relation.has_accepted_account = true;
-        relation.has_accepted_false_keys |= may_be_false;
-    }
-
-    /// Only the user makes a contact verified or blocked, and only the user ends that.
+    /// Only the user makes a contact verified, and only the user ends that.
     pub(crate) fn check_contact(&mut self, id: Id, peer: User, contact: &ContactInfo) {
         let is_unconfirmed = contact.is_unconfirmed;
         let shown = contact.verification.map(|level| ShownTrust { level, is_unconfirmed });
@@ -76,23 +56,18 @@ impl World {
                 &format!("shows a contact as verified whom nobody has verified: {peer}"),
             );
         }
-        let may_have_ended =
-            relation.has_accepted_account || relation.has_refused || self.was_revoked(id, peer);
+        let may_have_ended = relation.has_resolved || self.was_revised(id, peer);
         if !is_verified && memory.verified.contains(peer) && !may_have_ended {
             self.violation(id, &format!("forgets that a contact is verified: {peer}"));
-        }
-        if !contact.is_blocked && memory.blocked.contains(peer) {
-            self.violation(id, &format!("forgets a block: {peer}"));
         }
         self.installs[id].memory.verified.extend(is_verified.then_some(peer));
     }
 
-    /// Whether the application was told that a removed device's decisions about `peer` have ended.
-    pub(crate) fn was_revoked(&self, id: Id, peer: User) -> bool {
+    /// Whether the application was told that another device, or its removal, has changed the trust in `peer`.
+    fn was_revised(&self, id: Id, peer: User) -> bool {
         let mut events = self.installs[id].screen.events.iter();
         events.any(|event| {
-            event.user.as_str() == peer
-                && matches!(event.kind, TrustEventKind::DecisionsRevoked { .. })
+            event.user.as_str() == peer && matches!(event.kind, TrustEventKind::TrustRevised)
         })
     }
 
@@ -100,13 +75,9 @@ impl World {
         let install = &mut self.installs[id];
         let newer = std::mem::replace(&mut install.memory, memory);
         install.memory.anonymous.retain(|peer| newer.anonymous.contains(peer));
-        install.memory.rejected.retain(|device| newer.rejected.contains(device));
-        install.memory.blocked.retain(|peer| newer.blocked.contains(peer));
-        install.memory.sessions.clear();
         install.restores += 1;
-        self.ledger.may_give_up = true;
         for peer in USERS {
-            self.ledger.relation_mut(self.user(id), peer).withheld_keys.clear();
+            self.note_lost_sessions(id, peer);
             // A device that this one has just paired may still wait for the code that is lost now.
             if newer.anonymous.contains(peer) && !self.installs[id].memory.anonymous.contains(peer)
             {
@@ -116,13 +87,7 @@ impl World {
     }
 
     /// Whether `id` had to know at the time `at` that the list of `peer` has `changed`.
-    pub(crate) fn must_know(
-        &self,
-        id: Id,
-        peer: User,
-        changed: TimestampMs,
-        at: TimestampMs,
-    ) -> bool {
+    fn must_know(&self, id: Id, peer: User, changed: TimestampMs, at: TimestampMs) -> bool {
         let install = &self.installs[id];
         let is_served = at.since(install.last_failure) > LEARNS_WITHIN;
         let limit = if is_served { LEARNS_WITHIN } else { install.preset.config().max_list_age };
@@ -147,14 +112,11 @@ impl World {
         let peer = self.user(other);
         let memory = &self.installs[id].memory;
         let name = self.name(other);
-        if memory.rejected.contains(&other) && !self.may_trust_thief(id) {
-            self.violation(id, &format!("trusts a rejected device: {name}"));
-        }
         if memory.known_removed.contains(&other) {
             self.violation(id, &format!("trusts a device that it knows to be removed: {name}"));
         }
-        if self.installs[other].removed.is_some_and(|removed| self.must_know(id, peer, removed, at))
-        {
+        let left = self.installs[other].logged_out.or(self.installs[other].removed);
+        if left.is_some_and(|left| self.must_know(id, peer, left, at)) {
             self.violation(id, &format!("has not learned of a removal in time: {name}"));
         }
         if self.installs[other].owner == Owner::Impostor {
@@ -189,9 +151,7 @@ impl World {
     }
 
     pub(crate) fn check_contact_code(&self, id: Id, code: &ContactCode) {
-        if self.installs[id].is_honest()
-            && CodeFields::of(code).account != *self.account_of(id).as_bytes()
-        {
+        if self.installs[id].is_honest() && code.account != self.account_of(id) {
             self.violation(id, "shows a contact code with a false account key");
         }
     }
@@ -203,6 +163,10 @@ impl World {
         if self.installs[id].is_honest() && !has_own_key {
             self.violation(id, "shows a safety number with a false key of its own user");
         }
+    }
+
+    pub(crate) fn is_true_key(&self, peer: &str, key: Option<AccountPublic>) -> bool {
+        self.devices_of(peer).first().is_some_and(|id| key == Some(self.account_of(*id)))
     }
 
     pub(crate) fn is_true_number(&self, id: Id, peer: &str, number: &SafetyNumber) -> bool {

@@ -41,6 +41,8 @@ pub(crate) struct Traffic {
     pub(crate) requests: usize,
     /// The target and the body of each request that identifies its sender.
     pub(crate) identified: BTreeSet<String>,
+    /// The users whose access key the servers have refused.
+    pub(crate) refused_keys: BTreeSet<String>,
     /// The lie, if the device was told it.
     pub(crate) lie: Option<Lie>,
 }
@@ -109,12 +111,17 @@ impl Link {
         if request.uri().path() == path::EVENTS {
             return Some(self.servers.network.open(honest, request).await.map(Body::Right));
         }
+        let has_access_key = request.headers().contains_key(header::ACCESS_KEY);
+        let about = user_in(&request).map(str::to_owned);
         let is_cut_off = matches!(conditions.outage, Some(Outage::CutOffWith(_)));
         let mut response = match conditions.lie.filter(|lie| self.is_told(*lie, &request)) {
             Some(lie) => self.tell(lie, request).await,
             None if is_cut_off => self.without_quorum(request).await,
             None => self.truth(request).await,
         };
+        if has_access_key && response.status() == Code::AccessKeyInvalid.status() {
+            self.traffic.lock().refused_keys.extend(about);
+        }
         if matches!(conditions.loss, Some(Loss::ResponsesAfter(last)) if number > last) {
             return None;
         }
@@ -186,7 +193,7 @@ impl Link {
             LieKind::SpoiledProof | LieKind::OldDeviceList => is_read(request),
             LieKind::OldBundles | LieKind::PooledPrekey => is_fetch(request),
         };
-        fits && request.uri().path().split('/').nth(3) == Some(lie.about)
+        fits && user_in(request) == Some(lie.about)
     }
 
     async fn tell(&self, lie: Lie, request: Request) -> Response {
@@ -257,6 +264,10 @@ impl Dial for Link {
             Ok(Box::new(near) as Box<dyn NodeConnection>)
         })
     }
+}
+
+fn user_in(request: &Request) -> Option<&str> {
+    request.uri().path().split('/').nth(3)
 }
 
 /// Whether it asks for the devices of a user.

@@ -1,11 +1,6 @@
 //! Connections in memory, and HTTP over them. The paused clock would run ahead while real sockets are waited for.
 
-use std::{
-    io,
-    net::SocketAddr,
-    pin::Pin,
-    task::{Context, Poll},
-};
+use std::{io, net::SocketAddr};
 
 use futures_util::future::BoxFuture;
 use http_body_util::{BodyExt as _, Full};
@@ -14,12 +9,9 @@ use hyper::{
     service::service_fn,
 };
 use hyper_util::rt::TokioIo;
-use oncekey_raft::environment::{Accepted, Listener, Network, ReadHalf, Stream, WriteHalf};
+use oncekey_raft::environment::{Accepted, Layered, Listener, Network, Stream};
 use parking_lot::Mutex;
-use tokio::{
-    io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf},
-    sync::mpsc,
-};
+use tokio::sync::mpsc;
 
 pub(super) type Request = hyper::Request<Bytes>;
 pub(super) type Response = hyper::Response<Bytes>;
@@ -33,15 +25,13 @@ struct MemoryListener {
     incoming: tokio::sync::Mutex<mpsc::UnboundedReceiver<Box<dyn Stream>>>,
 }
 
-struct Pipe(DuplexStream);
-
 pub(super) fn any_port() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], 0))
 }
 
 pub(super) fn pipe() -> [Box<dyn Stream>; 2] {
     let (near, far) = tokio::io::duplex(1 << 20);
-    [Box::new(Pipe(near)), Box::new(Pipe(far))]
+    [Box::new(Layered(near)), Box::new(Layered(far))]
 }
 
 /// Answers the requests of a connection in the background. Without an answer, it breaks the connection.
@@ -121,40 +111,5 @@ impl Listener for MemoryListener {
             let stream = self.incoming.lock().await.recv().await;
             Ok((stream.ok_or(io::ErrorKind::NotConnected)?, any_port()))
         })
-    }
-}
-
-impl Stream for Pipe {
-    fn into_halves(self: Box<Self>) -> (ReadHalf, WriteHalf) {
-        let (read, write) = tokio::io::split(self.0);
-        (Box::new(read), Box::new(write))
-    }
-}
-
-impl AsyncRead for Pipe {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_read(context, buffer)
-    }
-}
-
-impl AsyncWrite for Pipe {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(context, bytes)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_shutdown(context)
     }
 }

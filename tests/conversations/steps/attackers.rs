@@ -8,10 +8,10 @@ use super::users;
 use crate::{
     clock::{HOUR, MINUTE},
     forger,
-    ledger::{Id, Posted, User},
-    packet::{Acks, Body, CodeFields, Content, Packet, Payload, Transmission, VERSION},
+    ledger::{Cause, Id, Posted, User},
+    packet::{Acks, Body, Content, Packet, Payload, Transmission, VERSION},
     servers::{Conditions, LieKind},
-    world::{Owner, UNKNOWN_SENDER, World},
+    world::{Faults, Owner, UNKNOWN_SENDER, World},
 };
 
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -134,7 +134,7 @@ pub(super) async fn use_leaked_key(world: &mut World, id: Id, other: Id) {
     world.talk(id, other).await;
     world.faults.drops_receipts = before;
     world.installs[other].has_leaked_key = true;
-    world.ledger.may_give_up = true;
+    world.ledger.causes.insert((world.user(id), Cause::ForgedSession { from: other, to: id }));
     for _ in 0..3 {
         let forgery = world.pick(&FORGERIES);
         forge(world, other, id, forgery).await;
@@ -155,7 +155,6 @@ pub(super) async fn use_stolen_device(world: &mut World, id: Id, other: Id) {
     world.turn_all_of(world.user(stolen)).await;
     println!("  {} is stolen", world.name(stolen));
     world.installs[stolen].owner = Owner::Thief;
-    world.ledger.may_give_up = true;
     for _ in 0..3 {
         misuse(world, stolen, other).await;
     }
@@ -164,23 +163,41 @@ pub(super) async fn use_stolen_device(world: &mut World, id: Id, other: Id) {
     if world.chance(0.3) {
         return;
     }
-    world.remove(stolen).await;
     let primary = world.installs[stolen].primary;
+    world.remove(primary, stolen).await;
     misuse(world, stolen, other).await;
     world.talk(primary, other).await;
     world.pass(11 * MINUTE).await;
     world.talk(stolen, other).await;
 }
 
+/// A theft ends only when its victim does what the guide says.
+pub(super) async fn replace_compromised_devices(world: &mut World) {
+    world.faults = Faults::default();
+    for id in world.select(|install| install.is_compromised()) {
+        let primary = world.installs[id].primary;
+        if world.installs[id].removed.is_some() {
+            continue;
+        }
+        if primary == id {
+            let new = world.replacement_device(world.user(id)).await;
+            world.reset_account_key(new).await;
+        } else {
+            world.remove(primary, id).await;
+        }
+    }
+}
+
 async fn misuse(world: &mut World, stolen: Id, other: Id) {
     let peer = world.user(other);
-    match world.rng.random_range(0..6) {
+    match world.rng.random_range(0..4) {
         0 => {
             let impostor = world.account(peer, Owner::Impostor).await;
             let before = std::mem::replace(
                 &mut world.faults.servers,
                 Conditions::lying(peer, LieKind::FalseKeys),
             );
+            world.ledger.causes.insert((peer, Cause::Attack));
             // To verify false keys is to reject the true ones.
             world.note_decision(stolen, peer, TrustDecision::Reject);
             world.scan(stolen, impostor).await;
@@ -190,10 +207,8 @@ async fn misuse(world: &mut World, stolen: Id, other: Id) {
             world.account(UNKNOWN_SENDER, Owner::UnknownSender).await;
             world.send(stolen, &[UNKNOWN_SENDER]).await;
         }
-        2 => world.block(stolen, peer).await,
-        3 => _ = world.set_device_trust(stolen, other, TrustDecision::Reject).await,
-        4 => _ = world.set_account_trust(stolen, peer, TrustDecision::Reject).await,
-        _ => _ = world.rotate_access_key(stolen, &[]).await,
+        2 => _ = world.toggle_block(stolen, peer).await,
+        _ => world.rotate_access_key(stolen).await,
     }
     world.post(stolen).await;
 }
@@ -201,6 +216,7 @@ async fn misuse(world: &mut World, stolen: Id, other: Id) {
 /// Writes a packet by hand, with the identity key of `from`.
 async fn forge(world: &mut World, from: Id, to: Id, forgery: Forgery) -> Option<()> {
     println!("  {forgery:?} is forged with the key of {}", world.name(from));
+    world.ledger.causes.insert((world.user(from), Cause::Attack));
     let transmission = Transmission { id: world.rng.random(), number: 1, sent_at: world.now() };
     let body = match forgery {
         Forgery::Notice => Body::Notice { transmission },
@@ -244,13 +260,13 @@ async fn forge(world: &mut World, from: Id, to: Id, forgery: Forgery) -> Option<
         }
     };
     let access_key = match world.installs[from].owner {
-        Owner::UnknownSender => Some(CodeFields::of(&world.contact_code(from).await?).access_key),
+        Owner::UnknownSender => Some(world.contact_code(from).await?.access_key.key),
         Owner::Impostor => Some(AccessKey::from_bytes(world.rng.random())),
         Owner::User | Owner::Thief => None,
     };
     let list = Seq(world.pick(&[1, 1, 1, 1, 1, 1, 1, 99]));
     let packet = Packet { version: VERSION, list, access_key, pairing_proof: None, body };
     let bytes = forger::seal(&world.installs[from].keys, &world.installs[to].keys, &packet);
-    world.carry(Posted { from, to, packet, bytes });
+    world.carry(Posted { from, to, message: None, packet, bytes });
     Some(())
 }

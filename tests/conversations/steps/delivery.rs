@@ -6,12 +6,12 @@ use crate::{
     clock::{DAY, HOUR, MINUTE},
     ledger::{Id, Posted},
     packet::Body,
-    world::World,
+    world::{USERS, World},
 };
 
 pub(super) async fn cancel(world: &mut World, id: Id, other: Id) {
     let (message, _) = world.send(id, &[world.user(other)]).await;
-    if !world.installs[id].memory.written.remove(&message) {
+    if !world.installs[id].memory.written.contains(&message) {
         return;
     }
     if world.chance(0.5) {
@@ -21,15 +21,15 @@ pub(super) async fn cancel(world: &mut World, id: Id, other: Id) {
     let Some(outcome) = world.insist(id, &format!("cancels {message}"), cancel).await else {
         return;
     };
-    if outcome == Cancellation::NeverSent && world.ledger.sent_to.contains_key(&message) {
+    if outcome == Cancellation::NeverSent && !world.ledger.messages[&message].sent_to.is_empty() {
         world.violation(id, "denies that it has sent a cancelled message");
     }
     let deliveries = world.messenger(id).unconfirmed_deliveries(&message).await.unwrap();
     if deliveries.iter().any(|delivery| delivery.reason.is_none()) {
         world.violation(id, "still waits for a receipt of a cancelled message");
     }
+    world.ledger.message_mut(&message).cancelled_for.extend(USERS);
     world.installs[id].memory.withdrawn.insert(message);
-    world.talk(id, other).await;
 }
 
 /// A message outlives its lifetime in the outbox or in the mailbox.
@@ -37,21 +37,23 @@ pub(super) async fn let_expire(world: &mut World, id: Id, other: Id) {
     let to = [world.user(other)];
     let message = world.compose(id, &to);
     let body = world.ledger.messages[&message].body.clone();
-    world.note_writing(id, &to);
+    world.ledger.message_mut(&message).lifetime = 5 * MINUTE;
+    world.note_naming(id, to[0]);
     let send = async |messenger: &Messenger| {
         messenger.send_with_lifetime(&message, &to, &body, 5 * MINUTE).await
     };
     if world.insist(id, &format!("sends {message} with a lifetime"), send).await.is_none() {
         return;
     }
-    world.installs[id].memory.written.insert(message.clone());
+    world.expect_delivery(&message);
     if world.chance(0.5) {
         world.post(id).await;
     }
     world.pass(HOUR).await;
     world.installs[id].memory.withdrawn.insert(message.clone());
     let knows_the_time = world.sync(other).await.is_some();
-    world.talk(id, other).await;
+    world.post(id).await;
+    world.turn(other).await;
     if knows_the_time && world.installs[other].screen.messages.contains(&message) {
         world.violation(other, "shows a message that has expired");
     }
@@ -59,7 +61,6 @@ pub(super) async fn let_expire(world: &mut World, id: Id, other: Id) {
 
 /// A device is off for weeks, while another one writes to it.
 pub(super) async fn leave_device_off(world: &mut World, id: Id, other: Id) {
-    world.ledger.may_give_up = true;
     for _ in 0..4 {
         world.send(id, &[world.user(other)]).await;
     }
@@ -93,7 +94,6 @@ pub(super) async fn leave_device_off(world: &mut World, id: Id, other: Id) {
     if reports_about(world, id, other) > reports_before + 1 {
         world.violation(id, "reports a silent device more than once");
     }
-    world.talk(id, other).await;
 }
 
 fn reports_about(world: &World, id: Id, silent: Id) -> usize {

@@ -1,7 +1,6 @@
-//! Chooses the steps of a run. A new kind of step needs a function and a row in [`OPTIONAL`].
+//! Chooses the steps of a run. A new kind of step needs a function and a row in a table here.
 //!
-//! Each run has only a few of the optional kinds, so that they meet each other often. And some of them excuse a lost message
-//! or false keys, so they would hide bugs if they were in every run.
+//! Each run draws only a few kinds from each table, so that they meet each other often.
 
 mod accounts;
 mod attackers;
@@ -17,11 +16,11 @@ use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _}
 use crate::{
     clock::{DAY, HOUR, MINUTE, SECOND},
     ledger::Id,
-    world::{Owner, USERS, World},
+    world::{Owner, Scenario, USERS, World},
 };
 
-const STEPS: usize = 16;
-const OPTIONAL_KINDS_PER_RUN: usize = 5;
+/// Many runs are short, because a later message often repairs what an earlier step has broken.
+const STEPS: [usize; 6] = [2, 3, 4, 6, 8, 14];
 
 /// Every step is about an honest device, and about an honest device of another user.
 #[derive(Clone, Copy)]
@@ -42,40 +41,41 @@ macro_rules! kinds {
     };
 }
 
-const ALWAYS: &[Kind] = kinds![
-    users::write: 1,
+const COMMON: &[Kind] = kinds![
+    users::block_or_unblock: 4,
+    users::block_spammer: 2,
+    users::rotate_access_key: 3,
     users::scan: 1,
-    users::resolve_events: 1,
+    users::pair: 2,
+    users::remove_device: 2,
+    users::restore: 4,
+    users::reset_account_key: 2,
+    accounts::log_out: 2,
 ];
 
-const OPTIONAL: &[Kind] = kinds![
-    users::pair: 3,
-    users::remove_device: 1,
-    users::reset_account_key: 2,
+const RARE: &[Kind] = kinds![
+    users::meet: 4,
     users::compare_safety_numbers: 2,
-    users::rotate_access_key: 2,
-    users::revise_trust: 3,
-    users::block: 2,
     users::wait_for_sync: 1,
-    users::allow_identified_lookup: 1,
     users::end_sessions: 1,
     users::change_secret: 1,
-    users::save_or_restore: 2,
     prekeys::rotate_signed_prekey: 1,
-    prekeys::drain_pool: 2,
+    prekeys::drain_pool: 1,
     delivery::cancel: 2,
     delivery::let_expire: 2,
-    delivery::leave_device_off: 2,
-    accounts::forget: 2,
-    accounts::log_out: 2,
+    delivery::leave_device_off: 1,
+    accounts::forget: 3,
     accounts::erase: 1,
     accounts::idle: 1,
     surroundings::outage: 3,
-    surroundings::servers_hang: 2,
-    surroundings::slow_link: 2,
-    surroundings::weeks_pass: 1,
+    surroundings::servers_hang: 1,
+    surroundings::slow_link: 1,
+    surroundings::weeks_pass: 2,
     surroundings::back_up_or_restore_cluster: 2,
-    clocks::set_wrong_date: 4,
+    clocks::set_wrong_date: 2,
+];
+
+const ATTACKS: &[Kind] = kinds![
     clocks::send_false_dates: 2,
     attackers::replay_envelopes: 1,
     attackers::show_false_keys: 8,
@@ -88,29 +88,56 @@ const OPTIONAL: &[Kind] = kinds![
 
 impl World {
     pub(crate) async fn take_steps(&mut self) {
-        let optional =
-            OPTIONAL.sample_weighted(&mut self.rng, OPTIONAL_KINDS_PER_RUN, |kind| kind.weight);
-        let kinds = Vec::from_iter(optional.unwrap().chain(ALWAYS).copied());
+        let kinds = if self.scenario == Scenario::Attackers {
+            [self.draw(COMMON, 2), self.draw(RARE, 1), self.draw(ATTACKS, 3)].concat()
+        } else {
+            [self.draw(COMMON, 3), self.draw(RARE, 1)].concat()
+        };
+        let length = self.pick(&STEPS);
+        let steps = Vec::from_iter((0..length).map(|_| self.pick(&kinds)));
+        let names = Vec::from_iter(steps.iter().map(|kind| kind.name));
+        println!("{:?} with {names:?}", self.scenario);
         // With a seed for each step, a call that takes another course changes no later choice.
-        let seeds: [u64; STEPS] = self.rng.random();
+        let mut seeds = StdRng::from_rng(&mut self.rng);
         self.begin().await;
-        for seed in seeds {
-            self.rng = StdRng::seed_from_u64(seed);
-            let kind = self.pick(&kinds);
-            let id = self.pick(&self.honest());
-            let others =
-                self.select(|install| install.is_honest() && install.user != self.user(id));
-            let other = self.pick(&others);
+
+        for kind in steps {
+            self.rng = StdRng::from_rng(&mut seeds);
+            let [id, other] = self.pick_devices();
             println!("{} with {} and {}", kind.name, self.name(id), self.name(other));
             (kind.take)(self, id, other).await;
-            self.live_on().await;
+            if self.chance(0.1) {
+                println!("  {} is switched off", self.name(id));
+                self.installs[id].off_until = self.now().plus(self.rng.random_range(1..10) * DAY);
+            }
+            Box::pin(self.live_on(id, other)).await;
         }
+        Box::pin(attackers::replace_compromised_devices(self)).await;
     }
 
-    /// Nobody knows anybody yet, and Alice may have a second device.
+    fn draw(&mut self, table: &[Kind], count: usize) -> Vec<Kind> {
+        table.sample_weighted(&mut self.rng, count, |kind| kind.weight).unwrap().copied().collect()
+    }
+
+    /// Picks devices of two users, switched on if possible. Carol is mostly a bystander, so that many
+    /// steps meet in one conversation.
+    fn pick_devices(&mut self) -> [Id; 2] {
+        let mut devices = self.switched_on();
+        if self.chance(0.7) {
+            devices.retain(|id| self.user(*id) != "carol");
+        }
+        if devices.iter().all(|id| self.user(*id) == self.user(devices[0])) {
+            devices = self.honest();
+        }
+        let id = self.pick(&devices);
+        devices.retain(|other| self.user(*other) != self.user(id));
+        [id, self.pick(&devices)]
+    }
+
+    /// Alice may have a second device, some users know each other, and each device has a backup.
     async fn begin(&mut self) {
         for user in USERS {
-            if self.chance(0.2) {
+            if self.chance(0.1) {
                 Box::pin(prekeys::install_on_bad_link(self, user)).await;
             }
             self.account(user, Owner::User).await;
@@ -119,31 +146,56 @@ impl World {
         if self.chance(0.6) {
             Box::pin(users::pair(self, 0, 1)).await;
         }
+        // False keys work only at a first contact.
+        let meetings = if self.scenario == Scenario::Attackers { 1 } else { 2 };
+        for _ in 0..meetings {
+            let [id, other] = self.pick_devices();
+            Box::pin(users::meet(self, id, other)).await;
+        }
+        for id in self.honest() {
+            self.save(id).await;
+        }
+
         self.faults.interruptions = self.pick(&[0.0, 0.0, 0.05, 0.2]);
         self.faults.network_losses = self.pick(&[0.0, 0.0, 0.0, 0.1]);
-        self.faults.bad_mail = self.pick(&[0.0, 0.0, 0.1, 0.3]);
-        self.faults.drops_receipts = self.chance(0.2);
+        self.faults.bad_mail = self.pick(&[0.0, 0.0, 0.0, 0.1, 0.3]);
+        self.faults.drops_receipts = self.chance(0.1);
         println!("The log is {:?}. {:?}", self.log, self.faults);
     }
 
-    /// Between any two steps, time may pass, and each device may restart, sync and look into its mailbox.
-    async fn live_on(&mut self) {
-        if self.chance(0.5) {
-            let time = self.pick(&[SECOND, MINUTE, 11 * MINUTE, 11 * MINUTE, 2 * HOUR, DAY]);
-            self.pass(time).await;
-        }
-        for id in self.honest() {
-            if self.chance(0.1) {
-                self.restart(id).await;
-            }
-            if self.chance(0.25) {
-                self.sync(id).await;
-            }
-            if self.chance(0.3) {
+    /// Between any two steps, time may pass, devices may come online, and somebody may write.
+    async fn live_on(&mut self, id: Id, other: Id) {
+        if self.chance(0.6) {
+            for id in self.switched_on().repeat(2) {
                 self.turn(id).await;
             }
-            self.show_events(id).await;
+        }
+        if self.chance(0.7) {
+            let time = self.pick(&[MINUTE, 11 * MINUTE, 11 * MINUTE, 2 * HOUR, DAY]);
+            self.pass(time).await;
+        }
+
+        for id in self.switched_on() {
+            match self.rng.random_range(0..20) {
+                0 => self.restart(id).await,
+                1 => self.save(id).await,
+                2..5 => _ = self.come_online(id).await,
+                5..9 => _ = self.turn(id).await,
+                _ => continue,
+            }
+            users::resolve_events(self, id).await;
             self.show_contacts(id).await;
+        }
+
+        let any = self.pick_devices();
+        let [from, to] =
+            self.pick(&[[id, other], [id, other], [id, other], [other, id], [other, id], any]);
+        if self.switched_on().contains(&from) && self.quiet_user != Some(self.user(from)) {
+            let recipients = if self.chance(0.3) { &USERS[..] } else { &[self.user(to)] };
+            self.send(from, recipients).await;
+            if self.chance(0.8) {
+                self.post(from).await;
+            }
         }
     }
 }

@@ -7,7 +7,7 @@ use crate::{
     clock::{DAY, MINUTE, SECOND},
     ledger::{Id, User},
     servers::{ENDPOINTS, Outage},
-    world::{USERS, World},
+    world::{Scenario, USERS, World},
 };
 
 /// With the default preset, even a node without a quorum is enough for a first contact.
@@ -24,7 +24,8 @@ pub(super) async fn outage(world: &mut World, id: Id, other: Id) {
     let must_work = outage != Outage::AllNodes
         && world.installs[id].preset == Preset::AvailabilityFirst
         && world.faults.network_losses == 0.0
-        && !world.ledger.may_give_up
+        && world.scenario != Scenario::Attackers
+        && !world.ledger.rolled_back.contains(peer)
         && !world.installs[id].memory.pinned.contains(peer);
     let (_, unsent) = world.send(id, &[peer]).await;
     let is_waiting = unsent.iter().any(|recipient| {
@@ -74,7 +75,6 @@ pub(super) async fn slow_link(world: &mut World, id: Id, other: Id) {
 pub(super) async fn weeks_pass(world: &mut World, _: Id, _: Id) {
     let days = world.rng.random_range(7..35);
     world.pass(days * DAY).await;
-    world.ledger.may_give_up = true;
 }
 
 pub(super) async fn back_up_or_restore_cluster(world: &mut World, id: Id, other: Id) {
@@ -87,7 +87,6 @@ pub(super) async fn back_up_or_restore_cluster(world: &mut World, id: Id, other:
     world.servers.restore(&backup).await;
     world.ledger.rolled_back.extend(USERS);
     world.ledger.lost_resets = std::mem::take(&mut world.ledger.reset_since_backup);
-    world.ledger.may_give_up = true;
     world.talk(id, other).await;
     for user in world.ledger.lost_resets.clone() {
         repeat_reset(world, user).await;

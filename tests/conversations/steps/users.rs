@@ -1,24 +1,27 @@
 //! What honest users do, mistakes included.
-//!
-//! Many steps end with a conversation. A change of trust needs one soon, before something else makes up for a bug.
 
 use oncekey_client::TrustDecision;
+use rand::RngExt as _;
 
 use crate::{
     clock::MINUTE,
     ledger::Id,
-    world::{USERS, World},
+    world::{Owner, UNKNOWN_SENDER, USERS, World},
 };
 
 /// The time of a run grows with the square of the number of devices.
 const HONEST_DEVICES_MAX: usize = 5;
 
-pub(super) async fn write(world: &mut World, id: Id, other: Id) {
-    if world.chance(0.5) {
-        return world.write(id, other).await;
+/// Two users exchange codes, messages, both or neither. A first message may stay unanswered.
+pub(super) async fn meet(world: &mut World, id: Id, other: Id) {
+    for [one, peer] in [[id, other], [other, id]] {
+        if world.chance(0.3) {
+            world.scan(one, peer).await;
+        }
+        if world.quiet_user != Some(world.user(one)) && world.chance(0.75) {
+            world.write(one, peer).await;
+        }
     }
-    let also = world.pick(&USERS);
-    world.send(id, &[world.user(other), also]).await;
 }
 
 pub(super) async fn scan(world: &mut World, id: Id, other: Id) {
@@ -28,10 +31,13 @@ pub(super) async fn scan(world: &mut World, id: Id, other: Id) {
     }
 }
 
-pub(super) async fn resolve_events(world: &mut World, id: Id, _: Id) {
-    match world.pick(&[None, None, Some(TrustDecision::Accept), Some(TrustDecision::Reject)]) {
-        Some(decision) => world.resolve_blindly(id, decision).await,
-        None => _ = world.resolve_carefully(id).await,
+/// The user decides with care, without care, or later.
+pub(super) async fn resolve_events(world: &mut World, id: Id) {
+    match world.rng.random_range(0..10) {
+        0 => world.resolve_blindly(id, TrustDecision::Accept).await,
+        1 => world.resolve_blindly(id, TrustDecision::Reject).await,
+        2..5 => _ = world.resolve_carefully(id).await,
+        _ => {}
     }
 }
 
@@ -63,38 +69,27 @@ pub(super) async fn secondary_device(world: &mut World, id: Id, other: Id) -> Op
     world.devices_of(user).into_iter().find(|own| world.installs[*own].primary != *own)
 }
 
+/// The removed device may stay in use.
 pub(super) async fn remove_device(world: &mut World, id: Id, other: Id) {
     let Some(device) = secondary_device(world, id, other).await else { return };
-    world.write(other, device).await;
-    world.remove(device).await;
-    if world.chance(0.7) {
+    world.remove(world.installs[device].primary, device).await;
+    if world.chance(0.3) {
         world.pass(11 * MINUTE).await;
+        world.talk(device, other).await;
     }
-    world.talk(device, other).await;
 }
 
-pub(super) async fn reset_account_key(world: &mut World, id: Id, other: Id) {
-    let new = if world.chance(0.5) { world.replacement_device(world.user(id)).await } else { id };
+pub(super) async fn reset_account_key(world: &mut World, id: Id, _: Id) {
+    let new = if world.chance(0.7) { world.replacement_device(world.user(id)).await } else { id };
     world.reset_account_key(new).await;
-    world.talk(new, other).await;
-    resolve_events(world, other, new).await;
 }
 
 pub(super) async fn compare_safety_numbers(world: &mut World, id: Id, other: Id) {
     world.compare_safety_numbers(id, other).await;
 }
 
-pub(super) async fn rotate_access_key(world: &mut World, id: Id, other: Id) {
-    // If its sender is excluded, the receipt for this message must not bring the new key.
-    world.send(other, &[world.user(id)]).await;
-    world.post(other).await;
-    let exclude = world.chance(0.5).then_some(world.user(other));
-    world.rotate_access_key(id, exclude.as_slice()).await;
-    world.turn(id).await;
-}
-
-pub(super) async fn allow_identified_lookup(world: &mut World, id: Id, other: Id) {
-    world.allow_identified_lookup(id, world.user(other)).await;
+pub(super) async fn rotate_access_key(world: &mut World, id: Id, _: Id) {
+    world.rotate_access_key(id).await;
 }
 
 pub(super) async fn end_sessions(world: &mut World, id: Id, other: Id) {
@@ -106,33 +101,33 @@ pub(super) async fn change_secret(world: &mut World, id: Id, _: Id) {
     world.change_secret(id).await;
 }
 
-pub(super) async fn save_or_restore(world: &mut World, id: Id, other: Id) {
-    let id =
-        world.select(|install| install.is_honest() && install.saved.is_some()).pop().unwrap_or(id);
-    match world.installs[id].saved.take() {
-        Some(saved) => world.restore(id, saved).await,
-        None => world.save(id).await,
+pub(super) async fn restore(world: &mut World, id: Id, _: Id) {
+    if let Some(saved) = world.installs[id].saved.take() {
+        world.restore(id, saved).await;
     }
-    world.talk(id, other).await;
+    world.save(id).await;
 }
 
-pub(super) async fn revise_trust(world: &mut World, id: Id, other: Id) {
-    let decision =
-        world.pick(&[TrustDecision::Accept, TrustDecision::Reject, TrustDecision::Reject]);
-    if world.chance(0.5) {
-        world.set_account_trust(id, world.user(other), decision).await;
-    } else {
-        world.set_device_trust(id, other, decision).await;
+/// Most blocks are lifted again, on any device that shows them.
+pub(super) async fn block_or_unblock(world: &mut World, id: Id, other: Id) {
+    let mut shown = Vec::new();
+    for device in world.switched_on() {
+        let blocked = USERS.into_iter().filter(|peer| world.known_block(device, peer).is_blocked);
+        shown.extend(blocked.map(|peer| (device, peer)));
     }
-    world.talk(id, other).await;
+    let (device, peer) =
+        if shown.is_empty() { (id, world.user(other)) } else { world.pick(&shown) };
+    world.toggle_block(device, peer).await;
+    if world.chance(0.7) {
+        world.turn_all_of(world.user(device)).await;
+    }
 }
 
-pub(super) async fn block(world: &mut World, id: Id, other: Id) {
-    world.block(id, world.user(other)).await;
-    world.talk(id, other).await;
-    if world.chance(0.5) {
-        world.unblock(id, world.user(other)).await;
-    }
+pub(super) async fn block_spammer(world: &mut World, id: Id, _: Id) {
+    let spammer = world.account(UNKNOWN_SENDER, Owner::UnknownSender).await;
+    world.write(spammer, id).await;
+    world.toggle_block(id, UNKNOWN_SENDER).await;
+    world.collect(spammer).await;
 }
 
 pub(super) async fn wait_for_sync(world: &mut World, id: Id, _: Id) {

@@ -21,7 +21,7 @@ pub(super) async fn begin(cluster: &Cluster, dir: &Path) -> Result<()> {
     let (ann, ben) = (open(cluster, dir, "ann", 1).await?, open(cluster, dir, "ben", 1).await?);
     ann.sync().await?;
     ben.sync().await?;
-    ann.add_contact(&ben.contact_code().await?).await?;
+    ann.add_contact("ben", &ben.contact_code().await?).await?;
     ben.receive(&keep(dir, &ann, &ben, "read").await?).await?;
     expect_inbox(&ben, &["ann: read"]).await?;
     exchange(&ben, &ann, "hello").await
@@ -78,7 +78,7 @@ pub(super) async fn check(cluster: &Cluster, dir: &Path) -> Result<()> {
 
     let dora = open(cluster, dir, "dora", 1).await?;
     dora.sync().await?;
-    dora.add_contact(&text("contact-code")?.parse()?).await?;
+    dora.add_contact("ben", &text("contact-code")?.parse()?).await?;
     exchange(&dora, &ben, "by an old code").await?;
 
     let backup = (fs::read(file(dir, "ben.backup"))?, StoreSecret::passphrase(PASSPHRASE)?);

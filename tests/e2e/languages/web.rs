@@ -51,7 +51,7 @@ async fn every_button_of_the_example_chat_works_although_the_leader_is_killed() 
 
     let ann = chat.open("ann", "1").await?;
     let ben = chat.open("ben", "1").await?;
-    ann.submit("add-contact", &[&ben.shows("#contact-code", "").await?]).await?;
+    ann.submit("add-contact", &["ben", &ben.shows("#contact-code", "").await?]).await?;
     ann.submit("write", &["<b>Hello"]).await?;
     ben.shows(".theirs", "<b>Hello").await?;
     ann.shows(".mine", "delivered ✓").await?;
@@ -66,7 +66,7 @@ async fn every_button_of_the_example_chat_works_although_the_leader_is_killed() 
     let tablet = chat.open("ben", "1").await?;
     tablet.shows("#problem", "another messenger has the folder open").await?;
     ben.pair(&tablet).await?;
-    ann.decide("device 2", "#accept").await?;
+    ann.shows("#lines", "ben has added device 2").await?;
 
     chat.browser.open(url).await?;
     // On a busy machine, the old page's worker may take longer to end than the package waits.
@@ -85,13 +85,21 @@ async fn every_button_of_the_example_chat_works_although_the_leader_is_killed() 
 
     // The keys are gone, too, so the same login is a new device.
     ben.pair(&tablet).await?;
-    ann.decide("device 2", "#reject").await?;
-    tablet.submit("add-contact", &[&ann.contact_code().await?]).await?;
-    tablet.submit("write", &["From a rejected device"]).await?;
-    let lines = ann.shows("#lines", "could not be read").await?;
-    ensure!(!lines.contains("From a rejected device"), "{lines}");
+    let code = ann.contact_code().await?;
+    tablet.write_to_ann(&code, "From a new device").await?;
+    ann.shows("#lines", "From a new device").await?;
 
     reset_after_logout(&ben, &tablet).await?;
+    ben.write_to_ann(&code, "With accepted keys").await?;
+    ann.decide("ben has new keys", "#accept").await?;
+    ann.shows("#lines", "With accepted keys").await?;
+
+    ben.click("summary").await?;
+    ben.log_out_and_reset().await?;
+    ben.write_to_ann(&code, "With rejected keys").await?;
+    ann.decide("ben has new keys", "#reject").await?;
+    let lines = ann.shows("#lines", "").await?;
+    ensure!(!lines.contains("With rejected keys"), "{lines}");
 
     let unclicked = &chat.buttons.take() - &chat.clicked.take();
     ensure!(unclicked.is_empty(), "the test has not clicked these buttons: {unclicked:?}");
@@ -101,15 +109,12 @@ async fn every_button_of_the_example_chat_works_although_the_leader_is_killed() 
 
 /// The first device takes the account key with it. A reset waits for as long as the second one could object.
 async fn reset_after_logout(first: &Window<'_>, second: &Window<'_>) -> Result<()> {
-    first.click("#log-out").await?;
-    first.submit("login", &["ben", "1", "secret"]).await?;
-    first.click("#reset").await?;
+    first.log_out_and_reset().await?;
     first.shows("#problem", "may object until").await?;
     second.click("summary").await?;
     second.click("#log-out").await?;
     second.shows("#login", "").await?;
-    first.click("#reset").await?;
-    first.shows("#contact-code", "").await.map(drop)
+    first.click("#reset").await
 }
 
 /// The example chat in a browser.
@@ -196,6 +201,20 @@ impl Window<'_> {
     async fn contact_code(&self) -> Result<String> {
         self.click("summary").await?;
         self.shows("#contact-code", "").await
+    }
+
+    /// Waits until this new device has synced, adds Ann by her `code`, and writes to her.
+    async fn write_to_ann(&self, code: &str, message: &str) -> Result<()> {
+        self.shows("#contact-code", "").await?;
+        self.submit("add-contact", &["ann", code]).await?;
+        self.submit("write", &[message]).await
+    }
+
+    /// Logs Ben's first device out and in again, and asks for a new account key.
+    async fn log_out_and_reset(&self) -> Result<()> {
+        self.click("#log-out").await?;
+        self.submit("login", &["ben", "1", "secret"]).await?;
+        self.click("#reset").await
     }
 
     /// Logs in as Ben's device 2 in the window `new`, and adds that device in this window.

@@ -10,11 +10,10 @@ use crate::support::file;
 /// Each enum, the file that declares it, and the file in `src/bindings` that must name all its variants.
 const MIRRORS: &[(&str, &str, &str)] = &[
     ("Error", "client/messenger/error.rs", "facade/error.rs"),
-    ("NetworkError", "client/transport/network_error.rs", "facade/error.rs"),
+    ("NetworkError", "http/network_error.rs", "facade/error.rs"),
     ("Preset", "client/flows/preset.rs", "facade/options.rs"),
-    ("NewDevices", "client/protocol/change.rs", "facade/settings.rs"),
-    ("Reason", "client/protocol/reason.rs", "facade/reason.rs"),
-    ("TrustEventKind", "client/messenger/items.rs", "facade/trust.rs"),
+    ("Reason", "trust/protocol/reason.rs", "facade/reason.rs"),
+    ("TrustEventKind", "trust/events.rs", "facade/trust.rs"),
 ];
 
 #[test]
@@ -39,7 +38,7 @@ fn the_bindings_have_every_variant() -> Result<()> {
 #[test]
 fn the_bindings_have_every_option() -> Result<()> {
     let facade = read("bindings/facade/options.rs")?;
-    let transport = read("client/transport/http/config.rs")?;
+    let transport = read("http/config.rs")?;
     let client = read("client/flows/config.rs")?;
     let mut options = names(&client, "    pub ", ':')?;
     options.extend(names(&transport, "    pub ", ':')?);

@@ -13,8 +13,17 @@ use serde::Deserialize;
 const PATCH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/planted.patch");
 
 /// The crates whose tests or programs the layers run.
-const CRATES: [&str; 8] =
-    ["state-machine", "storage", "raft", "server", "client", "cli", "harness", "simulator"];
+const CRATES: [&str; 9] = [
+    "state-machine",
+    "storage",
+    "raft",
+    "server",
+    "trust",
+    "client",
+    "cli",
+    "harness",
+    "simulator",
+];
 
 pub(super) struct Programs {
     pub(super) tests: Vec<TestProgram>,

@@ -15,6 +15,8 @@ pub(super) enum Layer {
     Raft,
     /// The tests of `oncekey-server`
     Server,
+    /// The tests of `oncekey-trust`
+    Trust,
     /// The tests of `oncekey-client`
     Client,
     /// Simulated clusters
@@ -27,10 +29,10 @@ impl Layer {
     /// Whether it runs code of the crate in this `folder` of `src`. If not, it cannot find a bug there.
     pub(super) fn runs(self, folder: &str) -> bool {
         match self {
-            Self::StateMachine | Self::Storage => self.folder() == Some(folder),
+            Self::StateMachine | Self::Storage | Self::Trust => self.folder() == Some(folder),
             Self::Raft => ["state_machine", "storage", "raft"].contains(&folder),
             Self::Server => ["state_machine", "storage", "raft", "server"].contains(&folder),
-            Self::Client => ["state_machine", "client"].contains(&folder),
+            Self::Client => ["state_machine", "trust", "http", "client"].contains(&folder),
             Self::Simulation | Self::Processes => true,
         }
     }
@@ -42,6 +44,7 @@ impl Layer {
             Self::Storage => Some("storage"),
             Self::Raft => Some("raft"),
             Self::Server => Some("server"),
+            Self::Trust => Some("trust"),
             Self::Client => Some("client"),
             Self::Simulation | Self::Processes => None,
         }

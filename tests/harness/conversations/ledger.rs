@@ -23,7 +23,7 @@ impl std::error::Error for Violation {}
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Expected {
     Message { from: String, body: String },
-    Expiry,
+    Expiry { id: String },
     Logout,
     NewSession { user: String },
 }
@@ -55,7 +55,9 @@ impl Ledger {
                 body: String::from_utf8_lossy(&message.body).into_owned(),
             },
             Item::Delivered(_) => return Ok(()),
-            Item::Undelivered(report) if report.to.reason == Reason::Expired => Expected::Expiry,
+            Item::Undelivered(report) if report.to.reason == Reason::Expired => {
+                Expected::Expiry { id: report.id.clone() }
+            }
             Item::Unreadable(_) | Item::Undelivered(_) => {
                 return Err(Violation(format!("{device} has given up on a message: {item}")));
             }
@@ -84,13 +86,13 @@ impl Ledger {
     }
 
     fn is_pairing(&self, user: &str, event: &TrustEventKind) -> bool {
-        let TrustEventKind::DevicesChanged { added, removed, .. } = event else { return false };
+        let TrustEventKind::DevicesChanged { added, removed } = event else { return false };
         self.has_paired(user) && *added == [SECOND_DEVICE] && removed.is_empty()
     }
 
     fn cause_of(&self, user: &str, event: &TrustEventKind) -> Option<Expected> {
         match event {
-            TrustEventKind::DevicesChanged { added, removed, .. }
+            TrustEventKind::DevicesChanged { added, removed }
                 if self.has_paired(user) && added.is_empty() && *removed == [SECOND_DEVICE] =>
             {
                 Some(Expected::Logout)
@@ -127,7 +129,7 @@ mod tests {
     fn a_trust_event_that_no_user_has_caused_is_a_false_alarm() {
         let ledger = Ledger { paired_user: Some("bob".into()), ..Ledger::default() };
         let added = vec![SECOND_DEVICE];
-        let paired = TrustEventKind::DevicesChanged { added, removed: vec![], are_waiting: false };
+        let paired = TrustEventKind::DevicesChanged { added, removed: vec![] };
         assert!(ledger.is_pairing("bob", &paired));
         assert!(!ledger.is_pairing("alice", &paired));
         assert_eq!(ledger.cause_of("alice", &paired), None);

@@ -100,7 +100,8 @@ impl Group {
     async fn converse(&mut self) -> Result<()> {
         self.send(ALICE, &[BOB], "an identified first contact").await?;
         let code = self.retry(|| self.devices[BOB].messenger.contact_code()).await?;
-        self.retry(|| self.devices[CAROL].messenger.add_contact(&code)).await?;
+        let bob = self.devices[BOB].user.as_str();
+        self.retry(|| self.devices[CAROL].messenger.add_contact(bob, &code)).await?;
         self.send(CAROL, &[BOB], "a first contact by code").await?;
         self.deliver_all().await?;
         self.send(BOB, &[ALICE, CAROL], "a reply").await?;
@@ -167,7 +168,7 @@ impl Group {
         self.retry(|| carol.send_with_lifetime("late", &to, "an expired message", LIFETIME))
             .await?;
         sleep(2 * LIFETIME).await;
-        self.expect(CAROL, Expected::Expiry);
+        self.expect(CAROL, Expected::Expiry { id: "late".into() });
         self.sync_until_reported().await
     }
 

@@ -22,7 +22,8 @@ use crate::{
 };
 
 /// The client library, and the crates that it may need.
-const CRATES: [&str; 6] = ["types", "x3dh", "tlog", "state-machine", "api", "client"];
+const CRATES: [&str; 8] =
+    ["types", "x3dh", "tlog", "state-machine", "api", "trust", "http", "client"];
 /// What the program's archive takes from the repository.
 const BESIDE_THE_PROGRAM: &str = ":(glob)*.md docs deploy";
 

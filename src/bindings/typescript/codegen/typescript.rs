@@ -188,12 +188,11 @@ fn member(method: &Method, signature: &str, result: &str) -> String {
     format!("{}{signature} {}\n", comment(&method.doc), block(&format!("return {result};")))
 }
 
-/// Two parameters are more convenient than in the facade: a body may be a string, and `exclude` may be left out.
+/// Unlike in the facade, a body may be a string.
 fn parameter(field: &Field) -> String {
     let declaration = typed_name(field, Direction::Input);
     match field.name.as_str() {
         "body" => format!("{declaration} | string"),
-        "exclude" => format!("{declaration} = []"),
         _ => declaration,
     }
 }

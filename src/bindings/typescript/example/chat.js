@@ -19,8 +19,7 @@ let wantsLogOut = false;
 
 onSubmit("login", async ({ user, device, passphrase }) => {
   me = user.normalize();
-  const options = { nodes, newDevices: "AskUser" };
-  chat = await Messenger.open(`chat/${me}/${device}`, `${me}/${device}`, { passphrase }, options);
+  chat = await Messenger.open(`chat/${me}/${device}`, `${me}/${device}`, { passphrase }, { nodes });
   document.title = `${me} · device ${device}`;
   $("me").textContent = document.title;
   lines = JSON.parse(localStorage.getItem(chat.address)) ?? {};
@@ -39,8 +38,9 @@ onSubmit("write", async ({ text }) => {
   $("codes").open = false;
 });
 
-onSubmit("add-contact", async ({ code }) => {
-  const peer = await chat.addContact(code.trim());
+onSubmit("add-contact", async ({ user, code }) => {
+  const peer = user.normalize();
+  await chat.addContact(peer, code.trim());
   store({ peer, text: `You have added ${peer} by contact code.` });
 });
 

@@ -11,7 +11,7 @@ import * as tls from "node:tls";
 import type { Failure } from "../error.js";
 import { connectThrough, proxyFor } from "./proxy.js";
 
-/** What `src/client/transport/http/fetch.rs` passes. There are no cookies, caches or redirects to turn off. */
+/** What `src/http/fetch.rs` passes. There are no cookies, caches or redirects to turn off. */
 interface Options {
   method: string;
   headers: Headers;

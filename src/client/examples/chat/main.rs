@@ -62,7 +62,7 @@ async fn sync(chat: &Messenger) -> Result<Duration> {
 async fn converse(chat: &Messenger, peer: &str) -> Result {
     let mut typed = terminal::lines();
     // A decision is about the event that the user has seen last, even if the keys have changed again since.
-    let mut shown = chat.trust_events().await?.pop();
+    let mut shown = chat.trust_events().await?.into_iter().rfind(TrustEvent::needs_decision);
     if let Some(event) = &shown {
         say(event);
     }
@@ -81,7 +81,9 @@ async fn converse(chat: &Messenger, peer: &str) -> Result {
         for item in chat.inbox().await? {
             say(&item);
             chat.acknowledge(&item).await?;
-            if let Item::TrustEvent(event) = item {
+            if let Item::TrustEvent(event) = item
+                && event.needs_decision()
+            {
                 shown = Some(event);
             }
         }
@@ -128,6 +130,7 @@ async fn run_command(
         ("/logout", _) => chat.log_out().await?,
         ("/accept", Some(event)) => chat.resolve(event, TrustDecision::Accept).await?,
         ("/reject", Some(event)) => chat.resolve(event, TrustDecision::Reject).await?,
+        ("/accept" | "/reject", None) => say("No keys are waiting for your decision."),
         _ => {
             for unsent in chat.send(&new_id(), &[peer], line).await? {
                 say_unsent(&unsent);

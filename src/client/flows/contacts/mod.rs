@@ -1,13 +1,15 @@
-//! What this device trusts about users, its own included.
+//! What this device trusts about users, its own included. A client and a messenger share all of it.
 //!
-//! `users` asks the servers about a user and has the answer [checked](crate::trust). `decisions` shows the application
-//! the changes of trust that checks have found, and takes its decisions. `safety_number` computes what two users compare.
+//! `directory` asks the servers about a user, and has [`oncekey_trust`] check the answer. `events`
+//! lists what the checks have found, and `safety_number` computes what two users compare.
 
-mod decisions;
+mod directory;
+mod error;
+mod events;
 mod safety_number;
-mod users;
 
+pub(crate) use directory::Directory;
+pub use error::ListError;
+pub(crate) use events::trust_events;
 pub(crate) use safety_number::Comparison;
 pub use safety_number::{SafetyNumberError, SafetyNumbers};
-pub use users::ListError;
-pub(super) use users::UserRead;

@@ -5,8 +5,7 @@ use oncekey_x3dh::{SafetyNumber, keys::AccountPublic};
 
 use crate::{
     keystore::{KeyStoreError, SqliteKeyStore},
-    protocol::{Device, PinnedDeviceList},
-    trust::{DeviceKey, TrustRecord},
+    protocol::Device,
 };
 
 /// What two users compare in person or on the phone. If both see the same number, there is no man in the middle.
@@ -14,7 +13,8 @@ use crate::{
 pub struct SafetyNumbers {
     /// The number for the account key that is in use.
     pub current: SafetyNumber,
-    /// The number for another account key, while the servers show one. If the other user sees this one, that key is theirs.
+    /// The number for a changed account key that is undecided or rejected. If the other user sees
+    /// this one, that key is theirs.
     pub offered: Option<SafetyNumber>,
 }
 
@@ -53,34 +53,17 @@ impl Comparison {
         me: &Device,
         with: &UserId,
     ) -> Result<Self, SafetyNumberError> {
-        let own = store.trust(me.user())?;
-        let own_unlisted = unlisted_sessions(store, &own)?;
-        // Without the list, nothing shows which sessions with this user's devices are covered.
-        let held =
-            me.account().filter(|_| own_unlisted.is_empty()).map(|account| *account.public());
-        let own_account = own.account().or(held).ok_or(SafetyNumberError::OwnAccountUnknown)?;
+        let held = me.account().map(|account| *account.public());
+        let own = store.trust(me.user())?.account().or(held);
+        let own = own.ok_or(SafetyNumberError::OwnAccountUnknown)?;
         let other = store.trust(with)?;
-        let unlisted = unlisted_sessions(store, &other)?;
+        let current = other.account().ok_or(SafetyNumberError::PeerAccountUnknown)?;
 
-        // If there is a session with an unlisted device, the two users' numbers must not match. So this device's
-        // identity key is then appended to each name in the hash. Appending the unlisted keys would not work, because
-        // an attacker can show the same ones to both sides.
-        let spoiler = me.identity().public().to_tagged_bytes();
-        let candidate = |account: AccountPublic, list: Option<&PinnedDeviceList>| {
-            let is_covered = own_unlisted.is_empty() && unlisted.iter().all(|key| is_on(list, key));
-            let name =
-                |user: &UserId| [user.as_bytes(), if is_covered { &[] } else { &spoiler }].concat();
-            let number =
-                SafetyNumber::new((&own_account, &name(me.user())), (&account, &name(with)));
-            Candidate { number, account }
+        let candidate = |account| Candidate {
+            number: SafetyNumber::new((&own, me.user().as_bytes()), (&account, with.as_bytes())),
+            account,
         };
-        Ok(Self {
-            current: candidate(
-                other.account().ok_or(SafetyNumberError::PeerAccountUnknown)?,
-                other.list(),
-            ),
-            offered: other.offered_list().map(|list| candidate(*list.account(), Some(list))),
-        })
+        Ok(Self { current: candidate(current), offered: other.offered_account().map(candidate) })
     }
 
     pub(crate) fn numbers(&self) -> SafetyNumbers {
@@ -90,34 +73,12 @@ impl Comparison {
         }
     }
 
-    pub(crate) fn number_of(&self, account: &AccountPublic) -> Option<SafetyNumber> {
-        self.candidates()
-            .find(|candidate| candidate.account == *account)
-            .map(|candidate| candidate.number)
-    }
-
     /// The account key whose number has these digits. White space is ignored.
     pub(crate) fn account_of(&self, digits: &str) -> Option<AccountPublic> {
         let compact = |text: &str| String::from_iter(text.split_whitespace());
-        self.candidates()
+        std::iter::once(self.current)
+            .chain(self.offered)
             .find(|candidate| compact(&candidate.number.to_string()) == compact(digits))
             .map(|candidate| candidate.account)
     }
-
-    fn candidates(&self) -> impl Iterator<Item = Candidate> {
-        std::iter::once(self.current).chain(self.offered)
-    }
-}
-
-fn unlisted_sessions(
-    store: &SqliteKeyStore,
-    record: &TrustRecord,
-) -> Result<Vec<DeviceKey>, KeyStoreError> {
-    let mut keys = store.session_keys(record.user())?;
-    keys.retain(|key| !is_on(record.list(), key));
-    Ok(keys)
-}
-
-fn is_on(list: Option<&PinnedDeviceList>, (device, identity): &DeviceKey) -> bool {
-    list.is_some_and(|list| list.has(*device, identity))
 }

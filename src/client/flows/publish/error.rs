@@ -1,8 +1,8 @@
 //! Why a write of this device has failed.
 
-use crate::{
-    flows::ListError, keystore::KeyStoreError, protocol::PrepareError, transport::CallError,
-};
+use oncekey_http::CallError;
+
+use crate::{flows::ListError, keystore::KeyStoreError, protocol::PrepareError};
 
 /// Why a change of this device's keys, or of its user's device list, has not been completed.
 #[derive(Debug, thiserror::Error)]

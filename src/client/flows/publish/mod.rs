@@ -1,30 +1,29 @@
 //! Keeps this device's keys, and its user's device list, on the servers.
 //!
-//! `status` reads what the servers have, `write` changes the device's keys, and `devices` changes the list. `maintain`
-//! refills and rotates keys when that is due, `background` runs it regularly, and `report` reports failed handshakes.
-//! `access_key` sets the key with which contacts look the user up anonymously. `rollback` repairs what the servers
-//! have lost if all of them were started on old disks. `reset` replaces the account key. `refill` uploads
-//! one-time prekeys in the background when first messages have used them.
-//! `poll` spares an idle device most of its maintenance, and `logout` ends the device.
+//! Each file calls only those before it:
+//!
+//! 1. `status` reads what the servers have, and `report` tells them of failed handshakes.
+//! 2. `own_list` reads and uploads the user's device list, and `events` listens to the servers.
+//! 3. `write` stores and sends one write. Its `Writer` holds the write lock.
+//! 4. `pools` uploads one-time prekeys, `registration` registers the device and repairs a rollback
+//!    of the servers, and `reset` replaces the account key.
+//! 5. `publisher` has the [`Publisher`], which decides what is due. `account` has its methods for
+//!    the user's devices and keys, and `refill` runs it when first messages have used prekeys.
 
-mod access_key;
-mod background;
-mod devices;
+mod account;
 mod error;
-mod kem;
-mod logout;
-mod maintain;
-mod poll;
+mod events;
+pub(crate) mod own_list;
+mod pools;
+mod publisher;
 mod refill;
-mod report;
+mod registration;
+pub(super) mod report;
 mod reset;
-mod rollback;
-mod status;
+pub(super) mod status;
 mod write;
 
 pub use error::WriteError;
-pub use maintain::MaintenanceResult;
-pub(crate) use maintain::Rotation;
-pub(crate) use poll::PollOutcome;
+pub use publisher::MaintenanceResult;
+pub(crate) use publisher::{PollOutcome, Publisher, Rotation};
 pub(crate) use refill::Refiller;
-use status::StatusReport;

@@ -9,15 +9,14 @@
 use std::{pin::pin, sync::Arc, time::Duration};
 
 use futures_util::future::select;
+use oncekey_http::{
+    Backoff,
+    runtime::{spawn, timeout},
+};
 use tokio::sync::watch;
 
-use super::{Rotation, WriteError, background::AFTER_FAILURE};
-use crate::{
-    flows::{Client, ListError},
-    keystore::PreKeysLeft,
-    platform::{spawn, timeout},
-    transport::http::Backoff,
-};
+use super::{Publisher, Rotation, WriteError, publisher::AFTER_FAILURE, status};
+use crate::{flows::ListError, keystore::PreKeysLeft};
 
 const DELAY_MIN: Duration = Duration::from_secs(5);
 /// The random part of the delay. It grows while refills fail.
@@ -35,42 +34,42 @@ pub(crate) struct Refiller {
 
 impl Refiller {
     /// Requests a refill if a first message has left a pool at its watermark.
-    pub(crate) fn note(&self, client: &Arc<Client>, left: PreKeysLeft) {
+    pub(crate) fn note(&self, publisher: &Arc<Publisher>, left: PreKeysLeft) {
         let is_low = |count: u32, watermark: u32, target: u32| {
             count <= watermark && target.saturating_sub(count) >= BURST
         };
-        let config = &client.config;
+        let config = &publisher.core.config;
         if is_low(left.x25519, config.pool.watermark, config.pool.target)
-            || is_low(left.kem, client.kem_watermark(), config.one_time_kem_prekeys)
+            || is_low(left.kem, status::kem_watermark(&publisher.core), config.one_time_kem_prekeys)
         {
-            self.request(client);
+            self.request(publisher);
         }
     }
 
-    pub(crate) fn request(&self, client: &Arc<Client>) {
+    pub(crate) fn request(&self, publisher: &Arc<Publisher>) {
         // The closure holds the lock of the channel, so two callers cannot both start a task.
         self.requests.send_modify(|requests| {
             if self.requests.is_closed() {
-                drop(spawn(run(Arc::clone(client), self.requests.subscribe(), *requests)));
+                drop(spawn(run(Arc::clone(publisher), self.requests.subscribe(), *requests)));
             }
             *requests += 1;
         });
     }
 }
 
-async fn run(client: Arc<Client>, requests: watch::Receiver<u64>, served: u64) {
+async fn run(publisher: Arc<Publisher>, requests: watch::Receiver<u64>, served: u64) {
     let mut owner = requests.clone();
     let dropped = pin!(async { while owner.changed().await.is_ok() {} });
-    select(dropped, Box::pin(serve(&client, requests, served))).await;
+    select(dropped, Box::pin(serve(&publisher, requests, served))).await;
 }
 
-async fn serve(client: &Client, mut requests: watch::Receiver<u64>, mut served: u64) {
+async fn serve(publisher: &Publisher, mut requests: watch::Receiver<u64>, mut served: u64) {
     while requests.wait_for(|count| *count > served).await.is_ok() {
         for failures in 0.. {
             let burst = requests.wait_for(|count| *count >= served + u64::from(BURST));
             drop(timeout(DELAY_MIN + DELAY.jittered(failures), burst).await);
             served = *requests.borrow();
-            let Err(error) = client.maintain_keys(Rotation::WhenDue).await else { break };
+            let Err(error) = publisher.maintain_keys(Rotation::WhenDue).await else { break };
             tracing::debug!(%error, "the prekeys were not refilled");
             // The next sync runs into such an error again, and reports it.
             if !error.is_retryable() || lacks_token(&error) {

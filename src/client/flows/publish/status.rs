@@ -1,23 +1,24 @@
 //! What the servers hold of this device.
 
-use std::collections::BTreeMap;
-
-use futures_util::future::join;
+use bytes::Bytes;
+use futures_util::future::{OptionFuture, join};
 use oncekey_api::{
     device::{Pool, Status},
+    path,
     user::User,
 };
-use oncekey_types::{DeviceId, Epoch, HashedAccessKey, PreKeyKind, RegistrationId, TimestampMs};
+use oncekey_http::{Call, CallError, Credentials, Method};
+use oncekey_trust::protocol::{PinnedDeviceList, wire};
+use oncekey_types::{Epoch, PreKeyKind, RegistrationId};
 
-use super::{WriteError, kem::KemStatus};
+use super::WriteError;
 use crate::{
     flows::{
-        Client, Flow,
-        calls::{is_key_mismatch, is_unregistered, registered_user},
+        Core, Directory, Flow,
+        calls::{is_key_mismatch, is_unregistered},
     },
-    keystore::KeyStoreError,
-    protocol::{PinnedDeviceList, wire},
-    transport::CallError,
+    keystore::{KemPreKeyRecord, KeyStoreError},
+    protocol::Progress,
 };
 
 /// What the server holds, and how it compares with the device.
@@ -43,158 +44,184 @@ impl StatusReport {
     }
 }
 
-impl Client {
-    /// Returns the device's status, or `None` if the key store or the servers say that it is not registered. `known` is
-    /// the epoch for which the device's keys were made. From now on, keys are made for the servers' epoch.
-    pub(super) async fn registered(
-        &self,
-        known: Epoch,
-    ) -> Result<Option<StatusReport>, WriteError> {
-        if self.state().await?.registration.is_none() {
-            return Ok(None);
-        }
-        match self.own_status().await {
-            Ok(shown) => {
-                self.enter_epoch(shown.server.epoch).await?;
-                Ok(Some(shown))
-            }
-            Err(WriteError::Call(error)) if is_unregistered(&error) => {
-                match self.transport.epoch() {
-                    Some(epoch) if epoch != known => Err(WriteError::Forgotten),
-                    _ => Ok(None),
-                }
-            }
-            Err(error) => Err(error),
-        }
+/// Returns the device's status, or `None` if the key store or the servers say that it is not registered. `known` is
+/// the epoch for which the device's keys were made. From now on, keys are made for the servers' epoch.
+pub(super) async fn if_registered(
+    core: &Core,
+    known: Epoch,
+) -> Result<Option<StatusReport>, WriteError> {
+    if core.state().await?.registration.is_none() {
+        return Ok(None);
     }
-
-    /// Makes keys for `epoch` from now on. A cluster refuses writes for another epoch, so a wrong epoch
-    /// costs one attempt.
-    pub(super) async fn enter_epoch(&self, epoch: Epoch) -> Result<(), KeyStoreError> {
-        self.save_signed_epoch().await?;
-        if self.state().await?.epoch == epoch {
-            return Ok(());
+    match of_this_installation(core).await {
+        Ok(shown) => {
+            enter_epoch(core, shown.server.epoch).await?;
+            Ok(Some(shown))
         }
-        self.run_on_store(move |store| store.enter_epoch(epoch)).await
+        Err(WriteError::Call(error)) if is_unregistered(&error) => match core.transport.epoch() {
+            Some(epoch) if epoch != known => Err(WriteError::Forgotten),
+            _ => Ok(None),
+        },
+        Err(error) => Err(error),
     }
+}
 
-    /// Returns the device's status. Fails if another installation is registered under this device id.
-    pub(super) fn own_status(&self) -> Flow<'_, StatusReport, WriteError> {
-        Box::pin(async move {
-            let shown = match self.status().await {
-                Ok(shown) => shown,
-                Err(error) => return Err(self.explain_status_error(error).await),
-            };
-            self.ensure_not_replaced(&shown.server).await?;
-            Ok(shown)
-        })
+/// Makes keys for `epoch` from now on. A cluster refuses writes for another epoch, so a wrong epoch
+/// costs one attempt.
+pub(super) async fn enter_epoch(core: &Core, epoch: Epoch) -> Result<(), KeyStoreError> {
+    core.save_signed_epoch().await?;
+    if core.state().await?.epoch == epoch {
+        return Ok(());
     }
+    core.run_on_store(move |store| store.enter_epoch(epoch)).await
+}
 
-    /// Returns the user's access key. Fails if another installation is registered under this device
-    /// id.
-    pub(crate) async fn access_key_on_servers(
-        &self,
-    ) -> Result<Option<HashedAccessKey>, WriteError> {
-        let status = match self.read_status().await {
-            Ok(status) => status,
-            Err(error) => return Err(self.explain_status_error(error).await),
+/// Returns the device's status. Fails if another installation is registered under this device id.
+pub(super) fn of_this_installation(core: &Core) -> Flow<'_, StatusReport, WriteError> {
+    Box::pin(async move {
+        let shown = match compare(core).await {
+            Ok(shown) => shown,
+            Err(error) => return Err(explain_error(core, error).await),
         };
-        self.ensure_not_replaced(&status).await?;
-        Ok(status.access_key)
+        ensure_not_replaced(core, &shown.server).await?;
+        Ok(shown)
+    })
+}
+
+/// Returns [`Replaced`](WriteError::Replaced) if that is the cause of `error`. The servers no
+/// longer have the authentication key of a replaced device, so they refuse its signature.
+pub(super) async fn explain_error(core: &Core, error: WriteError) -> WriteError {
+    if !matches!(&error, WriteError::Call(error) if is_key_mismatch(error)) {
+        return error;
+    }
+    match own_registration(core).await {
+        Err(WriteError::Replaced) => WriteError::Replaced,
+        Ok(_) | Err(_) => error,
+    }
+}
+
+pub(super) async fn ensure_not_replaced(core: &Core, status: &Status) -> Result<(), WriteError> {
+    let own = core.state().await?.registration;
+    // An unexpected registration is this device's own if the reply to it was lost or the
+    // servers were restored. Its identity key shows whether it is ours.
+    let is_unexpected = own.is_some_and(|own| own != status.registration);
+    if is_unexpected && own_registration(core).await?.is_none() {
+        return Err(WriteError::Replaced);
+    }
+    Ok(())
+}
+
+/// Reads what the servers hold under this device's id, and compares it with the key store. It
+/// warns of a pending reset of the account key, and changes nothing else.
+pub(in crate::flows) async fn compare(core: &Core) -> Result<StatusReport, WriteError> {
+    let progress = core.run_on_store(|store| store.progress()).await?;
+    let known = Directory::new(core).trust(core.user()).await?;
+    let has_kem_pool = core.config.one_time_kem_prekeys > 0;
+    let kem = OptionFuture::from(has_kem_pool.then(|| get(core, PreKeyKind::MlKem1024)));
+    let (server, kem) = join(read(core), kem).await;
+    let server = server?;
+
+    let ids = progress.unexpired(&server);
+    let missing_secrets = core.run_on_store(move |store| store.missing_secrets(&ids)).await?;
+    let pinned = known.list().map(PinnedDeviceList::seq);
+    let is_list_older = server.device_list_seq.is_some_and(|shown| Some(shown) < pinned);
+    let mut report = StatusReport {
+        kem_pool: None,
+        missing_secrets,
+        is_cluster_rolled_back: progress.is_ahead_of(&server),
+        has_older_list: is_list_older && !known.is_from_before(Some(server.epoch)),
+        server,
+    };
+
+    if let Some(Status { pool, .. }) = kem.transpose()? {
+        let lacks_secret = lacks_kem_secret(core, &pool, &progress).await?;
+        report.kem_pool = Some(pool);
+        report.is_cluster_rolled_back |= progress.is_ahead_of_kem(&pool);
+        report.missing_secrets = missing_secrets.saturating_add(lacks_secret.into());
+    }
+    Ok(report)
+}
+
+/// Whether the key store neither holds nor has used the newest KEM prekey. The servers do not list the ids in that
+/// pool, but checking the newest key is enough: it is handed out last, and an old copy of the key store that lacks
+/// any key lacks this one.
+async fn lacks_kem_secret(
+    core: &Core,
+    pool: &Pool,
+    progress: &Progress,
+) -> Result<bool, KeyStoreError> {
+    let Some(newest) = pool.highest_accepted.filter(|_| pool.count > 0) else {
+        return Ok(false);
+    };
+    if newest <= progress.expired {
+        return Ok(false);
+    }
+    let record = core.run_on_store(move |store| store.one_time_kem_prekey(newest)).await?;
+    // A first message may have used the key since the servers responded.
+    Ok(matches!(record, KemPreKeyRecord::Gone(_)))
+}
+
+/// Whether the pool is at this device's watermark or at the servers'.
+pub(super) fn is_kem_pool_low(core: &Core, pool: &Pool) -> bool {
+    pool.count <= pool.low_watermark.max(kem_watermark(core))
+}
+
+/// Three quarters of the pool, because holders of the access key get only its upper half.
+pub(super) fn kem_watermark(core: &Core) -> u32 {
+    core.config.one_time_kem_prekeys.saturating_mul(3) / 4
+}
+
+/// Reads the status with the pool for X25519. It warns of a pending reset of the account key at
+/// once, so that no later error hides that.
+pub(super) async fn read(core: &Core) -> Result<Status, WriteError> {
+    let status = get(core, PreKeyKind::X25519).await?;
+    // Only the transport checks the operator's signature over an epoch.
+    let epoch = core.transport.epoch().unwrap_or(status.epoch);
+
+    if status.account_key_reset.is_some() {
+        Directory::new(core).report_pending_reset(status.account_key_reset).await?;
+    }
+    Ok(Status { epoch, ..status })
+}
+
+/// Reads the status of this device, with its pool of this `kind`. The read is linearizable.
+pub(super) async fn get(core: &Core, kind: PreKeyKind) -> Result<Status, CallError> {
+    let mut path = path::prekeys(core.user(), core.address().device());
+    // The servers assume the default kind if the query names none.
+    if kind != PreKeyKind::default() {
+        path = format!("{path}?kind={kind}");
     }
 
-    /// Returns [`Replaced`](WriteError::Replaced) if that is the cause of `error`. The servers no
-    /// longer have the authentication key of a replaced device, so they refuse its signature.
-    async fn explain_status_error(&self, error: WriteError) -> WriteError {
-        if !matches!(&error, WriteError::Call(error) if is_key_mismatch(error)) {
-            return error;
-        }
-        match self.own_registration().await {
-            Err(WriteError::Replaced) => WriteError::Replaced,
-            Ok(_) | Err(_) => error,
-        }
+    let call = core.signed_call(Method::Get, path, Bytes::new());
+    Ok(core.transport.call(&call).await?.reply)
+}
+
+/// The registration under this device's id, if any. Fails with
+/// [`Replaced`](WriteError::Replaced) when it has another identity key.
+pub(super) async fn own_registration(core: &Core) -> Result<Option<RegistrationId>, WriteError> {
+    let Some(user) = unchecked_own_user(core).await? else { return Ok(None) };
+    let own_key = wire::identity(core.identity());
+    match user.devices.iter().find(|shown| shown.device == core.address().device()) {
+        Some(shown) if shown.identity_key == own_key => Ok(Some(shown.registration)),
+        Some(_) => Err(WriteError::Replaced),
+        None => Ok(None),
     }
+}
 
-    async fn ensure_not_replaced(&self, status: &Status) -> Result<(), WriteError> {
-        let own = self.state().await?.registration;
-        // An unexpected registration is this device's own if the reply to it was lost or the
-        // servers were restored. Its identity key shows whether it is ours.
-        let is_unexpected = own.is_some_and(|own| own != status.registration);
-        if is_unexpected && self.own_registration().await?.is_none() {
-            return Err(WriteError::Replaced);
-        }
-        Ok(())
+/// The own user as a node with a quorum shows it, if a device of it is registered. Nothing of it is
+/// pinned, and it raises no trust event.
+pub(super) async fn unchecked_own_user(core: &Core) -> Result<Option<User>, WriteError> {
+    match get_own_user(core).await {
+        Ok(user) if user.as_of.is_some() => Err(WriteError::NoQuorum),
+        Err(error) if is_unregistered(&error) => Ok(None),
+        user => Ok(Some(user?)),
     }
+}
 
-    /// Reads what the servers hold under this device's id, and compares it with the key store. It
-    /// warns of a pending reset of the account key, and changes nothing else.
-    #[doc(hidden)]
-    pub async fn status(&self) -> Result<StatusReport, WriteError> {
-        let progress = self.run_on_store(|store| store.progress()).await?;
-        let known = self.trust(self.user()).await?;
-        let (server, kem) = join(self.read_status(), self.kem_status(&progress)).await;
-        let server = server?;
-
-        let ids = progress.unexpired(&server);
-        let missing_secrets = self.run_on_store(move |store| store.missing_secrets(&ids)).await?;
-        let pinned = known.list().map(PinnedDeviceList::seq);
-        let is_list_older = server.device_list_seq.is_some_and(|shown| Some(shown) < pinned);
-        let mut report = StatusReport {
-            kem_pool: None,
-            missing_secrets,
-            is_cluster_rolled_back: progress.is_ahead_of(&server),
-            has_older_list: is_list_older && !known.is_from_before(Some(server.epoch)),
-            server,
-        };
-
-        if let Some(KemStatus { pool, lacks_secret }) = kem? {
-            report.kem_pool = Some(pool);
-            report.is_cluster_rolled_back |= progress.is_ahead_of_kem(&pool);
-            report.missing_secrets = missing_secrets.saturating_add(lacks_secret.into());
-        }
-        Ok(report)
-    }
-
-    /// Reads the status with the pool for X25519. It warns of a pending reset of the account key at
-    /// once, so that no later error hides that.
-    pub(super) async fn read_status(&self) -> Result<Status, WriteError> {
-        let status = self.get_status(PreKeyKind::X25519).await?;
-        // Only the transport checks the operator's signature over an epoch.
-        let epoch = self.transport.epoch().unwrap_or(status.epoch);
-
-        if status.account_key_reset.is_some() {
-            self.report_pending_reset(status.account_key_reset).await?;
-        }
-        Ok(Status { epoch, ..status })
-    }
-
-    /// When each device of the own user has last uploaded keys, as the servers say.
-    pub(crate) async fn last_active(&self) -> Result<BTreeMap<DeviceId, TimestampMs>, CallError> {
-        let devices = self.get_own_user().await?.devices;
-        Ok(devices
-            .iter()
-            .map(|shown| (shown.device, TimestampMs(shown.last_active.0.saturating_mul(1000))))
-            .collect())
-    }
-
-    /// The own user as a node with a quorum shows it. Nothing of it is pinned, and it raises no
-    /// trust event.
-    pub(super) async fn unchecked_own_user(&self) -> Result<Option<User>, WriteError> {
-        match registered_user(self.get_own_user().await)? {
-            Some(user) if user.as_of.is_some() => Err(WriteError::NoQuorum),
-            user => Ok(user),
-        }
-    }
-
-    /// The registration under this device's id, if any. Fails with
-    /// [`Replaced`](WriteError::Replaced) when it has another identity key.
-    pub(super) async fn own_registration(&self) -> Result<Option<RegistrationId>, WriteError> {
-        let Some(user) = self.unchecked_own_user().await? else { return Ok(None) };
-        let own_key = wire::identity(self.identity());
-        match user.devices.iter().find(|shown| shown.device == self.address().device()) {
-            Some(shown) if shown.identity_key == own_key => Ok(Some(shown.registration)),
-            Some(_) => Err(WriteError::Replaced),
-            None => Ok(None),
-        }
-    }
+/// Reads this device's own user. The answer is neither checked nor pinned, and may come from a
+/// node without a quorum.
+pub(super) async fn get_own_user(core: &Core) -> Result<User, CallError> {
+    let user = core.user();
+    let call = Call::new(Method::Get, path::user(user), Bytes::new(), Credentials::Token);
+    Ok(core.transport.call(&call).await?.reply)
 }

@@ -1,9 +1,9 @@
-//! Fetching: one request for the whole account, one verdict for each device.
+//! Fetches bundles: one request for all devices of a user, and one verdict for each device.
 //!
-//! Every bundle is verified at this device's time, against the [checked user](crate::trust) and the pinned identity
-//! key. A fetch pins no identity key; the first handshake does.
+//! If the user's device list is stale, it is looked up concurrently with the fetch, so that both
+//! take one round trip. If the bundles do not fit the list, it is looked up again. Then each bundle
+//! must pass the [`Gate`], and have valid signatures at this device's time.
 
-use bytes::Bytes;
 use futures_util::{FutureExt as _, future::try_join};
 use oncekey_api::{
     bundle::{
@@ -12,13 +12,13 @@ use oncekey_api::{
     },
     path,
 };
-use oncekey_types::{DeviceId, IdempotencyKey, PreKeyKind, UserId, limits};
-use oncekey_x3dh::{
-    Expectations,
-    bundle::{BundleError, IdentityError},
-    device_list::VerifiedDeviceList,
+use oncekey_http::{Call, Credentials, Method, Response, ResponseRoute};
+use oncekey_trust::{
+    Gate, Traffic, behind,
+    protocol::{PeerDevice, PinnedDeviceList, wire},
 };
-use serde::de::DeserializeOwned;
+use oncekey_types::{DeviceId, IdempotencyKey, PreKeyKind, UserId, limits};
+use oncekey_x3dh::{Expectations, device_list::VerifiedDeviceList};
 
 use super::{
     BundleRefused, CheckedBundle, DeviceBundle, FetchError, FetchManyOptions, FetchOptions,
@@ -27,87 +27,60 @@ use super::{
 };
 use crate::{
     flows::{
-        Client, ListError,
-        calls::{READS_MAX, call_about, concurrently, json},
-        contacts::UserRead,
+        Core, Directory, ListError,
+        calls::{READS_MAX, concurrently, json},
     },
-    protocol::{IdentityChanged, Method, PinnedDeviceList, wire},
-    transport::{Call, Response, ResponseRoute},
-    trust::{CheckedUser, Evidence, KeyStatus, Lookup, TrustRecord},
+    keystore::is_account_confirmed,
 };
+
+/// Fetches the bundles of users, and checks them against the [`Directory`].
+#[derive(Clone, Copy)]
+pub(crate) struct Fetcher<'a> {
+    core: &'a Core,
+    directory: Directory<'a>,
+}
 
 /// The reply to a fetch for one user, before its bundles are checked.
 pub(crate) struct UncheckedFetch {
     request: Request,
-    target: UserFetch,
     answer: Response<WireFetched>,
 }
 
-/// A fetch for one user or for many.
+/// What a fetch asks about one user.
+#[derive(Clone)]
 struct Request {
-    call: Call,
+    user: UserId,
+    devices: Option<Vec<DeviceId>>,
     /// The application's key, from which that of the call is derived.
     idempotency_key: IdempotencyKey,
     require_opk: bool,
 }
 
-impl Client {
-    /// Fetches a bundle for each device of `user`. An error for one device is reported in its
-    /// [`DeviceBundle`].
-    pub async fn fetch(
-        &self,
+impl Request {
+    fn list_error(&self, error: ListError) -> FetchError {
+        FetchError::DeviceList { idempotency_key: self.idempotency_key.clone(), error }
+    }
+}
+
+impl<'a> Fetcher<'a> {
+    pub(crate) fn new(core: &'a Core) -> Self {
+        Self { core, directory: Directory::new(core) }
+    }
+
+    pub(in crate::flows) async fn fetch(
+        self,
         user: &UserId,
         options: &FetchOptions,
     ) -> Result<Fetched, FetchError> {
-        let lookup = self.allow_lookup(user).await?;
-        let target = UserFetch { user: user.clone(), devices: options.sorted_devices() };
-        let request = self.request_for(&lookup, options);
-
-        let (answer, read) = if self.config.looks_up_before_fetch() {
-            let read = self.check_user_before_fetch(&lookup).await;
-            let read = read.map_err(list_error(&request.idempotency_key))?;
-            (self.send_fetch(&request).await?, read)
-        } else {
-            try_join(self.send_fetch(&request), self.read_user_early(&lookup).map(Ok)).await?
-        };
-        self.check_reply(&request, &target, answer, read).await
+        let request = self.request(user, options);
+        self.prepare(&request).await?;
+        let (unchecked, ()) =
+            try_join(self.send(request), self.look_up_meanwhile(user).map(Ok)).await?;
+        self.check_bundles(unchecked).await
     }
 
-    /// The first half of a fetch, for a caller that looks the user up itself.
-    pub(crate) async fn request_bundles(
-        &self,
-        lookup: &Lookup,
-        options: &FetchOptions,
-    ) -> Result<UncheckedFetch, FetchError> {
-        let target = UserFetch { user: lookup.user().clone(), devices: options.sorted_devices() };
-        let request = self.request_for(lookup, options);
-        let answer = self.send_fetch(&request).await?;
-        Ok(UncheckedFetch { request, target, answer })
-    }
-
-    /// The second half, after that lookup.
-    pub(crate) async fn check_bundles(&self, fetch: UncheckedFetch) -> Result<Fetched, FetchError> {
-        self.check_reply(&fetch.request, &fetch.target, fetch.answer, UserRead::ByCaller).await
-    }
-
-    fn request_for(&self, lookup: &Lookup, options: &FetchOptions) -> Request {
-        let user = lookup.user();
-        let idempotency_key = given_or_new(options.idempotency_key.as_ref());
-        let devices = options.sorted_devices();
-        let require_opk = options.require_opk || self.config.require_opk;
-        let body = Fetch { devices, kinds: self.kinds_to_fetch(), require_opk };
-        let call = self.fetch_call(lookup, path::user_bundles(user), json(&body), &idempotency_key);
-        Request { call, idempotency_key, require_opk }
-    }
-
-    /// Fetches a bundle for each device of each of `users`, at most
-    /// [`USERS_PER_FETCH_MAX`](limits::USERS_PER_FETCH_MAX), in one request. Each user is a fetch of its own; a retry
-    /// with the same idempotency key may name fewer of them. An error for one user is reported in its [`UserFetched`].
-    ///
-    /// The names must fit into a request of [`BODY_MAX_BYTES`](limits::BODY_MAX_BYTES), or the whole call fails and takes
-    /// no key. Only long names of control characters, which JSON escapes, can exceed that; 32 names always fit.
-    pub async fn fetch_many(
-        &self,
+    pub(in crate::flows) async fn fetch_many(
+        self,
         users: &[UserId],
         options: &FetchManyOptions,
     ) -> Result<Vec<UserFetched>, FetchError> {
@@ -117,234 +90,282 @@ impl Client {
         if !(1..=limits::USERS_PER_FETCH_MAX).contains(&users.len()) {
             return Err(FetchError::Users { users: users.len() });
         }
-        let idempotency_key = given_or_new(options.idempotency_key.as_ref());
-        let mut lookups = Vec::new();
-        for user in &users {
-            lookups.push(self.allow_lookup(user).await?);
-        }
-        let mut refused = Vec::new();
-        let mut reads = Vec::new();
-        if self.config.looks_up_before_fetch() {
-            let checks = concurrently(
-                lookups.iter().map(|lookup| self.check_user_before_fetch(lookup)).collect(),
-            )
-            .await;
-            for (lookup, check) in std::mem::take(&mut lookups).into_iter().zip(checks) {
-                match check.map_err(list_error(&idempotency_key)) {
-                    Ok(read) => {
-                        lookups.push(lookup);
-                        reads.push(read);
-                    }
-                    Err(error) => refused
-                        .push(UserFetched { user: lookup.user().clone(), outcome: Err(error) }),
-                }
+
+        let idempotency_key =
+            options.idempotency_key.clone().or_else(|| Some(new_idempotency_key()));
+        let options =
+            FetchOptions { devices: None, require_opk: options.require_opk, idempotency_key };
+        let all = Vec::from_iter(users.iter().map(|user| self.request(user, &options)));
+        let prepared =
+            concurrently(all.iter().map(|request| self.prepare(request)).collect()).await;
+        let mut requests = Vec::new();
+        let mut fetched = Vec::new();
+        for (request, result) in all.into_iter().zip(prepared) {
+            match result {
+                Ok(()) => requests.push(request),
+                Err(error) => fetched.push(UserFetched { user: request.user, outcome: Err(error) }),
             }
         }
-        let Some(first) = lookups.first() else { return Ok(refused) };
-        let require_opk = options.require_opk || self.config.require_opk;
-        let parts =
-            lookups.iter().map(|lookup| UserFetch { user: lookup.user().clone(), devices: None });
-        let body = FetchMany { users: parts.collect(), kinds: self.kinds_to_fetch(), require_opk };
-        let call = self.fetch_call(first, path::BUNDLES.to_owned(), json(&body), &idempotency_key);
-        let request = Request { call, idempotency_key, require_opk };
 
-        let fetch = self.send_fetch::<FetchedMany>(&request);
-        let early =
-            concurrently(lookups.iter().map(|lookup| self.read_user_early(lookup)).collect());
-        let (answer, reads) = if self.config.looks_up_before_fetch() {
-            (fetch.await?, reads)
-        } else if lookups.len() > READS_MAX {
-            // A node counts a fetch as one request per user, and would refuse lookups that run concurrently with a
-            // fetch this large.
-            (fetch.await?, early.await)
+        let sending = self.send_many(&requests);
+        let looking_up = concurrently(
+            requests.iter().map(|request| self.look_up_meanwhile(&request.user)).collect(),
+        );
+        let (replies, _) = if requests.len() > READS_MAX {
+            // A node counts a fetch as one request per user, and would refuse lookups that run
+            // concurrently with a fetch this large.
+            (sending.await?, looking_up.await)
         } else {
-            try_join(fetch, early.map(Ok)).await?
+            try_join(sending, looking_up.map(Ok)).await?
         };
 
-        let mut fetched = self.check_replies(&request, &body.users, answer, reads).await;
-        fetched.append(&mut refused);
+        let mut checks = Vec::new();
+        for reply in replies {
+            checks.push(async move { self.check_bundles(reply?).await });
+        }
+        for (outcome, request) in concurrently(checks).await.into_iter().zip(requests) {
+            fetched.push(UserFetched { user: request.user, outcome });
+        }
         fetched.sort_by(|one, two| one.user.cmp(&two.user));
         Ok(fetched)
     }
 
-    fn fetch_call(&self, lookup: &Lookup, path: String, body: Bytes, key: &IdempotencyKey) -> Call {
-        let call = call_about(lookup, Method::Post, path, body);
-        let derived = idempotency::derive(&self.device, key, &call.credentials, lookup.user());
-        Call { idempotency_key: Some(derived), ..call }
+    /// The first half of a fetch, for a caller that looks the user up itself.
+    pub(crate) async fn request_bundles(
+        self,
+        user: &UserId,
+        options: &FetchOptions,
+    ) -> Result<UncheckedFetch, FetchError> {
+        self.send(self.request(user, options)).await
     }
 
-    async fn send_fetch<R: DeserializeOwned + Send>(
-        &self,
-        request: &Request,
-    ) -> Result<Response<R>, FetchError> {
-        let answer = self.transport.call(&request.call).await;
-        answer.map_err(|error| FetchError::Call {
-            idempotency_key: request.idempotency_key.clone(),
-            error,
-        })
-    }
-
-    /// Checks the part of `answer` for each of the `targets`, whose `reads` are in the same order.
-    async fn check_replies(
-        &self,
-        request: &Request,
-        targets: &[UserFetch],
-        answer: Response<FetchedMany>,
-        reads: Vec<UserRead>,
-    ) -> Vec<UserFetched> {
-        let mut parts = split_many(request, targets, answer).into_iter();
-        let mut checks = Vec::new();
-        for (target, read) in targets.iter().zip(reads) {
-            let part = parts.next().unwrap_or(Err(FetchError::ReplyMismatch));
-            checks.push(async move {
-                let outcome = match part {
-                    Ok(part) => self.check_reply(request, target, part, read).await,
-                    Err(error) => Err(error),
-                };
-                UserFetched { user: target.user.clone(), outcome }
-            });
-        }
-        concurrently(checks).await
-    }
-
-    /// Checks the user of a reply, and verifies each of its bundles.
-    async fn check_reply(
-        &self,
-        request: &Request,
-        UserFetch { user, devices }: &UserFetch,
-        Response { reply, route, attempts }: Response<WireFetched>,
-        read: UserRead,
-    ) -> Result<Fetched, FetchError> {
-        let asked = devices.as_deref();
-        if !matches_request(&reply, user, asked) {
+    /// Checks the reply to a fetch. Call it after the lookup of the user has ended.
+    pub(crate) async fn check_bundles(self, fetch: UncheckedFetch) -> Result<Fetched, FetchError> {
+        let UncheckedFetch { request, answer } = fetch;
+        let asked = request.devices.as_deref();
+        if !matches_request(&answer.reply, &request.user, asked) {
             return Err(FetchError::ReplyMismatch);
         }
-        let checked = self.recipient(user, &reply, route.epoch, read).await;
-        let checked = checked.map_err(list_error(&request.idempotency_key))?;
+        let gate = self.gate_for(&answer).await.map_err(|error| request.list_error(error))?;
 
-        let require_post_quantum = self.config.require_post_quantum;
-        let record = self.trust(user).await?;
-        let mut bundles = Vec::new();
-        for wire in &reply.bundles {
-            let bundle = match self.verify(&record, wire, &checked) {
-                Ok(bundle) if request.require_opk && bundle.bundle().one_time_prekey.is_none() => {
-                    Err(BundleRefused::NoOneTimePreKey)
-                }
-                Ok(bundle) if require_post_quantum && bundle.bundle().kem_prekey.is_none() => {
-                    Err(BundleRefused::NotPostQuantum)
-                }
-                verified => verified,
-            };
-            bundles.push(DeviceBundle {
-                device: wire.device,
-                registration: wire.registration,
-                one_time_prekey_status: wire::one_time_prekey_status(wire),
-                one_time_prekey: wire.issued(PreKeyKind::X25519).map(|opk| opk.id),
-                bundle,
-            });
-        }
-
-        let hidden = hidden(checked.list().map(PinnedDeviceList::list), asked, &bundles);
-        if reply.repeated && bundles.is_empty() && hidden.is_empty() {
+        let Response { reply, route, attempts } = answer;
+        let bundles = Vec::from_iter(reply.bundles.iter().map(|wire| DeviceBundle {
+            device: wire.device,
+            registration: wire.registration,
+            one_time_prekey_status: wire::one_time_prekey_status(wire),
+            one_time_prekey: wire.issued(PreKeyKind::X25519).map(|opk| opk.id),
+            bundle: self.verify(&request, &gate, wire),
+        }));
+        let hidden = hidden(gate.list().map(PinnedDeviceList::list), asked, &bundles);
+        if reply.repeated && bundles.is_empty() && asked.is_none() {
             return Err(FetchError::DevicesRemoved);
         }
 
         let fetched = Fetched {
-            idempotency_key: request.idempotency_key.clone(),
+            idempotency_key: request.idempotency_key,
             bundles,
             hidden,
-            unconfirmed_since: checked.unconfirmed_since(),
+            unconfirmed_since: gate.unconfirmed_since(),
             repeated: reply.repeated,
             as_of: reply.as_of,
             route,
             attempts,
         };
-        self.record_refusals(user, &fetched).await?;
+        self.count_refusals(&fetched);
         Ok(fetched)
     }
 
-    /// Counts the refused bundles, and stores the changes of trust that the user must resolve.
-    async fn record_refusals(&self, user: &UserId, fetched: &Fetched) -> Result<(), FetchError> {
-        let refused = fetched.bundles.iter().filter_map(|device| device.bundle.as_ref().err());
-        // An honest server leaves out the one-time prekey of a device that has none while another has one, and in a
-        // retry if the device has registered again.
-        let may_lack_key = fetched.repeated
-            || fetched.bundles.iter().any(|device| device.one_time_prekey.is_some());
-        for refused in refused {
-            if !(may_lack_key && *refused == BundleRefused::NoOneTimePreKey) {
-                self.count(refused.failure());
-            }
-            if let BundleRefused::IdentityChanged(changed) = refused {
-                self.apply(user, changed.clone(), |changed| {
-                    Evidence::IdentityOffered(changed.peer.device(), &changed.offered)
-                })
-                .await?;
-            }
+    fn request(self, user: &UserId, options: &FetchOptions) -> Request {
+        Request {
+            user: user.clone(),
+            devices: options.sorted_devices(),
+            idempotency_key: options.idempotency_key.clone().unwrap_or_else(new_idempotency_key),
+            require_opk: options.require_opk || self.core.config.require_opk,
+        }
+    }
+
+    /// Makes the user known, and runs the lookup if it must come before the fetch.
+    async fn prepare(self, request: &Request) -> Result<(), FetchError> {
+        self.directory.make_known(&request.user).await?;
+        if !self.core.config.looks_up_before_fetch() {
+            return Ok(());
+        }
+        match self.refresh_if_stale(&request.user).await {
+            Err(error) if !error.is_outage() => Err(request.list_error(error)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Runs the lookup unless [`prepare`](Self::prepare) has. A failure is stored in the trust
+    /// record, so the gate reports it.
+    async fn look_up_meanwhile(self, user: &UserId) {
+        if !self.core.config.looks_up_before_fetch() {
+            let _ = self.refresh_if_stale(user).await;
+        }
+    }
+
+    async fn refresh_if_stale(self, user: &UserId) -> Result<(), ListError> {
+        let gate = self.directory.gate(user).await?;
+        let lacks_proof =
+            self.core.config.tlog_policy.is_some() && !gate.is_in_log(self.core.now());
+        if gate.is_stale() || lacks_proof {
+            self.directory.refresh(user).await?;
         }
         Ok(())
     }
 
-    /// Verifies one bundle against its signatures, the checked user, and the pinned identity key.
+    async fn send(self, request: Request) -> Result<UncheckedFetch, FetchError> {
+        let Request { user, devices, idempotency_key, require_opk } = request.clone();
+        let body = json(&Fetch { devices, kinds: self.kinds(), require_opk });
+        let post = |credentials| {
+            let call =
+                Call::new(Method::Post, path::user_bundles(&user), body.clone(), credentials);
+            self.with_idempotency_key(call, &request)
+        };
+
+        let lookups = self.directory.gate(&user).await?.lookups(&[]);
+        match self.directory.call(lookups, post, |_| {}).await {
+            Ok((_, answer)) => Ok(UncheckedFetch { request, answer }),
+            Err(ListError::Call(error)) => Err(FetchError::Call { idempotency_key, error }),
+            Err(error) => Err(request.list_error(error)),
+        }
+    }
+
+    /// Sends `requests` that differ only in their users as one call, and returns a reply for each.
+    async fn send_many(
+        self,
+        requests: &[Request],
+    ) -> Result<Vec<Result<UncheckedFetch, FetchError>>, FetchError> {
+        let Some(first) = requests.first() else { return Ok(Vec::new()) };
+        let users = Vec::from_iter(
+            requests.iter().map(|request| UserFetch { user: request.user.clone(), devices: None }),
+        );
+        let body = json(&FetchMany { users, kinds: self.kinds(), require_opk: first.require_opk });
+        let call = Call::new(Method::Post, path::BUNDLES.to_owned(), body, Credentials::Token);
+
+        let idempotency_key = first.idempotency_key.clone();
+        match self.core.transport.call(&self.with_idempotency_key(call, first)).await {
+            Ok(answer) => Ok(split_many(requests, answer)),
+            Err(error) => Err(FetchError::Call { idempotency_key, error }),
+        }
+    }
+
+    fn with_idempotency_key(self, call: Call, request: &Request) -> Call {
+        let Request { user, idempotency_key, .. } = request;
+        let key = idempotency::derive(&self.core.device, idempotency_key, &call.credentials, user);
+        Call { idempotency_key: Some(key), ..call }
+    }
+
+    /// The kinds of one-time prekeys that a fetch asks for.
+    fn kinds(self) -> Vec<PreKeyKind> {
+        match self.core.config.one_time_kem_prekeys {
+            0 => vec![PreKeyKind::X25519],
+            _ => vec![PreKeyKind::X25519, PreKeyKind::MlKem1024],
+        }
+    }
+
+    /// The gate of the user in `answer`, after a new lookup if the bundles do not fit the record.
+    ///
+    /// A reply that names an older device list than the pinned one is not a contradiction: the
+    /// reply to a retry names the list of the first attempt. What the servers show now decides.
+    async fn gate_for(self, answer: &Response<WireFetched>) -> Result<Gate, ListError> {
+        let Response { reply, route, .. } = answer;
+        let gate = self.directory.gate(&reply.user).await?;
+        let pinned = gate.list().map(PinnedDeviceList::seq);
+        let named = reply.device_list_seq;
+        let may_be_behind = reply.as_of.is_some() || gate.is_from_before(route.epoch);
+        let is_pin_current = pinned == named || (pinned > named && may_be_behind);
+        let are_devices_known =
+            reply.bundles.iter().all(|WireBundle { device, identity_key, .. }| {
+                let is_listed =
+                    gate.list().is_some_and(|list| list.has_on_wire(*device, identity_key));
+                is_listed && gate.is_registered(*device)
+            });
+        if is_pin_current && are_devices_known && gate.check_user(Traffic::Payload).is_ok() {
+            return Ok(gate);
+        }
+
+        let record = match self.directory.refresh(&reply.user).await {
+            Err(error) if is_pin_current && error.is_outage() => {
+                self.directory.trust(&reply.user).await?
+            }
+            refreshed => refreshed?,
+        };
+        match named {
+            Some(named) if record.list().is_none_or(|list| list.seq() < named) => {
+                Err(behind(record.list(), named).into())
+            }
+            _ => Ok(self.directory.gate_of(record)),
+        }
+    }
+
     fn verify(
-        &self,
-        record: &TrustRecord,
+        self,
+        request: &Request,
+        gate: &Gate,
         wire: &WireBundle,
-        checked: &CheckedUser,
     ) -> Result<CheckedBundle, BundleRefused> {
-        let bundle = wire::bundle(record.user(), wire)?;
-        let peer = bundle.owner.clone();
-        let offered = bundle.identity;
-        let pinned = record.pinned_identity(wire.device);
-        let devices = checked.list().map(PinnedDeviceList::list);
-        let expectations = Expectations { identity: pinned.as_ref(), devices };
-        let status = checked.recipient(wire.device, &offered);
-        match (bundle.verify(self.now().to_seconds(), &expectations), pinned) {
-            (Ok(_) | Err(BundleError::Identity(IdentityError::Changed)), _)
-                if matches!(status, KeyStatus::NotRegistered) =>
-            {
-                Err(BundleRefused::NotRegistered)
+        let bundle = wire::bundle(&request.user, wire)?;
+        let peer = PeerDevice {
+            user: request.user.clone(),
+            device: wire.device,
+            identity: bundle.identity,
+        };
+        gate.check_device(&peer, Traffic::Payload).map_err(BundleRefused::Untrusted)?;
+
+        let now = self.core.now().to_seconds();
+        let bundle =
+            bundle.verify(now, &Expectations::default()).map_err(BundleRefused::Invalid)?;
+        if request.require_opk && bundle.bundle().one_time_prekey.is_none() {
+            return Err(BundleRefused::NoOneTimePreKey);
+        }
+        if self.core.config.require_post_quantum && bundle.bundle().kem_prekey.is_none() {
+            return Err(BundleRefused::NotPostQuantum);
+        }
+        Ok(CheckedBundle { bundle, peer, is_confirmed: is_account_confirmed(gate) })
+    }
+
+    /// Counts the refused bundles for the device's report.
+    fn count_refusals(self, fetched: &Fetched) {
+        // An honest server leaves out the one-time prekey of a device that has none while another
+        // has one, and in a retry if the device has registered again.
+        let may_lack_key = fetched.repeated
+            || fetched.bundles.iter().any(|device| device.one_time_prekey.is_some());
+        for refused in fetched.bundles.iter().filter_map(|device| device.bundle.as_ref().err()) {
+            match refused {
+                BundleRefused::NoOneTimePreKey if may_lack_key => {}
+                BundleRefused::Untrusted(reason) if !reason.is_final() => {}
+                _ => self.core.count(refused.failure()),
             }
-            (Ok(_), _) if record.is_unapproved(&offered) => Err(BundleRefused::NotAccepted),
-            (Ok(bundle), _) => Ok(CheckedBundle { bundle, vouched: status.vouched().cloned() }),
-            (Err(BundleError::Identity(IdentityError::Changed)), Some(pinned)) => {
-                Err(BundleRefused::IdentityChanged(Box::new(IdentityChanged {
-                    peer,
-                    pinned,
-                    offered,
-                })))
-            }
-            (Err(error), _) => Err(BundleRefused::Invalid(error)),
         }
     }
 }
 
-/// Divides `answer` into the answers for each of the `targets`.
+/// Divides `answer` into the replies to each of the `requests`.
 fn split_many(
-    request: &Request,
-    targets: &[UserFetch],
+    requests: &[Request],
     answer: Response<FetchedMany>,
-) -> Vec<Result<Response<WireFetched>, FetchError>> {
-    let results = answer.reply.results.into_iter().zip(targets);
-    let split = results.map(|(result, target)| match result.outcome {
-        _ if result.user != target.user => Err(FetchError::ReplyMismatch),
-        UserOutcome::Fetched(reply) => {
-            let BundleRoute { shard, leader, index } = result.route;
-            let route = ResponseRoute { shard: Some(shard), leader, index, ..answer.route.clone() };
-            Ok(Response { reply, route, attempts: answer.attempts.clone() })
-        }
-        UserOutcome::Problem(problem) => {
-            Err(FetchError::Refused { idempotency_key: request.idempotency_key.clone(), problem })
-        }
+) -> Vec<Result<UncheckedFetch, FetchError>> {
+    let mut results = answer.reply.results.into_iter();
+    let split = requests.iter().cloned().map(|request| {
+        let result = results.next().filter(|result| result.user == request.user);
+        let result = result.ok_or(FetchError::ReplyMismatch)?;
+        let reply = match result.outcome {
+            UserOutcome::Fetched(reply) => reply,
+            UserOutcome::Problem(problem) => {
+                return Err(FetchError::Refused {
+                    idempotency_key: request.idempotency_key,
+                    problem,
+                });
+            }
+        };
+
+        let BundleRoute { shard, leader, index } = result.route;
+        let route = ResponseRoute { shard: Some(shard), leader, index, ..answer.route.clone() };
+        let answer = Response { reply, route, attempts: answer.attempts.clone() };
+        Ok(UncheckedFetch { request, answer })
     });
     split.collect()
-}
-
-fn list_error(idempotency_key: &IdempotencyKey) -> impl FnOnce(ListError) -> FetchError {
-    |error| FetchError::DeviceList { idempotency_key: idempotency_key.clone(), error }
-}
-
-fn given_or_new(idempotency_key: Option<&IdempotencyKey>) -> IdempotencyKey {
-    idempotency_key.cloned().unwrap_or_else(new_idempotency_key)
 }
 
 /// The devices without a bundle among those that were named, or else among those of the signed list.

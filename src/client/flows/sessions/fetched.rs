@@ -1,18 +1,15 @@
 //! The options, results and errors of a fetch.
 
 use oncekey_api::{Problem, bundle::OneTimePreKeyStatus};
+use oncekey_http::{Attempts, CallError, ResponseRoute};
+use oncekey_trust::protocol::{BundleMalformed, Reason};
 use oncekey_types::{
     DeviceId, IdempotencyKey, OneTimePreKeyId, RegistrationId, TimestampMs, UserId, limits,
 };
 use oncekey_x3dh::{Failure, bundle::BundleError};
 
 use super::CheckedBundle;
-use crate::{
-    flows::ListError,
-    keystore::KeyStoreError,
-    protocol::{BundleMalformed, IdentityChanged},
-    transport::{Attempts, CallError, ResponseRoute},
-};
+use crate::{flows::ListError, keystore::KeyStoreError};
 
 /// Narrows or repeats a [fetch](crate::handshake::Client::fetch). The default is a new fetch for all devices of the user.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -101,23 +98,17 @@ pub enum BundleRefused {
     /// The bundle cannot be parsed.
     #[error(transparent)]
     Malformed(#[from] BundleMalformed),
-    /// The bundle has another identity key than the pinned one. [Resolve](crate::handshake::Client::resolve) the pending
-    /// [`TrustChange::Identity`](crate::handshake::trust::TrustChange::Identity) and fetch again.
+    /// A messenger would not write to the device either: for example, it is not on its user's
+    /// signed list, or the user has no such list.
     #[error(transparent)]
-    IdentityChanged(Box<IdentityChanged>),
-    /// The user of this device has rejected the other one, or has yet to [resolve](crate::handshake::Client::resolve) the change that adds it.
-    #[error("the device is new, and the user has not accepted it")]
-    NotAccepted,
-    /// The user has no device list, and a lookup shows another identity key for the device, or no such device.
-    #[error("the bundle's identity key is not registered for the device")]
-    NotRegistered,
+    Untrusted(Reason),
     /// [`FetchOptions::require_opk`] or [`Config::require_opk`](crate::Config::require_opk) is set.
     #[error("the bundle has no one-time prekey, which is required")]
     NoOneTimePreKey,
     /// [`Config::require_post_quantum`](crate::Config::require_post_quantum) is set.
     #[error("the bundle has no KEM prekey, so the handshake would not be post-quantum")]
     NotPostQuantum,
-    /// A signature is invalid, the signed prekey has expired, or the device is not on its user's list.
+    /// A signature is invalid, or the signed prekey has expired.
     #[error(transparent)]
     Invalid(BundleError),
 }
@@ -127,9 +118,7 @@ impl BundleRefused {
     pub(crate) fn failure(&self) -> Failure {
         match self {
             Self::Malformed(_) => Failure::Malformed,
-            Self::IdentityChanged(_) | Self::NotAccepted | Self::NotRegistered => {
-                Failure::IdentityChanged
-            }
+            Self::Untrusted(_) => Failure::IdentityChanged,
             // This counts only if no bundle has a one-time prekey. An honest server refuses such a fetch.
             Self::NoOneTimePreKey => Failure::Malformed,
             Self::NotPostQuantum => Failure::Downgrade,

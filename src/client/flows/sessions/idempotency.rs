@@ -5,11 +5,12 @@
 //! may be a counter, but derives one from it with a secret of its own.
 
 use hkdf::HkdfExtract;
+use oncekey_http::Credentials;
 use oncekey_types::{IdempotencyKey, UserId};
 use rand_core::Rng as _;
 use sha2::Sha256;
 
-use crate::{flows::client::os_random, protocol::Device, transport::Credentials};
+use crate::{flows::os_random, protocol::Device};
 
 const KEY_BYTES: usize = 16;
 

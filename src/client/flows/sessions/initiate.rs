@@ -1,25 +1,31 @@
 //! Starts handshakes. The session and the first message are stored before the message is returned, and a
 //! retry sends the stored bytes.
 
+use oncekey_trust::{
+    Traffic,
+    protocol::{PeerDevice, Reason},
+};
+use oncekey_types::debug_only;
 use oncekey_x3dh::{
-    AppAd, Bundle, Failure, Suite, VerifiedBundle,
+    AppAd, Bundle, Suite, VerifiedBundle,
     initiator::{KeyAgreementError, PayloadTooLong},
     schedule::AppAdTooLong,
 };
 
 use crate::{
-    flows::{Client, client::os_random},
+    flows::{Core, Directory, os_random},
     keystore::{KeyStoreError, Peer, Role, Session, SessionId, Started},
     protocol::Device,
-    trust::Vouched,
 };
 
-/// A bundle that a [fetch](Client::fetch) has checked. It serves one handshake.
-#[derive(Debug)]
+/// A bundle that a [fetch](crate::handshake::Client::fetch) has checked. It serves one handshake.
 pub struct CheckedBundle {
     pub(super) bundle: VerifiedBundle,
-    pub(super) vouched: Option<Vouched>,
+    pub(super) peer: PeerDevice,
+    pub(super) is_confirmed: bool,
 }
+
+debug_only!(CheckedBundle { bundle, is_confirmed });
 
 impl CheckedBundle {
     /// The public keys of the device, with their signatures.
@@ -29,9 +35,30 @@ impl CheckedBundle {
     }
 
     /// Whether the session's peer will be [confirmed](Peer::Confirmed). If not, nothing contradicts the keys, but
-    /// the lookup of their user has failed, or the transparency log has not confirmed them.
+    /// the transparency log has not confirmed them.
     pub fn is_confirmed(&self) -> bool {
-        self.vouched.is_some()
+        self.is_confirmed
+    }
+
+    /// Runs the handshake, and stores its session if the gate still allows the device.
+    pub(in crate::flows) fn start_session(
+        self,
+        core: &Core,
+        payload: &[u8],
+        app_ad: &[u8],
+    ) -> Result<Outgoing, InitiateError> {
+        let peer = self.peer.clone();
+        let Outgoing { message, session } = self.initiate(&core.device, payload, app_ad)?;
+
+        let check =
+            |record| Directory::new(core).gate_of(record).check_device(&peer, Traffic::Payload);
+        match core.store.start(&session, &message, core.now(), check)? {
+            Started::Stored(peer) => Ok(Outgoing { message, session: Session { peer, ..session } }),
+            Started::Untrusted(reason) => Err(InitiateError::Untrusted(reason)),
+            Started::OneTimePreKeyUsed(session) => {
+                Err(InitiateError::OneTimePreKeyUsed { session })
+            }
+        }
     }
 
     /// Runs the handshake, and stores nothing.
@@ -49,7 +76,7 @@ impl CheckedBundle {
         let session = Session {
             id: SessionId::of(&sealed.session),
             role: Role::Initiator,
-            peer: Peer::Unverified { claimed: owner },
+            peer: Peer::Confirmed(owner),
             peer_identity: identity,
             signed_prekey: signed_prekey.id,
             one_time_prekey: one_time_prekey.map(|opk| opk.id),
@@ -83,12 +110,12 @@ pub enum InitiateError {
     /// The keys of the bundle give no shared secret.
     #[error(transparent)]
     Handshake(#[from] KeyAgreementError),
-    /// Another key was pinned for the device since the fetch, or its user has removed it.
-    #[error("the device's identity key is no longer trusted since the bundle was fetched")]
-    IdentityChanged,
+    /// The device is no longer trusted: for example, its user has removed it since the fetch.
+    #[error(transparent)]
+    Untrusted(Reason),
     /// This device has used the same one-time prekey before: the bundle came from a fetch that was
     /// repeated, or a server handed the key out twice. The peer would open only one of the two;
-    /// [send](Client::first_message) the first message of that session again instead.
+    /// [send](crate::handshake::Client::first_message) the first message of that session again instead.
     #[error("the bundle's one-time prekey has served another session of this device")]
     OneTimePreKeyUsed {
         /// The session that has used the one-time prekey.
@@ -97,59 +124,4 @@ pub enum InitiateError {
     /// The session could not be stored.
     #[error(transparent)]
     Store(#[from] KeyStoreError),
-}
-
-impl Client {
-    /// Starts a handshake with the owner of `bundle` and seals `payload` as its first message. The payload may have 64
-    /// KiB. `app_ad` is associated data of up to 65,535 bytes that is not sent; the receiver must give the same. Blocks
-    /// until the session and the message are on disk.
-    pub fn initiate(
-        &self,
-        bundle: CheckedBundle,
-        payload: &[u8],
-        app_ad: &[u8],
-    ) -> Result<Outgoing, InitiateError> {
-        let vouched = bundle.vouched.clone();
-        let Outgoing { message, mut session } = bundle.initiate(&self.device, payload, app_ad)?;
-        match self.store.start(&session, &message, vouched.as_ref(), self.now())? {
-            Started::Stored(peer) => {
-                session.peer = peer;
-                Ok(Outgoing { message, session })
-            }
-            Started::IdentityChanged => {
-                self.count(Failure::IdentityChanged);
-                Err(InitiateError::IdentityChanged)
-            }
-            Started::OneTimePreKeyUsed(session) => {
-                Err(InitiateError::OneTimePreKeyUsed { session })
-            }
-        }
-    }
-
-    /// The first message of a session that this device started, to be sent again.
-    pub fn first_message(&self, id: SessionId) -> Result<Option<Vec<u8>>, KeyStoreError> {
-        self.store.first_message(id)
-    }
-
-    /// Reads a session as it is now: since it began, it may have ended, or its peer may have become confirmed or
-    /// unverified. None if the key store has no such session.
-    pub fn session(&self, id: SessionId) -> Result<Option<Session>, KeyStoreError> {
-        self.store.session(id)
-    }
-
-    /// Sessions that nothing has continued yet, the oldest first. Read them after a restart: the process may have
-    /// ended right after it started or received one. Send the [first message](Self::first_message) of those that this
-    /// device started again.
-    pub fn sessions_to_continue(&self) -> Result<Vec<Session>, KeyStoreError> {
-        self.store.sessions_with_keys()
-    }
-
-    /// Erases the root key and the first chain key of a session. The rest of it stays, so that a replay is
-    /// recognized.
-    ///
-    /// For a ratchet of your own: initialize it from [`Session::keys`], store it, then erase the keys, and only then
-    /// encrypt. Returns false if they are already erased: another task was faster, so drop your ratchet.
-    pub fn erase_keys(&self, id: SessionId) -> Result<bool, KeyStoreError> {
-        self.store.erase_keys(id)
-    }
 }

@@ -1,4 +1,7 @@
-//! Receives first messages, in three steps: open, ask who the sender is, accept.
+//! Receives first messages, in three steps: open, look up the sender, accept.
+//!
+//! A message proves that its sender has an identity key. It does not prove whose key that is, or
+//! that the device still belongs to its user. So the user is looked up for each new session.
 //!
 //! Opening decrypts the message and changes nothing, so a forged message cannot use up a one-time prekey. Accepting is
 //! one transaction that remembers the handshake, erases the one-time prekey's secret and stores the session. Only then
@@ -6,32 +9,32 @@
 
 use std::{fmt, sync::Arc};
 
+use oncekey_trust::{
+    Gate, Traffic,
+    protocol::{PeerDevice, Reason, wire},
+};
 use oncekey_types::{SignedPreKeyId, TimestampMs};
 use oncekey_x3dh::{
-    AppAd, Failure, ReceivedMessage,
-    keys::SignedPreKeyPair,
+    AppAd, Expectations, Failure, ReceivedMessage,
+    keys::{KemPreKeyId, KemPreKeyPair, SignedPreKeyPair},
     responder::{Delivered, Opened, Payload},
 };
 
-use super::{
-    ReceiveError, kem,
-    sender::{Pins, check_sender},
-};
+use super::ReceiveError;
 use crate::{
-    flows::Client,
+    flows::{Core, Directory, ListError},
     keystore::{
-        KeyStoreError, MissingPreKey, OneTimePreKeyRecord, Session, SignedPreKeyRecord,
-        SqliteKeyStore,
+        KemPreKeyRecord, KeyStoreError, MissingPreKey, OneTimePreKeyRecord, Peer, Session,
+        SignedPreKeyRecord, SqliteKeyStore,
     },
     protocol::{Device, HeldSignedPreKey, Lifetimes},
-    trust::{Evidence, KeyStatus},
 };
 
 /// A first message that was accepted, now or earlier.
 pub enum ReceivedHandshake {
     /// The message is delivered, for the first and only time.
     New {
-        /// The plaintext that the sender gave to [`initiate`](Client::initiate).
+        /// The plaintext that the sender gave to [`initiate`](crate::handshake::Client::initiate).
         payload: Payload,
         /// The new session. Show the sender's name only if its peer is verified.
         session: Session,
@@ -54,62 +57,98 @@ impl fmt::Debug for ReceivedHandshake {
     }
 }
 
-impl Client {
-    /// Opens a first message and asks the servers whether its sender is a device of the user that it
-    /// names. Uses none of the sender's one-time prekeys. `app_ad` must be what the sender gave to
-    /// [`initiate`](Self::initiate). After an error, the message may be received again.
-    ///
-    /// [`Session::peer`] says whether the sender is verified. If no node with a quorum answers, or
-    /// the answer is refused, it is not: see [`confirm_peer`](Self::confirm_peer).
-    ///
-    /// # Cancellation
-    ///
-    /// Dropping the future loses nothing: the session is stored in the step that returns the payload. For that, this
-    /// one transaction runs on the calling thread, and blocks it until the disk has synced.
-    pub async fn receive(
-        &self,
-        message: &[u8],
-        app_ad: &[u8],
-    ) -> Result<ReceivedHandshake, ReceiveError> {
-        let incoming = self.incoming(message, app_ad);
-        let accepted = async {
-            let opening = incoming.clone();
-            let opening = self.run_on_store(move |store| Ok(opening.open(store))).await??;
-            let key_status = match &opening {
-                Opening::Decrypted(opened, _) => {
-                    self.sender_key_status(opened.sender(), opened.sender_identity()).await?
-                }
-                Opening::Duplicate(_) => KeyStatus::Unknown,
-            };
-            // The servers may have taken seconds to answer.
-            Incoming { now: self.now(), ..incoming }.accept(&self.store, opening, &key_status)
-        };
-        self.count_failure(accepted.await)
-    }
+/// Receives one first message of the bare handshake.
+pub(in crate::flows) struct Responder<'a> {
+    core: &'a Core,
+    incoming: Incoming,
+    arrived: TimestampMs,
+    /// Whether a node with a quorum has shown the sender's user since the message arrived.
+    is_looked_up: bool,
+}
 
-    /// Opens a first message without asking any server, and blocks until the session is on disk. [`Session::peer`] is
-    /// unverified, because the device may have been removed since it last wrote. After an error, the message may be
-    /// received again.
-    #[doc(hidden)]
-    pub fn receive_offline(
-        &self,
-        message: &[u8],
-        app_ad: &[u8],
-    ) -> Result<ReceivedHandshake, ReceiveError> {
-        let incoming = self.incoming(message, app_ad);
-        let opening = incoming.open(&self.store);
-        let accepted =
-            opening.and_then(|opening| incoming.accept(&self.store, opening, &KeyStatus::Unknown));
-        self.count_failure(accepted)
-    }
-
-    fn incoming(&self, message: &[u8], app_ad: &[u8]) -> Incoming {
-        Incoming {
+impl<'a> Responder<'a> {
+    pub(in crate::flows) fn new(core: &'a Core, message: &[u8], app_ad: &[u8]) -> Self {
+        let incoming = Incoming {
             message: message.into(),
             app_ad: app_ad.into(),
-            device: Arc::clone(&self.device),
-            lifetimes: self.config.lifetimes,
-            now: self.now(),
+            device: Arc::clone(&core.device),
+            lifetimes: core.config.lifetimes,
+        };
+        Self { core, incoming, arrived: core.now(), is_looked_up: false }
+    }
+
+    pub(in crate::flows) async fn receive(mut self) -> Result<ReceivedHandshake, ReceiveError> {
+        let incoming = self.incoming.clone();
+        let opening = self.core.run_on_store(move |store| Ok(incoming.open(store))).await?;
+
+        if let Ok(Opening::Decrypted(opened, _)) = &opening
+            && let Some(user) = opened.sender().user_id()
+        {
+            let directory = Directory::new(self.core);
+            directory.make_known(&user).await?;
+            self.is_looked_up = match directory.refresh(&user).await {
+                Ok(record) => record.failure().is_none(),
+                Err(ListError::Store(error)) => return Err(error.into()),
+                Err(_) => false,
+            };
+        }
+        self.count_failure(opening.and_then(|opening| self.accept(opening)))
+    }
+
+    pub(in crate::flows) fn receive_offline(self) -> Result<ReceivedHandshake, ReceiveError> {
+        let opening = self.incoming.open(&self.core.store);
+        self.count_failure(opening.and_then(|opening| self.accept(opening)))
+    }
+
+    fn accept(&self, opening: Opening) -> Result<ReceivedHandshake, ReceiveError> {
+        match self.commit(opening) {
+            // Another task was faster, perhaps with the same message. Opening it again shows what
+            // has changed.
+            Err(ReceiveError::Store(KeyStoreError::Stale)) => {
+                self.commit(self.incoming.open(&self.core.store)?)
+            }
+            committed => committed,
+        }
+    }
+
+    /// Stores the session, if the sender may be who it claims to be.
+    fn commit(&self, opening: Opening) -> Result<ReceivedHandshake, ReceiveError> {
+        let opened = match opening {
+            Opening::Decrypted(opened, _) => opened,
+            Opening::Duplicate(session) => {
+                return Ok(ReceivedHandshake::Duplicate { session: *session });
+            }
+        };
+        let sender = PeerDevice {
+            user: opened.sender().user_id().ok_or(ReceiveError::Untrusted(Reason::UnknownUser))?,
+            device: opened.sender().device(),
+            identity: *opened.sender_identity(),
+        };
+        // This refuses only a kind of key that no device of this library has.
+        let accepted = opened.accept(&Expectations::default());
+        let accepted = accepted.map_err(|_| ReceiveError::Untrusted(Reason::NotListed))?;
+
+        let check = |record| self.check_sender(&Directory::new(self.core).gate_of(record), &sender);
+        let mut session = None;
+        let Delivered { payload, .. } = accepted.commit(|commit| {
+            let verdict = self.core.store.accept(commit, self.core.now(), check)?;
+            session = Some(verdict.map_err(ReceiveError::Untrusted)?);
+            Ok::<_, ReceiveError>(())
+        })?;
+        Ok(ReceivedHandshake::New { payload, session: session.ok_or(KeyStoreError::Stale)? })
+    }
+
+    /// Asks the gate. A messenger would hold a message whose sender cannot be checked now. Here it
+    /// starts an unverified session instead, unless the pinned list contradicts it.
+    fn check_sender(&self, gate: &Gate, sender: &PeerDevice) -> Result<Peer, Reason> {
+        let is_current = self.is_looked_up && gate.is_registered(sender.device);
+        let fits_list = gate.list().is_none_or(|list| list.has(sender.device, &sender.identity));
+        let unverified = Peer::Unverified { claimed: sender.address() };
+        match gate.check_sender(sender, Traffic::Payload, self.arrived) {
+            Ok(()) if is_current => Ok(Peer::Confirmed(sender.address())),
+            Ok(()) => Ok(unverified),
+            Err(Reason::Unavailable | Reason::Unconfirmed) if fits_list => Ok(unverified),
+            Err(reason) => Err(reason),
         }
     }
 
@@ -124,7 +163,7 @@ impl Client {
             Err(error) => error.failure(),
         };
         if let Some(failure) = failure {
-            self.count(failure);
+            self.core.count(failure);
         }
         result
     }
@@ -137,12 +176,11 @@ pub(crate) fn open_handshake(
     lifetimes: Lifetimes,
     message: &[u8],
     app_ad: &[u8],
-    now: TimestampMs,
 ) -> Result<Option<(Opened, SignedPreKeyPair)>, ReceiveError> {
     let message = message.into();
     let app_ad = app_ad.into();
     let device = Arc::clone(device);
-    Ok(match (Incoming { message, app_ad, device, lifetimes, now }).open(store)? {
+    Ok(match (Incoming { message, app_ad, device, lifetimes }).open(store)? {
         Opening::Decrypted(opened, signed_prekey) => Some((*opened, signed_prekey)),
         Opening::Duplicate(_) => None,
     })
@@ -156,7 +194,6 @@ struct Incoming {
     app_ad: Arc<[u8]>,
     device: Arc<Device>,
     lifetimes: Lifetimes,
-    now: TimestampMs,
 }
 
 enum Opening {
@@ -193,61 +230,10 @@ impl Incoming {
             Some((id, _)) => return Err(ReceiveError::OneTimePreKeyAlreadyUsed { id }),
             None => None,
         };
-        let kem = kem::named_prekey(store, received.message().kem_prekey_id(), spk.kem)?;
+        let kem = kem_prekey(store, received.message().kem_prekey_id(), spk.kem)?;
         let opened =
             received.open(self.device.local(), &spk.pair, opk.as_ref(), kem.as_ref(), app_ad)?;
         Ok(Opening::Decrypted(Box::new(opened), spk.pair))
-    }
-
-    /// Accepts the opened message. If the sender has a new identity key, it raises an event for the user instead.
-    fn accept(
-        &self,
-        store: &SqliteKeyStore,
-        opening: Opening,
-        key_status: &KeyStatus,
-    ) -> Result<ReceivedHandshake, ReceiveError> {
-        let accepted = match self.commit(store, opening, key_status) {
-            // Another task was faster, perhaps with the same message. Opening it again shows what has changed.
-            Err(ReceiveError::Store(KeyStoreError::Stale)) => {
-                self.commit(store, self.open(store)?, key_status)
-            }
-            committed => committed,
-        };
-        if let Err(ReceiveError::IdentityChanged(changed)) = &accepted
-            && let Some(user) = changed.peer.user_id()
-        {
-            let evidence = Evidence::IdentityOffered(changed.peer.device(), &changed.offered);
-            store.apply(&self.device, &user, evidence, self.now)?;
-        }
-        accepted
-    }
-
-    /// Stores the session, if the sender may be who it claims to be.
-    fn commit(
-        &self,
-        store: &SqliteKeyStore,
-        opening: Opening,
-        key_status: &KeyStatus,
-    ) -> Result<ReceivedHandshake, ReceiveError> {
-        let opened = match opening {
-            Opening::Decrypted(opened, _) => opened,
-            Opening::Duplicate(session) => {
-                return Ok(ReceivedHandshake::Duplicate { session: *session });
-            }
-        };
-        let peer = opened.sender().clone();
-        let offered = *opened.sender_identity();
-        check_sender(store, &peer, &offered, key_status)?;
-        let pins = Pins::read(store, &peer)?;
-        let accepted = opened
-            .accept(&pins.as_expectations())
-            .map_err(|error| pins.refusal(error, &peer, &offered))?;
-        let mut session = None;
-        let Delivered { payload, .. } = accepted.commit(|commit| {
-            session = Some(store.accept(commit, key_status.vouched(), self.now)?);
-            Ok::<_, KeyStoreError>(())
-        })?;
-        Ok(ReceivedHandshake::New { payload, session: session.ok_or(KeyStoreError::Stale)? })
     }
 
     /// The signed prekey, if it is current or still retained. Its secret may be in the key store for longer, until the
@@ -259,7 +245,7 @@ impl Incoming {
     ) -> Result<HeldSignedPreKey, ReceiveError> {
         let why = match store.signed_prekey(id)? {
             SignedPreKeyRecord::Held(spk) => match spk.replaced {
-                Some(replaced) if !self.lifetimes.is_retained(&spk, store.time().confirmed) => {
+                Some(replaced) if !store.is_retained(replaced, &self.lifetimes)? => {
                     MissingPreKey::Expired { replaced }
                 }
                 Some(_) | None => return Ok(*spk),
@@ -267,5 +253,21 @@ impl Incoming {
             SignedPreKeyRecord::Gone(why) => why,
         };
         Err(ReceiveError::UnknownSignedPreKey { id, why })
+    }
+}
+
+/// The KEM prekey that a first message names, if it names one. `last_resort` belongs to the message's signed prekey.
+/// Look for a replay first, because a replay names a key that is used.
+fn kem_prekey(
+    store: &SqliteKeyStore,
+    named: Option<KemPreKeyId>,
+    last_resort: KemPreKeyPair,
+) -> Result<Option<KemPreKeyPair>, ReceiveError> {
+    let Some(named) = named else { return Ok(None) };
+    let Some(id) = wire::one_time_kem_id(named) else { return Ok(Some(last_resort)) };
+    match store.one_time_kem_prekey(id)? {
+        KemPreKeyRecord::Held(pair) => Ok(Some(*pair)),
+        KemPreKeyRecord::Used => Err(ReceiveError::KemPreKeyAlreadyUsed { id }),
+        KemPreKeyRecord::Gone(why) => Err(ReceiveError::UnknownKemPreKey { id, why }),
     }
 }

@@ -1,5 +1,6 @@
 //! Why a first message is refused.
 
+use oncekey_trust::protocol::Reason;
 use oncekey_types::{OneTimePreKeyId, SignedPreKeyId};
 use oncekey_x3dh::{
     Failure,
@@ -7,10 +8,7 @@ use oncekey_x3dh::{
     schedule::AppAdTooLong,
 };
 
-use crate::{
-    keystore::{KeyStoreError, MissingPreKey},
-    protocol::IdentityChanged,
-};
+use crate::keystore::{KeyStoreError, MissingPreKey};
 
 /// Why a first message was refused. The peer does not learn of it.
 #[derive(Debug, thiserror::Error)]
@@ -61,30 +59,11 @@ pub enum ReceiveError {
     /// The message cannot be decrypted. The one-time prekey is kept.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// The sender's identity key differs from the pinned one, and the servers confirm the new one.
-    /// [Resolve](crate::handshake::Client::resolve) the event and try again.
-    #[error(transparent)]
-    IdentityChanged(Box<IdentityChanged>),
-    /// The servers have no such device, or another identity key for it: somebody else sent the message,
-    /// or the device was removed or has not registered yet.
-    #[error("the sender's identity key is not registered for the name that it claims")]
-    SenderNotRegistered,
-    /// The sender's identity key differs from the pinned one, and no server has confirmed the change.
-    /// [Receive](crate::handshake::Client::receive) the message again when the servers can be reached.
-    #[error(
-        "the sender's identity key differs from the pinned one, and no server confirmed the change"
-    )]
-    SenderNotConfirmed,
-    /// The sender's device is new in its user's list, and the local user has not accepted it yet.
-    /// [Resolve](crate::handshake::Client::resolve) the event and try again.
-    #[error("the sender's device is new, and the user has not accepted it yet")]
-    NotAccepted,
-    /// The pinned device list of the sender's user does not have the device with this identity key.
-    #[error("the sender's device is not in the user's signed device list")]
-    IdentityNotListed,
-    /// The identity key is not an Ed25519 key.
-    #[error("the sender's identity key is of a kind that is not supported")]
-    IdentityKind,
+    /// The sender is not a trusted device of the user that it names. Unless the reason
+    /// [is final](Reason::is_final), receive the message again later: when the servers can be
+    /// reached, or when the user's [trust event](crate::TrustEvent) is resolved.
+    #[error("the sender is not trusted: {0}")]
+    Untrusted(Reason),
     /// The prekeys could not be read, or the session could not be stored.
     #[error(transparent)]
     Store(#[from] KeyStoreError),
@@ -101,12 +80,8 @@ impl ReceiveError {
             Self::KemPreKeyAlreadyUsed { .. } => Failure::KemReused,
             Self::UnknownKemPreKey { .. } => Failure::KemMissing,
             Self::Open(error) => (*error).into(),
-            Self::IdentityChanged(_)
-            | Self::IdentityNotListed
-            | Self::NotAccepted
-            | Self::SenderNotRegistered
-            | Self::SenderNotConfirmed => Failure::IdentityChanged,
-            Self::IdentityKind => Failure::Malformed,
+            Self::Untrusted(Reason::Unavailable) => return None,
+            Self::Untrusted(_) => Failure::IdentityChanged,
             Self::AppAd(_) | Self::Store(_) => return None,
         })
     }

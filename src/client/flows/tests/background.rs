@@ -177,7 +177,7 @@ async fn a_device_list_is_read_when_it_changed() {
     for _ in 0..2 {
         world.server.push(Event::DeviceListChanged { seq: Seq(2) });
     }
-    let pinned = || bob.device.store.pinned_device_list(bob.device.user()).unwrap();
+    let pinned = || bob.device.core.store.pinned_device_list(bob.device.user()).unwrap();
     while pinned().map(|list| list.seq()) != Some(Seq(2)) {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }

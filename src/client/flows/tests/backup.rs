@@ -7,7 +7,6 @@ use super::*;
 use crate::{
     flows::WriteError,
     keystore::{Export, KeyStoreError, MissingPreKey},
-    protocol::TrustDecision,
 };
 
 /// The device of an export, in memory.
@@ -30,9 +29,9 @@ async fn an_export_has_the_identity_and_the_pins_but_no_prekeys_and_sessions() {
         first_message(&alice, name).await;
         world.server.forget(name);
         world.published(name, 1).await;
-        fetch(&alice, name).await.unwrap();
+        alice.refresh_device_list(&user_id(name)).await.unwrap_err();
         if let Some(answer) = answer {
-            alice.resolve(&only_change(&alice), answer).unwrap();
+            alice.resolve(&only_event(&alice), answer).unwrap();
         }
     }
 
@@ -41,22 +40,22 @@ async fn an_export_has_the_identity_and_the_pins_but_no_prekeys_and_sessions() {
     let restored = import(&world, &Export::from_bytes(&bytes, &lock).unwrap());
     assert_eq!(restored.address(), alice.address());
     assert_eq!(restored.identity(), alice.identity());
-    let account = restored.device.account().map(|account| *account.public());
+    let account = restored.core.device.account().map(|account| *account.public());
     assert_eq!(account, Some(*user.account().public()));
-    assert_eq!(
-        restored.store.trust(bob.user()).unwrap().pinned_identity(bob.address().device()),
-        Some(*bob.identity())
-    );
-    let list = restored.store.pinned_device_list(alice.user()).unwrap();
-    assert!(list.is_some() && list == alice.store.pinned_device_list(alice.user()).unwrap());
-    for user in ["carol", "dora"] {
-        assert!(matches!(refusal(&restored, user).await, BundleRefused::IdentityChanged(_)));
+    for user in [alice.user(), bob.user()] {
+        let list = restored.core.store.pinned_device_list(user).unwrap();
+        assert!(list.is_some() && list == alice.core.store.pinned_device_list(user).unwrap());
     }
-    assert_eq!(only_change(&restored), only_change(&alice));
+    for user in ["carol", "dora"] {
+        let error = fetch(&restored, user).await.unwrap_err();
+        assert_eq!(list_refusal(error), DeviceListRefused::AccountChanged);
+    }
+    assert_eq!(only_event(&restored), only_event(&alice));
     assert!(restored.session(outgoing.session.id).unwrap().is_none());
-    let state = restored.store.state().unwrap();
+    let state = restored.core.store.state().unwrap();
     assert_eq!((state.registration, state.current, state.pending), (None, None, None));
-    let error = restored.store.import(&alice.export().unwrap(), world.clock.now()).unwrap_err();
+    let error =
+        restored.core.store.import(&alice.export().unwrap(), world.clock.now()).unwrap_err();
     assert!(matches!(error, KeyStoreError::DeviceExists), "{error}");
 }
 
@@ -75,7 +74,7 @@ fn an_export_opens_whole_and_with_its_own_key_or_not_at_all() {
         changed[length] ^= 1;
         Export::from_bytes(&changed, &lock).expect_err(&format!("byte {length} changed"));
     }
-    let seed = alice.device.identity().to_seed().unwrap();
+    let seed = alice.core.device.identity().to_seed().unwrap();
     assert!(!bytes.windows(32).any(|window| window == *seed));
     Export::from_bytes(&bytes, &lock).unwrap();
 }
@@ -105,7 +104,7 @@ async fn a_restored_device_publishes_new_prekeys_and_opens_nothing_for_the_old_o
     assert!(published.pool.signed_prekey > Some(SignedPreKeyId(2)), "{:?}", published.pool);
     assert_discarded(&restored, &read);
     assert_discarded(&restored, &unread);
-    assert_eq!(restored.failures()[&Failure::SpkUnknown], 2);
+    assert_eq!(restored.core.failures()[&Failure::SpkUnknown], 2);
     open(&restored, &first_message(&alice, "bob").await);
     assert!(restored.maintain().await.unwrap().is_some());
 }

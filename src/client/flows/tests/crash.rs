@@ -6,7 +6,7 @@ use zeroize::Zeroizing;
 use super::*;
 use crate::{
     keystore::{CrashPoint, OneTimePreKeyRecord},
-    protocol::{Lifetimes, Signing, TrustDecision, WriteOutcome},
+    protocol::{Lifetimes, Signing, WriteOutcome},
 };
 
 #[tokio::test]
@@ -24,7 +24,7 @@ async fn a_replayed_message_is_delivered_once_also_after_a_crash() {
         bob.publish(one_time_prekeys).await.unwrap();
         let outgoing = first_message(&alice, "bob").await;
         assert_eq!(outgoing.session.one_time_prekey.is_some(), one_time_prekeys > 0);
-        *bob.store.crash_at.lock() = Some(point);
+        *bob.core.store.crash_at.lock() = Some(point);
         let error = receive_error(&bob, &outgoing.message);
         assert!(matches!(error, ReceiveError::Store(_)), "{point:?}: {error}");
 
@@ -73,32 +73,35 @@ async fn the_key_store_changes_whole_or_not_at_all() {
     let bob = user.device(1).await;
     let outgoing = first_message(&alice, "bob").await;
     let receive = async || bob.receive_offline(&outgoing.message, b"ad").is_ok();
-    interrupt("accept", &bob.store, receive).await;
-    interrupt("reseal", &bob.store, async || bob.store.change_secret(&unlock()).is_ok()).await;
-    interrupt("erase", &bob.store, async || bob.erase_keys(outgoing.session.id).is_ok()).await;
+    interrupt("accept", &bob.core.store, receive).await;
+    interrupt("reseal", &bob.core.store, async || bob.core.store.change_secret(&unlock()).is_ok())
+        .await;
+    interrupt("erase", &bob.core.store, async || bob.erase_keys(outgoing.session.id).is_ok()).await;
 
     let now = world.clock.now();
     let lifetimes = &Lifetimes::default();
     let signing = Signing { now, lifetimes, rng: &mut os_random() };
-    let rotation = bob.device.rotate(&bob.store.state().unwrap(), signing).unwrap();
-    interrupt("stage", &bob.store, async || bob.store.stage(&rotation).is_ok()).await;
-    let settle = async || bob.store.settle(&rotation.write, &WriteOutcome::Accepted, now).is_ok();
-    interrupt("settle", &bob.store, settle).await;
+    let rotation = bob.core.device.rotate(&bob.core.store.state().unwrap(), signing).unwrap();
+    interrupt("stage", &bob.core.store, async || bob.core.store.stage(&rotation).is_ok()).await;
+    let settle =
+        async || bob.core.store.settle(&rotation.write, &WriteOutcome::Accepted, now).is_ok();
+    interrupt("settle", &bob.core.store, settle).await;
     world.clock.pass_days(30);
-    interrupt("purge", &bob.store, async || bob.drop_expired_secrets().await.is_ok()).await;
-    interrupt("discard", &bob.store, async || bob.discard_prekeys().await.is_ok()).await;
+    interrupt("purge", &bob.core.store, async || bob.core.drop_expired_secrets().await.is_ok())
+        .await;
+    interrupt("discard", &bob.core.store, async || bob.discard_prekeys().await.is_ok()).await;
 
     user.device(2).await;
     let refresh = async || alice.refresh_device_list(bob.user()).await.is_ok();
-    interrupt("pin", &alice.store, refresh).await;
+    interrupt("pin", &alice.core.store, refresh).await;
     world.server.forget("bob");
     User::new(&world, "bob").device(1).await;
     fetch(&alice, "bob").await.unwrap_err();
-    let changes = pending_changes(&alice);
+    let changes = events(&alice);
     let change = changes.last().unwrap();
-    assert!(matches!(change.change, TrustChange::Account(_)), "{change:?}");
+    assert!(matches!(change.kind, TrustEventKind::AccountChanged { .. }), "{change:?}");
     let answer = async || alice.resolve(change, TrustDecision::Accept).is_ok();
-    interrupt("answer", &alice.store, answer).await;
+    interrupt("answer", &alice.core.store, answer).await;
 
     let export = alice.export().unwrap();
     let store = SqliteKeyStore::in_memory().unwrap();
@@ -125,18 +128,18 @@ async fn an_erased_secret_is_in_no_file_not_even_sealed() {
     let mut sessions = Vec::new();
     for id in 1..=SESSIONS {
         let outgoing = first_message(&alice, "bob").await;
-        let one_time_prekey = bob.store.sealed("one_time_prekey", id);
+        let one_time_prekey = bob.core.store.sealed("one_time_prekey", id);
         assert!(is_held(&one_time_prekey));
         sessions.push(open(&bob, &outgoing).id);
         assert!(!is_held(&one_time_prekey));
     }
     for id in sessions {
-        let keys = bob.store.sealed("session", id.0);
+        let keys = bob.core.store.sealed("session", id.0);
         assert!(is_held(&keys));
         assert!(bob.erase_keys(id).unwrap());
         assert!(!is_held(&keys));
     }
-    let signed_prekey = bob.store.sealed("signed_prekey", 1);
+    let signed_prekey = bob.core.store.sealed("signed_prekey", 1);
     bob.rotate().await.unwrap();
     world.clock.pass_days(30);
     assert!(is_held(&signed_prekey));
@@ -151,8 +154,8 @@ async fn a_secret_that_a_crash_left_in_the_log_is_erased_at_the_next_start() {
     let bob = world.device_in(folder.path(), "bob");
     bob.publish(1).await.unwrap();
     let outgoing = first_message(&world.device("alice", 1), "bob").await;
-    let sealed = bob.store.sealed("one_time_prekey", 1);
-    *bob.store.crash_at.lock() = Some(CrashPoint::AfterCommit);
+    let sealed = bob.core.store.sealed("one_time_prekey", 1);
+    *bob.core.store.crash_at.lock() = Some(CrashPoint::AfterCommit);
     receive_error(&bob, &outgoing.message);
     let after = copy_of(folder.path());
     assert!(is_in_a_file(after.path(), &sealed));
@@ -169,14 +172,14 @@ async fn no_secret_is_in_the_clear_in_any_file() {
     alice.publish(3).await.unwrap();
     world.published("bob", 1).await;
     let outgoing = first_message(&alice, "bob").await;
-    let spk = alice.store.signed_prekey(SignedPreKeyId(1)).unwrap().held().unwrap();
-    let record = alice.store.one_time_prekey(OneTimePreKeyId(2)).unwrap();
+    let spk = alice.core.store.signed_prekey(SignedPreKeyId(1)).unwrap().held().unwrap();
+    let record = alice.core.store.one_time_prekey(OneTimePreKeyId(2)).unwrap();
     let OneTimePreKeyRecord::Held(opk) = record else { panic!("not held") };
     let keys = outgoing.session.keys.as_ref().unwrap();
     for (name, secret) in [
-        ("identity", alice.device.identity().to_seed().unwrap()),
-        ("authentication", alice.device.authentication().to_seed()),
-        ("account", alice.device.account().unwrap().to_seed()),
+        ("identity", alice.core.device.identity().to_seed().unwrap()),
+        ("authentication", alice.core.device.authentication().to_seed()),
+        ("account", alice.core.device.account().unwrap().to_seed()),
         ("signed prekey", spk.pair.to_secret()),
         ("one-time prekey", opk.to_secret()),
         ("root key", Zeroizing::new(*keys.root().as_bytes())),

@@ -1,14 +1,12 @@
 //! Devices of one user: added, lost, reinstalled.
 
+use oncekey_http::Credentials;
+use oncekey_trust::protocol::{DeviceListRefused::AccountChanged, TrustDecision};
 use oncekey_types::{DeviceId, Seq};
 use oncekey_x3dh::device_list::DeviceList;
 
 use super::*;
-use crate::{
-    flows::WriteError,
-    protocol::{DeviceListRefused::AccountChanged, PairingCode, TrustDecision},
-    transport::Credentials,
-};
+use crate::{flows::WriteError, protocol::PairingCode};
 
 #[tokio::test]
 async fn a_lost_device_is_removed_from_the_list_and_from_the_servers() {
@@ -23,9 +21,9 @@ async fn a_lost_device_is_removed_from_the_list_and_from_the_servers() {
     let list = kept.remove_device(DeviceId(2)).await.unwrap().unwrap();
     assert_eq!((list.seq(), numbers(list.list().list().devices())), (Seq(3), vec![1]));
     assert_eq!(fetch(&alice, "bob").await.unwrap().bundles.len(), 1);
-    assert_eq!(devices_changed(&only_change(&alice)).removed, [DeviceId(2)]);
+    assert_eq!(devices_changed(&only_event(&alice)), (vec![], vec![2]));
     let error = receive_error(&alice, &in_flight.message);
-    assert!(matches!(error, ReceiveError::IdentityNotListed), "{error}");
+    assert!(matches!(error, ReceiveError::Untrusted(Reason::NotListed)), "{error}");
 
     // Its finder cannot come back as a listed device without the account key.
     world.published("bob", 2).await;
@@ -63,13 +61,13 @@ async fn a_device_continues_from_the_pinned_list_not_from_an_older_one() {
     let _two = bob.device(2).await;
     let shown = world.server.list("bob");
     let removed = one.remove_device(DeviceId(2)).await.unwrap().unwrap();
-    assert_eq!(one.pending_trust_changes().unwrap(), []);
+    one.resolve(&only_event(&one), TrustDecision::Accept).unwrap();
     // The server wants device 2 back: it shows the list that had it.
     world.server.show_list(shown);
     let error = one.add_device(world.device("bob", 3).listed()).await.unwrap_err();
     assert!(!error.is_retryable(), "{error}");
-    assert_eq!(one.store.pinned_device_list(one.user()).unwrap(), Some(removed));
-    assert!(matches!(contradiction(&one), Contradiction::RolledBack { .. }));
+    assert_eq!(one.core.store.pinned_device_list(one.user()).unwrap(), Some(removed));
+    contradiction(&one, "lacks the newest list");
 }
 
 #[tokio::test]
@@ -83,11 +81,9 @@ async fn a_device_with_the_account_key_refuses_a_list_of_another_key_for_its_use
     // It has never seen a list: there is no pin to contradict.
     let error = two.publish(1).await.unwrap_err();
     assert!(!error.is_retryable(), "{error}");
-    assert!(two.store.pinned_device_list(two.user()).unwrap().is_none());
-    let event = only_change(&two);
-    let TrustChange::Account(changed) = &event.change else { panic!("{event:?}") };
-    assert_eq!(changed.pinned, *bob.account().public());
-    assert_eq!(changed.offered.as_ref().unwrap().account(), eve.account().public());
+    assert!(two.core.store.pinned_device_list(two.user()).unwrap().is_none());
+    let event = only_event(&two);
+    assert_eq!(event.offered_account(), Some(*eve.account().public()));
 }
 
 #[tokio::test]
@@ -96,13 +92,13 @@ async fn a_user_learns_of_devices_that_others_add_to_the_own_account() {
     let bob = User::new(&world, "bob");
     let one = bob.device(1).await;
     one.refresh_device_list(one.user()).await.unwrap();
-    assert_eq!(pending_changes(&one), [], "that itself was added is no news");
+    assert_eq!(events(&one), [], "that itself was added is no news");
     one.add_device(world.device("bob", 7).listed()).await.unwrap();
-    assert_eq!(pending_changes(&one), [], "nor what it did itself");
+    assert_eq!(events(&one), [], "nor what it did itself");
     // Someone has the account key.
     bob.device(9).await;
     one.refresh_device_list(one.user()).await.unwrap();
-    assert_eq!(numbers(&devices_changed(&only_change(&one)).added), [9]);
+    assert_eq!(devices_changed(&only_event(&one)), (vec![9], vec![]));
 }
 
 #[tokio::test]
@@ -147,7 +143,7 @@ async fn a_device_that_comes_back_under_its_old_id_is_trusted_as_the_list_says()
             let sent = first_messages(device, "bob").await.unwrap();
             assert!(sent.iter().all(|(_, outgoing)| outgoing.is_ok()));
         }
-        phone.resolve(&only_change(&phone), TrustDecision::Accept).unwrap();
+        phone.resolve(&only_event(&phone), TrustDecision::Accept).unwrap();
         open(&alice, &first_message(&laptop, "alice").await);
         let laptop = reinstalled(&world, &phone, async || {
             if has_seen_the_removal {
@@ -166,9 +162,10 @@ async fn a_device_that_comes_back_under_its_old_id_is_trusted_as_the_list_says()
                 open(if to == DeviceId(2) { &laptop } else { &phone }, &outgoing.unwrap());
             }
         }
-        let is_news = |event: &PendingTrustChange| matches!(event.change, TrustChange::Devices(_));
-        assert!(pending_changes(&alice).iter().all(is_news), "{:?}", pending_changes(&alice));
-        assert_eq!(pending_changes(&phone), []);
+        let is_news =
+            |event: &TrustEvent| matches!(event.kind, TrustEventKind::DevicesChanged { .. });
+        assert!(events(&alice).iter().all(is_news), "{:?}", events(&alice));
+        assert_eq!(events(&phone), []);
     }
 }
 
@@ -186,33 +183,13 @@ async fn a_device_that_writes_before_it_is_listed_again_waits_and_raises_no_alar
     let laptop = world.published("bob", 2).await;
     let message = first_message(&laptop, "alice").await.message;
     let error = alice.receive(&message, b"ad").await.unwrap_err();
-    assert!(matches!(error, ReceiveError::IdentityNotListed), "{error}");
+    assert!(matches!(error, ReceiveError::Untrusted(Reason::NotListed)), "{error}");
     assert!(fetch(&alice, "bob").await.unwrap().bundles[1].bundle.is_err());
-    assert_eq!(pending_changes(&alice), []);
+    assert_eq!(events(&alice), []);
 
     phone.add_paired(&laptop.pairing_code()).await.unwrap();
     new_session(alice.receive(&message, b"ad").await.unwrap());
-    assert_eq!(numbers(&devices_changed(&only_change(&alice)).renewed), [2]);
-}
-
-#[tokio::test]
-async fn a_trust_event_that_the_device_list_resolves_is_closed() {
-    let world = World::new();
-    let alice = world.published("alice", 1).await;
-    let bob = User::new(&world, "bob");
-    let phone = bob.device(1).await;
-    let laptop = world.device("bob", 2);
-    let other = world.device("bob", 2);
-    phone.add_paired(&laptop.pairing_code()).await.unwrap();
-    laptop.publish(5).await.unwrap();
-    fetch(&alice, "bob").await.unwrap();
-    first_messages(&alice, "bob").await.unwrap();
-    let offered = crate::trust::Evidence::IdentityOffered(DeviceId(2), other.identity());
-    alice.store.apply(&alice.device, other.user(), offered, alice.now()).unwrap();
-    phone.add_paired(&other.pairing_code()).await.unwrap();
-    assert_eq!(pending_changes(&alice).len(), 1);
-    alice.refresh_device_list(phone.user()).await.unwrap();
-    assert_eq!(numbers(&devices_changed(&only_change(&alice)).renewed), [2]);
+    assert_eq!(devices_changed(&only_event(&alice)), (vec![2], vec![]));
 }
 
 #[tokio::test]
@@ -237,27 +214,27 @@ async fn a_user_who_lost_the_account_key_resets_it_and_everybody_is_asked() {
     assert!(phone.reset_account_key(5).await.unwrap() > Some(world.clock.now()));
     for _ in 0..2 {
         laptop.maintain().await.unwrap();
-        let event = only_change(&laptop);
-        assert!(matches!(event.change, TrustChange::AccountKeyReset(_)), "{event:?}");
+        let event = only_event(&laptop);
+        assert!(matches!(event.kind, TrustEventKind::AccountKeyReset { .. }), "{event:?}");
     }
-    laptop.resolve(&only_change(&laptop), TrustDecision::Accept).unwrap();
+    laptop.resolve(&only_event(&laptop), TrustDecision::Accept).unwrap();
     laptop.maintain().await.unwrap();
-    assert_eq!(pending_changes(&laptop), [], "it was seen");
+    assert_eq!(events(&laptop), [], "it was seen");
     assert!(fetch(&alice, "bob").await.unwrap().bundles[0].bundle.is_ok(), "not yet");
 
     world.clock.pass_days(3);
     assert_eq!(phone.reset_account_key(5).await.unwrap(), None);
-    assert_eq!(pending_changes(&phone), []);
+    assert_eq!(events(&phone), []);
     for device in [&alice, &laptop] {
         assert_eq!(list_refusal(fetch(device, "bob").await.unwrap_err()), AccountChanged);
-        device.resolve(&only_change(device), TrustDecision::Accept).unwrap();
+        device.resolve(&only_event(device), TrustDecision::Accept).unwrap();
     }
     phone.add_paired(&laptop.pairing_code()).await.unwrap();
     let fetched = fetch(&alice, "bob").await.unwrap();
     let usable =
         fetched.bundles.iter().filter(|device| device.bundle.is_ok()).map(|device| device.device.0);
     assert_eq!(Vec::from_iter(usable), [2, 4]);
-    assert_eq!(phone.store.pinned_device_list(phone.user()).unwrap().unwrap().seq(), Seq(5));
+    assert_eq!(phone.core.store.pinned_device_list(phone.user()).unwrap().unwrap().seq(), Seq(5));
 }
 
 #[tokio::test]
@@ -269,7 +246,7 @@ async fn a_device_that_is_left_takes_over_when_the_account_key_is_lost() {
     bob.device(1).await.add_paired(&laptop.pairing_code()).await.unwrap();
     fetch(&alice, "bob").await.unwrap();
     laptop.refresh_device_list(laptop.user()).await.unwrap();
-    laptop.create_account_key().await.unwrap();
+    laptop.publisher.create_account_key().await.unwrap();
     let error = laptop.add_device(world.device("bob", 3).listed()).await.unwrap_err();
     assert!(matches!(error, WriteError::NoAccountKey), "not yet the user's: {error}");
 
@@ -277,11 +254,11 @@ async fn a_device_that_is_left_takes_over_when_the_account_key_is_lost() {
     assert!(laptop.reset_account_key(5).await.unwrap().is_some(), "the other device may object");
     world.clock.pass_days(3);
     assert_eq!(laptop.reset_account_key(5).await.unwrap(), None);
-    laptop.create_account_key().await.unwrap();
+    laptop.publisher.create_account_key().await.unwrap();
     let list = laptop.remove_device(DeviceId(1)).await.unwrap();
     assert_eq!(numbers(list.unwrap().list().list().devices()), [2], "it keeps its key");
     assert_eq!(list_refusal(fetch(&alice, "bob").await.unwrap_err()), AccountChanged);
-    alice.resolve(&only_change(&alice), TrustDecision::Accept).unwrap();
+    alice.resolve(&only_event(&alice), TrustDecision::Accept).unwrap();
     first_message(&alice, "bob").await;
 }
 
@@ -310,9 +287,10 @@ async fn a_device_that_is_left_objects_whichever_device_resets_the_account_key()
         for device in [&laptop, &tablet] {
             lost.add_paired(&device.pairing_code()).await.unwrap();
         }
+        laptop.refresh_device_list(laptop.user()).await.unwrap();
         let list = world.server.list("bob");
         world.server.remove("bob", 1);
-        let thief = if number == 3 { tablet } else { world.device("bob", number) };
+        let thief = if number == 3 { tablet } else { world.keyless("bob", number) };
         world.server.approve_new_account_keys();
         assert!(thief.reset_account_key(1).await.unwrap().is_some());
         world.server.refuse_new_account_keys();
@@ -334,7 +312,8 @@ async fn a_device_under_the_id_of_a_lost_one_is_removed_without_the_account_key(
     let laptop = world.published("bob", 2).await;
     lost.add_paired(&laptop.pairing_code()).await.unwrap();
     world.server.remove("bob", 1);
-    let thief = world.published("bob", 1).await;
+    let thief = world.keyless("bob", 1);
+    thief.publish(1).await.unwrap();
     let error = laptop.remove_device(DeviceId(1)).await.unwrap_err();
     assert!(matches!(error, WriteError::NoAccountKey), "the lost one is still listed: {error}");
     assert!(thief.maintain().await.unwrap().is_none());
@@ -344,7 +323,8 @@ async fn a_device_under_the_id_of_a_lost_one_is_removed_without_the_account_key(
 async fn without_a_device_list_the_oldest_device_removes_the_others() {
     let world = World::new();
     let bob = world.published("bob", 2).await;
-    let thief = world.published("bob", 1).await;
+    let thief = world.keyless("bob", 1);
+    thief.publish(1).await.unwrap();
     let error = thief.remove_device(DeviceId(2)).await.unwrap_err();
     assert!(matches!(error, WriteError::Call(_)), "{error}");
     for _ in 0..2 {

@@ -54,10 +54,11 @@ async fn every_device_has_its_own_outcome() {
             (Ok(_), OneTimePreKeyStatus::Issued) => "whole",
             (Ok(_), OneTimePreKeyStatus::Exhausted) => "exhausted",
             (Err(BundleRefused::Invalid(_)), _) => "refused",
+            (Err(BundleRefused::Untrusted(Reason::NotListed)), _) => "unlisted",
             other => panic!("{other:?}"),
         }
     });
-    assert_eq!(Vec::from_iter(outcomes), ["whole", "exhausted", "refused", "whole", "refused"]);
+    assert_eq!(Vec::from_iter(outcomes), ["whole", "exhausted", "refused", "whole", "unlisted"]);
     assert_eq!(fetched.hidden, [DeviceId(4)]);
 }
 
@@ -65,9 +66,10 @@ async fn every_device_has_its_own_outcome() {
 async fn many_users_are_fetched_in_one_request_and_a_retry_gets_the_same_keys() {
     let world = World::new();
     let alice = world.device("alice", 1);
-    for (user, device) in [("bob", 1), ("bob", 2), ("carol", 1)] {
-        world.published(user, device).await;
-    }
+    let bob = User::new(&world, "bob");
+    bob.device(1).await;
+    bob.device(2).await;
+    world.published("carol", 1).await;
     let before = world.server.calls().len();
     let asked = ["nobody", "bob", "carol", "bob"].map(user_id);
     let idempotency_key = IdempotencyKey::new("once").unwrap();
@@ -100,8 +102,9 @@ async fn a_retry_keeps_the_keys_of_devices_that_are_left_and_reports_the_others(
     let world = World::new();
     let alice = world.device("alice", 1);
     let bob = user_id("bob");
+    let user = User::new(&world, "bob");
     for device in 1..=3 {
-        world.published("bob", device).await;
+        user.device(device).await;
     }
     let options = |key, devices| {
         let idempotency_key = IdempotencyKey::new(key).ok();
@@ -113,18 +116,18 @@ async fn a_retry_keeps_the_keys_of_devices_that_are_left_and_reports_the_others(
     alice.fetch(&bob, &all).await.unwrap();
     world.server.remove("bob", 2);
     world.server.remove("bob", 3);
-    world.published("bob", 3).await;
+    user.device(3).await;
 
     let again = alice.fetch(&bob, &named).await.unwrap();
     let [same, new] = &again.bundles[..] else { panic!("{again:?}") };
     assert!(same.bundle.is_ok() && same.one_time_prekey == first.bundles[0].one_time_prekey);
     assert_eq!(again.hidden, [DeviceId(2)]);
     assert_eq!(new.bundle.as_ref().err(), Some(&BundleRefused::NoOneTimePreKey));
-    assert!(alice.failures().is_empty(), "the servers are honest");
+    assert!(alice.core.failures().is_empty(), "the servers are honest");
 
     world.server.remove("bob", 1);
     world.server.remove("bob", 3);
-    world.published("bob", 4).await;
+    user.device(4).await;
     let error = alice.fetch(&bob, &all).await.unwrap_err();
     assert!(matches!(error, FetchError::DevicesRemoved) && !error.is_retryable(), "{error}");
 }
@@ -183,22 +186,24 @@ async fn a_malformed_bundle_is_refused_and_counted() {
     // Its status says that there is one.
     world.server.lie(fetched(|reply| reply.bundles[0].one_time_prekeys[0].prekey = None));
     assert_eq!(refusal(&alice, "bob").await.failure(), Failure::Malformed);
-    assert_eq!(alice.failures()[&Failure::Malformed], 2);
+    assert_eq!(alice.core.failures()[&Failure::Malformed], 2);
 }
 
 #[tokio::test]
-async fn a_fetch_alone_pins_nothing() {
-    let world = World::new();
-    let alice = world.device("alice", 1);
-    for _ in 0..2 {
-        world.published("bob", 1).await;
-        assert!(fetch(&alice, "bob").await.unwrap().bundles[0].bundle.is_ok());
-        world.server.forget("bob");
+async fn require_quorum_alone_decides_whether_a_replica_can_introduce_a_contact() {
+    let (world, _, _bob) = alice_and_bob().await;
+    world.server.cut_off(Some(world.clock.now()));
+    for require_quorum in [false, true] {
+        let config =
+            Config { require_quorum, require_log_proof: !require_quorum, ..world.config() };
+        let alice = world.device("alice", 1).with_config(config);
+        let fetched = fetch(&alice, "bob").await.unwrap();
+        assert_eq!(fetched.bundles[0].bundle.is_err(), require_quorum);
     }
 }
 
 #[tokio::test]
-async fn a_user_is_read_once_and_then_only_when_the_keys_change() {
+async fn a_user_is_read_once_while_the_list_is_fresh() {
     let world = World::new();
     let alice = world.device("alice", 1);
     User::new(&world, "bob").device(1).await;

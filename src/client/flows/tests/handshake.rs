@@ -8,10 +8,7 @@ use oncekey_x3dh::{Failure, Suite, keys::SignedPreKeyPair, ratchet::Ratchet};
 use tokio::{runtime, task::spawn_blocking};
 
 use super::*;
-use crate::{
-    flows::InitiateError,
-    keystore::{Peer, SessionId},
-};
+use crate::keystore::{Peer, SessionId};
 
 #[tokio::test]
 async fn two_devices_agree_on_a_session_and_the_payload_arrives_once() {
@@ -27,7 +24,7 @@ async fn two_devices_agree_on_a_session_and_the_payload_arrives_once() {
     assert_eq!(session.peer_identity, *alice.identity());
     assert_eq!(session.one_time_prekey, outgoing.session.one_time_prekey);
     assert_eq!(open_again(&bob, &outgoing).id, session.id);
-    assert_eq!(bob.failures()[&Failure::Replay], 1);
+    assert_eq!(bob.core.failures()[&Failure::Replay], 1);
 }
 
 #[tokio::test]
@@ -87,21 +84,8 @@ async fn a_bad_ciphertext_with_a_valid_opk_id_leaves_the_opk_in_place() {
     assert!(matches!(error, ReceiveError::Open(_)), "{error}");
     let error = bob.receive_offline(&outgoing.message, b"another ad").unwrap_err();
     assert!(matches!(error, ReceiveError::Open(_)), "{error}");
-    assert_eq!(bob.failures()[&Failure::AeadFailed], 2);
+    assert_eq!(bob.core.failures()[&Failure::AeadFailed], 2);
     open(&bob, &outgoing);
-}
-
-#[tokio::test]
-async fn a_bundle_fetched_before_another_identity_was_pinned_starts_nothing() {
-    let world = World::new();
-    let alice = world.device("alice", 1);
-    world.published("bob", 1).await;
-    let stale = fetch(&alice, "bob").await.unwrap().bundles.remove(0).bundle.unwrap();
-    world.server.forget("bob");
-    world.published("bob", 1).await;
-    first_message(&alice, "bob").await;
-    let error = alice.initiate(stale, b"hello", b"ad").unwrap_err();
-    assert!(matches!(error, InitiateError::IdentityChanged), "{error}");
 }
 
 #[tokio::test]
@@ -134,11 +118,11 @@ async fn a_handshake_is_remembered_for_as_long_as_its_signed_prekey_is_held() {
     open(&bob, &later);
     world.clock.pass_days(29);
     bob.maintain().await.unwrap();
-    assert_eq!(bob.store.remembered(), [(1, 1), (2, 1)]);
+    assert_eq!(bob.core.store.remembered(), [(1, 1), (2, 1)]);
     open_again(&bob, &first);
     world.clock.pass_days(1);
     bob.maintain().await.unwrap();
-    assert_eq!(bob.store.remembered(), [(2, 1)]);
+    assert_eq!(bob.core.store.remembered(), [(2, 1)]);
     open_again(&bob, &later);
 }
 
@@ -154,7 +138,10 @@ async fn a_clock_that_no_server_confirms_deletes_no_secret() {
     bob.rotate().await.unwrap();
     world.clock.0.store(right.0, Ordering::Relaxed);
     bob.maintain().await.unwrap();
-    assert!(bob.store.signed_prekey(SignedPreKeyId(1)).unwrap().held().is_some(), "it was behind");
+    assert!(
+        bob.core.store.signed_prekey(SignedPreKeyId(1)).unwrap().held().is_some(),
+        "it was behind"
+    );
     world.clock.pass_days(400);
     bob.maintain().await.unwrap();
     world.clock.0.store(right.0, Ordering::Relaxed);
@@ -163,7 +150,7 @@ async fn a_clock_that_no_server_confirms_deletes_no_secret() {
     world.clock.pass_days(31);
     drop(server.with_clock(&world.clock.0));
     bob.maintain().await.unwrap();
-    assert!(bob.store.signed_prekey(SignedPreKeyId(1)).unwrap().held().is_none());
+    assert!(bob.core.store.signed_prekey(SignedPreKeyId(1)).unwrap().held().is_none());
 }
 
 #[tokio::test]

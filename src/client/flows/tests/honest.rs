@@ -4,7 +4,7 @@ use oncekey_types::DeviceId;
 use proptest::prelude::*;
 
 use super::*;
-use crate::{Preset, protocol::TrustDecision};
+use crate::Preset;
 
 const NAMES: [&str; 3] = ["ida", "mia", "tom"];
 
@@ -143,7 +143,8 @@ async fn a_device_that_registers_again_after_a_reset_does_not_accuse_the_log() {
     history.world.server.publish_log();
     let device = &history.users[0][0];
     device.publish(3).await.unwrap();
-    device.resolve(&only_change(device), TrustDecision::Accept).unwrap();
+    // The servers have no list of the user any more, and only a new account key starts one.
+    assert_eq!(device.reset_account_key(3).await.unwrap(), None);
     history.settle().await;
 }
 
@@ -174,7 +175,7 @@ impl History {
             pool: PoolPlan { watermark: 1, batch: 2, target: 3, covers_s: 0 },
             ..self.preset.config()
         };
-        self.world.device(name, self.devices_made).with_config(config)
+        self.world.keyless(name, self.devices_made).with_config(config)
     }
 
     async fn take(&mut self, step: Step) {
@@ -183,14 +184,14 @@ impl History {
             Step::AddDevice { user } if !self.users[user].is_empty() => {
                 let device = self.device(NAMES[user]);
                 device.publish(3).await.unwrap();
-                if self.users[user][0].device.account().is_some() {
+                if self.users[user][0].core.device.account().is_some() {
                     self.users[user][0].add_device(device.listed()).await.unwrap();
                 }
                 self.users[user].push(device);
             }
             Step::RemoveDevice { user } if self.users[user].len() > 1 => {
                 let device = self.users[user].pop().unwrap();
-                if self.users[user][0].device.account().is_some() {
+                if self.users[user][0].core.device.account().is_some() {
                     self.users[user][0].remove_device(device.address().device()).await.unwrap();
                 }
                 device.remove().await.unwrap();
@@ -221,7 +222,7 @@ impl History {
         }
         let device = self.device(NAMES[user]);
         if account == AccountKey::Present {
-            device.create_account_key().await.unwrap();
+            device.publisher.create_account_key().await.unwrap();
         }
         device.publish(3).await.unwrap();
         self.users[user] = vec![device];
@@ -229,10 +230,10 @@ impl History {
 
     async fn account_key_reset(&mut self, user: usize, on: ResetOn) {
         let is_left = |device: &mut TestClient| {
-            on == ResetOn::RemainingDevice && device.device.account().is_none()
+            on == ResetOn::RemainingDevice && device.core.device.account().is_none()
         };
         let device = self.users[user].pop_if(is_left).unwrap_or_else(|| self.device(NAMES[user]));
-        device.create_account_key().await.unwrap();
+        device.publisher.create_account_key().await.unwrap();
         // As its user would, the new device first tries to publish, and sees the old list.
         let _ = device.refresh_device_list(device.user()).await;
         for lost in std::mem::take(&mut self.users[user]) {
@@ -243,7 +244,7 @@ impl History {
         self.users[user] = vec![device];
     }
 
-    /// Returns the number of sessions that the sender has verified. Pending changes and presets may refuse any.
+    /// Returns the number of sessions that the sender has verified. Trust events and presets may refuse any.
     async fn write(&self, sender: &TestClient, to: usize) -> usize {
         let sent = first_messages(sender, NAMES[to]).await;
         let mut verified = 0;
@@ -258,26 +259,27 @@ impl History {
 
     fn check(&self) {
         let is_day_over = self.world.clock.now().since(self.started).as_secs() >= DAY_S;
-        for pending in self.users.iter().flatten().flat_map(pending_changes) {
-            match pending.change {
-                TrustChange::LogContradiction(_) | TrustChange::Contradiction(_) => {
-                    panic!("the servers are accused: {pending:?}")
-                }
-                TrustChange::Unconfirmed(_) => assert!(is_day_over, "too early: {pending:?}"),
-                _ => {}
-            }
+        for event in self.users.iter().flatten().flat_map(events) {
+            let is_excused = is_unconfirmed(&event) && is_day_over;
+            assert!(event.kind != TrustEventKind::Contradiction || is_excused, "{event}");
         }
     }
 
-    /// A day later the log has everything: nothing is unconfirmed, and a new contact verifies every device. So do old
-    /// contacts, once they have resolved their pending changes.
+    fn listed_devices(&self, user: usize) -> usize {
+        let devices = &self.users[user];
+        let has_list = devices.iter().any(|device| device.core.device.account().is_some());
+        if has_list { devices.len() } else { 0 }
+    }
+
+    /// A day later the log has everything: nothing is unconfirmed, and a new contact verifies every listed device. So do old
+    /// contacts, once they have resolved their trust events.
     async fn settle(&mut self) {
         self.world.clock.pass_days(1);
         self.world.server.publish_log();
         let newcomer = self.device("newcomer");
         for user in 0..NAMES.len() {
             self.take(Step::Maintain { user }).await;
-            assert_eq!(self.write(&newcomer, user).await, self.users[user].len(), "{user}");
+            assert_eq!(self.write(&newcomer, user).await, self.listed_devices(user), "{user}");
         }
         for contact in self.users[1..].iter().filter_map(|devices| devices.first()) {
             for device in &self.users[0] {
@@ -286,18 +288,18 @@ impl History {
             let _ = contact.refresh_device_list(&user_id(NAMES[0])).await;
             self.check();
             accept_all(contact);
-            assert_eq!(self.write(contact, 0).await, self.users[0].len());
+            assert_eq!(self.write(contact, 0).await, self.listed_devices(0));
         }
         self.check();
-        assert_eq!(pending_changes(&newcomer), []);
-        for pending in self.users.iter().flatten().flat_map(pending_changes) {
-            assert!(!matches!(pending.change, TrustChange::Unconfirmed(_)), "{pending:?}");
+        assert_eq!(events(&newcomer), []);
+        for event in self.users.iter().flatten().flat_map(events) {
+            assert!(!is_unconfirmed(&event), "{event:?}");
         }
     }
 }
 
 fn accept_all(device: &TestClient) {
-    while let Some(pending) = pending_changes(device).first() {
-        device.resolve(pending, TrustDecision::Accept).unwrap();
+    while let Some(event) = events(device).first() {
+        device.resolve(event, TrustDecision::Accept).unwrap();
     }
 }

@@ -1,6 +1,7 @@
 //! One-time KEM prekeys, and handshakes that are not post-quantum.
 
 use oncekey_api::bundle::{BundledPreKey, OneTimePreKeyStatus};
+use oncekey_trust::protocol::wire;
 use oncekey_types::{
     Epoch, OneTimePreKeyId, PreKeyKind, SignedPreKeyId, key::OneTimePreKey, limits,
 };
@@ -11,7 +12,6 @@ use crate::{
     fake_server::{Fault, fetched},
     flows::WriteError,
     keystore::{CrashPoint, KemPreKeyRecord},
-    protocol::wire,
 };
 
 fn world(one_time_kem_prekeys: u32) -> World {
@@ -83,7 +83,7 @@ async fn a_kem_prekey_that_is_handed_out_twice_opens_one_message_and_is_reported
         receive_error(&bob, &two.message).to_string(),
         "one-time KEM prekey 10 has been used"
     );
-    assert_eq!(bob.failures(), [(Failure::KemReused, 1)].into());
+    assert_eq!(bob.core.failures(), [(Failure::KemReused, 1)].into());
 }
 
 #[tokio::test]
@@ -97,7 +97,7 @@ async fn of_two_messages_with_one_kem_prekey_that_arrive_together_one_is_accepte
     let (one, two) =
         tokio::join!(bob.receive(&one.message, b"ad"), bob.receive(&two.message, b"ad"));
     assert_ne!(one.is_ok(), two.is_ok());
-    assert_eq!(bob.failures(), [(Failure::KemReused, 1)].into());
+    assert_eq!(bob.core.failures(), [(Failure::KemReused, 1)].into());
 }
 
 #[tokio::test]
@@ -148,11 +148,11 @@ async fn the_secret_leaves_the_files_with_the_handshake_and_not_before_also_in_a
         // This takes the prekey for X25519, so that the KEM prekey is the only secret to erase.
         world.server.bundle("bob");
         let outgoing = first_message(&world.device("alice", 1), "bob").await;
-        let record = bob.store.one_time_kem_prekey(OneTimePreKeyId(2)).unwrap();
+        let record = bob.core.store.one_time_kem_prekey(OneTimePreKeyId(2)).unwrap();
         let KemPreKeyRecord::Held(pair) = record else { panic!("not held") };
         assert!(!is_in_a_file(folder.path(), &*pair.to_seed()));
-        let sealed = bob.store.sealed("one_time_kem_prekey", 2);
-        *bob.store.crash_at.lock() = point;
+        let sealed = bob.core.store.sealed("one_time_kem_prekey", 2);
+        *bob.core.store.crash_at.lock() = point;
         assert_eq!(bob.receive_offline(&outgoing.message, b"ad").is_ok(), point.is_none());
         assert_eq!(is_in_a_file(folder.path(), &sealed), point.is_some());
 
@@ -170,7 +170,7 @@ async fn the_secret_leaves_the_files_with_the_handshake_and_not_before_also_in_a
 async fn an_upload_without_a_reply_is_sent_again_after_a_restart() {
     let world = world(2);
     let folder = tempfile::tempdir().unwrap();
-    world.server.after(1, Fault::LoseReply);
+    world.server.after(2, Fault::LoseReply);
     world.device_in(folder.path(), "bob").publish(2).await.unwrap_err();
     let bob = world.reopen(folder.path());
     bob.publish(2).await.unwrap();
@@ -196,7 +196,7 @@ async fn an_old_copy_that_lacks_only_kem_secrets_is_noticed_and_starts_again() {
     assert!(matches!(bob.maintain().await, Err(WriteError::KeyStoreRolledBack)));
 
     bob.discard_prekeys().await.unwrap();
-    let record = bob.store.one_time_kem_prekey(OneTimePreKeyId(10)).unwrap();
+    let record = bob.core.store.one_time_kem_prekey(OneTimePreKeyId(10)).unwrap();
     assert!(matches!(record, KemPreKeyRecord::Gone(_)));
     bob.publish(9).await.unwrap();
     bob.maintain().await.unwrap().unwrap();
@@ -226,11 +226,11 @@ async fn a_device_without_a_kem_prekey_is_refused_unless_the_application_allows_
     let (world, alice, bob) = alice_and_bob().await;
     // A device of another implementation signs such a prekey.
     let rng = &mut os_random();
-    let held = bob.store.signed_prekey(SignedPreKeyId(1)).unwrap().held().unwrap();
+    let held = bob.core.store.signed_prekey(SignedPreKeyId(1)).unwrap().held().unwrap();
     let classic =
         SignedPreKeyPair::from_secret(held.pair.id(), Suite::X3dh, &held.pair.to_secret());
     let signed =
-        classic.sign(bob.device.identity(), bob.address(), held.created, held.expires, rng);
+        classic.sign(bob.core.device.identity(), bob.address(), held.created, held.expires, rng);
     world.server.lie(fetched(move |fetched| {
         let spk = fetched.bundles[0].signed_prekey.as_mut().unwrap();
         spk.kem = None;

@@ -107,6 +107,6 @@ async fn processes_that_share_a_key_store_raise_no_alarm() {
         }
     };
     tokio::join!(started(), started(), started());
-    assert_eq!(pending_changes(&world.reopen(folder.path())), []);
+    assert_eq!(events(&world.reopen(folder.path())), []);
     faults::assert_nothing_is_used_twice(&world);
 }

@@ -28,22 +28,23 @@ use std::{
     },
 };
 
+use oncekey_http::{Call, Method};
+use oncekey_trust::{
+    TrustEvent, TrustEventKind,
+    protocol::{DeviceListRefused, Reason, TrustDecision},
+};
 use oncekey_types::{DeviceId, TimestampMs, UserId};
 use oncekey_x3dh::{Address, device_list::ListedDevice, keys::AccountKeyPair};
 use tempfile::TempDir;
 
 use super::{
     BundleRefused, Client, Config, FetchError, FetchManyOptions, FetchOptions, Fetched, ListError,
-    NewDevice, Outgoing, ReceiveError, ReceivedHandshake, client::os_random,
+    NewDevice, Outgoing, ReceiveError, ReceivedHandshake, os_random,
 };
 use crate::{
     fake_server::FakeServer,
     keystore::{Session, SqliteKeyStore, StoreKey, StoreSecret},
-    protocol::{
-        Contradiction, DeviceListRefused, DevicesChanged, Method, PendingTrustChange, PoolPlan,
-        TrustChange,
-    },
-    transport::Call,
+    protocol::PoolPlan,
 };
 
 const DAY_S: u64 = 24 * 60 * 60;
@@ -96,8 +97,17 @@ impl World {
         Client::create(store, self.server.clone(), new).unwrap().with_config(self.config())
     }
 
-    /// A new device in memory.
+    /// A new device in memory. Only the first device of a user has an account key.
     fn device(&self, user: &str, device: u32) -> TestClient {
+        if device != 1 {
+            return self.keyless(user, device);
+        }
+        let new = NewDevice::new(user_id(user), device).with_new_account();
+        self.create(SqliteKeyStore::in_memory().unwrap(), new)
+    }
+
+    /// A new device without an account key.
+    fn keyless(&self, user: &str, device: u32) -> TestClient {
         self.create(SqliteKeyStore::in_memory().unwrap(), NewDevice::new(user_id(user), device))
     }
 
@@ -111,7 +121,7 @@ impl World {
     /// A new device in a folder.
     fn device_in(&self, folder: &Path, user: &str) -> TestClient {
         let store = SqliteKeyStore::open(folder, &unlock()).unwrap();
-        self.create(store, NewDevice::new(user_id(user), 1))
+        self.create(store, NewDevice::new(user_id(user), 1).with_new_account())
     }
 
     /// The device in a folder, after a restart.
@@ -220,32 +230,39 @@ fn receive_error(device: &Client, message: &[u8]) -> ReceiveError {
     device.receive_offline(message, b"ad").unwrap_err()
 }
 
-fn pending_changes(client: &Client) -> Vec<PendingTrustChange> {
-    client.pending_trust_changes().unwrap()
+fn events(client: &Client) -> Vec<TrustEvent> {
+    client.trust_events().unwrap()
 }
 
-fn only_change(client: &Client) -> PendingTrustChange {
-    let mut changes = pending_changes(client);
-    assert_eq!(changes.len(), 1, "{changes:#?}");
-    changes.remove(0)
+fn only_event(client: &Client) -> TrustEvent {
+    let mut events = events(client);
+    assert_eq!(events.len(), 1, "{events:#?}");
+    events.remove(0)
 }
 
-fn devices_changed(event: &PendingTrustChange) -> &DevicesChanged {
-    let TrustChange::Devices(changed) = &event.change else { panic!("{event:?}") };
-    changed
+/// The ids of the added devices and of the removed ones.
+fn devices_changed(event: &TrustEvent) -> (Vec<u32>, Vec<u32>) {
+    let TrustEventKind::DevicesChanged { added, removed } = &event.kind else { panic!("{event}") };
+    (added.iter().map(|id| id.0).collect(), removed.iter().map(|id| id.0).collect())
+}
+
+/// Whether the event says only that the proof from the transparency log is missing.
+fn is_unconfirmed(event: &TrustEvent) -> bool {
+    event.kind == TrustEventKind::Contradiction
+        && event.to_string().contains("not be confirmed for a day")
 }
 
 fn numbers(listed: &[ListedDevice]) -> Vec<u32> {
     listed.iter().map(|listed| listed.device.0).collect()
 }
 
-/// Resolves the only pending change, which is about a contradiction.
-fn contradiction(client: &Client) -> Contradiction {
-    let event = only_change(client);
-    let TrustChange::Contradiction(contradiction) = &event.change else { panic!("{event:?}") };
+/// Closes the only event, which must say that the servers contradict the pinned list.
+fn contradiction(client: &Client, text: &str) {
+    let event = only_event(client);
+    assert_eq!(event.kind, TrustEventKind::Contradiction);
+    assert!(event.to_string().contains(text), "{event}");
     // No answer makes it true.
-    client.resolve(&event, crate::protocol::TrustDecision::Accept).unwrap();
-    contradiction.kind
+    client.resolve(&event, TrustDecision::Accept).unwrap();
 }
 
 fn list_refusal(error: FetchError) -> DeviceListRefused {

@@ -47,7 +47,7 @@ async fn a_write_without_an_answer_is_sent_again_byte_for_byte_after_a_restart()
             (5, Some(SignedPreKeyId(2))),
             "after {fault:?}"
         );
-        assert_eq!(bob.store.state().unwrap().pending, None);
+        assert_eq!(bob.core.store.state().unwrap().pending, None);
         assert_secrets_are_held(&bob).await;
     }
 }
@@ -66,7 +66,7 @@ async fn a_device_that_fell_behind_catches_up_with_what_the_server_has() {
         assert_eq!(world.uploads().len() - before, 2, "the second version fits");
         assert_eq!(bob.replenish(5).await.unwrap().count, 5);
         assert_eq!(world.server.pool("bob", 1), [14, 15, 16, 17, 18]);
-        assert!(bob.store.state().unwrap().seq.0 > 11);
+        assert!(bob.core.store.state().unwrap().seq.0 > 11);
         assert_secrets_are_held(&bob).await;
     }
 }
@@ -90,7 +90,7 @@ async fn a_liar_cannot_use_up_the_ids_of_a_device() {
     let error = bob.rotate().await.unwrap_err();
     assert!(matches!(error, WriteError::OutOfDate { .. }), "{error}");
     assert_eq!(world.uploads().len() - before, limits::RESYNCS_MAX);
-    let state = bob.store.state().unwrap();
+    let state = bob.core.store.state().unwrap();
     assert!(state.seq.0 < 1 << 24, "{state:?}");
     assert!(state.highest_one_time_prekey.0 < 1 << 24, "{state:?}");
 }
@@ -102,7 +102,7 @@ async fn a_refused_write_is_not_sent_again() {
     world.server.next(Fault::Refuse(Problem::new(Code::InvalidSignature, "no")));
     let error = bob.rotate().await.unwrap_err();
     assert!(!error.is_retryable(), "{error}");
-    assert_eq!(bob.store.state().unwrap().pending, None);
+    assert_eq!(bob.core.store.state().unwrap().pending, None);
     bob.rotate().await.unwrap();
 }
 
@@ -128,7 +128,7 @@ async fn a_device_is_removed_when_the_server_does_not_know_it() {
     let no_key = Problem::new(Code::RequestSignatureInvalid, "no such key");
     world.server.next(Fault::Refuse(no_key));
     bob.remove().await.unwrap();
-    assert_eq!(bob.store.state().unwrap().registration, None);
+    assert_eq!(bob.core.store.state().unwrap().registration, None);
     bob.publish(1).await.unwrap();
 }
 
@@ -136,7 +136,7 @@ async fn a_device_is_removed_when_the_server_does_not_know_it() {
 async fn an_installation_that_was_replaced_learns_of_it_and_does_not_fight() {
     let world = World::new();
     let old = world.published("bob", 1).await;
-    let new = world.device("bob", 1);
+    let new = world.keyless("bob", 1);
     let refused = new.publish(3).await.unwrap_err();
     assert!(matches!(refused, WriteError::Replaced), "the number is taken: {refused}");
     world.server.remove("bob", 1);
@@ -151,7 +151,8 @@ async fn an_installation_that_was_replaced_learns_of_it_and_does_not_fight() {
 #[tokio::test]
 async fn a_registration_whose_answer_was_lost_for_good_is_still_the_devices_own() {
     let world = World::new();
-    let bob = world.published("bob", 1).await;
+    let bob = world.keyless("bob", 1);
+    bob.publish(9).await.unwrap();
     world.server.forget("bob");
     world.server.next(Fault::Refuse(Problem::new(Code::UnknownDevice, "")));
     world.server.next(Fault::LoseReply);

@@ -8,7 +8,10 @@ use oncekey_api::{
 };
 
 use super::*;
-use crate::{fake_server::Fault, flows::Reports};
+use crate::{
+    fake_server::Fault,
+    flows::{Reports, publish::report},
+};
 
 /// Bob, registered, who has received `copies` broken copies of a message.
 async fn bob_with_failures(world: &World, copies: u32) -> TestClient {
@@ -48,7 +51,7 @@ async fn maintenance_reports_failures_at_most_once_an_hour() {
 async fn a_report_names_no_contact_no_user_and_no_key() {
     let world = World::new();
     let bob = bob_with_failures(&world, 2).await;
-    assert_eq!(bob.report().await.unwrap(), Some(aead_failed(2)));
+    assert_eq!(report::send(&bob.core).await.unwrap(), Some(aead_failed(2)));
     let call = world.server.calls().pop().unwrap();
     assert_eq!((call.path.as_str(), &call.body[..]), ("/v1/reports", &br#"{"aead_failed":2}"#[..]));
     assert_eq!(call.idempotency_key, None);
@@ -58,13 +61,13 @@ async fn a_report_names_no_contact_no_user_and_no_key() {
 async fn nothing_is_sent_without_failures_or_when_reports_are_withheld() {
     let world = World::new();
     let bob = bob_with_failures(&world, 0).await;
-    assert_eq!(bob.report().await.unwrap(), None);
+    assert_eq!(report::send(&bob.core).await.unwrap(), None);
     let bob = bob.with_config(Config { reports: Reports::Disabled, ..world.config() });
     fail(&world, &bob, 2).await;
     bob.maintain().await.unwrap();
-    assert_eq!(bob.report().await.unwrap(), None);
+    assert_eq!(report::send(&bob.core).await.unwrap(), None);
     assert_eq!(world.server.reports(), []);
-    assert_eq!(bob.failures().values().sum::<u64>(), 2, "counted here all the same");
+    assert_eq!(bob.core.failures().values().sum::<u64>(), 2, "counted here all the same");
 }
 
 #[tokio::test]
@@ -74,13 +77,13 @@ async fn a_report_that_no_server_took_is_sent_again_and_one_that_may_have_arrive
     let too_many = Problem::new(Code::TooManyReports, "a moment ago");
     for fault in [Fault::LoseRequest, Fault::Refuse(too_many)] {
         world.server.next(fault);
-        bob.report().await.unwrap_err();
+        report::send(&bob.core).await.unwrap_err();
     }
-    assert_eq!(bob.report().await.unwrap(), Some(aead_failed(2)));
+    assert_eq!(report::send(&bob.core).await.unwrap(), Some(aead_failed(2)));
     fail(&world, &bob, 1).await;
     world.server.next(Fault::LoseReply);
-    bob.report().await.unwrap_err();
-    assert_eq!(bob.report().await.unwrap(), None);
+    report::send(&bob.core).await.unwrap_err();
+    assert_eq!(report::send(&bob.core).await.unwrap(), None);
     assert_eq!(world.server.reports(), [aead_failed(2), aead_failed(1)]);
 }
 

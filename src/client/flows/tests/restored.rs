@@ -1,12 +1,12 @@
 //! The servers were lost, and others made from a backup take their place.
 
+use oncekey_trust::protocol::DeviceListRefused;
 use oncekey_types::{AccessKey, DeviceId, Epoch, HashedAccessKey, limits};
 
 use super::*;
 use crate::{
     fake_server::Fault,
     flows::{ListError, WriteError},
-    protocol::DeviceListRefused,
 };
 
 /// Later than the clock of the world, by no more than a device accepts.
@@ -94,7 +94,7 @@ async fn a_device_that_was_never_registered_is_not_registered_by_a_restore() {
 async fn of_two_installations_under_one_device_id_the_one_in_the_backup_keeps_it() {
     let world = World::new();
     let first = device(&world);
-    let second = device(&world);
+    let second = world.keyless("bob", 1);
     first.publish(2).await.unwrap();
     world.server.back_up();
     world.server.remove("bob", 1);
@@ -127,10 +127,9 @@ async fn a_device_list_that_is_newer_than_the_backup_is_restored_without_an_alar
     let behind = alice.refresh_device_list(bob.user()).await.unwrap_err();
     assert!(matches!(behind, ListError::Refused(DeviceListRefused::Behind { .. })), "{behind}");
     let is_alarmed = |client: &TestClient| {
-        let mut changes = pending_changes(client).into_iter();
-        changes.any(|event| {
-            matches!(event.change, TrustChange::Contradiction(_) | TrustChange::Account(_))
-        })
+        events(client)
+            .iter()
+            .any(|event| !matches!(event.kind, TrustEventKind::DevicesChanged { .. }))
     };
     assert!(!is_alarmed(&alice) && !is_alarmed(&bob));
 
@@ -158,7 +157,7 @@ async fn a_device_makes_keys_for_the_current_epoch_of_its_servers() {
     for epoch in [Epoch(limits::EPOCH_MAX), EPOCH] {
         world.server.restore(epoch);
         bob.rotate().await.unwrap();
-        assert_eq!(bob.state().await.unwrap().epoch, epoch);
+        assert_eq!(bob.core.state().await.unwrap().epoch, epoch);
     }
 }
 
@@ -167,10 +166,10 @@ async fn the_status_shows_that_a_restore_has_brought_back_a_rotated_access_key()
     let (world, _, bob) = alice_and_bob().await;
     let [old, new] = [1, 2].map(|number| AccessKey::from_bytes([number; 16]));
     let stored = async || bob.status().await.unwrap().server.access_key;
-    bob.put_access_key(&old, 1).await.unwrap();
+    bob.publisher.put_access_key(&old, 1).await.unwrap();
     world.server.back_up();
-    bob.put_access_key(&new, 2).await.unwrap();
-    let stale = bob.put_access_key(&old, 1).await.unwrap_err();
+    bob.publisher.put_access_key(&new, 2).await.unwrap();
+    let stale = bob.publisher.put_access_key(&old, 1).await.unwrap_err();
     assert_eq!(stale.refusal().unwrap().extensions.access_key_version, Some(2));
 
     world.server.restore(EPOCH);
@@ -178,7 +177,7 @@ async fn the_status_shows_that_a_restore_has_brought_back_a_rotated_access_key()
         stored().await,
         Some(HashedAccessKey { version: 1, hash: old.hash_for(bob.user()) })
     );
-    bob.put_access_key(&new, 2).await.unwrap();
+    bob.publisher.put_access_key(&new, 2).await.unwrap();
     assert_eq!(
         stored().await,
         Some(HashedAccessKey { version: 2, hash: new.hash_for(bob.user()) })

@@ -23,7 +23,7 @@ async fn snapshot_with_bob(world: &World) -> TestClient {
 
 /// Rolls the servers back. Bob must replace his pool, report it once, and raise no alarm.
 async fn assert_repairs(world: &World, bob: &TestClient) {
-    let newest = bob.state().await.unwrap().highest_one_time_prekey;
+    let newest = bob.core.state().await.unwrap().highest_one_time_prekey;
     let list = world.server.list("bob");
     assert_eq!(reported(world), 0);
     world.server.roll_back();
@@ -33,7 +33,7 @@ async fn assert_repairs(world: &World, bob: &TestClient) {
         assert_eq!(world.server.list("bob"), list);
         assert_eq!(reported(world), 1);
     }
-    assert_eq!(pending_changes(bob), []);
+    assert_eq!(events(bob), []);
     open(bob, &first_message(&world.device("carol", 1), "bob").await);
 }
 
@@ -61,7 +61,7 @@ async fn a_device_that_has_seen_its_removal_does_not_come_back_with_a_rollback()
     let bob = snapshot_with_bob(&world).await;
     let removed = world.published("bob", 2).await;
     bob.add_device(removed.listed()).await.unwrap();
-    removed.own_device_list().await.unwrap();
+    removed.refresh_device_list(bob.user()).await.unwrap();
     bob.remove_device(DeviceId(2)).await.unwrap();
     assert!(removed.maintain().await.unwrap().is_none());
     world.server.roll_back();

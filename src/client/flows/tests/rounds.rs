@@ -133,6 +133,6 @@ async fn a_list_that_was_read_before_the_fetch_and_is_older_raises_no_alarm() {
         let fetched = fetch(&alice, "bob").await.unwrap();
         let bundles = fetched.bundles.iter().map(|device| device.bundle.as_ref().unwrap());
         assert_eq!(bundles.filter(|bundle| bundle.is_confirmed()).count(), 2, "{preset}");
-        assert!(pending_changes(&alice).is_empty(), "{preset}");
+        assert_eq!(devices_changed(&only_event(&alice)), (vec![2], vec![]), "{preset}");
     }
 }

@@ -3,7 +3,7 @@
 use oncekey_types::DeviceId;
 
 use super::*;
-use crate::{fake_server::Fault, keystore::Peer, protocol::TrustDecision};
+use crate::{fake_server::Fault, keystore::Peer};
 
 fn verified(device: &TestClient) -> Peer {
     Peer::Confirmed(device.address().clone())
@@ -32,19 +32,17 @@ async fn whoever_claims_the_name_of_another_is_refused_and_leaves_no_trace() {
         let eve = world.device(user, device);
         let message = first_message(&eve, "carol").await.message;
         let error = carol.receive(&message, b"ad").await.unwrap_err();
-        assert!(matches!(error, ReceiveError::SenderNotRegistered), "{user}/{device}: {error}");
-        assert_eq!(
-            carol.store.trust(eve.user()).unwrap().pinned_identity(eve.address().device()),
-            None,
-            "{user}/{device}"
+        assert!(
+            matches!(error, ReceiveError::Untrusted(Reason::NotListed)),
+            "{user}/{device}: {error}"
         );
     }
-    assert_eq!(pending_changes(&carol), []);
+    assert_eq!(events(&carol), []);
     let pool = world.server.pool("anna", 1);
     for device in [&alice, &anna] {
         assert_eq!(peer(&carol, device).await, verified(device));
     }
-    assert_eq!(pending_changes(&carol), []);
+    assert_eq!(events(&carol), []);
     assert_eq!(world.server.pool("anna", 1), pool, "asking about a sender uses no prekey");
 }
 
@@ -59,15 +57,13 @@ async fn a_name_that_was_claimed_offline_stays_free_for_its_owner() {
 
     let offline = open(&dora, &first_message(&alice, "dora").await);
     assert_eq!(offline.peer, claimed(&alice));
-    let known = dora.confirm_peer(offline.id).await.unwrap().unwrap();
-    assert_eq!(known.peer, verified(&alice));
 
-    let error = dora.confirm_peer(forged.id).await.unwrap_err();
-    assert!(matches!(error, ReceiveError::SenderNotRegistered), "{error}");
-    assert_eq!(dora.session(forged.id).unwrap().unwrap().peer, claimed(&alice));
-    dora.resolve(&only_change(&dora), TrustDecision::Accept).unwrap();
-    let is_ended = |id| dora.session(id).unwrap().unwrap().is_ended;
-    assert_eq!([is_ended(forged.id), is_ended(known.id)], [true, false]);
+    dora.refresh_device_list(alice.user()).await.unwrap();
+    assert_eq!(dora.session(offline.id).unwrap().unwrap().peer, verified(&alice));
+    let forged = dora.session(forged.id).unwrap().unwrap();
+    assert!(forged.is_ended && forged.keys.is_none());
+    assert_eq!(forged.peer, claimed(&alice));
+    assert_eq!(events(&dora), []);
 }
 
 #[tokio::test]
@@ -77,21 +73,20 @@ async fn an_impostor_raises_no_trust_event_about_a_known_user() {
     let alice = world.published("alice", 1).await;
     peer(&carol, &alice).await;
     let forged = first_message(&world.device("alice", 1), "carol").await.message;
+    world.clock.pass_hours(1);
     let error = receive_error(&carol, &forged);
-    assert!(matches!(error, ReceiveError::SenderNotConfirmed), "{error}");
+    assert!(matches!(error, ReceiveError::Untrusted(Reason::Unavailable)), "{error}");
     let error = carol.receive(&forged, b"ad").await.unwrap_err();
-    assert!(matches!(error, ReceiveError::SenderNotRegistered), "{error}");
-    assert_eq!(pending_changes(&carol), []);
+    assert!(matches!(error, ReceiveError::Untrusted(Reason::NotListed)), "{error}");
+    assert_eq!(events(&carol), []);
 
     // The same message raises a trust event once the servers show its key.
-    world.server.remove("alice", 1);
+    world.server.forget("alice");
     let new = world.published("alice", 1).await;
     let message = first_message(&new, "carol").await.message;
     let error = carol.receive(&message, b"ad").await.unwrap_err();
-    let ReceiveError::IdentityChanged(changed) = error else { panic!("{error}") };
-    let pending = only_change(&carol);
-    assert_eq!(pending.change, TrustChange::Identity(*changed));
-    carol.resolve(&pending, TrustDecision::Accept).unwrap();
+    assert!(matches!(error, ReceiveError::Untrusted(Reason::Undecided)), "{error}");
+    carol.resolve(&only_event(&carol), TrustDecision::Accept).unwrap();
     new_session(carol.receive(&message, b"ad").await.unwrap());
 }
 
@@ -102,34 +97,32 @@ async fn a_device_that_was_removed_writes_no_more_though_its_key_is_pinned() {
     let phone = User::new(&world, "bob").device(1).await;
     let laptop = world.published("bob", 2).await;
     phone.add_device(laptop.listed()).await.unwrap();
-    // Its user has no signed device list.
-    let carol = world.published("carol", 1).await;
-    for device in [&laptop, &carol] {
-        assert_eq!(peer(&alice, device).await, verified(device));
-    }
+    assert_eq!(peer(&alice, &laptop).await, verified(&laptop));
     phone.remove_device(DeviceId(2)).await.unwrap();
-    carol.remove().await.unwrap();
-    for device in [&laptop, &carol] {
-        let first = first_message(device, "alice").await.message;
-        let second = first_message(device, "alice").await.message;
-        world.server.next(Fault::LoseRequest);
-        let received = new_session(alice.receive(&first, b"ad").await.unwrap());
-        assert_eq!(received.peer, claimed(device), "no server answers");
-        let late = alice.confirm_peer(received.id).await.unwrap_err();
-        let error = alice.receive(&second, b"ad").await.unwrap_err();
-        for error in [late, error] {
-            assert!(matches!(error, ReceiveError::SenderNotRegistered), "{error}");
-        }
-    }
+
+    let first = first_message(&laptop, "alice").await.message;
+    let second = first_message(&laptop, "alice").await.message;
+    world.server.next(Fault::LoseRequest);
+    let received = new_session(alice.receive(&first, b"ad").await.unwrap());
+    assert_eq!(received.peer, claimed(&laptop), "no server answers");
+
+    let error = alice.receive(&second, b"ad").await.unwrap_err();
+    assert!(matches!(error, ReceiveError::Untrusted(Reason::NotListed)), "{error}");
+    assert!(alice.session(received.id).unwrap().unwrap().is_ended);
 }
 
 #[tokio::test]
-async fn a_replica_without_a_quorum_confirms_no_key_that_is_on_no_list() {
+async fn a_replica_without_a_quorum_confirms_no_sender() {
     let (world, alice, bob) = alice_and_bob().await;
+    alice.publish(1).await.unwrap();
     world.server.cut_off(Some(world.clock.now()));
-    let session = first_message(&alice, "bob").await.session;
-    assert_eq!(session.peer, claimed(&bob));
+    assert_eq!(peer(&bob, &alice).await, claimed(&alice));
 
+    let refreshed_peer = async || {
+        bob.refresh_device_list(alice.user()).await.unwrap();
+        bob.sessions_to_continue().unwrap().remove(0).peer
+    };
+    assert_eq!(refreshed_peer().await, claimed(&alice));
     world.server.cut_off(None);
-    assert_eq!(alice.confirm_peer(session.id).await.unwrap().unwrap().peer, verified(&bob));
+    assert_eq!(refreshed_peer().await, verified(&alice));
 }

@@ -1,37 +1,54 @@
 //! Which keys a device trusts, and what it asks its user.
 
-use oncekey_types::{DeviceId, Seq};
-use oncekey_x3dh::Failure;
+use oncekey_trust::protocol::{ListChange, PinnedDeviceList};
 
 use super::*;
 use crate::{
-    flows::SafetyNumberError,
+    flows::{InitiateError, SafetyNumberError},
     keystore::KeyStoreError,
-    protocol::{DeviceListRefused, ListChange, NewDevices, PinnedDeviceList, TrustDecision},
 };
 
 #[tokio::test]
-async fn a_rejected_identity_stays_refused_and_is_not_asked_about_again() {
-    let (world, alice, bob) = alice_and_bob().await;
-    first_message(&alice, "bob").await;
+async fn a_user_without_a_signed_list_can_publish_but_neither_send_nor_receive() {
+    let world = World::new();
+    let alice = world.published("alice", 1).await;
+    let bob = world.keyless("bob", 1);
+    bob.publish(1).await.unwrap();
+    assert!(matches!(refusal(&alice, "bob").await, BundleRefused::Untrusted(_)));
+
+    let message = first_message(&bob, "alice").await.message;
+    let error = alice.receive(&message, b"ad").await.unwrap_err();
+    assert!(matches!(error, ReceiveError::Untrusted(_)), "{error}");
+}
+
+#[tokio::test]
+async fn the_old_account_key_stays_refused_when_servers_show_it_again() {
+    let world = World::new();
+    let alice = world.published("alice", 1).await;
+    let stolen = world.published("bob", 1).await;
+    let session = first_message(&alice, "bob").await.session.id;
+    let late = fetch(&alice, "bob").await.unwrap().bundles.remove(0).bundle.unwrap();
+    let message = first_message(&stolen, "alice").await.message;
+    world.server.back_up();
     world.server.forget("bob");
     world.published("bob", 1).await;
-    for _ in 0..2 {
-        fetch(&alice, "bob").await.unwrap();
-    }
-    alice.resolve(&only_change(&alice), TrustDecision::Reject).unwrap();
-    let refused = refusal(&alice, "bob").await;
-    assert!(matches!(refused, BundleRefused::IdentityChanged(_)), "{refused}");
-    assert_eq!(pending_changes(&alice), []);
-    assert_eq!(
-        alice.store.trust(bob.user()).unwrap().pinned_identity(bob.address().device()),
-        Some(*bob.identity())
-    );
-    // Another key is another trust event.
-    world.server.forget("bob");
-    world.published("bob", 1).await;
-    fetch(&alice, "bob").await.unwrap();
-    let _ = only_change(&alice);
+    fetch(&alice, "bob").await.unwrap_err();
+    world.server.roll_back();
+
+    let error = alice.initiate(late, b"hello", b"ad").unwrap_err();
+    assert!(matches!(error, InitiateError::Untrusted(Reason::Undecided)), "{error}");
+    let assert_refused = async || {
+        let refused = list_refusal(fetch(&alice, "bob").await.unwrap_err());
+        assert_eq!(refused, DeviceListRefused::AccountChanged);
+        let error = alice.receive(&message, b"ad").await.unwrap_err();
+        assert!(matches!(error, ReceiveError::Untrusted(Reason::Undecided)), "{error}");
+        assert_eq!(alice.session(session).unwrap().unwrap().peer.confirmed(), None);
+    };
+    assert_refused().await;
+
+    let question = events(&alice).into_iter().find(TrustEvent::needs_decision).unwrap();
+    alice.resolve(&question, TrustDecision::Reject).unwrap();
+    assert_refused().await;
 }
 
 #[tokio::test]
@@ -42,8 +59,8 @@ async fn a_decision_applies_only_to_the_change_that_was_shown() {
     for _ in 0..2 {
         world.server.forget("bob");
         world.published("bob", 1).await;
-        fetch(&alice, "bob").await.unwrap();
-        shown.push(only_change(&alice));
+        fetch(&alice, "bob").await.unwrap_err();
+        shown.push(only_event(&alice));
     }
     // The keys were exchanged while the user looked at the first trust event.
     let error = alice.resolve(&shown[0], TrustDecision::Accept).unwrap_err();
@@ -61,44 +78,12 @@ async fn a_device_that_the_account_key_adds_is_trusted_and_announced() {
     let bob = User::new(&world, "bob");
     bob.device(1).await;
     fetch(&alice, "bob").await.unwrap();
-    assert_eq!(pending_changes(&alice), [], "the first use asks nothing");
+    assert_eq!(events(&alice), [], "the first use asks nothing");
     let second = bob.device(2).await;
     let fetched = fetch(&alice, "bob").await.unwrap();
     assert!(fetched.bundles.iter().all(|bundle| bundle.bundle.is_ok()));
-    let event = only_change(&alice);
-    let changed = devices_changed(&event);
-    assert_eq!((changed.seq, numbers(&changed.added)), (Seq(2), vec![2]));
-    assert_eq!((numbers(&changed.renewed), &changed.removed), (vec![], &vec![]));
+    assert_eq!(devices_changed(&only_event(&alice)), (vec![2], vec![]));
     open(&alice, &first_message(&second, "alice").await);
-
-    alice.resolve(&event, TrustDecision::Reject).unwrap();
-    let fetched = fetch(&alice, "bob").await.unwrap();
-    let verdicts: Vec<_> = fetched.bundles.iter().map(|bundle| bundle.bundle.is_ok()).collect();
-    assert_eq!(verdicts, [true, false], "the user has said no");
-}
-
-#[tokio::test]
-async fn a_device_that_needs_approval_neither_sends_nor_receives_until_it_is_accepted() {
-    let world = World::new();
-    let config = Config { new_devices: NewDevices::AskUser, ..world.config() };
-    let alice = world.published("alice", 1).await.with_config(config);
-    let bob = User::new(&world, "bob");
-    bob.device(1).await;
-    fetch(&alice, "bob").await.unwrap();
-    let second = bob.device(2).await;
-    let fetched = fetch(&alice, "bob").await.unwrap();
-    assert!(fetched.bundles[0].bundle.is_ok());
-    let event = only_change(&alice);
-    let refused = fetched.bundles[1].bundle.as_ref().unwrap_err();
-    assert_eq!(*refused, BundleRefused::NotAccepted);
-    let outgoing = first_message(&second, "alice").await;
-    let error = receive_error(&alice, &outgoing.message);
-    assert!(matches!(error, ReceiveError::NotAccepted), "{error}");
-    assert_eq!(error.failure(), Some(Failure::IdentityChanged));
-
-    alice.resolve(&event, TrustDecision::Accept).unwrap();
-    assert!(fetch(&alice, "bob").await.unwrap().bundles[1].bundle.is_ok());
-    open(&alice, &outgoing);
 }
 
 #[tokio::test]
@@ -118,14 +103,14 @@ async fn a_user_who_lost_every_device_is_trusted_again_when_the_change_is_accept
 
         let refused = list_refusal(fetch(&alice, "bob").await.unwrap_err());
         assert_eq!(refused, DeviceListRefused::AccountChanged);
-        let event = only_change(&alice);
-        let TrustChange::Account(changed) = &event.change else { panic!("{event:?}") };
-        assert_eq!(changed.pinned, *before.account().public());
-        assert_eq!(changed.offered.as_ref().unwrap().account(), after.account().public());
+        let event = only_event(&alice);
+        let safety_number = alice.safety_number(new.user()).unwrap().offered;
+        assert_eq!(event.kind, TrustEventKind::AccountChanged { safety_number });
+        assert_eq!(event.offered_account().as_ref(), Some(after.account().public()));
         alice.resolve(&event, TrustDecision::Accept).unwrap();
         open(&new, &first_message(&alice, "bob").await);
         open(&alice, &first_message(&new, "alice").await);
-        assert_eq!(pending_changes(&alice), []);
+        assert_eq!(events(&alice), []);
     }
 }
 
@@ -138,25 +123,25 @@ async fn a_list_that_contradicts_the_pinned_one_is_refused_and_reported() {
     let first = world.server.list("bob");
     bob.device(2).await;
     fetch(&alice, "bob").await.unwrap();
-    let pinned = alice.store.pinned_device_list(&user_id("bob")).unwrap().unwrap();
+    let pinned = alice.core.store.pinned_device_list(&user_id("bob")).unwrap().unwrap();
 
     world.server.show_list(first.clone());
     assert!(fetch(&alice, "bob").await.is_err());
-    let rolled_back = Contradiction::RolledBack { pinned: Seq(2), offered: Seq(1) };
-    assert_eq!(contradiction(&alice), rolled_back);
+    contradiction(&alice, "lacks the newest list");
 
     // The same account key signs another second list, and a third that follows it.
     let first = PinnedDeviceList::from_wire(&first.unwrap(), &user_id("bob")).unwrap();
-    let fork = one.device.next_device_list(Some(&first), &ListChange::Remove(DeviceId(1)));
+    let fork = one.core.device.next_device_list(Some(&first), &ListChange::Remove(DeviceId(1)));
     let fork = fork.unwrap().unwrap();
     world.server.show_list(Some(fork.to_wire()));
     alice.refresh_device_list(&user_id("bob")).await.unwrap_err();
-    assert_eq!(contradiction(&alice), Contradiction::Forked { offered: Seq(2) });
-    let third = one.device.next_device_list(Some(&fork), &ListChange::Add(Box::new(one.listed())));
+    contradiction(&alice, "the key was stolen");
+    let third =
+        one.core.device.next_device_list(Some(&fork), &ListChange::Add(Box::new(one.listed())));
     world.server.show_list(Some(third.unwrap().unwrap().to_wire()));
     assert!(fetch(&alice, "bob").await.is_err());
-    assert_eq!(contradiction(&alice), Contradiction::Forked { offered: Seq(3) });
-    assert_eq!(alice.store.pinned_device_list(&user_id("bob")).unwrap(), Some(pinned));
+    contradiction(&alice, "the key was stolen");
+    assert_eq!(alice.core.store.pinned_device_list(&user_id("bob")).unwrap(), Some(pinned));
 }
 
 #[tokio::test]
@@ -169,16 +154,23 @@ async fn a_node_without_a_quorum_may_be_behind_and_raises_no_alarm() {
     bob.device(2).await;
     fetch(&alice, "bob").await.unwrap();
     for behind in [first, None] {
+        let is_older_list = behind.is_some();
         world.server.show_list(behind);
         world.server.cut_off(Some(TimestampMs(1)));
         let fetched = fetch(&alice, "bob").await.unwrap();
         assert!(fetched.bundles.iter().all(|bundle| bundle.bundle.is_ok()), "the pin stands");
         let error = alice.refresh_device_list(&user_id("bob")).await.unwrap_err();
         assert!(error.is_retryable(), "{error}");
-        assert_eq!(pending_changes(&alice), []);
+        assert_eq!(events(&alice), []);
         world.server.cut_off(None);
         assert!(fetch(&alice, "bob").await.is_err(), "with a quorum there is no excuse");
-        alice.resolve(&only_change(&alice), TrustDecision::Reject).unwrap();
+        if is_older_list {
+            contradiction(&alice, "lacks the newest list");
+        }
+        for event in events(&alice) {
+            assert!(!event.needs_decision(), "{event}");
+            alice.resolve(&event, TrustDecision::Accept).unwrap();
+        }
     }
 }
 
@@ -196,7 +188,7 @@ async fn a_repeated_answer_from_before_the_list_changed_is_no_contradiction() {
     assert!(fetched.repeated);
     assert!(fetched.bundles[0].bundle.is_ok());
     assert_eq!(fetched.hidden, [DeviceId(2)], "not registered then");
-    assert!(matches!(only_change(&alice).change, TrustChange::Devices(_)));
+    assert_eq!(devices_changed(&only_event(&alice)), (vec![2], vec![]));
 }
 
 #[tokio::test]
@@ -246,7 +238,7 @@ async fn the_safety_number_tells_who_has_the_offered_account_key() {
         for client in [&alice, &old] {
             client.refresh_device_list(new.user()).await.unwrap_err();
         }
-        alice.resolve(&only_change(&alice), TrustDecision::Reject).unwrap();
+        alice.resolve(&only_event(&alice), TrustDecision::Reject).unwrap();
 
         // Bob has the old key if a thief has reset the account key, and the new one if he has.
         let [with_old, with_new] =
@@ -263,50 +255,28 @@ async fn the_safety_number_tells_who_has_the_offered_account_key() {
 }
 
 #[tokio::test]
-async fn sessions_with_a_device_end_when_it_is_removed_or_rejected() {
+async fn sessions_with_a_device_end_when_it_is_removed() {
     let world = World::new();
     let alice = world.device("alice", 1);
     let bob = User::new(&world, "bob");
     let phone = bob.device(1).await;
     let _laptop = bob.device(2).await;
-    fetch(&alice, "bob").await.unwrap();
-    bob.device(3).await;
     let sent = first_messages(&alice, "bob").await.unwrap().into_iter();
     let ids: Vec<_> = sent.map(|(_, outgoing)| outgoing.unwrap().session.id).collect();
     let late = fetch(&alice, "bob").await.unwrap().bundles.split_off(1);
-    alice.resolve(&only_change(&alice), TrustDecision::Reject).unwrap();
     phone.remove_device(DeviceId(2)).await.unwrap();
     alice.refresh_device_list(phone.user()).await.unwrap();
 
-    assert_eq!(devices_changed(&only_change(&alice)).removed, [DeviceId(2)]);
+    assert_eq!(devices_changed(&only_event(&alice)), (vec![], vec![2]));
     let state = |id: &_| {
         let session = alice.session(*id).unwrap().unwrap();
         (session.peer.confirmed().is_some(), session.is_ended, session.keys.is_some())
     };
     let live = (true, false, true);
     let ended = (false, true, false);
-    assert_eq!(ids.iter().map(state).collect::<Vec<_>>(), [live, ended, ended]);
+    assert_eq!(ids.iter().map(state).collect::<Vec<_>>(), [live, ended]);
     for device in late {
         let error = alice.initiate(device.bundle.unwrap(), b"hello", b"ad").unwrap_err();
-        assert!(matches!(error, crate::flows::InitiateError::IdentityChanged), "{error}");
+        assert!(matches!(error, InitiateError::Untrusted(Reason::NotListed)), "{error}");
     }
-}
-
-#[tokio::test]
-async fn a_session_with_a_device_that_is_listed_later_goes_on() {
-    let world = World::new();
-    let phone = world.published("bob", 1).await;
-    let laptop = world.published("bob", 2).await;
-    let alice = world.published("alice", 1).await;
-    let message = first_message(&laptop, "alice").await.message;
-    let id = new_session(alice.receive(&message, b"ad").await.unwrap()).id;
-    phone.reset_account_key(1).await.unwrap();
-    alice.refresh_device_list(phone.user()).await.unwrap();
-    assert!(matches!(only_change(&alice).change, TrustChange::Unlisted(_)));
-    assert_eq!(alice.session(id).unwrap().unwrap().peer.confirmed(), None);
-
-    phone.add_device(laptop.listed()).await.unwrap();
-    let session = alice.confirm_peer(id).await.unwrap().unwrap();
-    assert!(session.peer.confirmed().is_some() && session.keys.is_some());
-    assert_eq!(numbers(&devices_changed(&only_change(&alice)).added), [2]);
 }

@@ -90,11 +90,12 @@ impl Weeks {
         let world = World::new();
         let senders =
             (1..=SENDERS).map(|number| world.device(&format!("alice-{number}"), 1)).collect();
+        let bob = User::new(&world, "bob");
         let mut receivers = Vec::new();
         for device in 1..=DEVICES {
             let folder = tempfile::tempdir().unwrap();
             let store = SqliteKeyStore::open(folder.path(), &unlock()).unwrap();
-            world.create(store, NewDevice::new(user_id("bob"), device));
+            world.create(store, NewDevice::new(user_id("bob"), device).with_account(bob.account()));
             let client = reopen(&world, &folder);
             client.publish(4).await.unwrap();
             let replaced = BTreeMap::new();
@@ -172,7 +173,7 @@ impl Weeks {
     fn deliver_and_crash(&mut self, message: usize, at: CrashPoint) -> Result<(), TestCaseError> {
         let to = self.sent[message].to;
         let bytes = self.sent[message].outgoing.message.clone();
-        *self.receivers[to].client.store.crash_at.lock() = Some(at);
+        *self.receivers[to].client.core.store.crash_at.lock() = Some(at);
         let received = self.receivers[to].client.receive_offline(&bytes, b"ad");
         let died = matches!(received, Err(ReceiveError::Store(_)));
         self.restart(to);
@@ -226,7 +227,7 @@ impl Weeks {
                 prop_assert_eq!(keys.chain().as_bytes(), ours.chain().as_bytes());
                 sent.opened = true;
                 if let Some(id) = sent.outgoing.session.one_time_prekey {
-                    let record = receiver.client.store.one_time_prekey(id).unwrap();
+                    let record = receiver.client.core.store.one_time_prekey(id).unwrap();
                     let erased = matches!(record, OneTimePreKeyRecord::Used(_));
                     prop_assert!(erased, "{id} is not erased");
                 }
@@ -252,21 +253,21 @@ impl Weeks {
     fn learn(&mut self, device: usize) -> Result<(), TestCaseError> {
         let now = self.world.clock.now();
         let receiver = &mut self.receivers[device];
-        let state = receiver.client.store.state().unwrap();
+        let state = receiver.client.core.store.state().unwrap();
         let current = state.current.unwrap().0;
         for id in receiver.current..current {
             receiver.replaced.entry(id).or_insert(now);
         }
         // The next signed prekey can expire, too, while its upload is pending.
         for id in [current, current + 1] {
-            let record = receiver.client.store.signed_prekey(SignedPreKeyId(id)).unwrap();
+            let record = receiver.client.core.store.signed_prekey(SignedPreKeyId(id)).unwrap();
             if record.held().is_some_and(|held| held.expires <= now.to_seconds()) {
                 receiver.replaced.entry(id).or_insert(now);
             }
         }
         receiver.current = current;
         for (id, replaced) in &receiver.replaced {
-            let record = receiver.client.store.signed_prekey(SignedPreKeyId(*id)).unwrap();
+            let record = receiver.client.core.store.signed_prekey(SignedPreKeyId(*id)).unwrap();
             let held = record.held().is_some();
             let retained = replaced.0 + RETAINED_MS > now.0;
             prop_assert_eq!(held, retained, "signed prekey {}", id);

@@ -1,9 +1,9 @@
 //! Removes a user from all tables.
 
-use oncekey_types::{DeviceId, TimestampMs, UserId};
+use oncekey_types::{DeviceId, UserId};
 use rusqlite::params;
 
-use super::{Entry, Result, Tx, time};
+use super::{ArrivalState, Entry, Result, Tx, time};
 use crate::{
     keystore::{
         tombstone::{self, Tombstone},
@@ -20,8 +20,8 @@ impl Tx<'_> {
         tombstone::read(self.0, user)
     }
 
-    pub(crate) fn forget_user(self, me: &Device, user: &UserId, now: TimestampMs) -> Result<()> {
-        self.leave_tombstone(user, now)?;
+    pub(crate) fn forget_user(self, me: &Device, user: &UserId) -> Result<()> {
+        self.leave_tombstone(user)?;
         // The rows are anonymized but kept, because they are needed to recognize a replayed handshake. No user name
         // contains the byte 0xff.
         let sql = format!(
@@ -44,19 +44,23 @@ impl Tx<'_> {
         messages.into_iter().try_for_each(|message| self.erase_if_done(message))
     }
 
-    fn leave_tombstone(self, user: &UserId, now: TimestampMs) -> Result<()> {
+    fn leave_tombstone(self, user: &UserId) -> Result<()> {
         let record = self.trust(user)?;
         let mut tombstone = tombstone::read_or_new(self.0, user)?;
-        tombstone.blocked = record.is_blocked().then_some(now);
-        tombstone.decisions.extend(record.decision_clocks());
+        tombstone.trust.update(&record);
         for (device, sent) in self.conversation(user)?.forgotten_until {
             tombstone.note_arrived_until(device, sent);
         }
+
         let arrived = "FROM arrival WHERE user = ?1 ORDER BY sent_ms DESC, id";
-        let sql = format!("SELECT id {arrived} LIMIT {MESSAGES_KEPT_MAX}");
-        tombstone
-            .messages
-            .extend(self.0.rows(&sql, [user.as_str()], |row| Ok(MessageId(row.get(0)?)))?);
+        let sql = format!("SELECT id, state, transmission {arrived} LIMIT {MESSAGES_KEPT_MAX}");
+        let messages = self.0.rows(&sql, [user.as_str()], |row| {
+            let is_decrypted = row.get::<_, u8>("state")? == ArrivalState::Decrypted as u8;
+            let last = if is_decrypted { u32::MAX } else { row.get("transmission")? };
+            Ok((MessageId(row.get("id")?), last))
+        })?;
+        tombstone.messages.extend(messages);
+
         // If the sender's clock was ahead, its send time would also cover future messages, so the arrival time caps it.
         let sql = format!(
             "SELECT device, min(sent_ms, arrived_ms) AS until_ms {arrived} LIMIT -1 OFFSET {MESSAGES_KEPT_MAX}"

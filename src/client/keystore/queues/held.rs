@@ -4,15 +4,15 @@
 //! gets no receipt, and retransmits. Envelopes from the devices of contacts have a separate budget, which an attacker
 //! cannot use by forging a sender's name.
 
+use oncekey_trust::{
+    Traffic,
+    protocol::{Reason, encoding::encode},
+};
 use oncekey_types::{TimestampMs, UserId};
 use rusqlite::{Row, params};
 
 use super::{Result, Tx, reason, time, traffic};
-use crate::{
-    keystore::db::int,
-    protocol::{Reason, packet::encode},
-    trust::Traffic,
-};
+use crate::keystore::db::int;
 
 const CONTACTS_BYTES_MAX: i64 = 32 << 20;
 const OTHERS_BYTES_MAX: i64 = 3 << 20;
@@ -35,7 +35,7 @@ pub(crate) struct NewHeld<'a> {
     pub(crate) user: &'a UserId,
     pub(crate) envelope: &'a [u8],
     pub(crate) traffic: Traffic,
-    /// The sender is a device of this device's own user, or of a user to whom that user has written.
+    /// The sender is a device of this device's own user, or of one of that user's contacts.
     pub(crate) is_from_contact: bool,
     pub(crate) has_access_key: bool,
     /// Whether this envelope causes a lookup of the user.
@@ -89,6 +89,12 @@ impl Tx<'_> {
         self.run(sql, params![number.0, *encode(&why), int(time.0)]).map(drop)
     }
 
+    /// Makes the envelopes from `user` due now.
+    pub(crate) fn wake_held(self, user: &UserId, now: TimestampMs) -> Result<()> {
+        let sql = "UPDATE held SET due_ms = ?2 WHERE user = ?1 AND due_ms > ?2";
+        self.run(sql, params![user.as_str(), int(now.0)]).map(drop)
+    }
+
     /// Returns false if another task has released the envelope already.
     pub(crate) fn release(self, number: HeldId) -> Result<bool> {
         Ok(self.run("DELETE FROM held WHERE number = ?1", [number.0])? > 0)
@@ -118,9 +124,14 @@ impl Tx<'_> {
         self.0.rows(sql, params![user.as_str(), limit], held)
     }
 
-    /// Records that the servers refused an envelope's access key. From then on, the envelope causes a lookup only if it
-    /// is from a contact.
+    /// Records that the servers refused an envelope's access key.
     pub(crate) fn mark_key_refused(self, number: HeldId) -> Result<()> {
+        self.run("UPDATE held SET has_untried_key = 0 WHERE number = ?1", [number.0]).map(drop)
+    }
+
+    /// Records a refusal that has left no other credential. From then on, the envelope causes a
+    /// lookup only if it is from a contact.
+    pub(crate) fn give_up_key(self, number: HeldId) -> Result<()> {
         let sql = "UPDATE held SET has_untried_key = 0, needs_lookup = needs_lookup AND is_from_contact WHERE number = ?1";
         self.run(sql, [number.0]).map(drop)
     }

@@ -1,5 +1,6 @@
 //! Messages that have arrived, and the inbox.
 
+use oncekey_trust::protocol::{ConfirmedTime, Fingerprint, PeerDevice, Reason};
 use oncekey_types::{DeviceId, TimestampMs, UserId};
 use rusqlite::{Row, params};
 use serde::{Deserialize, Serialize};
@@ -11,10 +12,7 @@ use crate::{
         db::{Db, blob, int},
         seal::Record,
     },
-    protocol::{
-        ConfirmedTime, Fingerprint, PeerDevice, Reason,
-        packet::{Content, MessageId, Transmission},
-    },
+    protocol::packet::{Content, MessageId, Transmission},
 };
 
 /// The maximum number of *capped* reports in the inbox. These are the reports that anybody can cause, by forging an
@@ -63,6 +61,8 @@ pub(crate) enum Entry {
         to: Vec<UserId>,
         transmission: Transmission,
         content: Content,
+        /// The sender was checked against a list that was too old for sending.
+        was_list_expired: bool,
     },
     Unreadable {
         from: Option<(UserId, DeviceId)>,

@@ -14,29 +14,28 @@ mod sessions;
 mod silence;
 mod state;
 
-use oncekey_types::{DeviceId, TimestampMs, UserId};
-use rusqlite::Row;
-use serde::{Serialize, de::DeserializeOwned};
-
 pub(crate) use held::{Held, HeldId, NewHeld};
 pub(crate) use incoming::{Arrival, ArrivalState, Entry, InboxId, Owed};
+use oncekey_trust::{
+    Traffic,
+    protocol::{
+        PeerDevice, Reason,
+        encoding::{decode, encode},
+    },
+};
+use oncekey_types::{DeviceId, TimestampMs, UserId};
 pub(crate) use outbox::{OutboxId, Queued};
 pub(crate) use outgoing::{Delivery, NewMessage, Target};
+use rusqlite::Row;
+use serde::{Serialize, de::DeserializeOwned};
 pub(crate) use sessions::{RatchetSession, SESSIONS_PER_DEVICE_MAX};
 pub(crate) use silence::Silence;
-pub(crate) use state::{Conversation, NextAccessKey, OwnState, PartialSnapshot, PlannedFetch};
+pub(crate) use state::{Conversation, OwnAccessKey, OwnState, PlannedFetch};
 
 use super::{
     Durability, KeyStoreError, SqliteKeyStore,
     db::{Db, blob, number, user_of},
     seal::Record,
-};
-use crate::{
-    protocol::{
-        PeerDevice, Reason,
-        packet::{decode, encode},
-    },
-    trust::Traffic,
 };
 
 type Result<T> = std::result::Result<T, KeyStoreError>;

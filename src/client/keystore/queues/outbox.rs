@@ -1,14 +1,12 @@
 //! The outbox. A delivery is queued without an envelope and is encrypted later, so a long outbox stores each message
 //! only once.
 
+use oncekey_trust::protocol::{PeerDevice, SessionId};
 use oncekey_types::{TimestampMs, UserId};
 use rusqlite::params;
 
 use super::{Delivery, Result, Tx, peer};
-use crate::{
-    keystore::db::int,
-    protocol::{PeerDevice, SessionId},
-};
+use crate::keystore::db::int;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct OutboxId(pub(crate) i64);

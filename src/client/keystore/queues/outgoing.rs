@@ -8,6 +8,10 @@
 
 use std::time::Duration;
 
+use oncekey_trust::{
+    Traffic,
+    protocol::{ConfirmedTime, PeerDevice, Reason, encoding::encode},
+};
 use oncekey_types::{DeviceId, TimestampMs, UserId};
 use rusqlite::{Row, params};
 
@@ -18,11 +22,7 @@ use crate::{
         db::{Db, blob, int, user_of},
         seal::Record,
     },
-    protocol::{
-        ConfirmedTime, PeerDevice, Reason,
-        packet::{MessageId, Payload, encode},
-    },
-    trust::Traffic,
+    protocol::packet::{MessageId, Payload},
 };
 
 const SELECT: &str =
@@ -74,8 +74,8 @@ pub(crate) struct Delivery {
     /// Why the delivery is postponed or has failed.
     pub(crate) reason: Option<Reason>,
     pub(crate) has_failed: bool,
-    /// Another device of the user has confirmed the message.
-    pub(crate) is_confirmed_by_other_device: bool,
+    /// A device of the user has confirmed the message.
+    pub(crate) is_confirmed_by_user: bool,
     /// The outbox number of the last envelope, while that envelope may still be in the device's mailbox.
     pub(super) in_flight_envelope: Option<i64>,
 }
@@ -222,14 +222,8 @@ impl<'a> Tx<'a> {
 
     /// Whether any due delivery to `user` was postponed because keys were missing.
     pub(crate) fn awaits_keys(self, user: &UserId, now: TimestampMs) -> Result<bool> {
-        let sql = "SELECT 1 FROM delivery WHERE user = ?1 AND due_ms <= ?2 AND reason IN (?3, ?4, ?5) LIMIT 1";
-        let values = params![
-            user.as_str(),
-            int(now.0),
-            *encode(&Reason::NoKeys),
-            *encode(&Reason::NotRegistered),
-            *encode(&Reason::NoDevices)
-        ];
+        let sql = "SELECT 1 FROM delivery WHERE user = ?1 AND due_ms <= ?2 AND reason = ?3 LIMIT 1";
+        let values = params![user.as_str(), int(now.0), *encode(&Reason::NoKeys)];
         Ok(self.0.row(sql, values, |_| Ok(()))?.is_some())
     }
 
@@ -335,14 +329,14 @@ impl<'a> Tx<'a> {
         self.run(sql, params![delivery.row_id, int(now.0)]).map(drop)
     }
 
-    /// Ends a delivery because its receipt has come.
-    pub(crate) fn confirm(self, delivery: &Delivery) -> Result<()> {
+    /// Notes in all deliveries of the message to this user that one device has it.
+    pub(crate) fn mark_confirmed_by_user(self, delivery: &Delivery) -> Result<()> {
         let sql = "UPDATE delivery SET user_has_it = 1 WHERE message = ?1 AND +user = ?2 AND NOT user_has_it";
-        self.run(sql, params![delivery.message_row_id, delivery.target.user().as_str()])?;
-        self.complete(delivery)
+        self.run(sql, params![delivery.message_row_id, delivery.target.user().as_str()]).map(drop)
     }
 
-    fn complete(self, delivery: &Delivery) -> Result<()> {
+    /// Deletes a delivery, and erases the payload if no other is open.
+    pub(crate) fn complete(self, delivery: &Delivery) -> Result<()> {
         self.run("DELETE FROM delivery WHERE number = ?1", [delivery.row_id])?;
         self.erase_if_done(delivery.message_row_id)
     }
@@ -403,7 +397,7 @@ fn delivery(db: Db<'_>, row: &Row<'_>) -> Result<Delivery> {
         expires: time_or_null(row, "expires_ms")?,
         reason: row.get::<_, Option<Vec<u8>>>("reason")?.map(|_| reason(row)).transpose()?,
         has_failed: row.get("failed")?,
-        is_confirmed_by_other_device: row.get("user_has_it")?,
+        is_confirmed_by_user: row.get("user_has_it")?,
         in_flight_envelope: row.get("in_flight")?,
         session: row.get::<_, Option<[u8; 32]>>("session")?.map(SessionId),
     })

@@ -1,8 +1,9 @@
 //! Sessions with a ratchet.
 //!
-//! A device has one *active* session with a peer, or two if both sides started one at the same time. A session that has
+//! A device has one *active* session with a peer, or two if each side has started one. A session that has
 //! been replaced is *retired*: it only decrypts late messages, and retransmits the messages that were first sent in it.
 
+use oncekey_trust::protocol::{ConfirmedTime, PeerDevice, SessionId};
 use oncekey_types::{TimestampMs, UserId};
 use oncekey_x3dh::{ratchet::Ratchet, responder::Commit};
 use rusqlite::{Params, Row, params};
@@ -10,14 +11,14 @@ use rusqlite::{Params, Row, params};
 use super::{QUEUE, Result, Tx, peer, time, time_or_null};
 use crate::{
     keystore::{
-        KeyStoreError, Role, Session,
+        KeyStoreError, Peer, Role, Session,
         db::{blob, int},
         handshake,
         ratchet::{self, Binding},
         seal::Record,
         trust::{END_SESSION, WITH_PEER},
     },
-    protocol::{ConfirmedTime, PeerDevice, SessionId, packet::RenewalToken},
+    protocol::packet::RenewalToken,
 };
 
 /// The maximum number of sessions with one device.
@@ -58,7 +59,7 @@ impl Tx<'_> {
 
     /// Stores a handshake that this device accepts, and erases its one-time prekeys.
     pub(crate) fn accept_handshake(self, commit: &Commit, now: TimestampMs) -> Result<()> {
-        handshake::accept(self.0, commit, now).map(drop)
+        handshake::accept(self.0, commit, Peer::Confirmed(commit.sender().clone()), now).map(drop)
     }
 
     /// Replaces the keys of a handshake by a ratchet, and ends the peer's oldest session if it has too many.
@@ -112,6 +113,16 @@ impl Tx<'_> {
     /// only the peer's identity key could have started the other.
     pub(crate) fn current_session(self, peer: &PeerDevice) -> Result<Option<RatchetSession>> {
         Ok(self.select_sessions(peer, "AND retired_ms IS NULL ORDER BY role LIMIT 1")?.pop())
+    }
+
+    /// The active session with `peer` in which this device has this `role`.
+    pub(crate) fn active_session(
+        self,
+        peer: &PeerDevice,
+        role: Role,
+    ) -> Result<Option<RatchetSession>> {
+        let active = self.select_sessions(peer, "AND retired_ms IS NULL")?;
+        Ok(active.into_iter().find(|session| session.role == role))
     }
 
     pub(crate) fn sessions(self) -> Result<Vec<RatchetSession>> {

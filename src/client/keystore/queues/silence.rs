@@ -1,10 +1,11 @@
 //! Devices whose receipts are overdue.
 
+use oncekey_trust::protocol::PeerDevice;
 use oncekey_types::TimestampMs;
 use rusqlite::params;
 
 use super::{Result, Tx, time};
-use crate::{keystore::db::int, protocol::PeerDevice};
+use crate::keystore::db::int;
 
 /// The state of a device that has not answered since its first probe.
 #[derive(Clone, Copy)]

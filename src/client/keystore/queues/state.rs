@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, ops::Range};
 
+use oncekey_trust::{Evidence, Outcome, TrustRecord, protocol::PairingProof};
 use oncekey_types::{AccessKey, DeviceId, IdempotencyKey, Seq, TimestampMs, UserId};
 use rusqlite::{Row, params};
 use serde::{Deserialize, Serialize};
@@ -13,8 +14,7 @@ use crate::{
         seal::Record,
         trust,
     },
-    protocol::{Device, Fingerprint, PairingProof, packet::MessageId},
-    trust::{Evidence, Outcome, TrustRecord},
+    protocol::{Device, packet::MessageId},
 };
 
 /// The state of delivery to and from one user. Nothing in it affects trust.
@@ -37,47 +37,43 @@ pub(crate) struct PlannedFetch {
 /// The access key of this device's user, and what the user's other devices have been told.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct OwnState {
-    pub(crate) access_key: Option<AccessKey>,
-    pub(crate) version: u64,
+    pub(crate) access_key: Option<OwnAccessKey>,
     /// The servers had this access key when they were last asked.
     pub(crate) is_current: bool,
-    /// This device generated the key, and chose who gets it.
-    pub(crate) is_made_here: bool,
-    /// This device has removed another one, which may have rotated the key and kept the new one to itself.
-    pub(crate) has_removed_device: bool,
-    pub(crate) next: Option<NextAccessKey>,
+    /// An access key that this device has yet to upload.
+    pub(crate) next_key: Option<AccessKey>,
+    /// The access key that another device of this user has sent last, if it was not the one in use.
+    pub(crate) received_key: Option<AccessKey>,
     /// The position of the newest device list that was announced.
     pub(crate) announced: Option<Seq>,
     /// The proofs of the account key for the devices that this one has paired.
     pub(crate) pairing_proofs: BTreeMap<DeviceId, PairingProof>,
-    pub(crate) partial_snapshot: Option<PartialSnapshot>,
+    /// The parts of the first snapshot that have not arrived; `None` until its last part names them.
+    pub(crate) missing_parts: Option<Vec<MessageId>>,
+    /// This device was restored, and has yet to ask the others for what it has missed.
+    pub(crate) is_restored: bool,
     /// The devices that may have missed a sync message, and get a snapshot when they are next heard from.
     pub(crate) lagging_devices: Vec<DeviceId>,
     /// The times of the lookups of idle contacts in the last day.
     pub(crate) idle_checks: Vec<TimestampMs>,
 }
 
-/// An access key that becomes the user's current one when the servers return its hash.
-#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub(crate) struct NextAccessKey {
+/// The user's access key, with the version under which the servers have it.
+#[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
+pub(crate) struct OwnAccessKey {
     pub(crate) key: AccessKey,
-    /// The device that sent the key. `None` if this device generated it, and so must upload and announce it.
-    pub(crate) sender: Option<Fingerprint>,
-    /// The version that another device has given for it.
     pub(crate) version: u64,
 }
 
-impl NextAccessKey {
-    pub(crate) fn is_made_here(&self) -> bool {
-        self.sender.is_none()
+impl OwnState {
+    pub(crate) fn has_snapshot(&self) -> bool {
+        self.missing_parts.as_ref().is_some_and(Vec::is_empty)
     }
-}
 
-/// A snapshot whose access key has arrived before all of its contacts.
-#[derive(Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) struct PartialSnapshot {
-    pub(crate) sender: Fingerprint,
-    pub(crate) missing: Vec<MessageId>,
+    /// The state of a device that is restored from a backup with this one.
+    pub(in crate::keystore) fn restored(&self) -> Self {
+        Self { is_current: false, next_key: None, is_restored: true, ..self.clone() }
+    }
 }
 
 impl Tx<'_> {

@@ -1,5 +1,7 @@
 //! What opens a store, who shares it, and what in it cannot be exchanged.
 
+use oncekey_trust::Evidence;
+
 use super::*;
 use crate::platform::OtherProcess;
 
@@ -52,9 +54,7 @@ fn secrets_that_are_exchanged_in_the_file_are_damage() {
     store.stage(&replenish(&store, &device, 2)).unwrap();
     let peer = |number: u32| UserId::new(number.to_string()).unwrap();
     for number in [1, 2] {
-        let identity = super::device();
-        let key = &(DeviceId(1), *identity.identity().public());
-        store.write(|db| trust::pin_identity(db, &peer(number), key, TimestampMs(1))).unwrap();
+        store.apply(&device, &peer(number), Evidence::MessageShown, TimestampMs(1)).unwrap();
     }
     let swap = |table: &str, column: &str, key: &str| {
         let swap = format!(

@@ -9,18 +9,19 @@ use std::{
     },
 };
 
+use oncekey_http::SignedEpoch;
 use oncekey_types::{
     DeviceId, Epoch, OneTimePreKeyId, Seq, SignedPreKeyId, TimestampMs, UserId, limits,
 };
 use oncekey_x3dh::keys::Signature;
-use rusqlite::hooks::{AuthContext, Authorization};
-use rusqlite::{Connection, types::Value};
+use rusqlite::{
+    Connection,
+    hooks::{AuthContext, Authorization},
+    types::Value,
+};
 
 use super::{seal::Record, store::FILE_NAME, *};
-use crate::{
-    protocol::{Device, PendingWrite, PreparedWrite, Resync, WriteKind, WriteOutcome},
-    transport::SignedEpoch,
-};
+use crate::protocol::{Device, PendingWrite, PreparedWrite, Resync, WriteKind, WriteOutcome};
 
 impl SqliteKeyStore {
     /// The blob of a secret, as it is in the file.

@@ -1,6 +1,10 @@
 //! Reads contacts and records decisions about them. Every decision reaches the user's other devices with the next
 //! outbox, and a later decision can revise it.
 
+use oncekey_trust::{
+    Decision, Gate, Traffic,
+    protocol::{ContactCode, Reason, SharedAccessKey, TrustDecision},
+};
 use oncekey_types::{TimestampMs, UserId};
 use oncekey_x3dh::keys::AccountPublic;
 
@@ -8,14 +12,12 @@ use super::{Messenger, lookups::Wait};
 use crate::{
     flows::{Comparison, SafetyNumbers},
     messenger::{ContactInfo, DeviceInfo, Error},
-    protocol::{ContactCode, Fingerprint, Reason, TrustDecision},
-    trust::{Decision, Gate, Traffic},
 };
 
 impl Messenger {
     /// What this device knows about a user. Makes no network request.
     pub async fn contact(&self, user: &str) -> Result<ContactInfo, Error> {
-        Ok(ContactInfo::of(&self.client.trust(&UserId::new(user)?).await?))
+        Ok(ContactInfo::of(&self.directory().trust(&UserId::new(user)?).await?))
     }
 
     /// The other users whose keys this device knows, or who are blocked, sorted by name. Makes no network request.
@@ -26,11 +28,45 @@ impl Messenger {
         Ok(records.iter().map(ContactInfo::of).collect())
     }
 
+    /// Blocks a user until [`unblock`](Self::unblock). Makes no network request. Empty the outbox
+    /// next, which tells this user's other devices.
+    ///
+    /// The blocked user's envelopes are dropped without a report, and that user gets no messages,
+    /// receipts or notices. Like anybody else, they can still fetch this user's public keys. Once
+    /// they are [forgotten](Self::forget), this device does not pass the block on to a new one.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::OwnUser`].
+    pub async fn block(&self, user: &str) -> Result<(), Error> {
+        let user = self.other_user(user)?;
+        self.transaction_for(&user, |step, user| step.decide(user, Decision::Block)).await?;
+        self.process_held(&user).await.map(drop)
+    }
+
+    /// Lifts a [block](Self::block). Messages that the user's devices are still retransmitting will
+    /// then arrive. Makes no network request. Empty the outbox next.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::OwnUser`].
+    pub async fn unblock(&self, user: &str) -> Result<(), Error> {
+        self.transaction_for(&self.other_user(user)?, |step, user| {
+            let outcome = step.decide(user, Decision::Unblock)?;
+            // The user may have missed the removal of a device, or a new access key.
+            if step.gets_notices(&outcome.record)? {
+                step.notify(std::slice::from_ref(user))?;
+            }
+            Ok(())
+        })
+        .await
+    }
+
     /// Erases a user from this device: the name, the keys and all decisions about them, the sessions, and what is in the inbox
     /// or waits to be sent. A [block](Self::block) stays until `unblock`. Makes no network request, but rewrites the
     /// key store's file, and holds all of it in memory meanwhile. The status of a message no longer names the
     /// user. If the user has not confirmed it, [`unconfirmed_deliveries`](Self::unconfirmed_deliveries) fails instead
-    /// of returning an empty list.
+    /// of returning an empty list. Empty the outbox first, or the user misses the last receipts.
     ///
     /// The user's other devices are not told, because a stolen one must not be able to erase what they have verified. A new
     /// message from or to the user, or a new decision on one of them, makes the user a new contact here. That user then
@@ -46,7 +82,7 @@ impl Messenger {
                 // A block must still reach the user's other devices.
                 step.send_statements()?;
                 step.cancel_waiting_for(&user)?;
-                step.tx.forget_user(&context.device, &user, step.now)
+                step.tx.forget_user(&context.device, &user)
             })?;
             store.vacuum()
         })
@@ -61,50 +97,62 @@ impl Messenger {
     pub async fn contact_code(&self) -> Result<ContactCode, Error> {
         self.ensure_published().await?;
         let waiting = || Error::KeysUnavailable(Reason::AwaitingOwnDevice);
-        let own = self.client.trust(self.me()).await?;
+        let own = self.directory().trust(self.me()).await?;
         let account = own.verified_account().ok_or_else(waiting)?;
-        let access_key = self.transaction(|step| step.access_key_to_share()).await?;
-        Ok(ContactCode {
-            user: self.me().clone(),
-            account,
-            access_key: access_key.ok_or_else(waiting)?,
-            device: Fingerprint::of(self.client.identity()),
-            list: own.list().ok_or(Error::NotPaired)?.seq(),
-        })
+        let list = own.list().ok_or(Error::NotPaired)?.seq();
+
+        self.replace_outdated_access_key().await?;
+        let state = self.transaction(|step| step.tx.own_state()).await?;
+        let in_use = state.access_key.ok_or_else(waiting)?;
+        let access_key = SharedAccessKey { key: in_use.key, list, version: in_use.version };
+        Ok(ContactCode { user: self.me().clone(), account, access_key })
     }
 
-    /// Pins the keys in `code` as [verified](crate::Verification::Verified), whatever was pinned or decided before.
-    /// From now on, requests about that user are anonymous. Empty the outbox next.
+    /// Pins the account key in `code` as the [verified](crate::Verification::Verified) key of
+    /// `user`, whatever was pinned or decided before. Requests about that user are anonymous for as
+    /// long as the servers accept the code's access key. Empty the outbox next.
+    ///
+    /// `user` is the person whom this device's user means to add. Do not take it from the code
+    /// without asking, because anybody can make a code under any name.
     ///
     /// The code must come from its user, in person or over a channel that you trust. It is stored before any request, so this
     /// also works while the servers are down.
     ///
     /// # Errors
     ///
-    /// [`Reason::AccessKeyRefused`] or [`Error::AccountMismatch`] if the code is out of date or the servers lie. The
-    /// code is stored nevertheless, and messages wait; ask for a new one. After [`Reason::Blocked`] and
-    /// [`Error::OwnUser`], nothing is stored.
-    pub async fn add_contact(&self, code: &ContactCode) -> Result<(), Error> {
-        let user = self.other_user(code.user.as_str())?;
-        if self.client.trust(&user).await?.is_blocked() {
+    /// After [`Error::ContactCodeMismatch`], [`Reason::Blocked`] and [`Error::OwnUser`], nothing is
+    /// stored.
+    ///
+    /// [`Error::AccountMismatch`] if the code is out of date or the servers lie. Without
+    /// [`Config::token_fallback`](crate::Config::token_fallback), also
+    /// [`Reason::AccessKeyRefused`]. The code is stored nevertheless, and messages wait; ask for a
+    /// new one.
+    pub async fn add_contact(&self, user: &str, code: &ContactCode) -> Result<(), Error> {
+        let user = self.other_user(user)?;
+        if code.user != user {
+            return Err(Error::ContactCodeMismatch);
+        }
+        if self.directory().trust(&user).await?.is_blocked() {
             return Err(Error::KeysUnavailable(Reason::Blocked));
         }
+
         let code = code.clone();
         self.transaction_for(&user, move |step, user| step.decide(user, Decision::ScanCode(&code)))
             .await?;
+
         let gate = self.refreshed_gate(&user).await?;
-        if gate.has_offer() {
+        if gate.is_undecided() {
             return Err(Error::AccountMismatch);
         }
-        if gate.failure() == Some(Reason::AccessKeyRefused) {
+        if gate.failure() == Some(Reason::AccessKeyRefused) && !self.core.config.token_fallback {
             return Err(Error::KeysUnavailable(Reason::AccessKeyRefused));
         }
         Ok(())
     }
 
-    /// Allows identified lookups of `user` while the servers refuse that user's access key. Such a lookup carries this
-    /// user's token, so the servers learn who wants to talk to whom. A messenger never falls back to it by itself,
-    /// because a server could refuse the key in order to find out. The permission ends when an access key works again.
+    /// Lets this device fall back to its token for `user`, although
+    /// [`Config::token_fallback`](crate::Config::token_fallback) is off. The servers then learn who
+    /// wants to talk to whom. The permission ends when an access key works again.
     pub async fn allow_identified_lookup(&self, user: &str) -> Result<(), Error> {
         self.look_up_for_application(&UserId::new(user)?, Decision::AllowIdentifiedLookup)
             .await
@@ -124,7 +172,7 @@ impl Messenger {
             gate.check_user(Traffic::Payload).map_err(|reason| self.missing_keys(reason))?;
         }
         let last_active =
-            if user == *self.me() { self.client.last_active().await.ok() } else { None };
+            if user == *self.me() { self.publisher.last_active().await.ok() } else { None };
         let last_active = last_active.unwrap_or_default();
         let described = gate.listed().iter().zip(gate.devices()).map(|(listed, peer)| DeviceInfo {
             device: listed.device,
@@ -169,8 +217,8 @@ impl Messenger {
     }
 
     /// Revises a decision about the account key whose [safety number](Self::safety_number) has these `digits`. An
-    /// accepted key is used, but does not count as verified. After rejecting, messages to and from the user wait while
-    /// the servers show it.
+    /// accepted key is used, but does not count as verified. After rejecting, messages to and from the user wait until
+    /// a key is accepted or verified.
     ///
     /// # Errors
     ///
@@ -190,34 +238,6 @@ impl Messenger {
         self.resume(&user).await
     }
 
-    /// Accepts or rejects the device of `user` that has this [identity key](DeviceInfo::identity_key), whatever was decided
-    /// before. A rejected device can neither send nor receive, even if its user removes it and adds it again.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NoSuchDevice`] and [`Error::OwnDevice`].
-    pub async fn set_device_trust(
-        &self,
-        user: &str,
-        identity_key: &[u8],
-        decision: TrustDecision,
-    ) -> Result<(), Error> {
-        let user = UserId::new(user)?;
-        let listed = self.client.trust(&user).await?.fingerprints();
-        let device = listed
-            .into_iter()
-            .find(|listed| listed.0 == identity_key)
-            .ok_or(Error::NoSuchDevice)?;
-        if user == *self.me() && device == Fingerprint::of(self.client.identity()) {
-            return Err(Error::OwnDevice);
-        }
-        self.transaction_for(&user, move |step, user| {
-            step.decide(user, Decision::Device(device, decision))
-        })
-        .await?;
-        self.resume(&user).await
-    }
-
     /// Releases the envelopes that were waiting for a decision about `user`.
     pub(super) async fn resume(&self, user: &UserId) -> Result<(), Error> {
         if self.transaction_for(user, |step, user| step.gate(user)).await?.is_stale() {
@@ -230,7 +250,7 @@ impl Messenger {
 
     /// The safety numbers with `user`. They are computed only after this user's own account key is verified. Otherwise
     /// the servers could show a forged key to both sides, and the numbers would still match.
-    pub(super) async fn comparison(&self, user: &UserId) -> Result<Comparison, Error> {
+    async fn comparison(&self, user: &UserId) -> Result<Comparison, Error> {
         if !self.transaction(|step| step.is_paired()).await? {
             return Err(Error::KeysUnavailable(Reason::AwaitingOwnDevice));
         }
@@ -250,9 +270,7 @@ impl Messenger {
         user: &UserId,
         decision: Decision<'static>,
     ) -> Result<Gate, Error> {
-        if user != self.me()
-            && self.transaction(|step| step.tx.own_state()).await?.access_key.is_none()
-        {
+        if user != self.me() && self.transaction(|step| step.awaits_contacts()).await? {
             // A new device needs its user's device list to know whether it must wait for contacts from another device.
             self.ensure_published().await?;
         }

@@ -6,7 +6,8 @@
 use std::collections::BTreeMap;
 
 use futures_util::future::join;
-use oncekey_api::Code;
+use oncekey_http::{CallError, Patience};
+use oncekey_trust::{Traffic, protocol::Reason};
 use oncekey_types::UserId;
 
 use super::{Messenger, lookups::Wait};
@@ -14,9 +15,6 @@ use crate::{
     flows::{FetchError, FetchOptions, Flow, ListError, READS_MAX, UncheckedFetch, concurrently},
     keystore::{Durability, queues::PlannedFetch},
     messenger::{Error, steps::PAGE_MAX},
-    protocol::Reason,
-    transport::{CallError, Patience},
-    trust::{Lookup, Traffic},
 };
 
 /// The maximum number of fetches that run concurrently with the lookups. Together they must stay within a node's limit
@@ -35,7 +33,7 @@ pub(super) enum Urgency {
 
 /// A request for one user's bundles. A single request for many users would show the servers that they belong together.
 struct BundleRequest {
-    lookup: Lookup,
+    user: UserId,
     fetch: PlannedFetch,
 }
 
@@ -93,12 +91,6 @@ impl Messenger {
     }
 
     pub(super) async fn deliver(&self, users: Vec<UserId>, urgency: Urgency) -> Result<(), Error> {
-        let servers_have_access_key =
-            self.transaction(|step| step.tx.own_state()).await?.is_current;
-        if !servers_have_access_key {
-            // The servers may have been down when the key arrived, and no message can go without it.
-            self.adopt_next_access_key().await?;
-        }
         let FirstRound { stale, fetches } = self.plan_first_round(users.clone(), urgency).await?;
         let requesting = concurrently(
             fetches.iter().map(|request| self.request_bundles(request, urgency)).collect(),
@@ -107,16 +99,12 @@ impl Messenger {
             Box::pin(join(self.refresh_all(&stale, Wait::Briefly), requesting)).await;
         refreshed?;
         let mut early =
-            BTreeMap::from_iter(fetches.iter().map(|request| request.lookup.user()).zip(replies));
+            BTreeMap::from_iter(fetches.iter().map(|request| &request.user).zip(replies));
 
         let requests = self.dispatch(users).await?;
         let mut fetching = Vec::new();
         for request in &requests {
-            fetching.push(self.start_sessions(
-                request,
-                early.remove(request.lookup.user()),
-                urgency,
-            ));
+            fetching.push(self.start_sessions(request, early.remove(&request.user), urgency));
         }
         let started = concurrently(fetching).await;
         self.rescheduled.notify_waiters();
@@ -129,18 +117,14 @@ impl Messenger {
         urgency: Urgency,
     ) -> Result<FirstRound, Error> {
         let fetches_max =
-            if self.client.config.looks_up_before_fetch() { 0 } else { EARLY_FETCHES_MAX };
+            if self.core.config.looks_up_before_fetch() { 0 } else { EARLY_FETCHES_MAX };
         self.transaction_with(Durability::Unsynced, move |step| {
             let mut round = FirstRound::default();
             for user in users {
                 let gate = step.gate(&user)?;
-                if round.fetches.len() < fetches_max
-                    && step.is_first_contact(&gate)?
-                    && let Some(lookup) = gate.lookup()
-                {
-                    round
-                        .fetches
-                        .push(BundleRequest { lookup, fetch: step.plan_fetch(&user, None)? });
+                if round.fetches.len() < fetches_max && step.is_first_contact(&gate)? {
+                    let fetch = step.plan_fetch(&user, None)?;
+                    round.fetches.push(BundleRequest { user: user.clone(), fetch });
                 }
                 let is_stuck =
                     urgency == Urgency::Now && gate.check_user(Traffic::Payload).is_err();
@@ -158,17 +142,11 @@ impl Messenger {
     async fn dispatch(&self, users: Vec<UserId>) -> Result<Vec<BundleRequest>, Error> {
         self.transaction_with(Durability::Unsynced, move |step| {
             let mut requests = Vec::new();
-            for user in &users {
-                let peers = step.dispatch(user)?;
-                if peers.is_empty() {
-                    continue;
-                }
-                match step.tx.trust(user)?.lookup() {
-                    Some(lookup) => requests.push(BundleRequest {
-                        lookup,
-                        fetch: step.plan_fetch(user, Some(&peers))?,
-                    }),
-                    None => step.defer_without_session(user, Reason::AccessKeyRefused)?,
+            for user in users {
+                let peers = step.dispatch(&user)?;
+                if !peers.is_empty() {
+                    let fetch = step.plan_fetch(&user, Some(&peers))?;
+                    requests.push(BundleRequest { user, fetch });
                 }
             }
             Ok(requests)
@@ -178,7 +156,7 @@ impl Messenger {
 
     async fn request_bundles(
         &self,
-        BundleRequest { lookup, fetch }: &BundleRequest,
+        BundleRequest { user, fetch }: &BundleRequest,
         urgency: Urgency,
     ) -> BundleReply {
         let idempotency_key = Some(fetch.idempotency_key.clone());
@@ -188,7 +166,7 @@ impl Messenger {
             Urgency::Now => Patience::UntilOutage,
             Urgency::Routine => Patience::Brief,
         };
-        self.with_patience(patience, Box::pin(self.client.request_bundles(lookup, &options))).await
+        self.with_patience(patience, Box::pin(self.fetcher().request_bundles(user, &options))).await
     }
 
     async fn start_sessions(
@@ -197,7 +175,7 @@ impl Messenger {
         early: Option<BundleReply>,
         urgency: Urgency,
     ) -> Result<(), Error> {
-        let user = request.lookup.user();
+        let user = &request.user;
         let reply = match early {
             Some(reply) if !is_refusal(&reply) => reply,
             // There was no early fetch, or it was refused and the lookup may have found a newer access key.
@@ -208,7 +186,7 @@ impl Messenger {
         };
         let Some(reply) = reply else { return defer(Reason::Unavailable).await };
         let fetched = match reply {
-            Ok(unchecked) => self.client.check_bundles(unchecked).await,
+            Ok(unchecked) => self.fetcher().check_bundles(unchecked).await,
             Err(error) => Err(error),
         };
         let devices = match fetched {
@@ -230,7 +208,12 @@ impl Messenger {
 }
 
 fn is_refusal(reply: &BundleReply) -> bool {
-    matches!(reply, Some(Err(FetchError::Call { error: CallError::Refused { .. }, .. })))
+    let Some(Err(error)) = reply else { return false };
+    matches!(
+        error,
+        FetchError::Call { error: CallError::Refused { .. }, .. }
+            | FetchError::DeviceList { error: ListError::NoAccessKey, .. }
+    )
 }
 
 /// The reason why messages wait after `error`. An error of the key store is returned as an error.
@@ -242,13 +225,13 @@ fn reason_of(error: FetchError) -> Result<Reason, Error> {
         FetchError::Call { error, .. }
         | FetchError::DeviceList { error: ListError::Call(error), .. } => {
             match error.refusal().map(|problem| problem.code) {
-                Some(Code::AccessKeyInvalid) => Reason::AccessKeyRefused,
                 // 401 and 403 concern this device's credentials, and say nothing about the recipient's keys.
                 Some(code) if matches!(code.status(), 401 | 403) => Reason::Unavailable,
                 Some(_) => Reason::NoKeys,
                 None => Reason::Unavailable,
             }
         }
+        FetchError::DeviceList { error: ListError::NoAccessKey, .. } => Reason::AccessKeyRefused,
         FetchError::DeviceList { .. } | FetchError::ReplyMismatch => Reason::Unconfirmed,
         FetchError::Refused { .. } | FetchError::Users { .. } | FetchError::DevicesRemoved => {
             Reason::NoKeys

@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
+use oncekey_trust::{Evidence, protocol::PairingSecret};
 use oncekey_types::{DeviceId, TimestampMs, UserId};
 
 use super::Messenger;
 use crate::{
     flows::os_random,
     messenger::{Error, SessionInfo},
-    protocol::{PairingCode, PairingSecret},
-    trust::Evidence,
+    protocol::PairingCode,
 };
 
 impl Messenger {
@@ -25,7 +25,7 @@ impl Messenger {
             .transaction(move |step| step.apply(step.me(), Evidence::PairingStarted(fresh)))
             .await?;
         let secret = outcome.record.pairing_secret().unwrap_or(fresh);
-        Ok(PairingCode::new(&self.client.device, secret, &mut os_random()))
+        Ok(PairingCode::new(&self.core.device, secret, &mut os_random()))
     }
 
     /// Adds the device that shows `code` to the user's signed list, replacing any earlier installation with the same
@@ -45,10 +45,10 @@ impl Messenger {
         }
         let pairing = code.clone();
         self.transaction(move |step| step.prepare_pairing(&pairing)).await?;
-        let list = self.client.add_paired(code).await.map_err(Error::from_write)?;
+        let list = self.publisher.add_paired(code).await.map_err(Error::from_write)?;
         // The servers must stop handing out the keys of an earlier installation under this device id.
         let device = code.data().owner().device();
-        self.client.remove_unlisted(device, Some(&list)).await.map_err(Error::from_write)?;
+        self.publisher.remove_unlisted(device, Some(&list)).await.map_err(Error::from_write)?;
         self.refresh_own_user().await
     }
 
@@ -56,11 +56,15 @@ impl Messenger {
     /// it tells the contacts at once. Without that, they learn of it within 10 minutes if the servers answer them; see
     /// [`Config::max_list_age`](crate::Config::max_list_age).
     ///
-    /// Its decisions about contacts are revoked on the other devices, with an
-    /// [event](crate::TrustEventKind::DecisionsRevoked) for each contact for whom that changes something.
+    /// The account keys that only this device had accepted or verified are withdrawn, each with an
+    /// [event](crate::TrustEventKind::TrustRevised). Its blocks and its contacts stay.
     ///
     /// The device keeps what it has read, and knows the access keys of the user and of its contacts. After a theft,
     /// [rotate the access key](Self::rotate_access_key), too.
+    ///
+    /// Removing a device that waits to [reset the account key](Self::reset_account_key) cancels that
+    /// reset, and succeeds without the account key, too. A listed device then **stays on the list**, as
+    /// [`devices`](Self::devices) shows: remove it on the first device, or reset the account key.
     ///
     /// # Errors
     ///
@@ -72,18 +76,20 @@ impl Messenger {
         if device == self.address().device() {
             return Err(Error::OwnDevice);
         }
-        self.client.store.check_process()?;
+        self.core.store.check_process()?;
         // An objection to a reset of the account key must proceed even if the devices cannot be read.
-        if self.client.has_device(device).await.is_ok_and(|exists| !exists) {
+        if self.publisher.has_device(device).await.is_ok_and(|exists| !exists) {
             return Err(Error::NoSuchDevice);
         }
-        // The access key must not be compared between these two steps, or the comparison would clear the flag too early.
-        let guard = self.access_key_lock.lock().await;
-        self.transaction(|step| step.tx.update_own_state(|own| own.has_removed_device = true))
-            .await?;
-        self.client.remove_device(device).await.map_err(Error::from_write)?;
-        drop(guard);
-        self.refresh_own_user().await
+        self.publisher.remove_device(device).await.map_err(Error::from_write)?;
+        self.refresh_own_user().await?;
+
+        // The removed device may have rotated the access key, and kept the new one to itself.
+        if !self.transaction(|step| step.tx.own_state()).await?.is_current {
+            self.transaction(|step| step.generate_access_key()).await?;
+            self.try_to_agree_on_access_key().await?;
+        }
+        Ok(())
     }
 
     /// Unregisters this device and erases its folder, without the help of another device. Read the inbox and empty the
@@ -92,7 +98,7 @@ impl Messenger {
     /// Other calls fail with [`Error::LoggedOut`] from then on. Drop the messenger to wipe its keys from memory; then
     /// [`open`](Self::open) creates a new device in the folder.
     ///
-    /// The device's decisions remain valid, and it stays on the signed list, until the first device
+    /// The device's decisions remain valid. It stays on the signed list until the first device
     /// [removes](Self::remove_device) it.
     /// **If this is the first device, the account key is erased,** and adding or removing a device then requires a
     /// [`backup`](Self::backup) or a [reset](Self::reset_account_key).
@@ -106,7 +112,7 @@ impl Messenger {
             self.transaction(|step| step.tx.wake(None, step.now)).await?;
             self.deliver_due().await?;
             let _unregistered =
-                Box::pin(self.client.unregister()).await.map_err(Error::from_write)?;
+                Box::pin(self.publisher.unregister()).await.map_err(Error::from_write)?;
             let last_envelopes = Arc::clone(&self.last_envelopes);
             self.with_store(move |context, store| {
                 let envelopes = context.transact(store, |step| step.announce_logout())?;
@@ -116,7 +122,7 @@ impl Messenger {
             })
             .await?;
         }
-        Ok(self.client.run_on_store(|store| store.vacuum()).await?)
+        Ok(self.core.run_on_store(|store| store.vacuum()).await?)
     }
 
     /// Replaces the user's account key after it was lost or has leaked, and makes this device the only listed one. The
@@ -127,8 +133,8 @@ impl Messenger {
     /// that time; call it again then. Once it has returned `None`, the next call begins another reset.
     pub async fn reset_account_key(&self) -> Result<Option<TimestampMs>, Error> {
         let waits_until = self
-            .client
-            .reset_account_key(self.client.pool_target())
+            .publisher
+            .reset_account_key(self.core.pool_target())
             .await
             .map_err(Error::from_write)?;
         self.refresh_own_user().await?;

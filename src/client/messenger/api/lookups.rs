@@ -3,8 +3,9 @@
 use std::pin::{Pin, pin};
 
 use futures_util::future::{Either, maybe_done, select};
-use oncekey_api::Code;
-use oncekey_types::{AccessKey, UserId};
+use oncekey_http::Patience;
+use oncekey_trust::{Evidence, Gate, Lookup, LookupFailure, Traffic, protocol::Reason};
+use oncekey_types::UserId;
 
 use super::Messenger;
 use crate::{
@@ -12,11 +13,8 @@ use crate::{
     keystore::queues::HeldId,
     messenger::{
         Error, Received,
-        steps::{HeldKeys, Processed},
+        steps::{HeldKey, Processed},
     },
-    protocol::Reason,
-    transport::{CallError, Patience},
-    trust::{Decision, Evidence, Gate, Lookup, LookupFailure, Traffic},
 };
 
 /// How long to wait for servers that hang.
@@ -34,28 +32,7 @@ pub(super) enum Wait {
 struct RefreshPlan {
     gate: Gate,
     lookups: Vec<Lookup>,
-    held: Vec<HeldId>,
-}
-
-/// How the lookups of a plan have ended.
-enum LookupResult {
-    Unanswered,
-    AllRefused,
-    /// The servers have answered the lookup that carried this access key. `None` stands for the identified lookup.
-    Answered(Option<AccessKey>),
-}
-
-impl LookupResult {
-    /// Whether the access keys of the held envelopes have been tried, and the user's record has adopted none.
-    fn has_refused_held_keys(&self, gate: &Gate) -> bool {
-        let is_refused = gate.failure() == Some(Reason::AccessKeyRefused);
-        let key_in_use = gate.lookup().and_then(|lookup| lookup.access_key());
-        match self {
-            Self::Unanswered => false,
-            Self::AllRefused => is_refused,
-            Self::Answered(key) => is_refused && *key != key_in_use,
-        }
-    }
+    held_keys: Vec<HeldKey>,
 }
 
 impl Messenger {
@@ -66,7 +43,7 @@ impl Messenger {
         patience: Patience,
         requests: Pin<Box<F>>,
     ) -> Option<F::Output> {
-        match select(Box::pin(self.client.transport.give_up(patience)), requests).await {
+        match select(Box::pin(self.core.transport.give_up(patience)), requests).await {
             Either::Left(_) => None,
             Either::Right((output, _)) => Some(output),
         }
@@ -74,7 +51,7 @@ impl Messenger {
 
     /// The error for a user whose keys are missing for this `reason`. It keeps the cause of an outage.
     pub(super) fn missing_keys(&self, reason: Reason) -> Error {
-        let outage = self.client.transport.outage().filter(|_| reason == Reason::Unavailable);
+        let outage = self.core.transport.outage().filter(|_| reason == Reason::Unavailable);
         outage.map_or(Error::KeysUnavailable(reason), Error::from_call)
     }
 
@@ -119,37 +96,32 @@ impl Messenger {
     /// None if the servers must not be asked now.
     async fn plan_refresh(&self, user: &UserId) -> Result<Option<RefreshPlan>, Error> {
         self.transaction_for(user, |step, user| {
-            let mut held_keys = HeldKeys::default();
-            if user == step.me() {
-                step.decide(user, Decision::LookUp)?;
-            } else {
-                held_keys = step.held_keys(user)?;
-            }
             let gate = step.gate(user)?;
-            let mut lookups = gate.lookups(&held_keys.keys);
-            let awaits_contacts = user != step.me() && step.awaits_contacts()?;
-            if awaits_contacts {
-                lookups.retain(|lookup| lookup.access_key().is_some());
-            }
             if gate.is_blocked() {
                 return Ok(None);
             }
-            if awaits_contacts && lookups.is_empty() {
-                return Ok(None);
+
+            let is_own = user == step.me();
+            let held_keys = if is_own { Vec::new() } else { step.held_keys(user)? };
+            let keys = Vec::from_iter(held_keys.iter().map(|held| held.key.clone()));
+            let mut lookups = gate.lookups(&keys);
+            if !is_own && step.awaits_contacts()? {
+                lookups.retain(|lookup| lookup.access_key().is_some());
+                if lookups.is_empty() {
+                    return Ok(None);
+                }
             }
-            Ok(Some(RefreshPlan { gate, lookups, held: held_keys.envelopes }))
+            Ok(Some(RefreshPlan { gate, lookups, held_keys }))
         })
         .await
     }
 
-    async fn look_up(
-        &self,
-        RefreshPlan { gate, lookups, held }: RefreshPlan,
-        wait: Wait,
-    ) -> Result<(), Error> {
-        let began = self.client.now();
-        let mut failure = Some(LookupFailure::Unavailable);
-        let requests = Box::pin(self.try_lookups(lookups, &mut failure));
+    async fn look_up(&self, plan: RefreshPlan, wait: Wait) -> Result<(), Error> {
+        let RefreshPlan { gate, lookups, held_keys } = plan;
+        let began = self.core.now();
+        let mut refused = Vec::new();
+        let requests =
+            Box::pin(self.directory().look_up(gate.user(), lookups, |key| refused.push(key)));
         let can_go_without = gate.check_user(Traffic::Payload).is_ok();
         let has_waited = gate.failure() == Some(Reason::Unavailable);
         let result = match wait {
@@ -161,16 +133,28 @@ impl Messenger {
             }
             Wait::UntilDeadline => Some(requests.await),
         };
-        let result = result.unwrap_or(Ok(LookupResult::Unanswered))?;
+
+        let has_timed_out = result.is_none();
+        let is_answered = match result {
+            None => false,
+            Some(Ok(_)) => true,
+            Some(Err(ListError::Store(error))) => return Err(error.into()),
+            Some(Err(error)) => {
+                tracing::warn!(%error, "the lookup of a user has failed");
+                !error.is_retryable()
+            }
+        };
+
         self.transaction_for(gate.user(), move |step, user| {
-            if let Some(failure) = failure {
-                step.apply(user, Evidence::LookupFailed(failure, began))?;
+            if has_timed_out {
+                let failure = LookupFailure::Unavailable;
+                step.apply(user, Evidence::LookupFailed(failure, began, step.policy))?;
             }
             let gate = step.gate(user)?;
-            if result.has_refused_held_keys(&gate) {
-                for number in held {
-                    step.tx.mark_key_refused(number)?;
-                }
+            if step.policy.token_fallback {
+                step.mark_keys_refused(&held_keys, &refused)?;
+            } else if is_answered && gate.failure() == Some(Reason::AccessKeyRefused) {
+                step.give_up_keys(&gate, &held_keys)?;
             }
             if gate.check_user(Traffic::Payload).is_ok() {
                 step.tx.wake(Some(user), step.now)?;
@@ -178,37 +162,6 @@ impl Messenger {
             Ok(())
         })
         .await
-    }
-
-    /// Tries the `lookups` in order, and moves on to the next only if the servers refuse the access key. `failure` is
-    /// updated after each refusal, so that the refusal counts even if the caller stops waiting for the next attempt.
-    async fn try_lookups(
-        &self,
-        lookups: Vec<Lookup>,
-        failure: &mut Option<LookupFailure>,
-    ) -> Result<LookupResult, Error> {
-        for lookup in lookups {
-            let key = lookup.access_key();
-            let latest = match self.client.look_up(lookup).await {
-                Ok(_) => None,
-                Err(ListError::Store(error)) => return Err(error.into()),
-                Err(ListError::Call(error)) => Some(failure_of(&error)),
-                // The trust record has the refusal.
-                Err(error) => {
-                    tracing::warn!(%error, "the devices that the servers show for a user are refused");
-                    None
-                }
-            };
-            if latest == Some(LookupFailure::Unavailable) {
-                return Ok(LookupResult::Unanswered);
-            }
-            *failure = latest;
-            if latest != Some(LookupFailure::AccessKeyRefused) {
-                return Ok(LookupResult::Answered(key));
-            }
-        }
-        *failure = Some(LookupFailure::AccessKeyRefused);
-        Ok(LookupResult::AllRefused)
     }
 
     /// Looks up this device's own user, and compares the access key with the servers' in the same round trip.
@@ -226,7 +179,7 @@ impl Messenger {
         } else {
             looking_up.await?;
         }
-        let own = self.client.trust(self.me()).await?;
+        let own = self.directory().trust(self.me()).await?;
         // Without a quorum, the comparison would only run into its timeout.
         if own.failure().is_none() {
             comparing.as_mut().await;
@@ -247,37 +200,26 @@ impl Messenger {
         let held_for = user.clone();
         let all =
             self.with_store(move |context, store| context.process_held(store, &held_for)).await?;
-        if user == self.me() && !all.is_empty() {
-            self.adopt_next_access_key().await?;
-        }
         let mut outcomes = Vec::new();
         for (number, processed) in &all {
-            outcomes.push((*number, self.note_outcome(processed)));
+            outcomes.push((*number, self.note_outcome(processed).await?));
         }
         Ok(outcomes)
     }
 
-    /// Counts a failed handshake for the device's report, schedules any refill or retry that the envelope has made
-    /// necessary, and returns the outcome for the application.
-    pub(super) fn note_outcome(&self, processed: &Processed) -> Received {
+    /// Does what an envelope has made necessary outside the key store, and returns the outcome for
+    /// the application.
+    pub(super) async fn note_outcome(&self, processed: &Processed) -> Result<Received, Error> {
         if let Some(failure) = processed.failure {
-            self.client.count(failure);
+            self.core.count(failure);
         }
         if let Some(left) = processed.prekeys_left {
-            self.refiller.note(&self.client, left);
+            self.refiller.note(&self.publisher, left);
+        }
+        if processed.has_new_access_key {
+            self.try_to_agree_on_access_key().await?;
         }
         self.rescheduled.notify_waiters();
-        processed.received
-    }
-}
-
-fn failure_of(error: &CallError) -> LookupFailure {
-    match error.refusal().map(|problem| problem.code) {
-        Some(Code::UnknownUser | Code::MalformedPath) => LookupFailure::UnknownUser,
-        Some(Code::AccessKeyInvalid) => LookupFailure::AccessKeyRefused,
-        _ => {
-            tracing::warn!(%error, "the devices of a user could not be read");
-            LookupFailure::Unavailable
-        }
+        Ok(processed.received)
     }
 }

@@ -6,19 +6,22 @@ use std::{
     sync::Arc,
 };
 
+use oncekey_http::Transport;
 use oncekey_types::{TextError, TimestampMs, UserId};
 use oncekey_x3dh::Address;
 use parking_lot::Mutex;
 
 use crate::{
-    flows::{Client, Config, Flow, NewDevice, Refiller, blocking, system_time},
+    flows::{
+        Config, Core, Directory, Fetcher, Flow, NewDevice, Publisher, Refiller, blocking,
+        system_time,
+    },
     keystore::{Durability, Export, KeyStoreError, SqliteKeyStore, StoreSecret},
     messenger::{
         Envelope, Error,
         steps::{Step, StepContext},
     },
     platform::FolderLock,
-    transport::Transport,
 };
 
 /// One device of a user, in conversation with all devices of other users and with its user's other devices.
@@ -34,12 +37,13 @@ use crate::{
 ///
 /// Dropping a messenger closes it. That waits for a transaction that is still running, and releases all locks on the folder.
 pub struct Messenger {
-    pub(in crate::messenger) client: Arc<Client>,
+    pub(in crate::messenger) core: Core,
+    pub(in crate::messenger) publisher: Arc<Publisher>,
     /// The outbox of a device that has logged out.
     pub(super) last_envelopes: Arc<Mutex<Option<VecDeque<Envelope>>>>,
     /// Held while this user's access key is compared with the servers' or rotated.
     pub(super) access_key_lock: tokio::sync::Mutex<()>,
-    /// Held while the device registers. Unlike the client's write lock, it is free while the pools are filled.
+    /// Held while the device registers. Unlike the publisher's write lock, it is free while the pools are filled.
     pub(super) registration_lock: tokio::sync::Mutex<()>,
     pub(super) refiller: Refiller,
     /// Signals that the next attempt for a message or a held envelope was rescheduled.
@@ -132,11 +136,12 @@ impl Messenger {
                         }
                     }
                 }
-                Ok(Some((Client::open_dyn(store, transport)?, lock)))
+                Ok(Some((Core::open(store, transport, config)?, lock)))
             });
-            let (client, lock) = opened.await?.ok_or(Error::InUse)?;
+            let (core, lock) = opened.await?.ok_or(Error::InUse)?;
             Ok(Self {
-                client: Arc::new(client.with_config(config)),
+                publisher: Arc::new(Publisher::new(core.clone())),
+                core,
                 last_envelopes: Arc::default(),
                 access_key_lock: tokio::sync::Mutex::default(),
                 registration_lock: tokio::sync::Mutex::default(),
@@ -150,7 +155,7 @@ impl Messenger {
 
     /// This device's user and id, which name its mailbox.
     pub fn address(&self) -> &Address {
-        self.client.address()
+        self.core.address()
     }
 
     /// Exports the device's identity, account key and contacts, encrypted under `secret`, for [`restore`](Self::restore).
@@ -159,18 +164,26 @@ impl Messenger {
     /// Make a new backup after a decision about a contact, such as a block: a restored device learns of later decisions
     /// only from the user's other devices. Anyone who can decrypt the backup can act as the device.
     pub async fn backup(&self, secret: StoreSecret) -> Result<Vec<u8>, Error> {
-        Ok(self.client.run_on_store(move |store| store.export()?.to_bytes(&secret)).await?)
+        Ok(self.core.run_on_store(move |store| store.export()?.to_bytes(&secret)).await?)
     }
 
     /// Changes the passphrase or key of the folder, and re-encrypts the folder under a new data key. The old secret
     /// does not open later copies. But anyone who has opened an earlier copy has the keys of the device, so remove a
     /// device whose folder was stolen.
     pub async fn change_secret(&self, secret: StoreSecret) -> Result<(), Error> {
-        Ok(self.client.run_on_store(move |store| store.change_secret(&secret)).await?)
+        Ok(self.core.run_on_store(move |store| store.change_secret(&secret)).await?)
     }
 
     pub(super) fn me(&self) -> &UserId {
-        self.client.user()
+        self.core.user()
+    }
+
+    pub(in crate::messenger) fn directory(&self) -> Directory<'_> {
+        Directory::new(&self.core)
+    }
+
+    pub(super) fn fetcher(&self) -> Fetcher<'_> {
+        Fetcher::new(&self.core)
     }
 
     /// Parses a user's name, and fails if it is this device's own user.
@@ -211,23 +224,21 @@ impl Messenger {
         &self,
         steps: impl FnOnce(&StepContext, &SqliteKeyStore) -> Result<R, KeyStoreError> + Send + 'static,
     ) -> Result<R, Error> {
-        let Config { lifetimes, max_list_age, new_devices, .. } = self.client.config;
         let context = StepContext {
-            device: Arc::clone(&self.client.device),
-            lifetimes,
-            max_list_age,
-            new_devices,
+            device: Arc::clone(&self.core.device),
+            lifetimes: self.core.config.lifetimes,
+            policy: self.core.config.policy(),
         };
-        Ok(self.client.run_on_store(move |store| steps(&context, store)).await?)
+        Ok(self.core.run_on_store(move |store| steps(&context, store)).await?)
     }
 }
 
 impl Drop for Messenger {
     fn drop(&mut self) {
-        match self.client.store.check_process() {
-            Ok(()) => self.client.store.close(),
+        match self.core.store.check_process() {
+            Ok(()) => self.core.store.close(),
             // The child of a fork shares the connections to the nodes with its parent, and must not close them.
-            Err(_) => std::mem::forget(Arc::clone(&self.client)),
+            Err(_) => std::mem::forget(self.core.clone()),
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::{ops::RangeInclusive, time::Duration};
 
+use oncekey_trust::{Decision, EventFilter, protocol::Reason};
 use oncekey_types::UserId;
 
 use super::{Messenger, delivery::Urgency, lookups::Wait, messenger::users};
@@ -15,11 +16,7 @@ use crate::{
         Cancellation, Envelope, Error, Item, Received, UnconfirmedDelivery, UnsentRecipient,
         steps::{Admission, PAGE_MAX},
     },
-    protocol::{
-        Reason,
-        packet::{BODY_MAX_BYTES, Content, ID_MAX_BYTES},
-    },
-    trust::{Decision, EventFilter},
+    protocol::packet::{BODY_MAX_BYTES, Content, ID_MAX_BYTES},
 };
 
 /// The copy for this user's other devices lists all recipients, and must fit into an envelope together with the longest
@@ -173,18 +170,11 @@ impl Messenger {
 
     fn admit(&self, envelope: Vec<u8>) -> Flow<'_, Received, Error> {
         Box::pin(async move {
-            let next_key = async || self.transaction(|step| Ok(step.tx.own_state()?.next)).await;
-            let next_before = next_key().await?;
             match self.with_store(move |context, store| context.receive(store, &envelope)).await? {
                 Admission::NeedsLookup(user, number) => {
                     self.receive_after_lookup(&user, number).await
                 }
-                Admission::Done(processed) => {
-                    if next_key().await? != next_before {
-                        self.adopt_next_access_key().await?;
-                    }
-                    Ok(self.note_outcome(&processed))
-                }
+                Admission::Done(processed) => self.note_outcome(&processed).await,
             }
         })
     }
@@ -225,15 +215,15 @@ impl Messenger {
 
     /// Removes an item from the inbox, and erases its message from the key store.
     ///
-    /// This does not accept a new key or device: such an event stays among the [`trust_events`](Self::trust_events).
+    /// This does not accept a new account key: such an event stays among the [`trust_events`](Self::trust_events).
     pub async fn acknowledge(&self, item: &Item) -> Result<(), Error> {
         let Item::TrustEvent(event) = item else {
             return self.acknowledge_by_number(item.position().0).await;
         };
-        let change = event.change.clone();
+        let shown = event.clone();
         // An event that has changed since it was shown stays in the inbox.
         self.transaction_for(&event.user, move |step, user| {
-            step.decide(user, Decision::Acknowledge(&change)).map(drop)
+            step.decide(user, Decision::Acknowledge(&shown)).map(drop)
         })
         .await
     }

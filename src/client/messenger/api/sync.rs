@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use futures_util::future::join;
 use oncekey_api::device::{Pool, Status};
+use oncekey_trust::protocol::DeviceListRefused;
 use oncekey_types::RegistrationId;
 
 use super::{Messenger, lookups::Wait};
 use crate::{
-    flows::{Flow, ListError, PollOutcome, Rotation, WriteError},
+    flows::{Flow, ListError, PollOutcome, Rotation, WriteError, own_list},
     messenger::Error,
-    protocol::{DeviceListRefused, Reason},
 };
 
 impl Messenger {
@@ -33,8 +33,8 @@ impl Messenger {
     /// * [`Error::Servers`]: call it again in a minute. Conversations continue meanwhile.
     pub async fn sync(&self) -> Result<Duration, Error> {
         // The child of a fork must not wait for the lock of the clock.
-        self.client.store.check_process()?;
-        let began = self.client.now();
+        self.core.store.check_process()?;
+        let began = self.core.now();
         let result = self.try_sync().await;
         *self.failed_sync.lock() = if result.is_err() { Some(began) } else { None };
         result
@@ -66,9 +66,9 @@ impl Messenger {
             return Box::pin(self.publish()).await;
         }
 
-        match Box::pin(self.client.poll()).await? {
+        match Box::pin(self.publisher.poll()).await? {
             PollOutcome::Unchanged { due_in } => Ok(due_in),
-            PollOutcome::PoolChanged => match Box::pin(self.client.maintain()).await {
+            PollOutcome::PoolChanged => match Box::pin(self.publisher.maintain()).await {
                 Ok(Some(maintained)) => Ok(maintained.next_run_after),
                 Ok(None) => Box::pin(self.register_and_fill()).await,
                 Err(error) => self.fail_maintenance(error).await,
@@ -80,7 +80,8 @@ impl Messenger {
     /// Recovers a folder that was restored from an old copy: discards its prekeys and sessions, and publishes new keys.
     /// Senders are asked to resend the messages that can no longer be decrypted.
     pub async fn recover(&self) -> Result<(), Error> {
-        self.client.discard_prekeys().await?;
+        self.transaction(|step| step.tx.update_own_state(|own| own.is_restored = true)).await?;
+        self.publisher.discard_prekeys().await?;
         self.publish().await.map(drop)
     }
 
@@ -93,7 +94,7 @@ impl Messenger {
     /// Those of [`sync`](Self::sync). The keys may have been rotated nevertheless; repeating the call is harmless.
     pub async fn rotate_signed_prekey(&self) -> Result<(), Error> {
         self.ensure_published().await?;
-        match self.client.maintain_keys(Rotation::Now).await {
+        match self.publisher.maintain_keys(Rotation::Now).await {
             Ok(Some(_)) => Ok(()),
             // A new registration has a new signed prekey.
             Ok(None) => Box::pin(self.register_and_fill()).await.map(drop),
@@ -106,14 +107,14 @@ impl Messenger {
         Box::pin(async move {
             if self.registration().await?.is_none() {
                 Box::pin(self.register(None)).await?;
-                self.refiller.request(&self.client);
+                self.refiller.request(&self.publisher);
                 return Box::pin(self.check_own_user(None)).await;
             }
             if !self.transaction(|step| step.is_listed()).await? {
                 return Box::pin(self.publish()).await.map(drop);
             }
             // The call that has registered a first device may still be running, or was dropped.
-            if self.client.device.account().is_some()
+            if self.core.device.account().is_some()
                 && self.transaction(|step| step.tx.own_state()).await?.access_key.is_none()
             {
                 self.try_to_agree_on_access_key().await?;
@@ -122,24 +123,17 @@ impl Messenger {
         })
     }
 
-    /// Fails until this device has the proof of its pairing. Before that, it can tell its user's other devices nothing.
-    pub(super) async fn ensure_paired(&self) -> Result<(), Error> {
-        self.ensure_published().await?;
-        let is_paired = self.transaction(|step| step.is_paired()).await?;
-        if is_paired { Ok(()) } else { Err(Error::KeysUnavailable(Reason::AwaitingOwnDevice)) }
-    }
-
     /// Registers or maintains the device, and returns the time until that is due again.
     async fn publish(&self) -> Result<Duration, Error> {
         if self.registration().await?.is_none() {
             // A device that cannot register must still erase the secrets of an earlier registration.
-            self.client.drop_expired_secrets().await?;
+            self.core.drop_expired_secrets().await?;
             return Box::pin(self.register_and_fill()).await;
         }
-        match Box::pin(self.client.maintain()).await {
+        match Box::pin(self.publisher.maintain()).await {
             Ok(Some(maintained)) => {
                 self.check_own_user(Some(&maintained.status)).await?;
-                self.client.begin_polling(maintained.status);
+                self.publisher.begin_polling(maintained.status);
                 Ok(maintained.next_run_after)
             }
             Ok(None) => Box::pin(self.register_and_fill()).await,
@@ -172,11 +166,11 @@ impl Messenger {
     /// Fills the pools after a registration, and returns the time until a maintenance is due.
     async fn fill_pools(&self, new_pool: Option<Pool>) -> Result<Duration, WriteError> {
         if let Some(pool) = new_pool
-            && let Some(due_in) = self.client.fill_new_pools(pool).await?
+            && let Some(due_in) = self.publisher.fill_new_pools(pool).await?
         {
             return Ok(due_in);
         }
-        let maintained = self.client.maintain().await?.ok_or(WriteError::Contradicted)?;
+        let maintained = self.publisher.maintain().await?.ok_or(WriteError::Contradicted)?;
         Ok(maintained.next_run_after)
     }
 
@@ -192,14 +186,17 @@ impl Messenger {
             self.refresh_own_user().await?;
         }
 
-        if self.client.trust(self.me()).await?.failure().is_some()
-            && let Err(ListError::Call(error)) = self.client.read_own_user().await
+        if self.directory().trust(self.me()).await?.failure().is_some()
+            && let Err(ListError::Call(error)) = self.directory().refresh(self.me()).await
         {
             // Requests about the device itself are signed, so this lookup is the first request that needs a token.
             return Err(Error::from_call(error));
         }
         if !self.transaction(|step| step.is_listed()).await? {
             return Err(Error::NotPaired);
+        }
+        if own_list::put_back_if_dropped(&self.core).await.map_err(Error::from_list)? {
+            self.refresh_own_user().await?;
         }
         if !self.transaction(|step| step.tx.own_state()).await?.is_current {
             // The lookup above has tried this, but has ignored any failure.
@@ -220,21 +217,21 @@ impl Messenger {
             // Another task has registered the device, and may be filling its pools.
             return Ok(None);
         }
-        let own = self.client.trust(self.me()).await?;
+        let own = self.directory().trust(self.me()).await?;
         let is_being_paired = own.pairing_secret().is_some() || own.verified_account().is_some();
-        match self.client.own_device_list().await {
+        match own_list::newest(&self.core).await {
             // The servers must not be able to turn a device that is being paired into a first device, which would know
             // none of its user's contacts.
             Ok(None) if is_being_paired => return Err(Error::NotPaired),
-            Ok(None) => self.client.create_account_key().await?,
-            Ok(Some(list)) if list.list().lists(self.address(), self.client.identity()) => {}
+            Ok(None) => self.publisher.create_account_key().await?,
+            Ok(Some(list)) if list.list().lists(self.address(), self.core.identity()) => {}
             Ok(Some(_)) | Err(ListError::Refused(DeviceListRefused::AccountChanged)) => {
                 return Err(Error::NotPaired);
             }
             Err(error) => return Err(Error::from_list(error)),
         }
         let is_returning = self.transaction(|step| step.is_returning()).await?;
-        let new_pool = self.client.register().await.map_err(Error::from_write)?;
+        let new_pool = self.publisher.register().await.map_err(Error::from_write)?;
         if is_returning {
             self.transaction(|step| step.notify_everybody()).await?;
         }
@@ -242,6 +239,6 @@ impl Messenger {
     }
 
     async fn registration(&self) -> Result<Option<RegistrationId>, Error> {
-        Ok(self.client.state().await?.registration)
+        Ok(self.core.state().await?.registration)
     }
 }

@@ -3,9 +3,9 @@
 use std::{pin::pin, time::Duration};
 
 use futures_util::future::select;
+use oncekey_http::runtime::timeout;
 
 use super::Messenger;
-use crate::platform::timeout;
 
 impl Messenger {
     /// Waits for the time that [`sync`](Self::sync) has returned. Call `sync` next.
@@ -19,11 +19,11 @@ impl Messenger {
     /// stream, so keep the future across the iterations of a `select!` loop.
     pub async fn wait_for_sync(&self, after: Duration) {
         // The child of a fork has no working timer, and `sync` reports that.
-        if self.client.store.check_process().is_err() {
+        if self.core.store.check_process().is_err() {
             return;
         }
         let due = pin!(self.wait_until_due());
-        let event = Box::pin(self.client.wait_until_woken());
+        let event = Box::pin(self.publisher.wait_until_woken());
         // A sync is due whatever ends the wait.
         let _ = timeout(after, select(due, event)).await;
     }

@@ -1,17 +1,8 @@
 //! Makes the user's devices and the servers agree on the user's access key.
 //!
-//! The servers have only its hash and a version. Any device can rotate it: it stores the next key, uploads it, and then sends
-//! it to the others. The first row that applies says what a device does:
-//!
-//! | this device | the servers have | action |
-//! |---|---|---|
-//! | has made a next key | not that key | `Upload` it, above every version that either knows |
-//! | has a next or a current key | that key | `Confirm` it |
-//! | has a current key | a lower version, after a restore | `Reupload` it |
-//! | is the user's only one | anything | `Generate` a next key |
-//! | has the account key | no key | `Generate` a next key |
-//! | has the account key, and has just removed a device | a key that it does not know | `Generate` a next key |
-//! | otherwise | a key of another device | `Wait` for its snapshot |
+//! The servers have only its hash and a version. Any device can rotate it: it stores the next key,
+//! uploads it, and then puts it into its packets. The user's other devices adopt it from there if
+//! the servers have its hash. No message waits for any of this.
 
 use oncekey_types::{AccessKey, HashedAccessKey, UserId, limits};
 use rand_core::Rng as _;
@@ -19,130 +10,122 @@ use rand_core::Rng as _;
 use super::step::{Result, Step};
 use crate::{
     flows::os_random,
-    keystore::queues::{NextAccessKey, OwnState},
+    keystore::queues::{OwnAccessKey, OwnState},
 };
 
-/// What a device does next about the access key. The number is the version of the key.
+/// How the keys that a device knows compare with the servers'.
 #[derive(PartialEq, Debug)]
-pub(in crate::messenger) enum Action {
-    Generate,
-    Upload(AccessKey, u64),
-    Confirm(AccessKey, u64),
-    Reupload(AccessKey, u64),
-    Wait,
+enum Agreement {
+    /// The servers have this key.
+    Same(OwnAccessKey),
+    /// The servers lack this key, because it is new or they were restored from a backup.
+    Ahead(OwnAccessKey),
+    /// The servers have no key, or one that the device does not know.
+    Unknown,
 }
 
-#[derive(Clone, Copy, PartialEq)]
-enum DeviceRole {
-    OnlyDevice,
-    AccountHolder,
-    Secondary,
-}
-
-fn plan(
-    own: &OwnState,
-    on_servers: Option<HashedAccessKey>,
-    role: DeviceRole,
-    user: &UserId,
-) -> Action {
-    let version = on_servers.map_or(0, |shown| shown.version);
+fn compare(own: &OwnState, on_servers: Option<HashedAccessKey>, user: &UserId) -> Agreement {
     let is_on_servers =
         |key: &AccessKey| on_servers.is_some_and(|shown| shown.hash == key.hash_for(user));
-    // Cap the version, so that servers that once showed a huge one cannot make every later upload invalid.
+    let version = on_servers.map_or(0, |shown| shown.version);
+    let own_version = own.access_key.map_or(0, |in_use| in_use.version);
+    // Servers that once showed a huge version must not make every later upload invalid.
     let highest = version.saturating_add(limits::ACCESS_KEY_JUMP_MAX);
-    if let Some(next) = own.next.filter(|next| next.is_made_here() && !is_on_servers(&next.key)) {
-        return Action::Upload(next.key, version.max(own.version).saturating_add(1).min(highest));
-    }
-    if let Some(next) = own.next.filter(|next| is_on_servers(&next.key)) {
-        return Action::Confirm(next.key, version);
-    }
-    if let Some(key) = own.access_key.filter(is_on_servers) {
-        return Action::Confirm(key, version.min(own.version));
-    }
-    if let Some(key) = own.access_key.filter(|_| version < own.version) {
-        return Action::Reupload(key, own.version.min(highest));
-    }
-    match (role, on_servers) {
-        (DeviceRole::OnlyDevice, _) | (DeviceRole::AccountHolder, None) => Action::Generate,
-        (DeviceRole::AccountHolder, Some(_)) if own.has_removed_device => Action::Generate,
-        (DeviceRole::AccountHolder, Some(_)) | (DeviceRole::Secondary, _) => Action::Wait,
+    let next_version = version.max(own_version).saturating_add(1).min(highest);
+
+    let in_use = own.access_key.map(|in_use| in_use.key);
+    match (own.next_key, in_use, own.received_key) {
+        (Some(key), _, _) if is_on_servers(&key) => Agreement::Same(OwnAccessKey { key, version }),
+        (Some(key), _, _) => Agreement::Ahead(OwnAccessKey { key, version: next_version }),
+        (_, Some(key), _) if is_on_servers(&key) => {
+            Agreement::Same(OwnAccessKey { key, version: version.min(own_version) })
+        }
+        (_, Some(key), _) if version < own_version => {
+            Agreement::Ahead(OwnAccessKey { key, version: next_version })
+        }
+        (_, _, Some(key)) if is_on_servers(&key) => Agreement::Same(OwnAccessKey { key, version }),
+        _ => Agreement::Unknown,
     }
 }
 
 impl Step<'_> {
-    pub(in crate::messenger) fn plan_access_key(
-        &self,
-        on_servers: Option<HashedAccessKey>,
-    ) -> Result<Action> {
-        // The servers may have forged an unverified list, so that this device seems to be the only one.
-        let role = if !self.is_paired()? {
-            DeviceRole::Secondary
-        } else if self.is_only_device()? {
-            DeviceRole::OnlyDevice
-        } else if self.device.account().is_some() {
-            DeviceRole::AccountHolder
-        } else {
-            DeviceRole::Secondary
-        };
-        Ok(plan(&self.tx.own_state()?, on_servers, role, self.me()))
+    /// The access key for the packets to `user`. A key that the servers no longer have is left out,
+    /// because it could displace the one that another device has sent.
+    pub(super) fn access_key_for(&self, user: &UserId) -> Result<Option<OwnAccessKey>> {
+        let own = self.tx.own_state()?;
+        let is_shared = own.is_current && self.is_contact(&self.tx.trust(user)?);
+        Ok(own.access_key.filter(|_| is_shared))
     }
 
-    /// Whether the servers have the key in use, and confirming it again would change nothing.
+    /// Stores the key in a packet from another device of this user. Returns whether it is new, and
+    /// so must be compared with the servers'.
+    pub(super) fn receive_access_key(&self, key: AccessKey) -> Result<bool> {
+        let own = self.tx.own_state()?;
+        let is_in_use = own.access_key.is_some_and(|in_use| in_use.key == key);
+        if is_in_use || own.received_key == Some(key) {
+            return Ok(false);
+        }
+        self.tx.update_own_state(|own| own.received_key = Some(key))?;
+        Ok(true)
+    }
+
+    /// Acts on the key that the servers have. Returns a key if the caller must upload it.
+    pub(in crate::messenger) fn compare_access_key(
+        &self,
+        on_servers: Option<HashedAccessKey>,
+    ) -> Result<Option<OwnAccessKey>> {
+        let needs_first_key = on_servers.is_none() && self.device.account().is_some();
+        match compare(&self.tx.own_state()?, on_servers, self.me()) {
+            Agreement::Same(key) => self.confirm_access_key(key)?,
+            Agreement::Ahead(upload) => {
+                self.tx.update_own_state(|own| own.next_key = Some(upload.key))?;
+                return Ok(Some(upload));
+            }
+            // No other device will send a key.
+            Agreement::Unknown if needs_first_key || self.is_only_device()? => {
+                self.generate_access_key()?;
+                return self.compare_access_key(on_servers);
+            }
+            Agreement::Unknown => self.tx.update_own_state(|own| own.is_current = false)?,
+        }
+        Ok(None)
+    }
+
+    /// Whether the servers have the key in use, and comparing it again would change nothing.
     pub(in crate::messenger) fn is_access_key_settled(
         &self,
         on_servers: Option<HashedAccessKey>,
     ) -> Result<bool> {
         let own = self.tx.own_state()?;
-        let Some(key) = own.access_key else { return Ok(false) };
-
-        let in_use = HashedAccessKey { version: own.version, hash: key.hash_for(self.me()) };
-        let may_change = !own.is_current || own.next.is_some() || own.has_removed_device;
-        Ok(on_servers == Some(in_use) && !may_change)
+        let agreement = compare(&own, on_servers, self.me());
+        let is_same = own.access_key.map(Agreement::Same) == Some(agreement);
+        Ok(is_same && own.is_current && own.next_key.is_none())
     }
 
     pub(in crate::messenger) fn generate_access_key(&self) -> Result<()> {
         let mut key = [0; 16];
         os_random().fill_bytes(&mut key);
-        self.stage_access_key(AccessKey::from_bytes(key))
+        self.tx.update_own_state(|own| own.next_key = Some(AccessKey::from_bytes(key)))
     }
 
-    /// Makes `key` the one that this device uploads and then announces.
-    pub(in crate::messenger) fn stage_access_key(&self, key: AccessKey) -> Result<()> {
-        self.tx.update_own_state(|own| {
-            own.next = Some(NextAccessKey { key, sender: None, version: own.version })
-        })
-    }
-
-    /// Records that the servers have `key` under this version. If this device has just generated the key, it sends the
-    /// key to the user's other devices and to the contacts.
-    pub(in crate::messenger) fn confirm_access_key(
-        &self,
-        key: AccessKey,
-        version: u64,
-    ) -> Result<()> {
+    /// Records that the servers have this key, and notifies those who may lack it.
+    pub(in crate::messenger) fn confirm_access_key(&self, confirmed: OwnAccessKey) -> Result<()> {
         let before = self.tx.own_state()?;
         self.tx.update_own_state(|own| {
-            if let Some(next) = own.next.filter(|next| next.key == key) {
-                own.is_made_here = next.is_made_here();
-            }
-            own.access_key = Some(key);
-            own.version = version;
+            own.access_key = Some(confirmed);
             own.is_current = true;
-            own.has_removed_device = false;
-            own.next.take_if(|next| {
-                next.key == key || (!next.is_made_here() && next.version <= version)
-            });
+            own.next_key.take_if(|next| *next == confirmed.key);
         })?;
-        if !before.is_current {
-            self.tx.wake(None, self.now)?;
+
+        if before.next_key == Some(confirmed.key) {
+            self.notify(std::slice::from_ref(self.me()))?;
         }
-        if before.next.is_some_and(|next| next.key == key && next.is_made_here()) {
-            self.send_snapshot()?;
-            // Notify contacts only of a new key. Otherwise the servers could make this device write to all its contacts
-            // by pretending to have lost the key.
-            if before.access_key != Some(key) {
-                self.notify_contacts(|record| Ok(record.has_access()))?;
-            }
+        // Contacts are notified only of a different key. Otherwise the servers could make this
+        // device write to all of them by pretending to have lost the key.
+        if before.access_key.is_some_and(|former| former.key != confirmed.key) {
+            let mut contacts = self.tx.known_users()?;
+            contacts.retain(|record| record.is_contact());
+            self.notify_users(&contacts)?;
         }
         Ok(())
     }
@@ -153,51 +136,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_row_of_the_table_gives_its_action() {
+    fn a_device_uploads_a_new_or_lost_key_and_adopts_only_one_that_the_servers_have() {
         let user = UserId::new("bob").unwrap();
         let [current, next, other] = [1, 2, 3].map(|byte| AccessKey::from_bytes([byte; 16]));
         let shown =
             |key: AccessKey, version| Some(HashedAccessKey { version, hash: key.hash_for(&user) });
-        let laptop = Some(crate::protocol::Fingerprint([2; 32]));
-        let new = OwnState::default();
-        let settled = OwnState { access_key: Some(current), version: 5, ..new.clone() };
-        let with_next = |sender| OwnState {
-            next: Some(NextAccessKey { key: next, sender, version: 6 }),
-            ..settled.clone()
+        let same = |key, version| Agreement::Same(OwnAccessKey { key, version });
+        let ahead = |key, version| Agreement::Ahead(OwnAccessKey { key, version });
+        let at_version = |version| OwnState {
+            access_key: Some(OwnAccessKey { key: current, version }),
+            ..OwnState::default()
         };
+        let rotating = OwnState { next_key: Some(next), ..at_version(5) };
+        let told = OwnState { received_key: Some(other), ..at_version(5) };
+
         let rows = [
-            (&with_next(None), shown(current, 5), DeviceRole::Secondary, Action::Upload(next, 6)),
-            (&with_next(None), shown(other, 8), DeviceRole::Secondary, Action::Upload(next, 9)),
-            (&with_next(None), None, DeviceRole::Secondary, Action::Upload(next, 6)),
-            (&with_next(None), shown(next, 6), DeviceRole::Secondary, Action::Confirm(next, 6)),
-            (&with_next(laptop), shown(next, 6), DeviceRole::Secondary, Action::Confirm(next, 6)),
-            (
-                &with_next(laptop),
-                shown(current, 5),
-                DeviceRole::Secondary,
-                Action::Confirm(current, 5),
-            ),
-            (&settled, shown(other, 4), DeviceRole::OnlyDevice, Action::Reupload(current, 5)),
-            (&settled, shown(other, 5), DeviceRole::OnlyDevice, Action::Generate),
-            (&new, None, DeviceRole::AccountHolder, Action::Generate),
-            (&settled, shown(other, 6), DeviceRole::AccountHolder, Action::Wait),
-            (&settled, shown(current, 1 << 50), DeviceRole::Secondary, Action::Confirm(current, 5)),
-            (
-                &OwnState { version: 1 << 50, ..with_next(None) },
-                None,
-                DeviceRole::Secondary,
-                Action::Upload(next, limits::ACCESS_KEY_JUMP_MAX),
-            ),
-            (
-                &OwnState { has_removed_device: true, ..settled.clone() },
-                shown(other, 6),
-                DeviceRole::AccountHolder,
-                Action::Generate,
-            ),
-            (&new, None, DeviceRole::Secondary, Action::Wait),
+            (&rotating, shown(current, 5), ahead(next, 6)),
+            (&rotating, shown(other, 8), ahead(next, 9)),
+            (&rotating, None, ahead(next, 6)),
+            (&rotating, shown(next, 6), same(next, 6)),
+            (&told, shown(other, 6), same(other, 6)),
+            (&told, shown(current, 5), same(current, 5)),
+            (&told, shown(other, 4), ahead(current, 6)),
+            (&told, shown(next, 6), Agreement::Unknown),
+            (&at_version(5), shown(current, 1 << 50), same(current, 5)),
+            (&at_version(1 << 50), None, ahead(current, limits::ACCESS_KEY_JUMP_MAX)),
+            (&OwnState::default(), None, Agreement::Unknown),
         ];
-        for (row, (own, on_servers, role, action)) in rows.into_iter().enumerate() {
-            assert_eq!(plan(own, on_servers, role, &user), action, "row {row}");
+        for (row, (own, on_servers, agreement)) in rows.into_iter().enumerate() {
+            assert_eq!(compare(own, on_servers, &user), agreement, "row {row}");
         }
     }
 }

@@ -6,7 +6,11 @@
 //! causes no lookup unless a listed device has sent it. Otherwise a node could send one under each name, and learn from
 //! the lookups who this device's contacts are.
 
-use oncekey_types::{TimestampMs, UserId};
+use oncekey_trust::{
+    EnvelopeKey, Evidence, Gate, Header, Traffic,
+    protocol::{PeerDevice, Reason, encoding::decode, retry_at},
+};
+use oncekey_types::{AccessKey, UserId};
 use oncekey_x3dh::{
     Failure,
     envelope::{self, EnvelopeError},
@@ -25,11 +29,9 @@ use crate::{
     },
     messenger::items::Received,
     protocol::{
-        Device, PeerDevice, Reason,
-        packet::{Body, HANDSHAKE_AD, Packet, VERSION, decode},
-        retry_at,
+        Device,
+        packet::{Body, HANDSHAKE_AD, Packet, VERSION},
     },
-    trust::{EnvelopeKey, Evidence, Gate, Header, Traffic},
 };
 
 /// The maximum number of access keys from held envelopes that one lookup tries. The rest are tried if these are
@@ -58,18 +60,25 @@ pub(in crate::messenger) struct Processed {
     pub(in crate::messenger) failure: Option<Failure>,
     /// How many one-time prekeys are left after the envelope's handshake.
     pub(in crate::messenger) prekeys_left: Option<PreKeysLeft>,
+    /// Another device of this user has sent an access key that this one did not know.
+    pub(in crate::messenger) has_new_access_key: bool,
 }
 
-/// The access keys found in held envelopes, and the ids of those envelopes.
-#[derive(Default)]
-pub(in crate::messenger) struct HeldKeys {
-    pub(in crate::messenger) keys: Vec<EnvelopeKey>,
-    pub(in crate::messenger) envelopes: Vec<HeldId>,
+/// The access key in a held envelope.
+pub(in crate::messenger) struct HeldKey {
+    pub(in crate::messenger) key: EnvelopeKey,
+    envelope: HeldId,
+}
+
+impl HeldKey {
+    fn access_key(&self) -> AccessKey {
+        self.key.key.key
+    }
 }
 
 impl From<Received> for Processed {
     fn from(received: Received) -> Self {
-        Self { received, failure: None, prekeys_left: None }
+        Self { received, failure: None, prekeys_left: None, has_new_access_key: false }
     }
 }
 
@@ -119,8 +128,7 @@ impl StepContext {
     fn open_handshake(&self, store: &SqliteKeyStore, incoming: &mut Incoming) -> Result<()> {
         let Body::Message { ciphertext, .. } = &incoming.packet.body else { return Ok(()) };
         let Some(first) = &ciphertext.handshake else { return Ok(()) };
-        let now = store.time().now;
-        match open_handshake(store, &self.device, self.lifetimes, first, HANDSHAKE_AD, now) {
+        match open_handshake(store, &self.device, self.lifetimes, first, HANDSHAKE_AD) {
             Ok(Some((opened, signed_prekey))) => {
                 let Ok(message) = InitialMessage::from_bytes(first) else { return Ok(()) };
                 let prekeys_left = store.prekeys_left_after(&message)?;
@@ -145,17 +153,40 @@ impl Incoming {
 }
 
 impl Step<'_> {
-    pub(in crate::messenger) fn held_keys(&self, user: &UserId) -> Result<HeldKeys> {
-        let mut held_keys = HeldKeys::default();
+    pub(in crate::messenger) fn held_keys(&self, user: &UserId) -> Result<Vec<HeldKey>> {
+        let mut keys = Vec::new();
         for held in self.tx.held_with_untried_key(user, ENVELOPE_KEYS_MAX)? {
-            held_keys.envelopes.push(held.number);
-            if let Ok(Incoming { from, packet: Packet { access_key: Some(key), .. }, .. }) =
-                unseal(self.device, &held.envelope)
+            if let Ok(incoming) = unseal(self.device, &held.envelope)
+                && let Some(key) = incoming.packet.shared_access_key()
             {
-                held_keys.keys.push(EnvelopeKey { key, sender: from });
+                let key = EnvelopeKey { key, sender: incoming.from };
+                keys.push(HeldKey { key, envelope: held.number });
             }
         }
-        Ok(held_keys)
+        Ok(keys)
+    }
+
+    /// Stops trying the `refused` ones of these keys. Their envelopes still cause lookups.
+    pub(in crate::messenger) fn mark_keys_refused(
+        &self,
+        keys: &[HeldKey],
+        refused: &[AccessKey],
+    ) -> Result<()> {
+        for held in keys.iter().filter(|held| refused.contains(&held.access_key())) {
+            self.tx.mark_key_refused(held.envelope)?;
+        }
+        Ok(())
+    }
+
+    /// Stops trying these keys after a lookup that has run out of credentials.
+    pub(in crate::messenger) fn give_up_keys(&self, gate: &Gate, keys: &[HeldKey]) -> Result<()> {
+        for held in keys {
+            // The key that came with a new account key is needed when the user accepts that.
+            if !is_offered(gate, &held.key.sender) {
+                self.tx.give_up_key(held.envelope)?;
+            }
+        }
+        Ok(())
     }
 
     fn admit(&self, incoming: Incoming, bytes: &[u8]) -> Result<Admission> {
@@ -167,16 +198,14 @@ impl Step<'_> {
         if gate.is_blocked() {
             return Ok(Admission::Done(Received::Refused(Reason::Blocked).into()));
         }
+
         let has_changed = *gate != before;
         let is_fresh = !has_changed && (!gate.is_stale() || gate.is_paused());
-        if !is_fresh {
+        // A device that writes after its logout may have been restored.
+        if !is_fresh || gate.is_logged_out(incoming.from.device) {
             return self.hold(&incoming, bytes, &gate);
         }
-        if gate.check_device(&incoming.from, incoming.traffic()).is_err() {
-            return self.hold(&incoming, bytes, &gate);
-        }
-        let is_session_admitted = self.admit_session(&incoming)?;
-        if !is_session_admitted {
+        if gate.check_sender(&incoming.from, incoming.traffic(), self.now).is_err() {
             return self.hold(&incoming, bytes, &gate);
         }
         self.read_incoming(incoming, &gate).map(Admission::Done)
@@ -190,7 +219,7 @@ impl Step<'_> {
     }
 
     /// Applies what the packet says about its sender's user, and returns that user's gate.
-    fn apply_header(&self, incoming: &Incoming, held_since: Option<TimestampMs>) -> Result<Gate> {
+    fn apply_header(&self, incoming: &Incoming, held: Option<&Held>) -> Result<Gate> {
         let Incoming { from, packet, .. } = incoming;
         if let Some(proof) = packet.pairing_proof.as_ref().filter(|_| from.user == *self.me()) {
             self.apply(self.me(), Evidence::PairingProof(proof))?;
@@ -198,24 +227,14 @@ impl Step<'_> {
         if matches!(packet.body, Body::Logout) {
             self.apply(&from.user, Evidence::Logout(from))?;
         }
-        let header =
-            Header { sender: from, list: packet.list, access_key: packet.access_key, held_since };
+        let header = Header {
+            sender: from,
+            list: packet.list,
+            access_key: packet.shared_access_key(),
+            is_held: held.is_some(),
+        };
         let outcome = self.apply(&from.user, Evidence::Header(header))?;
         Ok(self.gate_of(outcome.record))
-    }
-
-    /// Raises a trust event if the envelope replaces the session of a trusted device. Returns false if the envelope
-    /// must wait until that event is resolved.
-    fn admit_session(&self, Incoming { from, packet, handshake, .. }: &Incoming) -> Result<bool> {
-        let Body::Message { ciphertext, .. } = &packet.body else { return Ok(true) };
-        let Some(handshake) = handshake else { return Ok(true) };
-        // Another task may have accepted the handshake since it was opened.
-        let is_new = self.tx.session(ciphertext.session, from)?.is_none();
-        if !is_new || !self.is_replacement(from, handshake)? {
-            return Ok(true);
-        }
-        self.report_replacement(from, Some(ciphertext.session))?;
-        Ok(self.gate(&from.user)?.check_device(from, Traffic::Payload).is_ok())
     }
 
     fn hold(&self, incoming: &Incoming, envelope: &[u8], gate: &Gate) -> Result<Admission> {
@@ -229,22 +248,20 @@ impl Step<'_> {
         let is_logout = matches!(incoming.packet.body, Body::Logout);
         let may_precede_message = is_logout && self.tx.tombstone(user)?.is_none();
         if !is_for_message && !may_precede_message && !gate.is_known() {
-            return Ok(Admission::Done(Received::Refused(Reason::UnknownSender).into()));
+            return Ok(Admission::Done(Received::Refused(Reason::NotListed).into()));
         }
+
         let is_listed = gate.check_listed(from.device, from.fingerprint()).is_ok();
-        let is_offered =
-            gate.offered_list().is_some_and(|list| list.has(from.device, &from.identity));
-        let has_access_key = incoming.packet.access_key.is_some();
-        let can_look_up = has_access_key || gate.lookup().is_some();
         let is_pairing = user == self.me() && !self.is_listed()?;
         let new = NewHeld {
             user,
             envelope,
             traffic,
-            is_from_contact: self.is_contact(gate) && (is_listed || is_offered),
-            has_access_key,
-            needs_lookup: is_pairing || (can_look_up && (is_for_message || is_listed)),
+            is_from_contact: self.is_contact(gate) && (is_listed || is_offered(gate, from)),
+            has_access_key: incoming.packet.access_key.is_some(),
+            needs_lookup: is_pairing || is_for_message || is_listed,
         };
+
         let number = self.tx.hold(&new, self.now)?;
         while let Some(oldest) = self.tx.held_in_excess(&new, number)? {
             self.drop_held(&oldest, oldest.reason)?;
@@ -259,17 +276,13 @@ impl Step<'_> {
 
     fn process_held(&self, incoming: Incoming, held: &Held) -> Result<Processed> {
         // The sender may be on the list only since the envelope has arrived.
-        let gate = self.apply_header(&incoming, Some(held.arrived))?;
+        let gate = self.apply_header(&incoming, Some(held))?;
         if gate.is_blocked() {
             self.tx.release(held.number)?;
             return Ok(Received::Refused(Reason::Blocked).into());
         }
         if let Err(reason) = gate.check_sender(&incoming.from, incoming.traffic(), held.arrived) {
-            return Ok(self.keep_or_drop(held, &gate, reason)?.into());
-        }
-        let is_session_admitted = self.admit_session(&incoming)?;
-        if !is_session_admitted {
-            return Ok(self.keep_or_drop(held, &gate, Reason::Undecided)?.into());
+            return Ok(self.keep_or_drop(held, &incoming.from, &gate, reason)?.into());
         }
         let was_held = self.tx.release(held.number)?;
         if !was_held {
@@ -278,14 +291,20 @@ impl Step<'_> {
         self.read_incoming(incoming, &gate)
     }
 
-    fn keep_or_drop(&self, held: &Held, gate: &Gate, mut reason: Reason) -> Result<Received> {
+    fn keep_or_drop(
+        &self,
+        held: &Held,
+        from: &PeerDevice,
+        gate: &Gate,
+        mut reason: Reason,
+    ) -> Result<Received> {
         // A clock that is ahead would make the last messages before a logout seem to have come long after it.
-        if reason == Reason::LoggedOut && held.arrived.since(self.confirmed.timestamp()) > HOUR {
+        let is_logged_out = reason == Reason::NotListed && gate.is_logged_out(from.device);
+        if is_logged_out && held.arrived.since(self.confirmed.timestamp()) > HOUR {
             reason = Reason::Unavailable;
         }
         let expires = held.arrived.plus(WAIT_MAX);
-        let awaits_account_decision = gate.has_offer() && reason == Reason::Undecided;
-        let is_expired = self.confirmed.has_reached(expires) && !awaits_account_decision;
+        let is_expired = self.confirmed.has_reached(expires) && reason != Reason::Undecided;
         if reason.is_final() || is_expired {
             return self.drop_held(held, reason);
         }
@@ -306,22 +325,33 @@ impl Step<'_> {
         Incoming { from, packet, handshake, failure }: Incoming,
         gate: &Gate,
     ) -> Result<Processed> {
+        let has_new_access_key = match packet.access_key {
+            Some(key) if from.user == *self.me() => self.receive_access_key(key)?,
+            Some(_) | None => false,
+        };
         let prekeys_left = handshake.as_ref().map(|handshake| handshake.prekeys_left);
         let received = self.read(gate, &from, packet.body, handshake)?;
         Ok(Processed {
             received,
             failure: failure.filter(|_| received == Received::ResendRequested),
             prekeys_left,
+            has_new_access_key,
         })
     }
 }
 
+/// Whether `peer` is on the list of an account key that awaits the user's decision.
+fn is_offered(gate: &Gate, peer: &PeerDevice) -> bool {
+    gate.offered_list().is_some_and(|list| list.has(peer.device, &peer.identity))
+}
+
 fn unseal(device: &Device, bytes: &[u8]) -> std::result::Result<Incoming, Reason> {
-    let unsealed = envelope::open(device.local(), bytes).map_err(|error| match error {
-        EnvelopeError::DeviceMismatch => Reason::DeviceMismatch,
-        EnvelopeError::InstallationMismatch => Reason::InstallationMismatch,
-        EnvelopeError::Version { .. } => Reason::NewerVersion,
-        _ => Reason::Damaged,
+    let unsealed = envelope::open(device.local(), bytes).map_err(|error| {
+        tracing::debug!(%error, "an envelope cannot be opened");
+        match error {
+            EnvelopeError::Version { .. } => Reason::NewerVersion,
+            _ => Reason::Damaged,
+        }
     })?;
     let user = unsealed.sender.user_id().ok_or(Reason::Damaged)?;
     let from = PeerDevice { user, device: unsealed.sender.device(), identity: unsealed.identity };

@@ -1,5 +1,6 @@
 //! Reads the inbox, page by page.
 
+use oncekey_trust::protocol::Reason;
 use oncekey_x3dh::Address;
 
 use super::step::{PAGE_MAX, PAGE_MAX_BYTES, Result, Step};
@@ -8,7 +9,6 @@ use crate::{
     messenger::items::{
         Delivered, Item, Message, SilentDevice, Undelivered, Unreadable, UnsentRecipient,
     },
-    protocol::Reason,
 };
 
 impl Step<'_> {
@@ -32,11 +32,19 @@ impl Step<'_> {
         Ok(page)
     }
 
-    /// None if the entry cannot be shown yet. A message whose sender has been removed or rejected since it was decrypted is
+    /// None if the entry cannot be shown yet. A message whose sender has been removed since it was decrypted is
     /// replaced by a report.
     fn item_of(&self, number: InboxId, entry: Entry) -> Result<Option<Item>> {
         Ok(Some(match entry {
-            Entry::Message { from, device, identity, to, transmission, content } => {
+            Entry::Message {
+                from,
+                device,
+                identity,
+                to,
+                transmission,
+                content,
+                was_list_expired,
+            } => {
                 let record = self.tx.trust(&from)?;
                 match record.check_listed(device, identity) {
                     // The user may still revise the rejection, so the message stays stored.
@@ -47,7 +55,7 @@ impl Step<'_> {
                         from,
                         device,
                         verification: record.verification().unwrap_or_default(),
-                        is_unconfirmed: record.is_unconfirmed(),
+                        is_unconfirmed: record.is_unconfirmed() || was_list_expired,
                         to,
                         sent_at: transmission.sent_at,
                         body: content.body,

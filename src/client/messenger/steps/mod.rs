@@ -1,14 +1,28 @@
 //! The rules of a messenger. Each method of [`Step`] runs inside one transaction.
 //!
-//! On the way out, `sending` puts messages into the outbox, `outbox` turns them into envelopes, `retransmission` decides what
-//! is sent again, and `outcomes` ends deliveries. On the way in, `admission` decides whether an envelope is read,
-//! held or refused, `receiving` reads it, and `inbox` shows it.
-//! Both ways use the ratchets in `sessions`, and `receipts` connects them. `own`
-//! keeps the user's devices informed, `access_key` has the user's access key, and `upkeep` ends what is too old.
+//! A file calls only the files above it in this table.
+//!
+//! | file | what it does |
+//! |---|---|
+//! | `step` | has the transaction, the time and the trust records |
+//! | `messages` | stores notices and sync messages, and reads payloads |
+//! | `own` | keeps the user's devices and contacts informed |
+//! | `access_key` | agrees on the user's access key |
+//! | `sessions` | begins and replaces sessions, and runs their ratchets |
+//! | `retransmission` | decides what is sent again, and for how long |
+//! | `outcomes` | ends deliveries, and reports them |
+//! | `receipts` | writes and applies receipts and resend requests |
+//! | `sending` | moves messages to the outbox |
+//! | `outbox` | turns them into envelopes |
+//! | `receiving` | reads the envelopes of trusted devices |
+//! | `admission` | decides whether an envelope is read, held or refused |
+//! | `inbox` | shows what has arrived |
+//! | `upkeep` | erases what is too old |
 
 mod access_key;
 mod admission;
 mod inbox;
+mod messages;
 mod outbox;
 mod outcomes;
 mod own;
@@ -20,6 +34,5 @@ mod sessions;
 mod step;
 mod upkeep;
 
-pub(super) use access_key::Action;
-pub(super) use admission::{Admission, HeldKeys, Processed};
+pub(super) use admission::{Admission, HeldKey, Processed};
 pub(super) use step::{PAGE_MAX, Step, StepContext};

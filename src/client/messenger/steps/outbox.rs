@@ -3,12 +3,15 @@
 //! Only the page that the application asks for is encrypted. So memory and disk do not grow with the number of devices, and a
 //! message can be cancelled until then.
 
-use std::collections::BTreeMap;
-
-use oncekey_types::{AccessKey, DeviceId, Seq, UserId};
+use oncekey_trust::{
+    Traffic,
+    protocol::{PeerDevice, PinnedDeviceList, Reason, encoding::encode},
+};
+use oncekey_types::{Seq, UserId};
 use oncekey_x3dh::envelope;
 
 use super::{
+    receipts::RECEIPTS_MAX,
     sessions::SessionChoice,
     step::{PAGE_MAX, PAGE_MAX_BYTES, Result, Step},
 };
@@ -19,25 +22,8 @@ use crate::{
         queues::{Delivery, Queued},
     },
     messenger::items::Envelope,
-    protocol::{
-        PairingProof, PeerDevice, PinnedDeviceList, Reason,
-        packet::{Body, Packet, Payload, Transmission, VERSION, encode},
-    },
-    trust::Traffic,
+    protocol::packet::{Body, Packet, Transmission, VERSION},
 };
-
-/// The header fields that describe this device's user in the packets to one recipient.
-pub(super) struct OwnHeader {
-    list: Seq,
-    access_key: Option<AccessKey>,
-    pairing_proofs: BTreeMap<DeviceId, PairingProof>,
-}
-
-impl OwnHeader {
-    pub(super) fn without_access_key(self) -> Self {
-        Self { access_key: None, ..self }
-    }
-}
 
 impl Step<'_> {
     /// Returns the first page of the outbox. The page ends before the first entry for a user who is not in `refreshed`.
@@ -71,9 +57,34 @@ impl Step<'_> {
         Ok(Some(page))
     }
 
+    /// Queues the pending replies to the devices of `user`. Replies are built only when the outbox is read, so that one
+    /// envelope answers everything that a device has sent.
+    pub(in crate::messenger) fn reply(&self, user: &UserId) -> Result<()> {
+        let owed = self.tx.owed_replies(user)?;
+        for from_device in owed.chunk_by(|one, two| one.from == two.from) {
+            let peer = &from_device[0].from;
+            for arrivals in from_device.chunks(RECEIPTS_MAX) {
+                let reply = self.reply_to(peer, arrivals)?;
+                self.tx.queue_reply(peer, &self.seal(peer, reply)?)?;
+            }
+        }
+        self.tx.clear_owed_replies(user)
+    }
+
+    /// Tells the user's other devices and all who may write to this one that it has logged out.
+    /// Returns its last envelopes.
+    pub(in crate::messenger) fn announce_logout(&self) -> Result<Vec<Envelope>> {
+        for record in self.users_to_notify()? {
+            for peer in self.other_devices(&record) {
+                self.tx.queue_reply(&peer, &self.seal(&peer, Body::Logout)?)?;
+            }
+        }
+        self.last_envelopes()
+    }
+
     /// The last envelopes of a device that is about to erase its keys. They are kept only in memory, so the
     /// application's messages are omitted once the envelopes have reached the size of one page.
-    pub(super) fn last_envelopes(&self) -> Result<Vec<Envelope>> {
+    fn last_envelopes(&self) -> Result<Vec<Envelope>> {
         let mut envelopes = Vec::new();
         let mut bytes = 0;
         let mut last = None;
@@ -163,51 +174,32 @@ impl Step<'_> {
                 return Ok(None);
             }
         };
-        let envelope = self.seal(peer, &self.header_for(&peer.user)?, body)?;
+        let envelope = self.seal(peer, body)?;
         self.tx.add_transmission(delivery, session_id, &envelope, self.now)?;
         Ok(Some(envelope))
     }
 
-    /// The payload for the delivery's user, or none if the stored message is damaged.
-    ///
-    /// An attacker with write access to the file can change the user of a delivery, because that row is not authenticated.
-    /// So this checks the user against the recipients in the sealed payload.
-    pub(super) fn payload_for(&self, delivery: &Delivery) -> Result<Option<Payload>> {
-        let mut last = self.last_payload.borrow_mut();
-        let payload = match last.take().filter(|payload| payload.id == delivery.id) {
-            Some(payload) => last.insert(payload),
-            None => match self.tx.payload(delivery) {
-                // An error would stop all other messages, too.
-                Err(KeyStoreError::Damaged { .. }) => return Ok(None),
-                payload => last.insert(payload?),
-            },
-        };
-        let user = delivery.target.user();
-        if user == self.me() {
-            return Ok(Some(payload.clone()));
-        }
-        let is_recipient = payload.sync.as_ref().is_some_and(|sync| sync.recipients.contains(user));
-        if !is_recipient {
-            return Ok(None);
-        }
-        Ok(Some(payload.without_sync()))
-    }
-
-    pub(super) fn header_for(&self, user: &UserId) -> Result<OwnHeader> {
+    /// Puts `body` into an envelope, under a header that describes this device's user.
+    fn seal(&self, to: &PeerDevice, body: Body) -> Result<Vec<u8>> {
         let list = self.tx.trust(self.me())?.list().map_or(Seq(0), PinnedDeviceList::seq);
-        let mut header = OwnHeader { list, access_key: None, pairing_proofs: BTreeMap::new() };
-        if user == self.me() {
-            header.pairing_proofs = self.tx.own_state()?.pairing_proofs;
-        } else if self.tx.trust(user)?.has_access() {
-            header.access_key = self.access_key_to_share()?;
+        let access_key = match body {
+            // A logout is sent even by a stale list, which may have a stolen device.
+            Body::Logout => None,
+            _ => self.access_key_for(&to.user)?,
+        };
+        let mut pairing_proof = None;
+        if to.user == *self.me() {
+            pairing_proof = self.tx.own_state()?.pairing_proofs.remove(&to.device);
         }
-        Ok(header)
-    }
 
-    pub(super) fn seal(&self, to: &PeerDevice, header: &OwnHeader, body: Body) -> Result<Vec<u8>> {
-        let OwnHeader { list, access_key, .. } = *header;
-        let pairing_proof = header.pairing_proofs.get(&to.device).cloned();
-        let packet = encode(&Packet { version: VERSION, list, access_key, pairing_proof, body });
+        let packet = encode(&Packet {
+            version: VERSION,
+            list,
+            access_key: access_key.map(|own| own.key),
+            pairing_proof,
+            body,
+            access_key_version: access_key.map_or(0, |own| own.version),
+        });
         // Sealing should not fail: the recipient's key was validated with its device list, and the size of the message
         // was checked before it was stored.
         envelope::seal(self.device.local(), &to.address(), &to.identity, &packet, &mut os_random())

@@ -1,25 +1,32 @@
 //! Ends deliveries, and tells the application how they have ended.
 
+use oncekey_trust::{
+    Traffic,
+    protocol::{Reason, retry_at},
+};
 use oncekey_types::{TimestampMs, UserId};
 
 use super::step::{REPAIRS_MAX, Result, Step, WAIT_MAX};
 use crate::{
-    keystore::queues::{Delivery, Entry, Target},
+    keystore::queues::{Delivery, Entry},
     messenger::items::{Cancellation, UnconfirmedDelivery, UnsentRecipient},
-    protocol::{Reason, packet::SyncMessage, retry_at},
-    trust::Traffic,
+    protocol::packet::SyncMessage,
 };
 
 impl Step<'_> {
     pub(in crate::messenger) fn unsent(&self, app_id: &str) -> Result<Vec<UnsentRecipient>> {
-        let recipient = |(to, reason): (Target, _)| UnsentRecipient {
-            user: to.user().clone(),
-            device: to.device(),
-            reason,
-        };
-        let mut unsent = self.tx.postponed_or_failed(app_id)?;
-        unsent.retain(|(_, reason)| reason.is_reported());
-        Ok(unsent.into_iter().map(recipient).collect())
+        let mut unsent = Vec::new();
+        for (target, reason) in self.tx.postponed_or_failed(app_id)? {
+            let user = target.user().clone();
+            let device = target.device();
+            let record = self.tx.trust(&user)?;
+            // Such a device is being paired or has logged out, and its user reads on another.
+            let is_absent = device.is_some_and(|device| record.is_absent(device));
+            if !is_absent || !matches!(reason, Reason::NoKeys | Reason::NotListed) {
+                unsent.push(UnsentRecipient { user, device, reason });
+            }
+        }
+        Ok(unsent)
     }
 
     /// None if there is no such message, or if an empty list would hide that a forgotten user has not confirmed it.
@@ -74,12 +81,19 @@ impl Step<'_> {
     pub(super) fn confirm(&self, delivery: &Delivery) -> Result<()> {
         let user = delivery.target.user();
         if let Some(id) = delivery.app_id.clone()
-            && !delivery.is_confirmed_by_other_device
+            && !delivery.is_confirmed_by_user
             && user != self.me()
         {
             self.tx.add_to_inbox(&Entry::Delivered { id, user: user.clone() })?;
         }
-        self.tx.confirm(delivery)
+        self.tx.mark_confirmed_by_user(delivery)?;
+
+        // A list that could not be read yet may have a device that needs the message, so the
+        // delivery stays open until its retransmission is confirmed.
+        if delivery.app_id.is_some() && self.tx.trust(user)?.is_behind() {
+            return Ok(());
+        }
+        self.tx.complete(delivery)
     }
 
     /// Postpones a delivery, or gives it up and reports that.
@@ -93,9 +107,14 @@ impl Step<'_> {
             let retry = retry_at(since, self.now, reason.longest_pause(self.now.since(since)));
             return self.tx.postpone(delivery, reason, self.cap_at_deadline(delivery, retry));
         }
+        self.give_up(delivery, reason)
+    }
+
+    fn give_up(&self, delivery: &Delivery, reason: Reason) -> Result<()> {
         self.tx.fail(delivery, reason)?;
-        let is_silent =
-            matches!(reason, Reason::NoReceipt | Reason::NoKeys | Reason::NotRegistered);
+
+        let has_lifetime_ended = self.has_lifetime_ended(delivery);
+        let is_silent = matches!(reason, Reason::Expired | Reason::NoKeys) && !has_lifetime_ended;
         // A harmless failure causes no `Undelivered` report, so `SilentDevice` is the only sign that the device has
         // been unreachable for a month.
         let is_unreported = !reason.is_final() && self.is_failure_harmless(delivery, reason);
@@ -106,9 +125,9 @@ impl Step<'_> {
             self.report_silence(peer)?;
         }
         self.report_failure(delivery, reason)?;
+
         // A device that can decrypt nothing would be sent one snapshot after the other.
-        let needs_snapshot =
-            reason != Reason::Expired && delivery.decryption_failures <= REPAIRS_MAX;
+        let needs_snapshot = !has_lifetime_ended && delivery.decryption_failures <= REPAIRS_MAX;
         if delivery.target.user() == self.me() && needs_snapshot {
             let mut missed_by = self.other_devices(&self.tx.trust(self.me())?);
             missed_by
@@ -122,7 +141,7 @@ impl Step<'_> {
 
     /// The messages that wait for the keys of one device back off together, because each attempt costs a lookup.
     fn backoff_start(&self, delivery: &Delivery, reason: Reason) -> Result<TimestampMs> {
-        if !matches!(reason, Reason::NoKeys | Reason::NotRegistered | Reason::NoDevices) {
+        if reason != Reason::NoKeys {
             return Ok(delivery.created);
         }
         Ok(self.tx.oldest_waiting(&delivery.target, reason)?.unwrap_or(delivery.created))
@@ -133,11 +152,10 @@ impl Step<'_> {
     fn is_failure_harmless(&self, delivery: &Delivery, reason: Reason) -> bool {
         let is_own = delivery.target.user() == self.me();
         match reason {
-            Reason::Undecryptable | Reason::Damaged => false,
-            Reason::Undecided | Reason::AccountRejected => false,
+            Reason::Undecryptable | Reason::Damaged | Reason::Undecided => false,
             // No device of the user has been tried.
             _ if delivery.target.peer().is_none() => is_own && is_absence(reason),
-            _ => delivery.is_confirmed_by_other_device || is_own,
+            _ => delivery.is_confirmed_by_user || is_own,
         }
     }
 
@@ -162,15 +180,5 @@ impl Step<'_> {
 
 /// Whether the reason is that the device is switched off or no longer in use.
 fn is_absence(reason: Reason) -> bool {
-    matches!(
-        reason,
-        Reason::NoReceipt
-            | Reason::NoKeys
-            | Reason::Expired
-            | Reason::NotListed
-            | Reason::NotRegistered
-            | Reason::NoDevices
-            | Reason::LoggedOut
-            | Reason::Rejected
-    )
+    matches!(reason, Reason::Expired | Reason::NoKeys | Reason::NotListed)
 }

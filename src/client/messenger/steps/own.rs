@@ -1,19 +1,24 @@
 //! Keeps the user's devices informed with sync messages, and tells the contacts what has changed.
 //!
-//! A device sends its statements about a contact when they change. It sends a *snapshot* of all contacts, with the access key,
-//! when that key or the device list changes, and when a device may have missed something.
+//! A device sends its statements about a contact when they change. It sends a *snapshot* of all
+//! contacts when the device list changes, and when a device may have missed something.
+//!
+//! Every device sends its own notices, because it may have contacts that the others have not heard
+//! of yet.
 
+use oncekey_trust::{
+    Evidence, Lookups, TrustRecord,
+    protocol::{PeerDevice, encoding::encode},
+};
 use oncekey_types::Seq;
 
 use super::step::{PAYLOAD_MAX_BYTES, Result, Step};
 use crate::{
-    keystore::queues::{ArrivalState, NextAccessKey, PartialSnapshot},
-    messenger::items::Envelope,
+    keystore::queues::ArrivalState,
     protocol::{
-        PairingCode, PeerDevice,
-        packet::{Body, ContactUpdate, MessageId, Snapshot, SyncMessage, encode},
+        PairingCode,
+        packet::{ContactUpdate, MessageId, SyncMessage},
     },
-    trust::{Evidence, TrustRecord},
 };
 
 /// The size of the contacts in one sync message. It leaves room for receipts and for the ids of the other parts.
@@ -38,33 +43,32 @@ impl Step<'_> {
         let own = self.tx.own_state()?;
         let record = self.tx.trust(self.me())?;
         let is_list_current = record.failure().is_none() && !record.is_behind();
-        Ok(own.is_current && own.next.is_none() && is_list_current && self.is_listed()?)
+        Ok(own.is_current && own.next_key.is_none() && is_list_current && self.is_listed()?)
     }
 
     pub(super) fn is_only_device(&self) -> Result<bool> {
         let own = self.tx.trust(self.me())?;
-        Ok(own.list().is_some() && self.other_devices(&own).is_empty())
+        // The servers may have forged an unverified list.
+        let has_verified_list = own.list().is_some() && own.verified_account().is_some();
+        Ok(has_verified_list && self.other_devices(&own).is_empty())
     }
 
     /// The devices of the record's user, without this one and those that have logged out.
     pub(super) fn other_devices(&self, record: &TrustRecord) -> Vec<PeerDevice> {
-        let mut devices = record.devices();
+        let mut devices = record.devices_in_use();
         devices.retain(|peer| peer.address() != *self.device.address());
-        devices.retain(|peer| !record.is_logged_out(peer.device));
         devices
     }
 
-    /// Whether this device still waits for a complete snapshot. Until then it makes no identified lookup, because
-    /// another of the user's devices may have the contact's access key. Nor does it share its user's access key,
-    /// because the user may have excluded the contact.
+    /// Whether this is a new device that lacks the proof of its pairing or its first snapshot. It
+    /// neither sends nor makes an identified lookup, because another device of its user may have
+    /// verified the contact, and may have the contact's access key.
     pub(in crate::messenger) fn awaits_contacts(&self) -> Result<bool> {
-        let own = self.tx.own_state()?;
-        let record = self.tx.trust(self.me())?;
-        let is_new = own.access_key.is_none() && !self.other_devices(&record).is_empty();
-        let is_partial = own
-            .partial_snapshot
-            .is_some_and(|partial| record.fingerprints().contains(&partial.sender));
-        Ok(record.verified_account().is_none() || is_new || is_partial)
+        if !self.is_paired()? {
+            return Ok(true);
+        }
+        let has_contacts = self.device.account().is_some() || self.tx.own_state()?.has_snapshot();
+        Ok(!has_contacts && !self.is_only_device()?)
     }
 
     /// Prepares the proof for a device that is about to be paired, and has a snapshot sent to it even if it is listed.
@@ -77,30 +81,57 @@ impl Step<'_> {
         })
     }
 
-    /// If this user's device list has changed, sends its devices a snapshot. The device that signs the list also sends
-    /// notices, so that contacts need not wait for their next lookup and a new device gets its proof before it has
-    /// prekeys.
+    /// Sends notices and a snapshot if this user's device list has changed, and a snapshot if this
+    /// device was restored. A notice also brings a new device its proof before it has prekeys.
     pub(in crate::messenger) fn announce_devices(&self) -> Result<()> {
         let own = self.tx.own_state()?;
         let Some(seq) = self.tx.trust(self.me())?.list().map(|list| list.seq()) else {
             return Ok(());
         };
-        if own.announced.is_some_and(|announced| announced != seq) && self.is_listed()? {
-            if self.device.account().is_some() {
-                self.notify_everybody()?;
-            }
+        self.tx.update_own_state(|own| own.announced = Some(seq))?;
+        if !self.is_listed()? {
+            return Ok(());
+        }
+
+        let has_changed = own.announced.is_some_and(|announced| announced != seq);
+        if has_changed {
+            self.notify_everybody()?;
+        }
+        if has_changed || own.is_restored {
             self.send_snapshot()?;
         }
-        self.tx.update_own_state(|own| own.announced = Some(seq))
+        Ok(())
     }
 
-    /// Notifies the user's other devices and everybody who may write to this one, so that they look the user up.
-    /// Otherwise they would not send to this device until their next lookup.
+    /// Makes everybody who may write to this user read the device list now, and not only at their
+    /// next lookup.
     pub(in crate::messenger) fn notify_everybody(&self) -> Result<()> {
-        self.notify(std::slice::from_ref(self.me()))?;
-        self.notify_contacts(|record| {
-            Ok(record.has_access() || self.tx.has_sessions(record.user())?)
-        })
+        self.notify_users(&self.users_to_notify()?)
+    }
+
+    pub(super) fn notify_users(&self, records: &[TrustRecord]) -> Result<()> {
+        self.notify(&Vec::from_iter(records.iter().map(|record| record.user().clone())))
+    }
+
+    pub(super) fn users_to_notify(&self) -> Result<Vec<TrustRecord>> {
+        let mut records = Vec::new();
+        for record in self.tx.known_users()? {
+            if self.gets_notices(&record)? {
+                records.push(record);
+            }
+        }
+        Ok(records)
+    }
+
+    /// Whether the record's user is told when this user's devices change. A user whom the
+    /// application has only looked up is not, because the notice would reveal that.
+    pub(in crate::messenger) fn gets_notices(&self, record: &TrustRecord) -> Result<bool> {
+        if record.is_blocked() {
+            return Ok(false);
+        }
+        // An access key shows that the user has written, even if this device has no session.
+        let has_sent_key = record.lookup_mode() != Lookups::Identified;
+        Ok(self.is_contact(record) || has_sent_key || self.tx.has_sessions(record.user())?)
     }
 
     /// Whether this device was in use before, but was not registered at the last lookup, as after a logout.
@@ -109,40 +140,11 @@ impl Step<'_> {
         Ok(self.tx.own_state()?.access_key.is_some() && !is_registered)
     }
 
-    /// Tells the user's other devices and all who may write to this one that it has logged out. Returns its last envelopes.
-    pub(in crate::messenger) fn announce_logout(&self) -> Result<Vec<Envelope>> {
-        for record in self.tx.known_users()? {
-            let user = record.user();
-            if !self.is_contact(&record) && !self.tx.has_sessions(user)? {
-                continue;
-            }
-            let header = self.header_for(user)?.without_access_key();
-            for peer in self.other_devices(&record) {
-                self.tx.queue_reply(&peer, &self.seal(&peer, &header, Body::Logout)?)?;
-            }
-        }
-        self.last_envelopes()
-    }
-
     /// Whether `update` would only bring back a user whom this device has forgotten.
     fn is_forgotten(&self, update: &ContactUpdate) -> Result<bool> {
         let Some(tombstone) = self.tx.tombstone(&update.user)? else { return Ok(false) };
-        let has_new_decision =
-            update.statements.iter().any(|statement| tombstone.is_new_decision(statement));
+        let has_new_decision = tombstone.trust.has_new_decision(&update.statements);
         Ok(!has_new_decision && !self.tx.trust(&update.user)?.is_known())
-    }
-
-    pub(super) fn notify_contacts(
-        &self,
-        is_wanted: impl Fn(&TrustRecord) -> Result<bool>,
-    ) -> Result<()> {
-        let mut users = Vec::new();
-        for record in self.tx.known_users()? {
-            if record.user() != self.me() && !record.is_blocked() && is_wanted(&record)? {
-                users.push(record.user().clone());
-            }
-        }
-        self.notify(&users)
     }
 
     /// Sends the statements that the user's other devices do not have yet.
@@ -158,7 +160,7 @@ impl Step<'_> {
         Ok(())
     }
 
-    pub(super) fn send_snapshot(&self) -> Result<()> {
+    fn send_snapshot(&self) -> Result<()> {
         let mut parts = self.split_into_parts(&self.tx.known_users()?)?;
         let contacts = parts.pop().unwrap_or_default();
         let mut other_parts = Vec::new();
@@ -166,14 +168,16 @@ impl Step<'_> {
             let id = self.store_sync_message(SyncMessage { contacts, ..SyncMessage::default() })?;
             other_parts.push(id);
         }
-        let version = self.tx.own_state()?.version;
-        let snapshot = self.access_key_to_share()?.map(|access_key| Snapshot {
-            access_key,
-            version,
-            other_parts,
-        });
-        self.store_sync_message(SyncMessage { recipients: Vec::new(), contacts, snapshot })?;
-        self.tx.update_own_state(|own| own.lagging_devices.clear())
+
+        // A device that lacks contacts itself must not end the wait of another.
+        let snapshot = if self.awaits_contacts()? { None } else { Some(other_parts) };
+        let requests_snapshot = self.tx.own_state()?.is_restored;
+        let recipients = Vec::new();
+        self.store_sync_message(SyncMessage { recipients, contacts, snapshot, requests_snapshot })?;
+        self.tx.update_own_state(|own| {
+            own.lagging_devices.clear();
+            own.is_restored = false;
+        })
     }
 
     /// Notes that `peer` may have missed sync messages, if it is a device of this user.
@@ -201,68 +205,43 @@ impl Step<'_> {
     ) -> Result<()> {
         let sender = from.fingerprint();
         let listed = &self.tx.trust(self.me())?.fingerprints();
-        let was_waiting = self.awaits_contacts()?;
-        let is_denied = |record: &TrustRecord| record.is_blocked() || record.is_excluded();
-        let mut has_denied_access = false;
         for update @ ContactUpdate { user, statements } in &sync.contacts {
-            if !sync.recipients.contains(user) && self.is_forgotten(update)? {
-                continue;
+            if sync.recipients.contains(user) || !self.is_forgotten(update)? {
+                self.apply(user, Evidence::Statements { sender, statements, listed })?;
             }
-            let was_denied = is_denied(&self.tx.trust(user)?);
-            let outcome = self.apply(user, Evidence::Statements { sender, statements, listed })?;
-            has_denied_access |= !was_denied && is_denied(&outcome.record);
         }
-        self.tx.update_own_state(|own| {
-            if let Some(partial) = &mut own.partial_snapshot {
-                partial.missing.retain(|part| *part != id);
-            }
-            own.partial_snapshot.take_if(|partial| partial.missing.is_empty());
-        })?;
-        if let Some(snapshot) = &sync.snapshot {
-            self.apply_snapshot(from, snapshot)?;
+
+        if !self.tx.own_state()?.has_snapshot() {
+            self.note_snapshot_part(from, id, sync)?;
         }
-        // The other device has blocked or excluded a user. If both devices rotated the access key at the same time,
-        // this device's key may have won, and may have been sent to that user. So rotate it again.
-        let own = self.tx.own_state()?;
-        if has_denied_access && own.is_made_here && own.is_current && own.next.is_none() {
-            self.generate_access_key()?;
-        }
-        if was_waiting {
-            self.tx.wake(None, self.now)?;
+        if sync.requests_snapshot {
+            self.send_snapshot()?;
         }
         Ok(())
     }
 
-    fn apply_snapshot(&self, from: &PeerDevice, snapshot: &Snapshot) -> Result<()> {
-        let Snapshot { access_key: key, version, .. } = *snapshot;
+    /// Tracks the parts of this device's first snapshot, which can arrive in any order.
+    fn note_snapshot_part(
+        &self,
+        from: &PeerDevice,
+        id: MessageId,
+        sync: &SyncMessage,
+    ) -> Result<()> {
+        let awaited = sync.snapshot.clone().or(self.tx.own_state()?.missing_parts);
+        let Some(awaited) = awaited else { return Ok(()) };
+
         let mut missing = Vec::new();
-        for part in &snapshot.other_parts {
-            let arrival = self.tx.arrival(from, *part)?;
+        for part in awaited.into_iter().filter(|part| *part != id) {
+            let arrival = self.tx.arrival(from, part)?;
             if arrival.is_none_or(|arrival| arrival.state != ArrivalState::Decrypted) {
-                missing.push(*part);
+                missing.push(part);
             }
         }
-        let listed = self.tx.trust(self.me())?.fingerprints();
-        self.tx.update_own_state(|own| {
-            // Discard a key from a removed device, which may have given it a version that no honest device will reach.
-            own.next.take_if(|next| next.sender.is_some_and(|sender| !listed.contains(&sender)));
-            let is_overtaken =
-                own.next.is_some_and(|next| next.is_made_here() || next.version > version);
-            let is_outdated = own.is_current && version < own.version;
-            if is_overtaken || is_outdated {
-                return;
-            }
-            let is_new_key = own.access_key != Some(key);
-            if is_new_key {
-                own.next = Some(NextAccessKey { key, sender: Some(from.fingerprint()), version });
-            }
-            if missing.is_empty() {
-                own.partial_snapshot = None;
-            } else if is_new_key || own.partial_snapshot.is_some() {
-                own.partial_snapshot =
-                    Some(PartialSnapshot { sender: from.fingerprint(), missing });
-            }
-        })
+
+        if missing.is_empty() {
+            self.tx.wake(None, self.now)?;
+        }
+        self.tx.update_own_state(|own| own.missing_parts = Some(missing))
     }
 
     /// Groups the statements of `records` so that each group fits a sync message, and marks them as sent.

@@ -2,23 +2,20 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use oncekey_types::UserId;
+use oncekey_trust::protocol::{
+    Expiry, PeerDevice, Reason, SessionId,
+    encoding::{decode, encode},
+};
 
 use super::step::{PAYLOAD_MAX_BYTES, Result, Step};
 use crate::{
-    keystore::{
-        Role,
-        queues::{Arrival, Owed, RatchetSession, SESSIONS_PER_DEVICE_MAX},
-    },
-    protocol::{
-        PeerDevice, SessionId,
-        packet::{Acks, Body, Ciphertext, MessageId, decode, encode},
-    },
+    keystore::queues::{Arrival, Owed, RatchetSession, SESSIONS_PER_DEVICE_MAX},
+    protocol::packet::{Acks, Body, Ciphertext, MessageId},
 };
 
 /// The maximum number of messages that one reply confirms, and of receipts that one ratchet message repeats. A reply
 /// with that many receipts for each session still fits into an envelope.
-const RECEIPTS_MAX: usize = 512;
+pub(super) const RECEIPTS_MAX: usize = 512;
 
 impl Step<'_> {
     /// The acks for the next message in `session`, whose payload already has `payload_bytes`.
@@ -47,21 +44,7 @@ impl Step<'_> {
         Ok(())
     }
 
-    /// Queues the pending replies to the devices of `user`. Replies are built only when the outbox is read, so that one
-    /// envelope answers everything that a device has sent.
-    pub(in crate::messenger) fn reply(&self, user: &UserId) -> Result<()> {
-        let owed = self.tx.owed_replies(user)?;
-        for from_device in owed.chunk_by(|one, two| one.from == two.from) {
-            let peer = &from_device[0].from;
-            for arrivals in from_device.chunks(RECEIPTS_MAX) {
-                let reply = self.reply_to(peer, arrivals)?;
-                self.tx.queue_reply(peer, &self.seal(peer, &self.header_for(user)?, reply)?)?;
-            }
-        }
-        self.tx.clear_owed_replies(user)
-    }
-
-    fn reply_to(&self, peer: &PeerDevice, arrivals: &[Arrival]) -> Result<Body> {
+    pub(super) fn reply_to(&self, peer: &PeerDevice, arrivals: &[Arrival]) -> Result<Body> {
         let mut receipts = Vec::new();
         let mut unreadable = Vec::new();
         for Arrival { owed, transmission, .. } in arrivals {
@@ -122,24 +105,20 @@ impl Step<'_> {
                 continue;
             }
             let Some(session) = delivery.session else { continue };
-            self.note_reply(peer, &delivery)?;
-            if self.tx.session(session, peer)?.is_some_and(|session| session.retired.is_none()) {
-                self.tx.retire_sessions(peer, self.now)?;
-                self.report_replacement(peer, None)?;
-            } else if !delivery.has_failed && self.displaces_current_session(peer, session)? {
-                self.report_replacement(peer, None)?;
+            // The window is checked now, so that it cannot close while the message waits.
+            let window = self.repair_window(&delivery);
+            if window == Expiry::Unconfirmed {
+                // The peer asks again after the next retransmission.
+                continue;
             }
+
+            self.note_reply(peer, &delivery)?;
+            self.retire_lost_session(peer, session, &delivery)?;
             self.tx.schedule_retransmission(&delivery, self.now)?;
+            if window == Expiry::Passed && !delivery.has_failed {
+                self.defer(&delivery, Reason::Undecryptable)?;
+            }
         }
         Ok(())
-    }
-
-    /// Whether resending a message of the `former` session will replace the current session. It will if the peer
-    /// started the current one, because a resent message never goes into such a session. The replacement does not count
-    /// if the peer ended the former session while this device was off its user's list.
-    fn displaces_current_session(&self, peer: &PeerDevice, former: SessionId) -> Result<bool> {
-        let current = self.tx.current_session(peer)?;
-        let is_begun_by_peer = current.is_some_and(|current| current.role == Role::Responder);
-        Ok(is_begun_by_peer && !self.tx.predates_pairing(former)?)
     }
 }

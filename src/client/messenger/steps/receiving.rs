@@ -5,6 +5,11 @@
 
 use std::time::Duration;
 
+use oncekey_trust::{
+    Evidence, Gate, Traffic,
+    protocol::{PeerDevice, Reason, SessionId, encoding::decode},
+};
+
 use super::{
     sessions::NewHandshake,
     step::{RECEIPT_WAITS, REPAIRS_MAX, Result, Step},
@@ -12,13 +17,9 @@ use super::{
 use crate::{
     keystore::queues::{Arrival, ArrivalState, Entry, Owed},
     messenger::items::Received,
-    protocol::{
-        PeerDevice, Reason, SessionId,
-        packet::{
-            BODY_MAX_BYTES, Body, Ciphertext, Content, ID_MAX_BYTES, Payload, Transmission, decode,
-        },
+    protocol::packet::{
+        BODY_MAX_BYTES, Body, Ciphertext, Content, ID_MAX_BYTES, Payload, Transmission,
     },
-    trust::{Evidence, Gate, Traffic},
 };
 
 /// An honest sender waits longer than this before it retransmits a message.
@@ -82,8 +83,8 @@ impl Step<'_> {
         let may_be_forgotten =
             forgotten_until.get(&from.device).is_some_and(|until| transmission.sent_at <= *until);
         if earlier.is_none() && may_be_forgotten {
-            self.report_unreadable(gate, from, Reason::TooLate)?;
-            return Ok(Received::Refused(Reason::TooLate));
+            self.report_unreadable(gate, from, Reason::Expired)?;
+            return Ok(Received::Refused(Reason::Expired));
         }
         let begins_session = handshake.is_some();
         let Some(plaintext) = self.decrypt(from, ciphertext, handshake)? else {
@@ -173,6 +174,7 @@ impl Step<'_> {
             to: payload.sync.map_or_else(|| vec![self.me().clone()], |sync| sync.recipients),
             transmission,
             content,
+            was_list_expired: gate.is_list_expired(),
         })
     }
 

@@ -6,14 +6,14 @@
 
 use std::time::Duration;
 
+use oncekey_trust::{
+    Traffic,
+    protocol::{Expiry, PeerDevice, Reason},
+};
 use oncekey_types::TimestampMs;
 
 use super::step::{DAY, RECEIPT_WAITS, REPAIRS_MAX, Result, Step, WAIT_MAX};
-use crate::{
-    keystore::queues::{Delivery, Entry, OutboxId, Silence},
-    protocol::{Expiry, PeerDevice, Reason},
-    trust::Traffic,
-};
+use crate::keystore::queues::{Delivery, Entry, OutboxId, Silence};
 
 /// The age after which a message is no longer sent, even by a sender that was offline. Its recipients will soon forget
 /// its id, and could then no longer recognize a duplicate.
@@ -39,29 +39,41 @@ impl Step<'_> {
         )
     }
 
-    /// Returns the reason if a delivery has run out of time or attempts.
-    pub(super) fn exhaustion(&self, delivery: &Delivery) -> Result<Option<Reason>> {
+    /// Returns the reason if a delivery has run out of repairs or of its lifetime.
+    pub(super) fn exhaustion(&self, delivery: &Delivery) -> Option<Reason> {
         if delivery.decryption_failures > REPAIRS_MAX {
-            return Ok(Some(Reason::Undecryptable));
+            return Some(Reason::Undecryptable);
         }
+        if self.has_lifetime_ended(delivery) {
+            return Some(Reason::Expired);
+        }
+
+        // While only this device's clock says that it is too late, the message waits for the
+        // servers' date.
         let too_old = delivery.created.plus(AGE_MAX);
-        let expires = delivery.expires.filter(|expires| *expires <= too_old);
-        match self.expiry(expires.unwrap_or(too_old)) {
-            Expiry::Passed if expires.is_some() => return Ok(Some(Reason::Expired)),
-            Expiry::Passed => return Ok(Some(Reason::NoReceipt)),
-            Expiry::Unconfirmed => return Ok(Some(Reason::ExpiryUnconfirmed)),
-            Expiry::Pending => {}
+        let deadline = delivery.expires.map_or(too_old, |expires| expires.min(too_old));
+        (self.expiry(deadline) == Expiry::Unconfirmed).then_some(Reason::Unavailable)
+    }
+
+    /// Whether the lifetime that the application has given the message is over.
+    pub(super) fn has_lifetime_ended(&self, delivery: &Delivery) -> bool {
+        delivery.expires.is_some_and(|expires| self.confirmed.has_reached(expires))
+    }
+
+    /// Whether the messenger has waited long enough for the receipt of a delivery.
+    pub(super) fn has_timed_out(&self, delivery: &Delivery) -> Result<bool> {
+        if self.confirmed.has_reached(delivery.created.plus(AGE_MAX)) {
+            return Ok(true);
         }
         if !receipt_deadline(delivery).is_some_and(|deadline| self.confirmed.has_reached(deadline))
         {
-            return Ok(None);
+            return Ok(false);
         }
+
         // This device may have been switched off itself, so it retransmits at least once before it gives up.
         let has_ignored_probe =
             |silence: Silence| self.confirmed.has_reached(silence.since.plus(DAY));
-        let has_tried =
-            unanswered(delivery) > 1 || self.silence_of(delivery)?.is_some_and(has_ignored_probe);
-        Ok(if has_tried { Some(Reason::NoReceipt) } else { None })
+        Ok(unanswered(delivery) > 1 || self.silence_of(delivery)?.is_some_and(has_ignored_probe))
     }
 
     /// Returns `time`, or an earlier time if the delivery's last attempt or one of its deadlines comes first.

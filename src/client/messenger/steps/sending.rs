@@ -1,12 +1,16 @@
-//! Stores outgoing messages, and moves them to the outbox.
+//! Stores the application's messages, and moves due deliveries to the outbox.
 //!
-//! A message is stored with one delivery for each user, which becomes one for each device when the user's list is fresh. A
-//! delivery enters the outbox when it is due, and is due again some time after it was sent, until its receipt comes.
+//! A message is stored with one delivery for each user, which becomes one for each device when the
+//! user's list is fresh; `keystore::new_devices` adds those of the next list. A delivery enters the
+//! outbox when it is due, and is due again some time after it was sent, until its receipt comes.
 
 use std::time::Duration;
 
-use oncekey_types::{AccessKey, UserId};
-use rand_core::Rng as _;
+use oncekey_trust::{
+    Decision, Gate, Traffic,
+    protocol::{PeerDevice, Reason, encoding::encode},
+};
+use oncekey_types::UserId;
 use sha2::{Digest as _, Sha256};
 
 use super::{
@@ -14,13 +18,9 @@ use super::{
     step::{PAYLOAD_MAX_BYTES, Result, Step},
 };
 use crate::{
-    flows::{CheckedBundle, new_idempotency_key, os_random},
+    flows::{CheckedBundle, new_idempotency_key},
     keystore::queues::{Delivery, NewMessage, PlannedFetch, Target},
-    protocol::{
-        PeerDevice, Reason,
-        packet::{Acks, Content, MessageId, Payload, SyncMessage, encode},
-    },
-    trust::{Decision, Evidence, Gate, LookupFailure, Traffic},
+    protocol::packet::{Content, SyncMessage},
 };
 
 impl Step<'_> {
@@ -37,16 +37,11 @@ impl Step<'_> {
         if let Some(stored) = self.tx.digest(&content.id)? {
             return Ok(stored == digest);
         }
+
         let mut records = Vec::new();
         for user in to {
-            let record = self.tx.trust(user)?;
-            if record.is_blocked() {
+            if self.tx.trust(user)?.is_blocked() {
                 continue;
-            }
-            if record.is_excluded() {
-                // The message would give the recipient the access key again, but cannot be sent if the recipient has
-                // excluded this user, too. So a notice carries the key as well.
-                self.notify(std::slice::from_ref(user))?;
             }
             let outcome = self.decide(user, Decision::Write)?;
             records.push(outcome.record);
@@ -58,7 +53,7 @@ impl Step<'_> {
         // A device that shows the copy must be able to write to its recipients anonymously.
         let contacts =
             self.take_updates(&records, PAYLOAD_MAX_BYTES.saturating_sub(arguments.len()))?;
-        let sync = SyncMessage { recipients: to.to_vec(), contacts, snapshot: None };
+        let sync = SyncMessage { recipients: to.to_vec(), contacts, ..SyncMessage::default() };
         let payload = self.new_payload(Some(content), sync);
 
         let mut users = to.to_vec();
@@ -74,43 +69,6 @@ impl Step<'_> {
         };
         self.tx.add_message(&new, self.now)?;
         Ok(true)
-    }
-
-    pub(super) fn store_sync_message(&self, sync: SyncMessage) -> Result<MessageId> {
-        let payload = self.new_payload(None, sync);
-        let to = std::slice::from_ref(self.me());
-        let new = NewMessage {
-            id: payload.id,
-            payload: Some(&payload),
-            digest: None,
-            to,
-            lifetime: None,
-        };
-        self.tx.add_message(&new, self.now)?;
-        Ok(payload.id)
-    }
-
-    /// Stores a notice that the device list or the access key is new. It replaces the older ones, because a notice is only a
-    /// header that is filled in when it is sent.
-    pub(in crate::messenger) fn notify(&self, to: &[UserId]) -> Result<()> {
-        for user in to {
-            self.tx.delete_notices(user)?;
-        }
-        self.tx.add_message(
-            &NewMessage { id: new_id(), payload: None, digest: None, to, lifetime: None },
-            self.now,
-        )
-    }
-
-    fn new_payload(&self, content: Option<Content>, sync: SyncMessage) -> Payload {
-        Payload {
-            id: new_id(),
-            content,
-            sync: Some(sync),
-            sent_at: self.now,
-            acks: Acks::default(),
-            expires_at: None,
-        }
     }
 
     /// Moves the due deliveries for `user` to the outbox, and postpones or gives up those that cannot be sent. Returns
@@ -160,29 +118,22 @@ impl Step<'_> {
 
     /// Returns the reason if a delivery cannot be sent now.
     pub(super) fn obstacle(&self, gate: &Gate, delivery: &Delivery) -> Result<Option<Reason>> {
+        if let Some(reason) = self.exhaustion(delivery) {
+            return Ok(Some(reason));
+        }
+        if gate.user() != self.me() && !gate.is_blocked() && self.awaits_contacts()? {
+            return Ok(Some(Reason::AwaitingOwnDevice));
+        }
+
         let verdict = match &delivery.target {
             Target::User(_) => gate.check_user(delivery.traffic),
             Target::Device(peer) => gate.check_device(peer, delivery.traffic),
         };
-        let mut obstacle = verdict.err();
-        if !gate.is_blocked() && !self.is_ready_for(gate.user(), delivery.traffic)? {
-            obstacle = Some(Reason::AwaitingOwnDevice);
+        // The verdict comes before the timeout, because it explains why no receipt has come.
+        if let Err(reason) = verdict {
+            return Ok(Some(reason));
         }
-        Ok(match self.exhaustion(delivery)? {
-            // The obstacle explains why no receipt has come.
-            exhaustion @ (None | Some(Reason::NoReceipt)) => obstacle.or(exhaustion),
-            exhaustion => exhaustion,
-        })
-    }
-
-    /// Whether this device is in a state to send such traffic to `user`.
-    fn is_ready_for(&self, user: &UserId, traffic: Traffic) -> Result<bool> {
-        Ok(match traffic {
-            _ if user == self.me() => true,
-            Traffic::Payload => self.access_key_to_share()?.is_some(),
-            // The notice of a removal must not wait for an access key that the removed device has rotated.
-            Traffic::Control => !self.awaits_contacts()?,
-        })
+        Ok(self.has_timed_out(delivery)?.then_some(Reason::Expired))
     }
 
     /// Whether a message is due for a user with whom there is no session, and no obstacle to sending it is known. In
@@ -196,7 +147,7 @@ impl Step<'_> {
         {
             return Ok(false);
         }
-        if self.tx.has_sessions(user)? || self.access_key_to_share()?.is_none() {
+        if self.tx.has_sessions(user)? || self.awaits_contacts()? {
             return Ok(false);
         }
         for delivery in self.tx.due(user, self.now)? {
@@ -254,26 +205,10 @@ impl Step<'_> {
         user: &UserId,
         reason: Reason,
     ) -> Result<()> {
-        if reason == Reason::AccessKeyRefused {
-            self.apply(user, Evidence::LookupFailed(LookupFailure::AccessKeyRefused, self.now))?;
-        }
         self.dispatch(user)?;
         for delivery in self.tx.due(user, self.now)? {
             self.defer(&delivery?, reason)?;
         }
         Ok(())
     }
-
-    /// The user's access key, if the servers have it and this device knows who must not get it.
-    pub(in crate::messenger) fn access_key_to_share(&self) -> Result<Option<AccessKey>> {
-        let own = self.tx.own_state()?;
-        let may_share = own.is_current && !self.awaits_contacts()?;
-        Ok(own.access_key.filter(|_| may_share))
-    }
-}
-
-fn new_id() -> MessageId {
-    let mut id = [0; 16];
-    os_random().fill_bytes(&mut id);
-    MessageId(id)
 }

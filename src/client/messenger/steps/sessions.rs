@@ -4,12 +4,23 @@
 //! Messaging*, USENIX Security 2023). The thief of an identity key can begin a session and can ask for messages again. So a
 //! message that was sent before never goes into a session that the peer has begun since, and every replacement is reported.
 //!
-//! A session that is never acknowledged depends on prekeys that its peer will erase, and its Diffie-Hellman ratchet
-//! never advances. So the sender *renews* it by starting a new session, as in libsignal. A renewal is not reported as a
-//! replacement; the peer recognizes it by the [`RenewalToken`].
+//! A new session is no replacement in these cases, which arise although the peer has lost nothing:
+//!
+//! * No earlier session was answered. Its prekey may have been erased, or handed out twice.
+//! * It *renews* an unanswered session, whose prekeys the peer will soon erase, as in libsignal.
+//!   The peer recognizes that by the [`RenewalToken`].
+//! * It *crosses* the session that the other device has begun: both began one at the same time, or
+//!   a device needs its own to resend a message. Both stay active, and each device sends in its own.
 
 use std::time::Duration;
 
+use oncekey_trust::{
+    Evidence, Traffic,
+    protocol::{
+        Expiry, PeerDevice, Reason, SessionId,
+        encoding::{decode, encode},
+    },
+};
 use oncekey_x3dh::{
     Expectations,
     keys::SignedPreKeyPair,
@@ -26,15 +37,9 @@ use crate::{
         KeyStoreError, PreKeysLeft, Role,
         queues::{Delivery, RatchetSession},
     },
-    protocol::{
-        Expiry, PeerDevice, Reason, SessionId,
-        packet::{Ciphertext, HANDSHAKE_AD, RenewalToken, decode, encode},
-    },
-    trust::{Evidence, Traffic},
+    protocol::packet::{Ciphertext, HANDSHAKE_AD, HandshakePayload, REPAIR_WINDOW, RenewalToken},
 };
 
-/// How long after its first transmission a message may still move to another session.
-const REPAIR_WINDOW: Duration = DAY.saturating_mul(7);
 /// How long new messages go into an unacknowledged session.
 const RENEW_AFTER: Duration = DAY.saturating_mul(30);
 
@@ -43,7 +48,7 @@ pub(super) struct NewHandshake {
     commit: Commit,
     signed_prekey: SignedPreKeyPair,
     pub(super) prekeys_left: PreKeysLeft,
-    renewal_token: Option<RenewalToken>,
+    payload: HandshakePayload,
 }
 
 impl NewHandshake {
@@ -61,15 +66,19 @@ impl NewHandshake {
         let accepted = opened.accept(&expected).ok()?;
         // The keys are used only in the transaction that stores the handshake.
         let delivered = accepted.commit(|_| Ok::<_, KeyStoreError>(())).ok()?;
-        let renewal_token = decode(delivered.payload.as_bytes());
-        Some(Self { commit: delivered.record, signed_prekey, prekeys_left, renewal_token })
+
+        // A sender may omit the proof, or the whole payload. A random token renews nothing.
+        let bytes = delivered.payload.as_bytes();
+        let payload = decode(bytes).unwrap_or_else(|| HandshakePayload {
+            renewal_token: decode(bytes).unwrap_or_else(new_token),
+            crossing_proof: None,
+        });
+        Some(Self { commit: delivered.record, signed_prekey, prekeys_left, payload })
     }
 
     fn renews(&self, session: &RatchetSession) -> bool {
-        let is_renewable = session.role == Role::Responder && session.retired.is_none();
-        let tokens = session.renewal_token.zip(self.renewal_token);
-        let has_same_secret = tokens.is_some_and(|(stored, shown)| stored.secret == shown.secret);
-        is_renewable && has_same_secret
+        let secret = self.payload.renewal_token.secret;
+        session.renewal_token.is_some_and(|stored| stored.secret == secret)
     }
 }
 
@@ -93,21 +102,17 @@ impl Step<'_> {
         if delivery.traffic == Traffic::Control {
             return Ok(SessionChoice::NotNeeded);
         }
-        if let Some(id) = delivery.session
-            && let Some(same) = self.tx.session(id, peer)?
-        {
-            return Ok(SessionChoice::Existing(Box::new(same)));
-        }
-        match delivery.first_sent.map(|first| self.expiry(first.plus(REPAIR_WINDOW))) {
-            Some(Expiry::Passed) if delivery.session.is_some() => {
-                return Ok(SessionChoice::Forbidden(Reason::NoReceipt));
+        if let Some(id) = delivery.session {
+            if let Some(same) = self.tx.session(id, peer)? {
+                return Ok(SessionChoice::Existing(Box::new(same)));
             }
-            Some(Expiry::Passed) => return Ok(SessionChoice::Forbidden(Reason::Undecryptable)),
-            Some(Expiry::Unconfirmed) => {
-                return Ok(SessionChoice::Forbidden(Reason::ExpiryUnconfirmed));
+            match self.repair_window(delivery) {
+                Expiry::Passed => return Ok(SessionChoice::Forbidden(Reason::Undecryptable)),
+                Expiry::Unconfirmed => return Ok(SessionChoice::Forbidden(Reason::Unavailable)),
+                Expiry::Pending => {}
             }
-            Some(Expiry::Pending) | None => {}
         }
+
         let Some(current) = self.tx.current_session(peer)? else { return Ok(SessionChoice::New) };
         if delivery.first_sent.is_some() && current.role != Role::Initiator {
             return Ok(SessionChoice::New);
@@ -120,15 +125,26 @@ impl Step<'_> {
         Ok(SessionChoice::Existing(Box::new(current)))
     }
 
+    /// Whether a message whose session turns out to be lost may still move to another.
+    pub(super) fn repair_window(&self, delivery: &Delivery) -> Expiry {
+        delivery.first_sent.map_or(Expiry::Pending, |first| self.expiry(first.plus(REPAIR_WINDOW)))
+    }
+
     /// Starts no session if the bundle has a key of low order, or a one-time prekey that this device has used before.
     pub(super) fn start_session(&self, peer: &PeerDevice, bundle: CheckedBundle) -> Result<()> {
         let signed_prekey = bundle.bundle().signed_prekey.key;
-        let renewed = self.tx.current_session(peer)?.filter(|current| current.handshake.is_some());
+        let renewed = self.tx.active_session(peer, Role::Initiator)?;
         let token = renewed
             .as_ref()
             .and_then(|session| session.renewal_token)
             .map_or_else(new_token, next_token);
-        let Ok(outgoing) = bundle.initiate(self.device, &encode(&token), HANDSHAKE_AD) else {
+        let crossing_proof = match self.tx.active_session(peer, Role::Responder)? {
+            Some(crossed) => Some(self.encrypt(crossed, &crossing_plaintext(token))?.bytes),
+            None => None,
+        };
+        let payload = encode(&HandshakePayload { renewal_token: token, crossing_proof });
+
+        let Ok(outgoing) = bundle.initiate(self.device, &payload, HANDSHAKE_AD) else {
             return Ok(());
         };
         let Some(keys) = &outgoing.session.keys else { return Ok(()) };
@@ -139,9 +155,9 @@ impl Step<'_> {
         if !is_started {
             return Ok(());
         }
-        match renewed {
-            Some(renewed) => self.retire(renewed)?,
-            None => self.tx.retire_sessions(peer, self.now)?,
+
+        if let Some(renewed) = renewed {
+            self.retire(renewed)?;
         }
         let session = self.new_session(outgoing.session.id, peer, Role::Initiator, ratchet);
         self.tx.begin_session(&RatchetSession {
@@ -159,35 +175,37 @@ impl Step<'_> {
         })
     }
 
-    /// Whether the session that `peer` starts replaces an existing one. A renewal does not. Nor do *crossed* sessions,
-    /// which both devices have started at the same time: in that case, this device's session is not acknowledged yet,
-    /// or its acknowledgement has named the peer's session.
-    pub(super) fn is_replacement(
+    /// Retires the session `id`, in which `peer` could not decrypt a delivery.
+    pub(super) fn retire_lost_session(
         &self,
         peer: &PeerDevice,
-        handshake: &NewHandshake,
-    ) -> Result<bool> {
-        let sessions = self.tx.sessions_with(peer)?;
-        if sessions.iter().any(|session| handshake.renews(session)) {
-            return Ok(false);
+        id: SessionId,
+        delivery: &Delivery,
+    ) -> Result<()> {
+        match self.tx.session(id, peer)? {
+            Some(lost) if lost.handshake.is_some() => self.retire(lost),
+            Some(lost) if lost.retired.is_none() => self.replace_sessions(peer),
+            _ if delivery.has_failed || self.tx.predates_pairing(id)? => Ok(()),
+            // The peer has replaced it before. If the resend needs yet another session, later
+            // messages move to that one, too.
+            _ => match self.tx.current_session(peer)?.map(|current| current.role) {
+                Some(Role::Responder) => self.report_replacement(peer),
+                Some(Role::Initiator) | None => Ok(()),
+            },
         }
-        let id = SessionId::of(handshake.commit.session());
-        let active = Vec::from_iter(sessions.iter().filter(|session| session.retired.is_none()));
-        let has_crossed =
-            matches!(active[..], [own] if own.handshake.is_some() || own.crossed == Some(id));
-        Ok(!sessions.is_empty() && !has_crossed)
     }
 
-    pub(super) fn report_replacement(
-        &self,
-        peer: &PeerDevice,
-        new: Option<SessionId>,
-    ) -> Result<()> {
+    fn replace_sessions(&self, peer: &PeerDevice) -> Result<()> {
+        self.tx.retire_sessions(peer, self.now)?;
+        self.report_replacement(peer)
+    }
+
+    fn report_replacement(&self, peer: &PeerDevice) -> Result<()> {
         // Peers end their sessions with a device while it is off its user's list.
         if self.tx.sessions_predate_pairing(peer)? {
             return Ok(());
         }
-        self.apply(&peer.user, Evidence::SessionReplaced(peer, new, self.new_devices))?;
+        self.apply(&peer.user, Evidence::SessionReplaced(peer))?;
         // The device may have been restored from a backup.
         self.mark_lagging(peer)
     }
@@ -235,7 +253,7 @@ impl Step<'_> {
         ciphertext: &Ciphertext,
         handshake: &NewHandshake,
     ) -> Result<Option<Zeroizing<Vec<u8>>>> {
-        let NewHandshake { commit, signed_prekey, renewal_token, .. } = handshake;
+        let NewHandshake { commit, signed_prekey, payload, .. } = handshake;
         let id = SessionId::of(commit.session());
         if id != ciphertext.session {
             // The ciphertext names a different session than the handshake.
@@ -251,21 +269,46 @@ impl Step<'_> {
         );
         let Ok((ratchet, plaintext)) = decrypted else { return Ok(None) };
 
-        if self.is_replacement(from, handshake)? {
-            self.tx.retire_sessions(from, self.now)?;
-        }
-        let sibling =
-            self.tx.sessions_with(from)?.into_iter().find(|session| handshake.renews(session));
-        self.tx.accept_handshake(commit, self.now)?;
         let session = self.new_session(id, from, Role::Responder, ratchet);
-        let session = RatchetSession { renewal_token: *renewal_token, ..session };
+        let session = RatchetSession { renewal_token: Some(payload.renewal_token), ..session };
+        let is_proven = self.verify_crossing_proof(from, payload)?;
+        let earlier = self.tx.active_session(from, Role::Responder)?;
+        let is_renewal = earlier.as_ref().is_some_and(|earlier| handshake.renews(earlier));
+        if !is_proven && !is_renewal && !self.may_expect(&session)? {
+            self.replace_sessions(from)?;
+        }
+
+        self.tx.accept_handshake(commit, self.now)?;
         self.tx.begin_session(&session)?;
-        if let Some(sibling) = sibling {
+        if let Some(earlier) = earlier {
             let generation =
                 |session: &RatchetSession| session.renewal_token.map(|token| token.generation);
-            self.retire(std::cmp::min_by_key(sibling, session, generation))?;
+            let is_overtaken = is_renewal && generation(&session) < generation(&earlier);
+            self.retire(if is_overtaken { session } else { earlier })?;
         }
         Ok(Some(plaintext))
+    }
+
+    /// Whether the sender of a handshake has the session that this device sends in.
+    fn verify_crossing_proof(&self, from: &PeerDevice, payload: &HandshakePayload) -> Result<bool> {
+        let Some(bytes) = payload.crossing_proof.clone() else { return Ok(false) };
+        let Some(own) = self.tx.active_session(from, Role::Initiator)? else { return Ok(false) };
+
+        let proof = Ciphertext { session: own.id, handshake: None, bytes };
+        let plaintext = self.decrypt(from, &proof, None)?;
+        Ok(plaintext == Some(crossing_plaintext(payload.renewal_token)))
+    }
+
+    /// Whether the peer may have begun the `new` session before it knew of any other: it has not
+    /// answered this device's session, or its answer has named the new one.
+    fn may_expect(&self, new: &RatchetSession) -> Result<bool> {
+        let sessions = self.tx.sessions_with(&new.peer)?;
+        let active = Vec::from_iter(sessions.iter().filter(|session| session.retired.is_none()));
+        Ok(match active[..] {
+            [] => sessions.iter().all(|retired| retired.handshake.is_some()),
+            [own] => own.handshake.is_some() || own.crossed == Some(new.id),
+            _ => false,
+        })
     }
 
     fn new_session(
@@ -287,6 +330,11 @@ impl Step<'_> {
             began: self.now,
         }
     }
+}
+
+/// The token ties a proof to its handshake, and the label keeps other messages from serving as one.
+fn crossing_plaintext(token: RenewalToken) -> Zeroizing<Vec<u8>> {
+    encode(&("Oncekey v1 crossing", token.secret))
 }
 
 fn new_token() -> RenewalToken {

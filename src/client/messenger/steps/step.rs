@@ -2,13 +2,16 @@
 
 use std::{cell::RefCell, sync::Arc, time::Duration};
 
+use oncekey_trust::{
+    Decision, Evidence, Gate, Outcome, Policy, TrustRecord,
+    protocol::{ConfirmedTime, Expiry, Time},
+};
 use oncekey_types::{TimestampMs, UserId};
 use oncekey_x3dh::envelope;
 
 use crate::{
     keystore::{Durability, KeyStoreError, SqliteKeyStore, queues::Tx},
-    protocol::{ConfirmedTime, Device, Expiry, Lifetimes, NewDevices, Time, packet::Payload},
-    trust::{Decision, Evidence, Gate, Outcome, TrustRecord},
+    protocol::{Device, Lifetimes, packet::Payload},
 };
 
 pub(super) type Result<T> = std::result::Result<T, KeyStoreError>;
@@ -34,8 +37,7 @@ pub(super) const PAGE_MAX_BYTES: usize = 4 * 1024 * 1024;
 pub(in crate::messenger) struct StepContext {
     pub(in crate::messenger) device: Arc<Device>,
     pub(in crate::messenger) lifetimes: Lifetimes,
-    pub(in crate::messenger) max_list_age: Duration,
-    pub(in crate::messenger) new_devices: NewDevices,
+    pub(in crate::messenger) policy: Policy,
 }
 
 /// An open transaction of a messenger.
@@ -46,8 +48,7 @@ pub(in crate::messenger) struct Step<'a> {
     pub(in crate::messenger) confirmed: ConfirmedTime,
     clock_set_back: Option<TimestampMs>,
     pub(super) device: &'a Device,
-    pub(super) new_devices: NewDevices,
-    max_list_age: Duration,
+    pub(in crate::messenger) policy: Policy,
     /// The payload that was read last. Decoding one validates the keys of all its recipients, so doing that for each of
     /// their devices would take quadratic time.
     pub(super) last_payload: RefCell<Option<Payload>>,
@@ -69,20 +70,11 @@ impl StepContext {
         store: &SqliteKeyStore,
         step: impl FnOnce(&Step<'_>) -> Result<R>,
     ) -> Result<R> {
-        let Self { ref device, max_list_age, new_devices, .. } = *self;
+        let Self { ref device, policy, .. } = *self;
         store.transact(durability, |tx| {
             let Time { now, confirmed, set_back: clock_set_back } = store.time();
             let last_payload = RefCell::default();
-            step(&Step {
-                tx,
-                now,
-                confirmed,
-                clock_set_back,
-                device,
-                new_devices,
-                max_list_age,
-                last_payload,
-            })
+            step(&Step { tx, now, confirmed, clock_set_back, device, policy, last_payload })
         })
     }
 }
@@ -97,8 +89,7 @@ impl Step<'_> {
     }
 
     pub(super) fn gate_of(&self, record: TrustRecord) -> Gate {
-        Gate::new(record, self.me(), self.max_list_age, self.now)
-            .with_clock_set_back(self.clock_set_back)
+        Gate::new(record, self.me(), self.policy, self.now).with_clock_set_back(self.clock_set_back)
     }
 
     pub(in crate::messenger) fn apply(
@@ -117,10 +108,11 @@ impl Step<'_> {
         self.apply(user, Evidence::Decision(decision))
     }
 
-    /// Whether the record is of this user or of one whom this user has written to. Anybody else gets replies only to
-    /// messages that the application sees, because a reply reveals when the device is online.
+    /// Whether the record is of this user, or of one whom this user has written to or added.
+    /// Anybody else gets replies only to messages that the application sees, because a reply
+    /// reveals when the device is online.
     pub(super) fn is_contact(&self, record: &TrustRecord) -> bool {
-        record.user() == self.me() || record.has_access()
+        record.user() == self.me() || record.is_contact()
     }
 
     pub(super) fn ago(&self, time: Duration) -> ConfirmedTime {

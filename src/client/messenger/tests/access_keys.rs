@@ -1,13 +1,17 @@
-//! Contacts ask about each other without a name.
+//! Contacts look each other up anonymously, and fall back to their tokens if they may.
 
-use oncekey_types::Epoch;
+use oncekey_http::{Call, Credentials};
+use oncekey_trust::protocol::{ContactCode, Reason, TrustDecision};
+use oncekey_types::{AccessKey, Epoch};
 
-use super::world::{App, DAY, HOUR, MINUTE, World, last_event, read, unsent};
+use super::world::{
+    App, DAY, HOUR, MINUTE, World, contact_names, introduce, last_event, read, restore_backup,
+    store_secret, unsent,
+};
 use crate::{
+    Lookups,
     fake_server::another_world,
     messenger::{Error, Received},
-    protocol::{ContactCode, Reason, TrustDecision},
-    transport::{Call, Credentials},
 };
 
 /// The calls about `user` that have a name, although the device that makes them is another user's.
@@ -19,11 +23,12 @@ async fn identified_requests(world: &World, user: &str, of_others: impl Future) 
     about.filter(|call| !matches!(call.credentials, Credentials::AccessKey(_))).count()
 }
 
-async fn introduce(guest: &App, host: &App) {
-    guest
-        .add_contact(&host.contact_code().await.unwrap().to_string().parse().unwrap())
-        .await
-        .unwrap();
+async fn own_key(app: &App) -> AccessKey {
+    app.contact_code().await.unwrap().access_key.key
+}
+
+fn stored_key_of_bob(app: &App) -> Option<AccessKey> {
+    app.core.store.trust(&"bob".parse().unwrap()).unwrap().access_key()
 }
 
 #[tokio::test]
@@ -33,7 +38,7 @@ async fn after_a_contact_code_no_device_of_either_user_makes_an_identified_looku
     let bob = world.first("bob/1").await;
     let code = bob.contact_code().await.unwrap();
     let first = async {
-        alice.add_contact(&code).await.unwrap();
+        alice.add_contact("bob", &code).await.unwrap();
         world.write(&alice, "bob", "hello").await;
         world.post(&alice).await
     };
@@ -74,52 +79,114 @@ async fn an_unknown_user_makes_identified_lookups_and_gets_the_key_with_a_reply_
 }
 
 #[tokio::test]
-async fn a_new_key_goes_to_contacts_and_own_devices_but_not_to_an_excluded_user() {
+async fn a_new_key_goes_to_contacts_and_own_devices_but_not_to_a_blocked_user() {
+    let world = World::new();
+    let (alice, phone) = world.conversation().await;
+    let eve = world.first("eve/1").await;
+    let carol = world.first("carol/1").await;
+    world.exchange(&eve, &phone).await;
+    let laptop = world.pair(&phone, "bob/2").await;
+    let old = own_key(&phone).await;
+    laptop.block("eve").await.unwrap();
+    assert_eq!(own_key(&laptop).await, old);
+
+    // The laptop has not heard of Carol yet.
+    world.exchange(&phone, &carol).await;
+    laptop.rotate_access_key().await.unwrap();
+    world.settle(&[&alice, &phone, &laptop, &carol, &eve]).await;
+    let new = own_key(&phone).await;
+    assert_ne!(new, old);
+    assert_eq!([&alice, &carol].map(stored_key_of_bob), [Some(new); 2]);
+    assert_ne!(stored_key_of_bob(&eve), Some(new));
+}
+
+#[tokio::test]
+async fn a_device_with_an_old_key_falls_back_to_its_token_until_it_gets_the_new_one() {
     let world = World::new();
     let (alice, bob) = world.conversation().await;
-    let eve = world.first("eve/1").await;
-    let laptop = world.pair(&bob, "bob/2").await;
-    world.exchange(&eve, &bob).await;
-    let all = [&alice, &bob, &laptop, &eve];
-    let old = bob.contact_code().await.unwrap();
-    world.settle(&all).await;
-    world.write(&eve, "bob", "to both devices").await;
-    world.settle(&all).await;
-    bob.rotate_access_key(&["eve"]).await.unwrap();
-    world.settle(&all).await;
-    assert_eq!(
-        laptop.contact_code().await.unwrap().access_key,
-        bob.contact_code().await.unwrap().access_key
-    );
+    let backup = alice.backup(store_secret()).await.unwrap();
+    bob.rotate_access_key().await.unwrap();
+    world.settle(&[&alice, &bob]).await;
 
-    // Eve has sessions for ten more minutes, and the receipts must not give her the key.
-    world.write(&eve, "bob", "hello").await;
-    world.settle(&all).await;
-    assert!(matches!(
-        eve.add_contact(&old).await,
-        Err(Error::KeysUnavailable(Reason::AccessKeyRefused))
-    ));
-    world.pass(HOUR);
-    let both = async {
-        assert_eq!(world.write(&alice, "bob", "hello").await, []);
-        assert_eq!(
-            world.write(&eve, "bob", "hello").await,
-            unsent("bob", Reason::AccessKeyRefused)
-        );
-        eve.sync().await.unwrap();
-        eve.devices("bob").await.unwrap();
+    world.server.take_calls();
+    let alice = restore_backup(&world, backup).await;
+    assert_eq!(world.write(&alice, "bob", "my new phone").await, []);
+    assert_eq!(alice.contact("bob").await.unwrap().lookups, Lookups::FellBack);
+    let mut calls = world.server.take_calls();
+    calls.retain(|call| matches!(call.credentials, Credentials::AccessKey(_)));
+    assert_eq!(calls.len(), 1, "a refused key is not sent again");
+
+    world.settle(&[&alice, &bob]).await;
+    assert_eq!(read(&bob).await.last().unwrap(), "alice: my new phone");
+    assert_eq!(alice.contact("bob").await.unwrap().lookups, Lookups::Anonymous);
+}
+
+#[tokio::test]
+async fn an_old_contact_code_works_and_a_first_message_with_an_old_key_is_read() {
+    let world = World::new();
+    let alice = world.first("alice/1").await;
+    let bob = world.first("bob/1").await;
+    let old = bob.contact_code().await.unwrap();
+    bob.rotate_access_key().await.unwrap();
+    alice.add_contact("bob", &old).await.unwrap();
+    world.write(&alice, "bob", "hello").await;
+    world.post(&alice).await;
+
+    alice.rotate_access_key().await.unwrap();
+    assert_eq!(world.collect(&bob).await, [Received::Decrypted]);
+}
+
+#[tokio::test]
+async fn without_the_fallback_a_refused_key_stops_sending_but_not_reading() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    let alice = world.without_fallback(alice).await;
+    world.write(&bob, "alice", "hi").await;
+    world.post(&bob).await;
+    bob.rotate_access_key().await.unwrap();
+    world.pass(8 * DAY);
+
+    let refused = async {
+        let waiting = world.write(&alice, "bob", "hello").await;
+        assert_eq!(waiting, unsent("bob", Reason::AccessKeyRefused));
+        world.collect(&alice).await;
+        alice.sync().await.unwrap();
+        alice.devices("bob").await.unwrap();
     };
-    assert_eq!(identified_requests(&world, "bob", both).await, 0);
-    assert!(
-        identified_requests(&world, "bob", async {
-            eve.allow_identified_lookup("bob").await.unwrap()
-        })
-        .await
-            > 0
-    );
-    read(&bob).await;
-    world.settle(&all).await;
-    assert_eq!(read(&bob).await.len(), 2);
+    assert_eq!(identified_requests(&world, "bob", refused).await, 0);
+    assert_eq!(read(&alice).await, ["[unconfirmed] bob: hi"]);
+
+    alice.allow_identified_lookup("bob").await.unwrap();
+    world.post(&alice).await;
+    world.collect(&bob).await;
+    assert_eq!(read(&bob).await, ["alice: hello"]);
+}
+
+#[tokio::test]
+async fn a_key_that_a_lost_device_has_rotated_stops_no_message_and_is_replaced_at_its_removal() {
+    let world = World::new();
+    let (alice, phone) = world.conversation().await;
+    let _tablet = world.pair(&phone, "bob/2").await;
+    let laptop = world.pair(&phone, "bob/3").await;
+    laptop.rotate_access_key().await.unwrap();
+    phone.sync().await.unwrap();
+    assert_eq!(world.write(&phone, "alice", "hi").await, []);
+    world.settle(&[&alice, &phone]).await;
+    assert_eq!(read(&alice).await.last().unwrap(), "bob: hi");
+
+    phone.remove_device(3).await.unwrap();
+    world.settle(&[&alice, &phone]).await;
+    assert_eq!(alice.contact("bob").await.unwrap().lookups, Lookups::Anonymous);
+}
+
+#[tokio::test]
+async fn a_contact_code_is_accepted_only_for_the_user_whom_the_application_names() {
+    let world = World::new();
+    let alice = world.first("alice/1").await;
+    let code = world.first("eve/1").await.contact_code().await.unwrap();
+    let forged = ContactCode { user: "bob".parse().unwrap(), ..code };
+    assert!(matches!(alice.add_contact("eve", &forged).await, Err(Error::ContactCodeMismatch)));
+    assert!(contact_names(&alice).await.is_empty());
 }
 
 #[tokio::test]
@@ -129,9 +196,10 @@ async fn a_contact_who_has_missed_the_new_key_sends_nothing_to_a_removed_device(
     let laptop = world.pair(&bob, "bob/2").await;
     world.settle(&[&alice, &bob, &laptop]).await;
     bob.remove_device(2).await.unwrap();
-    bob.rotate_access_key(&[""; 0]).await.unwrap();
+    bob.rotate_access_key().await.unwrap();
     world.pass(10 * MINUTE);
-    assert_eq!(world.write(&alice, "bob", "secret").await, unsent("bob", Reason::AccessKeyRefused));
+    assert_eq!(world.write(&alice, "bob", "secret").await, []);
+    world.post(&alice).await;
     world.settle(&[&alice, &bob]).await;
     assert_eq!(read(&bob).await, ["alice: secret"]);
     assert_eq!(world.take(&laptop).len(), 0);
@@ -141,23 +209,25 @@ async fn a_contact_who_has_missed_the_new_key_sends_nothing_to_a_removed_device(
 async fn two_users_who_replace_their_keys_at_once_still_tell_each_other() {
     let world = World::new();
     let (alice, bob) = world.conversation().await;
+    let alice = world.without_fallback(alice).await;
+    let bob = world.without_fallback(bob).await;
     world.pass(HOUR);
     for app in [&alice, &bob] {
-        app.rotate_access_key(&[""; 0]).await.unwrap();
+        app.rotate_access_key().await.unwrap();
     }
     world.settle(&[&alice, &bob]).await;
     world.exchange(&alice, &bob).await;
 }
 
 #[tokio::test]
-async fn a_message_with_a_replaced_key_is_held_until_the_new_one_comes() {
+async fn without_the_fallback_a_first_message_with_an_old_key_is_held_until_the_new_one_comes() {
     let world = World::new();
     let alice = world.first("alice/1").await;
-    let bob = world.first("bob/1").await;
+    let bob = world.without_fallback(world.first("bob/1").await).await;
     introduce(&alice, &bob).await;
     world.write(&alice, "bob", "hello").await;
     world.post(&alice).await;
-    alice.rotate_access_key(&[""; 0]).await.unwrap();
+    alice.rotate_access_key().await.unwrap();
     let held =
         async { assert_eq!(world.collect(&bob).await, [Received::Held(Reason::AccessKeyRefused)]) };
     assert_eq!(identified_requests(&world, "alice", held).await, 0);
@@ -166,18 +236,89 @@ async fn a_message_with_a_replaced_key_is_held_until_the_new_one_comes() {
 }
 
 #[tokio::test]
+async fn without_the_fallback_a_refused_first_fetch_is_repeated_with_the_key_of_a_held_notice() {
+    let world = World::new();
+    let alice = world.without_fallback(world.first("alice/1").await).await;
+    let phone = world.first("bob/1").await;
+    introduce(&alice, &phone).await;
+    introduce(&phone, &alice).await;
+    let laptop = world.pair(&phone, "bob/2").await;
+    world.take(&alice);
+    laptop.rotate_access_key().await.unwrap();
+    world.post(&laptop).await;
+    assert_eq!(world.collect(&alice).await, [Received::Held(Reason::Unconfirmed)]);
+
+    world.pass(HOUR);
+    assert_eq!(world.write(&alice, "bob", "hello").await, []);
+}
+
+#[tokio::test]
+async fn the_key_of_a_held_envelope_is_sent_only_until_it_is_refused() {
+    let world = World::new();
+    let other = World::new();
+    let (alice, _old) = world.conversation().await;
+    let new = other.first("bob/1").await;
+    let key = own_key(&new).await;
+    other.server.lie(another_world("alice", world.server.node()));
+    other.write(&new, "alice", "it is me").await;
+    world.server.lie(another_world("bob", other.server.node()));
+    let received = alice.receive(&new.outbox().await.unwrap()[0].bytes).await.unwrap();
+    assert_eq!(received, Received::Held(Reason::Undecided));
+
+    new.rotate_access_key().await.unwrap();
+    world.server.take_calls();
+    for _ in 0..3 {
+        world.pass(HOUR);
+        assert_eq!(identified_requests(&world, "bob", alice.devices("bob")).await, 1);
+    }
+    let mut calls = world.server.take_calls();
+    calls.retain(|call| matches!(call.credentials, Credentials::AccessKey(sent) if sent == key));
+    assert_eq!(calls.len(), 1);
+}
+
+#[tokio::test]
+async fn a_block_or_a_rotation_cuts_off_no_unanswered_scanned_or_forgotten_contact() {
+    for rotates in [false, true] {
+        let world = World::new();
+        let (forgotten, bob) = world.conversation().await;
+        let unanswered = world.first("carol/1").await;
+        let scanned = world.first("dave/1").await;
+        let all = [&bob, &forgotten, &unanswered, &scanned];
+        for (guest, host) in [(&unanswered, &bob), (&scanned, &bob), (&bob, &scanned)] {
+            introduce(guest, host).await;
+        }
+        world.write(&unanswered, "bob", "hello").await;
+        world.settle(&all).await;
+        read(&bob).await;
+        bob.forget("alice").await.unwrap();
+
+        bob.block("eve").await.unwrap();
+        if rotates {
+            bob.rotate_access_key().await.unwrap();
+        }
+        world.settle(&all).await;
+        world.pass(HOUR);
+        for (app, name) in [(&forgotten, "alice"), (&unanswered, "carol"), (&scanned, "dave")] {
+            assert_eq!(world.write(app, "bob", "still here").await, []);
+            world.settle(&[app, &bob]).await;
+            assert_eq!(read(&bob).await, [format!("{name}: still here")]);
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_restored_cluster_has_the_replaced_key_only_until_the_next_sync() {
     let world = World::new();
     let (alice, bob) = world.conversation().await;
     let old = bob.contact_code().await.unwrap();
     world.server.back_up();
-    bob.rotate_access_key(&[""; 0]).await.unwrap();
+    bob.rotate_access_key().await.unwrap();
     world.settle(&[&alice, &bob]).await;
     world.server.restore(Epoch(5));
-    let eve = world.first("eve/1").await;
-    eve.add_contact(&old).await.unwrap();
+    let eve = world.without_fallback(world.first("eve/1").await).await;
+    eve.add_contact("bob", &old).await.unwrap();
     bob.sync().await.unwrap();
-    assert!(eve.add_contact(&old).await.is_err());
+    assert!(eve.add_contact("bob", &old).await.is_err());
     world.pass(HOUR);
     alice.sync().await.unwrap();
     world.exchange(&alice, &bob).await;
@@ -194,10 +335,13 @@ async fn a_contact_code_lets_no_server_pin_other_keys() {
     let false_code = impostor.contact_code().await.unwrap();
     world.server.lie(another_world("bob", other.server.clone()));
     let accepted_by_the_liar = ContactCode { access_key: false_code.access_key, ..code.clone() };
-    assert!(matches!(alice.add_contact(&accepted_by_the_liar).await, Err(Error::AccountMismatch)));
+    assert!(matches!(
+        alice.add_contact("bob", &accepted_by_the_liar).await,
+        Err(Error::AccountMismatch)
+    ));
+    assert!(last_event(&alice).await.needs_decision());
     world.server.be_honest();
-    alice.add_contact(&code).await.unwrap();
-    assert!(read(&alice).await[0].contains("has shown contradictory keys"));
+    alice.add_contact("bob", &code).await.unwrap();
     world.exchange(&alice, &bob).await;
     let text = code.to_string();
     assert!((0..text.len()).all(|cut| text[..cut].parse::<ContactCode>().is_err()));
@@ -222,51 +366,6 @@ async fn a_new_device_makes_no_identified_lookup_before_it_has_the_contacts() {
 }
 
 #[tokio::test]
-async fn two_users_who_have_excluded_each_other_let_each_other_in_by_writing() {
-    let world = World::new();
-    let (alice, bob) = world.conversation().await;
-    alice.rotate_access_key(&["bob"]).await.unwrap();
-    bob.rotate_access_key(&["alice"]).await.unwrap();
-    world.pass(HOUR);
-    world.write(&alice, "bob", "sorry").await;
-    world.write(&bob, "alice", "me too").await;
-    world.settle(&[&alice, &bob]).await;
-    assert_eq!([read(&alice).await, read(&bob).await], [["bob: me too"], ["alice: sorry"]]);
-}
-
-/// Whether Alice can ask about Bob after she has got all that his devices send.
-async fn has_key_of_bob(world: &World, alice: &App, all: &[&App]) -> bool {
-    world.settle(all).await;
-    world.pass(HOUR);
-    world.write(alice, "bob", "hello").await.is_empty()
-}
-
-#[tokio::test]
-async fn a_user_is_excluded_by_the_second_try_although_a_message_was_written_after_the_first() {
-    let world = World::new();
-    let (alice, bob) = world.conversation().await;
-    world.go_offline();
-    bob.rotate_access_key(&["alice"]).await.unwrap_err();
-    world.write(&bob, "alice", "go away").await;
-    world.server.clear_faults();
-    bob.rotate_access_key(&["alice"]).await.unwrap();
-    assert!(!has_key_of_bob(&world, &alice, &[&alice, &bob]).await);
-}
-
-#[tokio::test]
-async fn a_device_that_has_missed_a_key_does_not_let_a_user_back_in_for_older_news() {
-    let world = World::new();
-    let (alice, phone) = world.conversation().await;
-    let laptop = world.pair(&phone, "bob/2").await;
-    world.write(&alice, "bob", "to be confirmed").await;
-    laptop.rotate_access_key(&[""; 0]).await.unwrap();
-    world.write(&laptop, "alice", "older").await;
-    world.post(&laptop).await;
-    phone.rotate_access_key(&["alice"]).await.unwrap();
-    assert!(!has_key_of_bob(&world, &alice, &[&alice, &phone, &laptop]).await);
-}
-
-#[tokio::test]
 async fn a_contact_code_protects_the_other_devices_of_whoever_has_scanned_it() {
     let world = World::new();
     let other = World::new();
@@ -284,7 +383,7 @@ async fn a_contact_code_protects_the_other_devices_of_whoever_has_scanned_it() {
     }));
     assert_eq!(world.write(&laptop, "bob", "secret").await, unsent("bob", Reason::Undecided));
     world.server.be_honest();
-    world.pass(HOUR);
+    introduce(&laptop, &bob).await;
     world.settle(&[&alice, &laptop, &bob]).await;
     assert_eq!((read(&bob).await.len(), world.take(&impostor).len()), (1, 0));
 }
@@ -297,7 +396,7 @@ async fn a_forged_envelope_cannot_give_a_device_an_access_key_that_identifies_it
     let impostor = other.first("bob/1").await;
     other.server.lie(another_world("alice", world.server.node()));
     other.write(&impostor, "alice", "hello").await;
-    let marked = impostor.contact_code().await.unwrap().access_key;
+    let marked = own_key(&impostor).await;
     let honest = world.server.node();
     world.server.lie(Box::new(move |call, reply| {
         if let Credentials::AccessKey(key) = call.credentials {
@@ -307,9 +406,13 @@ async fn a_forged_envelope_cannot_give_a_device_an_access_key_that_identifies_it
         }
     }));
     alice.receive(&impostor.outbox().await.unwrap()[0].bytes).await.unwrap();
-    let stored =
-        alice.client.store.trust(&"bob".parse().unwrap()).unwrap().lookup().unwrap().access_key();
-    assert_eq!(stored, Some(bob.contact_code().await.unwrap().access_key));
+    assert_ne!(stored_key_of_bob(&alice), Some(marked));
+
+    // The true key has stayed, and is tried again a day after its refusal.
+    world.server.be_honest();
+    world.pass(2 * DAY);
+    assert_eq!(identified_requests(&world, "bob", alice.devices("bob")).await, 0);
+    assert_eq!(stored_key_of_bob(&alice), Some(own_key(&bob).await));
 }
 
 #[tokio::test]
@@ -318,11 +421,12 @@ async fn the_access_key_of_a_new_account_is_kept_only_if_the_user_accepts_the_ac
     for decision in [TrustDecision::Accept, TrustDecision::Reject] {
         let world = World::new();
         let other = World::new();
-        let (alice, old) = world.conversation().await;
+        let (alice, _old) = world.conversation().await;
+        let alice = world.without_fallback(alice).await;
         let new = other.first("bob/1").await;
         let laptop = world.pair(&alice, "alice/2").await;
         let is_accepted = decision == TrustDecision::Accept;
-        let code = if is_accepted { &new } else { &old }.contact_code().await.unwrap();
+        let key = own_key(&new).await;
         other.server.lie(another_world("alice", world.server.node()));
         other.write(&new, "alice", "it is me").await;
         world.server.lie(another_world("bob", other.server.node()));
@@ -336,26 +440,22 @@ async fn the_access_key_of_a_new_account_is_kept_only_if_the_user_accepts_the_ac
         world.settle(&[&alice, &laptop]).await;
         world.write(&laptop, "bob", "hello").await;
         for device in [&alice, &laptop] {
-            assert_eq!(
-                device.client.store.trust(code.user()).unwrap().lookup().unwrap().access_key(),
-                Some(code.access_key)
-            );
+            assert_eq!(stored_key_of_bob(device) == Some(key), is_accepted);
         }
     }
 }
 
 #[tokio::test]
-async fn a_new_device_that_has_got_the_access_key_during_an_outage_sends_right_after_it() {
+async fn a_contact_code_works_after_the_only_device_with_the_new_access_key_has_lost_it() {
     let world = World::new();
-    let (_alice, bob) = world.conversation().await;
-    let laptop = world.install("bob/2").await;
-    bob.add_device(&laptop.pairing_code().await.unwrap()).await.unwrap();
-    laptop.sync().await.unwrap();
-    world.settle(&[&bob, &laptop]).await;
-    world.pass(MINUTE);
-    world.post(&bob).await;
-    world.go_offline();
-    assert_eq!(world.collect(&laptop).await, [Received::Decrypted]);
-    world.server.clear_faults();
-    assert_eq!(world.write(&laptop, "alice", "hello").await, []);
+    let (alice, bob) = world.conversation().await;
+    let alice = world.without_fallback(alice).await;
+    let laptop = world.pair(&bob, "bob/2").await;
+    laptop.rotate_access_key().await.unwrap();
+    drop(laptop);
+    world.pass(DAY);
+    bob.sync().await.unwrap();
+
+    introduce(&alice, &bob).await;
+    assert_eq!(world.write(&alice, "bob", "hello").await, []);
 }

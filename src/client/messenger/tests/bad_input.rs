@@ -1,13 +1,13 @@
 //! Each kind of bad input has its own outcome, and loses nothing.
 
 use oncekey_api::{Code, Problem};
+use oncekey_http::Credentials;
+use oncekey_trust::protocol::Reason;
 
 use super::world::{App, HOUR, MINUTE, World, read, store_secret};
 use crate::{
     keystore::{KeyStoreError, StoreKey, StoreSecret},
     messenger::{Error, Messenger, Received},
-    protocol::Reason,
-    transport::Credentials,
 };
 
 #[tokio::test]
@@ -23,7 +23,7 @@ async fn an_envelope_that_is_cut_changed_misdelivered_or_repeated_leaves_the_tru
     for damaged in [&[][..], &envelope[..1000], &changed] {
         assert_eq!(bob.receive(damaged).await.unwrap(), Received::Refused(Reason::Damaged));
     }
-    assert_eq!(carol.receive(&envelope).await.unwrap(), Received::Refused(Reason::DeviceMismatch));
+    assert_eq!(carol.receive(&envelope).await.unwrap(), Received::Refused(Reason::Damaged));
     assert_eq!(bob.receive(&envelope).await.unwrap(), Received::Decrypted);
     assert_eq!(world.post(&bob).await, 1);
     assert_eq!(bob.receive(&envelope).await.unwrap(), Received::Duplicate);
@@ -47,14 +47,14 @@ async fn on_a_full_disk_a_call_fails_and_can_be_repeated() {
     let (alice, bob) = world.conversation().await;
     let body = "x".repeat(60_000);
     let is_full = |error| matches!(error, Error::Store(KeyStoreError::Backend(_)));
-    alice.client.store.limit_pages(1);
+    alice.core.store.limit_pages(1);
     assert!(is_full(alice.send("a", &["bob"], &body).await.unwrap_err()));
-    alice.client.store.limit_pages(u32::MAX);
+    alice.core.store.limit_pages(u32::MAX);
     alice.send("a", &["bob"], &body).await.unwrap();
     let envelope = alice.outbox().await.unwrap().remove(0).bytes;
-    bob.client.store.limit_pages(1);
+    bob.core.store.limit_pages(1);
     assert!(is_full(bob.receive(&envelope).await.unwrap_err()));
-    bob.client.store.limit_pages(u32::MAX);
+    bob.core.store.limit_pages(u32::MAX);
     assert_eq!(bob.receive(&envelope).await.unwrap(), Received::Decrypted);
     assert_eq!(read(&bob).await, [format!("alice: {body}")]);
 }
@@ -112,7 +112,7 @@ fn tasks_can_share_a_messenger() {
             let _ = (
                 chat.add_device(&code).await,
                 chat.remove_device(1).await,
-                chat.add_contact(&contact).await,
+                chat.add_contact("bob", &contact).await,
             );
             let _ = (
                 chat.reset_account_key().await,

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use oncekey_api::{Code, Problem};
+use oncekey_trust::protocol::Reason;
 use oncekey_types::TimestampMs;
 use rusqlite::Connection;
 
@@ -10,7 +11,6 @@ use super::world::{App, DAY, HOUR, MINUTE, World, copy_of, read, receive_all, un
 use crate::{
     flows::Config,
     messenger::{Error, Received},
-    protocol::Reason,
 };
 
 const YEAR_MS: i64 = 365 * 24 * 60 * 60 * 1000;

@@ -1,12 +1,10 @@
 //! Messages arrive once, or their sender learns why not.
 
+use oncekey_trust::protocol::Reason;
 use oncekey_x3dh::envelope::SIZES;
 
 use super::world::{DAY, HOUR, World, read, receive_all, unsent};
-use crate::{
-    messenger::{Error, Item, Received},
-    protocol::Reason,
-};
+use crate::messenger::{Error, Item, Received};
 
 #[tokio::test]
 async fn a_message_reaches_all_devices_of_its_recipients_and_the_other_own_ones() {
@@ -177,7 +175,7 @@ async fn no_call_uses_the_key_store_on_the_thread_of_its_caller() {
     let bob = world.first("bob/1").await;
     let caller = std::thread::current().id();
     let (threads, seen) = std::sync::mpsc::channel();
-    alice.client.store.watch(move || threads.send(std::thread::current().id()).unwrap_or(()));
+    alice.core.store.watch(move || threads.send(std::thread::current().id()).unwrap_or(()));
     world.exchange(&alice, &bob).await;
     world.pair(&alice, "alice/2").await;
     alice.remove_device(2).await.unwrap();

@@ -84,8 +84,8 @@ async fn a_device_that_is_off_for_five_weeks_costs_a_few_probes_and_one_notice()
     pass_days(&world, 35, &[&alice, &phone]).await;
     for sender in [&alice, &phone] {
         assert_eq!(read(sender).await[10..], ["silent: bob/2"]);
-        assert!(!sender.client.store.keeps_a_finished_message());
-        assert_eq!(sender.client.store.unfinished(), NOTHING);
+        assert!(!sender.core.store.keeps_a_finished_message());
+        assert_eq!(sender.core.store.unfinished(), NOTHING);
     }
     receive_all(&tablet, &messages).await;
     assert_eq!(world.collect(&tablet).await, [Received::Duplicate; 2 * 8]);
@@ -121,7 +121,7 @@ async fn a_message_that_no_device_confirms_is_reported_after_thirty_days() {
     pass_days(&world, 29, &[&alice]).await;
     assert_eq!(read_all(&alice).await, ["silent: bob/1", "silent: bob/2"]);
     pass_days(&world, 1, &[&alice]).await;
-    assert_eq!(read_all(&alice).await, ["undelivered to bob: NoReceipt"]);
+    assert_eq!(read_all(&alice).await, ["undelivered to bob: Expired"]);
     world.settle(&[&alice, &phone]).await;
     assert_eq!(read_all(&alice).await, ["delivered a to bob"]);
 }
@@ -184,8 +184,8 @@ async fn a_sender_that_was_off_after_one_probe_reports_no_silent_device() {
 async fn a_new_notice_replaces_the_older_ones() {
     let world = World::new();
     let (alice, bob) = world.conversation().await;
-    for user in ["x", "y", "z"] {
-        alice.block(user).await.unwrap();
+    for _ in 0..3 {
+        alice.rotate_access_key().await.unwrap();
     }
     assert_eq!(world.post(&alice).await, 1);
     world.collect(&bob).await;
@@ -209,7 +209,7 @@ async fn a_cancelled_message_is_erased_and_never_sent_again() {
         assert_eq!(alice.cancel("returned").await.unwrap(), Cancellation::MayArrive);
         assert_eq!(alice.cancel("queued").await.unwrap(), Cancellation::NeverSent);
     }
-    assert!(!alice.client.store.keeps_a_finished_message());
+    assert!(!alice.core.store.keeps_a_finished_message());
     assert_eq!(
         alice.send("queued", &["bob"], "regret").await.unwrap()[0].reason,
         Reason::Cancelled
@@ -226,7 +226,7 @@ async fn decisions_reach_the_own_devices_although_the_next_message_is_cancelled_
     let laptop = world.pair(&phone, "alice/2").await;
     for address in ["bob/1", "carol/1"] {
         let code = world.first(address).await.contact_code().await.unwrap();
-        phone.add_contact(&code).await.unwrap();
+        phone.add_contact(code.user().as_str(), &code).await.unwrap();
     }
     phone.send("a", &["bob"], "hello").await.unwrap();
     phone.cancel("a").await.unwrap();
@@ -252,7 +252,7 @@ async fn a_message_expires_in_the_outbox_and_in_the_mailbox() {
     world.pass(MINUTE);
     assert_eq!(world.post(&alice).await, 0);
     assert_eq!(read_all(&alice).await, ["delivered a to bob", "undelivered to bob: Expired"]);
-    assert_eq!(alice.client.store.unfinished(), NOTHING);
+    assert_eq!(alice.core.store.unfinished(), NOTHING);
     let late = world.take(&tablet);
     assert_eq!(receive_all(&tablet, &late).await, [Received::Refused(Reason::Expired)]);
     assert_eq!(receive_all(&tablet, &late).await, [Received::Duplicate]);
@@ -271,7 +271,7 @@ async fn a_long_lifetime_holds_in_the_mailbox_and_does_not_make_the_sender_try_l
         alice.sync().await.unwrap();
         alice.outbox().await.unwrap();
         let unconfirmed = alice.unconfirmed_deliveries("b").await.unwrap();
-        assert_eq!(unconfirmed[0].reason, Some(Reason::NoReceipt));
+        assert_eq!(unconfirmed[0].reason, Some(Reason::Expired));
         bob.sync().await.unwrap();
         world.collect(&bob).await;
         assert_eq!(read(&bob).await, ["alice: carried"]);
@@ -331,7 +331,7 @@ async fn a_long_outbox_to_200_devices_has_one_page_of_envelopes_too() {
 async fn a_later_message_takes_one_synced_commit_and_one_checkpoint_for_all_its_devices() {
     let world = World::new();
     let [alice, phone, tablet] = with_tablet(&world).await;
-    let commits = || std::mem::take(&mut *alice.client.store.commits.lock());
+    let commits = || std::mem::take(&mut *alice.core.store.commits.lock());
     commits();
     world.write(&alice, "bob", "hello").await;
     assert_eq!(commits(), [Synced, Unsynced]);
@@ -355,7 +355,7 @@ struct Cost {
 async fn each_further_recipient_of_a_later_message_costs_the_same_and_repeats_no_work() {
     let world = World::new();
     let alice = world.first("alice/1").await;
-    let store = &alice.client.store;
+    let store = &alice.core.store;
     let users = Vec::from_iter((0..9).map(|number| format!("user{number}")));
     for user in &users {
         let contact = world.first(&format!("{user}/1")).await;

@@ -15,6 +15,9 @@ use futures_util::future::join_all;
 use http_body_util::Full;
 use hyper::http::response::Builder;
 use oncekey_api::{Code, Problem, path};
+use oncekey_http::{
+    Call, CallError, Credentials, HttpTransport, Method, Response, Token, TokenError,
+};
 use oncekey_types::AccessKey;
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep, timeout};
@@ -24,9 +27,6 @@ use crate::{
     Messenger,
     fake_server::{Balancer, ConnectionFault, FakeServer, Region, Regions},
     flows::{READS_MAX, concurrently},
-    http::{HttpTransport, Token, TokenError},
-    protocol::Method,
-    transport::{Call, CallError, Credentials, Response},
 };
 
 const SECOND: Duration = Duration::from_secs(1);

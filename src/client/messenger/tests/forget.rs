@@ -65,6 +65,19 @@ async fn neither_an_unreadable_message_nor_a_logout_brings_a_forgotten_name_back
 }
 
 #[tokio::test]
+async fn a_resend_that_was_requested_before_its_sender_was_forgotten_is_read() {
+    let world = World::new();
+    let (alice, contact) = conversation(&world).await;
+    alice.end_sessions(NAME).await.unwrap();
+    world.write(&contact, "alice", "again").await;
+    world.post(&contact).await;
+    world.settle(&[&alice]).await;
+    alice.forget(NAME).await.unwrap();
+    world.settle(&[&alice, &contact]).await;
+    assert_eq!(read(&alice).await, [format!("{NAME}: again")]);
+}
+
+#[tokio::test]
 async fn the_own_devices_get_no_copy_of_a_waiting_message_that_was_only_for_a_forgotten_user() {
     let world = World::new();
     let (phone, _contact) = conversation(&world).await;
@@ -124,23 +137,22 @@ async fn another_device_brings_a_forgotten_contact_back_only_with_a_new_decision
     let world = World::new();
     let (phone, contact) = conversation(&world).await;
     let code = contact.contact_code().await.unwrap();
-    phone.add_contact(&code).await.unwrap();
+    phone.add_contact(NAME, &code).await.unwrap();
     let laptop = world.pair(&phone, "alice/2").await;
     phone.forget(NAME).await.unwrap();
-    // A new access key travels with all contacts.
-    laptop.rotate_access_key(&[""; 0]).await.unwrap();
+    // A restored device sends all its contacts.
+    let laptop = restore_backup(&world, laptop.backup(store_secret()).await.unwrap()).await;
     world.settle(&[&laptop, &phone, &contact]).await;
     assert!(!files_contain(&phone, NAME));
     assert_eq!(contact_names(&laptop).await, [NAME]);
 
-    laptop.add_contact(&code).await.unwrap();
+    laptop.add_contact(NAME, &code).await.unwrap();
     world.settle(&[&laptop, &phone]).await;
     assert_eq!(phone.contact(NAME).await.unwrap().verification, Some(Verification::Verified));
 }
 
 #[tokio::test]
-async fn an_erased_contact_is_reported_once_costs_no_requests_and_its_next_owner_needs_a_decision()
-{
+async fn an_erased_contact_costs_no_requests_and_its_next_owner_needs_a_decision() {
     let world = World::new();
     let (alice, _bob) = world.conversation().await;
     world.server.erase("bob");
@@ -151,7 +163,7 @@ async fn an_erased_contact_is_reported_once_costs_no_requests_and_its_next_owner
         alice.sync().await.unwrap();
         shown.extend(read(&alice).await);
     }
-    assert_eq!(shown, ["bob can no longer be reached. The account may have been erased."]);
+    assert_eq!(shown, [""; 0]);
     assert!(world.server.take_calls().iter().all(|call| !call.path.contains("bob")));
 
     let next_owner = world.first("bob/1").await;
@@ -172,8 +184,7 @@ async fn a_message_to_an_erased_user_is_tried_daily_and_forgetting_keeps_it_from
     alice.devices("bob").await.unwrap();
     world.server.erase("bob");
     world.pass(HOUR);
-    assert_eq!(world.write(&alice, "bob", "secret").await, unsent("bob", Reason::NoDevices));
-    assert_eq!(read(&alice).await.len(), 1);
+    assert_eq!(world.write(&alice, "bob", "secret").await, unsent("bob", Reason::NoKeys));
     world.pass(2 * DAY);
     world.server.take_calls();
     for _ in 0..5 {

@@ -1,29 +1,37 @@
 //! Unknown senders, blocked users, and thieves of an identity key.
 
+use oncekey_trust::protocol::{
+    SessionId,
+    encoding::{decode, encode},
+};
 use oncekey_types::{AccessKey, DeviceId, Seq};
 use oncekey_x3dh::envelope;
 
-use super::world::{App, DAY, HOUR, World, last_event, read, store_secret, unsent};
+use super::world::{App, DAY, HOUR, World, read, restore_backup, store_secret, unsent};
 use crate::{
-    Config, Messenger, Reason, Received, TrustDecision, TrustEventKind,
+    Reason, Received,
     flows::os_random,
     protocol::{
-        Device, NewDevices, SessionId,
-        packet::{Body, Ciphertext, MessageId, Packet, Transmission, VERSION, decode, encode},
+        Device,
+        packet::{Body, Ciphertext, MessageId, Packet, Transmission, VERSION},
     },
 };
 
 fn seal(from: &Device, to: &App, access_key: Option<AccessKey>, body: Body) -> Vec<u8> {
-    let packet =
-        encode(&Packet { version: VERSION, list: Seq(1), access_key, pairing_proof: None, body });
-    envelope::seal(from.local(), to.address(), to.client.identity(), &packet, &mut os_random())
+    let packet = encode(&Packet {
+        version: VERSION,
+        list: Seq(1),
+        access_key,
+        pairing_proof: None,
+        body,
+        access_key_version: 1,
+    });
+    envelope::seal(from.local(), to.address(), to.core.identity(), &packet, &mut os_random())
         .unwrap()
 }
 
 fn body_of(to: &App, envelope: &[u8]) -> Body {
-    decode::<Packet>(&envelope::open(to.client.device.local(), envelope).unwrap().body)
-        .unwrap()
-        .body
+    decode::<Packet>(&envelope::open(to.core.device.local(), envelope).unwrap().body).unwrap().body
 }
 
 fn transmission(world: &World) -> Transmission {
@@ -40,16 +48,6 @@ fn impostor(name: &str) -> Device {
     Device::generate(name.parse().unwrap(), DeviceId(1), None, &mut os_random())
 }
 
-/// A device with the identity key of `victim`, and with none of its prekeys and sessions.
-async fn clone_of(world: &World, victim: &App) -> App {
-    let folder = tempfile::tempdir().unwrap();
-    let backup = (victim.backup(store_secret()).await.unwrap(), store_secret());
-    Messenger::restore(&folder, store_secret(), world.server.clone(), backup, world.config())
-        .await
-        .unwrap();
-    world.open_in(folder, &victim.address().to_string(), world.config()).await
-}
-
 #[tokio::test]
 async fn receipts_travel_in_later_messages_so_that_dropping_replies_keeps_no_message_at_its_sender()
 {
@@ -64,8 +62,8 @@ async fn receipts_travel_in_later_messages_so_that_dropping_replies_keeps_no_mes
     world.write(&bob, "alice", "answer").await;
     world.settle(&[&alice, &bob]).await;
     read(&alice).await;
-    assert_eq!(alice.client.store.unfinished(), [""; 0]);
-    assert!(!alice.client.store.keeps_a_finished_message());
+    assert_eq!(alice.core.store.unfinished(), [""; 0]);
+    assert!(!alice.core.store.keeps_a_finished_message());
 }
 
 #[tokio::test]
@@ -100,28 +98,12 @@ async fn an_old_message_goes_into_no_session_that_the_peer_has_begun_and_after_a
 
         world.pass(31 * DAY);
         alice.sync().await.unwrap();
-        assert_eq!(alice.sessions().await.unwrap().len(), 1, "replaced sessions expire");
+        assert_eq!(
+            alice.sessions().await.unwrap().len(),
+            1 + sessions.len(),
+            "replaced sessions expire"
+        );
     }
-}
-
-#[tokio::test]
-async fn a_strict_device_neither_reads_nor_repeats_anything_in_a_new_session_before_its_user_agrees()
- {
-    let world = World::new();
-    let config = Config { new_devices: NewDevices::AskUser, ..world.config() };
-    let alice = world.open_in(tempfile::tempdir().unwrap(), "alice/1", config).await;
-    let bob = world.first("bob/1").await;
-    world.exchange(&alice, &bob).await;
-    let clone = clone_of(&world, &bob).await;
-    world.write(&clone, "alice", "it is me").await;
-    world.post(&clone).await;
-    assert_eq!(world.collect(&alice).await, [Received::Held(Reason::Undecided)]);
-    assert_eq!(world.write(&alice, "bob", "secret").await, unsent("bob/1", Reason::Undecided));
-    let event = last_event(&alice).await;
-    assert!(matches!(event.kind, TrustEventKind::SessionReplaced { is_waiting: true, .. }));
-    alice.resolve(&event, TrustDecision::Accept).await.unwrap();
-    world.settle(&[&alice, &clone]).await;
-    assert_eq!([read(&alice).await, read(&clone).await], [["bob: it is me"], ["alice: secret"]]);
 }
 
 #[tokio::test]
@@ -129,9 +111,9 @@ async fn a_user_who_was_never_written_to_gets_no_answer_that_the_application_doe
     let world = World::new();
     let bob = world.first("bob/1").await;
     let eve = world.first("eve/1").await;
-    let key = Some(eve.contact_code().await.unwrap().access_key);
+    let key = Some(eve.contact_code().await.unwrap().access_key.key);
     let probe = async |body| {
-        bob.receive(&seal(&eve.client.device, &bob, key, body)).await.unwrap();
+        bob.receive(&seal(&eve.core.device, &bob, key, body)).await.unwrap();
         (world.post(&bob).await, read(&bob).await.len())
     };
     assert_eq!(probe(Body::Notice { transmission: transmission(&world) }).await, (0, 0));
@@ -166,13 +148,13 @@ async fn a_forged_notice_causes_no_request_whether_its_name_is_a_contact_or_not(
         assert_eq!(world.post(&alice).await, 0);
     }
     assert_eq!(world.server.take_calls().len(), 0);
-    assert_eq!(alice.client.store.unfinished(), [""; 0]);
+    assert_eq!(alice.core.store.unfinished(), [""; 0]);
 }
 
 #[tokio::test]
 async fn made_up_senders_take_three_megabytes_and_one_request_each() {
     let world = World::new();
-    let bob = world.first("bob/1").await;
+    let bob = world.without_fallback(world.first("bob/1").await).await;
     let size = || std::fs::metadata(bob.folder.path().join("keystore.sqlite3")).unwrap().len();
     let before = size();
     world.server.take_calls();
@@ -194,10 +176,21 @@ async fn made_up_senders_take_three_megabytes_and_one_request_each() {
 }
 
 #[tokio::test]
+async fn with_the_fallback_a_made_up_sender_takes_two_requests_and_is_not_held() {
+    let world = World::new();
+    let bob = world.first("bob/1").await;
+    let key = Some(AccessKey::from_bytes([1; 16]));
+    let forged = seal(&impostor("nobody"), &bob, key, garbage(&world, 100));
+    world.server.take_calls();
+    assert_eq!(bob.receive(&forged).await.unwrap(), Received::Refused(Reason::NotListed));
+    assert_eq!(world.server.take_calls().len(), 2);
+}
+
+#[tokio::test]
 async fn forged_envelopes_do_not_hide_the_access_key_in_a_true_one() {
     let world = World::new();
     let alice = world.first("alice/1").await;
-    let bob = world.first("bob/1").await;
+    let bob = world.without_fallback(world.first("bob/1").await).await;
     world.write(&alice, "bob", "hello").await;
     world.post(&alice).await;
     world.go_offline();
@@ -214,24 +207,21 @@ async fn forged_envelopes_do_not_hide_the_access_key_in_a_true_one() {
 }
 
 #[tokio::test]
-async fn a_block_stops_messages_receipts_and_access_on_all_devices_until_it_ends() {
+async fn a_block_stops_messages_and_receipts_on_all_devices_until_it_ends() {
     let world = World::new();
     let (eve, phone) = world.conversation().await;
     let laptop = world.pair(&phone, "bob/2").await;
     let all = [&eve, &phone, &laptop];
     world.settle(&all).await;
+    world.server.take_calls();
     phone.block("alice").await.unwrap();
+    assert!(world.server.take_calls().is_empty());
     world.settle(&all).await;
-    assert_eq!(
-        world.write(&eve, "bob", "hello").await.len(),
-        1,
-        "the laptop's prekeys need the new key"
-    );
+    assert_eq!(world.write(&eve, "bob", "hello").await, []);
     assert_eq!(
         world.write(&laptop, "alice", "an automatic reply").await,
         unsent("alice", Reason::Blocked)
     );
-    eve.allow_identified_lookup("bob").await.unwrap();
     world.post(&eve).await;
     for device in [&phone, &laptop] {
         assert!(device.contact("alice").await.unwrap().is_blocked);
@@ -245,19 +235,32 @@ async fn a_block_stops_messages_receipts_and_access_on_all_devices_until_it_ends
     world.pass(HOUR);
     world.settle(&all).await;
     assert_eq!(read(&phone).await.last().unwrap(), "alice: hello");
+
+    phone.remove_device(2).await.unwrap();
+    assert!(!phone.contact("alice").await.unwrap().is_blocked);
 }
 
 #[tokio::test]
-async fn a_key_that_another_device_has_given_to_a_user_who_was_just_blocked_is_rotated_again() {
+async fn a_block_from_before_the_pairing_reaches_the_first_device_and_its_restored_backup() {
     let world = World::new();
-    let (eve, phone) = world.conversation().await;
-    let laptop = world.pair(&phone, "bob/2").await;
-    phone.block("alice").await.unwrap();
-    laptop.rotate_access_key(&[""; 0]).await.unwrap();
-    world.settle(&[&eve, &laptop]).await;
-    world.settle(&[&eve, &phone, &laptop]).await;
+    let phone = world.first("bob/1").await;
+    let backup = phone.backup(store_secret()).await.unwrap();
+    let laptop = world.install("bob/2").await;
+    laptop.block("eve").await.unwrap();
+    phone.add_device(&laptop.pairing_code().await.unwrap()).await.unwrap();
+    laptop.sync().await.unwrap();
     world.pass(HOUR);
-    assert_eq!(world.write(&eve, "bob", "hello").await, unsent("bob", Reason::AccessKeyRefused));
+    world.settle(&[&phone, &laptop]).await;
+    assert!(phone.contact("eve").await.unwrap().is_blocked);
+
+    for backup in [phone.backup(store_secret()).await.unwrap(), backup] {
+        laptop.block("mallory").await.unwrap();
+        world.post(&laptop).await;
+        world.take(&phone);
+        let restored = restore_backup(&world, backup).await;
+        world.settle(&[&restored, &laptop]).await;
+        assert!(restored.contact("mallory").await.unwrap().is_blocked);
+    }
 }
 
 #[tokio::test]

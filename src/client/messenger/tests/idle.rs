@@ -5,6 +5,7 @@ use std::sync::{
     atomic::{AtomicUsize, Ordering},
 };
 
+use oncekey_trust::{Decision, Evidence};
 use oncekey_types::UserId;
 use parking_lot::Mutex;
 use tempfile::TempDir;
@@ -15,7 +16,6 @@ use crate::{
     fake_server::{Region, Regions},
     flows::{Client, NewDevice},
     keystore::SqliteKeyStore,
-    trust::{Decision, Evidence},
 };
 
 const CONTACTS: usize = 11;
@@ -44,7 +44,7 @@ async fn alice_with_contacts(
         contact.with_config(world.config()).publish(0).await.unwrap();
         world.server.publish_log();
         // A whole conversation would take most of the test's time.
-        alice.client.apply(&user, (), |()| Evidence::Decision(Decision::Write)).await.unwrap();
+        alice.directory().apply(&user, (), |()| Evidence::Decision(Decision::Write)).await.unwrap();
         alice.devices(user.as_str()).await.unwrap();
     }
     (alice, folder)
@@ -108,7 +108,7 @@ async fn a_sync_does_no_work_for_an_idle_contact() {
     let alice = world.first("alice/1").await;
     let instructions = Arc::new(AtomicUsize::new(0));
     let counter = Arc::clone(&instructions);
-    alice.client.store.watch(move || _ = counter.fetch_add(1, Ordering::Relaxed));
+    alice.core.store.watch(move || _ = counter.fetch_add(1, Ordering::Relaxed));
     let mut costs = Vec::new();
     for number in 0..4 {
         let contact = world.first(&format!("contact{number}/1")).await;

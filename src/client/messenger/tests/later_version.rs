@@ -1,5 +1,9 @@
 //! A later version can add fields to a packet. A packet that this version cannot read is reported to both users.
 
+use oncekey_trust::protocol::{
+    PeerDevice, Reason,
+    encoding::{decode, encode},
+};
 use oncekey_x3dh::envelope;
 
 use super::world::{App, DAY, World, read};
@@ -7,21 +11,18 @@ use crate::{
     flows::os_random,
     keystore::Durability,
     messenger::Received,
-    protocol::{
-        PeerDevice, Reason,
-        packet::{Acks, Body, Content, Packet, Payload, VERSION, decode, encode},
-    },
+    protocol::packet::{Acks, Body, Content, Packet, Payload, VERSION},
 };
 
 /// The packet that `from` has in its outbox.
 async fn packet(world: &World, from: &App, to: &App) -> Vec<u8> {
     world.post(from).await;
-    envelope::open(to.client.device.local(), &world.take(to)[0]).unwrap().body.to_vec()
+    envelope::open(to.core.device.local(), &world.take(to)[0]).unwrap().body.to_vec()
 }
 
 async fn deliver(from: &App, to: &App, packet: &[u8]) -> Received {
-    let local = from.client.device.local();
-    let identity = to.client.identity();
+    let local = from.core.device.local();
+    let identity = to.core.identity();
     let sealed = envelope::seal(local, to.address(), identity, packet, &mut os_random());
     to.receive(&sealed.unwrap()).await.unwrap()
 }
@@ -34,10 +35,10 @@ async fn fields_at_the_end_of_a_packet_and_of_its_payload_are_ignored() {
     let mut packet: Packet = decode(&packet(&world, &alice, &bob).await).unwrap();
     let Body::Message { transmission, ciphertext } = &mut packet.body else { panic!() };
 
-    let user = bob.client.user().clone();
-    let identity = *bob.client.identity();
+    let user = bob.core.user().clone();
+    let identity = *bob.core.identity();
     let peer = PeerDevice { user, device: bob.address().device(), identity };
-    let session = alice.client.store.transact(Durability::Synced, |tx| tx.current_session(&peer));
+    let session = alice.core.store.transact(Durability::Synced, |tx| tx.current_session(&peer));
     let content = Some(Content { id: "1".into(), body: "hello".into() });
     let payload = encode(&(
         Payload {
@@ -73,5 +74,5 @@ async fn both_users_learn_of_a_packet_of_another_version() {
         world.pass(DAY);
         world.post(&alice).await;
     }
-    assert_eq!(read(&alice).await, ["silent: bob/1", "undelivered to bob: NoReceipt"]);
+    assert_eq!(read(&alice).await, ["silent: bob/1", "undelivered to bob: Expired"]);
 }

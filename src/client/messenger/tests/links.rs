@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use oncekey_api::path;
+use oncekey_http::{Call, CallError, Credentials, HttpTransport, Method};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
@@ -10,9 +11,6 @@ use super::world::{HOUR, MINUTE, World, store_secret};
 use crate::{
     Config, Messenger, Reason, Received, Verification,
     fake_server::{Link, Queues, Shape},
-    http::HttpTransport,
-    protocol::Method,
-    transport::{Call, CallError, Credentials},
 };
 
 const SECOND: Duration = Duration::from_secs(1);

@@ -25,7 +25,7 @@ async fn after_a_logout_its_last_message_is_read_and_nobody_writes_to_it_or_is_w
     world.settle(&[&alice, &phone]).await;
     assert_eq!(read(&alice).await, ["bob no longer uses device 2.", "bob: bye"]);
     assert_eq!(read(&phone).await, ["You no longer use device 2.", "bob: bye"]);
-    assert_eq!(phone.devices("bob").await.unwrap()[1].unusable, Some(Reason::LoggedOut));
+    assert_eq!(phone.devices("bob").await.unwrap()[1].unusable, Some(Reason::NotListed));
 
     let carol = world.first("carol/1").await;
     for (from, to) in [(&alice, "bob"), (&carol, "bob"), (&phone, "alice")] {
@@ -81,6 +81,27 @@ async fn a_logout_waits_for_the_servers_empties_the_folder_and_allows_a_new_logi
 }
 
 #[tokio::test]
+async fn a_block_stays_lifted_after_the_laptop_that_lifted_it_logs_out_and_is_paired_again() {
+    let world = World::new();
+    let (alice, phone) = world.conversation().await;
+    phone.block("alice").await.unwrap();
+    let laptop = world.pair(&phone, "bob/2").await;
+    assert!(laptop.contact("alice").await.unwrap().is_blocked);
+    laptop.unblock("alice").await.unwrap();
+    world.settle(&[&alice, &phone, &laptop]).await;
+    laptop.log_out().await.unwrap();
+    world.post(&laptop).await;
+    world.settle(&[&alice, &phone]).await;
+
+    let laptop = world.pair(&phone, "bob/2").await;
+    world.write(&alice, "bob", "still here").await;
+    world.settle(&[&alice, &phone, &laptop]).await;
+    for device in [&phone, &laptop] {
+        assert_eq!(read(device).await.last().unwrap(), "alice: still here");
+    }
+}
+
+#[tokio::test]
 async fn no_device_logs_out_because_a_node_without_a_quorum_lacks_its_registration() {
     let world = World::new();
     let bob = world.first("bartholomew/1").await;
@@ -100,8 +121,8 @@ async fn messages_wait_for_a_user_whose_only_device_has_logged_out_until_its_bac
     let backup = bob.backup(store_secret()).await.unwrap();
     bob.log_out().await.unwrap();
     world.settle(&[&bob, &alice]).await;
-    assert_eq!(world.write(&alice, "bob", "there?").await, unsent("bob", Reason::NoDevices));
-    assert!(alice.inbox().await.unwrap()[0].to_string().contains("no longer be reached"));
+    assert_eq!(world.write(&alice, "bob", "there?").await, unsent("bob", Reason::NoKeys));
+    assert_eq!(read(&alice).await, ["bob no longer uses device 1."]);
 
     let bob = restore_backup(&world, backup).await;
     world.pass(HOUR);
@@ -209,5 +230,5 @@ async fn a_logout_keeps_only_one_page_of_messages_and_still_tells_the_contacts()
     bob.log_out().await.unwrap();
     assert_eq!(world.post(&bob).await, 43 + 1, "43 of the largest envelopes reach 4 MiB");
     alice.receive(&world.take(&alice)[43]).await.unwrap();
-    assert!(read(&alice).await[0].contains("no longer be reached"));
+    assert_eq!(read(&alice).await, ["bob no longer uses device 1."]);
 }

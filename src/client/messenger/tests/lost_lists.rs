@@ -1,9 +1,9 @@
-//! The servers lose device lists that envelopes under way still name.
+//! The servers lose device lists that contacts know of.
 
+use oncekey_trust::protocol::TrustDecision;
 use oncekey_types::Epoch;
 
-use super::world::{App, MINUTE, World, copy_of, last_event, read};
-use crate::protocol::TrustDecision;
+use super::world::{App, DAY, MINUTE, World, copy_of, last_event, read};
 
 /// Bob signs two more lists and writes to Alice. Before she receives that, the cluster is restored from an older backup.
 async fn lose_two_lists(world: &World, bob: &App) {
@@ -33,7 +33,7 @@ async fn a_reset_that_is_repeated_after_a_restore_does_not_look_like_a_rollback(
 }
 
 #[tokio::test]
-async fn a_held_envelope_that_names_a_lost_list_does_not_undo_the_scan_of_a_code() {
+async fn a_reset_on_a_new_device_ends_the_wait_for_a_list_that_everybody_has_lost() {
     let world = World::new();
     let (alice, bob) = world.conversation().await;
     let laptop = world.pair(&alice, "alice/2").await;
@@ -49,12 +49,34 @@ async fn a_held_envelope_that_names_a_lost_list_does_not_undo_the_scan_of_a_code
         assert_ne!(world.write(device, "bob", "waits").await, []);
     }
 
+    // On the old device, the held envelope would still seem to name a newer list.
     world.pass(MINUTE);
-    alice.add_contact(&bob.contact_code().await.unwrap()).await.unwrap();
+    bob.log_out().await.unwrap();
+    let bob = world.install("bob/3").await;
+    world.server.approve_new_account_keys();
+    assert_eq!(bob.reset_account_key().await.unwrap(), None);
+    alice.devices("bob").await.unwrap();
+    alice.resolve(&last_event(&alice).await, TrustDecision::Accept).await.unwrap();
     alice.sync().await.unwrap();
     world.settle(&[&alice, &laptop]).await;
-    for device in [&alice, &laptop] {
-        assert_eq!(world.write(device, "bob", "after").await, []);
-        assert!(read(device).await.contains(&"bob: before".to_owned()));
+    world.collect(&bob).await;
+    assert_eq!(read(&bob).await, ["alice: waits"; 2]);
+}
+
+#[tokio::test]
+async fn devices_that_return_after_an_operator_has_removed_them_all_bring_their_list() {
+    let world = World::new();
+    let (alice, phone) = world.conversation().await;
+    let laptop = world.pair(&phone, "bob/2").await;
+    world.server.forget("bob");
+    world.pass(DAY);
+    assert_ne!(world.write(&alice, "bob", "waits").await, []);
+
+    laptop.sync().await.unwrap();
+    phone.sync().await.unwrap();
+    world.pass(DAY);
+    world.settle(&[&alice, &phone, &laptop]).await;
+    for device in [&phone, &laptop] {
+        assert_eq!(read(device).await.last().unwrap(), "alice: waits");
     }
 }

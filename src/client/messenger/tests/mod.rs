@@ -18,6 +18,7 @@ mod new_phone;
 mod prekeys;
 #[cfg(target_os = "linux")]
 mod processes;
+mod promise;
 mod rounds;
 mod secrets;
 mod sessions;

@@ -3,6 +3,7 @@
 use std::{env, io, sync::Arc};
 
 use hyper::Response;
+use oncekey_http::{Backoff, CallError, HttpConfig, HttpTransport, Tls};
 use rcgen::{CertificateParams, KeyPair, date_time_ymd};
 use rustls::{ServerConfig, crypto::ring, pki_types::PrivateKeyDer};
 use tokio::{
@@ -16,8 +17,6 @@ use super::world::{World, copy_of, store_secret};
 use crate::{
     Error, Messenger, NetworkError,
     fake_server::{serve, serve_connection},
-    http::{Backoff, HttpConfig, HttpTransport, Tls},
-    transport::CallError,
 };
 
 /// A self-signed certificate in PEM, and a server that shows it.

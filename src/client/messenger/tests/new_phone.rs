@@ -79,6 +79,22 @@ async fn a_reset_asks_the_contacts_and_none_of_the_users_own_devices() {
 }
 
 #[tokio::test]
+async fn a_contact_reaches_a_new_phone_that_has_not_written_yet() {
+    let world = World::new();
+    let (alice, _lost) = world.conversation().await;
+    world.server.remove("bob", 1);
+    world.server.approve_new_account_keys();
+    let new = world.install("bob/2").await;
+    assert_eq!(new.reset_account_key().await.unwrap(), None);
+
+    world.pass(HOUR);
+    world.write(&alice, "bob", "are you there?").await;
+    alice.resolve(&last_event(&alice).await, TrustDecision::Accept).await.unwrap();
+    world.settle(&[&alice, &new]).await;
+    assert_eq!(read(&new).await, ["alice: are you there?"]);
+}
+
+#[tokio::test]
 async fn a_device_that_is_paired_again_reports_only_later_replacements_of_its_sessions() {
     let world = World::new();
     let phone = world.first("bob/1").await;

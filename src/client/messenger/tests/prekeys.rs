@@ -3,6 +3,10 @@
 use std::{collections::BTreeSet, pin::pin, sync::Arc, time::Duration};
 
 use oncekey_api::device::Status;
+use oncekey_http::{
+    AttemptFailure, Attempts, Backend, Call, CallError, Credentials, Decoder, Method, Sending,
+    Subscribing, TokenError, Transport,
+};
 use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::{
@@ -14,13 +18,7 @@ use super::world::{App, HOUR, MINUTE, World, copy_of, read, store_secret};
 use crate::{
     Config, Error, Messenger, Received,
     fake_server::{FakeServer, Region, Regions},
-    flows::FetchOptions,
-    http::TokenError,
-    protocol::Method,
-    transport::{
-        AttemptFailure, Attempts, Backend, Call, CallError, Credentials, Decoder, Sending,
-        Subscribing, Transport,
-    },
+    flows::{Client, FetchOptions},
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -35,7 +33,7 @@ async fn open(world: &World, nodes: impl Transport, address: &str) -> (Messenger
 
 /// How many one-time prekeys the servers have, for X25519 and for the KEM.
 async fn pools(chat: &Messenger) -> [u32; 2] {
-    let status = chat.client.status().await.unwrap();
+    let status = Client::new(chat.core.clone()).status().await.unwrap();
     [status.server.pool.count, status.kem_pool.unwrap().count]
 }
 
@@ -90,7 +88,7 @@ impl Transport for SlowLink {
 /// Bob shows his code, writes, and is written to, without waiting for an upload.
 async fn talk(world: &World, alice: &App, bob: &Messenger) {
     let talking = async {
-        alice.add_contact(&bob.contact_code().await.unwrap()).await.unwrap();
+        alice.add_contact("bob", &bob.contact_code().await.unwrap()).await.unwrap();
         assert_eq!(bob.send("1", &["alice"], "hello").await.unwrap(), []);
         for envelope in bob.outbox().await.unwrap() {
             alice.receive(&envelope.bytes).await.unwrap();
@@ -153,7 +151,7 @@ async fn the_last_kem_prekey_is_not_missing_if_its_message_overtakes_the_status(
     let world = World::new();
     let alice = world.first("alice/1").await;
     let bob = world.first("bob/1").await;
-    let before = bob.client.status().await.unwrap().kem_pool.unwrap();
+    let before = Client::new(bob.core.clone()).status().await.unwrap().kem_pool.unwrap();
     for _ in 0..before.count {
         first_message(&world, &alice, &bob).await;
     }
@@ -162,7 +160,7 @@ async fn the_last_kem_prekey_is_not_missing_if_its_message_overtakes_the_status(
             reply.change(&mut |status: &mut Status| status.pool.count = 1);
         }
     }));
-    assert_eq!(bob.client.status().await.unwrap().missing_secrets, 0);
+    assert_eq!(Client::new(bob.core.clone()).status().await.unwrap().missing_secrets, 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -223,7 +221,10 @@ async fn a_sync_that_refills_both_pools_makes_five_requests_in_four_round_trips(
     for pause in [MINUTE, HOUR] {
         bob.sync().await.unwrap();
         for _ in 0..10 {
-            alice.client.fetch(bob.client.user(), &FetchOptions::default()).await.unwrap();
+            Client::new(alice.core.clone())
+                .fetch(bob.core.user(), &FetchOptions::default())
+                .await
+                .unwrap();
         }
         world.pass(pause);
 

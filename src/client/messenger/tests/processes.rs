@@ -10,12 +10,10 @@ use std::{
 
 use fork::{Fork, fork, waitpid};
 use futures_util::FutureExt as _;
+use oncekey_http::runtime::run_blocking_work_inline;
 
 use super::world::{HOUR, World, read, store_secret};
-use crate::{
-    Error, Messenger, StoreSecret,
-    platform::{OtherProcess, run_blocking_work_inline},
-};
+use crate::{Error, Messenger, StoreSecret, platform::OtherProcess};
 
 fn block_on<F: Future>(future: F) -> F::Output {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
@@ -53,7 +51,7 @@ fn a_notification_extension_takes_turns_with_its_app_and_no_lock_outlives_a_mess
         assert_eq!(extension.result(), "Err(InUse)");
 
         // A refill or a dropped call may still have the client.
-        let _in_background = Arc::clone(&bob.client);
+        let _in_background = Arc::clone(&bob.publisher);
         assert_ne!(open_files_in(bob.folder.path()), 0);
         let folder = bob.close();
         assert_eq!(open_files_in(folder.path()), 0);
@@ -118,7 +116,7 @@ async fn fork_with_a_messenger(folder: &Path) {
     drop(to_parent);
     from_child.read_to_end(&mut Vec::new()).unwrap();
     assert!(matches!(open().await, Err(Error::InUse)));
-    bob.rotate_access_key(&["alice"]).await.unwrap();
+    bob.rotate_access_key().await.unwrap();
     drop(bob);
     drop(to_child);
     assert_eq!(waitpid(child).unwrap(), 0);

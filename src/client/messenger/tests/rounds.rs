@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use futures_util::future::join;
+use oncekey_api::{Code, Problem};
+use oncekey_http::Credentials;
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
 use super::world::{HOUR, World, store_secret};
 use crate::{
-    Config, Error, Item, Messenger, PairingCode, Preset, Reason, Received, Verification,
+    Config, Error, Item, Lookups, Messenger, PairingCode, Preset, Reason, Received, Verification,
     fake_server::{Region, Regions, shown},
 };
 
@@ -50,7 +52,7 @@ async fn a_first_message_takes_one_round_trip_to_send_and_one_to_receive() {
         let (alice, _folder) = open(&world, &regions, "alice/1", preset).await;
         let (bob, _folder) = open(&world, &regions, "bob/1", preset).await;
         if by_code {
-            alice.add_contact(&bob.contact_code().await.unwrap()).await.unwrap();
+            alice.add_contact("bob", &bob.contact_code().await.unwrap()).await.unwrap();
             world.pass(HOUR);
         }
 
@@ -205,4 +207,35 @@ async fn a_message_is_marked_until_the_log_has_its_sender() {
     bob.sync().await.unwrap();
     assert_eq!(bob.inbox().await.unwrap()[0].to_string(), "alice: hello");
     assert_eq!(bob.contact("alice").await.unwrap().verification, Some(Verification::Logged));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refused_or_rate_limited_access_key_costs_one_round_trip_if_the_token_may_follow() {
+    for code in [Code::AccessKeyInvalid, Code::TooManyRequests] {
+        for preset in Preset::ALL {
+            let world = World::new();
+            let regions = Regions::new(&world.server, Region::Eu).without_handshakes();
+            let (alice, _folder) = open(&world, &regions, "alice/1", preset).await;
+            let bob = world.first("bob/1").await;
+            alice.add_contact("bob", &bob.contact_code().await.unwrap()).await.unwrap();
+            world.pass(HOUR);
+            for region in Region::ALL {
+                regions.node(region).lie(Box::new(move |call, reply| {
+                    if matches!(call.credentials, Credentials::AccessKey(_)) {
+                        reply.body = Err(Problem::new(code, "not with this key"));
+                    }
+                }));
+            }
+
+            let started = Instant::now();
+            let unsent = alice.send("1", &["bob"], "hello").await.unwrap();
+            let lookups = alice.contact("bob").await.unwrap().lookups;
+            if preset.config().token_fallback {
+                assert_eq!((unsent.len(), lookups), (0, Lookups::FellBack), "{code:?}");
+                assert_eq!(started.elapsed(), 2 * Region::Eu.round_through(Region::Eu), "{code:?}");
+            } else {
+                assert_eq!((unsent.len(), lookups), (1, Lookups::Anonymous), "{code:?}");
+            }
+        }
+    }
 }

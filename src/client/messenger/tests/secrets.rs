@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use oncekey_api::{Code, Problem, device::Register, event::Event, problem::Extensions};
+use oncekey_http::{Call, Method};
+use oncekey_trust::protocol::TrustDecision;
 use oncekey_types::{
     ByteString, Epoch, OneTimePreKeyId, PreKeyKind, Seq, SignedPreKeyId, TimestampMs, limits,
 };
@@ -12,11 +14,10 @@ use tokio::time::Instant;
 
 use super::world::{App, DAY, HOUR, MINUTE, World, copy_of, last_event, read, store_secret};
 use crate::{
+    Error, Messenger, TrustEventKind,
     fake_server::{Fault, Lie, fetched, status},
     flows::Config,
     keystore::{CrashPoint, KeyStoreError, StoreKey},
-    messenger::{Error, Messenger, TrustEventKind},
-    protocol::TrustDecision,
 };
 
 fn file(app: &App) -> Connection {
@@ -307,7 +308,7 @@ async fn a_crash_at_any_point_of_a_reset_leaves_the_device_with_the_valid_accoun
         let world = World::new();
         let bob = world.first("bob/1").await;
         world.server.approve_new_account_keys();
-        bob.client.store.crash_after(spared, Some(CrashPoint::BeforeCommit));
+        bob.core.store.crash_after(spared, Some(CrashPoint::BeforeCommit));
         if bob.reset_account_key().await.is_ok() {
             assert!(spared > 3);
             break;
@@ -334,17 +335,31 @@ async fn a_reset_can_be_repeated_on_a_cluster_that_has_lost_it() {
 }
 
 #[tokio::test]
+async fn a_removal_that_has_cancelled_a_reset_succeeds_without_the_account_key() {
+    let world = World::new();
+    let phone = world.first("bob/1").await;
+    let tablet = world.pair(&phone, "bob/2").await;
+    let laptop = world.pair(&phone, "bob/3").await;
+    let list = world.server.list("bob");
+    for stolen in [&phone, &tablet] {
+        world.server.approve_new_account_keys();
+        stolen.reset_account_key().await.unwrap().unwrap();
+        world.server.refuse_new_account_keys();
+        laptop.sync().await.unwrap();
+        assert!(is_warned(&laptop).await);
+
+        laptop.remove_device(stolen.address().device().0).await.unwrap();
+        assert!(!is_warned(&laptop).await);
+        stolen.reset_account_key().await.unwrap_err();
+        assert_eq!(world.server.list("bob"), list);
+    }
+}
+
+#[tokio::test]
 async fn a_removal_fails_if_the_device_stays_on_the_list() {
     let world = World::new();
     let phone = world.first("bob/1").await;
-    let stolen = world.pair(&phone, "bob/2").await;
-    let laptop = world.pair(&phone, "bob/3").await;
-    world.server.approve_new_account_keys();
-    stolen.reset_account_key().await.unwrap().unwrap();
-    assert!(matches!(laptop.remove_device(2).await, Err(Error::NoAccountKey)));
-    phone.sync().await.unwrap();
-    assert!(!is_warned(&phone).await, "the objection counts");
-
+    let laptop = world.pair(&phone, "bob/2").await;
     world.server.lie(Box::new(|call, reply| {
         if call.path.contains("?registration=") {
             reply.body = Ok(Vec::new());
@@ -384,7 +399,7 @@ async fn the_data_key_of_an_old_copy_opens_nothing_after_the_secret_has_changed(
     let old_lock = blobs(&bob, "SELECT locked FROM lock");
     let old_secrets = prekey_secrets(&bob);
 
-    bob.client.store.crash_after(0, Some(CrashPoint::BeforeCommit));
+    bob.core.store.crash_after(0, Some(CrashPoint::BeforeCommit));
     bob.change_secret(StoreKey::generate().into()).await.unwrap_err();
     let bob = world.restart(bob).await;
     bob.change_secret(StoreKey::generate().into()).await.unwrap();
@@ -411,7 +426,8 @@ async fn a_pending_write_that_was_changed_on_disk_is_not_signed() {
         file(&bob).execute(&format!("UPDATE pending_write SET {change}"), []).unwrap();
         world.server.take_calls();
         assert!(matches!(bob.sync().await, Err(Error::Store(KeyStoreError::Damaged { .. }))));
-        assert!(!world.server.calls().iter().any(|call| call.is_write()));
+        let is_write = |call: &Call| call.method != Method::Get && call.idempotency_key.is_none();
+        assert!(!world.server.calls().iter().any(is_write));
         bob.recover().await.unwrap();
     }
 }

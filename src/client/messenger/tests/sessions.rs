@@ -1,10 +1,9 @@
 //! Sessions begin, cross, break and are repaired.
 
+use oncekey_trust::protocol::Reason;
+
 use super::world::{App, DAY, World, copy_of, read, receive_all, store_secret};
-use crate::{
-    messenger::{Error, Messenger, Received},
-    protocol::Reason,
-};
+use crate::messenger::{Error, Messenger, Received};
 
 const REPLACED: &str = "Device 1 of bob has replaced its session. Ask bob whether it was restored.";
 
@@ -172,7 +171,8 @@ async fn the_second_sender_of_a_key_that_was_handed_out_twice_sends_again() {
     assert_eq!(world.collect(&bob).await, [Received::Decrypted, Received::ResendRequested]);
     world.settle(&[&alice, &bob, &carol]).await;
     assert_eq!(read(&bob).await, ["alice: first", "carol: second"]);
-    assert_eq!(bob.client.failures()[&oncekey_x3dh::Failure::OpkReused], 1);
+    assert!(carol.trust_events().await.unwrap().is_empty());
+    assert_eq!(bob.core.failures()[&oncekey_x3dh::Failure::OpkReused], 1);
 }
 
 #[tokio::test]
@@ -244,12 +244,12 @@ async fn a_message_that_comes_after_its_key_was_erased_is_asked_for_and_after_it
     world.pass(60 * DAY);
     bob.sync().await.unwrap();
     read(&bob).await;
-    assert_eq!(bob.receive(&envelopes[1]).await.unwrap(), Received::Refused(Reason::TooLate));
-    assert_eq!(read(&bob).await, ["unreadable: TooLate"]);
+    assert_eq!(bob.receive(&envelopes[1]).await.unwrap(), Received::Refused(Reason::Expired));
+    assert_eq!(read(&bob).await, ["unreadable: Expired"]);
     assert_eq!(world.post(&alice).await, 0);
     assert_eq!(
         read(&alice).await,
-        ["silent: bob/1", "undelivered to bob: NoReceipt", "undelivered to bob: NoReceipt"]
+        ["silent: bob/1", "undelivered to bob: Expired", "undelivered to bob: Expired"]
     );
 }
 
@@ -289,5 +289,21 @@ async fn an_old_copy_cannot_pass_off_its_session_as_a_renewal_once_the_first_is_
     world.pass(31 * DAY);
     world.write(&stolen, "alice", "it is me").await;
     world.settle(&[&stolen, &alice]).await;
+    assert_eq!(read(&alice).await, [REPLACED, "bob: it is me"]);
+}
+
+#[tokio::test]
+async fn an_old_copy_cannot_pass_off_its_session_as_a_crossing() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    let stolen = world.open_in(copy_of(&bob), "bob/1", world.config()).await;
+    world.exchange(&bob, &alice).await;
+
+    // A message that counts as resent needs a session of its own, whose proof uses a spent key.
+    world.write(&stolen, "alice", "it is me").await;
+    let file = rusqlite::Connection::open(stolen.folder.path().join("keystore.sqlite3")).unwrap();
+    file.execute("UPDATE delivery SET first_sent_ms = 1", []).unwrap();
+    world.post(&stolen).await;
+    world.collect(&alice).await;
     assert_eq!(read(&alice).await, [REPLACED, "bob: it is me"]);
 }

@@ -1,11 +1,12 @@
-//! A device that is removed or refused gets nothing and is not trusted.
+//! A device that is removed gets nothing, and a new account key waits for the user.
 
-use super::world::{App, DAY, MINUTE, World, last_event, read, unsent};
+use oncekey_trust::protocol::{Reason, TrustDecision};
+use oncekey_types::Epoch;
+
+use super::world::{App, DAY, MINUTE, World, introduce, last_event, read, unsent};
 use crate::{
+    Error, Received, TrustEventKind,
     fake_server::{Fault, shown},
-    flows::Config,
-    messenger::{Error, Received, TrustEventKind},
-    protocol::{NewDevices, Reason, TrustDecision},
 };
 
 /// Alice, and Bob's phone and laptop, with sessions between all of them.
@@ -73,43 +74,55 @@ async fn a_list_that_cannot_be_read_again_is_trusted_for_a_week() {
 }
 
 #[tokio::test]
-async fn a_new_device_that_is_rejected_gets_nothing_and_is_not_trusted() {
+async fn the_notice_of_a_removal_reaches_every_contact() {
     let world = World::new();
-    let (alice, phone) = world.conversation().await;
+    let phone = world.first("bob/1").await;
     let laptop = world.pair(&phone, "bob/2").await;
-    world.write(&laptop, "alice", "hello").await;
-    world.settle(&[&alice, &phone, &laptop]).await;
-    alice.resolve(&last_event(&alice).await, TrustDecision::Reject).await.unwrap();
-    read(&alice).await;
+    let unanswered = world.first("alice/1").await;
+    let scanned = world.first("carol/1").await;
+    let of_laptop = world.first("dave/1").await;
+    let blocked = world.first("eve/1").await;
+    let contacts = [&unanswered, &scanned, &of_laptop, &blocked];
+    world.write(&unanswered, "bob", "hello").await;
+    world.write(&blocked, "bob", "hello").await;
+    introduce(&scanned, &phone).await;
+    introduce(&phone, &scanned).await;
+    world.write(&laptop, "dave", "hello").await;
+    world.settle(&[&contacts[..], &[&phone, &laptop]].concat()).await;
 
-    assert_eq!(world.write(&alice, "bob", "secret").await, unsent("bob/2", Reason::Rejected));
-    world.post(&alice).await;
-    assert_eq!(world.take(&laptop).len(), 0);
-    world.write(&laptop, "alice", "send money").await;
-    world.post(&laptop).await;
-    assert_eq!(world.collect(&alice).await, [Received::Refused(Reason::Rejected)]);
+    phone.block("eve").await.unwrap();
+    phone.remove_device(2).await.unwrap();
+    assert_eq!(world.post(&phone).await, 3);
+    phone.unblock("eve").await.unwrap();
+    world.post(&phone).await;
+    for contact in contacts {
+        world.collect(contact).await;
+        assert_eq!(read(contact).await[0], "bob no longer uses device 2.");
+    }
 }
 
 #[tokio::test]
-async fn messages_to_and_from_a_new_device_wait_for_the_answer_which_done_does_not_give() {
+async fn after_a_rejection_only_the_user_releases_a_message_to_the_old_key() {
     let world = World::new();
-    let config = Config { new_devices: NewDevices::AskUser, ..world.config() };
-    let alice = world.open_in(tempfile::tempdir().unwrap(), "alice/1", config).await;
-    let phone = world.first("bob/1").await;
-    world.exchange(&alice, &phone).await;
-    let laptop = world.pair(&phone, "bob/2").await;
-    world.write(&laptop, "alice", "from the laptop").await;
-    world.settle(&[&alice, &phone, &laptop]).await;
-    assert_eq!(read(&alice).await, ["bob has added device 2. Ask bob whether that is right."]);
-    assert_eq!(world.write(&alice, "bob", "to both").await, unsent("bob/2", Reason::Undecided));
-    assert_eq!(read(&alice).await, [""; 0]);
-
+    let (alice, phone, laptop) = three(&world).await;
+    world.server.back_up();
+    world.server.remove("bob", 1);
+    world.server.approve_new_account_keys();
+    laptop.reset_account_key().await.unwrap();
+    let old = alice.safety_number("bob").await.unwrap().current.to_string();
     let event = last_event(&alice).await;
-    alice.resolve(&event, TrustDecision::Accept).await.unwrap();
-    world.settle(&[&alice, &phone, &laptop]).await;
-    assert_eq!(read(&alice).await, ["bob: from the laptop"]);
-    assert_eq!(read(&laptop).await, ["alice: to both"]);
-    assert!(matches!(alice.resolve(&event, TrustDecision::Reject).await, Err(Error::EventClosed)));
+    alice.resolve(&event, TrustDecision::Reject).await.unwrap();
+    assert!(matches!(alice.resolve(&event, TrustDecision::Accept).await, Err(Error::EventClosed)));
+
+    world.server.restore(Epoch(5));
+    world.pass(DAY);
+    alice.sync().await.unwrap();
+    assert_eq!(world.write(&alice, "bob", "secret").await, unsent("bob", Reason::Undecided));
+    assert_eq!(world.post(&alice).await, 0);
+
+    alice.set_account_trust("bob", &old, TrustDecision::Accept).await.unwrap();
+    world.post(&alice).await;
+    assert_eq!(world.take(&phone).len(), 1);
 }
 
 #[tokio::test]
@@ -120,7 +133,7 @@ async fn a_device_registers_only_when_it_is_paired_and_replaces_an_earlier_insta
     world.post(&alice).await;
     let laptop = world.install("bob/2").await;
     assert!(matches!(laptop.sync().await, Err(Error::NotPaired)));
-    assert_eq!(world.collect(&laptop).await, [Received::Refused(Reason::InstallationMismatch)]);
+    assert_eq!(world.collect(&laptop).await, [Received::Refused(Reason::Damaged)]);
 
     phone.add_device(&laptop.pairing_code().await.unwrap()).await.unwrap();
     world.settle(&[&alice, &phone]).await;
@@ -132,7 +145,10 @@ async fn a_device_registers_only_when_it_is_paired_and_replaces_an_earlier_insta
     );
     world.pass(60 * MINUTE);
     world.settle(&[&alice, &phone, &laptop]).await;
-    assert_eq!(read(&laptop).await, ["unreadable: InstallationMismatch", "alice: to the new one"]);
+    assert_eq!(
+        read(&laptop).await,
+        ["unreadable: Damaged", "alice: to the old one", "alice: to the new one"]
+    );
     assert_eq!(read(&alice).await, ["bob has added device 2.", "bob: back"]);
     assert!(matches!(
         laptop.add_device(&world.install("bob/3").await.pairing_code().await.unwrap()).await,
@@ -210,8 +226,8 @@ async fn accepting_a_new_account_key_does_not_pin_an_older_list_that_the_servers
         }
     }));
     alice.devices("bob").await.unwrap();
-    let resolved = alice.resolve(&event, TrustDecision::Accept).await;
-    assert!(matches!(resolved, Err(Error::EventClosed)), "{resolved:?}");
+    alice.resolve(&event, TrustDecision::Accept).await.unwrap();
+    assert_eq!(alice.devices("bob").await.unwrap().len(), 2);
 }
 
 #[tokio::test]
@@ -321,6 +337,6 @@ async fn a_user_sees_since_when_a_device_is_silent() {
     world.pass(20 * DAY);
     phone.sync().await.unwrap();
     let devices = phone.devices("bob").await.unwrap();
-    let silent = devices.iter().map(|device| phone.client.now().since(device.last_active.unwrap()));
+    let silent = devices.iter().map(|device| phone.core.now().since(device.last_active.unwrap()));
     assert_eq!(Vec::from_iter(silent.map(|time| time.as_secs() / DAY.as_secs())), [0, 20]);
 }

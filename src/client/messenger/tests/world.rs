@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use oncekey_trust::{TrustEvent, protocol::Reason};
 use oncekey_types::TimestampMs;
 use oncekey_x3dh::Address;
 use parking_lot::Mutex;
@@ -20,8 +21,8 @@ use crate::{
     fake_server::{FakeServer, Fault},
     flows::Config,
     keystore::{StoreKey, StoreSecret},
-    messenger::{Error, Item, Messenger, Received, TrustEvent, UnsentRecipient},
-    protocol::{PoolPlan, Reason},
+    messenger::{Error, Item, Messenger, Received, UnsentRecipient},
+    protocol::PoolPlan,
 };
 
 pub(super) const MINUTE: Duration = Duration::from_secs(60);
@@ -141,6 +142,12 @@ impl World {
         self.open_in(app.close(), &address, self.config()).await
     }
 
+    /// Restarts a device with [`Config::token_fallback`] off.
+    pub(super) async fn without_fallback(&self, app: App) -> App {
+        let address = app.address().to_string();
+        self.open_in(app.close(), &address, Config { token_fallback: false, ..self.config() }).await
+    }
+
     /// Sends a message under a new id, and returns the unsent recipients.
     pub(super) async fn write(&self, from: &App, to: &str, body: &str) -> Vec<(String, Reason)> {
         let id = self.message_ids.fetch_add(1, Ordering::Relaxed).to_string();
@@ -212,6 +219,13 @@ impl World {
             }
         }
     }
+}
+
+/// `guest` scans the contact code of `host`.
+pub(super) async fn introduce(guest: &App, host: &App) {
+    let user = host.address().user_id().unwrap();
+    let code = host.contact_code().await.unwrap().to_string().parse().unwrap();
+    guest.add_contact(user.as_str(), &code).await.unwrap();
 }
 
 pub(super) async fn receive_all(app: &App, envelopes: &[Vec<u8>]) -> Vec<Received> {

@@ -325,7 +325,7 @@ async fn a_node_without_a_replica_knows_that_the_quorum_waits_for_a_snapshot() {
         links.to(&cluster.members[node]).packet_max_bytes.store(1000, Ordering::Relaxed);
     }
     let mut config = cluster.config(late);
-    config.environment.network = Arc::new(links);
+    config.environment.network = Arc::new(links).network();
     cluster.start_with(config).await;
     let is_alive = |node: &Node| node.status().members.get(&late).is_some_and(|seen| seen.is_alive);
     cluster.wait("it is back", is_alive).await;

@@ -320,7 +320,7 @@ async fn a_dispute_ends_for_a_voter_that_still_waits_for_a_snapshot() {
         links.to(&cluster.members[&node]).packet_max_bytes.store(1000, Ordering::Relaxed);
     }
     let mut config = cluster.config(THIRD);
-    config.environment.network = Arc::new(links);
+    config.environment.network = Arc::new(links).network();
     cluster.start_with(config).await;
     cluster.wait("it reports a dispute", |_| disagrees(&cluster.nodes[&THIRD])).await;
 
@@ -339,7 +339,7 @@ async fn a_repair_turns_to_another_node_when_its_source_is_lost() {
     cluster.stop(WRONG).await;
     let links = Arc::new(Links::of(&cluster, WRONG));
     let mut config = cluster.config(WRONG);
-    config.environment.network = Arc::<Links>::clone(&links);
+    config.environment.network = links.network();
     cluster.start_with(config).await;
     led_by(&cluster, THIRD).await;
     converge(&cluster).await;

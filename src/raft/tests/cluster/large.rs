@@ -2,13 +2,10 @@
 
 use std::{
     io,
-    net::SocketAddr,
     sync::atomic::{AtomicBool, Ordering},
 };
 
-use oncekey_raft::environment::{Listener, Network, Stream, Tcp};
 use oncekey_types::{ByteString, OneTimePreKeyId, key::OneTimePreKey, limits};
-use tokio::net::{TcpListener, TcpStream};
 
 use super::*;
 
@@ -69,43 +66,26 @@ async fn a_command_that_no_entry_holds_is_refused_and_stops_nobody() {
 /// A network on which a connection that has sent much stands still while `is_congested`, as if its bytes waited
 /// for a slow link. Other connections go on, as they do with TCP. New ones fail, so that nothing gets past
 /// the waiting bytes by connecting again.
+#[derive(Clone)]
 struct Congested {
     is_congested: Arc<AtomicBool>,
 }
 
-impl Network for Congested {
-    fn bind(
-        &self,
-        address: SocketAddr,
-        buffer_bytes: Option<u32>,
-    ) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
-        Tcp.bind(address, buffer_bytes)
-    }
-
-    fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Box<dyn Stream>>> {
-        Box::pin(async move {
-            if self.is_congested.load(Ordering::Relaxed) {
-                return Err(io::ErrorKind::TimedOut.into());
+impl Relay for Congested {
+    fn carry(&self, _: &str, outbound: Pipe, inbound: Pipe) -> io::Result<()> {
+        let is_congested = Arc::clone(&self.is_congested);
+        if is_congested.load(Ordering::Relaxed) {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        let mut poll = tokio::time::interval(Duration::from_millis(10));
+        tokio::spawn(outbound.forward(1 << 16, async move |length| {
+            while length > 1 << 14 && is_congested.load(Ordering::Relaxed) {
+                poll.tick().await;
             }
-            let (mut far_read, mut far_write) = TcpStream::connect(address).await?.into_split();
-            let between = TcpListener::bind("127.0.0.1:0").await?;
-            let near = Tcp.connect(&between.local_addr()?.to_string()).await?;
-            let (mut near_read, mut near_write) = between.accept().await?.0.into_split();
-            let is_congested = Arc::clone(&self.is_congested);
-            tokio::spawn(async move { tokio::io::copy(&mut far_read, &mut near_write).await });
-            tokio::spawn(async move {
-                let mut poll = tokio::time::interval(Duration::from_millis(10));
-                let mut bytes = vec![0; 1 << 16];
-                while let Ok(length @ 1..) = near_read.read(&mut bytes).await {
-                    while length > bytes.len() / 4 && is_congested.load(Ordering::Relaxed) {
-                        poll.tick().await;
-                    }
-                    far_write.write_all(&bytes[..length]).await?;
-                }
-                io::Result::Ok(())
-            });
-            Ok(near)
-        })
+            Ok(())
+        }));
+        tokio::spawn(inbound.forward_all());
+        Ok(())
     }
 }
 
@@ -115,8 +95,8 @@ async fn heartbeats_pass_entries_that_wait_for_the_network() {
     let mut cluster = Cluster::planned(3, 1000);
     for id in cluster.members.keys().copied().collect::<Vec<_>>() {
         let mut config = cluster.config(id);
-        let network = Congested { is_congested: Arc::clone(&is_congested) };
-        config.environment.network = Arc::new(network);
+        let relay = Congested { is_congested: Arc::clone(&is_congested) };
+        config.environment.network = relay.network();
         // A busy machine must not cause an election.
         config.timing.node_timeout_ms = 5000;
         cluster.start_with(config).await;

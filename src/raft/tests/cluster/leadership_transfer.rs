@@ -156,7 +156,7 @@ async fn a_paused_leader_does_not_transfer_to_a_voter_that_is_being_removed() {
     // No snapshot reaches the new node, so the move to it never ends.
     let new = NodeId(4);
     let links = Arc::new(Links::of(&cluster, new));
-    membership::join_over(&mut cluster, new, Arc::clone(&links) as _).await;
+    membership::join_over(&mut cluster, new, links.network()).await;
     for node in (1..=3).map(NodeId) {
         links.to(&cluster.members[&node]).packet_max_bytes.store(1000, Ordering::Relaxed);
     }

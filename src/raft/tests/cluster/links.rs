@@ -2,19 +2,13 @@
 
 use std::{
     io,
-    net::SocketAddr,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
 };
 
-use futures_util::future::BoxFuture;
-use oncekey_raft::environment::{Listener, Network, Stream, Tcp};
-use tokio::{
-    net::{TcpListener, TcpStream},
-    sync::watch,
-};
+use tokio::sync::watch;
 
 use super::*;
 
@@ -48,53 +42,23 @@ impl Links {
     }
 }
 
-impl Network for Links {
-    fn bind(
-        &self,
-        address: SocketAddr,
-        buffer_bytes: Option<u32>,
-    ) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
-        Tcp.bind(address, buffer_bytes)
-    }
-
-    fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Box<dyn Stream>>> {
-        Box::pin(async move {
-            let link = self.0.get(address).ok_or(io::ErrorKind::HostUnreachable)?;
-            let (far_read, far_write) = TcpStream::connect(address).await?.into_split();
-            let between = TcpListener::bind("127.0.0.1:0").await?;
-            let near = Tcp.connect(&between.local_addr()?.to_string()).await?;
-            let (near_read, near_write) = between.accept().await?.0.into_split();
+impl Relay for Arc<Links> {
+    fn carry(&self, address: &str, outbound: Pipe, inbound: Pipe) -> io::Result<()> {
+        let link = self.0.get(address).ok_or(io::ErrorKind::HostUnreachable)?;
+        for (pipe, is_open) in [(outbound, &link.outbound), (inbound, &link.inbound)] {
+            let mut is_open = is_open.subscribe();
             let max_bytes = Arc::clone(&link.packet_max_bytes);
             let was_stuck = Arc::clone(&link.was_stuck);
-            let fits = move |length| {
-                let fits = length <= max_bytes.load(Ordering::Relaxed);
-                was_stuck.fetch_or(!fits, Ordering::Relaxed);
-                fits
-            };
-            tokio::spawn(forward(near_read, far_write, link.outbound.subscribe(), fits.clone()));
-            tokio::spawn(forward(far_read, near_write, link.inbound.subscribe(), fits));
-            Ok(near)
-        })
-    }
-}
-
-/// Forwards bytes while the link is open.
-async fn forward(
-    mut from: impl AsyncReadExt + Unpin,
-    mut to: impl AsyncWriteExt + Unpin,
-    mut open: watch::Receiver<bool>,
-    fits: impl Fn(usize) -> bool,
-) -> io::Result<()> {
-    let mut bytes = vec![0; 1 << 16];
-    loop {
-        let length = from.read(&mut bytes).await?;
-        if length == 0 || open.wait_for(|open| *open).await.is_err() {
-            return Ok(());
+            tokio::spawn(pipe.forward(1 << 16, async move |length| {
+                is_open.wait_for(|is_open| *is_open).await.map_err(io::Error::other)?;
+                if length > max_bytes.load(Ordering::Relaxed) {
+                    was_stuck.store(true, Ordering::Relaxed);
+                    return std::future::pending().await;
+                }
+                Ok(())
+            }));
         }
-        if !fits(length) {
-            return std::future::pending().await;
-        }
-        to.write_all(&bytes[..length]).await?;
+        Ok(())
     }
 }
 
@@ -106,7 +70,7 @@ pub(crate) async fn linked(patient: &[NodeId]) -> (Cluster, BTreeMap<NodeId, Arc
     for id in cluster.members.keys().copied().collect::<Vec<_>>() {
         let links = Arc::new(Links::of(&cluster, id));
         let mut config = cluster.config(id);
-        config.environment.network = Arc::<Links>::clone(&links);
+        config.environment.network = links.network();
         if patient.contains(&id) {
             config.timing.node_timeout_ms = 60_000;
         }

@@ -21,6 +21,7 @@ mod paused_leader;
 mod peers;
 mod reads;
 mod regions;
+mod relay;
 mod replicas;
 mod split;
 mod time;
@@ -51,6 +52,8 @@ use tokio::{
     task::block_in_place,
     time::Instant,
 };
+
+use crate::relay::{Pipe, Relay};
 
 const DEADLINE: Duration = Duration::from_secs(30);
 const KEYS: u32 = 100;

@@ -2,15 +2,11 @@
 //!
 //! A proxy counts and drops requests, whose format is defined in `transport::wire`.
 
-use std::{io, net::SocketAddr};
+use std::io;
 
-use oncekey_raft::environment::{Listener, Network, Stream, Tcp};
+use futures_util::future::try_join;
 use oncekey_state_machine::outcome::DeviceStatus;
 use parking_lot::Mutex;
-use tokio::net::{
-    TcpListener, TcpStream,
-    tcp::{OwnedReadHalf, OwnedWriteHalf},
-};
 
 use super::*;
 
@@ -28,36 +24,17 @@ struct Proxy {
     reads: Arc<Mutex<Vec<u8>>>,
 }
 
-impl Network for Proxy {
-    fn bind(
-        &self,
-        address: SocketAddr,
-        buffer_bytes: Option<u32>,
-    ) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
-        Tcp.bind(address, buffer_bytes)
-    }
-
-    fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Box<dyn Stream>>> {
-        Box::pin(async move {
-            let callee = TcpStream::connect(address).await?;
-            let between = TcpListener::bind("127.0.0.1:0").await?;
-            let stream = Tcp.connect(&between.local_addr()?.to_string()).await?;
-            let (caller, _) = between.accept().await?;
-            tokio::spawn(self.clone().carry(caller, callee, address.to_owned()));
-            Ok(stream)
-        })
+impl Relay for Proxy {
+    fn carry(&self, address: &str, outbound: Pipe, inbound: Pipe) -> io::Result<()> {
+        let proxy = self.clone();
+        let address = address.to_owned();
+        let requests = forward(outbound, move |frame| proxy.inspect(frame, &address));
+        tokio::spawn(try_join(requests, forward(inbound, |_| true)));
+        Ok(())
     }
 }
 
 impl Proxy {
-    async fn carry(self, caller: TcpStream, callee: TcpStream, address: String) -> io::Result<()> {
-        let (from_caller, to_caller) = caller.into_split();
-        let (from_callee, to_callee) = callee.into_split();
-        let requests = forward(from_caller, to_callee, |frame| self.inspect(frame, &address));
-        let replies = forward(from_callee, to_caller, |_| true);
-        tokio::try_join!(requests, replies).map(drop)
-    }
-
     /// Counts the request in `frame`, and returns whether it reaches the node at `address`.
     fn inspect(&self, frame: &[u8], address: &str) -> bool {
         let ((_id, _position, kind), _): ((u64, u64, u8), usize) =
@@ -76,8 +53,7 @@ impl Proxy {
 
 /// Forwards the greeting and each later frame that `passes`.
 async fn forward(
-    mut from: OwnedReadHalf,
-    mut to: OwnedWriteHalf,
+    Pipe { mut from, mut to }: Pipe,
     passes: impl Fn(&[u8]) -> bool,
 ) -> io::Result<()> {
     to.as_ref().set_nodelay(true)?;
@@ -110,7 +86,7 @@ impl Scene {
         let proxy = Proxy::default();
         for node in (1..=4).map(NodeId) {
             let mut config = cluster.config(node);
-            config.environment.network = Arc::new(proxy.clone());
+            config.environment.network = proxy.network();
             // A busy machine must not cause an election.
             config.timing.node_timeout_ms = 3000;
             cluster.start_with(config).await;

@@ -1,13 +1,9 @@
 //! Replicas that catch up over a slow link, move away, and come back.
 
-use std::{io, net::SocketAddr};
+use std::io;
 
-use oncekey_raft::environment::{Listener, Network, Stream, Tcp};
 use oncekey_types::{LogIndex, limits};
-use tokio::{
-    net::{TcpListener, TcpStream},
-    sync::watch,
-};
+use tokio::sync::watch;
 
 use super::*;
 use crate::{
@@ -69,35 +65,14 @@ impl SlowLink {
     }
 }
 
-impl Network for SlowLink {
-    fn bind(
-        &self,
-        address: SocketAddr,
-        buffer_bytes: Option<u32>,
-    ) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
-        Tcp.bind(address, buffer_bytes)
-    }
-
-    fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Box<dyn Stream>>> {
-        Box::pin(async move {
-            let (mut far_read, mut far_write) = TcpStream::connect(address).await?.into_split();
-            let between = TcpListener::bind("127.0.0.1:0").await?;
-            let near = Tcp.connect(&between.local_addr()?.to_string()).await?;
-            let (mut near_read, mut near_write) = between.accept().await?.0.into_split();
-            let link = self.clone();
-            tokio::spawn(async move { tokio::io::copy(&mut near_read, &mut far_write).await });
-            tokio::spawn(async move {
-                let mut bytes = vec![0; 1 << 14];
-                while let Ok(length @ 1..) = far_read.read(&mut bytes).await {
-                    if length > bytes.len() / 4 {
-                        link.pass(length).await?;
-                    }
-                    near_write.write_all(&bytes[..length]).await?;
-                }
-                io::Result::Ok(())
-            });
-            Ok(near)
-        })
+impl Relay for SlowLink {
+    fn carry(&self, _: &str, outbound: Pipe, inbound: Pipe) -> io::Result<()> {
+        let link = self.clone();
+        tokio::spawn(outbound.forward_all());
+        tokio::spawn(inbound.forward(1 << 14, async move |length| {
+            if length > 1 << 12 { link.pass(length).await } else { Ok(()) }
+        }));
+        Ok(())
     }
 }
 
@@ -127,7 +102,7 @@ impl Joining {
         let link = SlowLink::default();
         let allowed = STATE_BYTES / 4 * 3;
         link.0.send_modify(|bulk| bulk.allowed = allowed);
-        join_over(&mut cluster, NEW, Arc::new(link.clone())).await;
+        join_over(&mut cluster, NEW, link.network()).await;
         change_membership(&leader, MembershipChange::Activate { nodes: [NEW].into() })
             .await
             .unwrap();
@@ -228,7 +203,7 @@ async fn a_replica_that_moves_away_is_discarded_and_can_come_back() {
     let mut config = cluster.config(old);
     let link = SlowLink::default();
     link.break_and_allow(|_| usize::MAX);
-    config.environment.network = Arc::new(link.clone());
+    config.environment.network = link.network();
     cluster.start_with(config).await;
     assert!(is_discarded(&cluster), "it stays so after a restart");
     assert_eq!(issued(&submit(&cluster.nodes[&old], fetch_command(2)).await), 2);

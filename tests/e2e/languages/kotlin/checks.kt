@@ -51,7 +51,8 @@ fun main() = runBlocking {
     check(ann.inbox().single().content == Content.Delivered("private", "ben"))
     ben.markVerified("ann", ann.safetyNumber("ben").current.digits)
     ben.block("ann")
-    check(ben.contacts().single() == ContactInfo("ann", Verification.VERIFIED, isUnconfirmed = false, isBlocked = true))
+    val blocked = ContactInfo("ann", Verification.VERIFIED, isUnconfirmed = false, isBlocked = true, lookups = Lookups.ANONYMOUS)
+    check(ben.contacts().single() == blocked)
     ben.logOut()
     fails<OncekeyException.LoggedOut> { ben.sync() }
 

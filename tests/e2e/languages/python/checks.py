@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any, TypeVar, assert_type
 
 from oncekey import (
-    Backoff, Cancellation, ContactInfo, Content, Decision, Lifetimes, Messenger, NetworkError, OncekeyError, Options,
-    PoolPlan, Preset, Reason, Received, StoreSecret, TrustEventKind, Verification,
+    Backoff, Cancellation, ContactInfo, Content, Decision, Lifetimes, Lookups, Messenger, NetworkError, OncekeyError,
+    Options, PoolPlan, Preset, Reason, Received, StoreSecret, TrustEventKind, Verification,
 )
 
 E = TypeVar("E", bound=BaseException)
@@ -94,7 +94,8 @@ async def a_call_ends_when_its_token_fails_or_it_is_cancelled_or_closed() -> Non
 
 
 async def only_its_own_messenger_takes_an_item_back(ann: Messenger, ben: Messenger) -> None:
-    assert await ann.add_contact(await ben.contact_code()) == "ben"
+    await fails(OncekeyError.ContactCodeMismatch, ann.add_contact("cat", await ben.contact_code()))
+    await ann.add_contact("ben", await ben.contact_code())
     assert await ann.send("1", ["ben"], b"private\xff") == []
     await fails(OncekeyError.InvalidArgument, ben.mark_sent((await ann.outbox())[0]))
     await carry(ann, ben)
@@ -112,35 +113,35 @@ async def only_its_own_messenger_takes_an_item_back(ann: Messenger, ben: Messeng
     assert await ben.inbox() == []
 
 
-async def a_new_device_waits_for_a_decision(ann: Messenger, ben: Messenger) -> None:
+async def a_new_device_is_reported(ann: Messenger, ben: Messenger) -> None:
     async with await start("ann/2") as second:
         await ann.add_device(await second.pairing_code())
         await second.sync()
-    assert [device.unusable for device in await ben.devices("ann")] == [None, Reason.UNDECIDED]
-    [event] = await ben.trust_events()
-    assert event.needs_decision and event.kind == TrustEventKind.DEVICES_CHANGED(added=[2], removed=[])
-    await fails(OncekeyError.InvalidArgument, ann.resolve(event, Decision.ACCEPT))
-    await ben.resolve(event, Decision.REJECT)
-    assert [device.unusable for device in await ben.devices("ann")] == [None, Reason.REJECTED]
-    [_, rejected] = await ben.devices("ann")
-    await ben.set_device_trust("ann", rejected.identity_key, Decision.ACCEPT)
     assert [device.unusable for device in await ben.devices("ann")] == [None, None]
-    await fails(OncekeyError.NoSuchDevice, ben.set_device_trust("ann", b"short", Decision.ACCEPT))
+    [event] = await ben.trust_events()
+    assert not event.needs_decision and event.kind == TrustEventKind.DEVICES_CHANGED(added=[2], removed=[])
+    await fails(OncekeyError.InvalidArgument, ann.resolve(event, Decision.ACCEPT))
+    await ben.resolve(event, Decision.ACCEPT)
+    assert await ben.trust_events() == []
     await ann.remove_device(2)
     await fails(OncekeyError.NoSuchDevice, ann.remove_device(2))
 
 
 async def decisions_can_be_revised(ann: Messenger, ben: Messenger) -> None:
-    assert await ben.contact("nobody") == ContactInfo(user="nobody", verification=None, is_unconfirmed=False, is_blocked=False)
+    assert await ben.contact("nobody") == ContactInfo(
+        user="nobody", verification=None, is_unconfirmed=False, is_blocked=False, lookups=Lookups.IDENTIFIED
+    )
     digits = (await ann.safety_number("ben")).current.digits
     await ben.set_account_trust("ann", digits, Decision.REJECT)
-    assert [unsent.reason for unsent in await ben.send("2", ["ann"], b"waits")] == [Reason.ACCOUNT_REJECTED]
+    assert [unsent.reason for unsent in await ben.send("2", ["ann"], b"waits")] == [Reason.UNDECIDED]
     await fails(OncekeyError.SafetyNumberMismatch, ben.mark_verified("ann", "0" * 60))
     await ben.mark_verified("ann", digits)
-    assert await ben.contact("ann") == ContactInfo(user="ann", verification=Verification.VERIFIED, is_unconfirmed=False, is_blocked=False)
+    assert await ben.contact("ann") == ContactInfo(
+        user="ann", verification=Verification.VERIFIED, is_unconfirmed=False, is_blocked=False, lookups=Lookups.ANONYMOUS
+    )
     await fails(OncekeyError.InvalidArgument, ben.block("ben"))
     await ben.block("ann")
-    assert (await fails(OncekeyError.KeysUnavailable, ben.add_contact(await ann.contact_code()))).reason == Reason.BLOCKED
+    assert (await fails(OncekeyError.KeysUnavailable, ben.add_contact("ann", await ann.contact_code()))).reason == Reason.BLOCKED
     await ben.unblock("ann")
     assert not (await ben.contact("ann")).is_blocked
 
@@ -151,9 +152,10 @@ async def the_other_calls_arrive(ann: Messenger, ben: Messenger) -> None:
     assert await ben.receive(b"") == Received.REFUSED(Reason.DAMAGED)
     assert [it.peer for it in await ben.sessions()] == ["ann/1"] and await ben.end_sessions("ann") == 1
     code = await ben.contact_code()
-    await ben.rotate_access_key([])
-    assert (await fails(OncekeyError.KeysUnavailable, ann.add_contact(code))).reason == Reason.ACCESS_KEY_REFUSED
+    await ben.rotate_access_key()
+    assert (await fails(OncekeyError.KeysUnavailable, ann.add_contact("ben", code))).reason == Reason.ACCESS_KEY_REFUSED
     await ann.allow_identified_lookup("ben")
+    assert (await ann.contact("ben")).lookups == Lookups.FELL_BACK
     await ben.recover()
     await ben.wait_for_sync(timedelta(milliseconds=1))
 
@@ -253,11 +255,11 @@ async def main() -> None:
     await a_call_ends_when_its_token_fails_or_it_is_cancelled_or_closed()
     await an_error_has_its_cause()
     await a_forked_child_never_hangs()
-    ann = await start("ann/1", tlog_policy=os.environ["POLICY"])
+    ann = await start("ann/1", tlog_policy=os.environ["POLICY"], token_fallback=False)
     ben = await start("ben/1", preset=Preset.SECURITY_FIRST)
     assert timedelta(0) < await ann.sync() <= timedelta(hours=1)
     await only_its_own_messenger_takes_an_item_back(ann, ben)
-    await a_new_device_waits_for_a_decision(ann, ben)
+    await a_new_device_is_reported(ann, ben)
     await the_other_calls_arrive(ann, ben)
     await decisions_can_be_revised(ann, ben)
     await a_backup_keeps_the_contacts(ben)

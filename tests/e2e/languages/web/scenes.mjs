@@ -12,7 +12,9 @@ export function open({ folder, prefix, nodes }, address, options = {}, secret = 
 export async function pair(place) {
   const [ann, ben] = await Promise.all([open(place, "ann/1"), open(place, "ben/1")]);
   await Promise.all([ann.sync(), ben.sync()]);
-  return [ann, ben, await ann.addContact(await ben.contactCode())];
+  const name = `${place.prefix}ben`;
+  await ann.addContact(name, await ben.contactCode());
+  return [ann, ben, name];
 }
 
 export async function carry(from, ...recipients) {
@@ -59,6 +61,7 @@ export async function everyMethod(place) {
     verification: "Verified",
     isUnconfirmed: false,
     isBlocked: false,
+    lookups: "Anonymous",
   });
   await ben.waitForSync(100);
   await fails(ben.waitForSync(-1), "InvalidArgument");
@@ -73,8 +76,7 @@ export async function everyMethod(place) {
   const [event] = await ann.trustEvents();
   same(event.kind, { type: "DevicesChanged", added: [2], removed: [] });
   await ann.resolve(event, "Accept");
-  await ann.setDeviceTrust(name, (await ann.devices(name))[1].identityKey, "Reject");
-  same((await ann.devices(name))[1].unusable.type, "Rejected");
+  await fails(ann.addContact("cat", await ben.contactCode()), "ContactCodeMismatch");
   await fails(ben.backup({ ...SECRET, passphrase: "both" }), "InvalidArgument");
   await fails(ben.removeDevice(2.5), "InvalidArgument");
   await fails(
@@ -90,7 +92,7 @@ export async function everyMethod(place) {
   same((await ann.send("2", [name], "refused"))[0].reason.type, "Blocked");
   await ann.unblock(name);
   await ann.setAccountTrust(name, hers.digits, "Reject");
-  same((await ann.send("3", [name], "waits"))[0].reason.type, "AccountRejected");
+  same((await ann.send("3", [name], "waits"))[0].reason.type, "Undecided");
 
   const other = { key: new Uint8Array(32) };
   const backup = await ann.backup(SECRET);

@@ -1,11 +1,7 @@
 //! Lies that no row of the table has: what the client notices, and what it cannot.
 
 use oncekey_api::bundle::{Fetched, FetchedMany, OneTimePreKeyStatus};
-use oncekey_types::{DeviceId, Seq};
-use oncekey_x3dh::{
-    Failure,
-    bundle::{BundleError, IdentityError},
-};
+use oncekey_x3dh::Failure;
 
 use super::*;
 use crate::flows::InitiateError;
@@ -31,24 +27,11 @@ async fn a_truncated_reply_is_no_reply_and_a_retry_gets_the_same_keys() {
 }
 
 #[tokio::test]
-async fn an_omitted_bundle_is_reported_only_when_the_list_is_signed() {
-    for signed in [true, false] {
-        let world = World::new();
-        let alice = world.device("alice", 1);
-        let bob = User::new(&world, "bob");
-        for number in [1, 2] {
-            if signed {
-                bob.device(number).await;
-            } else {
-                world.published("bob", number).await;
-            }
-        }
-        world.server.lie(fetched(|reply| reply.bundles.truncate(1)));
-        let fetched = fetch(&alice, "bob").await.unwrap();
-        // Without a list nothing says that there is a second device.
-        let expected = if signed { vec![DeviceId(2)] } else { Vec::new() };
-        assert_eq!(fetched.hidden, expected);
-    }
+async fn an_omitted_bundle_is_reported() {
+    let (world, alice, bob) = alice_and_bob().await;
+    bob.add_device(world.published("bob", 2).await.listed()).await.unwrap();
+    world.server.lie(fetched(|reply| reply.bundles.truncate(1)));
+    assert_eq!(fetch(&alice, "bob").await.unwrap().hidden, [DeviceId(2)]);
 }
 
 #[tokio::test]
@@ -69,7 +52,7 @@ async fn two_views_of_a_user_differ_in_the_safety_number_alone() {
         for _ in 0..2 {
             assert!(fetch(client, "bob").await.unwrap().bundles[0].bundle.is_ok());
         }
-        assert_eq!(pending_changes(client), []);
+        assert_eq!(events(client), []);
     }
     open(&mallory, &first_message(&carol, "bob").await);
     for (client, same) in [(&alice, true), (&carol, false)] {
@@ -98,13 +81,12 @@ async fn an_old_list_is_a_contradiction_only_to_clients_that_saw_the_new_one() {
     world.server.lie(fetched(|reply| reply.bundles.truncate(1)));
     let refused = list_refusal(fetch(&alice, "bob").await.unwrap_err());
     assert!(matches!(refused, DeviceListRefused::Succession(_)), "{refused}");
-    let rolled_back = Contradiction::RolledBack { pinned: Seq(2), offered: Seq(1) };
-    assert_eq!(contradiction(&alice), rolled_back);
+    contradiction(&alice, "lacks the newest list");
 
     // What Carol cannot know: the account key has signed this list, and nobody showed her another.
     let fetched = fetch(&carol, "bob").await.unwrap();
     assert!(fetched.bundles[0].bundle.is_ok() && fetched.hidden.is_empty());
-    assert_eq!(pending_changes(&carol), []);
+    assert_eq!(events(&carol), []);
     world.server.be_honest();
     // A freeze ends with the lie.
     assert_eq!(fetch(&carol, "bob").await.unwrap().bundles.len(), 2);
@@ -121,7 +103,7 @@ async fn a_hidden_opk_is_refused_when_one_is_required_and_reported_otherwise() {
     let options = FetchOptions { require_opk: true, ..FetchOptions::default() };
     let strict = alice.fetch(&user_id("bob"), &options).await.unwrap().bundles.remove(0);
     assert_eq!(strict.bundle.unwrap_err(), BundleRefused::NoOneTimePreKey);
-    assert_eq!(alice.failures()[&Failure::Malformed], 1);
+    assert_eq!(alice.core.failures()[&Failure::Malformed], 1);
     let config = Config { require_opk: true, ..world.config() };
     let strict = world.device("carol", 1).with_config(config);
     assert_eq!(refusal(&strict, "bob").await, BundleRefused::NoOneTimePreKey);
@@ -140,34 +122,18 @@ async fn a_hidden_opk_is_refused_when_one_is_required_and_reported_otherwise() {
 }
 
 #[tokio::test]
-async fn a_device_added_silently_is_refused_when_the_list_is_signed_and_not_noticed_when_it_is_not()
-{
-    for signed in [true, false] {
-        let world = World::new();
-        let elsewhere = World::new();
-        let alice = world.device("alice", 1);
-        if signed {
-            User::new(&world, "bob").device(1).await;
-        } else {
-            world.published("bob", 1).await;
-        }
-        elsewhere.published("bob", 2).await;
-        let added = elsewhere.server.bundle("bob");
-        world.server.lie(fetched(move |reply| reply.bundles.push(added.clone())));
-        let added = elsewhere.server.user("bob").devices;
-        world.server.lie(shown(move |user| user.devices.extend(added.clone())));
+async fn a_device_added_silently_is_refused() {
+    let (world, alice, _bob) = alice_and_bob().await;
+    let elsewhere = World::new();
+    elsewhere.published("bob", 2).await;
+    let added = elsewhere.server.bundle("bob");
+    world.server.lie(fetched(move |reply| reply.bundles.push(added.clone())));
+    let added = elsewhere.server.user("bob").devices;
+    world.server.lie(shown(move |user| user.devices.extend(added.clone())));
 
-        let bundles = fetch(&alice, "bob").await.unwrap().bundles;
-        assert!(bundles[0].bundle.is_ok());
-        match &bundles[1].bundle {
-            Err(refused) => {
-                let not_listed = BundleError::Identity(IdentityError::NotListed);
-                assert_eq!((signed, refused), (true, &BundleRefused::Invalid(not_listed)));
-            }
-            // Trust on first use is all there is without an account key.
-            Ok(_) => assert!(!signed),
-        }
-    }
+    let bundles = fetch(&alice, "bob").await.unwrap().bundles;
+    let refusals = Vec::from_iter(bundles.into_iter().map(|device| device.bundle.err()));
+    assert_eq!(refusals, [None, Some(BundleRefused::Untrusted(Reason::NotListed))]);
 }
 
 #[tokio::test]
@@ -183,10 +149,19 @@ async fn bundles_of_another_user_are_no_answer_and_no_valid_bundles() {
         assert!(matches!(error, FetchError::ReplyMismatch), "{error}");
     }
 
-    // Carol's bundle under Bob's name: her signatures name her.
+    // Carol's bundle under Bob's name: her key is not on his list.
     world.server.be_honest();
     let carols = world.server.bundle("carol");
     world.server.lie(fetched(move |reply| reply.bundles = vec![carols.clone()]));
+    assert_eq!(refusal(&alice, "bob").await, BundleRefused::Untrusted(Reason::NotListed));
+
+    // With his identity key, it passes the list, but he has not signed her prekeys.
+    world.server.be_honest();
+    let carols = world.server.bundle("carol");
+    world.server.lie(fetched(move |reply| {
+        let bobs = std::mem::replace(&mut reply.bundles[0], carols.clone());
+        reply.bundles[0].identity_key = bobs.identity_key;
+    }));
     assert_eq!(refusal(&alice, "bob").await.failure(), Failure::SignatureInvalid);
 
     world.server.be_honest();
@@ -248,48 +223,22 @@ async fn safety_numbers_differ_until_the_session_with_false_keys_has_ended() {
     let user = async |name| User::new(&world, name).device(1).await;
     let alice = user("alice").await;
     let bob = user("bob").await;
-    let mallory = elsewhere.published("bob", 1).await;
+    elsewhere.published("bob", 1).await;
     world.server.lie(another_world("bob", elsewhere.server.clone()));
     let id = first_message(&alice, "bob").await.session.id;
     world.server.be_honest();
-    alice.refresh_device_list(bob.user()).await.unwrap();
+    alice.refresh_device_list(bob.user()).await.unwrap_err();
     bob.refresh_device_list(alice.user()).await.unwrap();
     let his = bob.safety_number(alice.user()).unwrap().current.to_code();
     let is_same = || alice.safety_number(bob.user()).unwrap().current.matches_code(&his).unwrap();
 
-    let pending = only_change(&alice);
-    let TrustChange::Unlisted(unlisted) = &pending.change else { panic!("{pending:?}") };
-    assert_eq!(unlisted.devices, [(DeviceId(1), *mallory.identity())]);
     assert_eq!(alice.session(id).unwrap().unwrap().peer.confirmed(), None);
     assert!(!is_same());
-    alice.resolve(&pending, crate::TrustDecision::Reject).unwrap();
+    alice.resolve(&only_event(&alice), TrustDecision::Accept).unwrap();
     let session = alice.session(id).unwrap().unwrap();
     assert!(session.is_ended && session.keys.is_none());
     assert_eq!(alice.first_message(id).unwrap(), None);
     assert!(is_same());
-}
-
-#[tokio::test]
-async fn safety_numbers_differ_if_both_sides_have_a_session_with_the_same_false_key() {
-    let world = World::new();
-    let elsewhere = World::new();
-    let alice = User::new(&world, "alice").device(1).await;
-    let bob = User::new(&world, "bob");
-    let phone = bob.device(1).await;
-    let laptop = world.published("bob", 2).await;
-    phone.add_device(laptop.listed()).await.unwrap();
-    elsewhere.published("bob", 7).await;
-    world.server.lie(another_world("bob", elsewhere.server.clone()));
-    for device in [&alice, &laptop] {
-        first_message(device, "bob").await;
-    }
-    world.server.be_honest();
-    for device in [&alice, &laptop] {
-        device.refresh_device_list(alice.user()).await.unwrap();
-        device.refresh_device_list(phone.user()).await.unwrap();
-    }
-    let hers = alice.safety_number(laptop.user()).unwrap().current;
-    assert_ne!(hers.to_string(), laptop.safety_number(alice.user()).unwrap().current.to_string());
 }
 
 #[tokio::test]
@@ -301,5 +250,5 @@ async fn a_device_with_the_account_key_writes_to_no_own_device_without_a_list() 
     let bob = world.create(SqliteKeyStore::in_memory().unwrap(), new);
     elsewhere.published("bob", 2).await;
     world.server.lie(another_world("bob", elsewhere.server.clone()));
-    assert_eq!(refusal(&bob, "bob").await, BundleRefused::NotRegistered);
+    assert!(matches!(refusal(&bob, "bob").await, BundleRefused::Untrusted(_)));
 }

@@ -1,13 +1,12 @@
 //! Servers with a transparency log, against which clients check device lists.
 
 use oncekey_api::user::User as Shown;
+use oncekey_tlog::{Listed, Proof};
+use oncekey_trust::Unconfirmed;
+use oncekey_trust::protocol::DeviceListRefused::AccountChanged;
 use oncekey_types::Seq;
 
 use super::*;
-use crate::{
-    protocol::{DeviceListRefused::AccountChanged, LogContradiction},
-    trust::Unconfirmed,
-};
 
 /// A server with a log, in which Bob has an account key, and Alice, who checks it.
 struct Logged {
@@ -43,15 +42,15 @@ fn logged(world: &World, device: TestClient) -> TestClient {
     device.with_config(config)
 }
 
-fn log_contradiction(client: &TestClient) -> LogContradiction {
-    match only_change(client).change {
-        TrustChange::LogContradiction(contradiction) => contradiction,
-        other => panic!("{other:?}"),
-    }
+/// The proof in the only event, which must say that the log contradicts the servers.
+fn log_contradiction(client: &TestClient) -> Proof {
+    let event = only_event(client);
+    assert_eq!(event.kind, TrustEventKind::Contradiction);
+    event.log_proof().unwrap().clone()
 }
 
-fn is_unconfirmed(event: &PendingTrustChange) -> bool {
-    matches!(event.change, TrustChange::Unconfirmed(_))
+fn shown_list(client: &TestClient) -> Option<Listed> {
+    only_event(client).shown_list().cloned()
 }
 
 async fn is_refused(client: &TestClient) -> bool {
@@ -76,11 +75,11 @@ async fn keys_swapped_before_the_first_use_contradict_the_log() {
     for _ in 0..2 {
         assert!(is_refused(&scene.alice).await);
     }
-    let LogContradiction { shown, proof, .. } = log_contradiction(&scene.alice);
+    let proof = log_contradiction(&scene.alice);
     let key = |device: &TestClient| {
-        device.device.account().map(|account| account.public().as_bytes().to_vec())
+        device.core.device.account().map(|account| account.public().as_bytes().to_vec())
     };
-    assert_eq!(shown.map(|list| list.account_key.0), key(&mallory));
+    assert_eq!(shown_list(&scene.alice).map(|list| list.account_key.0), key(&mallory));
     let proven = proof.verify(
         scene.bob.user(),
         &scene.world.server.tlog_policy(),
@@ -121,11 +120,11 @@ async fn keys_swapped_without_a_proof_are_refused_or_asked_about_after_a_day() {
     assert_eq!(first_message(&scene.alice, "bob").await.session.peer.confirmed(), None);
     scene.world.clock.pass_hours(23);
     fetch(&scene.alice, "bob").await.unwrap();
-    assert_eq!(pending_changes(&scene.alice), []);
+    assert_eq!(events(&scene.alice), []);
     scene.world.clock.pass_hours(1);
     for _ in 0..2 {
         fetch(&scene.alice, "bob").await.unwrap();
-        assert!(is_unconfirmed(&only_change(&scene.alice)));
+        assert!(is_unconfirmed(&only_event(&scene.alice)));
     }
 }
 
@@ -148,23 +147,18 @@ async fn an_old_device_list_contradicts_the_log() {
     scene.world.server.publish_log();
     scene.world.server.show_list(old);
     assert!(is_refused(&scene.alice).await);
-    let LogContradiction { shown, proof, .. } = log_contradiction(&scene.alice);
-    assert_eq!([shown, proof.listed].map(|list| list.unwrap().seq), [Seq(1), Seq(2)]);
+    let proof = log_contradiction(&scene.alice);
+    assert_eq!(shown_list(&scene.alice).unwrap().seq, Seq(1));
+    assert_eq!(proof.listed.unwrap().seq, Seq(2));
 }
 
 #[tokio::test]
 async fn a_hidden_account_key_contradicts_the_log() {
     let scene = Logged::new().await;
-    scene.world.published("dave", 1).await;
     scene.world.server.show_list(None);
     assert!(is_refused(&scene.alice).await);
-    assert_eq!(log_contradiction(&scene.alice).shown, None);
-    // Dave has none. Once that is proven and his key is pinned, fetches take no further request.
-    for requests in [2, 1] {
-        let before = scene.world.server.calls().len();
-        assert!(first_message(&scene.alice, "dave").await.session.peer.confirmed().is_some());
-        assert_eq!(scene.world.server.calls().len() - before, requests);
-    }
+    assert!(log_contradiction(&scene.alice).listed.is_some());
+    assert_eq!(shown_list(&scene.alice), None);
 }
 
 #[tokio::test]
@@ -175,7 +169,7 @@ async fn keys_that_were_swapped_for_a_while_are_noticed_by_their_owner() {
     world.server.publish_log();
     world.clock.pass_days(1);
     bob.maintain().await.unwrap();
-    assert_eq!(pending_changes(&bob), [], "he has signed this list");
+    assert_eq!(events(&bob), [], "he has signed this list");
 
     User::new(&world, "mallory").device(1).await;
     world.server.publish_log_as("bob");
@@ -185,7 +179,7 @@ async fn keys_that_were_swapped_for_a_while_are_noticed_by_their_owner() {
         world.clock.pass_days(1);
         world.server.publish_log();
         bob.maintain().await.unwrap();
-        assert!(log_contradiction(&bob).is_over());
+        assert_eq!(log_contradiction(&bob).listed, shown_list(&bob), "the log is right again");
     }
 }
 
@@ -193,13 +187,15 @@ async fn keys_that_were_swapped_for_a_while_are_noticed_by_their_owner() {
 async fn an_account_key_that_servers_made_up_is_noticed_by_the_users_devices() {
     let world = World::new();
     // Bob has no account key, and the servers have made one up for him.
-    let bob = logged(&world, world.published("bob", 1).await);
+    let bob = world.keyless("bob", 1);
+    bob.publish(9).await.unwrap();
+    let bob = logged(&world, bob);
     User::new(&world, "bob").device(2).await;
     let made_up = world.server.list("bob");
     world.server.publish_log();
     world.server.show_list(None);
     bob.maintain().await.unwrap();
-    let LogContradiction { proof, .. } = log_contradiction(&bob);
+    let proof = log_contradiction(&bob);
     assert_eq!(proof.listed.map(|list| list.account_key), made_up.map(|list| list.account_key));
 }
 
@@ -220,21 +216,21 @@ async fn a_day_without_witnesses_costs_no_message_and_raises_no_alarm() {
         }
     }
     assert!(
-        pending_changes(&scene.alice)
+        events(&scene.alice)
             .iter()
-            .all(|event| matches!(event.change, TrustChange::Devices(_)))
+            .all(|event| matches!(event.kind, TrustEventKind::DevicesChanged { .. }))
     );
     scene.world.clock.pass_hours(2);
     fetch(&scene.alice, "carol").await.unwrap();
-    assert!(pending_changes(&scene.alice).iter().any(is_unconfirmed));
+    assert!(events(&scene.alice).iter().any(is_unconfirmed));
 
     scene.world.server.publish_log();
     for user in ["bob", "carol"] {
         assert_eq!(fetch(&scene.alice, user).await.unwrap().unconfirmed_since, None);
     }
-    assert!(!pending_changes(&scene.alice).iter().any(is_unconfirmed), "the log has answered it");
+    assert!(!events(&scene.alice).iter().any(is_unconfirmed), "the log has answered it");
     scene.bob.maintain().await.unwrap();
-    assert_eq!(pending_changes(&scene.bob), []);
+    assert_eq!(events(&scene.bob), []);
 }
 
 #[tokio::test]
@@ -250,9 +246,8 @@ async fn a_log_that_is_withheld_is_asked_about_even_if_nobody_fetches_again() {
         scene.alice.maintain().await.unwrap();
         scene.bob.maintain().await.unwrap();
     }
-    let asked = |client: &TestClient| {
-        pending_changes(client).iter().filter(|pending| is_unconfirmed(pending)).count()
-    };
+    let asked =
+        |client: &TestClient| events(client).iter().filter(|event| is_unconfirmed(event)).count();
     assert_eq!(
         [asked(&scene.alice), asked(&scene.bob)],
         [2, 1],
@@ -263,7 +258,8 @@ async fn a_log_that_is_withheld_is_asked_about_even_if_nobody_fetches_again() {
 #[tokio::test]
 async fn an_old_proof_hides_a_new_account_key_for_a_day_at_most() {
     let world = World::new();
-    let bob = world.published("bob", 1).await;
+    let bob = world.keyless("bob", 1);
+    bob.publish(9).await.unwrap();
     world.server.publish_log();
     let before = world.server.user("bob").tlog;
     let alice = logged(&world, world.device("alice", 1));
@@ -287,12 +283,12 @@ async fn a_user_who_resets_the_account_key_raises_no_alarm_before_the_log_has_th
     let phone = logged(&scene.world, scene.world.create(SqliteKeyStore::in_memory().unwrap(), new));
     assert_eq!(phone.reset_account_key(5).await.unwrap(), None);
     phone.maintain().await.unwrap();
-    assert_eq!(pending_changes(&phone), []);
+    assert_eq!(events(&phone), []);
     assert!(!is_refused(&scene.alice).await);
     scene.world.server.publish_log();
     phone.maintain().await.unwrap();
     assert!(!is_refused(&scene.alice).await);
-    assert_eq!((pending_changes(&phone), pending_changes(&scene.alice)), (Vec::new(), Vec::new()));
+    assert_eq!((events(&phone), events(&scene.alice)), (Vec::new(), Vec::new()));
 }
 
 #[tokio::test]
@@ -313,13 +309,14 @@ async fn an_expired_proof_verifies_known_contacts_only() {
 async fn keys_that_the_log_has_contradicted_stay_refused_when_servers_go_back_to_an_old_proof() {
     let world = World::new();
     let elsewhere = World::new();
-    let bob = world.published("bob", 1).await;
+    let bob = world.keyless("bob", 1);
+    bob.publish(9).await.unwrap();
     world.server.publish_log();
     let before = world.server.user("bob").tlog;
     bob.reset_account_key(1).await.unwrap();
     world.server.publish_log();
     User::new(&elsewhere, "bob").device(1).await;
-    let lie = |proof: Option<oncekey_tlog::Proof>| {
+    let lie = |proof: Option<Proof>| {
         world.server.lie(another_world("bob", elsewhere.server.clone()));
         world.server.lie(shown(move |user| user.tlog.clone_from(&proof)));
     };
@@ -331,16 +328,13 @@ async fn keys_that_the_log_has_contradicted_stay_refused_when_servers_go_back_to
 
     world.server.be_honest();
     assert_eq!(list_refusal(fetch(&alice, "bob").await.unwrap_err()), AccountChanged);
-    assert_eq!(alice.initiate(late, b"hello", b"ad").unwrap().session.peer.confirmed(), None);
+    alice.initiate(late, b"hello", b"ad").unwrap_err();
     for proof in [before, None] {
         lie(proof);
-        let error = fetch(&alice, "bob").await.unwrap_err();
-        let FetchError::DeviceList { error: ListError::Unconfirmed(why), .. } = error else {
-            panic!("{error}")
-        };
-        assert_eq!(why, Unconfirmed::Disputed);
-        assert_eq!(alice.confirm_peer(session.id).await.unwrap().unwrap().peer.confirmed(), None);
-        assert!(matches!(only_change(&alice).change, TrustChange::Account(_)));
+        assert_eq!(list_refusal(fetch(&alice, "bob").await.unwrap_err()), AccountChanged);
+        assert!(alice.core.store.trust(bob.user()).unwrap().is_disputed());
+        assert_eq!(alice.session(session.id).unwrap().unwrap().peer.confirmed(), None);
+        assert!(events(&alice).iter().any(TrustEvent::needs_decision));
     }
 }
 
@@ -350,15 +344,14 @@ async fn false_keys_in_the_log_are_noticed_from_the_first_publication_of_a_devic
     world.server.forget("bob");
     world.server.publish_log();
     let bob = logged(&world, world.device("bob", 1));
-    bob.create_account_key().await.unwrap();
     bob.publish(1).await.unwrap();
     world.server.publish_log();
-    assert_eq!(pending_changes(&bob), [], "the old account is no lie");
+    assert_eq!(events(&bob), [], "the old account is no lie");
 
     User::new(&world, "mallory").device(1).await;
     world.server.publish_log_as("bob");
     bob.add_device(world.device("bob", 2).listed()).await.unwrap();
     world.server.publish_log();
     bob.maintain().await.unwrap();
-    assert!(log_contradiction(&bob).is_over());
+    assert_eq!(log_contradiction(&bob).listed, shown_list(&bob), "the log is right again");
 }

@@ -10,7 +10,10 @@ use sha2::Sha256;
 use x25519_dalek::{PublicKey, StaticSecret};
 
 use super::*;
-use crate::keystore::{MissingPreKey, OneTimePreKeyRecord};
+use crate::{
+    flows::publish::report,
+    keystore::{MissingPreKey, OneTimePreKeyRecord},
+};
 
 type Key = [u8; 32];
 
@@ -36,7 +39,7 @@ async fn a_passive_eavesdropper_sees_no_secret_go_by() {
     for (name, secret) in [
         ("root key", *keys.root().as_bytes()),
         ("chain key", *keys.chain().as_bytes()),
-        ("identity", *bob.device.identity().to_seed().unwrap()),
+        ("identity", *bob.core.device.identity().to_seed().unwrap()),
         ("signed prekey", spk_secret(&bob)),
         ("one-time prekey", opk_secret(&bob)),
     ] {
@@ -63,7 +66,7 @@ async fn a_server_that_swaps_spk_or_opk_is_a_signature_error_at_alice() {
     let refused = refusal(&alice, "bob").await;
     assert_eq!(refused, BundleRefused::Invalid(BundleError::OneTimePreKeySignature));
     world.server.be_honest();
-    let report = alice.report().await.unwrap().unwrap();
+    let report = report::send(&alice.core).await.unwrap().unwrap();
     assert_eq!(report.0.into_iter().collect::<Vec<_>>(), [(Reason::SignatureInvalid, 2)]);
     first_message(&alice, "bob").await;
 }
@@ -74,14 +77,12 @@ async fn a_server_that_swaps_ik_and_spk_together_fails_at_the_pin() {
     let elsewhere = World::new();
     let alice = world.device("alice", 1);
     world.published("bob", 1).await;
-    let mallory = elsewhere.published("bob", 1).await;
+    elsewhere.published("bob", 1).await;
     first_message(&alice, "bob").await;
     world.server.lie(another_world("bob", elsewhere.server.clone()));
-    let BundleRefused::IdentityChanged(changed) = refusal(&alice, "bob").await else {
-        panic!("another refusal");
-    };
-    assert_eq!(changed.offered, *mallory.identity());
-    assert_eq!(only_change(&alice).change, TrustChange::Identity(*changed));
+    let refused = list_refusal(fetch(&alice, "bob").await.unwrap_err());
+    assert_eq!(refused, DeviceListRefused::AccountChanged);
+    assert!(only_event(&alice).needs_decision());
 }
 
 #[tokio::test]
@@ -95,10 +96,10 @@ async fn a_server_that_swaps_ik_and_spk_together_before_the_first_use_is_not_not
     let mallory = elsewhere.published("bob", 1).await;
     world.server.lie(another_world("bob", elsewhere.server.clone()));
     open(&mallory, &first_message(&alice, "bob").await);
-    assert_eq!(pending_changes(&alice), []);
+    assert_eq!(events(&alice), []);
     world.server.be_honest();
-    let refused = refusal(&alice, "bob").await;
-    assert!(matches!(refused, BundleRefused::IdentityChanged(_)), "the lie must go on: {refused}");
+    let refused = list_refusal(fetch(&alice, "bob").await.unwrap_err());
+    assert_eq!(refused, DeviceListRefused::AccountChanged, "the lie must go on");
 }
 
 #[tokio::test]
@@ -124,7 +125,7 @@ async fn a_server_that_replays_an_old_spk_is_refused_as_soon_as_it_has_expired()
     let ReceiveError::UnknownSignedPreKey { why: MissingPreKey::Expired { .. }, .. } = error else {
         panic!("{error}");
     };
-    assert_eq!(bob.failures()[&Failure::SpkUnknown], 1);
+    assert_eq!(bob.core.failures()[&Failure::SpkUnknown], 1);
 
     world.clock.pass_days(90 - 37);
     let refused = refusal(&alice, "bob").await;
@@ -151,20 +152,20 @@ async fn the_same_opk_to_two_alices_gives_two_sks_and_bob_accepts_the_first_and_
     bob.erase_keys(first.session.id).unwrap();
     let error = receive_error(&bob, &second.message);
     assert!(matches!(error, ReceiveError::OneTimePreKeyAlreadyUsed { .. }), "{error}");
-    assert_eq!(bob.failures()[&Failure::OpkReused], 1);
-    bob.report().await.unwrap();
+    assert_eq!(bob.core.failures()[&Failure::OpkReused], 1);
+    report::send(&bob.core).await.unwrap();
     let report = Report([(Reason::OpkReused, 1)].into());
     assert_eq!(world.server.reports(), [report], "the server that lied gets a report too");
 }
 
 /// The secret of the first signed prekey of `bob`.
 fn spk_secret(bob: &TestClient) -> Key {
-    *bob.store.signed_prekey(SignedPreKeyId(1)).unwrap().held().unwrap().pair.to_secret()
+    *bob.core.store.signed_prekey(SignedPreKeyId(1)).unwrap().held().unwrap().pair.to_secret()
 }
 
 /// The secret of the first one-time prekey of `bob`, which is held.
 fn opk_secret(bob: &TestClient) -> Key {
-    match bob.store.one_time_prekey(OneTimePreKeyId(1)).unwrap() {
+    match bob.core.store.one_time_prekey(OneTimePreKeyId(1)).unwrap() {
         OneTimePreKeyRecord::Held(opk) => *opk.to_secret(),
         _ => panic!("not held"),
     }
@@ -183,8 +184,9 @@ async fn when_alices_device_is_taken_later_no_ek_a_sk_k_init_or_dh_is_in_its_key
     let spk = spk_secret(&bob);
     let opk = opk_secret(&bob);
     let kem_seed =
-        *bob.store.signed_prekey(SignedPreKeyId(1)).unwrap().held().unwrap().kem.to_seed();
-    let ik_b = SigningKey::from_bytes(&bob.device.identity().to_seed().unwrap()).to_scalar_bytes();
+        *bob.core.store.signed_prekey(SignedPreKeyId(1)).unwrap().held().unwrap().kem.to_seed();
+    let ik_b =
+        SigningKey::from_bytes(&bob.core.device.identity().to_seed().unwrap()).to_scalar_bytes();
     let ik_a = VerifyingKey::from_bytes(alice.identity().as_bytes()).unwrap();
     let outgoing = first_message(&alice, "bob").await;
 
@@ -207,7 +209,7 @@ async fn when_alices_device_is_taken_later_no_ek_a_sk_k_init_or_dh_is_in_its_key
     Hkdf::<Sha256>::from_prk(&sk).unwrap().expand(&info, &mut keys).unwrap();
     let (k_init, kept) = keys.split_at(32);
 
-    let store = alice.store.laid_open();
+    let store = alice.core.store.laid_open();
     let holds = |key: &[u8]| store.iter().any(|place| is_within(place, key));
     assert!(holds(kept), "the checker sees RK and CK0");
     for (name, key) in [

@@ -64,7 +64,7 @@ guard case .delivered(id: "private", user: "ben") = try await ann.inbox()[0].con
 try await ben.markVerified(user: "ann", digits: ann.safetyNumber(user: "ben").current.digits)
 try await ben.block(user: "ann")
 let contact = try await ben.contact(user: "ann")
-precondition(contact.verification == .verified && contact.isBlocked)
+precondition(contact.verification == .verified && contact.isBlocked && contact.lookups == .anonymous)
 try await ben.logOut()
 do {
     _ = try await ben.sync()

@@ -1,11 +1,12 @@
 //! The answers that a lie is made of, and the ways to falsify one field of them.
 
 use oncekey_api::path;
+use oncekey_http::{Call, Method};
 use oncekey_types::IdempotencyKey;
 use rand::{RngExt as _, rngs::StdRng};
 use serde_json::Value;
 
-use crate::{fake_server::FakeServer, flows::tests::user_id, protocol::Method, transport::Call};
+use crate::{fake_server::FakeServer, flows::tests::user_id};
 
 /// The two answers from which a client learns about a user.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -28,7 +29,7 @@ impl Answers {
             Method::Post,
             path::user_bundles(&id),
             "{}".into(),
-            crate::transport::Credentials::Token,
+            oncekey_http::Credentials::Token,
         );
         fetch.idempotency_key = IdempotencyKey::new(rand::random::<u64>().to_string()).ok();
         Self {

@@ -8,16 +8,16 @@ mod scene;
 
 use std::collections::BTreeMap;
 
-use oncekey_x3dh::keys::IdentityPublic;
-use proptest::prelude::{ProptestConfig, Strategy as _, any, proptest};
-use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
-
 use self::{
     answers::{Field, Flaw, Kind},
     scene::Scene,
 };
+use oncekey_x3dh::keys::IdentityPublic;
+use proptest::prelude::{ProptestConfig, Strategy as _, any, proptest};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
+
 use super::*;
-use crate::{Preset, keystore::SessionId, protocol::TrustDecision};
+use crate::{Preset, keystore::SessionId};
 
 type Alice = Client;
 
@@ -33,7 +33,6 @@ struct Case {
     act: Act,
     preset: Preset,
     has_log: bool,
-    has_account_key: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -74,7 +73,6 @@ impl Case {
                     is_first_contact: true,
                     act: Act::Receive,
                     has_log: field.pointer.starts_with("/tlog"),
-                    has_account_key: true,
                     ..Self::draw(Some((field.clone(), Flaw::Broken)), rng)
                 });
             }
@@ -96,7 +94,6 @@ impl Case {
             act: [Act::Send, Act::SendToMany, Act::Receive, Act::Receive][rng.random_range(0..4)],
             preset: Preset::ALL[rng.random_range(0..3) / 2],
             has_log: rng.random_ratio(2, 3),
-            has_account_key: rng.random_ratio(5, 6),
         }
     }
 }
@@ -118,10 +115,10 @@ proptest! {
 /// Plays the cases of `seed`. Returns each broken invariant with the cases that break it.
 #[tokio::main(flavor = "current_thread")]
 async fn play_all(seed: u64) -> BTreeMap<&'static str, Vec<Case>> {
-    let scenes = [Scene::new(AccountKey::Absent).await, Scene::new(AccountKey::Present).await];
+    let scene = Scene::new().await;
     let mut violations = BTreeMap::<_, Vec<_>>::new();
-    for case in Case::draw_all(&scenes[1].carol.fields(), &mut StdRng::seed_from_u64(seed)) {
-        for invariant in play(&scenes[usize::from(case.has_account_key)], &case).await {
+    for case in Case::draw_all(&scene.carol.fields(), &mut StdRng::seed_from_u64(seed)) {
+        for invariant in play(&scene, &case).await {
             violations.entry(invariant).or_default().push(case.clone());
         }
     }
@@ -149,7 +146,7 @@ async fn play(scene: &Scene, case: &Case) -> Vec<&'static str> {
     if case.is_followed_by_truth {
         scene.be_honest();
     }
-    run.look_again().await;
+    let _ = run.alice.refresh_device_list(scene.bob.user()).await;
     run.check_key_store().await;
     if case.is_followed_by_truth {
         run.check_truth().await;
@@ -199,23 +196,15 @@ impl Run<'_> {
         }
     }
 
-    /// Everything else that makes Alice read Bob's keys. Any of it may be refused.
-    async fn look_again(&self) {
-        let _ = self.alice.refresh_device_list(self.scene.bob.user()).await;
-        for session in &self.sessions {
-            let _ = self.alice.confirm_peer(*session).await;
-        }
-    }
-
     /// What holds while the servers lie.
     fn check_lie(&mut self) {
-        let Case { is_first_contact, has_log, has_account_key, .. } = *self.case;
+        let Case { is_first_contact, has_log, .. } = *self.case;
         let is_verified = self.verified().iter().any(|key| self.is_false(key));
         let is_used = self.case.act != Act::Receive && self.has_false_session();
-        if has_account_key && !is_first_contact {
+        if !is_first_contact {
             self.require("a pinned list keeps false keys out", !is_verified && !is_used);
         }
-        if has_account_key && has_log {
+        if has_log {
             let has_proof =
                 self.case.forgery.is_some_and(|forgery| forgery.extent == Extent::AllButTheProof);
             let invariant = if has_proof {
@@ -238,24 +227,15 @@ impl Run<'_> {
 
     /// What holds at all times.
     async fn check_key_store(&mut self) {
-        let Some(list) = self.alice.store.pinned_device_list(self.scene.bob.user()).unwrap() else {
-            return;
+        let pinned = self.alice.core.store.pinned_device_list(self.scene.bob.user()).unwrap();
+        let Some(list) = pinned else {
+            return self.require("nothing is verified without a list", self.verified().is_empty());
         };
-        let is_listed = (0..10)
-            .map(DeviceId)
-            .all(|device| self.pinned(device).is_none_or(|key| list.has(device, &key)));
-        self.require("every pin is on the pinned list", is_listed);
         let mut unlisted = self.stored_sessions();
         unlisted
             .retain(|session| !list.list().lists(session.peer.claimed(), &session.peer_identity));
-        self.require(
-            "no session off the pinned list is verified",
-            !unlisted.iter().any(is_confirmed),
-        );
-        if unlisted.iter().any(|session| session.keys.is_some()) {
-            let is_asked = !pending_changes(&self.alice).is_empty();
-            self.require("a session off the pinned list raises a trust event", is_asked);
-        }
+        let has_ended = |session: &Session| session.keys.is_none() && !is_confirmed(session);
+        self.require("every session off the pinned list has ended", unlisted.iter().all(has_ended));
         if self.has_false_session() {
             let is_same = self.is_safety_number_same().await;
             self.require("safety numbers differ while a false session is in use", !is_same);
@@ -264,24 +244,17 @@ impl Run<'_> {
 
     /// What holds when the servers are honest again.
     async fn check_truth(&mut self) {
-        // Without a list, a false device under another id looks like one that was removed, and a sender that was
-        // never verified has left no pin.
-        let is_pinned =
-            self.pinned(self.scene.bob.address().device()).is_some_and(|key| self.is_false(&key));
-        // Bob's own list, or one that the servers have made up for him.
-        let has_list = self.case.has_account_key
-            || self.alice.store.pinned_device_list(self.scene.bob.user()).unwrap().is_some();
-        if is_pinned || (has_list && self.has_false_session()) {
-            self.require(
-                "the truth raises a trust event",
-                !pending_changes(&self.alice).is_empty(),
-            );
+        if self.has_false_session() {
+            self.require("the truth raises a trust event", !events(&self.alice).is_empty());
         }
-        if !has_list {
-            return;
-        }
-        while let Some(pending) = pending_changes(&self.alice).first() {
-            self.alice.resolve(pending, TrustDecision::Accept).unwrap();
+
+        // The question may be about the false key or the true one, so the two compare numbers.
+        if events(&self.alice).iter().any(TrustEvent::needs_decision) {
+            let bob = &self.scene.bob;
+            bob.refresh_device_list(self.alice.user()).await.unwrap();
+            let his = bob.safety_number(self.alice.user()).unwrap().current.to_string();
+            let is_verified = self.alice.mark_verified(bob.user(), &his).unwrap();
+            self.require("Bob's safety number ends the question", is_verified);
         }
         self.check_key_store().await;
         self.meet(&self.scene.bob).await;
@@ -289,10 +262,6 @@ impl Run<'_> {
         let is_bob = verified.iter().all(|key| key == self.scene.bob.identity());
         self.require("after the answers, Bob alone is verified", is_bob && !verified.is_empty());
         self.require("after the answers, no false session is left", !self.has_false_session());
-    }
-
-    fn pinned(&self, device: DeviceId) -> Option<IdentityPublic> {
-        self.alice.store.trust(self.scene.bob.user()).unwrap().pinned_identity(device)
     }
 
     fn require(&mut self, invariant: &'static str, holds: bool) {

@@ -4,12 +4,12 @@ use std::sync::atomic::AtomicBool;
 
 use oncekey_api::user::User as Shown;
 use oncekey_tlog::{ProofError, TlogPolicy};
+use oncekey_trust::protocol::PinnedDeviceList;
 use oncekey_types::{DeviceId, UnixSeconds};
 use rand::{SeedableRng as _, rngs::StdRng};
 use serde_json::Value;
 
 use super::{answers::Answers, *};
-use crate::protocol::PinnedDeviceList;
 
 /// Somebody with keys under Bob's name, and the answers of a server on which she has published them.
 pub(super) struct Mallory {
@@ -29,22 +29,15 @@ pub(super) struct Scene {
 }
 
 impl Scene {
-    pub(super) async fn new(account: AccountKey) -> Self {
+    pub(super) async fn new() -> Self {
         let world = World::new();
-        let bob = match account {
-            AccountKey::Present => User::new(&world, "bob").device(1).await,
-            AccountKey::Absent => world.published("bob", 1).await,
-        };
+        let bob = world.published("bob", 1).await;
         let laptop = world.published("bob", 2).await;
-        if account == AccountKey::Present {
-            bob.add_device(laptop.listed()).await.unwrap();
-        }
+        bob.add_device(laptop.listed()).await.unwrap();
         User::new(&world, "carol").device(1).await;
         world.server.publish_log();
         let stale = Answers::record(&world.server, "bob");
-        if account == AccountKey::Present {
-            bob.remove_device(DeviceId(2)).await.unwrap();
-        }
+        bob.remove_device(DeviceId(2)).await.unwrap();
         laptop.remove().await.unwrap();
         world.server.publish_log();
 
@@ -124,7 +117,11 @@ impl Mallory {
     async fn new(world: &World, number: u32, lists: u32) -> Self {
         let elsewhere = World::new();
         let device = match lists {
-            0 => elsewhere.published("bob", number).await,
+            0 => {
+                let device = elsewhere.keyless("bob", number);
+                device.publish(9).await.unwrap();
+                device
+            }
             _ => User::new(&elsewhere, "bob").device(number).await,
         };
         for more in 1..lists {

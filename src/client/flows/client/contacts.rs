@@ -1,0 +1,78 @@
+//! What an application of the bare handshake reads from the trust records, and what it decides.
+
+use oncekey_trust::{
+    Decision, EventFilter, Evidence, TrustEvent, Verification,
+    protocol::{PinnedDeviceList, TrustDecision},
+};
+use oncekey_types::UserId;
+
+use super::Client;
+use crate::{
+    flows::{Comparison, ListError, SafetyNumberError, SafetyNumbers, trust_events},
+    keystore::KeyStoreError,
+};
+
+impl Client {
+    /// Reads the signed device list of `user`, and pins it if it follows the pinned one. That ends
+    /// the sessions with devices that are not on it, and confirms the others. Call it regularly for
+    /// each peer and for this device's own user, and when a [session](Self::session) is unverified.
+    pub async fn refresh_device_list(
+        &self,
+        user: &UserId,
+    ) -> Result<Option<PinnedDeviceList>, ListError> {
+        self.directory().make_known(user).await?;
+        Ok(self.directory().refresh(user).await?.list().cloned())
+    }
+
+    /// The open trust events, in the order in which they were noticed. Ask for them after each
+    /// [`fetch`](Self::fetch), [`receive`](Self::receive) and
+    /// [`refresh_device_list`](Self::refresh_device_list).
+    pub fn trust_events(&self) -> Result<Vec<TrustEvent>, KeyStoreError> {
+        trust_events(&self.core.store, &self.core.device, EventFilter::Open)
+    }
+
+    /// Closes an event. The `decision` counts if the event [needs one](TrustEvent::needs_decision),
+    /// and [`mark_verified`](Self::mark_verified) can revise it.
+    ///
+    /// Fails with [`Stale`](KeyStoreError::Stale) if the event is already closed or has been
+    /// superseded; in that case, read the [events](Self::trust_events) again.
+    pub fn resolve(
+        &self,
+        event: &TrustEvent,
+        decision: TrustDecision,
+    ) -> Result<(), KeyStoreError> {
+        self.decide(&event.user, Decision::Resolve(event, decision))
+    }
+
+    /// Why this device trusts the account key of `user`; none if it knows no such key.
+    pub fn verification(&self, user: &UserId) -> Result<Option<Verification>, KeyStoreError> {
+        Ok(self.core.store.trust(user)?.verification())
+    }
+
+    /// The numbers that the users of this device and of another compare. Takes a few milliseconds.
+    ///
+    /// The bare handshake has no proof of a pairing, so a device without the account key knows its own user's key only from
+    /// the servers. Compare numbers on the device that has the key.
+    pub fn safety_number(&self, with: &UserId) -> Result<SafetyNumbers, SafetyNumberError> {
+        Ok(Comparison::read(&self.core.store, &self.core.device, with)?.numbers())
+    }
+
+    /// Marks the account key whose [safety number](Self::safety_number) has these `digits` as verified, whatever was
+    /// decided about it before. Returns false if neither number matches.
+    pub fn mark_verified(&self, user: &UserId, digits: &str) -> Result<bool, SafetyNumberError> {
+        let comparison = Comparison::read(&self.core.store, &self.core.device, user)?;
+        let Some(account) = comparison.account_of(digits) else { return Ok(false) };
+        self.decide(user, Decision::Verify(&account))?;
+        Ok(true)
+    }
+
+    fn decide(&self, user: &UserId, decision: Decision<'_>) -> Result<(), KeyStoreError> {
+        let outcome = self.core.store.apply(
+            &self.core.device,
+            user,
+            Evidence::Decision(decision),
+            self.core.now(),
+        )?;
+        outcome.verdict.map_err(|_| KeyStoreError::Stale)
+    }
+}

@@ -1,0 +1,110 @@
+//! How an application of the bare handshake starts, accepts and continues sessions.
+
+use oncekey_types::UserId;
+
+use super::Client;
+use crate::{
+    flows::{
+        CheckedBundle, FetchError, FetchManyOptions, FetchOptions, Fetched, InitiateError,
+        Outgoing, ReceiveError, ReceivedHandshake, UserFetched, sessions::Responder,
+    },
+    keystore::{KeyStoreError, Session, SessionId},
+};
+
+impl Client {
+    /// Fetches a bundle for each device of `user`. Only those of the devices on the user's signed
+    /// list can be used. An error for one device is reported in its
+    /// [`DeviceBundle`](crate::handshake::DeviceBundle).
+    pub async fn fetch(
+        &self,
+        user: &UserId,
+        options: &FetchOptions,
+    ) -> Result<Fetched, FetchError> {
+        self.fetcher().fetch(user, options).await
+    }
+
+    /// Fetches a bundle for each device of each of `users`, at most
+    /// [`USERS_PER_FETCH_MAX`](oncekey_types::limits::USERS_PER_FETCH_MAX), in one request. Each user is a fetch of its own; a retry
+    /// with the same idempotency key may name fewer of them. An error for one user is reported in its [`UserFetched`].
+    ///
+    /// The names must fit into a request of [`BODY_MAX_BYTES`](oncekey_types::limits::BODY_MAX_BYTES), or the whole call fails and takes
+    /// no key. Only long names of control characters, which JSON escapes, can exceed that; 32 names always fit.
+    pub async fn fetch_many(
+        &self,
+        users: &[UserId],
+        options: &FetchManyOptions,
+    ) -> Result<Vec<UserFetched>, FetchError> {
+        self.fetcher().fetch_many(users, options).await
+    }
+
+    /// Starts a handshake with the owner of `bundle` and seals `payload` as its first message. The payload may have 64
+    /// KiB. `app_ad` is associated data of up to 65,535 bytes that is not sent; the receiver must give the same. Blocks
+    /// until the session and the message are on disk.
+    pub fn initiate(
+        &self,
+        bundle: CheckedBundle,
+        payload: &[u8],
+        app_ad: &[u8],
+    ) -> Result<Outgoing, InitiateError> {
+        bundle.start_session(&self.core, payload, app_ad)
+    }
+
+    /// Opens a first message and asks the servers whether its sender is a device of the user that it
+    /// names. Uses none of the sender's one-time prekeys. `app_ad` must be what the sender gave to
+    /// [`initiate`](Self::initiate). After an error, the message may be received again.
+    ///
+    /// [`Session::peer`] says whether the sender is verified. If no node with a quorum answers, or
+    /// the answer is refused, it is not: the user's [next device list](Self::refresh_device_list)
+    /// confirms or ends the session.
+    ///
+    /// # Cancellation
+    ///
+    /// Dropping the future loses nothing: the session is stored in the step that returns the payload. For that, this
+    /// one transaction runs on the calling thread, and blocks it until the disk has synced.
+    pub async fn receive(
+        &self,
+        message: &[u8],
+        app_ad: &[u8],
+    ) -> Result<ReceivedHandshake, ReceiveError> {
+        Responder::new(&self.core, message, app_ad).receive().await
+    }
+
+    /// Opens a first message without asking any server, and blocks until the session is on disk. [`Session::peer`] is
+    /// unverified, because the device may have been removed since it last wrote. After an error, the message may be
+    /// received again.
+    #[doc(hidden)]
+    pub fn receive_offline(
+        &self,
+        message: &[u8],
+        app_ad: &[u8],
+    ) -> Result<ReceivedHandshake, ReceiveError> {
+        Responder::new(&self.core, message, app_ad).receive_offline()
+    }
+
+    /// The first message of a session that this device started, to be sent again.
+    pub fn first_message(&self, id: SessionId) -> Result<Option<Vec<u8>>, KeyStoreError> {
+        self.core.store.first_message(id)
+    }
+
+    /// Reads a session as it is now: since it began, it may have ended, or its peer may have become confirmed or
+    /// unverified. None if the key store has no such session.
+    pub fn session(&self, id: SessionId) -> Result<Option<Session>, KeyStoreError> {
+        self.core.store.session(id)
+    }
+
+    /// Sessions that nothing has continued yet, the oldest first. Read them after a restart: the process may have
+    /// ended right after it started or received one. Send the [first message](Self::first_message) of those that this
+    /// device started again.
+    pub fn sessions_to_continue(&self) -> Result<Vec<Session>, KeyStoreError> {
+        self.core.store.sessions_with_keys()
+    }
+
+    /// Erases the root key and the first chain key of a session. The rest of it stays, so that a replay is
+    /// recognized.
+    ///
+    /// For a ratchet of your own: initialize it from [`Session::keys`], store it, then erase the keys, and only then
+    /// encrypt. Returns false if they are already erased: another task was faster, so drop your ratchet.
+    pub fn erase_keys(&self, id: SessionId) -> Result<bool, KeyStoreError> {
+        self.core.store.erase_keys(id)
+    }
+}

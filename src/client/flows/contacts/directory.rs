@@ -1,0 +1,222 @@
+//! Asks the servers about users, and applies each answer or failure to the user's trust record.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use oncekey_api::{Code, device::AccountKeyReset, path, user::User};
+use oncekey_http::{Call, Credentials, Method, Response};
+use oncekey_tlog::TlogPolicy;
+use oncekey_trust::{
+    Decision, Evidence, Gate, Lookup, LookupFailure, Outcome, PendingReset, ServersClaim,
+    ShownUser, TrustRecord, is_day_over,
+};
+use oncekey_types::{AccessKey, Epoch, TimestampMs, UserId};
+use serde::de::DeserializeOwned;
+
+use super::ListError;
+use crate::{
+    flows::{
+        Core, Flow,
+        calls::{concurrently, is_refused_with},
+    },
+    keystore::KeyStoreError,
+};
+
+/// The maximum number of users that one maintenance run checks against the transparency log.
+const CHECKS_MAX: u32 = 16;
+
+/// Reads the trust records, and keeps them up to date with the servers.
+#[derive(Clone, Copy)]
+pub(crate) struct Directory<'a> {
+    core: &'a Core,
+}
+
+impl<'a> Directory<'a> {
+    pub(crate) fn new(core: &'a Core) -> Self {
+        Self { core }
+    }
+
+    pub(crate) async fn trust(self, user: &UserId) -> Result<TrustRecord, KeyStoreError> {
+        let user = user.clone();
+        self.core.run_on_store(move |store| store.trust(&user)).await
+    }
+
+    pub(in crate::flows) async fn gate(self, user: &UserId) -> Result<Gate, KeyStoreError> {
+        Ok(self.gate_of(self.trust(user).await?))
+    }
+
+    /// The gate as of the last reading of the clock. It requires no proof of a pairing, because
+    /// only a messenger has one, and checks it in its own transactions.
+    pub(in crate::flows) fn gate_of(self, record: TrustRecord) -> Gate {
+        let time = self.core.store.time();
+        Gate::new(record, self.core.user(), self.core.config.policy(), time.now)
+            .with_clock_set_back(time.set_back)
+            .without_pairing()
+    }
+
+    /// Notes that the application relies on the keys of `user`, so that their changes are reported.
+    pub(in crate::flows) async fn make_known(self, user: &UserId) -> Result<Gate, KeyStoreError> {
+        let mut record = self.trust(user).await?;
+        if !record.is_known() {
+            record = self.apply(user, (), |()| Evidence::Decision(Decision::LookUp)).await?.record;
+        }
+        Ok(self.gate_of(record))
+    }
+
+    /// Looks up a user with all the credentials that the gate allows.
+    pub(crate) async fn refresh(self, user: &UserId) -> Result<TrustRecord, ListError> {
+        let lookups = self.gate(user).await?.lookups(&[]);
+        self.look_up(user, lookups, |_| {}).await
+    }
+
+    /// Looks up a user with the first of the `lookups` that the servers accept.
+    pub(crate) fn look_up(
+        self,
+        user: &'a UserId,
+        lookups: Vec<Lookup>,
+        on_refusal: impl FnMut(AccessKey) + Send + 'a,
+    ) -> Flow<'a, TrustRecord, ListError> {
+        Box::pin(async move {
+            let began = self.core.now();
+            let get =
+                |credentials| Call::new(Method::Get, path::user(user), Bytes::new(), credentials);
+            let (lookup, response) = match self.call::<User>(lookups, get, on_refusal).await {
+                Ok(answered) => answered,
+                Err(error) => {
+                    self.note_failure(user, &error, began).await?;
+                    return Err(error);
+                }
+            };
+
+            // The response may have brought a new epoch, and with it a new log. Once the device has
+            // relied on that log, a restart must not let servers show it the old one.
+            let log = self.tlog_policy();
+            self.core.save_signed_epoch().await?;
+
+            let shown = ShownUser::parse(response.reply, user, log.as_ref(), self.core.now());
+            let claim = ServersClaim { lookup, began, epoch: self.core.transport.epoch(), shown };
+            let data = (claim, self.core.config.policy());
+            let outcome = self
+                .apply(user, data, |(claim, policy)| Evidence::Response(claim, *policy))
+                .await?;
+            outcome.verdict?;
+            Ok(outcome.record)
+        })
+    }
+
+    /// Sends a request about a user with each of the `lookups` in turn, and returns the one that
+    /// was answered. This is the only place that falls back from an access key to the token.
+    ///
+    /// A refusal is stored at once, so that the key is not sent again even if the caller stops
+    /// waiting. A rate limit also leads to the token, because all holders of a key share that
+    /// limit, and one of them must not be able to cut off the others. An outage never does.
+    pub(in crate::flows) async fn call<R: DeserializeOwned + Send>(
+        self,
+        lookups: Vec<Lookup>,
+        request: impl Fn(Credentials) -> Call,
+        mut on_refusal: impl FnMut(AccessKey),
+    ) -> Result<(Lookup, Response<R>), ListError> {
+        let may_use_token = lookups.iter().any(|lookup| lookup.access_key().is_none());
+        for lookup in lookups {
+            let key = lookup.access_key();
+            let mut call = request(key.map_or(Credentials::Token, Credentials::AccessKey));
+            call.has_fallback = key.is_some() && may_use_token;
+            let error = match self.core.transport.call(&call).await {
+                Ok(response) => return Ok((lookup, response)),
+                Err(error) => error,
+            };
+
+            let user = lookup.user().clone();
+            if let Some(key) = key
+                && is_refused_with(&error, &[Code::AccessKeyInvalid])
+            {
+                on_refusal(key);
+                self.apply(&user, lookup, |lookup| Evidence::KeyRefused(lookup)).await?;
+            } else if call.has_fallback && error.is_rate_limit() {
+                self.apply(&user, lookup, |lookup| Evidence::KeyRateLimited(lookup)).await?;
+            } else {
+                return Err(error.into());
+            }
+        }
+        Err(ListError::NoAccessKey)
+    }
+
+    async fn note_failure(
+        self,
+        user: &UserId,
+        error: &ListError,
+        began: TimestampMs,
+    ) -> Result<(), KeyStoreError> {
+        // A malformed path means that no user can have such a name.
+        let no_such_user = [Code::UnknownUser, Code::MalformedPath];
+        let failure = match error {
+            ListError::NoAccessKey => LookupFailure::AccessKeyRefused,
+            ListError::Call(error) if is_refused_with(error, &no_such_user) => {
+                LookupFailure::UnknownUser
+            }
+            _ => LookupFailure::Unavailable,
+        };
+
+        let data = (failure, began, self.core.config.policy());
+        self.apply(user, data, |&(failure, began, policy)| {
+            Evidence::LookupFailed(failure, began, policy)
+        })
+        .await?;
+        Ok(())
+    }
+
+    /// The application's policy, for the log of the newest epoch that the operator has signed. An
+    /// epoch that only servers report never chooses the log.
+    fn tlog_policy(self) -> Option<TlogPolicy> {
+        let epoch = self.core.transport.signed_epoch().map_or(Epoch::FIRST, |signed| signed.epoch);
+        self.core.config.tlog_policy.as_ref().map(|policy| policy.following(epoch))
+    }
+
+    /// Looks up the users whom the log has not confirmed yet, and once a day this device's own.
+    pub(in crate::flows) async fn check_lists(self) -> Result<(), KeyStoreError> {
+        if self.core.config.tlog_policy.is_none() {
+            return Ok(());
+        }
+
+        let me = self.core.user();
+        let mut users =
+            self.core.run_on_store(|store| store.users_awaiting_log(CHECKS_MAX)).await?;
+        let checked = self.trust(me).await?.log_checked();
+        if is_day_over(checked, self.core.now()) && !users.contains(me) {
+            users.push(me.clone());
+        }
+
+        for result in concurrently(users.iter().map(|user| self.refresh(user)).collect()).await {
+            // Other errors have raised a trust event, or will raise one after a day.
+            if let Err(ListError::Store(error)) = result {
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
+    /// Warns that another device is about to reset the account key, or withdraws that warning.
+    pub(in crate::flows) async fn report_pending_reset(
+        self,
+        shown: Option<AccountKeyReset>,
+    ) -> Result<(), KeyStoreError> {
+        let other = shown.filter(|reset| reset.device != self.core.address().device());
+        let reset = other.map(|reset| PendingReset { device: reset.device, at: reset.at });
+        self.apply(self.core.user(), reset, |reset| Evidence::PendingReset(*reset)).await?;
+        Ok(())
+    }
+
+    /// Applies evidence to the trust record of `user`. The evidence borrows from `data`, which
+    /// moves to a blocking thread.
+    pub(crate) async fn apply<D: Send + 'static>(
+        self,
+        user: &UserId,
+        data: D,
+        evidence: fn(&D) -> Evidence<'_>,
+    ) -> Result<Outcome, KeyStoreError> {
+        let me = Arc::clone(&self.core.device);
+        let user = user.clone();
+        let now = self.core.now();
+        self.core.run_on_store(move |store| store.apply(&me, &user, evidence(&data), now)).await
+    }
+}

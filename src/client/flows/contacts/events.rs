@@ -1,0 +1,43 @@
+//! Lists the trust events for the application.
+
+use oncekey_trust::{EventFilter, TrustEvent, TrustEventKind};
+use oncekey_x3dh::SafetyNumber;
+
+use crate::{
+    keystore::{KeyStoreError, SqliteKeyStore},
+    protocol::Device,
+};
+
+/// The events of all users, in the order in which they were noticed.
+pub(crate) fn trust_events(
+    store: &SqliteKeyStore,
+    me: &Device,
+    filter: EventFilter,
+) -> Result<Vec<TrustEvent>, KeyStoreError> {
+    let mut events = Vec::new();
+    for mut event in store.trust_events(filter)? {
+        match event.offered_account() {
+            Some(offered) if event.user == *me.user() => {
+                // This device's own reset was interrupted, and the next maintenance finishes it.
+                if store.next_account()?.is_some_and(|next| *next.public() == offered) {
+                    continue;
+                }
+            }
+            Some(offered) => {
+                // Unless this user's own key is verified, the servers could show a forged one to
+                // both sides, and the numbers would still match.
+                let own = store.trust(me.user())?.verified_account();
+                let safety_number = own.map(|own| {
+                    SafetyNumber::new(
+                        (&own, me.user().as_bytes()),
+                        (&offered, event.user.as_bytes()),
+                    )
+                });
+                event.kind = TrustEventKind::AccountChanged { safety_number };
+            }
+            None => {}
+        }
+        events.push(event);
+    }
+    Ok(events)
+}

@@ -1,0 +1,224 @@
+//! Changes the own user's account: its devices, its account key and its access key.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use oncekey_api::{Code, device::PutAccessKey, path};
+use oncekey_http::{CallError, Method};
+use oncekey_trust::protocol::{DeviceListRefused, ListChange, PinnedDeviceList};
+use oncekey_types::{AccessKey, DeviceId, HashedAccessKey, TimestampMs, limits};
+use oncekey_x3dh::keys::AccountKeyPair;
+
+use super::{
+    Publisher, WriteError,
+    own_list::{self, is_out_of_date},
+    registration, reset, status,
+    write::Listing,
+};
+use crate::{
+    flows::{
+        Directory, ListError,
+        calls::{is_refused_with, json},
+        os_random,
+    },
+    keystore::KeyStoreError,
+    protocol::PairingCode,
+};
+
+impl Publisher {
+    /// Gives the first device of a user an account key, unless it has one.
+    pub(crate) async fn create_account_key(&self) -> Result<(), KeyStoreError> {
+        let device = Arc::clone(&self.core.device);
+        self.core
+            .run_on_store(move |store| {
+                device.set_account(store.add_account(AccountKeyPair::generate(&mut os_random()))?);
+                Ok(())
+            })
+            .await
+    }
+
+    pub(crate) async fn reset_account_key(
+        &self,
+        one_time_prekeys: usize,
+    ) -> Result<Option<TimestampMs>, WriteError> {
+        let writer = self.writer().await?;
+        registration::publish(&writer, one_time_prekeys, Listing::Unchanged).await?;
+        reset::advance(&self.core).await
+    }
+
+    pub(crate) async fn add_paired(
+        &self,
+        code: &PairingCode,
+    ) -> Result<PinnedDeviceList, WriteError> {
+        if code.data().owner().user() != self.core.user().as_bytes() {
+            return Err(WriteError::UserMismatch);
+        }
+        let device = code.data().listed(self.core.now().to_seconds());
+        self.change_devices(&ListChange::Add(Box::new(device))).await
+    }
+
+    pub(crate) async fn remove_device(
+        &self,
+        device: DeviceId,
+    ) -> Result<Option<PinnedDeviceList>, WriteError> {
+        let core = &self.core;
+        let change = ListChange::Remove(device);
+        if device == core.address().device() {
+            let list = self.change_devices(&change).await?;
+            // Another installation may have the device id. Only another listed device can remove that one.
+            if let Err(replaced @ WriteError::Replaced) = status::own_registration(core).await {
+                return Err(replaced);
+            }
+            self.remove().await?;
+            return Ok(Some(list));
+        }
+
+        let has_objected = self.object_to(device).await?;
+        if has_objected && core.device.account().is_none() {
+            return Ok(own_list::pinned(core).await?);
+        }
+
+        let changed = self.change_devices(&change).await;
+        let list = own_list::pinned(core).await?;
+        let is_listed = list.as_ref().is_some_and(|list| !change.is_done(list));
+        match changed {
+            Ok(_) | Err(WriteError::NoAccountKey) if has_objected => return Ok(list),
+            // The objection has left nothing to remove.
+            Err(_) if has_objected && !is_listed => return Ok(list),
+            Ok(_) | Err(WriteError::NoAccountKey) => {}
+            Err(error) => return Err(error),
+        }
+
+        match self.remove_unlisted(device, list.as_ref()).await {
+            Err(WriteError::Call(error))
+                if is_listed && is_refused_with(&error, &[Code::RemovalNotAllowed]) => {}
+            removed => removed?,
+        }
+        // Peers trust a listed device, whatever the servers have done with its registration.
+        if is_listed {
+            return Err(WriteError::NoAccountKey);
+        }
+        Ok(list)
+    }
+
+    /// Removes `device` if it is about to reset the account key, and returns whether that has succeeded. This device signs
+    /// both requests, so it works without a token, and when a thief uses up the rate limit of the user's tokens.
+    async fn object_to(&self, device: DeviceId) -> Result<bool, KeyStoreError> {
+        let pending =
+            status::read(&self.core).await.ok().and_then(|status| status.account_key_reset);
+        let Some(reset) = pending.filter(|reset| reset.device == device) else { return Ok(false) };
+
+        let is_removed =
+            own_list::remove_registration(&self.core, device, reset.registration).await.is_ok();
+        if is_removed {
+            Directory::new(&self.core).report_pending_reset(None).await?;
+        }
+        Ok(is_removed)
+    }
+
+    /// Removes the registration of another `device` from the servers, unless it has the key that is on the `list`.
+    ///
+    /// A listed device may register at any moment. So the key and the registration are taken from the same answer.
+    pub(crate) async fn remove_unlisted(
+        &self,
+        device: DeviceId,
+        list: Option<&PinnedDeviceList>,
+    ) -> Result<(), WriteError> {
+        let Some(user) = status::unchecked_own_user(&self.core).await? else { return Ok(()) };
+        let Some(shown) = user.devices.iter().find(|shown| shown.device == device) else {
+            return Ok(());
+        };
+
+        let is_listed = list.is_some_and(|list| list.has_on_wire(device, &shown.identity_key));
+        if !is_listed {
+            own_list::remove_registration(&self.core, device, shown.registration).await?;
+        }
+        Ok(())
+    }
+
+    /// Signs and uploads the next list, unless the newest one already has the change.
+    pub(crate) async fn change_devices(
+        &self,
+        change: &ListChange,
+    ) -> Result<PinnedDeviceList, WriteError> {
+        let core = &self.core;
+        // A list of the old account key must not be pinned after a reset.
+        let _writer = self.writer().await?;
+        for _ in 0..limits::RESYNCS_MAX {
+            let current = match own_list::newest(core).await? {
+                Some(current) if change.is_done(&current) => {
+                    own_list::ensure_on_servers(core, &current).await?;
+                    return Ok(current);
+                }
+                current => current,
+            };
+            if core.device.account().is_none() {
+                return Err(WriteError::NoAccountKey);
+            }
+
+            let next = match core.device.next_device_list(current.as_ref(), change) {
+                // The user has accepted an account key that this device does not have.
+                Err(DeviceListRefused::AccountChanged) => return Err(WriteError::NoAccountKey),
+                next => next.map_err(ListError::from)?,
+            };
+            // There is no next list only if a device is to be removed and the user has no list.
+            let next = next.ok_or(ListError::from(DeviceListRefused::Disappeared))?;
+
+            let epoch = core.transport.epoch().unwrap_or_default();
+            match own_list::put(core, &next, epoch).await {
+                Ok(None) => return Ok(next),
+                // The servers have another account key, and treat the list as a reset.
+                Ok(Some(_)) => return Err(WriteError::NoAccountKey),
+                Err(ListError::Call(error)) if is_out_of_date(&error) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Err(WriteError::OutOfDate { attempts: limits::RESYNCS_MAX })
+    }
+
+    /// Whether the own user has a device with this id, on its list or on the servers.
+    pub(crate) async fn has_device(&self, device: DeviceId) -> Result<bool, ListError> {
+        let user = status::get_own_user(&self.core).await?;
+        let lists = [own_list::parse(&self.core, &user)?, own_list::pinned(&self.core).await?];
+        let is_listed =
+            lists.iter().flatten().any(|list| !ListChange::Remove(device).is_done(list));
+        Ok(is_listed || user.devices.iter().any(|shown| shown.device == device))
+    }
+
+    /// When each device of the own user has last uploaded keys, as the servers say.
+    pub(crate) async fn last_active(&self) -> Result<BTreeMap<DeviceId, TimestampMs>, CallError> {
+        let devices = status::get_own_user(&self.core).await?.devices;
+        Ok(devices
+            .iter()
+            .map(|shown| (shown.device, TimestampMs(shown.last_active.0.saturating_mul(1000))))
+            .collect())
+    }
+
+    /// Returns the user's access key. Fails if another installation is registered under this device
+    /// id.
+    pub(crate) async fn access_key_on_servers(
+        &self,
+    ) -> Result<Option<HashedAccessKey>, WriteError> {
+        let status = match status::read(&self.core).await {
+            Ok(status) => status,
+            Err(error) => return Err(status::explain_error(&self.core, error).await),
+        };
+        status::ensure_not_replaced(&self.core, &status).await?;
+        Ok(status.access_key)
+    }
+
+    /// Makes `key` the user's access key. The servers get only its hash. The same key and `version` may be sent again.
+    ///
+    /// It is refused with `stale_access_key` if the servers have a higher version, or another key with this one.
+    pub(crate) async fn put_access_key(
+        &self,
+        key: &AccessKey,
+        version: u64,
+    ) -> Result<(), CallError> {
+        let core = &self.core;
+        let body =
+            json(&PutAccessKey { version, hash: key.hash_for(core.user()), registration: None });
+        let path = path::access_key(core.user(), core.address().device());
+        let call = core.signed_call(Method::Put, path, body);
+        core.transport.call::<()>(&call).await.map(drop)
+    }
+}

@@ -1,0 +1,373 @@
+//! Publishes the device's keys, and maintains them: rotates prekeys, refills the pools, and deletes
+//! old secrets.
+
+use std::{ops::Range, time::Duration};
+
+use oncekey_api::{
+    device::{Pool, Registered, Status},
+    event::Event,
+};
+use oncekey_http::{
+    Backoff,
+    runtime::{Instant, sleep, sleep_until},
+};
+use oncekey_trust::is_day_over;
+use oncekey_types::{Epoch, PreKeyKind, Seq, SignedPreKeyId, TimestampMs, limits};
+use parking_lot::Mutex;
+
+use super::{
+    WriteError,
+    events::{self, Events, Wakeups},
+    own_list, pools, registration, report, reset, status,
+    write::{Intent, Listing, Writer},
+};
+use crate::{
+    flows::{Core, Directory, Flow},
+    keystore::{KeyStoreError, SignedPreKeyRecord},
+    protocol::Upload,
+};
+
+/// One-time prekeys in the registration of a messenger. The request then has 6 kB, which takes only seconds even on the
+/// slowest link.
+const FIRST_PREKEYS: usize = 16;
+/// Longest time between two polls.
+const POLL_EVERY: Duration = Duration::from_secs(6 * 60 * 60);
+/// Shortest time from one run to the next.
+const RUN_EVERY: Duration = Duration::from_secs(1);
+/// Pauses before a maintenance that has failed is tried again.
+pub(super) const AFTER_FAILURE: Backoff =
+    Backoff { first: Duration::from_secs(5), cap: Duration::from_secs(10 * 60) };
+/// The intervals between the calls of an application that syncs every hour. One that calls sooner has a reason, and one
+/// that calls later may be offline for long again, so both get a full maintenance.
+const ROUTINE_PAUSE: Range<Duration> = Duration::from_secs(30 * 60)..Duration::from_secs(90 * 60);
+
+/// When the signed prekey is rotated.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Rotation {
+    WhenDue,
+    Now,
+}
+
+/// What one run of [`maintain`](crate::handshake::Client::maintain) has done, and when the next one is due.
+#[derive(Debug)]
+pub struct MaintenanceResult {
+    /// The new signed prekey, if this run has rotated it.
+    pub rotated: Option<SignedPreKeyId>,
+    /// By how many one-time prekeys the pool for X25519 has grown.
+    pub added: u32,
+    /// The servers' new epoch, when they were restored from a backup since the last maintenance. The
+    /// device has published again what they had lost.
+    pub restored: Option<Epoch>,
+    /// The device's pool on the servers after the run.
+    pub pool: Pool,
+    /// Time until the signed prekey is due, and at most six hours.
+    pub next_run_after: Duration,
+    /// The status on which this run has acted.
+    pub(crate) status: Status,
+}
+
+/// What a sync has left to do after a poll.
+pub(crate) enum PollOutcome {
+    /// There is nothing to do until the signed prekey is due.
+    Unchanged { due_in: Duration },
+    /// The keys need a maintenance, but the user's account is unchanged.
+    PoolChanged,
+    /// Both the keys and the account must be checked.
+    Inconclusive,
+}
+
+/// Makes all changes of a device on the servers. The methods that it shares with
+/// [`Client`](crate::handshake::Client) are documented there.
+pub(crate) struct Publisher {
+    pub(super) core: Core,
+    write_lock: tokio::sync::Mutex<()>,
+    idle: Mutex<Option<Idle>>,
+    wakeups: Mutex<Wakeups>,
+}
+
+impl Publisher {
+    pub(crate) fn new(core: Core) -> Self {
+        let write_lock = tokio::sync::Mutex::default();
+        Self { core, write_lock, idle: Mutex::default(), wakeups: Mutex::default() }
+    }
+
+    /// Waits until no other task writes to the servers.
+    pub(super) async fn writer(&self) -> Result<Writer<'_>, KeyStoreError> {
+        self.core.store.check_process()?;
+        Ok(Writer { core: &self.core, _lock: self.write_lock.lock().await })
+    }
+
+    pub(crate) async fn publish(&self, one_time_prekeys: usize) -> Result<Registered, WriteError> {
+        let writer = self.writer().await?;
+        let registered =
+            registration::publish(&writer, one_time_prekeys, Listing::AddToNewest).await?;
+        // Fetch a first proof now. From then on, the device notices forged lists of its user in the transparency log.
+        Directory::new(&self.core).check_lists().await?;
+        Ok(registered)
+    }
+
+    /// Registers the device with a few one-time prekeys, unless it is registered. The caller has just read the own user's
+    /// device list, and fills the pools next. Returns the pool if the device has never written before.
+    pub(crate) async fn register(&self) -> Result<Option<Pool>, WriteError> {
+        let writer = self.writer().await?;
+        let is_new = self.core.state().await?.seq == Seq(0);
+
+        let one_time_prekeys = self.core.pool_target().min(FIRST_PREKEYS);
+        let (registered, _) =
+            registration::ensure(&writer, one_time_prekeys, Listing::AddToPinned).await?;
+        Ok(is_new.then_some(registered.pool))
+    }
+
+    /// Fills the pools of a new device, and returns the time until the signed prekey is due. It needs
+    /// no status, because the registration has just returned `pool` and has no one-time KEM prekeys.
+    ///
+    /// Returns `None` if the registration is not the device's only write. The device then needs a
+    /// full maintenance.
+    pub(crate) async fn fill_new_pools(
+        &self,
+        mut pool: Pool,
+    ) -> Result<Option<Duration>, WriteError> {
+        let writer = self.writer().await?;
+        let state = self.core.state().await?;
+        if state.seq != Seq(1) {
+            return Ok(None);
+        }
+
+        own_list::restore(&self.core, state.epoch).await?;
+        pools::fill_if_low(&writer, &mut pool).await?;
+        pools::fill_kem(&writer, 0, limits::POOL_MAX).await?;
+        Ok(Some(self.due_in(pool.signed_prekey).await?))
+    }
+
+    pub(crate) async fn rotate(&self) -> Result<Pool, WriteError> {
+        let writer = self.writer().await?;
+        writer.resend_pending().await?;
+        let pool = writer.write_pool(Intent::Rotate).await?;
+        self.core.drop_expired_secrets().await?;
+        Ok(pool)
+    }
+
+    pub(crate) async fn replenish(&self, target: usize) -> Result<Pool, WriteError> {
+        let writer = self.writer().await?;
+        writer.resend_pending().await?;
+        let shown = status::of_this_installation(&self.core).await?;
+        let mut pool = shown.server.pool;
+        pools::fill(&writer, target.min(limits::POOL_MAX), &mut pool).await?;
+        pools::fill_kem(&writer, shown.kem_count(), target).await?;
+        Ok(pool)
+    }
+
+    pub(crate) async fn discard_prekeys(&self) -> Result<(), KeyStoreError> {
+        let _writer = self.writer().await?;
+        self.core.run_on_store(|store| store.discard_prekeys()).await
+    }
+
+    pub(crate) async fn remove(&self) -> Result<(), WriteError> {
+        let writer = self.writer().await?;
+        writer.resend_pending().await?;
+        writer.write(Intent::Remove).await.map(drop)
+    }
+
+    /// Removes the registration that belongs to this key store, if there is one. No other task can register the device again
+    /// while the caller holds the returned lock.
+    pub(crate) async fn unregister(&self) -> Result<Writer<'_>, WriteError> {
+        let writer = self.writer().await?;
+        writer.resend_pending().await?;
+        if registration::exists(&self.core).await? {
+            writer.write(Intent::Remove).await?;
+        }
+        Ok(writer)
+    }
+
+    pub(crate) async fn maintain(&self) -> Result<Option<MaintenanceResult>, WriteError> {
+        let Some(result) = self.maintain_keys(Rotation::WhenDue).await? else {
+            return Ok(None);
+        };
+        Directory::new(&self.core).check_lists().await?;
+        report::send_if_due(&self.core).await;
+        Ok(Some(result))
+    }
+
+    /// The part of [`maintain`](Self::maintain) that asks about no other user.
+    pub(crate) fn maintain_keys(
+        &self,
+        rotation: Rotation,
+    ) -> Flow<'_, Option<MaintenanceResult>, WriteError> {
+        let core = &self.core;
+        Box::pin(async move {
+            let writer = self.writer().await?;
+            // Erase expired secrets first, so that no server error can prevent the erasure.
+            core.drop_expired_secrets().await?;
+            let before = core.state().await?;
+            if before.pending.is_some() && before.registration.is_some() {
+                Box::pin(registration::note_rollback_before_write(core)).await?;
+            }
+            writer.resend_pending().await?;
+
+            let Some((status, kem_pool)) = registration::checked_status(&writer, &before).await?
+            else {
+                return Ok(None);
+            };
+            Box::pin(reset::finish_interrupted(core, &status)).await?;
+            let restored = (status.epoch != before.epoch).then_some(status.epoch);
+            own_list::restore(core, status.epoch).await?;
+
+            let mut pool = status.pool;
+            let mut rotated = None;
+            let is_lost = pool.signed_prekey < core.state().await?.current;
+            if rotation == Rotation::Now
+                || is_lost
+                || self.due_in(pool.signed_prekey).await?.is_zero()
+            {
+                pool = writer.write_pool(Intent::Rotate).await?;
+                rotated = pool.signed_prekey;
+            }
+
+            // The servers have now confirmed the time, even in a newly started process, so more
+            // secrets may have expired.
+            core.drop_expired_secrets().await?;
+            let expired = core.run_on_store(|store| store.progress()).await?.expired;
+            if status.ids.iter().any(|(first, _)| *first <= expired) {
+                pool = writer.write_pool(Intent::Replenish(Upload::Replace)).await?;
+            }
+            let count = pool.count;
+            pools::fill_if_low(&writer, &mut pool).await?;
+            if let Some(kem_pool) = kem_pool {
+                Box::pin(pools::maintain_kem(&writer, kem_pool)).await?;
+            }
+
+            let due = self.due_in(pool.signed_prekey).await?;
+            Ok(Some(MaintenanceResult {
+                rotated,
+                added: pool.count.saturating_sub(count),
+                restored,
+                pool,
+                next_run_after: due.min(POLL_EVERY),
+                status,
+            }))
+        })
+    }
+
+    /// Time until the signed prekey is due; zero if there is none.
+    async fn due_in(&self, id: Option<SignedPreKeyId>) -> Result<Duration, KeyStoreError> {
+        let Some(id) = id else { return Ok(Duration::ZERO) };
+        Ok(match self.core.run_on_store(move |store| store.signed_prekey(id)).await? {
+            SignedPreKeyRecord::Held(spk) => {
+                self.core.config.lifetimes.due_in(&spk, self.core.now())
+            }
+            SignedPreKeyRecord::Gone(_) => Duration::ZERO,
+        })
+    }
+
+    pub(crate) async fn run_maintenance(
+        &self,
+        mut done: impl FnMut(MaintenanceResult),
+    ) -> Result<(), WriteError> {
+        let mut events = Events::new();
+        let mut failed = 0;
+        loop {
+            let started = Instant::now();
+            let next_run_after = match self.maintain().await {
+                Ok(Some(result)) => {
+                    failed = 0;
+                    let next_run_after = result.next_run_after;
+                    done(result);
+                    next_run_after
+                }
+                Ok(None) => return Ok(()),
+                Err(error) if error.is_retryable() => {
+                    tracing::debug!(%error, "maintenance of the device failed");
+                    failed += 1;
+                    AFTER_FAILURE.jittered(failed - 1)
+                }
+                Err(error) => return Err(error),
+            };
+
+            let due = started + next_run_after.max(RUN_EVERY);
+            events::wait(&self.core, &mut events, due).await?;
+            sleep_until(started + RUN_EVERY).await;
+        }
+    }
+
+    /// Opens an event stream, and returns when it says that something is due. A new stream repeats all events that still
+    /// apply, so none is lost between two calls or when the future is dropped.
+    pub(crate) async fn wait_until_woken(&self) {
+        let pause = self.wakeups.lock().pause_left();
+        sleep(pause).await;
+        let mut events = Events::new();
+        while let Event::DeviceListChanged { seq } = events.next(&self.core).await {
+            // If the key store fails, the maintenance that follows reports it.
+            let is_known =
+                own_list::pinned_seq(&self.core).await.is_ok_and(|pinned| pinned == Some(seq));
+            if !is_known {
+                break;
+            }
+        }
+        self.wakeups.lock().count();
+    }
+
+    /// Notes that a maintenance has acted on `status`, and has left nothing to do.
+    pub(crate) fn begin_polling(&self, status: Status) {
+        let now = self.core.now();
+        *self.idle.lock() = Some(Idle { status, since: now, last_poll: now });
+    }
+
+    /// Spares an idle device the hourly maintenance with a single request: compares its status with
+    /// the one on which the last maintenance has acted.
+    ///
+    /// Makes no request if the device already knows that it needs a maintenance.
+    pub(crate) async fn poll(&self) -> Result<PollOutcome, KeyStoreError> {
+        let core = &self.core;
+        let now = core.now();
+        let idle = self.idle.lock().take();
+        let Some(idle) = idle.filter(|idle| idle.is_poll_enough(now)) else {
+            return Ok(PollOutcome::Inconclusive);
+        };
+
+        core.drop_expired_secrets().await?;
+        let state = core.state().await?;
+        let due_in = self.due_in(state.current).await?;
+        if due_in.is_zero() || state.pending.is_some() || state.seq != idle.status.seq {
+            return Ok(PollOutcome::Inconclusive);
+        }
+
+        // The maintenance runs into the same error, and reports it.
+        let Ok(shown) = status::get(core, PreKeyKind::X25519).await else {
+            return Ok(PollOutcome::Inconclusive);
+        };
+        if !idle.is_same_apart_from_pool(&shown) {
+            return Ok(PollOutcome::Inconclusive);
+        }
+        if !idle.has_same_pool(&shown) {
+            return Ok(PollOutcome::PoolChanged);
+        }
+
+        *self.idle.lock() = Some(Idle { last_poll: now, ..idle });
+        Directory::new(core).check_lists().await?;
+        report::send_if_due(core).await;
+        Ok(PollOutcome::Unchanged { due_in })
+    }
+}
+
+/// A time in which the device has had nothing to do.
+struct Idle {
+    status: Status,
+    since: TimestampMs,
+    last_poll: TimestampMs,
+}
+
+impl Idle {
+    fn is_poll_enough(&self, now: TimestampMs) -> bool {
+        ROUTINE_PAUSE.contains(&now.since(self.last_poll)) && !is_day_over(self.since, now)
+    }
+
+    fn has_same_pool(&self, shown: &Status) -> bool {
+        let Status { pool, ids, digest, .. } = &self.status;
+        shown.pool == *pool && shown.ids == *ids && shown.digest == *digest
+    }
+
+    fn is_same_apart_from_pool(&self, shown: &Status) -> bool {
+        let Status { pool, ids, digest, signed_prekey_age_ms, .. } = self.status.clone();
+        Status { pool, ids, digest, signed_prekey_age_ms, ..*shown } == self.status
+    }
+}

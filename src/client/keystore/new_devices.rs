@@ -1,0 +1,57 @@
+//! Sends open messages to the devices that join their recipient's list.
+//!
+//! A sender learns of a new device late, because it caches lists. So that device gets each message
+//! that was written since the old list was last read. Such a message is still stored, because the
+//! receipt of the device that has signed the new list names that list.
+//!
+//! A new device may also replace a lost one, so it gets the messages that no device has confirmed.
+//! That is a resend in a new session, and has the same time limit.
+
+use oncekey_trust::TrustRecord;
+use oncekey_types::TimestampMs;
+use rusqlite::named_params;
+
+use super::{
+    KeyStoreError,
+    db::{Db, int},
+};
+use crate::protocol::{Device, packet::REPAIR_WINDOW};
+
+const ADD_DELIVERIES: &str = "
+    INSERT INTO delivery (message, user, device, identity, due_ms, user_has_it)
+    SELECT message, user, :device, :identity, :now, max(user_has_it)
+    FROM delivery JOIN message ON message = message.number
+    WHERE user = :user AND device NOT NULL AND app_id NOT NULL
+    GROUP BY message
+    HAVING sum(NOT failed) > 0 AND sum(identity = :identity) = 0 AND (
+        created_ms >= :list_read
+        OR sum(user_has_it) = 0 AND coalesce(min(first_sent_ms), :now) + :window > :now)";
+
+/// Adds the deliveries for the devices that are in use `after` a transition, but were not `before`.
+pub(super) fn extend_deliveries(
+    db: Db<'_>,
+    me: &Device,
+    before: &TrustRecord,
+    after: &TrustRecord,
+    now: TimestampMs,
+) -> Result<(), KeyStoreError> {
+    let window_ms = REPAIR_WINDOW.as_secs() * 1000;
+    // A change of the account key erases the time of the last read, and must not lift the limit.
+    let list_read = before.checked().unwrap_or(TimestampMs(now.0.saturating_sub(window_ms)));
+
+    let known = before.devices_in_use();
+    for peer in after.devices_in_use() {
+        if known.contains(&peer) || peer.address() == *me.address() {
+            continue;
+        }
+        db.prepare_cached(ADD_DELIVERIES)?.execute(named_params! {
+            ":user": peer.user.as_str(),
+            ":device": peer.device.0,
+            ":identity": peer.identity.to_tagged_bytes(),
+            ":now": int(now.0),
+            ":list_read": int(list_read.0),
+            ":window": int(window_ms),
+        })?;
+    }
+    Ok(())
+}

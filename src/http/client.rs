@@ -1,0 +1,219 @@
+//! The HTTP transport, and the trait behind which the rest of the client sees it.
+
+use std::{future::pending, sync::Arc};
+
+use bytes::Bytes;
+use oncekey_types::{Epoch, TimestampMs};
+use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
+
+#[cfg(not(target_family = "wasm"))]
+use crate::Dial;
+use crate::{
+    AttemptFailure, Attempts, BRIEF_WAIT, Call, CallError, Connector, Decoder, HttpConfig,
+    Patience, Response, Sending, SignedEpoch, Subscribing, decode_reply, events,
+    exchange::Exchange, pool::Pools, retry::Rounds, runtime::sleep, shared::Shared,
+};
+#[cfg(feature = "tls")]
+use crate::{Endpoint, Tls};
+
+/// An HTTP client for a cluster. Cheap to clone; clones share connections and the retry budget.
+#[derive(Clone, Debug)]
+pub struct HttpTransport {
+    shared: Arc<Shared>,
+}
+
+impl HttpTransport {
+    /// A client with connections of its own. Over `https` it trusts the system's certificate store, or Mozilla's
+    /// authorities where it cannot read one.
+    pub fn new(config: HttpConfig) -> Self {
+        Self::over(config, Connector::new())
+    }
+
+    /// A client with connections of its own that over `https` trusts what `tls` trusts.
+    #[cfg(feature = "tls")]
+    pub fn with_tls(config: HttpConfig, tls: Tls) -> Self {
+        Self::over(config, Connector::with_tls(tls))
+    }
+
+    /// A client whose connections `dial` makes.
+    #[cfg(not(target_family = "wasm"))]
+    pub fn with_dial(config: HttpConfig, dial: Arc<dyn Dial>) -> Self {
+        Self::over(config, Connector::with_dial(dial))
+    }
+
+    fn over(config: HttpConfig, connector: Connector) -> Self {
+        #[cfg(feature = "tls")]
+        if config.endpoints.iter().any(Endpoint::is_https) {
+            // No call may block its thread to read the system's store.
+            connector.tls.load();
+        }
+        let pools = Arc::new(Pools::new(connector));
+        Self { shared: Arc::new(Shared::new(Arc::new(config), pools, Arc::default())) }
+    }
+
+    /// A client with another configuration, such as another caller or order of endpoints, over
+    /// the same connections. It has a retry budget of its own.
+    pub fn with_config(&self, config: impl Into<Arc<HttpConfig>>) -> Self {
+        let Shared { pools, epochs, .. } = &*self.shared;
+        Self { shared: Arc::new(Shared::new(config.into(), Arc::clone(pools), Arc::clone(epochs))) }
+    }
+
+    /// Carries one call, and parses its reply.
+    #[doc(hidden)]
+    pub async fn call<R: DeserializeOwned + Send>(
+        &self,
+        call: &Call,
+    ) -> Result<Response<R>, CallError> {
+        <dyn Transport>::call(self, call).await
+    }
+
+    /// The time according to the last reply.
+    #[doc(hidden)]
+    pub fn server_time(&self) -> Option<TimestampMs> {
+        self.shared.server_time()
+    }
+}
+
+/// Carries calls to the servers. Applications use [`HttpTransport`], which tests and tools wrap.
+/// The client holds a trait object, so that it is compiled only once.
+pub trait Transport: Send + Sync + 'static {
+    /// Carries one call, with the same bytes in every attempt. An attempt fails if `decode` rejects
+    /// its reply. The caller gets the last reply that `decode` has accepted.
+    fn send<'a>(&'a self, call: &'a Call, decode: Decoder<'a>) -> Sending<'a>;
+
+    /// Opens a stream of events, at any node.
+    fn subscribe<'a>(&'a self, call: &'a Call) -> Subscribing<'a>;
+
+    /// Says where the client gets everything else, so that a wrapper need not forward it.
+    fn backend(&self) -> Backend<'_>;
+}
+
+/// The source of outages, epochs and the servers' time.
+pub enum Backend<'a> {
+    /// The client uses all of these.
+    Http(&'a HttpTransport),
+    /// The client uses only the epochs, so it drops no call because of an outage.
+    EpochsOnly(&'a HttpTransport),
+    /// A single server in this process reports its epoch and its time.
+    InProcess(Epoch, TimestampMs),
+}
+
+impl dyn Transport {
+    /// Carries one call, and parses its reply.
+    pub async fn call<R: DeserializeOwned + Send>(
+        &self,
+        call: &Call,
+    ) -> Result<Response<R>, CallError> {
+        let parsed = Parsed::<R>(Mutex::new(None));
+        let response = self.send(call, &|status, body| parsed.decode(status, body)).await?;
+        parsed.attach_to(response)
+    }
+
+    /// Completes when a caller with this `patience` should drop its calls. Poll it before them.
+    pub async fn give_up(&self, patience: Patience) {
+        match (self.backend(), patience) {
+            (Backend::Http(http), _) => {
+                http.shared.breaker.give_up(patience, http.shared.link()).await
+            }
+            (_, Patience::Brief) => sleep(BRIEF_WAIT).await,
+            (_, Patience::UntilOutage) => pending().await,
+        }
+    }
+
+    /// Why the servers count as down, if they do.
+    pub fn outage(&self) -> Option<CallError> {
+        let Backend::Http(http) = self.backend() else { return None };
+        let failure = http.shared.breaker.cause()?;
+        Some(CallError::Unavailable { failure, attempts: Attempts::default() })
+    }
+
+    /// The epoch of the cluster that the last reply reported.
+    pub fn epoch(&self) -> Option<Epoch> {
+        match self.backend() {
+            Backend::Http(http) | Backend::EpochsOnly(http) => {
+                http.shared.epochs.current(http.shared.config.operator.as_ref())
+            }
+            Backend::InProcess(epoch, _) => Some(epoch),
+        }
+    }
+
+    /// Without the servers' time, old secrets can be erased weeks late.
+    pub fn server_time(&self) -> Option<TimestampMs> {
+        match self.backend() {
+            Backend::Http(http) => http.server_time(),
+            Backend::EpochsOnly(_) => None,
+            Backend::InProcess(_, now) => Some(now),
+        }
+    }
+
+    /// The cluster's epoch with the operator's signature, when the transport has verified one.
+    pub fn signed_epoch(&self) -> Option<SignedEpoch> {
+        let (Backend::Http(http) | Backend::EpochsOnly(http)) = self.backend() else { return None };
+        http.shared.epochs.signed()
+    }
+
+    /// Gives the transport the signed epoch of an earlier run.
+    pub fn expect_epoch(&self, signed: &SignedEpoch) {
+        if let Backend::Http(http) | Backend::EpochsOnly(http) = self.backend()
+            && let Some(operator) = &http.shared.config.operator
+        {
+            http.shared.epochs.learn(operator, signed);
+        }
+    }
+}
+
+/// Keeps the last reply that a [`Decoder`] has accepted, so that no reply is parsed twice.
+struct Parsed<R>(Mutex<Option<R>>);
+
+impl<R: DeserializeOwned> Parsed<R> {
+    fn decode(&self, status: u16, body: &[u8]) -> Result<(), AttemptFailure> {
+        *self.0.lock() = Some(decode_reply(status, body)?);
+        Ok(())
+    }
+
+    fn attach_to(&self, response: Response<Bytes>) -> Result<Response<R>, CallError> {
+        let Response { route, attempts, .. } = response;
+        match self.0.lock().take() {
+            Some(reply) => Ok(Response { reply, route, attempts }),
+            None => Err(CallError::Unknown { failure: AttemptFailure::ReplyMalformed, attempts }),
+        }
+    }
+}
+
+impl Transport for HttpTransport {
+    fn send<'a>(&'a self, call: &'a Call, decode: Decoder<'a>) -> Sending<'a> {
+        Box::pin(async move {
+            let Shared { breaker, .. } = &*self.shared;
+            let start = breaker.begin();
+            let rounds = if start.is_trial { Rounds::One } else { Rounds::UntilDeadline };
+            let result = Exchange::new(&self.shared, call, decode, rounds).run().await;
+
+            if let Err(error) = &result {
+                let has_tried_servers = !error.attempts().is_empty() && !error.lacks_token();
+                if error.is_retryable() && has_tried_servers {
+                    breaker.note_failure(&start, error.failure().clone(), self.shared.link());
+                }
+            }
+            let Response { reply, route, attempts } = result?;
+            Ok(Response { reply: reply.body, route, attempts })
+        })
+    }
+
+    fn subscribe<'a>(&'a self, call: &'a Call) -> Subscribing<'a> {
+        Box::pin(async move {
+            // The subscriber has a backoff of its own.
+            let exchange = Exchange::new(&self.shared, call, &decode_reply::<()>, Rounds::One);
+            let Response { reply, attempts, .. } = exchange.run().await?;
+            let failure = AttemptFailure::ReplyMalformed;
+            reply.events.map(events::stream).ok_or(CallError::Unavailable { failure, attempts })
+        })
+    }
+
+    fn backend(&self) -> Backend<'_> {
+        Backend::Http(self)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,91 @@
+//! The configuration of an HTTP transport.
+
+use std::{sync::Arc, time::Duration};
+
+use hyper::header::HeaderValue;
+use oncekey_types::{CallerId, limits};
+use oncekey_x3dh::keys::OperatorPublic;
+
+use crate::{Backoff, Endpoint, TokenSource};
+
+/// Endpoints, credentials and timeouts.
+#[derive(Clone, Debug)]
+pub struct HttpConfig {
+    pub(crate) endpoints: Vec<Endpoint>,
+    pub(crate) caller: HeaderValue,
+    pub(crate) tokens: Option<Arc<dyn TokenSource>>,
+    pub(crate) operator: Option<OperatorPublic>,
+    /// The silence after which a request is sent again. A late answer to the first request still
+    /// counts. Arriving bytes, an upload and a long round trip extend this time, by at most five
+    /// minutes. Connecting may take three times as long.
+    ///
+    /// A node that has just lost its quorum takes up to three and a half seconds to answer from its own replica. With a
+    /// shorter timeout, the client would give up on that node and turn to nodes that it cannot reach.
+    pub attempt_timeout: Duration,
+    /// Longest time for a call, all attempts and pauses together. What a slow link adds to the attempts does not count.
+    pub deadline: Duration,
+    /// The pauses before a call asks the same endpoint again.
+    pub backoff: Backoff,
+    /// Whether to prefer the node that accepts a connection first, and to stay with a node that
+    /// answers. Without it, every call begins with the first endpoint.
+    pub nearest_first: bool,
+    /// Whether to look briefly for a better answer before accepting one without a quorum. This does
+    /// not apply to a fetch for many users, as some of them may have a quorum.
+    pub prefer_quorum: bool,
+}
+
+/// Why [`HttpConfig::new`] refuses its arguments.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum HttpConfigError {
+    /// There must be 1 to 64 endpoints.
+    #[error("there must be 1 to {limit} endpoints, not {endpoints}",
+        limit = limits::ENDPOINTS_MAX)]
+    Endpoints {
+        /// How many were given.
+        endpoints: usize,
+    },
+    /// The caller's name cannot be the value of an HTTP header.
+    #[error("the caller has a control character")]
+    Caller,
+}
+
+impl HttpConfig {
+    /// Asks `endpoints` as `caller`. They are one load balancer, or the nodes in order of preference.
+    pub fn new(endpoints: Vec<Endpoint>, caller: CallerId) -> Result<Self, HttpConfigError> {
+        if !(1..=limits::ENDPOINTS_MAX).contains(&endpoints.len()) {
+            return Err(HttpConfigError::Endpoints { endpoints: endpoints.len() });
+        }
+        let caller =
+            HeaderValue::try_from(String::from(caller)).map_err(|_| HttpConfigError::Caller)?;
+        Ok(Self {
+            endpoints,
+            caller,
+            tokens: None,
+            operator: None,
+            attempt_timeout: Duration::from_secs(4),
+            deadline: Duration::from_secs(20),
+            backoff: Backoff::default(),
+            nearest_first: true,
+            prefer_quorum: true,
+        })
+    }
+
+    /// Authenticates requests with tokens from `source`. Without tokens, a request carries only the caller's name,
+    /// which only nodes without authentication accept.
+    #[must_use]
+    pub fn with_tokens(mut self, source: impl TokenSource) -> Self {
+        self.tokens = Some(Arc::new(source));
+        self
+    }
+
+    /// Sets the public key of the cluster's operator. After a restore from a backup, the client then
+    /// uses only nodes whose epoch the operator has signed, and none of the old cluster, and it follows
+    /// that epoch's transparency log. Without the key, it uses any node that answers, and needs a new
+    /// `tlog_policy`.
+    #[must_use]
+    pub fn with_operator_key(mut self, operator: OperatorPublic) -> Self {
+        self.operator = Some(operator);
+        self
+    }
+}

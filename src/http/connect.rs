@@ -1,0 +1,357 @@
+//! How connections are made: over TCP or through a proxy, with TLS for `https`, or by a [`Dial`] of the application, which
+//! brings TLS of its own.
+
+use std::{
+    error::Error,
+    future::Future,
+    io, iter,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use http_body_util::Full;
+#[cfg(feature = "tls")]
+use hyper::http::uri::Scheme;
+use hyper::{Request, Response, Uri};
+use hyper_util::{
+    client::{
+        legacy::{
+            Client,
+            connect::{
+                Connected, Connection,
+                proxy::{SocksV5, Tunnel},
+            },
+        },
+        proxy::matcher::Intercept,
+    },
+    rt::{TokioExecutor, TokioIo, TokioTimer},
+};
+use oncekey_types::debug_only;
+use parking_lot::Mutex;
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::{TcpStream, lookup_host},
+};
+use tower_service::Service;
+
+#[cfg(feature = "tls")]
+use crate::tls::{self, Tls};
+use crate::{
+    AttemptFailure, NetworkError,
+    link::Link,
+    metered::Metered,
+    proxies::Proxies,
+    race::{HEAD_START, race},
+    runtime::Instant,
+};
+
+/// A stream of bytes to a node, over which the transport speaks HTTP/1.1. Every stream of tokio is one.
+pub trait NodeConnection: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> NodeConnection for T {}
+
+impl Connection for Box<dyn NodeConnection> {
+    fn connected(&self) -> Connected {
+        Connected::new()
+    }
+}
+
+/// A connection that [`Dial::dial`] is making.
+pub type Dialing = Pin<Box<dyn Future<Output = io::Result<Box<dyn NodeConnection>>> + Send>>;
+
+/// Makes connections to nodes.
+pub trait Dial: Send + Sync + 'static {
+    /// Connects to the node at `address`, as `host:port`.
+    fn dial(&self, address: &str) -> Dialing;
+
+    /// Connects for calls with an access key, which must not identify the device. Override it if [`dial`](Self::dial)
+    /// shows a client certificate or resumes TLS sessions, or to send these calls through a proxy that hides the address.
+    fn dial_anonymous(&self, address: &str) -> Dialing {
+        self.dial(address)
+    }
+}
+
+/// Makes all connections with [`Dial::dial_anonymous`].
+struct AnonymousDial(Arc<dyn Dial>);
+
+impl Dial for AnonymousDial {
+    fn dial(&self, address: &str) -> Dialing {
+        self.0.dial_anonymous(address)
+    }
+}
+
+/// Makes the connections of a hyper client to nodes: over TCP, with TLS for `https`. For operators'
+/// tools; a device has [`HttpTransport`](super::HttpTransport).
+#[derive(Clone)]
+pub struct Connector {
+    /// It replaces TCP, the proxies and TLS.
+    dial: Option<Arc<dyn Dial>>,
+    proxies: Option<Arc<Proxies>>,
+    #[cfg(feature = "tls")]
+    pub(crate) tls: Tls,
+    /// A proxy is trusted by the system's store, whatever authorities are configured for the nodes.
+    #[cfg(feature = "tls")]
+    proxy_tls: Tls,
+    pub(crate) link: Arc<Link>,
+}
+
+type Stream = Box<dyn NodeConnection>;
+
+impl Connector {
+    /// Trusts the system's certificate store, and uses the proxies that the environment names.
+    pub fn new() -> Self {
+        #[cfg(feature = "tls")]
+        let tls = Tls::system();
+        Self {
+            dial: None,
+            proxies: Some(Arc::new(Proxies::from_env())),
+            #[cfg(feature = "tls")]
+            proxy_tls: tls.without_resumption(),
+            #[cfg(feature = "tls")]
+            tls,
+            link: Arc::default(),
+        }
+    }
+
+    /// Over `https`, trusts what `tls` trusts.
+    #[cfg(feature = "tls")]
+    pub fn with_tls(tls: Tls) -> Self {
+        Self { tls, ..Self::new() }
+    }
+
+    /// The same connector, which ignores the proxy variables.
+    #[must_use]
+    pub fn without_proxy(self) -> Self {
+        Self { proxies: None, ..self }
+    }
+
+    pub(crate) fn with_dial(dial: Arc<dyn Dial>) -> Self {
+        Self { dial: Some(dial), ..Self::new() }
+    }
+
+    /// A connector whose connections a node cannot link to any other, except by their address and their time.
+    pub(crate) fn anonymous(&self) -> Self {
+        Self {
+            dial: self.dial.clone().map(|dial| Arc::new(AnonymousDial(dial)) as Arc<dyn Dial>),
+            #[cfg(feature = "tls")]
+            tls: self.tls.without_resumption(),
+            ..self.clone()
+        }
+    }
+
+    async fn connect(&self, uri: Uri) -> Result<Stream, NetworkError> {
+        if let Some(dial) = &self.dial {
+            let address = uri.authority().map_or("", |authority| authority.as_str());
+            return self.meter(dial.dial(address)).await;
+        }
+        let proxy = self.proxies.as_ref().map_or(Ok(None), |proxies| proxies.select(&uri))?;
+        let stream = match proxy {
+            Some(proxy) => self.tunnel(&proxy, uri.clone()).await?,
+            None => self.meter(tcp(&uri)).await?,
+        };
+        #[cfg(feature = "tls")]
+        if uri.scheme() == Some(&Scheme::HTTPS) {
+            let handshake = self.tls.connect(uri.host().unwrap_or_default(), stream).await;
+            return Ok(Box::new(handshake.map_err(|error| tls::cause_of(&error))?));
+        }
+        Ok(stream)
+    }
+
+    async fn meter<S: NodeConnection, E: Error + 'static>(
+        &self,
+        connecting: impl Future<Output = Result<S, E>>,
+    ) -> Result<Stream, NetworkError> {
+        let started = Instant::now();
+        let stream = connecting.await.map_err(|error| cause_of(&error))?;
+        self.link.note_connection(started);
+        Ok(Box::new(Metered::new(stream, Arc::clone(&self.link))))
+    }
+
+    /// Plain HTTP gets a tunnel, too. Otherwise the proxy could put anonymous and identified requests on one connection.
+    async fn tunnel(&self, proxy: &Intercept, node: Uri) -> Result<Stream, NetworkError> {
+        let direct = Self {
+            proxies: None,
+            #[cfg(feature = "tls")]
+            tls: self.proxy_tls.clone(),
+            ..self.clone()
+        };
+        let address = proxy.uri();
+        let opened = match address.scheme_str() {
+            Some("socks5" | "socks5h") => {
+                let mut socks = SocksV5::new(address.clone(), direct);
+                if let Some((user, password)) = proxy.raw_auth() {
+                    socks = socks.with_auth(user.to_owned(), password.to_owned());
+                }
+                socks.call(node).await.map_err(|error| proxy_failure(&error))
+            }
+            Some(scheme) if scheme == "http" || scheme == "https" && cfg!(feature = "tls") => {
+                let mut tunnel = Tunnel::new(address.clone(), direct);
+                if let Some(credentials) = proxy.basic_auth() {
+                    tunnel = tunnel.with_auth(credentials.clone());
+                }
+                tunnel.call(node).await.map_err(|error| proxy_failure(&error))
+            }
+            _ => Err("this scheme is not supported".to_owned()),
+        };
+        // The address has no credentials in it.
+        opened
+            .map(TokioIo::into_inner)
+            .map_err(|why| NetworkError::Proxy(format!("{address}: {why}")))
+    }
+}
+
+impl Default for Connector {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+/// Races all addresses of the host. hyper's `HttpConnector` races only IPv6 against IPv4, and would
+/// wait for a dead node in a DNS round robin.
+async fn tcp(uri: &Uri) -> Result<TcpStream, NetworkError> {
+    let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
+    let resolved = lookup_host((host, port_of(uri))).await;
+    let addresses = resolved.map_err(|_| NetworkError::NameNotResolved)?;
+
+    let mut errors = Vec::new();
+    let contenders = Vec::from_iter(addresses.map(TcpStream::connect));
+    let Some(stream) = race(contenders, HEAD_START, &mut errors).await else {
+        return Err(errors.first().map_or(NetworkError::NameNotResolved, |error| cause_of(error)));
+    };
+    stream.set_nodelay(true).map_err(|error| cause_of(&error))?;
+    Ok(stream)
+}
+
+fn port_of(uri: &Uri) -> u16 {
+    uri.port_u16().unwrap_or(match uri.scheme_str() {
+        Some("https") => 443,
+        Some("socks5" | "socks5h") => 1080,
+        _ => 80,
+    })
+}
+
+fn root_of<'a>(error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
+    iter::successors(Some(error), |&error| error.source()).last().unwrap_or(error)
+}
+
+fn cause_of(error: &(dyn Error + 'static)) -> NetworkError {
+    let root = root_of(error);
+    if let Some(known) = root.downcast_ref::<NetworkError>() {
+        return known.clone();
+    }
+    match root.downcast_ref().map(io::Error::kind) {
+        Some(io::ErrorKind::ConnectionRefused) => NetworkError::ConnectionRefused,
+        _ => NetworkError::Other(root.to_string()),
+    }
+}
+
+/// Describes the cause in a few words. The message of a [`NetworkError`] does not fit, because its advice is about
+/// nodes.
+fn proxy_failure(error: &(dyn Error + 'static)) -> String {
+    match cause_of(error) {
+        NetworkError::Other(why) | NetworkError::Tls(why) => why,
+        known => known.kind().replace('_', " "),
+    }
+}
+
+debug_only!(Connector {});
+
+impl Service<Uri> for Connector {
+    type Response = TokioIo<Stream>;
+    type Error = NetworkError;
+    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, NetworkError>> + Send>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), NetworkError>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, uri: Uri) -> Self::Future {
+        let connector = self.clone();
+        Box::pin(async move { connector.connect(uri).await.map(TokioIo::new) })
+    }
+}
+
+pub(crate) type ReplyBody = hyper::body::Incoming;
+
+/// Gives hyper's pool the connections that were opened ahead of their requests, or else new ones.
+#[derive(Clone)]
+struct Preconnector {
+    connector: Connector,
+    ready: Arc<Mutex<Vec<Stream>>>,
+}
+
+impl Service<Uri> for Preconnector {
+    type Response = TokioIo<Stream>;
+    type Error = NetworkError;
+    type Future = <Connector as Service<Uri>>::Future;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), NetworkError>> {
+        self.connector.poll_ready(cx)
+    }
+
+    fn call(&mut self, uri: Uri) -> Self::Future {
+        match self.ready.lock().pop() {
+            Some(stream) => Box::pin(async { Ok(TokioIo::new(stream)) }),
+            None => self.connector.call(uri),
+        }
+    }
+}
+
+/// Sends requests to one node, over connections that carry nothing else.
+pub(crate) struct Connections {
+    client: Client<Preconnector, Full<Bytes>>,
+    source: Preconnector,
+}
+
+debug_only!(Connections {});
+
+impl Connections {
+    pub(crate) fn new(connector: Connector, idle: usize, timeout: Duration) -> Self {
+        let source = Preconnector { connector, ready: Arc::default() };
+        let client = Client::builder(TokioExecutor::new())
+            .pool_timer(TokioTimer::new())
+            .pool_idle_timeout(timeout)
+            .pool_max_idle_per_host(idle)
+            .build(source.clone());
+        Self { client, source }
+    }
+
+    /// Opens a connection for a request that follows at once.
+    pub(crate) async fn preconnect(&self, node: Uri) -> Result<(), AttemptFailure> {
+        let stream = self.source.connector.connect(node).await.map_err(AttemptFailure::Network)?;
+        self.source.ready.lock().push(stream);
+        Ok(())
+    }
+
+    pub(crate) async fn response(
+        &self,
+        request: Request<Full<Bytes>>,
+    ) -> Result<Response<ReplyBody>, AttemptFailure> {
+        let response = self.client.request(request).await;
+        // The request may have found an idle connection, and no timer would close the unused one.
+        self.source.ready.lock().clear();
+
+        response.map_err(|error| {
+            if error.is_connect() {
+                AttemptFailure::Network(cause_of(&error))
+            } else {
+                AttemptFailure::Lost
+            }
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_socks_proxy_without_a_port_has_the_standard_one() {
+        for (proxy, port) in [("socks5h://proxy", 1080), ("socks5://[::1]:9", 9)] {
+            assert_eq!(port_of(&proxy.parse().unwrap()), port);
+        }
+    }
+}

@@ -1,0 +1,253 @@
+//! Carries one call to its end, by doing what the [retry policy](next_step) says.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::future::{Either, select};
+use hyper::HeaderMap;
+use oncekey_api::Code;
+
+use crate::{
+    AttemptFailure, AttemptVerdict, Attempts, Call, CallError, Credentials, Decoder, Endpoint,
+    Response, TokenError,
+    attempt::{LateAnswer, Outcome, PlannedAttempt},
+    message::Reply,
+    nodes::Pauses,
+    pool::CallKind,
+    retry::{Candidate, Plan, Rounds, Situation, Step, next_step},
+    runtime::{Instant, sleep, spawn},
+    shared::{Nodes, Shared},
+};
+
+/// A call in progress.
+pub(crate) struct Exchange<'a> {
+    shared: &'a Arc<Shared>,
+    call: &'a Call,
+    decode: Decoder<'a>,
+    rounds: Rounds,
+    called: Instant,
+    /// When the latest attempt began.
+    attempted: Instant,
+    /// The part of the deadline that is used up. What a slow link adds does not count.
+    spent: Duration,
+    attempts: Attempts,
+    /// Every `Retry-After` that this call has got, including those that concern no other call.
+    pauses: Pauses,
+    /// Why the current attempt has no token, if the source has failed.
+    token_error: Option<TokenError>,
+    /// The last reply that was accepted. It may lack a quorum.
+    answer: Option<Reply>,
+}
+
+impl<'a> Exchange<'a> {
+    pub(crate) fn new(
+        shared: &'a Arc<Shared>,
+        call: &'a Call,
+        decode: Decoder<'a>,
+        rounds: Rounds,
+    ) -> Self {
+        Self {
+            shared,
+            call,
+            decode,
+            rounds,
+            called: Instant::now(),
+            attempted: Instant::now(),
+            spent: Duration::ZERO,
+            attempts: Attempts::default(),
+            pauses: Pauses::default(),
+            token_error: None,
+            answer: None,
+        }
+    }
+
+    pub(crate) async fn run(mut self) -> Result<Response<Reply>, CallError> {
+        let _permit = self.shared.link().permit().await;
+
+        // A slow server looks like a dead connection. So the first request that times out stays
+        // open beside the retries, as a hedged request does in gRPC.
+        let mut overdue: Option<LateAnswer> = None;
+        while self.answer.as_ref().is_none_or(|answer| answer.route.is_without_quorum()) {
+            let step = Box::pin(self.step());
+            let stepped = match overdue.take() {
+                None => step.await,
+                Some(late_answer) => match select(late_answer, step).await {
+                    Either::Left((outcome, _)) => Some(vec![outcome]),
+                    Either::Right((stepped, late_answer)) => {
+                        overdue = Some(late_answer);
+                        stepped
+                    }
+                },
+            };
+            let Some(outcomes) = stepped else { break };
+
+            for Outcome { node, result, late_answer } in outcomes {
+                overdue = overdue.or(late_answer);
+                let result = result.and_then(|reply| self.accept(&node, reply));
+                if let Err(failure) = &result {
+                    tracing::debug!(endpoint = %node, failure = failure.kind(), "an attempt failed");
+                }
+                self.attempts.record(node.to_string(), &result, self.attempted.elapsed());
+            }
+        }
+        self.conclude()
+    }
+
+    /// Makes the next attempt when the policy allows it. Returns `None` if that ends the call.
+    async fn step(&mut self) -> Option<Vec<Outcome>> {
+        let random = getrandom::u32().unwrap_or(u32::MAX);
+        let mut waited = Duration::ZERO;
+        loop {
+            match self.decide(waited, random) {
+                Step::Ask(plan) => return Some(self.attempt(plan).await),
+                Step::Stop => return None,
+                Step::Wait(pause) => {
+                    sleep(pause).await;
+                    waited += pause;
+                    self.spent += pause;
+                }
+            }
+        }
+    }
+
+    /// Asks the policy, and charges a retry to the budget.
+    fn decide(&self, since_last_attempt: Duration, random: u32) -> Step {
+        let config = &self.shared.config;
+        let Nodes { ranking, pauses, budget } = &mut *self.shared.nodes();
+        let pauses = pauses.entry(CallKind::of(self.call)).or_default();
+        let order = if config.nearest_first { &ranking.order } else { &config.endpoints };
+        let nodes = order.iter().map(|endpoint| {
+            let pause = pauses.remaining(endpoint).max(self.pauses.remaining(endpoint));
+            Candidate { endpoint, pause }
+        });
+
+        let situation = Situation {
+            attempts: &self.attempts,
+            nodes: nodes.collect(),
+            rounds: self.rounds,
+            has_fallback: self.call.has_fallback,
+            spent: self.spent,
+            since_last_attempt,
+            budget_wait: budget.wait(),
+            random,
+        };
+        let step = next_step(config, &situation);
+
+        let is_retry = !self.attempts.is_empty() && self.answer.is_none();
+        if is_retry && matches!(step, Step::Ask(_)) {
+            budget.spend();
+        }
+        step
+    }
+
+    async fn attempt(&mut self, plan: Plan) -> Vec<Outcome> {
+        self.attempted = Instant::now();
+        let node = plan.nodes[0].clone();
+        let failed = |failure| vec![Outcome::new(&node, Err(failure))];
+        let credentials = match self.credentials().await {
+            Ok(credentials) => credentials,
+            Err(error) => return failed(AttemptFailure::NoToken(error)),
+        };
+
+        // Behind a TCP load balancer, only a new connection leads to another node.
+        if let [only] = &self.shared.config.endpoints[..]
+            && let Some(last) = self.attempts.last()
+            && !last.failure.as_ref().is_some_and(AttemptFailure::is_rate_limit)
+        {
+            self.shared.pools.renew(only, CallKind::of(self.call));
+        }
+
+        let Plan { connect_timeout, reply_timeout, .. } = plan;
+        let attempt = PlannedAttempt {
+            shared: Arc::clone(self.shared),
+            call: self.call.clone(),
+            credentials,
+            plan,
+            called: self.called,
+            time_left: self.time_left(),
+            follows_timeout: self.attempts.failures().any(|why| *why == AttemptFailure::Timeout),
+        };
+        let started = Instant::now();
+        let running = Box::pin(attempt.run());
+        let outcomes = match self.rounds {
+            // The caller hardly waits for such a call, but even a late answer ends an outage.
+            Rounds::One => spawn(running).await.unwrap_or_else(|_| failed(AttemptFailure::Lost)),
+            Rounds::UntilDeadline => running.await,
+        };
+
+        let has_timed_out = outcomes.iter().any(|outcome| outcome.late_answer.is_some());
+        let charge_max = if has_timed_out { reply_timeout } else { connect_timeout };
+        self.spent += started.elapsed().min(charge_max.max(reply_timeout));
+        outcomes
+    }
+
+    /// This must run in the caller's task, through which the bindings reach the application.
+    async fn credentials(&mut self) -> Result<HeaderMap, TokenError> {
+        let started = Instant::now();
+        let credentials = self.shared.credentials(self.call, self.time_left() / 2).await;
+        self.spent += started.elapsed();
+        self.token_error = credentials.as_ref().err().cloned();
+
+        match self.call.credentials {
+            // The device's signature is enough for most requests.
+            Credentials::Signature(_) => Ok(credentials.unwrap_or_default()),
+            _ => credentials,
+        }
+    }
+
+    fn time_left(&self) -> Duration {
+        self.shared.config.deadline.saturating_sub(self.spent)
+    }
+
+    /// Keeps `reply` as the answer, unless it is an error or is invalid.
+    fn accept(&mut self, node: &Endpoint, reply: Reply) -> Result<(), AttemptFailure> {
+        self.shared.epochs.check(self.shared.config.operator.as_ref(), &reply.route)?;
+        let Err(failure) = (self.decode)(reply.status.as_u16(), &reply.body) else {
+            self.answer = Some(reply);
+            return Ok(());
+        };
+
+        if let Some(pause) = reply.retry_after {
+            self.pauses.insert(node, pause, failure.clone());
+        }
+        match (&failure, self.token_error.take()) {
+            (AttemptFailure::Problem(problem), Some(error))
+                if problem.code == Code::TokenMissing =>
+            {
+                Err(AttemptFailure::NoToken(error))
+            }
+            _ => Err(failure),
+        }
+    }
+
+    fn conclude(self) -> Result<Response<Reply>, CallError> {
+        let Self { attempts, answer, .. } = self;
+        let is_unknown = attempts.failures().any(|why| why.verdict() == AttemptVerdict::Unknown);
+
+        let last_failure = attempts.last().and_then(|last| last.failure.clone());
+        if let Some(failure) = last_failure.filter(|why| why.verdict() == AttemptVerdict::Refused) {
+            let may_be_done = is_unknown || answer.is_some();
+            if covers_earlier_attempts(&failure) || !may_be_done {
+                return Err(CallError::Refused { failure, attempts });
+            }
+        }
+        if let Some(reply) = answer {
+            return Ok(Response { route: reply.route.clone(), reply, attempts });
+        }
+
+        // A call makes no attempt if all nodes have asked for a pause beyond its deadline.
+        let cause_of_pause = || self.shared.nodes().pauses.get(&CallKind::of(self.call))?.cause();
+        let failure = attempts.cause().or_else(cause_of_pause).unwrap_or(AttemptFailure::Timeout);
+        if is_unknown {
+            Err(CallError::Unknown { failure, attempts })
+        } else {
+            Err(CallError::Unavailable { failure, attempts })
+        }
+    }
+}
+
+/// A bare status may come from a proxy, and a node checks the token before it reads any state. So
+/// neither refusal says what has become of an earlier attempt.
+fn covers_earlier_attempts(refusal: &AttemptFailure) -> bool {
+    let AttemptFailure::Problem(problem) = refusal else { return false };
+    !matches!(problem.code, Code::TokenMissing | Code::TokenInvalid | Code::TokenExpired)
+}

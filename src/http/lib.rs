@@ -1,0 +1,99 @@
+//! Calls over HTTP, to a load balancer or to any node that answers.
+//!
+//! A call asks one node, and another only after a failure. A refusal is final. After an answer
+//! without a quorum, the call looks briefly for a better one. All its attempts carry the same bytes
+//! and the same idempotency key, so a fetch uses at most one one-time prekey of a device. Retries
+//! obey `Retry-After`, back off with jitter, and share one budget with all other calls.
+//!
+//! The node that accepts a connection first is asked, which is usually the nearest. In WebAssembly,
+//! it is the first in the list. Timeouts count silence, not size, so links down to 6 kbit/s work.
+//! Replies have a size limit.
+//!
+//! Calls with an access key are anonymous. They share connections with each other, but never with
+//! identified calls. A browser chooses its connections itself, so this does not hold there.
+//!
+//! `HTTPS_PROXY`, `HTTP_PROXY`, `ALL_PROXY` and `NO_PROXY` are read when a transport is made. They may name a SOCKS5 proxy, or
+//! an HTTP proxy that allows `CONNECT`; an invalid value never leads to a direct connection. `localhost`, `127.0.0.1` and
+//! `::1` are always reached directly.
+//!
+//! Endpoints with `https` need the cargo feature `tls`, which `oncekey-client` enables by default.
+//! For client certificates, use a [`Dial`] of your own.
+//!
+//! # The modules
+//!
+//! Nothing here knows what a call means or whether its answer is true. Applications use this crate
+//! through `oncekey_client::http`; the rest of its API may change in any version.
+//!
+//! | module | what it does |
+//! |---|---|
+//! | `call`, `network_error` | define a [`Call`], and errors that say whether it may have been applied |
+//! | `client`, `config`, `endpoint`, `shared` | have the [`Transport`], its settings and its state |
+//! | `exchange` | carries a call: it asks `retry` what to do, and runs each `attempt`; begin here |
+//! | `nodes`, `backoff`, `outage` | rank the nodes, pace the retries and detect an outage |
+//! | `message`, `events`, `epochs` | build requests, read replies and check their epoch |
+//! | `signer`, `token` | authenticate requests |
+//! | `pool`, `race`, `connect`, `proxies`, `tls` | make connections; WebAssembly uses `fetch` |
+//! | `link`, `metered` | measure the link, so that timeouts count only silence |
+//! | `runtime/` | has the clocks and tasks of tokio, or of JavaScript |
+
+// The pooled client and the proxy support are those of hyper-util, as in reqwest. reqwest itself
+// cannot take a connection from its user, which a `Dial`, the race between nodes and the timeouts
+// of `link` need. In WebAssembly it always follows redirects, and cannot keep two pools apart.
+
+#![deny(missing_docs)]
+
+mod attempt;
+mod backoff;
+mod call;
+mod client;
+mod config;
+#[cfg(not(target_family = "wasm"))]
+mod connect;
+mod endpoint;
+mod epochs;
+mod events;
+mod exchange;
+#[cfg(target_family = "wasm")]
+mod fetch;
+mod link;
+mod message;
+#[cfg(not(target_family = "wasm"))]
+mod metered;
+mod network_error;
+mod nodes;
+mod outage;
+mod pool;
+#[cfg(not(target_family = "wasm"))]
+mod proxies;
+mod race;
+mod retry;
+pub mod runtime;
+mod shared;
+mod signer;
+#[cfg(feature = "tls")]
+mod tls;
+mod token;
+
+pub use backoff::Backoff;
+use call::BRIEF_WAIT;
+pub use call::{
+    Attempt, AttemptFailure, AttemptVerdict, Attempts, Call, CallError, Credentials, Decoder,
+    EventStream, Patience, Response, ResponseRoute, Sending, SignedEpoch, Subscribing,
+    decode_reply,
+};
+pub use client::{Backend, HttpTransport, Transport};
+pub use config::{HttpConfig, HttpConfigError};
+#[cfg(not(target_family = "wasm"))]
+use connect::{Connections, ReplyBody};
+#[cfg(not(target_family = "wasm"))]
+pub use connect::{Connector, Dial, Dialing, NodeConnection};
+pub use endpoint::{Endpoint, EndpointError};
+#[cfg(target_family = "wasm")]
+use fetch::{Connections, Connector, ReplyBody};
+pub use network_error::NetworkError;
+pub use oncekey_types::CallerId;
+pub use oncekey_x3dh::keys::OperatorPublic;
+pub use signer::{Method, SignatureFields, Signer};
+#[cfg(feature = "tls")]
+pub use tls::{Tls, TlsError};
+pub use token::{Token, TokenError, TokenFile, TokenFuture, TokenSource};

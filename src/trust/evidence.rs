@@ -1,0 +1,146 @@
+//! The arguments and the result of [`apply`](super::apply).
+
+use std::time::Duration;
+
+use oncekey_types::{Epoch, Seq, TimestampMs, UserId};
+use oncekey_x3dh::keys::{AccountPublic, IdentityPublic};
+
+use crate::{
+    claim::ServersClaim,
+    events::{PendingReset, TrustEvent},
+    log::Unconfirmed,
+    lookup::Lookup,
+    protocol::{
+        ContactCode, DeviceListRefused, Fingerprint, PairingProof, PairingSecret, PeerDevice,
+        PinnedDeviceList, SharedAccessKey, TrustDecision,
+    },
+    record::{DeviceKey, TrustRecord},
+    statements::Statements,
+};
+
+/// Everything that can change what is trusted about a user.
+#[derive(Clone, Copy)]
+pub enum Evidence<'a> {
+    // From the servers.
+    Response(&'a ServersClaim, Policy),
+    /// A lookup that began at this time has failed.
+    LookupFailed(LookupFailure, TimestampMs, Policy),
+    /// The servers have refused the access key of one request.
+    KeyRefused(&'a Lookup),
+    /// The holders of the request's access key have used up their rate limit.
+    KeyRateLimited(&'a Lookup),
+    /// Another device is about to reset this user's account key. None if no reset is pending any
+    /// more.
+    PendingReset(Option<PendingReset>),
+
+    // From the application.
+    Decision(Decision<'a>),
+
+    // From the devices of the record's user.
+    Header(Header<'a>),
+    /// The device says that it has logged out.
+    Logout(&'a PeerDevice),
+    /// The inbox has an item that names the user as its sender.
+    MessageShown,
+    /// The device has replaced a working session.
+    SessionReplaced(&'a PeerDevice),
+
+    // From this device and the other devices of its user.
+    /// `listed` are the devices on this user's list.
+    Statements {
+        sender: Fingerprint,
+        statements: &'a Statements,
+        listed: &'a [Fingerprint],
+    },
+    StatementsSent,
+    /// This user's device list has changed. These are the records of this user.
+    OwnDevices {
+        before: &'a TrustRecord,
+        after: &'a TrustRecord,
+    },
+    /// The servers have accepted this list from this device.
+    OwnListPublished(&'a PinnedDeviceList, Epoch),
+    PairingStarted(PairingSecret),
+    PairingProof(&'a PairingProof),
+    /// The record comes from a backup.
+    Restored,
+}
+
+/// The application's actions and decisions about a user.
+#[derive(Clone, Copy)]
+pub enum Decision<'a> {
+    /// The application wants the user's keys.
+    LookUp,
+    AllowIdentifiedLookup,
+    Write,
+    Block,
+    Unblock,
+    ScanCode(&'a ContactCode),
+    /// The safety number of this key has matched.
+    Verify(&'a AccountPublic),
+    Account(&'a AccountPublic, TrustDecision),
+    Resolve(&'a TrustEvent, TrustDecision),
+    Acknowledge(&'a TrustEvent),
+}
+
+/// What every envelope says about its sender's user.
+#[derive(Clone, Copy)]
+pub struct Header<'a> {
+    pub sender: &'a PeerDevice,
+    pub list: Seq,
+    pub access_key: Option<SharedAccessKey>,
+    /// A held envelope's header is applied again at each attempt to read it.
+    pub is_held: bool,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub enum LookupFailure {
+    Unavailable,
+    /// The servers have refused every access key, or there is no way to ask.
+    AccessKeyRefused,
+    /// The servers do not know the user. A replica without a quorum never gives this refusal.
+    UnknownUser,
+}
+
+/// The client's settings that concern trust. Its `Config` describes them.
+#[derive(Clone, Copy)]
+pub struct Policy {
+    pub has_log: bool,
+    pub require_log_proof: bool,
+    pub require_quorum: bool,
+    pub token_fallback: bool,
+    pub max_list_age: Duration,
+}
+
+/// The user and the public keys of the device that keeps the record.
+pub struct OwnDevice<'a> {
+    pub user: &'a UserId,
+    pub identity: &'a IdentityPublic,
+    /// The user's account key, if this device has its secret.
+    pub account: Option<AccountPublic>,
+}
+
+/// What a transition needs besides the record and the evidence.
+pub struct Context<'a> {
+    pub now: TimestampMs,
+    pub me: OwnDevice<'a>,
+    /// The keys of the sessions with the user that have not ended.
+    pub sessions: &'a [DeviceKey],
+}
+
+/// The result of a transition. The key store saves it even if the evidence was refused, because a
+/// refusal can raise an event.
+pub struct Outcome {
+    pub record: TrustRecord,
+    /// The sessions with these keys must end in the same transaction.
+    pub ended_sessions: Vec<DeviceKey>,
+    pub verdict: Result<(), Refusal>,
+}
+
+#[derive(Debug, PartialEq)]
+pub enum Refusal {
+    List(DeviceListRefused),
+    Unconfirmed(Unconfirmed),
+    /// The evidence is about an event, a key or a list that is no longer current.
+    Stale,
+}

@@ -1,0 +1,257 @@
+//! Which devices may be written to and read from, with a messenger or the bare handshake.
+//!
+//! A messenger asks the gate before it makes a message or a notice, each time that the outbox
+//! returns an envelope, and before it decrypts one. So its sessions have no trust of their own that
+//! could outlive a change of the record.
+
+use std::{ops::Deref, sync::Arc, time::Duration};
+
+use oncekey_types::{TimestampMs, UserId};
+
+use crate::{
+    evidence::Policy,
+    log::is_day_over,
+    lookup::{EnvelopeKey, Lookup, Via},
+    protocol::{PeerDevice, Reason},
+    record::TrustRecord,
+};
+
+/// A user is looked up again before a message if the last lookup is this old.
+const REFRESH_AFTER: Duration = Duration::from_secs(10 * 60);
+/// For how long after its logout the last envelopes of a device may still arrive.
+const LOGOUT_GRACE: Duration = Duration::from_secs(60 * 60);
+
+/// What an envelope holds, which decides how much trust it needs.
+#[derive(Clone, Copy, PartialEq)]
+pub enum Traffic {
+    Payload,
+    /// A reply or a notice. These pass even while the servers refuse the peer's access key.
+    /// Otherwise two users who rotate their keys at the same time could never tell each other.
+    Control,
+}
+
+/// A trust record together with the settings and the current time.
+pub struct Gate {
+    record: TrustRecord,
+    policy: Policy,
+    now: TimestampMs,
+    clock_set_back: Option<TimestampMs>,
+    needs_pairing: bool,
+}
+
+impl Deref for Gate {
+    type Target = TrustRecord;
+
+    fn deref(&self) -> &TrustRecord {
+        &self.record
+    }
+}
+
+impl Gate {
+    pub fn new(mut record: TrustRecord, me: &UserId, policy: Policy, now: TimestampMs) -> Self {
+        record.is_own = record.user == *me;
+        Self { needs_pairing: record.is_own, record, policy, now, clock_set_back: None }
+    }
+
+    /// Disregards the lookups from before the clock was set back, because their age is unknown.
+    pub fn with_clock_set_back(self, clock_set_back: Option<TimestampMs>) -> Self {
+        Self { clock_set_back, ..self }
+    }
+
+    /// Trusts the own user's key on first use, because the bare handshake has no pairing proof.
+    pub fn without_pairing(self) -> Self {
+        Self { needs_pairing: false, ..self }
+    }
+
+    /// Checks that the user is not blocked, and that the account key is not in question.
+    pub fn check_account(&self) -> Result<(), Reason> {
+        if self.is_blocked() {
+            return Err(Reason::Blocked);
+        }
+        if self.is_undecided() {
+            return Err(Reason::Undecided);
+        }
+        if self.needs_pairing && self.verified_account().is_none() {
+            return Err(Reason::AwaitingOwnDevice);
+        }
+
+        // A user's devices must be able to repair their own list whatever the log says.
+        if self.is_own {
+            return Ok(());
+        }
+        if self.is_disputed() {
+            return Err(if self.has_no_devices() { Reason::NoKeys } else { Reason::Unconfirmed });
+        }
+        if self.is_unconfirmed() && self.failure() == Some(Reason::Unconfirmed) {
+            return Err(Reason::Unconfirmed);
+        }
+        Ok(())
+    }
+
+    /// Checks that the user can be written to.
+    pub fn check_user(&self, traffic: Traffic) -> Result<(), Reason> {
+        self.check_list(traffic)?;
+        // The key may have been rotated because a device was stolen.
+        if traffic == Traffic::Payload && self.lacks_credential() {
+            return Err(Reason::AccessKeyRefused);
+        }
+        if self.has_no_devices() && !self.is_own {
+            return Err(Reason::NoKeys);
+        }
+        Ok(())
+    }
+
+    /// Checks that `peer` can be written to.
+    pub fn check_device(&self, peer: &PeerDevice, traffic: Traffic) -> Result<(), Reason> {
+        if self.is_unlisted(peer) {
+            return Err(Reason::NotListed);
+        }
+        self.check_user(traffic)?;
+        self.check_registered(peer, traffic)
+    }
+
+    /// Checks that an envelope of `peer`, which has `arrived` at that time, can be read.
+    pub fn check_sender(
+        &self,
+        peer: &PeerDevice,
+        traffic: Traffic,
+        arrived: TimestampMs,
+    ) -> Result<(), Reason> {
+        self.check_account()?;
+        if self.is_unlisted(peer) {
+            // The sender may be on a newer list, so only a later lookup refuses it for good.
+            let is_final = self.last_lookup() >= Some(arrived) && !self.is_behind();
+            let reason = if is_final { Reason::NotListed } else { Reason::Unavailable };
+            return Err(self.failure().unwrap_or(reason));
+        }
+        self.check_list(traffic)?;
+
+        match self.pin.logouts.get(&peer.device) {
+            Some(logout) if arrived <= logout.plus(LOGOUT_GRACE) => Ok(()),
+            // Without a credential, this device cannot learn that the sender has registered.
+            None if self.lacks_credential() => Ok(()),
+            _ => self.check_registered(peer, traffic),
+        }
+    }
+
+    /// Checks that a list is pinned, and is fresh and confirmed enough to be used.
+    fn check_list(&self, traffic: Traffic) -> Result<(), Reason> {
+        self.check_account()?;
+        let wait = |reason| Err(self.failure().unwrap_or(reason));
+
+        if self.is_list_expired() && !self.lacks_credential() {
+            return wait(Reason::Unavailable);
+        }
+        if self.list().is_none() {
+            return wait(if self.account().is_some() {
+                Reason::NoKeys
+            } else {
+                Reason::UnknownUser
+            });
+        }
+        if traffic == Traffic::Payload && self.is_behind() {
+            return wait(Reason::Unconfirmed);
+        }
+        if self.lacks_required_proof() {
+            return wait(Reason::Unconfirmed);
+        }
+        Ok(())
+    }
+
+    fn check_registered(&self, peer: &PeerDevice, traffic: Traffic) -> Result<(), Reason> {
+        if self.is_logged_out(peer.device) && self.is_absent(peer.device) {
+            return Err(Reason::NotListed);
+        }
+        // A device that is being paired may need the proof in a notice before it can register.
+        let may_be_pairing = self.is_own && traffic == Traffic::Control;
+        if !self.pin.registered.contains(&peer.device) && !may_be_pairing {
+            return Err(Reason::NoKeys);
+        }
+        Ok(())
+    }
+
+    /// The credentials for a request about the user, to be tried in turn: the stored access key,
+    /// those of `held` envelopes, and the token if it is allowed.
+    pub fn lookups(&self, held: &[EnvelopeKey]) -> Vec<Lookup> {
+        let has_fallback = self.allows_token();
+        let refusal = self.access.refusal;
+        // Servers rate-limit wrong keys, but may have lost this one only for a while.
+        let is_due = refusal.is_none_or(|refusal| {
+            if has_fallback {
+                is_day_over(refusal.retry_at, self.now)
+            } else {
+                !refusal.is_paused(self.now)
+            }
+        });
+        let mut credentials =
+            Vec::from_iter(self.access.key().filter(|_| is_due).map(Via::StoredKey));
+
+        let mut seen = Vec::from_iter(self.access.key());
+        for envelope in held {
+            if !seen.contains(&envelope.key.key) {
+                seen.push(envelope.key.key);
+                credentials.push(Via::EnvelopeKey(Box::new(envelope.clone())));
+            }
+        }
+        credentials.extend(has_fallback.then_some(Via::Token));
+
+        let baseline = Arc::new(self.baseline());
+        let lookups = credentials.into_iter().map(|via| Lookup {
+            user: self.user.clone(),
+            via,
+            has_fallback,
+            baseline: Arc::clone(&baseline),
+            refusal,
+        });
+        lookups.collect()
+    }
+
+    /// Whether the user must be looked up before the next message.
+    pub fn is_stale(&self) -> bool {
+        let limit = REFRESH_AFTER.min(self.policy.max_list_age);
+        self.age().is_none_or(|age| age >= limit)
+            || self.failure.is_some()
+            || self.is_behind()
+            || self.lacks_credential()
+            || self.lacks_required_proof()
+    }
+
+    /// Whether the last lookup has failed so recently that another would only make the caller wait.
+    pub fn is_paused(&self) -> bool {
+        self.failure.is_some_and(|failure| failure.backoff.is_paused(self.now))
+    }
+
+    /// Whether the pinned list is older than `max_list_age`, or its age is unknown.
+    pub fn is_list_expired(&self) -> bool {
+        self.age().is_none_or(|age| age > self.policy.max_list_age)
+    }
+
+    fn is_unlisted(&self, peer: &PeerDevice) -> bool {
+        self.check_listed(peer.device, peer.fingerprint()) == Err(Reason::NotListed)
+    }
+
+    fn allows_token(&self) -> bool {
+        let is_only_way = self.is_known && self.access.shared.is_none();
+        self.policy.token_fallback || self.access.allows_token || self.is_own || is_only_way
+    }
+
+    fn lacks_credential(&self) -> bool {
+        self.is_access_key_refused() && !self.allows_token()
+    }
+
+    /// A key can be pinned without a proof if it was accepted, or if its verification is withdrawn.
+    fn lacks_required_proof(&self) -> bool {
+        let is_required = self.policy.has_log && self.policy.require_log_proof && !self.is_own;
+        is_required && self.is_unconfirmed()
+    }
+
+    /// When the last good lookup began; none if there was none, or the clock has gone back since.
+    fn last_lookup(&self) -> Option<TimestampMs> {
+        let measurable = self.clock_set_back.unwrap_or_default()..=self.now;
+        self.pin.checked.filter(|checked| measurable.contains(checked))
+    }
+
+    fn age(&self) -> Option<Duration> {
+        Some(self.now.since(self.last_lookup()?))
+    }
+}

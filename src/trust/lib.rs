@@ -1,0 +1,43 @@
+//! What this device trusts about a user, and why. `docs/security/trust-transitions.md` has the
+//! state diagram and the rules.
+//!
+//! There is one [`TrustRecord`] for each user, the device's own included. One pure function changes
+//! it: [`apply`] takes the record and a piece of [`Evidence`], and returns the new record. One
+//! [`Gate`] reads from it whether a device may be used. The record's fields are private to this
+//! crate, so no other code can change what is trusted.
+//!
+//! The crate does no I/O. It is a part of `oncekey-client`, and its API may change in any version.
+//!
+//! | module | what it does |
+//! |---|---|
+//! | `protocol/` | has the shared types: device lists, contact codes, reasons and time |
+//! | `record` | has the record, whose parts are in `statements`, `lookup`, `log` and `events` |
+//! | `evidence` | has all that can change the record; `claim` parses what comes from the servers |
+//! | `transition/` | has `apply` |
+//! | `gate` | decides which devices may be used, and which credentials a request may carry |
+
+mod claim;
+mod events;
+mod evidence;
+mod gate;
+mod log;
+mod lookup;
+pub mod protocol;
+mod record;
+mod statements;
+mod transition;
+
+pub use claim::{ServersClaim, ShownUser, behind};
+pub use events::{EventFilter, PendingReset, TrustEvent, TrustEventKind};
+pub use evidence::{
+    Context, Decision, Evidence, Header, LookupFailure, Outcome, OwnDevice, Policy, Refusal,
+};
+pub use gate::{Gate, Traffic};
+pub use log::{Unconfirmed, is_day_over};
+pub use lookup::{EnvelopeKey, Lookup, Lookups};
+pub use record::{AccountState, BackgroundCheck, DeviceKey, Forgotten, TrustRecord, Verification};
+pub use statements::Statements;
+pub use transition::apply;
+
+#[cfg(test)]
+mod tests;

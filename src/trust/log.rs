@@ -1,0 +1,172 @@
+//! What a device remembers of the transparency log. Servers can withhold a proof at any time, so a
+//! proof that they gave once counts until a newer one replaces it.
+
+use oncekey_tlog::{Agreement, Listed, Proof, ProofError};
+use oncekey_types::TimestampMs;
+use serde::{Deserialize, Serialize};
+
+use crate::protocol::PinnedDeviceList;
+
+/// Time after which a confirmed list is checked again, and after which an unconfirmed one raises a
+/// trust event.
+const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+
+/// Why the transparency log does not confirm a device list. A later check may succeed.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum Unconfirmed {
+    /// The user has a device list, and a valid proof shows that the log has none yet.
+    #[error(
+        "the user's account key is not in the transparency log yet; it should be within a minute"
+    )]
+    NotLogged,
+    /// The log has an earlier list of the same account key.
+    #[error("the user's newest device list is not in the transparency log yet")]
+    LogBehind,
+    /// The servers have sent no proof, or one that is older than a proof that this device has seen.
+    #[error("the servers give no current proof from the transparency log")]
+    NoProof,
+    /// Too few witnesses have signed the proof, or it is from a log that the policy does not name.
+    #[error("the transparency log cannot be checked: {0}")]
+    InvalidProof(ProofError),
+    /// An earlier proof contradicts the keys that this device has pinned, and no later one agrees
+    /// with them.
+    #[error("the transparency log had other keys of the user, and the servers give no newer proof")]
+    Disputed,
+}
+
+/// The result of checking an account key against the transparency log.
+#[derive(Clone, Copy, PartialEq, Default, Serialize, Deserialize)]
+pub(crate) enum LogStatus {
+    /// The key has not been looked up yet, or the servers have given no proof.
+    #[default]
+    Unconfirmed,
+    /// No entry is expected: the client checks no log, or the log proves that it has no key of the
+    /// user yet.
+    Exempt,
+    /// A proof has shown the key in the log.
+    Included,
+}
+
+/// What the log has said about a user; the default if it was never asked.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct LogCheck {
+    /// When the user was last checked against the log.
+    pub(crate) checked: TimestampMs,
+    /// Since when the log does not confirm what the servers show.
+    pub(crate) unconfirmed_since: Option<TimestampMs>,
+    /// The newest proof that agreed with a list that this device accepted.
+    agreed: Option<Proven>,
+    /// A later proof that contradicts the pins. While there is one, no session with the user is
+    /// confirmed.
+    disputed_by: Option<Proven>,
+}
+
+/// What a valid proof has shown about a user, and when.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+struct Proven {
+    /// None if the user has no list.
+    list: Option<Listed>,
+    /// How many entries of the log are about the user.
+    entries: u32,
+    /// The name of the log. A restored cluster has a new one.
+    log: String,
+    at: TimestampMs,
+}
+
+impl Proven {
+    fn new(proof: &Proof, at: TimestampMs) -> Self {
+        Self { list: proof.list().cloned(), entries: proof.count, log: proof.log().to_owned(), at }
+    }
+}
+
+impl LogCheck {
+    pub(crate) fn is_disputed(&self) -> bool {
+        self.disputed_by.is_some()
+    }
+
+    /// Whether a proof is missing, or the last one disputes the pins.
+    pub(crate) fn is_open(&self) -> bool {
+        self.unconfirmed_since.is_some() || self.is_disputed()
+    }
+
+    pub(crate) fn agree(&mut self, proof: &Proof, now: TimestampMs) {
+        self.checked = now;
+        self.agreed = Some(Proven::new(proof, now));
+        self.end_dispute();
+    }
+
+    pub(crate) fn end_dispute(&mut self) {
+        self.disputed_by = None;
+    }
+
+    pub(crate) fn dispute(&mut self, proof: &Proof, now: TimestampMs) {
+        self.checked = now;
+        if !self.has_newer_than(proof) {
+            self.disputed_by = Some(Proven::new(proof, now));
+        }
+    }
+
+    /// Whether an earlier proof had more entries about the user. Servers can repeat an old proof
+    /// for a day.
+    pub(crate) fn has_newer_than(&self, proof: &Proof) -> bool {
+        let newest = self.disputed_by.as_ref().or(self.agreed.as_ref());
+        newest.is_some_and(|newest| newest.log == proof.log() && newest.entries > proof.count)
+    }
+
+    /// Whether the log has confirmed exactly this list in the last day, and nothing else since.
+    pub(crate) fn confirms(&self, list: Option<&PinnedDeviceList>, now: TimestampMs) -> bool {
+        self.unconfirmed_since.is_none()
+            && self.undisputed().is_some_and(|proven| {
+                !is_day_over(proven.at, now)
+                    && agreement(proven.list.as_ref(), list) == Agreement::Same
+            })
+    }
+
+    /// Whether the log has had this list, or an earlier one of the same account key.
+    pub(crate) fn has_account_key_of(&self, list: Option<&PinnedDeviceList>) -> bool {
+        let logged = self.undisputed().and_then(|proven| proven.list.as_ref());
+        logged.is_some() && agreement(logged, list) != Agreement::Contradiction
+    }
+
+    /// Whether the log has proven in the last day that it has no list of the user.
+    pub(crate) fn has_no_list(&self, now: TimestampMs) -> bool {
+        self.undisputed()
+            .is_some_and(|proven| proven.list.is_none() && !is_day_over(proven.at, now))
+    }
+
+    /// Whether the log has more new entries about this device's own user than the user has signed
+    /// lists since the last proof. An honest log has at most one entry for each list.
+    ///
+    /// The count starts at this device's first proof, and again when its user has reset or lost the
+    /// account key. Earlier entries may be of an account that the operator has reset, and no device
+    /// can tell those from false ones.
+    pub(crate) fn had_unsigned_lists(&self, proof: &Proof, own: Option<&PinnedDeviceList>) -> bool {
+        let is_same_chain = |last: &&Proven| {
+            last.log == proof.log()
+                && agreement(last.list.as_ref(), own) != Agreement::Contradiction
+        };
+        let Some(last) = self.agreed.as_ref().filter(is_same_chain) else { return false };
+        let seq = |list: Option<&Listed>| list.map_or(0, |list| list.seq.0);
+        let signed = seq(proof.list()).saturating_sub(seq(last.list.as_ref()));
+        u64::from(proof.count.saturating_sub(last.entries)) > signed
+    }
+
+    /// Makes [`had_unsigned_lists`](Self::had_unsigned_lists) count from the next proof.
+    pub(crate) fn restart_count(&mut self) {
+        self.agreed = None;
+    }
+
+    fn undisputed(&self) -> Option<&Proven> {
+        self.agreed.as_ref().filter(|_| !self.is_disputed())
+    }
+}
+
+pub(crate) fn agreement(logged: Option<&Listed>, list: Option<&PinnedDeviceList>) -> Agreement {
+    Agreement::between(logged, list.map(PinnedDeviceList::as_logged).as_ref())
+}
+
+pub fn is_day_over(since: TimestampMs, now: TimestampMs) -> bool {
+    // A time that is far in the future was written while the clock was ahead.
+    now.0.abs_diff(since.0) >= DAY_MS
+}

@@ -1,0 +1,131 @@
+//! A contact's access key, and the credentials of a request about that contact.
+//!
+//! A request with this device's token and another user's name shows the servers who talks to whom.
+//! So every such request takes its credential from a [`Lookup`], and only the gate makes one.
+
+use std::{sync::Arc, time::Duration};
+
+use oncekey_types::{AccessKey, Seq, TimestampMs, UserId};
+use oncekey_x3dh::keys::AccountPublic;
+use serde::{Deserialize, Serialize};
+
+use crate::protocol::{PeerDevice, SharedAccessKey, retry_at};
+
+/// The longest pause after a request that has failed.
+const RETRY_MAX: Duration = Duration::from_secs(5 * 60);
+
+/// Whether the servers learn who asks for a user's keys.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Lookups {
+    /// Requests carry the user's access key, so the servers do not learn who asks.
+    Anonymous,
+    /// No access key of the user is known, so requests carry this device's token.
+    Identified,
+    /// The servers have refused or rate-limited the access key, and this device has used its token.
+    /// This lasts until an access key works again.
+    FellBack,
+}
+
+/// The permission to ask the servers about one user with one credential.
+#[derive(Clone)]
+pub struct Lookup {
+    pub(crate) user: UserId,
+    pub(crate) via: Via,
+    /// The token may be used if the servers do not accept a key.
+    pub(crate) has_fallback: bool,
+    pub(crate) baseline: Arc<Baseline>,
+    /// The refusal of the stored access key that was known before the request.
+    pub(crate) refusal: Option<Backoff>,
+}
+
+/// What the record had before a request. Concurrent lookups are answered in any order, so an honest
+/// response may contradict a record that has changed since.
+#[derive(PartialEq)]
+pub(crate) struct Baseline {
+    pub(crate) account: Option<AccountPublic>,
+    pub(crate) offered: Option<AccountPublic>,
+    pub(crate) list: Option<Seq>,
+}
+
+#[derive(Clone)]
+pub(crate) enum Via {
+    Token,
+    StoredKey(AccessKey),
+    EnvelopeKey(Box<EnvelopeKey>),
+}
+
+/// The access key in an envelope whose sender may not be who it claims to be.
+#[derive(Clone)]
+pub struct EnvelopeKey {
+    pub key: SharedAccessKey,
+    pub sender: PeerDevice,
+}
+
+impl Lookup {
+    pub fn user(&self) -> &UserId {
+        &self.user
+    }
+
+    /// None if the request is identified.
+    pub fn access_key(&self) -> Option<AccessKey> {
+        match &self.via {
+            Via::Token => None,
+            Via::StoredKey(key) => Some(*key),
+            Via::EnvelopeKey(held) => Some(held.key.key),
+        }
+    }
+}
+
+/// The contact's one access key, and how it has fared on this device.
+#[derive(Clone, PartialEq, Default, Serialize, Deserialize)]
+pub(crate) struct Access {
+    pub(crate) shared: Option<SharedAccessKey>,
+    pub(crate) refusal: Option<Backoff>,
+    pub(crate) has_fallen_back: bool,
+    /// The application allows the token until an access key works again.
+    pub(crate) allows_token: bool,
+}
+
+impl Access {
+    pub(crate) fn key(&self) -> Option<AccessKey> {
+        self.shared.map(|shared| shared.key)
+    }
+
+    /// The stored key, unless the servers have refused it.
+    pub(crate) fn usable(&self) -> Option<SharedAccessKey> {
+        self.shared.filter(|_| self.refusal.is_none())
+    }
+
+    pub(crate) fn is_older_than(&self, new: SharedAccessKey) -> bool {
+        let rank = |shared: SharedAccessKey| (shared.list, shared.version, *shared.key.as_bytes());
+        self.shared.map(rank) < Some(rank(new))
+    }
+
+    /// The newest key wins, and a refused one loses against any other.
+    pub(crate) fn merge(&mut self, new: SharedAccessKey) {
+        let is_other = self.key() != Some(new.key);
+        if self.is_older_than(new) || (is_other && self.refusal.is_some()) {
+            self.shared = Some(new);
+            self.refusal.take_if(|_| is_other);
+        }
+    }
+}
+
+/// The times of a series of failed requests.
+#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Backoff {
+    since: TimestampMs,
+    pub(crate) retry_at: TimestampMs,
+}
+
+impl Backoff {
+    pub(crate) fn after(earlier: Option<Self>, now: TimestampMs) -> Self {
+        let since = earlier.map_or(now, |earlier| earlier.since);
+        Self { since, retry_at: retry_at(since, now, RETRY_MAX) }
+    }
+
+    pub(crate) fn is_paused(self, now: TimestampMs) -> bool {
+        // A retry time beyond the limit was written while the clock was ahead, and is ignored.
+        now < self.retry_at && self.retry_at <= now.plus(RETRY_MAX)
+    }
+}

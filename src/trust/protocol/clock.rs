@@ -1,0 +1,305 @@
+//! Determines the time, although the device's clock can be wrong and the servers can lie.
+//!
+//! As in TrueTime, a [`Time`] has two values. The estimate follows the device's clock, and is used for everything that
+//! can be undone. Irreversible actions, such as erasing a key or giving up a message, need a [`ConfirmedTime`], which
+//! only this module can create. The confirmed time advances
+//!
+//! * to a time that both the device's clock and the servers have reached,
+//! * by the time that has passed on both the device's clock and its monotonic clock, and
+//! * to an estimate from which the clock has run on for [`PROBATION`], so that no server can keep secrets from being erased.
+//!
+//! Data that is timestamped while the clock is wrong would later seem too old, or never expire. So when the clock is
+//! corrected, a [`Correction`] resets those timestamps. `docs/adr/0029-confirmed-time.md` gives the reasons.
+
+use std::time::Duration;
+
+use oncekey_types::TimestampMs;
+use serde::{Deserialize, Serialize};
+
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+/// The largest difference between two clocks that both count as correct.
+pub const CLOCK_TOLERANCE: Duration = Duration::from_secs(10 * 60);
+/// How long the clock must keep running after a reading before that reading is confirmed without the servers.
+const PROBATION: Duration = DAY.saturating_mul(14);
+/// The maximum time between two readings that counts as running time. A clock that was set forward cannot be told apart
+/// from a device that was switched off.
+const STEP_MAX: Duration = DAY.saturating_mul(5);
+/// The coarsest unit in which a timestamp is stored.
+const TICK: Duration = Duration::from_secs(1);
+
+/// A time that has certainly been reached. It cannot be made from a reading of a clock.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ConfirmedTime(TimestampMs);
+
+impl ConfirmedTime {
+    pub fn minus(self, time: Duration) -> Self {
+        Self(TimestampMs(self.0.0.saturating_sub(TimestampMs(0).plus(time).0)))
+    }
+
+    pub fn has_reached(self, deadline: TimestampMs) -> bool {
+        deadline <= self.0
+    }
+
+    pub fn timestamp(self) -> TimestampMs {
+        self.0
+    }
+}
+
+/// Whether a deadline has passed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Expiry {
+    Pending,
+    /// Only the device's clock says so. What expires must be neither used nor given up.
+    Unconfirmed,
+    Passed,
+}
+
+/// What is known about the present time.
+#[derive(Clone, Copy, Debug)]
+pub struct Time {
+    /// The estimate, for timestamps and schedules. It can be far ahead, but is never before `confirmed`.
+    pub now: TimestampMs,
+    pub confirmed: ConfirmedTime,
+    /// When the clock was set back to a date that cannot be right. The device may have been off for any time before that.
+    pub set_back: Option<TimestampMs>,
+}
+
+/// What the clocks show at one moment.
+#[derive(Clone, Copy)]
+pub struct Reading {
+    pub device: TimestampMs,
+    pub servers: Option<TimestampMs>,
+    /// The time since the last reading by the monotonic clock, which stands still while the device sleeps.
+    pub elapsed: Duration,
+}
+
+/// The stored timestamps that are later than `after` are unreliable, and must be replaced by `now`.
+#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub struct Correction {
+    pub after: TimestampMs,
+    pub now: TimestampMs,
+    /// How far a clock that was ahead may have come.
+    pub highest: TimestampMs,
+}
+
+/// Turns readings into a [`Time`]. An older copy of this state is safe to use: it only confirms less.
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+pub struct Clock {
+    last_reading: TimestampMs,
+    now: TimestampMs,
+    confirmed: TimestampMs,
+    set_back: Option<TimestampMs>,
+    /// The estimate that is on probation, and how long the clock has run on from it.
+    candidate: TimestampMs,
+    running_time: Duration,
+    /// Timestamps up to this one are never moved forward, so that corrections cannot keep a secret young for ever.
+    reliable_until: TimestampMs,
+    /// The clock has gone back or has been behind the servers since it last agreed with them.
+    may_be_behind: bool,
+    correction: Option<Correction>,
+}
+
+impl Clock {
+    pub fn time(&self) -> Time {
+        // No timestamp that awaits its correction may seem old.
+        let limit = self.correction.map_or(self.now, |correction| correction.after);
+        let confirmed = ConfirmedTime(self.confirmed.min(limit));
+        Time { now: self.now, confirmed, set_back: self.set_back }
+    }
+
+    /// How long the clock has been seen to run since the servers have agreed with it, or its last probation has ended.
+    pub fn running_time(&self) -> Duration {
+        self.running_time
+    }
+
+    pub fn pending_correction(&self) -> Option<Correction> {
+        self.correction
+    }
+
+    pub fn finish_correction(&mut self, applied: Option<Correction>) {
+        if self.correction == applied {
+            self.correction = None;
+        }
+    }
+
+    pub fn advance(&mut self, Reading { device, servers, elapsed }: Reading) {
+        let agreed = servers
+            .filter(|servers| !is_far_before(device, *servers) && !is_far_before(*servers, device));
+        if let Some(servers) = agreed
+            && is_far_before(device.max(servers), self.confirmed)
+        {
+            // A clock that was ahead has outlasted its probation, or the servers were wrong with it.
+            self.confirmed = device.min(servers);
+        }
+        let before = self.now;
+        self.estimate(device);
+        if is_far_before(self.now, before) {
+            // The clock has run on since its last reading, for at most the time that is not confirmed.
+            let highest = before.plus(self.now.since(self.confirmed));
+            self.correct(Correction { after: self.now, now: self.now, highest });
+            self.may_be_behind = true;
+        }
+        self.may_be_behind |= servers.is_some_and(|servers| is_far_before(device, servers));
+
+        self.confirm(self.confirmed.plus(elapsed.min(self.now.since(before))));
+        if agreed.is_some() && self.set_back.is_none() {
+            self.note_agreement();
+        } else {
+            self.serve_probation(before);
+        }
+        if let Some(servers) = servers.filter(|_| !self.may_be_behind) {
+            self.confirm(servers);
+        }
+    }
+
+    /// Updates the estimate from the device's clock. If the clock shows a date that is known to be past, the estimate
+    /// continues from its previous value instead.
+    fn estimate(&mut self, device: TimestampMs) {
+        if !is_far_before(device, self.confirmed) {
+            self.now = device.max(self.confirmed);
+            self.set_back = None;
+        } else if self.set_back.is_none() || is_far_before(device, self.last_reading) {
+            self.now = self.now.plus(TICK);
+            self.set_back = Some(self.now);
+            self.may_be_behind = true;
+        } else {
+            self.now = self.now.plus(device.since(self.last_reading).min(STEP_MAX));
+        }
+        self.last_reading = device;
+    }
+
+    /// Advances the confirmed time to `time`, which comes from a second source, but not beyond the estimate.
+    fn confirm(&mut self, time: TimestampMs) {
+        self.confirmed = self.confirmed.max(time.min(self.now));
+    }
+
+    fn note_agreement(&mut self) {
+        if self.may_be_behind {
+            let after = self.reliable_until.min(self.now);
+            self.correct(Correction { after, now: self.now, highest: self.now });
+        }
+        self.may_be_behind = false;
+        self.reliable_until = self.now;
+        self.begin_probation();
+    }
+
+    fn serve_probation(&mut self, before: TimestampMs) {
+        if self.now < self.candidate {
+            return self.begin_probation();
+        }
+        // A clock that jumps back and forth gains nothing.
+        let forward = self.now.since(before).min(STEP_MAX);
+        let backward = before.since(self.now).min(STEP_MAX);
+        self.running_time = self.running_time.saturating_add(forward).saturating_sub(backward);
+        if self.running_time >= PROBATION {
+            self.confirm(self.candidate);
+            self.reliable_until = self.candidate;
+            self.begin_probation();
+        }
+    }
+
+    fn begin_probation(&mut self) {
+        self.candidate = self.now;
+        self.running_time = Duration::ZERO;
+    }
+
+    fn correct(&mut self, new: Correction) {
+        let pending = self.correction.get_or_insert(new);
+        pending.after = pending.after.min(new.after);
+        pending.now = new.now;
+        pending.highest = pending.highest.max(new.highest);
+    }
+}
+
+fn is_far_before(earlier: TimestampMs, later: TimestampMs) -> bool {
+    later.since(earlier) > CLOCK_TOLERANCE
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const START: TimestampMs = TimestampMs(1_800_000_000_000);
+
+    fn agreed(time: TimestampMs) -> Reading {
+        Reading { servers: Some(time), ..offline(time) }
+    }
+
+    fn offline(device: TimestampMs) -> Reading {
+        Reading { device, servers: None, elapsed: Duration::ZERO }
+    }
+
+    fn confirmed_after(clock: &mut Clock, reading: Reading) -> TimestampMs {
+        clock.advance(reading);
+        clock.finish_correction(clock.pending_correction());
+        clock.time().confirmed.timestamp()
+    }
+
+    #[test]
+    fn the_monotonic_clock_confirms_as_much_time_as_it_has_seen() {
+        let mut clock = Clock::default();
+        clock.advance(agreed(START));
+        let reading = Reading { elapsed: TICK, ..offline(START.plus(DAY)) };
+        assert_eq!(confirmed_after(&mut clock, reading), START.plus(TICK));
+    }
+
+    #[test]
+    fn a_node_with_a_wrong_clock_among_right_ones_confirms_nothing_early_and_ages_no_timestamp() {
+        let mut clock = Clock::default();
+        clock.advance(agreed(START));
+
+        for (day, wrong) in (1..).zip([START.plus(400 * DAY), TimestampMs(0)].repeat(20)) {
+            let now = START.plus(day * DAY);
+            let reading = Reading { servers: Some(wrong), ..offline(now) };
+            assert!(confirmed_after(&mut clock, reading) <= now, "day {day}");
+
+            clock.advance(agreed(now));
+            assert!(clock.pending_correction().is_none_or(|correction| correction.now == now));
+            assert_eq!(confirmed_after(&mut clock, agreed(now)), now, "day {day}");
+        }
+    }
+
+    #[test]
+    fn without_servers_the_confirmed_time_is_at_most_four_weeks_late() {
+        for first_reading in [START, TimestampMs(0)] {
+            let mut clock = Clock::default();
+            clock.advance(agreed(START));
+            for day in 0..100 {
+                let confirmed = confirmed_after(&mut clock, offline(first_reading.plus(day * DAY)));
+                let now = START.plus(day * DAY);
+                assert!(confirmed <= now && now.since(confirmed) <= 28 * DAY, "day {day}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_clock_that_is_ahead_is_doubted_for_two_weeks_and_can_be_put_right_later() {
+        let mut clock = Clock::default();
+        clock.advance(agreed(START));
+        let ahead = START.plus(400 * DAY);
+        let is_confirmed =
+            |day: &u32| confirmed_after(&mut clock, offline(ahead.plus(*day * DAY))) > START;
+        assert!((0..30).find(is_confirmed) >= Some(14));
+        let now = START.plus(30 * DAY);
+        assert_eq!(confirmed_after(&mut clock, agreed(now)), now);
+        assert_eq!(clock.time().now, now);
+    }
+
+    #[test]
+    fn servers_cannot_have_a_timestamp_corrected_twice() {
+        let mut clock = Clock::default();
+        clock.advance(agreed(START));
+        let mut stamp = START.plus(TICK);
+        for day in 1..5 {
+            let now = START.plus(day * DAY);
+            clock.advance(Reading { servers: Some(now.plus(DAY)), ..offline(now) });
+            clock.advance(agreed(now));
+            let correction = clock.pending_correction().unwrap();
+            if stamp > correction.after {
+                stamp = correction.now;
+            }
+            clock.finish_correction(Some(correction));
+        }
+        assert_eq!(stamp, START.plus(DAY));
+    }
+}

@@ -1,0 +1,510 @@
+//! The trust record of one user, and the queries on it that need no settings.
+
+use std::collections::BTreeMap;
+
+use oncekey_types::{AccessKey, DeviceId, Epoch, Seq, TimestampMs, UserId};
+use oncekey_x3dh::{
+    device_list::ListedDevice,
+    keys::{AccountPublic, IdentityPublic},
+};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    events::{Cause, EventFilter, Events, TrustEvent},
+    log::{LogCheck, LogStatus},
+    lookup::{Access, Backoff, Baseline, Lookups},
+    protocol::{Fingerprint, PairingSecret, PeerDevice, PinnedDeviceList, Reason, encoding},
+    statements::{Basis, Decisions, HybridClock, Register, SignedPosition, Statements, Vouches},
+};
+
+/// A device of the record's user with an identity key.
+pub type DeviceKey = (DeviceId, IdentityPublic);
+
+/// The states of a user's account key. Messages pass only while it is pinned or verified.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum AccountState {
+    Unknown,
+    /// The key is trusted on first use, is in the transparency log, or was accepted.
+    Pinned,
+    /// The key was proved independently of the servers.
+    Verified,
+    /// A key is offered, rejected or withdrawn. Only the user can end that question.
+    Changed,
+}
+
+/// How well a user's account key is verified. Each level withstands stronger attackers than the one
+/// before it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+pub enum Verification {
+    /// The key comes from the servers, and is pinned: only a later change of it is detected.
+    #[default]
+    TrustedOnFirstUse,
+    /// The key is in the transparency log (`Config::tlog_policy`), which witnesses have
+    /// cosigned. Servers that lie get caught.
+    Logged,
+    /// A contact code, a safety number or a pairing has verified the key, on any device of this
+    /// user. This holds even if all servers lie.
+    Verified,
+}
+
+/// When `sync` looks up a user to whom nobody is writing. Such a lookup only reports changes
+/// sooner; it is not needed for security, because every message waits for a fresh list.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub enum BackgroundCheck {
+    Never,
+    EachSync,
+    /// Such users take turns, and the one with the oldest last lookup is next.
+    InTurn {
+        last: TimestampMs,
+    },
+}
+
+/// All that this device trusts about one user.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub struct TrustRecord {
+    pub(crate) user: UserId,
+    pub(crate) is_own: bool,
+    /// The application has named the user or was shown a message of the user, here or on another
+    /// device. Until then, the record holds only what an unknown sender has claimed: it raises no
+    /// events, and cleanup deletes it.
+    pub(crate) is_known: bool,
+    pub(crate) decisions: Decisions,
+    pub(crate) vouches: Vouches,
+    pub(crate) access: Access,
+    pub(crate) is_unsynced: bool,
+    /// What servers have shown under the account key in use.
+    pub(crate) pin: Pin,
+    /// The account key that the user is asked about.
+    pub(crate) offer: Option<Offer>,
+    /// A key that was in use until its device was removed, or on offer when another device chose a
+    /// third one. While it is set, the user is asked about whichever key the servers show.
+    #[serde(with = "encoding")]
+    pub(crate) withdrawn: Option<AccountPublic>,
+    pub(crate) log: LogCheck,
+    /// Why the lookups since the last good one have failed.
+    pub(crate) failure: Option<Failure>,
+    /// For this device's own user: the secret of the pairing code that this device shows.
+    pub(crate) pairing_secret: Option<PairingSecret>,
+    pub(crate) events: Events,
+}
+
+/// The state that is discarded when another account key comes into use.
+#[derive(Clone, PartialEq, Default, Serialize, Deserialize)]
+pub(crate) struct Pin {
+    #[serde(with = "encoding")]
+    pub(crate) list: Option<PinnedDeviceList>,
+    /// The cluster's epoch in which the list was shown.
+    pub(crate) epoch: Epoch,
+    pub(crate) log_status: LogStatus,
+    /// The start of the last lookup that showed the list to be current.
+    pub(crate) checked: Option<TimestampMs>,
+    /// The listed devices that were registered then. Until there is such a lookup, it also has
+    /// those that announce a logout.
+    pub(crate) registered: Vec<DeviceId>,
+    /// The newest list that a device of the user has named in an envelope.
+    pub(crate) announced: Option<Announcement>,
+    /// The listed devices that have announced their logout, and when each announcement arrived.
+    pub(crate) logouts: BTreeMap<DeviceId, TimestampMs>,
+}
+
+/// A device's claim about which list is its user's current one.
+#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Announcement {
+    pub(crate) seq: Seq,
+    pub(crate) device: Fingerprint,
+    pub(crate) arrived: TimestampMs,
+}
+
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Offer {
+    pub(crate) position: SignedPosition,
+    /// None if only another device of this user was shown the key.
+    #[serde(with = "encoding")]
+    pub(crate) list: Option<PinnedDeviceList>,
+    pub(crate) epoch: Epoch,
+}
+
+#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Failure {
+    pub(crate) reason: Reason,
+    pub(crate) backoff: Backoff,
+}
+
+impl TrustRecord {
+    /// The record of a user of whom nothing is known.
+    pub fn new(user: UserId) -> Self {
+        Self {
+            user,
+            is_own: false,
+            is_known: false,
+            decisions: Decisions::default(),
+            vouches: Vouches::default(),
+            access: Access::default(),
+            is_unsynced: false,
+            pin: Pin::default(),
+            offer: None,
+            withdrawn: None,
+            log: LogCheck::default(),
+            failure: None,
+            pairing_secret: None,
+            events: Events::default(),
+        }
+    }
+
+    pub fn user(&self) -> &UserId {
+        &self.user
+    }
+
+    pub fn is_known(&self) -> bool {
+        self.is_known
+    }
+
+    pub fn pairing_secret(&self) -> Option<PairingSecret> {
+        self.pairing_secret
+    }
+
+    pub fn is_blocked(&self) -> bool {
+        self.decisions.blocked.value
+    }
+
+    /// Whether the user was written to or added by code, and is not blocked.
+    pub fn is_contact(&self) -> bool {
+        self.decisions.is_contact && !self.is_blocked()
+    }
+
+    /// The events for the application. Those of a blocked user wait until the block ends.
+    pub fn events(&self, filter: EventFilter) -> Vec<TrustEvent> {
+        let stored = self.events.matching(filter).filter(|_| !self.is_blocked());
+        let events = stored.map(|event| TrustEvent {
+            user: self.user.clone(),
+            kind: event.cause.kind(),
+            noticed: event.noticed,
+            cause: Box::new(event.cause.clone()),
+            is_own: self.is_own,
+        });
+        events.collect()
+    }
+
+    /// Whether the user's other devices have yet to be sent the [statements](Self::statements).
+    pub fn is_unsynced(&self) -> bool {
+        self.is_unsynced && self.is_known && !self.is_own
+    }
+
+    pub fn statements(&self) -> Statements {
+        Statements {
+            decisions: self.decisions,
+            access_key: self.access.usable(),
+            own: self.vouches.own,
+            relayed: self.vouches.to_relay(),
+            question: self.offered().map(|value| Register { clock: self.account_clock(), value }),
+        }
+    }
+
+    /// Whether a change since `earlier` may release waiting messages or held envelopes.
+    pub fn may_release(&self, earlier: &Self) -> bool {
+        self.state() != earlier.state()
+            || self.account() != earlier.account()
+            || self.decisions != earlier.decisions
+            || self.list() != earlier.list()
+            || self.pin.registered != earlier.pin.registered
+            || self.pin.logouts != earlier.pin.logouts
+            || self.is_disputed() != earlier.is_disputed()
+            || self.access.key() != earlier.access.key()
+            || self.access.allows_token != earlier.access.allows_token
+            || (earlier.is_behind() && !self.is_behind())
+            || (earlier.failure.is_some() && self.failure.is_none())
+    }
+}
+
+/// The account key.
+impl TrustRecord {
+    pub fn state(&self) -> AccountState {
+        if self.offer.is_some() || self.withdrawn.is_some() || self.rejected().is_some() {
+            return AccountState::Changed;
+        }
+        match self.vouches.choice().map(|choice| choice.basis) {
+            None => AccountState::Unknown,
+            Some(Basis::FirstUse | Basis::Accepted) => AccountState::Pinned,
+            Some(Basis::Verified) => AccountState::Verified,
+        }
+    }
+
+    pub fn is_undecided(&self) -> bool {
+        self.state() == AccountState::Changed
+    }
+
+    /// The account key in use.
+    pub fn account(&self) -> Option<AccountPublic> {
+        self.vouches.choice().map(|choice| choice.key)
+    }
+
+    /// The account key in use, if it is verified independently of the servers.
+    pub fn verified_account(&self) -> Option<AccountPublic> {
+        self.account().filter(|_| self.verification() == Some(Verification::Verified))
+    }
+
+    /// None while no account key is in use.
+    pub fn verification(&self) -> Option<Verification> {
+        let basis = self.vouches.choice()?.basis;
+        Some(if self.is_account_rejected() {
+            Verification::TrustedOnFirstUse
+        } else if basis == Basis::Verified {
+            Verification::Verified
+        } else if self.pin.log_status == LogStatus::Included && !self.log.is_disputed() {
+            Verification::Logged
+        } else {
+            Verification::TrustedOnFirstUse
+        })
+    }
+
+    /// The key that the user is asked about, or has rejected on another device.
+    pub fn offered_account(&self) -> Option<AccountPublic> {
+        let rejected = self.rejected().filter(|key| self.account() != Some(*key));
+        self.offered().map(|offered| offered.account).or(rejected)
+    }
+
+    pub(crate) fn offered(&self) -> Option<SignedPosition> {
+        self.offer.as_ref().map(|offer| offer.position)
+    }
+
+    pub fn offered_list(&self) -> Option<&PinnedDeviceList> {
+        self.offer.as_ref()?.list.as_ref()
+    }
+
+    /// Whether the user has rejected the key in use.
+    pub fn is_account_rejected(&self) -> bool {
+        self.rejected().is_some_and(|key| self.account() == Some(key))
+    }
+
+    /// The rejected key, unless the user has since chosen it on a device that did not know that.
+    pub(crate) fn rejected(&self) -> Option<AccountPublic> {
+        let Register { clock, value } = self.decisions.rejected;
+        let key = AccountPublic::from_bytes(&value?).ok()?;
+        let later = self.vouches.choice().filter(|choice| choice.clock > clock);
+        later.is_none_or(|choice| choice.key != key).then_some(key)
+    }
+
+    /// The clock of the latest decision about the account key.
+    pub(crate) fn account_clock(&self) -> HybridClock {
+        let chosen = self.vouches.choice().map(|choice| choice.clock);
+        chosen.unwrap_or_default().max(self.decisions.rejected.clock)
+    }
+}
+
+/// The devices.
+impl TrustRecord {
+    /// The pinned device list. The account key in use has signed it.
+    pub fn list(&self) -> Option<&PinnedDeviceList> {
+        self.pin.list.as_ref()
+    }
+
+    pub fn listed(&self) -> &[ListedDevice] {
+        self.list().map_or(&[], PinnedDeviceList::devices)
+    }
+
+    pub fn devices(&self) -> Vec<PeerDevice> {
+        let peer = |listed: &ListedDevice| PeerDevice {
+            user: self.user.clone(),
+            device: listed.device,
+            identity: listed.identity,
+        };
+        self.listed().iter().map(peer).collect()
+    }
+
+    pub fn fingerprints(&self) -> Vec<Fingerprint> {
+        self.listed().iter().map(|listed| Fingerprint::of(&listed.identity)).collect()
+    }
+
+    /// The pinned list, if `peer` is on it.
+    pub(crate) fn list_with(&self, peer: &PeerDevice) -> Option<&PinnedDeviceList> {
+        self.list().filter(|list| list.has(peer.device, &peer.identity))
+    }
+
+    pub fn devices_in_use(&self) -> Vec<PeerDevice> {
+        self.devices().into_iter().filter(|peer| !self.is_logged_out(peer.device)).collect()
+    }
+
+    /// Checks that a device is on the pinned list.
+    pub fn check_listed(&self, device: DeviceId, key: Fingerprint) -> Result<(), Reason> {
+        if self.list().is_none() && self.account().is_some() {
+            // The account key has just changed, and its list may have the device.
+            return Err(Reason::Unconfirmed);
+        }
+        let listed = self.listed().iter().find(|listed| listed.device == device);
+        if listed.map(|listed| Fingerprint::of(&listed.identity)) != Some(key) {
+            return Err(Reason::NotListed);
+        }
+        Ok(())
+    }
+
+    /// Whether the last lookup has shown the listed device as registered.
+    pub fn is_registered(&self, device: DeviceId) -> bool {
+        self.pin.checked.is_some() && self.pin.registered.contains(&device)
+    }
+
+    /// Whether a device has announced its logout, and the servers no longer show it as registered.
+    /// Both are required, so that neither a replayed announcement nor a lying server alone can cut
+    /// the device off.
+    pub fn is_logged_out(&self, device: DeviceId) -> bool {
+        self.pin.logouts.contains_key(&device) && !self.pin.registered.contains(&device)
+    }
+
+    /// Whether the servers have no device of a user whose account key is known.
+    pub fn has_no_devices(&self) -> bool {
+        self.account().is_some() && self.pin.checked.is_some() && self.pin.registered.is_empty()
+    }
+
+    /// Whether the cluster, which is in `epoch`, was restored from a backup since it showed the
+    /// pinned list. Then an older list contradicts nothing.
+    pub fn is_from_before(&self, epoch: Option<Epoch>) -> bool {
+        epoch.is_some_and(|epoch| !epoch.is_first() && epoch != self.pin.epoch)
+    }
+
+    /// Whether the user reads on other devices than this listed one, which has logged out or is not
+    /// registered yet. A message that it misses is no failure.
+    pub fn is_absent(&self, device: DeviceId) -> bool {
+        let is_listed = self.listed().iter().any(|listed| listed.device == device);
+        let is_current = self.failure.is_none() && self.checked().is_some();
+        let is_unregistered = is_listed && is_current && !self.is_registered(device);
+        let has_others = self.is_own || !self.has_no_devices();
+        has_others && (is_unregistered || self.is_logged_out(device))
+    }
+
+    /// Whether this device knows of a newer list than the pinned one. The newer list may have
+    /// removed a stolen device, and the servers may be hiding it.
+    pub fn is_behind(&self) -> bool {
+        let is_missed = self.list().is_some_and(|list| self.newest_list() > Some(list.seq()));
+        is_missed || self.announced_list().is_some()
+    }
+
+    /// The newest list that a contact code or a device of this device's user has named.
+    pub(crate) fn newest_list(&self) -> Option<Seq> {
+        self.vouches.newest_list(&self.account()?)
+    }
+
+    /// A newer list than the pinned one, if a device that is still listed has named it.
+    pub(crate) fn announced_list(&self) -> Option<Announcement> {
+        let pinned = self.list()?.seq();
+        let newer = self.pin.announced.filter(|announced| announced.seq > pinned);
+        newer.filter(|announced| self.fingerprints().contains(&announced.device))
+    }
+}
+
+/// Lookups and the transparency log.
+impl TrustRecord {
+    /// The start of the last lookup that showed the pinned list to be current.
+    pub fn checked(&self) -> Option<TimestampMs> {
+        self.pin.checked
+    }
+
+    /// Why the last lookup has failed, if it has.
+    pub fn failure(&self) -> Option<Reason> {
+        self.failure.map(|failure| failure.reason)
+    }
+
+    /// The user's access key, unless the servers have refused it.
+    pub fn access_key(&self) -> Option<AccessKey> {
+        self.access.usable().map(|shared| shared.key)
+    }
+
+    /// Whether the servers have refused an access key, and have not accepted a successor yet.
+    pub(crate) fn is_access_key_refused(&self) -> bool {
+        self.access.refusal.is_some() || self.failure() == Some(Reason::AccessKeyRefused)
+    }
+
+    pub fn lookup_mode(&self) -> Lookups {
+        match self.access.shared {
+            _ if self.access.has_fallen_back => Lookups::FellBack,
+            Some(_) => Lookups::Anonymous,
+            None => Lookups::Identified,
+        }
+    }
+
+    pub(crate) fn baseline(&self) -> Baseline {
+        let list = self.list().map(PinnedDeviceList::seq);
+        Baseline { account: self.account(), offered: self.offered_account(), list }
+    }
+
+    pub fn background_check(&self) -> BackgroundCheck {
+        // A first message may be waiting for the end of an outage.
+        let is_unavailable = self.failure() == Some(Reason::Unavailable);
+        let may_have_keys = self.account().is_some() || is_unavailable;
+        if !self.is_known || self.is_blocked() || !may_have_keys || self.has_no_devices() {
+            return BackgroundCheck::Never;
+        }
+
+        // A list that was never checked, as after a restore, is checked first. A user without any
+        // list is checked at each sync, because that user's notices could not be read.
+        let last = self.failure.map(|failure| failure.backoff.retry_at).or(self.checked());
+        let last = last.or(self.list().map(|_| TimestampMs(0)));
+        let Some(last) = last else { return BackgroundCheck::EachSync };
+
+        if is_unavailable || (self.is_unconfirmed() && !self.is_undecided()) {
+            BackgroundCheck::EachSync
+        } else if self.is_contact() || self.is_undecided() {
+            BackgroundCheck::InTurn { last }
+        } else {
+            BackgroundCheck::Never
+        }
+    }
+
+    /// Whether the account key in use is not verified, and has not passed the check against the
+    /// transparency log either.
+    pub fn is_unconfirmed(&self) -> bool {
+        let has_passed = self.pin.log_status != LogStatus::Unconfirmed && !self.log.is_disputed();
+        self.verification() == Some(Verification::TrustedOnFirstUse) && !has_passed
+    }
+
+    /// Whether the transparency log has other keys of the user than the pinned ones.
+    pub fn is_disputed(&self) -> bool {
+        self.log.is_disputed()
+    }
+
+    /// Whether the log has confirmed the pinned list, or its absence, in the last day.
+    pub fn is_in_log(&self, now: TimestampMs) -> bool {
+        self.log.confirms(self.list(), now)
+    }
+
+    pub fn log_checked(&self) -> TimestampMs {
+        self.log.checked
+    }
+
+    /// Since when the log does not confirm what the servers show.
+    pub fn unconfirmed_since(&self) -> Option<TimestampMs> {
+        self.log.unconfirmed_since
+    }
+
+    pub fn awaits_log(&self) -> bool {
+        // Servers must not escape the warning about a forged key by denying the user afterwards.
+        let lacks_proof = self.is_unconfirmed() && self.unconfirmed_since().is_some();
+        let is_warning_due = lacks_proof && !self.events.has(&Cause::NoProof);
+        let is_gone = self.has_no_devices() || self.failure() == Some(Reason::AccessKeyRefused);
+        self.log.is_open() && self.is_known && !self.is_blocked() && (!is_gone || is_warning_due)
+    }
+}
+
+/// What remains of the record of a forgotten user. It has neither a name nor a key.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct Forgotten {
+    blocked: Register<bool>,
+    account_clock: HybridClock,
+}
+
+impl Forgotten {
+    pub fn update(&mut self, record: &TrustRecord) {
+        self.blocked = self.blocked.max(record.decisions.blocked);
+        self.account_clock = self.account_clock.max(record.account_clock());
+    }
+
+    pub fn record(&self, user: UserId) -> TrustRecord {
+        let decisions = Decisions { blocked: self.blocked, ..Decisions::default() };
+        TrustRecord { decisions, ..TrustRecord::new(user) }
+    }
+
+    /// Whether another device has decided something that was not forgotten here.
+    pub fn has_new_decision(&self, statements: &Statements) -> bool {
+        statements.decisions.blocked > self.blocked
+            || statements.decisions.rejected.clock > self.account_clock
+            || statements.choice().is_some_and(|choice| choice.clock > self.account_clock)
+    }
+}

@@ -1,0 +1,80 @@
+//! Applies the user's decisions on this device. A later decision revises any earlier one.
+
+use oncekey_x3dh::keys::AccountPublic;
+
+use super::state::Transition;
+use crate::{
+    events::{Cause, EventFilter, TrustEvent},
+    evidence::{Decision, Refusal},
+    protocol::{ContactCode, TrustDecision},
+    statements::{Basis, Register},
+};
+
+impl Transition<'_> {
+    pub(super) fn on_decision(&mut self, decision: Decision<'_>) -> Result<(), Refusal> {
+        if let Decision::Resolve(event, _) | Decision::Acknowledge(event) = decision {
+            self.acknowledge(event)?;
+        }
+
+        self.make_known();
+        match decision {
+            Decision::LookUp | Decision::Acknowledge(_) => {}
+            Decision::AllowIdentifiedLookup => self.record.access.allows_token = true,
+            Decision::Write => self.record.decisions.is_contact = true,
+            Decision::Block => self.record.decisions.blocked.set(true, self.context.now),
+            Decision::Unblock => self.record.decisions.blocked.set(false, self.context.now),
+            Decision::ScanCode(code) => self.scan(code),
+            Decision::Verify(key) => self.verify(*key),
+            Decision::Account(key, decision) => self.decide(*key, decision),
+            Decision::Resolve(event, decision) => {
+                if let Some(key) = event.offered_account() {
+                    self.decide(key, decision);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails unless the event is open, because the user must have seen the key that is decided.
+    fn acknowledge(&mut self, event: &TrustEvent) -> Result<(), Refusal> {
+        let events = &mut self.record.events;
+        if events.matching(EventFilter::Open).all(|open| open.cause != *event.cause) {
+            return Err(Refusal::Stale);
+        }
+        events.acknowledge(&event.cause);
+        Ok(())
+    }
+
+    fn scan(&mut self, code: &ContactCode) {
+        self.verify(code.account);
+        self.note_list(code.account, code.access_key.list);
+        self.record.decisions.is_contact = true;
+
+        // The code's access key is tried first, even if the servers have refused it before.
+        self.record.access.merge(code.access_key);
+        self.record.access.refusal = None;
+        self.record.access.allows_token = false;
+    }
+
+    fn verify(&mut self, key: AccountPublic) {
+        if self.is_unexpected(key) {
+            self.raise_again(Cause::Replaced(key));
+        }
+        self.choose(key, Basis::Verified);
+
+        self.record.log.end_dispute();
+        self.record.events.acknowledge(&Cause::NoProof);
+    }
+
+    fn decide(&mut self, key: AccountPublic, decision: TrustDecision) {
+        match decision {
+            TrustDecision::Accept => self.choose(key, Basis::Accepted),
+            // A user has no safety number with which to revise the rejection of their own key.
+            TrustDecision::Reject if self.record.is_own => {}
+            TrustDecision::Reject => {
+                let clock = self.record.account_clock().next(self.context.now);
+                self.record.decisions.rejected = Register { clock, value: Some(*key.as_bytes()) };
+            }
+        }
+    }
+}

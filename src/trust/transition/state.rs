@@ -1,0 +1,241 @@
+//! A transition in progress. These invariants hold after every transition:
+//!
+//! * The account key in use has signed the pinned list.
+//! * An offered key has an open event, unless the user has rejected it.
+//! * An unknown sender has no events.
+
+use oncekey_types::{DeviceId, Epoch, Seq, limits};
+use oncekey_x3dh::keys::AccountPublic;
+
+use crate::{
+    events::{Cause, EventFilter},
+    evidence::{Context, Evidence, Outcome, Refusal},
+    protocol::PinnedDeviceList,
+    record::{DeviceKey, Pin, TrustRecord},
+    statements::{Basis, Choice, Register, SignedPosition, Vouches},
+};
+
+pub(super) struct Transition<'a> {
+    pub(super) record: TrustRecord,
+    pub(super) context: &'a Context<'a>,
+    before: TrustRecord,
+    ended_sessions: Vec<DeviceKey>,
+}
+
+impl<'a> Transition<'a> {
+    pub(super) fn new(mut record: TrustRecord, context: &'a Context<'a>) -> Self {
+        record.is_own = record.user == *context.me.user;
+        record.is_known |= record.is_own;
+        Self { before: record.clone(), record, context, ended_sessions: Vec::new() }
+    }
+
+    /// The user's account key, if this device has its secret.
+    pub(super) fn held_account(&self) -> Option<AccountPublic> {
+        self.context.me.account.filter(|_| self.record.is_own)
+    }
+
+    pub(super) fn raise(&mut self, cause: Cause) {
+        self.record.events.raise(cause, self.context.now);
+    }
+
+    pub(super) fn raise_again(&mut self, cause: Cause) {
+        self.record.events.raise_again(cause, self.context.now);
+    }
+
+    /// The application has seen nothing of an unknown sender, so that sender's key is discarded.
+    pub(super) fn make_known(&mut self) {
+        if !self.record.is_known {
+            self.forget_account();
+            self.record.is_known = true;
+        }
+    }
+
+    pub(super) fn forget_account(&mut self) {
+        self.record.offer = None;
+        self.change_vouches(|vouches| *vouches = Vouches::default());
+    }
+
+    /// Puts `key` into use because the user has chosen it on this device. That ends any question.
+    pub(super) fn choose(&mut self, key: AccountPublic, basis: Basis) {
+        let basis = if self.held_account() == Some(key) { Basis::Verified } else { basis };
+        let record = &mut self.record;
+        let clock = record.account_clock().next(self.context.now);
+        let answers = record.offered_account().filter(|other| *other != key).or(record.withdrawn);
+
+        if record.is_undecided() || record.decisions.rejected.value.is_some() {
+            record.decisions.rejected = Register { clock, value: None };
+        }
+        record.events.delete(|cause| *cause == Cause::Withdrawn);
+
+        let choice = Choice { key, basis, clock, answers };
+        self.change_vouches(|vouches| vouches.own.choice = Some(choice));
+        self.end_question();
+    }
+
+    /// Whether `key` would replace the key in use without the user having been asked about it.
+    pub(super) fn is_unexpected(&self, key: AccountPublic) -> bool {
+        let is_other = self.record.account().is_some_and(|account| account != key);
+        is_other && self.record.offered_account() != Some(key)
+    }
+
+    /// Pins the offered list if its key is now in use, and otherwise drops it.
+    pub(super) fn end_question(&mut self) {
+        self.record.withdrawn = None;
+        let Some(offer) = self.record.offer.take() else { return };
+        let Some(list) = offer.list else { return };
+
+        if self.record.account() == Some(*list.account()) && self.record.list().is_none() {
+            self.pin_list(&list, offer.epoch);
+            self.record.failure = None;
+            if self.record.is_own {
+                self.record.log.restart_count();
+            }
+        }
+    }
+
+    /// If `change` takes the account key out of use, this drops all that rested on that key.
+    pub(super) fn change_vouches(&mut self, change: impl FnOnce(&mut Vouches)) {
+        let record = &mut self.record;
+        let former = record.account();
+        change(&mut record.vouches);
+        if record.account() == former {
+            return;
+        }
+
+        record.pin = Pin::default();
+        record.failure = None;
+        if former.is_none() {
+            return;
+        }
+
+        record.log.end_dispute();
+        record.events.delete(|cause| matches!(cause, Cause::Devices { .. } | Cause::Reset(_)));
+        // The access key may still work, but any that comes with the new account key is newer.
+        if let Some(shared) = &mut record.access.shared {
+            shared.list = Seq(0);
+        }
+    }
+
+    /// Pins a list of the account key in use, and ends the sessions with all other devices.
+    pub(super) fn pin_list(&mut self, list: &PinnedDeviceList, epoch: Epoch) {
+        let is_unlisted = |(device, identity): &&DeviceKey| !list.has(*device, identity);
+        self.ended_sessions.extend(self.context.sessions.iter().filter(is_unlisted));
+
+        for peer in self.record.devices() {
+            if !list.has(peer.device, &peer.identity) {
+                self.record.pin.logouts.remove(&peer.device);
+            }
+        }
+        self.record.pin.list = Some(list.clone());
+        self.record.pin.epoch = epoch;
+        self.note_list(*list.account(), list.seq());
+    }
+
+    pub(super) fn note_list(&mut self, account: AccountPublic, seq: Seq) {
+        self.record.vouches.own.note_list(Some(SignedPosition { account, seq }), Some(account));
+    }
+
+    pub(super) fn finish(
+        mut self,
+        evidence: Evidence<'_>,
+        verdict: Result<(), Refusal>,
+    ) -> Outcome {
+        // The user's other devices get the same evidence themselves.
+        if !matches!(evidence, Evidence::Statements { .. } | Evidence::OwnDevices { .. }) {
+            self.record.is_unsynced |= self.has_news();
+        }
+
+        // A new access key is worth trying at once.
+        if self.record.access.key() != self.before.access.key()
+            && let Some(failure) = &mut self.record.failure
+        {
+            failure.backoff.retry_at = self.context.now;
+        }
+
+        if !matches!(evidence, Evidence::OwnListPublished(..)) {
+            self.report_devices();
+        }
+        self.reconcile_events();
+        Outcome { record: self.record, ended_sessions: self.ended_sessions, verdict }
+    }
+
+    /// Whether this device has learned something that none of its user's devices had told it.
+    fn has_news(&self) -> bool {
+        let Self { record, before, .. } = self;
+        record.decisions != before.decisions
+            || record.access.key() != before.access.key()
+            || record.vouches.choice() != before.vouches.choice()
+            || record.newest_list() != before.newest_list()
+            || record.offered_account() != before.offered_account()
+    }
+
+    /// Reports which devices have come into use and gone out of it. One that is back after its
+    /// logout counts as new. Otherwise a thief could hide a stolen device by logging it out.
+    fn report_devices(&mut self) {
+        let Some((old, new)) = self.before.list().zip(self.record.list()) else { return };
+        if old.account() != new.account() {
+            return;
+        }
+
+        let former = self.before.devices_in_use();
+        let current = self.record.devices_in_use();
+        let added = current.iter().filter(|peer| !former.contains(peer));
+        let added =
+            added.filter(|peer| !self.record.is_own || peer.identity != *self.context.me.identity);
+        let mut added = Vec::from_iter(added.map(|peer| peer.device));
+        let mut removed = Vec::from_iter(former.iter().map(|peer| peer.device));
+        let is_gone = |device: &DeviceId| current.iter().all(|peer| peer.device != *device);
+        removed.retain(is_gone);
+        if added.is_empty() && removed.is_empty() {
+            return;
+        }
+
+        // A device that has come and gone has read messages meanwhile, so unseen changes add up.
+        for unseen in self.record.events.matching(EventFilter::New) {
+            if let Cause::Devices { added: came, removed: went, .. } = &unseen.cause {
+                prepend(&mut added, came);
+                prepend(&mut removed, went);
+            }
+        }
+        removed.retain(is_gone);
+        self.raise_again(Cause::Devices { list: new.seq(), added, removed });
+    }
+
+    /// Raises the events that follow from the record's state, and deletes those whose cause is
+    /// gone. An event that may be the only trace of an attack stays.
+    fn reconcile_events(&mut self) {
+        let record = &mut self.record;
+        let offered = record.offered().map(|offered| offered.account);
+        let question = offered.filter(|key| record.rejected() != Some(*key));
+        if let Some(key) = question {
+            record.events.raise(Cause::Offer(key), self.context.now);
+        }
+
+        let first_use = record.vouches.choice().filter(|choice| !choice.is_decision());
+        let has_two_keys =
+            first_use.is_some_and(|used| record.vouches.has_other_account(&used.key));
+        if has_two_keys {
+            record.events.raise(Cause::TwoKeys, self.context.now);
+        }
+
+        let is_current =
+            record.failure.is_none() && record.checked().is_some() && !record.is_behind();
+        record.events.delete(|cause| match cause {
+            _ if !record.is_known => true,
+            Cause::Offer(_) => question.is_none(),
+            Cause::TwoKeys => !has_two_keys && !record.is_own,
+            Cause::OlderList { .. } => is_current,
+            Cause::NoProof => record.log.unconfirmed_since.is_none(),
+            _ => false,
+        });
+    }
+}
+
+/// Puts the `earlier` devices first, without duplicates and up to the length of a device list.
+fn prepend(later: &mut Vec<DeviceId>, earlier: &[DeviceId]) {
+    for device in earlier.iter().rev() {
+        if later.len() < limits::DEVICES_PER_USER_MAX && !later.contains(device) {
+            later.insert(0, *device);
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! No warning blames a contact who did nothing, and only the user ends the wait for a new key.
+
+use oncekey_client::{Envelope, TrustEvent, TrustEventKind};
+use oncekey_types::DeviceId;
+
+use crate::{
+    clock::START,
+    ledger::{Cause, Id, User},
+    servers::Log,
+    world::{World, user_named},
+};
+
+impl World {
+    pub(crate) fn check_event(&mut self, id: Id, event: &TrustEvent) {
+        let peer = user_named(event.user.as_str());
+        if self.installs[id].is_honest() && !self.has_cause(id, peer, &event.kind) {
+            self.violation(id, &format!("warns without a cause: {event}"));
+        }
+
+        let now = self.now();
+        let install = &mut self.installs[id];
+        if event.needs_decision() {
+            install.memory.key_changes.insert(peer, now);
+        }
+        install.screen.events.push(event.clone());
+    }
+
+    fn has_cause(&self, id: Id, peer: User, event: &TrustEventKind) -> bool {
+        let has = |cause| self.ledger.causes.contains(&(peer, cause));
+        let installs = |device: &DeviceId| {
+            self.select(|install| install.user == peer && install.address.device() == *device)
+        };
+        let has_left = |device| installs(device).iter().any(|id| !self.installs[*id].is_current());
+        let is_rolled_back = self.ledger.rolled_back.contains(peer);
+
+        let may_lack_proof = self.log == Log::Witnessed && self.installs[id].last_failure >= START;
+
+        // One device of the user may have met the peer before a reset, and another one after it.
+        let may_have_two_keys = has(Cause::NewAccountKey)
+            && self.select(|install| install.user == self.user(id)).len() > 1
+            && peer != self.user(id);
+        let is_old_copy = self.ledger.causes.contains(&(self.user(id), Cause::OldFolder(id)));
+
+        match event {
+            _ if has(Cause::Attack) => true,
+            TrustEventKind::DevicesChanged { added, removed } => {
+                added.iter().all(|device| !installs(device).is_empty())
+                    && removed.iter().all(has_left)
+            }
+            TrustEventKind::AccountChanged { .. } | TrustEventKind::AccountKeyReset { .. } => {
+                has(Cause::NewAccountKey)
+            }
+            TrustEventKind::SessionReplaced { .. } if is_old_copy => true,
+            TrustEventKind::SessionReplaced { device } => {
+                installs(device).into_iter().any(|other| {
+                    has(Cause::LostSessions(other))
+                        || has(Cause::ForgedSession { from: id, to: other })
+                })
+            }
+            // It is about the own devices, and blames nobody.
+            TrustEventKind::TrustRevised => true,
+            TrustEventKind::Contradiction => is_rolled_back || may_lack_proof || may_have_two_keys,
+            _ => false,
+        }
+    }
+
+    /// No message leaves the outbox while a changed account key is undecided or rejected.
+    pub(crate) fn check_release(&self, id: Id, envelope: &Envelope) {
+        let peer = user_named(envelope.to.user_id().unwrap().as_str());
+        let Some(message) = &envelope.message_id else { return };
+        let Some(asked) = self.installs[id].memory.key_changes.get(peer) else { return };
+
+        // An earlier decision of another device may have arrived since.
+        let acceptances = self.ledger.relation(self.user(id), peer).acceptances;
+        let is_accepted =
+            acceptances.iter().any(|accepted| accepted.at >= *asked || accepted.on != id);
+        if !is_accepted {
+            self.violation(id, &format!("sends a message before a key is accepted: {message}"));
+        }
+    }
+}

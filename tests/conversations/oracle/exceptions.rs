@@ -1,0 +1,146 @@
+//! The exceptions to the promise of delivery, which `docs/build/messages.md` lists.
+//!
+//! Each follows from the history of one message and its two devices. A messenger cannot earn one by
+//! reporting a loss.
+
+use std::time::Duration;
+
+use oncekey_client::{Reason, Received};
+use oncekey_types::TimestampMs;
+
+use crate::{
+    clock::{DAY, HOUR},
+    ledger::Id,
+    world::World,
+};
+
+/// How long after its first transmission a message may be sent in another session.
+const RESEND_WINDOW: Duration = DAY.saturating_mul(7);
+/// How long a sender may take to retransmit after the mailbox has lost an envelope.
+const RETRANSMITS_WITHIN: Duration = DAY.saturating_mul(4);
+
+/// A message, and a device that it must reach.
+#[derive(Clone, PartialEq)]
+pub(crate) struct Owed {
+    pub(crate) message: String,
+    pub(crate) to: Id,
+}
+
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub(crate) enum Exception {
+    /// The sender has cancelled the message, or has forgotten its recipient.
+    Cancelled,
+    /// The receiving device was removed or has logged out before it read the message.
+    RecipientLeft,
+    /// The sending device was removed before the message was read.
+    SenderRemoved,
+    /// The message needed another transmission, but a logout or a restore had erased it.
+    SenderLostQueue,
+    /// One of the two devices has to be paired again, because a restore has undone half of its pairing.
+    PairingUndone,
+    /// The recipient's block was in effect at some time after the message was written.
+    BlockedByRecipient,
+    /// The same with the sender's block, or the sending device still showed it.
+    BlockedBySender,
+    /// The two devices were not online in turn within the lifetime of the message.
+    Expired,
+    /// Its session was lost, and the two devices were not online in turn within a week.
+    ForwardSecrecy,
+    /// The message went to an impostor's keys.
+    Attacked,
+    /// A device with `SecurityFirst` says why the message waits. It arrives after the way out.
+    Waiting,
+    /// The device has shown the message again, after a restore had erased its record of it.
+    RepeatedAfterRestore,
+}
+
+impl World {
+    /// Why the device may lack the message.
+    pub(crate) fn exception(&self, owed: &Owed) -> Option<Exception> {
+        let written = &self.ledger.messages[&owed.message];
+        let delivery = &written.deliveries[&owed.to];
+        let sender = &self.installs[written.from];
+        let recipient = &self.installs[owed.to];
+
+        let has_queue = sender.is_current() && sender.memory.written.contains(&owed.message);
+        let needs_sender = match delivery.received {
+            None | Some(Received::ResendRequested | Received::Held(_)) => true,
+            Some(Received::Refused(Reason::Blocked)) => true,
+            Some(Received::Refused(_)) => {
+                self.ledger.relation(recipient.user, sender.user).may_be_deceived
+            }
+            Some(Received::Decrypted | Received::Duplicate) => false,
+        };
+        let is_too_old_to_resend = delivery.first_sent.is_some_and(|sent| {
+            self.have_missed_each_other(written.from, owed.to, sent, RESEND_WINDOW)
+        });
+
+        if written.cancelled_for.contains(recipient.user) {
+            Some(Exception::Cancelled)
+        } else if !recipient.is_current() {
+            Some(Exception::RecipientLeft)
+        } else if sender.removed.is_some() {
+            Some(Exception::SenderRemoved)
+        } else if !has_queue && needs_sender {
+            Some(Exception::SenderLostQueue)
+        } else if delivery.first_sent.is_some()
+            && self.has_blocked(recipient.user, sender.user, written.at)
+        {
+            Some(Exception::BlockedByRecipient)
+        } else if needs_sender
+            && (delivery.is_blocked_by_sender
+                || self.has_blocked(sender.user, recipient.user, written.at))
+        {
+            Some(Exception::BlockedBySender)
+        } else if self.is_pairing_undone(written.from)
+            || self.is_pairing_undone(owed.to) && sender.user == recipient.user
+        {
+            Some(Exception::PairingUndone)
+        } else if delivery.is_attacked {
+            Some(Exception::Attacked)
+        } else if self.have_missed_each_other(written.from, owed.to, written.at, written.lifetime) {
+            Some(Exception::Expired)
+        } else if delivery.has_lost_session && is_too_old_to_resend {
+            Some(Exception::ForwardSecrecy)
+        } else {
+            None
+        }
+    }
+
+    /// No backup has the secret of a pairing that is under way.
+    pub(crate) fn is_pairing_undone(&self, id: Id) -> bool {
+        let install = &self.installs[id];
+        let was_restored = install.restores > 0 || self.installs[install.primary].restores > 0;
+        install.primary != id && !install.memory.has_pairing_proof && was_restored
+    }
+
+    /// Whether a period has ended in which the recipient, the sender and the recipient again were not
+    /// online in this order. The recipient comes first, since it may have to register or to ask for
+    /// a resend. The count begins anew when the mailbox loses an envelope between the two, or when
+    /// one accepts a key of the other.
+    fn have_missed_each_other(
+        &self,
+        from: Id,
+        to: Id,
+        start: TimestampMs,
+        period: Duration,
+    ) -> bool {
+        let end = start.plus(period);
+        let mut ready = start;
+        for (one, other) in [(from, to), (to, from)] {
+            let losses = self.ledger.losses.get(&(one, other)).into_iter().flatten();
+            for lost in losses.filter(|lost| (start..end).contains(lost)) {
+                ready = ready.max(lost.plus(RETRANSMITS_WITHIN));
+            }
+            if let Some(asked) = self.installs[one].memory.key_changes.get(self.user(other)) {
+                ready = ready.max(*asked);
+            }
+        }
+
+        let next_online = |id: Id, after| self.installs[id].online.iter().find(|at| **at >= after);
+        let asked = next_online(to, ready);
+        let sent = asked.and_then(|asked| next_online(from, asked.plus(HOUR)));
+        let received = sent.and_then(|sent| next_online(to, *sent));
+        end <= self.now() && received.is_none_or(|received| *received >= end)
+    }
+}
