@@ -9,9 +9,12 @@ use oncekey_server::{RunError, StartError, config};
 #[error("{0}")]
 pub(crate) struct Usage(pub(crate) String);
 
-/// Someone's keys have changed, and the user has not accepted or rejected them.
+/// Someone's keys have changed, and the user has not accepted them.
 #[derive(Debug, thiserror::Error)]
-#[error("{0} needs your decision: see `oncekey device trust`")]
+#[error(
+    "{0} needs your decision: see `oncekey device trust`, or after a rejection, \
+     `oncekey device safety-number` and `oncekey device trust account`"
+)]
 pub(crate) struct Undecided(pub(crate) &'static str);
 
 /// A message is stored, and a later command sends it to the devices that it has not reached.

@@ -105,10 +105,10 @@ impl World {
         self.wake_up().await;
         for id in self.honest() {
             for peer in &self.installs[id].memory.deceived_about {
-                // The user may have answered the warning on another device.
-                if !self.was_warned(id, peer)
-                    && !self.ledger.relation(self.user(id), peer).has_resolved
-                {
+                // The user may have answered on another device, and a block hides all events.
+                let is_handled = self.ledger.relation(self.user(id), peer).has_resolved
+                    || self.known_block(id, peer).is_blocked;
+                if !is_handled && !self.was_warned(id, peer) {
                     self.violation(id, &format!("is not told that it has used false keys: {peer}"));
                 }
             }

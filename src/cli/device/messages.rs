@@ -74,6 +74,9 @@ pub(super) async fn whole_inbox(messenger: &Messenger) -> Result<Vec<Item>> {
 }
 
 pub(super) async fn inbox(messenger: &Messenger, output: Output) -> Result<()> {
+    // This also reads the held envelopes that a decision on another device has just released.
+    busy("asking a node", messenger.outbox()).await?;
+
     let items = whole_inbox(messenger).await?;
     let (items, rows): (Vec<_>, Vec<_>) =
         items.iter().filter_map(|item| Some((item, row(item)?))).unzip();

@@ -36,7 +36,13 @@ pub(super) async fn warn_of_events(messenger: &Messenger) -> Result<()> {
     }
     let mut events = messenger.trust_events().await?;
     events.retain(|event| !is_routine(event));
-    events.iter().map(line).for_each(warn);
+    for event in &events {
+        warn(line(event));
+        if let TrustEventKind::AccountKeyReset { device, .. } = &event.kind {
+            warn(format_args!("to object, run `oncekey device remove {device}`"));
+        }
+    }
+
     if events.iter().any(TrustEvent::needs_decision) {
         warn("decide with `oncekey device trust accept EVENT` or `reject EVENT`");
     } else if !events.is_empty() {

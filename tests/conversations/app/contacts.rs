@@ -100,11 +100,15 @@ impl World {
     /// Ends a rejection, if one of the keys that the device shows for `peer` is the true one.
     pub(crate) async fn accept_true_key(&mut self, id: Id, peer: User) -> Option<()> {
         self.note_naming(id, peer);
-        let devices =
-            self.call(id, "looks up", async |messenger| messenger.devices(peer).await).await;
-        if devices.is_some_and(|devices| {
-            devices.iter().all(|device| device.unusable != Some(Reason::Undecided))
-        }) {
+        let is_undecided =
+            self.call(id, "looks up", async |messenger| match messenger.devices(peer).await {
+                // A block hides whether a key is undecided.
+                Err(Error::KeysUnavailable(Reason::Undecided | Reason::Blocked)) => Ok(true),
+                devices => {
+                    Ok(devices?.iter().any(|device| device.unusable == Some(Reason::Undecided)))
+                }
+            });
+        if !is_undecided.await? {
             return None;
         }
 

@@ -83,7 +83,7 @@ impl World {
 
     /// Installs a device that is not paired, and is about to reset the account key.
     pub(crate) async fn replacement_device(&mut self, user: User) -> Id {
-        let device = 10 + u32::try_from(self.installs.len()).unwrap();
+        let device = 10 * u32::try_from(self.installs.len()).unwrap();
         self.install(user, device, Owner::User).await
     }
 

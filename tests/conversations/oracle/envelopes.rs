@@ -218,7 +218,8 @@ impl World {
         let install = &self.installs[id];
         // A thief may have made the sender a contact.
         let is_contact = self.ledger.relation(install.user, UNKNOWN_SENDER).may_look_up_identified;
-        if !is_contact && answered.len() > install.screen.from_unknown_sender {
+        if install.is_honest() && !is_contact && answered.len() > install.screen.from_unknown_sender
+        {
             self.violation(id, "answers an unknown sender without showing anything");
         }
     }

@@ -46,8 +46,9 @@ pub(super) async fn add_device(world: &mut World, id: Id) -> Option<Id> {
     if world.honest().len() >= HONEST_DEVICES_MAX {
         return None;
     }
-    let device = world.pick(&[2, 3]);
-    world.pair(world.installs[id].primary, device).await
+    let primary = world.installs[id].primary;
+    let device = world.installs[primary].address.device().0 + world.pick(&[1, 2]);
+    world.pair(primary, device).await
 }
 
 pub(super) async fn pair(world: &mut World, id: Id, _: Id) {

@@ -19,7 +19,8 @@ pub(crate) fn trust_events(
         match event.offered_account() {
             Some(offered) if event.user == *me.user() => {
                 // This device's own reset was interrupted, and the next maintenance finishes it.
-                if store.next_account()?.is_some_and(|next| *next.public() == offered) {
+                let next = store.next_account()?;
+                if next.is_some_and(|next| *next.public() == offered) {
                     continue;
                 }
             }

@@ -39,7 +39,7 @@ impl Messenger {
 
     async fn is_access_key_outdated(&self) -> Result<bool, Error> {
         let own = self.transaction(|step| step.tx.own_state()).await?;
-        Ok(own.access_key.is_some() && !own.is_current)
+        Ok(!own.is_current)
     }
 
     /// Like [`agree_on_access_key`](Self::agree_on_access_key), but an outage only postpones it.
