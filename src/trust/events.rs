@@ -220,8 +220,8 @@ impl fmt::Display for TrustEvent {
             Cause::Log(_) => write!(f, "{contradiction}, as its transparency log proves.{advice}"),
             Cause::NoProof => write!(
                 f,
-                "The keys of {user} could not be confirmed for a day, because the service gives no \
-                 proof from its transparency log.{advice}"
+                "The keys of {user} could not be confirmed for a day: the service gives no proof \
+                 from its transparency log, or this device's date is wrong.{advice}"
             ),
             Cause::Replaced(_) => {
                 write!(f, "A code or another of your devices has replaced the keys of {user}.")

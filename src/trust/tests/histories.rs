@@ -108,3 +108,24 @@ fn a_question_reaches_a_device_that_is_shown_only_the_old_key() {
         assert_eq!(laptop.record.state(), AccountState::Verified);
     }
 }
+
+#[test]
+fn each_change_of_a_contact_gives_the_log_a_day_of_its_own() {
+    let [mut bob, reset] = ["bob"; 2].map(Account::new);
+    let mut alice = Scene::named("bob");
+    alice.policy.has_log = true;
+    alice.answer(bob.with_proof(None, 0)).unwrap();
+    let has_warned = |alice: &Scene| alice.events().contains(&"NoProof".to_owned());
+
+    let proof = bob.with_proof(Some(&bob), 1).proof;
+    bob.add(2);
+    alice.pass(DAY);
+    alice.answer(ShownUser { proof, ..bob.shown() }).unwrap();
+    assert!(!has_warned(&alice));
+
+    for is_overdue in [false, true] {
+        alice.pass(DAY);
+        alice.answer(reset.shown()).unwrap_err();
+        assert_eq!(has_warned(&alice), is_overdue);
+    }
+}

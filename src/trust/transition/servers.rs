@@ -156,6 +156,11 @@ impl Transition<'_> {
             return self.behind(shown);
         }
 
+        // The log has had no time for a key that is new, and the user is asked about it anyway.
+        let key = shown.list.as_ref().map(|list| *list.account());
+        if refused == DeviceListRefused::AccountChanged && key != self.record.offered_account() {
+            self.record.log.unconfirmed_since = None;
+        }
         match (&shown.proof, shown.agreement()) {
             // The log agrees with the servers, so the pinned list is forged or out of date.
             (Ok(proof), Some(Agreement::Same)) if !self.record.log.has_newer_than(proof) => {
@@ -355,6 +360,13 @@ impl Transition<'_> {
                     self.report_log_contradiction(own, proof);
                 }
                 self.record.log.agree(proof, self.context.now);
+
+                // The log has caught up with the pinned list, so a newer one gets a day of its own.
+                let both = proof.list().zip(self.record.list());
+                if both.is_some_and(|(logged, pinned)| logged.seq >= pinned.seq()) {
+                    self.record.log.unconfirmed_since = None;
+                }
+
                 match (shown.agreement(), proof.list()) {
                     (Some(Agreement::Same), _) => None,
                     (_, Some(_)) => Some(Unconfirmed::LogBehind),

@@ -33,7 +33,10 @@ impl World {
         let has_left = |device| installs(device).iter().any(|id| !self.installs[*id].is_current());
         let is_rolled_back = self.ledger.rolled_back.contains(peer);
 
-        let may_lack_proof = self.log == Log::Witnessed && self.installs[id].last_failure >= START;
+        // A device with a wrong date must refuse the dated signatures of the witnesses.
+        let install = &self.installs[id];
+        let may_lack_proof = self.log == Log::Witnessed
+            && (install.last_failure >= START || install.had_wrong_clock);
 
         // One device of the user may have met the peer before a reset, and another one after it.
         let may_have_two_keys = has(Cause::NewAccountKey)

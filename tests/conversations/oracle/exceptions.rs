@@ -116,7 +116,7 @@ impl World {
 
     /// Whether a period has ended in which the recipient, the sender and the recipient again were not
     /// online in this order. The recipient comes first, since it may have to register or to ask for
-    /// a resend. The count begins anew when the mailbox loses an envelope between the two, or when
+    /// a resend. The count begins again when the mailbox loses an envelope between the two, or when
     /// one accepts a key of the other.
     fn have_missed_each_other(
         &self,
