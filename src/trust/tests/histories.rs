@@ -129,3 +129,15 @@ fn each_change_of_a_contact_gives_the_log_a_day_of_its_own() {
         assert_eq!(has_warned(&alice), is_overdue);
     }
 }
+
+#[test]
+fn a_stale_replica_reports_no_removal_to_a_device_that_is_being_paired() {
+    let mut alice = Account::new("alice");
+    let stale = alice.without_quorum();
+    alice.add(2);
+    let mut laptop = Scene::pinned(&alice);
+    laptop.apply(Evidence::PairingStarted(PairingSecret([1; 16]))).unwrap();
+
+    laptop.answer(stale).ok();
+    assert_eq!(laptop.events(), NO_EVENTS);
+}

@@ -173,7 +173,8 @@ impl<'a> Transition<'a> {
     /// logout counts as new. Otherwise a thief could hide a stolen device by logging it out.
     fn report_devices(&mut self) {
         let Some((old, new)) = self.before.list().zip(self.record.list()) else { return };
-        if old.account() != new.account() {
+        // A provisional record also follows a stale replica, whose older list removes no device.
+        if old.account() != new.account() || new.seq() < old.seq() {
             return;
         }
 
