@@ -124,14 +124,17 @@ async fn time_splits(cluster: &Cluster, node: NodeId, mut shards: usize) -> Resu
     Ok(times)
 }
 
-/// Waits until no replica moves and no node leads more than its share of the shards.
+/// Waits until no replica moves and no leader has a follower that leads two shards fewer.
 async fn wait_until_balanced(cluster: &Cluster, node: NodeId) -> Result<()> {
     wait::until(TIMEOUT, "the shards to be balanced", async || {
         let status = cluster.status(node).await?;
         let mut led = BTreeMap::<_, usize>::new();
         status.placement.iter().for_each(|it| *led.entry(it.leader).or_default() += 1);
-        let share = status.placement.len().div_ceil(status.members.len());
-        let is_balanced = !status.rebalancing && led.values().all(|count| *count <= share);
+        let count = |node| led.get(&node).copied().unwrap_or_default();
+        let is_even = status.placement.iter().all(|placed| {
+            placed.replicas.iter().all(|voter| count(placed.leader) <= count(Some(*voter)) + 1)
+        });
+        let is_balanced = !status.rebalancing && is_even;
         Ok(Seen::when(is_balanced && !led.contains_key(&None), || {
             format!("shards by leader: {led:?}")
         }))

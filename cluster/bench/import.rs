@@ -7,9 +7,8 @@ use std::{
     time::Instant,
 };
 
-use anyhow::{Context as _, Result, ensure};
-use oncekey_admin::issuer::Claims;
-use oncekey_cli::{output, progress::Progress};
+use anyhow::{Result, ensure};
+use oncekey_cli::progress::Progress;
 use oncekey_local::binary;
 use oncekey_types::{UserId, plural};
 use serde::Serialize;
@@ -21,7 +20,6 @@ use crate::{
     device,
     figures::Latency,
     load::{Load, Plan},
-    target::TOKEN_LIFETIME,
     workload::Workload,
 };
 
@@ -41,13 +39,8 @@ pub(crate) async fn measure(oncekey: &mut Deployment, devices: u32, plan: Plan) 
     let file = export(devices)?;
     let cluster = oncekey.cluster()?;
     let admins = Vec::from_iter(cluster.nodes().into_iter().map(|node| cluster.admin(node)));
-    let claims = Claims { lifetime: TOKEN_LIFETIME, ..Claims::operator() };
-    let token = cluster.issuer().context("the nodes have no issuer")?.token(&claims);
-    let token_file = cluster.dir().join("operator.jwt");
-    output::file(&token_file, 0o600, token.as_bytes())?;
     let mut import = Command::new(binary::find()?);
     import.args(["import", "--admin", &admins.join(",")]).arg(file.path());
-    import.arg("--token-file").arg(token_file);
     import.stdin(Stdio::null()).kill_on_drop(true);
 
     let fetch_without = oncekey.measure(Workload::FixedRate, plan).await?.fetch;

@@ -11,13 +11,11 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 use oncekey_admin::{
+    certificate::OperatorCertificate,
     http::Http,
-    issuer::{self, Claims, Issuer},
+    issuer::{self, Issuer},
 };
-use oncekey_client::{
-    http::{Tls, Token},
-    internal::Connector,
-};
+use oncekey_client::{http::Tls, internal::Connector};
 use oncekey_types::{NodeId, limits};
 use tempfile::TempDir;
 use toml::Value;
@@ -160,7 +158,7 @@ impl<R: NodeRecorder> Builder<R> {
         self
     }
 
-    /// Makes the nodes serve operators beyond this machine, which takes TLS and tokens.
+    /// Makes the nodes serve operators beyond this machine, which takes TLS and authentication.
     pub fn exposed(mut self) -> Self {
         self.setup.exposed = true;
         self.tls().authenticated()
@@ -233,7 +231,7 @@ impl<R: NodeRecorder> Builder<R> {
             setup.settings.insert("auth.jwks_file".into(), key_set.into());
         }
         let http = match &certs {
-            Some(certs) if setup.exposed => operator(certs, issuer.as_deref())?,
+            Some(certs) if setup.exposed => operator(certs)?,
             Some(_) | None => Http::default(),
         };
         let mut cluster = Cluster {
@@ -317,13 +315,11 @@ fn planned(setup: &Setup, dir: &Path) -> Result<(Plan, BTreeMap<NodeId, Home>)> 
 }
 
 /// Sends requests as an operator.
-fn operator(certs: &Certs, issuer: Option<&Issuer>) -> Result<Http> {
+fn operator(certs: &Certs) -> Result<Http> {
     let ca = certs.ca();
     let pem = fs::read(&ca).with_context(|| format!("cannot read {}", ca.display()))?;
-    let http = Http::default().with_connector(Connector::with_tls(Tls::from_pem(&pem)?));
-    let Some(issuer) = issuer else { return Ok(http) };
-    let token: Token = issuer.token(&Claims::operator()).parse()?;
-    Ok(http.authorized(Some(token.bearer()?)))
+    let tls = OperatorCertificate::read(&[certs.operator()])?.add_to(Tls::from_pem(&pem)?);
+    Ok(Http::default().with_connector(Connector::with_tls(tls)))
 }
 
 fn differs<T: PartialEq + std::fmt::Display>(what: &str, asked: Option<&T>, is: &T) -> Result<()> {

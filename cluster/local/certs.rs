@@ -20,8 +20,8 @@ pub struct Certs {
 }
 
 impl Certs {
-    /// The authority in `dir`, made by `program` when there is none, and a certificate for clients
-    /// of 127.0.0.1.
+    /// The authority in `dir`, made by `program` when there is none, a certificate for clients of
+    /// 127.0.0.1, and an operator's.
     pub fn make(program: &Path, dir: &Path, cluster: &str) -> Result<Self> {
         let certs =
             Self { program: program.to_owned(), dir: dir.to_owned(), cluster: cluster.to_owned() };
@@ -30,6 +30,9 @@ impl Certs {
         }
         if !certs.file("server.pem").exists() {
             certs.run(["server", "--name", "127.0.0.1", "--name", "localhost"])?;
+        }
+        if !certs.operator().exists() {
+            certs.run(["operator", "--cluster", cluster])?;
         }
         Ok(certs)
     }
@@ -43,6 +46,11 @@ impl Certs {
         self.file("ca.pem")
     }
 
+    /// The file with an operator's certificate and key.
+    pub fn operator(&self) -> PathBuf {
+        self.file("operator.pem")
+    }
+
     pub fn file(&self, name: &str) -> PathBuf {
         self.dir.join(name)
     }
@@ -52,7 +60,16 @@ impl Certs {
         if self.file(&format!("node-{node}.pem")).exists() {
             return Ok(());
         }
-        self.run(["node", "--cluster", &self.cluster, "--id", &node.to_string()])
+        let id = node.to_string();
+        self.run([
+            "node",
+            "--cluster",
+            &self.cluster,
+            "--id",
+            &id,
+            "--name=127.0.0.1",
+            "--name=localhost",
+        ])
     }
 
     /// The section `tls` of the configuration of `node`, whose files are copied into `into` so that
@@ -62,11 +79,12 @@ impl Certs {
         fs::create_dir_all(into).with_context(|| format!("cannot create {}", into.display()))?;
         let own = format!("node-{node}");
         [
-            ("tls.certificate", "server.pem", "server.pem"),
-            ("tls.key", "server-key.pem", "server-key.pem"),
-            ("tls.peer_certificate", &format!("{own}.pem"), "node.pem"),
-            ("tls.peer_key", &format!("{own}-key.pem"), "node-key.pem"),
-            ("tls.peer_ca", "ca.pem", "ca.pem"),
+            ("tls.public_certificate", "server.pem", "server.pem"),
+            ("tls.public_key", "server-key.pem", "server-key.pem"),
+            ("tls.certificate", &format!("{own}.pem"), "node.pem"),
+            ("tls.key", &format!("{own}-key.pem"), "node-key.pem"),
+            ("tls.ca", "ca.pem", "ca.pem"),
+            ("tls.crl", "crl.pem", "crl.pem"),
         ]
         .into_iter()
         .map(|(key, from, to)| {

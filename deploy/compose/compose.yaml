@@ -18,6 +18,7 @@ x-container: &container
 
 x-node: &node
   <<: *container
+  # Allow 20 seconds more than http.drain_timeout_ms.
   stop_grace_period: 30s
 
 services:
@@ -34,10 +35,8 @@ services:
       - ./node.toml:/etc/oncekey/node.toml:ro
       - ./secrets/issuer/jwks.json:/etc/oncekey/jwks.json:ro
       - ./secrets/ca.pem:/etc/oncekey/ca.pem:ro
-      - ./secrets/server.pem:/etc/oncekey/server.pem:ro
-      - ./secrets/server-key.pem:/etc/oncekey/server-key.pem:ro
-      - ./secrets/node-1.pem:/etc/oncekey/peer.pem:ro
-      - ./secrets/node-1-key.pem:/etc/oncekey/peer-key.pem:ro
+      - ./secrets/node-1.pem:/etc/oncekey/node.pem:ro
+      - ./secrets/node-1-key.pem:/etc/oncekey/node-key.pem:ro
 
   node-2:
     <<: *node
@@ -52,10 +51,8 @@ services:
       - ./node.toml:/etc/oncekey/node.toml:ro
       - ./secrets/issuer/jwks.json:/etc/oncekey/jwks.json:ro
       - ./secrets/ca.pem:/etc/oncekey/ca.pem:ro
-      - ./secrets/server.pem:/etc/oncekey/server.pem:ro
-      - ./secrets/server-key.pem:/etc/oncekey/server-key.pem:ro
-      - ./secrets/node-2.pem:/etc/oncekey/peer.pem:ro
-      - ./secrets/node-2-key.pem:/etc/oncekey/peer-key.pem:ro
+      - ./secrets/node-2.pem:/etc/oncekey/node.pem:ro
+      - ./secrets/node-2-key.pem:/etc/oncekey/node-key.pem:ro
 
   node-3:
     <<: *node
@@ -70,16 +67,14 @@ services:
       - ./node.toml:/etc/oncekey/node.toml:ro
       - ./secrets/issuer/jwks.json:/etc/oncekey/jwks.json:ro
       - ./secrets/ca.pem:/etc/oncekey/ca.pem:ro
-      - ./secrets/server.pem:/etc/oncekey/server.pem:ro
-      - ./secrets/server-key.pem:/etc/oncekey/server-key.pem:ro
-      - ./secrets/node-3.pem:/etc/oncekey/peer.pem:ro
-      - ./secrets/node-3-key.pem:/etc/oncekey/peer-key.pem:ro
+      - ./secrets/node-3.pem:/etc/oncekey/node.pem:ro
+      - ./secrets/node-3-key.pem:/etc/oncekey/node-key.pem:ro
 
   # Forms the cluster; later it changes nothing. With three replicas of each shard, further nodes share the users.
   init:
     <<: *container
     command: [cluster, init, --replicas=3]
-    # Operators need no token at the loopback address of a node.
+    # Operators need no certificate at the loopback address of a node.
     network_mode: "service:node-1"
     depends_on: [node-1, node-2, node-3]
     # Fails until all nodes are up.

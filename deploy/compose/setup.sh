@@ -12,6 +12,5 @@ oncekey() {
   docker run --rm --network none --read-only --cap-drop ALL --volume "$PWD/secrets:/secrets" "$image" "$@"
 }
 oncekey certs ca --dir /secrets
-oncekey certs server --dir /secrets --name node-1 --name node-2 --name node-3
-for id in 1 2 3; do oncekey certs node --dir /secrets --cluster compose --id "$id"; done
+for id in 1 2 3; do oncekey certs node --dir /secrets --cluster compose --id "$id" --name "node-$id"; done
 oncekey token key --dir /secrets/issuer

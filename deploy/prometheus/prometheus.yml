@@ -12,9 +12,9 @@ scrape_configs:
     # If listen.admin is a loopback address, use http and no tls_config.
     scheme: https
     tls_config:
-      # The CA of tls.admin_certificate, and a name in that certificate.
+      # The CA of tls.certificate, and a name in that certificate.
       ca_file: /etc/prometheus/oncekey-ca.pem
       server_name: oncekey.example.org
-    # The admin listeners of the nodes. Metrics need no token.
+    # The admin listeners of the nodes. Metrics need no client certificate.
     static_configs:
       - targets: ["node-1:9080", "node-2:9080", "node-3:9080"]

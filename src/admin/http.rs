@@ -25,6 +25,7 @@ const EXCERPT_MAX: usize = 200;
 #[must_use]
 pub struct Http {
     client: Client<Connector, Full<Bytes>>,
+    connector: Connector,
     authorization: Option<HeaderValue>,
     timeout: Duration,
 }
@@ -44,21 +45,23 @@ impl Default for Http {
 }
 
 impl Http {
-    /// A client whose requests time out after `timeout`, which includes reading the reply.
+    /// A client whose requests time out after `timeout`, which includes reading the reply, but not DNS.
     pub fn with_timeout(timeout: Duration) -> Self {
-        Self { client: client(Connector::new()), authorization: None, timeout }
+        let connector = Connector::new();
+        Self { client: client(connector.clone()), connector, authorization: None, timeout }
     }
 
     /// A client that keeps connections open. A node may close an idle connection just as it is reused, so the caller
     /// must retry.
     pub(crate) fn reusing_connections(connector: Connector, timeout: Duration) -> Self {
-        let client = Client::builder(TokioExecutor::new()).build(connector);
-        Self { client, authorization: None, timeout }
+        let client = Client::builder(TokioExecutor::new()).build(connector.clone());
+        Self { client, connector, authorization: None, timeout }
     }
 
     /// Connects through `connector`, which decides which certificates to trust.
     pub fn with_connector(mut self, connector: Connector) -> Self {
-        self.client = client(connector);
+        self.client = client(connector.clone());
+        self.connector = connector;
         self
     }
 
@@ -76,6 +79,7 @@ impl Http {
     /// Sends a request and reads the whole reply, whatever its status.
     pub async fn send(&self, request: Request<Full<Bytes>>) -> Result<Reply> {
         let what = format!("{} {}", request.method(), request.uri());
+        self.connector.resolve(request.uri()).await.context(what.clone())?;
         let exchange = async { self.read(self.open(request).await?).await };
         self.with_deadline(exchange).await.context(what)
     }

@@ -22,8 +22,6 @@ use crate::key_file;
 pub const ISSUER: &str = "oncekey-dev";
 /// Audience of the tokens.
 pub const AUDIENCE: &str = "oncekey";
-/// The scope of operators.
-const OPERATOR_SCOPE: &str = "oncekey:operator";
 /// The file of the private key, in the folder of an issuer.
 pub const KEY_FILE: &str = "issuer.jwk";
 /// The file of the public keys, in the folder of an issuer.
@@ -66,11 +64,6 @@ impl Claims {
             issued: SystemTime::now(),
             lifetime: LIFETIME,
         }
-    }
-
-    /// A token for an operator, for an hour from now.
-    pub fn operator() -> Self {
-        Self { scope: OPERATOR_SCOPE.to_owned(), ..Self::new("operator") }
     }
 }
 

@@ -1,6 +1,7 @@
 //! The library behind the operator's commands: requests to admin listeners, backups, imports, and the operator's keys.
 
 pub mod backup;
+pub mod certificate;
 pub mod http;
 pub mod import;
 pub mod issuer;

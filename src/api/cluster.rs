@@ -36,6 +36,9 @@ pub struct Cluster {
     /// None until there is a cluster, and while the node has had no report of some shard.
     pub count: Option<UserCount>,
     pub cluster_version: VersionStatus,
+    /// The number of voters that each shard should have; see [`Replicas`].
+    #[serde(default)]
+    pub replicas_wanted: u16,
     /// See [`Regions`].
     pub voting_regions: Vec<String>,
     /// Whether replicas are being moved, or moves are pending.
@@ -145,6 +148,12 @@ pub struct Placement {
     pub target: Option<Vec<NodeId>>,
     /// The learners after that change.
     pub target_learners: Option<Vec<NodeId>>,
+    /// The bytes that this change has copied to new replicas.
+    #[serde(default)]
+    pub copied_bytes: u64,
+    /// About how many bytes it copies in all.
+    #[serde(default)]
+    pub expected_bytes: u64,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -193,7 +202,7 @@ pub struct Path {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct GroupAlarm {
     /// `log_stalled`, `state_stalled`, `unreachable`, `entries_refused`, `no_quorum`, `no_leader`,
-    /// `behind`, `replica_damaged` or `replicas_disagree`.
+    /// `behind`, `replica_damaged`, `replicas_disagree`, `state_deleted` or `no_room`.
     pub kind: String,
     /// A human-readable description of what is wrong and what to do.
     pub detail: String,
@@ -379,6 +388,16 @@ pub struct Pause {
 pub struct Regions {
     /// Values of `node.region`, in order of preference for leadership. If empty, all regions vote equally.
     pub voting: Vec<String>,
+}
+
+/// `POST` [`CLUSTER_REPLICAS`](crate::path::CLUSTER_REPLICAS): raise the number of voters of each
+/// shard. The reply has no body and comes when this is committed; [`Cluster`] shows the progress.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct Replicas {
+    /// An odd number up to 9, at least the current one, and at most that of the nodes that may vote.
+    pub replicas: u16,
 }
 
 /// `POST` [`CLUSTER_SPLIT`](crate::path::CLUSTER_SPLIT): split shards until the cluster has the given number. It

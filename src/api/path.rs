@@ -45,6 +45,7 @@ pub const CLUSTER_DRAIN: &str = "/v1/cluster/drain";
 pub const CLUSTER_FINALIZE: &str = "/v1/cluster/finalize";
 pub const CLUSTER_PAUSE: &str = "/v1/cluster/pause";
 pub const CLUSTER_REGIONS: &str = "/v1/cluster/regions";
+pub const CLUSTER_REPLICAS: &str = "/v1/cluster/replicas";
 pub const CLUSTER_SPLIT: &str = "/v1/cluster/split";
 pub const CLUSTER_CHECK: &str = "/v1/cluster/check";
 

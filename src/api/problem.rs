@@ -126,6 +126,9 @@ codes! {
     UserMismatch = "user_mismatch", 403, "The token belongs to another user", No;
     /// The token lacks a scope or a claim that the operation requires. Get a token that has the one named in `detail`.
     ScopeMissing = "scope_missing", 403, "The token lacks a required scope", No;
+    /// The admin listener got no valid client certificate of an operator; `detail` says what is wrong with it. Create one
+    /// with `oncekey certs operator`.
+    CertificateRequired = "certificate_required", 403, "An operator's certificate is required", No;
     /// The device that signed the request may not remove the other device. Take that device off the device list first,
     /// and send the request from a listed device. If the user has no device list, send it from the oldest device, with
     /// a token. An operator can remove any device.
@@ -268,6 +271,9 @@ codes! {
     /// The node could not answer in time, and a write may have been applied. Retry with the same `seq` or idempotency
     /// key.
     Timeout = "timeout", 504, "The node could not answer in time", Unknown;
+    /// A disk of the cluster is nearly full, so registrations and new one-time prekeys are refused. All other requests
+    /// still work. Retry after the time in `Retry-After`; another node would refuse, too.
+    InsufficientStorage = "insufficient_storage", 507, "The cluster has no space for new keys", Yes;
 }
 
 impl Code {

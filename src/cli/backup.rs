@@ -47,7 +47,7 @@ Examples:
   oncekey backup key --out operator.jwk
   oncekey backup --key operator.jwk --to /backups --keep 48
   oncekey backup --admin https://10.0.0.1:9080,https://10.0.0.2:9080 --ca ca.pem \\
-    --token-file operator.jwt --key operator.jwk --to s3://backups/oncekey
+    --certificate operator.pem --key operator.jwk --to s3://backups/oncekey
   oncekey backup verify /backups --operator-key 11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"
 )]
 pub(crate) struct Backup {
@@ -107,7 +107,7 @@ enum Command {
 #[command(after_help = "\
 Example:
   oncekey restore --from /backups --admin https://10.0.1.1:9080,https://10.0.1.2:9080 \\
-    --ca ca.pem --token-file operator.jwt --key operator.jwk --erasures erasures.jsonl")]
+    --ca ca.pem --certificate operator.pem --key operator.jwk --erasures erasures.jsonl")]
 pub(crate) struct Restore {
     #[command(flatten)]
     nodes: Nodes,

@@ -1,4 +1,4 @@
-//! The arguments that several commands have: where the nodes are, whom to trust, and tokens.
+//! The arguments that several commands have: where the nodes are, whom to trust, and credentials.
 //!
 //! Each is defined once, with its environment variable, so that one set of variables serves all commands.
 
@@ -7,13 +7,18 @@ use std::{convert::Infallible, path::PathBuf, str::FromStr, time::Duration};
 use anyhow::{Context, Result};
 use clap::{Args, ValueHint};
 use hyper::header::HeaderValue;
-use oncekey_admin::{key_file, nodes::Admin};
-use oncekey_cli::input::{CaArgument, read, tls};
+use oncekey_admin::{certificate::OperatorCertificate, key_file, nodes::Admin};
+use oncekey_cli::{
+    input::{CaArgument, read, tls},
+    output,
+};
 use oncekey_client::{http::Token, internal::Connector};
 use oncekey_types::{ByteString, debug_only};
 use oncekey_x3dh::keys::{OperatorKeyPair, OperatorPublic};
 
 use crate::exit::Usage;
+
+const EXPIRY_WARNING: time::Duration = time::Duration::days(14);
 
 /// The bearer token that authenticates the caller.
 #[derive(Debug, Args)]
@@ -37,6 +42,14 @@ pub(crate) struct TokenArguments {
 impl TokenArguments {
     pub(crate) fn token(&self) -> Result<Option<Token>> {
         self.token.as_ref().map(|text| text.0.parse().context("--token")).transpose()
+    }
+
+    pub(crate) fn authorization(&self) -> Result<Option<HeaderValue>> {
+        let token = match &self.token_file {
+            Some(file) => Some(read(file)?.parse().with_context(|| file.display().to_string())?),
+            None => self.token()?,
+        };
+        Ok(token.as_ref().map(Token::bearer).transpose()?)
     }
 }
 
@@ -65,21 +78,29 @@ pub(crate) struct OperatorAccess {
     pub(crate) admin: Vec<String>,
     #[command(flatten)]
     ca: CaArgument,
-    #[command(flatten)]
-    token: TokenArguments,
+    /// PEM file with the operator's certificate and its key, from `oncekey certs operator`. If they are in two files,
+    /// separate these with a comma. An admin listener on loopback needs none.
+    #[arg(long, global = true, value_name = "FILE", value_delimiter = ',',
+          env = "ONCEKEY_CERTIFICATE", value_hint = ValueHint::FilePath)]
+    certificate: Vec<PathBuf>,
 }
 
 impl OperatorAccess {
     pub(crate) fn connector(&self) -> Result<Connector> {
-        Ok(Connector::with_tls(tls(self.ca.file.as_deref())?))
-    }
+        let tls = tls(self.ca.file.as_deref())?;
+        if self.certificate.is_empty() {
+            return Ok(Connector::with_tls(tls));
+        }
 
-    pub(crate) fn authorization(&self) -> Result<Option<HeaderValue>> {
-        let token = match &self.token.token_file {
-            Some(file) => Some(read(file)?.parse().with_context(|| file.display().to_string())?),
-            None => self.token.token()?,
-        };
-        Ok(token.as_ref().map(Token::bearer).transpose()?)
+        let certificate = OperatorCertificate::read(&self.certificate)?;
+        let (_, parsed) = x509_parser::parse_x509_certificate(certificate.der())?;
+        if parsed.validity().time_to_expiration().is_some_and(|left| left < EXPIRY_WARNING) {
+            output::warn(format_args!(
+                "warning: your certificate expires on {}; renew it with `oncekey certs operator`",
+                parsed.validity().not_after.to_datetime().date()
+            ));
+        }
+        Ok(Connector::with_tls(certificate.add_to(tls)))
     }
 }
 
@@ -97,8 +118,7 @@ pub(crate) struct Nodes {
 impl Nodes {
     pub(crate) fn open(&self) -> Result<Admin> {
         let timeout = Duration::from_secs(self.timeout_s);
-        let admin = Admin::new(&self.access.admin, self.access.connector()?, timeout)?;
-        Ok(admin.authorized(self.access.authorization()?))
+        Ok(Admin::new(&self.access.admin, self.access.connector()?, timeout)?)
     }
 }
 

@@ -9,7 +9,7 @@ use clap::{Args, ValueHint};
 use oncekey_admin::http::Http;
 use oncekey_api::path;
 use oncekey_client::{http::Tls, internal::Connector};
-use oncekey_server::{Config, Overrides, tls::CertificateFiles};
+use oncekey_server::{Config, Overrides, tls::is_reachable};
 
 /// Shorter than the timeout of usual health checks.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -36,9 +36,10 @@ pub(crate) struct Arguments {
 pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
     let config = Config::load(arguments.config.as_deref(), &Overrides::default())?;
     let path = if arguments.live { path::LIVEZ } else { path::READYZ };
-    let (scheme, connector) = match &config.tls.admin {
+    let (scheme, connector) = match config.tls.node.filter(|_| is_reachable(config.admin)) {
         None => ("http", Connector::new()),
-        Some(CertificateFiles { certificate, .. }) => {
+        Some(files) => {
+            let certificate = &files.own.certificate;
             let what = || certificate.display().to_string();
             let pem = std::fs::read(certificate).with_context(what)?;
             ("https", Connector::with_tls(Tls::pinned(&pem).with_context(what)?))

@@ -23,7 +23,7 @@ use crate::{credentials::Nodes, exit::LinesRefused};
 Examples:
   oncekey import --dry-run devices.jsonl
   oncekey import devices.jsonl --admin https://10.0.0.1:9080,https://10.0.0.2:9080 \\
-    --ca ca.pem --token-file operator.jwt > refused.txt
+    --ca ca.pem --certificate operator.pem > refused.txt
 
 The exit code is 5 if the whole file was read and some lines were refused.")]
 pub(crate) struct Arguments {

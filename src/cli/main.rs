@@ -24,7 +24,7 @@ use std::{future::Future, io, process::ExitCode};
 use anyhow::Result;
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
-use oncekey_cli::{logging, runtime};
+use oncekey_cli::{logging, runtime, stderr};
 
 use crate::development::{demo, dev};
 
@@ -96,6 +96,7 @@ fn main() -> ExitCode {
         runtime::make_undumpable();
     }
     runtime::raise_open_files_limit();
+    let _flush = stderr::FlushGuard;
     match run(command) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -142,8 +143,17 @@ mod tests {
     use super::*;
 
     /// The options that say where a cluster is, whom to trust and who calls.
-    const SHARED: [&str; 8] =
-        ["admin", "endpoints", "ca", "token", "token-file", "key", "operator-key", "tlog-policy"];
+    const SHARED: [&str; 9] = [
+        "admin",
+        "endpoints",
+        "ca",
+        "certificate",
+        "token",
+        "token-file",
+        "key",
+        "operator-key",
+        "tlog-policy",
+    ];
 
     /// Every option of `command` and of the commands below it, with the name of its command.
     fn options(command: &clap::Command) -> Vec<(&str, &Arg)> {

@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, ValueHint};
-use oncekey_cli::{logging, runtime};
+use oncekey_cli::{logging, runtime, stderr};
 use oncekey_server::{Config, Draft, Overrides, Server};
 use oncekey_types::limits::{NODES_MAX, SHARDS_MAX};
 use rustix::process::{Resource, getrlimit};
@@ -28,8 +28,9 @@ const THREADS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Settings come from the configuration file, then environment variables, then --set; later sources override earlier
 /// ones. `oncekey config` documents every setting.
 ///
-/// SIGTERM or Ctrl-C stops the node gracefully, after the requests in flight. A second signal stops it immediately,
-/// without losing acknowledged data. SIGHUP reloads the certificates.
+/// After SIGTERM, the node fails its health checks but serves for five more seconds (see http.drain_timeout_ms). Then it
+/// finishes the requests in flight, transfers leadership and stops. Ctrl-C (SIGINT) does the same without the wait. A
+/// second signal stops it immediately, without losing acknowledged data. SIGHUP reloads the certificates.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -71,6 +72,7 @@ impl Arguments {
 }
 
 pub(crate) fn run(arguments: &Arguments) -> Result<()> {
+    stderr::never_block()?;
     if let Some(parent) = arguments.parent {
         runtime::die_with(parent)?;
     }
@@ -132,11 +134,17 @@ async fn serve(config: Config) -> Result<()> {
         let signal = stop_signal().await;
         tracing::info!(signal, "shutting down after a signal");
         // The server may have ended by itself.
-        let _ = shutdown.send(());
+        let _ = shutdown.send(signal);
         stop_signal().await
     });
+    let announcement = server.announce_shutdown();
+    let drained = async {
+        if shutdown_requested.await == Ok("SIGTERM") {
+            announcement.await;
+        }
+    };
     tokio::select! {
-        ended = server.run_until(async { drop(shutdown_requested.await) }) => Ok(ended?),
+        ended = server.run_until(drained) => Ok(ended?),
         signal = signals => bail!("stopped at once by a second signal, {}", signal.unwrap_or_default()),
     }
 }

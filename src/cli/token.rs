@@ -20,7 +20,7 @@ use oncekey_types::{DeviceId, UserId};
 Examples:
   oncekey token key --dir ./issuer
   export ONCEKEY_TOKEN=$(oncekey token mint --key ./issuer/issuer.jwk --user alice)
-  oncekey token mint --key ./issuer/issuer.jwk --user root --scope oncekey:operator")]
+  oncekey token mint --key ./issuer/issuer.jwk --user helpdesk --scope oncekey:support")]
 pub(crate) struct Arguments {
     #[command(subcommand)]
     command: Command,
@@ -53,9 +53,9 @@ struct Mint {
     /// How long the token is valid.
     #[arg(long, value_name = "SECONDS", default_value = "3600")]
     lifetime_s: u32,
-    /// Space-separated scopes. oncekey:operator grants operator access, oncekey:reset-account-key lets a user reset a
+    /// Space-separated scopes. oncekey:reset-account-key lets a user reset a
     /// lost account key, and oncekey:backend lets a backend fetch bundles on behalf of its users. oncekey:support
-    /// allows only `oncekey user show`, and oncekey:erase allows only `oncekey user erase`.
+    /// allows only `oncekey user show`, and oncekey:erase allows only erasing users and removing devices.
     #[arg(long, value_name = "SCOPES", default_value = "")]
     scope: String,
     /// The token's `iss` claim, which must match the nodes' auth.issuer setting.

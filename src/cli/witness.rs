@@ -4,17 +4,19 @@ use std::{
     fs::{self, File},
     net::SocketAddr,
     path::PathBuf,
+    time::Duration,
 };
 
 use anyhow::{Context as _, Result, ensure};
 use clap::{Args, ValueHint};
 use oncekey_admin::key_file;
-use oncekey_cli::{input::CaArgument, logging, output, runtime};
+use oncekey_cli::{input::CaArgument, logging, output, runtime, stderr};
 use oncekey_server::{
     config::LogFormat,
     witness::{CONNECTIONS_MAX, Witness},
 };
 use oncekey_tlog::{Cosigner, Policy};
+use tokio::{task::spawn_blocking, time::timeout};
 
 use crate::{
     credentials::{OperatorKeyArgument, TlogPolicyArgument},
@@ -60,6 +62,7 @@ pub(crate) struct Arguments {
 /// Prints the public key and serves until it is stopped.
 pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
     let Arguments { name, log, ca, operator, dir, listen, parent } = arguments;
+    stderr::never_block()?;
     let missing = "the policy file is missing: set --tlog-policy or ONCEKEY_TLOG_POLICY";
     let policy = log.tlog_policy.as_deref().ok_or_else(|| Usage(missing.to_owned()))?;
     if let Some(parent) = parent {
@@ -87,7 +90,9 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
     let witness =
         Witness::start(cosigner, logs.logs(), operator, dir, *listen, ca.file.as_deref()).await?;
     logging::start("info", LogFormat::Text)?;
-    output::line(public);
+    // Standard output may be blocked, too.
+    let printing = spawn_blocking(move || output::line(public));
+    let _ = timeout(Duration::from_secs(1), printing).await;
     if is_new {
         tracing::warn!("created a new key. If this witness had one, stop it and check --dir");
     }

@@ -288,6 +288,10 @@ impl AttemptFailure {
         }
     }
 
+    pub(crate) fn is_out_of_space(&self) -> bool {
+        matches!(self, Self::Problem(problem) if problem.code == Code::InsufficientStorage)
+    }
+
     pub(crate) fn is_rate_limit(&self) -> bool {
         match self {
             Self::Problem(problem) => problem.code == Code::TooManyRequests,
@@ -353,6 +357,11 @@ impl CallError {
     /// Whether the call has failed because of a rate limit.
     pub fn is_rate_limit(&self) -> bool {
         self.failure().is_rate_limit()
+    }
+
+    /// Whether the cluster has no space for new keys. Other calls still work.
+    pub fn is_out_of_space(&self) -> bool {
+        self.failure().is_out_of_space()
     }
 
     /// Whether the call has failed because the token source has failed.

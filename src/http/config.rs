@@ -17,7 +17,7 @@ pub struct HttpConfig {
     pub(crate) operator: Option<OperatorPublic>,
     /// The silence after which a request is sent again. A late answer to the first request still
     /// counts. Arriving bytes, an upload and a long round trip extend this time, by at most five
-    /// minutes. Connecting may take three times as long.
+    /// minutes. Connecting may take three times as long, not counting a DNS lookup.
     ///
     /// A node that has just lost its quorum takes up to three and a half seconds to answer from its own replica. With a
     /// shorter timeout, the client would give up on that node and turn to nodes that it cannot reach.

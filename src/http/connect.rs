@@ -5,7 +5,7 @@ use std::{
     error::Error,
     future::Future,
     io, iter,
-    pin::Pin,
+    pin::{Pin, pin},
     sync::Arc,
     task::{Context, Poll},
     time::Duration,
@@ -31,10 +31,7 @@ use hyper_util::{
 };
 use oncekey_types::debug_only;
 use parking_lot::Mutex;
-use tokio::{
-    io::{AsyncRead, AsyncWrite},
-    net::{TcpStream, lookup_host},
-};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tower_service::Service;
 
 #[cfg(feature = "tls")]
@@ -44,9 +41,13 @@ use crate::{
     link::Link,
     metered::Metered,
     proxies::Proxies,
-    race::{HEAD_START, race},
-    runtime::Instant,
+    runtime::{Instant, timeout},
+    tcp::{DnsError, TcpConnector},
 };
+
+/// How long an answer of DNS may stand in for a new one. It is short, as in browsers, because
+/// devices change networks.
+const DNS_ANSWER_LIFETIME: Duration = Duration::from_secs(60);
 
 /// A stream of bytes to a node, over which the transport speaks HTTP/1.1. Every stream of tokio is one.
 pub trait NodeConnection: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
@@ -90,6 +91,7 @@ pub struct Connector {
     /// It replaces TCP, the proxies and TLS.
     dial: Option<Arc<dyn Dial>>,
     proxies: Option<Arc<Proxies>>,
+    pub(crate) tcp: TcpConnector,
     #[cfg(feature = "tls")]
     pub(crate) tls: Tls,
     /// A proxy is trusted by the system's store, whatever authorities are configured for the nodes.
@@ -108,6 +110,7 @@ impl Connector {
         Self {
             dial: None,
             proxies: Some(Arc::new(Proxies::from_env())),
+            tcp: TcpConnector::new(DNS_ANSWER_LIFETIME),
             #[cfg(feature = "tls")]
             proxy_tls: tls.without_resumption(),
             #[cfg(feature = "tls")]
@@ -142,32 +145,61 @@ impl Connector {
         }
     }
 
+    /// Resolves the host of `uri`, or that of its proxy, so that connecting need not wait for DNS.
+    /// A lookup has a timeout of its own, and counts as progress for all others.
+    pub async fn resolve(&self, uri: &Uri) -> io::Result<()> {
+        let proxy = self.proxy_for(uri).map_err(io::Error::other)?;
+        let address = address_of(proxy.as_ref().map_or(uri, Intercept::uri));
+        let started = Instant::now();
+        let mut lookup = pin!(self.tcp.resolve(&address));
+        loop {
+            match timeout(Duration::from_secs(1), &mut lookup).await {
+                Ok(resolved) => return resolved.map(drop),
+                Err(_) => self.link.note_connection(started),
+            }
+        }
+    }
+
+    fn proxy_for(&self, uri: &Uri) -> Result<Option<Intercept>, NetworkError> {
+        self.proxies.as_ref().map_or(Ok(None), |proxies| proxies.select(uri))
+    }
+
     async fn connect(&self, uri: Uri) -> Result<Stream, NetworkError> {
+        let started = Instant::now();
+        let failed = |error: io::Error| cause_of(&error);
         if let Some(dial) = &self.dial {
             let address = uri.authority().map_or("", |authority| authority.as_str());
-            return self.meter(dial.dial(address)).await;
+            return Ok(self.meter(dial.dial(address).await.map_err(failed)?, started));
         }
-        let proxy = self.proxies.as_ref().map_or(Ok(None), |proxies| proxies.select(&uri))?;
-        let stream = match proxy {
-            Some(proxy) => self.tunnel(&proxy, uri.clone()).await?,
-            None => self.meter(tcp(&uri)).await?,
+
+        let address = address_of(&uri);
+        #[cfg_attr(
+            not(feature = "tls"),
+            expect(unused_variables, reason = "only TLS needs the peer")
+        )]
+        let (peer, stream) = match self.proxy_for(&uri)? {
+            Some(proxy) => (None, self.tunnel(&proxy, uri.clone()).await?),
+            None => {
+                self.resolve(&uri).await.map_err(failed)?;
+                let stream = self.tcp.connect(&address).await.map_err(failed)?;
+                (stream.peer_addr().ok(), self.meter(stream, started))
+            }
         };
         #[cfg(feature = "tls")]
         if uri.scheme() == Some(&Scheme::HTTPS) {
             let handshake = self.tls.connect(uri.host().unwrap_or_default(), stream).await;
-            return Ok(Box::new(handshake.map_err(|error| tls::cause_of(&error))?));
+            let stream = handshake.map_err(|error| tls::cause_of(&error))?;
+            if let Some(peer) = peer {
+                self.tcp.note_answer(&address, peer);
+            }
+            return Ok(Box::new(stream));
         }
         Ok(stream)
     }
 
-    async fn meter<S: NodeConnection, E: Error + 'static>(
-        &self,
-        connecting: impl Future<Output = Result<S, E>>,
-    ) -> Result<Stream, NetworkError> {
-        let started = Instant::now();
-        let stream = connecting.await.map_err(|error| cause_of(&error))?;
-        self.link.note_connection(started);
-        Ok(Box::new(Metered::new(stream, Arc::clone(&self.link))))
+    fn meter(&self, stream: impl NodeConnection, requested: Instant) -> Stream {
+        self.link.note_connection(requested);
+        Box::new(Metered::new(stream, Arc::clone(&self.link)))
     }
 
     /// Plain HTTP gets a tunnel, too. Otherwise the proxy could put anonymous and identified requests on one connection.
@@ -209,20 +241,8 @@ impl Default for Connector {
     }
 }
 
-/// Races all addresses of the host. hyper's `HttpConnector` races only IPv6 against IPv4, and would
-/// wait for a dead node in a DNS round robin.
-async fn tcp(uri: &Uri) -> Result<TcpStream, NetworkError> {
-    let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
-    let resolved = lookup_host((host, port_of(uri))).await;
-    let addresses = resolved.map_err(|_| NetworkError::NameNotResolved)?;
-
-    let mut errors = Vec::new();
-    let contenders = Vec::from_iter(addresses.map(TcpStream::connect));
-    let Some(stream) = race(contenders, HEAD_START, &mut errors).await else {
-        return Err(errors.first().map_or(NetworkError::NameNotResolved, |error| cause_of(error)));
-    };
-    stream.set_nodelay(true).map_err(|error| cause_of(&error))?;
-    Ok(stream)
+fn address_of(uri: &Uri) -> String {
+    format!("{}:{}", uri.host().unwrap_or_default(), port_of(uri))
 }
 
 fn port_of(uri: &Uri) -> u16 {
@@ -241,6 +261,10 @@ fn cause_of(error: &(dyn Error + 'static)) -> NetworkError {
     let root = root_of(error);
     if let Some(known) = root.downcast_ref::<NetworkError>() {
         return known.clone();
+    }
+    if root.downcast_ref().and_then(io::Error::get_ref).is_some_and(|inner| inner.is::<DnsError>())
+    {
+        return NetworkError::NameNotResolved;
     }
     match root.downcast_ref().map(io::Error::kind) {
         Some(io::ErrorKind::ConnectionRefused) => NetworkError::ConnectionRefused,

@@ -32,7 +32,7 @@
 //! | `nodes`, `backoff`, `outage` | rank the nodes, pace the retries and detect an outage |
 //! | `message`, `events`, `epochs` | build requests, read replies and check their epoch |
 //! | `signer`, `token` | authenticate requests |
-//! | `pool`, `race`, `connect`, `proxies`, `tls` | make connections; WebAssembly uses `fetch` |
+//! | `pool`, `race`, `connect`, `tcp`, `proxies`, `tls` | make connections; WebAssembly uses `fetch` |
 //! | `link`, `metered` | measure the link, so that timeouts count only silence |
 //! | `runtime/` | has the clocks and tasks of tokio, or of JavaScript |
 
@@ -70,6 +70,8 @@ mod retry;
 pub mod runtime;
 mod shared;
 mod signer;
+#[cfg(not(target_family = "wasm"))]
+mod tcp;
 #[cfg(feature = "tls")]
 mod tls;
 mod token;
@@ -94,6 +96,8 @@ pub use network_error::NetworkError;
 pub use oncekey_types::CallerId;
 pub use oncekey_x3dh::keys::OperatorPublic;
 pub use signer::{Method, SignatureFields, Signer};
+#[cfg(not(target_family = "wasm"))]
+pub use tcp::TcpConnector;
 #[cfg(feature = "tls")]
 pub use tls::{Tls, TlsError};
 pub use token::{Token, TokenError, TokenFile, TokenFuture, TokenSource};

@@ -12,8 +12,7 @@ use crate::{Attempt, AttemptFailure, AttemptVerdict, Endpoint, HttpConfig, Token
 const QUORUM_SEARCH: Duration = Duration::from_millis(400);
 /// How long a call retries while no node accepts a connection. It is enough for a node to restart.
 const RECONNECT_FOR: Duration = Duration::from_secs(3);
-/// If no other node is left to turn to, connecting may take this many timeouts of an attempt. By
-/// default, that outlasts two dead name servers.
+/// If no other node is left to turn to, connecting may take this many timeouts of an attempt.
 const CONNECT_TIMEOUTS: u32 = 3;
 /// No attempt begins in the last twentieth of a call's time. Even a healthy node could not answer,
 /// and the outcome of the call would become unknown.
@@ -133,7 +132,9 @@ fn search_quorum(call: &Situation<'_>, history: &History<'_>) -> Step {
 
 /// Whether no other node would do better.
 fn is_final(failure: &AttemptFailure) -> bool {
-    failure.verdict() == AttemptVerdict::Refused || matches!(failure, AttemptFailure::NoToken(_))
+    failure.verdict() == AttemptVerdict::Refused
+        || failure.is_out_of_space()
+        || matches!(failure, AttemptFailure::NoToken(_))
 }
 
 /// Whether a new connection or a new token may be all that it takes.

@@ -152,6 +152,7 @@ impl Shared {
 /// others work. Changes of a device list have a rate limit of their own, and so has each access key.
 fn spares_other_calls(error: &AttemptFailure, call: &Call) -> bool {
     match error {
+        _ if error.is_out_of_space() => true,
         _ if error.is_rate_limit() => call.has_fallback || call.path.ends_with("/device-list"),
         AttemptFailure::Problem(problem) => problem.code.is_outcome_unknown(),
         _ => false,

@@ -10,7 +10,7 @@ use rustls::{
     CertificateError, ClientConfig, ConfigBuilder, DigitallySignedStruct, RootCertStore,
     SignatureScheme, WantsVerifier,
     client::{
-        Resumption, WantsClientCert,
+        ResolvesClientCert, Resumption, WantsClientCert,
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
     },
     crypto::{WebPkiSupportedAlgorithms, ring, verify_tls13_signature},
@@ -106,6 +106,15 @@ impl Tls {
     /// client.
     pub(crate) fn without_resumption(&self) -> Self {
         Self { resumes_sessions: false, ..self.clone() }
+    }
+
+    /// Presents a client certificate to servers that ask for one. Only operators need this.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_client_certificate(self, certificate: Arc<dyn ResolvesClientCert>) -> Self {
+        let mut config = Arc::clone(self.load());
+        Arc::make_mut(&mut config).client_auth_cert_resolver = certificate;
+        Self { config: Arc::new(config.into()), ..self }
     }
 
     /// Starts TLS over `stream` with the node that `host` names.

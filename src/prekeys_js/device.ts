@@ -221,7 +221,7 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
    */
   rotateAccessKey(): Promise<string> {
     return this.#write({}, async (publisher) => {
-      await publisher.resume();
+      await publisher.resume({ isUrgent: true });
       if (publisher.state.registration === undefined) throw new StateError("not_registered");
       return publisher.rotateAccessKey();
     });
@@ -315,7 +315,7 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
 
   #maintain({ rotateIf, signal }: { rotateIf?: (state: State) => boolean; signal?: AbortSignal }): Promise<void> {
     return this.#write({ signal }, async (publisher) => {
-      await publisher.resume();
+      await publisher.resume({ isUrgent: rotateIf?.(publisher.state) });
       if (publisher.state.registration === undefined) throw new StateError("not_registered");
       if (rotateIf?.(publisher.state)) await publisher.expire();
       await publisher.maintain();

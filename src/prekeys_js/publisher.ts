@@ -67,11 +67,17 @@ export class Publisher {
     this.state = outbox.state;
   }
 
-  /** Repeats the writes that an earlier call has left. If they are out of date, later steps make new ones. */
-  async resume(): Promise<void> {
+  /**
+   * Repeats the writes that an earlier call has left. If they are out of date, later steps make new ones. Uploads for
+   * which the cluster has no space stay saved, unless they would hold up a rotation or another urgent write.
+   */
+  async resume({ isUrgent = false } = {}): Promise<void> {
     // If the status fails, so will the write, with the error that callers expect.
     if (this.state.writes.length > 0) await this.#noteRollback().catch(() => {});
     await this.outbox.flush().catch((error) => {
+      const isOutOfSpace = error instanceof UnavailableError && isRefusal(error.cause, "insufficient_storage");
+      const mustGoOn = isUrgent || (this.keySource.hasSignedPreKey && this.#isDue(SIGNED));
+      if (isOutOfSpace && mustGoOn && this.state.registration !== undefined) return;
       if (!isOutOfDate(error) && !isRefusal(error, "invalid_validity")) throw error;
     });
     // A crash may have left ids that were reserved for no write.
@@ -189,7 +195,7 @@ export class Publisher {
   async remove(): Promise<void> {
     const { state } = this;
     try {
-      await this.resume();
+      await this.resume({ isUrgent: true });
       await this.#readPools();
       if (state.authenticationKey) state.seq++;
       const query = state.authenticationKey ? `seq=${state.seq}` : `registration=${state.registration}`;

@@ -61,8 +61,8 @@
 //! # Snapshots
 //!
 //! The state on disk is its own snapshot, so building one only makes a checkpoint. After that, `node/purge.rs` purges
-//! the log, except for what a follower that is catching up still needs. A follower that needs purged entries pulls the
-//! leader's state in pieces, and replaces its own in one step (`replication/transfer.rs`).
+//! the log, except for what some member of the group is not known to have. A follower that needs purged entries pulls the
+//! leader's state in pieces (`replication/transfer.rs`), and replaces its own in one step (`group/snapshots.rs`).
 //!
 //! # Damage
 //!
@@ -70,7 +70,7 @@
 //! voters twice a second (`replication/comparison.rs`). Twice a day it verifies that its records still add up to that
 //! checksum (`group/scrub.rs`). A replica that is outvoted or cannot read its records stops serving
 //! (`replication/integrity.rs`), and replaces its state by a snapshot while it goes on voting and appending
-//! (`group/repair.rs`, ADR 24).
+//! (`group/snapshots.rs`, ADR 24).
 //!
 //! # Members
 //!
@@ -145,6 +145,7 @@ pub use group::{
     scrub::ScrubResult,
     voters::ChangeError,
 };
+pub use membership::usage::CopyProgress;
 pub use node::{
     backup::{Backup, LocalReplica},
     config::NodeConfig,

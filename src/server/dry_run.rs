@@ -3,17 +3,16 @@
 use std::{net::SocketAddr, time::Duration};
 
 use futures_util::future::join_all;
+use oncekey_http::TcpConnector;
 use oncekey_raft::{NodeConfig, environment::Clock};
 use oncekey_types::{NodeId, plural};
-use tokio::{net::lookup_host, time::timeout};
 
 use crate::{
     auth::tokens,
-    config::{Auth, Draft, ListenerConfig, Tlog, ValidParts},
-    tls::{CertificateFiles, LoadError, PeerFiles, inspect},
+    config::{Auth, Draft, Tlog, ValidParts},
+    tls::{CertificateFiles, LoadError, NodeFiles, inspect, is_reachable},
 };
 
-const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 const DAY_S: u64 = 24 * 60 * 60;
 
 /// The result of one check of a dry run.
@@ -41,6 +40,8 @@ impl Draft {
             public,
             admin,
             peer,
+            node_files,
+            public_files,
             advertised_public,
             auth,
             tlog,
@@ -50,16 +51,29 @@ impl Draft {
             report("node", vec![Ok(identity(&node))]);
             report("data", vec![data(&node)]);
         }
+        let own = node_files.as_ref().map(|files| files.as_ref().map(|files| &files.own));
         if let Some(public) = public {
-            report("clients", server(&public, advertised_public.as_deref()));
+            match (&public_files, own) {
+                (Ok(Some(files)), _) => {
+                    report("clients", with_tls(public, files, &inspect::server(files)));
+                    report("clients", check_host(files, advertised_public.as_deref()));
+                }
+                (Ok(None), Ok(Some(own))) if is_reachable(public) => {
+                    report("clients", with_tls(public, own, &[]));
+                    report("clients", check_host(own, advertised_public.as_deref()));
+                }
+                (Ok(None), Ok(_)) => report("clients", without_tls(public)),
+                _ => {}
+            }
         }
-        if let Some(admin) = admin {
-            report("operators", server(&admin, None));
+        if let (Some(admin), Ok(own)) = (admin, own) {
+            match own.filter(|_| is_reachable(admin)) {
+                Some(own) => report("operators", with_tls(admin, own, &[])),
+                None => report("operators", without_tls(admin)),
+            }
         }
-        if let Some(peer) = peer
-            && let Some((id, cluster)) = id_and_cluster
-        {
-            report("nodes", peers(&peer, id, &cluster));
+        if let (Some(peer), Ok(files), Some((id, cluster))) = (peer, &node_files, id_and_cluster) {
+            report("nodes", peers(peer, files.as_ref(), id, &cluster));
         }
         if let Some(auth) = auth {
             report("tokens", vec![token_keys(&auth).await]);
@@ -107,13 +121,9 @@ fn log(tlog: &Tlog) -> String {
     format!("{}, with {}", tlog.name, plural(witnesses, "witness"))
 }
 
-/// Checks a listener for clients or operators, who connect to `advertised` if that is known.
-fn server(
-    listener: &ListenerConfig<CertificateFiles>,
-    advertised: Option<&str>,
-) -> Vec<Result<String, String>> {
-    let Some(files) = &listener.files else { return vec![Ok(without_tls(listener.address))] };
-    let mut results = with_tls(listener.address, files, &inspect::server(files));
+/// Checks that clients accept a certificate at the `advertised` address, if that is known.
+fn check_host(files: &CertificateFiles, advertised: Option<&str>) -> Vec<Result<String, String>> {
+    let mut results = Vec::new();
     if let Some(advertised) = advertised
         && inspect::lacks_host(files, advertised)
     {
@@ -128,16 +138,17 @@ fn server(
 
 /// Checks the listener for nodes. These verify the node's id, and not its address.
 fn peers(
-    listener: &ListenerConfig<PeerFiles>,
+    address: SocketAddr,
+    files: Option<&NodeFiles>,
     id: NodeId,
     cluster: &str,
 ) -> Vec<Result<String, String>> {
-    let Some(files) = &listener.files else { return vec![Ok(without_tls(listener.address))] };
-    with_tls(listener.address, &files.own, &inspect::peer(files, id, cluster))
+    let Some(files) = files else { return without_tls(address) };
+    with_tls(address, &files.own, &inspect::peer(files, id, cluster))
 }
 
-fn without_tls(address: SocketAddr) -> String {
-    format!("{address}, without TLS")
+fn without_tls(address: SocketAddr) -> Vec<Result<String, String>> {
+    vec![Ok(format!("{address}, without TLS"))]
 }
 
 /// Describes a certificate if it can be read, and adds the `faults` of loading it.
@@ -159,9 +170,8 @@ fn with_tls(
 }
 
 async fn resolve(address: &str) -> Result<String, String> {
-    let resolved = timeout(RESOLVE_TIMEOUT, lookup_host(address)).await;
-    let resolved = resolved.map_err(|_| format!("{address} cannot be resolved in time"))?;
-    let resolved = resolved.map_err(|error| format!("{address} cannot be resolved: {error}"))?;
-    let addresses: Vec<_> = resolved.map(|address| address.ip().to_string()).collect();
+    let resolved = TcpConnector::new(Duration::MAX).resolve(address).await;
+    let resolved = resolved.map_err(|error| error.to_string())?;
+    let addresses: Vec<_> = resolved.iter().map(|address| address.ip().to_string()).collect();
     Ok(format!("{address} is {}", addresses.join(", ")))
 }

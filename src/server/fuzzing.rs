@@ -181,13 +181,13 @@ impl KnownKeys {
         self.keys.algorithms()
     }
 
-    /// The user of `token` at the time `now`, and whether it is an operator.
+    /// The user of `token` at the time `now`, and whether it is a backend.
     pub fn verify(&self, token: &str, now: TimestampMs) -> Result<(Option<UserId>, bool), Problem> {
         let token = Jwt::parse(token)?;
         let claims = token.verify(&self.keys).map_err(|why| token.refusal(why))?;
         let identity = TokenIdentity::read(&claims, &self.settings)?;
         identity.check_time(now)?;
-        Ok((identity.user, identity.is_operator))
+        Ok((identity.user, identity.is_backend))
     }
 }
 

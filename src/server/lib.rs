@@ -91,6 +91,7 @@ mod handlers;
 mod http;
 mod keys;
 mod limits;
+mod network;
 mod routes;
 mod server;
 #[cfg(feature = "standalone")]

@@ -11,7 +11,7 @@ use oncekey_raft::{
 use tokio::{
     sync::{Notify, watch},
     task::{JoinHandle, JoinSet},
-    time::timeout,
+    time::{sleep, timeout},
 };
 
 #[cfg(feature = "otlp")]
@@ -34,7 +34,7 @@ use crate::{
         counters::{Metrics, SpanCounts},
         trace::Tracing,
     },
-    tls::{Certificates, LoadError},
+    tls::{Certificates, LoadError, is_reachable},
 };
 
 const ADMIN_CONNECTIONS_MAX: usize = 32;
@@ -111,10 +111,6 @@ impl Server {
         if let Some(peer_security) = certificates.peer_security() {
             config.node.environment.peer_security = peer_security;
         }
-        // All nodes must agree on whether there is a transparency log. Otherwise it would stall without an alarm
-        // whenever a node that is not configured for it leads the first shard.
-        let has_log = config.tlog.is_some();
-        config.node.shared_settings.insert("tlog.name (1 if set)".to_owned(), has_log.into());
         let network = &*config.node.environment.network;
         // Bind first, so that an address that is in use is reported before the node touches its disk.
         let public = bind(network, config.public, Some(BUFFER_BYTES)).await?;
@@ -126,13 +122,12 @@ impl Server {
         let addresses = Arc::new(Addresses::new(config.addresses.clone()));
         let required = RequiredAuth {
             clients: config.auth != Auth::Open,
-            operators: !config.admin.ip().is_loopback(),
+            operators: is_reachable(config.admin),
         };
         let authenticator = Authenticator::start(&config, &node).await?;
         let limits = [&addresses.limits(), authenticator.limits()].concat();
         let metrics = Metrics::new(OPERATIONS.iter().map(|operation| operation.name), limits);
-        let certified = certificates.all;
-        let app = App::new(&config, node, authenticator, required, certified, tracing, metrics);
+        let app = App::new(&config, node, authenticator, required, certificates, tracing, metrics);
         let app = Arc::new(app);
         background.spawn(alarms::watch(Arc::clone(&app)));
         background.spawn(failures::watch(Arc::clone(&app)));
@@ -149,12 +144,12 @@ impl Server {
             None => {}
         }
         let for_clients = HttpListener {
-            tls: certificates.public,
+            tls: app.certificates.for_clients(config.public),
             addresses: Some(Arc::clone(&addresses)),
             ..listener(&config, &app, router::public(Arc::clone(&app), addresses))
         };
         let for_operators = HttpListener {
-            tls: certificates.admin,
+            tls: app.certificates.for_operators(config.admin),
             connections_max: ADMIN_CONNECTIONS_MAX,
             ..listener(&config, &app, router::admin(Arc::clone(&app)))
         };
@@ -193,6 +188,18 @@ impl Server {
         Arc::clone(&self.reload)
     }
 
+    /// Returns a future that makes health checks fail, and gives load balancers time to notice. The
+    /// node goes on serving, but closes each connection after its next response.
+    pub fn announce_shutdown(&self) -> impl Future<Output = ()> + use<> {
+        let app = Arc::clone(&self.app);
+        async move {
+            let wait = app.http.drain_timeout / 2;
+            tracing::info!(?wait, "health checks fail now, so that load balancers remove the node");
+            app.begin_shutdown();
+            sleep(wait).await;
+        }
+    }
+
     /// Serves until `shutdown` resolves. Then the node says that it is not ready, accepts no connections,
     /// answers requests in flight until a deadline, and stops. A local fault ends the node at once: the
     /// outcome of requests in flight is unknown.
@@ -207,6 +214,8 @@ impl Server {
         }
         tracing::info!("shutting down");
         self.app.begin_shutdown();
+        // Only now do devices reach another node when they subscribe again.
+        self.app.end_streams();
         self.public.stop().await;
         if timeout(SHUTDOWN_TIMEOUT, self.app.node.shutdown()).await.is_err() {
             self.admin.task.abort();
@@ -247,7 +256,8 @@ fn listener(config: &Config, app: &App, router: Router) -> HttpListener {
             idle: http.idle_timeout,
             send: http.send_timeout,
         },
-        drain_timeout: http.drain_timeout,
+        // The other half belongs to `Server::announce_shutdown`.
+        drain_timeout: http.drain_timeout / 2,
         tls: None,
         handshake_timeout: config.tls.handshake_timeout,
         addresses: None,

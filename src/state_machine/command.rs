@@ -124,6 +124,16 @@ impl Command {
         }
     }
 
+    /// Whether the command brings new devices or one-time prekeys into the cluster.
+    pub fn adds_keys(&self) -> bool {
+        match self {
+            Self::Register(_) => true,
+            Self::AddOneTimePreKeys(upload) => !upload.one_time_prekeys.is_empty(),
+            Self::Restore(restore) => matches!(restore.step, RestoreStep::Put(_)),
+            _ => false,
+        }
+    }
+
     /// The hashes of the users who may leave or enter the shard with this command.
     pub fn moving_users(&self) -> Option<HashRange> {
         match self {
@@ -228,8 +238,8 @@ pub struct ListedDevice {
 /// What the server has verified about the sender of a request. The state machine decides what that allows.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Credentials {
-    /// The device that signed the request. An unsigned registration or removal has a token that names the device, or an
-    /// operator's token.
+    /// The device that signed the request. An unsigned registration or removal has a token that names the device, or
+    /// comes from an operator.
     pub signer: Option<Signer>,
     pub token: Token,
 }
@@ -255,7 +265,7 @@ pub enum Token {
     /// A token of the user, with which the account system approves an account key reset.
     AccountKeyReset,
     Operator,
-    /// An operator's token, with which a device is imported from another server.
+    /// An operator imports the device from another server.
     Import,
 }
 

@@ -19,7 +19,7 @@
 //!    records, then the engine (`state/shard.rs`).
 //! 4. When the memtable is large enough, a *flush* writes it to the engine in one atomic batch, without a sync.
 //! 5. A *checkpoint* flushes and syncs. Only after that may Raft [purge](wal::Wal::purge) the entry. A segment is
-//!    reused when all its entries are purged.
+//!    reused when all its entries are purged, or rewritten to a newer one.
 //!
 //! After a crash, `wal/recovery.rs` reads the segments and drops a last batch that is torn. The header of each shard
 //! says which entry its records reflect, and Raft applies the later ones again.

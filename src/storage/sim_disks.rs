@@ -1,5 +1,9 @@
 //! Everything that a simulated node keeps on disk, so that one call can kill it or cut its power.
 
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
 use crate::disk::{SimDisk, Tear};
 use crate::state::MemoryState;
 
@@ -9,11 +13,21 @@ pub struct SimDisks {
     pub folder: SimDisk,
     pub log: SimDisk,
     pub state: MemoryState,
+    size: Arc<Mutex<Option<u64>>>,
 }
 
 impl SimDisks {
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// Sets the size that the node sees. No write fails because of it.
+    pub fn set_size(&self, bytes: u64) {
+        *self.size.lock() = Some(bytes);
+    }
+
+    pub fn size(&self) -> Option<u64> {
+        *self.size.lock()
     }
 
     /// Kills the process. Unsynced writes survive.

@@ -168,3 +168,18 @@ async fn join_drain_replace_and_split_succeed_only_when_the_replicas_have_moved(
     ensure!(cluster.status(ASKED).await?.placement.len() == 3, "the split was forgotten");
     cluster.finish().await
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replicas_succeeds_only_when_every_shard_has_the_new_voters() -> Result<()> {
+    let mut cluster = small().nodes(5).replicas(3).start().await?;
+    let bob = Bob::publish(&cluster, "bob", 1, 10).await?;
+    program::fails(&arguments(&cluster, "replicas 7"), "but the cluster has 5").await?;
+    says(&cluster, "replicas 5", "every shard has 5 replicas").await?;
+    program::fails(&arguments(&cluster, "replicas 3"), "cannot be lowered").await?;
+
+    cluster.kill(NodeId(1))?;
+    cluster.kill(NodeId(2))?;
+    let fetcher = bob.fetcher(&cluster.endpoints())?;
+    bob.settle(&fetcher).await?;
+    cluster.finish().await
+}

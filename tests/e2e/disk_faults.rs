@@ -44,10 +44,16 @@ async fn a_full_disk_stops_the_node_and_not_the_cluster() -> Result<()> {
 async fn a_split_waits_until_every_disk_has_room_for_it() -> Result<()> {
     let disk = SmallDisk::mount()?;
     let cluster = small().shards(1).data_dir(NODE, disk.path().join("data")).start().await?;
+    disk.mount_with("remount,size=38m")?;
     let admin = cluster.admin(NodeId(1));
+    until(LIMIT, "the alarm", async || {
+        let status = program::status(&admin).await?;
+        Ok(Seen::when(status.contains("the disk of node 3 is nearly full"), || status))
+    })
+    .await?;
     let split = ["cluster", "split", "--shards", "2", "--timeout-s", "1", "--admin", &admin];
     until(LIMIT, "the command to name the disk", async || {
-        Ok(program::fails(&split, "MiB for the new shard: free space on its disk").await.into())
+        Ok(program::fails(&split, "MiB does not fit on node 3").await.into())
     })
     .await?;
     ensure!(cluster.status(NODE).await?.placement.len() == 1, "the split has begun");
@@ -87,7 +93,7 @@ async fn a_node_whose_log_hangs_ends_on_sigterm_and_names_the_disk() -> Result<(
     let dir = TempDir::new()?;
     let (mut cluster, _) = stall(dir.path(), "/log/").await?;
     let process = cluster.process_id(NODE).and_then(|id| Pid::from_raw(id.try_into().ok()?));
-    kill_process(process.context("the node does not run")?, Signal::TERM)?;
+    kill_process(process.context("the node does not run")?, Signal::INT)?;
     let status = cluster.wait_exit(NODE, LIMIT).await?;
     let log = cluster.log_tail(NODE, 5)?;
     ensure!(
@@ -127,8 +133,12 @@ async fn with_disk_fault(
     let fetcher = bob.fetcher(&cluster.endpoints())?;
     let workload = Workload::start(&fetcher, &Load::endless("faulted", 4, 0));
     workload.decide(20, LIMIT).await?;
-    begin()?;
-    let status = cluster.wait_exit(NODE, LIMIT).await?;
+    // The fault is repeated, because a node frees space by itself.
+    let status = until(LIMIT, "the node to stop", async || {
+        begin()?;
+        Ok(cluster.exit_status(NODE)?.map_or_else(|| Seen::not_yet("it runs"), Seen::Done))
+    })
+    .await?;
     ensure!(status.code() == Some(FAULT), "the node ended with {status}");
     let lines = operator_lines(&cluster)?;
     let [line] = &lines[..] else { bail!("not one line for the operator: {lines:#?}") };
@@ -153,7 +163,7 @@ fn operator_lines(cluster: &Cluster) -> Result<Vec<String>> {
 
 /// Writes to `path` until there is no room left.
 fn fill(path: &Path) -> Result<()> {
-    let mut file = File::create(path)?;
+    let mut file = File::options().create(true).append(true).open(path)?;
     for size in [64 * 1024, 4096, 1] {
         let block = vec![0; size];
         while file.write(&block).is_ok_and(|written| written > 0) {}

@@ -39,7 +39,7 @@ async fn a_messenger_moves_in_from_postgresql_and_loses_no_message() -> Result<(
     let mut operator = Operator {
         cluster: provider.trusted_by(small()).start().await?,
         postgres: Postgres::start().await?,
-        token: provider.program_token("oncekey:operator").await?,
+        token: provider.program_token("oncekey:backend oncekey:erase").await?,
     };
     for name in ["tables.sql", "export.sql", "freeze.sql"] {
         fs::write(operator.cluster.dir().join(name), block(&format!("```sql\n-- {name}"))?)?;
@@ -162,7 +162,7 @@ impl Operator {
         shell
             .envs(self.postgres.variables())
             .env("PATH", format!("{folder}:{}", env::var("PATH")?));
-        shell.env("ADMIN", Vec::from_iter(admin).join(",")).env("ONCEKEY_TOKEN", &self.token);
+        shell.env("ADMIN", Vec::from_iter(admin).join(","));
         Ok(shell)
     }
 }

@@ -1,9 +1,12 @@
-//! What operators do at nodes that others can reach: with a token, over TLS, and not otherwise.
+//! What operators do at nodes that others can reach: with a certificate, over TLS, and not otherwise.
 
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use oncekey_admin::issuer::Claims;
+use hyper::Method;
+use oncekey_admin::{certificate::OperatorCertificate, http::Http};
+use oncekey_api::path;
+use oncekey_client::{http::Tls, internal::Connector};
 use oncekey_harness::{Cluster, backups::awaiting_restore};
 use oncekey_local::wait::{self, Seen};
 use oncekey_types::NodeId;
@@ -19,12 +22,10 @@ async fn fails(command: &str, why: &str) -> Result<()> {
     program::fails(&command.split_whitespace().collect::<Vec<_>>(), why).await
 }
 
-/// The option for a token in a file.
-fn token(cluster: &Cluster, claims: &Claims) -> Result<String> {
-    let issuer = cluster.issuer().context("no issuer")?;
-    let file = cluster.dir().join(format!("{}.jwt", claims.subject));
-    fs::write(&file, issuer.token(claims))?;
-    Ok(format!("--token-file {}", file.display()))
+/// The option for the operator's certificate.
+fn certificate(cluster: &Cluster) -> Result<String> {
+    let file = cluster.certs().context("no certificates")?.operator();
+    Ok(format!("--certificate {}", file.display()))
 }
 
 /// A shard may have no leader for a moment.
@@ -37,23 +38,22 @@ async fn until_healthy(command: &str) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn operators_need_a_token_and_trust_and_then_see_change_and_keep_a_cluster() -> Result<()> {
-    let mut cluster = small().exposed().set("tls.reload_interval_ms", 50).start().await?;
+async fn operators_need_a_certificate_and_no_account_system() -> Result<()> {
+    let mut cluster = small().exposed().start().await?;
     let (admin, dir) = (cluster.admin(NodeId(2)), cluster.dir().display().to_string());
     let ca = format!("--ca {}", cluster.certs().context("no certificates")?.ca().display());
-    let operator = token(&cluster, &Claims::operator())?;
-    let user = token(&cluster, &Claims::new("user"))?;
+    let operator = certificate(&cluster)?;
 
     let status = format!("cluster --admin {admin} status --json");
     let seen = succeeds(&format!("{status} {ca} {operator}")).await?;
     ensure!(serde_json::from_str::<Value>(&seen)?["members"].is_array(), "{seen}");
     fails(&format!("{status} {operator}"), "no node answers").await?;
-    fails(&format!("{status} {ca}"), "token_missing").await?;
-    fails(&format!("{status} {ca} {user}"), "scope_missing").await?;
+    fails(&format!("{status} {ca}"), "certificate_required").await?;
+    fails(&format!("user erase mia --yes --admin {admin} {ca}"), "is missing").await?;
 
     let key = succeeds(&format!("backup key --out {dir}/operator.jwk")).await?;
     let backup = format!("backup --timeout-s 5 --admin {admin} {ca} --key {dir}/operator.jwk");
-    fails(&format!("{backup} --to {dir}/no-backup"), "token_missing").await?;
+    fails(&format!("{backup} --to {dir}/no-backup"), "certificate_required").await?;
     succeeds(&format!("{backup} {operator} --to {dir}/backup")).await?;
     succeeds(&format!("backup verify --operator-key {} {dir}/backup", key.trim())).await?;
 
@@ -63,21 +63,62 @@ async fn operators_need_a_token_and_trust_and_then_see_change_and_keep_a_cluster
     until_healthy(&health).await?;
     cluster.kill(NodeId(2))?;
     fails(&health, "the node is not healthy").await?;
-    cluster.restart(NodeId(2)).await?;
-    until_healthy(&health).await?;
 
-    // The admin listener, too, shows a renewed certificate without a restart.
-    let renewed = cluster.certs().context("no certificates")?.another("renewed")?;
-    for file in ["server.pem", "server-key.pem"] {
-        fs::rename(renewed.file(file), cluster.node_dir(NodeId(2)).join(file))?;
-    }
-    let status = format!("{status} --ca {} {operator}", renewed.ca().display());
-    wait::until(LIMIT, "the new certificate", async || Ok(succeeds(&status).await.into())).await?;
+    // The node restarts while the account system is down.
+    let settings = fs::read_to_string(&config)?;
+    let keys = settings.lines().find(|line| line.starts_with("jwks_file")).context("no keys")?;
+    fs::write(&config, settings.replace(keys, "jwks_url = 'http://127.0.0.1:1/keys'"))?;
+    cluster.launch(NodeId(2))?;
+    let access = format!("--admin {admin} {ca} {operator}");
+    succeeds(&format!("backup {access} --key {dir}/operator.jwk --to {dir}/backup")).await?;
+    succeeds(&format!("user erase mia --yes --allow-unknown {access}")).await?;
+    fails(&format!("user show mia {access}"), "was erased").await?;
+    succeeds(&format!("cluster pause 3 {access}")).await?;
+    fails(&health, "cannot load the token keys").await?;
+
     restore(&format!("--from {dir}/backup --key {dir}/operator.jwk")).await?;
     cluster.finish().await
 }
 
-/// Restores a backup into a new cluster, through a node that must forward the request with its token.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_operators_certificate_is_revoked_and_renewed_without_a_restart() -> Result<()> {
+    let cluster = small().nodes(1).exposed().set("tls.reload_interval_ms", 50).start().await?;
+    let certs = cluster.certs().context("no certificates")?;
+    let dir = certs.file("").display().to_string();
+    let name = cluster.status(NodeId(1)).await?.name;
+    for file in ["ann", "ben"] {
+        let create = format!("certs operator --dir {dir} --cluster {name} --days 3");
+        succeeds(&format!("{create} --file-name {file}")).await?;
+    }
+    let tls = Tls::from_pem(&fs::read(certs.ca())?)?;
+    let tls = OperatorCertificate::read(&[certs.file("ann.pem")])?.add_to(tls);
+    let ann = Http::default().with_connector(Connector::with_tls(tls));
+    let url = format!("{}{}", cluster.admin(NodeId(1)), path::CLUSTER);
+    let until_ann_reads = async |words: &str| {
+        wait::until(LIMIT, words, async || {
+            let reply = ann.request(Method::GET, &url).await?.text();
+            Ok(Seen::when(reply.contains(words), || reply))
+        })
+        .await
+    };
+    until_ann_reads("expires within 14 days").await?;
+
+    // The second revocation keeps the first.
+    for file in ["ann", "ben"] {
+        succeeds(&format!("certs revoke --dir {dir} {dir}{file}.pem")).await?;
+    }
+    let foreign = certs.another("foreign")?.operator();
+    fails(&format!("certs revoke --dir {dir} {}", foreign.display()), "is not from the CA").await?;
+    fs::rename(certs.file("crl.pem"), cluster.node_dir(NodeId(1)).join("crl.pem"))?;
+    until_ann_reads("is revoked").await?;
+
+    // A command that is running takes up a new certificate.
+    fs::copy(certs.operator(), certs.file("ann.pem"))?;
+    ann.request(Method::GET, &url).await?.expect_success()?;
+    cluster.finish().await
+}
+
+/// Restores a backup into a new cluster, through a node that must forward the request.
 async fn restore(backup: &str) -> Result<()> {
     let mut cluster = awaiting_restore(small().exposed()).await?;
     let shards = cluster.status(NodeId(1)).await?.shards;
@@ -85,8 +126,8 @@ async fn restore(backup: &str) -> Result<()> {
     let admin = cluster.admin(follower.context("every node leads")?);
     let ca = cluster.certs().context("no certificates")?.ca();
     let restore = format!("restore --yes {backup} --admin {admin} --ca {}", ca.display());
-    fails(&restore, "token_missing").await?;
-    succeeds(&format!("{restore} {}", token(&cluster, &Claims::operator())?)).await?;
+    fails(&restore, "certificate_required").await?;
+    succeeds(&format!("{restore} {}", certificate(&cluster)?)).await?;
     cluster.wait_ready().await?;
     cluster.finish().await
 }
@@ -96,13 +137,10 @@ async fn a_limit_that_differs_between_nodes_is_reported() -> Result<()> {
     let variable = "ONCEKEY_POLICY_PER_TARGET_CAPACITY";
     let cluster = small().variable(NodeId(2), variable, "7").start().await?;
     let problem = "problem: policy.per_target_capacity must be the same on all nodes: it is \
-                   0 on node 1, 7 on node 2, 0 on node 3";
-    let warning = "policy.per_target_capacity is 7 on this node and 0 on node";
+                   0 on nodes 1 and 3; 7 on node 2";
     wait::until(LIMIT, "the difference to be reported", async || {
         let status = program::status(&cluster.admin(NodeId(1))).await?;
-        let log = fs::read_to_string(cluster.log(NodeId(2)))?;
-        let is_reported = status.contains(problem) && log.contains(warning);
-        Ok(Seen::when(is_reported, || format!("{status}\n{log}")))
+        Ok(Seen::when(status.contains(problem), || status.clone()))
     })
     .await?;
     cluster.finish().await

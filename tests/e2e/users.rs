@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result, ensure};
 use oncekey_admin::issuer::Claims;
 use oncekey_api::cluster::UserCount;
-use oncekey_client::http::{HttpConfig, HttpTransport};
+use oncekey_client::http::{HttpConfig, HttpTransport, Tls};
 use oncekey_harness::Cluster;
 use oncekey_local::wait::{self, Seen};
 use oncekey_types::NodeId;
@@ -18,14 +18,17 @@ const ERASE: &str = "oncekey:erase";
 fn user(cluster: &Cluster, scope: &str, command: &str) -> Result<Vec<String>> {
     let claims = Claims { scope: scope.to_owned(), ..Claims::new("sam") };
     let token = cluster.issuer().context("no issuer")?.token(&claims);
-    let line = format!("user {command} --admin {} --token {token}", cluster.admin(ASKED));
+    let ca = cluster.certs().context("no certificates")?.ca();
+    let admin = cluster.admin(ASKED);
+    let line = format!("user {command} --admin {admin} --ca {} --token {token}", ca.display());
     Ok(line.split(' ').map(str::to_owned).collect())
 }
 
 async fn register(cluster: &Cluster, name: &str) -> Result<()> {
     let config = HttpConfig::new(vec![cluster.endpoint(ASKED).parse()?], name.parse()?)?;
     let config = cluster.as_user(config, name);
-    device(name, HttpTransport::new(config))?.publish(40).await?;
+    let ca = std::fs::read(cluster.certs().context("no certificates")?.ca())?;
+    device(name, HttpTransport::with_tls(config, Tls::from_pem(&ca)?))?.publish(40).await?;
     Ok(())
 }
 
@@ -53,7 +56,7 @@ pub(crate) async fn counts(cluster: &Cluster, users: u64) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn support_diagnoses_and_erases_users_and_every_node_counts_them() -> Result<()> {
-    let builder = small().shards(1).authenticated().witnessed(None);
+    let builder = small().shards(1).exposed().witnessed(None);
     let mut cluster = builder.set("tlog.publish_interval_ms", 20).start().await?;
     for name in ["alice", "bob", "carol", "dave", "mia"] {
         register(&cluster, name).await?;
@@ -72,8 +75,6 @@ async fn support_diagnoses_and_erases_users_and_every_node_counts_them() -> Resu
     ] {
         program::fails(&user(&cluster, scope, command)?, reason).await?;
     }
-    let without_token = ["user", "show", "mia", "--admin", &cluster.admin(ASKED)];
-    program::fails(&without_token, "pass --token-file").await?;
     let erase = user(&cluster, ERASE, "erase mia --yes --idempotency-key ticket-7")?;
     let record = program::succeeds(&erase).await?;
     ensure!(record.starts_with(r#"{"user":"mia","next_registration":"#), "{record}");

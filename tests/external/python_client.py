@@ -8,14 +8,15 @@ import time
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
-from oncekey_client import AuthenticatedClient, models
+from oncekey_client import AuthenticatedClient, Client, models
 from oncekey_client.api.clients import add_one_time_prekeys, fetch, fetch_many, register, remove, status, user
 from oncekey_client.api.operators import cluster, openapi
 
-public, admin, bob_token, alice_token, operator_token = sys.argv[1:]
-bob, alice, operator = (
+public, admin, bob_token, alice_token = sys.argv[1:]
+operator = Client(admin, timeout=60, raise_on_unexpected_status=True)
+bob, alice = (
     AuthenticatedClient(url, token, timeout=60, raise_on_unexpected_status=True)
-    for url, token in [(public, bob_token), (public, alice_token), (admin, operator_token)]
+    for url, token in [(public, bob_token), (public, alice_token)]
 )
 BOB, identity, now = "@bob:example.org", Ed25519PrivateKey.generate(), int(time.time())
 identity_key = identity.public_key().public_bytes_raw()

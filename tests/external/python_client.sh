@@ -16,4 +16,4 @@ jwks_file = \"$folder/issuer/jwks.json\"
 devices = \"token\""
 token() { "$program" token mint --key "$folder/issuer/issuer.jwk" "$@"; }
 PYTHONPATH=$folder python3 tests/external/python_client.py "http://127.0.0.1:$public" "http://127.0.0.1:$admin" \
-  "$(token --user @bob:example.org --device 1)" "$(token --user alice)" "$(token --user root --scope oncekey:operator)"
+  "$(token --user @bob:example.org --device 1)" "$(token --user alice)"

@@ -60,6 +60,19 @@ impl Damage {
         Err(io::Error::other(format!("{} has nothing to damage", dir.display())))
     }
 
+    /// Flips bits all over the largest file below `dir`, so that some hit records that are in use.
+    pub fn scatter(dir: &Path) -> io::Result<()> {
+        const DISTANCE_BYTES: usize = 4096;
+        let paths = files(dir, Path::new(""))?.into_iter().map(|file| dir.join(file));
+        let largest = paths.max_by_key(|path| path.metadata().map_or(0, |file| file.len()));
+        let path = largest.ok_or(io::ErrorKind::NotFound)?;
+        let writer = OpenOptions::new().write(true).open(&path)?;
+        for (offset, byte) in (0..).zip(fs::read(&path)?).step_by(DISTANCE_BYTES) {
+            writer.write_all_at(&[byte ^ 1], offset)?;
+        }
+        Ok(())
+    }
+
     fn try_to_inflict(dir: &Path, earlier: &Path, rng: &mut impl Rng) -> io::Result<Option<Self>> {
         let mut by_pattern = BTreeMap::<String, Vec<PathBuf>>::new();
         let wants_recent: bool = rng.random();

@@ -17,6 +17,7 @@ Examples:
   oncekey-harness simulate --minutes 10
   oncekey-harness chaos --minutes 10
   oncekey-harness chaos --power-cuts 1000
+  oncekey-harness routine
   oncekey-harness check history.jsonl
   oncekey-harness bugs
 
@@ -38,6 +39,9 @@ enum Command {
     /// Inject faults into clusters of real processes, and check what their clients saw.
     #[cfg(target_os = "linux")]
     Chaos(chaos::Options),
+    /// Put a cluster of real size through reboots, replacements and other routine operations.
+    #[cfg(target_os = "linux")]
+    Routine(chaos::routine::Options),
     /// Check a recorded history.
     Check(check::Options),
     /// Simulate clusters, their clients and faults, one seed after the other.
@@ -52,6 +56,10 @@ fn main() -> ExitCode {
     let result = match Arguments::parse().command {
         #[cfg(target_os = "linux")]
         Command::Chaos(options) => refuse_cargo_run().and_then(|()| chaos::run(&options)),
+        #[cfg(target_os = "linux")]
+        Command::Routine(options) => {
+            refuse_cargo_run().and_then(|()| chaos::routine::run(&options))
+        }
         Command::Check(options) => check::run(&options),
         Command::Simulate(options) => refuse_cargo_run().and_then(|()| simulate::run(&options)),
         Command::Bugs(options) => bugs::run(options),

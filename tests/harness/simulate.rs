@@ -47,18 +47,22 @@ pub const NODE_LOST: &str = "node_lost";
 pub const REGION_LOST: &str = "region_lost";
 /// The event of a node that dies while users are in transit: released by the source, but not yet adopted.
 pub const DIED_IN_TRANSIT: &str = "died_with_users_in_transit";
+/// The event of a node that dies after it has deleted a state to make room for a snapshot.
+pub const DIED_WITHOUT_STATE: &str = "died_without_state";
 
 /// Events of a history that must have happened in some run.
-const EVENTS: [&str; 27] = [
+const EVENTS: [&str; 29] = [
     SPLIT,
     NODE_ADDED,
     DIED_IN_TRANSIT,
+    DIED_WITHOUT_STATE,
     PROMISE_CHECKED,
     OUTAGE_REPORTED,
     "cannot_dial",
     "clock",
     "connections_hang",
     "delay",
+    "disk_nearly_full",
     "disk_stopped",
     "isolation",
     "kill",
@@ -79,10 +83,12 @@ const EVENTS: [&str; 27] = [
     "undiallable",
 ];
 /// What some node must have logged.
-const LOGGED: [&str; 4] = [
+const LOGGED: [&str; 6] = [
+    "the log has reached its limit",
     "starting an election",
     "the voters have changed",
     "snapshot fetched",
+    "deleting a replica's old state to make room for a snapshot",
     "a damaged replica is repaired",
 ];
 
@@ -296,7 +302,8 @@ impl Report {
         let mut gaps = Vec::new();
         if self.needs_all_events {
             let events = EVENTS.iter().filter(|kind| !self.summary.events.contains_key(**kind));
-            let logged = LOGGED.iter().filter(|message| !self.logged.contains_key(**message));
+            let is_logged = |start: &str| self.logged.keys().any(|line| line.starts_with(start));
+            let logged = LOGGED.iter().filter(|start| !is_logged(start));
             gaps.extend(events.chain(logged).map(|what| format!("no {what:?}")));
             if self.summary.leaders_killed_in_flight == 0 {
                 gaps.push("no leader killed with fetches in flight".to_owned());

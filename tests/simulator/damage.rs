@@ -2,6 +2,7 @@
 
 use std::{fmt, sync::atomic::Ordering, time::Duration};
 
+use oncekey_storage::disk::DiskSpace;
 use oncekey_types::NodeId;
 use rand::{RngExt as _, rngs::StdRng};
 
@@ -24,6 +25,10 @@ pub(crate) enum Damage {
     StateHangs(NodeId),
     /// Both disks take up to so many milliseconds for each piece of work.
     SlowDisk(NodeId, u64),
+    /// Another program has filled the disk into its reserve.
+    DiskNearlyFull(NodeId),
+    /// The disk has room for a snapshot only in place of the old state.
+    TightDisk(NodeId),
     /// The wall clock is off by so many milliseconds.
     WrongClock(NodeId, i64),
 }
@@ -48,6 +53,7 @@ impl Damage {
             }
             Kind::LogHangs => Self::LogHangs(id),
             Kind::StateHangs => Self::StateHangs(id),
+            Kind::DiskNearlyFull => Self::DiskNearlyFull(id),
             Kind::SlowDisk => Self::SlowDisk(id, rng.random_range(20..=400)),
             Kind::WrongClock => {
                 Self::WrongClock(id, rng.random_range(-CLOCK_MAX_MS..=CLOCK_MAX_MS))
@@ -69,6 +75,11 @@ impl Damage {
             (Self::Link(fault), _) => world.network.begin(fault),
             (Self::LogHangs(_), Some(it)) => it.log_hangs.send_modify(|count| *count += 1),
             (Self::StateHangs(_), Some(it)) => it.state_hangs.send_modify(|count| *count += 1),
+            (Self::DiskNearlyFull(_), Some(machine)) => machine.disks.set_size(30 << 20),
+            (Self::TightDisk(_), Some(machine)) => {
+                let state = machine.node().map_or(0, |node| node.report().disk.state);
+                machine.disks.set_size(state + DiskSpace::new(0, 0).headroom());
+            }
             (Self::SlowDisk(_, ms), Some(it)) => it.disk_max_ms.store(ms, Ordering::Relaxed),
             (Self::WrongClock(_, ms), Some(it)) => it.clock_offset_ms.store(ms, Ordering::Relaxed),
             (_, None) => {}
@@ -83,6 +94,9 @@ impl Damage {
             (Self::Link(fault), _) => world.network.end(fault),
             (Self::LogHangs(_), Some(it)) => it.log_hangs.send_modify(|count| *count -= 1),
             (Self::StateHangs(_), Some(it)) => it.state_hangs.send_modify(|count| *count -= 1),
+            (Self::DiskNearlyFull(_) | Self::TightDisk(_), Some(machine)) => {
+                machine.disks.set_size(1 << 40)
+            }
             (Self::SlowDisk(..), Some(it)) => it.disk_max_ms.store(usual_ms, Ordering::Relaxed),
             (Self::WrongClock(..), Some(it)) => it.clock_offset_ms.store(0, Ordering::Relaxed),
             (_, None) => {}
@@ -94,6 +108,8 @@ impl Damage {
             Self::Link(_) => None,
             Self::LogHangs(id)
             | Self::StateHangs(id)
+            | Self::DiskNearlyFull(id)
+            | Self::TightDisk(id)
             | Self::SlowDisk(id, _)
             | Self::WrongClock(id, _) => Some(id),
         }
@@ -113,6 +129,8 @@ impl Damage {
             Self::LogHangs(_) => "log_hangs",
             Self::StateHangs(_) => "state_hangs",
             Self::SlowDisk(..) => "slow_disk",
+            Self::DiskNearlyFull(_) => "disk_nearly_full",
+            Self::TightDisk(_) => "tight_disk",
             Self::WrongClock(..) => "clock",
         }
     }
@@ -124,6 +142,8 @@ impl fmt::Display for Damage {
             Self::Link(fault) => fault.fmt(f),
             Self::LogHangs(id) => write!(f, "the disk of node-{id}'s log hangs"),
             Self::StateHangs(id) => write!(f, "the disk of node-{id}'s state hangs"),
+            Self::DiskNearlyFull(id) => write!(f, "the disk of node-{id} is nearly full"),
+            Self::TightDisk(id) => write!(f, "the disk of node-{id} has no room for a second copy"),
             Self::SlowDisk(id, ms) => write!(f, "the disks of node-{id} take up to {ms} ms"),
             Self::WrongClock(id, ms) => write!(f, "the clock of node-{id} is {ms} ms off"),
         }

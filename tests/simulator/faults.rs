@@ -8,6 +8,7 @@
 
 use std::{collections::BTreeSet, ops::RangeInclusive, sync::atomic::Ordering, time::Duration};
 
+use oncekey_harness::simulate::DIED_WITHOUT_STATE;
 use oncekey_types::NodeId;
 use rand::{RngExt as _, rngs::StdRng, seq::IndexedRandom as _};
 
@@ -38,6 +39,10 @@ const LOSS_AFTER_MS: RangeInclusive<u64> = 20..=200;
 const LOSS_DOWN_MS: RangeInclusive<u64> = 20..=150;
 /// Time until the state of a node becomes wrong, and until that of one does again.
 const STATE_FAULT_EVERY_MS: RangeInclusive<u64> = 1_000..=14_000;
+/// How long a disk is too small for two copies, from a fault after which its node may need a snapshot.
+const TIGHT_FOR: Duration = Duration::from_secs(10);
+/// A node that has deleted its old state dies in one of so many steps.
+const DIES_WITHOUT_STATE_EVERY: u32 = 20;
 /// Changing operations of a disk within which it is made to stop.
 const OPERATIONS_MAX: u64 = 12;
 
@@ -49,7 +54,7 @@ const STRIKE_AFTER_MAX_MS: u64 = 30;
 /// The ways in which a leader dies, and how often each is chosen.
 const DEATHS: [(Kind, u32); 3] = [(Kind::Kill, 2), (Kind::PowerCut, 1), (Kind::DiskStops, 1)];
 /// The faults that kill nobody, and how often each is chosen.
-const DISTURBANCES: [(Kind, u32); 12] = [
+const DISTURBANCES: [(Kind, u32); 13] = [
     (Kind::CutLink, 3),
     (Kind::OneWay, 2),
     (Kind::Isolation, 2),
@@ -59,6 +64,7 @@ const DISTURBANCES: [(Kind, u32); 12] = [
     (Kind::Delay, 3),
     (Kind::Pause, 2),
     (Kind::SlowDisk, 2),
+    (Kind::DiskNearlyFull, 1),
     (Kind::LogHangs, 1),
     (Kind::StateHangs, 1),
     (Kind::WrongClock, 2),
@@ -74,6 +80,8 @@ pub(crate) struct Faults {
     /// Which node was last kept from the others, and until when.
     outage: Option<(NodeId, Duration)>,
     next_state_fault: Duration,
+    /// The last node whose disk was made tight, until it has died without its state.
+    tight: Option<NodeId>,
     next_loss: Duration,
     /// The node that is about to lose its state, and when.
     losing: Option<(NodeId, Duration)>,
@@ -97,6 +105,7 @@ impl Faults {
             next_outage: within(OUTAGE_EVERY_MS),
             outage: None,
             next_loss: within(LOSS_EVERY_MS),
+            tight: None,
             losing: None,
             next_state_fault: within(STATE_FAULT_EVERY_MS),
             next_kill: within(0..=plan.kill_every_max_ms),
@@ -117,6 +126,7 @@ impl Faults {
         self.repair(world, now);
         self.grow(world, now);
         self.follow_split(world, now);
+        self.follow_deletion(world);
         if now >= self.next_kill && self.kill_a_leader(world) {
             self.next_kill = now + self.draw_ms(300..=self.plan.kill_every_max_ms);
         }
@@ -131,6 +141,8 @@ impl Faults {
             if let Some(id) = world.living().choose(&mut self.rng).copied() {
                 let until = now + self.draw_ms(OUTAGE_MS);
                 self.outage = Some((id, until));
+                self.shorten_logs(world, id, until);
+                self.tighten_disk(world, id);
                 self.begin(world, Damage::Link(LinkFault::Outage(Host::Node(id))), until);
             }
         }
@@ -144,6 +156,7 @@ impl Faults {
             && let Some(fault) = StateFault::ALL.choose(&mut self.rng)
         {
             world.inject_state_fault(id, *fault);
+            self.tighten_disk(world, id);
             self.next_state_fault = now + self.draw_ms(STATE_FAULT_EVERY_MS);
         }
         if self.plan.has(Kind::Replacement)
@@ -214,6 +227,36 @@ impl Faults {
             }
             0..=4 if self.may_kill(world) => self.kill(world, victim),
             _ => self.disturb(world, victim),
+        }
+    }
+
+    /// Most times, leaves the other nodes no room for the log that `absent` misses.
+    fn shorten_logs(&mut self, world: &World, absent: NodeId, until: Duration) {
+        if self.rng.random_ratio(2, 3) {
+            for other in world.members().into_iter().filter(|other| *other != absent) {
+                self.begin(world, Damage::DiskNearlyFull(other), until);
+            }
+        }
+    }
+
+    /// Every other time, makes the node `id` delete its old state before it fetches a snapshot.
+    fn tighten_disk(&mut self, world: &World, id: NodeId) {
+        if self.rng.random() {
+            self.tight = Some(id);
+            self.begin(world, Damage::TightDisk(id), world.now() + TIGHT_FOR);
+        }
+    }
+
+    /// Cuts the power of a node between the deletion of its old state and the arrival of the copy.
+    fn follow_deletion(&mut self, world: &mut World) {
+        if let Some(id) = self.tight
+            && self.rng.random_ratio(1, DIES_WITHOUT_STATE_EVERY)
+            && world.lacks_records(id)
+        {
+            self.tight = None;
+            self.stopping.remove(&id);
+            world.event(DIED_WITHOUT_STATE, Some(id), "");
+            world.power_cut(id, self.draw_ms(20..=DOWN_MAX_MS), self.rng.random(), "");
         }
     }
 

@@ -37,9 +37,6 @@ pub(crate) const PUBLIC: u16 = 8000;
 pub(crate) const ADMIN: u16 = 9000;
 const PEER: u16 = 7000;
 
-/// Small, so that segments are reused all the time.
-const SEGMENT_BYTES: u64 = 64 * 1024;
-
 pub(crate) struct Machine {
     pub(crate) id: NodeId,
     plan: Plan,
@@ -237,7 +234,7 @@ impl Machine {
         let any = |port| SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), port);
         (config.public, config.admin, config.node.peer_listen) =
             (any(PUBLIC), any(ADMIN), any(PEER));
-        config.node.wal_segment_bytes = SEGMENT_BYTES;
+        config.node.wal_segment_bytes = self.plan.segment_bytes();
         config.node.state_cache_bytes = 1 << 20;
         config.node.log_entries_max = self.plan.log_entries_max;
         if let Some(after_ms) = self.plan.split_after_ms {

@@ -83,6 +83,7 @@ pub(crate) enum Kind {
     Delay,
     Pause,
     SlowDisk,
+    DiskNearlyFull,
     LogHangs,
     StateHangs,
     WrongClock,
@@ -90,7 +91,7 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    const ALL: [Self; 19] = [
+    const ALL: [Self; 20] = [
         Self::Kill,
         Self::PowerCut,
         Self::DiskStops,
@@ -106,6 +107,7 @@ impl Kind {
         Self::Delay,
         Self::Pause,
         Self::SlowDisk,
+        Self::DiskNearlyFull,
         Self::LogHangs,
         Self::StateHangs,
         Self::WrongClock,
@@ -186,6 +188,19 @@ impl Plan {
         plan
     }
 
+    /// The number of replicas that the operator asks for during the faults, if any. A run that loses
+    /// nodes for good chooses them by the number of replicas, so it keeps that.
+    pub(crate) fn raised_replicas(&self) -> Option<u16> {
+        (self.nodes == 5 && self.replicas == 3 && self.repair_after_ms.is_none()).then_some(5)
+    }
+
+    /// Segments are small, so that they are reused all the time. Where snapshots are quick, the log
+    /// reaches its limit within seconds, so that short faults cause snapshots, too.
+    pub(crate) fn segment_bytes(&self) -> u64 {
+        let is_near = self.round_trips_ms.1 <= 20;
+        if is_near && self.megabits_per_s >= 100 { 256 } else { 8 << 10 }
+    }
+
     pub(crate) fn region(&self, node: u64) -> String {
         format!("region-{}", node % self.regions)
     }
@@ -231,6 +246,9 @@ impl fmt::Display for Plan {
             write!(f, "repairs after {after_ms} ms; ")?;
         }
         write!(f, "{shards_first} to {shards_max} shards of {replicas} replicas; ")?;
+        if let Some(raised) = self.raised_replicas() {
+            write!(f, "raised to {raised} replicas; ")?;
+        }
         write!(f, "{quiet_users} quiet users; round trips in ms:")?;
         let last = nodes
             + u64::from(self.has(Kind::Replacement))

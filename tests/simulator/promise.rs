@@ -132,6 +132,14 @@ impl Replicas {
         {
             return Some(format!("shard {shard} is still moving to {}", names(to)));
         }
+        for status in self.0.values() {
+            let wanted = usize::from(status.replicas_wanted);
+            if let Some(short) =
+                status.placement.iter().find(|placed| placed.replicas.len() < wanted)
+            {
+                return Some(format!("shard {} has fewer than {wanted} voters", short.shard));
+            }
+        }
         (!world.is_whole()).then(|| "not all nodes know the current members".to_owned())
     }
 }

@@ -20,7 +20,7 @@ use oncekey_harness::{
     },
     simulate::{DIED_IN_TRANSIT, NODE_ADDED, SPLIT},
 };
-use oncekey_raft::Node;
+use oncekey_raft::{GroupAlarm, Node};
 use oncekey_types::{NodeId, ShardId};
 use parking_lot::Mutex;
 use turmoil::Sim;
@@ -204,6 +204,16 @@ impl World {
     /// Whether the state of some machine may be wrong.
     pub(crate) fn has_state_fault(&self) -> bool {
         self.machines.values().any(|machine| *machine.state_fault.lock() != Phase::Intact)
+    }
+
+    /// Whether the node waits for the snapshot of a shard whose records it no longer has.
+    pub(crate) fn lacks_records(&self, id: NodeId) -> bool {
+        let Some(node) = self.node(id) else { return false };
+        let waiting = node.status().group_alarms.into_iter().filter(|report| {
+            matches!(report.alarm, GroupAlarm::StateDeleted | GroupAlarm::ReplicaDamaged(_))
+        });
+        let mut shards = waiting.flat_map(|report| report.shards);
+        shards.any(|shard| node.local_replicas().all(|replica| replica.shard != shard))
     }
 
     pub(crate) fn has_diverged(&self, id: NodeId) -> bool {

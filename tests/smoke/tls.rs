@@ -110,11 +110,11 @@ async fn certificates_and_authorities_are_replaced_without_a_restart() -> Result
     cluster.finish().await
 }
 
-/// Waits until `node` has taken up its peer certificate `times` times.
+/// Waits until `node` has taken up its own certificate `times` times.
 async fn until_reloaded(cluster: &Cluster, node: NodeId, times: usize) -> Result<()> {
     wait::until(LIMIT, &format!("node {node} to take up its files"), async || {
         let log = fs::read_to_string(cluster.log(node))?;
-        let said = |line: &&str| line.contains("certificate reloaded") && line.contains("peer");
+        let said = |line: &&str| line.contains("certificate reloaded") && !line.contains("public");
         let seen = log.lines().filter(said).count();
         Ok(Seen::when(seen >= times, || format!("{seen} of {times} times")))
     })

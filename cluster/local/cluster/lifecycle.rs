@@ -21,13 +21,13 @@ use crate::{
     wait::{self, Seen},
 };
 
-/// Time for a node to stop after `SIGTERM`.
+/// Time for a node to stop after a signal.
 const STOP_LIMIT: Duration = Duration::from_secs(30);
 
 /// A node ended unexpectedly.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub struct UnexpectedExit(String);
+pub struct UnexpectedExit(pub String);
 
 impl<R: NodeRecorder> Cluster<R> {
     /// Starts the nodes that do not run and waits until all are ready.
@@ -163,20 +163,20 @@ impl<R: NodeRecorder> Cluster<R> {
         Ok(())
     }
 
-    /// Asks `node` to end with `SIGTERM` and waits until it has.
+    /// Asks `node` to end and waits until it has. Unlike `SIGTERM`, `SIGINT` waits for no load balancer.
     pub async fn stop(&mut self, node: NodeId) -> Result<()> {
         self.recorder.record(NodeEvent::Stop, node, "");
-        self.signal(node, Signal::TERM)?;
+        self.signal(node, Signal::INT)?;
         self.wait_stopped(node).await
     }
 
-    /// Stops all nodes at the same time with `SIGTERM`.
+    /// Stops all nodes at the same time.
     pub async fn stop_all(&mut self) -> Result<()> {
         let running = self.running();
         let mut result = Ok(());
         for node in &running {
             self.recorder.record(NodeEvent::Stop, *node, "");
-            result = result.and(self.signal(*node, Signal::TERM));
+            result = result.and(self.signal(*node, Signal::INT));
         }
         for node in running {
             let stopped = self.wait_stopped(node).await;

@@ -287,11 +287,6 @@ impl<R: NodeRecorder> Cluster<R> {
             settings.insert("node.region".into(), network.regions().of(id).into());
         }
         if self.setup.exposed {
-            for key in ["certificate", "key"] {
-                if let Some(file) = settings.get(&format!("tls.{key}")).cloned() {
-                    settings.insert(format!("tls.admin_{key}"), file);
-                }
-            }
             let port = self.plan.nodes[&id].admin.port();
             settings.insert("listen.admin".into(), format!("0.0.0.0:{port}").into());
         }

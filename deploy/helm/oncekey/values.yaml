@@ -38,13 +38,13 @@ config:
   log:
     format: json
 
-# Files without secrets that `config` refers to as /etc/oncekey/NAME, such as auth.jwks_file or tls.peer_crl. A change
+# Files without secrets that `config` refers to as /etc/oncekey/NAME, such as auth.jwks_file or tls.crl. A change
 # reaches the pods without a restart.
 files: {}
 
 tls:
   # Required: the certificate of the nodes' CA, in PEM, or several while you replace it. It is the same in all regions,
-  # and must certify nothing else, because a certificate is enough to join the cluster.
+  # and must certify only nodes and operators, because a certificate is enough to join the cluster.
   ca: ""
   # A Secret of the type kubernetes.io/tls with this CA and its key. The chart makes an Issuer of it.
   caSecret: oncekey-ca
@@ -66,7 +66,7 @@ resources:
 
 # Kubernetes does not let these change after the installation.
 storage:
-  # This is enough for 100,000 post-quantum devices; see docs/operate/sizing.md.
+  # Keep disks below 80 %. This is enough for 150,000 post-quantum devices; see docs/operate/sizing.md.
   size: 20Gi
   # The class must have `volumeBindingMode: WaitForFirstConsumer`, or volumes decide the zones of their pods.
   className: ""
@@ -103,7 +103,7 @@ backup:
   # The alert OncekeyBackupOverdue expects a backup every hour.
   schedule: "17 * * * *"
   keep: 48
-  # A Secret with the operator's key and token, as operator.jwk and operator.jwt.
+  # A Secret with the operator's key, as operator.jwk.
   operatorSecret: oncekey-operator
   # Where backups go: either s3://BUCKET/PATH, below which each region gets a folder, or a PersistentVolumeClaim of yours.
   bucket: ""

@@ -195,7 +195,11 @@ fn folder_of(text: &str) -> Option<PathBuf> {
 fn bucket_of(name: &str) -> Result<Arc<dyn ObjectStore>, LocationError> {
     // This fails if the process already has a crypto provider. The HTTP client then uses that one.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let builder = object_store::aws::AmazonS3Builder::from_env().with_bucket_name(name);
+    let mut builder = object_store::aws::AmazonS3Builder::from_env().with_bucket_name(name);
+    if std::env::var_os("AWS_CONNECT_TIMEOUT").is_none() {
+        // The default of five seconds includes DNS, and one name server that is down uses it up.
+        builder = builder.with_config("aws_connect_timeout".parse()?, "25s");
+    }
     Ok(Arc::new(builder.build()?))
 }
 

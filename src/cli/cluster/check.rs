@@ -7,20 +7,20 @@ use hyper::Method;
 use oncekey_admin::http::Http;
 use oncekey_api::check::{Check, CheckResult, CheckStatus, NodeCheck};
 use oncekey_cli::output;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, timeout};
 
-use super::view;
+use super::{deadline::Deadline, view};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Time between two lines of progress.
 const SHOW_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Starts a check through the node at `url`, and shows its progress until it has ended.
-pub(super) async fn run(http: &Http, url: &str, timeout: Duration) -> Result<CheckStatus> {
+pub(super) async fn run(http: &Http, url: &str, deadline: &Deadline) -> Result<CheckStatus> {
     // The id makes the request idempotent: the first request starts the check, and later ones poll it.
     let request = Check { id: rand::random() };
-    let began = Instant::now();
-    let mut shown_at = began;
+    let mut shown_at = Instant::now();
+    let mut bytes_before = 0;
     loop {
         let status: CheckStatus = http.json(Method::POST, url, &[], &request).await?.parse()?;
         if !status.is_running() {
@@ -28,18 +28,21 @@ pub(super) async fn run(http: &Http, url: &str, timeout: Duration) -> Result<Che
         }
         let running = status.nodes.iter().filter(|node| node.running);
         let progress = running.map(progress).collect::<Vec<_>>().join("; ");
-        if began.elapsed() >= timeout {
-            bail!(
-                "the check is not complete after {} s: {progress}. The nodes continue with it; repeat \
-                 the command to wait longer",
-                timeout.as_secs()
-            );
+        let bytes_read: u64 = status.nodes.iter().map(|node| node.bytes_read).sum();
+        if bytes_read > bytes_before {
+            deadline.note_progress();
         }
+        bytes_before = bytes_read;
         if shown_at.elapsed() >= SHOW_INTERVAL {
             output::warn(format!("checking: {progress}"));
             shown_at = Instant::now();
         }
-        sleep(POLL_INTERVAL).await;
+        if let Ok(verdict) = timeout(POLL_INTERVAL, deadline.passed()).await {
+            bail!(
+                "the check {verdict}: {progress}. The nodes continue with it; repeat the command to \
+                 wait longer"
+            );
+        }
     }
 }
 

@@ -21,6 +21,8 @@ pub(super) enum Effect<'a> {
     Joined(&'a [NodeId]),
     /// There are this many shards, or as many as fit the nodes. No split is left to do, and no replica to move.
     Split(Option<u16>),
+    /// Every shard has this many voters.
+    Replicated(u16),
     Removed(&'a [NodeId]),
     /// The node leads neither a shard nor the membership.
     Paused(NodeId),
@@ -53,6 +55,12 @@ impl Effect<'_> {
                     None => shards.filter_map(|placed| why_not_serving(cluster, placed)).collect(),
                 }
             }
+            Self::Replicated(count) if cluster.replicas_wanted < count => not_applied(cluster),
+            Self::Replicated(count) => {
+                let fewest = shards.map(|placed| placed.replicas.len()).min();
+                let is_short = fewest < Some(count.into());
+                if is_short || cluster.rebalancing { moves(cluster) } else { Vec::new() }
+            }
             Self::Removed(nodes) => for_each(nodes, |node| missing_for_removal(cluster, node)),
             Self::Paused(node) if member(cluster, node).is_some_and(|member| member.paused) => {
                 still_led(cluster, node)
@@ -70,6 +78,14 @@ impl Effect<'_> {
             Self::Placed(_) if cluster.rebalancing => moves(cluster),
             Self::Placed(_) => shards.filter_map(|placed| misplaced(cluster, placed)).collect(),
         }
+    }
+
+    /// Whether `cluster` shows that it has accepted the removal of nodes. The request for a
+    /// replacement gets its reply only at the end.
+    pub(super) fn is_draining(self, cluster: &Cluster) -> bool {
+        let Self::Removed(nodes) = self else { return false };
+        let state = |node| member(cluster, node).map(|member| member.state);
+        nodes.iter().all(|node| state(*node) == Some(MemberState::Draining))
     }
 
     /// Why the effect will never be reached, if another request has superseded it between the states `before` and
@@ -96,6 +112,15 @@ impl Effect<'_> {
             format!("a later request has asked for {} instead of {count}", plural(now, "shard"))
         })
     }
+}
+
+/// Whether replicas or users have moved between the states `before` and `now`.
+pub(super) fn has_progressed(before: &Cluster, now: &Cluster) -> bool {
+    before.placement.iter().zip(&now.placement).any(|(before, now)| {
+        now.copied_bytes > before.copied_bytes
+            || now.users_per_million != before.users_per_million
+            || now.replicas != before.replicas
+    })
 }
 
 fn member(cluster: &Cluster, node: NodeId) -> Option<&MemberStatus> {
@@ -205,7 +230,8 @@ fn moves(cluster: &Cluster) -> Vec<String> {
         let from = replicas(&placed.replicas, &placed.learners);
         let to = replicas(voters, learners);
         let why = lost_among(cluster, &[&placed.replicas, voters].concat());
-        Some(format!("shard {shard} moves from the nodes {from} to {to}{why}"))
+        let copied = view::copied(placed);
+        Some(format!("shard {shard} moves from the nodes {from} to {to}{copied}{why}"))
     };
     let lines: Vec<_> = cluster.placement.iter().filter_map(line).collect();
     if !lines.is_empty() {

@@ -1,6 +1,7 @@
 //! `oncekey cluster`: shows and changes a cluster through the admin listener of any node.
 
 mod check;
+mod deadline;
 mod effect;
 mod view;
 
@@ -12,24 +13,30 @@ use hyper::Method;
 use oncekey_admin::http::Http;
 use oncekey_api::{
     alarm::{Alarm, Severity},
-    cluster::{Cluster, Drain, Init, Join, MemberState, NodeIds, Pause, Regions, Replace, Split},
+    cluster::{
+        Cluster, Drain, Init, Join, MemberState, NodeIds, Pause, Regions, Replace, Replicas, Split,
+    },
     path,
     version::Finalize,
 };
 use oncekey_cli::output;
-use oncekey_types::{NodeId, limits};
+use oncekey_types::{NodeId, limits, plural};
 use serde::Serialize;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
-use self::effect::Effect;
+use self::{
+    deadline::{Deadline, Timeout},
+    effect::Effect,
+};
 use crate::{
     credentials::OperatorAccess,
     exit::{HasAlarms, Usage},
 };
 
-/// The default timeout of a change. `MOVE_TIMEOUT` is for changes that move replicas or users.
-const TIMEOUT: Duration = Duration::from_secs(60);
-const MOVE_TIMEOUT: Duration = Duration::from_secs(3600);
+/// The default timeout of a change that copies no data.
+const TIMEOUT: Timeout = Timeout::Total(Duration::from_secs(60));
+/// The default timeout of the other commands, which take hours with large shards.
+const MOVE_TIMEOUT: Timeout = Timeout::WithoutProgress(Duration::from_secs(600));
 /// Timeout of the request for a change. A request to replace a node may take a minute.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -50,12 +57,13 @@ Examples:
   oncekey cluster init
   oncekey cluster join 4 5 6
   oncekey cluster split
+  oncekey cluster replicas 5
   oncekey cluster drain 2
   oncekey cluster replace 3 4
   oncekey cluster pause 2
   oncekey cluster finalize
   oncekey cluster regions us-east us-central us-west
-  oncekey cluster --admin https://10.0.0.1:9080 --ca ca.pem --token-file operator.jwt status
+  oncekey cluster --admin https://10.0.0.1:9080 --ca ca.pem --certificate operator.pem status
   oncekey cluster status --json | jq .placement")]
 pub(crate) struct Arguments {
     #[command(flatten)]
@@ -63,8 +71,8 @@ pub(crate) struct Arguments {
     /// Print the node's response as JSON.
     #[arg(long, global = true)]
     json: bool,
-    /// How long to wait for the command to complete. Default: 3600 for check, join, split, drain, replace and regions,
-    /// and 60 for the others.
+    /// How long to wait for the command to complete. Default: 60 for init, pause, resume and finalize.
+    /// The others wait as long as there is progress, and give up after ten minutes without any.
     #[arg(long, global = true, value_name = "SECONDS",
           value_parser = clap::value_parser!(u64).range(1..=7 * 24 * 3600))]
     timeout_s: Option<u64>,
@@ -131,6 +139,15 @@ enum Operation {
         #[arg(long, value_name = "N",
               value_parser = clap::value_parser!(u16).range(1..=i64::from(limits::SHARDS_MAX)))]
         shards: Option<u16>,
+    },
+    /// Raise the replication factor: the number of replicas of each shard. The cluster keeps serving.
+    ///
+    /// Five replicas survive the loss of two nodes. Add the nodes first. The number cannot be lowered.
+    Replicas {
+        /// The new number of replicas, which must be odd.
+        #[arg(value_name = "N",
+              value_parser = clap::value_parser!(u16).range(1..=i64::from(limits::REPLICAS_MAX)))]
+        replicas: u16,
     },
     /// Move all replicas off the given nodes, then remove the nodes from the cluster.
     ///
@@ -222,15 +239,15 @@ pub(crate) async fn run(arguments: Arguments) -> Result<()> {
             | Command::Operation(
                 Operation::Join { .. }
                     | Operation::Split { .. }
+                    | Operation::Replicas { .. }
                     | Operation::Drain { .. }
                     | Operation::Replace { .. }
                     | Operation::Regions { .. }
             )
     );
     let default = if takes_long { MOVE_TIMEOUT } else { TIMEOUT };
-    let timeout = timeout_s.map_or(default, Duration::from_secs);
-    let http =
-        Http::default().with_connector(access.connector()?).authorized(access.authorization()?);
+    let timeout = timeout_s.map(Duration::from_secs).map_or(default, Timeout::Total);
+    let http = Http::default().with_connector(access.connector()?);
     let mut operator = Operator { http, admin: String::new(), json, timeout };
     let before = operator.connect(&access.admin, &command).await?;
     match command {
@@ -276,6 +293,12 @@ async fn carry_out(
             let effect = Effect::Split(shards);
             let after = operator.change(path::CLUSTER_SPLIT, &Split { shards }, effect).await?;
             (view::after_split(before, &after), after)
+        }
+        Operation::Replicas { replicas } => {
+            let request = Replicas { replicas };
+            let effect = Effect::Replicated(replicas);
+            let after = operator.change(path::CLUSTER_REPLICAS, &request, effect).await?;
+            (format!("every shard has {}", plural(usize::from(replicas), "replica")), after)
         }
         Operation::Drain { nodes, force } => {
             for warning in view::after_drain(before, &nodes) {
@@ -369,8 +392,7 @@ struct Operator {
     http: Http,
     admin: String,
     json: bool,
-    /// How long a change may take.
-    timeout: Duration,
+    timeout: Timeout,
 }
 
 impl Operator {
@@ -439,7 +461,8 @@ impl Operator {
 
     async fn check(&self) -> Result<()> {
         let http = self.http.clone().timeout(REQUEST_TIMEOUT);
-        let status = check::run(&http, &self.url(path::CLUSTER_CHECK), self.timeout).await?;
+        let deadline = Deadline::after(self.timeout);
+        let status = check::run(&http, &self.url(path::CLUSTER_CHECK), &deadline).await?;
         output::line(if self.json {
             serde_json::to_string(&status)?
         } else {
@@ -457,19 +480,20 @@ impl Operator {
     ) -> Result<Cluster> {
         let unconfirmed = RefCell::new(Some("the cluster has not confirmed the change".to_owned()));
         let missing = RefCell::new(format!("{} has not answered", self.admin));
+        let deadline = Deadline::after(self.timeout);
         // Both run at once, because a replacement is confirmed only when it is complete.
         let both = async {
             let submit = self.submit(path, body, &unconfirmed);
-            tokio::try_join!(submit, self.wait(effect, &unconfirmed, &missing))
+            tokio::try_join!(submit, self.wait(effect, &deadline, &unconfirmed, &missing))
         };
-        if let Ok(result) = timeout(self.timeout, both).await {
-            return result.map(|((), cluster)| cluster);
-        }
+        let verdict = tokio::select! {
+            result = both => return result.map(|((), cluster)| cluster),
+            verdict = deadline.passed() => verdict,
+        };
         let continues = if unconfirmed.borrow().is_some() { "may continue" } else { "continues" };
         bail!(
-            "the change is not complete after {} s: {}. The cluster {continues} with it; repeat the \
+            "the change {verdict}: {}. The cluster {continues} with it; repeat the \
              command to wait longer",
-            self.timeout.as_secs(),
             missing.borrow()
         )
     }
@@ -503,6 +527,7 @@ impl Operator {
     async fn wait(
         &self,
         effect: Effect<'_>,
+        deadline: &Deadline,
         unconfirmed: &RefCell<Option<String>>,
         missing: &RefCell<String>,
     ) -> Result<Cluster> {
@@ -515,9 +540,15 @@ impl Operator {
             let mut problems = Vec::new();
             match self.cluster().await {
                 Ok(cluster) => {
+                    if effect.is_draining(&cluster) {
+                        reasons.clear();
+                    }
                     reasons.extend(effect.missing(&cluster));
                     if reasons.is_empty() {
                         return Ok(cluster);
+                    }
+                    if last.as_ref().is_some_and(|last| effect::has_progressed(last, &cluster)) {
+                        deadline.note_progress();
                     }
                     if let Some(why) = last.and_then(|last| effect.replaced(&last, &cluster)) {
                         bail!(why);

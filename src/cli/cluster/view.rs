@@ -88,9 +88,17 @@ fn shards(cluster: &Cluster) -> Table {
             target.map(|(voters, learners)| replicas(voters, learners)).unwrap_or_default();
         let now = replicas(&placed.replicas, &placed.learners);
         let users = format!("{:.1} %", f64::from(placed.users_per_million) / 10_000.0);
-        table.row([placed.shard.to_string(), users, leader, now, target]);
+        table.row([placed.shard.to_string(), users, leader, now, target + &copied(placed)]);
     }
     table
+}
+
+/// How far a move has come; empty until it has copied something. The total is only an estimate, so
+/// it never says 100 %.
+pub(super) fn copied(placed: &Placement) -> String {
+    let percent = placed.copied_bytes.saturating_mul(100).checked_div(placed.expected_bytes);
+    let percent = percent.filter(|_| placed.copied_bytes > 0);
+    percent.map(|percent| format!(", {} % copied", percent.min(99))).unwrap_or_default()
 }
 
 fn replicas_on(cluster: &Cluster, node: NodeId) -> usize {
@@ -205,6 +213,10 @@ fn round_trips(cluster: &Cluster) -> Table {
         let cell = |to: &MemberStatus| match report.paths.iter().find(|path| path.node == to.id) {
             Some(path) => format!("{:.1?}", Duration::from_micros(path.round_trip_us)),
             None if to.id == from => "-".to_owned(),
+            // The report may be older than the connection.
+            None if cluster.nodes.iter().any(|node| node.id == to.id && node.alive) => {
+                "unknown".to_owned()
+            }
             None => "lost".to_owned(),
         };
         table.row([format!("from {from}")].into_iter().chain(cluster.members.iter().map(cell)));
@@ -331,6 +343,8 @@ mod tests {
                     target: Some(ids(&[1, 3])),
                     learners: Vec::new(),
                     target_learners: Some(Vec::new()),
+                    copied_bytes: 2,
+                    expected_bytes: 5,
                 },
                 Placement {
                     shard: ShardId(1),
@@ -340,9 +354,12 @@ mod tests {
                     target: None,
                     learners: ids(&[3]),
                     target_learners: None,
+                    copied_bytes: 0,
+                    expected_bytes: 0,
                 },
             ],
             count: Some(UserCount { users: 1, devices: 2 }),
+            replicas_wanted: 3,
             voting_regions: Vec::new(),
             rebalancing: true,
             postponed_moves: Vec::new(),
@@ -361,8 +378,8 @@ node     state  health  leaders  replicas  location  version           peer     
 2     draining   alive        0         1        eu    0.1.0  10.0.0.2:7080  10.0.0.2:8080
 3       paused    lost        0         1        eu    0.1.0  10.0.0.3:7080  10.0.0.3:8080
 
-shard   users  leader        replicas  moving to
-0      87.5 %       1             1 2        1 3
+shard   users  leader        replicas         moving to
+0      87.5 %       1             1 2  1 3, 40 % copied
 1      12.5 %    none  1 (learners 3)
 
 users: 1, devices: 2

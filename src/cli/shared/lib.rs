@@ -5,4 +5,5 @@ pub mod logging;
 pub mod output;
 pub mod progress;
 pub mod runtime;
+pub mod stderr;
 pub mod table;

@@ -2,6 +2,7 @@
 //! panics and the final error.
 
 use std::{
+    backtrace::Backtrace,
     io::{self, IsTerminal},
     sync::OnceLock,
 };
@@ -12,7 +13,7 @@ use tracing_subscriber::{
     filter::Targets, fmt, layer::SubscriberExt as _, util::SubscriberInitExt as _,
 };
 
-use crate::output;
+use crate::{output, stderr::Stderr};
 
 pub fn start(filter: &str, format: LogFormat) -> Result<()> {
     let filter: Targets = match std::env::var("RUST_LOG") {
@@ -20,17 +21,23 @@ pub fn start(filter: &str, format: LogFormat) -> Result<()> {
         Err(_) => filter.parse().context("log.filter")?,
     };
     let events = tracing_subscriber::registry().with(filter);
-    let lines = fmt::layer().with_writer(io::stderr).with_ansi(io::stderr().is_terminal());
+    let lines = fmt::layer().with_writer(|| Stderr).with_ansi(io::stderr().is_terminal());
     let started = match format {
         LogFormat::Text => events.with(lines).try_init(),
         LogFormat::Json => events.with(lines.json().flatten_event(true)).try_init(),
     };
     started.map_err(|error| anyhow!("cannot initialize logging: {error}"))?;
     if format == LogFormat::Json {
-        // Log collectors expect every line to be JSON, so panics are logged as events, too.
-        std::panic::set_hook(Box::new(|panic| tracing::error!(%panic, "a thread panicked")));
         let _ = IN_JSON.set(());
     }
+    // The default hook writes no JSON, and waits for a blocked pipe.
+    std::panic::set_hook(Box::new(move |panic| {
+        let backtrace = Backtrace::capture();
+        match format {
+            LogFormat::Text => output::warn(format_args!("a thread {panic}\n{backtrace}")),
+            LogFormat::Json => tracing::error!(%panic, %backtrace, "a thread panicked"),
+        }
+    }));
     Ok(())
 }
 

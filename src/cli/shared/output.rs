@@ -11,13 +11,15 @@ use std::{
 
 use anyhow::{Context as _, Result};
 
+use crate::stderr::Stderr;
+
 pub fn line(text: impl Display) {
     let _ = writeln!(io::stdout(), "{text}");
 }
 
 /// Prints a line on standard error.
 pub fn warn(text: impl Display) {
-    let _ = writeln!(io::stderr(), "{text}");
+    let _ = Stderr.write_all(format!("{text}\n").as_bytes());
 }
 
 /// Creates a file, which must not exist.

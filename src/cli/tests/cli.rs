@@ -4,8 +4,12 @@
 
 use std::{
     fs,
+    io::Write as _,
     net::TcpListener,
-    os::unix::fs::PermissionsExt as _,
+    os::{
+        fd::OwnedFd,
+        unix::{fs::PermissionsExt as _, net::UnixStream},
+    },
     process::{Command, Output, Stdio},
 };
 
@@ -161,11 +165,10 @@ fn one_check_finds_the_faults_of_keys_and_of_what_they_refer_to() {
         [tls]
         certificate = "{{dir}}/node-2.pem"
         key = "{{dir}}/node-2-key.pem"
-        admin_certificate = "{{dir}}/no-admin.pem"
-        admin_key = "{{dir}}/no-admin-key.pem"
-        peer_certificate = "{{dir}}/node-2.pem"
-        peer_key = "{{dir}}/node-2-key.pem"
-        peer_ca = "{{dir}}/ca.pem""#
+        ca = "{{dir}}/no-ca.pem"
+        crl = "{{dir}}/no-crl.pem"
+        [listen]
+        public = "0.0.0.0:8080""#
     ));
     let dir = dir.path().display().to_string();
     run(&["certs", "ca", "--dir", &dir], 0);
@@ -178,8 +181,8 @@ fn one_check_finds_the_faults_of_keys_and_of_what_they_refer_to() {
         "node.colour is not a setting",
         "http.body_max_bytes is 1",
         "is not valid for the advertised address b.example:443",
-        "no-admin.pem cannot be read",
-        "no-admin-key.pem cannot be read",
+        "no-ca.pem cannot be read",
+        "no-crl.pem cannot be read",
         "is that of node 2, this is node 1",
         "no-jwks.json",
         "nowhere.invalid:1 cannot be resolved",
@@ -223,12 +226,12 @@ fn certificates_are_created_with_their_configuration_and_never_replaced() {
     let server = ["server", "--name", "a.example", "--name", "10.0.0.1", "--file-name", "public"];
     assert!(certs(&node, 1).contains("create a CA with `oncekey certs ca`"));
     for (arguments, says) in [
-        (&["ca"][..], "peer_ca = "),
+        (&["ca"][..], "Created a CA"),
         (&node, "node-3.prod.oncekey, valid until 20"),
         (&server, "a.example, 10.0.0.1, valid until 20"),
     ] {
         let text = certs(arguments, 0);
-        assert!(text.contains(says) && text.contains("[tls]"), "{text}");
+        assert!(text.contains(says) && (arguments == ["ca"] || text.contains("[tls]")), "{text}");
         let error = certs(arguments, 1);
         assert!(error.contains("already exists and will not be overwritten"), "{error}");
     }
@@ -237,6 +240,9 @@ fn certificates_are_created_with_their_configuration_and_never_replaced() {
         metadata.permissions().mode() & 0o777
     };
     assert_eq!(mode(""), 0o700);
+    certs(&["operator"], 0);
+    certs(&["operator"], 1);
+    assert_eq!(mode("operator.pem"), 0o600);
     for name in ["ca", "node-3", "public"] {
         assert_eq!(mode(&format!("{name}-key.pem")), 0o600);
         assert!(mode(&format!("{name}.pem")) & 0o444 != 0);
@@ -246,4 +252,21 @@ fn certificates_are_created_with_their_configuration_and_never_replaced() {
     fs::remove_file(dir.join("node-3.pem")).expect("the folder is ours");
     certs(&node, 1);
     assert_eq!(fs::read(dir.join("node-3-key.pem")).expect("the key stays"), key);
+}
+
+#[test]
+fn a_node_and_a_witness_can_end_while_nobody_reads_their_log() {
+    let (_reader, mut log) = UnixStream::pair().expect("a socket");
+    log.set_nonblocking(true).expect("a socket");
+    while log.write(&[0; 1024]).is_ok() {}
+    log.set_nonblocking(false).expect("a socket");
+
+    let start = |arguments: &str| {
+        let log = OwnedFd::from(log.try_clone().expect("a socket"));
+        let mut command = Command::new(env!("CARGO_BIN_EXE_oncekey"));
+        command.args(arguments.split(' ')).stderr(log).spawn().expect("the binary runs")
+    };
+    for mut child in ["serve", "witness --name a --dir /nowhere"].map(start) {
+        assert_eq!(child.wait().expect("it has started").code(), Some(2));
+    }
 }

@@ -4,23 +4,22 @@ mod view;
 
 use std::io::{self, IsTerminal as _};
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use clap::{Args, Subcommand};
 use oncekey_admin::{
     nodes::AdminError,
     users::{self, UnknownName},
 };
-use oncekey_api::Code;
 use oncekey_cli::output;
 use oncekey_types::{IdempotencyKey, UserId};
 
-use crate::credentials::Nodes;
+use crate::credentials::{Nodes, TokenArguments};
 
 /// Find out why a user cannot be reached, or erase a user.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  oncekey user show bob --token-file support.jwt
+  oncekey user show bob --certificate operator.pem
   oncekey user show bob --sender alice --token-file support.jwt
   oncekey user erase mia --token-file erase.jwt >> erasures.jsonl")]
 pub(crate) struct Arguments {
@@ -36,8 +35,8 @@ enum Command {
 
 /// Show a user's devices, prekey pools and rate limits, and diagnose why senders cannot reach the user.
 ///
-/// This consumes no prekey and changes nothing. It needs an operator token, or a token with the scope oncekey:support.
-/// The exit code is 0 regardless of the diagnosis. See docs/operate/support.md#a-user-cannot-be-reached.
+/// This consumes no prekey and changes nothing. It needs an operator's certificate, or a token with the scope
+/// oncekey:support. The exit code is 0 regardless of the diagnosis. See docs/operate/support.md#a-user-cannot-be-reached.
 #[derive(Debug, Args)]
 struct Show {
     /// The user id, as it appears in the tokens of your account system.
@@ -51,12 +50,14 @@ struct Show {
     json: bool,
     #[command(flatten)]
     nodes: Nodes,
+    #[command(flatten)]
+    token: TokenArguments,
 }
 
 /// Erase a user with all their devices and keys, and release the name. This cannot be undone.
 ///
-/// First end the user's sessions in your account system. The command needs an operator token, or a token with the scope
-/// oncekey:erase. It also succeeds if the user is already erased. It prints a line of JSON; keep that line, so that
+/// First end the user's sessions in your account system. The command needs an operator's certificate, or a token with
+/// the scope oncekey:erase. It also succeeds if the user is already erased. It prints a line of JSON; keep that line, so that
 /// `oncekey restore --erasures` can repeat the erasure. See docs/operate/erasure.md.
 #[derive(Debug, Args)]
 struct Erase {
@@ -75,27 +76,19 @@ struct Erase {
     allow_unknown: bool,
     #[command(flatten)]
     nodes: Nodes,
+    #[command(flatten)]
+    token: TokenArguments,
 }
 
 pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
-    let result = match &arguments.command {
+    match &arguments.command {
         Command::Show(arguments) => show(arguments).await,
         Command::Erase(arguments) => erase(arguments).await,
-    };
-    // Other commands need no token on loopback, so this refusal surprises operators.
-    if let Err(error) = &result
-        && let Some(AdminError::Refused { problem, .. }) = error.downcast_ref()
-        && problem.code == Code::TokenMissing
-    {
-        bail!(
-            "this command needs a token, also on loopback: pass --token-file or set ONCEKEY_TOKEN"
-        );
     }
-    result
 }
 
 async fn show(arguments: &Show) -> Result<()> {
-    let admin = arguments.nodes.open()?;
+    let admin = arguments.nodes.open()?.authorized(arguments.token.authorization()?);
     let sender = arguments.sender.as_ref();
     let diagnosis = users::diagnose(&admin, &arguments.user, sender).await?;
     if arguments.json {
@@ -107,7 +100,7 @@ async fn show(arguments: &Show) -> Result<()> {
 }
 
 async fn erase(arguments: &Erase) -> Result<()> {
-    let admin = arguments.nodes.open()?;
+    let admin = arguments.nodes.open()?.authorized(arguments.token.authorization()?);
     let user = &arguments.user;
     if !arguments.yes {
         confirm(user)?;

@@ -329,6 +329,16 @@ async fn one_attempt_whose_outcome_is_unknown_makes_the_outcome_unknown() {
 }
 
 #[tokio::test]
+async fn a_lack_of_space_ends_the_call_at_once_and_is_no_outage() {
+    let nodes = Nodes::start(&[&[Act::Problem(Code::InsufficientStorage)]]).await;
+    let client = HttpTransport::new(nodes.config());
+    let error = call(&client).await.unwrap_err();
+    assert!(error.is_out_of_space() && error.is_retryable() && !error.is_outcome_unknown());
+    assert_eq!(<dyn Transport>::outage(&client), None);
+    call(&client).await.unwrap();
+}
+
+#[tokio::test]
 async fn a_call_ends_at_its_deadline() {
     let nodes = Nodes::start(&[&[const { Act::Stall }; 16]]).await;
     let mut config = nodes.config();

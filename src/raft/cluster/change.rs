@@ -17,6 +17,8 @@ pub enum MembershipChange {
     Pause { node: NodeId, is_paused: bool },
     /// Let only these regions vote, and lead in this order. If the list is empty, any region may have voters.
     SetVotingRegions { regions: Vec<String> },
+    /// Raise the number of voters of each shard.
+    RaiseReplicas { replicas: u16 },
     /// Move everything from one node to another, which has asked to join; then remove the first.
     Replace { old: NodeId, new: NodeId },
     /// Record that a backup was completed at this time.

@@ -93,7 +93,7 @@ impl Protocols {
 
 impl Default for Protocols {
     fn default() -> Self {
-        Self { newest: 7, oldest: 7 }
+        Self { newest: 8, oldest: 8 }
     }
 }
 

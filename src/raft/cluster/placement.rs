@@ -88,6 +88,11 @@ impl Placement {
         self.wanted().contains(node) && !self.current.contains(node)
     }
 
+    /// The nodes to which the change that is in progress copies a replica.
+    pub(crate) fn added(&self) -> impl Iterator<Item = NodeId> {
+        self.wanted().all().filter(|node| self.adds(*node))
+    }
+
     /// The nodes that have a replica, or are getting one.
     pub(crate) fn holders(&self) -> BTreeSet<NodeId> {
         self.current.all().chain(self.wanted().all()).collect()

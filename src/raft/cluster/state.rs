@@ -5,6 +5,7 @@
 //! nothing. Every command is idempotent, because it may arrive twice. The id of a removed node is never used again. The
 //! state only holds decisions; the [rebalancer](crate::membership::rebalancer) carries them out.
 
+mod replicas;
 mod splits;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -160,6 +161,8 @@ pub(crate) enum ClusterCommand {
     SplitForAddedNodes,
     /// Raise the cluster version, as soon as every member has pinned it.
     Finalize { version: ClusterVersion },
+    /// Raise [`Cluster::replicas`].
+    RaiseReplicas { replicas: u16 },
 }
 
 impl From<MembershipChange> for ClusterCommand {
@@ -169,6 +172,7 @@ impl From<MembershipChange> for ClusterCommand {
             MembershipChange::Drain { nodes, is_forced } => Self::Drain { nodes, is_forced },
             MembershipChange::Pause { node, is_paused } => Self::Pause { node, is_paused },
             MembershipChange::SetVotingRegions { regions } => Self::SetVotingRegions { regions },
+            MembershipChange::RaiseReplicas { replicas } => Self::RaiseReplicas { replicas },
             MembershipChange::Replace { old, new } => Self::Replace { old, new },
             MembershipChange::RecordBackup { at } => Self::RecordBackup { at },
             MembershipChange::Split { shards } => Self::RequestShards { count: shards },
@@ -208,7 +212,7 @@ pub enum ClusterRefusal {
     RepeatedRegion(String),
     #[error(
         "each shard has {replicas} voters, but these regions have only {nodes} active nodes: name more regions, \
-         or add nodes first. The number of voters is set by `oncekey cluster init --replicas`"
+         or add nodes first"
     )]
     TooFewVoters { nodes: usize, replicas: u16 },
     #[error("node {0} still holds replicas")]
@@ -224,6 +228,20 @@ pub enum ClusterRefusal {
          `oncekey cluster drain --force` to go on with fewer replicas"
     )]
     TooFewNodes { nodes: usize, replicas: u16 },
+    #[error("each shard has {0} replicas, and that number cannot be lowered")]
+    FewerReplicas(u16),
+    #[error("{0} replicas survive no more failures than one fewer: choose an odd number")]
+    EvenReplicas(u16),
+    #[error(
+        "{replicas} replicas need as many nodes that may vote, but the cluster has {nodes}: add nodes \
+         with `oncekey cluster join`, or name more regions with `oncekey cluster regions`"
+    )]
+    TooManyReplicas { nodes: usize, replicas: u16 },
+    #[error(
+        "one region or zone would have most of the {0} replicas, so the cluster would no longer survive \
+         its loss: add nodes in the others first"
+    )]
+    ConcentratedReplicas(u16),
 }
 
 pub(crate) type ClusterResult = Result<(), ClusterRefusal>;
@@ -261,6 +279,7 @@ fn apply_command(state: &mut ClusterState, command: ClusterCommand) -> ClusterRe
         ClusterCommand::Pause { node, is_paused: true } => state.pause(node),
         ClusterCommand::Pause { node, is_paused: false } => state.resume(node),
         ClusterCommand::SetVotingRegions { regions } => state.set_voting_regions(regions),
+        ClusterCommand::RaiseReplicas { replicas } => state.raise_replicas(replicas),
         ClusterCommand::Move { shard, from, to } => {
             let conflict = ClusterRefusal::PlacementConflict(shard);
             let placement = state.shards.get_mut(&shard).ok_or(conflict.clone())?;

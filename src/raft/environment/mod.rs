@@ -6,6 +6,7 @@
 pub(crate) mod blocking;
 mod clock;
 pub(crate) mod cluster_clock;
+mod disk_gauge;
 pub(crate) mod fault;
 mod network;
 mod peer_security;
@@ -21,6 +22,7 @@ use crate::environment::trace::SpanSink;
 
 pub use blocking::{Blocking, Pause, Resource};
 pub use clock::Clock;
+pub(crate) use disk_gauge::DiskGauge;
 pub use network::{Accepted, Listener, Network, ReadHalf, Stream, Tcp, WriteHalf};
 pub use peer_security::{Layered, PeerSecurity, Plaintext, Proof, SecuredStream};
 

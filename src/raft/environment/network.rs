@@ -20,6 +20,12 @@ pub trait Network: Send + Sync + 'static {
         buffer_bytes: Option<u32>,
     ) -> BoxFuture<'_, io::Result<Box<dyn Listener>>>;
 
+    /// Looks up the host of `address`, so that [`connect`](Self::connect) need not wait for DNS. A
+    /// lookup has its own timeout, and goes on if the future is dropped.
+    fn resolve<'a>(&'a self, _address: &'a str) -> BoxFuture<'a, io::Result<()>> {
+        Box::pin(async { Ok(()) })
+    }
+
     /// Connects to `address`, as `host:port`.
     fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Box<dyn Stream>>>;
 }
@@ -49,6 +55,7 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin + 'static {
     fn into_halves(self: Box<Self>) -> (ReadHalf, WriteHalf);
 }
 
+/// The machine's sockets. The server adds its handling of host names.
 #[derive(Clone, Copy, Debug)]
 pub struct Tcp;
 

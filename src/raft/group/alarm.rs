@@ -41,6 +41,11 @@ pub enum GroupAlarm {
         "no majority of the replicas agrees with its own, so it hands out no one-time prekeys; start the voters that are down"
     )]
     ReplicasDisagree,
+    #[error("it has deleted its outdated replica to make room for a snapshot; wait for that")]
+    StateDeleted,
+    /// It is reported beside the group's other alarm, and has no effect on leadership.
+    #[error("it needs a snapshot that does not fit on its disk; free space or grow the volume")]
+    NoRoom,
 }
 
 impl GroupAlarm {
@@ -56,12 +61,17 @@ impl GroupAlarm {
             Self::Behind => "behind",
             Self::ReplicaDamaged(_) => "replica_damaged",
             Self::ReplicasDisagree => "replicas_disagree",
+            Self::StateDeleted => "state_deleted",
+            Self::NoRoom => "no_room",
         }
     }
 
     /// Whether the cause is probably on this node, so that it should neither lead nor get clients.
     pub fn is_local(&self) -> bool {
-        !matches!(self, Self::NoQuorum | Self::NoLeader | Self::Behind | Self::ReplicasDisagree)
+        !matches!(
+            self,
+            Self::NoQuorum | Self::NoLeader | Self::Behind | Self::ReplicasDisagree | Self::NoRoom
+        )
     }
 
     /// Whether a leader with this alarm steps down. When replicas disagree, no other leader would do better, and

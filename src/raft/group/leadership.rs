@@ -121,6 +121,11 @@ impl Group {
         let heartbeat = Heartbeat(Append { group: self.id, rpc });
         let reply =
             self.pool.call(voter, heartbeat, CONFIRM_TIMEOUT + self.liveness.timeout(voter)).await;
-        matches!(reply, Ok(AppendResponse::Success | AppendResponse::Conflict { .. }))
+        matches!(
+            reply,
+            Ok(AppendResponse::Success
+                | AppendResponse::Backlogged
+                | AppendResponse::Conflict { .. })
+        )
     }
 }

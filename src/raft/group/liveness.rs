@@ -46,6 +46,8 @@ pub(crate) struct ReadPoint {
     pub(crate) log_time: TimestampMs,
     /// Whether entries have waited for seconds, and none was committed. A node without a replica cannot see that itself.
     pub(crate) is_stuck: bool,
+    /// The last entry that every member is known to have.
+    pub(crate) replicated: Option<u64>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -54,6 +56,8 @@ pub(crate) struct Pong {
     pub(crate) progress: LogProgress,
     pub(crate) neighbours: Neighbours,
     pub(crate) fitness: Fitness,
+    /// Whether the node's disk has no room for new keys.
+    pub(crate) is_in_reserve: bool,
 }
 
 /// The role that a live node is able to take.
@@ -158,6 +162,7 @@ struct PeerLiveness {
     round_trip: RoundTrip,
     leads: Leads,
     cannot_lead: bool,
+    is_in_reserve: bool,
     /// The route to the peer that was last logged, or `None` if the peer was logged as lost.
     reported: Option<RelayRoute>,
 }
@@ -293,10 +298,30 @@ impl Liveness {
         alive.map(|(node, peer)| (*node, path(peer))).collect()
     }
 
+    /// The nodes to which this one cannot connect, each with the reason.
+    pub(crate) fn unreachable(&self) -> BTreeMap<NodeId, String> {
+        let peers = self.peers.lock();
+        peers.iter().filter_map(|(node, peer)| Some((*node, peer.unreachable.clone()?))).collect()
+    }
+
     /// The nodes that this one reaches directly.
     pub(crate) fn neighbours(&self) -> Neighbours {
         let direct = self.paths().into_iter().filter(|(_, path)| path.relays.is_empty());
         direct.map(|(node, path)| (node, path.round_trip)).collect()
+    }
+
+    /// The live nodes whose disks have no room for new keys.
+    pub(crate) fn nodes_in_reserve(&self) -> Vec<NodeId> {
+        let peers = self.peers.lock();
+        let full =
+            peers.iter().filter(|(_, peer)| peer.is_in_reserve && self.counts_as_alive(peer));
+        full.map(|(node, _)| *node).collect()
+    }
+
+    pub(super) fn note_disk(&self, node: NodeId, is_in_reserve: bool) {
+        if let Some(peer) = self.peers.lock().get_mut(&node) {
+            peer.is_in_reserve = is_in_reserve;
+        }
     }
 
     pub(crate) fn note_ping(&self, from: NodeId) {

@@ -2,6 +2,7 @@
 
 pub(crate) mod alarm;
 pub(crate) mod batcher;
+mod compare;
 mod elections;
 pub(crate) mod forwarder;
 pub(crate) mod leadership;
@@ -11,11 +12,11 @@ pub(crate) mod pings;
 mod queue;
 pub(crate) mod raft_group;
 pub(crate) mod read_ahead;
-pub(crate) mod repair;
 pub(crate) mod replica;
 mod round_trip;
 mod rpc;
 pub(crate) mod scrub;
 pub(crate) mod shard;
+mod snapshots;
 mod ticks;
 pub(crate) mod voters;

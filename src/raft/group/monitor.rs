@@ -22,10 +22,11 @@ use crate::{
     environment::poll::poll_once,
     group::{
         alarm::{GroupAlarm, Stall},
+        compare,
         elections::{ElectionPriority, ElectionTimer},
         liveness::Liveness,
         raft_group::{Destination, Group},
-        repair,
+        snapshots,
     },
     replication::{backlog::WorkStatus, integrity::Condition, types::TypeConfig},
 };
@@ -51,7 +52,7 @@ pub(crate) async fn run(
     let mut ticks = interval(CHECK_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut logged = Vec::new();
-    let mut repairs = JoinSet::new();
+    let mut tasks = JoinSet::new();
     loop {
         let liveness_changed = tokio::select! {
             _ = ticks.tick() => false,
@@ -59,7 +60,8 @@ pub(crate) async fn run(
         };
         for group in groups_after(groups.len()) {
             monitors.push(Monitor::new(Arc::clone(&group)));
-            repairs.spawn(repair::run(Arc::clone(&group)));
+            tasks.spawn(compare::run(Arc::clone(&group)));
+            tasks.spawn(snapshots::run(Arc::clone(&group)));
             groups.push(group);
         }
         // All groups share one log, so the idle ones need not wait for a write of their own to get stuck.
@@ -82,7 +84,9 @@ pub(crate) fn group_alarms<'a>(
 ) -> BTreeMap<GroupAlarm, Vec<&'a Group>> {
     let mut alarms = BTreeMap::<_, Vec<&Group>>::new();
     for group in groups {
-        if let Some(alarm) = group.alarm() {
+        let no_room =
+            group.replica.lacks_room.load(Ordering::Relaxed).then_some(GroupAlarm::NoRoom);
+        for alarm in group.alarm().into_iter().chain(no_room) {
             alarms.entry(alarm).or_default().push(group);
         }
     }
@@ -214,6 +218,9 @@ impl Monitor {
 
     /// The alarms that a node can have in any role.
     fn local_alarm(&mut self) -> Option<GroupAlarm> {
+        if self.group.integrity.condition() == Condition::Deleted {
+            return Some(GroupAlarm::StateDeleted);
+        }
         if let Condition::Damaged(reason) = self.group.integrity.condition() {
             return Some(GroupAlarm::ReplicaDamaged(reason));
         }
@@ -309,7 +316,7 @@ impl Monitor {
     }
 
     /// A voter that fetches a snapshot answers heartbeats, so a leader can have a quorum and yet commit nothing. That
-    /// raises no [`GroupAlarm`], because another leader would only begin the snapshot again. But clients get no keys
+    /// raises no [`GroupAlarm`], because another leader would wait for the same snapshot. But clients get no keys
     /// meanwhile.
     fn update_is_stuck(&mut self, metrics: &RaftMetrics<TypeConfig>) {
         let waited = self.uncommitted.check(commit_status(metrics));

@@ -132,7 +132,7 @@ impl Pinger {
             tokio::select! {
                 biased;
                 Some((sent, reply)) = pings.next() => match reply {
-                    Ok(Pong { leads, progress, neighbours, fitness }) => {
+                    Ok(Pong { leads, progress, neighbours, fitness, is_in_reserve }) => {
                         let sample = Instant::elapsed(&sent);
                         let round_trip =
                             estimate.map_or(RoundTrip::new(sample), |last| last.with(sample));
@@ -141,6 +141,7 @@ impl Pinger {
                         pool.note_progress(*node, progress);
                         link.note_neighbours(neighbours, round_trip.mean);
                         contact(*node, &leads, sent);
+                        liveness.note_disk(*node, is_in_reserve);
                         liveness.note_reply(*node, &link.route, round_trip, leads, fitness);
                     }
                     Err(CallError::Closed) => return,

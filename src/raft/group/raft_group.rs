@@ -32,15 +32,15 @@ use crate::{
     },
     replication::{
         applier::ApplyThread,
-        catch_up::CatchUp,
         comparison::{ChecksumAt, Comparison},
         followers::Followers,
         integrity::Integrity,
         log_clock::LogClock,
         log_store::LogStore,
         metrics::ShardMetrics,
+        records::read_header,
         state_machine::Raft,
-        types::{LogId, TypeConfig, Vote, is_quorum},
+        types::{LogId, SnapshotMeta, TypeConfig, Vote, is_quorum},
     },
     transport::pool::PeerPool,
 };
@@ -64,7 +64,8 @@ pub(crate) struct Group {
     pub(crate) integrity: Arc<Integrity>,
     pub(crate) blocking: Blocking,
     pub(crate) replica: Replica,
-    pub(crate) catch_up: Arc<CatchUp>,
+    /// [`ReadPoint::replicated`], as a leader has last reported it.
+    pub(crate) replicated: Mutex<Option<u64>>,
     pub(crate) metrics: Arc<ShardMetrics>,
     pub(crate) pool: Arc<PeerPool>,
     pub(crate) liveness: Arc<Liveness>,
@@ -258,6 +259,16 @@ impl Group {
         self.raft.metrics().borrow_watched().last_applied
     }
 
+    /// The position of this replica's state, if that has the entry `needed` and is not discarded. The
+    /// entries that a damaged replica has skipped count, because its repair brings them.
+    pub(super) fn state_with(&self, needed: Option<LogId>) -> Option<SnapshotMeta> {
+        let header = read_header(&self.store).ok().filter(|header| !header.is_discarded)?;
+        // The members may be those of an earlier entry then, but Raft ignores such a snapshot.
+        let last_log_id = header.applied.max(self.applied());
+        let meta = SnapshotMeta { last_log_id, ..header.snapshot_meta() };
+        (last_log_id >= needed).then_some(meta)
+    }
+
     /// Why openraft has stopped, if it has. A panic leaves no error, only a closed channel.
     pub(crate) fn stopped(&self) -> Option<String> {
         let mut metrics = self.raft.metrics();
@@ -391,12 +402,21 @@ impl Group {
         };
         let ago_ms = u64::try_from(ago.as_millis()).ok()?;
         let is_stuck = self.is_stuck.load(Ordering::Relaxed);
-        Some(ReadPoint { index: applied.index, ago_ms, log_time: self.log_clock.now(), is_stuck })
+        let matched = metrics.replication.iter().flatten().map(|(_, matched)| *matched);
+        let replicated = matched.min().flatten().map(|matched| matched.index);
+        let log_time = self.log_clock.now();
+        Some(ReadPoint { index: applied.index, ago_ms, log_time, is_stuck, replicated })
+    }
+
+    /// The last entry that every voter and learner is known to have.
+    pub(crate) fn replicated(&self) -> Option<u64> {
+        self.read_point().map_or_else(|| *self.replicated.lock(), |point| point.replicated)
     }
 
     /// Notes the read point that the leader had when it was `asked`.
     pub(crate) fn note_read_point(&self, point: ReadPoint, asked: Instant) {
         self.log_clock.observe(point.log_time);
+        *self.replicated.lock() = point.replicated;
         if let Some(at) = asked.checked_sub(Duration::from_millis(point.ago_ms)) {
             let applied = self.applied().map_or(0, |applied| applied.index);
             self.freshness.lock().note(point.index, at, applied);

@@ -1,154 +1,101 @@
-//! How a node gets the state of a group, and how it gives it up.
-//!
-//! A snapshot is fetched by a task of its own, so it takes as long as it needs and outlives connections. The leader
-//! only polls for its completion.
+//! How Raft asks for the state of a group, and how a node gives it up. `snapshots.rs` fetches it.
 //!
 //! A node that is no longer a member *discards* its replica: it installs a snapshot of the leader without the
 //! records. For Raft this is a snapshot like any other, so the node keeps its vote, goes on voting, and knows that it
 //! must not campaign. If it becomes a member again, it refuses appends until it has fetched the records. So nothing
 //! is ever applied to the empty state, and the node cannot be elected with it.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
 };
 
-use oncekey_storage::state::ShardStore;
-use oncekey_types::NodeId;
+use oncekey_types::{NodeId, ShardId};
 use openraft::async_runtime::WatchReceiver as _;
-use parking_lot::Mutex;
-use tokio::{
-    sync::{RwLock, RwLockReadGuard, watch},
-    task::JoinSet,
-    time::{sleep, timeout},
-};
+use tokio::sync::{RwLock, RwLockReadGuard, watch};
 
 use crate::{
-    environment::{Blocking, fault::chain, throttle::Throttle},
+    environment::fault::chain,
     replication::{
         codec::StateHeader,
         log_store::LogStore,
-        network::INSTALL_HELD_FOR,
         plausible,
-        snapshot::{SnapshotOf, StagedSnapshot},
+        snapshot::{ShardSnapshot, SnapshotOf},
+        staging_space::StagingSpace,
         state_machine::Raft,
-        transfer,
         types::{LogId, Vote},
     },
-    transport::pool::PeerPool,
 };
 
-/// Pause after a failure, because the leader asks again at once.
-const FAILURE_PAUSE: Duration = Duration::from_millis(200);
-
 pub(crate) struct Replica {
-    installer: Arc<Installer>,
-    /// The last fetch; there is one at a time.
-    fetch: Mutex<Option<SnapshotFetch>>,
+    id: ShardId,
+    raft: Raft,
+    /// Set by the state machine.
+    is_discarded: Arc<AtomicBool>,
     /// Shared by the appends that are in progress, and locked while the replica is discarded.
     appends: RwLock<()>,
+    request: watch::Sender<Option<SnapshotRequest>>,
+    pub(super) space: Arc<StagingSpace>,
+    /// Whether the replica needs a snapshot that does not fit on the disk.
+    pub(super) lacks_room: AtomicBool,
 }
 
-pub(crate) struct Installer {
-    pub(crate) raft: Raft,
-    pub(crate) store: ShardStore,
-    pub(crate) pool: Arc<PeerPool>,
-    pub(crate) blocking: Blocking,
-    /// Set by the state machine.
-    pub(crate) is_discarded: Arc<AtomicBool>,
-    pub(crate) warnings: Throttle,
-}
-
-/// Dropping it ends the fetch.
-struct SnapshotFetch {
-    leader: Vote,
+#[derive(Clone, Copy)]
+struct SnapshotRequest {
     /// The snapshot must have this entry.
     needed: Option<LogId>,
-    /// The vote of this node after the installation.
-    result: watch::Receiver<Option<Result<Vote, String>>>,
-    _task: JoinSet<()>,
 }
 
 impl Replica {
-    pub(crate) fn new(installer: Installer) -> Self {
-        Self { installer: Arc::new(installer), fetch: Mutex::default(), appends: RwLock::default() }
+    pub(crate) fn new(
+        id: ShardId,
+        raft: Raft,
+        is_discarded: Arc<AtomicBool>,
+        space: Arc<StagingSpace>,
+    ) -> Self {
+        let appends = RwLock::default();
+        let request = watch::Sender::default();
+        Self { id, raft, is_discarded, appends, request, space, lacks_room: false.into() }
     }
 
     pub(crate) fn is_discarded(&self) -> bool {
-        self.installer.is_discarded.load(Ordering::Acquire)
+        self.is_discarded.load(Ordering::Acquire)
     }
 
+    /// Whether Raft waits for a snapshot.
     pub(crate) fn is_fetching(&self) -> bool {
-        self.fetch.lock().as_ref().is_some_and(SnapshotFetch::is_running)
+        self.request.borrow().is_some()
     }
 
-    pub(crate) fn stop_fetching(&self) {
-        self.fetch.lock().take();
+    /// The bytes that the running transfer has written to this disk.
+    pub(crate) fn staged_bytes(&self) -> u64 {
+        self.space.staged_bytes(self.id)
+    }
+
+    /// Asks for a snapshot that has the entry `needed`.
+    pub(super) fn request(&self, needed: Option<LogId>) {
+        self.request.send_replace(Some(SnapshotRequest { needed }));
+    }
+
+    pub(super) fn end_request(&self) {
+        self.request.send_if_modified(|request| request.take().is_some());
+    }
+
+    pub(super) fn requested_entry(&self) -> Option<LogId> {
+        self.request.borrow().and_then(|request| request.needed)
+    }
+
+    pub(super) async fn requested(&self) {
+        let _ = self.request.subscribe().wait_for(Option::is_some).await;
+    }
+
+    pub(super) async fn request_ended(&self) {
+        let _ = self.request.subscribe().wait_for(Option::is_none).await;
     }
 
     /// Keeps the replica from being discarded during an append. Returns `None` if it is being discarded, or has been.
     pub(crate) fn permit_append(&self) -> Option<RwLockReadGuard<'_, ()>> {
         self.appends.try_read().ok().filter(|_| !self.is_discarded())
-    }
-
-    /// Starts to fetch the records of a discarded replica from `leader`, unless they are on their way.
-    pub(crate) fn fetch_again(&self, leader: Vote) {
-        let mut fetch = self.fetch.lock();
-        let is_in_progress = |fetch: &SnapshotFetch| fetch.is_running() && fetch.leader >= leader;
-        if !fetch.as_ref().is_some_and(is_in_progress) && self.is_discarded() {
-            *fetch = Some(self.start(leader, None));
-        }
-    }
-
-    /// Fetches and installs a snapshot of `leader` that has the entry `needed`. Returns this node's vote when that
-    /// is done, or none after a short time; the next call then goes on waiting.
-    pub(crate) async fn install(
-        &self,
-        leader: Vote,
-        needed: Option<LogId>,
-    ) -> Result<Option<Vote>, String> {
-        let mut result = {
-            let mut slot = self.fetch.lock();
-            let is_newer = |fetch: &&SnapshotFetch| fetch.is_running() && fetch.leader > leader;
-            if let Some(newer) = slot.as_ref().filter(is_newer) {
-                return Err(format!(
-                    "a snapshot is being fetched from the leader {}",
-                    newer.leader
-                ));
-            }
-            let same = slot.take().filter(|fetch| {
-                let has_failed = matches!(*fetch.result.borrow(), Some(Err(_)));
-                fetch.leader == leader && fetch.needed == needed && !has_failed
-            });
-            let fetch = same.unwrap_or_else(|| self.start(leader, needed));
-            slot.insert(fetch).result.clone()
-        };
-        match timeout(INSTALL_HELD_FOR, result.wait_for(Option::is_some)).await {
-            Ok(Ok(result)) => result.clone().transpose(),
-            Ok(Err(_)) => Err("the snapshot transfer was cancelled".to_owned()),
-            Err(_) => Ok(None),
-        }
-    }
-
-    fn start(&self, leader: Vote, needed: Option<LogId>) -> SnapshotFetch {
-        let (sender, result) = watch::channel(None);
-        let installer = Arc::clone(&self.installer);
-        let mut task = JoinSet::new();
-        task.spawn(async move {
-            let result = installer.fetch(leader, needed).await;
-            if let Err(error) = &result {
-                if installer.warnings.is_due() {
-                    let shard = installer.store.id();
-                    tracing::warn!(%shard, error, "cannot get a snapshot; starting again");
-                }
-                sleep(FAILURE_PAUSE).await;
-            }
-            sender.send_replace(Some(result));
-        });
-        SnapshotFetch { leader, needed, result, _task: task }
     }
 
     /// Discards the replica of the node `me`, if the `header` of the state of `leader` allows that.
@@ -160,18 +107,31 @@ impl Replica {
         header: StateHeader,
     ) -> Result<(), String> {
         check_may_discard(me, log.last(), &header)?;
-        let Installer { store, blocking, .. } = &*self.installer;
-        let staging = transfer::stage(blocking, store).await.map_err(|error| chain(&*error))?;
         let _no_appends = self.appends.write().await;
         // The log may have grown meanwhile.
         check_may_discard(me, log.last(), &header)?;
-        self.stop_fetching();
-        let header = StateHeader { is_discarded: true, ..header };
-        let vote = self.installer.install(leader, StagedSnapshot { staging, header }).await?;
+        self.end_request();
+
+        let snapshot =
+            SnapshotOf { meta: header.snapshot_meta(), snapshot: ShardSnapshot::Discarded };
+        let vote = self.hand_to_raft(leader, snapshot).await?;
         if !self.is_discarded() {
             return Err(format!("the node's vote {vote} is newer than the leader's"));
         }
         Ok(())
+    }
+
+    /// Raft goes on after `snapshot`, unless it is beyond that already or `leader` is outdated.
+    /// Returns this node's vote, when all entries up to the snapshot are durable.
+    pub(super) async fn hand_to_raft(
+        &self,
+        leader: Vote,
+        snapshot: SnapshotOf,
+    ) -> Result<Vote, String> {
+        let applied = self.raft.metrics().borrow_watched().last_applied;
+        plausible::check_log_id(snapshot.meta.last_log_id, &leader, applied)?;
+        let response = self.raft.install_full_snapshot(leader, snapshot).await;
+        Ok(response.map_err(|error| chain(&error))?.vote)
     }
 }
 
@@ -186,36 +146,6 @@ fn check_may_discard(me: NodeId, last: Option<LogId>, header: &StateHeader) -> R
         return Err("the node has later entries than the leader's state".to_owned());
     }
     Ok(())
-}
-
-impl SnapshotFetch {
-    fn is_running(&self) -> bool {
-        self.result.borrow().is_none()
-    }
-}
-
-impl Installer {
-    async fn fetch(&self, leader: Vote, needed: Option<LogId>) -> Result<Vote, String> {
-        let Self { pool, blocking, store, .. } = self;
-        let fetched =
-            transfer::fetch(pool, blocking, leader.leader_id.node_id, store, needed).await;
-        let fetched = fetched.map_err(|error| chain(&*error))?;
-        let vote = self.install(leader, fetched).await?;
-        if vote == leader && self.is_discarded.load(Ordering::Acquire) {
-            return Err("the snapshot is from before the replica was discarded".to_owned());
-        }
-        Ok(vote)
-    }
-
-    /// Raft installs the snapshot if it is newer than the state, and its leader is not outdated.
-    async fn install(&self, leader: Vote, fetched: StagedSnapshot) -> Result<Vote, String> {
-        let applied = self.raft.metrics().borrow_watched().last_applied;
-        plausible::check_log_id(fetched.header.applied, &leader, applied)?;
-        let meta = fetched.header.snapshot_meta();
-        let snapshot = SnapshotOf { meta, snapshot: Some(fetched) };
-        let response = self.raft.install_full_snapshot(leader, snapshot).await;
-        Ok(response.map_err(|error| chain(&error))?.vote)
-    }
 }
 
 #[cfg(test)]

@@ -5,17 +5,21 @@ use std::{sync::atomic::Ordering, time::Duration};
 
 use oncekey_types::NodeId;
 use openraft::raft::{AppendEntriesRequest, VoteRequest, VoteResponse};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::{
     environment::fault::chain,
     group::{alarm::GroupAlarm, elections, raft_group::Group},
     replication::{
-        network::AppendResponse,
+        network::{AppendResponse, Installed},
         plausible,
+        snapshot::{ShardSnapshot, SnapshotOf},
         types::{LogId, TypeConfig, Vote},
     },
 };
+
+/// Time after which a follower replies that it is still fetching a snapshot.
+const INSTALL_HELD_FOR: Duration = Duration::from_secs(1);
 
 impl Group {
     /// The first request of a leader counts as contact, until its pings say that it leads. Later ones do not, because a
@@ -78,10 +82,23 @@ impl Group {
             if own > rpc.vote {
                 return Ok(AppendResponse::HigherVote(own));
             }
+            if self.replica.is_discarded() && self.is_placed_here() && !self.replica.is_fetching() {
+                self.replica.request(None);
+            }
             return Err("the replica is discarded".to_owned());
         };
         self.note_new_leader(&rpc.vote);
-        self.raft.append_entries(rpc).await.map(AppendResponse::from).map_err(|error| chain(&error))
+
+        let has_entries = !rpc.entries.is_empty();
+        let result = self.raft.append_entries(rpc).await.map_err(|error| chain(&error))?;
+        if has_entries && result.is_ok() {
+            // This leader has the entries that an earlier one may have purged.
+            self.replica.end_request();
+        }
+        match result {
+            Ok(_) if self.log.is_backlogged(self.applied()) => Ok(AppendResponse::Backlogged),
+            result => Ok(result.into()),
+        }
     }
 
     /// Whether this node denies `candidate` both votes and pre-votes, however up to date the candidate's log is.
@@ -133,22 +150,22 @@ impl Group {
         &self,
         vote: Vote,
         needed: Option<LogId>,
-    ) -> Result<Option<Vote>, String> {
-        // The reply confirms the leader for reads, but `install` may return the vote from an
-        // earlier request. So this check needs the current vote.
+    ) -> Result<Option<Installed>, String> {
         let own = self.current_vote().await?;
         if own > vote {
-            return Ok(Some(own));
+            return Ok(Some(Installed { vote: own, last: None }));
         }
-
         self.note_new_leader(&vote);
-        self.replica.install(vote, needed).await
-    }
 
-    /// Starts to fetch the records of a discarded replica, because the leader of `vote` has sent an append.
-    pub(crate) fn fetch_again(&self, vote: Vote) {
-        if vote.is_committed() && vote >= self.voted_for() {
-            self.replica.fetch_again(vote);
+        if self.state_with(needed).is_none() {
+            self.replica.request(needed);
+            let _ = timeout(INSTALL_HELD_FOR, self.replica.request_ended()).await;
         }
+        let Some(_permit) = self.replica.permit_append() else { return Ok(None) };
+        let Some(meta) = self.state_with(needed) else { return Ok(None) };
+
+        let last = meta.last_log_id;
+        let snapshot = SnapshotOf { meta, snapshot: ShardSnapshot::OnDisk };
+        Ok(Some(Installed { vote: self.replica.hand_to_raft(vote, snapshot).await?, last }))
     }
 }

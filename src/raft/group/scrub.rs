@@ -24,14 +24,27 @@ use crate::{
 const STEP_BYTES: u64 = 4 << 20;
 /// The longest pause. A step that took very long was probably held up by a pause of the process or the disk.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
+/// After this time a background scrub goes on at the urgent pace. Otherwise the scrubs of a large
+/// shard would follow each other without a gap, and their views would keep its garbage for ever.
+const HURRY_AFTER: Duration = Duration::from_secs(3 * 60 * 60);
 
 /// How much of one thread's time a scrub takes. A busy disk slows each step, and so lengthens the pause after it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ScrubPace {
-    /// A tenth of the time.
-    Background,
+    /// A tenth of the time, until [`HURRY_AFTER`].
+    Background { began: Instant },
     /// Half of the time, because somebody waits for the result.
     Urgent,
+}
+
+impl ScrubPace {
+    fn pause_after(self, step: Duration) -> Duration {
+        let pause = match self {
+            Self::Background { began } if began.elapsed() < HURRY_AFTER => 9 * step,
+            Self::Background { .. } | Self::Urgent => step,
+        };
+        pause.min(PAUSE_MAX)
+    }
 }
 
 /// The result of scrubbing a replica.
@@ -102,11 +115,7 @@ impl Group {
     ) -> Result<T, BoxError> {
         let began = Instant::now();
         let result = self.blocking.run(step).await?;
-        let pause = match pace {
-            ScrubPace::Background => 9 * began.elapsed(),
-            ScrubPace::Urgent => began.elapsed(),
-        };
-        sleep(pause.min(PAUSE_MAX)).await;
+        sleep(pace.pause_after(began.elapsed())).await;
         Ok(result)
     }
 }
@@ -122,4 +131,19 @@ fn read_some(
         bytes += (key.len() + value.len()) as u64;
     }
     Ok((bytes, Some(scan)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_scrub_of_90_gb_at_10_mb_per_second_ends_hours_before_the_next_one() {
+        let began = Instant::now();
+        let step = Duration::from_secs(1);
+        for _ in 0..9000 {
+            sleep(step + ScrubPace::Background { began }.pause_after(step)).await;
+        }
+        assert!(began.elapsed() < Duration::from_secs(8 * 60 * 60));
+    }
 }

@@ -68,7 +68,6 @@ pub(crate) enum ChangeFailure {
     /// A new member has not caught up yet.
     Behind {
         node: NodeId,
-        is_progressing: bool,
     },
     /// The leader tried and failed.
     Other(String),
@@ -115,8 +114,8 @@ pub enum ChangeError {
 }
 
 impl Group {
-    /// Asks the leader to make the change. Retries until `deadline`, which starts again whenever a new member has made
-    /// progress.
+    /// Asks the leader to make the change. Retries until `deadline`, which does not apply while a new
+    /// member catches up: a copy may take hours, and the planner cancels one that cannot finish.
     pub(crate) async fn change(
         &self,
         change: &GroupChange,
@@ -137,7 +136,7 @@ impl Group {
                 None => Err(ChangeFailure::NotLeader { leader: None }),
             };
             let Err(failure) = result else { return Ok(()) };
-            if let ChangeFailure::Behind { is_progressing: true, .. } = failure {
+            if let ChangeFailure::Behind { .. } = failure {
                 deadline = Instant::now() + time_limit;
             }
             let is_final = matches!(
@@ -145,10 +144,7 @@ impl Group {
                 (ChangeFailure::NotAVoter { .. }, _)
                     | (ChangeFailure::Other(_), GroupChange::TransferLeadership { .. })
             );
-            // An attempt that the deadline cuts short would hide the reason.
-            let is_behind = matches!(failure, ChangeFailure::Behind { .. });
-            let needed = if is_behind { 2 * CATCH_UP_TIME } else { RETRY_PAUSE };
-            if is_final || Instant::now() + needed >= deadline {
+            if is_final || Instant::now() + RETRY_PAUSE >= deadline {
                 return Err(self.change_error(failure));
             }
             if let ChangeFailure::NotLeader { leader } = failure {
@@ -182,9 +178,7 @@ impl Group {
             }
             ChangeFailure::NotAVoter { node } => return ChangeError::NotAVoter(node),
             ChangeFailure::NotLeader { .. } => "no leader was found in time".to_owned(),
-            ChangeFailure::Behind { node, .. } => {
-                format!("node {node} is not catching up: see its log")
-            }
+            ChangeFailure::Behind { node } => format!("node {node} has not caught up"),
             ChangeFailure::Other(reason) | ChangeFailure::NoReply(reason) => reason,
         };
         ChangeError::Shard { shard: self.id, reason }
@@ -289,29 +283,20 @@ impl Group {
         Err(ChangeFailure::NotLeader { leader: Some(target) })
     }
 
-    /// Waits only for a moment, so that the caller learns of the progress, and a change that is no longer wanted ends.
+    /// Waits only for a moment, so that a change that is no longer wanted ends.
     async fn wait_until_caught_up(&self, node: NodeId) -> Result<(), ChangeFailure> {
         let last = self.log.last().map(|last| last.index);
         let started = Instant::now();
-        let mut first_applied = None;
         loop {
-            let has_log = self.matched(node) >= last;
-            let applied = if has_log { self.applied_by(node).await } else { None };
-            if has_log && applied >= last {
+            if self.matched(node) >= last && self.applied_by(node).await >= last {
                 return Ok(());
             }
-            first_applied = first_applied.or(applied);
             let leader = self.leader();
             if leader != Some(self.me) {
                 return Err(ChangeFailure::NotLeader { leader });
             }
             if started.elapsed() >= CATCH_UP_TIME {
-                let is_progressing = if has_log {
-                    applied > first_applied
-                } else {
-                    self.catch_up.has_progressed_since(node, started)
-                };
-                return Err(ChangeFailure::Behind { node, is_progressing });
+                return Err(ChangeFailure::Behind { node });
             }
             sleep(RETRY_PAUSE).await;
         }

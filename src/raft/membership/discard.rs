@@ -56,7 +56,8 @@ pub(crate) async fn run(groups: Arc<Groups>) {
     loop {
         ticks.tick().await;
         for (shard, group) in groups.shards.iter().map(|shard| (&shard.group.id, &shard.group)) {
-            let has_data = group.log.last().is_some() && !group.replica.is_discarded();
+            let is_used = group.log.last().is_some() || group.store.header().is_some();
+            let has_data = is_used && !group.replica.is_discarded();
             if group.is_placed_here() || !(has_data || group.replica.is_fetching()) {
                 moved_replicas.remove(shard);
                 continue;

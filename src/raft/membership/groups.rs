@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::{
     cluster::{placement::Placement, state::MEMBERSHIP_GROUP},
-    environment::cluster_clock::ClusterClock,
+    environment::{DiskGauge, cluster_clock::ClusterClock},
     group::{
         alarm::GroupAlarm,
         liveness::{Fitness, Leads, Liveness, ReadPoint},
@@ -32,6 +32,7 @@ pub(crate) struct Groups {
     pub(crate) membership: Arc<MembershipGroup>,
     pub(crate) liveness: Arc<Liveness>,
     pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) disk: DiskGauge,
     pub(crate) pool: Arc<PeerPool>,
     pub(crate) metrics: Arc<NodeMetrics>,
     pub(crate) metas: Arc<ShardMetas>,

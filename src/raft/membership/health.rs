@@ -11,7 +11,10 @@ use std::{
 
 use oncekey_types::NodeId;
 
-use crate::{group::liveness::Timing, membership::groups::Groups};
+use crate::{
+    group::liveness::Timing,
+    membership::{groups::Groups, usage::DiskUsage},
+};
 
 /// How far a node can be relied on. The variants are ordered from best to worst. A node is unavailable while it does
 /// not answer or its disk hangs.
@@ -40,16 +43,15 @@ impl Health {
     }
 }
 
-/// The health of all members at one moment. A node that is not listed is up and has room.
+/// The health of all members at one moment. A node that is not listed is up.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct ClusterHealth {
     pub(crate) nodes: BTreeMap<NodeId, Health>,
-    /// The nodes whose disks have no room for another replica.
-    pub(crate) full: BTreeSet<NodeId>,
+    pub(crate) usage: DiskUsage,
 }
 
 impl ClusterHealth {
-    pub(crate) fn observe(groups: &Groups, full: BTreeSet<NodeId>) -> Self {
+    pub(crate) fn observe(groups: &Groups, usage: DiskUsage) -> Self {
         let liveness = &groups.liveness;
         let health = |node| match Health::after(liveness.unavailable_for(node), liveness.timing) {
             Health::Up if liveness.is_suspect(node) => (node, Health::Suspect),
@@ -57,7 +59,7 @@ impl ClusterHealth {
         };
         let nodes = groups.pool.others().into_keys().map(health).collect();
         let voters = groups.membership.group.members().voters;
-        Self { nodes, full }.with_grace(&groups.membership.state().paused, &voters)
+        Self { nodes, usage }.with_grace(&groups.membership.state().paused, &voters)
     }
 
     /// Counts nodes as lost rather than dead if their absence has another explanation.
@@ -86,7 +88,7 @@ impl ClusterHealth {
     pub(crate) fn only_dead(&self) -> Self {
         let mut nodes = self.nodes.clone();
         nodes.retain(|_, health| *health >= Health::Dead);
-        Self { nodes, full: BTreeSet::new() }
+        Self { nodes, usage: DiskUsage::default() }
     }
 
     pub(crate) fn of(&self, node: NodeId) -> Health {
@@ -107,7 +109,7 @@ mod tests {
         let nodes: BTreeMap<_, _> = (1..).map(NodeId).zip(nodes).collect();
         let voters = nodes.keys().copied().collect();
         let paused = paused.iter().copied().map(NodeId).collect();
-        let health = ClusterHealth { nodes, full: BTreeSet::new() };
+        let health = ClusterHealth { nodes, usage: DiskUsage::default() };
         health.with_grace(&paused, &voters).nodes.into_values().collect()
     }
 

@@ -13,3 +13,4 @@ pub(crate) mod standby;
 #[cfg(test)]
 mod tests;
 pub(crate) mod upgrade;
+pub(crate) mod usage;

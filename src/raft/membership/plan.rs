@@ -2,27 +2,25 @@
 //!
 //! A step changes the [`voters`] of a group, the learners of a shard, or one of the [`leaders`]. The goal: every shard
 //! has the configured number of voters, on active nodes that answer, placed as well as the nodes allow, and the load of
-//! the nodes is as even as that permits. If voting regions are named, each region without a voter of a shard has one
+//! the nodes is as even as single moves can make it. If voting regions are named, each region without a voter of a shard has one
 //! learner of it. Every step brings the placement nearer to that, so planning ends. A shard counts by its
 //! [size](ClusterState::weight), however busy it is.
 
-mod cache;
-mod chain;
 mod leaders;
 mod voters;
 
-use std::{cmp::Reverse, collections::BTreeSet};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
 
+use oncekey_storage::disk::DiskSpace;
 use oncekey_types::{NodeId, ShardId};
 
+use self::voters::{Allocator, FAULT_TOLERANT_MIN, Hosts, Step};
 pub(crate) use self::{
-    cache::{Inputs, PlanCache, RebalancePlan},
-    leaders::{Leaders, LeadershipTransfer, TransferReason, next_transfer},
+    leaders::{LeadershipTransfer, TransferReason, next_transfer},
     voters::{MovePurpose, Postponed},
-};
-use self::{
-    chain::Hop,
-    voters::{Allocator, FAULT_TOLERANT_MIN, Step},
 };
 use crate::{
     cluster::{
@@ -52,15 +50,18 @@ pub(crate) struct Move {
 /// back.
 pub(crate) fn next_move(state: &ClusterState, health: &ClusterHealth) -> Option<Move> {
     let planner = Planner::new(state, health);
-    planner.unblock().or_else(|| planner.move_voters()).or_else(|| planner.move_learners())
+    let revised = planner.moving().find_map(|(shard, placement)| planner.revise(shard, placement));
+    revised.or_else(|| planner.move_voters()).or_else(|| planner.move_learners())
 }
 
-/// The replicas of a new shard: where they are placed best, and then on the nodes that have the fewest.
-pub(crate) fn new_replicas(state: &ClusterState) -> Replicas {
+/// The replicas of a new shard: where they are placed best, then on nodes that are not `full`, and
+/// then on those that have the fewest.
+pub(crate) fn new_replicas(state: &ClusterState, full: &BTreeSet<NodeId>) -> Replicas {
     let all_up = ClusterHealth::default();
     let planner = Planner::new(state, &all_up);
-    let voters = planner.allocator.first_voters();
-    let learners = planner.learners(ShardId(state.shard_count()), &voters, &BTreeSet::new());
+    let voters = planner.allocator.first_voters(full);
+    let regions = planner.without_voter(&voters);
+    let learners = regions.iter().filter_map(|nodes| planner.best_learner(nodes, full)).collect();
     Replicas { voters, learners }
 }
 
@@ -79,7 +80,7 @@ fn membership_step(
     health: &ClusterHealth,
     current: &BTreeSet<NodeId>,
 ) -> Result<Option<Step>, Postponed> {
-    Allocator::for_membership(state, health).next(current, &state.admitted().collect())
+    Allocator::for_membership(state, health).next(current, &Hosts::default())
 }
 
 /// Whether all groups are where they should be, as far as that needs no operator and no lost node.
@@ -102,7 +103,7 @@ pub(crate) fn postponed(
     membership: &BTreeSet<NodeId>,
 ) -> BTreeSet<Postponed> {
     let planner = Planner::new(state, health);
-    let of_shards = planner.stable().map(|(_, placement)| planner.step(placement));
+    let of_shards = planner.stable().map(|(shard, placement)| planner.step(shard, placement));
     let of_membership = match membership_step(state, health, membership) {
         // The group has enough voters, and only could have more. An operator would take this for the shards' reason.
         Err(Postponed::NoNode(node))
@@ -129,6 +130,8 @@ struct Planner<'a> {
     allocator: Allocator<'a>,
     active: BTreeSet<NodeId>,
     learner_load: Load,
+    /// The disks after the copies that are in progress.
+    disks: BTreeMap<NodeId, DiskSpace>,
 }
 
 impl<'a> Planner<'a> {
@@ -139,6 +142,7 @@ impl<'a> Planner<'a> {
             allocator: Allocator::for_shards(state, health),
             active: state.active().collect(),
             learner_load: state.load(|replicas| &replicas.learners),
+            disks: health.usage.projected(state),
         }
     }
 
@@ -159,33 +163,104 @@ impl<'a> Planner<'a> {
         })
     }
 
-    fn step(&self, placement: &Placement) -> Result<Option<Step>, Postponed> {
-        self.allocator.next(&placement.current.voters, &placement.holders())
+    fn step(&self, shard: ShardId, placement: &Placement) -> Result<Option<Step>, Postponed> {
+        let voters = &placement.current.voters;
+        let needs_successor = |voter: &NodeId| {
+            self.health.is_lost(*voter) || self.allocator.replacement(*voter).is_some()
+        };
+        let is_repair = voters.len() < FAULT_TOLERANT_MIN || voters.iter().any(needs_successor);
+        let fits = if is_repair { DiskSpace::fits_repair } else { DiskSpace::fits };
+        self.allocator.next(voters, &self.hosts(shard, placement, fits))
     }
 
-    /// Replaces or cancels a move, because one of its nodes was lost or drained after it was planned.
-    ///
-    /// A move to a drained node goes on if no voter stays. That node may lead the shard by now, and would find no voter to
-    /// take over.
-    fn unblock(&self) -> Option<Move> {
-        let is_gone = |voter: &NodeId| self.health.is_lost(*voter) || !self.state.admits(*voter);
-        let is_blocked = |placement: &Placement| {
-            let wanted = &placement.wanted().voters;
-            let added = wanted - &placement.current.voters;
-            let adds_drained = !added.is_subset(&self.active);
-            let keeps_voter = added.len() < wanted.len();
-            wanted.iter().any(is_gone) || (adds_drained && keeps_voter)
-        };
-        let (shard, placement) = self.moving().find(|(_, placement)| is_blocked(placement))?;
+    /// The holders of `shard`, and the nodes on which a copy of it would break the rule `fits`.
+    fn hosts(
+        &self,
+        shard: ShardId,
+        placement: &Placement,
+        fits: fn(DiskSpace, u64) -> bool,
+    ) -> Hosts {
+        let size = self.health.usage.size(self.state, shard);
+        let holders = placement.holders();
+        let others = self.disks.iter().filter(|(node, _)| !holders.contains(node));
+        let full = others.filter(|(_, disk)| !fits(**disk, size)).map(|(node, _)| *node);
+        let full = full.chain(self.out_of_space(placement)).collect();
+        Hosts { holders, full }
+    }
+
+    /// The nodes whose disks cannot take the rest of the copy that they are getting.
+    fn out_of_space(&self, placement: &Placement) -> BTreeSet<NodeId> {
+        let is_full = |node: &NodeId| self.disks.get(node).is_some_and(|disk| !disk.fits_repair(0));
+        placement.added().filter(is_full).collect()
+    }
+
+    /// Replaces or cancels a move of voters that events have overtaken.
+    fn revise(&self, shard: ShardId, placement: &Placement) -> Option<Move> {
         let cancel =
-            || Step { purpose: MovePurpose::Repair, voters: placement.current.voters.clone() };
-        let step = self.step(placement).ok().flatten().unwrap_or_else(cancel);
-        Some(self.with_learners(shard, placement, step))
+            Step { purpose: MovePurpose::Repair, voters: placement.current.voters.clone() };
+        let step = self.step(shard, placement);
+        let step = if self.is_blocked(placement) {
+            step.ok().flatten().unwrap_or(cancel)
+        } else if self.awaits_voter(placement) {
+            // A copy may take hours, so it outlasts the reboot of another voter.
+            step.ok().flatten()?
+        } else {
+            let step = step.ok()?.unwrap_or(cancel);
+            let keeps_returned = self.returned(&placement.current.voters).is_subset(&step.voters);
+            let keeps_copies = placement.added().all(|node| step.voters.contains(&node));
+            let is_cheaper = keeps_returned && (keeps_copies || self.has_barely_begun(shard));
+            let is_needless = self.evicts_returned(shard, placement, &self.allocator.load);
+            (is_cheaper && is_needless).then_some(step)?
+        };
+        let revised = self.with_learners(shard, placement, step);
+        (revised.to != *placement.wanted()).then_some(revised)
+    }
+
+    /// Whether a move cannot finish, because a new voter is lost, drained or out of space, or because
+    /// another voter is not expected back.
+    ///
+    /// A move to a live node goes on if no voter stays. That node may lead the shard by now, and
+    /// would find no voter to take over.
+    fn is_blocked(&self, placement: &Placement) -> bool {
+        let wanted = &placement.wanted().voters;
+        let added = wanted - &placement.current.voters;
+        let is_gone = |voter: &NodeId| {
+            let limit = if added.contains(voter) { Health::Lost } else { Health::LongDead };
+            self.health.of(*voter) >= limit || !self.state.admits(*voter)
+        };
+        let usable = &self.active - &self.out_of_space(placement);
+        let keeps_voter = added.len() < wanted.len();
+        wanted.iter().any(is_gone) || (keeps_voter && !added.is_subset(&usable))
+    }
+
+    fn awaits_voter(&self, placement: &Placement) -> bool {
+        placement.wanted().voters.iter().any(|voter| self.health.is_lost(*voter))
+    }
+
+    /// Those of the `nodes` that are active and have just returned from an absence.
+    fn returned(&self, nodes: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+        let active = nodes.intersection(&self.active).copied();
+        active.filter(|node| self.health.of(*node) == Health::Suspect).collect()
+    }
+
+    /// Whether a move takes the replica from a node that has returned, without evening out the
+    /// `load`. That node needs only the entries that it has missed.
+    fn evicts_returned(&self, shard: ShardId, placement: &Placement, load: &Load) -> bool {
+        let weight = self.state.weight(shard).into();
+        let leaving = placement.current.all().filter(|node| !placement.wanted().contains(*node));
+        let is_in_vain = |out| placement.added().all(|into| load.gap(into, out) >= weight);
+        let copies = placement.added().next().is_some();
+        copies && self.returned(&leaving.collect()).into_iter().any(is_in_vain)
+    }
+
+    fn has_barely_begun(&self, shard: ShardId) -> bool {
+        let progress = self.health.usage.progress(self.state, shard);
+        progress.copied_bytes < progress.expected_bytes / 2
     }
 
     fn move_voters(&self) -> Option<Move> {
         let steps = self.stable().filter_map(|(shard, placement)| {
-            Some((shard, placement, self.step(placement).ok().flatten()?))
+            Some((shard, placement, self.step(shard, placement).ok().flatten()?))
         });
         // Of two repairs, that of the shard with fewer voters to spare comes first.
         let most_urgent = steps.min_by_key(|(_, placement, step)| {
@@ -196,11 +271,12 @@ impl<'a> Planner<'a> {
             current.iter().any(|voter| self.health.is_lost(*voter))
                 || current.len() < placement.wanted().voters.len()
         };
+        let moving = self.moving().filter(|(_, placement)| !self.awaits_voter(placement));
         let running = match &most_urgent {
             Some((.., Step { purpose: MovePurpose::Repair, .. })) => {
-                self.moving().filter(|(_, placement)| is_repair(placement)).count()
+                moving.filter(|(_, placement)| is_repair(placement)).count()
             }
-            Some(_) | None => self.moving().count(),
+            Some(_) | None => moving.count(),
         };
         if running >= MOVES_MAX {
             return None;
@@ -211,54 +287,15 @@ impl<'a> Planner<'a> {
 
     /// The next move that evens out the load.
     fn balance(&self) -> Option<(ShardId, &'a Placement, Step)> {
-        let mut hops = Vec::new();
-        let placed = self.stable().filter(|(_, placement)| self.step(placement) == Ok(None));
-        for (shard, placement) in placed {
+        let swaps = self.stable().filter_map(|(shard, placement)| {
+            let hosts = self.hosts(shard, placement, DiskSpace::fits);
             let weight = self.state.weight(shard);
-            let swaps =
-                self.allocator.harmless_swaps(&placement.current.voters, &placement.holders());
-            hops.extend(swaps.iter().map(|swap| Hop {
-                shard,
-                weight,
-                from: swap.out,
-                to: swap.into,
-            }));
-        }
-        let hop = chain::next_hop(&hops, &self.allocator.load, &Load::default());
-        let Hop { shard, from, to, .. } = hop.or_else(|| self.follower_to_move(&hops))?;
-        let placement = self.state.shards.get(&shard)?;
-        let mut voters = placement.current.voters.clone();
-        voters.remove(&from);
-        voters.insert(to);
-        Some((shard, placement, Step { purpose: MovePurpose::Balance, voters }))
-    }
-
-    /// One of the `hops` that takes a follower from a node that has more than its share of the work, because it both
-    /// holds and leads more than another. Leading a shard counts as much as holding it (ADR 25).
-    ///
-    /// It uses the optimal assignment of leaders instead of the current one, so that an election never causes a copy.
-    /// Each such move improves the optimum, so the moves come to an end. But the optimum can be found only if all
-    /// shards weigh the same.
-    fn follower_to_move(&self, hops: &[Hop]) -> Option<Hop> {
-        let state = self.state;
-        let count = state.shard_count();
-        let is_changing = count < state.growth.shards_wanted || self.moving().next().is_some();
-        if hops.is_empty() || is_changing || !count.is_power_of_two() {
-            return None;
-        }
-        let leaders = leaders::best(state);
-        let voter_load = &self.allocator.load;
-        let leader_load = leaders::load(state, &leaders);
-        let work = |node: &NodeId| usize::from(voter_load.of(*node) + leader_load.of(*node));
-        let share = self.active.iter().map(work).sum::<usize>().div_ceil(self.active.len());
-        let relieves = |&Hop { shard, from, to, .. }: &Hop| {
-            let is_follower = leaders.get(&shard) != Some(&from);
-            is_follower
-                && work(&from) > share
-                && voter_load.gap(from, to) > 0
-                && leader_load.gap(from, to) > 0
-        };
-        hops.iter().copied().find(relieves)
+            let swap = self.allocator.balance(&placement.current.voters, &hosts, weight)?;
+            (self.step(shard, placement) == Ok(None)).then_some((shard, placement, swap))
+        });
+        let (shard, placement, swap) =
+            swaps.min_by_key(|(.., swap)| self.allocator.load.gap(swap.into, swap.out))?;
+        Some((shard, placement, Step { purpose: MovePurpose::Balance, voters: swap.voters }))
     }
 
     /// The move that takes `step`. A voter that leaves has the data, so it stays as a learner if its region needs one.
@@ -281,13 +318,17 @@ impl<'a> Planner<'a> {
         let running = self.shards().filter(|(_, placement)| is_in_progress(placement)).count();
         self.stable().find_map(|(shard, from)| {
             let Replicas { voters, learners: now } = from.wanted();
-            let learners = if is_in_progress(from) {
+            let is_needless = self.evicts_returned(shard, from, &self.learner_load)
+                && self.has_barely_begun(shard);
+            let learners = if is_needless || !self.out_of_space(from).is_empty() {
+                self.kept_learners(voters, &from.current.learners)
+            } else if is_in_progress(from) {
                 // The move may be waiting for a learner that is no longer needed.
                 self.kept_learners(voters, now)
             } else if running >= MOVES_MAX {
                 return None;
             } else {
-                self.learners(shard, voters, now)
+                self.learners(shard, from)
             };
             let to = Replicas { voters: voters.clone(), learners };
             let purpose = MovePurpose::Balance;
@@ -318,18 +359,21 @@ impl<'a> Planner<'a> {
         regions.iter().filter_map(|nodes| nodes.intersection(holders).next().copied()).collect()
     }
 
-    /// The learners that `shard` with these `voters` should have instead of those that it has `now`.
-    fn learners(
-        &self,
-        shard: ShardId,
-        voters: &BTreeSet<NodeId>,
-        now: &BTreeSet<NodeId>,
-    ) -> BTreeSet<NodeId> {
+    fn best_learner(&self, nodes: &BTreeSet<NodeId>, full: &BTreeSet<NodeId>) -> Option<NodeId> {
+        let merit = |node: &NodeId| {
+            (full.contains(node), self.health.of(*node), self.learner_load.of(*node))
+        };
+        nodes.iter().copied().min_by_key(merit)
+    }
+
+    /// The learners that `shard` should have.
+    fn learners(&self, shard: ShardId, placement: &Placement) -> BTreeSet<NodeId> {
+        let Replicas { voters, learners: now } = placement.wanted();
+        let full = self.hosts(shard, placement, DiskSpace::fits).full;
         let health = |node| self.health.of(node);
         let load = |node| self.learner_load.of(node);
         let choose = |nodes: &BTreeSet<NodeId>| {
-            let with_room = nodes.difference(&self.health.full).copied();
-            let best = with_room.min_by_key(|node| (health(*node), load(*node)));
+            let best = self.best_learner(nodes, &full).filter(|node| !full.contains(node));
             let is_replaced = |learner: NodeId| {
                 best.is_some_and(|best| match health(best) {
                     Health::Up | Health::Suspect if health(learner) >= Health::Dead => true,

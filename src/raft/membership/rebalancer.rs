@@ -36,16 +36,13 @@ use crate::{
         group::MembershipGroup,
         groups::Groups,
         health::ClusterHealth,
-        plan::{
-            self, Inputs, Leaders, LeadershipTransfer, PlanCache, Postponed, RebalancePlan,
-            TransferReason,
-        },
+        plan::{self, LeadershipTransfer, Postponed, TransferReason},
     },
 };
 
 const CHECK_EVERY: Duration = Duration::from_millis(250);
 const RECONCILE_EVERY: Duration = Duration::from_secs(5);
-/// Time without progress after which a change of voters is reported as failed. Then it is retried.
+/// Time after which a change of voters is reported as failed and retried. Copying does not count.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum time after a transfer of leadership that only balances the load.
@@ -60,7 +57,6 @@ pub(crate) struct Rebalancer {
     identity: Arc<Identity>,
     /// Returns the current health of the nodes.
     health: Box<dyn Fn() -> ClusterHealth + Send + Sync>,
-    plans: PlanCache,
     /// What was last logged about repairs and drains that wait.
     postponed: BTreeSet<Postponed>,
     /// Running changes, and the members that they give to each group.
@@ -78,62 +74,14 @@ pub(crate) struct Rebalancer {
 ///
 /// A node can be a good follower and yet fail as a leader, for example if its large packets are lost. Each attempt
 /// stalls the shard for seconds, so the pause before the next one doubles.
-///
-/// That node may be in the middle of a chain of transfers, and have passed on a shard to make room for the one that it
-/// failed to take. It does not get that shard back during the pause, or each attempt would move it there and back
-/// again.
 #[derive(Default)]
-pub(super) struct Backoff {
+struct Backoff {
     /// For a shard and a node, the time of the last transfer and the pause after it.
     transfers: BTreeMap<(ShardId, NodeId), (Instant, Duration)>,
-    /// The shards whose current leader got its leadership from a transfer that balanced the load.
-    passed_on: BTreeMap<ShardId, PassedOn>,
     voting_regions: Vec<String>,
 }
 
-struct PassedOn {
-    from: NodeId,
-    to: NodeId,
-}
-
 impl Backoff {
-    /// The next transfer to one of the `ready` nodes that need not wait. It counts as attempted.
-    pub(super) fn next_transfer(
-        &mut self,
-        state: &ClusterState,
-        leaders: &Leaders,
-        ready: &BTreeSet<NodeId>,
-    ) -> Option<LeadershipTransfer> {
-        // A shard may always go back if its leader is leaving.
-        let active: BTreeSet<NodeId> = state.active().collect();
-        self.passed_on.retain(|shard, PassedOn { to, .. }| {
-            leaders.get(shard) == Some(to) && active.contains(to)
-        });
-        let failing = self.failing(leaders);
-        let undoes_chain = |shard, node| {
-            failing.contains(&node)
-                && self.passed_on.get(&shard).is_some_and(|passed| passed.from == node)
-        };
-        let is_ready = |shard, node| {
-            ready.contains(&node) && self.allows(shard, node) && !undoes_chain(shard, node)
-        };
-        let transfer = plan::next_transfer(state, leaders, is_ready)?;
-        let LeadershipTransfer { shard, to, reason } = transfer;
-        self.note(shard, to);
-        if reason == TransferReason::Balance
-            && let Some(&from) = leaders.get(&shard)
-        {
-            self.passed_on.insert(shard, PassedOn { from, to });
-        }
-        Some(transfer)
-    }
-
-    /// The nodes that do not lead a shard that was transferred to them, and must wait for the next attempt.
-    fn failing(&self, leaders: &Leaders) -> BTreeSet<NodeId> {
-        let paused = self.transfers.keys().filter(|(shard, to)| !self.allows(*shard, *to));
-        paused.filter(|(shard, to)| leaders.get(shard) != Some(to)).map(|(_, to)| *to).collect()
-    }
-
     fn allows(&self, shard: ShardId, to: NodeId) -> bool {
         self.transfers.get(&(shard, to)).is_none_or(|(at, pause)| at.elapsed() >= *pause)
     }
@@ -146,7 +94,7 @@ impl Backoff {
 
     /// Forgets the transfers that did not have to be repeated, and all transfers when the operator changes the voting
     /// regions.
-    pub(super) fn forget(&mut self, state: &ClusterState) {
+    fn forget(&mut self, state: &ClusterState) {
         self.transfers.retain(|_, (at, pause)| at.elapsed() < *pause + 3 * SETTLE_TIME);
         if self.voting_regions != state.voting_regions {
             *self = Self { voting_regions: state.voting_regions.clone(), ..Self::default() };
@@ -172,7 +120,6 @@ impl Rebalancer {
             groups,
             identity,
             health: Box::new(health),
-            plans: PlanCache::default(),
             postponed: BTreeSet::new(),
             changes: JoinSet::new(),
             busy: BTreeMap::new(),
@@ -229,18 +176,26 @@ impl Rebalancer {
                 self.start(*shard, target.clone(), awaited);
             }
         }
-        let membership_voters = membership.group.members().voters;
-        let inputs = Inputs { state: Arc::clone(&state), health, membership_voters };
-        self.move_replicas(membership, inputs).await;
+        self.move_replicas(membership, Arc::clone(&state), health).await;
         self.move_leaders(&state);
         self.finish_drains(membership, &state).await;
         self.reconcile(membership).await;
     }
 
     /// Proposes the next move of a shard's replicas, if there is one.
-    async fn move_replicas(&mut self, membership: &MembershipGroup, inputs: Inputs) {
-        let plan = self.plans.get(inputs, &membership.group.blocking).await;
-        let Some(RebalancePlan { next_move, postponed }) = plan else { return };
+    async fn move_replicas(
+        &mut self,
+        membership: &MembershipGroup,
+        state: Arc<ClusterState>,
+        health: ClusterHealth,
+    ) {
+        let voters = membership.group.members().voters;
+        // In a large cluster, planning takes too long for the threads that answer heartbeats.
+        let plan = membership.group.blocking.compute(move || {
+            (plan::next_move(&state, &health), plan::postponed(&state, &health, &voters))
+        });
+        let Ok((next_move, postponed)) = plan.await else { return };
+
         self.log_postponed(postponed);
         if let Some(plan::Move { shard, from, to, purpose }) = next_move {
             tracing::info!(shard = shard.0, ?purpose, voters = ?to.voters, learners = ?to.learners, "changing the replicas of a shard");
@@ -369,8 +324,11 @@ impl Rebalancer {
             alive_for.is_some_and(|time| time >= SETTLE_TIME) && !self.groups.is_on_standby(*node)
         };
         let ready: BTreeSet<NodeId> = state.active().filter(is_ready).collect();
-        let next = self.backoff.next_transfer(state, &leaders, &ready);
+        let may_lead = |shard, node| ready.contains(&node) && self.backoff.allows(shard, node);
+        let next = plan::next_transfer(state, &leaders, may_lead);
         let Some(LeadershipTransfer { shard, to, reason }) = next else { return };
+
+        self.backoff.note(shard, to);
         tracing::info!(shard = shard.0, to = to.0, ?reason, "transferring leadership");
         if reason == TransferReason::Balance {
             self.next_transfer = Instant::now() + TRANSFER_EVERY;

@@ -29,7 +29,7 @@ pub(crate) async fn run(groups: Arc<Groups>) {
         let able: BTreeSet<NodeId> = state.active().filter(|node| can_lead(*node)).collect();
         for group in groups.all().filter(|group| group.leads()) {
             let mut voters = &group.members().voters & &able;
-            // A voter that is being removed would return it, too, and each new leader begins its snapshots again.
+            // A voter that is being removed would return it, too.
             if let Some(placement) = state.shards.get(&group.id) {
                 voters.retain(|voter| placement.wanted().voters.contains(voter));
             }

@@ -40,9 +40,8 @@ pub struct NodeConfig {
     pub state_cache_bytes: u64,
     /// The limits that apply to every batch that this node proposes.
     pub policy: Policy,
-    /// Settings that must be the same on all nodes, by name. The node reports them, and warns when
-    /// those of another one differ.
-    pub shared_settings: BTreeMap<String, i64>,
+    /// Settings that must be the same on all nodes, by name. The node reports them.
+    pub shared_settings: BTreeMap<String, String>,
     /// Versions of the peer protocol that the node speaks.
     pub protocols: Protocols,
     /// The highest cluster version that the node supports. Only tests set a value other than

@@ -3,7 +3,7 @@
 use std::{path::Path, sync::Arc, time::Duration};
 
 use oncekey_storage::{
-    disk::{Disk, LockError, RealDisk},
+    disk::{Disk, DiskSpace, LockError, RealDisk},
     state::StateEngine,
     wal::{Recovery, Wal, WalFault, WalOptions},
 };
@@ -12,7 +12,7 @@ use tokio::{sync::Notify, time::timeout};
 use crate::{
     cluster::identity::{self, Identity},
     environment::{
-        Blocking, Disks, Pause, Resource,
+        Blocking, DiskGauge, Disks, Pause, Resource,
         fault::{Fault, FaultSink, chain},
     },
     node::{config::NodeConfig, error::StartError},
@@ -27,6 +27,7 @@ pub(crate) struct OpenedDisk {
     pub(crate) wal: Wal,
     pub(crate) recovery: Recovery,
     pub(crate) engine: StateEngine,
+    pub(crate) gauge: DiskGauge,
     pub(crate) integrity: Arc<IntegrityRegistry>,
 }
 
@@ -68,7 +69,7 @@ fn open(
         return Err(StartError::Excluded(why.advice(config.node)));
     }
     let options = WalOptions {
-        segment_bytes: config.wal_segment_bytes,
+        segment_bytes: segment_bytes(config),
         known_progress: identity.saved_progress(),
         ..WalOptions::default()
     };
@@ -86,8 +87,24 @@ fn open(
         Disks::Simulated(disks) => Ok(StateEngine::in_memory(&disks.state, cache_bytes)),
     }
     .map_err(|error| StartError::State(chain(&error)))?;
+    let gauge = DiskGauge {
+        folder: dir.clone(),
+        simulated: match &config.environment.disks {
+            Disks::Folder => None,
+            Disks::Simulated(disks) => Some(disks.clone()),
+        },
+        engine: engine.clone(),
+        wal: wal.clone(),
+        state_bytes: Arc::default(),
+    };
     let integrity = Arc::new(IntegrityRegistry::new(faults.clone()));
-    Ok(OpenedDisk { identity: Arc::new(identity), wal, recovery, engine, integrity })
+    Ok(OpenedDisk { identity: Arc::new(identity), wal, recovery, engine, gauge, integrity })
+}
+
+/// A small disk gets small segments, so that the few that a log always has take little of it.
+fn segment_bytes(config: &NodeConfig) -> u64 {
+    let space = DiskSpace::of(&config.data_dir, 0).unwrap_or_default();
+    config.wal_segment_bytes.min((space.total / 256).max(1 << 20))
 }
 
 struct Folders {

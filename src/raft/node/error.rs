@@ -60,6 +60,9 @@ pub enum SubmitError {
     #[error("too many commands are waiting for shard {0}")]
     Overloaded(ShardId),
     /// The command was not proposed.
+    #[error("new keys are refused until there is more space on the disk of node {0}")]
+    DiskFull(NodeId),
+    /// The command was not proposed.
     #[error("the request does not fit into a log entry; send its content in smaller parts")]
     TooLarge,
     /// A local fault, which stops the node.
@@ -74,7 +77,9 @@ impl SubmitError {
     /// Whether the same command may succeed later, or on another node.
     pub fn is_retryable(&self) -> bool {
         match self {
-            Self::NoQuorum(_) | Self::Overloaded(_) | Self::ShuttingDown => true,
+            Self::NoQuorum(_) | Self::Overloaded(_) | Self::DiskFull(_) | Self::ShuttingDown => {
+                true
+            }
             Self::TooLarge | Self::Fault(_) => false,
         }
     }

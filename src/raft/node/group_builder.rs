@@ -24,7 +24,7 @@ use crate::{
         liveness::Liveness,
         raft_group::Group,
         read_ahead::ReadAhead,
-        replica::{Installer, Replica},
+        replica::Replica,
         shard::{DISK_READS_MAX, Shard},
     },
     membership::{
@@ -41,6 +41,7 @@ use crate::{
         metas::ShardMetas,
         metrics::{NodeMetrics, ShardMetrics},
         network::NetworkFactory,
+        staging_space::StagingSpace,
         state_machine::{Raft, StateMachine},
         types::TypeConfig,
         watchers::Watchers,
@@ -56,6 +57,7 @@ pub(crate) struct GroupBuilder {
     raft_config: Arc<openraft::Config>,
     metrics: Arc<NodeMetrics>,
     metas: Arc<ShardMetas>,
+    staging_space: Arc<StagingSpace>,
     watchers: Watchers,
     liveness: Arc<Liveness>,
     cluster: watch::Receiver<Arc<ClusterState>>,
@@ -78,6 +80,7 @@ pub(crate) async fn start(
         raft_config: Arc::new(raft_config(config)?),
         metrics: Arc::new(NodeMetrics::new()),
         metas: Arc::default(),
+        staging_space: Arc::new(StagingSpace::new(disk.gauge.clone())),
         watchers: Watchers::default(),
         liveness: Arc::new(Liveness::new(config.timing)),
         cluster: state.clone(),
@@ -97,6 +100,7 @@ pub(crate) async fn start(
         membership,
         liveness: Arc::clone(&builder.liveness),
         clock: Arc::clone(clock),
+        disk: disk.gauge.clone(),
         pool: Arc::clone(pool),
         metrics: Arc::clone(&builder.metrics),
         metas: Arc::clone(&builder.metas),
@@ -240,24 +244,17 @@ impl GroupBuilder {
         .await
         .map_err(|error| failed(&error))?;
         let followers = Arc::default();
-        let catch_up = Arc::default();
         let network = NetworkFactory {
             group: id,
             pool: Arc::clone(pool),
             followers: Arc::clone(&followers),
-            catch_up: Arc::clone(&catch_up),
+            log: log.clone(),
         };
         let applier = Arc::clone(&machine.applier);
         let raft =
             self.raft(network, log.clone(), machine).await.map_err(|error| failed(&error))?;
-        let replica = Replica::new(Installer {
-            raft: raft.clone(),
-            store: store.clone(),
-            pool: Arc::clone(pool),
-            blocking: blocking.clone(),
-            is_discarded: Arc::clone(&applier.is_discarded),
-            warnings: Throttle::default(),
-        });
+        let is_discarded = Arc::clone(&applier.is_discarded);
+        let replica = Replica::new(id, raft.clone(), is_discarded, Arc::clone(&self.staging_space));
         Ok(Arc::new(Group {
             id,
             me: config.node,
@@ -269,7 +266,7 @@ impl GroupBuilder {
             integrity,
             blocking,
             replica,
-            catch_up,
+            replicated: Mutex::default(),
             metrics,
             pool: Arc::clone(pool),
             liveness: Arc::clone(&self.liveness),

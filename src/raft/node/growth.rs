@@ -12,7 +12,7 @@ use std::{
 };
 
 use oncekey_storage::failpoint;
-use oncekey_types::{HashRange, NodeId, ShardId, Split};
+use oncekey_types::{NodeId, ShardId, Split};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::{
@@ -22,7 +22,7 @@ use crate::{
     },
     environment::throttle::Throttle,
     group::{alarm::GroupAlarm, raft_group::Destination},
-    membership::{groups::Groups, health::ClusterHealth, plan},
+    membership::{groups::Groups, health::ClusterHealth, plan, usage::DiskUsage},
     node::{
         reports::{NodeReport, Reporter, Reports},
         routing,
@@ -34,10 +34,6 @@ const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// A split is often postponed for a moment, which is not worth a warning.
 const WARN_AFTER: Duration = Duration::from_secs(10);
 const WARN_EVERY: Duration = Duration::from_secs(60);
-/// Free space that a split or a move leaves on every disk. A node whose disk is full stops.
-const DISK_RESERVE_BYTES: u64 = 256 << 20;
-/// The size at which the write-ahead log is purged by default.
-const LOGGED_MAX_BYTES: u64 = 256 << 20;
 
 /// The splits that are decided, or that are due because nodes were added.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -86,11 +82,13 @@ pub(crate) enum Obstacle {
     #[error("the membership group has no leader: start most of the nodes")]
     NoMembershipLeader,
     #[error(
-        "node {node} has {} MiB free, but needs {} MiB for the new shard: free space on its disk, or enlarge it",
-        free >> 20,
-        needed >> 20
+        "the new shard of {} MiB does not fit on {nodes}: add one node for each of these, in the same \
+         region and zone, or enlarge their disks",
+        bytes.div_ceil(1 << 20)
     )]
-    DiskFull { node: NodeId, free: u64, needed: u64 },
+    NoRoom { nodes: String, bytes: u64 },
+    #[error("the disk of node {0} is almost full: free space on it, or enlarge it")]
+    DiskFull(NodeId),
 }
 
 /// The last reports of the nodes that are alive, with that of this node.
@@ -169,8 +167,7 @@ impl Growth {
 
     /// The health of the members, with the room on their disks.
     pub(crate) fn health(&self) -> ClusterHealth {
-        let full = full_nodes(&self.groups.membership.state(), &self.live_reports());
-        ClusterHealth::observe(&self.groups, full)
+        ClusterHealth::observe(&self.groups, usage(&self.live_reports()))
     }
 
     /// Takes the next decision, as the leader of the membership group.
@@ -216,7 +213,6 @@ impl Growth {
         let next = Some(state.shard_count()).filter(|has| *has < state.growth.shards_wanted);
         let Some(split) = next.and_then(|id| Split::creating(ShardId(id))) else { return Ok(None) };
         let reports = self.live_reports();
-        let on = plan::new_replicas(state);
         check_nodes(state, &reports)?;
         if let Some((shard, _)) =
             state.shards.iter().find(|(_, placement)| placement.target.is_some())
@@ -224,9 +220,7 @@ impl Growth {
             return Err(Obstacle::Moving(*shard));
         }
         self.check_leader(split.source)?;
-        // The newest data is also in the log, and compaction temporarily doubles the space that is needed.
-        let bytes = bytes_to_move(split, &reports);
-        check_disks(&on, &reports, 2 * (bytes + bytes.min(LOGGED_MAX_BYTES)))?;
+        let on = place(state, split, &usage(&reports))?;
         Ok(Some((split, on)))
     }
 
@@ -248,7 +242,9 @@ impl Growth {
         if placement.target.is_some() && !routing::has_users(&self.groups, split.target) {
             return Err(Obstacle::Moving(split.target));
         }
-        check_disks(placement.wanted(), &reports, 0)
+        let is_full =
+            |node: &NodeId| reports.get(node).is_some_and(|report| !report.disk.fits_repair(0));
+        placement.wanted().all().find(is_full).map_or(Ok(()), |node| Err(Obstacle::DiskFull(node)))
     }
 
     fn check_leader(&self, shard: ShardId) -> Result<(), Obstacle> {
@@ -328,50 +324,32 @@ fn check_nodes(state: &ClusterState, reports: &LiveReports) -> Result<(), Obstac
     Ok(())
 }
 
-/// Fails unless the nodes of `replicas` have room for this many `bytes`.
-fn check_disks(replicas: &Replicas, reports: &LiveReports, bytes: u64) -> Result<(), Obstacle> {
-    let needed = bytes.saturating_add(DISK_RESERVE_BYTES);
-    for node in replicas.all() {
-        if let Some((_, free)) = reports.get(&node).and_then(|report| report.disk)
-            && free < needed
-        {
-            return Err(Obstacle::DiskFull { node, free, needed });
-        }
+/// Chooses the replicas of the target of `split`. A node that holds the source needs room as well,
+/// because it deletes the moved users only after the split.
+fn place(state: &ClusterState, split: Split, usage: &DiskUsage) -> Result<Replicas, Obstacle> {
+    let bytes = usage.size(state, split.source) / 2;
+    let full = usage.disks.iter().filter(|(_, disk)| !disk.fits(bytes));
+    let full: BTreeSet<NodeId> = full.map(|(node, _)| *node).collect();
+    let replicas = plan::new_replicas(state, &full);
+
+    let name = |node| match state.region(node) {
+        "" => format!("node {node}"),
+        region => format!("node {node} in {region}"),
+    };
+    let lacking: Vec<_> = replicas.all().filter(|node| full.contains(node)).map(name).collect();
+    if !lacking.is_empty() {
+        return Err(Obstacle::NoRoom { nodes: lacking.join(", "), bytes });
     }
-    Ok(())
+    Ok(replicas)
 }
 
-/// The nodes that have no room for the largest shard, beside the replicas that they are getting. The engine needs as
-/// much again while it compacts.
-fn full_nodes(state: &ClusterState, reports: &LiveReports) -> BTreeSet<NodeId> {
-    let replicas = reports.values().flat_map(|report| &report.shards);
-    let largest = replicas.max_by_key(|replica| replica.owned.width());
-    let bytes = largest.map_or(0, |replica| bytes_of(replica.shard, replica.owned, reports));
-    let is_full = |node: NodeId, free: u64| {
-        let incoming = state.shards.values().filter(|placement| placement.adds(node));
-        let needed = incoming.fold(2 * bytes, |sum, _| sum.saturating_add(bytes));
-        free < needed.saturating_add(DISK_RESERVE_BYTES)
-    };
-    let disks = reports.iter().filter_map(|(node, report)| Some((*node, report.disk?.1)));
-    disks.filter(|(node, free)| is_full(*node, *free)).map(|(node, _)| node).collect()
-}
-
-fn bytes_to_move(split: Split, reports: &LiveReports) -> u64 {
-    bytes_of(split.source, split.range, reports)
-}
-
-/// Estimates the size of the users of `shard` whose hashes are in `range`. Hashes spread users evenly, so each takes
-/// the same share of a node's state. The smallest estimate counts, because a node may still have records that are
-/// waiting to be deleted.
-fn bytes_of(shard: ShardId, range: HashRange, reports: &LiveReports) -> u64 {
-    let estimate = |report: &NodeReport| {
-        report.shards.iter().find(|replica| replica.shard == shard)?;
-        let widths =
-            report.shards.iter().map(|replica| replica.owned.width().min(HashRange::ALL.end));
-        let bytes = u128::from(report.state_bytes) * u128::from(range.width());
-        u64::try_from(bytes.checked_div(widths.sum::<u64>().into())?).ok()
-    };
-    reports.values().filter_map(estimate).min().unwrap_or_default().min(u64::MAX / 4)
+fn usage(reports: &LiveReports) -> DiskUsage {
+    let mut usage = DiskUsage::default();
+    for (node, report) in reports {
+        usage.disks.insert(*node, report.disk);
+        usage.shard_bytes.insert(*node, report.shard_bytes.clone());
+    }
+    usage
 }
 
 #[cfg(test)]

@@ -44,7 +44,7 @@ pub(crate) async fn run(
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     for round in 1u64.. {
         ticks.tick().await;
-        transfers.drop_idle();
+        transfers.close_idle_or_costly(groups.disk.space());
         if round % RECHECK_EVERY == 0 {
             groups.pool.known_members.recheck_connections();
             groups.pool.close_invalid();
@@ -58,7 +58,7 @@ pub(crate) async fn run(
                 faults.raise(&Fault::new(format!("Raft group {} has stopped: {why}", group.id)));
             }
         }
-        purger.step(&transfers).await;
+        purger.step().await;
         delete_expired(&groups).await;
         if deleting.as_ref().is_none_or(JoinHandle::is_finished) {
             deleting = delete_outdated(&groups, &moved_users, &blocking);

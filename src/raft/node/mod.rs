@@ -14,6 +14,7 @@ pub(crate) mod maintenance;
 pub(crate) mod operations;
 pub(crate) mod protocol;
 mod purge;
+mod quota;
 mod recovery;
 pub(crate) mod remote_watch;
 mod replica_backup;

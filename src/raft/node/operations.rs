@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::{
     cluster::{change::MembershipChange, state::ClusterState},
     group::voters::{ChangeError, GroupChange},
-    membership::plan,
+    membership::{plan, usage::CopyProgress},
     node::{
         growth::SplitStatus,
         reports::ServerAlarm,
@@ -145,6 +145,11 @@ impl Node {
         reasons.iter().map(ToString::to_string).collect()
     }
 
+    /// How far the replicas that `shard` is getting have been copied.
+    pub fn copy_progress(&self, shard: ShardId) -> CopyProgress {
+        self.inner.growth().health().usage.progress(&self.inner.groups.membership.state(), shard)
+    }
+
     /// The progress of the splits that are decided or due, if there are any.
     pub fn split_status(&self) -> Option<SplitStatus> {
         self.inner.growth().status()
@@ -157,6 +162,13 @@ impl Node {
     /// Sets [`NodeReport::server_alarms`](crate::NodeReport::server_alarms), so that every node can show them.
     pub fn report_alarms(&self, alarms: Vec<ServerAlarm>) {
         *self.inner.reporter.server_alarms.lock() = alarms;
+    }
+
+    /// Updates one of the [shared settings](crate::NodeReport::shared_settings), if it is set.
+    pub fn report_setting(&self, name: &str, value: String) {
+        if let Some(reported) = self.inner.reporter.shared_settings.lock().get_mut(name) {
+            *reported = value;
+        }
     }
 
     /// Transfers leadership of `shard` to `to`, one of its voters. For tests: the rebalancer may transfer it

@@ -32,7 +32,8 @@ use crate::{
     replication::{
         comparison::{ChecksumReply, GetChecksum},
         network::{
-            Append, AppendResponse, Heartbeat, InstallSnapshot, RequestVote, TransferLeader,
+            Append, AppendResponse, Heartbeat, InstallSnapshot, Installed, RequestVote,
+            TransferLeader,
         },
         outgoing::{OpenSnapshot, OpenedSnapshot, PullSnapshot},
         types::{TypeConfig, Vote},
@@ -79,7 +80,7 @@ requests! {
     1: Data, Append => AppendResponse,
     2: Control, RequestVote => VoteResponse<TypeConfig>,
     3: Data, TransferLeader => TransferLeaderResponse<TypeConfig>,
-    4: Data, InstallSnapshot => Option<Vote>,
+    4: Data, InstallSnapshot => Option<Installed>,
     5: Data, OpenSnapshot => OpenedSnapshot,
     6: Data, PullSnapshot => Bytes,
     7: Data, ForwardCommands => Result<Outcomes, LeaderError>,

@@ -1,179 +1,131 @@
-//! Purges the logs of all groups. openraft would not wait for followers that catch up, so it purges nothing by itself.
+//! Purges the logs of all groups. openraft would not wait for absent members, so it purges nothing
+//! by itself.
 //!
-//! There are three reasons to purge:
+//! **A replica keeps every entry that some member is not known to have,** so that catching up costs
+//! only what was missed. Followers do so, too, because any of them may lead when the member
+//! returns. A damaged or disputed replica keeps all entries, because its repair replays them.
 //!
-//! - A group has written a checkpoint, which it does after a configured number of entries.
-//! - A shard with few writes would keep old segments forever. So when the log has more than [`SEGMENTS_MAX`]
-//!   segments, the groups in the oldest one make their state durable and purge.
-//! - The log says who fetched whose keys, so entries older than the retry window are erased.
-//!
-//! None of them takes entries from a [follower that catches up](crate::replication::catch_up), until the log
-//! reaches its limit. The limit is on the whole write-ahead log, because one old entry keeps all later segments.
-//!
-//! The log of a damaged or disputed replica is kept up to the same limit, because its repair replays it.
+//! Other entries go when they are well before a checkpoint, in an old segment, or older than the
+//! retry window, because they say who fetched whose keys. Kept entries go, oldest first, when the
+//! write-ahead log reaches its limit or the disk needs the space.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use oncekey_storage::wal::Wal;
-use oncekey_types::{NodeId, ShardId};
+use oncekey_storage::{
+    disk::DiskSpace,
+    wal::{RECENT_SEGMENTS, Wal, WalStats},
+};
+use oncekey_types::ShardId;
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::Instant;
 
 use crate::{
-    environment::throttle::Throttle,
-    group::raft_group::Group,
-    membership::groups::Groups,
-    node::{config::NodeConfig, reports::Reporter},
-    replication::{catch_up::FollowerProgress, outgoing::SnapshotTransfers},
+    environment::throttle::Throttle, group::raft_group::Group, membership::groups::Groups,
+    node::config::NodeConfig,
 };
 
-const SEGMENTS_MAX: u64 = 3;
-/// The limit of the log while it is kept for a follower: 8 GiB by default.
+/// The length of the log while nothing is kept.
+const SEGMENTS: u64 = RECENT_SEGMENTS as u64;
+/// The limit of the log: 8 GiB by default.
 const KEPT_SEGMENTS_MAX: u64 = 128;
-/// How long old entries are kept for a voter that is down or a replica that catches up. After that they are erased
-/// anyway, because they say who fetched whose keys.
-const KEPT_FOR_VOTERS: Duration = Duration::from_secs(24 * 60 * 60);
-/// Time for a voter that is back to get what it lacks.
-const CATCH_UP_TIME: Duration = Duration::from_secs(10);
+/// A full disk still keeps a segment for each so many bytes of state: a 64th of it by default.
+const STATE_BYTES_PER_SEGMENT: u64 = 4 << 30;
+/// The locations of so many entries take about 90 MB of memory.
+const KEPT_ENTRIES_MAX: u64 = 10_000_000;
+/// An entry is kept for another member for between this time and twice this time.
+const KEPT_FOR: Duration = Duration::from_secs(24 * 60 * 60);
 
 pub(crate) struct Purger {
     groups: Arc<Groups>,
     wal: Wal,
-    reporter: Arc<Reporter>,
-    /// Entries before a checkpoint that remain for followers that were down for a moment.
+    /// So many entries before a checkpoint remain, so that a repair can use a slightly older state.
     entries_kept: u64,
     /// An entry is purged when its age is between this and twice this.
     age_max: Duration,
-    /// For each group, an applied index and the time at which it was noted. The log is purged up to that index once the
-    /// mark is old enough.
+    /// For each group, an applied index and the time at which it was noted. The log is purged up to
+    /// that index once the mark is old enough.
     marks: BTreeMap<ShardId, (u64, Instant)>,
     /// Whether purged entries are still on disk.
     is_erasing_due: bool,
-    info_logs: Throttle,
     warnings: Throttle,
 }
 
 impl Purger {
-    pub(crate) fn new(
-        config: &NodeConfig,
-        groups: Arc<Groups>,
-        wal: Wal,
-        reporter: Arc<Reporter>,
-    ) -> Self {
+    pub(crate) fn new(config: &NodeConfig, groups: Arc<Groups>, wal: Wal) -> Self {
         Self {
             groups,
             wal,
-            reporter,
             entries_kept: config.log_entries_max / 2,
             age_max: Duration::from_millis(config.policy.retry_window_ms) / 2,
             marks: BTreeMap::new(),
             is_erasing_due: false,
-            info_logs: Throttle::default(),
             warnings: Throttle::default(),
         }
     }
 
-    pub(crate) async fn step(&mut self, transfers: &SnapshotTransfers) {
-        self.observe_followers(transfers);
-        self.purge_checkpointed().await;
-        self.purge_old().await;
-        self.purge_oldest_segment().await;
+    pub(crate) async fn step(&mut self) {
+        let log = self.wal.stats();
+        self.purge_unneeded().await;
+        self.purge_old(&log).await;
+        self.purge_beyond_limit(&log).await;
     }
 
-    fn observe_followers(&self, transfers: &SnapshotTransfers) {
-        let groups = &self.groups;
-        let transfers = transfers.take_progress();
-        for group in groups.all() {
-            let metrics = group.raft_metrics();
-            let others = metrics.replication.iter().flatten().filter(|(id, _)| **id != groups.me);
-            let seen = others.map(|(node, matched)| {
-                let transfer = transfers.get(&(group.id, *node));
-                let seen = FollowerProgress {
-                    matched: matched.map(|matched| matched.index),
-                    is_alive: transfer.is_some() || groups.liveness.is_alive(*node),
-                    has_pulled: transfer == Some(&true),
-                };
-                (*node, seen)
-            });
-            let applied = metrics.last_applied.map(|applied| applied.index);
-            group.catch_up.observe(&seen.collect(), applied);
+    async fn purge_unneeded(&self) {
+        let in_old_segments = self.wal.entries_before(SEGMENTS);
+        for group in self.groups.all() {
+            let checkpointed = durable(group).and_then(|last| last.checked_sub(self.entries_kept));
+            let due = checkpointed.max(in_old_segments.get(&group.id).copied());
+            purge(group, due.min(last_unneeded(group))).await;
         }
     }
 
-    async fn purge_checkpointed(&self) {
-        for group in self.groups.all().filter(|group| !group.integrity.forbids_deleting()) {
-            let last = durable(group).and_then(|durable| durable.checked_sub(self.entries_kept));
-            let Some(last) = last else { continue };
-            let Some((node, has)) = waiting_for(group, last) else {
-                purge(group, last).await;
-                continue;
-            };
-            if self.info_logs.is_due() {
-                let shard = group.name();
-                let log_bytes = self.wal.stats().bytes;
-                tracing::info!(%shard, node = node.0, log_bytes, "keeping the log for a replica that is catching up");
-            }
-            if let Some(has) = has {
-                purge(group, has).await;
-            }
-        }
-    }
-
-    async fn purge_old(&mut self) {
+    async fn purge_old(&mut self, log: &WalStats) {
         let mut is_purging = false;
         for group in self.groups.all() {
             let applied = group.applied().map_or(0, |applied| applied.index);
             let &mut (last, since) =
                 self.marks.entry(group.id).or_insert_with(|| (applied, Instant::now()));
-            let age = since.elapsed();
-            let is_needed = !all_follow(&self.groups, group) || waiting_for(group, last).is_some();
-            let is_kept_for_followers = is_needed && age < KEPT_FOR_VOTERS;
-            if group.integrity.forbids_deleting() || age < self.age_max || is_kept_for_followers {
+            let age_max = if last_unneeded(group) < Some(last) { KEPT_FOR } else { self.age_max };
+            if group.integrity.forbids_deleting() || since.elapsed() < age_max {
                 continue;
             }
+
             if self.wal.entries(group.id).is_some_and(|(first, _)| first <= last) {
                 is_purging = true;
-                purge(group, last).await;
+                purge(group, Some(last)).await;
             } else {
                 self.marks.insert(group.id, (applied, Instant::now()));
             }
         }
+
+        // Erasing begins a new segment, which would only bring a long log closer to its limit.
+        let is_short = log.segments <= 2 * SEGMENTS;
         if is_purging {
             self.is_erasing_due = true;
-        } else if self.is_erasing_due {
+        } else if self.is_erasing_due && is_short {
             self.is_erasing_due = false;
             self.wal.erase_purged(Box::new(|_| ()));
         }
     }
 
-    async fn purge_oldest_segment(&self) {
-        let log = self.wal.stats();
-        if log.segments <= SEGMENTS_MAX {
-            return;
-        }
-        // The log may take half of the space that would be free without it.
-        let is_full = log.segments > KEPT_SEGMENTS_MAX
-            || self.reporter.disk_space().is_some_and(|space| log.bytes > space.free);
-        for (id, last) in self.wal.groups_pinning_oldest_segment() {
+    async fn purge_beyond_limit(&self, log: &WalStats) {
+        let segments_max = segments_max(log, self.groups.disk.space());
+        // Quiet groups keep their entries, which the log rewrites. Together they have little of it.
+        let quiet_bytes = log.bytes / 16 / self.groups.all().count() as u64;
+
+        for (id, last) in self.wal.entries_before(segments_max) {
             let Some(group) = self.groups.get(id) else { continue };
-            if group.integrity.forbids_deleting() && !is_full {
+            let last = group.applied().map(|applied| applied.index.min(last));
+            if last <= last_unneeded(group) || !self.wal.is_larger(id, 0..u64::MAX, quiet_bytes) {
                 continue;
             }
-            let Some((node, _)) = waiting_for(group, last) else {
-                purge(group, last).await;
-                continue;
-            };
-            if !is_full {
-                continue;
-            }
+
             if self.warnings.is_due() {
                 tracing::warn!(
                     shard = %group.name(),
-                    node = node.0,
                     log_bytes = log.bytes,
-                    "the log has reached its limit, so a replica that is catching up starts again with a new \
-                     snapshot: give it a faster link or disk, free space on this node, or raise \
-                     storage.wal_segment_bytes"
+                    "the log has reached its limit, so a replica that is down or catching up needs \
+                     a new snapshot; see docs/operate/runbook.md#replica-behind"
                 );
             }
             purge(group, last).await;
@@ -181,16 +133,27 @@ impl Purger {
     }
 }
 
-/// The slowest follower that needs some of the entries up to `last`, and the last entry that it does not need.
-fn waiting_for(group: &Group, last: u64) -> Option<(NodeId, Option<u64>)> {
-    group.catch_up.slowest().filter(|(_, has)| *has < Some(last))
+/// How many segments the `log` may have now.
+///
+/// A copy to a larger node is the way out of a full disk. It takes hours for a large state, and
+/// would start again for ever if the log did not have the entries of those hours.
+fn segments_max(log: &WalStats, disk: DiskSpace) -> u64 {
+    let mut limit = KEPT_SEGMENTS_MAX;
+    if disk.log_excess() > 0 {
+        let segments_in = |bytes: u64| log.segments * bytes / log.bytes.max(1);
+        let fitting = segments_in(log.bytes.saturating_sub(disk.log_excess()));
+        let for_a_copy = (disk.state / STATE_BYTES_PER_SEGMENT).min(segments_in(disk.free / 2));
+        limit = limit.min(fitting.max(for_a_copy));
+    }
+    if log.entries > KEPT_ENTRIES_MAX {
+        limit = limit.min(log.segments - 1);
+    }
+    limit.max(SEGMENTS)
 }
 
-/// Whether all other voters of `group` have been there long enough to have its log.
-fn all_follow(groups: &Groups, group: &Group) -> bool {
-    let others = group.members().voters.into_iter().filter(|voter| *voter != groups.me);
-    let mut alive_for = others.map(|voter| groups.liveness.alive_for(voter));
-    alive_for.all(|time| time.is_some_and(|time| time >= CATCH_UP_TIME))
+/// The last entry that neither another member nor a repair of this replica may need.
+fn last_unneeded(group: &Group) -> Option<u64> {
+    group.replicated().filter(|_| !group.integrity.forbids_deleting())
 }
 
 /// The last entry of the last checkpoint.
@@ -198,17 +161,39 @@ fn durable(group: &Group) -> Option<u64> {
     group.raft.metrics().borrow_watched().snapshot.map(|log_id| log_id.index)
 }
 
-/// Purges the log of `group` up to `last` if its state is durable up to there. Otherwise makes it
-/// durable, and the next round purges.
-async fn purge(group: &Group, last: u64) {
-    if group.log.purged().is_some_and(|purged| purged.index >= last) {
-        return;
+/// Purges the log of `group` up to `last`, as far as its state is durable. If more of these entries
+/// are applied, it requests a checkpoint, so that the next round can purge them.
+async fn purge(group: &Group, last: Option<u64>) {
+    let durable = durable(group);
+    // `maintenance` reports groups that have stopped, so errors are ignored.
+    if durable < last.min(group.applied().map(|applied| applied.index)) {
+        let _ = group.raft.trigger().snapshot().await;
     }
-    // `maintenance` reports groups that have stopped.
-    let _ = if durable(group) >= Some(last) {
-        group.catch_up.note_purge(last);
-        group.raft.trigger().purge_log(last).await
-    } else {
-        group.raft.trigger().snapshot().await
-    };
+    if let Some(last) = last.min(durable)
+        && group.log.purged().is_none_or(|purged| purged.index < last)
+    {
+        group.followers.note_purge(last);
+        let _ = group.raft.trigger().purge_log(last).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_log_gives_back_as_much_as_the_disk_or_the_memory_needs() {
+        let log = WalStats { segments: 100, bytes: 100_000, ..WalStats::default() };
+        let disk = |excess_bytes: u64| DiskSpace::new(1_000_000_000, 850_000_000 + excess_bytes);
+        let limits = [0, 1, 40_000, 500_000].map(|excess| segments_max(&log, disk(excess)));
+        assert_eq!(limits, [KEPT_SEGMENTS_MAX, 99, 60, SEGMENTS]);
+        assert_eq!(segments_max(&WalStats { entries: KEPT_ENTRIES_MAX + 1, ..log }, disk(0)), 99);
+    }
+
+    #[test]
+    fn a_large_full_disk_keeps_enough_of_the_log_for_a_copy_to_finish() {
+        let log = WalStats { segments: 32, bytes: 2 << 30, ..WalStats::default() };
+        let limit = |state_gib: u64| segments_max(&log, DiskSpace::new(130 << 30, state_gib << 30));
+        assert_eq!([120, 126, 129, 130].map(limit), [30, 31, 8, SEGMENTS]);
+    }
 }

@@ -2,7 +2,7 @@
 //!
 //! Raft needs the header of a state, and every entry after it in the log. If the state is lost, unreadable or too old
 //! for that, the node borrows the header from another node. The group then starts as damaged, votes and appends, and
-//! gets its records in the background (`group/repair.rs`). So a long transfer does not keep the node's other groups
+//! gets its records in the background (`group/snapshots.rs`). So a long transfer does not keep the node's other groups
 //! waiting.
 
 use oncekey_storage::state::ShardStore;
@@ -18,8 +18,9 @@ use crate::{
     node::{config::NodeConfig, disk::OpenedDisk},
     replication::{
         codec::StateHeader,
+        outgoing::Purpose,
         records::{self, read_header},
-        transfer,
+        transfer::{self, Transfer},
         types::LogId,
     },
     transport::pool::PeerPool,
@@ -44,21 +45,27 @@ pub(crate) async fn open_state(
     if header.applied < purged {
         let reason =
             unreadable.as_deref().unwrap_or("the state on disk is older than the purged log");
-        integrity.mark_damaged(reason);
+        // Only the deletion of a state writes a header without an entry.
+        if header.applied.is_none() && store.header().is_some() {
+            integrity.mark_deleted();
+        } else {
+            integrity.mark_damaged(reason);
+        }
         if disk.identity.known_peers().is_empty() {
             let advice = "no other node has a copy, so restore a backup (docs/operate/backup.md)";
             return Err(format!("{reason}; {advice}").into());
         }
+        let open = |node| Transfer::open(pool, node, group, purged, Purpose::Copy);
         if group == MEMBERSHIP_GROUP {
             // It is one small record, without which the node does not know its shards.
-            let fetch = |node| transfer::fetch(pool, blocking, node, &store, purged);
+            let store = &store;
+            let fetch = |node| async move { open(node).await?.copy(blocking, store, None).await };
             let fetched = ask_until_answered(pool, faults, group, fetch).await?;
             header = fetched.header.clone();
             blocking.run(move || fetched.install()).await??;
             integrity.mark_replaced();
         } else {
-            let open = |node| transfer::open(pool, node, group, purged);
-            (_, header) = ask_until_answered(pool, faults, group, open).await?;
+            header = ask_until_answered(pool, faults, group, open).await?.header;
         }
     } else if let Some(reason) = unreadable {
         integrity.mark_damaged(&reason);

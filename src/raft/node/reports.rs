@@ -5,13 +5,12 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    path::PathBuf,
     sync::Arc,
     time::Duration,
 };
 
 use oncekey_state_machine::NetCount;
-use oncekey_storage::{disk::DiskSpace, state::StateEngine};
+use oncekey_storage::disk::DiskSpace;
 use oncekey_types::{HashRange, LogIndex, NodeId, ShardId, TimestampMs};
 use openraft::metrics::RaftMetrics;
 use parking_lot::Mutex;
@@ -23,7 +22,7 @@ use tokio::{
 
 use crate::{
     cluster::state::{MEMBERSHIP_GROUP, shard_of_group},
-    environment::{Clock, Disks, cluster_clock::ClusterClock},
+    environment::{Clock, cluster_clock::ClusterClock},
     group::{
         alarm::GroupAlarm,
         liveness::{Liveness, PeerPath},
@@ -56,18 +55,19 @@ pub struct NodeReport {
     pub totals: Totals,
     /// A histogram of pool sizes at each fetch, with the bounds [`POOL_SIZES`](crate::POOL_SIZES).
     pub pools: Vec<u64>,
-    /// Total and free space on its disk in bytes, if known.
-    pub disk: Option<(u64, u64)>,
-    /// About how many bytes the records of its replicas take on that disk.
-    pub state_bytes: u64,
+    pub disk: DiskSpace,
+    /// About how many bytes it has of each shard, in a replica or in an unfinished copy.
+    pub shard_bytes: BTreeMap<ShardId, u64>,
     /// Whether one of its shards is being restored from a backup.
     pub is_being_restored: bool,
     /// The shards in which it is a voter or a learner, in order.
     pub shards: Vec<ShardReport>,
     /// Its settings that must be the same on all nodes, by name.
-    pub shared_settings: BTreeMap<String, i64>,
+    pub shared_settings: BTreeMap<String, String>,
     /// How it reaches each node that it sees alive.
     pub paths: BTreeMap<NodeId, PeerPath>,
+    /// The members to which it cannot connect, each with the reason.
+    pub unreachable: BTreeMap<NodeId, String>,
     pub group_alarms: Vec<GroupAlarmReport>,
     pub server_alarms: Vec<ServerAlarm>,
     /// Its replicas that were repaired in the last day, since it started.
@@ -160,40 +160,27 @@ pub struct NodeHealth {
 pub(crate) struct Reporter {
     started: TimestampMs,
     clock: Clock,
-    /// The data folder; none in a simulation.
-    folder: Option<PathBuf>,
-    shared_settings: BTreeMap<String, i64>,
+    pub(crate) shared_settings: Mutex<BTreeMap<String, String>>,
     groups: Arc<Groups>,
-    engine: StateEngine,
     pub(crate) server_alarms: Mutex<Vec<ServerAlarm>>,
 }
 
 impl Reporter {
     /// `clock` is the node's own.
-    pub(crate) fn new(
-        config: &NodeConfig,
-        clock: Clock,
-        groups: &Arc<Groups>,
-        engine: &StateEngine,
-    ) -> Self {
-        let folder = match config.environment.disks {
-            Disks::Folder => Some(config.data_dir.clone()),
-            Disks::Simulated(_) => None,
-        };
-        let shared_settings = config.shared_settings.clone();
+    pub(crate) fn new(config: &NodeConfig, clock: Clock, groups: &Arc<Groups>) -> Self {
+        let shared_settings = Mutex::new(config.shared_settings.clone());
         Self {
             started: clock.now(),
             clock,
-            folder,
             shared_settings,
             groups: Arc::clone(groups),
-            engine: engine.clone(),
             server_alarms: Mutex::default(),
         }
     }
 
     pub(crate) fn report(&self) -> NodeReport {
         let totals = self.totals();
+        let disk = self.groups.disk.space();
         let shards =
             self.groups.shards.iter().filter_map(|shard| self.shard_report(shard)).collect();
         NodeReport {
@@ -202,16 +189,28 @@ impl Reporter {
             now: self.clock.now(),
             totals,
             pools: self.groups.metrics.pool_sizes[0].distribution().counts,
-            disk: self.disk_space().map(|space| (space.total, space.free)),
-            state_bytes: self.engine.disk_bytes(),
+            disk,
+            shard_bytes: self.shard_bytes(disk),
             is_being_restored: self.groups.metas.status().is_being_restored,
             shards,
-            shared_settings: self.shared_settings.clone(),
+            shared_settings: self.shared_settings.lock().clone(),
             paths: self.groups.liveness.paths(),
+            unreachable: self.groups.liveness.unreachable(),
             group_alarms: group_alarms(&self.groups),
             server_alarms: self.server_alarms.lock().clone(),
             repairs: self.groups.all().filter_map(recent_repair).collect(),
         }
+    }
+
+    fn shard_bytes(&self, disk: DiskSpace) -> BTreeMap<ShardId, u64> {
+        let groups = || self.groups.shards.iter().map(|shard| &shard.group);
+        let hosted: u64 = groups().map(|group| u64::from(self.groups.hosts(group))).sum();
+        let bytes = |group: &Group| match group.store.live_bytes() {
+            // sled knows only the size of all shards together.
+            0 if self.groups.hosts(group) => disk.state / hosted.max(1),
+            live => live.max(group.replica.staged_bytes()),
+        };
+        groups().map(|group| (group.id, bytes(group))).collect()
     }
 
     fn totals(&self) -> Totals {
@@ -248,10 +247,6 @@ impl Reporter {
             lags: is_leader.then(|| followers(&metrics).into_iter().map(lag).collect()),
         })
     }
-
-    pub(crate) fn disk_space(&self) -> Option<DiskSpace> {
-        DiskSpace::of(self.folder.as_deref()?).ok()
-    }
 }
 
 /// The last entry that each other replica has, if this node leads.
@@ -281,14 +276,8 @@ impl Reports {
     }
 }
 
-/// Collects the reports of all nodes that `pool` knows, and what their clocks show. Warns about
-/// settings that differ from `own`.
-pub(crate) async fn gather(
-    pool: Arc<PeerPool>,
-    reports: Arc<Reports>,
-    clock: Arc<ClusterClock>,
-    own: BTreeMap<String, i64>,
-) {
+/// Collects the reports of all nodes that `pool` knows, and what their clocks show.
+pub(crate) async fn gather(pool: Arc<PeerPool>, reports: Arc<Reports>, clock: Arc<ClusterClock>) {
     let mut ticks = interval(EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut pending = BTreeSet::new();
@@ -300,11 +289,7 @@ pub(crate) async fn gather(
                 pending.remove(&node);
                 if let Ok::<NodeReport, _>(report) = reply {
                     clock.note(node, report.now);
-                    let theirs = report.shared_settings.clone();
-                    let last = reports.0.lock().insert(node, (Instant::now(), report));
-                    if last.is_none_or(|(_, last)| last.shared_settings != theirs) {
-                        compare(&own, node, &theirs);
-                    }
+                    reports.0.lock().insert(node, (Instant::now(), report));
                 }
                 continue;
             }
@@ -316,17 +301,6 @@ pub(crate) async fn gather(
             pending.insert(node);
             let pool = Arc::clone(&pool);
             requests.spawn(async move { (node, pool.call(node, GetReport, TIMEOUT).await) });
-        }
-    }
-}
-
-fn compare(own: &BTreeMap<String, i64>, node: NodeId, theirs: &BTreeMap<String, i64>) {
-    for (setting, own) in own {
-        if let Some(other) = theirs.get(setting).filter(|other| *other != own) {
-            tracing::warn!(
-                "{setting} is {own} on this node and {other} on node {node}: it must be the same \
-                 on all nodes"
-            );
         }
     }
 }

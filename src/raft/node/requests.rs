@@ -24,6 +24,7 @@ use crate::{
     group::{batcher::LeaderError, shard::Shard},
     node::{
         error::SubmitError,
+        quota,
         routing::{self, LeaderReply, ask_leader, shards_for},
         running::Node,
     },
@@ -154,7 +155,7 @@ impl Node {
         loop {
             let reply = match self.submit(shard, &command, deadline).await {
                 // An attempt at the source counts at the target too, because its effects move with the user.
-                Err(SubmitError::Overloaded(_)) if may_be_applied => {
+                Err(SubmitError::Overloaded(_) | SubmitError::DiskFull(_)) if may_be_applied => {
                     return Err(SubmitError::NoQuorum(shard.id()));
                 }
                 reply => reply?,
@@ -186,6 +187,7 @@ impl Node {
             }
             shard.batcher.submit(command.clone(), trace::current()).await
         };
+        quota::check(&self.inner.groups, shard.id(), command)?;
         let reply = ask_leader(shard, deadline, attempt).await?;
         failpoint::BEFORE_REPLY.reach();
         Ok(reply)

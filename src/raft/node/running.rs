@@ -150,9 +150,8 @@ impl Node {
         self.inner.engine.times()
     }
 
-    /// Space on the node's disk, if known.
-    pub fn disk_space(&self) -> Option<DiskSpace> {
-        self.inner.reporter.disk_space()
+    pub fn disk_space(&self) -> DiskSpace {
+        self.inner.groups.disk.space()
     }
 
     pub fn report(&self) -> NodeReport {
@@ -193,7 +192,6 @@ impl Node {
         let mut tasks = std::mem::take(&mut *self.inner.tasks.lock());
         tasks.shutdown().await;
         for group in self.inner.groups.all() {
-            group.replica.stop_fetching();
             if let Err(error) = group.raft.try_shutdown().await {
                 tracing::warn!(shard = %group.name(), %error, "a group did not stop cleanly");
             }

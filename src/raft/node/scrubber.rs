@@ -7,7 +7,6 @@ use std::{
     time::Duration,
 };
 
-use oncekey_storage::state::StateEngine;
 use oncekey_types::ShardId;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -23,6 +22,7 @@ use crate::{
         scrub::{ScrubPace, ScrubResult},
     },
     membership::groups::Groups,
+    node::quota,
 };
 
 /// Time from the start of one scrub to that of the next.
@@ -52,7 +52,6 @@ pub struct CheckProgress {
 
 pub(crate) struct Scrubber {
     groups: Arc<Groups>,
-    engine: StateEngine,
     check_ids: Mutex<VecDeque<u64>>,
     /// The last check that an operator has asked for.
     check: Mutex<CheckProgress>,
@@ -62,10 +61,9 @@ pub(crate) struct Scrubber {
 }
 
 impl Scrubber {
-    pub(crate) fn new(groups: Arc<Groups>, engine: StateEngine) -> Self {
+    pub(crate) fn new(groups: Arc<Groups>) -> Self {
         Self {
             groups,
-            engine,
             check_ids: Mutex::default(),
             check: Mutex::default(),
             check_requested: Notify::new(),
@@ -85,8 +83,7 @@ impl Scrubber {
             ids.push_front(id);
             ids.truncate(CHECKS_MAX);
             if !check.is_running {
-                // Everything is read twice: as files, and as records.
-                let bytes_expected = 2 * self.engine.disk_bytes();
+                let bytes_expected = self.groups.disk.space().state;
                 *check = CheckProgress { is_running: true, bytes_expected, ..Default::default() };
                 self.check_requested.notify_one();
             }
@@ -100,7 +97,14 @@ impl Scrubber {
         loop {
             let in_background = async {
                 sleep(pause).await;
-                self.scrub_all(ScrubPace::Background, &Mutex::default()).await
+                let pace = ScrubPace::Background { began: Instant::now() };
+                let progress = Mutex::default();
+                tokio::select! {
+                    biased;
+                    // A scrub's view would keep deleted keys on the disk for hours.
+                    () = quota::reserve_reached(&self.groups) => false,
+                    is_conclusive = self.scrub_all(pace, &progress) => is_conclusive,
+                }
             };
             let is_conclusive = tokio::select! {
                 biased;

@@ -94,12 +94,19 @@ impl PeerService {
                 progress,
                 neighbours: Neighbours::new(),
                 fitness: Fitness::Follower,
+                is_in_reserve: false,
             };
         };
         groups.liveness.note_ping(from);
         let leads = groups.led().collect();
         let neighbours = groups.liveness.neighbours();
-        Pong { leads, progress, neighbours, fitness: groups.fitness() }
+        Pong {
+            leads,
+            progress,
+            neighbours,
+            fitness: groups.fitness(),
+            is_in_reserve: groups.disk.is_in_reserve(),
+        }
     }
 
     /// Refuses ids that no group can have, because each id that a peer asks about takes memory and a directory.
@@ -113,13 +120,13 @@ impl PeerService {
     async fn open_snapshot(
         self: Arc<Self>,
         from: NodeId,
-        OpenSnapshot { group }: OpenSnapshot,
+        OpenSnapshot { group, purpose }: OpenSnapshot,
     ) -> Result<OpenedSnapshot, String> {
         let integrity = self.integrity(group)?;
         let blocking = self.blocking.clone();
         let opened = blocking.run(move || {
             let store = self.engine.shard(group).map_err(|error| chain(&error))?;
-            self.transfers.open(from, &store, integrity).map_err(|error| chain(&*error))
+            self.transfers.open(from, &store, integrity, purpose).map_err(|error| chain(&*error))
         });
         opened.await.map_err(|error| error.to_string())?
     }
@@ -243,11 +250,7 @@ impl Started {
         self: Arc<Self>,
         Append { group, rpc }: Append,
     ) -> Result<AppendResponse, String> {
-        let group = self.group(group)?;
-        if group.replica.is_discarded() && group.is_placed_here() {
-            group.fetch_again(rpc.vote);
-        }
-        group.append(rpc).await
+        self.group(group)?.append(rpc).await
     }
 
     async fn open_backup(

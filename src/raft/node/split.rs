@@ -8,10 +8,9 @@
 //! measured beforehand. The size of their idempotency records is not, so the number of users is limited too: it is
 //! scaled by how far the previous round's cost was from the target.
 //!
-//! A round takes three round trips whatever its size, so it is larger the farther the voters are apart, and its parts
-//! go through a [`pipeline`], at a [`Pace`] that leaves the links to the clients.
+//! A round takes three round trips whatever its size, so it is a few times the [`Window`], which follows the
+//! bandwidth and the distance. Its parts go through a [`pipeline`].
 
-mod pace;
 mod pipeline;
 
 use std::{sync::Arc, time::Duration};
@@ -27,7 +26,6 @@ use oncekey_types::{HashRange, LogIndex, NodeId, Split};
 use parking_lot::Mutex;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
-use self::pace::Pace;
 use crate::{
     environment::{
         Blocking,
@@ -39,12 +37,16 @@ use crate::{
     replication::{
         comparison::{ChecksumAt, Verdict},
         records::{Records, view_header},
+        window::Window,
     },
 };
 
 const CHECK_EVERY: Duration = Duration::from_millis(50);
 /// Time for the target to commit a part, which may have to cross a slow link twice.
 const TARGET_TIMEOUT: Duration = Duration::from_secs(30);
+/// A round cannot shrink once it is released. If the link then falls to a megabyte a second, its
+/// users are still served within five seconds.
+const ROUND_MAX_BYTES: usize = 4 << 20;
 /// Users in the first round, and in any round.
 const USERS_FIRST: usize = 8;
 const USERS_MAX: usize = 16 * 1024;
@@ -128,8 +130,8 @@ impl<'a> Mover<'a> {
         // A view flushes the memtable. The first flush can be large, and nobody should wait for it.
         let mut view = self.view().await?;
         let mut users = USERS_FIRST;
-        let mut pace = Pace::default();
-        let mut round_bytes = pace.round_bytes(self.round_trip());
+        let mut window = Window::up_to(ROUND_MAX_BYTES / 2);
+        let mut round_bytes = round_size(&window);
         let mut target =
             routing::read_meta(&self.growth.groups, self.target, deadline).await?.ownership;
         loop {
@@ -153,28 +155,17 @@ impl<'a> Mover<'a> {
             }
             failpoint::AFTER_RELEASE.reach();
             view = self.view().await?;
-            let exported = self.export(&view, &mut pace).await?;
+            let exported = self.export(&view, &mut window).await?;
             target = exported.target;
-            round_bytes = pace.round_bytes(self.round_trip());
+            round_bytes = round_size(&window);
             users =
                 (users * round_bytes / exported.cost.max(1)).clamp(1, (4 * users).min(USERS_MAX));
             sleep(began.elapsed().min(REST_MAX)).await;
         }
     }
 
-    /// The unloaded round trip between the voters of both shards. Delays from load are left out, because they would
-    /// make rounds even longer.
-    fn round_trip(&self) -> Duration {
-        let groups = &self.growth.groups;
-        let Split { source, target, .. } = self.split;
-        let state = groups.membership.state();
-        let placements = [source, target].into_iter().filter_map(|shard| state.shards.get(&shard));
-        let voters = placements.flat_map(|placement| &placement.current.voters).copied();
-        groups.liveness.round_trip_among(voters, |round_trip| round_trip.least)
-    }
-
     /// Sends the users who are released in `view` to the target.
-    async fn export(&self, view: &View, pace: &mut Pace) -> Result<Exported, BoxError> {
+    async fn export(&self, view: &View, window: &mut Window) -> Result<Exported, BoxError> {
         // Every replica of the target will agree on what it gets, so damage could never be found there.
         let comparison = self.source.group.compare(view.checksum).await;
         if comparison.verdict() != Verdict::Confirmed {
@@ -185,7 +176,7 @@ impl<'a> Mover<'a> {
         let export = export.await?.ok_or("another leader has moved the released users")?;
         let export = Arc::new(Mutex::new(export));
         let read = |bytes| self.read_part(view, Arc::clone(&export), bytes);
-        let outcome = pipeline::send(pace, read, |part| self.ingest(part)).await?;
+        let outcome = pipeline::send(window, read, |part| self.ingest(part)).await?;
         let cost = export.lock().cost();
         Ok(Exported { target: advanced(outcome)?, cost })
     }
@@ -244,6 +235,11 @@ impl<'a> Mover<'a> {
         let view = Arc::clone(&view.records);
         self.source.group.integrity.observe(self.blocking.run(move || read(&view)).await?)
     }
+}
+
+/// The window shrinks only when all its bytes are late, so a round must have at least two of them.
+fn round_size(window: &Window) -> usize {
+    ROUND_MAX_BYTES.min(window.bytes() * 5 / 2)
 }
 
 fn advanced(outcome: Outcome) -> Result<Ownership, BoxError> {

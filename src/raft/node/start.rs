@@ -30,6 +30,7 @@ use crate::{
         error::StartError,
         group_builder, maintenance,
         purge::Purger,
+        quota,
         remote_watch::LONG_POLLS_MAX,
         replica_backup::BackupTransfers,
         reports::{self, Reporter, Reports},
@@ -100,8 +101,8 @@ impl Node {
             join: config.join.clone(),
             supported_version: config.supported_version,
         });
-        let reporter = Arc::new(Reporter::new(&config, own_clock, &groups, &disk.engine));
-        let scrubber = Arc::new(Scrubber::new(Arc::clone(&groups), disk.engine.clone()));
+        let reporter = Arc::new(Reporter::new(&config, own_clock, &groups));
+        let scrubber = Arc::new(Scrubber::new(Arc::clone(&groups)));
         let backups = BackupTransfers::default();
         tasks.spawn(backups.clone().drop_idle().boxed());
         service.open(Started {
@@ -207,8 +208,7 @@ fn spawn_tasks(
     let pool = || Arc::clone(&groups.pool);
     let liveness = || Arc::clone(&groups.liveness);
     let clock = || Arc::clone(&groups.clock);
-    let settings = config.shared_settings.clone();
-    tasks.spawn(reports::gather(pool(), Arc::clone(&node.reports), clock(), settings).boxed());
+    tasks.spawn(reports::gather(pool(), Arc::clone(&node.reports), clock()).boxed());
     tasks.spawn(standby::run(Arc::clone(groups)).boxed());
     let contacted = Arc::clone(groups);
     let contact = move |node, leads: &_, asked| contacted.note_leader(node, leads, asked);
@@ -235,11 +235,11 @@ fn spawn_tasks(
         Rebalancer::new(Arc::clone(groups), identity, move || growth.health()).run().boxed(),
     );
     tasks.spawn(discard::run(Arc::clone(groups)).boxed());
+    tasks.spawn(quota::reclaim(Arc::clone(groups)).boxed());
     tasks.spawn(epoch::poll_epoch(Arc::clone(groups)).boxed());
     tasks.spawn(node.growth().run().boxed());
     tasks.spawn(split::run(node.growth(), config.environment.blocking.clone()).boxed());
-    let purger =
-        Purger::new(config, Arc::clone(groups), node.wal.clone(), Arc::clone(&node.reporter));
+    let purger = Purger::new(config, Arc::clone(groups), node.wal.clone());
     let identity = Arc::clone(&node.identity);
     let faults = node.faults.clone();
     let groups = Arc::clone(groups);

@@ -1,8 +1,8 @@
 //! Applies the entries of a group to its records, on a thread that may wait for the disk.
 //!
 //! Usually the state is exactly at the last entry that Raft has handed over. While the replica is damaged, entries are
-//! skipped, so that Raft goes on voting and appending as before. A repair then installs the state of another node,
-//! which may be at any entry. If it is behind, the missing entries are replayed from the log. If it is ahead, entries
+//! skipped, so that Raft goes on voting and appending as before. A snapshot from another node
+//! may be at any entry. If it is behind, the missing entries are replayed from the log. If it is ahead, entries
 //! are skipped until Raft has reached it.
 
 use std::{
@@ -16,7 +16,7 @@ use std::{
 use oncekey_state_machine::{
     BundleMode, IdempotencyIndex, codec::entry, command::Command, query, split, state::Changes,
 };
-use oncekey_storage::state::ShardStore;
+use oncekey_storage::{failpoint, state::ShardStore};
 use oncekey_types::{HashRange, LogIndex, Split};
 use openraft::EntryPayload;
 use parking_lot::Mutex;
@@ -33,8 +33,8 @@ use crate::{
         metas::ShardMetas,
         metrics::ShardMetrics,
         records::{Records, read_header},
-        snapshot::{CLUSTER_STATE_KEY, StagedSnapshot},
-        types::{Entry, EntryResult, Proposal, StoredMembership},
+        snapshot::{CLUSTER_STATE_KEY, ShardSnapshot, StagedSnapshot},
+        types::{Entry, EntryResult, Proposal, SnapshotMeta, StoredMembership},
         watchers::Watchers,
     },
 };
@@ -143,22 +143,61 @@ impl Applier {
         Ok(())
     }
 
-    /// Installs a snapshot on behalf of Raft, which goes on after it. That also ends any damage.
-    pub(crate) fn install(&mut self, snapshot: StagedSnapshot) -> Result<(), BoxError> {
-        self.next_from_raft = snapshot.header.next_index();
-        snapshot.install()?;
-        self.load()?;
-        self.integrity.mark_replaced();
+    /// Notes that Raft goes on after the last entry of a `snapshot`.
+    pub(crate) fn skip_to(
+        &mut self,
+        meta: SnapshotMeta,
+        snapshot: &ShardSnapshot,
+    ) -> Result<(), BoxError> {
+        let SnapshotMeta { last_log_id: applied, last_membership: membership } = meta;
+        let header = StateHeader { applied, membership, ..StateHeader::default() };
+        self.next_from_raft = header.next_index();
+
+        match snapshot {
+            ShardSnapshot::Discarded => {
+                self.clear(StateHeader { is_discarded: true, ..header })?;
+                self.integrity.mark_replaced();
+            }
+            // A repair has installed an older state since Raft was told of this one.
+            ShardSnapshot::OnDisk if self.header.applied < applied => {
+                self.integrity.mark_damaged("the state on disk is older than the purged log");
+            }
+            ShardSnapshot::OnDisk => {}
+        }
         Ok(())
     }
 
-    /// Replaces a damaged state, without Raft's knowledge. It counts as damaged until [`replay`](Self::replay) is done.
-    pub(crate) fn install_for_repair(&mut self, snapshot: StagedSnapshot) -> Result<(), BoxError> {
-        if self.integrity.is_damaged() {
-            snapshot.install()?;
-            self.load()?;
+    /// Replaces the state, unless that is intact and newer. Returns whether entries must be
+    /// [replayed](Self::replay); until then the replica counts as damaged.
+    pub(crate) fn install(&mut self, snapshot: StagedSnapshot) -> Result<bool, BoxError> {
+        if !self.integrity.is_damaged() && snapshot.header.applied < self.header.applied {
+            return Ok(false);
         }
-        Ok(())
+        failpoint::BEFORE_INSTALL.reach();
+        snapshot.install()?;
+        self.load()?;
+
+        let is_behind = self.header.next_index() < self.next_from_raft;
+        if !is_behind {
+            self.integrity.mark_replaced();
+        }
+        Ok(is_behind)
+    }
+
+    /// Gives up the records, so that their space can take a snapshot.
+    pub(crate) fn delete_state(&mut self) -> Result<(), BoxError> {
+        if self.header.is_discarded {
+            return Ok(());
+        }
+        // Readers check the condition, so they never see the empty state.
+        self.integrity.mark_deleted();
+        self.clear(StateHeader::default())
+    }
+
+    /// Replaces the state by one without records, durably.
+    fn clear(&mut self, header: StateHeader) -> Result<(), BoxError> {
+        StagedSnapshot { staging: self.store.stage()?, header }.install()?;
+        self.load()
     }
 
     /// Applies some of the entries that were skipped during a repair, and returns whether to go on. Raft's own entries
@@ -193,9 +232,7 @@ impl Applier {
         self.header = StateHeader { is_suspect: false, ..read_header(&self.store)? };
         self.is_discarded.store(self.header.is_discarded, Ordering::Release);
         self.integrity.restart_history(self.header.checksum_at(), self.header.origin);
-        if self.header.applied.is_some() {
-            self.note_meta()?;
-        }
+        self.note_meta()?;
         match &self.kind {
             GroupKind::Shard(watchers, _, clock) => {
                 // Through a view, so that this scan does not pollute the record cache.
@@ -214,13 +251,14 @@ impl Applier {
     }
 
     fn note_meta(&mut self) -> Result<(), BoxError> {
+        let has_state = self.header.checksum_at().is_some();
         if let GroupKind::Shard(_, metas, _) = &self.kind {
             let meta = query::meta(&Records(&self.store.read()))?;
-            metas.record(self.store.id(), (!self.header.is_discarded).then_some(meta));
+            metas.record(self.store.id(), has_state.then_some(meta));
             let count = query::net_count(&Records(&self.store.read()))?;
-            metas.record_count(self.store.id(), (!self.header.is_discarded).then_some(count));
+            metas.record_count(self.store.id(), has_state.then_some(count));
         }
-        self.is_meta_noted = true;
+        self.is_meta_noted = has_state;
         Ok(())
     }
 

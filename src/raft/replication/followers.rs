@@ -1,19 +1,33 @@
-//! Why the followers of a leader do not accept its entries. openraft only logs that, but the
-//! `monitor` needs it to tell a slow link from one that lets no entries through.
+//! What a leader's connections to its followers share with the rest of the group.
 
 use std::collections::BTreeMap;
 
 use oncekey_types::NodeId;
 use parking_lot::Mutex;
+use tokio::sync::watch;
 
 use crate::transport::link::CallError;
 
 #[derive(Default)]
 pub(crate) struct Followers {
+    /// Why followers do not accept entries. openraft only logs that, but the `monitor` needs it to
+    /// tell a slow link from one that lets no entries through.
     failures: Mutex<BTreeMap<NodeId, String>>,
+    /// The last entry that openraft was asked to purge.
+    purging: watch::Sender<Option<u64>>,
 }
 
 impl Followers {
+    pub(crate) fn note_purge(&self, last: u64) {
+        self.purging.send_modify(|purging| *purging = Some(last).max(*purging));
+    }
+
+    /// Waits until the entry `index` is purged, or will be as soon as nobody sends it.
+    pub(super) async fn purged(&self, index: u64) {
+        // `self` has the sender.
+        let _ = self.purging.subscribe().wait_for(|last| *last >= Some(index)).await;
+    }
+
     pub(super) fn note_failure(&self, follower: NodeId, error: &CallError) {
         self.failures.lock().insert(follower, error.to_string());
     }

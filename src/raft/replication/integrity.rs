@@ -46,6 +46,19 @@ pub(crate) enum Condition {
     Disputed,
     /// The state is damaged for this reason. It is neither read nor changed until a snapshot has replaced it.
     Damaged(String),
+    /// The state was outdated, and has made room for a snapshot. It is treated like a damaged one,
+    /// but nothing is wrong with the machine.
+    Deleted,
+}
+
+impl Condition {
+    fn damage(&self) -> Option<&str> {
+        match self {
+            Self::Damaged(reason) => Some(reason),
+            Self::Deleted => Some("its state was deleted to make room for a snapshot"),
+            Self::Unconfirmed | Self::Confirmed | Self::Disputed => None,
+        }
+    }
 }
 
 /// The [`Integrity`] of each group. Other nodes ask for it before the groups have started.
@@ -107,12 +120,12 @@ impl Integrity {
     }
 
     pub(crate) fn is_damaged(&self) -> bool {
-        matches!(*self.condition.borrow(), Condition::Damaged(_))
+        self.condition.borrow().damage().is_some()
     }
 
     /// Whether the replica's log and records must be kept, because a repair or the operator may need them.
     pub(crate) fn forbids_deleting(&self) -> bool {
-        matches!(*self.condition.borrow(), Condition::Damaged(_) | Condition::Disputed)
+        !matches!(*self.condition.borrow(), Condition::Unconfirmed | Condition::Confirmed)
     }
 
     /// Fails unless another node may copy the state.
@@ -150,12 +163,17 @@ impl Integrity {
     pub(crate) async fn damaged(&self) -> String {
         let mut conditions = self.condition.subscribe();
         loop {
-            if let Condition::Damaged(reason) = &*conditions.borrow_and_update() {
-                return reason.clone();
+            if let Some(reason) = conditions.borrow_and_update().damage() {
+                return reason.to_owned();
             }
             // `self` has the sender.
             let _ = conditions.changed().await;
         }
+    }
+
+    /// Waits until the state is not damaged.
+    pub(crate) async fn intact(&self) {
+        let _ = self.condition.subscribe().wait_for(|condition| condition.damage().is_none()).await;
     }
 
     /// Handles an `error` of the state. Damage marks the replica for repair, and a view that has expired is harmless.
@@ -205,6 +223,10 @@ impl Integrity {
                 "a replica is damaged, and serves nobody until it is repaired; see docs/operate/runbook.md#replica-damaged"
             );
         }
+    }
+
+    pub(crate) fn mark_deleted(&self) {
+        self.change_unless_damaged(Condition::Deleted);
     }
 
     /// Notes that another state has taken the place of the last one, and has every entry that Raft has applied.
@@ -261,7 +283,7 @@ impl Integrity {
     fn change_unless_damaged(&self, next: Condition) -> Option<Condition> {
         let mut earlier = None;
         self.condition.send_if_modified(|condition| {
-            if !matches!(condition, Condition::Damaged(_)) && *condition != next {
+            if condition.damage().is_none() && *condition != next {
                 earlier = Some(std::mem::replace(condition, next));
             }
             earlier.is_some()

@@ -21,11 +21,15 @@ use oncekey_storage::{
 };
 use oncekey_types::{NodeId, ShardId};
 use openraft::{
-    EntryPayload, Membership, OptionalSend, RaftLogReader,
+    EntryPayload, LogIdOptionExt as _, Membership, OptionalSend, RaftLogReader,
     storage::{IOFlushed, LogState, RaftLogStorage},
 };
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use tokio::{
+    runtime::{Handle, RuntimeFlavor},
+    sync::oneshot,
+    task::block_in_place,
+};
 
 use crate::{
     cluster::member::Member,
@@ -40,6 +44,8 @@ use crate::{
 /// Maximum payload of one read for replication, unless a single entry is larger. An append must cross a slow link
 /// within its timeout.
 pub(crate) const READ_MAX_BYTES: usize = 256 << 10;
+/// How much a follower may have to apply before its leader waits for it.
+const UNAPPLIED_MAX_BYTES: u64 = 16 << 20;
 
 /// Clones share the log.
 #[derive(Clone)]
@@ -127,6 +133,12 @@ impl LogStore {
         self.positions.lock().purged
     }
 
+    /// Whether too many committed entries follow the `applied` one.
+    pub(crate) fn is_backlogged(&self, applied: Option<LogId>) -> bool {
+        let unapplied = applied.next_index()..self.positions.lock().committed.next_index();
+        self.wal.is_larger(self.group, unapplied, UNAPPLIED_MAX_BYTES)
+    }
+
     /// Truncates entries that conflict with a state in which `applied` is the last entry. If the
     /// log has another entry at that index, then this entry and all after it were never committed.
     /// This happens when the state came from another node.
@@ -208,7 +220,11 @@ impl RaftLogReader<TypeConfig> for LogStore {
         start: u64,
         end: u64,
     ) -> Result<Vec<Entry>, io::Error> {
-        self.read(start..end, READ_MAX_BYTES)
+        // A follower that catches up needs entries from the disk. A simulation has only one thread.
+        let needs_thread = !self.wal.is_in_memory(self.group, start)
+            && Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread;
+        let read = || self.read(start..end, READ_MAX_BYTES);
+        if needs_thread { block_in_place(read) } else { read() }
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {

@@ -2,7 +2,6 @@
 
 pub(crate) mod applier;
 pub(crate) mod backlog;
-pub(crate) mod catch_up;
 pub(crate) mod codec;
 pub(crate) mod comparison;
 pub(crate) mod followers;
@@ -16,6 +15,7 @@ pub(crate) mod outgoing;
 pub(crate) mod plausible;
 pub(crate) mod records;
 pub(crate) mod snapshot;
+pub(crate) mod staging_space;
 pub(crate) mod state_machine;
 #[cfg(test)]
 mod storage_suite;

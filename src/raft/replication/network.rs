@@ -4,12 +4,16 @@
 //! order. An append that only reports a new commit index waits a moment for the next entry, and is
 //! merged with it.
 
-use std::{future::Future, sync::Arc, time::Duration};
+use std::{future::Future, pin::pin, sync::Arc, time::Duration};
 
-use futures_util::{Stream, StreamExt, stream};
+use futures_util::{
+    Stream, StreamExt,
+    future::{Either, select},
+    stream,
+};
 use oncekey_types::{NodeId, ShardId};
 use openraft::{
-    OptionalSend, RaftNetworkFactory, RaftNetworkV2,
+    LogIdOptionExt as _, OptionalSend, RaftLogReader as _, RaftNetworkFactory, RaftNetworkV2,
     base::{BoxFuture, BoxStream},
     errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable},
     network::{Backoff, RPCOption},
@@ -24,8 +28,8 @@ use tokio::time::{Instant, timeout_at};
 use crate::{
     cluster::member::Member,
     replication::{
-        catch_up::CatchUp,
         followers::Followers,
+        log_store::LogStore,
         snapshot::{ShardSnapshot, SnapshotOf},
         transfer,
         types::{LogId, TypeConfig, Vote},
@@ -45,10 +49,10 @@ const COMMIT_DELAY_MAX: Duration = Duration::from_millis(10);
 /// Timeout of an append. A full pipeline on a slow link can take minutes, and starting again would only add to it. A
 /// connection that is broken or silent ends the wait much sooner.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(300);
+/// Pause before a [backlogged](AppendResponse::Backlogged) follower is asked again.
+const BACKLOG_PAUSE: Duration = Duration::from_millis(50);
 /// Timeout of a heartbeat. openraft sends a follower no other one while it waits for the reply.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time after which a follower replies that it is still fetching a snapshot.
-pub(crate) const INSTALL_HELD_FOR: Duration = Duration::from_secs(1);
 
 type RpcError = RPCError<TypeConfig>;
 
@@ -73,6 +77,9 @@ pub(crate) enum AppendResponse {
     Conflict { hint: Option<Vec<LogId>> },
     /// The follower knows a later leader or candidate.
     HigherVote(Vote),
+    /// Like `Success`, but the follower has much to apply, so the leader must wait before it sends
+    /// more. Otherwise a follower that catches up would hold all that it missed in memory.
+    Backlogged,
 }
 
 impl From<AppendResult<TypeConfig>> for AppendResponse {
@@ -101,21 +108,29 @@ pub(crate) struct TransferLeader {
     pub(crate) rpc: TransferLeaderRequest<TypeConfig>,
 }
 
-/// Asks a follower to fetch the state of a group from the sender, its leader, and install it. The reply is the
-/// follower's vote, or none if it is not done yet; then the leader repeats the request.
+/// Asks a follower to get a state from which its leader's log can go on. The reply is none while it
+/// is fetching one; then the leader repeats the request.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct InstallSnapshot {
     pub(crate) group: ShardId,
     pub(crate) vote: Vote,
-    /// The snapshot must have this entry.
+    /// The state must have this entry, the last one that the leader has purged.
     pub(crate) needed: Option<LogId>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Installed {
+    /// The follower's vote. If it is higher than the leader's, nothing was installed.
+    pub(crate) vote: Vote,
+    /// The last entry of the follower's state.
+    pub(crate) last: Option<LogId>,
 }
 
 pub(crate) struct NetworkFactory {
     pub(crate) group: ShardId,
     pub(crate) pool: Arc<PeerPool>,
     pub(crate) followers: Arc<Followers>,
-    pub(crate) catch_up: Arc<CatchUp>,
+    pub(crate) log: LogStore,
 }
 
 impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
@@ -124,9 +139,9 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
     async fn new_client(&mut self, target: NodeId, node: &Member) -> GroupClient {
         self.pool.known_members.add_from_raft([(&target, node)].into_iter());
         let followers = Arc::clone(&self.followers);
-        let catch_up = Arc::clone(&self.catch_up);
+        let log = self.log.clone();
         let pool = Arc::clone(&self.pool);
-        GroupClient { group: self.group, target, pool, followers, catch_up, class: Class::Data }
+        GroupClient { group: self.group, target, pool, followers, log, class: Class::Data }
     }
 
     async fn new_heartbeat_client(&mut self, target: NodeId, node: &Member) -> GroupClient {
@@ -141,7 +156,7 @@ fn append_result(
     response: AppendResponse,
 ) -> Result<AppendResult<TypeConfig>, RpcError> {
     match response {
-        AppendResponse::Success => Ok(Ok(last)),
+        AppendResponse::Success | AppendResponse::Backlogged => Ok(Ok(last)),
         AppendResponse::Conflict { hint } => {
             let Some(log_id) = prev else {
                 let reason = "the follower reports a conflict before the first entry";
@@ -159,7 +174,7 @@ pub(crate) struct GroupClient {
     target: NodeId,
     pool: Arc<PeerPool>,
     followers: Arc<Followers>,
-    catch_up: Arc<CatchUp>,
+    log: LogStore,
     /// The connection for its appends.
     class: Class,
 }
@@ -169,40 +184,68 @@ impl GroupClient {
         self.pool.call(self.target, request, timeout).await.map_err(|error| rpc_error(&error))
     }
 
-    /// openraft would postpone a purge for as long as a slow follower stays connected, and would finish a snapshot
-    /// whose next entries are gone. After this error it purges, and sends a new snapshot.
-    fn check_kept_after(&self, last: Option<LogId>) -> Result<(), RpcError> {
-        if self.catch_up.is_kept_after(last) {
-            return Ok(());
-        }
-        let reason = "the entries that the follower needs are purged";
-        Err(RPCError::Unreachable(Unreachable::from_string(reason)))
-    }
-
-    /// Waits until the follower has a snapshot with the entry `needed`, for as long as it says that it is fetching
-    /// one. After an error openraft would ask for a newer snapshot, so a broken connection does not count as an error.
-    async fn install_snapshot(&self, vote: Vote, needed: Option<LogId>) -> Result<Vote, RpcError> {
-        let mut last_reply = None;
+    /// Waits until the follower has a state from which the log can go on.
+    ///
+    /// After each error openraft makes a checkpoint, so a follower that is down causes just one, when
+    /// it is back. Without that, openraft would send it all entries of the meantime again.
+    async fn install_snapshot(&self, vote: Vote) -> Result<Installed, RpcError> {
+        let mut failure = None;
         loop {
-            self.check_kept_after(needed)?;
-            self.catch_up.note_snapshot(self.target, needed);
-            let request = InstallSnapshot { group: self.group, vote, needed };
-            let is_recent = |last_reply: Instant| last_reply.elapsed() < transfer::SILENCE_MAX;
-            match self.pool.call(self.target, request, transfer::SILENCE_MAX).await {
-                Ok(Some(voted)) => return Ok(voted),
-                Ok(None) => {
-                    last_reply = Some(Instant::now());
-                    // The follower gets no entries meanwhile, so nothing else would clear an
-                    // earlier failure, such as that of the append that its crash cut off.
-                    self.followers.clear_failure(self.target);
+            let request = InstallSnapshot { group: self.group, vote, needed: self.log.purged() };
+            let installed = match self.call(request, transfer::SILENCE_MAX).await {
+                Ok(installed) => installed,
+                Err(error) => {
+                    failure = Some(error);
+                    tokio::time::sleep(transfer::RETRY_PAUSE).await;
+                    continue;
                 }
-                Err(error @ CallError::Refused(_)) => return Err(rpc_error(&error)),
-                Err(_) if last_reply.is_some_and(is_recent) => {
-                    tokio::time::sleep(transfer::RETRY_PAUSE).await
-                }
-                Err(error) => return Err(rpc_error(&error)),
+            };
+
+            // The follower gets no entries meanwhile, so nothing else would clear an earlier
+            // failure, such as that of the append that its crash cut off.
+            self.followers.clear_failure(self.target);
+            if let Some(error) = failure {
+                return Err(error);
+            }
+            if let Some(installed) = installed {
+                return Ok(installed);
             }
         }
+    }
+
+    /// Brings the follower to the entry `goal`, as openraft expects of a snapshot. Returns its vote.
+    ///
+    /// The follower's snapshot may be hours older, because its transfer has begun under another
+    /// leader. So the entries in between are appended here.
+    async fn catch_up(
+        &mut self,
+        vote: Vote,
+        goal: Option<LogId>,
+        option: RPCOption,
+    ) -> Result<Vote, RpcError> {
+        let Installed { vote: voted, mut last } = self.install_snapshot(vote).await?;
+        if voted > vote || last >= goal {
+            return Ok(voted);
+        }
+
+        let appends =
+            stream::unfold((self.log.clone(), last), move |(mut log, prev_log_id)| async move {
+                let first = prev_log_id.next_index();
+                let entries = log.limited_get_log_entries(first, goal.next_index()).await.ok()?;
+                let leader_commit = Some(entries.last()?.log_id);
+                let is_purged = entries.first()?.log_id.index != first;
+                let rpc = AppendEntriesRequest { vote, prev_log_id, entries, leader_commit };
+                (!is_purged).then_some((rpc, (log, leader_commit)))
+            });
+        let mut results = self.stream_append(appends.boxed(), option).await?;
+        while last < goal {
+            let Some(Ok(appended)) = results.next().await.transpose()? else {
+                let reason = "the follower has not got the entries after its snapshot";
+                return Err(RPCError::Unreachable(Unreachable::from_string(reason)));
+            };
+            last = appended;
+        }
+        Ok(vote)
     }
 
     /// Sends one append. Every result must come from the follower, because openraft counts it as
@@ -214,24 +257,48 @@ impl GroupClient {
     ) -> Result<AppendResult<TypeConfig>, RpcError> {
         let prev = rpc.prev_log_id;
         let last = rpc.last_log_id();
-        let has_entries = !rpc.entries.is_empty();
-        if has_entries {
-            self.check_kept_after(prev)?;
-        }
-
         let append = Append { group: self.group, rpc };
-        let response = match self.class {
-            Class::Data | Class::Writes => link.call(append, APPEND_TIMEOUT).await,
-            Class::Control => link.call(Heartbeat(append), HEARTBEAT_TIMEOUT).await,
+        let response = match append.rpc.entries.first().map(|first| first.log_id.index) {
+            Some(first) => {
+                let sent = pin!(self.send_entries(link, append));
+                // openraft postpones a purge for as long as the entries are on their way.
+                let purged = pin!(self.followers.purged(first));
+                // `tokio::select!` may yield before it polls, which would reorder the appends.
+                let Either::Left((response, _)) = select(sent, purged).await else {
+                    let reason = "the entries that the follower needs are purged";
+                    return Err(RPCError::Unreachable(Unreachable::from_string(reason)));
+                };
+                response
+            }
+            None if self.class == Class::Control => {
+                link.call(Heartbeat(append), HEARTBEAT_TIMEOUT).await
+            }
+            None => link.call(append, APPEND_TIMEOUT).await,
         };
+        append_result(prev, last, response.map_err(|error| rpc_error(&error))?)
+    }
 
-        if has_entries {
+    /// Returns when the follower has the entries and can take more, or has refused them.
+    async fn send_entries(
+        &self,
+        link: &Link,
+        mut append: Append,
+    ) -> Result<AppendResponse, CallError> {
+        let prev_log_id = append.rpc.last_log_id();
+        let poll = AppendEntriesRequest { prev_log_id, entries: Vec::new(), ..append.rpc };
+        loop {
+            let response = link.call(append, APPEND_TIMEOUT).await;
             match &response {
                 Ok(_) => self.followers.clear_failure(self.target),
                 Err(error) => self.followers.note_failure(self.target, error),
             }
+            if !matches!(response, Ok(AppendResponse::Backlogged)) {
+                return response;
+            }
+
+            tokio::time::sleep(BACKLOG_PAUSE).await;
+            append = Append { group: self.group, rpc: poll.clone() };
         }
-        append_result(prev, last, response.map_err(|error| rpc_error(&error))?)
     }
 
     async fn link(&self) -> Result<Arc<Link>, RpcError> {
@@ -290,10 +357,9 @@ impl RaftNetworkV2<TypeConfig> for GroupClient {
         vote: Vote,
         snapshot: SnapshotOf,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
-        _option: RPCOption,
+        option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        // The follower pulls the newest state itself.
-        let install = self.install_snapshot(vote, snapshot.meta.last_log_id);
+        let install = self.catch_up(vote, snapshot.meta.last_log_id, option);
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
             voted = install => Ok(SnapshotResponse::new(voted?)),

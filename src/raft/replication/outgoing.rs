@@ -7,7 +7,10 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::{Buf as _, Bytes, BytesMut};
-use oncekey_storage::state::{ShardStore, ShardView};
+use oncekey_storage::{
+    disk::DiskSpace,
+    state::{ShardStore, ShardView},
+};
 use oncekey_types::{NodeId, ShardId};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -29,17 +32,30 @@ use crate::{
 const OPEN_MAX: usize = 64;
 /// Idle time after which an open snapshot is dropped.
 const IDLE_MAX: Duration = Duration::from_secs(60);
+/// The bytes of each chunk that are sent for [`Purpose::Verify`].
+const PROGRESS_BYTES: usize = 4096;
 
 /// Opens a snapshot of a group's state, for [`PullSnapshot`]. Closes the one that the node had open.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct OpenSnapshot {
     pub(crate) group: ShardId,
+    pub(crate) purpose: Purpose,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Purpose {
+    Copy,
+    /// The sender reads and verifies all records as for a copy. It sends only the start of each
+    /// chunk, as a sign of progress.
+    Verify,
 }
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct OpenedSnapshot {
     pub(crate) transfer: u64,
     pub(crate) header: Bytes,
+    /// About how much disk space a copy takes.
+    pub(crate) bytes: u64,
 }
 
 /// Asks for a piece of an opened snapshot. The reply is shorter than `length` only at the end.
@@ -61,8 +77,10 @@ pub(crate) struct SnapshotTransfers {
 struct SnapshotTransfer {
     shard: ShardId,
     by: NodeId,
+    integrity: Arc<Integrity>,
     used: Instant,
-    has_pulled: bool,
+    /// The snapshot is closed when the disk has fewer free bytes than this.
+    free_min: Option<u64>,
     /// An async mutex, so that pulls get the stream in the order of their arrival and block no thread while they wait.
     source: Arc<tokio::sync::Mutex<SnapshotStream>>,
 }
@@ -71,6 +89,7 @@ struct SnapshotStream {
     integrity: Arc<Integrity>,
     view: ShardView,
     encoder: Encoder,
+    purpose: Purpose,
     /// The bytes from `start` on that were read, and may not have arrived.
     buffer: BytesMut,
     start: usize,
@@ -83,6 +102,7 @@ impl SnapshotTransfers {
         by: NodeId,
         store: &ShardStore,
         integrity: Arc<Integrity>,
+        purpose: Purpose,
     ) -> Result<OpenedSnapshot, BoxError> {
         integrity.check_may_copy()?;
         let shard = store.id();
@@ -92,7 +112,14 @@ impl SnapshotTransfers {
             return Err("it has no replica of the shard".into());
         }
         let encoder = integrity.observe(Encoder::of(shard, &view))?;
-        let source = SnapshotStream { integrity, view, encoder, buffer: BytesMut::new(), start: 0 };
+        let source = SnapshotStream {
+            integrity: Arc::clone(&integrity),
+            view,
+            encoder,
+            purpose,
+            buffer: BytesMut::new(),
+            start: 0,
+        };
         let mut open = self.open.lock();
         open.retain(|_, other| (other.shard, other.by) != (shard, by));
         if open.len() >= OPEN_MAX {
@@ -102,9 +129,13 @@ impl SnapshotTransfers {
         let source = Arc::new(source.into());
         open.insert(
             id,
-            SnapshotTransfer { shard, by, used: Instant::now(), has_pulled: true, source },
+            SnapshotTransfer { shard, by, integrity, used: Instant::now(), free_min: None, source },
         );
-        Ok(OpenedSnapshot { transfer: id, header: encode_header(&header)? })
+        Ok(OpenedSnapshot {
+            transfer: id,
+            header: encode_header(&header)?,
+            bytes: store.live_bytes(),
+        })
     }
 
     pub(crate) async fn pull(
@@ -119,7 +150,6 @@ impl SnapshotTransfers {
             let transfer = open.get_mut(&id).filter(|transfer| transfer.by == by);
             let transfer = transfer.ok_or("the snapshot is no longer open")?;
             transfer.used = Instant::now();
-            transfer.has_pulled = true;
             Arc::clone(&transfer.source)
         };
         let mut source = source.lock_owned().await;
@@ -132,19 +162,15 @@ impl SnapshotTransfers {
         piece
     }
 
-    /// Who has a snapshot of which shard open, and whether they have pulled since the last call.
-    pub(crate) fn take_progress(&self) -> BTreeMap<(ShardId, NodeId), bool> {
-        let mut open = self.open.lock();
-        let mut progress = BTreeMap::new();
-        for transfer in open.values_mut() {
-            progress.insert((transfer.shard, transfer.by), transfer.has_pulled);
-            transfer.has_pulled = false;
-        }
-        progress
-    }
-
-    pub(crate) fn drop_idle(&self) {
-        self.open.lock().retain(|_, transfer| transfer.used.elapsed() < IDLE_MAX);
+    /// A snapshot keeps the files that the engine has replaced since it was opened. So it is closed
+    /// when nobody pulls it, when its replica waits to be replaced, and before it fills the `disk`.
+    pub(crate) fn close_idle_or_costly(&self, disk: DiskSpace) {
+        self.open.lock().retain(|_, transfer| {
+            let free_min = *transfer.free_min.get_or_insert(disk.reserve().min(disk.free) / 2);
+            transfer.used.elapsed() < IDLE_MAX
+                && !transfer.integrity.is_damaged()
+                && disk.free >= free_min
+        });
     }
 }
 
@@ -162,8 +188,11 @@ impl SnapshotStream {
         }
         let to = from + pull.length;
         while self.buffer.len() < to
-            && let Some(chunk) = self.integrity.observe(self.encoder.next_chunk(&self.view))?
+            && let Some(mut chunk) = self.integrity.observe(self.encoder.next_chunk(&self.view))?
         {
+            if self.purpose == Purpose::Verify {
+                chunk.truncate(PROGRESS_BYTES);
+            }
             chunk_frames().encode(Bytes::from(chunk), &mut self.buffer)?;
         }
         let end = self.buffer.len();

@@ -20,9 +20,13 @@ pub(crate) const CLUSTER_STATE_KEY: &[u8] = &[0x01];
 
 pub(crate) type SnapshotOf = openraft::alias::SnapshotOf<TypeConfig, ShardSnapshot>;
 
-/// The data of a snapshot for openraft: a state from another node. None for the state of this node,
-/// which others fetch in chunks.
-pub(crate) type ShardSnapshot = Option<StagedSnapshot>;
+/// What a snapshot is for openraft, which never sees records.
+pub(crate) enum ShardSnapshot {
+    /// The state that this node has on disk.
+    OnDisk,
+    /// An empty state, which replaces that of a replica that has moved away.
+    Discarded,
+}
 
 /// A state from another node, staged beside the current one.
 pub(crate) struct StagedSnapshot {

@@ -37,7 +37,7 @@ pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 pub(crate) struct StateMachine {
     store: ShardStore,
     pub(crate) applier: Arc<ApplyThread>,
-    /// The last entry that openraft has handed over, and the membership at that entry. During and after a repair, the
+    /// The last entry that openraft has handed over, and the membership at that entry. Around a snapshot, the
     /// state itself may be at a different entry.
     position: SnapshotMeta,
     /// The last flush; there is one at a time.
@@ -144,10 +144,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         meta: &SnapshotMeta,
         snapshot: ShardSnapshot,
     ) -> Result<(), io::Error> {
-        failpoint::BEFORE_INSTALL.reach();
-        let fetched = snapshot.ok_or_else(|| io::Error::other("a snapshot without a state"))?;
         self.position = meta.clone();
-        self.applier.run(|applier| applier.install(fetched)).await.map(drop)
+        let meta = meta.clone();
+        self.applier.run(move |applier| applier.skip_to(meta, &snapshot)).await.map(drop)
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<SnapshotOf>, io::Error> {
@@ -184,7 +183,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         if let Err(error) = self.blocking.run(checkpoint).await.map_err(io::Error::other)? {
             self.integrity.report(&error).map_err(io::Error::other)?;
         }
-        Ok(Snapshot { meta: self.position.clone(), snapshot: None })
+        Ok(Snapshot { meta: self.position.clone(), snapshot: ShardSnapshot::OnDisk })
     }
 }
 

@@ -60,9 +60,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Builder {
 }
 
 async fn passes_the_suite(engine: EngineKind) {
-    let last = Suite::test_all(Builder { engine }).await.unwrap_err();
-    // The last test installs a snapshot that does not come from another node.
-    assert!(last.to_string().contains("a snapshot without a state"), "{last}");
+    Suite::test_all(Builder { engine }).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

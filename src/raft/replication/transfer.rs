@@ -3,8 +3,7 @@
 //! The node that needs the state pulls it in pieces from a view that the other node [holds
 //! open](crate::replication::outgoing), as many at a time as the [`Window`] allows. So both need little memory,
 //! whatever the size of the state. A transfer continues after a broken connection, and fails only when nothing arrives
-//! for [`SILENCE_MAX`]; a repair may cancel it sooner. The state arrives complete and consistent, is staged beside the
-//! current one, and replaces it in one step.
+//! for [`SILENCE_MAX`]. The state arrives complete and consistent, and replaces the current one in one step.
 
 use std::time::Duration;
 
@@ -26,10 +25,11 @@ use crate::{
     replication::{
         codec::{StateHeader, decode_header},
         comparison::{Comparison, Origin},
-        outgoing::{OpenSnapshot, OpenedSnapshot, PullSnapshot},
+        outgoing::{OpenSnapshot, OpenedSnapshot, PullSnapshot, Purpose},
         snapshot::{Decoder, StagedSnapshot, chunk_frames},
+        staging_space::Reservation,
         types::LogId,
-        window::Window,
+        window::{WINDOW_MAX_BYTES, Window},
     },
     transport::{link::CallError, pool::PeerPool},
 };
@@ -42,63 +42,91 @@ pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(200);
 const WAITING_PIECES_MAX: usize = 32;
 const REPORT_EVERY: Duration = Duration::from_secs(10);
 
-/// Fetches the state of a group from `node` into a staging area of `store`. It must have the entry `needed`. After an
-/// error nothing has changed.
-pub(crate) async fn fetch(
-    pool: &PeerPool,
-    blocking: &Blocking,
+/// A snapshot that another node holds open for this one.
+pub(crate) struct Transfer<'a> {
+    pool: &'a PeerPool,
     node: NodeId,
-    store: &ShardStore,
-    needed: Option<LogId>,
-) -> Result<StagedSnapshot, BoxError> {
-    // An earlier attempt may have left almost a whole state on the disk.
-    let earlier = store.clone();
-    blocking.run(move || earlier.delete_outdated()).await??;
-    let shard = store.id();
-    let began = Instant::now();
-    let (transfer, header) = open(pool, node, shard, needed).await?;
-    let checksum = header.checksum_at().ok_or_else(|| format!("node {node} has no replica"))?;
-    // The sender verifies its records against its checksum, but it may have diverged since its last comparison. A
-    // majority cannot be demanded here, because the sender may have the last intact replica.
-    let origin = async {
+    shard: ShardId,
+    id: u64,
+    pub(crate) header: StateHeader,
+    /// About how much disk space a copy takes.
+    pub(crate) bytes: u64,
+}
+
+impl<'a> Transfer<'a> {
+    /// Opens a snapshot on `node` that has the entry `needed`.
+    pub(crate) async fn open(
+        pool: &'a PeerPool,
+        node: NodeId,
+        shard: ShardId,
+        needed: Option<LogId>,
+        purpose: Purpose,
+    ) -> Result<Self, BoxError> {
+        let opened = pool.call(node, OpenSnapshot { group: shard, purpose }, SILENCE_MAX).await;
+        let OpenedSnapshot { transfer: id, header, bytes } =
+            opened.map_err(|error| format!("node {node}: {error}"))?;
+        let header = decode_header(&header)?;
+        if header.applied < needed {
+            return Err(format!("the state of node {node} is too old").into());
+        }
+        Ok(Self { pool, node, shard, id, header, bytes })
+    }
+
+    /// Copies the state into a staging area of `store`. After an error nothing has changed.
+    pub(crate) async fn copy(
+        self,
+        blocking: &Blocking,
+        store: &ShardStore,
+        reservation: Option<&Reservation<'_>>,
+    ) -> Result<StagedSnapshot, BoxError> {
+        let began = Instant::now();
+        let (pieces, arrived) = mpsc::channel(WAITING_PIECES_MAX);
+        let written = write(blocking, store.clone(), reservation, arrived);
+        let (bytes, staging, origin) =
+            try_join3(self.download(pieces), written, self.origin()).await?;
+
+        let Self { node, shard, header, .. } = self;
+        let index = header.applied_index();
+        let seconds = began.elapsed().as_secs();
+        tracing::info!(%shard, from = node.0, index, bytes, seconds, "snapshot fetched");
+        Ok(StagedSnapshot { staging, header: StateHeader { origin, ..header } })
+    }
+
+    /// Fails if the source is damaged or disputed, as a copy would.
+    pub(crate) async fn verify(self) -> Result<(), BoxError> {
+        let (pieces, mut arrived) = mpsc::channel(WAITING_PIECES_MAX);
+        let ignored = async move {
+            while arrived.recv().await.is_some() {}
+            Ok(())
+        };
+        try_join3(self.download(pieces), ignored, self.origin()).await.map(drop)
+    }
+
+    /// The origin of a copy. The sender verifies its records against its checksum, but it may have
+    /// diverged since its last comparison. A majority cannot be demanded here, because the sender
+    /// may have the last intact replica.
+    async fn origin(&self) -> Result<Origin, BoxError> {
+        let Self { pool, node, shard, ref header, .. } = *self;
+        let checksum = header.checksum_at().ok_or_else(|| format!("node {node} has no replica"))?;
         let others = pool.others();
         let comparison = Comparison::new(node, checksum, header.origin, &header.membership);
         let comparison = comparison.ask(pool, shard, |voter| others.contains_key(&voter)).await;
         if comparison.is_contradicted() {
             return Err(format!("the state of node {node} is disputed: {comparison}").into());
         }
+
         if comparison.is_corroborated() {
             Ok(Origin::Independent)
         } else {
             Ok(Origin::CopyOf(header.origin.source(node)))
         }
-    };
-    let staging = stage(blocking, store).await?;
-    let (pieces, arrived) = mpsc::channel(WAITING_PIECES_MAX);
-    let download = Download { pool, node, shard, transfer, received: 0, last_piece_at: began };
-    let written = write(blocking, shard, staging, arrived);
-    let (bytes, staging, origin) = try_join3(download.run(pieces), written, origin).await?;
-    let index = header.applied_index();
-    let seconds = began.elapsed().as_secs();
-    tracing::info!(%shard, from = node.0, index, bytes, seconds, "snapshot fetched");
-    Ok(StagedSnapshot { staging, header: StateHeader { origin, ..header } })
-}
-
-/// Opens a snapshot on `node` that has the entry `needed`. Returns the number of its transfer, and its header.
-pub(crate) async fn open(
-    pool: &PeerPool,
-    node: NodeId,
-    group: ShardId,
-    needed: Option<LogId>,
-) -> Result<(u64, StateHeader), BoxError> {
-    let opened = pool.call(node, OpenSnapshot { group }, SILENCE_MAX).await;
-    let OpenedSnapshot { transfer, header } =
-        opened.map_err(|error| format!("node {node}: {error}"))?;
-    let header = decode_header(&header)?;
-    if header.applied < needed {
-        return Err(format!("the state of node {node} is too old").into());
     }
-    Ok((transfer, header))
+
+    async fn download(&self, pieces: mpsc::Sender<Bytes>) -> Result<usize, BoxError> {
+        let Self { pool, node, shard, id: transfer, .. } = *self;
+        let last_piece_at = Instant::now();
+        Download { pool, node, shard, transfer, received: 0, last_piece_at }.run(pieces).await
+    }
 }
 
 /// Makes an `attempt` with each of `nodes` until one succeeds. The error says why each has failed.
@@ -119,11 +147,6 @@ pub(crate) async fn from_any<T, F: Future<Output = Result<T, BoxError>>>(
     Err(failures.join("; ").into())
 }
 
-pub(crate) async fn stage(blocking: &Blocking, store: &ShardStore) -> Result<Staging, BoxError> {
-    let store = store.clone();
-    Ok(blocking.run(move || store.stage()).await??)
-}
-
 struct Download<'a> {
     pool: &'a PeerPool,
     node: NodeId,
@@ -138,7 +161,6 @@ struct Download<'a> {
 impl Download<'_> {
     /// Pulls all pieces, and returns the number of their bytes.
     async fn run(mut self, pieces: mpsc::Sender<Bytes>) -> Result<usize, BoxError> {
-        self.last_piece_at = Instant::now();
         while let Err(error) = self.pull_rest(&pieces).await {
             if matches!(error, CallError::Refused(_)) || self.last_piece_at.elapsed() >= SILENCE_MAX
             {
@@ -157,7 +179,7 @@ impl Download<'_> {
         // The pulls are not polled while a piece waits for the disk, so none of them may be the one that dials.
         let link = &self.pool.link(self.node).await?;
         let node = self.node;
-        let mut window = Window::default();
+        let mut window = Window::up_to(WINDOW_MAX_BYTES);
         let mut pulls = FuturesOrdered::new();
         let mut asked_up_to = self.received;
         let mut reported_at = Instant::now();
@@ -213,16 +235,14 @@ struct StagingWriter {
 /// Checks the pieces that arrive, and writes their records.
 async fn write(
     blocking: &Blocking,
-    shard: ShardId,
-    staging: Staging,
+    store: ShardStore,
+    reservation: Option<&Reservation<'_>>,
     mut arrived: mpsc::Receiver<Bytes>,
 ) -> Result<Staging, BoxError> {
-    let mut writer = StagingWriter {
-        staging,
-        decoder: Decoder::of(shard),
-        frames: chunk_frames(),
-        buffer: BytesMut::new(),
-    };
+    let decoder = Decoder::of(store.id());
+    let staging = blocking.run(move || store.stage()).await??;
+    let mut writer =
+        StagingWriter { staging, decoder, frames: chunk_frames(), buffer: BytesMut::new() };
     let mut pieces = Vec::new();
     while arrived.recv_many(&mut pieces, WAITING_PIECES_MAX).await > 0 {
         let pieces = std::mem::take(&mut pieces);
@@ -237,6 +257,9 @@ async fn write(
             Ok::<_, BoxError>(writer)
         };
         writer = blocking.run(write).await??;
+        if let Some(reservation) = reservation {
+            reservation.note_staged(writer.staging.bytes()).await?;
+        }
     }
     let StagingWriter { staging, decoder, buffer, .. } = writer;
     if !buffer.is_empty() {

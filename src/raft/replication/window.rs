@@ -1,7 +1,7 @@
-//! How many bytes of a snapshot may be in flight.
+//! How many bytes of a snapshot or a split may be in flight.
 //!
-//! Too few leave a long link idle. Too many wait in buffers, in front of the replies to the fetches that the node
-//! has forwarded to its leader. So the window grows while replies come almost as fast as on an idle link, and shrinks
+//! Too few leave a long link idle. Too many wait in buffers, in front of the fetches of
+//! clients. So the window grows while replies come almost as fast as on an idle link, and shrinks
 //! when they are late, as that of TCP Vegas does. It settles at what the link delivers in a round trip and a short
 //! delay.
 
@@ -20,19 +20,36 @@ const DELAY_MAX: Duration = Duration::from_millis(25);
 
 pub(crate) struct Window {
     bytes: usize,
+    max_bytes: usize,
     /// The time for a reply when this transfer fills no buffer.
     unloaded: Duration,
     /// The bytes that have come late since the last piece that was on time.
     late_bytes: usize,
-}
-
-impl Default for Window {
-    fn default() -> Self {
-        Self { bytes: WINDOW_MIN_BYTES, unloaded: Duration::MAX, late_bytes: 0 }
-    }
+    /// Until a piece has waited in a buffer, the window doubles with each round trip.
+    is_slow_start: bool,
 }
 
 impl Window {
+    pub(crate) fn up_to(max_bytes: usize) -> Self {
+        Self {
+            bytes: WINDOW_MIN_BYTES,
+            max_bytes,
+            unloaded: Duration::ZERO,
+            late_bytes: 0,
+            is_slow_start: true,
+        }
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// The pause after a piece of `length` bytes that spreads a window over one round trip. On an
+    /// idle link no replies set the pace yet, and a whole window at once would fill the buffers.
+    pub(crate) fn pause_after(&self, length: usize) -> Duration {
+        self.unloaded.mul_f64(length.min(self.bytes) as f64 / self.bytes as f64)
+    }
+
     /// The length of the next piece to ask for, if there is room for one beside the bytes `in_flight`.
     pub(crate) fn next_piece(&self, in_flight: usize) -> Option<usize> {
         let length = (self.bytes / PIECES).clamp(PIECE_MIN_BYTES, PIECE_MAX_BYTES);
@@ -45,6 +62,7 @@ impl Window {
         let is_smallest = self.bytes == WINDOW_MIN_BYTES;
         self.unloaded = if is_smallest { took } else { self.unloaded.min(took) };
         let aim = self.unloaded + self.unloaded / 4 + DELAY_MAX;
+        self.is_slow_start &= took <= self.unloaded + self.unloaded / 4;
         // A full buffer delays every piece. A busy machine or a lost packet delays only some, and must not slow the
         // transfer down.
         self.late_bytes = if took > aim { self.late_bytes.saturating_add(length) } else { 0 };
@@ -54,8 +72,9 @@ impl Window {
         // Each piece changes its own share, so the window at most doubles or halves in a round trip.
         let share = length as u128 * aim.as_micros() / took.as_micros().max(1);
         let share = usize::try_from(share).unwrap_or(usize::MAX).clamp(length / 2, length * 2);
+        let share = if self.is_slow_start { length * 2 } else { share };
         let bytes = (self.bytes + share).saturating_sub(length);
-        self.bytes = bytes.clamp(WINDOW_MIN_BYTES, WINDOW_MAX_BYTES);
+        self.bytes = bytes.clamp(WINDOW_MIN_BYTES, self.max_bytes);
     }
 }
 
@@ -104,7 +123,7 @@ mod tests {
             (1_000_000, 1, 70),
             (100_000, 150, 300),
         ] {
-            let (used, delay) = transfer(&mut Window::default(), rate, round_trip_ms);
+            let (used, delay) = transfer(&mut Window::up_to(WINDOW_MAX_BYTES), rate, round_trip_ms);
             let link = format!("{rate} B/s, {round_trip_ms} ms: {used} % used, {delay:?} of delay");
             assert!(used >= 88 && delay <= Duration::from_millis(delay_ms), "{link}");
         }
@@ -112,7 +131,7 @@ mod tests {
 
     #[test]
     fn pieces_that_are_late_now_and_then_do_not_shrink_the_window() {
-        let mut window = Window::default();
+        let mut window = Window::up_to(WINDOW_MAX_BYTES);
         for piece in 0..1000 {
             let took = Duration::from_millis(if piece % 4 == 3 { 900 } else { 150 });
             window.note_reply(window.next_piece(0).unwrap(), took);
@@ -122,7 +141,7 @@ mod tests {
 
     #[test]
     fn a_transfer_fills_a_link_that_has_become_longer() {
-        let mut window = Window::default();
+        let mut window = Window::up_to(WINDOW_MAX_BYTES);
         transfer(&mut window, 10_000_000, 10);
         let (used, _) = transfer(&mut window, 10_000_000, 150);
         assert!(used >= 85, "{used} %");

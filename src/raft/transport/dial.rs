@@ -120,6 +120,7 @@ impl PeerPool {
     ) -> Result<(NodeId, R::Reply), String> {
         let request = wire::encode(request).map_err(|error| error.to_string())?;
         let purpose = Purpose::Ask { kind: R::KIND, request };
+        self.network.resolve(address).await.map_err(|error| error.to_string())?;
         let stream = self.connect(address).await?;
         // The reply may wait for a commit.
         let greeted = self.greet(stream, address, purpose, GREETING_TIMEOUT).await?;
@@ -281,6 +282,11 @@ impl PeerPool {
     }
 
     pub(super) async fn connect(&self, address: &str) -> Result<Box<dyn Stream>, String> {
+        // A later attempt gets the answer of a slow lookup, and a relay may work meanwhile.
+        let resolved = timeout(STEP_TIMEOUT, self.network.resolve(address)).await;
+        let resolved = resolved.map_err(|_| format!("DNS has not resolved {address} yet"))?;
+        resolved.map_err(|error| error.to_string())?;
+
         let connected = within(STEP_TIMEOUT, address, self.network.connect(address)).await?;
         connected.map_err(|error| format!("cannot connect to {address}: {error}"))
     }

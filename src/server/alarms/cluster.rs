@@ -3,21 +3,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use oncekey_api::alarm::{Alarm, Severity};
-use oncekey_raft::{GroupAlarm, GroupAlarmReport, NodeReport, NotAMember, ServerAlarm};
+use oncekey_raft::{DiskSpace, GroupAlarm, GroupAlarmReport, NodeReport, NotAMember, ServerAlarm};
 use oncekey_types::{NodeId, ShardId};
 
 use super::{
     kind::AlarmKind,
     survival::PLACES_MIN,
     view::{ClusterView, FailureDomain, GroupView, REPORT_AGE_MAX},
-    words::{groups, list, named, plural},
+    words::{groups, list, named, plural, printable},
 };
+use crate::config::shared;
 
 /// How many log entries a replica may lag behind its leader.
 const LAG_MAX: u64 = 10_000;
-/// A disk with this much free space does not count as nearly full, unless the node's state is larger than its free
-/// space.
-const AMPLE_BYTES: u64 = 10 << 30;
 /// The smallest number of voters that survives the loss of one.
 const VOTERS_MIN: usize = 3;
 
@@ -43,6 +41,11 @@ pub(crate) fn alarms(view: &ClusterView) -> Vec<Alarm> {
         alarms.extend(reported.map(|alarm| about(node, alarm)));
     }
     let mut alarms = without_explained(&alarms);
+    for alarm in &mut alarms {
+        if let Some(error) = connection_error(view, alarm) {
+            alarm.detail += &format!(" ({error})");
+        }
+    }
     alarms.sort_by_key(|alarm| (alarm.severity, AlarmKind::named(&alarm.name)));
     alarms
 }
@@ -309,23 +312,40 @@ fn replicas_behind(view: &ClusterView) -> Vec<Alarm> {
 }
 
 fn differing_settings(view: &ClusterView) -> Vec<Alarm> {
-    let own = view.reports().find(|(id, _)| *id == view.me);
-    let settings = own.into_iter().flat_map(|(_, report)| report.shared_settings.keys());
-    let compare = |setting: &String| {
-        let value = |(id, report): (_, &NodeReport)| {
-            report.shared_settings.get(setting).map(|value| (id, *value))
-        };
-        let values: Vec<_> = view.reports().filter_map(value).collect();
-        let distinct: BTreeSet<_> = values.iter().map(|(_, value)| value).collect();
-        if distinct.len() <= 1 {
+    let own_version = view.own_report().map(|report| &report.version);
+    let compare = |(setting, default): (&&str, &String)| {
+        let mut nodes_by_value = BTreeMap::<_, Vec<_>>::new();
+        for (id, report) in view.reports() {
+            // Another release may have another default, or lack the setting.
+            let default = (Some(&report.version) == own_version).then_some(default);
+            if let Some(value) = report.shared_settings.get(*setting).or(default) {
+                nodes_by_value.entry(value).or_default().push(id);
+            }
+        }
+        if nodes_by_value.len() <= 1 {
             return None;
         }
-        let each: Vec<_> =
-            values.iter().map(|(id, value)| format!("{value} on node {id}")).collect();
+
+        let each =
+            nodes_by_value.iter().map(|(value, ids)| format!("{value} on {}", named("node", ids)));
+        let detail = format!("it is {}", Vec::from_iter(each).join("; "));
         let summary = format!("{setting} must be the same on all nodes");
-        Some(AlarmKind::SettingsDiffer.alarm(summary, format!("it is {}", each.join(", "))))
+        Some(AlarmKind::SettingsDiffer.alarm(summary, detail))
     };
-    settings.filter_map(compare).collect()
+    shared::DEFAULTS.iter().filter_map(compare).collect()
+}
+
+/// Says why a node cannot connect, if that may be the cause of `alarm`.
+fn connection_error(view: &ClusterView, alarm: &Alarm) -> Option<String> {
+    let node = alarm.node?;
+    let reason = match AlarmKind::named(&alarm.name)? {
+        AlarmKind::NodeDown => view.own_report()?.unreachable.get(&node)?,
+        AlarmKind::NodeUnhealthy | AlarmKind::NodeNotReady => {
+            view.nodes.get(&node)?.report.as_ref()?.unreachable.values().next()?
+        }
+        _ => return None,
+    };
+    Some(printable(reason))
 }
 
 /// The alarms that follow from the report of `node`.
@@ -352,15 +372,23 @@ fn of_report(view: &ClusterView, node: NodeId, report: &NodeReport) -> Vec<Alarm
         let detail = "clients are served, but more slowly; check the network between them";
         alarms.push(AlarmKind::PartialPartition.alarm(summary, detail));
     }
-    if let Some((total, free)) = report.disk
-        && free < total / 10
-        && free < AMPLE_BYTES.max(report.state_bytes)
-    {
-        let summary = format!("the disk of node {node} is nearly full");
-        let detail = format!("{} MiB are left, and a node whose disk is full stops", free >> 20);
-        alarms.push(AlarmKind::DiskNearlyFull.alarm(summary, detail));
-    }
+    alarms.extend(of_disk(node, report.disk));
     alarms
+}
+
+fn of_disk(node: NodeId, disk: DiskSpace) -> Option<Alarm> {
+    let summary = format!("the disk of node {node} is nearly full");
+    let detail = format!(
+        "{} MiB are free; keep {} MiB free, because new keys are refused below {} MiB",
+        disk.free >> 20,
+        disk.headroom() >> 20,
+        disk.reserve() >> 20
+    );
+    if disk.is_in_reserve() {
+        let summary = format!("{summary}, so its shards refuse new keys");
+        return Some(AlarmKind::DiskNearlyFull.alarm(summary, detail));
+    }
+    (!disk.fits(0)).then(|| ticket(AlarmKind::DiskNearlyFull.alarm(summary, detail)))
 }
 
 fn of_group_alarm(view: &ClusterView, node: NodeId, reported: &GroupAlarmReport) -> Option<Alarm> {
@@ -371,7 +399,8 @@ fn of_group_alarm(view: &ClusterView, node: NodeId, reported: &GroupAlarmReport)
         GroupAlarm::ReplicasDisagree => {
             (AlarmKind::ReplicasDisagree, "disagrees with the other replicas")
         }
-        GroupAlarm::Behind => (AlarmKind::ReplicaBehind, "is behind"),
+        GroupAlarm::NoRoom => (AlarmKind::DiskNearlyFull, "has no room for a snapshot"),
+        GroupAlarm::Behind | GroupAlarm::StateDeleted => (AlarmKind::ReplicaBehind, "is behind"),
         GroupAlarm::NoQuorum | GroupAlarm::NoLeader => {
             // Every node says this about a group that is down, and the group has an alarm of its own then.
             let working = groups_where(view, |group| view.has_quorum(group) && group.has_leader)?;

@@ -48,8 +48,8 @@ kinds! {
     PrekeyReused = "prekey_reused", Page;
     TooFewReplicas = "too_few_replicas", Page;
     NodeNotReady = "node_not_ready", Page;
-    RequestsFailing = "requests_failing", Page;
     DiskNearlyFull = "disk_nearly_full", Page;
+    RequestsFailing = "requests_failing", Page;
     MajorityInOneFailureDomain = "majority_in_one_failure_domain", Ticket;
     VotersOutsideVotingRegions = "voters_outside_voting_regions", Ticket;
     WitnessMissing = "witness_missing", Ticket;

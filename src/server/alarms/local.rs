@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep};
 use super::{kind::AlarmKind, trends::Trends, words::list};
 use crate::{
     app::{App, readiness::why_not_ready},
+    config::shared,
     telemetry::counters::FailureTotals,
 };
 
@@ -50,6 +51,9 @@ pub(crate) async fn watch(app: Arc<App>) {
             detail: alarm.detail,
         });
         app.node.report_alarms(alarms.collect());
+        if let Some(fingerprint) = app.authenticator.keys_fingerprint() {
+            app.node.report_setting(shared::KEY_SET_FILE, fingerprint);
+        }
     }
 }
 
@@ -201,9 +205,21 @@ fn witnesses_missing(app: &App) -> Option<Alarm> {
 fn certificates_expiring(app: &App) -> Vec<Alarm> {
     let now = app.now().to_seconds();
     let mut alarms = Vec::new();
-    for certificate in &app.certificates {
+    for certificate in &app.certificates.all {
         let left_s = certificate.expires().0.saturating_sub(now.0);
         alarms.extend(certificate_expiring(certificate.label, left_s, app.expiry_warning));
+    }
+
+    // Nobody reads the warnings that a backup job prints.
+    if let Some(operators) = app.certificates.operators()
+        && let Some((subject, expires)) = operators.next_expiry()
+        && expires.0.saturating_sub(now.0) < app.expiry_warning.as_secs()
+    {
+        let summary = "serves an operator who needs a new certificate";
+        let days = app.expiry_warning.as_secs() / DAY_S;
+        let detail = format!("the certificate {subject:?} expires within {days} days; renew it");
+        let alarm = AlarmKind::CertificateExpiring.alarm(summary, detail);
+        alarms.push(Alarm { severity: Severity::Ticket, ..alarm });
     }
     alarms
 }
@@ -306,7 +322,7 @@ mod tests {
         ] {
             let warning = Duration::from_secs(warning_days * DAY_S);
             let severity =
-                certificate_expiring("peer", left_s, warning).map(|alarm| alarm.severity);
+                certificate_expiring("node", left_s, warning).map(|alarm| alarm.severity);
             assert_eq!(severity, expected, "{warning_days} days, {left_s} s left");
         }
     }

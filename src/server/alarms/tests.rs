@@ -89,6 +89,16 @@ impl ClusterView {
 }
 
 #[test]
+fn a_disk_raises_a_ticket_from_80_percent_and_a_page_when_keys_are_refused() {
+    let severity_at = |percent: u64| {
+        let mut view = three_nodes();
+        view.report(3).disk = oncekey_raft::DiskSpace::new(100 << 24, percent << 24);
+        alarms(&view).first().map(|alarm| alarm.severity)
+    };
+    assert_eq!([79, 81, 91].map(severity_at), [None, Some(Severity::Ticket), Some(Severity::Page)]);
+}
+
+#[test]
 fn every_alarm_has_a_section_in_the_runbook_that_names_it() {
     let runbook = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/operate/runbook.md");
     let runbook = fs::read_to_string(runbook).unwrap();
@@ -202,6 +212,7 @@ fn a_group_has_too_few_replicas_if_a_voter_is_missing_unhealthy_or_behind() {
     assert_eq!(cluster(&[""; 3], &[1, 2, 3], &[1]).names(), "too_few_replicas");
     for (alarm, names) in [
         (GroupAlarm::LogStalled, "node_unhealthy too_few_replicas"),
+        (GroupAlarm::StateDeleted, "too_few_replicas replica_behind"),
         (GroupAlarm::ReplicaDamaged(String::new()), "replica_damaged too_few_replicas"),
         (GroupAlarm::Behind, "too_few_replicas replica_behind"),
     ] {
@@ -269,8 +280,6 @@ fn what_another_node_reports_is_an_alarm_here() {
     assert_eq!(names_after(&|view| view.add_server_alarm(3, log)), log);
     assert_eq!(names_after(&|view| view.add_server_alarm(3, "later")), "node_unhealthy");
     assert_eq!(names_after(&|view| view.node(3).has_wrong_clock = true), "clock_skew");
-    assert_eq!(names_after(&|view| view.report(3).disk = Some((100, 9))), "disk_nearly_full");
-    assert_eq!(names_after(&|view| view.report(3).disk = Some((1 << 40, 50 << 30))), "");
 
     let path = oncekey_raft::PeerPath { round_trip: Duration::ZERO, relays: vec![NodeId(1)] };
     let relay = |view: &mut ClusterView| view.report(3).paths = [(NodeId(2), path.clone())].into();
@@ -304,4 +313,31 @@ fn voters_outside_the_voting_regions_are_an_alarm_unless_they_can_move_inside() 
         ClusterView { voting_regions, ..cluster(&["a", "a", "b", "a"], &[1, 2, 3], &[1, 2, 3]) };
     assert_eq!(view.names(), "");
     assert_eq!(view.without(&[4]).names(), "node_down voters_outside_voting_regions");
+}
+
+#[test]
+fn a_forgotten_setting_raises_an_alarm_and_an_upgrade_does_not() {
+    let mut view = three_nodes();
+    for id in [1, 2] {
+        view.report(id).shared_settings.insert("auth.devices".into(), "token".into());
+    }
+    assert_eq!(view.names(), "settings_differ");
+    assert_eq!(alarms(&view)[0].detail, "it is signature on node 3; token on nodes 1 and 2");
+
+    view.report(3).version = "another".into();
+    view.report(3).shared_settings.insert("auth.unknown".into(), "1".into());
+    assert_eq!(view.names(), "");
+}
+
+#[test]
+fn alarms_say_why_a_node_cannot_connect() {
+    let mut down = three_nodes().without(&[3]);
+    down.report(1).unreachable.insert(NodeId(3), "DNS fails".into());
+    let mut isolated = three_nodes();
+    isolated.add_alarm(3, GroupAlarm::NoLeader);
+    isolated.report(3).unreachable.insert(NodeId(1), "DNS fails".into());
+
+    for view in [down, isolated] {
+        assert!(alarms(&view).iter().any(|alarm| alarm.detail.ends_with("(DNS fails)")));
+    }
 }

@@ -120,6 +120,10 @@ impl ClusterView {
         self.nodes.iter().filter_map(|(id, node)| Some((*id, node.report.as_ref()?)))
     }
 
+    pub(super) fn own_report(&self) -> Option<&NodeReport> {
+        self.nodes.get(&self.me)?.report.as_ref()
+    }
+
     pub(super) fn is_alive(&self, id: NodeId) -> bool {
         self.nodes.get(&id).is_some_and(|node| node.is_alive)
     }

@@ -10,7 +10,13 @@ pub(crate) mod streams;
 pub(crate) mod tiles;
 mod workers;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use oncekey_api::{Code, Problem, bundle::Route, cluster::Serving};
 use oncekey_raft::{Committed, Node, environment::throttle::Throttle};
@@ -42,7 +48,7 @@ use crate::{
         rate_limit::{Budgets, RateLimit},
     },
     telemetry::{counters::Metrics, trace::Tracing},
-    tls::Certificate,
+    tls::Certificates,
 };
 
 /// The keys in a longer body are checked on another thread. A signed prekey with its KEM prekey is shorter.
@@ -69,7 +75,7 @@ pub(crate) struct App {
     pub(crate) low_watermark: u32,
     /// The age at which a device is asked to replace its signed prekey.
     pub(crate) signed_prekey_due: Duration,
-    pub(crate) certificates: Vec<Arc<Certificate>>,
+    pub(crate) certificates: Certificates,
     /// How long before a certificate expires the node raises an alarm.
     pub(crate) expiry_warning: Duration,
     pub(crate) metrics: Metrics,
@@ -99,7 +105,8 @@ pub(crate) struct App {
     pub(crate) last_health: Mutex<Option<(Instant, Result<Serving, Problem>)>>,
     /// Whether `cluster.starts_from` is `backup`: no client may write before the restore has filled the cluster.
     awaits_restore: bool,
-    shutting_down: watch::Sender<bool>,
+    shutting_down: AtomicBool,
+    streams_end: watch::Sender<bool>,
 }
 
 #[derive(Clone)]
@@ -116,7 +123,7 @@ impl App {
         node: Node,
         authenticator: Authenticator,
         required: RequiredAuth,
-        certificates: Vec<Arc<Certificate>>,
+        certificates: Certificates,
         tracing: Tracing,
         mut metrics: Metrics,
     ) -> Self {
@@ -153,22 +160,27 @@ impl App {
             json: Workers::new(&blocking, INLINE_JSON_MAX_BYTES),
             last_health: Mutex::default(),
             awaits_restore: config.awaits_restore,
-            shutting_down: watch::Sender::new(false),
+            shutting_down: AtomicBool::new(false),
+            streams_end: watch::Sender::new(false),
         }
     }
 
     /// From now on the node says that it is not ready.
     pub(crate) fn begin_shutdown(&self) {
-        self.shutting_down.send_replace(true);
+        self.shutting_down.store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn is_shutting_down(&self) -> bool {
-        *self.shutting_down.borrow()
+        self.shutting_down.load(Ordering::Relaxed)
     }
 
-    pub(crate) async fn shutdown_begun(&self) {
+    pub(crate) fn end_streams(&self) {
+        self.streams_end.send_replace(true);
+    }
+
+    pub(crate) async fn until_streams_end(&self) {
         // Waiting fails only without a sender, and `self` holds that.
-        let _ = self.shutting_down.subscribe().wait_for(|begun| *begun).await;
+        let _ = self.streams_end.subscribe().wait_for(|ends| *ends).await;
     }
 
     /// Fails while clients are not served, because a restore is running or has yet to begin.

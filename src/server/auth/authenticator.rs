@@ -24,6 +24,7 @@ use crate::{
         addresses::ClientAddress,
         rate_limit::{RateLimit, RequestBudgets},
     },
+    tls::Certificates,
 };
 
 /// Whether callers must authenticate. Clients need not when the node is open to all, operators need not
@@ -56,6 +57,12 @@ impl Authenticator {
             Self::Open => None,
             Self::Required(verifier) => verifier.tokens.keys_failure(),
         }
+    }
+
+    /// The fingerprint of the issuer's keys that are in use.
+    pub(crate) fn keys_fingerprint(&self) -> Option<String> {
+        let Self::Required(verifier) = self else { return None };
+        verifier.tokens.keys_fingerprint()
     }
 
     /// Says why the node has no keys of the issuer at all, if so. It then refuses every token.
@@ -102,10 +109,7 @@ impl Authenticator {
         action: Action,
     ) -> BoxFuture<'a, Result<Authenticated, Problem>> {
         match self {
-            Self::Open => {
-                ready(accept_unauthenticated(head, action).map(|()| Authenticated::default()))
-                    .boxed()
-            }
+            Self::Open => ready(grant(head, action).map(|()| Authenticated::default())).boxed(),
             Self::Required(verifier) => verifier.authenticate(head, action),
         }
     }
@@ -124,17 +128,33 @@ impl Authenticator {
         }
     }
 
-    /// Fails unless the request has a token with the operators' scope.
-    pub(crate) async fn operator(&self, head: &Parts) -> Result<(), Problem> {
-        match self {
-            Self::Open => Ok(()),
-            Self::Required(verifier) => verifier.operator(head).await,
+    /// Fails unless the request's connection has an operator's certificate.
+    pub(crate) fn operator(
+        &self,
+        head: &Parts,
+        certificates: &Certificates,
+    ) -> Result<(), Problem> {
+        if matches!(self, Self::Open) {
+            return Ok(());
         }
+        let client = head.extensions.get::<ClientAddress>();
+        let certificate = client.and_then(|client| client.certificate.as_deref());
+        let verified = match (certificates.operators(), certificate) {
+            (Some(operators), Some(certificate)) => operators.verify(certificate),
+            _ => Err("is missing".to_owned()),
+        };
+        verified.map_err(|reason| {
+            let detail = format!(
+                "the client certificate {reason}; create one with `oncekey certs operator`, and \
+                 pass it with --certificate"
+            );
+            Problem::new(Code::CertificateRequired, detail)
+        })
     }
 }
 
-/// Grants whatever `action` needs, on a node without authentication.
-fn accept_unauthenticated(head: &mut Parts, action: Action) -> Result<(), Problem> {
+/// Grants whatever `action` needs: to an operator, or on a node without authentication.
+pub(crate) fn grant(head: &mut Parts, action: Action) -> Result<(), Problem> {
     let caller = || {
         let represented = on_behalf_of(head)?;
         let named =

@@ -6,11 +6,11 @@
 //!
 //! | file | what |
 //! |---|---|
-//! | `authenticator.rs` | the entry point, and the mode without authentication |
+//! | `authenticator.rs` | the entry point for clients and operators, and the mode without authentication |
 //! | `verifier.rs` | which credentials each action needs |
-//! | `scopes.rs` | the scopes that operators, support and erasures need |
+//! | `scopes.rs` | the scopes that support and erasures need |
 //! | `permission.rs` | the actions, and the permissions that handlers get |
-//! | `tokens/` | the tokens of users and operators (JWT), and the issuer's keys |
+//! | `tokens/` | the tokens of users and backends (JWT), and the issuer's keys |
 //! | `signature.rs` | the signatures of devices on their requests (RFC 9421) |
 //! | `screening.rs` | who pays for checking a signature that may be forged or replayed |
 //! | `access_key.rs` | anonymous requests, which carry the access key of the user in their path |
@@ -27,7 +27,7 @@ mod verifier;
 pub use self::tokens::KeysError;
 pub(crate) use self::{
     access_key::AccessKeys,
-    authenticator::{Authenticator, RequiredAuth},
+    authenticator::{Authenticator, RequiredAuth, grant},
     permission::{
         Access, AccountPermission, Action, Authenticated, DevicePermission, DiagnosePermission,
         ErasePermission, RegisterPermission, RemovePermission, ReportPermission,

@@ -29,7 +29,7 @@ use crate::{
 /// Who may use an operation.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Access {
-    /// Anyone who reaches the admin listener: probes and collectors have no tokens.
+    /// Anyone who reaches the admin listener: probes and collectors have no certificates.
     OpenOnAdmin,
     /// Anyone, within the budget of unauthenticated requests: the transparency log is public.
     OpenRateLimited,
@@ -50,7 +50,7 @@ pub(crate) enum Access {
     Events,
     /// The device in the path, with or without the user.
     Register,
-    /// An operator, the device in the path, or another device of the user.
+    /// The device in the path, another device of the user, or whoever may erase the user.
     Remove,
     /// Support or an operator.
     Support,

@@ -1,4 +1,4 @@
-//! Authorizes the actions that need a scoped token: operator commands, support diagnostics and user erasure.
+//! Authorizes the actions that need a scoped token: support diagnostics and user erasure.
 
 use axum::http::{header::AUTHORIZATION, request::Parts};
 use oncekey_api::{Code, Problem, header};
@@ -11,18 +11,6 @@ use super::{
 };
 
 impl Verifier {
-    pub(super) async fn operator(&self, head: &Parts) -> Result<(), Problem> {
-        let bearer = self.any_bearer(head).await?;
-        self.check_operator(&bearer)
-    }
-
-    pub(super) fn check_operator(&self, bearer: &Bearer) -> Result<(), Problem> {
-        if bearer.identity.is_operator {
-            return Ok(());
-        }
-        Err(no_scope(&self.settings.operator_scope, &self.settings))
-    }
-
     pub(super) fn check_unrestricted(&self, bearer: &Bearer) -> Result<(), Problem> {
         if !bearer.identity.is_restricted() {
             return Ok(());

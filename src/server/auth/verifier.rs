@@ -1,7 +1,7 @@
 //! Requires tokens and signatures.
 //!
-//! A device authenticates by signing with its registered authentication key. A user authenticates with a token, and an
-//! operator with a token that has the operator scope. The identity key never signs a request. A client without a token
+//! A device authenticates by signing with its registered authentication key. A user authenticates with a token.
+//! The identity key never signs a request. A client without a token
 //! cannot find out who is registered: an unknown device and a wrong key get the same response after the same time.
 
 use std::{sync::Arc, time::Duration};
@@ -288,7 +288,7 @@ impl Verifier {
         Ok(authenticated)
     }
 
-    /// Authenticates a removal: by a token that names the device, by an operator's token, or by the signature of any
+    /// Authenticates a removal: by a token that names the device, by one that may erase, or by the signature of any
     /// device of the user. The state machine decides whether that device may remove this one.
     async fn authorize_removal(
         &self,
@@ -296,27 +296,26 @@ impl Verifier {
         user: UserId,
         device: DeviceId,
     ) -> Result<Authenticated, Problem> {
+        let is_token_only = !head.headers.contains_key(header::SIGNATURE_INPUT)
+            && head.headers.contains_key(AUTHORIZATION);
+        if is_token_only {
+            let Bearer { identity, budget } = self.any_bearer(head).await?;
+            if identity.may_erase {
+                let by = Credentials::OPERATOR;
+                head.extensions.insert(RemovePermission { user, device, by, own: None });
+                return Ok(Authenticated { budget: Some(budget), ..Authenticated::default() });
+            }
+        }
         if let Some((authenticated, identity)) = self.by_token(head, &user, device).await? {
             let by = Credentials { signer: None, token: token_of(&identity) };
             head.extensions.insert(RemovePermission { user, device, by, own: None });
             return Ok(authenticated);
         }
-        let headers = &head.headers;
-        if !headers.contains_key(header::SIGNATURE_INPUT) && headers.contains_key(AUTHORIZATION) {
-            let bearer = self.bearer(head).await?;
-            if let Some(token) = self.device_token().filter(|_| !bearer.identity.is_operator) {
-                let detail =
-                    format!("send {token}, or one with the scope {}", self.settings.operator_scope);
-                return Err(Problem::new(Code::ScopeMissing, detail));
-            }
-            self.check_operator(&bearer)?;
-            let by = Credentials::OPERATOR;
-            head.extensions.insert(RemovePermission { user, device, by, own: None });
-            return Ok(Authenticated {
-                budget: Some(bearer.budget),
-                digest: None,
-                token_left: None,
-            });
+        if is_token_only {
+            let own = self.device_token().unwrap_or_else(|| "the device's signature".to_owned());
+            let scope = &self.settings.erase_scope;
+            let detail = format!("send {own}, or a token with the scope {scope}");
+            return Err(Problem::new(Code::ScopeMissing, detail));
         }
         let signed = self.signed(head)?;
         let (owner, signer) = path::device_of_key_id(&signed.key_id).ok_or_else(wrong_key)?;
@@ -437,7 +436,7 @@ impl Verifier {
         }
         let Some(named) = identity.device else { return Ok(None) };
         if named != device {
-            // Only a removal can do without the device's credentials: the token may be an operator's.
+            // The refusal of a removal also names the scope that allows it.
             if head.method == Method::DELETE {
                 return Ok(None);
             }

@@ -12,7 +12,6 @@ use futures_util::{
     future::join_all,
     stream::{FuturesUnordered, StreamExt as _},
 };
-use http_body_util::{BodyExt as _, Limited};
 use oncekey_state_machine::{
     command::{Command, ListVersion, TlogList, TlogStep},
     outcome::{Outcome, Refusal, TlogHead, TlogQueued},
@@ -25,10 +24,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout, timeout_at};
 use crate::{
     app::{App, TlogBacklog},
     config::Tlog,
-    http::{
-        client::{HttpsClient, cause},
-        reply::add_epoch,
-    },
+    http::{client::HttpsClient, reply::add_epoch},
 };
 
 /// The age at which an unchanged checkpoint is cosigned again, so that an idle cluster soon notices a witness that is down.
@@ -364,18 +360,8 @@ impl Publisher<'_> {
             Request::post(url).body(body.into()).map_err(|error| error.to_string())?;
         // With the operator's signature, our witness follows a restored cluster to its new log.
         add_epoch(self.app.node.epoch(), request.headers_mut());
-        let exchange = async {
-            let response = self
-                .client
-                .request(request)
-                .await
-                .map_err(|error| format!("{url} cannot be reached: {}", cause(&error)))?;
-            let status = response.status();
-            let body = Limited::new(response.into_body(), RESPONSE_MAX_BYTES).collect().await;
-            let body = body.map_err(|_| "its response is incomplete or too long")?.to_bytes();
-            Ok((status, String::from_utf8_lossy(&body).into_owned()))
-        };
-        let answer = timeout(WITNESS_TIMEOUT, exchange).await;
-        answer.unwrap_or_else(|_| Err("it did not respond in time".to_owned()))
+        let response = self.client.send(request, WITNESS_TIMEOUT, RESPONSE_MAX_BYTES).await;
+        let response = response.map_err(|error| format!("{url} cannot be reached: {error}"))?;
+        Ok((response.status(), String::from_utf8_lossy(response.body()).into_owned()))
     }
 }

@@ -16,7 +16,7 @@ use crate::config::host;
 pub enum Auth {
     /// Nobody is authenticated. This is allowed on loopback addresses only.
     Open,
-    /// Users and operators need tokens, and devices sign their requests.
+    /// Users need tokens, and devices sign their requests.
     Tokens(Box<Tokens>),
 }
 
@@ -32,7 +32,6 @@ pub struct Tokens {
     pub refresh: Duration,
     pub skew: Duration,
     pub claims: ClaimNames,
-    pub operator_scope: String,
     pub account_key_reset_scope: String,
     pub backend_scope: String,
     pub support_scope: String,
@@ -160,7 +159,6 @@ fn tokens(settings: &Settings) -> Result<Tokens, Error> {
             device: auth.device_claim.parsed()?,
             scopes: auth.scope_claim.one_or_more()?,
         })?,
-        operator_scope: scope(&auth.operator_scope)?,
         account_key_reset_scope: scope(&auth.account_key_reset_scope)?,
         backend_scope: scope(&auth.backend_scope)?,
         support_scope: scope(&auth.support_scope)?,

@@ -14,7 +14,7 @@ use super::{
     sources::Sources,
     tlog, tls,
 };
-use crate::tls::{CertificateFiles, PeerFiles};
+use crate::tls::{CertificateFiles, NodeFiles};
 
 /// A configuration that may have faults. Commands that prepare a node can work with its valid parts.
 pub struct Draft {
@@ -26,20 +26,16 @@ pub struct Draft {
 pub(crate) struct ValidParts {
     pub(crate) node: Option<NodeConfig>,
     pub(crate) id_and_cluster: Option<(NodeId, String)>,
-    pub(crate) public: Option<ListenerConfig<CertificateFiles>>,
-    pub(crate) admin: Option<ListenerConfig<CertificateFiles>>,
-    pub(crate) peer: Option<ListenerConfig<PeerFiles>>,
+    pub(crate) public: Option<SocketAddr>,
+    pub(crate) admin: Option<SocketAddr>,
+    pub(crate) peer: Option<SocketAddr>,
+    pub(crate) node_files: Result<Option<NodeFiles>, Error>,
+    pub(crate) public_files: Result<Option<CertificateFiles>, Error>,
     pub(crate) advertised_public: Option<String>,
     pub(crate) auth: Option<Auth>,
     /// This is also none if the cluster has no log.
     pub(crate) tlog: Option<Tlog>,
     pub(crate) join: Vec<String>,
-}
-
-pub(crate) struct ListenerConfig<Files> {
-    pub(crate) address: SocketAddr,
-    /// The files for TLS, if the listener has it.
-    pub(crate) files: Option<Files>,
 }
 
 impl Config {
@@ -123,26 +119,19 @@ impl Draft {
 
     pub(crate) fn parts(&self) -> ValidParts {
         let settings = &self.settings;
-        let Settings { listen, tls: files, .. } = settings;
-        let public = tls::certificate([&files.certificate, &files.key]);
-        let admin = tls::certificate([&files.admin_certificate, &files.admin_key]);
+        let listen = &settings.listen;
         ValidParts {
             node: node(settings, &self.sources).ok(),
             id_and_cluster: both(node_id(settings), cluster_name(&settings.cluster.name)).ok(),
-            public: listener(address(&listen.public), public),
-            admin: listener(address(&listen.admin), admin),
-            peer: listener(address(&listen.peer), tls::peer(settings)),
+            public: address(&listen.public).ok(),
+            admin: address(&listen.admin).ok(),
+            peer: address(&listen.peer).ok(),
+            node_files: tls::node(settings),
+            public_files: tls::public(settings),
             advertised_public: advertised(&settings.advertise.public, &listen.public).ok(),
             auth: auth::auth(settings).ok(),
             tlog: tlog::tlog(settings).ok().flatten(),
             join: join(&settings.cluster.join).unwrap_or_default(),
         }
     }
-}
-
-fn listener<Files>(
-    address: Result<SocketAddr, Error>,
-    files: Result<Option<Files>, Error>,
-) -> Option<ListenerConfig<Files>> {
-    Some(ListenerConfig { address: address.ok()?, files: files.ok()? })
 }

@@ -15,6 +15,7 @@ pub(crate) mod host;
 mod http;
 mod schema;
 mod settings;
+pub(crate) mod shared;
 mod sources;
 mod tlog;
 mod tls;
@@ -29,6 +30,7 @@ use oncekey_state_machine::{
 use oncekey_types::limits;
 use tracing_subscriber::filter::Targets;
 
+use crate::network;
 use common::{address, admits_by_certificate, cluster_name, node_id};
 use error::{all, both, gather};
 use settings::Settings;
@@ -37,7 +39,7 @@ use sources::{DAY_MS, Setting, Sources};
 pub use crate::tls::Tls;
 pub use auth::Auth;
 pub use draft::Draft;
-pub(crate) use draft::{ListenerConfig, ValidParts};
+pub(crate) use draft::ValidParts;
 pub use error::Error;
 pub use http::{AddressLimits, ForwardedHeader, Http, UnitRate};
 pub use settings::example;
@@ -157,11 +159,11 @@ fn node(settings: &Settings, sources: &Sources) -> Result<NodeConfig, Error> {
         engine: engine(settings)?,
         state_cache_bytes: settings.storage.cache_bytes.within(MIB..=1024 * GIB)?,
         policy: policy(settings)?,
-        shared_settings: sources.shared()?,
+        shared_settings: shared::configured(sources),
         timing: timing(settings)?,
-        wal_segment_bytes: settings.storage.wal_segment_bytes.within(8 * MIB..=GIB)?,
+        wal_segment_bytes: settings.storage.wal_segment_bytes.within(1024..=GIB)?,
         log_entries_max: settings.raft.log_entries_max.within(10..=10_000_000)?,
-        environment: Environment::default(),
+        environment: Environment { network: network::system(), ..Environment::default() },
     })
 }
 

@@ -5,8 +5,8 @@
 //! `UPDATE_EXPECT=1 cargo test -p oncekey-server --lib is_current`. A key's range, and its rules together with other
 //! keys, are checked where [`Config`](super::Config) reads it.
 //!
-//! The keys of `raft` and `policy` must be integers with a default, because nodes compare them (`Sources::shared`). A
-//! limit that the state machine applies also goes into its `Policy`, which is part of every log entry.
+//! Nodes compare every key that `shared.rs` does not exempt; one whose name ends in `_file` by its content. A limit that
+//! the state machine applies also goes into its `Policy`, which is part of every log entry.
 
 #![allow(
     rustdoc::bare_urls,
@@ -43,7 +43,8 @@ settings! {
         /// Address on which the node serves the other nodes.
         peer: SocketAddr = "127.0.0.1:7080",
         /// Address on which the node serves operators: health checks, metrics and the cluster API. Do not expose it
-        /// to the public.
+        /// to the public. Operators need a client certificate, unless this is a loopback address: then every process
+        /// on this machine is an operator.
         admin: SocketAddr = "127.0.0.1:9080",
     }
 
@@ -55,30 +56,26 @@ settings! {
     }
 
     tls: struct TlsSettings {
-        /// Certificate chain for clients, in PEM, the node's own certificate first. Enables TLS on
-        /// listen.public; required if that is not a loopback address. Certificate files are reloaded when
-        /// they change, and on SIGHUP.
+        /// Certificate chain of this node, in PEM. It needs the subject alternative name
+        /// node-<id>.<cluster.name>.oncekey, and must allow client and server authentication. Enables mutual TLS
+        /// (mTLS) between nodes, and TLS on listen.public and listen.admin unless they are loopback addresses.
+        /// Required if other machines can reach the node. Certificate files are reloaded when they change, and on
+        /// SIGHUP.
         certificate: PathBuf,
         /// Private key of tls.certificate, in PEM.
         key: PathBuf,
+        /// CA certificates that sign the certificates of nodes and operators, in PEM. To rotate the CA, list both the
+        /// old and the new one.
+        ca: PathBuf,
+        /// Certificate revocation lists (CRLs) of the CAs in tls.ca, in PEM, as `oncekey certs revoke` writes them.
+        crl: PathBuf,
+        /// Certificate chain that clients see in place of tls.certificate, such as one from a public CA, in PEM.
+        /// Enables TLS on listen.public, also on a loopback address.
+        public_certificate: PathBuf,
+        /// Private key of tls.public_certificate, in PEM.
+        public_key: PathBuf,
         /// Minimum TLS version on listen.public: "1.3", or "1.2" for a load balancer that does not support 1.3.
         min_version: String = "1.3",
-        /// Certificate chain for listen.admin, in PEM. Enables TLS on listen.admin; required if that is not a
-        /// loopback address.
-        admin_certificate: PathBuf,
-        /// Private key of tls.admin_certificate, in PEM.
-        admin_key: PathBuf,
-        /// Certificate of this node for connections to other nodes, in PEM. It needs the subject alternative name
-        /// node-<id>.<cluster.name>.oncekey, and must allow client and server authentication. Enables mutual TLS
-        /// (mTLS) between nodes; required if listen.peer is not a loopback address.
-        peer_certificate: PathBuf,
-        /// Private key of tls.peer_certificate, in PEM.
-        peer_key: PathBuf,
-        /// CA certificates that sign the nodes' certificates, in PEM. To rotate the CA, list both the old and the new
-        /// one.
-        peer_ca: PathBuf,
-        /// Certificate revocation lists (CRLs) of the CAs in tls.peer_ca, in PEM.
-        peer_crl: PathBuf,
         /// Timeout of a TLS handshake.
         handshake_timeout_ms: u64 = 30_000,
         /// How often the node checks its certificate, key, CA and CRL files for changes.
@@ -95,7 +92,7 @@ settings! {
         /// list may contain the node's own address, so it can be the same on all nodes.
         join: Vec<String>,
         /// How a new node is admitted. "operator": an operator runs `oncekey cluster join`. "certificate": a valid
-        /// tls.peer_certificate is enough, so the CA in tls.peer_ca must issue certificates to your nodes only. A
+        /// tls.certificate is enough, so the CA in tls.ca must issue certificates for this cluster only. A
         /// node that lost its disk then rejoins by itself, with its ID plus 1000. Must be the same on all nodes.
         admission: String = "operator",
         /// What a new cluster starts from: "nothing" or "backup". With "backup", the nodes serve clients only after
@@ -113,8 +110,8 @@ settings! {
         /// Size of the storage engine's cache. Fetches stay fast as long as it holds the devices that are being
         /// fetched, at about 2 kB per device.
         cache_bytes: u64 = 268_435_456,
-        /// Size of one segment file of the write-ahead log. A leader keeps up to 128 segments for a replica that is
-        /// catching up.
+        /// Size of one segment file of the write-ahead log, capped at 1/256 of the disk. A node keeps up to
+        /// 128 segments for replicas that are down or catching up.
         wal_segment_bytes: u64 = 67_108_864,
     }
 
@@ -157,8 +154,7 @@ settings! {
     }
 
     auth: struct AuthSettings {
-        /// How callers are authenticated. "tokens": users and operators need a JWT, and devices sign their requests.
-        /// If listen.admin is a loopback address, most commands of operators need no token. "open": no
+        /// How clients are authenticated. "tokens": users need a JWT, and devices sign their requests. "open": no
         /// authentication, which is allowed on loopback addresses only.
         mode: String = "tokens",
         /// Issuer of the tokens, exactly as in their iss claim. Required if auth.mode is "tokens". The node finds the
@@ -189,13 +185,11 @@ settings! {
         /// Token claim that holds the device ID, if auth.devices is "token". Name a nested claim with a dot.
         device_claim: String = "device",
         /// Token claim that holds scopes or roles, or a list of such claims. The node looks there for
-        /// auth.operator_scope and the other scopes. Name a nested claim with a dot, such as realm_access.roles.
+        /// auth.backend_scope and the other scopes. Name a nested claim with a dot, such as realm_access.roles.
         scope_claim: Vec<String> = vec!["scope", "scp"],
         /// Tolerated clock skew between the issuer and this node, rounded down to whole seconds. It does not apply to
         /// the signatures of devices, whose clocks may be ten minutes off.
         clock_skew_ms: u64 = 30_000,
-        /// Scope of a token that may operate the cluster.
-        operator_scope: String = "oncekey:operator",
         /// Scope of a token with which a user who has lost the account key may reset it.
         account_key_reset_scope: String = "oncekey:reset-account-key",
         /// Scope of a backend's token, which may fetch on behalf of the user in the header Oncekey-On-Behalf-Of.
@@ -203,7 +197,8 @@ settings! {
         /// Scope of a token that may run `oncekey user show`. Such a token cannot act as a user, even if it names
         /// one.
         support_scope: String = "oncekey:support",
-        /// Scope of a token that may erase users. Such a token cannot act as a user, even if it names one.
+        /// Scope of a token that may erase users and remove their devices. Such a token cannot act as a user, even if
+        /// it names one.
         erase_scope: String = "oncekey:erase",
         /// How devices authenticate. "signature": they sign every request. "token": a device without an
         /// authentication key may use a token that names it in auth.device_claim. "user_token": such a device may use
@@ -268,7 +263,9 @@ settings! {
         /// Origins of the web pages that may call listen.public (CORS), such as ["https://app.example.org"], or ["*"]
         /// for all.
         allowed_origins: Vec<String> = Vec::<String>::new(),
-        /// Time for requests in flight to finish at shutdown.
+        /// Time for clients to leave after SIGTERM. In its first half, health checks fail while the node goes on
+        /// serving, so choose twice the time that your load balancer needs to notice. Requests in flight get the
+        /// second half. Ctrl-C (SIGINT) skips the first.
         drain_timeout_ms: u64 = 10_000,
     }
 

@@ -114,19 +114,12 @@ impl Sources {
         Setting { key, value: self.values.get(key).cloned().flatten(), parses_to: PhantomData }
     }
 
-    /// The settings that must be the same on all nodes. Nodes report them to each other, so that an operator sees
-    /// when they differ.
-    pub(super) fn shared(&self) -> Result<BTreeMap<String, i64>, Error> {
-        let is_shared = |key: &&str| {
-            key.starts_with("policy.")
-                || key.starts_with("raft.")
-                || *key == "cluster.repair_after_ms"
-        };
-        let keys = self.values.keys().copied().filter(is_shared);
-        let read = |key: &'static str| {
-            Ok((key.to_owned(), self.setting(key).within(i64::MIN..=i64::MAX)?))
-        };
-        all(keys.map(read)).map(BTreeMap::from_iter)
+    /// The values that do not come from a default.
+    pub(super) fn configured(&self) -> impl Iterator<Item = (&'static str, &Value)> {
+        self.values.iter().filter_map(|(key, stored)| match stored.as_ref()? {
+            (_, SettingSource::Default) => None,
+            (value, _) => Some((*key, value)),
+        })
     }
 }
 

@@ -48,7 +48,7 @@ fn a_flag_precedes_the_environment_and_that_the_file() {
 
     let alike = load(&file, &env, &[("policy.per_target_capacity", "7")]).unwrap().node;
     let shared = ["raft.heartbeat_ms", "raft.node_timeout_ms", "policy.per_target_capacity"];
-    assert_eq!(shared.map(|key| alike.shared_settings[key]), [40, 900, 7]);
+    assert_eq!(shared.map(|key| &alike.shared_settings[key]), ["40", "900", "7"]);
 
     let env = [("ONCEKEY_CLUSTER_JOIN", r#"["a:7080", "b:7080"]"#)];
     let file = "[node]\nid = 4\ndata_dir = \"/tmp/x\"\n[auth]\nmode = \"open\"";
@@ -144,7 +144,7 @@ fn all_faults_are_reported_at_once_and_each_only_once() {
         ("raft.node_timeout_ms", "1"),
         ("policy.per_caller_refill_ms", "0"),
         ("policy.per_target_refill_ms", "0"),
-        ("tls.certificate", "x.pem"),
+        ("tls.public_certificate", "x.pem"),
         ("tls.reload_interval_ms", "0"),
         ("listen.admin", "0.0.0.0:9080"),
         ("auth.audience", "[]"),
@@ -195,7 +195,7 @@ fn a_node_without_authentication_stays_on_loopback() {
 
     let open = ("auth.mode", "open");
     assert_eq!(load(&bare, &[], &[open]).unwrap().auth, Auth::Open);
-    let tls = ["tls.certificate", "tls.key", "tls.admin_certificate", "tls.admin_key"];
+    let tls = ["tls.certificate", "tls.key", "tls.ca"];
     let tls = tls.map(|key| (key, "x.pem"));
     for key in ["listen.public", "listen.admin"] {
         let reachable = [&tls[..], &[(key, "0.0.0.0:8080")]].concat();
@@ -225,11 +225,12 @@ fn origins_are_written_as_browsers_send_them() {
 
 #[test]
 fn every_listener_beyond_loopback_needs_its_certificate() {
-    for (listener, address, keys) in [
-        ("listen.public", "0.0.0.0:8080", "tls.certificate and tls.key"),
-        ("listen.public", "[::]:8080", "tls.certificate and tls.key"),
-        ("listen.admin", "10.0.0.1:9080", "tls.admin_certificate and tls.admin_key"),
-        ("listen.peer", "10.0.0.1:7080", "tls.peer_certificate, tls.peer_key and tls.peer_ca"),
+    let keys = "tls.certificate, tls.key and tls.ca";
+    for (listener, address) in [
+        ("listen.public", "0.0.0.0:8080"),
+        ("listen.public", "[::]:8080"),
+        ("listen.admin", "10.0.0.1:9080"),
+        ("listen.peer", "10.0.0.1:7080"),
     ] {
         let error = load(FILE, &[], &[(listener, address)]).unwrap_err();
         assert!(error.starts_with(&format!("{listener} is {address}, ")), "{error}");
@@ -249,15 +250,14 @@ fn a_certificate_without_its_key_is_refused() {
     for (given, missing) in [
         ("tls.certificate", "tls.key"),
         ("tls.key", "tls.certificate"),
-        ("tls.admin_key", "tls.admin_certificate"),
-        ("tls.peer_certificate", "tls.peer_key"),
-        ("tls.peer_ca", "tls.peer_certificate"),
-        ("tls.peer_crl", "tls.peer_certificate"),
+        ("tls.public_key", "tls.public_certificate"),
+        ("tls.ca", "tls.certificate"),
+        ("tls.crl", "tls.certificate"),
     ] {
         let error = load(FILE, &[], &[(given, "x.pem")]).unwrap_err();
         assert_eq!(error, format!("{given} is set without {missing} (flag)"));
     }
-    let peer = ["tls.peer_certificate", "tls.peer_key", "tls.peer_ca"].map(|key| (key, "x.pem"));
+    let peer = ["tls.certificate", "tls.key", "tls.ca"].map(|key| (key, "x.pem"));
     let error = load(FILE, &[], &[&peer[..], &[("cluster.name", "a..b")]].concat()).unwrap_err();
     assert!(error.starts_with("cluster.name cannot be part of a DNS name"), "{error}");
 }
@@ -289,8 +289,10 @@ fn the_files_in_deploy_are_valid() {
     });
     let file: String = lines.collect();
     assert!(file.contains("\nsampled_per_million = 0\n"), "{file}");
-    let explicit = load(&file, &env, &[]).unwrap();
+    let mut explicit = load(&file, &env, &[]).unwrap();
     let default = load("", &env, &[]).unwrap();
+    let differs = |key: &String, value: &mut String| *value != shared::DEFAULTS[key.as_str()];
+    explicit.node.shared_settings.retain(differs);
     assert_eq!(format!("{explicit:?}"), format!("{default:?}"));
 
     let compose = load(include_str!("../../../deploy/compose/node.toml"), &env, &[]).unwrap();

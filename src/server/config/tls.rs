@@ -9,41 +9,38 @@ use super::{
     settings::Settings,
     sources::{DAY_MS, Setting},
 };
-use crate::tls::{CertificateFiles, MinVersion, PeerFiles, Tls, server_name};
+use crate::tls::{CertificateFiles, MinVersion, NodeFiles, Tls, is_reachable, server_name};
 
 pub(super) fn tls(settings: &Settings) -> Result<Tls, Error> {
     let tls = &settings.tls;
     gather!(Tls {
-        public: certificate([&tls.certificate, &tls.key])?,
+        node: node(settings)?,
+        public: public(settings)?,
         public_min_version: tls
             .min_version
             .one_of(&[("1.3", MinVersion::Tls13), ("1.2", MinVersion::Tls12)])?,
-        admin: certificate([&tls.admin_certificate, &tls.admin_key])?,
-        peer: peer(settings)?,
         handshake_timeout: tls.handshake_timeout_ms.milliseconds(1..=600_000)?,
         poll_interval: tls.reload_interval_ms.milliseconds(10..=DAY_MS)?,
         expiry_warning: Duration::from_millis(tls.expiry_warning_days.within(0..=10_000)? * DAY_MS),
     })
 }
 
-/// Reads the settings of a certificate and of its key.
-pub(super) fn certificate(
-    settings: [&Setting<PathBuf>; 2],
-) -> Result<Option<CertificateFiles>, Error> {
-    Ok(together(settings)?.map(|[certificate, key]| CertificateFiles { certificate, key }))
+pub(super) fn public(settings: &Settings) -> Result<Option<CertificateFiles>, Error> {
+    let paths = together([&settings.tls.public_certificate, &settings.tls.public_key])?;
+    Ok(paths.map(|[certificate, key]| CertificateFiles { certificate, key }))
 }
 
-pub(super) fn peer(settings: &Settings) -> Result<Option<PeerFiles>, Error> {
+pub(super) fn node(settings: &Settings) -> Result<Option<NodeFiles>, Error> {
     let tls = &settings.tls;
-    let paths = together([&tls.peer_certificate, &tls.peer_key, &tls.peer_ca]);
-    let (paths, revoked) = both(paths, tls.peer_crl.optional())?;
+    let paths = together([&tls.certificate, &tls.key, &tls.ca]);
+    let (paths, revoked) = both(paths, tls.crl.optional())?;
     let Some([certificate, key, authorities]) = paths else {
         if revoked.is_some() {
-            return Err(lacks(&tls.peer_crl, &tls.peer_certificate));
+            return Err(lacks(&tls.crl, &tls.certificate));
         }
         if admits_by_certificate(settings)? {
-            let reason = "is \"certificate\", but nodes have none: set tls.peer_certificate, \
-                          tls.peer_key and tls.peer_ca";
+            let reason = "is \"certificate\", but nodes have none: set tls.certificate, \
+                          tls.key and tls.ca";
             return Err(settings.cluster.admission.error(reason));
         }
         return Ok(None);
@@ -52,7 +49,7 @@ pub(super) fn peer(settings: &Settings) -> Result<Option<PeerFiles>, Error> {
         let reason = "cannot be part of a DNS name, which the certificate of a node needs";
         return Err(settings.cluster.name.error(reason));
     }
-    Ok(Some(PeerFiles { own: CertificateFiles { certificate, key }, authorities, revoked }))
+    Ok(Some(NodeFiles { own: CertificateFiles { certificate, key }, authorities, revoked }))
 }
 
 /// Reads the paths of settings that only make sense together: all of them must be set, or none.
@@ -78,18 +75,15 @@ fn lacks(given: &Setting<PathBuf>, missing: &Setting<PathBuf>) -> Error {
 /// Refuses listeners that other machines can reach without TLS, or without authentication.
 pub(super) fn check_listeners(settings: &Settings) -> Result<(), Error> {
     let Settings { listen, tls, .. } = settings;
+    let has_public_files = tls.public_certificate.is_set() || tls.public_key.is_set();
     all([
         check_authentication(settings, &listen.public),
         check_authentication(settings, &listen.admin),
-        check_tls(&listen.public, "clients", &[&tls.certificate], &tls.key),
-        check_tls(&listen.admin, "operators", &[&tls.admin_certificate], &tls.admin_key),
-        check_tls(&listen.peer, "nodes", &[&tls.peer_certificate, &tls.peer_key], &tls.peer_ca),
+        if has_public_files { Ok(()) } else { check_tls(settings, &listen.public, "clients") },
+        check_tls(settings, &listen.admin, "operators"),
+        check_tls(settings, &listen.peer, "nodes"),
     ])
     .map(drop)
-}
-
-fn is_reachable(address: SocketAddr) -> bool {
-    !address.ip().to_canonical().is_loopback()
 }
 
 fn check_authentication(settings: &Settings, listener: &Setting<SocketAddr>) -> Result<(), Error> {
@@ -105,23 +99,19 @@ fn check_authentication(settings: &Settings, listener: &Setting<SocketAddr>) -> 
     Ok(())
 }
 
-/// Requires the settings `files` and `last_file` if other machines can reach `listener`. If only some of them are set,
-/// [`together`] reports that.
+/// Requires the node's certificate if other machines can reach `listener`. If only some of its
+/// settings are set, [`together`] reports that.
 fn check_tls(
+    Settings { tls, .. }: &Settings,
     listener: &Setting<SocketAddr>,
     callers: &str,
-    files: &[&Setting<PathBuf>],
-    last_file: &Setting<PathBuf>,
 ) -> Result<(), Error> {
     let address = address(listener)?;
-    let has_files = files.iter().any(|file| file.is_set()) || last_file.is_set();
+    let has_files = tls.certificate.is_set() || tls.key.is_set() || tls.ca.is_set();
     if is_reachable(address) && !has_files {
-        let keys: Vec<_> = files.iter().map(|file| file.key).collect();
         let reason = format!(
-            "is {address}, which other machines can reach, and {callers} need TLS there: set {} and \
-             {}; `oncekey certs` makes certificates",
-            keys.join(", "),
-            last_file.key
+            "is {address}, which other machines can reach, and {callers} need TLS there: set \
+             tls.certificate, tls.key and tls.ca; `oncekey certs` makes certificates"
         );
         return Err(listener.error(reason));
     }

@@ -14,14 +14,14 @@ use axum::{
 use oncekey_api::{
     Code, Problem,
     cluster::{
-        self as api, Cluster, Drain, Init, Join, NodeIds, Pause, Regions, Replace, Split,
+        self as api, Cluster, Drain, Init, Join, NodeIds, Pause, Regions, Replace, Replicas, Split,
         WITH_STATE,
     },
 };
 use oncekey_raft::{
-    GroupAlarmReport, MemberState, MemberStatus, MembershipChange, NodeHealth, NodeReport,
-    NodeStatus, POOL_SIZES, PeerPath, PlacementStatus, RunningSplit, ShardStatus, SplitStatus,
-    UserCount,
+    CopyProgress, GroupAlarmReport, MemberState, MemberStatus, MembershipChange, NodeHealth,
+    NodeReport, NodeStatus, POOL_SIZES, PeerPath, PlacementStatus, RunningSplit, ShardStatus,
+    SplitStatus, UserCount,
 };
 use oncekey_types::{HashRange, LogIndex, NodeId, limits};
 use tokio::time::Instant;
@@ -76,11 +76,12 @@ pub(crate) async fn cluster(
         survival: survival(&view),
         members: status.members.into_iter().map(member).collect(),
         shards: status.shards.into_iter().map(shard).collect(),
-        placement: status.placement.into_iter().map(placement).collect(),
+        placement: status.placement.into_iter().map(|status| placement(&app, status)).collect(),
         count: app
             .node
             .user_count()
             .map(|UserCount { users, devices }| api::UserCount { users, devices }),
+        replicas_wanted: status.replicas_wanted,
         voting_regions: status.voting_regions,
         // It is read after the members, so that it covers every change that they show.
         rebalancing: app.node.is_rebalancing(),
@@ -130,12 +131,24 @@ fn shard(status: ShardStatus, digest: Option<(LogIndex, [u8; 32])>) -> api::Shar
     }
 }
 
-fn placement(status: PlacementStatus) -> api::Placement {
+fn placement(app: &App, status: PlacementStatus) -> api::Placement {
     let PlacementStatus { shard, owned, leader, replicas, learners, target, .. } = status;
+    let progress = target.is_some().then(|| app.node.copy_progress(shard));
+    let CopyProgress { copied_bytes, expected_bytes } = progress.unwrap_or_default();
     let (target, target_learners) = target.unzip();
     let share = (1_000_000 * owned.width()).div_ceil(HashRange::ALL.width());
     let users_per_million = u32::try_from(share).unwrap_or(u32::MAX);
-    api::Placement { shard, users_per_million, leader, replicas, learners, target, target_learners }
+    api::Placement {
+        shard,
+        users_per_million,
+        leader,
+        replicas,
+        learners,
+        target,
+        target_learners,
+        copied_bytes,
+        expected_bytes,
+    }
 }
 
 fn splitting(status: SplitStatus) -> api::Splitting {
@@ -184,7 +197,7 @@ fn node((id, NodeHealth { alive, report }): (NodeId, NodeHealth)) -> api::NodeSt
                 repeated: totals.repeated,
             },
             pools: pools.collect(),
-            disk: disk.map(|(total, free)| api::Disk { total, free }),
+            disk: Some(api::Disk { total: disk.total, free: disk.free }),
             shards: shards.collect(),
             paths: paths.into_iter().map(path).collect(),
             group_alarms: group_alarms.into_iter().map(alarm).collect(),
@@ -208,25 +221,41 @@ pub(crate) async fn init(
     State(app): Shared,
     JsonBody(Init { peers, replicas }): JsonBody<Init>,
 ) -> EmptyReply {
-    let over_limit = |detail| Err(Problem::new(Code::LimitExceeded, detail).into());
     if peers.len() >= limits::NODES_MAX {
         let peers = peers.len();
         let max = limits::NODES_MAX;
-        return over_limit(format!("{peers} peers, but fewer than {max} are allowed"));
+        let detail = format!("{peers} peers, but fewer than {max} are allowed");
+        return Err(Problem::new(Code::LimitExceeded, detail).into());
     }
     for (position, peer) in peers.iter().enumerate() {
         config::host_port(peer).map_err(|reason| {
             Problem::with(Code::InvalidBody, reason, at(format!("/peers/{position}")))
         })?;
     }
-    if let Some(replicas) = replicas.filter(|count| !(1..=limits::REPLICAS_MAX).contains(count)) {
-        let max = limits::REPLICAS_MAX;
-        return over_limit(format!("{replicas} replicas, but 1 to {max} are allowed"));
+    if let Some(replicas) = replicas {
+        check_replicas(replicas)?;
     }
     tracing::info!(?peers, "forming a cluster");
     app.node.bootstrap(&peers, replicas).await?;
     app.node.formed(app.write_deadline()).await?;
     Ok(StatusCode::NO_CONTENT)
+}
+
+fn check_replicas(replicas: u16) -> Result<(), Problem> {
+    let max = limits::REPLICAS_MAX;
+    if !(1..=max).contains(&replicas) {
+        let detail = format!("{replicas} replicas, but 1 to {max} are allowed");
+        return Err(Problem::new(Code::LimitExceeded, detail));
+    }
+    Ok(())
+}
+
+pub(crate) async fn replicas(
+    State(app): Shared,
+    JsonBody(Replicas { replicas }): JsonBody<Replicas>,
+) -> EmptyReply {
+    check_replicas(replicas)?;
+    submit(&app, MembershipChange::RaiseReplicas { replicas }).await
 }
 
 pub(crate) async fn join(
@@ -272,8 +301,9 @@ fn check_successors(status: &NodeStatus, drained: &BTreeSet<NodeId>) -> Result<(
         return Ok(());
     }
     let detail = format!(
-        "each shard has {replicas} replicas, but the number of other live nodes is {alive}: add or start a node \
-         first, or use `oncekey cluster drain --force` to go on with fewer replicas"
+        "each shard has {replicas} replicas, but the number of other live nodes is {alive}: start a new node \
+         and run `oncekey cluster replace OLD NEW`, or use `oncekey cluster drain --force` to go on with \
+         fewer replicas"
     );
     Err(Problem::new(Code::MembershipConflict, detail))
 }

@@ -120,7 +120,7 @@ impl Stream {
             };
             tokio::select! {
                 biased;
-                () = self.app.shutdown_begun() => return None,
+                () = self.app.until_streams_end() => return None,
                 () = self.permit.replaced.notified() => return None,
                 () = sleep_until(self.ends) => return None,
                 () = self.watch.changed() => sleep(DEBOUNCE).await,

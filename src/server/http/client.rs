@@ -4,29 +4,27 @@ use std::{
     error::Error,
     io, iter,
     path::Path,
-    pin::Pin,
     sync::Arc,
     task::{Context, Poll},
+    time::Duration,
 };
 
-use axum::http::Uri;
+use axum::http::{Request, Response, Uri};
 use futures_util::future::BoxFuture;
-use http_body_util::Full;
+use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::Bytes;
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::{
     client::{
-        legacy::{
-            Client,
-            connect::{Connected, Connection, proxy::Tunnel},
-        },
+        legacy::{Client, connect::proxy::Tunnel},
         proxy::matcher::{Intercept, Matcher},
     },
     rt::{TokioExecutor, TokioIo},
 };
-use oncekey_raft::environment::{Network, Stream};
+use oncekey_http::NodeConnection;
+use oncekey_raft::environment::Network;
 use rustls::crypto::ring;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::timeout;
 use tower_service::Service;
 
 use crate::tls::{self, LoadError};
@@ -34,7 +32,41 @@ use crate::tls::{self, LoadError};
 /// These hosts bypass the proxy, which would resolve them to its own machine.
 const THIS_MACHINE: [&str; 3] = ["localhost", "127.0.0.1", "[::1]"];
 
-pub(crate) type HttpsClient = Client<HttpsConnector<Connector>, Full<Bytes>>;
+type Opened = Box<dyn NodeConnection>;
+
+#[derive(Clone)]
+pub(crate) struct HttpsClient {
+    client: Client<HttpsConnector<Connector>, Full<Bytes>>,
+    connector: Connector,
+}
+
+impl HttpsClient {
+    /// Sends `request` and reads the whole response. A DNS lookup does not count towards `limit`.
+    pub(crate) async fn send(
+        &self,
+        request: Request<Full<Bytes>>,
+        limit: Duration,
+        max_bytes: usize,
+    ) -> Result<Response<Bytes>, String> {
+        let proxy = self.connector.proxy_for(request.uri());
+        let address = address_of(proxy.as_ref().map_or(request.uri(), Intercept::uri));
+        self.connector.network.resolve(&address).await.map_err(|error| error.to_string())?;
+
+        let exchange = async {
+            let response = self.client.request(request).await.map_err(|error| cause(&error))?;
+            let (head, body) = response.into_parts();
+            let body = match Limited::new(body, max_bytes).collect().await {
+                Ok(body) => body.to_bytes(),
+                // An error page may be long, and its status says enough.
+                Err(_) if !head.status.is_success() => Bytes::new(),
+                Err(_) => return Err("the response is incomplete or too long".to_owned()),
+            };
+            Ok(Response::from_parts(head, body))
+        };
+        let late = |_| format!("it did not respond within {} s", limit.as_secs());
+        timeout(limit, exchange).await.map_err(late)?
+    }
+}
 
 /// Makes a client that trusts the CA certificates in the file `authorities`, or else those of the machine. Returns
 /// none if the machine has none.
@@ -54,7 +86,7 @@ pub(crate) fn with_proxies(
 }
 
 /// The innermost error, since hyper's own says only that it could not connect.
-pub(crate) fn cause(error: &(dyn Error + 'static)) -> String {
+fn cause(error: &(dyn Error + 'static)) -> String {
     let root = iter::successors(Some(error), |&error| error.source()).last().unwrap_or(error);
     // rustls describes the other common faults of a certificate in words.
     root.to_string().replace("UnknownIssuer", "it is from an unknown authority (UnknownIssuer)")
@@ -70,16 +102,28 @@ fn build(
         None => builder.with_provider_and_native_roots(ring::default_provider()).ok(),
     };
     Ok(builder.map(|builder| {
-        let connector = builder.https_or_http().enable_http1().wrap_connector(connector);
-        Client::builder(TokioExecutor::new()).build(connector)
+        let secured = builder.https_or_http().enable_http1().wrap_connector(connector.clone());
+        HttpsClient { client: Client::builder(TokioExecutor::new()).build(secured), connector }
     }))
 }
 
 /// Connects through the node's [`Network`], so that the simulator can replace it.
 #[derive(Clone)]
-pub(crate) struct Connector {
+struct Connector {
     network: Arc<dyn Network>,
     proxies: Option<Arc<Matcher>>,
+}
+
+impl Connector {
+    fn proxy_for(&self, url: &Uri) -> Option<Intercept> {
+        let is_local = THIS_MACHINE.contains(&url.host()?);
+        self.proxies.as_ref().filter(|_| !is_local)?.intercept(url)
+    }
+}
+
+fn address_of(url: &Uri) -> String {
+    let usual_port = if url.scheme_str() == Some("https") { 443 } else { 80 };
+    format!("{}:{}", url.host().unwrap_or_default(), url.port_u16().unwrap_or(usual_port))
 }
 
 async fn tunnel(
@@ -110,55 +154,15 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, url: Uri) -> Self::Future {
-        let Self { network, proxies } = self.clone();
+        let network = Arc::clone(&self.network);
+        let proxy = self.proxy_for(&url);
+        let address = address_of(&url);
         Box::pin(async move {
-            let port = if url.scheme_str() == Some("https") { 443 } else { 80 };
-            let port = url.port_u16().unwrap_or(port);
-            let host = url.host().unwrap_or_default();
-            let address = format!("{host}:{port}");
-            let proxies = proxies.filter(|_| !THIS_MACHINE.contains(&host));
-            match proxies.and_then(|proxies| proxies.intercept(&url)) {
+            match proxy {
                 Some(proxy) => tunnel(network, &proxy, &address).await,
-                None => Ok(TokioIo::new(Opened(network.connect(&address).await?))),
+                None => Ok(TokioIo::new(Box::new(network.connect(&address).await?) as Opened)),
             }
         })
-    }
-}
-
-/// An open connection. It only adds hyper's trait `Connection` to the stream.
-pub(crate) struct Opened(Box<dyn Stream>);
-
-impl Connection for Opened {
-    fn connected(&self) -> Connected {
-        Connected::new()
-    }
-}
-
-impl AsyncRead for Opened {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_read(cx, buffer)
-    }
-}
-
-impl AsyncWrite for Opened {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(cx, bytes)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_shutdown(cx)
     }
 }
 

@@ -24,7 +24,7 @@ use hyper_util::{
 };
 use oncekey_raft::environment::{Accepted, Listener, Stream, throttle::Throttle};
 use oncekey_types::limits::HEAD_MAX_BYTES;
-use rustls::{PeerIncompatible, ServerConfig};
+use rustls::PeerIncompatible;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     sync::watch,
@@ -44,7 +44,7 @@ use crate::{
         connections::{Connection, Connections, Exceeded, IpPrefix},
     },
     telemetry::counters::ClosedConnections,
-    tls::Reloadable,
+    tls::{ClientCertificate, ListenerTls},
 };
 
 /// The pause after an accept has failed, which mostly means that the process has no file descriptors left.
@@ -62,7 +62,7 @@ pub(crate) struct HttpListener {
     pub(crate) timeouts: Timeouts,
     pub(crate) drain_timeout: Duration,
     /// The TLS configuration; without one, connections are unencrypted.
-    pub(crate) tls: Option<Arc<Reloadable<ServerConfig>>>,
+    pub(crate) tls: Option<ListenerTls>,
     pub(crate) handshake_timeout: Duration,
     /// The limits of each client address; without them, only the total of connections is limited.
     pub(crate) addresses: Option<Arc<Addresses>>,
@@ -168,12 +168,15 @@ impl HttpListener {
         let is_proxy = self.addresses.as_deref().is_some_and(|all| all.is_proxy(from.ip()));
         // The connections of proxies are never replaced.
         let _in_use = is_proxy.then(|| connection.begin());
-        let client = ClientAddress::new(from, Some(connection));
+        let mut client = ClientAddress::new(from, Some(connection));
         let Some(tls) = &self.tls else { return self.serve_stream(stream, client, stop).await };
-        let handshake = TlsAcceptor::from(tls.get()).accept(stream);
+        let handshake = TlsAcceptor::from(tls()).accept(stream);
         let reason = tokio::select! {
             done = timeout(self.handshake_timeout, handshake) => match done {
-                Ok(Ok(stream)) => return self.serve_stream(stream, client, stop).await,
+                Ok(Ok(stream)) => {
+                    client.certificate = ClientCertificate::of(stream.get_ref().1).map(Arc::new);
+                    return self.serve_stream(stream, client, stop).await;
+                }
                 Ok(Err(error)) => {
                     let why = if is_proxy { advice_for_proxy(&error) } else { advice(&error) };
                     if let Some(why) = why {

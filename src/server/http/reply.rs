@@ -15,6 +15,7 @@ use serde::Serialize;
 
 /// Default of `Retry-After`, in seconds.
 const RETRY_AFTER_S: u64 = 1;
+const DISK_FULL_RETRY_AFTER_S: u64 = 30;
 /// Capacity for the headers of a response to a fetch.
 const TYPICAL_HEADERS: usize = 8;
 
@@ -163,6 +164,11 @@ pub(crate) fn unanswered(error: &SubmitError) -> Problem {
         ),
         SubmitError::Overloaded { .. } => {
             Problem::new(Code::Overloaded, "too many requests wait for the shard")
+        }
+        SubmitError::DiskFull(_) => {
+            let retry_after_s = Some(DISK_FULL_RETRY_AFTER_S);
+            let extensions = Extensions { retry_after_s, ..Extensions::default() };
+            Problem::with(Code::InsufficientStorage, error.to_string(), extensions)
         }
         SubmitError::TooLarge => Problem::new(Code::BodyTooLarge, error.to_string()),
         SubmitError::ShuttingDown => Problem::new(Code::ShuttingDown, "ask another node"),

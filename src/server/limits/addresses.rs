@@ -19,6 +19,7 @@ use crate::{
         rate_limit::{Budget, RateLimit},
         unauthenticated::{Pacing, UnauthenticatedLimit},
     },
+    tls::ClientCertificate,
 };
 
 /// Where a request comes from; an extension of every request.
@@ -27,6 +28,8 @@ pub(crate) struct ClientAddress {
     /// The source address in the PROXY header if there is one, or else the peer address, which may be a proxy.
     pub(crate) remote: SocketAddr,
     pub(crate) connection: Option<Arc<Connection>>,
+    /// Only the admin listener asks for one.
+    pub(crate) certificate: Option<Arc<ClientCertificate>>,
     /// The address to which limits apply. It starts as the address of `remote`; [`Addresses::locate`] replaces it with
     /// the one that trusted proxies report.
     pub(crate) prefix: IpPrefix,
@@ -43,7 +46,8 @@ struct AddressBudgets {
 
 impl ClientAddress {
     pub(crate) fn new(remote: SocketAddr, connection: Option<Arc<Connection>>) -> Self {
-        Self { remote, connection, prefix: IpPrefix::new(remote.ip()), budgets: None }
+        let prefix = IpPrefix::new(remote.ip());
+        Self { remote, connection, certificate: None, prefix, budgets: None }
     }
 
     /// The budget of all authenticated requests from the client's address.

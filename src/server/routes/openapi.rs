@@ -48,7 +48,7 @@ const DESCRIPTION: &str = "\
 Binary values are base64url without padding, and user names in paths are percent-encoded. A request with an unknown \
 field is refused, but responses may gain fields. Errors are problem documents (RFC 9457) with a stable `code`. \
 Operations for clients are served on the public listener, those for operators on the admin listener. \
-The admin listener also serves `diagnosis` and `erase`. \
+The admin listener also serves `diagnosis`, `erase`, `remove` and `status`. \
 If this node requires no authentication for an operation, its first security requirement is empty.";
 
 const EVENTS: &str = "\
@@ -69,7 +69,7 @@ const SIGNATURE_CODES: &[Code] =
 
 const TOKEN: &str = "token";
 const ACCESS_KEY: &str = "access_key";
-const OPERATOR_TOKEN: &str = "operator_token";
+const OPERATOR_CERTIFICATE: &str = "operator_certificate";
 const SUPPORT_TOKEN: &str = "support_token";
 const ERASE_TOKEN: &str = "erase_token";
 /// The three headers of a signature (RFC 9421). OpenAPI has no scheme for it, so each is described as a
@@ -131,7 +131,12 @@ fn components() -> Components {
          names another claim. It stands in for a device's signature only if `auth.devices` allows \
          that.",
     );
-    let operator = bearer("A token of the account system with the scope in `auth.operator_scope`.");
+    let operator = "An operator's client certificate. Only the admin listener takes it.";
+    let operator = SecurityScheme::MutualTls {
+        description: Some(operator.into()),
+        deprecated: None,
+        extensions: None,
+    };
     let access_key = ApiKeyValue::with_description(
         header::ACCESS_KEY,
         "The access key of the user in the path: 16 bytes in base64url. Send no other credentials with it.",
@@ -148,7 +153,7 @@ fn components() -> Components {
             ERASE_TOKEN,
             bearer("A token of the account system with the scope in `auth.erase_scope`."),
         )
-        .security_scheme(OPERATOR_TOKEN, operator);
+        .security_scheme(OPERATOR_CERTIFICATE, operator);
     let signature = SIGNATURE.into_iter();
     let components = signature.fold(components, |components, (name, field, description)| {
         let key = ApiKeyValue::with_description(field, description);
@@ -165,6 +170,9 @@ fn described(operation: &Operation, required: RequiredAuth) -> OperationBuilder 
     if operation.takes_access_key {
         securities.push(SecurityRequirement::new(ACCESS_KEY, [""; 0]));
         auth_codes.push(AccessKeyInvalid);
+    }
+    if operation.is_on_both_listeners() {
+        auth_codes.push(CertificateRequired);
     }
     if !is_required && !securities.is_empty() {
         securities.insert(0, SecurityRequirement::default());
@@ -201,8 +209,9 @@ fn described(operation: &Operation, required: RequiredAuth) -> OperationBuilder 
 fn authentication(access: Access) -> (Vec<SecurityRequirement>, Vec<Code>) {
     let none = SecurityRequirement::default;
     let token = |other: SecurityRequirement| other.add(TOKEN, [""; 0]);
-    let operator = || none().add(OPERATOR_TOKEN, [""; 0]);
+    let operator = || none().add(OPERATOR_CERTIFICATE, [""; 0]);
     let support = || none().add(SUPPORT_TOKEN, [""; 0]);
+    let erase = || none().add(ERASE_TOKEN, [""; 0]);
     let signed = |other| {
         SIGNATURE.iter().fold(other, |all: SecurityRequirement, (name, ..)| all.add(*name, [""; 0]))
     };
@@ -210,9 +219,9 @@ fn authentication(access: Access) -> (Vec<SecurityRequirement>, Vec<Code>) {
     let token_codes = &[TOKEN_CODES, &[ScopeMissing]].concat()[..];
     match access {
         Access::OpenOnAdmin | Access::OpenRateLimited | Access::OpenUnlimited => (vec![], vec![]),
-        Access::Operator => (vec![operator()], token_codes.into()),
+        Access::Operator => (vec![operator()], vec![CertificateRequired]),
         Access::Support => (vec![support(), operator()], token_codes.into()),
-        Access::Erase => (vec![none().add(ERASE_TOKEN, [""; 0]), operator()], token_codes.into()),
+        Access::Erase => (vec![erase(), operator()], token_codes.into()),
         Access::Fetch | Access::ReadUser => (vec![token(none())], token_codes.into()),
         Access::DeviceList => {
             (vec![token(none())], [token_codes, SIGNATURE_CODES, &[UserMismatch]].concat())
@@ -229,7 +238,7 @@ fn authentication(access: Access) -> (Vec<SecurityRequirement>, Vec<Code>) {
             [token_codes, SIGNATURE_CODES, &[UserMismatch]].concat(),
         ),
         Access::Remove => (
-            vec![signed(none()), operator(), token(none())],
+            vec![signed(none()), token(none()), erase(), operator()],
             [token_codes, SIGNATURE_CODES].concat(),
         ),
     }
@@ -489,7 +498,8 @@ mod tests {
         for (path, item) in described["paths"].as_object().unwrap() {
             for (method, operation) in item.as_object().unwrap() {
                 let ways = operation["security"].as_array().unwrap();
-                let is_refused = operation["responses"].get("401").is_some();
+                let is_refused = operation["responses"].get("401").is_some()
+                    || operation["responses"].to_string().contains("certificate_required");
                 assert_eq!(!ways.is_empty(), is_refused, "{method} {path}");
                 for credential in ways.iter().flat_map(|way| way.as_object().unwrap().keys()) {
                     assert!(schemes[credential].is_object(), "{method} {path}: {credential}");

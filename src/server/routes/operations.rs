@@ -129,7 +129,10 @@ impl Operation {
     /// Whether the admin listener serves it, too. The operators' CLI uses only that listener, while support tools and
     /// the account system can reach only the public one.
     pub(crate) fn is_on_both_listeners(&self) -> bool {
-        matches!(self.access, Access::Support | Access::Erase)
+        matches!(
+            self.access,
+            Access::Support | Access::Erase | Access::Remove | Access::DeviceOrSupport
+        )
     }
 
     /// Says who may call the operation.
@@ -170,8 +173,14 @@ impl Operation {
     }
 }
 
-const ONE_TIME_PREKEYS: &[Code] =
-    &[PreKeyIdUsed, PoolFull, LimitExceeded, InvalidKey, InvalidSignature];
+const ONE_TIME_PREKEYS: &[Code] = &[
+    PreKeyIdUsed,
+    PoolFull,
+    LimitExceeded,
+    InvalidKey,
+    InvalidSignature,
+    Code::InsufficientStorage,
+];
 const SIGNED_PREKEY: &[Code] = &[InvalidKey, InvalidSignature, InvalidValidity];
 const IMPORT: &[Code] = &[
     ImportConflict,
@@ -353,7 +362,7 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .query(QueryParams::State)
         .replies(Json(json::<cluster_types::Cluster>)),
     operation(Get, path::STATUS_PAGE, "status_page", handler!(status_page::page))
-        .summary("Get the HTML status page. The page itself asks for an operator's token.")
+        .summary("Get the HTML status page. It contains no data; the browser fetches that as an operator.")
         .access(Access::OpenOnAdmin)
         .replies(Other("text/html")),
     operation(Post, path::CLUSTER_REPLACE, "replace", handler!(cluster::replace))
@@ -379,6 +388,10 @@ pub(crate) static OPERATIONS: &[Operation] = &[
     operation(Post, path::CLUSTER_REGIONS, "regions", handler!(cluster::regions))
         .summary("Set the voting regions, in order of preference for leadership.")
         .body(json::<cluster_types::Regions>)
+        .problems(&[&[LimitExceeded, MembershipConflict, NoQuorum]]),
+    operation(Post, path::CLUSTER_REPLICAS, "replicas", handler!(cluster::replicas))
+        .summary("Raise the number of replicas of each shard.")
+        .body(json::<cluster_types::Replicas>)
         .problems(&[&[LimitExceeded, MembershipConflict, NoQuorum]]),
     operation(Post, path::CLUSTER_SPLIT, "split", handler!(cluster::split))
         .summary("Split shards until the cluster has the given number, or as many as fit its nodes.")
@@ -419,7 +432,7 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .problems(&[&[ClusterNotNew, NoQuorum]]),
     operation(Post, path::RESTORE_RECORDS, "restore_records", handler!(restore::records))
         .summary("Restore one chunk of a backup, which is the request body.")
-        .problems(&[&[ClusterNotNew, EpochChanged, InvalidBody, LimitExceeded, BodyTooLarge, NoQuorum]]),
+        .problems(&[&[ClusterNotNew, EpochChanged, InvalidBody, LimitExceeded, BodyTooLarge, NoQuorum, Code::InsufficientStorage]]),
     operation(Post, path::RESTORE_ERASURES, "restore_erasures", handler!(restore::erasures))
         .summary("Erase the named users from the restored data. Send this after all chunks.")
         .body(json::<backup_types::Erasures>)

@@ -4,19 +4,16 @@
 
 use axum::{
     body::Body,
-    http::{Method, request::Parts, uri::Authority},
+    http::{Method, header::AUTHORIZATION, request::Parts, uri::Authority},
 };
 use oncekey_api::{Code, Problem, path};
 
 use super::{admission::read_body, operations::Operation};
 use crate::{
     app::App,
-    auth::{Access, Action, Authenticated, RequiredAuth},
+    auth::{Access, Action, Authenticated, RequiredAuth, grant},
     config::host,
-    http::{
-        extract::check_json,
-        reply::{Rejection, internal},
-    },
+    http::{extract::check_json, reply::Rejection},
     limits::{
         addresses::ClientAddress,
         connections::{Connection, InUse},
@@ -34,14 +31,8 @@ pub(super) async fn admit(
 ) -> Result<Option<InUse>, Rejection> {
     let mut in_use = None;
     if operation.is_none_or(|operation| operation.access != Access::OpenOnAdmin) {
-        if let Some(operation) = operation.filter(|operation| operation.is_on_both_listeners()) {
-            // Such an operation needs the same token as on the public listener, even on loopback.
-            let action = Action::of(operation.access, head).await?.ok_or_else(internal)?;
-            app.authenticator.authenticate(head, action).await?;
-            app.check_restored()?;
-        } else if app.required.operators {
-            app.authenticator.operator(head).await?;
-        }
+        authorize(app, operation.map_or(Access::Operator, |operation| operation.access), head)
+            .await?;
         let client = head.extensions.get::<ClientAddress>();
         in_use = client.and_then(|client| client.connection.as_ref()).map(Connection::begin);
     }
@@ -56,8 +47,28 @@ pub(super) async fn admit(
     Ok(in_use)
 }
 
-/// Refuses cross-site requests of browsers. Where operators need no token, `Host` must also be a
-/// loopback name, against DNS rebinding.
+/// An operator may do everything. `oncekey user` also works with a token that has the right scope.
+async fn authorize(app: &App, access: Access, head: &mut Parts) -> Result<(), Rejection> {
+    let operator = if app.required.operators {
+        app.authenticator.operator(head, &app.certificates)
+    } else {
+        Ok(())
+    };
+    let Some(action) = Action::of(access, head).await? else { return Ok(operator?) };
+
+    let takes_token = matches!(access, Access::Support | Access::Erase);
+    match operator {
+        Ok(()) => grant(head, action)?,
+        Err(_) if takes_token && head.headers.contains_key(AUTHORIZATION) => {
+            app.authenticator.authenticate(head, action).await?;
+        }
+        Err(refusal) => return Err(refusal.into()),
+    }
+    Ok(app.check_restored()?)
+}
+
+/// Refuses cross-site requests, with which a browser would send the operator's certificate. Where
+/// operators need none, `Host` must also be a loopback name, against DNS rebinding.
 pub(super) fn check_site(head: &Parts, required: RequiredAuth) -> Result<(), Problem> {
     let header_value =
         |name| head.headers.get(name).map(|value| value.to_str().unwrap_or_default());

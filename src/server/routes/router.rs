@@ -155,6 +155,10 @@ async fn receive_from_client(
     let mut response = observe(&app, endpoint, traced, responding).await;
     add_date(app.now(), response.headers_mut());
     app.origins.share(origin, response.headers_mut());
+    if app.is_shutting_down() {
+        // A connection that is closed without notice may lose the request that is on its way.
+        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+    }
     response
 }
 

@@ -1,6 +1,9 @@
 //! Reads process statistics from `/proc`. All functions return `None` on systems without it.
 
-use std::{fmt::Display, fs, time::Duration};
+use std::{fmt::Display, fs, sync::atomic::AtomicU64, time::Duration};
+
+/// The program counts here the log lines that standard error did not take.
+pub static DROPPED_LOG_LINES: AtomicU64 = AtomicU64::new(0);
 
 /// CPU time, user and system, of the process `id`, which may be `"self"`.
 pub fn cpu_time(id: impl Display) -> Option<Duration> {

@@ -37,11 +37,11 @@ pub enum MinVersion {
     Tls13,
 }
 
-/// The files with which nodes authenticate each other.
+/// A node's certificate, and the files with which it verifies other nodes and operators.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct PeerFiles {
+pub struct NodeFiles {
     pub own: CertificateFiles,
-    /// The CA certificates that sign the nodes' certificates.
+    /// The CA certificates that sign the certificates of nodes and operators.
     pub authorities: PathBuf,
     /// Certificate revocation lists of these CAs.
     pub revoked: Option<PathBuf>,
@@ -92,28 +92,34 @@ impl CertificateFiles {
     }
 }
 
-/// The configuration of a listener for clients or operators.
+/// The configuration of a listener for clients that has a certificate of its own.
 pub(super) fn server(
     files: &CertificateFiles,
     min_version: MinVersion,
 ) -> Result<Loaded<ServerConfig>, LoadError> {
     let Pair { chain, key, digest, expires } = pair(files)?;
-    let mismatch = |error| files.mismatch(&error);
+    let value = public(chain, key, min_version).map_err(|error| files.mismatch(&error))?;
+    Ok(Loaded { value, digest: digest.finalize().into(), expires })
+}
+
+pub(super) fn public(
+    chain: Vec<CertificateDer<'static>>,
+    key: PrivateKeyDer<'static>,
+    min_version: MinVersion,
+) -> Result<ServerConfig, rustls::Error> {
     let versions: &[_] = match min_version {
         MinVersion::Tls12 => &[&TLS13, &TLS12],
         MinVersion::Tls13 => &[&TLS13],
     };
     let mut config = ServerConfig::builder_with_provider(provider())
-        .with_protocol_versions(versions)
-        .map_err(mismatch)?
+        .with_protocol_versions(versions)?
         .with_no_client_auth()
-        .with_single_cert(chain, key)
-        .map_err(mismatch)?;
+        .with_single_cert(chain, key)?;
     // A browser delivers nothing until a whole TLS record has arrived, so on a slow link a large record looks like a
     // stall.
     config.max_fragment_size = Some(4096);
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
-    Ok(Loaded { value: config, digest: digest.finalize().into(), expires })
+    Ok(config)
 }
 
 pub(super) fn pair(files: &CertificateFiles) -> Result<Pair, LoadError> {

@@ -4,24 +4,21 @@ use std::path::PathBuf;
 
 use axum::http::Uri;
 use oncekey_types::{NodeId, UnixSeconds};
-use rustls::{
-    client::verify_server_name,
-    pki_types::{CertificateDer, ServerName},
-    server::ParsedCertificate,
-};
+use rustls::pki_types::CertificateDer;
 use sha2::{Digest as _, Sha256};
 
-use super::{CertificateFiles, LoadError, MinVersion, PeerFiles, files, name, peers};
+use super::{CertificateFiles, LoadError, MinVersion, NodeFiles, files, name, peers};
 
-/// Why a listener for clients or operators cannot use `files`.
+/// Why a listener for clients cannot use `files`.
 pub(crate) fn server(files: &CertificateFiles) -> Vec<LoadError> {
     faults([&files.certificate, &files.key], files::server(files, MinVersion::Tls13).err())
 }
 
 /// Why `node` of `cluster` cannot use `files`, or other nodes would refuse them.
-pub(crate) fn peer(files: &PeerFiles, node: NodeId, cluster: &str) -> Vec<LoadError> {
+pub(crate) fn peer(files: &NodeFiles, node: NodeId, cluster: &str) -> Vec<LoadError> {
     let required = [&files.own.certificate, &files.own.key, &files.authorities];
-    faults(required.into_iter().chain(&files.revoked), peers::load(files, node, cluster).err())
+    let loaded = peers::load(files, node, cluster, MinVersion::Tls13);
+    faults(required.into_iter().chain(&files.revoked), loaded.err())
 }
 
 /// Loading stops at its first fault, so this adds the other files among `paths` that cannot be read.
@@ -48,12 +45,9 @@ pub(crate) fn names_and_expiry(
 /// name that host. Returns `false` if the certificate cannot be read.
 pub(crate) fn lacks_host(files: &CertificateFiles, address: &str) -> bool {
     let Ok((chain, _)) = chain(files) else { return false };
-    let Some(Ok(certificate)) = chain.first().map(ParsedCertificate::try_from) else {
-        return false;
-    };
     let url: Uri = address.parse().unwrap_or_default();
     let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
-    !ServerName::try_from(host).is_ok_and(|host| verify_server_name(&certificate, &host).is_ok())
+    chain.first().is_some_and(|leaf| !name::is_valid_for(leaf, host))
 }
 
 fn chain(

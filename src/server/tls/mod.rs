@@ -1,16 +1,17 @@
-//! Certificates of the listeners, and of this node for connections to other nodes.
+//! The node's certificate, which serves all three listeners, and an optional one for clients.
 //!
 //! Only TLS 1.3 is used, unless the operator allows 1.2 on the listener for clients. Files that change are
-//! reloaded, for new connections. Anyone with the key of a certificate that a CA in `tls.peer_ca` has signed for the
+//! reloaded, for new connections. Anyone with the key of a certificate that a CA in `tls.ca` has signed for the
 //! name of a node can act as that node; see [`node_name`].
 
 pub(crate) mod files;
 pub(crate) mod inspect;
 pub(crate) mod name;
+mod operators;
 pub(crate) mod peers;
 mod reload;
 
-use std::{path::Path, sync::Arc, time::Duration};
+use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
 use oncekey_raft::{Environment, environment::PeerSecurity};
 use oncekey_types::NodeId;
@@ -18,31 +19,38 @@ use rustls::{ClientConfig, ServerConfig};
 use sha2::{Digest as _, Sha256};
 use tokio::{sync::Notify, time::sleep};
 
-use self::peers::{PeerGuard, PeerTls};
 pub use self::{
-    files::{CertificateFiles, LoadError, MinVersion, PeerFiles},
-    name::node_name,
+    files::{CertificateFiles, LoadError, MinVersion, NodeFiles},
+    name::{node_name, operator_name},
 };
-pub(crate) use self::{
-    name::server_name,
-    reload::{Certificate, Reloadable},
+pub(crate) use self::{name::server_name, operators::ClientCertificate, reload::Certificate};
+use self::{
+    operators::OperatorVerifier,
+    peers::{NodeTls, PeerGuard},
+    reload::Reloadable,
 };
 
 /// The certificates of a node. A listener without one accepts unencrypted connections.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Tls {
-    /// The certificate of the listener for clients.
+    pub node: Option<NodeFiles>,
+    /// The certificate that clients see in place of the node's.
     pub public: Option<CertificateFiles>,
     /// The oldest version of TLS that the listener for clients accepts.
     pub public_min_version: MinVersion,
-    /// The certificate of the listener for operators.
-    pub admin: Option<CertificateFiles>,
-    /// The files for connections between nodes.
-    pub peer: Option<PeerFiles>,
     pub handshake_timeout: Duration,
     pub poll_interval: Duration,
     pub expiry_warning: Duration,
 }
+
+/// Whether other machines can reach a listener. If not, it serves clients and operators without the
+/// node's certificate, so that a proxy or a command on this machine needs no TLS.
+pub fn is_reachable(listener: SocketAddr) -> bool {
+    !listener.ip().to_canonical().is_loopback()
+}
+
+/// Returns the current configuration of a listener.
+pub(crate) type ListenerTls = Box<dyn Fn() -> Arc<ServerConfig> + Send + Sync>;
 
 /// A client that trusts the CA certificates in the file `path`.
 pub(crate) fn client(path: &Path) -> Result<ClientConfig, LoadError> {
@@ -60,10 +68,9 @@ pub fn listener(files: &CertificateFiles) -> Result<ServerConfig, LoadError> {
 
 /// The certificates that a node has loaded.
 pub(crate) struct Certificates {
-    pub(crate) public: Option<Arc<Reloadable<ServerConfig>>>,
-    pub(crate) admin: Option<Arc<Reloadable<ServerConfig>>>,
-    peer: Option<Arc<Reloadable<PeerTls>>>,
-    /// The state of the files behind each of the three, for reloads and metrics.
+    public: Option<Arc<Reloadable<ServerConfig>>>,
+    own: Option<Arc<Reloadable<NodeTls>>>,
+    /// The state of the files behind both, for reloads and metrics.
     pub(crate) all: Vec<Arc<Certificate>>,
     node: NodeId,
     cluster: String,
@@ -73,29 +80,46 @@ impl Certificates {
     /// Loads the files of `tls` for `node` of `cluster`.
     pub(crate) fn load(tls: &Tls, node: NodeId, cluster: &str) -> Result<Self, LoadError> {
         let mut all = Vec::new();
-        let mut listener = |label, files: &Option<CertificateFiles>, min_version| {
-            let Some(files) = files.clone() else { return Ok(None) };
-            let (current, certificate) =
-                reload::load(label, move || files::server(&files, min_version))?;
+        let min_version = tls.public_min_version;
+        let mut public = None;
+        if let Some(files) = tls.public.clone() {
+            let load = move || files::server(&files, min_version);
+            let (current, certificate) = reload::load("public", load)?;
             all.push(certificate);
-            Ok(Some(current))
-        };
-        let public = listener("public", &tls.public, tls.public_min_version)?;
-        let admin = listener("admin", &tls.admin, MinVersion::Tls13)?;
-        let mut peer = None;
-        if let Some(files) = tls.peer.clone() {
-            let cluster = cluster.to_owned();
-            let load = move || peers::load(&files, node, &cluster);
-            let (current, certificate) = reload::load("peer", load)?;
-            all.push(certificate);
-            peer = Some(current);
+            public = Some(current);
         }
-        Ok(Self { public, admin, peer, all, node, cluster: cluster.to_owned() })
+        let mut own = None;
+        if let Some(files) = tls.node.clone() {
+            let cluster = cluster.to_owned();
+            let load = move || peers::load(&files, node, &cluster, min_version);
+            let (current, certificate) = reload::load("node", load)?;
+            all.push(certificate);
+            own = Some(current);
+        }
+        Ok(Self { public, own, all, node, cluster: cluster.to_owned() })
+    }
+
+    pub(crate) fn for_clients(&self, listener: SocketAddr) -> Option<ListenerTls> {
+        if let Some(public) = self.public.clone() {
+            return Some(Box::new(move || public.get()));
+        }
+        let own = self.own.clone().filter(|_| is_reachable(listener))?;
+        Some(Box::new(move || Arc::clone(&own.get().public)))
+    }
+
+    pub(crate) fn for_operators(&self, listener: SocketAddr) -> Option<ListenerTls> {
+        let own = self.own.clone().filter(|_| is_reachable(listener))?;
+        Some(Box::new(move || Arc::clone(&own.get().admin)))
+    }
+
+    /// The verifier with the current CAs and revocations.
+    pub(crate) fn operators(&self) -> Option<Arc<OperatorVerifier>> {
+        Some(Arc::clone(&self.own.as_ref()?.get().operators))
     }
 
     /// Protects the connections to other nodes, if there is a certificate for them.
     pub(crate) fn peer_security(&self) -> Option<Arc<dyn PeerSecurity>> {
-        let current = Arc::clone(self.peer.as_ref()?);
+        let current = Arc::clone(self.own.as_ref()?);
         let cluster = self.cluster.clone();
         Some(Arc::new(PeerGuard { current, node: self.node, cluster }))
     }

@@ -1,5 +1,5 @@
-//! Maps a certificate to a node id. The certificate must identify exactly one node by a subject alternative name.
-//! Wildcards and the Common Name (CN) are ignored.
+//! Maps a certificate to a node or an operator, by a subject alternative name. A node's certificate
+//! must identify exactly one node. Wildcards and the Common Name (CN) are ignored.
 
 use std::net::IpAddr;
 
@@ -15,6 +15,11 @@ use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
 /// `node-3.<cluster>.oncekey`, in lower case.
 pub fn node_name(node: NodeId, cluster: &str) -> String {
     format!("node-{node}.{cluster}.oncekey").to_ascii_lowercase()
+}
+
+/// The DNS name that an operator's certificate must have among its subject alternative names.
+pub fn operator_name(cluster: &str) -> String {
+    format!("operator.{cluster}.oncekey").to_ascii_lowercase()
 }
 
 /// Returns [`node_name`] as a rustls `ServerName`, or `None` if the name of the cluster cannot be part of a DNS name.
@@ -38,12 +43,23 @@ pub(crate) fn node_of(certificate: &CertificateDer<'_>, cluster: &str) -> Result
     if nodes.any(|other| other != node) {
         return Err("names more than one node".to_owned());
     }
-    // x509-parser found the name, but rustls verifies the chain. Check the name with rustls too, so that a certificate
-    // that the two parse differently cannot impersonate a node.
-    let checked = ParsedCertificate::try_from(certificate).map_err(|error| unreadable(&error))?;
-    let name = server_name(node, cluster).ok_or("has an invalid name")?;
-    verify_server_name(&checked, &name).map_err(|error| unreadable(&error))?;
+    if !has_name(certificate, &node_name(node, cluster)) {
+        return Err("has an invalid name".to_owned());
+    }
     Ok(node)
+}
+
+/// Whether `certificate` is for exactly this `name`. x509-parser finds the name, but rustls verifies
+/// the chain. Both must agree, so that a certificate that they parse differently impersonates nobody.
+pub(super) fn has_name(certificate: &CertificateDer<'_>, name: &str) -> bool {
+    let is_listed = all_names(certificate).iter().any(|listed| listed.eq_ignore_ascii_case(name));
+    is_listed && is_valid_for(certificate, name)
+}
+
+/// Whether rustls accepts `certificate` for `host`, which a wildcard may match.
+pub(super) fn is_valid_for(certificate: &CertificateDer<'_>, host: &str) -> bool {
+    let Ok(certificate) = ParsedCertificate::try_from(certificate) else { return false };
+    ServerName::try_from(host).is_ok_and(|host| verify_server_name(&certificate, &host).is_ok())
 }
 
 /// The DNS names and IP addresses that `certificate` is for.

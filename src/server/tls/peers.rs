@@ -1,6 +1,6 @@
-//! Mutual TLS between nodes.
+//! Loads a node's certificate, and uses it for mutual TLS between nodes.
 //!
-//! Both ends prove that a CA in `tls.peer_ca` has signed a certificate for the name of a node of this cluster.
+//! Both ends prove that a CA in `tls.ca` has signed a certificate for the name of a node of this cluster.
 //! Sessions are never resumed, so each connection is checked against the current CAs and revocations. A certificate
 //! that expires or is revoked also stops being accepted on connections that are already open.
 
@@ -23,12 +23,16 @@ use rustls::{
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
 use super::{
-    files::{self, LoadError, Loaded, Pair, PeerFiles, provider},
+    files::{self, LoadError, Loaded, MinVersion, NodeFiles, Pair, provider},
     name::{node_of, server_name},
+    operators::OperatorVerifier,
     reload::Reloadable,
 };
 
-pub(super) struct PeerTls {
+pub(super) struct NodeTls {
+    pub(super) public: Arc<ServerConfig>,
+    pub(super) admin: Arc<ServerConfig>,
+    pub(super) operators: Arc<OperatorVerifier>,
     dialling: Arc<ClientConfig>,
     accepting: Arc<ServerConfig>,
     verifiers: Verifiers,
@@ -36,10 +40,11 @@ pub(super) struct PeerTls {
 
 /// Loads `files` for `node` of `cluster`, and checks that other nodes will accept the certificate.
 pub(super) fn load(
-    files: &PeerFiles,
+    files: &NodeFiles,
     node: NodeId,
     cluster: &str,
-) -> Result<Loaded<PeerTls>, LoadError> {
+    public_min_version: MinVersion,
+) -> Result<Loaded<NodeTls>, LoadError> {
     let unusable = |reason: String| LoadError::new(&files.own.certificate, reason);
     let mismatch = |error| files.own.mismatch(&error);
     let Pair { chain, key, mut digest, expires } = files::pair(&files.own)?;
@@ -74,14 +79,21 @@ pub(super) fn load(
         }
     }
 
-    let mut accepting = ServerConfig::builder_with_provider(provider())
-        .with_protocol_versions(&[&TLS13])
-        .map_err(mismatch)?
-        .with_client_cert_verifier(Arc::clone(&verifiers.dialling_peers))
-        .with_single_cert(chain.clone(), key.clone_key())
-        .map_err(mismatch)?;
-    accepting.session_storage = Arc::new(NoServerSessionStorage {});
-    accepting.send_tls13_tickets = 0;
+    let mutual = |clients: Arc<dyn ClientCertVerifier>| {
+        let mut config = ServerConfig::builder_with_provider(provider())
+            .with_protocol_versions(&[&TLS13])?
+            .with_client_cert_verifier(clients)
+            .with_single_cert(chain.clone(), key.clone_key())?;
+        config.session_storage = Arc::new(NoServerSessionStorage {});
+        config.send_tls13_tickets = 0;
+        Ok(Arc::new(config))
+    };
+    let accepting = mutual(Arc::clone(&verifiers.dialling_peers)).map_err(mismatch)?;
+    let operators = Arc::new(OperatorVerifier::new(Arc::clone(&verifiers.dialling_peers), cluster));
+    let admin = mutual(Arc::<OperatorVerifier>::clone(&operators)).map_err(mismatch)?;
+    let public = files::public(chain.clone(), key.clone_key(), public_min_version);
+    let public = Arc::new(public.map_err(mismatch)?);
+
     let mut dialling = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])
         .map_err(mismatch)?
@@ -94,8 +106,7 @@ pub(super) fn load(
     dialling.resumption = Resumption::disabled();
     dialling.enable_sni = false;
     let dialling = Arc::new(dialling);
-    let accepting = Arc::new(accepting);
-    let value = PeerTls { dialling, accepting, verifiers };
+    let value = NodeTls { public, admin, operators, dialling, accepting, verifiers };
     Ok(Loaded { value, digest: sha2::Digest::finalize(digest).into(), expires })
 }
 
@@ -196,7 +207,7 @@ impl ServerCertVerifier for ClusterNodeVerifier {
 
 /// Authenticates both ends of connections between nodes.
 pub(super) struct PeerGuard {
-    pub(super) current: Arc<Reloadable<PeerTls>>,
+    pub(super) current: Arc<Reloadable<NodeTls>>,
     pub(super) node: NodeId,
     pub(super) cluster: String,
 }

@@ -14,10 +14,10 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 const DAY_S: u64 = 24 * 60 * 60;
 
 /// A TLS configuration that is replaced whenever its files are reloaded.
-pub(crate) struct Reloadable<T>(RwLock<Arc<T>>);
+pub(super) struct Reloadable<T>(RwLock<Arc<T>>);
 
 impl<T> Reloadable<T> {
-    pub(crate) fn get(&self) -> Arc<T> {
+    pub(super) fn get(&self) -> Arc<T> {
         Arc::clone(&self.0.read())
     }
 }

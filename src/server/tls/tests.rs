@@ -6,8 +6,14 @@ use rcgen::{
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
     RevokedCertParams, SerialNumber, date_time_ymd,
 };
+use rustls::{
+    SupportedProtocolVersion,
+    sign::{CertifiedKey, SingleCertAndKey},
+    version::{TLS12, TLS13},
+};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
+use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::*;
 
@@ -28,7 +34,7 @@ impl Ca {
     }
 
     /// Writes the certificate of a node with the number `serial` into `dir`.
-    fn node(&self, dir: &Path, node: u64, serial: u64) -> PeerFiles {
+    fn node(&self, dir: &Path, node: u64, serial: u64) -> NodeFiles {
         self.issue(dir, &[&name(node)], |params| {
             params.serial_number = Some(SerialNumber::from(serial));
         })
@@ -40,7 +46,7 @@ impl Ca {
         dir: &Path,
         names: &[&str],
         change: impl FnOnce(&mut CertificateParams),
-    ) -> PeerFiles {
+    ) -> NodeFiles {
         let names: Vec<_> = names.iter().map(|name| (*name).to_owned()).collect();
         let mut params = CertificateParams::new(names).unwrap();
         params.extended_key_usages =
@@ -80,8 +86,8 @@ fn name(node: u64) -> String {
     node_name(NodeId(node), "test")
 }
 
-fn files(dir: &Path) -> PeerFiles {
-    PeerFiles {
+fn files(dir: &Path) -> NodeFiles {
+    NodeFiles {
         own: CertificateFiles { certificate: dir.join("node.pem"), key: dir.join("node-key.pem") },
         authorities: dir.join("ca.pem"),
         revoked: None,
@@ -95,13 +101,12 @@ struct Node {
 }
 
 impl Node {
-    fn try_new(node: u64, make: impl FnOnce(&Path) -> PeerFiles) -> Result<Self, LoadError> {
+    fn try_new(node: u64, make: impl FnOnce(&Path) -> NodeFiles) -> Result<Self, LoadError> {
         let dir = tempfile::tempdir().unwrap();
         let tls = Tls {
-            public_min_version: super::MinVersion::Tls13,
+            public_min_version: super::MinVersion::Tls12,
             public: None,
-            admin: None,
-            peer: Some(make(dir.path())),
+            node: Some(make(dir.path())),
             handshake_timeout: Duration::from_secs(5),
             poll_interval: Duration::from_secs(10),
             expiry_warning: Duration::from_secs(1),
@@ -173,7 +178,7 @@ async fn nodes_authenticate_each_other() {
 #[test]
 fn a_certificate_that_other_nodes_would_refuse_is_refused_at_once() {
     let ca = Ca::new("one");
-    let refusal = |make: &dyn Fn(&Path) -> PeerFiles| match Node::try_new(1, make) {
+    let refusal = |make: &dyn Fn(&Path) -> NodeFiles| match Node::try_new(1, make) {
         Ok(_) => panic!("the certificate was accepted"),
         Err(error) => error.to_string(),
     };
@@ -198,7 +203,7 @@ fn a_certificate_that_other_nodes_would_refuse_is_refused_at_once() {
     let key = "-----BEGIN PRIVATE KEY-----\nc2VjcmV0!\n-----END PRIVATE KEY-----\n";
     let other_key = KeyPair::generate().unwrap().serialize_pem();
     let other_ca = Ca::new("another").pem;
-    type File = fn(&PeerFiles) -> &PathBuf;
+    type File = fn(&NodeFiles) -> &PathBuf;
     let own: File = |files| &files.own.certificate;
     let own_key: File = |files| &files.own.key;
     let authorities: File = |files| &files.authorities;
@@ -276,7 +281,7 @@ async fn a_revoked_certificate_is_refused_and_no_longer_a_proof() {
     let node = Node::try_new(1, |dir| {
         let list = dir.join("crl.pem");
         fs::write(&list, ca.revoke(99)).unwrap();
-        PeerFiles { revoked: Some(list), ..ca.node(dir, 1, 1) }
+        NodeFiles { revoked: Some(list), ..ca.node(dir, 1, 1) }
     });
     let node = node.unwrap();
     let (_, accepted) = connect(&thief, &node).await;
@@ -304,4 +309,71 @@ async fn a_node_starts_with_an_expired_certificate_which_others_refuse() {
     ca.node(late.dir.path(), 2, 22);
     late.certificate().reload();
     assert!(agree(&node, &late).await);
+}
+
+/// Connects to the admin listener of node 1 with `own`, and returns what that learns.
+async fn present(
+    node: &Node,
+    own: &CertificateFiles,
+    version: &'static SupportedProtocolVersion,
+) -> io::Result<ClientCertificate> {
+    let files::Pair { chain, key, .. } = files::pair(own).unwrap();
+    let key = files::provider().key_provider.load_private_key(key).unwrap();
+    let ca = files(node.dir.path()).authorities;
+    let client = ClientConfig::builder_with_protocol_versions(&[version])
+        .with_root_certificates(files::authorities(&ca, &fs::read(&ca)?).unwrap())
+        .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(CertifiedKey::new(chain, key))));
+    let server = node.certificates.for_operators("0.0.0.0:9080".parse().unwrap()).unwrap();
+
+    let (here, there) = duplex(64 * 1024);
+    let dialling = TlsConnector::from(Arc::new(client)).connect(name(1).try_into().unwrap(), here);
+    let (_dialled, accepted) = tokio::join!(dialling, TlsAcceptor::from(server()).accept(there));
+    Ok(ClientCertificate::of(accepted?.get_ref().1).unwrap())
+}
+
+#[tokio::test]
+async fn only_a_valid_certificate_for_the_operators_name_and_its_key_make_an_operator() {
+    let ca = Ca::new("one");
+    let node = Node::try_new(1, |dir| {
+        fs::write(dir.join("crl.pem"), ca.revoke(99)).unwrap();
+        NodeFiles { revoked: Some(dir.join("crl.pem")), ..ca.node(dir, 1, 1) }
+    });
+    let node = node.unwrap();
+    let verify = |presented: &_| node.certificates.operators().unwrap().verify(presented);
+    let dir = tempfile::tempdir().unwrap();
+    let operator = "operator.test.oncekey";
+    for (ca, name, last_year, reason) in [
+        (&ca, operator, 2020, "has expired"),
+        (&Ca::new("one"), operator, 2100, "is not signed by a CA"),
+        (&ca, "node-2.test.oncekey", 2100, "is not for an operator"),
+        (&ca, "*.test.oncekey", 2100, "is not for an operator"),
+        (&ca, "operator.prod.oncekey", 2100, "is not for an operator"),
+    ] {
+        let end = date_time_ymd(last_year, 1, 1);
+        let files = ca.issue(dir.path(), &[name], |params| params.not_after = end);
+        let error = verify(&present(&node, &files.own, &TLS13).await.unwrap()).unwrap_err();
+        assert!(error.starts_with(reason), "{name}: {error}");
+    }
+
+    let files = ca.issue(dir.path(), &[operator], |params| params.serial_number = Some(7.into()));
+    let open = present(&node, &files.own, &TLS13).await.unwrap();
+    assert_eq!(verify(&open), Ok(()));
+    assert!(present(&node, &files.own, &TLS12).await.is_err(), "TLS 1.2 is for clients only");
+    assert!(name::node_of(&files::pair(&files.own).unwrap().chain[0], "test").is_err());
+
+    fs::write(&files.own.key, KeyPair::generate().unwrap().serialize_pem()).unwrap();
+    assert!(present(&node, &files.own, &TLS13).await.is_err(), "the key is not checked");
+
+    fs::write(node.dir.path().join("crl.pem"), ca.revoke(7)).unwrap();
+    node.certificate().reload();
+    assert_eq!(verify(&open).unwrap_err(), "is revoked");
+}
+
+#[test]
+fn the_certificate_of_the_node_serves_clients_and_operators_beyond_loopback() {
+    let Node { certificates, .. } = Node::new(1, &Ca::new("one"));
+    for (listener, has_tls) in [("0.0.0.0:1", true), ("127.0.0.1:1", false), ("[::1]:1", false)] {
+        assert_eq!(certificates.for_clients(listener.parse().unwrap()).is_some(), has_tls);
+        assert_eq!(certificates.for_operators(listener.parse().unwrap()).is_some(), has_tls);
+    }
 }

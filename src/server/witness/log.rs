@@ -12,7 +12,6 @@ use axum::{
     body::Bytes,
     http::{Request, StatusCode},
 };
-use http_body_util::{BodyExt as _, Limited};
 use oncekey_raft::environment::throttle::Throttle;
 use oncekey_tlog::{
     Checkpoint, Cosigner, Entry, Note, NoteError, Party, split_origin, tree,
@@ -20,13 +19,10 @@ use oncekey_tlog::{
 };
 use oncekey_types::{UnixSeconds, plural};
 use parking_lot::Mutex;
-use tokio::{
-    task::spawn_blocking,
-    time::{sleep, timeout},
-};
+use tokio::{task::spawn_blocking, time::sleep};
 
 use super::error::StartError;
-use crate::http::client::{HttpsClient, cause};
+use crate::http::client::HttpsClient;
 
 /// Entries in a full bundle (c2sp.org/tlog-tiles).
 const BUNDLE: u64 = 256;
@@ -273,28 +269,24 @@ impl Log {
     async fn get(&self, url: &str) -> Result<Bytes, String> {
         for _ in 0..ATTEMPTS_MAX {
             let request = Request::get(url).body(Default::default());
-            let exchange = async {
-                let response =
-                    self.client.request(request.map_err(|error| error.to_string())?).await;
-                let response = response
-                    .map_err(|error| format!("the node cannot be reached: {}", cause(&error)))?;
-                let (head, body) = response.into_parts();
-                let kind = head.headers.get("content-type").map(|kind| kind.as_bytes());
-                let is_page = kind.is_some_and(|kind| kind.starts_with(b"text/html"));
-                if head.status.is_redirection() || (head.status.is_success() && is_page) {
-                    return Err(
-                        "a captive portal or another web server has answered in place of the node"
-                            .into(),
-                    );
-                }
-                let body = Limited::new(body, BUNDLE_MAX_BYTES).collect().await;
-                let body = body.map_err(|_| "the response is incomplete or too long")?;
-                Ok::<_, String>((head.status, body.to_bytes()))
-            };
-            match timeout(BUNDLE_TIMEOUT, exchange).await.map_err(|_| "no response in time")?? {
-                (StatusCode::OK, body) => return Ok(body),
-                (StatusCode::TOO_MANY_REQUESTS, _) => sleep(PAUSE).await,
-                (status, _) => return Err(format!("the node responded with {status}")),
+            let request = request.map_err(|error| error.to_string())?;
+            let response = self.client.send(request, BUNDLE_TIMEOUT, BUNDLE_MAX_BYTES).await;
+            let response =
+                response.map_err(|error| format!("the node cannot be reached: {error}"))?;
+
+            let (head, body) = response.into_parts();
+            let kind = head.headers.get("content-type").map(|kind| kind.as_bytes());
+            let is_page = kind.is_some_and(|kind| kind.starts_with(b"text/html"));
+            if head.status.is_redirection() || (head.status.is_success() && is_page) {
+                return Err(
+                    "a captive portal or another web server has answered in place of the node"
+                        .into(),
+                );
+            }
+            match head.status {
+                StatusCode::OK => return Ok(body),
+                StatusCode::TOO_MANY_REQUESTS => sleep(PAUSE).await,
+                status => return Err(format!("the node responded with {status}")),
             }
         }
         Err("the node limits the rate; its operator can add this witness to http.exempt_addresses"

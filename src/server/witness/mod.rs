@@ -46,6 +46,7 @@ use crate::{
         rate_limit::{RateLimit, RequestBudgets},
         unauthenticated::UnauthenticatedLimit,
     },
+    network,
 };
 
 /// Open connections. At the limit, a new one replaces an idle one.
@@ -91,7 +92,7 @@ impl Witness {
         address: SocketAddr,
         authorities: Option<&Path>,
     ) -> Result<Self, StartError> {
-        let client = client::with_proxies(Arc::new(Tcp), authorities)?;
+        let client = client::with_proxies(network::system(), authorities)?;
         let client = client.ok_or(StartError::NoAuthorities)?;
         let shared = Arc::new(Shared {
             logs: Logs::open(dir, logs, operator, cosigner, client)?,

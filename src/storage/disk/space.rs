@@ -1,29 +1,113 @@
-//! Free space of a file system.
+//! The one rule for disk space: keep disks below 80%.
+//!
+//! | used | what happens |
+//! |---|---|
+//! | 75% | Garbage collection also takes files with little garbage. |
+//! | 80% | The *headroom* begins. An alarm is raised, and only a repair places data on the disk. |
+//! | 85% | The log is no longer kept for absent replicas. |
+//! | 90% | The *reserve* begins. New keys are refused, and no copy of a shard is fetched. |
+//!
+//! No step of the engine needs space in proportion to a shard, so the reserve has a cap. The
+//! headroom has none, because it takes the writes of the hours in which a snapshot is sent.
 
 use std::io;
 use std::path::Path;
 
-/// Size and free space of a file system, as far as unprivileged processes can use it.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+use serde::{Deserialize, Serialize};
+
+/// Enough for a segment of the log, a flush, and a step of a compaction or a collection.
+const RESERVE_MIN_BYTES: u64 = 32 << 20;
+const RESERVE_MAX_BYTES: u64 = 4 << 30;
+/// The headroom of a node without data, on a large disk that other programs have filled.
+const SHARED_HEADROOM_BYTES: u64 = 4 << 30;
+
+/// The space on a node's disk in bytes, as far as unprivileged processes can use it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DiskSpace {
     pub total: u64,
     pub free: u64,
+    /// What the node's replicas take.
+    pub state: u64,
+    /// The part of the log that the node gives back when space is short.
+    pub kept_log: u64,
+}
+
+/// An empty disk of 1 TiB. It stands in for a disk that cannot be measured, and restricts nothing.
+impl Default for DiskSpace {
+    fn default() -> Self {
+        Self::new(1 << 40, 0)
+    }
 }
 
 impl DiskSpace {
-    /// The space of the file system that contains `folder`. Does no disk I/O.
+    /// A disk that holds nothing but `state`.
+    pub fn new(total: u64, state: u64) -> Self {
+        Self { total, free: total.saturating_sub(state), state, kept_log: 0 }
+    }
+
+    /// Measures the file system of `folder`, in which replicas take `state` bytes. Does no disk I/O.
     ///
     /// # Errors
     ///
-    /// When the folder does not exist.
-    pub fn of(folder: &Path) -> io::Result<Self> {
+    /// When the folder does not exist, or its file system reports no size.
+    pub fn of(folder: &Path, state: u64) -> io::Result<Self> {
         let stat = rustix::fs::statvfs(folder)?;
-        Ok(Self {
-            total: stat.f_frsize.saturating_mul(
-                stat.f_blocks.saturating_sub(stat.f_bfree).saturating_add(stat.f_bavail),
-            ),
-            free: stat.f_frsize.saturating_mul(stat.f_bavail),
-        })
+        if stat.f_blocks == 0 {
+            return Err(io::ErrorKind::Unsupported.into());
+        }
+
+        let used = stat.f_frsize.saturating_mul(stat.f_blocks.saturating_sub(stat.f_bfree));
+        let free = stat.f_frsize.saturating_mul(stat.f_bavail);
+        Ok(Self { total: used.saturating_add(free), free, state, kept_log: 0 })
+    }
+
+    /// The bytes that should stay free: a fifth of the disk. A node that shares a large disk, such
+    /// as a laptop's, needs only about a fifth of its own part.
+    pub fn headroom(self) -> u64 {
+        let own_part = self.state / 4 + SHARED_HEADROOM_BYTES;
+        (self.total / 5).min(own_part).max(RESERVE_MIN_BYTES * 5 / 4)
+    }
+
+    /// The last free bytes, which are left to fetches, erasures and the engine's own work.
+    pub fn reserve(self) -> u64 {
+        (self.headroom() / 2).clamp(RESERVE_MIN_BYTES, RESERVE_MAX_BYTES)
+    }
+
+    /// The disk after its replicas have grown by `bytes`. The kept log gives way to them.
+    #[must_use]
+    pub fn with_added(self, bytes: u64) -> Self {
+        Self {
+            total: self.total,
+            free: self.free.saturating_add(self.kept_log).saturating_sub(bytes),
+            state: self.state.saturating_add(bytes),
+            kept_log: 0,
+        }
+    }
+
+    /// Whether the disk has its headroom after it has taken `bytes` more.
+    pub fn fits(self, bytes: u64) -> bool {
+        let after = self.with_added(bytes);
+        after.free >= after.headroom()
+    }
+
+    /// Whether the disk has its reserve after it has taken `bytes` more.
+    pub fn fits_repair(self, bytes: u64) -> bool {
+        !self.with_added(bytes).is_in_reserve()
+    }
+
+    /// Whether garbage should be collected even where there is little of it.
+    pub fn is_under_pressure(self) -> bool {
+        self.free < self.headroom() / 4 * 5
+    }
+
+    /// How many bytes of the log that is kept for absent replicas must be purged now.
+    pub fn log_excess(self) -> u64 {
+        self.headroom().midpoint(self.reserve()).saturating_sub(self.free)
+    }
+
+    /// Whether new keys must be refused.
+    pub fn is_in_reserve(self) -> bool {
+        self.free < self.reserve()
     }
 }
 
@@ -31,11 +115,55 @@ impl DiskSpace {
 mod tests {
     use super::*;
 
+    const MB: u64 = 1_000_000;
+    const GB: u64 = 1000 * MB;
+
     #[test]
     fn a_file_system_has_free_space() {
         let folder = tempfile::tempdir().unwrap();
-        let space = DiskSpace::of(folder.path()).unwrap();
+        let space = DiskSpace::of(folder.path(), 0).unwrap();
         assert!(0 < space.free && space.free <= space.total, "{space:?}");
-        assert!(DiskSpace::of(&folder.path().join("missing")).is_err());
+        assert!(DiskSpace::of(&folder.path().join("missing"), 0).is_err());
+    }
+
+    #[test]
+    fn a_node_below_80_percent_can_be_replaced_by_an_equal_one() {
+        for total in [250 * MB, 1500 * MB, 130 * GB, 2000 * GB] {
+            let empty = DiskSpace::new(total, 0);
+            assert!(empty.fits(total / 100 * 79), "{total}");
+            assert!(!empty.fits(total / 100 * 81), "{total}");
+            assert!(empty.fits_repair(total / 100 * 85), "{total}");
+            assert!(!empty.fits_repair(total), "{total}");
+        }
+    }
+
+    #[test]
+    fn garbage_and_the_log_give_way_before_keys_are_refused() {
+        for total in [100 * MB, 1500 * MB, 130 * GB, 2000 * GB] {
+            let first = |is_reached: fn(DiskSpace) -> bool| {
+                (0..1000).find(|used| is_reached(DiskSpace::new(total, total / 1000 * used)))
+            };
+            let steps = [
+                first(DiskSpace::is_under_pressure),
+                first(|space| !space.fits(0)),
+                first(|space| space.log_excess() > 0),
+                first(DiskSpace::is_in_reserve),
+            ];
+            assert!(steps.map(Option::unwrap).is_sorted_by(|a, b| a < b), "{total}: {steps:?}");
+        }
+    }
+
+    #[test]
+    fn the_kept_log_raises_no_alarm() {
+        let space = DiskSpace { total: 100 * GB, free: 17 * GB, state: 75 * GB, kept_log: 8 * GB };
+        assert!(space.fits(0));
+    }
+
+    #[test]
+    fn a_small_cluster_runs_on_a_nearly_full_laptop() {
+        for total in [128 * GB, 2000 * GB] {
+            let space = DiskSpace { total, free: total / 20, state: 100 * MB, kept_log: 0 };
+            assert!(space.fits(100 * MB) && !space.is_under_pressure(), "{total}");
+        }
     }
 }

@@ -62,6 +62,11 @@ pub(super) trait Engine: Send + Sync {
     /// Deletes a keyspace that is not open, even a damaged one.
     fn delete(&self, id: KeyspaceId) -> Result<(), EngineError>;
 
+    /// The bytes that deleting a keyspace would free, even a damaged one; zero if the engine cannot tell.
+    fn keyspace_bytes(&self, _id: KeyspaceId) -> u64 {
+        0
+    }
+
     /// About how many bytes the records take on disk.
     fn disk_bytes(&self) -> u64;
 }
@@ -93,6 +98,14 @@ pub(super) trait Keyspace: Reader {
     /// Begins to free the space of deleted records, without waiting for further writes.
     fn compact(&self) -> Result<(), EngineError> {
         Ok(())
+    }
+
+    /// Wakes the garbage collector, which otherwise looks at the disk only after a write.
+    fn collect_garbage(&self) {}
+
+    /// About how many bytes a copy would take; zero if the engine cannot tell. Never waits for the disk.
+    fn live_bytes(&self) -> u64 {
+        0
     }
 
     /// Makes everything durable that was applied before the call.

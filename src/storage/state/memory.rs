@@ -84,6 +84,10 @@ impl MemoryState {
 }
 
 impl Content {
+    fn bytes(&self) -> u64 {
+        self.visible.values().flatten().map(|value| value.len() as u64).sum()
+    }
+
     fn make_durable(&mut self) {
         for (key, value) in self.batches.drain(..).flatten() {
             put(&mut self.durable, key, value);
@@ -123,8 +127,12 @@ impl Engine for Memory {
         Ok(())
     }
 
+    fn keyspace_bytes(&self, id: KeyspaceId) -> u64 {
+        self.state.device.lock().keyspaces.get(&id).map_or(0, Content::bytes)
+    }
+
     fn disk_bytes(&self) -> u64 {
-        0
+        self.state.device.lock().keyspaces.values().map(Content::bytes).sum()
     }
 }
 
@@ -166,6 +174,10 @@ impl Keyspace for MemoryKeyspace {
         }
         content.batches.push(batch);
         Ok(())
+    }
+
+    fn live_bytes(&self) -> u64 {
+        self.content().map_or(0, |content| content.bytes())
     }
 
     fn checkpoint(&self) -> Result<(), EngineError> {

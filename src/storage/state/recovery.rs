@@ -65,7 +65,7 @@ impl Candidate {
     fn open(engine: &dyn Engine, id: KeyspaceId) -> Result<Option<Self>, EngineError> {
         let keyspace = engine.open(id)?;
         let header = keyspace.get(key::HEADER)?;
-        if header.is_none() && !keyspace.range(&[], key::END, 1)?.is_empty() {
+        if header.is_none() && !keyspace.keys(&[], key::END, 1)?.is_empty() {
             return Ok(None);
         }
         let installed = keyspace.get(key::INSTALLED)?.and_then(|bytes| bytes.try_into().ok());

@@ -88,6 +88,25 @@ impl ShardStore {
         self.shard.checkpoint(&self.shard.generation())
     }
 
+    /// Flushes, and begins to collect as much garbage as the space on the disk demands.
+    pub fn reclaim(&self) -> Result<(), EngineError> {
+        self.shard.flush()?;
+        self.shard.generation().keyspace.collect_garbage();
+        Ok(())
+    }
+
+    /// The size on disk without known garbage, which is about that of a copy. Never waits for the disk.
+    pub fn live_bytes(&self) -> u64 {
+        self.shard.generation().keyspace.live_bytes()
+    }
+
+    /// The size of all generations on disk, including those that cannot be opened.
+    pub fn disk_bytes(&self) -> Result<u64, EngineError> {
+        let engine = &self.shard.engine;
+        let own = engine.keyspaces()?.into_iter().filter(|id| id.shard == self.shard.id);
+        Ok(own.map(|id| engine.keyspace_bytes(id)).sum())
+    }
+
     /// Flushes and opens a consistent view. It does not block commits or flushes.
     pub fn view(&self) -> Result<ShardView, EngineError> {
         let shard = &self.shard;
@@ -130,6 +149,7 @@ impl ShardStore {
     /// needs them. This can take long, but blocks no commit. Opening the shard deletes them, too.
     pub fn delete_outdated(&self) -> Result<(), EngineError> {
         let shard = &self.shard;
+        let _deleting = shard.deleting.lock();
         let outdated = std::mem::take(&mut *shard.outdated.lock());
         for generation in outdated {
             match Arc::try_unwrap(generation) {
@@ -227,6 +247,11 @@ pub struct Staging {
 }
 
 impl Staging {
+    /// See [`ShardStore::live_bytes`].
+    pub fn bytes(&self) -> u64 {
+        self.generation.keyspace.live_bytes()
+    }
+
     /// Writes records as one batch. Call it repeatedly for a large snapshot.
     pub fn put(&mut self, records: impl IntoIterator<Item = Record>) -> Result<(), EngineError> {
         let records: Vec<Record> = records.into_iter().collect();
@@ -280,6 +305,8 @@ pub(super) struct Shard {
     current: RwLock<Current>,
     /// Generations that wait to be deleted. None of them would become current again after a crash.
     outdated: Mutex<Vec<Arc<Generation>>>,
+    /// Held while they are deleted, so that a second caller waits until their space is free.
+    deleting: Mutex<()>,
     /// See [`Recovered::damaged`].
     damaged: Mutex<Vec<(KeyspaceId, EngineError)>>,
 }
@@ -311,6 +338,7 @@ impl Shard {
                 memtables: Memtables::new(header),
             }),
             outdated: Mutex::default(),
+            deleting: Mutex::default(),
             damaged: Mutex::new(damaged),
         })
     }

@@ -40,7 +40,7 @@ impl ShardView {
         self.source.get(&key::record(key))
     }
 
-    /// A check for each file of the shard, which must run before the view is dropped. They also find the damage
+    /// A check for each table of the shard, which must run before the view is dropped. They also find the damage
     /// that reading all records would miss: in filters, in replaced values, and in blocks that are cached.
     pub fn file_checks(&self) -> Vec<FileCheck> {
         Arc::clone(&self.generation.keyspace).file_checks()

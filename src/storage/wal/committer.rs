@@ -5,6 +5,7 @@
 //! relies on that.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,9 +13,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use oncekey_types::ShardId;
 
-use super::index::{Location, Ticket};
+use super::index::Ticket;
 use super::record::{BATCH_HEADER_BYTES, BatchHeader, BatchKind, Record, aligned};
 use super::segment::{Checkpoint, FileName, SegmentHeader};
+use super::segments::Location;
 use super::shared::{Job, Request, Shared, Work};
 use super::{Done, WalFault, WalOptions};
 use crate::disk::{Disk, DiskFile};
@@ -24,6 +26,8 @@ use crate::failpoint;
 const SEAL_BYTES: u64 = BATCH_HEADER_BYTES as u64;
 /// Size of a page on most systems.
 const PAGE_BYTES: u64 = 4096;
+/// Size of a batch of rewritten entries. A request waits for at most one such batch.
+const REWRITE_BYTES: u64 = 1 << 20;
 
 pub(super) struct Committer {
     pub(super) disk: Arc<dyn Disk>,
@@ -66,7 +70,7 @@ impl Spares {
     }
 }
 
-/// A record to be written. Only a Raft entry has a ticket.
+/// A record to be written. Only a new entry has a ticket.
 struct Item {
     group: ShardId,
     record: Record,
@@ -148,7 +152,7 @@ impl Committer {
                 return Err(WalFault::Panicked);
             }
         }
-        self.recycle()
+        self.compact()
     }
 
     /// Writes and syncs one batch, then updates the index.
@@ -226,11 +230,11 @@ impl Committer {
     fn publish(&self, items: &[Item], locations: &[Location]) {
         let mut state = self.shared.state.lock();
         for (item, location) in items.iter().zip(locations) {
-            state.segments.apply(location.segment, item.group, &item.record);
+            state.segments.apply(item.group, &item.record, *location);
             if let Record::Entry { index, .. } = &item.record
                 && let Some(ticket) = item.ticket
             {
-                state.index.written(item.group, *index, ticket, *location);
+                state.index.written(item.group, *index, ticket);
             }
         }
         state.stats.progress = self.sequence;
@@ -260,19 +264,44 @@ impl Committer {
         Ok(())
     }
 
+    /// Frees old segments, and rewrites the entries that keep much garbage from being freed. While
+    /// requests wait, it rewrites only one batch.
+    fn compact(&mut self) -> Result<(), WalFault> {
+        self.recycle()?;
+        loop {
+            let Some((group, entries)) = self.shared.state.lock().segments.next_to_rewrite() else {
+                return Ok(());
+            };
+            self.rewrite(group, entries)?;
+            self.recycle()?;
+            if !self.shared.state.lock().is_idle() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Copies one batch of `entries` to the end of the log. These are the durable entries, even if
+    /// a truncation of them is queued, because a crash may yet lose that.
+    fn rewrite(&mut self, group: ShardId, entries: Range<u64>) -> Result<(), WalFault> {
+        let mut items = Vec::new();
+        let mut bytes = 0;
+        for index in entries {
+            let Some(payload) = self.shared.read_durable(group, index)? else { break };
+            bytes += payload.len() as u64;
+            items.push(Item { group, record: Record::Rewrite { index, payload }, ticket: None });
+            if bytes >= REWRITE_BYTES.min(self.options.segment_bytes / 8) {
+                break;
+            }
+        }
+        self.write(BatchKind::Data, &items)
+    }
+
     /// Frees the oldest segments that no group needs. A file is renamed durably before it is
     /// reused, because otherwise a crash could leave new content under an old name.
     pub(super) fn recycle(&mut self) -> Result<(), WalFault> {
         loop {
-            let (id, file) = {
-                let mut state = self.shared.state.lock();
-                let Some(id) = state.segments.unneeded() else {
-                    return Ok(());
-                };
-                let Some(file) = state.segments.remove(id) else {
-                    return Ok(());
-                };
-                (id, file)
+            let Some((id, file)) = self.shared.state.lock().segments.pop_unneeded() else {
+                return Ok(());
             };
             let name = FileName::Segment(id);
             let size = file.size().map_err(|error| WalFault::of("reading", &name, error))?;
@@ -295,7 +324,7 @@ impl Committer {
         // The new segment must not end with the old content of a spare file.
         self.remove_spares()?;
         self.roll(0)?;
-        self.recycle()?;
+        self.compact()?;
         self.remove_spares()
     }
 
@@ -361,7 +390,6 @@ fn push_items(group: ShardId, request: Request, ticket: Option<Ticket>, items: &
         Request::Append { first_index, entries } => {
             for (offset, payload) in (0..).zip(entries) {
                 let record = Record::Entry { index: first_index + offset, payload };
-                let ticket = ticket.map(|ticket| ticket.after(offset));
                 items.push(Item { group, record, ticket });
             }
         }

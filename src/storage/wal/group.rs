@@ -30,6 +30,10 @@ pub(super) struct GroupState {
 }
 
 impl GroupState {
+    pub(super) fn entry_count(&self) -> u64 {
+        self.entries.end - self.entries.start
+    }
+
     /// Whether the next entry may have this index.
     pub(super) fn accepts(&self, index: u64) -> bool {
         index == self.entries.end || (self.entries.is_empty() && self.purged.is_none())
@@ -39,6 +43,8 @@ impl GroupState {
     pub(super) fn apply(&mut self, record: &Record) -> Result<(), &'static str> {
         match record {
             Record::Entry { index, .. } => self.append(*index, 1)?,
+            Record::Rewrite { index, .. } if self.entries.contains(index) => {}
+            Record::Rewrite { .. } => return Err("a rewritten entry does not exist"),
             Record::Vote(vote) => self.vote = Some(vote.clone()),
             Record::Committed(committed) => self.committed = Some(committed.clone()),
             Record::Truncate { from } => self.truncate(*from),

@@ -8,7 +8,9 @@
 //!   every later request or read fails with the [`WalFault`].
 //!
 //! One thread, the committer, writes for all groups, so that one sync serves all pending requests.
-//! The log consists of segment files. A segment is reused when every entry in it is purged.
+//! The log consists of segment files. The oldest one is reused when it has no live entries. So that
+//! a few entries of one group cannot keep all later segments, the committer rewrites them to the
+//! end of the log, as TiKV's raft-engine does.
 
 mod committer;
 mod fault;
@@ -25,7 +27,6 @@ mod stats;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -38,14 +39,13 @@ use parking_lot::Mutex;
 use self::committer::Committer;
 pub use self::fault::{Done, WalFault};
 pub use self::group::RecoveredGroup;
-use self::index::{Found, Location};
-pub use self::options::{SEGMENT_MAX_BYTES, WalOptions};
+use self::index::Index;
+pub use self::options::{RECENT_SEGMENTS, SEGMENT_MAX_BYTES, WalOptions};
 use self::record::Record;
 use self::recovery::Recovered;
-use self::segment::FileName;
 use self::shared::{Request, Shared};
 pub use self::stats::{WalStats, WalTimes};
-use crate::disk::{Disk, DiskFile};
+use crate::disk::Disk;
 
 /// The content of the log when it was opened.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -199,17 +199,35 @@ impl Wal {
         (!entries.is_empty()).then(|| (entries.start, entries.end - 1))
     }
 
-    /// The groups with entries in the oldest segment, each with the last of these entries. Purging
-    /// them up to there frees the segment. Empty if there is only one segment.
-    pub fn groups_pinning_oldest_segment(&self) -> Vec<(ShardId, u64)> {
-        self.inner.shared.state.lock().segments.pinning_oldest()
+    /// Whether an entry can be read without the disk.
+    pub fn is_in_memory(&self, group: ShardId, index: u64) -> bool {
+        self.inner.shared.state.lock().index.payload(group, index).is_some()
+    }
+
+    /// Whether the group's durable entries in `range` take more than `limit_bytes`.
+    pub fn is_larger(&self, group: ShardId, range: Range<u64>, limit_bytes: u64) -> bool {
+        let state = self.inner.shared.state.lock();
+        let mut bytes = 0;
+        state.segments.locations(group, range.start).zip(range).any(|(location, _)| {
+            bytes += u64::from(location.bytes);
+            bytes > limit_bytes
+        })
+    }
+
+    /// The groups with entries before the `newest` segments, each with the last of these entries.
+    /// Purging them up to there frees the older segments.
+    pub fn entries_before(&self, newest: u64) -> BTreeMap<ShardId, u64> {
+        self.inner.shared.state.lock().segments.entries_before(newest)
     }
 
     pub fn stats(&self) -> WalStats {
         let state = self.inner.shared.state.lock();
+        let sizes = state.segments.sizes();
         WalStats {
-            segments: state.segments.len() as u64,
-            bytes: state.segments.files().filter_map(|file| file.size().ok()).sum(),
+            segments: sizes.len() as u64,
+            bytes: sizes.iter().sum(),
+            kept_bytes: sizes.iter().skip(RECENT_SEGMENTS).sum(),
+            entries: state.index.entry_count(),
             queued_bytes: state.queued_bytes() as u64,
             cached_bytes: state.index.cached_bytes() as u64,
             ..state.stats
@@ -233,38 +251,17 @@ impl Wal {
 
     /// One entry, from memory or from its segment.
     fn read_one(&self, group: ShardId, index: u64) -> Result<Option<Bytes>, WalFault> {
-        let (location, file) = {
+        {
             let state = self.inner.shared.state.lock();
-            match state.index.find(group, index) {
-                None => return Ok(None),
-                Some(Found::InMemory(payload)) => return Ok(Some(payload)),
-                Some(Found::OnDisk(location)) => (location, state.segments.file(location.segment)),
+            if let Some(payload) = state.index.payload(group, index) {
+                return Ok(Some(payload.clone()));
             }
-        };
-        let read = match file {
-            Some(file) => read_record(&*file, location),
-            None => Ok(None),
-        };
-        match read {
-            Ok(Some((found_group, Record::Entry { index: found_index, payload })))
-                if found_group == group && found_index == index =>
-            {
-                Ok(Some(payload))
+            // The disk still has an entry whose truncation is queued.
+            if !state.index.entries(group).contains(&index) {
+                return Ok(None);
             }
-            // The segment may have been reused meanwhile.
-            _ if !self.is_at(group, index, location) => Ok(None),
-            Ok(_) => Err(WalFault::Damaged {
-                segment: location.segment,
-                offset: location.offset.into(),
-                what: "an entry does not match its checksum",
-            }),
-            Err(error) => Err(WalFault::of("reading", &FileName::Segment(location.segment), error)),
         }
-    }
-
-    fn is_at(&self, group: ShardId, index: u64, location: Location) -> bool {
-        let found = self.inner.shared.state.lock().index.find(group, index);
-        matches!(found, Some(Found::OnDisk(now)) if now == location)
+        self.inner.shared.read_durable(group, index)
     }
 }
 
@@ -306,9 +303,9 @@ fn recover(
     wake: Option<Box<dyn Fn() + Send + Sync>>,
 ) -> Result<(Committer, Recovery), WalFault> {
     options.segment_bytes = options.segment_bytes.min(SEGMENT_MAX_BYTES);
-    let Recovered { index, segments, active, sequence, spares } =
+    let Recovered { groups, segments, active, sequence, spares } =
         recovery::recover(&disk, &options)?;
-    let groups = index.checkpoint();
+    let index = Index::new(groups.clone(), options.cache_bytes);
     let recovery = Recovery {
         groups: groups.iter().map(|(id, state)| (*id, state.recovered())).collect(),
         progress: sequence,
@@ -329,11 +326,4 @@ fn recover(
     committer.mark(BTreeMap::new())?;
     committer.recycle()?;
     Ok((committer, recovery))
-}
-
-fn read_record(file: &dyn DiskFile, location: Location) -> io::Result<Option<(ShardId, Record)>> {
-    let mut bytes = vec![0; usize::try_from(location.bytes).unwrap_or(usize::MAX)];
-    file.read_exact_at(&mut bytes, u64::from(location.offset))?;
-    let record = Record::decode(&bytes, location.segment, u64::from(location.offset));
-    Ok(record.map(|(group, record, _)| (group, record)))
 }

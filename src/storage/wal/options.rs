@@ -23,6 +23,9 @@ pub struct WalOptions {
 
 /// Maximum of [`WalOptions::segment_bytes`].
 pub const SEGMENT_MAX_BYTES: u64 = 1 << 30;
+/// The entries in so many segments, the newest ones, are usually purged soon. The log leaves them
+/// where they are.
+pub const RECENT_SEGMENTS: usize = 3;
 
 impl Default for WalOptions {
     fn default() -> Self {

@@ -33,7 +33,7 @@ const BATCH_MAGIC: [u8; 4] = *b"OKB1";
 /// Kind of a batch. The numbers are persisted: never change or reuse them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum BatchKind {
-    /// Has records that callers wait for.
+    /// Has records that callers wait for, or rewritten entries.
     Data = 1,
     /// Proves that the previous batch was durable.
     Mark = 2,
@@ -103,6 +103,11 @@ pub(super) enum Record {
         upto: u64,
         marker: Bytes,
     },
+    /// A copy of an existing entry, which replaces the one in an older segment.
+    Rewrite {
+        index: u64,
+        payload: Bytes,
+    },
 }
 
 impl Record {
@@ -114,6 +119,7 @@ impl Record {
             Self::Committed(committed) => (3, 0, committed),
             Self::Truncate { from } => (4, *from, &[]),
             Self::Purge { upto, marker } => (5, *upto, marker),
+            Self::Rewrite { index, payload } => (6, *index, payload),
         }
     }
 
@@ -124,6 +130,7 @@ impl Record {
             3 => Some(Self::Committed(payload)),
             4 => Some(Self::Truncate { from: index }),
             5 => Some(Self::Purge { upto: index, marker: payload }),
+            6 => Some(Self::Rewrite { index, payload }),
             _ => None,
         }
     }
@@ -203,6 +210,7 @@ mod tests {
         let bytes = || prop::collection::vec(any::<u8>(), 0..64).prop_map(Bytes::from);
         prop_oneof![
             (any::<u64>(), bytes()).prop_map(|(index, payload)| Record::Entry { index, payload }),
+            (any::<u64>(), bytes()).prop_map(|(index, payload)| Record::Rewrite { index, payload }),
             bytes().prop_map(Record::Vote),
             bytes().prop_map(Record::Committed),
             any::<u64>().prop_map(|from| Record::Truncate { from }),

@@ -27,10 +27,9 @@ use std::sync::Arc;
 use oncekey_types::ShardId;
 
 use super::committer::{Active, Spares, begin_segment};
-use super::index::{Index, Location};
 use super::record::{ALIGNMENT, BATCH_HEADER_BYTES, BatchHeader, BatchKind, Record, aligned};
 use super::segment::{Checkpoint, FileName, HeaderError, SegmentHeader};
-use super::segments::Segments;
+use super::segments::{Location, Segments};
 use super::{WalFault, WalOptions};
 use crate::disk::{Disk, DiskFile};
 
@@ -39,7 +38,7 @@ const SEQUENCE_MAX: u64 = 1 << 63;
 
 /// The result of recovery.
 pub(super) struct Recovered {
-    pub(super) index: Index,
+    pub(super) groups: Checkpoint,
     pub(super) segments: Segments,
     pub(super) active: Active,
     pub(super) sequence: u64,
@@ -51,7 +50,7 @@ pub(super) fn recover(disk: &Arc<dyn Disk>, options: &WalOptions) -> Result<Reco
     let (ids, spares) = list(disk, options)?;
     let mut replay = Replay {
         disk,
-        index: Index::with_cache(options.cache_bytes),
+        groups: Checkpoint::new(),
         segments: Segments::default(),
         spares,
         sequence: 1,
@@ -68,8 +67,8 @@ pub(super) fn recover(disk: &Arc<dyn Disk>, options: &WalOptions) -> Result<Reco
     replay.rewrite_last()?;
     disk.sync_dir().map_err(|error| WalFault::of("syncing", &"the directory", error))?;
     replay.segments.add(active.id, &active.file);
-    let Replay { index, segments, spares, sequence, .. } = replay;
-    Ok(Recovered { index, segments, active, sequence, spares })
+    let Replay { groups, segments, spares, sequence, .. } = replay;
+    Ok(Recovered { groups, segments, active, sequence, spares })
 }
 
 /// The ids of the segments, in order, and the spare files. Removes superfluous spare files.
@@ -104,7 +103,7 @@ fn list(disk: &Arc<dyn Disk>, options: &WalOptions) -> Result<(Vec<u64>, Spares)
 
 struct Replay<'a> {
     disk: &'a Arc<dyn Disk>,
-    index: Index,
+    groups: Checkpoint,
     segments: Segments,
     spares: Spares,
     /// Sequence number of the next batch.
@@ -166,7 +165,8 @@ impl Replay<'_> {
             }
             open = self.replay_segment(loaded)?;
         }
-        if self.index.has_unseen() {
+        let found = |group| self.segments.locations(group, 0).count() as u64;
+        if self.groups.iter().any(|(group, state)| found(*group) != state.entry_count()) {
             let oldest = ids.first().copied().unwrap_or_default();
             return Err(damaged(oldest.saturating_sub(1), 0, "the segment is missing"));
         }
@@ -196,8 +196,9 @@ impl Replay<'_> {
         self.segments.add(id, &file);
         while let Some(batch) = Batch::decode(&content, position, &header, self.sequence) {
             for (group, record, location) in batch.records {
-                self.apply(group, &record, location)
-                    .map_err(|what| damaged(id, u64::from(location.offset), what))?;
+                let applied = self.groups.entry(group).or_default().apply(&record);
+                applied.map_err(|what| damaged(id, u64::from(location.offset), what))?;
+                self.segments.apply(group, &record, location);
             }
             self.last = Some(BatchLocation { segment: id, position, bytes: batch.bytes });
             self.sequence += 1;
@@ -226,33 +227,14 @@ impl Replay<'_> {
         }
         if self.segments.is_empty() {
             self.sequence = header.first_sequence;
-            for (group, state) in &header.checkpoint {
-                self.index.restore(*group, state);
-            }
-        } else if header.first_sequence != self.sequence
-            || header.checkpoint != self.index.checkpoint()
-        {
+            self.groups = header.checkpoint.clone();
+        } else if header.first_sequence != self.sequence || header.checkpoint != self.groups {
             return Err(damaged(
                 header.segment,
                 0,
                 "the checkpoint does not match the previous segments",
             ));
         }
-        Ok(())
-    }
-
-    fn apply(
-        &mut self,
-        group: ShardId,
-        record: &Record,
-        location: Location,
-    ) -> Result<(), &'static str> {
-        if let Record::Entry { index, .. } = record {
-            self.index.append_written(group, *index, location)?;
-        } else {
-            self.index.apply(group, record);
-        }
-        self.segments.apply(location.segment, group, record);
         Ok(())
     }
 

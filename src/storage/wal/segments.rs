@@ -1,112 +1,204 @@
-//! The segment files in use, and the groups with entries in each. Only durable records are tracked, so a segment that
-//! has no entries here is not needed after a crash either.
+//! The segment files in use, and the location of every entry in them. Only durable records are
+//! tracked, so a segment that has no entries here is not needed after a crash either.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 use oncekey_types::ShardId;
 
+use super::options::RECENT_SEGMENTS;
 use super::record::Record;
 use crate::disk::DiskFile;
 
-/// The segments, oldest first.
+/// Extents are short, so that splitting or rewriting one is quick.
+const EXTENT_ENTRIES_MAX: usize = 256;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Location {
+    pub(super) segment: u64,
+    pub(super) offset: u32,
+    pub(super) bytes: u32,
+}
+
 #[derive(Default)]
 pub(super) struct Segments {
     by_id: BTreeMap<u64, Segment>,
+    /// The key is the group, and the index of the extent's first entry.
+    extents: BTreeMap<(ShardId, u64), Extent>,
 }
 
 struct Segment {
     file: Arc<dyn DiskFile>,
-    /// The first and the last entry of each group in the segment.
-    extents: BTreeMap<ShardId, (u64, u64)>,
+    /// The size of all its records.
+    written_bytes: u64,
+    /// The size of its entries that are not purged, truncated or rewritten.
+    live_bytes: u64,
+}
+
+/// Consecutive entries of one group in one segment. Each takes eight bytes of memory.
+struct Extent {
+    segment: u64,
+    /// The bytes of each entry in the file. There is at least one entry.
+    records: Vec<Range<u32>>,
+}
+
+impl Extent {
+    fn len(&self) -> u64 {
+        self.records.len() as u64
+    }
+
+    /// The locations of its entries, without the first `skipped` ones.
+    fn locations(&self, skipped: u64) -> impl Iterator<Item = Location> {
+        let records = self.records.iter().skip(usize::try_from(skipped).unwrap_or(usize::MAX));
+        records.map(|record| Location {
+            segment: self.segment,
+            offset: record.start,
+            bytes: record.end - record.start,
+        })
+    }
 }
 
 impl Segments {
     /// Adds a segment if it is new.
     pub(super) fn add(&mut self, id: u64, file: &Arc<dyn DiskFile>) {
-        let segment = || Segment { file: file.clone(), extents: BTreeMap::new() };
+        let segment = || Segment { file: file.clone(), written_bytes: 0, live_bytes: 0 };
         self.by_id.entry(id).or_insert_with(segment);
-    }
-
-    pub(super) fn remove(&mut self, id: u64) -> Option<Arc<dyn DiskFile>> {
-        self.by_id.remove(&id).map(|segment| segment.file)
     }
 
     pub(super) fn file(&self, id: u64) -> Option<Arc<dyn DiskFile>> {
         self.by_id.get(&id).map(|segment| segment.file.clone())
     }
 
-    pub(super) fn files(&self) -> impl Iterator<Item = &Arc<dyn DiskFile>> {
-        self.by_id.values().map(|segment| &segment.file)
+    /// The lengths of the files, newest first.
+    pub(super) fn sizes(&self) -> Vec<u64> {
+        self.by_id.values().rev().map(|segment| segment.file.size().unwrap_or(0)).collect()
     }
 
     pub(super) fn is_empty(&self) -> bool {
         self.by_id.is_empty()
     }
 
-    pub(super) fn len(&self) -> usize {
-        self.by_id.len()
+    pub(super) fn find(&self, group: ShardId, index: u64) -> Option<(Location, Arc<dyn DiskFile>)> {
+        let ((_, first), extent) = self.extents.range((group, 0)..=(group, index)).next_back()?;
+        let location = extent.locations(index - first).next()?;
+        Some((location, self.file(location.segment)?))
     }
 
-    /// Applies a durable record in the segment `id`.
-    pub(super) fn apply(&mut self, id: u64, group: ShardId, record: &Record) {
-        match record {
-            Record::Entry { index, .. } => self.entry(id, group, *index),
-            Record::Truncate { from } => self.truncate(group, *from),
-            Record::Purge { upto, .. } => self.purge(group, *upto),
+    /// The locations of the group's entries, starting at the index `from`.
+    pub(super) fn locations(&self, group: ShardId, from: u64) -> impl Iterator<Item = Location> {
+        let holder = self.extents.range((group, 0)..=(group, from)).next_back();
+        let start = holder.map_or((group, from), |(key, _)| *key);
+        let extents = self.extents.range(start..=(group, u64::MAX));
+        extents.flat_map(move |((_, first), extent)| extent.locations(from.saturating_sub(*first)))
+    }
+
+    /// Applies a durable record.
+    pub(super) fn apply(&mut self, group: ShardId, record: &Record, location: Location) {
+        if let Some(segment) = self.by_id.get_mut(&location.segment) {
+            segment.written_bytes += u64::from(location.bytes);
+        }
+
+        match *record {
+            Record::Entry { index, .. } => self.insert(group, index, location),
+            Record::Rewrite { index, .. } => {
+                self.remove(group, index..index + 1);
+                self.insert(group, index, location);
+            }
+            Record::Truncate { from } => self.remove(group, from..u64::MAX),
+            Record::Purge { upto, .. } => self.remove(group, 0..upto.saturating_add(1)),
             Record::Vote(_) | Record::Committed(_) => {}
         }
     }
 
-    /// Adds an entry. The indexes of a group ascend, except after a [`truncate`](Self::truncate).
-    fn entry(&mut self, id: u64, group: ShardId, index: u64) {
-        if let Some(segment) = self.by_id.get_mut(&id) {
-            segment.extents.entry(group).or_insert((index, index)).1 = index;
+    fn insert(&mut self, group: ShardId, index: u64, location: Location) {
+        let Location { segment, offset, bytes } = location;
+        if let Some(segment) = self.by_id.get_mut(&segment) {
+            segment.live_bytes += u64::from(bytes);
+        }
+
+        let record = offset..offset + bytes;
+        if let Some((first, extent)) = self.extent_before(group, index)
+            && first + extent.len() == index
+            && extent.segment == segment
+            && extent.records.len() < EXTENT_ENTRIES_MAX
+        {
+            extent.records.push(record);
+        } else {
+            self.extents.insert((group, index), Extent { segment, records: vec![record] });
         }
     }
 
-    fn truncate(&mut self, group: ShardId, from: u64) {
-        for segment in self.by_id.values_mut() {
-            match segment.extents.get_mut(&group) {
-                Some((first, _)) if *first >= from => {
-                    segment.extents.remove(&group);
-                }
-                // `from` is above `first` here, so it is not 0.
-                Some((_, last)) => *last = (*last).min(from - 1),
-                None => {}
+    fn remove(&mut self, group: ShardId, entries: Range<u64>) {
+        self.split(group, entries.start);
+        self.split(group, entries.end);
+
+        let keys = (group, entries.start)..(group, entries.end);
+        while let Some((&key, extent)) = self.extents.range(keys.clone()).next() {
+            let bytes: u64 = extent.locations(0).map(|location| u64::from(location.bytes)).sum();
+            if let Some(segment) = self.by_id.get_mut(&extent.segment) {
+                segment.live_bytes -= bytes;
+            }
+            self.extents.remove(&key);
+        }
+    }
+
+    /// Makes the entry `index`, if it exists, the first one of an extent.
+    fn split(&mut self, group: ShardId, index: u64) {
+        if let Some((first, extent)) = self.extent_before(group, index)
+            && let Ok(kept) = usize::try_from(index - first)
+            && kept < extent.records.len()
+        {
+            let rest = Extent { segment: extent.segment, records: extent.records.split_off(kept) };
+            self.extents.insert((group, index), rest);
+        }
+    }
+
+    /// The last extent that begins before the entry `index`, and where it begins.
+    fn extent_before(&mut self, group: ShardId, index: u64) -> Option<(u64, &mut Extent)> {
+        let ((_, first), extent) =
+            self.extents.range_mut((group, 0)..(group, index)).next_back()?;
+        Some((*first, extent))
+    }
+
+    /// The groups with entries before the `newest` segments, each with its last entry there.
+    pub(super) fn entries_before(&self, newest: u64) -> BTreeMap<ShardId, u64> {
+        let active = self.by_id.last_key_value().map_or(0, |(id, _)| *id);
+        let mut last_entries = BTreeMap::new();
+        for ((group, first), extent) in &self.extents {
+            if active - extent.segment >= newest {
+                last_entries.insert(*group, first + extent.len() - 1);
             }
         }
+        last_entries
     }
 
-    fn purge(&mut self, group: ShardId, upto: u64) {
-        for segment in self.by_id.values_mut() {
-            match segment.extents.get_mut(&group) {
-                Some((_, last)) if *last <= upto => {
-                    segment.extents.remove(&group);
-                }
-                Some((first, _)) => *first = (*first).max(upto + 1),
-                None => {}
-            }
+    /// The next entries to rewrite, which are in the oldest segment.
+    ///
+    /// Rewriting is due if the oldest segments, any number of them, are more than half garbage. So
+    /// it always frees more than it writes, and leaves at most as much garbage as live entries.
+    pub(super) fn next_to_rewrite(&self) -> Option<(ShardId, Range<u64>)> {
+        let mut old = self.by_id.values().take(self.by_id.len().saturating_sub(RECENT_SEGMENTS));
+        let mut written_bytes = 0;
+        let mut live_bytes = 0;
+        while written_bytes <= 2 * live_bytes {
+            let segment = old.next()?;
+            written_bytes += segment.written_bytes;
+            live_bytes += segment.live_bytes;
         }
+
+        let (oldest, _) = self.by_id.first_key_value()?;
+        let (&(group, first), extent) =
+            self.extents.iter().find(|(_, extent)| extent.segment == *oldest)?;
+        Some((group, first..first + extent.len()))
     }
 
-    /// The groups with entries in the oldest segment, each with its last entry there. Empty if it
-    /// is the only segment.
-    pub(super) fn pinning_oldest(&self) -> Vec<(ShardId, u64)> {
-        if self.by_id.len() < 2 {
-            return Vec::new();
+    /// Removes the oldest segment, if it has no entries and is not the only one.
+    pub(super) fn pop_unneeded(&mut self) -> Option<(u64, Arc<dyn DiskFile>)> {
+        let (_, oldest) = self.by_id.first_key_value()?;
+        if oldest.live_bytes > 0 || self.by_id.len() == 1 {
+            return None;
         }
-        let oldest = self.by_id.values().next();
-        oldest
-            .into_iter()
-            .flat_map(|segment| &segment.extents)
-            .map(|(group, (_, last))| (*group, *last))
-            .collect()
-    }
-
-    /// The oldest segment, if it has no entries and is not the only one.
-    pub(super) fn unneeded(&self) -> Option<u64> {
-        let (id, oldest) = self.by_id.first_key_value()?;
-        (self.by_id.len() > 1 && oldest.extents.is_empty()).then_some(*id)
+        self.by_id.pop_first().map(|(id, segment)| (id, segment.file))
     }
 }

@@ -14,6 +14,7 @@ use parking_lot::{Condvar, Mutex};
 
 use super::index::{Index, Ticket};
 use super::record::{RECORD_HEADER_BYTES, Record};
+use super::segment::FileName;
 use super::segments::Segments;
 use super::{Done, WalFault, WalStats, WalTimes};
 use crate::metrics::Histogram;
@@ -34,7 +35,7 @@ pub(super) enum Request {
 pub(super) struct Job {
     pub(super) group: ShardId,
     pub(super) request: Request,
-    /// The ticket of the first entry of an append.
+    /// Only an append has a ticket.
     pub(super) ticket: Option<Ticket>,
     pub(super) done: Option<Done>,
     bytes: usize,
@@ -152,6 +153,36 @@ impl Shared {
         }
     }
 
+    /// Reads the durable entry at `index` from its segment, and verifies it.
+    pub(super) fn read_durable(
+        &self,
+        group: ShardId,
+        index: u64,
+    ) -> Result<Option<Bytes>, WalFault> {
+        let locate = || self.state.lock().segments.find(group, index);
+        while let Some((location, file)) = locate() {
+            let segment = location.segment;
+            let offset = u64::from(location.offset);
+            let mut bytes = vec![0; usize::try_from(location.bytes).unwrap_or(usize::MAX)];
+            let read = file.read_exact_at(&mut bytes, offset);
+            read.map_err(|error| WalFault::of("reading", &FileName::Segment(segment), error))?;
+
+            if let Some((found_group, record, _)) = Record::decode(&bytes, segment, offset)
+                && let Record::Entry { index: found, payload }
+                | Record::Rewrite { index: found, payload } = record
+                && (found_group, found) == (group, index)
+            {
+                return Ok(Some(payload));
+            }
+            // Meanwhile the entry may have been purged or rewritten, and its segment reused.
+            if locate().is_some_and(|(now, _)| now == location) {
+                let what = "an entry does not match its checksum";
+                return Err(WalFault::Damaged { segment, offset, what });
+            }
+        }
+        Ok(None)
+    }
+
     /// Stores a committed position for the next batch.
     pub(super) fn save_committed(&self, group: ShardId, committed: Bytes) {
         let mut state = self.state.lock();
@@ -234,6 +265,11 @@ impl Shared {
 impl State {
     fn is_open(&self) -> bool {
         !self.closing && self.stopped.is_none()
+    }
+
+    /// Whether nobody waits for the committer to write a request or to close the log.
+    pub(super) fn is_idle(&self) -> bool {
+        self.queue.is_empty() && !self.closing
     }
 
     /// Fails if a fault has stopped the log.

@@ -8,6 +8,10 @@ pub struct WalStats {
     pub segments: u64,
     /// Size of these files; does not include spare files.
     pub bytes: u64,
+    /// The part of `bytes` that is older than the [recent segments](super::RECENT_SEGMENTS).
+    pub kept_bytes: u64,
+    /// The number of entries of all groups.
+    pub entries: u64,
     /// Number of durable batches since the log was created. Grows with every write, across
     /// restarts.
     pub progress: u64,

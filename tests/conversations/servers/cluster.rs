@@ -195,12 +195,10 @@ impl Servers {
 
     async fn operate(&self, method: Method, path: &str, body: Vec<u8>) -> Response {
         let admin = self.honest.lock().admin;
-        let token = self.issuer.token("root", "oncekey:operator");
         let request = hyper::Request::builder()
             .method(method)
             .uri(path)
             .header(HOST, admin.to_string())
-            .header(AUTHORIZATION, format!("Bearer {token}"))
             .header(CONTENT_TYPE, "application/json")
             .body(body.into());
         let response = self.network.send(admin, request.unwrap()).await;

@@ -86,17 +86,18 @@ fn token(cluster: &Cluster, subject: &str, scope: &str) -> Result<String> {
 
 /// Gives `shell` the files and variables for `cluster` that the pages assume.
 fn log_in(shell: &mut Shell, cluster: &Cluster) -> Result<()> {
-    fs::copy(cluster.certs().context("no certificates")?.ca(), shell.file("ca.pem"))?;
-    for role in ["operator", "support", "erase"] {
+    let certs = cluster.certs().context("no certificates")?;
+    fs::copy(certs.ca(), shell.file("ca.pem"))?;
+    fs::copy(certs.operator(), shell.file("operator.pem"))?;
+    for role in ["support", "erase"] {
         let token = token(cluster, role, &format!("oncekey:{role}"))?;
         fs::write(shell.file(&format!("{role}.jwt")), token)?;
     }
     shell.export("ONCEKEY_ADMIN", admins(cluster));
     shell.export("ONCEKEY_CA", "ca.pem");
-    shell.export("ONCEKEY_TOKEN_FILE", "operator.jwt");
+    shell.export("ONCEKEY_CERTIFICATE", "operator.pem");
     shell.export("ONCEKEY_OPERATOR_KEY_FILE", "operator.jwk");
     shell.export("CURL_CA_BUNDLE", "ca.pem");
-    shell.export("OPERATOR_TOKEN", token(cluster, "operator", "oncekey:operator")?);
     shell.export("BACKEND_TOKEN", token(cluster, "backend", "oncekey:backend")?);
     shell.export("TOKEN", token(cluster, "alice", "")?);
     shell.export("KEY_FROM_ALICES_APP", "first");

@@ -44,7 +44,7 @@ async function drain(bob) {
 }
 
 const assertFull = async (bob) => assert.equal((await drain(bob)).length, POOL + 1);
-const operator = async (method, path) => call(await ask("operator's token"), method, path);
+const operator = async (method, path) => call(await ask("erase token"), method, path);
 
 // Runs `register`, and stops it for good at its effect number `at`. Returns whether it got so far.
 function crashes(bob, at, seen) {

@@ -51,7 +51,7 @@ await step("a watch that signs rotates when it is asked to, and ends when its de
     ended = assert.rejects(carol.device.watch({ onError() {} }), { name: "DeviceGoneError", reason: "removed" });
     return until("a rotation", () => carol.signedPreKeys.size > 1);
   });
-  await call(await ask("operator's token"), "DELETE", carol.hand.path);
+  await call(await ask("erase token"), "DELETE", carol.hand.path);
   await ended;
 });
 

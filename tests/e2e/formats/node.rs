@@ -143,8 +143,8 @@ pub(super) async fn until_published(cluster: &Cluster, name: &str, seq: u64) -> 
 async fn erase(cluster: &Cluster, dir: &Path, name: &str) -> Result<()> {
     let device = device_to_erase(dir, name)?;
     import(cluster, &device).await?.expect_success()?;
-    let (http, url) = caller(cluster, &Claims::operator(), &path::user(&device.user))?;
-    http.request(Method::DELETE, &url).await?.expect_success()
+    let url = format!("{}{}", admins(cluster), path::user(&device.user));
+    Http::with_timeout(LIMIT).request(Method::DELETE, &url).await?.expect_success()
 }
 
 async fn check_erased(cluster: &Cluster, dir: &Path, names: &[&str]) -> Result<()> {
@@ -186,7 +186,7 @@ async fn user(cluster: &Cluster, name: &str) -> Result<User> {
 }
 
 async fn import(cluster: &Cluster, device: &Device) -> Result<Reply> {
-    let (http, _) = caller(cluster, &Claims::operator(), path::IMPORT)?;
+    let http = Http::with_timeout(LIMIT);
     http.json(Method::POST, &format!("{}{}", admins(cluster), path::IMPORT), &[], device).await
 }
 

@@ -81,7 +81,7 @@ async fn refuses(plane: &ControlPlane, script: &str, reason: &str) -> Result<()>
 async fn prepare(plane: &ControlPlane) -> Result<()> {
     symlink(file("deploy"), plane.dir().join("deploy"))?;
     plane.shell("cp tls/server.pem tls/server-key.pem .").await?;
-    for (name, text) in [("operator.jwt", "token"), ("bucket.env", "A=b"), ("policy", POLICY)] {
+    for (name, text) in [("bucket.env", "A=b"), ("policy", POLICY)] {
         fs::write(plane.dir().join(name), text)?;
     }
     let mut objects = vec![

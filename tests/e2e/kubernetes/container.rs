@@ -82,23 +82,25 @@ impl Container {
             fs::copy(ca.join(file), scratch.path().join(file))?;
         }
         let mut arguments = vec!["certs".to_owned(), format!("--dir={}", scratch.path().display())];
-        let is_for_peers = attribute("key-usages").is_some_and(|all| all.contains("client auth"));
-        let file = if is_for_peers {
-            // This command creates the certificate for node-ID.CLUSTER.oncekey.
-            let name = names.strip_prefix("node-").and_then(|name| name.strip_suffix(".oncekey"));
-            let (id, cluster) =
-                name.and_then(|name| name.split_once('.')).context(names.clone())?;
-            arguments.extend(["node".into(), format!("--id={id}"), format!("--cluster={cluster}")]);
-            format!("node-{id}")
+        let mut names = names.split(',').chain(attribute("ip-sans"));
+        let identity = names.next().and_then(|name| name.strip_suffix(".oncekey")?.split_once('.'));
+        let (holder, cluster) = identity.context("the first name is not HOLDER.CLUSTER.oncekey")?;
+        let key = if let Some(id) = holder.strip_prefix("node-") {
+            arguments.extend(["node".into(), format!("--id={id}")]);
+            format!("{holder}-key.pem")
         } else {
-            arguments.push("server".to_owned());
-            let names = names.split(',').chain(attribute("ip-sans"));
-            arguments.extend(names.map(|name| format!("--name={name}")));
-            "server".to_owned()
+            arguments.push(holder.to_owned());
+            format!("{holder}.pem")
         };
+        arguments.push(format!("--cluster={cluster}"));
+        arguments.extend(names.map(|name| format!("--name={name}")));
         program::succeeds(&arguments).await?;
-        fs::copy(scratch.path().join(format!("{file}.pem")), volume.join("tls.crt"))?;
-        fs::copy(scratch.path().join(format!("{file}-key.pem")), volume.join("tls.key"))?;
+
+        let pem = fs::read_to_string(scratch.path().join(format!("{holder}.pem")))?;
+        let certificate = pem.split("-----BEGIN PRIVATE").next().unwrap_or_default();
+        let key = fs::read_to_string(scratch.path().join(key))?.replace(certificate, "");
+        fs::write(volume.join("tls.crt"), certificate)?;
+        fs::write(volume.join("tls.key"), key)?;
         Ok(())
     }
 
@@ -144,7 +146,7 @@ impl Container {
         let seconds =
             |key: &str| probe[key].as_u64().map(Duration::from_secs).context(key.to_owned());
         // A kubelet does not verify certificates.
-        let tls = Tls::pinned(&fs::read(self.within("/run/oncekey/admin/tls.crt")?)?)?;
+        let tls = Tls::pinned(&fs::read(self.within("/run/oncekey/node/tls.crt")?)?)?;
         Ok(Some(Probe {
             url: format!("{scheme}://{address}:{port}{}", string(&request["path"])?),
             http: Http::with_timeout(seconds("timeoutSeconds")?)

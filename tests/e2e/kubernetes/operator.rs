@@ -3,7 +3,7 @@
 use std::{fmt::Write as _, fs, path::Path, sync::Arc, time::Duration};
 
 use anyhow::{Result, ensure};
-use oncekey_admin::issuer::{Claims, ISSUER, Issuer};
+use oncekey_admin::issuer::{ISSUER, Issuer};
 use oncekey_api::cluster::{Cluster, MemberState};
 use oncekey_client::http::Tls;
 use oncekey_local::wait::{self, Seen};
@@ -45,8 +45,7 @@ impl Operator {
         pods.create_secret("oncekey-public", "tls.key", &read("certs/server-key.pem")?)?;
 
         let issuer = Issuer::create(&pods.dir().join("issuer"))?;
-        fs::write(pods.dir().join("operator.jwt"), issuer.token(&Claims::operator()))?;
-        pods.create_secret("oncekey-operator", "operator.jwt", &read("operator.jwt")?)?;
+        program::succeeds(&["certs", "operator", &certs]).await?;
         let key_file = format!("--out={}", pods.dir().join("operator.jwk").display());
         let public_key = program::succeeds(&["backup", "key", &key_file]).await?.trim().to_owned();
         pods.create_secret("oncekey-operator", "operator.jwk", &read("operator.jwk")?)?;
@@ -127,6 +126,10 @@ impl Operator {
             self.pods.delete_claims_of_nodes(region)?;
             write!(self.flags, " --set=regions.{region}.nodes=1")?;
         }
+        let certs = self.pods.dir().join("certs");
+        fs::remove_file(certs.join("operator.pem"))?;
+        let dir = format!("--dir={}", certs.display());
+        program::succeeds(&["certs", "operator", "--cluster=restored", &dir]).await?;
         self.upgrade("--set=config.cluster.name=restored,config.cluster.starts_from=backup")
             .await?;
         self.follow_notes("cluster init").await?;

@@ -190,7 +190,8 @@ impl Pods {
         self.check()?;
         let running = self.pod(pod)?;
         let grace = running.container.template["spec"]["terminationGracePeriodSeconds"].as_u64();
-        running.process.signal(Signal::TERM)?;
+        // Kubernetes sends SIGTERM, which only adds the wait for load balancers.
+        running.process.signal(Signal::INT)?;
         self.until_ended(pod, Duration::from_secs(grace.context("no grace period")?), 0).await
     }
 

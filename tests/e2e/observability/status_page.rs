@@ -1,9 +1,6 @@
 //! The status page in a real browser, before a cluster that works, loses nodes and comes back.
 
-use std::time::{Duration, SystemTime};
-
-use anyhow::{Context, Result, ensure};
-use oncekey_admin::issuer::Claims;
+use anyhow::{Result, ensure};
 use oncekey_harness::workload::{Load, Workload};
 use oncekey_local::wait::{self, Seen};
 use oncekey_types::NodeId;
@@ -71,40 +68,14 @@ async fn the_status_page_shows_the_state_of_the_cluster() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Chromium"]
-async fn the_status_page_asks_for_a_token_and_says_when_it_has_expired() -> Result<()> {
+async fn the_status_page_says_how_to_install_a_certificate() -> Result<()> {
     let page = Browser::start().await?;
     let cluster = small().nodes(1).exposed().start().await?;
-    let issuer = cluster.issuer().context("no issuer")?;
-    let hour = Duration::from_secs(60 * 60);
-    let user = Claims::new("alice");
-    let operator = Claims::operator();
-    let expired =
-        Claims { issued: SystemTime::now() - 2 * hour, lifetime: hour, ..operator.clone() };
-    let url = format!("{}/", cluster.admin(NodeId(1)));
-    page.open(&url).await?;
-    let asks = "return !document.getElementById('gate').hidden";
-    page.shows("the prompt for a token", asks).await?;
+    page.open(&format!("{}/", cluster.admin(NodeId(1)))).await?;
+    let asks = "const text = document.body.innerText; \
+                return text.includes('certificate is missing') && text.includes('pkcs12')";
+    page.shows("the reason and the command", asks).await?;
     page.fits_its_window().await?;
-    for (token, refusal) in [
-        ("a.b.c".to_owned(), "The nodes do not accept this token."),
-        (issuer.token(&user), "This token is not an operator’s."),
-        (issuer.token(&expired), "The token has expired. Get a new one."),
-    ] {
-        page.sign_in(&token).await?;
-        let shown = "return document.getElementById('refusal').textContent";
-        page.until(refusal, shown, |found| found == refusal).await?;
-    }
-    page.sign_in(&issuer.token(&operator)).await?;
-    page.says_that_all_is_well().await?;
-    ensure!(page.run("return location.href").await? == url);
-    page.open(&url).await?;
-    page.says_that_all_is_well().await.context("the tab has lost its token")?;
-
-    // The tab was open overnight.
-    let token = issuer.token(&expired);
-    page.run(&format!("sessionStorage.setItem('token', {token:?})")).await?;
-    page.open(&url).await?;
-    page.shows("the prompt for a new token", asks).await?;
     page.close().await?;
     cluster.finish().await
 }
@@ -140,14 +111,6 @@ impl Browser {
             Ok(Seen::when(is(&found), || found.to_string()))
         })
         .await
-    }
-
-    async fn sign_in(&self, token: &str) -> Result<()> {
-        let script = format!(
-            "document.getElementById('token').value = {token:?}; \
-             document.getElementById('enter').requestSubmit()"
-        );
-        self.run(&script).await.map(drop)
     }
 
     /// Checks that nobody has to scroll sideways, on a computer or a phone.

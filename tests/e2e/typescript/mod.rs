@@ -102,8 +102,9 @@ async fn play(script: &str, guide: &str, nodes: fn() -> Builder) -> Result<()> {
         let words: Vec<_> = request.iter().map(String::as_str).collect();
         let answer = match words[..] {
             ["token", user, device] => token(&cluster, user, device.parse()?)?,
-            ["operator's token"] => {
-                cluster.issuer().context("an issuer")?.token(&Claims::operator())
+            ["erase token"] => {
+                let claims = Claims { scope: "oncekey:erase".into(), ..Claims::new("accounts") };
+                cluster.issuer().context("an issuer")?.token(&claims)
             }
             ["leader of", user] => cluster.endpoint(cluster.leader_of(&user.parse()?).await?),
             [verb @ ("kill" | "pause" | "resume"), endpoint] => {

@@ -200,7 +200,7 @@ fn connect(cluster: &Cluster) -> Arc<Connect> {
     })
 }
 
-fn clock() -> TimestampMs {
+pub(super) fn clock() -> TimestampMs {
     TimestampMs(0).plus(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default())
 }
 

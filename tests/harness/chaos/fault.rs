@@ -28,7 +28,7 @@ pub(super) enum Fault {
     Kill,
     /// All nodes are killed at once
     KillAll,
-    /// A node is stopped with SIGTERM
+    /// A node is stopped gracefully
     Stop,
     /// A node is paused and resumed
     Pause,

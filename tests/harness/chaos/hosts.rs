@@ -12,7 +12,7 @@ use oncekey_types::NodeId;
 
 use super::{
     clock::Clocks,
-    disk::Disk,
+    disk::{self, Disk},
     network::{self, HostId, Network},
 };
 
@@ -42,9 +42,28 @@ impl Hosts {
         self.disks.clear();
         self.nodes.clear();
         for host in self.network.hosts() {
-            self.disks.insert(host, Disk::create(&self.dir, &format!("host{host}"), journal)?);
-            self.nodes.insert(NodeId(host.into()), host);
+            self.equip(host, disk::SIZE_BYTES, journal)?;
         }
+        Ok(())
+    }
+
+    /// Adds a host with a fresh disk, and returns its node.
+    pub(super) fn add(&mut self, disk_bytes: u64) -> Result<NodeId> {
+        let host = self.network.add_host()?;
+        self.equip(host, disk_bytes, disk::JOURNALS[0])
+    }
+
+    /// Gives `host` a fresh disk, and the node with the same number.
+    fn equip(&mut self, host: HostId, disk_bytes: u64, journal: &'static str) -> Result<NodeId> {
+        let disk = Disk::create(&self.dir, &format!("host{host}"), disk_bytes, journal)?;
+        let node = NodeId(host.into());
+        self.disks.insert(host, disk);
+        self.nodes.insert(node, host);
+        Ok(node)
+    }
+
+    pub(super) fn remove_disk(&mut self, node: NodeId) -> Result<()> {
+        self.disks.remove(&self.host_of(node)?);
         Ok(())
     }
 

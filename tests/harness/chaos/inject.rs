@@ -37,7 +37,7 @@ const TRANSFER_LIMIT: Duration = Duration::from_secs(30);
 const EXIT_LIMIT: Duration = Duration::from_secs(120);
 /// Fetches while a disk that will come back is put aside: entries for more than a whole log.
 const AWAY: usize = 600;
-/// Entries by which a node falls behind in an average shard, until one of them must send it a snapshot.
+/// Entries by which a node falls behind in an average shard, which fill several segments of the log.
 const BEHIND: u64 = 2 * LOG_ENTRIES_MAX as u64;
 /// A split begins before one in so many faults, while there are fewer shards than this. More only cost time.
 const SPLIT_EVERY: u32 = 4;
@@ -241,6 +241,14 @@ impl Round<'_> {
             Ok(Seen::when(longest >= goal, || format!("the others have {longest} of {goal}")))
         })
         .await?;
+        // The others keep the log until their disks need the space.
+        for other in self.cluster.running() {
+            self.hosts.disk_of(other)?.fill_to_reserve()?;
+        }
+        self.pause(2000, 3000).await;
+        for other in self.cluster.running() {
+            self.hosts.disk_of(other)?.free()?;
+        }
         // Alone, so that it fetches nothing before it is armed.
         self.hosts.network.part(&[host], &others)?;
         self.cluster.launch(node)?;
@@ -376,8 +384,17 @@ impl Round<'_> {
     async fn fill_disk(&mut self) -> Result<()> {
         let node = self.any_node()?;
         self.event("disk_full", Some(node), "");
-        self.hosts.disk_of(node)?.fill()?;
-        let ended = self.cluster.wait_exit(node, EXIT_LIMIT).await;
+        self.hosts.disk_of(node)?.fill_to_reserve()?;
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        ensure!(self.cluster.exit_status(node)?.is_none(), "node {node} stopped in its reserve");
+
+        // The node gives back its log and its garbage, so the disk is filled again and again.
+        let ended = wait::until(EXIT_LIMIT, "the node with a full disk to stop", async || {
+            self.hosts.disk_of(node)?.fill()?;
+            let status = self.cluster.exit_status(node)?;
+            Ok(status.map_or_else(|| Seen::not_yet("it runs"), Seen::Done))
+        })
+        .await;
         self.hosts.disk_of(node)?.free()?;
         let status = ended?;
         ensure!(status.code() == Some(DISK_FAILED), "node {node} with a full disk: {status}");

@@ -6,12 +6,15 @@
 //! of its own.
 //!
 //! The seed repeats which faults are injected in which order, not when the threads of the nodes run.
+//!
+//! The scenario [`routine`] puts a cluster of real size through ordinary operations on the same hosts.
 
 mod alarms;
 mod clients;
 mod clock;
 mod delay;
 mod disk;
+mod dns;
 mod fault;
 mod hosts;
 mod inject;
@@ -19,47 +22,24 @@ mod network;
 mod options;
 mod report;
 mod round;
+pub mod routine;
 pub mod sandbox;
 mod stall;
 mod tools;
 
-use std::{fs, path::Path, process::ExitCode, time::Duration};
+use std::{fs, process::ExitCode, time::Duration};
 
-use anyhow::{Context, Result, bail};
-use oncekey_local::binary;
+use anyhow::{Context, Result};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use tempfile::TempDir;
 
-use crate::{
-    HISTORY, check,
-    history::History,
-    report::{Conclusion, Verdict, print},
-};
+use crate::report::print;
 pub use options::Options;
-use report::Report;
+use report::{Report, with_violations};
 
 /// The command `chaos`: prepares everything, then runs itself again in a [`sandbox`].
 pub fn run(options: &Options) -> Result<ExitCode> {
-    if sandbox::is_inside() {
-        sandbox::prepare()?;
-        let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-        return runtime.block_on(run_rounds(options));
-    }
-    if let Some(obstacle) = sandbox::obstacle() {
-        let conclusion = Conclusion {
-            verdict: Verdict::NotRun,
-            work: "–".to_owned(),
-            remarks: vec![obstacle.clone()],
-            repeat_commands: Vec::new(),
-        };
-        conclusion.save(options.json.as_deref())?;
-        bail!("{obstacle}");
-    }
-    // A missing program must not look like a cluster that fails to start.
-    binary::find()?;
-    // On this very thread: the kernel ends the sandbox with it.
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    Ok(runtime.block_on(sandbox::run_inside(&options.out))?.into())
+    sandbox::run(&options.out, options.json.as_deref(), run_rounds(options))
 }
 
 /// Fails only when the machine lacks something; what the nodes do wrong is in the report.
@@ -95,15 +75,4 @@ async fn run_rounds(options: &Options) -> Result<ExitCode> {
     let conclusion = report.conclusion();
     conclusion.save(options.json.as_deref())?;
     Ok(conclusion.verdict.into())
-}
-
-/// Checks the history of a round that failed early: a broken invariant says more than `error`.
-fn with_violations(dir: &Path, error: anyhow::Error) -> anyhow::Error {
-    let history = History::open(&dir.join(HISTORY));
-    match history.map(|history| check::check(&history)) {
-        Ok(report) if report.violated() > 0 && !error.is::<check::Report>() => {
-            anyhow::Error::new(report).context(format!("{error:#}"))
-        }
-        _ => error,
-    }
 }

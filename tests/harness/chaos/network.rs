@@ -26,15 +26,58 @@ impl Network {
     pub(super) fn build(hosts: u16) -> Result<Self> {
         tools::run(&["ip", "link", "add", "hub", "type", "bridge"])?;
         join(&[], "hub", HARNESS)?;
-        for host in 1..=hosts {
-            let (name, cable) = (name(host), format!("cable{host}"));
-            tools::run(&["ip", "netns", "add", &name])?;
-            let link = ["ip", "link", "add", &cable, "type", "veth", "peer", "name", "eth0"];
-            tools::run(&[&link[..], &["netns", &name]].concat())?;
-            tools::run(&["ip", "link", "set", &cable, "master", "hub", "up"])?;
-            join(&["nsenter", &format!("--net={}", namespace(host)), "--"], "eth0", address(host))?;
+        let mut network = Self { hosts: 0, delays: Vec::new() };
+        for _ in 0..hosts {
+            network.add_host()?;
         }
-        Ok(Self { hosts, delays: Vec::new() })
+        Ok(network)
+    }
+
+    pub(super) fn add_host(&mut self) -> Result<HostId> {
+        self.hosts += 1;
+        let host = self.hosts;
+        let (name, cable) = (name(host), cable(host));
+        tools::run(&["ip", "netns", "add", &name])?;
+        let link = ["ip", "link", "add", &cable, "type", "veth", "peer", "name", "eth0"];
+        tools::run(&[&link[..], &["netns", &name]].concat())?;
+        tools::run(&["ip", "link", "set", &cable, "master", "hub", "up"])?;
+        join(&["nsenter", &format!("--net={}", namespace(host)), "--"], "eth0", address(host))?;
+        Ok(host)
+    }
+
+    /// Takes `host` off the network, so that it does not even refuse connections.
+    pub(super) fn unplug(&self, host: HostId) -> Result<()> {
+        tools::run(&["ip", "link", "set", &cable(host), "down"])
+    }
+
+    pub(super) fn plug_in(&self, host: HostId) -> Result<()> {
+        tools::run(&["ip", "link", "set", &cable(host), "up"])
+    }
+
+    /// Replaces the address of `host`. [`cut`](Self::cut) knows only its first address.
+    pub(super) fn set_address(&self, host: HostId, address: Ipv4Addr) -> Result<()> {
+        let address = format!("{address}/24");
+        run_on(host, &["ip", "addr", "flush", "dev", "eth0"])?;
+        run_on(host, &["ip", "addr", "add", &address, "scope", "global", "dev", "eth0"])?;
+        Ok(())
+    }
+
+    /// Counts what `host` receives on connections that have `port` at either end, until the
+    /// network is healed.
+    pub(super) fn count_received(&self, host: HostId, port: u16) -> Result<()> {
+        for end in ["--sport", "--dport"] {
+            iptables(host, &["-A", "INPUT", "-p", "tcp", end, &port.to_string()])?;
+        }
+        Ok(())
+    }
+
+    /// The bytes that were [counted](Self::count_received) since the last call.
+    pub(super) fn take_received(&self, host: HostId) -> Result<u64> {
+        let table = run_on(host, &["iptables", "-w", "-n", "-v", "-x", "-L", "INPUT"])?;
+        iptables(host, &["-Z", "INPUT"])?;
+        let rules = table.lines().skip(2);
+        let counters = rules.filter_map(|rule| rule.split_whitespace().nth(1));
+        counters.map(|bytes| Ok(bytes.parse::<u64>()?)).sum()
     }
 
     pub(super) fn hosts(&self) -> impl Iterator<Item = HostId> + use<> {
@@ -82,6 +125,11 @@ pub(super) fn address(host: HostId) -> Ipv4Addr {
     Ipv4Addr::new(127, 77, 0, last)
 }
 
+/// Gives the harness a further address.
+pub(super) fn add_harness_address(address: Ipv4Addr) -> Result<()> {
+    tools::run(&["ip", "addr", "add", &format!("{address}/24"), "scope", "global", "dev", "hub"])
+}
+
 /// The file of the namespace of `host`.
 fn namespace(host: HostId) -> String {
     format!("/run/netns/{}", name(host))
@@ -111,8 +159,16 @@ fn join(enter: &[&str], interface: &str, address: Ipv4Addr) -> Result<()> {
 }
 
 fn iptables(host: HostId, arguments: &[&str]) -> Result<()> {
+    run_on(host, &[&["iptables", "-w"], arguments].concat()).map(drop)
+}
+
+fn run_on(host: HostId, command: &[&str]) -> Result<String> {
     let net = format!("--net={}", namespace(host));
-    tools::run(&[&["nsenter", &net, "--", "iptables", "-w"], arguments].concat())
+    tools::read(&[&["nsenter", &net, "--"], command].concat())
+}
+
+fn cable(host: HostId) -> String {
+    format!("cable{host}")
 }
 
 fn name(host: HostId) -> String {

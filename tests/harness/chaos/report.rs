@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeMap,
     fmt,
-    path::PathBuf,
+    path::{Path, PathBuf},
     time::{Duration, Instant},
 };
 
@@ -12,10 +12,10 @@ use oncekey_local::UnexpectedExit;
 
 use super::{Options, fault::Fault};
 use crate::{
-    check,
+    HISTORY, check,
     conversations::Violation,
     history::{
-        Summary,
+        History, Summary,
         record::{CONVERSATION_FINISHED, MESSAGE_DEFERRED, MESSAGE_SENT, MESSAGE_SHOWN},
     },
     report::{Conclusion, Verdict, table},
@@ -108,10 +108,7 @@ impl<'a> Report<'a> {
                 self.summary.add(&summary);
             }
             Err(error) => {
-                let is_timeout = !error.is::<check::Report>()
-                    && !error.is::<UnexpectedExit>()
-                    && !error.is::<Violation>();
-                if is_timeout && stall >= STALL_MIN {
+                if is_explained_by_stall(&error, stall) {
                     self.void.push(format!("round {number} after a stall of {stall:?}: {error:#}"));
                 } else {
                     self.failure = Some(format!("round {number}: {error:#}"));
@@ -195,5 +192,23 @@ impl fmt::Display for Report<'_> {
         let events = [MESSAGE_SENT, MESSAGE_DEFERRED, MESSAGE_SHOWN, CONVERSATION_FINISHED];
         table(f, "event", events.map(|kind| (kind, self.summary.count(kind))))?;
         table(f, "fault", &self.injected)
+    }
+}
+
+/// Whether `error` can be a timeout that came because the machine stood still for `stall`.
+pub(super) fn is_explained_by_stall(error: &anyhow::Error, stall: Duration) -> bool {
+    let is_timeout =
+        !error.is::<check::Report>() && !error.is::<UnexpectedExit>() && !error.is::<Violation>();
+    is_timeout && stall >= STALL_MIN
+}
+
+/// Checks the history of a round that failed early: a broken invariant says more than `error`.
+pub(super) fn with_violations(dir: &Path, error: anyhow::Error) -> anyhow::Error {
+    let history = History::open(&dir.join(HISTORY));
+    match history.map(|history| check::check(&history)) {
+        Ok(report) if report.violated() > 0 && !error.is::<check::Report>() => {
+            anyhow::Error::new(report).context(format!("{error:#}"))
+        }
+        _ => error,
     }
 }

@@ -7,7 +7,7 @@ use clap::ValueEnum as _;
 use hyper::Method;
 use oncekey_admin::http::Http;
 use oncekey_api::{
-    cluster::{Shard, Split},
+    cluster::{Replicas, Shard, Split},
     path,
 };
 use oncekey_local::wait::{self, Seen};
@@ -30,7 +30,9 @@ const PROGRESS: usize = 20;
 const SHARDS_FIRST_MAX: u16 = 2;
 const USERS: usize = 4;
 const WITNESS_PORT: u16 = 7380;
-/// Few, so that logs are purged and snapshots sent all the time.
+/// Small, so that power cuts meet new segments and rewrites.
+const SEGMENT_BYTES: u32 = 16 * 1024;
+/// Few, so that logs are purged all the time.
 pub(super) const LOG_ENTRIES_MAX: u32 = 150;
 /// For how long answers are kept: longer than a round takes.
 const RETRY_WINDOW_MS: i64 = 60 * 60 * 1000;
@@ -70,9 +72,13 @@ impl<'a> Round<'a> {
             .set("http.caller_units_per_s", 0)
             .set("policy.per_target_capacity", 0)
             .set("policy.retry_window_ms", RETRY_WINDOW_MS)
-            .set("storage.wal_segment_bytes", 8 * 1024 * 1024)
+            .set("storage.wal_segment_bytes", SEGMENT_BYTES)
             .set("storage.cache_bytes", 8 * 1024 * 1024)
             .set("raft.log_entries_max", LOG_ENTRIES_MAX);
+        let raises_replicas = !options.nodes.is_multiple_of(2) && rng.random();
+        if raises_replicas {
+            builder = builder.replicas(options.nodes - 2);
+        }
         for (node, host) in hosts.nodes()? {
             builder = builder.host(node, host);
         }
@@ -81,7 +87,36 @@ impl<'a> Round<'a> {
         clients.progress(PROGRESS, READY_LIMIT).await?;
         let url = format!("{}{}", cluster.admin(NodeId(1)), path::FAILPOINTS);
         let has_failpoints = Http::default().request(Method::GET, &url).await?.status.is_success();
-        Ok(Self { cluster, hosts, clients, faults: Vec::new(), shards, rng, has_failpoints })
+        let mut round =
+            Self { cluster, hosts, clients, faults: Vec::new(), shards, rng, has_failpoints };
+        if raises_replicas {
+            round.raise_replicas(options.nodes).await.context("while replicas are added")?;
+        }
+        Ok(round)
+    }
+
+    /// Gives every node a replica of each shard, as the other faults expect, and kills a node meanwhile.
+    async fn raise_replicas(&mut self, replicas: u16) -> Result<()> {
+        let url = format!("{}{}", self.cluster.admin(NodeId(1)), path::CLUSTER_REPLICAS);
+        wait::until(READY_LIMIT, "more replicas to be accepted", async || {
+            let reply = Http::default().json(Method::POST, &url, &[], &Replicas { replicas }).await;
+            Ok(reply.and_then(|reply| reply.expect_success()).into())
+        })
+        .await?;
+
+        self.pause(0, 400).await;
+        let victim = self.any_node()?;
+        self.cluster.kill(victim)?;
+        self.faults.push("kill while replicas are added".to_owned());
+        self.heal().await?;
+
+        wait::until(READY_LIMIT, &format!("{replicas} replicas"), async || {
+            let status = self.cluster.status(victim).await?;
+            let fewest = status.placement.iter().map(|placed| placed.replicas.len()).min();
+            let is_done = fewest == Some(replicas.into()) && !status.rebalancing;
+            Ok(Seen::when(is_done, || format!("{:?}", status.placement)))
+        })
+        .await
     }
 
     /// Repairs everything, and waits until the cluster works.

@@ -8,10 +8,11 @@ use std::{
     fs::{self, File},
     os::unix::process::ExitStatusExt as _,
     path::Path,
-    process::Stdio,
+    process::{ExitCode, Stdio},
 };
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
+use oncekey_local::binary;
 use rustix::process::geteuid;
 use tokio::{
     process::Command,
@@ -19,6 +20,7 @@ use tokio::{
 };
 
 use super::tools;
+use crate::report::{Conclusion, Verdict};
 
 /// The namespaces of the sandbox, as options of `unshare`.
 const NAMESPACES: [&str; 4] = ["--net", "--mount", "--pid", "--fork"];
@@ -41,6 +43,35 @@ umount /dev/shm/disk";
 
 /// Set inside.
 const VARIABLE: &str = "ONCEKEY_CHAOS_SANDBOX";
+
+/// Starts this very command again in a sandbox, where it runs `scenario` with the folder `dir`. If
+/// there can be no sandbox, the file `json` says why.
+pub(super) fn run(
+    dir: &Path,
+    json: Option<&Path>,
+    scenario: impl Future<Output = Result<ExitCode>>,
+) -> Result<ExitCode> {
+    if is_inside() {
+        prepare()?;
+        let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+        return runtime.block_on(scenario);
+    }
+    if let Some(obstacle) = obstacle() {
+        let conclusion = Conclusion {
+            verdict: Verdict::NotRun,
+            work: "–".to_owned(),
+            remarks: vec![obstacle.clone()],
+            repeat_commands: Vec::new(),
+        };
+        conclusion.save(json)?;
+        bail!("{obstacle}");
+    }
+    // A missing program must not look like a cluster that fails to start.
+    binary::find()?;
+    // On this very thread: the kernel ends the sandbox with it.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    Ok(runtime.block_on(run_inside(dir))?.into())
+}
 
 /// Why there can be no sandbox, if so; everything that is missing, and the command that installs it.
 pub fn obstacle() -> Option<String> {

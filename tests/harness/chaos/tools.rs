@@ -26,6 +26,11 @@ const FAKETIME: &str = "faketime/libfaketimeMT.so.1";
 
 /// Runs a program; its output is for the error only.
 pub(super) fn run(arguments: &[&str]) -> Result<()> {
+    read(arguments).map(drop)
+}
+
+/// Runs a program, and returns its output.
+pub(super) fn read(arguments: &[&str]) -> Result<String> {
     let line = arguments.join(" ");
     let [program, arguments @ ..] = arguments else { bail!("nothing to run") };
     let output = Command::new(program)
@@ -39,7 +44,7 @@ pub(super) fn run(arguments: &[&str]) -> Result<()> {
         output.status,
         String::from_utf8_lossy(&output.stderr).trim()
     );
-    Ok(())
+    Ok(String::from_utf8(output.stdout)?)
 }
 
 /// A path as an argument.

@@ -20,6 +20,13 @@ use oncekey_types::{
     limits::{BODY_MAX_BYTES, DEVICES_PER_USER_MAX, KEY_PACKAGES_PER_FETCH_MAX_BYTES, UPLOAD_MAX},
 };
 use rand::{Rng as _, RngExt as _, rngs::StdRng};
+use sha2::{Digest as _, Sha512};
+
+const KEM_LABEL: &[u8] = b"Oncekey v1 PQOPK";
+/// The signed id of a one-time KEM prekey has this bit set.
+const KEM_ID_BIT: u32 = 1 << 31;
+const BATCH_KEYS_MAX: usize = 16;
+const BATCH_HASH_BYTES: usize = 20;
 
 /// KeyPackages are valid this long before and after their upload, in seconds, so that wrong clocks do not expire
 /// them.
@@ -79,16 +86,7 @@ impl LargeDevice {
 
     /// An upload with as many keys of `kind` as the limits allow. KeyPackages come with a last-resort one.
     pub(super) fn upload(&mut self, kind: PreKeyKind, replace: bool) -> Result<Call> {
-        self.seq.0 += 1;
-        let mut upload = AddOneTimePreKeys {
-            seq: self.seq,
-            registration: None,
-            kind,
-            replace,
-            one_time_prekeys: Vec::new(),
-            last_resort: None,
-            epoch: Epoch::FIRST,
-        };
+        let mut upload = AddOneTimePreKeys { replace, ..self.next_upload(kind) };
         // The last-resort KeyPackage has the highest id.
         let last_id = self.last_id + u32::try_from(UPLOAD_MAX)? + 1;
         if let PreKeyKind::KeyPackage(suite) = kind {
@@ -112,6 +110,57 @@ impl LargeDevice {
         Ok(self.call(Method::Post, path, serde_json::to_vec(&upload)?))
     }
 
+    /// An upload of `count` KEM prekeys with batch signatures, which are cheap to make and to check.
+    pub(crate) fn upload_kem_batches(&mut self, count: u32) -> Result<Call> {
+        let mut upload = self.next_upload(PreKeyKind::MlKem1024);
+        for _ in 0..count {
+            self.last_id += 1;
+            let (id, key) = (OneTimePreKeyId(self.last_id), self.ml_kem_key().into());
+            upload.one_time_prekeys.push(OneTimePreKey { id, key, signature: Vec::new().into() });
+        }
+        for batch in upload.one_time_prekeys.chunks_mut(BATCH_KEYS_MAX) {
+            let signature = self.identity.sign(&self.batch_root(batch)).to_bytes();
+            for key in batch {
+                key.signature = [&signature[..], &key.signature.0].concat().into();
+            }
+        }
+        let path = path::one_time_prekeys(self.device.user(), self.id());
+        Ok(self.call(Method::Post, path, serde_json::to_vec(&upload)?))
+    }
+
+    /// Returns the root of the Merkle tree of these KEM prekeys, and appends to each key's signature
+    /// the hashes that lead to it.
+    fn batch_root(&self, keys: &mut [OneTimePreKey]) -> Vec<u8> {
+        if let [key] = keys {
+            return self.key_message(KEM_LABEL, key.id.0 | KEM_ID_BIT, &key.key.0);
+        }
+        let (left, right) = keys.split_at_mut(keys.len() / 2);
+        let hash = |half: &mut [OneTimePreKey]| {
+            Sha512::digest(self.batch_root(half))[..BATCH_HASH_BYTES].to_vec()
+        };
+        let mut hashes = [hash(left), hash(right)];
+        for (half, sibling) in [right, left].into_iter().zip(&hashes) {
+            for key in half {
+                key.signature = [&key.signature.0[..], sibling].concat().into();
+            }
+        }
+        hashes.sort();
+        self.message(b"Oncekey v1 batch", &hashes.concat())
+    }
+
+    fn next_upload(&mut self, kind: PreKeyKind) -> AddOneTimePreKeys {
+        self.seq.0 += 1;
+        AddOneTimePreKeys {
+            seq: self.seq,
+            registration: None,
+            kind,
+            replace: false,
+            one_time_prekeys: Vec::new(),
+            last_resort: None,
+            epoch: Epoch::FIRST,
+        }
+    }
+
     /// A write that makes `key` the access key of the user.
     pub(crate) fn put_access_key(
         &self,
@@ -125,7 +174,7 @@ impl LargeDevice {
     }
 
     /// A read of the pool of `kind`.
-    pub(super) fn status(&self, kind: PreKeyKind) -> Call {
+    pub(crate) fn status(&self, kind: PreKeyKind) -> Call {
         let path = format!("{}?kind={kind}", path::prekeys(self.device.user(), self.id()));
         self.call(Method::Get, path, Vec::new())
     }
@@ -141,24 +190,38 @@ impl LargeDevice {
     }
 
     fn ml_kem(&mut self, id: u32) -> OneTimePreKey {
+        let key = self.ml_kem_key();
+        self.signed(KEM_LABEL, id, id | KEM_ID_BIT, key)
+    }
+
+    fn ml_kem_key(&mut self) -> Vec<u8> {
         let mut key = vec![0; 1568];
         self.rng.fill_bytes(&mut key);
         // This keeps each coefficient of twelve bits below the modulus, which is all that makes a key valid.
         key.iter_mut().for_each(|byte| *byte &= 0x77);
-        self.signed(b"Oncekey v1 PQOPK", id, id | 1 << 31, key)
+        key
     }
 
     fn signed(&self, label: &[u8], id: u32, signed_id: u32, key: Vec<u8>) -> OneTimePreKey {
-        let message = [
-            with_length(label),
-            with_length(self.device.user().as_bytes()),
-            self.id().0.to_be_bytes().into(),
-            with_length(self.identity.verifying_key().as_bytes()),
-            signed_id.to_be_bytes().into(),
-            with_length(&key),
-        ];
-        let signature = self.identity.sign(&message.concat()).to_bytes().into();
+        let message = self.key_message(label, signed_id, &key);
+        let signature = self.identity.sign(&message).to_bytes().into();
         OneTimePreKey { id: OneTimePreKeyId(id), key: key.into(), signature }
+    }
+
+    fn key_message(&self, label: &[u8], signed_id: u32, key: &[u8]) -> Vec<u8> {
+        self.message(label, &[&signed_id.to_be_bytes()[..], &with_length(key)].concat())
+    }
+
+    /// The bytes that this device signs for `content`.
+    fn message(&self, label: &[u8], content: &[u8]) -> Vec<u8> {
+        let parts: [&[u8]; 5] = [
+            &with_length(label),
+            &with_length(self.device.user().as_bytes()),
+            &self.id().0.to_be_bytes(),
+            &with_length(self.identity.verifying_key().as_bytes()),
+            content,
+        ];
+        parts.concat()
     }
 
     /// A KeyPackage of the largest size, for a cipher suite with X25519 and Ed25519.

@@ -216,6 +216,7 @@ pub(crate) async fn run(
     tasks.spawn(clients.clone().admit());
     tasks.spawn(clients.clone().drain_nodes());
     tasks.spawn(clients.clone().split());
+    tasks.spawn(clients.clone().raise_replicas());
     tasks.spawn(clients.clone().change_regions());
     tasks.spawn(clients.clone().probe_all(probed_owners));
     while let Some(ended) = tasks.join_next().await {

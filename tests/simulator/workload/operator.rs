@@ -4,7 +4,7 @@ use std::{sync::atomic::Ordering, time::Duration};
 
 use anyhow::Result;
 use oncekey_api::{
-    cluster::{Drain, Init, Join, NodeIds, Regions, Replace, Split},
+    cluster::{Drain, Init, Join, NodeIds, Regions, Replace, Replicas, Split},
     path,
 };
 use oncekey_client::internal::Method;
@@ -96,6 +96,25 @@ impl Clients {
                     confirmed = shards;
                 }
             }
+        }
+        Ok(())
+    }
+
+    /// Asks for more replicas during the faults. That is refused while few regions vote.
+    pub(super) async fn raise_replicas(self) -> Result<()> {
+        let Some(replicas) = self.plan.raised_replicas() else { return Ok(()) };
+        let mut rng = self.rng("replicas");
+        sleep(self.plan.safety.mul_f64(rng.random())).await;
+
+        while !self.is_ending() {
+            let nodes = self.shuffled_members(&mut rng);
+            if self
+                .change_cluster(&nodes, path::CLUSTER_REPLICAS, &Replicas { replicas }, 1)
+                .await?
+            {
+                break;
+            }
+            sleep(10 * PAUSE).await;
         }
         Ok(())
     }

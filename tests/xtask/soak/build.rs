@@ -44,7 +44,7 @@ impl Build {
     pub(super) fn optimised(searches: &[Search]) -> Result<Self> {
         let tests = property_tests(searches)?;
         let mut programs = BTreeSet::new();
-        if searches.contains(&Search::Chaos) {
+        if searches.contains(&Search::Routine) || searches.contains(&Search::Chaos) {
             programs.extend(["oncekey-harness", "oncekey"]);
         }
         if searches.contains(&Search::Simulation) {

@@ -1,4 +1,4 @@
-//! Chaos and the simulation, which are commands of `oncekey-harness`. They print their own progress.
+//! The searches that are commands of `oncekey-harness`. They print their own progress.
 
 use std::{fs, process::Command};
 
@@ -11,11 +11,19 @@ use super::{
 };
 use crate::shell::{line_of, program};
 
+pub(super) fn routine(build: &Build, seed: u64) -> Result<Conclusion> {
+    run_on_linux(harness(build).args(["routine", "--seed", &seed.to_string()]))
+}
+
 pub(super) fn chaos(build: &Build, arguments: &str) -> Result<Conclusion> {
+    run_on_linux(harness(build).arg("chaos").args(arguments.split(' ')))
+}
+
+fn run_on_linux(harness: &mut Command) -> Result<Conclusion> {
     if !cfg!(target_os = "linux") {
         return Ok(Conclusion::without_work(Verdict::NotRun, "it needs Linux".to_owned()));
     }
-    run(harness(build).arg("chaos").args(arguments.split(' ')))
+    run(harness)
 }
 
 pub(super) fn simulate(build: &Build, arguments: &str) -> Result<Conclusion> {

@@ -1,8 +1,9 @@
-//! The tasks `soak` and `soak-slice`, which search for bugs with chaos, the simulator and the property tests.
+//! The tasks `soak` and `soak-slice`, which search for bugs with routine operations, chaos, the
+//! simulator and the property tests.
 //!
 //! The soak has optimised programs, a time budget and new seeds. Its slice runs in `.ci/run`, so it
 //! uses the builds of the tests and a fixed seed: a change must not be refused for an old bug
-//! that a new seed happens to find.
+//! that a new seed happens to find. It leaves out the routine operations, which take minutes.
 
 mod build;
 mod harness;
@@ -29,6 +30,8 @@ use crate::{
     shell::{is_root, root},
 };
 
+/// A search gets at least an eighth of the soak, even if the routine operations have used it up.
+const SHARE_MIN_DIVISOR: u32 = 8;
 /// The two tiers have already run the property tests with the seed 0.
 const SLICE_SEED: u64 = 1;
 /// The slice's chaos injects only these faults, because it is short and its nodes have no failpoints.
@@ -48,8 +51,10 @@ pub(crate) fn run(options: &Options) -> Result<NotRun> {
         // The shares are of the remaining time, because a search may overrun its own or be unable to run.
         let searches_left = u32::try_from(options.searches.len() - done)?;
         let share = end.saturating_duration_since(Instant::now()) / searches_left;
+        let share = share.max(options.duration / SHARE_MIN_DIVISOR);
         let arguments = format!("--seed {seed} --minutes {:.2}", share.as_secs_f64() / 60.0);
         report.add(search.name(), || match search {
+            Search::Routine => harness::routine(&build, seed),
             Search::Chaos => harness::chaos(&build, &arguments),
             Search::Simulation => harness::simulate(&build, &arguments),
             Search::Properties { filter } => properties::run(&build, filter, seed, share),
@@ -62,13 +67,15 @@ pub(crate) fn run_slice() -> Result<NotRun> {
     let mut report = Report::new(SLICE_SEED);
     let build = Build::of_tests(&Search::all())?;
     for search in Search::all() {
-        report.add(search.name(), || match &search {
-            Search::Chaos => chaos_slice(&build),
-            Search::Simulation => simulation_slice(&build),
+        let name = search.name();
+        match &search {
+            Search::Routine => {}
+            Search::Chaos => report.add(name, || chaos_slice(&build)),
+            Search::Simulation => report.add(name, || simulation_slice(&build)),
             Search::Properties { filter } => {
-                properties::run(&build, filter, SLICE_SEED, Duration::ZERO)
+                report.add(name, || properties::run(&build, filter, SLICE_SEED, Duration::ZERO));
             }
-        });
+        }
     }
     report.finish()
 }

@@ -18,12 +18,14 @@ const PROPERTY_PREFIX: &str = "prop_";
 pub(crate) const HELP: &str = "\
 Usage: cargo xtask soak [--minutes N] [--only SEARCH] [--seed N]
 
-Builds what it runs, then shares the time equally among chaos, the simulation and the property tests.
-Chaos needs Linux, root and some packages. If it cannot run, the report says why, and the others get its time.
+Builds what it runs, and makes one pass through the routine operations, which takes about a quarter of an hour.
+Then it shares the remaining time equally among chaos, the simulation and the property tests. A soak of less than
+20 minutes leaves out the routine operations, unless --only names them.
+They and chaos need Linux, root and some packages. If they cannot run, the report says why, and the others get their time.
 
 Options:
   --minutes N    How long to search, after the build; a run that has begun is finished [default: 20]
-  --only SEARCH  chaos, simulation, properties, or the beginning of the name of a property test; can be repeated
+  --only SEARCH  routine, chaos, simulation, properties, or the beginning of the name of a property test; can be repeated
   --seed N       The first seed [default: random]
 
 Examples:
@@ -45,6 +47,8 @@ pub(crate) struct Options {
 
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum Search {
+    /// One pass through the routine operations, however long it takes.
+    Routine,
     Chaos,
     Simulation,
     /// The property tests whose names contain `filter`.
@@ -71,6 +75,7 @@ impl Options {
         }
         if searches.is_empty() {
             searches = Search::all();
+            searches.retain(|search| *search != Search::Routine || minutes >= DEFAULT_MINUTES);
         }
         ensure!(minutes > 0, "--minutes must be at least 1");
         Ok(Self { duration: Duration::from_secs(60) * minutes, searches, seed })
@@ -83,10 +88,15 @@ fn random_seed() -> u64 {
 }
 
 impl Search {
-    /// Chaos comes first, so that the others can have its time. The property tests come last, because their runs are
-    /// the shortest and so end closest to the deadline.
+    /// The searches that need root come first, so that the others can have their time. The property
+    /// tests come last, because their runs are the shortest and so end closest to the deadline.
     pub(super) fn all() -> Vec<Self> {
-        vec![Self::Chaos, Self::Simulation, Self::Properties { filter: PROPERTY_PREFIX.to_owned() }]
+        vec![
+            Self::Routine,
+            Self::Chaos,
+            Self::Simulation,
+            Self::Properties { filter: PROPERTY_PREFIX.to_owned() },
+        ]
     }
 
     fn parse(name: &str) -> Result<Self> {
@@ -102,6 +112,7 @@ impl Search {
 
     pub(super) fn name(&self) -> &str {
         match self {
+            Self::Routine => "routine",
             Self::Chaos => "chaos",
             Self::Simulation => "simulation",
             Self::Properties { filter } if filter == PROPERTY_PREFIX => "properties",
@@ -144,6 +155,14 @@ mod tests {
         assert_eq!(options.seed, 7);
         assert_eq!(options.duration, Duration::from_secs(180));
         assert_eq!(options.searches, [Search::Chaos]);
+    }
+
+    #[test]
+    fn a_short_soak_has_the_routine_operations_only_on_request() {
+        let has_routine = |line| parse(line).unwrap().searches.contains(&Search::Routine);
+        assert!(has_routine(""));
+        assert!(!has_routine("--minutes 5"));
+        assert!(has_routine("--minutes 5 --only routine"));
     }
 
     #[test]

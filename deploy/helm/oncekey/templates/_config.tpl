@@ -18,13 +18,11 @@ cluster:
     - {{ . }}:7080
     {{- end }}
 tls:
-  certificate: /run/oncekey/public/tls.crt
-  key: /run/oncekey/public/tls.key
-  admin_certificate: /run/oncekey/admin/tls.crt
-  admin_key: /run/oncekey/admin/tls.key
-  peer_certificate: /run/oncekey/peer/tls.crt
-  peer_key: /run/oncekey/peer/tls.key
-  peer_ca: /etc/oncekey/ca.pem
+  certificate: /run/oncekey/node/tls.crt
+  key: /run/oncekey/node/tls.key
+  ca: /etc/oncekey/ca.pem
+  public_certificate: /run/oncekey/public/tls.crt
+  public_key: /run/oncekey/public/tls.key
 {{- with .Values.tlog.name }}
 tlog:
   name: {{ . | quote }}

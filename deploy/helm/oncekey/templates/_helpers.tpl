@@ -97,7 +97,7 @@ spec:
     requests: { storage: {{ last . }} }
 {{- end }}
 
-{{/* The attributes that both certificates of a node share. */}}
+{{/* The attributes that the certificates of nodes and of the backup job share. */}}
 {{- define "oncekey.certificate" -}}
 {{- $issuer := .Values.tls.issuerRef -}}
 csi.cert-manager.io/issuer-name: {{ $issuer.name | default "oncekey" }}

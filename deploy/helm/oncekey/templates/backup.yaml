@@ -33,7 +33,7 @@ spec:
                 - backup
                 - --admin={{ join "," $nodes }}
                 - --ca=/etc/oncekey/ca.pem
-                - --token-file=/run/oncekey/operator/operator.jwt
+                - --certificate=/run/oncekey/certificate/tls.crt,/run/oncekey/certificate/tls.key
                 - --key=/run/oncekey/operator/operator.jwk
                 {{- if $backup.bucket }}
                 - --to={{ trimSuffix "/" $backup.bucket }}/{{ .Values.region }}
@@ -48,6 +48,7 @@ spec:
               resources: {{- toYaml $backup.resources | nindent 16 }}
               volumeMounts:
                 - { name: config, mountPath: /etc/oncekey, readOnly: true }
+                - { name: certificate, mountPath: /run/oncekey/certificate, readOnly: true }
                 - { name: operator, mountPath: /run/oncekey/operator, readOnly: true }
                 {{- if $backup.existingClaim }}
                 - { name: backups, mountPath: /var/backups/oncekey }
@@ -55,6 +56,16 @@ spec:
           volumes:
             - name: config
               configMap: { name: oncekey }
+            # Each run gets a new operator's certificate, so nobody has to renew one.
+            - name: certificate
+              csi:
+                driver: csi.cert-manager.io
+                readOnly: true
+                volumeAttributes:
+                  {{- include "oncekey.certificate" . | nindent 18 }}
+                  csi.cert-manager.io/common-name: backup
+                  csi.cert-manager.io/dns-names: operator.{{ .Values.config.cluster.name }}.oncekey
+                  csi.cert-manager.io/key-usages: digital signature,client auth
             - name: operator
               secret: { secretName: {{ $backup.operatorSecret }}, defaultMode: 0440 }
             {{- with $backup.existingClaim }}

@@ -31,8 +31,8 @@ spec:
         {{- end }}
     spec:
       {{- include "oncekey.pod" . | nindent 6 }}
-      # This is longer than http.drain_timeout_ms and the transfer of leadership together.
-      terminationGracePeriodSeconds: 60
+      # After SIGTERM, the node goes on serving while load balancers remove it, so it needs no hook that delays the signal.
+      terminationGracePeriodSeconds: {{ div (dig "http" "drain_timeout_ms" 10000 .Values.config) 1000 | add 50 }}
       affinity:
         podAntiAffinity:
           # Each node needs its own machine, because two on one machine would fail together.
@@ -93,8 +93,7 @@ spec:
             - { name: data, mountPath: /var/lib/oncekey }
             - { name: config, mountPath: /etc/oncekey, readOnly: true }
             - { name: public, mountPath: /run/oncekey/public, readOnly: true }
-            - { name: peer, mountPath: /run/oncekey/peer, readOnly: true }
-            - { name: admin, mountPath: /run/oncekey/admin, readOnly: true }
+            - { name: node, mountPath: /run/oncekey/node, readOnly: true }
             {{- if .Values.tlog.name }}
             - { name: tlog, mountPath: /run/oncekey/tlog, readOnly: true }
             {{- end }}
@@ -103,24 +102,16 @@ spec:
           configMap: { name: oncekey }
         - name: public
           secret: { secretName: {{ .Values.tls.publicSecret }}, defaultMode: 0440 }
-        # The CSI driver creates the keys of a pod on its machine, and renews the certificates. No other pod can read them.
-        - name: peer
+        # The CSI driver creates the key of a pod on its machine, and renews the certificate. No other pod can read the key.
+        - name: node
           csi:
             driver: csi.cert-manager.io
             readOnly: true
             volumeAttributes:
               {{- include "oncekey.certificate" . | nindent 14 }}
-              csi.cert-manager.io/dns-names: ${POD_NAME}.{{ .Values.config.cluster.name }}.oncekey
-              csi.cert-manager.io/key-usages: digital signature,server auth,client auth
-        - name: admin
-          csi:
-            driver: csi.cert-manager.io
-            readOnly: true
-            volumeAttributes:
-              {{- include "oncekey.certificate" . | nindent 14 }}
-              csi.cert-manager.io/dns-names: ${POD_NAME}.{{ $region.domain }},${POD_NAME}.oncekey-peers,localhost
+              csi.cert-manager.io/dns-names: ${POD_NAME}.{{ .Values.config.cluster.name }}.oncekey,${POD_NAME}.{{ $region.domain }},${POD_NAME}.oncekey-peers,localhost
               csi.cert-manager.io/ip-sans: 127.0.0.1
-              csi.cert-manager.io/key-usages: digital signature,server auth
+              csi.cert-manager.io/key-usages: digital signature,server auth,client auth
         {{- if .Values.tlog.name }}
         - name: tlog
           secret: { secretName: {{ .Values.tlog.keySecret }}, defaultMode: 0440 }

@@ -141,7 +141,7 @@ impl Publisher {
 
     pub(crate) async fn rotate(&self) -> Result<Pool, WriteError> {
         let writer = self.writer().await?;
-        writer.resend_pending().await?;
+        writer.resend_or_drop_pending().await?;
         let pool = writer.write_pool(Intent::Rotate).await?;
         self.core.drop_expired_secrets().await?;
         Ok(pool)
@@ -164,7 +164,7 @@ impl Publisher {
 
     pub(crate) async fn remove(&self) -> Result<(), WriteError> {
         let writer = self.writer().await?;
-        writer.resend_pending().await?;
+        writer.resend_or_drop_pending().await?;
         writer.write(Intent::Remove).await.map(drop)
     }
 
@@ -172,7 +172,7 @@ impl Publisher {
     /// while the caller holds the returned lock.
     pub(crate) async fn unregister(&self) -> Result<Writer<'_>, WriteError> {
         let writer = self.writer().await?;
-        writer.resend_pending().await?;
+        writer.resend_or_drop_pending().await?;
         if registration::exists(&self.core).await? {
             writer.write(Intent::Remove).await?;
         }
@@ -202,7 +202,11 @@ impl Publisher {
             if before.pending.is_some() && before.registration.is_some() {
                 Box::pin(registration::note_rollback_before_write(core)).await?;
             }
-            writer.resend_pending().await?;
+            if rotation == Rotation::Now || self.due_in(before.current).await?.is_zero() {
+                writer.resend_or_drop_pending().await?;
+            } else {
+                writer.resend_pending().await?;
+            }
 
             let Some((status, kem_pool)) = registration::checked_status(&writer, &before).await?
             else {

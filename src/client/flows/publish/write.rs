@@ -136,6 +136,20 @@ impl Writer<'_> {
         }
     }
 
+    /// Like [`resend_pending`](Self::resend_pending), but gives up an upload for which the servers have
+    /// no space, because it must not hold up a rotation or a removal. Otherwise such an upload stays
+    /// pending, so that each retry does not make new keys.
+    pub(super) async fn resend_or_drop_pending(&self) -> Result<(), WriteError> {
+        let pending = self.core.state().await?.pending;
+        let upload = pending.filter(|write| write.kind == WriteKind::Replenish);
+        match (self.resend_pending().await, upload) {
+            (Err(WriteError::Call(error)), Some(upload)) if error.is_out_of_space() => {
+                Ok(self.settle(&upload, WriteOutcome::Refused(Resync::default())).await?)
+            }
+            (result, _) => result,
+        }
+    }
+
     pub(super) async fn write_pool(&self, intent: Intent) -> Result<Pool, WriteError> {
         self.write(intent).await?.ok_or_else(|| KeyStoreError::Stale.into())
     }

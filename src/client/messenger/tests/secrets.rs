@@ -141,6 +141,26 @@ async fn refused_uploads_that_push_out_the_secrets_of_the_pool_stop_no_sync() {
 }
 
 #[tokio::test]
+async fn an_upload_without_space_makes_no_more_keys_and_holds_up_no_rotation_or_removal() {
+    let world = World::new();
+    let bob = world.first("bob/1").await;
+    let count = |table: &str| blobs(&bob, &format!("SELECT sealed FROM {table}")).len();
+    world.server.low_watermark(20);
+    world.server.lie(fails("/one-time-prekeys", Code::InsufficientStorage));
+    assert!(bob.sync().await.unwrap_err().is_retryable());
+    let secrets = count("one_time_prekey");
+    bob.sync().await.unwrap_err();
+    assert_eq!(count("one_time_prekey"), secrets);
+
+    world.pass(8 * DAY);
+    world.server.low_watermark(200);
+    bob.sync().await.unwrap_err();
+    assert_eq!(count("signed_prekey"), 2);
+    assert_eq!(count("pending_write"), 1);
+    bob.log_out().await.unwrap();
+}
+
+#[tokio::test]
 async fn lies_about_used_ids_do_not_take_the_last_ids_of_a_device() {
     let world = World::new();
     let bob = world.first("bob/1").await;

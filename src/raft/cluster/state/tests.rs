@@ -294,6 +294,7 @@ fn command() -> impl Strategy<Value = ClusterCommand> {
             .prop_map(|(node, is_paused)| ClusterCommand::Pause { node, is_paused }),
         prop::collection::vec("eu|us|", 0..3)
             .prop_map(|regions| ClusterCommand::SetVotingRegions { regions }),
+        (0..6u16).prop_map(|replicas| ClusterCommand::RaiseReplicas { replicas }),
         (node(), node()).prop_map(|(old, new)| ClusterCommand::Replace { old, new }),
         ((0..2u16).prop_map(ShardId), set(), set()).prop_map(|(shard, from, to)| {
             ClusterCommand::Move { shard, from: Placement::new(from), to }

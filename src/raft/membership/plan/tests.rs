@@ -1,9 +1,7 @@
+mod disks;
 mod evenness;
 mod repair;
-mod repetition;
 mod survival;
-
-use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 
@@ -98,7 +96,7 @@ fn membership_with(
 /// A cluster in which these `nodes` have this `health`, and all others are up.
 fn health_of(health: Health, nodes: &[u64]) -> ClusterHealth {
     let nodes = ids(nodes).into_iter().map(|node| (node, health)).collect();
-    ClusterHealth { nodes, full: BTreeSet::new() }
+    ClusterHealth { nodes, ..ClusterHealth::default() }
 }
 
 fn drain(state: &mut ClusterState, nodes: &[u64]) {
@@ -319,6 +317,31 @@ fn the_membership_has_an_odd_number_of_voters_and_keeps_those_it_has() {
     assert!(membership(&state, &current).is_superset(&current));
 }
 
+#[test]
+fn the_number_of_replicas_rises_only_where_that_helps() {
+    use crate::cluster::state::ClusterRefusal::*;
+    let raise = |state: &mut ClusterState, replicas| {
+        apply(state, ClusterCommand::RaiseReplicas { replicas })
+    };
+
+    let mut lopsided = in_regions(&["a", "b", "c", "a", "a"], 1, &[]);
+    assert_eq!(raise(&mut lopsided, 5), Err(ConcentratedReplicas(5)));
+    let mut confined = in_regions(&["a", "b", "c", "d", "e"], 1, &["a", "b", "c"]);
+    assert_eq!(raise(&mut confined, 5), Err(TooManyReplicas { nodes: 3, replicas: 5 }));
+
+    let mut state = in_regions(&["a", "b", "c", "a", "b"], 1, &[]);
+    apply(&mut state, ClusterCommand::SplitForAddedNodes).unwrap();
+    assert_eq!(raise(&mut state, 4), Err(EvenReplicas(4)));
+    assert_eq!(raise(&mut state, 7), Err(TooManyReplicas { nodes: 5, replicas: 7 }));
+    assert_eq!([raise(&mut state, 5), raise(&mut state, 5)], [Ok(()), Ok(())]);
+    assert_eq!(raise(&mut state, 3), Err(FewerReplicas(5)));
+
+    assert_eq!(state.growth.shards_wanted, 1, "every node gets a replica, so no split is needed");
+    assert_eq!(settle(&mut state), 1);
+    assert_eq!(state.shards[&ShardId(0)].current.voters.len(), 5);
+    assert_eq!(membership(&state, &ids(ALL)).len(), 5);
+}
+
 /// Splits until there are as many shards as fit the nodes.
 fn split(state: &mut ClusterState) {
     apply(state, ClusterCommand::RequestShards { count: None }).unwrap();
@@ -327,7 +350,7 @@ fn split(state: &mut ClusterState) {
 
 fn split_as_requested(state: &mut ClusterState) {
     for target in (state.shard_count()..state.growth.shards_wanted).map(ShardId) {
-        let on = new_replicas(state);
+        let on = new_replicas(state, &BTreeSet::new());
         apply(state, ClusterCommand::BeginSplit { target, on: on.clone() }).unwrap();
         apply(state, ClusterCommand::FinishMove { shard: target, to: on }).unwrap();
         apply(state, ClusterCommand::FinishSplit { target }).unwrap();

@@ -37,6 +37,13 @@ pub(super) struct Step {
     pub(super) voters: Nodes,
 }
 
+/// Which nodes have the data of a group, and which have no room for it.
+#[derive(Default)]
+pub(super) struct Hosts {
+    pub(super) holders: Nodes,
+    pub(super) full: Nodes,
+}
+
 /// Why voters change. The variants are ordered from least to most urgent.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum MovePurpose {
@@ -54,7 +61,9 @@ pub(crate) enum MovePurpose {
 pub(crate) enum Postponed {
     #[error("replicas are rebuilt only from a quorum; start most of the voters")]
     NoQuorum,
-    #[error("node {0} has no room for another replica; free space on its disk, or add a node")]
+    #[error(
+        "node {0} has no room for another replica; enlarge its disk, or add a node in its region"
+    )]
     NoRoom(NodeId),
     #[error("no other node can take the place of node {0}; add a node, or start a lost one")]
     NoNode(NodeId),
@@ -136,7 +145,7 @@ impl<'a> Allocator<'a> {
         let shortcomings = |size: &usize| {
             let active = self.active.clone();
             let ideal = Allocator { health, active, load: Load::default(), size: *size, ..self };
-            let voters = ideal.first_voters();
+            let voters = ideal.first_voters(&Nodes::new());
             let Cost { violations, region_excess, outside, zone_excess, .. } = ideal.cost(&voters);
             let missing = size - voters.len();
             (missing, violations, region_excess > 0, outside, zone_excess > 0, Reverse(*size))
@@ -145,44 +154,51 @@ impl<'a> Allocator<'a> {
         Self { size, ..self }
     }
 
-    /// The voters of a new group.
-    pub(super) fn first_voters(&self) -> Nodes {
-        self.fill(Nodes::new(), &Nodes::new())
+    /// The voters of a new group. They include `full` nodes only where no others are placed as well.
+    pub(super) fn first_voters(&self, full: &Nodes) -> Nodes {
+        // Holders are preferred among equally well placed nodes.
+        let hosts = Hosts { holders: &self.active - full, full: Nodes::new() };
+        self.fill(Nodes::new(), &hosts)
     }
 
-    /// The next step of a group with the voters `current`; none if they are right. The `holders` have its data already.
-    pub(super) fn next(&self, current: &Nodes, holders: &Nodes) -> Result<Option<Step>, Postponed> {
+    /// The next step of a group with the voters `current`; none if they are right.
+    pub(super) fn next(&self, current: &Nodes, hosts: &Hosts) -> Result<Option<Step>, Postponed> {
         let step = |purpose, voters| Some(Step { purpose, voters });
         if let Some(lost) = current.iter().copied().find(|voter| self.health.is_lost(*voter)) {
-            return Ok(step(MovePurpose::Repair, self.repair(current, lost, holders)?));
+            return Ok(step(MovePurpose::Repair, self.repair(current, lost, hosts)?));
         }
         if let Some(leaving) = current.difference(&self.active).next() {
-            return Ok(step(MovePurpose::Drain, self.drain(current, *leaving, holders)?));
+            return Ok(step(MovePurpose::Drain, self.drain(current, *leaving, hosts)?));
         }
-        let filled = self.fill(current.clone(), holders);
+        let filled = self.fill(current.clone(), hosts);
         if filled != *current {
             return Ok(step(MovePurpose::Repair, filled));
         }
-        let better = self.trim(current).or_else(|| self.spread(current, holders));
+        let better = self.trim(current).or_else(|| self.spread(current, hosts));
         let spare =
             self.active.difference(current).find(|node| !shares_certificate(current, **node));
         match (better, spare) {
             (Some(voters), _) => Ok(step(MovePurpose::Spread, voters)),
             (None, Some(unusable)) if current.len() < self.size => {
-                Err(self.shortage(current, holders, *unusable))
+                Err(self.shortage(current, hosts, *unusable))
             }
-            (None, _) => Ok(None),
+            (None, _) if hosts.full.is_empty() => Ok(None),
+            (None, _) => {
+                let with_room = self.spread(current, &Hosts::default()).unwrap_or_default();
+                let full = with_room.difference(current).next();
+                full.map_or(Ok(None), |node| Err(Postponed::NoRoom(*node)))
+            }
         }
     }
 
     /// Replaces all lost voters, of which `first` is one.
-    fn repair(&self, current: &Nodes, first: NodeId, holders: &Nodes) -> Result<Nodes, Postponed> {
+    fn repair(&self, current: &Nodes, first: NodeId, hosts: &Hosts) -> Result<Nodes, Postponed> {
         let spare_before = self.spare_voters(current).ok_or(Postponed::NoQuorum)?;
         let (lost, live): (Nodes, Nodes) =
             current.iter().partition(|voter| self.health.is_lost(**voter));
-        let filled = self.fill(self.with_replacements(live, &lost), holders);
+        let filled = self.fill(self.with_replacements(live, &lost, hosts), hosts);
         let voters = self.trim(&filled).unwrap_or(filled);
-        let shortage = self.shortage(&voters, holders, first);
+        let shortage = self.shortage(&voters, hosts, first);
         if let Some(drained) = lost.difference(&self.active).next() {
             // The operator has drained the node. It leaves even without a successor, unless one is expected.
             let is_short = voters.len() < self.size.min(current.len());
@@ -219,28 +235,26 @@ impl<'a> Allocator<'a> {
     }
 
     /// Replaces a live voter. It stays until another node can take over.
-    fn drain(&self, current: &Nodes, leaving: NodeId, holders: &Nodes) -> Result<Nodes, Postponed> {
-        let rest = self.with_replacements(without(current, leaving), &[leaving].into());
-        let voters = self.fill(rest, holders);
+    fn drain(&self, current: &Nodes, leaving: NodeId, hosts: &Hosts) -> Result<Nodes, Postponed> {
+        let rest = self.with_replacements(without(current, leaving), &[leaving].into(), hosts);
+        let voters = self.fill(rest, hosts);
         if voters.len() < self.size.min(current.len()) {
-            return Err(self.shortage(&with(&voters, leaving), holders, leaving));
+            return Err(self.shortage(&with(&voters, leaving), hosts, leaving));
         }
         Ok(voters)
     }
 
     /// Why no node can join `voters` as a replacement for `node`.
-    fn shortage(&self, voters: &Nodes, holders: &Nodes, node: NodeId) -> Postponed {
+    fn shortage(&self, voters: &Nodes, hosts: &Hosts, node: NodeId) -> Postponed {
         let mut others = self.active.difference(voters).copied();
-        let full =
-            others.find(|other| !self.health.is_lost(*other) && !self.has_room(*other, holders));
+        let full = others.find(|other| !self.health.is_lost(*other) && hosts.full.contains(other));
         full.map_or(Postponed::NoNode(node), Postponed::NoRoom)
     }
 
     /// Adds the nodes that the operator has named to replace those that are `leaving`.
-    fn with_replacements(&self, mut voters: Nodes, leaving: &Nodes) -> Nodes {
+    fn with_replacements(&self, mut voters: Nodes, leaving: &Nodes, hosts: &Hosts) -> Nodes {
         for replacement in leaving.iter().filter_map(|node| self.replacement(*node)) {
-            let is_usable =
-                !self.health.is_lost(replacement) && !self.health.full.contains(&replacement);
+            let is_usable = !self.health.is_lost(replacement) && !hosts.full.contains(&replacement);
             if is_usable && !shares_certificate(&voters, replacement) {
                 voters.insert(replacement);
             }
@@ -249,7 +263,7 @@ impl<'a> Allocator<'a> {
     }
 
     /// The node that replaces `leaving`, if it is active.
-    fn replacement(&self, leaving: NodeId) -> Option<NodeId> {
+    pub(super) fn replacement(&self, leaving: NodeId) -> Option<NodeId> {
         match self.state.nodes.get(&leaving)?.member_state {
             MemberState::Draining { replacement } => {
                 replacement.filter(|node| self.active.contains(node))
@@ -259,13 +273,13 @@ impl<'a> Allocator<'a> {
     }
 
     /// Adds the best nodes until there are enough voters, or no more candidates.
-    fn fill(&self, mut voters: Nodes, holders: &Nodes) -> Nodes {
+    fn fill(&self, mut voters: Nodes, hosts: &Hosts) -> Nodes {
         while voters.len() < self.size {
             let merit = |node: &NodeId| {
                 let cost = self.cost(&with(&voters, *node));
-                (cost, self.health.of(*node), !holders.contains(node), self.load.of(*node))
+                (cost, self.health.of(*node), !hosts.holders.contains(node), self.load.of(*node))
             };
-            let Some(best) = self.candidates(&voters, holders).min_by_key(merit) else { break };
+            let Some(best) = self.candidates(&voters, hosts).min_by_key(merit) else { break };
             voters.insert(best);
         }
         voters
@@ -289,33 +303,41 @@ impl<'a> Allocator<'a> {
     }
 
     /// Moves one voter to a better region or zone.
-    fn spread(&self, current: &Nodes, holders: &Nodes) -> Option<Nodes> {
+    fn spread(&self, current: &Nodes, hosts: &Hosts) -> Option<Nodes> {
         let cost_now = self.cost(current);
-        let better = self.swaps(current, holders).filter(|swap| swap.cost < cost_now);
+        let relocates = |out, into| self.state.location(out) != self.state.location(into);
+        let better = self.swaps(current, hosts, relocates).filter(|swap| swap.cost < cost_now);
         let merit = |swap: &Swap| {
             let loads = (self.load.of(swap.into), Reverse(self.load.of(swap.out)));
-            (swap.cost, !holders.contains(&swap.into), loads)
+            (swap.cost, !hosts.holders.contains(&swap.into), loads)
         };
         better.min_by_key(merit).map(|swap| swap.voters)
     }
 
-    /// The ways to move one voter that do not raise the [`Cost`]. The `current` voters must need no other
-    /// [step](Self::next).
-    pub(super) fn harmless_swaps(&self, current: &Nodes, holders: &Nodes) -> Vec<Swap> {
+    /// The move of one voter of this `weight` that evens out the load most, without raising the
+    /// [`Cost`]. Each such move lowers the sum of the squared loads, so the moves come to an end.
+    pub(super) fn balance(&self, current: &Nodes, hosts: &Hosts, weight: u16) -> Option<Swap> {
         let cost_now = self.cost(current);
-        self.swaps(current, holders).filter(|swap| swap.cost <= cost_now).collect()
+        let evens_out = |out, into| self.load.gap(out, into) > weight.into();
+        let harmless = self.swaps(current, hosts, evens_out).filter(|swap| swap.cost <= cost_now);
+        harmless.min_by_key(|swap| self.load.gap(swap.into, swap.out))
     }
 
     /// All optional moves of one voter. Such a move can wait, so it never goes to a node that may be flapping, and none
     /// is made before all nodes have announced their location.
-    fn swaps(&self, current: &Nodes, holders: &Nodes) -> impl Iterator<Item = Swap> {
+    fn swaps(
+        &self,
+        current: &Nodes,
+        hosts: &Hosts,
+        is_useful: impl Fn(NodeId, NodeId) -> bool,
+    ) -> impl Iterator<Item = Swap> {
         let mut swaps = Vec::new();
         if self.awaits_locations() {
             return swaps.into_iter();
         }
         for out in current.iter().copied() {
             let rest = without(current, out);
-            let others = self.candidates(&rest, holders).filter(|node| *node != out);
+            let others = self.candidates(&rest, hosts).filter(|node| is_useful(out, *node));
             for into in others.filter(|node| self.health.of(*node) == Health::Up) {
                 let voters = with(&rest, into);
                 swaps.push(Swap { out, into, cost: self.cost(&voters), voters });
@@ -331,16 +353,12 @@ impl<'a> Allocator<'a> {
     }
 
     /// The nodes that can be added to `voters`. Two nodes with the same certificate never vote in one group.
-    fn candidates(&self, voters: &Nodes, holders: &Nodes) -> impl Iterator<Item = NodeId> {
+    fn candidates(&self, voters: &Nodes, hosts: &Hosts) -> impl Iterator<Item = NodeId> {
         self.active.iter().copied().filter(|node| {
             !shares_certificate(voters, *node)
                 && !self.health.is_lost(*node)
-                && self.has_room(*node, holders)
+                && !hosts.full.contains(node)
         })
-    }
-
-    fn has_room(&self, node: NodeId, holders: &Nodes) -> bool {
-        holders.contains(&node) || !self.health.full.contains(&node)
     }
 
     /// How many more of the `voters` may be lost; none if they have no quorum.
@@ -410,7 +428,7 @@ pub(super) struct Swap {
     pub(super) out: NodeId,
     pub(super) into: NodeId,
     /// The voters afterwards, and their cost.
-    voters: Nodes,
+    pub(super) voters: Nodes,
     cost: Cost,
 }
 

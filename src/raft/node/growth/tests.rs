@@ -1,14 +1,16 @@
-use oncekey_types::{LogIndex, ShardMap, TimestampMs};
+use oncekey_storage::disk::DiskSpace;
+use oncekey_types::{HashRange, LogIndex};
 
 use super::*;
 use crate::cluster::state::MemberState;
 use crate::{
     cluster::{
         member::{Incarnation, Location, Member, NodeInfo, Protocols},
-        state::MemberRecord,
+        placement::Placement,
+        state::{Cluster, MemberRecord, apply},
     },
     group::liveness::PeerPath,
-    node::reports::{GroupAlarmReport, ShardReport, Totals},
+    node::reports::{GroupAlarmReport, ShardReport},
 };
 
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
@@ -35,22 +37,10 @@ fn member(member_state: MemberState) -> MemberRecord {
 fn report(node: NodeId) -> NodeReport {
     let others = NODES.into_iter().filter(|other| *other != node);
     NodeReport {
-        repairs: Vec::new(),
-        version: String::new(),
-        started: TimestampMs(0),
-        now: TimestampMs(0),
-        totals: Totals::default(),
-        pools: Vec::new(),
-        disk: None,
-        state_bytes: 0,
-        is_being_restored: false,
-        shards: Vec::new(),
-        shared_settings: BTreeMap::new(),
         paths: others
             .map(|other| (other, PeerPath { round_trip: Duration::ZERO, relays: Vec::new() }))
             .collect(),
-        group_alarms: Vec::new(),
-        server_alarms: Vec::new(),
+        ..NodeReport::default()
     }
 }
 
@@ -117,34 +107,54 @@ fn a_node_that_only_asks_to_join_holds_no_split_up() {
     assert_eq!(check_nodes(&state, &reports), Ok(()));
 }
 
+/// Splits a shard that fills three disks to `percent`, after the cluster has grown to so many `nodes` in
+/// three regions. Returns how full the fullest disk is then.
+fn grow(nodes: u64, percent: u64) -> Result<u64, Obstacle> {
+    let mut state = ClusterState {
+        cluster: Some(Cluster { name: String::new(), id: 1, replicas: 3 }),
+        shards: [(ShardId::FIRST, Placement::new(Replicas::of_voters(NODES)))].into(),
+        ..ClusterState::default()
+    };
+    for (id, region) in (1..=nodes).zip(["us", "eu", "asia"].into_iter().cycle()) {
+        let mut record = member(MemberState::Active);
+        record.info.as_mut().unwrap().location.region = region.to_owned();
+        state.nodes.insert(NodeId(id), record);
+    }
+    let measure = |state: &ClusterState| {
+        let size = |shard| {
+            percent * GIB / (HashRange::ALL.width() / state.finished_map().range(shard).width())
+        };
+        let mut usage = DiskUsage::default();
+        for node in state.active() {
+            let held = state.shards.iter().filter(|(_, placement)| placement.includes(node));
+            let bytes = BTreeMap::from_iter(held.map(|(shard, _)| (*shard, size(*shard))));
+            usage.disks.insert(node, DiskSpace::new(100 * GIB, bytes.values().sum()));
+            usage.shard_bytes.insert(node, bytes);
+        }
+        usage
+    };
+
+    apply(&mut state, ClusterCommand::SplitForAddedNodes).unwrap();
+    for target in (1..state.growth.shards_wanted).map(ShardId) {
+        let on = place(&state, Split::creating(target).unwrap(), &measure(&state))?;
+        apply(&mut state, ClusterCommand::BeginSplit { target, on }).unwrap();
+        apply(&mut state, ClusterCommand::FinishSplit { target }).unwrap();
+    }
+    Ok(measure(&state).disks.values().map(|disk| disk.state / GIB).max().unwrap())
+}
+
 #[test]
-fn each_node_of_a_new_shard_needs_room_for_it_and_a_reserve() {
-    let on = Replicas { voters: [NODES[0]].into(), learners: [NODES[1]].into() };
-    let needed = GIB + DISK_RESERVE_BYTES;
-    for (node, free) in NODES.into_iter().flat_map(|node| [(node, needed - 1), (node, needed)]) {
-        let (_, mut reports) = healthy();
-        reports.get_mut(&node).unwrap().disk = Some((100 * GIB, free));
-        let is_full = on.contains(node) && free < needed;
-        let expected = is_full.then_some(Obstacle::DiskFull { node, free, needed });
-        assert_eq!(check_disks(&on, &reports, GIB).err(), expected);
+fn a_node_in_each_region_halves_the_disks_however_full_they_are() {
+    for percent in [70, 79, 85, 98] {
+        assert_eq!(grow(6, percent), Ok(percent / 2));
     }
 }
 
 #[test]
-fn the_size_of_a_split_is_its_share_of_the_node_with_the_least_garbage() {
-    let split = Split::creating(ShardId(2)).unwrap();
-    let map = ShardMap::new(2).unwrap();
-    let holding = |node, shards: &[u16], state_bytes| {
-        let shards = shards.iter().map(|id| replica(*id, map.range(ShardId(*id)))).collect();
-        (node, NodeReport { shards, state_bytes, ..report(node) })
-    };
-    // A quarter of all users move. Node 2 has not deleted old records yet, and node 3 does not have the source.
-    let reports = [
-        holding(NODES[0], &[0, 1], 8 * GIB),
-        holding(NODES[1], &[0], 7 * GIB),
-        holding(NODES[2], &[1], 0),
-    ];
-    assert_eq!(bytes_to_move(split, &reports.into()), 2 * GIB);
+fn a_split_without_room_says_where_to_add_nodes() {
+    assert_eq!(grow(4, 53), Ok(53));
+    let nodes = "node 2 in eu, node 3 in asia".to_owned();
+    assert_eq!(grow(4, 70), Err(Obstacle::NoRoom { nodes, bytes: 35 * GIB }));
 }
 
 #[test]

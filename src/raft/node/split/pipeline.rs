@@ -6,22 +6,29 @@
 
 use std::{collections::VecDeque, sync::Arc};
 
-use futures_util::{StreamExt as _, stream::FuturesOrdered};
+use futures_util::{StreamExt as _, TryFutureExt as _, stream::FuturesOrdered};
 use oncekey_state_machine::{
     codec,
     command::Ingest,
     outcome::{Outcome, Refusal},
 };
 use oncekey_storage::failpoint;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep_until};
 
-use super::pace::Pace;
-use crate::environment::fault::BoxError;
+use crate::{environment::fault::BoxError, replication::window::Window};
+
+/// A part in flight.
+struct Sent {
+    at: Instant,
+    bytes: usize,
+    /// Whether it was sent before an earlier part was committed.
+    may_overtake: bool,
+}
 
 /// Has the target `ingest` the parts that `read` makes in the size that it is given. Returns the outcome of the last
 /// part, or of the first one that the target refuses permanently.
 pub(super) async fn send<Read, Reply>(
-    pace: &mut Pace,
+    window: &mut Window,
     mut read: impl FnMut(usize) -> Read,
     mut ingest: impl FnMut(Arc<Ingest>) -> Reply,
 ) -> Result<Outcome, BoxError>
@@ -32,44 +39,50 @@ where
     // These parts are read and not committed. The first of them are in flight, with one reply to come for each.
     let mut parts = VecDeque::<Arc<Ingest>>::new();
     let mut replies = FuturesOrdered::new();
+    let mut bytes_in_flight = 0;
+    let mut next_at = Instant::now();
     loop {
         let is_all_sent = parts.iter().take(replies.len()).any(|part| part.adopt.is_some());
-        let pause = pace.pause(Instant::now()).filter(|_| !is_all_sent);
-        let is_next_due = async {
+        let next_bytes = window.next_piece(bytes_in_flight).filter(|_| !is_all_sent);
+        let next_due = async move {
             // A timer would round a pause of zero up to a millisecond.
-            if let Some(pause) = pause.filter(|pause| !pause.is_zero()) {
-                sleep(pause).await;
+            if next_at > Instant::now() {
+                sleep_until(next_at).await;
             }
+            next_bytes
         };
-        let reply = tokio::select! {
+        let (outcome, sent): (Outcome, Sent) = tokio::select! {
             biased;
-            Some(reply) = replies.next() => Some(reply?),
-            () = is_next_due, if pause.is_some() => None,
-        };
-        match reply {
-            None => {
-                let began = Instant::now();
+            Some(reply) = replies.next() => reply?,
+            Some(next_bytes) = next_due => {
+                let at = Instant::now();
                 if parts.len() == replies.len() {
-                    let part = read(pace.part_bytes()).await?;
-                    parts.push_back(Arc::new(part));
+                    parts.push_back(Arc::new(read(next_bytes).await?));
                 }
                 let part = Arc::clone(&parts[replies.len()]);
-                pace.note_sent(codec::size(&*part), began);
-                replies.push_back(ingest(part));
+                let sent = Sent { at, bytes: codec::size(&*part), may_overtake: !replies.is_empty() };
+                bytes_in_flight += sent.bytes;
+                next_at = at + window.pause_after(sent.bytes);
+                replies.push_back(ingest(part).map_ok(|outcome| (outcome, sent)));
+                continue;
             }
-            Some(Outcome::Refused(Refusal::SplitMoved)) if pace.may_have_overtaken() => {
+        };
+
+        match outcome {
+            Outcome::Refused(Refusal::SplitMoved) if sent.may_overtake => {
                 replies = FuturesOrdered::new();
-                pace.abandon_parts();
+                bytes_in_flight = 0;
             }
-            Some(outcome @ Outcome::SplitAdvanced(_)) => {
-                pace.note_committed(Instant::now());
+            Outcome::SplitAdvanced(_) => {
+                bytes_in_flight -= sent.bytes;
+                window.note_reply(sent.bytes, sent.at.elapsed());
                 failpoint::AFTER_INGEST.reach();
                 let committed = parts.pop_front();
                 if committed.is_some_and(|part| part.adopt.is_some()) {
                     return Ok(outcome);
                 }
             }
-            Some(outcome) => return Ok(outcome),
+            _ => return Ok(outcome),
         }
     }
 }
@@ -83,6 +96,7 @@ mod tests {
         command::{Inherited, RawRecord},
     };
     use oncekey_types::{HashRange, LogIndex, TimestampMs};
+    use tokio::time::sleep;
 
     use super::*;
 
@@ -135,7 +149,7 @@ mod tests {
         async fn receive(&self, end: u64) -> Outcome {
             let mut offsets = 0..PARTS;
             let read = |bytes| ready(Ok(part(offsets.next().unwrap(), bytes)));
-            send(&mut Pace::default(), read, |part| self.ingest(part, end)).await.unwrap()
+            send(&mut Window::up_to(1 << 20), read, |part| self.ingest(part, end)).await.unwrap()
         }
     }
 

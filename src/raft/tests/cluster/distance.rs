@@ -27,6 +27,8 @@ pub(crate) struct Continents {
     bandwidth: Mutex<Option<u32>>,
     /// When the link from one node to another has sent all that it has got.
     idle_at: Mutex<BTreeMap<(NodeId, NodeId), Instant>>,
+    /// The bytes that were sent to each node.
+    pub(crate) received: Mutex<BTreeMap<NodeId, usize>>,
 }
 
 impl Continents {
@@ -34,22 +36,29 @@ impl Continents {
     pub(crate) async fn start() -> (Cluster, Arc<Self>) {
         let mut cluster = Cluster::planned(3, 100_000);
         let continents = Arc::<Self>::default();
-        // Nodes whose wall clocks do not keep up with their timers would give up their leadership.
-        let wall = Clock::system().now();
-        let began = Instant::now();
-        let clock = Clock::new(move || wall.plus(began.elapsed()));
-        for node in (1..=3).map(NodeId) {
-            let mut config = cluster.config(node);
-            config.wal_segment_bytes = 64 << 20;
-            let host = Host { node, continents: Arc::clone(&continents) };
-            config.environment.clock = clock.clone();
-            config.environment.network = Arc::new(host);
-            config.environment.disks = Disks::Simulated(SimDisks::new());
-            config.environment.blocking = Blocking::Inline(Arc::new(|_| ready(()).boxed()));
+        for config in continents.configs(&cluster) {
             cluster.start_with(config).await;
         }
         cluster.form(None).await;
         (cluster, continents)
+    }
+
+    /// The settings of all nodes, each with new disks.
+    pub(crate) fn configs(self: &Arc<Self>, cluster: &Cluster) -> Vec<NodeConfig> {
+        // Nodes whose wall clocks do not keep up with their timers would give up their leadership.
+        let wall = Clock::system().now();
+        let began = Instant::now();
+        let clock = Clock::new(move || wall.plus(began.elapsed()));
+        let config = |&node| {
+            let mut config = cluster.config(node);
+            config.wal_segment_bytes = 64 << 20;
+            config.environment.clock = clock.clone();
+            config.environment.network = Arc::new(Host { node, continents: Arc::clone(self) });
+            config.environment.disks = Disks::Simulated(SimDisks::new());
+            config.environment.blocking = Blocking::Inline(Arc::new(|_| ready(()).boxed()));
+            config
+        };
+        cluster.members.keys().map(config).collect()
     }
 
     pub(crate) fn limit_bandwidth(&self, bytes_per_second: u32) {
@@ -65,6 +74,7 @@ impl Continents {
             4 => 120,
             _ => 150,
         });
+        *self.received.lock().entry(to).or_default() += length;
         let mut links = self.idle_at.lock();
         let idle_at = links.entry((from, to)).or_insert(now);
         *idle_at = now.max(*idle_at) + sending.unwrap_or_default();

@@ -212,12 +212,8 @@ async fn a_scrub_finds_a_record_that_no_request_reads() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wrong_record_does_not_travel_in_a_snapshot() {
     let mut cluster = start(20).await;
-    let seen = shard(&cluster.nodes[&THIRD], ShardId::FIRST).last_log;
     cluster.stop(THIRD).await;
-    for request in 0..45 {
-        submit(&cluster.nodes[&WRONG], fetch_command(request)).await;
-    }
-    cluster.wait("the log is purged", |node| shard(node, ShardId::FIRST).purged > seen).await;
+    purge_logs(&cluster, WRONG, &bob()).await;
     led_by(&cluster, WRONG).await;
     corrupt(&cluster, Corruption::Silent).await;
     cluster.start_node(THIRD).await;

@@ -6,6 +6,7 @@
     reason = "helpers of tests fail by panicking, as tests do"
 )]
 
+mod catch_up;
 mod distance;
 mod distant_split;
 mod guard;
@@ -19,10 +20,12 @@ mod moved;
 mod old_disk;
 mod paused_leader;
 mod peers;
+mod quota;
 mod reads;
 mod regions;
 mod relay;
 mod replicas;
+mod snapshots;
 mod split;
 mod time;
 
@@ -171,7 +174,8 @@ impl Cluster {
             },
             shared_settings: BTreeMap::new(),
             timing: Timing { split_after_ms: self.split_after_ms, ..Timing::default() },
-            wal_segment_bytes: 1 << 20,
+            // A short log also reaches its limit soon, because each write fills a segment.
+            wal_segment_bytes: if self.log_entries_max <= 20 { 256 } else { 1 << 20 },
             log_entries_max: self.log_entries_max,
             environment: Environment::default(),
         }
@@ -345,7 +349,6 @@ async fn a_node_that_lacks_purged_entries_fetches_a_snapshot() {
     let id = cluster.nodes[&NodeId(1)].shard_of(&bob());
     let mut requests = 0..KEYS;
     for loses_its_state in [false, true] {
-        let seen = shard(&cluster.nodes[&late], id).last_log;
         cluster.stop(late).await;
         if loses_its_state {
             std::fs::remove_dir_all(cluster.folder(late).join("state")).unwrap();
@@ -353,7 +356,7 @@ async fn a_node_that_lacks_purged_entries_fetches_a_snapshot() {
         for request in requests.by_ref().take(45) {
             submit(&cluster.nodes[&NodeId(1)], fetch_command(request)).await;
         }
-        cluster.wait("the log is purged", |node| shard(node, id).purged > seen).await;
+        purge_logs(&cluster, NodeId(1), &bob()).await;
         let goal = shard(&cluster.nodes[&NodeId(1)], id).applied;
         cluster.start_node(late).await;
         cluster.wait("all have caught up", |node| shard(node, id).applied >= goal).await;

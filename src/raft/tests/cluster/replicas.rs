@@ -148,8 +148,7 @@ async fn wait_until_equal(cluster: &Cluster, id: ShardId, replicas: usize) {
 async fn one_snapshot_is_enough_although_the_log_moves_on_and_the_connection_breaks() {
     let joining = Joining::start(1 << 20).await;
     write(joining.leader(), 60).await;
-    let purged_to_snapshot = |_: &Node| joining.purged() >= joining.before;
-    joining.cluster.wait("the entries in the snapshot are purged", purged_to_snapshot).await;
+    catch_up::expect_kept(&joining.cluster, LEADER, LogIndex(joining.before.0 + 5)).await;
     joining.finish().await;
     let received = joining.link.received();
     assert!(received < STATE_BYTES / 2 * 3, "{received} bytes for a state of {STATE_BYTES}");

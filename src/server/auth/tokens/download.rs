@@ -6,17 +6,16 @@ use axum::{
     body::Bytes,
     http::{Request, StatusCode, Uri, header, uri::Scheme},
 };
-use http_body_util::{BodyExt as _, Full, Limited};
+use http_body_util::Full;
 use oncekey_types::limits;
 use serde::Deserialize;
-use tokio::time::timeout;
 
 use crate::{
     config::{auth::KeysUrl, host},
-    http::client::{HttpsClient, cause},
+    http::client::HttpsClient,
 };
 
-/// Time for all requests of a download together. A client's request may wait for it.
+/// Time for each request of a download.
 const TIMEOUT: Duration = Duration::from_secs(5);
 const REDIRECTS_MAX: usize = 3;
 /// Firewalls in front of issuers refuse requests without a `User-Agent`.
@@ -35,17 +34,13 @@ pub(super) async fn key_set(
     url: &KeysUrl,
     issuer: &str,
 ) -> Result<Bytes, String> {
-    let download = async {
-        match url {
-            KeysUrl::KeySet(url) => get(client, url.clone()).await,
-            KeysUrl::Discovery(url) => {
-                let configuration = get(client, url.clone()).await?;
-                get(client, key_set_url(&configuration, url, issuer)?).await
-            }
+    match url {
+        KeysUrl::KeySet(url) => get(client, url.clone()).await,
+        KeysUrl::Discovery(url) => {
+            let configuration = get(client, url.clone()).await?;
+            get(client, key_set_url(&configuration, url, issuer)?).await
         }
-    };
-    let late = |_| format!("their server did not respond within {} s", TIMEOUT.as_secs());
-    timeout(TIMEOUT, download).await.map_err(late)?
+    }
 }
 
 /// Finds the URL of the key set in the `configuration` that came from `url`.
@@ -70,17 +65,12 @@ async fn get(client: &HttpsClient, mut url: Uri) -> Result<Bytes, String> {
             .header(header::ACCEPT, "application/json, application/jwk-set+json")
             .body(Full::default())
             .map_err(|error| error.to_string())?;
-        let response = client.request(request).await;
-        let response =
-            response.map_err(|error| format!("cannot connect to {name}: {}", cause(&error)))?;
+        let response = client.send(request, TIMEOUT, limits::KEY_SET_MAX_BYTES).await;
+        let response = response.map_err(|error| format!("cannot connect to {name}: {error}"))?;
         let location =
             response.headers().get(header::LOCATION).and_then(|value| value.to_str().ok());
         match (response.status(), location) {
-            (StatusCode::OK, _) => {
-                let body = Limited::new(response.into_body(), limits::KEY_SET_MAX_BYTES);
-                let unreadable = |_| format!("the response of {name} is incomplete or too long");
-                return Ok(body.collect().await.map_err(unreadable)?.to_bytes());
-            }
+            (StatusCode::OK, _) => return Ok(response.into_body()),
             (status, Some(location)) if status.is_redirection() => url = follow(&url, location)?,
             (status, _) => return Err(format!("{name} responded with {status}")),
         }

@@ -19,13 +19,13 @@ use std::{
 
 use axum::body::Bytes;
 use oncekey_api::{Code, Problem};
-use oncekey_raft::environment::{Tcp, throttle::Throttle};
+use oncekey_raft::environment::throttle::Throttle;
 use parking_lot::RwLock;
 use serde_json::{Map, Value};
 use tokio::{
     sync::Mutex,
     task::{JoinHandle, spawn_blocking},
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout},
 };
 
 use super::{
@@ -36,6 +36,7 @@ use super::{
 use crate::{
     config::auth::{Algorithm, KeySource, KeysUrl, Tokens},
     http::client::{self, HttpsClient},
+    network,
 };
 
 const FILE_EVERY: Duration = Duration::from_secs(5);
@@ -44,6 +45,8 @@ const FILE_EVERY: Duration = Duration::from_secs(5);
 const RETRY_EVERY: Duration = Duration::from_secs(5);
 /// Minimum time between two reloads that are triggered by a token that no key verifies.
 const UNKNOWN_EVERY: Duration = Duration::from_secs(10);
+/// How long the request with such a token waits for the reload.
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, thiserror::Error)]
 #[error("cannot load the token keys: {0}")]
@@ -106,7 +109,7 @@ impl KeyRing {
         let (source, every) = match &settings.keys {
             KeySource::File(path) => (Source::File(path.clone()), FILE_EVERY),
             KeySource::Url { url, authorities } => {
-                let client = client::new(Arc::new(Tcp), authorities.as_deref());
+                let client = client::new(network::system(), authorities.as_deref());
                 let client = client.map_err(|error| KeysError(error.to_string()))?;
                 let url = url.clone();
                 let issuer = settings.issuer.clone();
@@ -159,9 +162,10 @@ impl KeyRing {
         // The generation is read first: if the keys change in between, the token is verified again.
         let mut generation = self.generation();
         let mut claims = attempt();
+        let mut is_loading = false;
         // A wrong signature can also mean a new key, because some issuers reuse the key id.
         if claims.is_err() {
-            self.inner.reload(UNKNOWN_EVERY).await;
+            is_loading = timeout(RELOAD_TIMEOUT, self.inner.reload(UNKNOWN_EVERY)).await.is_err();
             let reloaded = self.generation();
             if reloaded != generation {
                 generation = reloaded;
@@ -171,7 +175,7 @@ impl KeyRing {
         match claims {
             Ok(claims) => Ok((claims, generation)),
             // The issuer may have a new key, so the token may be valid.
-            Err(Unverified::UnknownKey) if self.inner.error.read().is_some() => {
+            Err(Unverified::UnknownKey) if is_loading || self.inner.error.read().is_some() => {
                 let detail = "the node cannot load them; try another node, or retry later";
                 Err(Problem::new(Code::KeysUnavailable, detail))
             }

@@ -14,7 +14,7 @@ use ring::signature::{
 };
 use serde_json::Value;
 
-use crate::config::auth::Algorithm;
+use crate::config::{auth::Algorithm, shared::key_set_fingerprint};
 
 /// The most keys that are tried for one token, which bounds what a forged one costs. Three are enough for an issuer
 /// without key ids, which publishes its previous, current and next key.
@@ -23,7 +23,10 @@ const CANDIDATES_MAX: usize = 3;
 const REASONS_MAX: usize = 4;
 
 /// The keys that tokens are verified with; at least one.
-pub(crate) struct KeySet(Vec<Key>);
+pub(crate) struct KeySet {
+    keys: Vec<Key>,
+    pub(super) fingerprint: String,
+}
 
 pub(crate) struct Key {
     /// Its `kid`.
@@ -48,7 +51,7 @@ impl KeySet {
         let listed = set["keys"].as_array().ok_or("the document is not a JWK set (RFC 7517)")?;
         let keys: Vec<_> = listed.iter().filter_map(|key| Key::parse(key, only).ok()).collect();
         if !keys.is_empty() {
-            return Ok(Self(keys));
+            return Ok(Self { keys, fingerprint: key_set_fingerprint(bytes) });
         }
         let reasons = listed.iter().filter_map(|key| Key::parse(key, only).err()).take(REASONS_MAX);
         let reasons = (1..).zip(reasons).map(|(number, why)| format!("; key {number} {why}"));
@@ -62,7 +65,7 @@ impl KeySet {
         algorithm: Algorithm,
         id: Option<&str>,
     ) -> impl Iterator<Item = &Key> {
-        let fitting = self.0.iter().filter(move |key| key.algorithm == algorithm);
+        let fitting = self.keys.iter().filter(move |key| key.algorithm == algorithm);
         let named = fitting.clone().filter(move |key| id.is_none() || key.id.as_deref() == id);
         let unnamed = fitting.filter(move |key| id.is_some() && key.id.is_none());
         named.chain(unnamed).take(CANDIDATES_MAX)
@@ -70,7 +73,7 @@ impl KeySet {
 
     /// The `alg` of each key.
     pub(crate) fn algorithms(&self) -> impl Iterator<Item = &'static str> {
-        self.0.iter().map(|key| key.algorithm.name())
+        self.keys.iter().map(|key| key.algorithm.name())
     }
 }
 

@@ -84,6 +84,10 @@ impl TokenVerifier {
         })
     }
 
+    pub(crate) fn keys_fingerprint(&self) -> Option<String> {
+        Some(self.keys.current().ok()?.fingerprint.clone())
+    }
+
     pub(crate) fn keys_failure(&self) -> Option<KeysFailure> {
         self.keys.failure()
     }

@@ -221,9 +221,9 @@ const REQUESTS: &[Metric] = &[
     gauge(
         "oncekey_certificate_expiry_timestamp_seconds",
         &["certificate"],
-        "Unix time when the `public`, `admin` or `peer` certificate expires.",
+        "Unix time when the `node` or `public` certificate expires.",
         |scrape, out| {
-            for certificate in &scrape.app.certificates {
+            for certificate in &scrape.app.certificates.all {
                 out.labelled(&[&certificate.label], certificate.expires().0);
             }
         },
@@ -233,7 +233,7 @@ const REQUESTS: &[Metric] = &[
         &["certificate", "result"],
         "Reloads of changed certificate files, by result: `loaded` or `refused`.",
         |scrape, out| {
-            for certificate in &scrape.app.certificates {
+            for certificate in &scrape.app.certificates.all {
                 let (loaded, refused) = certificate.reloads();
                 out.labelled(&[&certificate.label, &"loaded"], loaded);
                 out.labelled(&[&certificate.label, &"refused"], refused);
@@ -463,13 +463,13 @@ const DISK_AND_PROCESS: &[Metric] = &[
         "oncekey_disk_size_bytes",
         &[],
         "Size of the file system that holds `node.data_dir`.",
-        |scrape, out| out.optional(scrape.app.node.disk_space().map(|space| space.total)),
+        |scrape, out| out.value(scrape.app.node.disk_space().total),
     ),
     gauge(
         "oncekey_disk_free_bytes",
         &[],
         "Free space on the file system that holds `node.data_dir`.",
-        |scrape, out| out.optional(scrape.app.node.disk_space().map(|space| space.free)),
+        |scrape, out| out.value(scrape.app.node.disk_space().free),
     ),
     gauge(
         "oncekey_build_info",
@@ -489,6 +489,12 @@ const DISK_AND_PROCESS: &[Metric] = &[
             let SpanCounts { sent, dropped } = &*scrape.app.tracing.counts;
             out.counters([("sent", sent), ("dropped", dropped)]);
         },
+    ),
+    counter(
+        "oncekey_log_lines_dropped_total",
+        &[],
+        "Log lines that were lost, because standard error was blocked or closed.",
+        |_, out| out.value(process::DROPPED_LOG_LINES.load(Ordering::Relaxed)),
     ),
     gauge("process_start_time_seconds", &[], "Unix time when the node started.", |scrape, out| {
         out.value(float(scrape.report.started.0) / 1000.0)

@@ -7,7 +7,7 @@ const INTRODUCTION: &str = "\
 
 # Metrics
 
-Every node serves metrics for Prometheus at `/metrics` on its admin listener, without a token. `deploy/` has a
+Every node serves metrics for Prometheus at `/metrics` on its admin listener, without credentials. `deploy/` has a
 [scrape configuration and alerts](../../deploy/prometheus) and a [Grafana
 dashboard](../../deploy/grafana/oncekey.json). For everything that has an alert, the [runbook](../operate/runbook.md) says
 what to do.

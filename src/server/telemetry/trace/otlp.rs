@@ -28,7 +28,8 @@ const QUEUE_MAX: usize = 8 * 1024;
 const BATCH_MAX: usize = 512;
 /// How long a span may wait for others of its batch.
 const BATCH_INTERVAL: Duration = Duration::from_millis(500);
-const TIMEOUT: Duration = Duration::from_secs(5);
+/// It includes a DNS lookup, which takes five seconds for each name server that is down.
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Takes spans and sends them from a task of its own.
 pub(crate) struct Exporter {

@@ -90,7 +90,7 @@ async fn a_late_write_with_a_token_does_not_set_the_key_for_the_next_registratio
     world.node.ok(named.clone()).await;
     world.node.ok(read("carol", 1)).await;
 
-    world.node.ok(Request::new("DELETE", carol.path("")).bearer(&world.issuer.operator())).await;
+    world.node.ok(Request::new("DELETE", carol.path("")).bearer(&world.issuer.erase_token())).await;
     world.node.ok(carol.register_for_tokens(1).bearer(&token)).await;
     assert_eq!(world.node.send(named).await.problem_code(), "registration_changed");
     assert_eq!(world.node.send(read("carol", 1)).await.problem_code(), "access_key_invalid");

@@ -5,10 +5,12 @@ use oncekey_api::path;
 use serde_json::{Value, json};
 use tokio::{io::AsyncWriteExt as _, net::TcpStream, time::timeout};
 
-use crate::support::{Device, Fixture, LONG, Request, credentials::Issuer, http, until};
+use crate::support::{
+    Device, Fixture, LONG, Request, credentials::Issuer, description, http, until,
+};
 
 #[tokio::test]
-async fn without_tokens_only_names_of_this_machine_lead_to_the_admin_listener() {
+async fn on_loopback_only_names_of_this_machine_lead_to_the_admin_listener() {
     let node = Fixture::start().await;
     let ask = async |host: &str| {
         let reply = node.ask_admin(Request::get(path::CLUSTER).header("Host", host)).await;
@@ -99,7 +101,7 @@ fn bare(method: &'static str, target: &str) -> Request {
 #[tokio::test]
 async fn the_description_says_which_operations_need_credentials() {
     let clients = 15;
-    let operators = 21;
+    let operators = 22;
     for (beyond_loopback, tokens, expected) in
         [(true, true, clients + operators), (false, true, clients), (false, false, 0)]
     {
@@ -113,18 +115,23 @@ async fn the_description_says_which_operations_need_credentials() {
             }
         })
         .await;
-        let request = Request::get(path::OPENAPI).bearer(&issuer.operator());
-        let described = node.ask_admin(request).await.json();
+        let served = node.ask_admin(Request::get(path::OPENAPI)).await.json();
+        let described = if beyond_loopback { description() } else { served };
         let mut refused = 0;
         for (target, item) in described["paths"].as_object().unwrap() {
             for method in ["GET", "PUT", "POST", "DELETE"] {
                 let operation: &Value = &item[method.to_ascii_lowercase()];
                 let Some(tag) = operation["tags"][0].as_str() else { continue };
-                let to = if tag == "operators" { node.admin } else { node.public };
-                let reply = http::send(to, bare(method, target)).await;
+                let request = bare(method, target);
+                let reply = if tag == "operators" {
+                    node.ask_admin(request).await
+                } else {
+                    node.send(request).await
+                };
                 let ways = operation["security"].as_array().unwrap();
                 let anyone = ways.is_empty() || ways.contains(&json!({}));
-                assert_eq!(reply.status != 401, anyone, "{method} {target}: {ways:?}, {reply:?}");
+                let is_refused = [401, 403].contains(&reply.status);
+                assert_eq!(!is_refused, anyone, "{method} {target}: {ways:?}, {reply:?}");
                 refused += usize::from(!anyone);
             }
         }

@@ -58,10 +58,10 @@ async fn a_first_registration_needs_the_users_token_and_a_signature_of_the_key_i
     world.refuse_all(bad_tokens("registration", &good, &world.issuer)).await;
     let by_other = |signing: &mut Signing| signing.sign_by(&Device::new("carol", 2).authentication);
     let by_other = unsigned.clone().signed_with(&device, by_other).bearer(&carol);
-    let operator = good.clone().bearer(&world.issuer.operator());
+    let erasing = good.clone().bearer(&world.issuer.erase_token());
     let cases = vec![
         case("of another user", good.clone().bearer(&mallory), "user_mismatch"),
-        case("an operator's token", operator, "user_mismatch"),
+        case("a token for erasing", erasing, "scope_missing"),
         case("not signed", unsigned.bearer(&carol), "signature_missing"),
         case("another key", by_other, "request_signature_invalid"),
     ];
@@ -427,7 +427,7 @@ async fn a_device_is_removed_by_itself_by_an_operator_or_by_a_listed_device_when
 
     world.bob.registration = None;
     world.bob.next_prekey = 90;
-    for remove in [plain.bearer(&world.issuer.operator()), numbered(500).signed(&world.bob)] {
+    for remove in [plain.bearer(&world.issuer.erase_token()), numbered(500).signed(&world.bob)] {
         let again = world.bob.register(1).signed(&world.bob).bearer(&bobs);
         world.node.ok(again).await;
         world.node.ok(remove).await;
@@ -545,7 +545,7 @@ async fn a_token_stolen_once_does_not_take_over_an_account() {
     assert_eq!((reply.status, reply.problem_code().as_str()), (401, "token_missing"), "{reply:?}");
 
     // An operator removes the thief's device, and Bob's is the oldest again.
-    let remove = Request::new("DELETE", thief.path("")).bearer(&world.issuer.operator());
-    world.node.ok(remove).await;
+    let remove = Request::new("DELETE", thief.path(""));
+    assert_eq!(world.node.ask_admin(remove).await.status, 204);
     world.node.ok(new.put_first_device_list().signed(&new).bearer(&bobs)).await;
 }

@@ -37,7 +37,7 @@ async fn a_backends_fetch_counts_for_its_user_and_needs_the_scope() {
     let many = Request::fetch(path::BUNDLES, "d", &json!({"users": [{"user": "bob"}]}));
     let mut cases = vec![case("for nobody", fetch("d").bearer(&backend), "token_invalid")];
     for request in [fetch("d"), many, Request::get(world.bob.user_path())] {
-        for token in [&zoe, &world.issuer.operator()] {
+        for token in [&zoe, &world.issuer.erase_token()] {
             let request = request.clone().bearer(token).header(ON_BEHALF_OF, "dave");
             cases.push(case("without the scope", request, "scope_missing"));
         }

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use oncekey_server::Server;
 use serde_json::json;
 use tokio::{io::AsyncWriteExt as _, net::TcpStream, time::timeout};
 
-use crate::support::{Device, Fixture, LONG, Reply, Request, eventually, http, until};
+use crate::support::{Device, Fixture, LONG, Reply, Request, config, eventually, http, until};
 
 /// A fetch whose head announces a body of 100 bytes.
 const HEAD: &str = "POST /v1/users/bob/bundles HTTP/1.1\r\nHost: test\r\nIdempotency-Key: k\r\n\
@@ -114,4 +115,24 @@ async fn a_shutdown_does_not_wait_for_a_client_for_ever() {
     let mut stream = TcpStream::connect(node.public).await.unwrap();
     stream.write_all(HEAD.as_bytes()).await.unwrap();
     assert!(timeout(LONG, node.ended()).await.unwrap().is_ok());
+}
+
+#[tokio::test]
+async fn a_node_that_announces_its_shutdown_fails_health_checks_and_goes_on_serving() {
+    let disk = tempfile::tempdir().unwrap();
+    let server = Server::start(config(&disk)).await.unwrap();
+    server.node().bootstrap(&[], None).await.unwrap();
+    let public = server.public_addr();
+    let health = async || http::send(public, Request::get("/healthz")).await;
+    until(async || health().await.json()["ready"] == true).await;
+
+    tokio::spawn(server.announce_shutdown());
+    until(async || health().await.status == 503).await;
+
+    let mut kept_alive = TcpStream::connect(public).await.unwrap();
+    kept_alive.write_all(format!("{HEAD}{:100}", "{}").as_bytes()).await.unwrap();
+    let reply = timeout(LONG, http::read_reply(&mut kept_alive)).await.unwrap().unwrap();
+    assert_eq!(reply.problem_code(), "unknown_user");
+    assert_eq!(reply.header("connection"), Some("close"));
+    server.run_until(async {}).await.unwrap();
 }

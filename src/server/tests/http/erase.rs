@@ -16,11 +16,11 @@ fn next_owner(world: &World) -> Device {
 }
 
 #[tokio::test]
-async fn only_an_operator_erases_a_user() {
+async fn neither_a_user_nor_a_device_erases_the_user() {
     let world = World::new().await;
     let token = world.issuer.token("bob");
-    let operator = world.issuer.operator();
-    let long_key = erasure(&world).bearer(&operator).header("Idempotency-Key", &"k".repeat(65));
+    let erasing = world.issuer.erase_token();
+    let long_key = erasure(&world).bearer(&erasing).header("Idempotency-Key", &"k".repeat(65));
     let cases = vec![
         case("nobody", erasure(&world), "token_missing"),
         case("the device", erasure(&world).signed(&world.bob), "token_missing"),
@@ -35,13 +35,13 @@ async fn only_an_operator_erases_a_user() {
 async fn no_old_request_brings_back_an_erased_user_or_harms_the_next_owner() {
     let mut world = World::new().await;
     let token = world.issuer.token("bob");
-    let operator = world.issuer.operator();
+    let erasing = world.issuer.erase_token();
     let mut tablet = Device::new("bob", 2);
     let register = tablet.register(1).signed(&tablet).bearer(&token);
     let list = world.bob.put_first_device_list().signed(&world.bob).bearer(&token);
     let upload = world.bob.add(2).signed(&world.bob);
     let fetch = |key| Request::fetch(world.bob.bundles_path(), key, &json!({})).bearer(&token);
-    let erase = erasure(&world).bearer(&operator).header("Idempotency-Key", "job-1");
+    let erase = erasure(&world).bearer(&erasing).header("Idempotency-Key", "job-1");
     for request in [&register, &list, &upload, &fetch("old"), &erase] {
         world.node.ok(request.clone()).await;
     }
@@ -74,7 +74,7 @@ async fn no_old_request_brings_back_an_erased_user_or_harms_the_next_owner() {
 async fn without_an_idempotency_key_each_request_is_a_new_erasure() {
     let world = World::new().await;
     let token = world.issuer.token("bob");
-    let erase = erasure(&world).bearer(&world.issuer.operator());
+    let erase = erasure(&world).bearer(&world.issuer.erase_token());
     for _ in 0..2 {
         assert_eq!(world.node.send(erase.clone()).await.status, 204);
     }

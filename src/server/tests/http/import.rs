@@ -231,7 +231,7 @@ async fn a_pool_may_be_larger_than_an_entry_of_the_log() {
 }
 
 #[tokio::test]
-async fn an_import_needs_an_operators_token_even_on_loopback_and_devices_that_may_use_tokens() {
+async fn an_import_needs_devices_that_may_use_tokens() {
     let import = request(&line(&mut Device::new("carol", 1), 1));
     let world = |devices| {
         World::with(0, move |config| {
@@ -239,14 +239,10 @@ async fn an_import_needs_an_operators_token_even_on_loopback_and_devices_that_ma
             tokens.devices = devices;
         })
     };
-    let World { node, issuer, .. } = world(DeviceAuth::Signature).await;
-    let user = import.clone().bearer(&issuer.token("carol"));
-    for (request, code) in [(import.clone(), "token_missing"), (user, "scope_missing")] {
-        assert_eq!(node.ask_admin(request).await.problem_code(), code);
-    }
-    let reply = node.ask_admin(import.clone().bearer(&issuer.operator())).await;
+    let World { node, .. } = world(DeviceAuth::Signature).await;
+    let reply = node.ask_admin(import.clone()).await;
     assert!(reply.body.contains("auth.devices"), "{reply:?}");
 
-    let World { node, issuer, .. } = world(DeviceAuth::Token).await;
-    assert_eq!(node.ask_admin(import.bearer(&issuer.operator())).await.status, 200);
+    let World { node, .. } = world(DeviceAuth::Token).await;
+    assert_eq!(node.ask_admin(import).await.status, 200);
 }

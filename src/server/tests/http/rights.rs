@@ -40,7 +40,7 @@ async fn a_listed_device_objects_to_a_thief_who_has_taken_the_id_of_a_lost_one()
     register(&world, &mut left).await;
     let (first, hash) = lost.device_list_of(&[lost, &left], Seq(1), FIRST_PREV_HASH);
     node.ok(put(first).signed(lost).bearer(&bobs)).await;
-    node.ok(removal(lost).bearer(&world.issuer.operator())).await;
+    node.ok(removal(lost).bearer(&world.issuer.erase_token())).await;
     register(&world, &mut thief).await;
 
     // He cannot become listed by naming the public keys of the lost device as his.

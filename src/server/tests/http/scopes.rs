@@ -7,7 +7,7 @@ use oncekey_server::config::auth::{Auth, DeviceAuth};
 use serde_json::json;
 use tokio::time::timeout;
 
-use crate::support::{Device, Fixture, LONG, Request, credentials::Issuer, http};
+use crate::support::{Device, Fixture, LONG, Request, credentials::Issuer, description, http};
 
 /// Sends every operation that needs credentials to both listeners, and returns those that accept a token with `scope`.
 ///
@@ -19,14 +19,13 @@ async fn allowed_with(scope: &str) -> BTreeSet<String> {
         let Auth::Tokens(mut tokens) = issuer.auth() else { unreachable!() };
         tokens.devices = DeviceAuth::UserToken;
         config.auth = Auth::Tokens(tokens);
-        // Operators need tokens only beyond loopback.
+        // Operators need certificates only beyond loopback.
         config.admin = SocketAddr::from(([0, 0, 0, 0], 0));
     });
     let node = node.await;
     node.ok(Device::new("bob", 1).register_for_tokens(3).bearer(&issuer.token("bob"))).await;
     let token = issuer.token_with("bob", |_, claims| claims["scope"] = scope.into());
-    let described = node.ask_admin(Request::get(path::OPENAPI).bearer(&issuer.operator())).await;
-    let described = described.json();
+    let described = description();
     let mut allowed = BTreeSet::new();
     let mut refused = 0;
     for (path, methods) in described["paths"].as_object().unwrap() {
@@ -44,7 +43,7 @@ async fn allowed_with(scope: &str) -> BTreeSet<String> {
                 let code = reply.json()["code"].as_str().unwrap_or_default().to_owned();
                 match code.as_str() {
                     "not_found" | "method_not_allowed" => continue,
-                    "scope_missing" => refused += 1,
+                    "scope_missing" | "certificate_required" => refused += 1,
                     _ => drop(allowed.insert(name.to_owned())),
                 }
                 is_served = true;
@@ -80,6 +79,6 @@ async fn the_scope_of_support_allows_only_reading_a_user() {
 }
 
 #[tokio::test]
-async fn the_scope_for_erasing_allows_only_erasing() {
-    assert_eq!(Vec::from_iter(allowed_with("oncekey:erase").await), ["erase"]);
+async fn the_scope_for_erasing_allows_only_erasing_and_removing() {
+    assert_eq!(Vec::from_iter(allowed_with("oncekey:erase").await), ["erase", "remove"]);
 }

@@ -44,7 +44,6 @@ impl Secure {
         let certificate = renew(&files);
         let node = Fixture::start_with(|config| {
             config.tls.public = Some(files.clone());
-            config.tls.admin = (min_version == MinVersion::Tls12).then(|| files.clone());
             config.tls.public_min_version = min_version;
             config.tls.handshake_timeout = Duration::from_millis(500);
             config.tls.poll_interval = Duration::from_millis(10);
@@ -96,14 +95,12 @@ async fn clients_are_served_over_tls_and_in_no_other_way() {
 }
 
 #[tokio::test]
-async fn tls_12_is_spoken_only_to_clients_and_only_if_the_operator_allows_it() {
+async fn tls_12_is_spoken_only_if_the_operator_allows_it() {
     let strict = Secure::start().await;
     let lenient = Secure::start_with(MinVersion::Tls12).await;
-    for (secure, address, is_spoken) in [
-        (&strict, strict.node.public, false),
-        (&lenient, lenient.node.public, true),
-        (&lenient, lenient.node.admin, false),
-    ] {
+    for (secure, address, is_spoken) in
+        [(&strict, strict.node.public, false), (&lenient, lenient.node.public, true)]
+    {
         let mut roots = RootCertStore::empty();
         roots.add(secure.certificate.clone()).unwrap();
         let config = ClientConfig::builder_with_protocol_versions(&[&TLS12]);

@@ -102,7 +102,11 @@ pub(super) fn read_error(path: &Path, error: io::Error) -> EngineError {
     let is_damage = match Errno::from_io_error(&error) {
         // Disks report a bad sector as EIO, and ZFS and Btrfs a wrong checksum. A seek in a truncated file gives EINVAL.
         Some(errno) => [Errno::NOENT, Errno::IO, Errno::INVAL].contains(&errno),
-        None => error.kind() != ErrorKind::OutOfMemory,
+        // `lsm-tree` wraps the errors of writing its manifest, so only their kind is left.
+        None => !matches!(
+            error.kind(),
+            ErrorKind::OutOfMemory | ErrorKind::StorageFull | ErrorKind::QuotaExceeded
+        ),
     };
     if is_damage { damaged(path, error) } else { EngineError::io(path)(error) }
 }
@@ -133,6 +137,14 @@ pub(super) fn reading<T>(
 pub(super) fn list(dir: &Path) -> Result<Vec<PathBuf>, EngineError> {
     let entries = fs::read_dir(dir).map_err(EngineError::io(dir))?;
     entries.map(|entry| Ok(entry.map_err(EngineError::io(dir))?.path())).collect()
+}
+
+/// The size of a file, or of all files below a directory. What is deleted meanwhile counts as empty.
+pub(super) fn size(path: &Path) -> u64 {
+    match list(path) {
+        Ok(entries) => entries.iter().map(|entry| size(entry)).sum(),
+        Err(_) => fs::metadata(path).map_or(0, |file| file.len()),
+    }
 }
 
 pub(super) fn sync_dir(dir: &Path) -> Result<(), EngineError> {

@@ -1,186 +1,224 @@
 //! Garbage collection of the value log.
 //!
-//! A collection first reads all pointers of the tree, and so learns how much of each file is in use. Then it rewrites
-//! the files with much garbage, worst first: it copies their entries that are in use to the end of the log, and deletes
-//! them. The first pass only selects the files. Each entry is looked up again before it is dropped, so writes may go on
-//! meanwhile, and nothing about a collection has to survive a crash.
+//! From time to time the collector reads all pointers of the tree, and so counts the garbage in
+//! each file. Then it rewrites files, worst first: it copies their entries that are in use to the
+//! end of the log, and deletes them. The fuller the disk is, the less garbage it tolerates. The
+//! count only selects the files. Each entry is looked up again before it is dropped, so writes may
+//! go on meanwhile, and nothing about a collection has to survive a crash.
 //!
-//! It works in short steps, which alternate with compactions. It needs free space for one extra file, or more if a
-//! snapshot keeps the deleted files alive. A full disk would stop the node, so it waits when space is short. The
-//! collections of all trees take turns, so each one also leaves room for the files that the others have begun.
+//! It works in short steps, which alternate with compactions. However much garbage a split has
+//! left, it needs free space only for what is in use of one file.
 
 use std::collections::BTreeMap;
-use std::path::Path;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
+use std::time::Instant;
 
-use super::store::{FILE_LIST_KEY, Store};
-use super::value_log::{FILE_BYTES, Scan, ValueFile};
+use super::store::{Pointers, Store};
+use super::value_log::{Entry, Scan, ValueFile};
 use crate::disk::DiskSpace;
 use crate::state::EngineError;
 
-/// A file with this share of garbage is rewritten. The threshold is below 50%, because a split turns half of every file
-/// into garbage.
-const GARBAGE_PERCENT: u64 = 40;
-/// While a snapshot keeps deleted files alive, a collection leaves this share of the disk free.
-const RESERVED_PERCENT: u64 = 25;
-/// Pointers that one step counts. Tests take more steps.
-const STEP_KEYS: usize = if cfg!(test) { 16 } else { 16_384 };
-/// Bytes of entries that one step relocates.
+/// Bytes of entries that one step relocates. Tests take more steps.
 const STEP_BYTES: u32 = if cfg!(test) { 64 << 10 } else { 1 << 20 };
+/// The pause after a count, as a multiple of its duration, unless much has changed.
+const PAUSE_FACTOR: u32 = 10;
 
-/// Counts the files that the collections of all trees are in the middle of.
-#[derive(Clone, Default)]
-pub(super) struct Reservations(Arc<()>);
-
-/// A reservation is counted until it is dropped.
-type Reservation = Weak<()>;
-
-impl Reservations {
-    fn reserve(&self) -> Reservation {
-        Arc::downgrade(&self.0)
-    }
-
-    fn count(&self) -> u64 {
-        Arc::weak_count(&self.0) as u64
+/// The percentage of garbage from which a file is rewritten. It is always below 50, because a split
+/// turns half of every file into garbage.
+fn threshold(space: DiskSpace) -> u64 {
+    if !space.fits(0) {
+        2
+    } else if space.is_under_pressure() {
+        10
+    } else {
+        40
     }
 }
 
-/// A collection that has begun.
-pub(super) enum Collection {
-    Counting(Count),
-    Rewriting(Rewrite),
+#[derive(Default)]
+pub(super) struct Collector {
+    /// Bytes that have changed since the last count began.
+    changed_bytes: u64,
+    pause_end: Option<Instant>,
+    /// The files of the last count, by their numbers.
+    files: BTreeMap<u32, CountedFile>,
+    task: Option<Task>,
 }
 
-pub(super) struct Count {
-    next_key: Vec<u8>,
-    /// The bytes of each file that no pointer has claimed so far.
-    garbage: BTreeMap<u32, u32>,
+struct CountedFile {
+    file: Arc<ValueFile>,
+    garbage: u32,
 }
 
-pub(super) struct Rewrite {
-    /// The files still to be rewritten, with the worst one last.
-    files: Vec<Arc<ValueFile>>,
-    current: Option<(Scan, Reservation)>,
-    /// The file that was deleted last. It exists for as long as a snapshot uses it.
-    last_deleted: Weak<ValueFile>,
-    /// Whether the collection is waiting for disk space, and has logged that.
-    is_waiting: bool,
+enum Task {
+    Count(Count),
+    Rewrite { number: u32, source: Source },
 }
 
-impl Collection {
-    /// None if the value log is empty.
-    pub(super) fn begin(store: &Store) -> Option<Self> {
-        let files = store.values.files();
-        let garbage: BTreeMap<_, _> =
-            files.iter().map(|file| (file.number, file.length())).collect();
-        (!garbage.is_empty()).then(|| Self::Counting(Count { next_key: Vec::new(), garbage }))
+struct Count {
+    began: Instant,
+    pointers: Pointers,
+    /// All bytes that no pointer has claimed so far count as garbage.
+    files: BTreeMap<u32, CountedFile>,
+}
+
+/// Where a rewrite finds the entries of its file.
+enum Source {
+    File(Scan),
+    /// The file is damaged. The pointers lead only to its entries that are in use, so damage to
+    /// the others does no harm.
+    Tree(Pointers),
+}
+
+impl Collector {
+    pub(super) fn note_changes(&mut self, bytes: u64) {
+        self.changed_bytes = self.changed_bytes.saturating_add(bytes);
     }
 
-    /// Whether the next step may be taken in `dir`, given the `space` on its disk. Warns when a wait begins.
-    pub(super) fn has_room(
-        &mut self,
-        dir: &Path,
-        space: DiskSpace,
-        reservations: &Reservations,
-    ) -> bool {
-        let Self::Rewriting(rewrite) = self else { return true };
-        let needed = rewrite.needed_bytes(space, reservations);
-        let has_room = space.free >= needed;
-        if !has_room && !rewrite.is_waiting {
-            tracing::warn!(
-                dir = %dir.display(),
-                needed_bytes = needed,
-                free_bytes = space.free,
-                "garbage collection waits for disk space, so deleted keys stay on disk: free space outside the \
-                 data directory, or grow the volume"
-            );
-        }
-        rewrite.is_waiting = !has_room;
-        has_room
+    /// The garbage that was counted and is still there.
+    pub(super) fn garbage_bytes(&self) -> u64 {
+        self.files.values().map(|counted| u64::from(counted.garbage)).sum()
     }
 
-    /// Takes the next step, and returns what remains to be done.
+    /// Takes the next step, and returns whether there was one. Snapshots keep the files up to the
+    /// number `pinned` on the disk.
     pub(super) fn step(
-        self,
+        &mut self,
         store: &Store,
-        reservations: &Reservations,
-    ) -> Result<Option<Self>, EngineError> {
-        match self {
-            Self::Counting(count) => count.step(store).map(Some),
-            Self::Rewriting(rewrite) => Ok(rewrite.step(store, reservations)?.map(Self::Rewriting)),
+        space: DiskSpace,
+        pinned: Option<u32>,
+    ) -> Result<bool, EngineError> {
+        match self.task.take() {
+            Some(Task::Count(count)) => self.count(store, count)?,
+            Some(Task::Rewrite { number, source }) => self.rewrite(store, space, number, source)?,
+            None => {
+                self.task = self.next_task(store, space, pinned)?;
+                return Ok(self.task.is_some());
+            }
         }
+        Ok(true)
+    }
+
+    fn next_task(
+        &mut self,
+        store: &Store,
+        space: DiskSpace,
+        pinned: Option<u32>,
+    ) -> Result<Option<Task>, EngineError> {
+        // Rewriting a pinned file only costs space until the snapshot is dropped.
+        let skipped = pinned.filter(|_| space.is_under_pressure());
+        let files = self.files.values().filter(|counted| Some(counted.file.number) > skipped);
+        let worst = files
+            .filter(|counted| counted.percent() >= threshold(space) && counted.has_room(space))
+            .max_by_key(|counted| counted.percent());
+
+        // A count reads all pointers, so it waits for changes in proportion to the tree's size.
+        let has_much_changed = self.changed_bytes > store.disk_bytes() * threshold(space) / 200;
+        let is_urgent = self.changed_bytes > 0 && !space.fits(0);
+        let is_count_due = if self.pause_end <= Some(Instant::now()) {
+            has_much_changed || is_urgent
+        } else {
+            has_much_changed && worst.is_none()
+        };
+        if is_count_due {
+            self.changed_bytes = 0;
+            return Ok(Some(Task::Count(Count::begin(store))));
+        }
+
+        let Some(CountedFile { file, .. }) = worst else { return Ok(None) };
+        store.seal_file(file)?;
+        let source = file.scan().map(Source::File).or_else(Source::after_error)?;
+        Ok(Some(Task::Rewrite { number: file.number, source }))
+    }
+
+    fn count(&mut self, store: &Store, mut count: Count) -> Result<(), EngineError> {
+        let Some(pointers) = count.pointers.next_batch(store)? else {
+            self.files = count.files;
+            self.pause_end = Some(Instant::now() + PAUSE_FACTOR * count.began.elapsed());
+            return Ok(());
+        };
+
+        for (_, pointer) in pointers {
+            if let Some(counted) = count.files.get_mut(&pointer.file) {
+                counted.garbage = counted.garbage.saturating_sub(pointer.length);
+            }
+        }
+        self.task = Some(Task::Count(count));
+        Ok(())
+    }
+
+    fn rewrite(
+        &mut self,
+        store: &Store,
+        space: DiskSpace,
+        number: u32,
+        mut source: Source,
+    ) -> Result<(), EngineError> {
+        // If others have taken the room meanwhile, the file is begun again later.
+        let counted = self.files.get_mut(&number).filter(|counted| counted.has_room(space));
+        let Some(counted) = counted else { return Ok(()) };
+
+        if let Some(entries) = source.next_batch(store, &counted.file)? {
+            counted.garbage += store.relocate(&entries)?;
+            self.task = Some(Task::Rewrite { number, source });
+        } else {
+            store.delete_file(&counted.file)?;
+            self.files.remove(&number);
+        }
+        Ok(())
+    }
+}
+
+impl CountedFile {
+    fn live_bytes(&self) -> u64 {
+        self.file.length().saturating_sub(self.garbage).into()
+    }
+
+    fn percent(&self) -> u64 {
+        (u64::from(self.garbage) * 100).checked_div(self.file.length().into()).unwrap_or(100)
+    }
+
+    /// Whether the rest of the file can be copied without filling the disk, which stops the node.
+    fn has_room(&self, space: DiskSpace) -> bool {
+        self.live_bytes() <= space.free.saturating_sub(space.reserve() / 8)
     }
 }
 
 impl Count {
-    fn step(mut self, store: &Store) -> Result<Collection, EngineError> {
-        let pointers = store.pointers(&self.next_key, FILE_LIST_KEY, STEP_KEYS)?;
-        let Some((last_key, _)) = pointers.last() else {
-            return Ok(Collection::Rewriting(self.choose_files(store)));
+    fn begin(store: &Store) -> Self {
+        // A batch writes its values before its pointers, and they must not count as garbage.
+        let _between_batches = store.pause_writes();
+        let unclaimed = |file: &Arc<ValueFile>| {
+            (file.number, CountedFile { file: Arc::clone(file), garbage: file.length() })
         };
-        self.next_key = [last_key, &[0][..]].concat();
-        for pointer in pointers.iter().filter_map(|(_, pointer)| *pointer) {
-            if let Some(garbage) = self.garbage.get_mut(&pointer.file) {
-                *garbage = garbage.saturating_sub(pointer.length);
-            }
-        }
-        Ok(Collection::Counting(self))
-    }
-
-    fn choose_files(&self, store: &Store) -> Rewrite {
-        let mut chosen = Vec::new();
-        for file in store.values.files().iter() {
-            let garbage = self.garbage.get(&file.number).copied().unwrap_or(0);
-            let percent = u64::from(garbage) * 100 / u64::from(file.length().max(1));
-            if percent >= GARBAGE_PERCENT {
-                chosen.push((percent, Arc::clone(file)));
-            }
-        }
-        chosen.sort_by_key(|(percent, _)| *percent);
-        let files = chosen.into_iter().map(|(_, file)| file).collect();
-        Rewrite { files, current: None, last_deleted: Weak::new(), is_waiting: false }
+        let files = store.values.files().iter().map(unclaimed).collect();
+        Self { began: Instant::now(), pointers: Pointers::default(), files }
     }
 }
 
-impl Rewrite {
-    /// The free space that the next step needs. A file that is begun is always finished, because only that frees space.
-    fn needed_bytes(&self, space: DiskSpace, reservations: &Reservations) -> u64 {
-        if self.current.is_some() || self.files.is_empty() {
-            return 0;
-        }
-        let is_freeing = self.last_deleted.strong_count() == 0;
-        let reserved = if is_freeing { 0 } else { space.total / 100 * RESERVED_PERCENT };
-        reserved + (2 + reservations.count()) * u64::from(FILE_BYTES)
+impl Source {
+    fn after_error(error: EngineError) -> Result<Self, EngineError> {
+        let EngineError::Damaged(reason) = error else { return Err(error) };
+        tracing::warn!(reason, "garbage collection has found a damaged file: check the disk");
+        Ok(Self::Tree(Pointers::default()))
     }
 
-    fn step(
-        mut self,
+    /// Some entries of `file`; `None` when all that are in use have been returned.
+    fn next_batch(
+        &mut self,
         store: &Store,
-        reservations: &Reservations,
-    ) -> Result<Option<Self>, EngineError> {
-        let (mut scan, reservation) = match self.current.take() {
-            Some(current) => current,
-            None => {
-                let Some(file) = self.files.pop() else { return Ok(None) };
-                store.seal_file(&file)?;
-                (file.scan()?, reservations.reserve())
+        file: &ValueFile,
+    ) -> Result<Option<Vec<Entry>>, EngineError> {
+        match self {
+            Self::File(scan) => scan.next_batch(STEP_BYTES).or_else(|error| {
+                *self = Self::after_error(error)?;
+                Ok(Some(Vec::new()))
+            }),
+            Self::Tree(pointers) => {
+                let Some(mut pointers) = pointers.next_batch(store)? else { return Ok(None) };
+                pointers.retain(|(_, pointer)| pointer.file == file.number);
+                pointers.iter().map(|(key, pointer)| file.read(key, *pointer).map(Some)).collect()
             }
-        };
-        let mut entries = Vec::new();
-        let mut bytes = 0;
-        while bytes < STEP_BYTES
-            && let Some(entry) = scan.next_entry()?
-        {
-            bytes += entry.pointer.length;
-            entries.push(entry);
         }
-        if entries.is_empty() {
-            store.delete_file(&scan.file)?;
-            self.last_deleted = Arc::downgrade(&scan.file);
-        } else {
-            store.relocate(&entries)?;
-            self.current = Some((scan, reservation));
-        }
-        Ok(Some(self))
     }
 }

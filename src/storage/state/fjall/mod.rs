@@ -28,7 +28,6 @@ use lsm_tree::{Cache, DescriptorTable};
 use rustix::process::{Resource, getrlimit};
 
 use self::files::{list, sync_dir};
-use self::garbage::Reservations;
 use self::tree::{Compactor, Resources, Tree};
 use self::value_log::OpenFiles;
 use super::EngineError;
@@ -67,7 +66,6 @@ impl Fjall {
             open_tables: Arc::new(DescriptorTable::new(open_files)),
             open_value_files: Arc::new(OpenFiles::new(open_files)),
             compactor: Compactor::start().map_err(EngineError::io(&dir))?,
-            reservations: Reservations::default(),
             disk_bytes: Arc::default(),
         };
         Ok(Self { dir, resources })
@@ -96,6 +94,10 @@ impl Engine for Fjall {
         fs::rename(&dir, &renamed).map_err(EngineError::io(&dir))?;
         sync_dir(&self.dir)?;
         fs::remove_dir_all(&renamed).map_err(EngineError::io(&renamed))
+    }
+
+    fn keyspace_bytes(&self, id: KeyspaceId) -> u64 {
+        files::size(&self.dir.join(id.to_string()))
     }
 
     fn disk_bytes(&self) -> u64 {

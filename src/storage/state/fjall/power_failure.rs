@@ -10,9 +10,10 @@ use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
 
 use super::files::list;
-use super::garbage::{Collection, Reservations};
+use super::garbage::Collector;
 use super::store::SEPARATED_MIN_BYTES;
 use super::tests::{all, open_store};
+use crate::disk::DiskSpace;
 
 thread_local! {
     /// The synced length of each file whose directory entry this thread has synced.
@@ -86,9 +87,8 @@ proptest! {
     #[test]
     fn prop_a_power_failure_leaves_exactly_the_state_of_the_last_flush(steps in vec(step(), 1..40)) {
         let dir = tempfile::tempdir().unwrap();
-        let reservations = Reservations::default();
         let mut store = open_store(dir.path())?;
-        let mut collection = None;
+        let mut collector = Collector::default();
         let mut model = BTreeMap::new();
         let mut flushed = model.clone();
         let last = Step::PowerFailure(Loss::Truncated);
@@ -112,8 +112,9 @@ proptest! {
                 Step::Collect(steps) => {
                     let tables = store.lsm.table_count();
                     for _ in 0..steps {
-                        let Some(next) = collection.take().or_else(|| Collection::begin(&store)) else { break };
-                        collection = next.step(&store, &reservations)?;
+                        if !collector.step(&store, DiskSpace::default(), None)? {
+                            collector.note_changes(u64::MAX);
+                        }
                     }
                     // A collection flushes before it deletes a file.
                     if store.lsm.table_count() > tables {
@@ -121,14 +122,14 @@ proptest! {
                     }
                 }
                 Step::PowerFailure(loss) => {
-                    collection = None;
+                    collector = Collector::default();
                     drop(store);
                     cut_power(&dir.path().join("values"), loss);
                     store = open_store(dir.path())?;
                     model = flushed.clone();
                     prop_assert!(all(&store) == model, "step {number}");
                     for file in store.values.files().iter() {
-                        file.verify()?;
+                        file.scan()?.next_batch(file.length())?;
                     }
                 }
             }

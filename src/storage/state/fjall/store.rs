@@ -24,7 +24,9 @@ pub(super) const SEPARATED_MIN_BYTES: usize = 512;
 /// Size at which the tree's memtable is written to a table.
 const MEMTABLE_BYTES: u64 = 16 << 20;
 /// The key of the list of value files. It is above all keys of callers.
-pub(super) const FILE_LIST_KEY: &[u8] = &[u8::MAX];
+const FILE_LIST_KEY: &[u8] = &[u8::MAX];
+/// The keys that [`Pointers`] reads at a time. Tests take more steps.
+const BATCH_KEYS: usize = if cfg!(test) { 16 } else { 16_384 };
 /// Reads at this sequence number see every write, and compactions keep only what such reads see. A snapshot needs no
 /// older values in new tables, because it keeps the tables that existed when it was taken.
 pub(super) const LATEST: SeqNo = SeqNo::MAX;
@@ -93,7 +95,27 @@ impl Store {
         let file_list = reading(dir, || lsm.get(FILE_LIST_KEY, LATEST))?;
         let file_list = file_list.as_deref().unwrap_or_default();
         let (values, appender) = ValueLog::open(dir, file_list, open_files)?;
-        Ok(Self { lsm, values, writer: Mutex::new(Writer { sequence, appender }) })
+        let store = Self { lsm, values, writer: Mutex::new(Writer { sequence, appender }) };
+        if store.values.files().encode() != file_list {
+            store.check_only_garbage_is_lost()?;
+        }
+        Ok(store)
+    }
+
+    fn check_only_garbage_is_lost(&self) -> Result<(), EngineError> {
+        let files = self.values.files();
+        let mut pointers = Pointers::default();
+        while let Some(batch) = pointers.next_batch(self)? {
+            for (_, pointer) in batch {
+                files.get(pointer.file).map_or(Ok(()), |file| file.check_contains(pointer))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Blocks writers until the result is dropped.
+    pub(super) fn pause_writes(&self) -> impl Sized {
+        self.writer.lock()
     }
 
     pub(super) fn dir(&self) -> &Path {
@@ -161,18 +183,8 @@ impl Store {
         }
     }
 
-    /// The first `limit` keys with `from <= key < to`, each with its pointer if its value is in the value log.
-    pub(super) fn pointers(
-        &self,
-        from: &[u8],
-        to: &[u8],
-        limit: usize,
-    ) -> Result<Vec<(Slice, Option<Pointer>)>, EngineError> {
-        let stored = self.stored_in(from, to, limit)?.into_iter();
-        Ok(stored.map(|(key, stored)| (key, Stored::pointer_in(&stored))).collect())
-    }
-
-    fn stored_in(
+    /// The first `limit` keys with `from <= key < to`, each with what the tree has under it.
+    pub(super) fn stored_in(
         &self,
         from: &[u8],
         to: &[u8],
@@ -189,15 +201,16 @@ impl Store {
         self.writer.lock().appender.seal(file)
     }
 
-    /// Copies those of the `entries` that are in use to the end of the value log.
-    pub(super) fn relocate(&self, entries: &[Entry]) -> Result<(), EngineError> {
+    /// Copies those of the `entries` that are in use to the end of the value log. Returns their size.
+    pub(super) fn relocate(&self, entries: &[Entry]) -> Result<u32, EngineError> {
         // The first pass reads the disk without blocking writers. The second pass checks again under the writer's lock,
         // and finds the blocks cached.
         let candidates = self.in_use(entries)?;
         let mut writer = self.writer.lock();
-        let entries = self.in_use(candidates)?.into_iter();
-        let changes = entries.map(|entry| (entry.key().to_vec(), Some(entry.value())));
-        self.apply_locked(&mut writer, changes)
+        let entries = self.in_use(candidates)?;
+        let changes = entries.iter().map(|entry| (entry.key().to_vec(), Some(entry.value())));
+        self.apply_locked(&mut writer, changes)?;
+        Ok(entries.iter().map(|entry| entry.pointer.length).sum())
     }
 
     fn in_use<'a>(
@@ -242,6 +255,26 @@ impl Store {
     }
 }
 
+/// Reads all pointers of a tree, while writes go on.
+#[derive(Default)]
+pub(super) struct Pointers {
+    next_key: Vec<u8>,
+}
+
+impl Pointers {
+    /// The next pointers with their keys; `None` after the last key.
+    pub(super) fn next_batch(
+        &mut self,
+        store: &Store,
+    ) -> Result<Option<Vec<(Slice, Pointer)>>, EngineError> {
+        let stored = store.stored_in(&self.next_key, FILE_LIST_KEY, BATCH_KEYS)?;
+        let Some((last_key, _)) = stored.last() else { return Ok(None) };
+        self.next_key = [last_key, &[0][..]].concat();
+        let pointer = |(key, stored): (Slice, Slice)| Some((key, Stored::pointer_in(&stored)?));
+        Ok(Some(stored.into_iter().filter_map(pointer).collect()))
+    }
+}
+
 impl Reader for Store {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
         self.values.read(|value_files| {
@@ -261,7 +294,7 @@ fn load(dir: &Path, files: &ValueFiles, key: &[u8], stored: &[u8]) -> Result<Vec
     match Stored::decode(stored) {
         Some(Stored::Inline(value)) => Ok(value.to_vec()),
         Some(Stored::Separated(pointer)) => match files.get(pointer.file) {
-            Some(file) => file.read(key, pointer),
+            Some(file) => file.read(key, pointer).map(Entry::into_value),
             None => Err(files::damaged(dir, "a record is in a value file that does not exist")),
         },
         None => Err(files::damaged(dir, "a record is malformed")),

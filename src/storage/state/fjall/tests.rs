@@ -1,12 +1,10 @@
 use std::collections::BTreeMap;
-use std::sync::atomic::AtomicUsize;
 
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::Index;
-use tracing::span;
 
-use super::garbage::Collection;
+use super::garbage::Collector;
 use super::store::{SEPARATED_MIN_BYTES, Store};
 use super::*;
 use crate::disk::DiskSpace;
@@ -157,78 +155,120 @@ pub(super) fn open_store(dir: &Path) -> Result<Store, EngineError> {
     Store::open(lsm, sequence, Arc::new(OpenFiles::new(16)))
 }
 
-/// Counts what is logged as a warning.
-#[derive(Default)]
-struct Warnings(AtomicUsize);
+/// A store with 44 large values, 11 in each file, of which those of the `deleted` keys are garbage.
+fn store_without(dir: &Path, deleted: impl IntoIterator<Item = u8>) -> Store {
+    let store = open_store(dir).unwrap();
+    let value = vec![7; 100_000];
+    store.apply((0..44).map(|key| (vec![key], Some(&value[..])))).unwrap();
+    store.apply(deleted.into_iter().map(|key| (vec![key], None))).unwrap();
+    store.flush().unwrap();
+    store
+}
 
-impl tracing::Subscriber for Warnings {
-    fn enabled(&self, metadata: &tracing::Metadata<'_>) -> bool {
-        *metadata.level() == tracing::Level::WARN
+/// Collects on a disk of which so many `percent` are used. Returns the most [`values_on_disk`].
+fn collect(store: &Store, percent: u64, pinned: Option<u32>) -> Result<u64, EngineError> {
+    let mut collector = Collector::default();
+    collector.note_changes(u64::MAX);
+    let mut peak = 0;
+    while collector.step(store, DiskSpace::new(100 << 24, percent << 24), pinned)? {
+        peak = peak.max(values_on_disk(store.dir()));
     }
-
-    fn event(&self, _: &tracing::Event<'_>) {
-        self.0.fetch_add(1, Ordering::Relaxed);
-    }
-
-    fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
-        span::Id::from_u64(1)
-    }
-
-    fn record(&self, _: &span::Id, _: &span::Record<'_>) {}
-    fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
-    fn enter(&self, _: &span::Id) {}
-    fn exit(&self, _: &span::Id) {}
+    Ok(peak)
 }
 
 #[test]
-fn a_collection_leaves_room_for_other_collections_and_snapshots_and_warns_once_for_each_wait() {
-    let warnings = Arc::new(Warnings::default());
-    let _subscriber = tracing::subscriber::set_default(Arc::clone(&warnings));
-    let warnings = || warnings.0.load(Ordering::Relaxed);
-    let reservations = Reservations::default();
-    let value = large_value();
-
+fn the_fuller_the_disk_is_the_less_garbage_stays() {
     let dir = tempfile::tempdir().unwrap();
-    let store = open_store(dir.path()).unwrap();
-    store.apply((0..40).map(|key| (vec![key], Some(&value[..])))).unwrap();
-    let snapshot = store.snapshot();
-    store.apply((0..20).map(|key| (vec![2 * key], None))).unwrap();
-    let collect = |mut collection: Option<Collection>, free_mib: u64| {
-        let space = DiskSpace { total: 100 << 20, free: free_mib << 20 };
-        while let Some(next) =
-            collection.take_if(|next| next.has_room(dir.path(), space, &reservations))
-        {
-            collection = next.step(&store, &reservations).unwrap();
-        }
-        collection
-    };
-    let collection = collect(Collection::begin(&store), 1);
-    assert_eq!(values_on_disk(dir.path()), 40, "there is no room for one file");
-    assert_eq!(warnings(), 1);
-
-    let other_dir = tempfile::tempdir().unwrap();
-    let other_store = open_store(other_dir.path()).unwrap();
-    other_store
-        .apply([(vec![0], Some(&value[..])), (vec![1], Some(&value[..]))].into_iter())
-        .unwrap();
-    other_store.apply([(vec![0], None)].into_iter()).unwrap();
-    let mut other = Collection::begin(&other_store).unwrap();
-    while other_store.values.files().iter().count() == 1 {
-        other = other.step(&other_store, &reservations).unwrap().unwrap();
+    let store = store_without(dir.path(), [0, 11, 12, 22, 23, 24, 25, 26]);
+    for (percent, values) in [(70, 39), (76, 37), (81, 36)] {
+        collect(&store, percent, None).unwrap();
+        assert_eq!(values_on_disk(dir.path()), values, "at {percent}%");
     }
-    let collection = collect(collection, 2);
-    assert_eq!(values_on_disk(dir.path()), 40, "the other tree needs the room");
-    assert_eq!(warnings(), 1, "it is still the same wait");
-    drop(other);
+}
 
-    let collection = collect(collection, 2);
-    assert!((41..=46).contains(&values_on_disk(dir.path())), "it has copied one file");
-    let collection = collect(collection, 20);
-    assert!(values_on_disk(dir.path()) <= 46, "the snapshot keeps what it deletes");
-    assert_eq!(warnings(), 2);
-    drop(snapshot);
-    assert!(collect(collection, 20).is_none());
-    assert_eq!(values_on_disk(dir.path()), 20);
+#[test]
+fn the_garbage_of_a_split_is_collected_with_room_for_half_a_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = store_without(dir.path(), (0..44).step_by(2));
+    assert!(collect(&store, 98, None).unwrap() <= 44 + 6);
+    assert_eq!(values_on_disk(dir.path()), 22);
+}
+
+#[test]
+fn on_a_full_disk_only_files_that_need_no_copy_are_collected() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = store_without(dir.path(), 0..20);
+    collect(&store, 100, None).unwrap();
+    assert_eq!(values_on_disk(dir.path()), 33);
+}
+
+#[test]
+fn files_that_a_snapshot_keeps_are_not_copied_while_space_is_short() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = store_without(dir.path(), (0..44).step_by(2));
+    let _snapshot = store.snapshot();
+    let pinned = store.values.files().last_number();
+    assert_eq!(collect(&store, 76, pinned).unwrap(), 44);
+}
+
+#[test]
+fn damage_to_deleted_values_stops_no_start_no_scrub_and_no_collection() {
+    let damages: [fn(&mut Vec<u8>); 4] = [
+        |bytes| bytes[100] ^= 1,
+        // This is the length of the first entry.
+        |bytes| bytes[13] ^= 1,
+        |bytes| bytes[..300_000].fill(0),
+        |bytes| bytes.truncate(1_050_000),
+    ];
+    for damage in damages {
+        let dir = tempfile::tempdir().unwrap();
+        let keyspace = dir.path().join("keyspaces/0-1");
+        let expected = all(&store_without(&keyspace, (0..5).chain(10..22)));
+        let path = keyspace.join("values/0");
+        let mut bytes = fs::read(&path).unwrap();
+        damage(&mut bytes);
+        fs::write(&path, bytes).unwrap();
+        fs::remove_file(keyspace.join("values/1")).unwrap();
+
+        let tree = open(dir.path()).unwrap();
+        Arc::clone(&tree)
+            .file_checks()
+            .into_iter()
+            .try_for_each(|check| check().map(drop))
+            .unwrap();
+        tree.finish_maintenance().unwrap();
+        assert!(!path.exists());
+        assert!(all(&*tree) == expected);
+    }
+}
+
+#[test]
+fn a_collection_reports_damage_to_a_value_that_is_in_use() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = store_without(dir.path(), 1..11);
+    let path = dir.path().join("values/0");
+    let mut bytes = fs::read(&path).unwrap();
+    bytes[100] ^= 1;
+    fs::write(&path, bytes).unwrap();
+    assert!(matches!(collect(&store, 0, None), Err(EngineError::Damaged(_))));
+    assert!(path.exists());
+}
+
+#[test]
+fn a_scrub_notices_that_an_open_value_file_was_deleted() {
+    let dir = tempfile::tempdir().unwrap();
+    let tree = open(dir.path()).unwrap();
+    write_table(&*tree, [1], &large_value());
+    tree.get(&[1]).unwrap();
+    fs::remove_file(dir.path().join("keyspaces/0-1/values/0")).unwrap();
+    Arc::clone(&tree).file_checks().into_iter().try_for_each(|check| check().map(drop)).unwrap();
+    assert!(matches!(tree.get(&[1]), Err(EngineError::Damaged(_))));
+}
+
+#[test]
+fn a_full_disk_is_no_damage() {
+    let wrapped = std::io::Error::new(std::io::ErrorKind::StorageFull, "at path current");
+    assert!(matches!(files::read_error("dir".as_ref(), wrapped), EngineError::Io { .. }));
 }
 
 #[derive(Clone, Debug)]

@@ -14,23 +14,22 @@ use lsm_tree::{
 use parking_lot::Mutex;
 
 use super::files::{self, reading};
-use super::garbage::{Collection, Reservations};
+use super::garbage::Collector;
 use super::store::{LATEST, Store};
 use super::value_log::OpenFiles;
 use crate::disk::DiskSpace;
 use crate::state::engine::{ChangeRef, FileCheck, Keyspace, Reader, delete_each};
 use crate::state::{EngineError, Record};
 
-/// Size of a table that a compaction writes. Small ones keep compactions short.
-const TABLE_BYTES: u64 = 16 << 20;
+/// The largest table that a compaction writes. Small ones keep compactions short.
+const TABLE_MAX_BYTES: u64 = 16 << 20;
+/// So many tables fit into the disk's reserve. A compaction writes about a dozen before it deletes any.
+const TABLES_IN_RESERVE: u64 = 32;
 /// With this many runs in level 0, the compactor has fallen behind, and writers compact before they go on.
 const WRITE_STALL_RUNS: usize = 20;
 /// If all tables together are at most this large, they get a major compaction after a split, which takes seconds.
 const COMPACTED_MAX_BYTES: u64 = 512 << 20;
-/// Garbage is collected whenever this share of a keyspace's bytes has changed. Each collection reads all pointers, so
-/// its cost for each change is the same at any size.
-const CHANGED_PERCENT: u64 = 25;
-/// The number of bytes that a deletion counts toward [`CHANGED_PERCENT`]: about the size of a prekey chunk.
+/// The changed bytes that a deletion counts as: about the size of a prekey chunk.
 const DELETED_BYTES: u64 = 1024;
 
 /// What all trees of a node share.
@@ -40,7 +39,6 @@ pub(super) struct Resources {
     pub(super) open_tables: Arc<DescriptorTable>,
     pub(super) open_value_files: Arc<OpenFiles>,
     pub(super) compactor: Compactor,
-    pub(super) reservations: Reservations,
     /// The size of all open trees.
     pub(super) disk_bytes: Arc<AtomicU64>,
 }
@@ -79,12 +77,12 @@ struct Inner {
     /// Held during a compaction and during a step of a collection.
     maintenance: Mutex<Maintenance>,
     /// A handle of each [`Snapshot`], until the compactor finds that it is the last one.
-    snapshots: Mutex<Vec<Arc<dyn Reader>>>,
+    snapshots: Mutex<Vec<SnapshotHandle>>,
     is_queued: AtomicBool,
-    /// Bytes that have changed since the last collection began.
+    /// Bytes that have changed since the collector's last step.
     changed_bytes: AtomicU64,
-    /// Whether a collection is due regardless of how much has changed.
-    is_collection_requested: AtomicBool,
+    /// [`Collector::garbage_bytes`], for readers that must not wait for a compaction.
+    garbage_bytes: AtomicU64,
     background_error: OnceLock<EngineError>,
     /// This tree's part of [`Resources::disk_bytes`].
     disk_bytes: Mutex<u64>,
@@ -93,7 +91,13 @@ struct Inner {
 #[derive(Default)]
 struct Maintenance {
     is_closed: bool,
-    collection: Option<Collection>,
+    collector: Collector,
+}
+
+struct SnapshotHandle {
+    reader: Arc<dyn Reader>,
+    /// The number of the newest value file that the snapshot keeps.
+    last_file: Option<u32>,
 }
 
 impl Tree {
@@ -117,11 +121,12 @@ impl Tree {
             snapshots: Mutex::default(),
             is_queued: AtomicBool::new(false),
             changed_bytes: AtomicU64::new(0),
-            // How much the last process has changed is not known.
-            is_collection_requested: AtomicBool::new(true),
+            garbage_bytes: AtomicU64::new(0),
             background_error: OnceLock::new(),
             disk_bytes: Mutex::new(0),
         });
+        // How much the last process has changed is not known.
+        inner.request_count();
         inner.report_size(inner.store.disk_bytes());
         inner.request_maintenance();
         Ok(Self { inner })
@@ -153,7 +158,8 @@ impl Tree {
 impl Drop for Tree {
     fn drop(&mut self) {
         let inner = &self.inner;
-        *inner.maintenance.lock() = Maintenance { is_closed: true, collection: None };
+        *inner.maintenance.lock() =
+            Maintenance { is_closed: true, collector: Collector::default() };
         inner.release_snapshots();
         inner.report_size(0);
         // A deleted file takes space for as long as it is open.
@@ -169,6 +175,20 @@ impl Inner {
         let mut reported = self.disk_bytes.lock();
         self.resources.disk_bytes.fetch_add(bytes.wrapping_sub(*reported), Ordering::Relaxed);
         *reported = bytes;
+    }
+
+    fn space(&self) -> DiskSpace {
+        let state = self.resources.disk_bytes.load(Ordering::Relaxed);
+        DiskSpace::of(self.store.dir(), state).unwrap_or_default()
+    }
+
+    fn table_bytes(&self) -> u64 {
+        TABLE_MAX_BYTES.min(self.space().reserve() / TABLES_IN_RESERVE)
+    }
+
+    /// Makes the collector count the garbage, as if everything had changed.
+    fn request_count(&self) {
+        self.changed_bytes.fetch_add(self.store.disk_bytes(), Ordering::Relaxed);
     }
 
     fn request_maintenance(self: &Arc<Self>) {
@@ -189,7 +209,7 @@ impl Inner {
     /// Deletes the files that only dropped snapshots have kept.
     fn release_snapshots(&self) {
         let _maintenance = self.maintenance.lock();
-        let is_dropped = |snapshot: &mut Arc<dyn Reader>| Arc::strong_count(snapshot) == 1;
+        let is_dropped = |handle: &mut SnapshotHandle| Arc::strong_count(&handle.reader) == 1;
         let dropped: Vec<_> = self.snapshots.lock().extract_if(.., is_dropped).collect();
         // The list is unlocked by now, so a new snapshot does not wait for the disk.
         drop(dropped);
@@ -199,7 +219,7 @@ impl Inner {
     fn compact_once(&self) -> Result<bool, EngineError> {
         let version = || self.store.lsm.current_version().id();
         let before = version();
-        let strategy = Arc::new(Leveled::default().with_table_target_size(TABLE_BYTES));
+        let strategy = Arc::new(Leveled::default().with_table_target_size(self.table_bytes()));
         self.compacting(|lsm| lsm.compact(strategy, LATEST))?;
         Ok(version() != before)
     }
@@ -217,34 +237,21 @@ impl Inner {
         Ok(())
     }
 
-    /// Takes a step of the running collection, or of a new one if that is due. Returns whether there was one.
+    /// Takes a step of garbage collection. Returns whether there was one.
     fn collect_once(&self) -> Result<bool, EngineError> {
         let mut maintenance = self.maintenance.lock();
         if maintenance.is_closed {
             return Ok(false);
         }
-        let collection = maintenance.collection.take().or_else(|| self.begin_collection_if_due());
-        let Some(mut collection) = collection else { return Ok(false) };
-        let dir = self.store.dir();
-        let space = DiskSpace::of(dir).unwrap_or(DiskSpace { total: 0, free: 0 });
-        if !collection.has_room(dir, space, &self.resources.reservations) {
-            // The next write tries again.
-            maintenance.collection = Some(collection);
-            return Ok(false);
-        }
-        maintenance.collection = collection.step(&self.store, &self.resources.reservations)?;
-        self.report_size(self.store.disk_bytes());
-        Ok(true)
-    }
 
-    fn begin_collection_if_due(&self) -> Option<Collection> {
-        let is_requested = self.is_collection_requested.swap(false, Ordering::AcqRel);
-        let changed_bytes = self.changed_bytes.load(Ordering::Relaxed);
-        if !is_requested && changed_bytes <= *self.disk_bytes.lock() * CHANGED_PERCENT / 100 {
-            return None;
-        }
-        self.changed_bytes.fetch_sub(changed_bytes, Ordering::Relaxed);
-        Collection::begin(&self.store)
+        let collector = &mut maintenance.collector;
+        collector.note_changes(self.changed_bytes.swap(0, Ordering::Relaxed));
+        let pinned = self.snapshots.lock().iter().filter_map(|handle| handle.last_file).max();
+        let has_stepped = collector.step(&self.store, self.space(), pinned)?;
+
+        self.garbage_bytes.store(collector.garbage_bytes(), Ordering::Relaxed);
+        self.report_size(self.store.disk_bytes());
+        Ok(has_stepped)
     }
 }
 
@@ -271,8 +278,8 @@ impl Keyspace for Tree {
     /// Does not read values, because a record that reappears after [`delete_range`](Self::delete_range) and a crash may
     /// have lost its value.
     fn keys(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Vec<u8>>, EngineError> {
-        let pointers = self.inner.store.pointers(from, to, limit)?;
-        Ok(pointers.into_iter().map(|(key, _)| key.to_vec()).collect())
+        let stored = self.inner.store.stored_in(from, to, limit)?;
+        Ok(stored.into_iter().map(|(key, _)| key.to_vec()).collect())
     }
 
     /// A deleted record takes space until a compaction meets it, and a node without writes never compacts. So this
@@ -289,16 +296,27 @@ impl Keyspace for Tree {
     /// In a large tree, nearly all keys of a range are in tables of their own, which `delete_range` has dropped. In a
     /// small one, most share a table with other keys. Their values are collected in the background.
     fn compact(&self) -> Result<(), EngineError> {
-        let store = &self.inner.store;
-        self.inner.is_collection_requested.store(true, Ordering::Release);
+        let inner = &self.inner;
+        inner.request_count();
         // The memtable has the tombstones.
         self.checkpoint()?;
         // The new tables are written before the old ones go, and a full disk would stop the node.
-        let free = DiskSpace::of(store.dir()).map_or(0, |space| space.free);
-        if store.lsm.disk_space() > COMPACTED_MAX_BYTES || free < 2 * COMPACTED_MAX_BYTES {
+        let tables = inner.store.lsm.disk_space();
+        if tables > COMPACTED_MAX_BYTES || !inner.space().fits_repair(tables) {
             return Ok(());
         }
-        self.inner.compacting(|lsm| lsm.major_compact(TABLE_BYTES, LATEST))
+        inner.compacting(|lsm| lsm.major_compact(inner.table_bytes(), LATEST))
+    }
+
+    fn collect_garbage(&self) {
+        self.inner.request_maintenance();
+    }
+
+    fn live_bytes(&self) -> u64 {
+        self.inner
+            .disk_bytes
+            .lock()
+            .saturating_sub(self.inner.garbage_bytes.load(Ordering::Relaxed))
     }
 
     fn checkpoint(&self) -> Result<(), EngineError> {
@@ -308,7 +326,8 @@ impl Keyspace for Tree {
 
     fn snapshot(&self) -> Option<Box<dyn Reader>> {
         let reader: Arc<dyn Reader> = self.inner.store.snapshot().into();
-        self.inner.snapshots.lock().push(Arc::clone(&reader));
+        let last_file = self.inner.store.values.files().last_number();
+        self.inner.snapshots.lock().push(SnapshotHandle { reader: Arc::clone(&reader), last_file });
         Some(Box::new(Snapshot { reader, _wake: WakeCompactor(Arc::clone(&self.inner)) }))
     }
 
@@ -316,18 +335,18 @@ impl Keyspace for Tree {
         self.inner.background_error.get().cloned()
     }
 
+    /// Leaves out the value files. Reading the records verifies all of their entries that are in use.
     fn file_checks(self: Arc<Self>) -> Vec<FileCheck> {
         let store = &self.inner.store;
         let mut checks: Vec<FileCheck> = Vec::new();
-        // The handles keep compactions and collections from deleting the files.
+        // The handles keep compactions from deleting the files.
         for table in store.lsm.current_version().iter_tables().cloned() {
             checks.push(Box::new(move || files::verify(&table.path, table.checksum().into_u128())));
         }
-        for file in store.values.files().iter().map(Arc::clone) {
-            checks.push(Box::new(move || file.verify()));
-        }
         checks.push(Box::new(move || {
             let store = &self.inner.store;
+            // An open descriptor would hide that a value file was deleted or replaced.
+            store.values.files().iter().for_each(|file| file.close());
             let _no_new_manifest = store.lsm.get_version_history_lock();
             files::verify_manifest(store.dir())
         }));

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{BufReader, Read as _, Write as _};
+use std::io::{BufReader, ErrorKind, Read as _, Write as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -23,8 +23,11 @@ use super::files::{damaged, list, read_error, sync_dir, sync_file};
 use crate::state::EngineError;
 
 const DIRECTORY: &str = "values";
-/// Length at which a file gets no more entries. Tests fill smaller ones.
-pub(super) const FILE_BYTES: u32 = if cfg!(test) { 1 << 20 } else { 64 << 20 };
+/// A file is full at this fraction of the log, so that a collection fits into any disk's reserve.
+const FILE_FRACTION: u64 = 32;
+/// The limits of that length. Tests fill smaller files.
+const FILE_MIN_BYTES: u64 = if cfg!(test) { 1 << 20 } else { 4 << 20 };
+const FILE_MAX_BYTES: u64 = 64 << 20;
 /// Size of one read or write of many entries.
 const BUFFER_BYTES: usize = 256 << 10;
 /// At most this many bytes are written between two syncs, because a larger sync would delay those of the write-ahead
@@ -69,6 +72,7 @@ pub(super) struct ValueFile {
 
 impl ValueLog {
     /// Opens the files in `file_list`, and deletes all others: a crash has left them behind.
+    /// A file that is missing or too short gets the length that it has.
     pub(super) fn open(
         tree_dir: &Path,
         file_list: &[u8],
@@ -86,7 +90,7 @@ impl ValueLog {
             let file = log.add(u32::from_le_bytes(number), u32::from_le_bytes(length));
             file.trim()?;
         }
-        let mut next_number = 0;
+        let mut next_number = log.files().last_number().map_or(0, |last| last + 1);
         for path in list(&log.dir)? {
             let Some(number) = number_in(&path) else { continue };
             next_number = next_number.max(number.saturating_add(1));
@@ -158,6 +162,16 @@ impl ValueFiles {
         self.0.values()
     }
 
+    pub(super) fn last_number(&self) -> Option<u32> {
+        self.0.keys().next_back().copied()
+    }
+
+    /// The file list: the number and the length of each file, as little-endian `u32`.
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let numbers = self.iter().flat_map(|file| [file.number, file.length()]);
+        numbers.flat_map(u32::to_le_bytes).collect()
+    }
+
     pub(super) fn bytes(&self) -> u64 {
         self.iter().map(|file| u64::from(file.length())).sum()
     }
@@ -168,8 +182,8 @@ impl ValueFile {
         self.length.load(Ordering::Acquire)
     }
 
-    /// Reads the value of `key`, whose entry is at `pointer` in this file.
-    pub(super) fn read(&self, key: &[u8], pointer: Pointer) -> Result<Vec<u8>, EngineError> {
+    /// Reads the entry of `key`, which is at `pointer` in this file.
+    pub(super) fn read(&self, key: &[u8], pointer: Pointer) -> Result<Entry, EngineError> {
         let open = || File::open(&self.path).map(Arc::new);
         let file = self.open_files.get_or_insert_with(&self.id, open);
         let file = file.map_err(|error| read_error(&self.path, error))?;
@@ -177,7 +191,7 @@ impl ValueFile {
         let read = file.read_exact_at(&mut bytes, pointer.offset.into());
         read.map_err(|error| read_error(&self.path, error))?;
         let entry = Entry::decode(pointer, bytes).filter(|entry| entry.key() == key);
-        entry.map(Entry::into_value).ok_or_else(|| self.mismatch())
+        entry.ok_or_else(|| self.mismatch())
     }
 
     /// Reads the entries that the file has now, in their order.
@@ -187,11 +201,17 @@ impl ValueFile {
         Ok(Scan { file: Arc::clone(self), reader, offset: 0, end: self.length() })
     }
 
-    /// Compares all entries with their checksums, and returns their size.
-    pub(super) fn verify(self: &Arc<Self>) -> Result<u64, EngineError> {
-        let mut scan = self.scan()?;
-        while scan.next_entry()?.is_some() {}
-        Ok(scan.end.into())
+    /// Makes the next read open the file again.
+    pub(super) fn close(&self) {
+        self.open_files.remove(&self.id);
+    }
+
+    /// Fails if the file ends before the entry at `pointer` does.
+    pub(super) fn check_contains(&self, pointer: Pointer) -> Result<(), EngineError> {
+        if pointer.offset + pointer.length > self.length() {
+            return Err(damaged(&self.path, "the file is truncated or missing"));
+        }
+        Ok(())
     }
 
     /// Deletes the file when the last snapshot that has it is dropped. No durable file list may list it any more.
@@ -201,14 +221,16 @@ impl ValueFile {
 
     /// Cuts off what a crash has left beyond the length in the file list.
     fn trim(&self) -> Result<(), EngineError> {
-        let metadata = fs::metadata(&self.path).map_err(|error| read_error(&self.path, error))?;
-        let length = u64::from(self.length());
-        if metadata.len() < length {
-            return Err(damaged(&self.path, "the file is truncated"));
-        }
-        if metadata.len() > length {
+        let found = match fs::metadata(&self.path) {
+            Ok(metadata) => u32::try_from(metadata.len()).unwrap_or(u32::MAX),
+            Err(error) if error.kind() == ErrorKind::NotFound => 0,
+            Err(error) => return Err(read_error(&self.path, error)),
+        };
+        let listed = self.length.fetch_min(found, Ordering::AcqRel);
+        if found > listed {
             let file = File::options().write(true).open(&self.path);
-            file.and_then(|file| file.set_len(length)).map_err(EngineError::io(&self.path))?;
+            file.and_then(|file| file.set_len(listed.into()))
+                .map_err(EngineError::io(&self.path))?;
         }
         Ok(())
     }
@@ -220,7 +242,7 @@ impl ValueFile {
 
 impl Drop for ValueFile {
     fn drop(&mut self) {
-        self.open_files.remove(&self.id);
+        self.close();
         if self.is_obsolete.load(Ordering::Acquire) {
             // If this fails, the next start deletes the file.
             let _ = fs::remove_file(&self.path);
@@ -254,7 +276,7 @@ impl Entry {
         &self.bytes[self.key_end..]
     }
 
-    fn into_value(mut self) -> Vec<u8> {
+    pub(super) fn into_value(mut self) -> Vec<u8> {
         self.bytes.drain(..self.key_end);
         self.bytes
     }
@@ -262,18 +284,24 @@ impl Entry {
 
 /// Reads a file from its start.
 pub(super) struct Scan {
-    pub(super) file: Arc<ValueFile>,
+    file: Arc<ValueFile>,
     reader: BufReader<File>,
     offset: u32,
     end: u32,
 }
 
 impl Scan {
-    /// The next entry; none after the last.
-    pub(super) fn next_entry(&mut self) -> Result<Option<Entry>, EngineError> {
-        if self.offset == self.end {
-            return Ok(None);
+    /// The next entries, of about this many `bytes`; `None` after the last.
+    pub(super) fn next_batch(&mut self, bytes: u32) -> Result<Option<Vec<Entry>>, EngineError> {
+        let end = self.end.min(self.offset + bytes);
+        let mut entries = Vec::new();
+        while self.offset < end {
+            entries.push(self.next_entry()?);
         }
+        Ok((!entries.is_empty()).then_some(entries))
+    }
+
+    fn next_entry(&mut self) -> Result<Entry, EngineError> {
         let failed = |error| read_error(&self.file.path, error);
         let mut bytes = vec![0; HEADER_BYTES];
         self.reader.read_exact(&mut bytes).map_err(failed)?;
@@ -287,7 +315,7 @@ impl Scan {
         self.reader.read_exact(&mut bytes[HEADER_BYTES..]).map_err(failed)?;
         let pointer = Pointer { file: self.file.number, offset: self.offset, length };
         self.offset += length;
-        Entry::decode(pointer, bytes).map(Some).ok_or_else(|| self.file.mismatch())
+        Entry::decode(pointer, bytes).ok_or_else(|| self.file.mismatch())
     }
 }
 
@@ -312,6 +340,7 @@ struct Head {
     writer: File,
     /// The length of the file with the buffered entries.
     end: u32,
+    full_at: u64,
     unsynced_bytes: usize,
 }
 
@@ -343,7 +372,7 @@ impl Appender {
         if self.buffer.len() >= BUFFER_BYTES {
             self.write()?;
         }
-        if self.head.as_ref().is_some_and(|head| head.end >= FILE_BYTES) {
+        if self.head.as_ref().is_some_and(|head| u64::from(head.end) >= head.full_at) {
             self.seal_head()?;
         }
         let mut head = match self.head.take() {
@@ -374,17 +403,14 @@ impl Appender {
         })
     }
 
-    /// Makes all entries durable. Returns the file list if it has changed: the number and the length of each file, as
-    /// little-endian `u32`.
+    /// Makes all entries durable. Returns the file list if it has changed.
     pub(super) fn sync(&mut self) -> Result<Option<Vec<u8>>, EngineError> {
         self.sync_head()?;
         if !self.is_changed {
             return Ok(None);
         }
         self.is_changed = false;
-        let files = self.log.files();
-        let numbers = files.iter().flat_map(|file| [file.number, file.length()]);
-        Ok(Some(numbers.flat_map(u32::to_le_bytes).collect()))
+        Ok(Some(self.log.files().encode()))
     }
 
     /// Makes sure that `file` gets no more entries.
@@ -413,7 +439,9 @@ impl Appender {
         sync_dir(&self.log.dir)?;
         let file = self.log.add(self.next_number, 0);
         self.next_number += 1;
-        Ok(Head { file, writer, end: 0, unsynced_bytes: 0 })
+        let full_at =
+            (self.log.files().bytes() / FILE_FRACTION).clamp(FILE_MIN_BYTES, FILE_MAX_BYTES);
+        Ok(Head { file, writer, end: 0, full_at, unsynced_bytes: 0 })
     }
 
     fn sync_head(&mut self) -> Result<(), EngineError> {

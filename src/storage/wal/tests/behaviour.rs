@@ -109,7 +109,7 @@ fn a_done_may_submit_even_when_the_queue_is_full() {
 }
 
 #[test]
-fn purging_the_groups_that_pin_the_oldest_segment_frees_it() {
+fn purging_the_entries_of_old_segments_frees_them() {
     let (mut test, _) = TestLog::open(&SimDisk::new()).unwrap();
     for _ in 0..20 {
         test.step(&Step::Append { group: 1, count: 1, bytes: 100 }).unwrap();
@@ -119,13 +119,13 @@ fn purging_the_groups_that_pin_the_oldest_segment_frees_it() {
     // Segments are freed after the callback, so the log may briefly report nothing to purge.
     let started = Instant::now();
     while test.wal.stats().segments > 1 {
-        for (group, last) in test.wal.groups_pinning_oldest_segment() {
+        for (group, last) in test.wal.entries_before(1) {
             result_of(|done| test.wal.purge(group, last, Bytes::new(), Some(done))).unwrap();
         }
         assert!(started.elapsed() < Duration::from_secs(10), "{:?}", test.wal.stats());
         std::thread::yield_now();
     }
-    assert!(test.wal.groups_pinning_oldest_segment().is_empty());
+    assert!(test.wal.entries_before(1).is_empty());
 }
 
 #[test]

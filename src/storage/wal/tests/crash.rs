@@ -86,7 +86,7 @@ fn a_log_works_normally_after_a_power_cut() {
             };
             *model = base.clone();
         }
-        next.run(&script[5..25]).unwrap_or_else(|fault| panic!("{context}: {fault}"));
+        next.run(&script[6..26]).unwrap_or_else(|fault| panic!("{context}: {fault}"));
         next.disk.power_cut(Tear::Nothing);
         assert_eq!(content(&next.disk).unwrap(), next.acknowledged.content(), "{context}");
     }
@@ -120,7 +120,7 @@ fn a_power_cut_while_opening_loses_nothing() {
 }
 
 #[test]
-fn the_script_goes_through_new_reused_and_oversized_segments() {
+fn the_script_goes_through_rewrites_and_new_reused_and_oversized_segments() {
     let disk = SimDisk::new();
     let (mut test, _) = TestLog::open(&disk).unwrap();
     test.run(&script()).unwrap();
@@ -132,4 +132,5 @@ fn the_script_goes_through_new_reused_and_oversized_segments() {
     });
     assert!(newest.max().unwrap() > 8, "{names:?}");
     assert!(test.wal.stats().segments < 7, "old segments are freed: {names:?}");
+    assert_eq!(test.wal.entries(ShardId(4)), Some((1, 3)), "two are from the first segment");
 }

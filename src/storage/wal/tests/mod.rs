@@ -8,6 +8,7 @@ mod crash;
 mod damage;
 mod faults;
 mod histories;
+mod rewrite;
 
 use std::collections::BTreeMap;
 use std::sync::mpsc;
@@ -225,12 +226,14 @@ fn read_content(wal: &Wal, recovery: &Recovery) -> BTreeMap<ShardId, ModelGroup>
 }
 
 /// All kinds of steps, many new and reused segments, and one batch that is longer than a segment.
+/// The entries of group 4 stay, so they are rewritten again and again.
 fn script() -> Vec<Step> {
     let mut script = vec![
         Step::Vote { group: 1, vote: 1 },
         Step::Append { group: 1, count: 3, bytes: 20 },
         Step::Vote { group: 9, vote: 7 },
         Step::Append { group: 2, count: 1, bytes: 0 },
+        Step::Append { group: 4, count: 4, bytes: 40 },
         Step::Committed { group: 1, committed: 1 },
     ];
     for round in 0..8 {
@@ -252,6 +255,9 @@ fn script() -> Vec<Step> {
         if round == 4 {
             script.push(Step::Append { group: 3, count: 2, bytes: 700 });
             script.push(Step::Skip { group: 3, ahead: 10 });
+            script.push(Step::Truncate { group: 4, count: 1 });
+            script.push(Step::Append { group: 4, count: 1, bytes: 10 });
+            script.push(Step::Purge { group: 4, keep: 3 });
         }
     }
     script.push(Step::Committed { group: 1, committed: 99 });

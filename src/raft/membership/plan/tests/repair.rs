@@ -3,13 +3,13 @@
 use super::*;
 
 /// Two nodes in each of three regions, with eight shards that are spread and balanced. Nodes 1 and 2 are in region a.
-fn six_nodes() -> ClusterState {
+pub(super) fn six_nodes() -> ClusterState {
     let mut state = in_regions(&["a", "a", "b", "b", "c", "c"], 8, &[]);
     settle(&mut state);
     state
 }
 
-fn reasons(state: &ClusterState, health: &ClusterHealth) -> Vec<Postponed> {
+pub(super) fn reasons(state: &ClusterState, health: &ClusterHealth) -> Vec<Postponed> {
     let membership = membership_with(state, health, &membership(state, &ids(ALL)));
     postponed(state, health, &membership).into_iter().collect()
 }
@@ -71,13 +71,13 @@ fn a_repair_without_a_node_room_or_quorum_waits_and_says_why() {
     assert_eq!(reasons(&state, &health_of(Health::LongDead, &[2, 3])), [Postponed::NoQuorum]);
 
     state.nodes.insert(NodeId(4), node(ACTIVE, "", ""));
-    health.full.insert(NodeId(4));
+    health.usage.disks.insert(NodeId(4), DiskSpace::new(0, 0));
     assert_eq!(settle_with(&mut state, &health), 0);
     drain(&mut state, &[3]);
     assert_eq!(settle_with(&mut state, &health), 0, "a drain needs room, too");
     assert_eq!(reasons(&state, &health), [Postponed::NoRoom(NodeId(4))]);
 
-    health.full.clear();
+    health.usage.disks.clear();
     assert_eq!(settle_with(&mut state, &health), 2);
 }
 

@@ -18,6 +18,7 @@ enum Event {
     },
     NameRegions(Vec<&'static str>),
     Split,
+    RaiseReplicas,
     /// So many moves begin, and are overtaken by the next event.
     BeginMoves(usize),
     Settle,
@@ -31,6 +32,7 @@ fn event() -> impl Strategy<Value = Event> {
         2 => node().prop_map(Event::Drain),
         1 => (node(), location()).prop_map(|(node, (region, zone))| Event::Relabel { node, region, zone }),
         1 => named.prop_map(Event::NameRegions),
+        1 => Just(Event::RaiseReplicas),
         1 => Just(Event::Split),
         2 => (1..3usize).prop_map(Event::BeginMoves),
         3 => Just(Event::Settle),
@@ -76,8 +78,12 @@ impl Model {
                 let _ = apply(state, ClusterCommand::SetVotingRegions { regions });
             }
             Event::Split => {
-                let current = new_replicas(state);
+                let current = new_replicas(state, &BTreeSet::new());
                 state.shards.insert(ShardId(state.shard_count()), Placement::new(current));
+            }
+            Event::RaiseReplicas => {
+                // It is refused if the nodes are too few or badly spread.
+                let _ = apply(state, ClusterCommand::RaiseReplicas { replicas: 5 });
             }
             Event::BeginMoves(count) => {
                 for _ in 0..count {

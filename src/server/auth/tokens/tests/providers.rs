@@ -13,14 +13,14 @@ async fn configured_for(provider: &str) -> World {
 }
 
 /// Checks that `claims` are those of `user` without any scope, and that the two changes give one each.
-async fn check(world: &World, claims: &Value, user: &str, operator: &Value, backend: &Value) {
+async fn check(world: &World, claims: &Value, user: &str, support: &Value, backend: &Value) {
     for (change, scopes) in
-        [(&json!({}), (false, false)), (operator, (true, false)), (backend, (false, true))]
+        [(&json!({}), (false, false)), (support, (true, false)), (backend, (false, true))]
     {
         let mut claims = claims.clone();
         claims.as_object_mut().unwrap().extend(change.as_object().unwrap().clone());
         let identity = world.read(&claims).await.unwrap();
-        assert_eq!((identity.is_operator, identity.is_backend), scopes, "{claims}");
+        assert_eq!((identity.may_diagnose, identity.is_backend), scopes, "{claims}");
         assert!(identity.is_backend || identity.is_of(&user.parse().unwrap()), "{claims}");
     }
 }
@@ -31,13 +31,13 @@ const UUID: &str = "5be86359-073c-434b-ad2d-a3932222dabe";
 async fn keycloak_has_roles_in_an_object() {
     let claims = json!({
         "iss": "https://sso.example.org/realms/chat", "aud": ["oncekey", "account"], "sub": UUID,
-        "typ": "Bearer", "azp": "app", "scope": "openid email oncekey:operator", "preferred_username": "alice",
+        "typ": "Bearer", "azp": "app", "scope": "openid email oncekey:support", "preferred_username": "alice",
         "realm_access": {"roles": ["offline_access", "default-roles-chat"]},
         "resource_access": {"account": {"roles": ["manage-account"]}},
     });
     let role = |name| json!({"realm_access": {"roles": ["offline_access", name]}});
     let world = configured_for("Keycloak").await;
-    check(&world, &claims, UUID, &role("oncekey:operator"), &role("oncekey:backend")).await;
+    check(&world, &claims, UUID, &role("oncekey:support"), &role("oncekey:backend")).await;
 }
 
 #[tokio::test]
@@ -45,15 +45,15 @@ async fn auth0_has_permissions_and_claims_named_by_urls() {
     let claims = json!({
         "iss": "https://chat.eu.auth0.com/", "sub": "auth0|6553da60a54af58e29493993", "azp": "app",
         "aud": ["https://keys.example.org", "https://chat.eu.auth0.com/userinfo"],
-        "scope": "openid profile oncekey:operator", "permissions": [], "https://keys.example.org/device": "2",
+        "scope": "openid profile oncekey:support", "permissions": [], "https://keys.example.org/device": "2",
     });
-    let operator = json!({"permissions": ["oncekey:operator"]});
+    let support = json!({"permissions": ["oncekey:support"]});
     let backend = json!({
         "sub": "backend@clients", "aud": "https://keys.example.org", "gty": "client-credentials",
         "permissions": ["oncekey:backend"],
     });
     let world = configured_for("Auth0").await;
-    check(&world, &claims, "auth0|6553da60a54af58e29493993", &operator, &backend).await;
+    check(&world, &claims, "auth0|6553da60a54af58e29493993", &support, &backend).await;
     assert_eq!(world.read(&claims).await.unwrap().device.map(|device| device.0), Some(2));
 }
 
@@ -66,7 +66,7 @@ async fn entra_names_its_user_in_oid_and_lists_up_to_200_groups() {
     });
     let backend = json!({"scp": null, "idtyp": "app", "roles": ["oncekey:backend"]});
     let world = configured_for("Microsoft Entra ID").await;
-    check(&world, &claims, UUID, &json!({"roles": ["oncekey:operator"]}), &backend).await;
+    check(&world, &claims, UUID, &json!({"roles": ["oncekey:support"]}), &backend).await;
 }
 
 #[tokio::test]
@@ -76,12 +76,12 @@ async fn cognito_names_the_client_and_no_audience() {
         "iss": issuer, "aud": null, "client_id": "APP-CLIENT-ID", "sub": UUID, "token_use": "access",
         "scope": "aws.cognito.signin.user.admin", "username": "alice", "device_key": "eu-west-1_a",
     });
-    let operator = json!({"cognito:groups": ["oncekey:operator"]});
+    let support = json!({"cognito:groups": ["oncekey:support"]});
     let backend = json!({
         "client_id": "BACKEND-CLIENT-ID", "sub": "BACKEND-CLIENT-ID", "scope": "oncekey/backend",
     });
     let world = configured_for("Amazon Cognito").await;
-    check(&world, &claims, UUID, &operator, &backend).await;
+    check(&world, &claims, UUID, &support, &backend).await;
     let id_token = json!({"iss": issuer, "aud": "APP-CLIENT-ID", "token_use": "id"});
     let detail = world.read(&id_token).await.err().unwrap().detail;
     assert_eq!(detail, "the claim client_id is missing (auth.audience_claim)");
@@ -96,5 +96,5 @@ async fn firebase_has_custom_claims_beside_its_own() {
     });
     let scope = |name| json!({ "scope": name });
     let world = configured_for("Firebase").await;
-    check(&world, &claims, user, &scope("oncekey:operator"), &scope("oncekey:backend")).await;
+    check(&world, &claims, user, &scope("oncekey:support"), &scope("oncekey:backend")).await;
 }

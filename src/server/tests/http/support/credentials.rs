@@ -60,7 +60,6 @@ impl Issuer {
                 device: "device".into(),
                 scopes: vec!["scope".into()],
             },
-            operator_scope: "oncekey:operator".into(),
             account_key_reset_scope: "oncekey:reset-account-key".into(),
             backend_scope: "oncekey:backend".into(),
             support_scope: "oncekey:support".into(),
@@ -79,8 +78,8 @@ impl Issuer {
         self.token_with(user, |_, claims| claims["device"] = device.into())
     }
 
-    pub(crate) fn operator(&self) -> String {
-        self.token_with("root", |_, claims| claims["scope"] = "oncekey:operator".into())
+    pub(crate) fn erase_token(&self) -> String {
+        self.token_with("root", |_, claims| claims["scope"] = "oncekey:erase".into())
     }
 
     pub(crate) fn token_with(

@@ -32,6 +32,11 @@ pub(crate) struct Fixture {
     _disk: TempDir,
 }
 
+/// The OpenAPI description of a node that authenticates both clients and operators.
+pub(crate) fn description() -> serde_json::Value {
+    serde_json::from_str(include_str!("../../../../../docs/reference/openapi.json")).unwrap()
+}
+
 /// A configuration of a node.
 pub(crate) fn config(disk: &TempDir) -> Config {
     let overrides = Overrides::default()

@@ -1,0 +1,49 @@
+//! Raises the number of replicas. That cannot be undone, so it is refused unless it helps.
+
+use std::collections::BTreeMap;
+
+use oncekey_types::NodeId;
+
+use super::{ClusterRefusal, ClusterResult, ClusterState};
+
+impl ClusterState {
+    pub(super) fn raise_replicas(&mut self, replicas: u16) -> ClusterResult {
+        let before = self.cluster.as_ref().ok_or(ClusterRefusal::NotFormed)?.replicas;
+        if replicas < before {
+            return Err(ClusterRefusal::FewerReplicas(before));
+        }
+        if replicas > before && replicas.is_multiple_of(2) {
+            return Err(ClusterRefusal::EvenReplicas(replicas));
+        }
+
+        let nodes = self.voters_possible(1, NodeId::place);
+        if nodes < replicas.into() {
+            return Err(ClusterRefusal::TooManyReplicas { nodes, replicas });
+        }
+
+        let loses_region = self.concentrates(replicas, |node| self.region(node));
+        if loses_region || self.concentrates(replicas, |node| self.location(node)) {
+            return Err(ClusterRefusal::ConcentratedReplicas(replicas));
+        }
+
+        self.cluster.as_mut().ok_or(ClusterRefusal::NotFormed)?.replicas = replicas;
+        self.drop_needless_splits();
+        Ok(())
+    }
+
+    /// Whether a shard can survive the loss of any `domain` now, but not with so many `replicas`.
+    fn concentrates<D: Ord>(&self, replicas: u16, domain: impl Fn(NodeId) -> D) -> bool {
+        let survives =
+            |voters: usize| self.voters_possible(voters.saturating_sub(1) / 2, &domain) >= voters;
+        survives(self.replicas().into()) && !survives(replicas.into())
+    }
+
+    /// How many voters the voting regions can hold, with at most `limit` in each `domain`.
+    fn voters_possible<D: Ord>(&self, limit: usize, domain: impl Fn(NodeId) -> D) -> usize {
+        let mut counts = BTreeMap::<D, usize>::new();
+        for node in self.active().filter(|node| !self.is_outside(*node)) {
+            *counts.entry(domain(node)).or_default() += 1;
+        }
+        counts.into_values().map(|count| count.min(limit)).sum()
+    }
+}

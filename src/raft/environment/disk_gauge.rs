@@ -1,0 +1,44 @@
+//! Measures a node's disk for [the rule](DiskSpace).
+
+use std::{
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+use oncekey_storage::{SimDisks, disk::DiskSpace, state::StateEngine, wal::Wal};
+
+#[derive(Clone)]
+pub(crate) struct DiskGauge {
+    pub(crate) folder: PathBuf,
+    pub(crate) simulated: Option<SimDisks>,
+    pub(crate) engine: StateEngine,
+    pub(crate) wal: Wal,
+    /// The size of the state at the last call of [`space`](Self::space).
+    pub(crate) state_bytes: Arc<AtomicU64>,
+}
+
+impl DiskGauge {
+    pub(crate) fn space(&self) -> DiskSpace {
+        let state = self.engine.disk_bytes();
+        self.state_bytes.store(state, Ordering::Relaxed);
+        DiskSpace { kept_log: self.wal.stats().kept_bytes, ..self.measure(state) }
+    }
+
+    /// Takes one system call, so it is cheap enough for every ping and upload.
+    pub(crate) fn is_in_reserve(&self) -> bool {
+        self.measure(self.state_bytes.load(Ordering::Relaxed)).is_in_reserve()
+    }
+
+    fn measure(&self, state: u64) -> DiskSpace {
+        let measured = match &self.simulated {
+            Some(disks) => {
+                disks.size().map(|size| DiskSpace::new(size, state + self.wal.stats().bytes))
+            }
+            None => DiskSpace::of(&self.folder, state).ok(),
+        };
+        DiskSpace { state, ..measured.unwrap_or_default() }
+    }
+}

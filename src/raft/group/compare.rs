@@ -1,0 +1,54 @@
+//! Compares a replica with the voters for as long as the node runs (ADR 24).
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::{task::JoinSet, time::sleep_until};
+
+use crate::{
+    group::{raft_group::Group, scrub::ScrubPace},
+    replication::{
+        applier::Applier,
+        comparison::{Origin, Verdict},
+    },
+};
+
+/// How often a replica that changes is compared.
+const COMPARE_EVERY: Duration = Duration::from_millis(500);
+/// How often it is compared while clients wait for a majority to agree.
+const COMPARE_URGENTLY_EVERY: Duration = Duration::from_millis(50);
+
+pub(crate) async fn run(group: Arc<Group>) {
+    loop {
+        tokio::select! {
+            biased;
+            _ = group.integrity.damaged() => {}
+            () = keep_comparing(&group) => {}
+        }
+        // If even this write fails, the node has a fault, or the state cannot be opened again.
+        let _ = group.applier.run(Applier::persist_damage).await;
+        group.integrity.intact().await;
+    }
+}
+
+async fn keep_comparing(group: &Arc<Group>) {
+    let integrity = &group.integrity;
+    let mut confirmed = None;
+    let mut scrub = JoinSet::new();
+    loop {
+        let own = integrity.next_to_compare(confirmed.take()).await;
+        if group.compare(own).await.verdict() == Verdict::Confirmed {
+            // A replica that was created from a snapshot keeps comparing, even while it is idle, until its checksum is
+            // independently confirmed.
+            confirmed = (integrity.origin() == Origin::Independent).then_some(own);
+            scrub.shutdown().await;
+        } else if integrity.has_dissenters() && scrub.is_empty() {
+            // A scrub can break a tie between two replicas without a third: one of them may find that its records do
+            // not match its own checksum.
+            let group = Arc::clone(group);
+            scrub.spawn(async move { group.scrub(ScrubPace::Urgent, |_| {}).await });
+        }
+        let is_urgent = !integrity.is_confirmed() && group.has_voter(group.me);
+        let period = if is_urgent { COMPARE_URGENTLY_EVERY } else { COMPARE_EVERY };
+        sleep_until(group.liveness.ticks.next(period)).await;
+    }
+}

@@ -1,0 +1,62 @@
+//! Keeps disks from filling up, as etcd's space quota does.
+//!
+//! Each reply to a ping says whether the sender's disk is in its reserve. So the node that receives
+//! an upload can refuse it, before it is forwarded or proposed. Nothing about that is stored or
+//! replicated, and the refusals end as soon as there is space.
+
+use std::{sync::Arc, time::Duration};
+
+use oncekey_state_machine::command::Command;
+use oncekey_types::ShardId;
+use tokio::time::sleep;
+
+use crate::{membership::groups::Groups, node::error::SubmitError};
+
+const RECLAIM_EVERY: Duration = Duration::from_millis(500);
+/// About the most that the memtables of all shards hold.
+const UNFLUSHED_MAX_BYTES: u64 = 64 << 20;
+
+/// Refuses a `command` that adds keys while a live replica of `shard` has no room for them.
+pub(super) fn check(groups: &Groups, shard: ShardId, command: &Command) -> Result<(), SubmitError> {
+    if !command.adds_keys() {
+        return Ok(());
+    }
+
+    let mut full = groups.liveness.nodes_in_reserve();
+    if groups.disk.is_in_reserve() {
+        full.push(groups.me);
+    }
+    let cluster = groups.membership.state();
+    let Some(placement) = cluster.shards.get(&shard) else { return Ok(()) };
+    match full.into_iter().find(|node| placement.includes(*node)) {
+        Some(node) => Err(SubmitError::DiskFull(node)),
+        None => Ok(()),
+    }
+}
+
+/// Flushes often while space is short. Then accepted keys show on the disk before more are accepted,
+/// and deleted ones are collected even in an idle shard.
+pub(super) async fn reclaim(groups: Arc<Groups>) {
+    loop {
+        sleep(RECLAIM_EVERY).await;
+        let space = groups.disk.space();
+        if space.free >= space.headroom() + UNFLUSHED_MAX_BYTES {
+            continue;
+        }
+
+        let intact = groups.all().filter(|group| !group.integrity.is_damaged());
+        let intact: Vec<_> = intact.cloned().collect();
+        for group in intact {
+            let blocking = group.blocking.clone();
+            // An error starts a repair or stops the node by itself.
+            let _ = blocking.run(move || group.integrity.observe(group.store.reclaim())).await;
+        }
+    }
+}
+
+/// Completes when this node's disk is in its reserve.
+pub(super) async fn reserve_reached(groups: &Groups) {
+    while !groups.disk.is_in_reserve() {
+        sleep(RECLAIM_EVERY).await;
+    }
+}

@@ -1,0 +1,101 @@
+//! The disk space that the snapshots on their way to a node will take. Several shards may fetch one
+//! at the same time, and each must leave room for the rest of the others.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use oncekey_storage::disk::DiskSpace;
+use oncekey_types::ShardId;
+use parking_lot::Mutex;
+use tokio::time::sleep;
+
+use crate::environment::DiskGauge;
+
+/// Time for the node to give back the log that it has kept.
+const PURGE_TIME: Duration = Duration::from_secs(3);
+
+pub(crate) struct StagingSpace {
+    gauge: DiskGauge,
+    copies: Mutex<BTreeMap<ShardId, CopySize>>,
+}
+
+/// All sizes are in bytes.
+#[derive(Default)]
+struct CopySize {
+    expected: u64,
+    staged: u64,
+    /// How much larger than its source's estimate an earlier copy was when it ran out of space.
+    /// Without it, each further attempt would fill the disk again.
+    underestimate: u64,
+}
+
+/// The space for one copy. Dropping it gives back what the copy has not used.
+pub(crate) struct Reservation<'a> {
+    space: &'a StagingSpace,
+    shard: ShardId,
+    /// Whether the disk keeps its headroom with both the copy and the old state.
+    pub(crate) fits_beside_old: bool,
+}
+
+impl StagingSpace {
+    pub(crate) fn new(gauge: DiskGauge) -> Self {
+        Self { gauge, copies: Mutex::default() }
+    }
+
+    /// Reserves space for a copy of about `estimate` bytes. Returns `None` if it does not even fit in
+    /// place of the `old_bytes` of the shard's state.
+    pub(crate) fn reserve(
+        &self,
+        shard: ShardId,
+        estimate: u64,
+        old_bytes: u64,
+    ) -> Option<Reservation<'_>> {
+        let mut copies = self.copies.lock();
+        let to_come: u64 =
+            copies.values().map(|copy| copy.expected.saturating_sub(copy.staged)).sum();
+        let copy = copies.entry(shard).or_default();
+        let expected = estimate + copy.underestimate;
+
+        let disk = self.gauge.space();
+        let state = disk.state.saturating_sub(old_bytes);
+        let without_old = DiskSpace { free: disk.free + old_bytes, state, ..disk };
+        if !without_old.fits_repair(to_come + expected) {
+            return None;
+        }
+
+        copy.expected = expected;
+        Some(Reservation { space: self, shard, fits_beside_old: disk.fits(to_come + expected) })
+    }
+
+    pub(crate) fn staged_bytes(&self, shard: ShardId) -> u64 {
+        self.copies.lock().get(&shard).map_or(0, |copy| copy.staged)
+    }
+}
+
+impl Reservation<'_> {
+    /// Notes that the copy has grown to `staged` bytes. Fails if it must be deleted, because the disk
+    /// stays in its reserve.
+    pub(crate) async fn note_staged(&self, staged: u64) -> Result<(), &'static str> {
+        let StagingSpace { gauge, copies } = self.space;
+        if gauge.space().is_in_reserve() {
+            sleep(PURGE_TIME).await;
+        }
+
+        let mut copies = copies.lock();
+        let copy = copies.entry(self.shard).or_default();
+        copy.staged = staged;
+        if gauge.space().is_in_reserve() {
+            copy.underestimate += (staged + staged / 16).saturating_sub(copy.expected);
+            return Err("the disk has become too full for the copy");
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        if let Some(copy) = self.space.copies.lock().get_mut(&self.shard) {
+            copy.expected = 0;
+            copy.staged = 0;
+        }
+    }
+}

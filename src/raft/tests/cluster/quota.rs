@@ -1,0 +1,53 @@
+//! Disks that fill up.
+
+use oncekey_raft::environment::Disks;
+use oncekey_state_machine::command::Erase;
+use oncekey_storage::SimDisks;
+
+use super::*;
+
+const FULL: NodeId = NodeId(3);
+
+/// Registers through each node until `expected` is the node whose disk is named as full.
+async fn wait_for_refusal(cluster: &Cluster, expected: Option<NodeId>) {
+    let deadline = Instant::now() + DEADLINE;
+    let mut poll = tokio::time::interval(Duration::from_millis(10));
+    for node in cluster.nodes.values() {
+        loop {
+            match try_submit(node, register()).await {
+                Err(SubmitError::DiskFull(full)) if expected == Some(full) => break,
+                Ok(_) if expected.is_none() => break,
+                other => assert!(Instant::now() < deadline, "{other:?}"),
+            }
+            poll.tick().await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_new_keys_are_refused_and_only_while_a_live_replica_is_in_its_reserve() {
+    let mut cluster = Cluster::planned(3, 1000);
+    let disks = SimDisks::new();
+    let mut config = cluster.config(FULL);
+    config.environment.disks = Disks::Simulated(disks.clone());
+    cluster.start_with(config).await;
+    cluster.start_node(NodeId(1)).await;
+    cluster.start_node(NodeId(2)).await;
+    cluster.formed().await;
+    submit(&cluster.nodes[&FULL], register()).await;
+
+    disks.set_size(0);
+    wait_for_refusal(&cluster, Some(FULL)).await;
+    assert_eq!(issued(&submit(&cluster.nodes[&FULL], fetch_command(0)).await), 1);
+    let erase = Erase { user: bob(), idempotency_key: IdempotencyKey::new("erase").unwrap() };
+    let erased = submit(&cluster.nodes[&FULL], Command::Erase(erase)).await;
+    assert!(!matches!(erased, Outcome::Refused(_)), "{erased:?}");
+
+    disks.set_size(1 << 30);
+    wait_for_refusal(&cluster, None).await;
+
+    disks.set_size(0);
+    wait_for_refusal(&cluster, Some(FULL)).await;
+    cluster.stop(FULL).await;
+    wait_for_refusal(&cluster, None).await;
+}

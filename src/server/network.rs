@@ -1,0 +1,32 @@
+//! The network of a real machine, on which nodes and witnesses connect as clients do.
+
+use std::{io, net::SocketAddr, sync::Arc, time::Duration};
+
+use futures_util::future::BoxFuture;
+use oncekey_http::TcpConnector;
+use oncekey_raft::environment::{Listener, Network, Stream, Tcp};
+
+struct SystemNetwork(TcpConnector);
+
+/// The last answer of DNS never expires here, so that nodes can reconnect while DNS is down.
+pub(crate) fn system() -> Arc<dyn Network> {
+    Arc::new(SystemNetwork(TcpConnector::new(Duration::MAX)))
+}
+
+impl Network for SystemNetwork {
+    fn bind(
+        &self,
+        address: SocketAddr,
+        buffer_bytes: Option<u32>,
+    ) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
+        Tcp.bind(address, buffer_bytes)
+    }
+
+    fn resolve<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<()>> {
+        Box::pin(async move { self.0.resolve(address).await.map(drop) })
+    }
+
+    fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Box<dyn Stream>>> {
+        Box::pin(async move { Ok(Box::new(self.0.connect(address).await?) as Box<dyn Stream>) })
+    }
+}
