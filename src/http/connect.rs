@@ -262,8 +262,8 @@ fn cause_of(error: &(dyn Error + 'static)) -> NetworkError {
     if let Some(known) = root.downcast_ref::<NetworkError>() {
         return known.clone();
     }
-    if root.downcast_ref().and_then(io::Error::get_ref).is_some_and(|inner| inner.is::<DnsError>())
-    {
+    let wrapped = root.downcast_ref().and_then(io::Error::get_ref);
+    if wrapped.is_some_and(|inner| inner.is::<DnsError>()) {
         return NetworkError::NameNotResolved;
     }
     match root.downcast_ref().map(io::Error::kind) {

@@ -93,7 +93,7 @@ async fn a_node_whose_log_hangs_ends_on_sigterm_and_names_the_disk() -> Result<(
     let dir = TempDir::new()?;
     let (mut cluster, _) = stall(dir.path(), "/log/").await?;
     let process = cluster.process_id(NODE).and_then(|id| Pid::from_raw(id.try_into().ok()?));
-    kill_process(process.context("the node does not run")?, Signal::INT)?;
+    kill_process(process.context("the node does not run")?, Signal::TERM)?;
     let status = cluster.wait_exit(NODE, LIMIT).await?;
     let log = cluster.log_tail(NODE, 5)?;
     ensure!(
@@ -107,6 +107,7 @@ async fn a_node_whose_log_hangs_ends_on_sigterm_and_names_the_disk() -> Result<(
 async fn stall(dir: &Path, name: &str) -> Result<(Cluster, PathBuf)> {
     let (shim, trigger) = (shim::compile("stall_sync", dir)?, dir.join("trigger"));
     let cluster = small()
+        .set("http.drain_timeout_ms", 1000)
         .variable(NODE, "TOKIO_WORKER_THREADS", "1")
         .variable(NODE, "LD_PRELOAD", shim.display().to_string())
         .variable(NODE, "ONCEKEY_TEST_STALL_PATH", name)

@@ -48,7 +48,9 @@ async fn run<A: AsRef<OsStr>>(arguments: &[A]) -> Result<(Output, String)> {
     let mut command = Command::new(binary::find()?);
     command.args(arguments);
     // The environment of the tests may have set them.
-    for name in ["TOKEN", "TOKEN_FILE", "CA", "ADMIN", "OPERATOR_KEY", "OPERATOR_KEY_FILE"] {
+    for name in
+        ["TOKEN", "TOKEN_FILE", "CA", "CERTIFICATE", "ADMIN", "OPERATOR_KEY", "OPERATOR_KEY_FILE"]
+    {
         command.env_remove(format!("ONCEKEY_{name}"));
     }
     let text = format!("{command:?}");

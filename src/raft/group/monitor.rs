@@ -218,11 +218,10 @@ impl Monitor {
 
     /// The alarms that a node can have in any role.
     fn local_alarm(&mut self) -> Option<GroupAlarm> {
-        if self.group.integrity.condition() == Condition::Deleted {
-            return Some(GroupAlarm::StateDeleted);
-        }
-        if let Condition::Damaged(reason) = self.group.integrity.condition() {
-            return Some(GroupAlarm::ReplicaDamaged(reason));
+        match self.group.integrity.condition() {
+            Condition::Deleted => return Some(GroupAlarm::StateDeleted),
+            Condition::Damaged(reason) => return Some(GroupAlarm::ReplicaDamaged(reason)),
+            Condition::Unconfirmed | Condition::Confirmed | Condition::Disputed => {}
         }
         if self.applies.check(self.group.metrics.applying.status()) > self.stall_max() {
             return Some(GroupAlarm::StateStalled);

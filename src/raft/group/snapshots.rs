@@ -120,6 +120,11 @@ async fn fetch(group: &Group, source: NodeId) -> Result<StagedSnapshot, BoxError
 
         let is_tight = reservation.as_ref().is_some_and(|space| !space.fits_beside_old);
         if is_tight && old_bytes > 0 && has_records(group)? {
+            tracing::info!(
+                shard = %group.name(),
+                from = source.0,
+                "the source of a snapshot verifies its records first, and sends few bytes meanwhile"
+            );
             // The old state may be the last resort if the source turns out to be damaged.
             open(Purpose::Verify).await?.verify().await?;
             delete_state(group).await?;

@@ -205,6 +205,7 @@ impl<'a> Planner<'a> {
             // A copy may take hours, so it outlasts the reboot of another voter.
             step.ok().flatten()?
         } else {
+            // A node that has returned keeps its replica, unless that wastes most of a copy.
             let step = step.ok()?.unwrap_or(cancel);
             let keeps_returned = self.returned(&placement.current.voters).is_subset(&step.voters);
             let keeps_copies = placement.added().all(|node| step.voters.contains(&node));

@@ -100,13 +100,8 @@ impl PeerService {
         groups.liveness.note_ping(from);
         let leads = groups.led().collect();
         let neighbours = groups.liveness.neighbours();
-        Pong {
-            leads,
-            progress,
-            neighbours,
-            fitness: groups.fitness(),
-            is_in_reserve: groups.disk.is_in_reserve(),
-        }
+        let is_in_reserve = groups.disk.is_in_reserve();
+        Pong { leads, progress, neighbours, fitness: groups.fitness(), is_in_reserve }
     }
 
     /// Refuses ids that no group can have, because each id that a peer asks about takes memory and a directory.

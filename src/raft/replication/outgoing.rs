@@ -131,11 +131,8 @@ impl SnapshotTransfers {
             id,
             SnapshotTransfer { shard, by, integrity, used: Instant::now(), free_min: None, source },
         );
-        Ok(OpenedSnapshot {
-            transfer: id,
-            header: encode_header(&header)?,
-            bytes: store.live_bytes(),
-        })
+        let header = encode_header(&header)?;
+        Ok(OpenedSnapshot { transfer: id, header, bytes: store.live_bytes() })
     }
 
     pub(crate) async fn pull(
@@ -153,8 +150,12 @@ impl SnapshotTransfers {
             Arc::clone(&transfer.source)
         };
         let mut source = source.lock_owned().await;
-        let read = blocking.run(move || (source.read(&pull), source.buffer.is_empty())).await;
-        let (piece, has_all_arrived) = read?;
+        // On a busy machine, each pull would wait in turn for a thread. The receiver would take that
+        // for a full link and ask for smaller pieces, each of which would wait just as long.
+        let is_buffered = source.has_buffered(&pull);
+        let mut read = move || (source.read(&pull), source.buffer.is_empty());
+        let (piece, has_all_arrived) =
+            if is_buffered { read() } else { blocking.run(read).await? };
         // After an error of the view, the stream would lack records.
         if piece.is_err() || has_all_arrived {
             self.open.lock().remove(&id);
@@ -175,7 +176,11 @@ impl SnapshotTransfers {
 }
 
 impl SnapshotStream {
-    /// Reads the piece that `pull` asks for. Blocks.
+    fn has_buffered(&self, pull: &PullSnapshot) -> bool {
+        pull.offset.saturating_add(pull.length) <= self.start + self.buffer.len()
+    }
+
+    /// Reads the piece that `pull` asks for. Blocks, unless the piece is buffered.
     fn read(&mut self, pull: &PullSnapshot) -> Result<Bytes, BoxError> {
         self.integrity.check_may_copy()?;
         let arrived = pull.received.saturating_sub(self.start).min(self.buffer.len());
@@ -197,5 +202,39 @@ impl SnapshotStream {
         }
         let end = self.buffer.len();
         Ok(Bytes::copy_from_slice(&self.buffer[from.min(end)..to.min(end)]))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::{FutureExt as _, future::pending};
+    use oncekey_storage::state::{MemoryState, StateEngine};
+
+    use super::*;
+    use crate::environment::fault::FaultSink;
+
+    #[tokio::test]
+    async fn a_buffered_piece_waits_for_no_thread() {
+        let shard = ShardId::FIRST;
+        let by = NodeId(2);
+        let engine = StateEngine::in_memory(&MemoryState::new(), 1 << 20);
+        let integrity = Arc::new(Integrity::new(shard, FaultSink::default()));
+        let source = Arc::new(tokio::sync::Mutex::new(SnapshotStream {
+            integrity: Arc::clone(&integrity),
+            view: engine.shard(shard).unwrap().view().unwrap(),
+            encoder: Encoder::Membership { is_done: true },
+            purpose: Purpose::Copy,
+            buffer: BytesMut::zeroed(10),
+            start: 0,
+        }));
+        let transfer =
+            SnapshotTransfer { shard, by, integrity, used: Instant::now(), free_min: None, source };
+        let transfers = SnapshotTransfers::default();
+        transfers.open.lock().insert(1, transfer);
+
+        let busy = Blocking::Inline(Arc::new(|_| pending().boxed()));
+        let pull = |length| PullSnapshot { transfer: 1, offset: 4, length, received: 4 };
+        assert_eq!(transfers.pull(by, pull(6), &busy).now_or_never().unwrap().unwrap().len(), 6);
+        assert!(transfers.pull(by, pull(7), &busy).now_or_never().is_none());
     }
 }

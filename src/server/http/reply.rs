@@ -203,3 +203,18 @@ pub(crate) fn over_limit(
 pub(crate) fn unknown_device(device: DeviceId) -> Problem {
     Refusal::UnknownDevice { device }.into()
 }
+
+#[cfg(test)]
+mod tests {
+    use oncekey_types::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn a_full_disk_tells_the_client_when_to_retry() {
+        let problem = unanswered(&SubmitError::DiskFull(NodeId(2)));
+        let response = Rejection::from(problem).into_response();
+        assert_eq!(response.status().as_u16(), 507);
+        assert_eq!(response.headers()["retry-after"], "30");
+    }
+}

@@ -173,14 +173,8 @@ impl Operation {
     }
 }
 
-const ONE_TIME_PREKEYS: &[Code] = &[
-    PreKeyIdUsed,
-    PoolFull,
-    LimitExceeded,
-    InvalidKey,
-    InvalidSignature,
-    Code::InsufficientStorage,
-];
+const ONE_TIME_PREKEYS: &[Code] =
+    &[PreKeyIdUsed, PoolFull, LimitExceeded, InvalidKey, InvalidSignature, InsufficientStorage];
 const SIGNED_PREKEY: &[Code] = &[InvalidKey, InvalidSignature, InvalidValidity];
 const IMPORT: &[Code] = &[
     ImportConflict,
@@ -432,7 +426,7 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .problems(&[&[ClusterNotNew, NoQuorum]]),
     operation(Post, path::RESTORE_RECORDS, "restore_records", handler!(restore::records))
         .summary("Restore one chunk of a backup, which is the request body.")
-        .problems(&[&[ClusterNotNew, EpochChanged, InvalidBody, LimitExceeded, BodyTooLarge, NoQuorum, Code::InsufficientStorage]]),
+        .problems(&[&[ClusterNotNew, EpochChanged, InvalidBody, LimitExceeded, BodyTooLarge, NoQuorum, InsufficientStorage]]),
     operation(Post, path::RESTORE_ERASURES, "restore_erasures", handler!(restore::erasures))
         .summary("Erase the named users from the restored data. Send this after all chunks.")
         .body(json::<backup_types::Erasures>)

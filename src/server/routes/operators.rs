@@ -31,8 +31,8 @@ pub(super) async fn admit(
 ) -> Result<Option<InUse>, Rejection> {
     let mut in_use = None;
     if operation.is_none_or(|operation| operation.access != Access::OpenOnAdmin) {
-        authorize(app, operation.map_or(Access::Operator, |operation| operation.access), head)
-            .await?;
+        let access = operation.map_or(Access::Operator, |operation| operation.access);
+        authorize(app, access, head).await?;
         let client = head.extensions.get::<ClientAddress>();
         in_use = client.and_then(|client| client.connection.as_ref()).map(Connection::begin);
     }

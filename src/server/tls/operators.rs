@@ -96,7 +96,7 @@ fn reason(error: Error) -> String {
     }
 }
 
-/// The part of the handshake: it asks for a certificate, and checks that the client has its key.
+/// The handshake accepts any certificate whose key the client has. Each request then verifies it.
 impl ClientCertVerifier for OperatorVerifier {
     fn client_auth_mandatory(&self) -> bool {
         false

@@ -65,7 +65,7 @@ impl Provider {
         self.ask(&format!("user {device} {user}")).await
     }
 
-    /// An access token from client credentials, with the scope of backends or of operators.
+    /// An access token from client credentials, with this `scope`.
     pub(crate) async fn program_token(&mut self, scope: &str) -> Result<String> {
         self.ask(&format!("program {scope}")).await
     }

@@ -313,10 +313,8 @@ impl Keyspace for Tree {
     }
 
     fn live_bytes(&self) -> u64 {
-        self.inner
-            .disk_bytes
-            .lock()
-            .saturating_sub(self.inner.garbage_bytes.load(Ordering::Relaxed))
+        let garbage = self.inner.garbage_bytes.load(Ordering::Relaxed);
+        self.inner.disk_bytes.lock().saturating_sub(garbage)
     }
 
     fn checkpoint(&self) -> Result<(), EngineError> {
