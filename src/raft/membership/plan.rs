@@ -189,9 +189,13 @@ impl<'a> Planner<'a> {
     }
 
     /// The nodes whose disks cannot take the rest of the copy that they are getting.
+    ///
+    /// The node must say so itself. The projection alone counts a copy twice while it is on the disk
+    /// but belongs to no replica, as before it is installed, and would throw away the work of hours.
     fn out_of_space(&self, placement: &Placement) -> BTreeSet<NodeId> {
         let is_full = |node: &NodeId| self.disks.get(node).is_some_and(|disk| !disk.fits_repair(0));
-        placement.added().filter(is_full).collect()
+        let complaining = placement.added().filter(|node| self.health.usage.full.contains(node));
+        complaining.filter(is_full).collect()
     }
 
     /// Replaces or cancels a move of voters that events have overtaken.

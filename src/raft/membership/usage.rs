@@ -1,6 +1,6 @@
 //! How large the shards are and how full the disks, according to the nodes' reports.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use oncekey_storage::disk::DiskSpace;
 use oncekey_types::{NodeId, ShardId};
@@ -13,6 +13,8 @@ pub(crate) struct DiskUsage {
     pub(crate) disks: BTreeMap<NodeId, DiskSpace>,
     /// How much each node has of each shard, in a replica or in an unfinished copy.
     pub(crate) shard_bytes: BTreeMap<NodeId, BTreeMap<ShardId, u64>>,
+    /// The nodes that have found no room for a snapshot, or whose disks are in their reserve.
+    pub(crate) full: BTreeSet<NodeId>,
 }
 
 /// How far the new replicas of a shard have been copied, all of them together.

@@ -348,6 +348,12 @@ fn usage(reports: &LiveReports) -> DiskUsage {
     for (node, report) in reports {
         usage.disks.insert(*node, report.disk);
         usage.shard_bytes.insert(*node, report.shard_bytes.clone());
+
+        let lacks_room =
+            report.group_alarms.iter().any(|raised| raised.alarm == GroupAlarm::NoRoom);
+        if lacks_room || !report.disk.fits_repair(0) {
+            usage.full.insert(*node);
+        }
     }
     usage
 }

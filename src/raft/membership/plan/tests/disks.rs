@@ -70,8 +70,18 @@ fn a_copy_that_no_longer_fits_is_cancelled_and_the_node_is_named() {
     begin_move(&mut state, &ClusterHealth::default()).unwrap();
     let mut health = all_up(&state, 70);
     health.usage.disks.insert(NodeId(4), DiskSpace::new(50 * PERCENT, 0));
+    health.usage.full.insert(NodeId(4));
     assert_eq!(settle_with(&mut state, &health), 1);
     assert_eq!(reasons(&state, &health), [Postponed::NoRoom(NodeId(4))]);
+}
+
+#[test]
+fn a_finished_copy_that_is_not_yet_installed_is_not_cancelled() {
+    let mut state = replacing();
+    begin_move(&mut state, &ClusterHealth::default()).unwrap();
+    let mut health = all_up(&state, 70);
+    health.usage.disks.insert(NodeId(4), DiskSpace::new(100 * PERCENT, 70 * PERCENT));
+    assert_eq!(next_move(&state, &health), None);
 }
 
 #[test]
