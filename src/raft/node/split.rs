@@ -47,6 +47,12 @@ const TARGET_TIMEOUT: Duration = Duration::from_secs(30);
 /// A round cannot shrink once it is released. If the link then falls to a megabyte a second, its
 /// users are still served within five seconds.
 const ROUND_MAX_BYTES: usize = 4 << 20;
+/// Each round flushes the source's memtable, so a round has at least this size if its bytes arrive
+/// within [`ROUND_TIME`]. On busy nodes, smaller rounds would make a split crawl.
+const ROUND_USUAL_BYTES: usize = 576 << 10;
+const ROUND_TIME: Duration = Duration::from_millis(500);
+/// Each part costs the target a commit.
+const PART_MIN_BYTES: usize = 24 << 10;
 /// Users in the first round, and in any round.
 const USERS_FIRST: usize = 8;
 const USERS_MAX: usize = 16 * 1024;
@@ -130,8 +136,8 @@ impl<'a> Mover<'a> {
         // A view flushes the memtable. The first flush can be large, and nobody should wait for it.
         let mut view = self.view().await?;
         let mut users = USERS_FIRST;
-        let mut window = Window::up_to(ROUND_MAX_BYTES / 2);
-        let mut round_bytes = round_size(&window);
+        let mut window = Window::between(2 * PART_MIN_BYTES, ROUND_MAX_BYTES / 2);
+        let mut round_bytes = window.bytes();
         let mut target =
             routing::read_meta(&self.growth.groups, self.target, deadline).await?.ownership;
         loop {
@@ -239,7 +245,8 @@ impl<'a> Mover<'a> {
 
 /// The window shrinks only when all its bytes are late, so a round must have at least two of them.
 fn round_size(window: &Window) -> usize {
-    ROUND_MAX_BYTES.min(window.bytes() * 5 / 2)
+    let min_bytes = window.bytes_in(ROUND_TIME).min(ROUND_USUAL_BYTES);
+    (window.bytes() * 5 / 2).clamp(min_bytes, ROUND_MAX_BYTES)
 }
 
 fn advanced(outcome: Outcome) -> Result<Ownership, BoxError> {

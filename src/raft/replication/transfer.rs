@@ -29,7 +29,7 @@ use crate::{
         snapshot::{Decoder, StagedSnapshot, chunk_frames},
         staging_space::Reservation,
         types::LogId,
-        window::{WINDOW_MAX_BYTES, Window},
+        window::{WINDOW_MAX_BYTES, WINDOW_MIN_BYTES, Window},
     },
     transport::{link::CallError, pool::PeerPool},
 };
@@ -179,7 +179,7 @@ impl Download<'_> {
         // The pulls are not polled while a piece waits for the disk, so none of them may be the one that dials.
         let link = &self.pool.link(self.node).await?;
         let node = self.node;
-        let mut window = Window::up_to(WINDOW_MAX_BYTES);
+        let mut window = Window::between(WINDOW_MIN_BYTES, WINDOW_MAX_BYTES);
         let mut pulls = FuturesOrdered::new();
         let mut asked_up_to = self.received;
         let mut reported_at = Instant::now();

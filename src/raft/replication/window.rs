@@ -9,10 +9,9 @@ use std::time::Duration;
 
 /// Enough for 100 MB/s at a round trip of 150 ms. The sender holds this much in memory.
 pub(crate) const WINDOW_MAX_BYTES: usize = 16 << 20;
-const WINDOW_MIN_BYTES: usize = 2 * PIECE_MIN_BYTES;
+pub(crate) const WINDOW_MIN_BYTES: usize = 16 << 10;
 /// The most that one reply carries.
 pub(crate) const PIECE_MAX_BYTES: usize = 256 << 10;
-const PIECE_MIN_BYTES: usize = 8 << 10;
 /// Pieces in a window, so that it changes in small steps.
 const PIECES: usize = 8;
 /// How much the transfer may delay other replies. A quarter of a round trip is added, for the jitter of long links.
@@ -20,6 +19,8 @@ const DELAY_MAX: Duration = Duration::from_millis(25);
 
 pub(crate) struct Window {
     bytes: usize,
+    /// The smallest window has two pieces.
+    min_bytes: usize,
     max_bytes: usize,
     /// The time for a reply when this transfer fills no buffer.
     unloaded: Duration,
@@ -30,9 +31,10 @@ pub(crate) struct Window {
 }
 
 impl Window {
-    pub(crate) fn up_to(max_bytes: usize) -> Self {
+    pub(crate) fn between(min_bytes: usize, max_bytes: usize) -> Self {
         Self {
-            bytes: WINDOW_MIN_BYTES,
+            bytes: min_bytes,
+            min_bytes,
             max_bytes,
             unloaded: Duration::ZERO,
             late_bytes: 0,
@@ -44,6 +46,17 @@ impl Window {
         self.bytes
     }
 
+    /// About how many bytes arrive in `time`.
+    pub(crate) fn bytes_in(&self, time: Duration) -> usize {
+        let bytes = self.bytes as u128 * time.as_micros() / self.aim().as_micros();
+        usize::try_from(bytes).unwrap_or(usize::MAX)
+    }
+
+    /// The time for a reply at which the window neither grows nor shrinks.
+    fn aim(&self) -> Duration {
+        self.unloaded + self.unloaded / 4 + DELAY_MAX
+    }
+
     /// The pause after a piece of `length` bytes that spreads a window over one round trip. On an
     /// idle link no replies set the pace yet, and a whole window at once would fill the buffers.
     pub(crate) fn pause_after(&self, length: usize) -> Duration {
@@ -52,16 +65,16 @@ impl Window {
 
     /// The length of the next piece to ask for, if there is room for one beside the bytes `in_flight`.
     pub(crate) fn next_piece(&self, in_flight: usize) -> Option<usize> {
-        let length = (self.bytes / PIECES).clamp(PIECE_MIN_BYTES, PIECE_MAX_BYTES);
+        let length = (self.bytes / PIECES).clamp(self.min_bytes / 2, PIECE_MAX_BYTES);
         (in_flight + length <= self.bytes).then_some(length)
     }
 
     /// Notes that a piece of `length` bytes `took` so long to arrive.
     pub(crate) fn note_reply(&mut self, length: usize, took: Duration) {
         // What delays the smallest window is not this transfer, but a longer route or other traffic.
-        let is_smallest = self.bytes == WINDOW_MIN_BYTES;
+        let is_smallest = self.bytes == self.min_bytes;
         self.unloaded = if is_smallest { took } else { self.unloaded.min(took) };
-        let aim = self.unloaded + self.unloaded / 4 + DELAY_MAX;
+        let aim = self.aim();
         self.is_slow_start &= took <= self.unloaded + self.unloaded / 4;
         // A full buffer delays every piece. A busy machine or a lost packet delays only some, and must not slow the
         // transfer down.
@@ -74,7 +87,7 @@ impl Window {
         let share = usize::try_from(share).unwrap_or(usize::MAX).clamp(length / 2, length * 2);
         let share = if self.is_slow_start { length * 2 } else { share };
         let bytes = (self.bytes + share).saturating_sub(length);
-        self.bytes = bytes.clamp(WINDOW_MIN_BYTES, self.max_bytes);
+        self.bytes = bytes.clamp(self.min_bytes, self.max_bytes);
     }
 }
 
@@ -123,7 +136,11 @@ mod tests {
             (1_000_000, 1, 70),
             (100_000, 150, 300),
         ] {
-            let (used, delay) = transfer(&mut Window::up_to(WINDOW_MAX_BYTES), rate, round_trip_ms);
+            let (used, delay) = transfer(
+                &mut Window::between(WINDOW_MIN_BYTES, WINDOW_MAX_BYTES),
+                rate,
+                round_trip_ms,
+            );
             let link = format!("{rate} B/s, {round_trip_ms} ms: {used} % used, {delay:?} of delay");
             assert!(used >= 88 && delay <= Duration::from_millis(delay_ms), "{link}");
         }
@@ -131,7 +148,7 @@ mod tests {
 
     #[test]
     fn pieces_that_are_late_now_and_then_do_not_shrink_the_window() {
-        let mut window = Window::up_to(WINDOW_MAX_BYTES);
+        let mut window = Window::between(WINDOW_MIN_BYTES, WINDOW_MAX_BYTES);
         for piece in 0..1000 {
             let took = Duration::from_millis(if piece % 4 == 3 { 900 } else { 150 });
             window.note_reply(window.next_piece(0).unwrap(), took);
@@ -141,7 +158,7 @@ mod tests {
 
     #[test]
     fn a_transfer_fills_a_link_that_has_become_longer() {
-        let mut window = Window::up_to(WINDOW_MAX_BYTES);
+        let mut window = Window::between(WINDOW_MIN_BYTES, WINDOW_MAX_BYTES);
         transfer(&mut window, 10_000_000, 10);
         let (used, _) = transfer(&mut window, 10_000_000, 150);
         assert!(used >= 85, "{used} %");

@@ -149,7 +149,9 @@ mod tests {
         async fn receive(&self, end: u64) -> Outcome {
             let mut offsets = 0..PARTS;
             let read = |bytes| ready(Ok(part(offsets.next().unwrap(), bytes)));
-            send(&mut Window::up_to(1 << 20), read, |part| self.ingest(part, end)).await.unwrap()
+            send(&mut Window::between(16 << 10, 1 << 20), read, |part| self.ingest(part, end))
+                .await
+                .unwrap()
         }
     }
 
