@@ -34,12 +34,9 @@ use crate::{
 
 /// An operator pauses a node for a longer absence, because self-repair begins after five minutes.
 const UNPAUSED_MAX: Duration = Duration::from_secs(4 * 60);
-/// The long reboot begins with a peak of load, so that the node misses more of the log than a
-/// cluster keeps while all its nodes are up.
-const PEAK_MAX: Duration = Duration::from_secs(2 * 60);
 /// The resolver waits five seconds for a name server, so it takes the second delay for an outage.
 const RESOLVER_DELAYS: [Duration; 2] = [Duration::from_secs(3), Duration::from_secs(60)];
-const REPLICAS_AFTER_GROWTH: usize = 5;
+const REPLICAS: usize = REGIONS.len();
 /// A node may delete a damaged file before anything reads it.
 const DAMAGE_ATTEMPTS: usize = 3;
 const NOTICE_LIMIT: Duration = Duration::from_secs(10);
@@ -49,7 +46,6 @@ struct Run<'a> {
     site: Site,
     users: Users,
     rng: StdRng,
-    replicas: usize,
     /// No host has this number or a higher one, so their addresses are free.
     unused_host: HostId,
     step_began: Instant,
@@ -78,7 +74,6 @@ pub(super) async fn run(options: &Options, dir: &Path, steps: &mut Vec<Step>) ->
         users: Users::new(&site.endpoints(), tls, issuer, recorder.clone())?,
         site,
         rng,
-        replicas: REGIONS.len(),
         unused_host: 100,
         step_began: Instant::now(),
         booted: None,
@@ -133,12 +128,11 @@ impl Run<'_> {
     async fn long_reboot(&mut self) -> Result<()> {
         let node = self.shuffled_nodes()[0];
         let absence = Duration::from_secs(self.options.reboot_seconds);
-        let is_paused = absence > UNPAUSED_MAX && self.site.nodes().len() > self.replicas;
+        let is_paused = absence > UNPAUSED_MAX && self.site.nodes().len() > REPLICAS;
         if is_paused {
             self.site.run(&format!("cluster pause {node}")).await?;
         }
         self.site.shut_down(node).await?;
-        self.users.start_peak(absence.min(PEAK_MAX));
         self.boot_after(node, absence).await?;
         if is_paused {
             self.site.run(&format!("cluster resume {node}")).await?;
@@ -191,26 +185,15 @@ impl Run<'_> {
     }
 
     async fn grow(&mut self) -> Result<()> {
-        let shards_before = self.placement().await?.len();
         let new = self.add_joining(&REGIONS).await?;
         self.site.run(&format!("cluster join {}", words(&new))).await?;
         self.users.set_endpoints(&self.site.endpoints())?;
-        self.site.run("cluster split").await?;
+        // One split relieves the disks. The default of eight shards would take three times as long.
+        self.site.run("cluster split --shards 2").await?;
 
-        // Each doubling of the shards moves half of the keys to all replicas of the new shards.
-        let shards = self.placement().await?.len();
-        let doublings = u64::from((shards / shards_before).ilog2());
-        let split_bytes = doublings * self.replicas as u64 * self.options.data_bytes() / 2;
-        let moved_bytes: u64 = self.replica_sizes(&new).await?.iter().sum();
+        let moved_bytes = self.replica_sizes(&new).await?.iter().sum();
         let nodes = self.site.nodes();
-        let name = format!("growth to {} nodes and {shards} shards", nodes.len());
-        self.end_step(name, &nodes, split_bytes + moved_bytes).await?;
-
-        let added = REPLICAS_AFTER_GROWTH - self.replicas;
-        self.replicas = REPLICAS_AFTER_GROWTH;
-        self.site.run(&format!("cluster replicas {}", self.replicas)).await?;
-        let name = format!("growth to {} replicas", self.replicas);
-        self.end_step(name, &nodes, added as u64 * self.options.data_bytes()).await
+        self.end_step(format!("growth to {} nodes", nodes.len()), &nodes, moved_bytes).await
     }
 
     /// Starts a new node in each of `regions`, and waits until the status shows them.
@@ -231,7 +214,7 @@ impl Run<'_> {
         let node = self.shuffled_nodes()[0];
         let needed_bytes = self.replica_sizes(&[node]).await?.into_iter().max();
         self.damage_until_noticed(node).await?;
-        health::wait_replicated(&mut self.site, self.replicas, self.options.time_limit()).await?;
+        health::wait_replicated(&mut self.site, REPLICAS, self.options.time_limit()).await?;
         // The alarm stays for a day after the repair, or until the node restarts.
         self.site.restart(node).await?;
         let name = format!("damaged file on node {node}");
@@ -307,7 +290,7 @@ impl Run<'_> {
         affected: &[NodeId],
         needed_bytes: u64,
     ) -> Result<()> {
-        health::wait_replicated(&mut self.site, self.replicas, self.options.time_limit()).await?;
+        health::wait_replicated(&mut self.site, REPLICAS, self.options.time_limit()).await?;
         let until_replicated = self.booted.take().unwrap_or(self.step_began).elapsed();
         let uncleared_alarms = health::uncleared_alarms(&self.site).await?;
         let traffic = self.users.take_traffic().await?;

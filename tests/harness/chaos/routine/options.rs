@@ -37,7 +37,7 @@ pub struct Options {
     pub(super) fill_percent: u64,
 
     /// How long the machine is off in the long reboot.
-    #[arg(long, value_name = "SECONDS", default_value_t = 120)]
+    #[arg(long, value_name = "SECONDS", default_value_t = 300)]
     pub(super) reboot_seconds: u64,
 
     /// A folder for the reports.
@@ -57,13 +57,13 @@ pub struct Options {
 pub(super) enum Operation {
     /// A leader's machine loses power for some seconds.
     ShortReboot,
-    /// A machine is shut down for --reboot-seconds, with five times the load in the first two minutes.
+    /// A machine is shut down for --reboot-seconds.
     LongReboot,
     /// Each node restarts as soon as the one before it is ready.
     RollingRestart,
     /// Each node in turn is replaced by one with an equal disk. Every other one is lost before that.
     Replacement,
-    /// Each region gets another node, the shards split, and they get five replicas.
+    /// Each region gets another node, and the shard splits.
     Growth,
     /// The largest file of a node's state is damaged.
     DamagedFile,

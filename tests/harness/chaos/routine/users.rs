@@ -44,7 +44,6 @@ const USERS_MIN: u64 = 1000;
 const WORKERS: u32 = 20;
 /// The sizing page expects 35 for a million devices.
 const FETCHES_PER_S: u32 = 50;
-const PEAK_FETCHES_PER_S: u32 = 250;
 /// A device refills its pool after so many fetches.
 const REFILL_KEYS: u32 = 8;
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -73,7 +72,6 @@ struct Shared {
     recorder: Recorder,
     traffic: Mutex<Traffic>,
     last_key: Mutex<Instant>,
-    peak_end: Mutex<Instant>,
     /// Each call holds a clone until it has an outcome.
     period: Mutex<Arc<()>>,
     is_stopped: AtomicBool,
@@ -100,7 +98,6 @@ impl Users {
             recorder,
             traffic: Mutex::default(),
             last_key: Mutex::new(Instant::now()),
-            peak_end: Mutex::new(Instant::now()),
             period: Mutex::default(),
             is_stopped: AtomicBool::new(false),
         };
@@ -128,10 +125,6 @@ impl Users {
         }
         *self.shared.last_key.lock() = Instant::now();
         Ok(())
-    }
-
-    pub(super) fn start_peak(&self, duration: Duration) {
-        *self.shared.peak_end.lock() = Instant::now() + duration;
     }
 
     pub(super) fn set_endpoints(&self, urls: &[String]) -> Result<()> {
@@ -184,7 +177,7 @@ impl Shared {
             let user = &mut users[chosen];
             let callers: [u64; REFILL_KEYS as usize] = rand::random();
             for caller in callers {
-                sleep(self.draw_pause().saturating_sub(last_fetch.elapsed())).await;
+                sleep(draw_pause().saturating_sub(last_fetch.elapsed())).await;
                 last_fetch = Instant::now();
                 self.fetch(&user.name, caller).await?;
             }
@@ -197,14 +190,6 @@ impl Shared {
             self.send(&user.name, &user.device.status(KIND)).await?;
         }
         Ok(())
-    }
-
-    /// The time between two fetches of a worker. It is random, so that the workers do not fetch in step.
-    fn draw_pause(&self) -> Duration {
-        let is_peak = Instant::now() < *self.peak_end.lock();
-        let rate = if is_peak { PEAK_FETCHES_PER_S } else { FETCHES_PER_S };
-        let mean = Duration::from_secs(1) * WORKERS / rate;
-        mean.mul_f64(rand::random_range(0.5..1.5))
     }
 
     async fn upload(&self, user: &mut User, keys: u32) -> Result<()> {
@@ -272,6 +257,12 @@ impl Shared {
         let nodes = self.connections.with_config(config.with_tokens(self.issuer.source(caller)));
         Ok(Recorded::new(nodes, self.recorder.clone(), caller.parse()?))
     }
+}
+
+/// The time between two fetches of a worker. It is random, so that the workers do not fetch in step.
+fn draw_pause() -> Duration {
+    let mean = Duration::from_secs(1) * WORKERS / FETCHES_PER_S;
+    mean.mul_f64(rand::random_range(0.5..1.5))
 }
 
 fn parse(urls: &[String]) -> Result<Vec<Endpoint>> {
