@@ -167,10 +167,6 @@ async fn start_nodes(arguments: &Arguments, cache_bytes: u64) -> Result<Cluster>
             builder = builder.variable(NodeId(node.into()), WORKER_THREADS, share.clone());
         }
     }
-    if arguments.import.is_some() {
-        // Imported devices cannot sign their requests.
-        builder = builder.set("auth.devices", "token");
-    }
     if arguments.continents {
         builder = builder.regions(Regions::continents()?);
     }

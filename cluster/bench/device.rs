@@ -9,7 +9,9 @@ use ed25519_dalek::{Signer as _, SigningKey};
 use hyper::Method;
 use oncekey_api::{
     device::{AddOneTimePreKeys, Register},
-    import, path,
+    import,
+    keys::{PoolKeys, PreKey},
+    path,
     signature::content_digest,
 };
 use oncekey_types::{
@@ -68,11 +70,10 @@ impl Device {
         let body = Register {
             seq: Seq(1),
             follows: None,
-            registration_id: None,
             identity_key: IdentityKey { kind: IdentityKind::Ed25519, key },
             authentication_key: (*authentication.as_bytes()).into(),
             authentication_signature: (*signature.as_bytes()).into(),
-            signed_prekey: Some(signed_prekey(identity, &address)),
+            signed_prekey: signed_prekey(identity, &address),
             one_time_prekeys: self.first_prekeys()?,
             device_list: None,
             epoch,
@@ -113,11 +114,9 @@ impl Device {
     ) -> Result<Request> {
         let body = AddOneTimePreKeys {
             seq,
-            registration: None,
             kind,
             replace: false,
             one_time_prekeys: self.prekeys(kind, positions)?,
-            last_resort: None,
             epoch,
         };
         self.signed(Method::POST, path::one_time_prekeys(&self.user, DEVICE), &body)
@@ -183,8 +182,8 @@ fn signed_prekey(identity: &IdentityKeyPair, address: &Address) -> SignedPreKey 
     SignedPreKey {
         id: SIGNED_PREKEY,
         key: (*signed.key.as_bytes()).into(),
-        created,
-        expires,
+        created: Some(created),
+        expires: Some(expires),
         signature: (*signed.signature.as_bytes()).into(),
         kem: Some(KemPreKey {
             id: Some(OneTimePreKeyId(kem_id.0)),
@@ -203,34 +202,30 @@ pub(crate) fn libsignal(user: UserId) -> import::Device {
             break identity;
         }
     };
-    let sign = |key: &ByteString| ByteString::from(identity.sign(&key.0).to_bytes());
-    let new_key = |kind| with_type(kind, &random_key(kind));
-    let pool = |kind| {
-        let prekeys = (FIRST_ID..FIRST_ID + LIBSIGNAL_POOL_KEYS).map(|id| {
-            let key = new_key(kind);
-            let signature =
-                if kind == PreKeyKind::X25519 { ByteString::default() } else { sign(&key) };
-            OneTimePreKey { id: OneTimePreKeyId(id), key, signature }
-        });
-        import::Pool { kind, one_time_prekeys: prekeys.collect(), last_resort: None }
+    let unsigned = |kind, id| PreKey {
+        id: Some(id),
+        key: with_type(kind, &random_key(kind)),
+        signature: ByteString::default(),
     };
-    let (key, kem_key, created) =
-        (new_key(PreKeyKind::X25519), new_key(PreKeyKind::MlKem1024), now());
-    let signed_prekey = SignedPreKey {
-        id: SIGNED_PREKEY,
-        signature: sign(&key),
-        key,
-        created,
-        expires: UnixSeconds(created.0 + SIGNED_PREKEY_LIFETIME_S),
-        kem: Some(KemPreKey { id: None, signature: sign(&kem_key), key: kem_key }),
+    let signed = |kind, id| {
+        let prekey = unsigned(kind, id);
+        PreKey { signature: identity.sign(&prekey.key.0).to_bytes().into(), ..prekey }
     };
+    let pool = |kind: PreKeyKind| {
+        let ids = FIRST_ID..FIRST_ID + LIBSIGNAL_POOL_KEYS;
+        let prekeys =
+            ids.map(|id| if kind.is_kem() { signed(kind, id) } else { unsigned(kind, id) });
+        let last_resort = kind.is_kem().then(|| signed(kind, FIRST_ID - 1));
+        PoolKeys { kind, one_time_prekeys: prekeys.collect(), last_resort, replace: false }
+    };
+
     let key = with_type(PreKeyKind::X25519, identity.verifying_key().to_montgomery().as_bytes());
     import::Device {
         user,
         device: DEVICE,
         registration_id: None,
         identity_key: IdentityKey { kind: IdentityKind::Curve25519, key },
-        signed_prekey: Some(signed_prekey),
+        signed_prekey: Some(signed(PreKeyKind::X25519, SIGNED_PREKEY.0)),
         pools: vec![pool(PreKeyKind::X25519), pool(PreKeyKind::MlKem1024)],
         epoch: Epoch::default(),
     }

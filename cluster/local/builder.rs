@@ -11,6 +11,7 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 use oncekey_admin::{
+    backend_key::BackendKey,
     certificate::OperatorCertificate,
     http::Http,
     issuer::{self, Issuer},
@@ -152,7 +153,7 @@ impl<R: NodeRecorder> Builder<R> {
     }
 
     /// Makes the nodes require tokens and signatures; the cluster's [issuer](Cluster::issuer) makes the
-    /// tokens. They are open to everyone on this machine when not said.
+    /// tokens, and a backend has a [key](Cluster::backend_key). They are open to everyone on this machine when not said.
     pub fn authenticated(mut self) -> Self {
         self.setup.authenticated = true;
         self
@@ -222,7 +223,11 @@ impl<R: NodeRecorder> Builder<R> {
             witness = Some(new);
         }
         let mut issuer = None;
+        let mut backend_key = None;
         if setup.authenticated {
+            let key = backend_key.insert(BackendKey::open_or_create(dir)?);
+            setup.settings.entry("auth.backend_keys".into()).or_insert(vec![key.hash()].into());
+
             issuer = Some(Arc::new(Issuer::open_or_create(dir)?));
             let key_set = dir.join(issuer::KEY_SET_FILE);
             let key_set = key_set.to_str().context("the path of the folder is not UTF-8")?;
@@ -243,6 +248,7 @@ impl<R: NodeRecorder> Builder<R> {
             program,
             certs,
             issuer,
+            backend_key,
             witness,
             ready_limit: setup.ready_limit.unwrap_or(READY_LIMIT),
             setup,

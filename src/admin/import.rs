@@ -1,9 +1,7 @@
-//! Imports a file with one device in each line, as `docs/build/migration.md` describes it.
+//! Imports a file with one device in each line, as `docs/operate/import.md` describes it.
 //!
 //! The client keeps no state: the nodes recognize lines that they have already imported, so an import is resumed by
-//! running it again. Each line is sent unchanged, and the nodes do all validation.
-
-mod router;
+//! running it again. Each line is one request, and the nodes do all validation.
 
 use std::{
     hash::{BuildHasher as _, RandomState},
@@ -14,20 +12,20 @@ use std::{
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use oncekey_api::{Code, Problem, import::Imported, path};
-use oncekey_types::{UserId, limits::IMPORT_LINE_MAX_BYTES};
-use serde::Deserialize;
+use oncekey_types::limits::{POOL_MAX, PUBLISH_MAX_BYTES};
+use serde_json::Value;
 use tokio::sync::{mpsc, oneshot};
 
-use self::router::Router;
 use crate::nodes::{Admin, AdminError};
 
-/// The number of concurrent requests for each endpoint. Lines whose leader is unknown are spread over all endpoints. If
-/// a node also gets the requests of a node that is down, twice this number still fits into the 32 connections of its
-/// admin listener.
+/// The number of concurrent requests for each endpoint. If a node also gets the requests of a node
+/// that is down, twice this number still fits into the 32 connections of its admin listener.
 const REQUESTS_PER_NODE: usize = 12;
 /// The number of lines that can be queued for each concurrent request. The devices of one user usually follow each
 /// other in the file and share a queue. Without this buffer, they would hold up the other requests.
 const QUEUED_LINES: usize = 4;
+/// This bounds the memory for a file that has no line breaks.
+const LINE_MAX_BYTES: usize = 16 * 1024 * 1024;
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 /// Why an import has stopped before the end of its file.
@@ -54,14 +52,17 @@ pub struct LineReport {
     pub number: u64,
     /// The length of the line in the file.
     pub bytes: usize,
+    /// The number of one-time prekeys that did not fit into the request.
+    pub left_out: usize,
     pub result: Result<Imported, Problem>,
 }
 
 struct Line {
     number: u64,
     bytes: usize,
-    /// `None` if the line has no valid user id. A node will report what is wrong with it.
-    user: Option<UserId>,
+    /// `None` if the line names no user. A node will report what is wrong with it.
+    user: Option<String>,
+    left_out: usize,
     /// `None` if the line is too long.
     text: Option<Bytes>,
 }
@@ -81,24 +82,19 @@ pub async fn import(
         ImportMode::Apply => path::IMPORT,
         ImportMode::DryRun => path::IMPORT_DRY_RUN,
     };
-    let router = &Router::new(admin).await;
     let report = &report;
     let mut queues = Vec::new();
     let mut senders = Vec::new();
     for position in (0..REQUESTS_PER_NODE).flat_map(|_| 0..admin.endpoint_count()) {
-        let any_node = admin.beginning_at(position);
+        let node = admin.beginning_at(position);
         let (queue, mut lines) = mpsc::channel::<Line>(QUEUED_LINES);
         queues.push(queue);
         senders.push(async move {
-            while let Some(Line { number, bytes, user, text }) = lines.recv().await {
-                let send_with = async |admin: &Admin| send(admin, path, text.clone()).await;
-                let result = match &user {
-                    Some(user) => router.route(user, &any_node, send_with).await,
-                    None => send_with(&any_node).await,
-                };
+            while let Some(Line { number, bytes, left_out, text, .. }) = lines.recv().await {
+                let result = send(&node, path, text).await;
                 let result =
                     result.map_err(|reason| ImportError::Nodes { line: number, reason })?;
-                report(LineReport { number, bytes, result });
+                report(LineReport { number, bytes, left_out, result });
             }
             Ok(())
         });
@@ -107,10 +103,7 @@ pub async fn import(
     // stuck on an idle pipe.
     let (done, read) = oneshot::channel();
     thread::spawn(move || done.send(distribute(file, &queues)));
-    tokio::select! {
-        sent = try_join_all(senders) => sent?,
-        never = router.refresh() => match never {},
-    };
+    try_join_all(senders).await?;
     read.await.map_err(io::Error::other).flatten().map_err(ImportError::Read)
 }
 
@@ -134,9 +127,9 @@ fn distribute(mut file: impl BufRead, queues: &[mpsc::Sender<Line>]) -> io::Resu
 /// Reads the next line, and skips the rest of one that is too long.
 fn read_line(file: &mut impl BufRead, number: u64) -> io::Result<Option<Line>> {
     let mut text = Vec::new();
-    let mut bytes = file.take(IMPORT_LINE_MAX_BYTES as u64 + 1).read_until(b'\n', &mut text)?;
+    let mut bytes = file.take(LINE_MAX_BYTES as u64 + 1).read_until(b'\n', &mut text)?;
     let newline = text.pop_if(|last| *last == b'\n');
-    let is_too_long = newline.is_none() && bytes > IMPORT_LINE_MAX_BYTES;
+    let is_too_long = newline.is_none() && bytes > LINE_MAX_BYTES;
     if is_too_long {
         bytes += file.skip_until(b'\n')?;
     }
@@ -144,17 +137,34 @@ fn read_line(file: &mut impl BufRead, number: u64) -> io::Result<Option<Line>> {
     if number == 1 && text.starts_with(BYTE_ORDER_MARK) {
         text.drain(..BYTE_ORDER_MARK.len());
     }
+
+    let mut device: Value = serde_json::from_slice(&text).unwrap_or_default();
+    let user = device["user"].as_str().map(str::to_owned);
+    let left_out = truncate_pools(&mut device);
+    // Whitespace alone can make a line too long for a request.
+    if device.is_object() && (left_out > 0 || text.len() > PUBLISH_MAX_BYTES) {
+        text = device.to_string().into();
+    }
     let text = (!is_too_long).then(|| Bytes::from(text));
-    let user = text.as_deref().and_then(user_in);
-    Ok((bytes > 0).then_some(Line { number, bytes, user, text }))
+    Ok((bytes > 0).then_some(Line { number, bytes, user, left_out, text }))
 }
 
-fn user_in(line: &[u8]) -> Option<UserId> {
-    #[derive(Deserialize)]
-    struct Owner {
-        user: UserId,
+/// Drops the first one-time prekeys of the pools until `device` fits into one request, and returns
+/// their number. An app is most likely to still have the private keys of the last ones.
+fn truncate_pools(device: &mut Value) -> usize {
+    let mut bytes = device.to_string().len();
+    let pools = device.get_mut("pools").and_then(Value::as_array_mut).into_iter().flatten();
+    let pools = pools.filter_map(|pool| pool.get_mut("one_time_prekeys")?.as_array_mut());
+    let mut pools: Vec<_> = pools.collect();
+
+    // A fetch takes a key of each kind, so all pools get the same limit.
+    let mut limit = pools.iter().map(|keys| keys.len()).max().unwrap_or(0);
+    while limit > POOL_MAX || (limit > 0 && bytes > PUBLISH_MAX_BYTES) {
+        limit -= 1;
+        let dropped = pools.iter().filter_map(|keys| keys.iter().nth_back(limit));
+        bytes -= dropped.map(|key| key.to_string().len()).sum::<usize>();
     }
-    serde_json::from_slice::<Owner>(line).ok().map(|owner| owner.user)
+    pools.iter_mut().map(|keys| keys.drain(..keys.len().saturating_sub(limit)).len()).sum()
 }
 
 /// A node's answer for one line. Unlike an [`AdminError`], a refusal does not stop the import.
@@ -162,8 +172,7 @@ type LineResult = Result<Imported, Problem>;
 
 async fn send(admin: &Admin, path: &str, text: Option<Bytes>) -> Result<LineResult, AdminError> {
     let Some(text) = text else {
-        let detail =
-            format!("the line has more than {IMPORT_LINE_MAX_BYTES} bytes; export fewer keys");
+        let detail = format!("the line has more than {LINE_MAX_BYTES} bytes; export fewer keys");
         return Ok(Err(Problem::new(Code::BodyTooLarge, detail)));
     };
     match admin.post_json(path, text).await {
@@ -178,6 +187,8 @@ async fn send(admin: &Admin, path: &str, text: Option<Bytes>) -> Result<LineResu
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     fn distributed(file: &str, queues: usize) -> Vec<Vec<Line>> {
@@ -202,13 +213,32 @@ mod tests {
     }
 
     #[test]
+    fn a_line_keeps_the_last_one_time_prekeys_that_fit_into_a_request() {
+        let pool = |count: usize, key_bytes| {
+            let keys = (0..count).map(|id| json!({"id": id, "key": "k".repeat(key_bytes)}));
+            json!({"one_time_prekeys": Vec::from_iter(keys)})
+        };
+        for (count, key_bytes, kept) in [(100, 2200, 100), (1200, 44, 1000), (300, 2200, 235)] {
+            let file = json!({"pools": [pool(20, 44), pool(count, key_bytes), {}]}).to_string();
+            let Line { left_out, text, .. } = distributed(&file, 1).remove(0).remove(0);
+            let text = text.unwrap();
+            assert!(text.len() <= PUBLISH_MAX_BYTES);
+            assert_eq!(left_out, count - kept);
+
+            let sent: Value = serde_json::from_slice(&text).unwrap();
+            assert_eq!(sent["pools"][0], pool(20, 44));
+            assert_eq!(sent["pools"][1]["one_time_prekeys"][0]["id"], left_out);
+        }
+    }
+
+    #[test]
     fn a_byte_order_mark_is_not_part_of_the_first_line() {
         assert_eq!(distributed("\u{feff}{}\n", 1)[0][0].text.as_deref(), Some(&b"{}"[..]));
     }
 
     #[test]
     fn long_and_blank_lines_do_not_shift_the_numbers_of_later_ones() {
-        let longest = "x".repeat(IMPORT_LINE_MAX_BYTES);
+        let longest = "x".repeat(LINE_MAX_BYTES);
         let lines = distributed(&format!("{longest}\n{longest}yz\n\r\nlast"), 1).remove(0);
         let found = lines.iter().map(|line| (line.number, line.text.as_ref().map(Bytes::len)));
         assert_eq!(Vec::from_iter(found), [(1, Some(longest.len())), (2, None), (4, Some(4))]);

@@ -26,14 +26,18 @@ pub fn create(path: &Path) -> Result<Zeroizing<[u8; 32]>> {
         d: URL_SAFE_NO_PAD.encode(*seed),
     };
     let private = Zeroizing::new(serde_json::to_vec(&private)?);
+    write_secret(path, &private)?;
+    Ok(seed)
+}
+
+pub(crate) fn write_secret(path: &Path, secret: &[u8]) -> Result<()> {
     fs::OpenOptions::new()
         .write(true)
         .create_new(true)
         .mode(0o600)
         .open(path)
-        .and_then(|mut file| file.write_all(&private))
-        .with_context(|| format!("cannot write {}", path.display()))?;
-    Ok(seed)
+        .and_then(|mut file| file.write_all(secret))
+        .with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// The seed of the key in the file `path`.

@@ -14,7 +14,7 @@ use oncekey_types::{
 use serde::{Deserialize, Deserializer, Serialize};
 
 pub use crate::prekey_status::OneTimePreKeyStatus;
-use crate::{Problem, later};
+use crate::{Problem, keys::null_as_default, later};
 
 /// `POST` [`USER_BUNDLES`](crate::path::USER_BUNDLES).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -26,18 +26,23 @@ pub struct Fetch {
     #[cfg_attr(feature = "openapi", schema(min_items = 1, max_items = 32))]
     pub devices: Option<Vec<DeviceId>>,
     /// The kinds of one-time prekeys wanted, one of each from each device.
-    #[serde(default = "x25519_only")]
-    #[cfg_attr(feature = "openapi", schema(max_items = 8))]
+    #[serde(default = "x25519_only", deserialize_with = "kinds")]
+    #[cfg_attr(feature = "openapi", schema(nullable, max_items = 8))]
     pub kinds: Vec<PreKeyKind>,
     /// Take keys only from devices that can give a one-time prekey of each kind. The bundles of the others have none,
     /// and if no device can, the request fails. A retry of a fetch that has succeeded is never refused for this. If
     /// `x25519` is requested too, `ml-kem-1024` is not required: the last-resort KEM prekey stands in for it.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "null_as_default")]
+    #[cfg_attr(feature = "openapi", schema(nullable))]
     pub require_opk: bool,
 }
 
 fn x25519_only() -> Vec<PreKeyKind> {
     vec![PreKeyKind::X25519]
+}
+
+fn kinds<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<PreKeyKind>, D::Error> {
+    Ok(Option::deserialize(from)?.unwrap_or_else(x25519_only))
 }
 
 impl Default for Fetch {
@@ -121,11 +126,12 @@ pub struct FetchMany {
     #[cfg_attr(feature = "openapi", schema(min_items = 1, max_items = 64))]
     pub users: Vec<UserFetch>,
     /// As in [`Fetch`].
-    #[serde(default = "x25519_only")]
-    #[cfg_attr(feature = "openapi", schema(max_items = 8))]
+    #[serde(default = "x25519_only", deserialize_with = "kinds")]
+    #[cfg_attr(feature = "openapi", schema(nullable, max_items = 8))]
     pub kinds: Vec<PreKeyKind>,
     /// As in [`Fetch`], for each user separately.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "null_as_default")]
+    #[cfg_attr(feature = "openapi", schema(nullable))]
     pub require_opk: bool,
 }
 

@@ -227,7 +227,7 @@ pub struct Totals {
 
 /// A histogram bucket: pools larger than the previous bound, up to this one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = PoolSizeBucket))]
 pub struct PoolCount {
     /// The upper bound; none in the last bucket.
     pub up_to: Option<u64>,
@@ -330,7 +330,6 @@ pub struct Init {
 
 /// The id of one node, or a list of up to [`NODES_MAX`](oncekey_types::limits::NODES_MAX) ids.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(untagged, expecting = "expected the id of a node, or a list of ids")]
 pub enum NodeIds {
     One(NodeId),
@@ -353,6 +352,7 @@ impl NodeIds {
 #[serde(deny_unknown_fields)]
 pub struct Join {
     /// The default is the node that gets the request.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Vec<NodeId>>))]
     pub node: Option<NodeIds>,
 }
 
@@ -363,6 +363,7 @@ pub struct Join {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Drain {
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<NodeId>))]
     pub node: NodeIds,
     /// Allows fewer nodes to remain than a shard has replicas.
     #[serde(default)]

@@ -6,13 +6,13 @@ use oncekey_state_machine::{
 };
 use oncekey_types::{
     DeviceId, PreKeyKind, RegistrationId, SignalRegistrationId, TimestampMs, UnixSeconds, UserId,
-    key::OneTimePreKey,
+    key::{IdentityKey, OneTimePreKey},
 };
 
 use crate::{
     Code, Problem,
     bundle::{self, OneTimePreKeyStatus},
-    device,
+    device, keys,
     problem::Extensions,
     user,
 };
@@ -67,7 +67,7 @@ fn bundle(
     one_time: impl Iterator<Item = (PreKeyKind, OneTimePreKeyStatus, Option<OneTimePreKey>)>,
     now: UnixSeconds,
 ) -> bundle::Bundle {
-    let registration_id = registration_id(&info, registration);
+    let registration_id = registration_id(&info.identity_key, info.registration_id, registration);
     let DeviceInfo { identity_key, signed_prekey, last_resort, .. } = info;
     let last_resort = |kind| {
         let found = last_resort.iter().find(|stored| stored.kind == kind && stored.expires > now);
@@ -92,13 +92,47 @@ fn bundle(
 /// libsignal requires a registration id in every bundle. If the device has sent none, one is derived from
 /// `registration`, which after a restore is too high to be used directly.
 fn registration_id(
-    info: &DeviceInfo,
+    identity_key: &IdentityKey,
+    published: Option<SignalRegistrationId>,
     registration: RegistrationId,
 ) -> Option<SignalRegistrationId> {
-    if info.registration_id.is_none() && info.identity_key.kind.is_libsignal() {
+    if published.is_none() && identity_key.kind.is_libsignal() {
         return Some(SignalRegistrationId::derived_from(registration));
     }
-    info.registration_id
+    published
+}
+
+/// `low_watermark` is the configured one.
+pub fn published(published: &outcome::Published, low_watermark: u32) -> keys::Published {
+    let pools = pool_counts(&published.pools, low_watermark);
+    keys::Published { added: published.added, skipped: published.skipped, pools }
+}
+
+pub fn key_counts(
+    summary: outcome::DeviceSummary,
+    low_watermark: u32,
+    now: TimestampMs,
+) -> keys::KeyCounts {
+    let outcome::DeviceSummary { identity_key, registration, signed_prekey, .. } = summary;
+    let age_ms = now.0.saturating_sub(summary.signed_prekey_accepted.0);
+    keys::KeyCounts {
+        registration_id: registration_id(&identity_key, summary.registration_id, registration),
+        identity_key,
+        signed_prekey,
+        signed_prekey_age_ms: signed_prekey.map(|_| age_ms),
+        pools: pool_counts(&summary.pools, low_watermark),
+        access_key: summary.access_key,
+    }
+}
+
+fn pool_counts(pools: &[outcome::PoolSummary], low_watermark: u32) -> Vec<keys::PoolCount> {
+    let count = |pool: &outcome::PoolSummary| keys::PoolCount {
+        kind: pool.kind,
+        count: pool.count,
+        low_watermark: outcome::low_watermark(pool.filled, low_watermark),
+        last_resort: pool.last_resort,
+    };
+    pools.iter().map(count).collect()
 }
 
 /// `low_watermark` is the configured one.
@@ -149,7 +183,11 @@ pub fn user(
     let devices = view.devices.into_iter().map(|view| user::Device {
         device: view.device,
         registration: view.registration,
-        registration_id: registration_id(&view.info, view.registration),
+        registration_id: registration_id(
+            &view.info.identity_key,
+            view.info.registration_id,
+            view.registration,
+        ),
         last_active: view.last_active,
         expires: policy.device_expires(view.last_active),
         identity_key: view.info.identity_key,
@@ -171,7 +209,6 @@ fn at(item: PreKeyRef, field: &str) -> Extensions {
         PreKeyRef::SignedPreKey => format!("/signed_prekey/{field}"),
         PreKeyRef::KemPreKey => format!("/signed_prekey/kem/{field}"),
         PreKeyRef::OneTimePreKey(position) => format!("/one_time_prekeys/{position}/{field}"),
-        PreKeyRef::LastResort => format!("/last_resort/{field}"),
     };
     Extensions { pointer: Some(pointer), ..Extensions::default() }
 }
@@ -258,7 +295,12 @@ impl From<Refusal> for Problem {
                 let pointer = Some("/authentication_key".to_owned());
                 (Code::InvalidKey, Extensions { pointer, ..none })
             }
-            Refusal::ImportOfFormerDevice => {
+            Refusal::IdentityKeyChanged => {
+                let pointer = Some("/identity_key".to_owned());
+                (Code::IdentityKeyChanged, Extensions { pointer, ..none })
+            }
+            Refusal::IncompleteInstallation | Refusal::OtherProtocol => (Code::InvalidBody, none),
+            Refusal::ImportOfFormerDevice | Refusal::ImportOfExistingDevice => {
                 let pointer = Some("/device".to_owned());
                 (Code::ImportConflict, Extensions { pointer, ..none })
             }

@@ -1,4 +1,4 @@
-//! What a device writes and reads about itself.
+//! What a device with keys in Oncekey's format writes and reads about itself. Other devices use [`keys`](crate::keys).
 //!
 //! Every write of prekeys carries the device's `seq`; a retry with the same bytes and the same `seq` gets the original
 //! response. A removal has its `seq` as a query parameter ([`path::remove_device`](crate::path::remove_device)), or the
@@ -7,7 +7,7 @@
 
 use oncekey_types::{
     AccessKeyHash, ByteString, DeviceId, Epoch, HashedAccessKey, OneTimePreKeyId, PreKeyKind,
-    RegistrationId, Seq, SignalRegistrationId, SignedPreKeyId, TimestampMs,
+    RegistrationId, Seq, SignedPreKeyId, TimestampMs,
     key::{DeviceList, IdentityKey, OneTimePreKey, SignedPreKey},
 };
 use serde::{Deserialize, Serialize};
@@ -22,21 +22,14 @@ pub struct Register {
     /// not registered. The request is refused if this is not the current registration.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub follows: Option<RegistrationId>,
-    /// The device's own registration id of libsignal, which comes back in its bundles. A device of libsignal that sends
-    /// none gets one that is derived from its `registration`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub registration_id: Option<SignalRegistrationId>,
     pub identity_key: IdentityKey,
-    /// The key that will sign the device's requests; empty if tokens authenticate the device.
-    #[serde(default)]
+    /// The key that will sign the device's requests.
     #[cfg_attr(feature = "openapi", schema(value_type = oncekey_types::openapi::PublicKey))]
     pub authentication_key: ByteString,
-    /// The identity key's signature over the authentication key; empty without one.
-    #[serde(default)]
+    /// The identity key's signature over the authentication key.
     #[cfg_attr(feature = "openapi", schema(value_type = oncekey_types::openapi::Signature))]
     pub authentication_signature: ByteString,
-    /// The first signed prekey; none if the device only has KeyPackages.
-    pub signed_prekey: Option<SignedPreKey>,
+    pub signed_prekey: SignedPreKey,
     /// The first one-time prekeys for X25519, up to
     /// [`UPLOAD_MAX`](oncekey_types::limits::UPLOAD_MAX).
     #[serde(default)]
@@ -66,9 +59,6 @@ pub struct Registered {
 #[serde(deny_unknown_fields)]
 pub struct ReplaceSignedPreKey {
     pub seq: Seq,
-    /// The device's current registration. Required if a token authenticates the device.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub registration: Option<RegistrationId>,
     pub signed_prekey: SignedPreKey,
     /// The cluster's epoch. If it is wrong, the write is refused; upload new keys.
     #[serde(default, skip_serializing_if = "Epoch::is_first")]
@@ -81,23 +71,16 @@ pub struct ReplaceSignedPreKey {
 #[serde(deny_unknown_fields)]
 pub struct AddOneTimePreKeys {
     pub seq: Seq,
-    /// The device's current registration. Required if a token authenticates the device.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub registration: Option<RegistrationId>,
     #[serde(default)]
     pub kind: PreKeyKind,
     /// Whether the keys replace all those in the pool of this kind. The last-resort prekey stays.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub replace: bool,
     /// At most [`UPLOAD_MAX`](oncekey_types::limits::UPLOAD_MAX), in the order in which they are to be handed out.
-    /// It may be empty only with a last-resort prekey, or with `replace`.
+    /// It may be empty only with `replace`.
     #[serde(default)]
     #[cfg_attr(feature = "openapi", schema(max_items = 200))]
     pub one_time_prekeys: Vec<OneTimePreKey>,
-    /// The last-resort KeyPackage, which is handed out when the pool gives no key. It replaces the previous one, and
-    /// shares its id space with the one-time prekeys of this kind.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub last_resort: Option<OneTimePreKey>,
     /// The cluster's epoch. If it is wrong, the write is refused; upload new keys.
     #[serde(default, skip_serializing_if = "Epoch::is_first")]
     pub epoch: Epoch,
@@ -112,9 +95,6 @@ pub struct PutAccessKey {
     #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 9_007_199_254_740_991_u64))]
     pub version: u64,
     pub hash: AccessKeyHash,
-    /// The device's current registration. Required if a token authenticates the device.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub registration: Option<RegistrationId>,
 }
 
 /// A device's pool of one-time prekeys of one kind.

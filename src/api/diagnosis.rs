@@ -72,7 +72,8 @@ pub struct DiagnosedDevice {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DiagnosedSignedPreKey {
     pub uploaded: UnixSeconds,
-    pub expires: UnixSeconds,
+    /// None if it never expires.
+    pub expires: Option<UnixSeconds>,
     /// Whether a last-resort KEM prekey came with it.
     pub has_kem_prekey: bool,
 }
@@ -91,7 +92,8 @@ pub struct DiagnosedPool {
     pub available: u32,
     /// The same for holders of the access key.
     pub available_anonymously: u32,
-    /// When the last-resort prekey of this kind expires; none without one.
+    pub has_last_resort: bool,
+    /// When the last-resort prekey of this kind expires; none without one, or if it never does.
     pub last_resort_expires: Option<UnixSeconds>,
 }
 

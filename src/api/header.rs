@@ -1,12 +1,12 @@
 //! Header names, in lower case.
 
-/// Request: identifies a fetch, so that a retry gets the same response. Required on every fetch.
+/// Request: identifies a fetch, a publish or an unsigned removal, so that a retry gets the same response.
 pub const IDEMPOTENCY_KEY: &str = "idempotency-key";
 /// Request: the caller, for rate limits and idempotency. Only a node without authentication reads it; any other takes
 /// the caller from the token.
 pub const CALLER: &str = "oncekey-caller";
 /// Request: the user on whose behalf a backend acts, percent-encoded as in a path. Rate limits and idempotency keys are
-/// scoped to that user. The token needs the backend scope.
+/// scoped to that user. It needs a backend key, and counts only for fetches and reads of users.
 pub const ON_BEHALF_OF: &str = "oncekey-on-behalf-of";
 /// Request: the access key of the user in the path, in base64url, in place of a token. It is accepted only by the
 /// requests that read one user or fetch one user's bundles.
@@ -35,6 +35,9 @@ pub const EPOCH: &str = "oncekey-epoch";
 /// Response of a restored cluster: the operator's signature over its epoch, in base64url; see
 /// [`epoch_statement`](crate::operator::epoch_statement).
 pub const EPOCH_SIGNATURE: &str = "oncekey-epoch-signature";
+
+/// The beginning of every backend key, which tells it from a token in the header `Authorization`.
+pub const BACKEND_KEY_PREFIX: &str = "oncekey_backend_";
 
 /// Media type of a [`Problem`](crate::Problem).
 pub const PROBLEM_JSON: &str = "application/problem+json";

@@ -1,10 +1,9 @@
-//! Importing devices from another prekey server, on the admin listener. `docs/build/migration.md` is the guide.
+//! Importing devices from another prekey server, on the admin listener. `docs/operate/import.md` is the guide.
 
-use oncekey_types::{
-    DeviceId, Epoch, PreKeyKind, SignalRegistrationId, UserId,
-    key::{IdentityKey, OneTimePreKey, SignedPreKey},
-};
+use oncekey_types::{DeviceId, Epoch, SignalRegistrationId, UserId, key::IdentityKey};
 use serde::{Deserialize, Serialize};
+
+use crate::keys::{PoolKeys, PreKey, null_as_default};
 
 /// `POST` [`IMPORT`](crate::path::IMPORT) or [`IMPORT_DRY_RUN`](crate::path::IMPORT_DRY_RUN), and a line of the file
 /// of `oncekey import`: a device with all its keys. It may be sent again at any time, to any node.
@@ -19,28 +18,15 @@ pub struct Device {
     pub registration_id: Option<SignalRegistrationId>,
     pub identity_key: IdentityKey,
     /// None if the device only has KeyPackages.
-    pub signed_prekey: Option<SignedPreKey>,
+    pub signed_prekey: Option<PreKey>,
     /// At most one of each kind.
-    #[serde(default)]
-    pub pools: Vec<Pool>,
+    #[serde(default, deserialize_with = "null_as_default")]
+    #[cfg_attr(feature = "openapi", schema(nullable))]
+    pub pools: Vec<PoolKeys>,
     /// The cluster's epoch. A cluster that was restored from a backup does not know which keys were imported and handed
     /// out after that backup, so it refuses what was exported for an earlier epoch.
     #[serde(default, skip_serializing_if = "Epoch::is_first")]
     pub epoch: Epoch,
-}
-
-/// The one-time prekeys of one kind that the other server has not handed out.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = ImportPool))]
-#[serde(deny_unknown_fields)]
-pub struct Pool {
-    pub kind: PreKeyKind,
-    /// At most [`POOL_MAX`](oncekey_types::limits::POOL_MAX), in the order in which they are to be handed out.
-    #[serde(default)]
-    pub one_time_prekeys: Vec<OneTimePreKey>,
-    /// The last-resort KeyPackage.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub last_resort: Option<OneTimePreKey>,
 }
 
 /// Reply to a [`Device`].

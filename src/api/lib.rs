@@ -1,7 +1,7 @@
 //! HTTP wire types, version 1, shared by server and client.
 //!
 //! Server and client use the same paths, headers, bodies and error codes. Bytes are base64url without
-//! padding, ids are numbers, times are Unix milliseconds unless a type says seconds, and a user is
+//! padding (in requests also base64), ids are numbers, times are Unix milliseconds unless a type says seconds, and a user is
 //! percent-encoded in paths. A request with an unknown field is refused. A reply may gain fields and names
 //! within version 1, and these types still decode it; see "Later versions" in `docs/reference/http-api.md`.
 //!
@@ -22,6 +22,7 @@ pub mod diagnosis;
 pub mod event;
 pub mod header;
 pub mod import;
+pub mod keys;
 mod later;
 pub mod operator;
 pub mod path;

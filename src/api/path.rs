@@ -16,6 +16,8 @@ pub const USER: &str = "/v1/users/{user}";
 /// `GET`, for support: why senders do or do not reach the user. `?sender=` names one of them.
 pub const DIAGNOSIS: &str = "/v1/users/{user}/diagnosis";
 pub const DEVICE: &str = "/v1/users/{user}/devices/{device}";
+/// `POST` publishes the keys of a device that uses libsignal or MLS, and `GET` counts them.
+pub const KEYS: &str = "/v1/users/{user}/devices/{device}/keys";
 pub const SIGNED_PREKEY: &str = "/v1/users/{user}/devices/{device}/signed-prekey";
 pub const ONE_TIME_PREKEYS: &str = "/v1/users/{user}/devices/{device}/one-time-prekeys";
 /// `GET`: the status of a device's keys on the server. `?kind=` names a kind of one-time prekeys other than `x25519`.
@@ -110,6 +112,10 @@ pub fn remove_other_device(
     registration: RegistrationId,
 ) -> String {
     format!("{}?registration={registration}", self::device(user, device))
+}
+
+pub fn keys(user: &UserId, device: DeviceId) -> String {
+    device_path(KEYS, user, device)
 }
 
 pub fn signed_prekey(user: &UserId, device: DeviceId) -> String {

@@ -111,7 +111,7 @@ codes! {
     TokenExpired = "token_expired", 401, "The token is expired or not yet valid", No;
     /// The request must be signed by a device, and is either unsigned or signed by a device that may not make it. Sign
     /// it with the device's authentication key, as the header `Accept-Signature` describes; `detail` says if a
-    /// particular device must sign.
+    /// particular device must sign. No backend and no token can write for a user whose devices sign.
     SignatureMissing = "signature_missing", 401, "The device must sign this request", No;
     /// The request's signature is malformed, covers the wrong components, or was not made with the device's current
     /// authentication key. Compare it with the header `Accept-Signature`, and check that no proxy changes the request.
@@ -129,12 +129,12 @@ codes! {
     /// The admin listener got no valid client certificate of an operator; `detail` says what is wrong with it. Create one
     /// with `oncekey certs operator`.
     CertificateRequired = "certificate_required", 403, "An operator's certificate is required", No;
-    /// The device that signed the request may not remove the other device. Take that device off the device list first,
+    /// The device that sent the request may not remove the other device. Take that device off the device list first,
     /// and send the request from a listed device. If the user has no device list, send it from the oldest device, with
     /// a token. An operator can remove any device.
     RemovalNotAllowed = "removal_not_allowed", 403, "The device may not remove that device", No;
-    /// The request has an authentication key or a device list, but the user's devices authenticate with tokens. Leave
-    /// both out, or remove all devices and register with a token that has the account key reset scope.
+    /// The operation is for devices that sign their requests, and this user's devices do not. Publish with
+    /// `POST …/keys`, or remove all devices and register with a token that has the account key reset scope.
     AccountUsesTokens = "account_uses_tokens", 403, "The user's devices use tokens", No;
     /// The access key is wrong or was rotated, or the user has none or does not exist; the reply does not reveal which.
     /// Ask the user for the current key. Send a token instead only if the sender agrees to be identified.
@@ -152,8 +152,8 @@ codes! {
     /// The user has no registered device, or all requested devices have expired. Check the user id; otherwise the user
     /// cannot be reached until a device registers or uploads a prekey.
     UnknownUser = "unknown_user", 404, "The user has no registered device", No;
-    /// The user has no registered device with this id. A sender should read the user's devices again. The device itself
-    /// must register before it writes.
+    /// The user has no registered device with this id. A sender should read the user's devices again. A publish
+    /// registers the device if it has `identity_key` and a signed prekey or a KeyPackage.
     UnknownDevice = "unknown_device", 404, "The device is not registered", No;
     /// An operator's request names a node that the cluster does not know. Look up the id with `oncekey cluster status`.
     UnknownNode = "unknown_node", 404, "The cluster has no such node", No;
@@ -168,10 +168,13 @@ codes! {
     /// The servers have an access key with a higher version, or a different key with this version, usually because
     /// another device has rotated it. Use that device's key, or send a version above `access_key_version`.
     StaleAccessKey = "stale_access_key", 409, "The version of the access key was used before", No;
-    /// The `registration` of a write, or the `follows` of a registration, is not the device's current registration. The
+    /// The `registration` of a removal, or the `follows` of a registration, is not the device's current registration. The
     /// error has the current one in `registration`, or none if the device is not registered. Read the device's state,
     /// then send a new write.
     RegistrationChanged = "registration_changed", 409, "The device's registration has changed", No;
+    /// The device is registered with another identity key. If the app was installed again, publish with
+    /// `replace_identity_key`, which deletes the old prekeys and changes the safety number.
+    IdentityKeyChanged = "identity_key_changed", 409, "The device has another identity key", No;
     /// A prekey has an id that another prekey of the same kind and device has or had. Generate new prekeys with ids
     /// above `highest` in place of those in `conflicts`. A new signed prekey needs a different id than `signed_prekey`.
     PreKeyIdUsed = "prekey_id_used", 409, "The id of a prekey was used before", No;
@@ -224,8 +227,8 @@ codes! {
     /// often. Wait for the time in `Retry-After`, then retry.
     TooManyRequests = "too_many_requests", 429, "Rate limit exceeded", Yes;
 
-    /// The body is valid JSON, but a field is missing, unknown or of the wrong type. Correct the field that `detail`
-    /// names.
+    /// The body is valid JSON, but a field is missing, unknown or of the wrong type. Correct the field that `pointer`
+    /// or `detail` names.
     InvalidBody = "invalid_body", 422, "The body does not match the schema", No;
     /// A number, a key or a list is outside its limits, or a list is not in ascending order. Correct the value that
     /// `detail` names; `limit` has the maximum, if there is one.
@@ -246,8 +249,8 @@ codes! {
     /// The signed device list cannot be parsed, or belongs to a different user. Check its canonical encoding and its
     /// user id.
     InvalidDeviceList = "invalid_device_list", 422, "The device list is not valid", No;
-    /// The caller has already used this idempotency key for a fetch with different parameters. Use a new key for each
-    /// fetch, and repeat a key only in a retry.
+    /// The caller has already used this idempotency key for a request with different content. Use a new key for each
+    /// request, and repeat a key only in a retry.
     IdempotencyKeyReused =
         "idempotency_key_reused", 422, "The idempotency key was used for another request", No;
 

@@ -199,6 +199,10 @@ pub(crate) async fn restore(arguments: &Restore) -> Result<()> {
          the rest when they come online."
     ));
     output::line(format_args!(
+        "A backend must drop its waiting uploads before it uses this cluster, or keys may be handed \
+         out twice; see docs/operate/backup.md#what-a-backend-must-do."
+    ));
+    output::line(format_args!(
         "If you run a transparency log, witnesses and clients with the operator's key follow its new \
          log by themselves. Give the others the output of `oncekey config tlog FILE --url URL --epoch {epoch}`."
     ));

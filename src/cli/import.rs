@@ -7,6 +7,7 @@ use clap::{Args, ValueHint};
 use oncekey_admin::import::{ImportMode, LineReport, import};
 use oncekey_api::{Problem, import::Imported};
 use oncekey_cli::{output, progress::Progress};
+use oncekey_types::plural;
 
 use crate::{credentials::Nodes, exit::LinesRefused};
 
@@ -17,7 +18,7 @@ use crate::{credentials::Nodes, exit::LinesRefused};
 /// continues.
 ///
 /// To resume an interrupted import, run the command again. That is safe: an import never brings back a used key or a
-/// removed device, and never changes a device that the cluster already has. See docs/build/migration.md.
+/// removed device, and never changes a device that the cluster already has. See docs/operate/import.md.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -43,7 +44,12 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
     let file = File::open(file).with_context(|| format!("cannot open {}", file.display()))?;
     let progress = Progress::new("bytes done", usize::try_from(file.metadata()?.len())?);
     let [new, earlier, refused] = [const { Cell::new(0u64) }; 3];
-    let report = |LineReport { number, bytes, result }| {
+    let report = |LineReport { number, bytes, left_out, result }| {
+        if left_out > 0 && result.is_ok() {
+            progress.finish();
+            let keys = plural(left_out, "one-time prekey");
+            output::warn(format_args!("line {number}: left out {keys} to fit into one request"));
+        }
         let count = match result {
             Ok(Imported { repeated: false }) => &new,
             Ok(Imported { repeated: true }) => &earlier,

@@ -1,4 +1,4 @@
-//! `oncekey token`: a small account system, for development.
+//! `oncekey token`: keys for backends, and a small account system for development.
 
 use std::{
     path::PathBuf,
@@ -7,17 +7,21 @@ use std::{
 
 use anyhow::Result;
 use clap::{Args, Subcommand, ValueHint};
-use oncekey_admin::issuer::{AUDIENCE, Claims, ISSUER, Issuer, KEY_FILE, KEY_SET_FILE};
+use oncekey_admin::{
+    backend_key::BackendKey,
+    issuer::{AUDIENCE, Claims, ISSUER, Issuer, KEY_FILE, KEY_SET_FILE},
+};
 use oncekey_cli::output;
 use oncekey_types::{DeviceId, UserId};
 
-/// Create signing keys and tokens, for development.
+/// Create a key for your backend, or users' tokens for development.
 ///
-/// In production, your account system issues the tokens. For development, `key` creates a signing key
+/// In production, your account system issues the users' tokens. For development, `key` creates a signing key
 /// and the JWK set for the nodes, and `mint` creates a token.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
+  oncekey token backend > backend.key
   oncekey token key --dir ./issuer
   export ONCEKEY_TOKEN=$(oncekey token mint --key ./issuer/issuer.jwk --user alice)
   oncekey token mint --key ./issuer/issuer.jwk --user helpdesk --scope oncekey:support")]
@@ -28,6 +32,11 @@ pub(crate) struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// Generate an API key for your backend.
+    ///
+    /// Prints the key on standard output, and the nodes' setting with its hash on standard error. The key lets its
+    /// holder publish, count, fetch and remove the keys of every user whose devices do not sign their requests.
+    Backend,
     /// Generate a key that signs tokens, and the JWK set for the nodes' auth.jwks_file setting.
     Key {
         /// Directory to write both files to. Created if missing.
@@ -54,7 +63,7 @@ struct Mint {
     #[arg(long, value_name = "SECONDS", default_value = "3600")]
     lifetime_s: u32,
     /// Space-separated scopes. oncekey:reset-account-key lets a user reset a
-    /// lost account key, and oncekey:backend lets a backend fetch bundles on behalf of its users. oncekey:support
+    /// lost account key. oncekey:support
     /// allows only `oncekey user show`, and oncekey:erase allows only erasing users and removing devices.
     #[arg(long, value_name = "SCOPES", default_value = "")]
     scope: String,
@@ -68,6 +77,15 @@ struct Mint {
 
 pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     match &arguments.command {
+        Command::Backend => {
+            let key = BackendKey::generate();
+            output::line(key.expose());
+            output::warn(format_args!(
+                "Give the key to your backend, and keep it secret. Configuration of the nodes:\n\n\
+                 [auth]\nbackend_keys = [\"{}\"]",
+                key.hash()
+            ));
+        }
         Command::Key { dir } => {
             Issuer::create(dir)?;
             output::line(format_args!(

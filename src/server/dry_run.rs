@@ -66,13 +66,18 @@ impl Draft {
                 _ => {}
             }
         }
-        if let (Some(admin), Ok(own)) = (admin, own) {
+        if let Some(admin) = admin
+            && let Ok(own) = own
+        {
             match own.filter(|_| is_reachable(admin)) {
                 Some(own) => report("operators", with_tls(admin, own, &[])),
                 None => report("operators", without_tls(admin)),
             }
         }
-        if let (Some(peer), Ok(files), Some((id, cluster))) = (peer, &node_files, id_and_cluster) {
+        if let Some(peer) = peer
+            && let Ok(files) = &node_files
+            && let Some((id, cluster)) = id_and_cluster
+        {
             report("nodes", peers(peer, files.as_ref(), id, &cluster));
         }
         if let Some(auth) = auth {
@@ -108,8 +113,10 @@ fn data(node: &NodeConfig) -> Result<String, String> {
 }
 
 async fn token_keys(auth: &Auth) -> Result<String, String> {
-    let Auth::Tokens(settings) = auth else {
-        return Ok("not required: everyone on this machine has full access".to_owned());
+    let settings = match auth {
+        Auth::Open => return Ok("not required: everyone on this machine has full access".into()),
+        Auth::BackendsOnly => return Ok("only backend keys: auth.issuer is not set".into()),
+        Auth::Tokens(settings) => settings,
     };
     let keys = tokens::check_keys(settings).await.map_err(|error| error.to_string())?.join(", ");
     let audiences = settings.audiences.join(" or ");

@@ -8,7 +8,7 @@ use axum::{
     http::{self, request::Parts},
     routing::any,
 };
-use oncekey_api::{Problem, device, path};
+use oncekey_api::{Problem, device, keys, path};
 use oncekey_state_machine::command;
 use oncekey_types::{DeviceId, NodeId, TimestampMs, UnixSeconds, UserId, key};
 use oncekey_x3dh::{Address, keys::AuthenticationPublic};
@@ -31,7 +31,7 @@ use crate::{
         reply::Rejection,
         timeouts::Timeouts,
     },
-    keys::{check, key_package::KeyPackage, signature_key::SignatureKey},
+    keys::{check, key_package::KeyPackage, publish, signature_key::SignatureKey},
     limits::addresses::ClientAddress,
     tls::{LoadError, files, name::node_of, peers::Verifiers},
 };
@@ -65,6 +65,7 @@ fn routes() -> Router {
         path::USERS,
         path::USER,
         path::DEVICE,
+        path::KEYS,
         path::SIGNED_PREKEY,
         path::ONE_TIME_PREKEYS,
         path::PREKEYS,
@@ -107,14 +108,29 @@ pub fn register(
 
 pub fn one_time_prekeys(
     address: &Address,
-    identity: key::IdentityKey,
+    identity: &key::IdentityKey,
     body: &[u8],
-    now: UnixSeconds,
 ) -> Result<Vec<key::OneTimePreKey>, Problem> {
     let body: device::AddOneTimePreKeys = extract::parse_json(body)?;
-    let owner = check::Owner::new(address.clone(), identity, check::Checks::All);
-    let upload = check::upload(&owner, body.kind, body.one_time_prekeys, body.last_resort, now)?;
-    Ok(upload.one_time)
+    let owner = check::Owner::registered(address.clone(), identity, check::Signatures::Verify)?;
+    check::one_time_prekeys(&owner, body.kind, &body.one_time_prekeys)?;
+    Ok(body.one_time_prekeys)
+}
+
+/// Checks a publish for a device whose identity key is `stored`.
+pub fn publish(
+    user: &UserId,
+    device: DeviceId,
+    stored: key::IdentityKey,
+    body: &[u8],
+    now: UnixSeconds,
+) -> Result<command::PublishKeys, Problem> {
+    let mut body: keys::PublishKeys = extract::parse_json(body)?;
+    let digest = publish::digest(&body)?;
+    let write = command::WriteId { user: user.clone(), device, idempotency_key: None, digest };
+    let identity_key = body.identity_key.take().unwrap_or(stored);
+    let signed_by = body.seq.map(|_| command::Credentials::OPERATOR);
+    publish::command(write, command::PublishMode::Register, identity_key, signed_by, body, now)
 }
 
 pub fn key_package(message: &[u8]) -> bool {
@@ -181,13 +197,13 @@ impl KnownKeys {
         self.keys.algorithms()
     }
 
-    /// The user of `token` at the time `now`, and whether it is a backend.
+    /// The user of `token` at the time `now`, and whether it may erase users.
     pub fn verify(&self, token: &str, now: TimestampMs) -> Result<(Option<UserId>, bool), Problem> {
         let token = Jwt::parse(token)?;
         let claims = token.verify(&self.keys).map_err(|why| token.refusal(why))?;
         let identity = TokenIdentity::read(&claims, &self.settings)?;
         identity.check_time(now)?;
-        Ok((identity.user, identity.is_backend))
+        Ok((identity.user, identity.may_erase))
     }
 }
 

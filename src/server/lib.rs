@@ -19,9 +19,15 @@
 //!    replica instead, and the bundles have no one-time prekeys.
 //! 5. `http/bundle_json.rs` writes the response, and admission charges its bytes.
 //!
-//! # An upload
+//! # A publish
 //!
-//! Bob's phone sends more one-time prekeys, also to any node.
+//! A backend sends `POST /v1/users/bob/devices/1/keys` for an app that uses libsignal or MLS.
+//! `handlers/keys.rs` has `keys/publish.rs` check every key, and commits them as one command. The
+//! state machine decides which of them are new, and recognizes a retry.
+//!
+//! # A signed upload
+//!
+//! Bob's phone runs our client library, and sends more one-time prekeys, also to any node.
 //!
 //! 1. The request is admitted like a fetch, but the device has signed it. `auth/screening.rs` decides who pays for
 //!    checking that signature, and `auth/verifier.rs` checks it and attaches a permission for that one device.

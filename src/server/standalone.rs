@@ -84,14 +84,11 @@ impl RegisteredDevice {
     pub fn upload(&self, head: &Parts, body: &[u8]) -> Result<device::AddOneTimePreKeys, Problem> {
         self.authenticate(head, body)?;
         let parsed: device::AddOneTimePreKeys = parse_json(body)?;
-        let owner = check::Owner::new(
-            self.address.clone(),
-            self.identity_key.clone(),
-            check::Checks::Signatures,
-        );
-        let now = Clock::system().now().to_seconds();
-        let checked = check::upload(&owner, parsed.kind, parsed.one_time_prekeys, None, now)?;
-        Ok(device::AddOneTimePreKeys { one_time_prekeys: checked.one_time, ..parsed })
+        let address = self.address.clone();
+        let owner =
+            check::Owner::registered(address, &self.identity_key, check::Signatures::Verify)?;
+        check::one_time_prekeys(&owner, parsed.kind, &parsed.one_time_prekeys)?;
+        Ok(parsed)
     }
 
     fn authenticate(&self, head: &Parts, body: &[u8]) -> Result<(), Problem> {

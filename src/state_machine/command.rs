@@ -7,8 +7,8 @@
 use oncekey_tlog::{Hash, Listed, label_of, vrf};
 use oncekey_types::{
     AccessKeyHash, BackupId, ByteString, CallerId, DeviceId, Epoch, HashRange, HashedAccessKey,
-    IdempotencyKey, LogIndex, PreKeyKind, RegistrationId, Seq, SignalRegistrationId, TimestampMs,
-    UnixSeconds, UserId,
+    IdempotencyKey, LogIndex, OneTimePreKeyId, PreKeyKind, RegistrationId, Seq,
+    SignalRegistrationId, TimestampMs, UnixSeconds, UserId,
     key::{self, IdentityKey, IdentityKind, OneTimePreKey, SignedPreKey},
 };
 use serde::{Deserialize, Serialize};
@@ -65,7 +65,8 @@ impl Policy {
     }
 }
 
-/// A token bucket. It starts full; each fetch takes one token.
+/// A token bucket. It starts full; a fetch takes one token, or a fifth of a caller's token if it
+/// asks only for KeyPackages.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct BucketPolicy {
     /// Tokens in a full bucket. Zero disables the limit.
@@ -85,7 +86,8 @@ pub struct BucketPolicy {
 /// - an operation of the HTTP interface (`handlers/mod.rs` in `oncekey-server`).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Command {
-    /// Register a device, or replace its registration. Boxed, because it would double the size of every command.
+    /// Register a device with native prekeys, or replace its registration. Boxed, because it
+    /// would double the size of every command.
     Register(Box<Register>),
     ReplaceSignedPreKey(ReplaceSignedPreKey),
     AddOneTimePreKeys(AddOneTimePreKeys),
@@ -102,10 +104,12 @@ pub enum Command {
     Release(Release),
     /// Take over users in a split. Only the leader of the source sends it.
     Ingest(Box<Ingest>),
-    /// Delete all records of a user. Only operators may send it.
+    /// Delete all records of a user.
     Erase(Erase),
     /// Set or rotate the access key of a user.
     PutAccessKey(PutAccessKey),
+    PublishKeys(Box<PublishKeys>),
+    RemoveKeys(RemoveKeys),
 }
 
 impl Command {
@@ -120,6 +124,8 @@ impl Command {
             Self::Fetch(command) => Some(&command.user),
             Self::Erase(command) => Some(&command.user),
             Self::PutAccessKey(command) => Some(&command.user),
+            Self::PublishKeys(command) => Some(&command.write.user),
+            Self::RemoveKeys(command) => Some(&command.user),
             Self::Restore(_) | Self::Tlog(_) | Self::Release(_) | Self::Ingest(_) => None,
         }
     }
@@ -128,6 +134,10 @@ impl Command {
     pub fn adds_keys(&self) -> bool {
         match self {
             Self::Register(_) => true,
+            Self::PublishKeys(publish) => {
+                publish.mode != PublishMode::Update
+                    || publish.pools.iter().any(|pool| !pool.one_time_prekeys.is_empty())
+            }
             Self::AddOneTimePreKeys(upload) => !upload.one_time_prekeys.is_empty(),
             Self::Restore(restore) => matches!(restore.step, RestoreStep::Put(_)),
             _ => false,
@@ -143,13 +153,18 @@ impl Command {
         }
     }
 
-    /// The epoch that the command's keys were made for; `None` when it has no keys.
+    /// The epoch that the command's keys were made for; `None` if it names none.
     pub fn epoch(&self) -> Option<Epoch> {
         match self {
             Self::Register(command) => Some(command.epoch),
             Self::ReplaceSignedPreKey(command) => Some(command.epoch),
             Self::AddOneTimePreKeys(command) => Some(command.epoch),
+            Self::PublishKeys(command) => match command.mode {
+                PublishMode::Import(epoch) => Some(epoch),
+                PublishMode::Update | PublishMode::Register | PublishMode::ReplaceIdentity => None,
+            },
             Self::RemoveDevice(_)
+            | Self::RemoveKeys(_)
             | Self::PutDeviceList(_)
             | Self::Fetch(_)
             | Self::Erase(_)
@@ -182,6 +197,15 @@ pub struct DeviceInfo {
     pub signed_prekey: Option<SignedPreKey>,
     /// At most one prekey of each kind, for fetches that get no one-time prekey of that kind.
     pub last_resort: Vec<LastResort>,
+}
+
+impl DeviceInfo {
+    pub(crate) fn last_resort_id(&self, kind: PreKeyKind) -> Option<OneTimePreKeyId> {
+        if kind.has_last_resort_in_signed_prekey() {
+            return self.signed_prekey.as_ref()?.last_resort().map(|(id, _)| id);
+        }
+        Some(self.last_resort.iter().find(|other| other.kind == kind)?.prekey.id)
+    }
 }
 
 /// A prekey that is handed out again and again when there is no other of its kind.
@@ -238,8 +262,7 @@ pub struct ListedDevice {
 /// What the server has verified about the sender of a request. The state machine decides what that allows.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Credentials {
-    /// The device that signed the request. An unsigned registration or removal has a token that names the device, or
-    /// comes from an operator.
+    /// The device that signed the request.
     pub signer: Option<Signer>,
     pub token: Token,
 }
@@ -265,8 +288,10 @@ pub enum Token {
     /// A token of the user, with which the account system approves an account key reset.
     AccountKeyReset,
     Operator,
-    /// An operator imports the device from another server.
-    Import,
+    /// The API key of the application's backend.
+    Backend,
+    /// A token of the user that names this device.
+    Device(DeviceId),
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -279,9 +304,9 @@ pub struct Register {
     pub follows: Option<RegistrationId>,
     /// What senders get: the identity key and the first signed prekey.
     pub info: DeviceInfo,
-    /// Authentication key (AK); empty for devices that authenticate with tokens.
+    /// Authentication key (AK).
     pub authentication_key: ByteString,
-    /// Signature of the identity key over the authentication key; empty without one.
+    /// Signature of the identity key over the authentication key.
     pub authentication_signature: ByteString,
     /// First one-time prekeys for X25519, at most
     /// [`UPLOAD_MAX`](oncekey_types::limits::UPLOAD_MAX).
@@ -300,7 +325,7 @@ pub struct ReplaceSignedPreKey {
     pub tag: WriteTag,
     /// The registration whose identity key signed the keys below.
     pub registration: RegistrationId,
-    /// The new signed prekey, the new last-resort KEM prekey, or both. A new key needs a new id.
+    /// A new key needs a new id.
     pub signed_prekey: SignedPreKey,
     /// The cluster's epoch, as the device knows it. The command is refused in another epoch.
     pub epoch: Epoch,
@@ -317,12 +342,8 @@ pub struct AddOneTimePreKeys {
     /// Whether the keys replace those that are in the pool.
     pub replace: bool,
     /// At most [`UPLOAD_MAX`](oncekey_types::limits::UPLOAD_MAX) keys, in the order in which they are to be handed
-    /// out. It may be empty only with a last-resort prekey, or to empty the pool.
+    /// out. It may be empty only to empty the pool.
     pub one_time_prekeys: Vec<OneTimePreKey>,
-    /// When each of them expires; empty if they do not.
-    pub expires: Vec<UnixSeconds>,
-    /// The new last-resort prekey of this kind.
-    pub last_resort: Option<LastResort>,
     /// The cluster's epoch, as the device knows it. The command is refused in another epoch.
     pub epoch: Epoch,
 }
@@ -338,11 +359,108 @@ pub struct RemoveDevice {
     pub by: Credentials,
 }
 
+/// Identifies a [`PublishKeys`] or a [`RemoveKeys`], and its retries.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct WriteId {
+    pub user: UserId,
+    pub device: DeviceId,
+    /// A write without one is not remembered. Only operators send such writes.
+    pub idempotency_key: Option<IdempotencyKey>,
+    /// SHA-256 of the request's content, which a retry must repeat.
+    #[serde(with = "oncekey_types::octets")]
+    pub digest: [u8; 32],
+}
+
+/// Atomically publishes keys of a device that uses libsignal or MLS. Known keys are skipped.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PublishKeys {
+    pub write: WriteId,
+    pub mode: PublishMode,
+    /// The key with which the server has verified the prekeys.
+    pub identity_key: IdentityKey,
+    /// An id that differs from the stored one begins a new installation.
+    pub registration_id: Option<SignalRegistrationId>,
+    /// Its `kem` is ignored, because the last-resort KEM prekey comes with its pool.
+    pub signed_prekey: Option<SignedPreKey>,
+    /// At most one of each kind.
+    pub pools: Vec<PoolUpload>,
+    /// `None` if a backend key or a token alone has authenticated the request.
+    pub signed: Option<SignedPublish>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct SignedPublish {
+    /// It refuses replays, because the signature does not cover the idempotency key.
+    pub seq: Seq,
+    pub by: Credentials,
+    /// A new installation needs it, and a key that differs from the stored one begins one.
+    pub authentication: Option<AuthenticationKey>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct AuthenticationKey {
+    pub key: ByteString,
+    /// The signature of the identity key over `key`.
+    pub signature: ByteString,
+}
+
+impl PublishKeys {
+    pub(crate) fn authentication(&self) -> Option<&AuthenticationKey> {
+        self.signed.as_ref()?.authentication.as_ref()
+    }
+}
+
+/// What a publish may do besides changing the prekeys of a registered device.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum PublishMode {
+    /// It may do nothing else.
+    Update,
+    /// It may register the device, or begin a new installation with the same identity key.
+    Register,
+    /// It may also begin a new installation with another identity key.
+    ReplaceIdentity,
+    /// It may only register a device that the cluster has never had, and only in this epoch.
+    Import(Epoch),
+}
+
+/// The prekeys of one kind in a publish.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct PoolUpload {
+    pub kind: PreKeyKind,
+    /// Whether the waiting keys that this upload lacks are dropped.
+    pub replace: bool,
+    /// At most [`POOL_MAX`](oncekey_types::limits::POOL_MAX) keys.
+    pub one_time_prekeys: Vec<OneTimePreKey>,
+    /// When each of them expires; empty if they do not.
+    pub expires: Vec<UnixSeconds>,
+    pub last_resort: Option<LastResort>,
+}
+
+impl PoolUpload {
+    /// The one-time prekeys and the last-resort prekey.
+    pub(crate) fn prekeys(&self) -> impl Iterator<Item = &OneTimePreKey> {
+        let last_resort = self.last_resort.iter().map(|last_resort| &last_resort.prekey);
+        self.one_time_prekeys.iter().chain(last_resort)
+    }
+}
+
+/// Removes whichever device has this id, on the authority of a token alone.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct RemoveKeys {
+    pub user: UserId,
+    pub device: DeviceId,
+    /// See [`WriteId::idempotency_key`].
+    pub idempotency_key: Option<IdempotencyKey>,
+    pub by: Token,
+}
+
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Erase {
     pub user: UserId,
     /// Another erasure of this name with the same key is a retry, and leaves the name's next owner alone.
     pub idempotency_key: IdempotencyKey,
+    /// Only an operator may erase a user whose devices sign their requests.
+    pub by: Token,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -367,6 +485,8 @@ pub enum Caller {
     Identified(CallerId),
     /// A caller who has presented an access key with this hash. All holders of a user's keys are one caller.
     Anonymous(AccessKeyHash),
+    /// The application's backend, when it names no user. Only the limits of the target apply.
+    Backend,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

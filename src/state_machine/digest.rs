@@ -29,7 +29,7 @@ pub(crate) struct CallerTag(pub(crate) u64);
 pub(crate) struct IdempotencyTag(#[serde(with = "oncekey_types::octets")] pub(crate) [u8; 16]);
 
 /// A short hash of a public key.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub(crate) struct KeyTag(pub(crate) [u8; 8]);
 
 /// Identifies a user in records that an erasure cannot find, and which therefore must not contain the name. It begins
@@ -96,11 +96,7 @@ pub(crate) enum UploadMode {
 ///
 /// A collision would cause an upload to be ignored as a retry. Only a caller who may write for the device can cause
 /// one, and that caller could replace the pool anyway. See [`prekey`] for the choice of the hash.
-pub(crate) fn upload<'a>(
-    kind: PreKeyKind,
-    mode: UploadMode,
-    keys: impl IntoIterator<Item = &'a OneTimePreKey>,
-) -> [u8; 32] {
+pub(crate) fn upload(kind: PreKeyKind, mode: UploadMode, keys: &[OneTimePreKey]) -> [u8; 32] {
     let mut hash = Hash::new("Oncekey v1 upload");
     hash.u32(kind.number());
     hash.u32(match mode {
@@ -136,14 +132,26 @@ pub(crate) fn anonymous_idempotency(user: &UserId, key: &IdempotencyKey) -> Idem
     hash.finish_tag()
 }
 
+/// The first 16 bytes of `SHA-256(lp("Oncekey v1 write") ‖ lp(epoch) ‖ u32 device ‖ lp(idempotency key))`.
+/// The epoch is in it, because a removal that reaches a new cluster before its restore must take
+/// effect when it is repeated afterwards.
+pub(crate) fn write(epoch: Epoch, device: DeviceId, key: &IdempotencyKey) -> IdempotencyTag {
+    let mut hash = Hash::new("Oncekey v1 write");
+    hash.lp(&epoch.0.to_be_bytes());
+    hash.u32(device.0);
+    hash.lp(key.as_str().as_bytes());
+    hash.finish_tag()
+}
+
 /// The first 16 bytes of `SHA-256(lp("Oncekey v1 request") ‖ lp(caller) ‖ lp(idempotency key) [‖ lp(user)])`.
+/// The backend has no caller id, and counts as the empty one, which no other caller can have.
 pub(crate) fn idempotency(
-    caller: &CallerId,
+    caller: Option<&CallerId>,
     key: &IdempotencyKey,
     user: Option<&UserId>,
 ) -> IdempotencyTag {
     let mut hash = Hash::new("Oncekey v1 request");
-    hash.lp(caller.as_str().as_bytes());
+    hash.lp(caller.map_or("", CallerId::as_str).as_bytes());
     hash.lp(key.as_str().as_bytes());
     if let Some(user) = user {
         hash.lp(user.as_bytes());
@@ -168,16 +176,16 @@ pub(crate) fn owner(device: DeviceId, identity: &IdentityKey) -> OwnerTag {
     OwnerTag(hash.finish_short())
 }
 
-/// The first eight bytes of `SHA-256(lp("Oncekey v1 installation") ‖ u32 device ‖ lp(identity key) ‖ lp(own key))`.
+/// The first eight bytes of `SHA-256(lp("Oncekey v1 installation") ‖ u32 device ‖ lp(identity key) ‖ lp(authentication key))`.
 pub(crate) fn installation(
     device: DeviceId,
     identity: &IdentityKey,
-    own_key: &ByteString,
+    authentication_key: &ByteString,
 ) -> InstallationTag {
     let mut hash = Hash::new("Oncekey v1 installation");
     hash.u32(device.0);
     hash.lp(&identity.key.0);
-    hash.lp(&own_key.0);
+    hash.lp(&authentication_key.0);
     InstallationTag(hash.finish_short())
 }
 
@@ -198,7 +206,7 @@ pub(crate) fn key(key: &[u8]) -> KeyTag {
 }
 
 impl KeyTag {
-    /// The tag of the same key as a signed prekey, or as the KEM prekey beside it.
+    /// The tag of the same key as a signed or last-resort prekey.
     pub(crate) fn as_signed(self) -> Self {
         Self(self.0.map(|byte| !byte))
     }

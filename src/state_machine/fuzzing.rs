@@ -17,6 +17,8 @@ use crate::{
         ingest::PendingIngest,
         meta::Meta,
         pool::PreKeyChunk,
+        published::PublishedKeys,
+        receipt::Receipt,
         tlog::{QueuedHash, Tlog, UnpublishedLists},
         used_keys::UsedKeys,
     },
@@ -47,6 +49,8 @@ pub fn record_again(key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
         Kind::Erased => again::<Erased>(value),
         Kind::NetCount => again::<NetCount>(value),
         Kind::TlogUnpublished => again::<UnpublishedLists>(value),
+        Kind::PublishedKeys => again::<PublishedKeys>(value),
+        Kind::Receipt => again::<Receipt>(value),
     }
 }
 

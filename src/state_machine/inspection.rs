@@ -80,7 +80,7 @@ pub struct InspectedDevice {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct InspectedSignedPreKey {
     pub accepted: TimestampMs,
-    pub expires: UnixSeconds,
+    pub expires: Option<UnixSeconds>,
     /// Whether a last-resort KEM prekey came with it.
     pub has_kem_prekey: bool,
 }

@@ -30,7 +30,10 @@
 //!    and the cursors stay where they were.
 //! 5. The positions of the keys go into the idempotency record of the batch, and the bundles into the outcome.
 //!
-//! An upload (`apply/write.rs`) is recognized as a retry by its sequence number and digest. Otherwise its keys must not
+//! A publish (`apply/publish.rs`) is recognized as a retry by its idempotency key. Otherwise it adds
+//! the keys whose hashes are new (`apply/known_keys.rs`), and skips the others.
+//!
+//! A native upload (`apply/write.rs`) is recognized as a retry by its sequence number and digest. Otherwise its keys must not
 //! be among the user's recent ones (`apply/used_keys.rs`), and its ids must not be those of older ones
 //! (`apply/used_ids.rs`). That is why a key that was handed out cannot come back. Then the keys are appended to the
 //! pool, or replace it (`apply/pool.rs`).

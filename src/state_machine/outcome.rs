@@ -8,8 +8,8 @@ use std::ops::Range;
 use oncekey_tlog::{Agreement, Hash, Proof};
 use oncekey_types::{
     AccessKeyHash, ByteString, DeviceId, Epoch, HashRange, HashedAccessKey, LogIndex,
-    OneTimePreKeyId, PreKeyKind, RegistrationId, Seq, SignedPreKeyId, TimestampMs, UnixSeconds,
-    UserId, limits::UPLOAD_MAX, plural,
+    OneTimePreKeyId, PreKeyKind, RegistrationId, Seq, SignalRegistrationId, SignedPreKeyId,
+    TimestampMs, UnixSeconds, UserId, key::IdentityKey, limits::UPLOAD_MAX, plural,
 };
 use serde::{Deserialize, Serialize};
 
@@ -51,6 +51,20 @@ pub enum Outcome {
     },
     /// The access key was stored, now or earlier.
     AccessKeyPut,
+    Published(Published),
+}
+
+/// The result of a publish. A retry gets that of the first attempt.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Published {
+    /// The number of one-time prekeys that were new.
+    pub added: u32,
+    /// The number of one-time prekeys that were known.
+    pub skipped: u32,
+    /// All pools of the device.
+    pub pools: Vec<PoolSummary>,
+    /// Whether this is the answer to a retry. For an import, the other fields are then empty.
+    pub repeated: bool,
 }
 
 /// What a shard says about itself.
@@ -138,8 +152,8 @@ pub enum Refusal {
     StaleSeq { given: Seq, last: Seq },
     /// The command was made for another registration than the device's current one.
     #[error(
-        "the device's registration has changed; set `follows` (in a registration) or `registration` (in any other \
-         write) to the `registration` in this error, or omit `follows` if this error has none"
+        "the device's registration has changed; to register again, set `follows` to the \
+         `registration` in this error, or omit it if this error has none"
     )]
     RegistrationChanged { current: Option<RegistrationId> },
     #[error("the current signed prekey already has the id {id}; give the new one a different id")]
@@ -217,14 +231,13 @@ pub enum Refusal {
     #[error("no restore has started; begin one before sending its other steps")]
     NoRestore,
     #[error(
-        "the devices of this user sign their requests, so a token alone is not enough; to change that, remove \
-         all devices and register with a token that has the account key reset scope"
+        "the devices of this user sign their requests, so a token or a backend key is not enough; \
+         sign the request with a device, or ask an operator"
     )]
     AccountSigns,
     #[error(
-        "the devices of this user authenticate with tokens, so they have neither authentication keys nor a \
-         device list; to change that, remove all devices and register with a token that has the account key reset \
-         scope"
+        "the devices of this user do not sign their requests; publish their keys without a signature, \
+         or remove all devices and register with a token that has the account key reset scope"
     )]
     AccountUsesTokens,
     #[error("the request is not signed with the device's current authentication key")]
@@ -276,6 +289,25 @@ pub enum Refusal {
         "only a device on the user's device list may set the access key; add this device to the list first"
     )]
     DeviceNotListed,
+    #[error(
+        "the device has another identity key; to replace it and drop all its prekeys, send the new \
+         `identity_key` with `replace_identity_key`"
+    )]
+    IdentityKeyChanged,
+    #[error(
+        "a new identity key, authentication key or `registration_id` drops all prekeys; send it with \
+         `identity_key`, a signed prekey or a KeyPackage, and `authentication_key` if the device signs"
+    )]
+    IncompleteInstallation,
+    #[error(
+        "the device is already registered, or was imported with other keys; it keeps the keys that it has"
+    )]
+    ImportOfExistingDevice,
+    #[error(
+        "the device was registered with another kind of request; use `POST …/keys` for libsignal and \
+         MLS devices, and the other uploads for devices with native prekeys"
+    )]
+    OtherProtocol,
 }
 
 /// A prekey in a write.
@@ -286,7 +318,6 @@ pub enum PreKeyRef {
     KemPreKey,
     /// The one-time prekey at this position, from 0.
     OneTimePreKey(usize),
-    LastResort,
 }
 
 impl core::fmt::Display for PreKeyRef {
@@ -297,7 +328,6 @@ impl core::fmt::Display for PreKeyRef {
             Self::OneTimePreKey(position) => {
                 write!(f, "the one-time prekey at position {position}")
             }
-            Self::LastResort => f.write_str("the last-resort prekey"),
         }
     }
 }
@@ -307,8 +337,6 @@ impl core::fmt::Display for PreKeyRef {
 pub enum IdConflict {
     #[error("appears twice in this upload")]
     Repeated,
-    #[error("belongs to the device's last-resort prekey")]
-    LastResort,
     #[error("was used by this device before")]
     Used,
     #[error(
@@ -375,10 +403,13 @@ pub struct DeviceStatus {
     pub device_list_seq: Option<Seq>,
 }
 
-/// The state of a device that is pushed to it when it changes.
+/// What a device or its backend needs to decide which keys to publish.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DeviceSummary {
     pub registration: RegistrationId,
+    pub identity_key: IdentityKey,
+    pub registration_id: Option<SignalRegistrationId>,
+    pub access_key: Option<HashedAccessKey>,
     /// One for each kind that the device has uploaded.
     pub pools: Vec<PoolSummary>,
     pub signed_prekey: Option<SignedPreKeyId>,
@@ -396,6 +427,7 @@ pub struct PoolSummary {
     pub filled: u32,
     /// Changes with every upload to this pool, which the counts need not show.
     pub uploads: u32,
+    pub last_resort: Option<OneTimePreKeyId>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

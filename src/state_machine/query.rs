@@ -10,15 +10,15 @@ use oncekey_types::{
 };
 use serde::{Deserialize, Serialize};
 
-pub use crate::apply::dry_run::{DryRun, PlannedWrite};
+pub use crate::apply::dry_run::DryRun;
 use crate::{
     ApplyFault,
-    apply::{dry_run, inspect, pool_state, tlog},
-    command::Fetch,
+    apply::{dry_run, inspect, pool_state, pool_summary, tlog},
+    command::{Fetch, WriteId},
     digest,
     inspection::{Inspect, Inspection},
     outcome::{
-        DeviceStatus, DeviceSummary, DeviceView, PeekedBundles, PoolState, PoolSummary, Refusal,
+        DeviceStatus, DeviceSummary, DeviceView, Outcome, PeekedBundles, PoolState, PoolSummary,
         ShardMeta, TlogHead, TlogProof, TlogQueued, UserView,
     },
     record::{
@@ -30,7 +30,8 @@ use crate::{
         device::{Device, DeviceKey},
         meta::{Meta, MetaKey},
         missing,
-        pool::{Cursor, PreKeyChunk, PreKeyChunkKey, chunk_keys},
+        pool::{PreKeyChunk, PreKeyChunkKey, chunk_keys},
+        receipt::ReceiptKey,
     },
     state::StateRead,
 };
@@ -50,17 +51,20 @@ pub enum Query {
     },
     /// The transparency log, which the first shard has, or any shard's queue for it.
     Tlog(ShardId, TlogQuery),
-    /// The state of a device that is pushed to it when it changes. It reads the keys in a pool only to find out which
+    /// The counts of a device's keys, also for its events. It reads the keys in a pool only to find out which
     /// have expired.
     Summary { user: UserId, device: DeviceId, now: UnixSeconds },
     /// What a shard says about itself.
     Meta(ShardId),
-    /// Whether writes would be accepted. It changes nothing.
+    /// The outcome that a publish would have. It changes nothing.
     DryRun(Box<DryRun>),
     /// The hash of a user's access key. It reads one record, whether the user exists or not.
     AccessKey { user: UserId },
     /// Everything that decides what a fetch of a user would get. It changes nothing.
     Inspect(Box<Inspect>),
+    /// The outcome of a write if it is a retry. A server asks before it refuses a publish that was
+    /// perhaps valid at its first attempt.
+    Retry(WriteId),
 }
 
 impl Query {
@@ -82,7 +86,8 @@ impl Query {
             | Self::AccessKey { user }
             | Self::Peek { user, .. }
             | Self::Summary { user, .. } => Some(user),
-            Self::DryRun(dry_run) => Some(&dry_run.user),
+            Self::DryRun(dry_run) => Some(&dry_run.publish.write.user),
+            Self::Retry(write) => Some(&write.user),
             Self::Inspect(inspect) => Some(&inspect.user),
             Self::Tlog(..) | Self::Meta(_) => None,
         }
@@ -125,10 +130,11 @@ pub enum QueryResult {
     /// The shard owns only these hashes, and that of the user is not among them. Nodes forward the query to the new
     /// owner, so their callers never see it.
     NotOwner(HashRange),
-    /// The position of the first write that would be refused, and why; `None` if all would be accepted.
-    DryRun(Option<(usize, Refusal)>),
+    DryRun(Outcome),
     AccessKey(Option<AccessKeyHash>),
     Inspection(Box<Inspection>),
+    /// `None` if no write with this idempotency key is remembered.
+    Retry(Option<Outcome>),
 }
 
 /// Answers `query` from `state`.
@@ -154,7 +160,8 @@ pub fn answer(state: &impl StateRead, query: &Query) -> Result<QueryResult, Appl
         Query::AccessKey { user } => QueryResult::AccessKey(
             read(state, &AccountKey(user))?.and_then(|account| account.access_key_hash()),
         ),
-        Query::DryRun(writes) => QueryResult::DryRun(dry_run::first_refusal(state, writes)?),
+        Query::DryRun(request) => QueryResult::DryRun(dry_run::outcome(state, request)?),
+        Query::Retry(write) => QueryResult::Retry(retry(state, write)?),
         Query::Inspect(request) => {
             QueryResult::Inspection(inspect::inspect(state, request)?.into())
         }
@@ -234,6 +241,11 @@ pub fn pool_digest(signed_prekey: Option<&SignedPreKey>, pool: &[OneTimePreKey])
     digest::pool(signed_prekey, pool)
 }
 
+fn retry(state: &impl StateRead, write: &WriteId) -> Result<Option<Outcome>, ApplyFault> {
+    let Some(key) = ReceiptKey::of(write, meta(state)?.origin.epoch()) else { return Ok(None) };
+    Ok(read(state, &key)?.map(|receipt| receipt.outcome_for(write)))
+}
+
 fn status(
     state: &impl StateRead,
     user: &UserId,
@@ -277,15 +289,15 @@ fn summary(
     let Some(entry) = account.entry(device) else { return Ok(None) };
     let record = self::device(state, user, device)?;
     let mut pools = Vec::with_capacity(entry.pools.len());
-    for &Cursor { kind, .. } in &entry.pools {
-        let history = record.history(kind);
-        let filled = history.map_or(0, |history| history.filled);
-        let uploads = history.map_or(0, |history| history.uploads);
-        let count = live_count(state, user, entry, kind, now)?;
-        pools.push(PoolSummary { kind, count, filled, uploads });
+    for pool in &entry.pools {
+        let count = live_count(state, user, entry, pool.kind, now)?;
+        pools.push(PoolSummary { count, ..pool_summary(&record, pool) });
     }
     Ok(Some(DeviceSummary {
         registration: entry.registration,
+        identity_key: record.info.identity_key,
+        registration_id: record.info.registration_id,
+        access_key: account.access_key,
         pools,
         signed_prekey: record.info.signed_prekey.map(|signed| signed.id),
         signed_prekey_accepted: record.signed_prekey_accepted,

@@ -3,8 +3,8 @@
 //! The users move in the order of their hashes, in short *rounds*:
 //!
 //! 1. The source applies a [`Release`](crate::command::Release). From then on it refuses commands and queries for
-//!    these users. Their records do not change any more, except that a chunk of used keys is deleted when its last
-//!    retry expires.
+//!    these users. Their records do not change any more, except that receipts and chunks of used keys are
+//!    deleted when their retries expire.
 //! 2. An [`Export`] reads the records from one view of the source that shows the release.
 //! 3. The target applies each part as an [`Ingest`]. With the last one it adopts the users: their keys, counts, limits
 //!    and retries change owner in one entry.

@@ -4,7 +4,7 @@ use alloc::vec::Vec;
 use core::fmt;
 
 /// Bytes of a key, a signature or a hash. In JSON they are base64url without padding, in binary formats
-/// raw.
+/// raw. Standard base64 and padding are read too, because most languages encode bytes that way.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct ByteString(pub Vec<u8>);
 
@@ -38,7 +38,10 @@ impl<const N: usize> From<[u8; N]> for ByteString {
 mod encoding {
     use alloc::string::String;
 
-    use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+    use base64::{
+        Engine as _,
+        engine::general_purpose::{STANDARD, STANDARD_NO_PAD, URL_SAFE, URL_SAFE_NO_PAD},
+    };
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
     use super::ByteString;
@@ -74,7 +77,9 @@ mod encoding {
             }
             // The error does not quote the input, which may be a key.
             from.deserialize_str(StrVisitor(|text| {
-                Self::from_text(text).ok_or("not base64url without padding")
+                let encodings = [&URL_SAFE_NO_PAD, &STANDARD, &STANDARD_NO_PAD, &URL_SAFE];
+                let bytes = encodings.iter().find_map(|encoding| encoding.decode(text).ok());
+                bytes.map(Self).ok_or("expected base64 or base64url without line breaks")
             }))
         }
     }
@@ -97,9 +102,11 @@ mod tests {
     }
 
     #[test]
-    fn there_is_one_text_for_each_byte_string() {
-        assert_eq!(serde_json::from_str::<ByteString>("\"-_8\"").unwrap().0, [0xfb, 0xff]);
-        for other in ["\"-_8=\"", "\"+/8\"", "\"-_9\"", "\"-_8 \"", "\"-\""] {
+    fn both_alphabets_are_read_with_and_without_padding() {
+        for text in ["\"-_8\"", "\"-_8=\"", "\"+/8\"", "\"+/8=\""] {
+            assert_eq!(serde_json::from_str::<ByteString>(text).unwrap().0, [0xfb, 0xff]);
+        }
+        for other in ["\"-/8\"", "\"-_9\"", "\"-_8 \"", "\"-\""] {
             assert!(serde_json::from_str::<ByteString>(other).is_err(), "{other} was accepted");
         }
     }

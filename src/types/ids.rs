@@ -49,24 +49,22 @@ numeric_id! {
     RegistrationId(u32)
 }
 numeric_id! {
-    /// The number that libsignal calls a device's registration id. The device chooses it, and it means nothing to
-    /// the servers, unlike a [`RegistrationId`].
+    /// The number that libsignal calls a device's registration id. The device chooses it, whereas the servers
+    /// assign a [`RegistrationId`].
     #[derive(Debug)]
     SignalRegistrationId(u32)
 }
 
 impl SignalRegistrationId {
-    /// libsignal's sealed sender has 14 bits for it, and fails a message for a whole group if one id needs more.
-    pub const MAX: Self = Self(0x3fff);
-
-    /// The id for a device that registered without one.
+    /// The id for a device that registered without one. It fits the 14 bits that libsignal's sealed
+    /// sender has for it.
     pub fn derived_from(registration: RegistrationId) -> Self {
-        Self(registration.0.saturating_sub(1) % Self::MAX.0 + 1)
+        Self(registration.0.saturating_sub(1) % 0x3fff + 1)
     }
 }
 
 numeric_id! {
-    /// A signed prekey (SPK) of a device. Each rotation uses a new id.
+    /// A signed prekey (SPK) of a device.
     #[derive(Debug)]
     SignedPreKeyId(u32)
 }

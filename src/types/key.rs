@@ -79,18 +79,18 @@ pub struct IdentityKey {
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SignedPreKey {
-    /// The id, which must differ from that of the previous signed prekey.
+    /// The id under which the device stores the private key.
     pub id: SignedPreKeyId,
     /// The public key. In libsignal's format it begins with a type byte.
     pub key: ByteString,
-    /// The creation time in Unix seconds, as it was signed.
-    pub created: UnixSeconds,
-    /// The expiry time in Unix seconds, as it was signed.
-    pub expires: UnixSeconds,
+    /// The creation time in Unix seconds, as it was signed. libsignal's prekeys have none.
+    pub created: Option<UnixSeconds>,
+    /// The expiry time in Unix seconds, as it was signed. libsignal's prekeys never expire.
+    pub expires: Option<UnixSeconds>,
     /// The identity key's signature.
     #[cfg_attr(feature = "openapi", schema(value_type = crate::openapi::Signature))]
     pub signature: ByteString,
-    /// The last-resort KEM prekey. If there is one, the signature above requires it.
+    /// The last-resort KEM prekey. In Oncekey's format, the signature above says whether there is one.
     #[cfg_attr(feature = "serde", serde(default))]
     pub kem: Option<KemPreKey>,
 }
@@ -128,7 +128,7 @@ pub struct KemPreKey {
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct OneTimePreKey {
-    /// Its id, which no other prekey of this kind and device has.
+    /// The id under which the device stores the private key; 0 for a KeyPackage without one.
     pub id: OneTimePreKeyId,
     /// The public key, or a KeyPackage as an MLSMessage.
     pub key: ByteString,
@@ -160,8 +160,8 @@ impl SignedPreKey {
         Self {
             id: SignedPreKeyId(id),
             key: [&[3; 28], &id.to_be_bytes()[..]].concat().into(),
-            created: UnixSeconds(1),
-            expires: UnixSeconds(u32::MAX.into()),
+            created: Some(UnixSeconds(1)),
+            expires: Some(UnixSeconds(u32::MAX.into())),
             signature: vec![4; 64].into(),
             kem: Some(KemPreKey {
                 id: Some(OneTimePreKeyId(id)),

@@ -46,10 +46,9 @@ pub const LIST_JUMP_MAX: u64 = 1 << 28;
 pub const SEQ_JUMP_MAX: u64 = 1 << 62;
 /// How far the version of an access key may jump. The limit is so low that versions stay exact in JavaScript.
 pub const ACCESS_KEY_JUMP_MAX: u64 = 1 << 16;
-/// The highest id of a prekey. libsignal for Java accepts no higher one, and the native profile marks one-time KEM
-/// prekeys with the next bit.
+/// The highest id of a prekey in the native profile, which marks one-time KEM prekeys with the next bit.
 pub const PREKEY_ID_MAX: u32 = (1 << 31) - 1;
-/// One-time prekeys in one upload.
+/// One-time prekeys in one upload of a device that signs its requests.
 pub const UPLOAD_MAX: usize = 200;
 /// One-time prekeys in the pool of one device.
 pub const POOL_MAX: usize = 1000;
@@ -115,9 +114,8 @@ pub const RESTORE_PUT_MAX_BYTES: usize = 512 * 1024;
 pub const HEAD_MAX_BYTES: usize = 32 * 1024;
 /// Length of the body of an HTTP request in bytes.
 pub const BODY_MAX_BYTES: usize = 64 * 1024;
-/// Length of one imported device in bytes, as JSON. It holds a full pool of KeyPackages, and fits into a message between
-/// nodes.
-pub const IMPORT_LINE_MAX_BYTES: usize = 6 * 1024 * 1024;
+/// Length of the body of a publish or an import in bytes. Signal's apps send about 230 KiB at once.
+pub const PUBLISH_MAX_BYTES: usize = 512 * 1024;
 /// Length of a token in bytes. Entra lists up to 200 groups of a user, which take 11 KiB, and Keycloak all roles.
 pub const TOKEN_MAX_BYTES: usize = 28 * 1024;
 /// Verified tokens that a node caches.

@@ -1,7 +1,7 @@
 //! OpenAPI schemas of ids, names, times and bytes.
 //!
-//! The patterns for bytes match base64url without padding and without stray bits, of the right length for a key
-//! or a signature.
+//! Bytes have no pattern. Generated clients would enforce it, and Java's regular expressions
+//! overflow the stack on a long key.
 
 use alloc::format;
 
@@ -38,8 +38,8 @@ numbers! {
     ShardId(u16) = "A shard.";
     DeviceId(u32) = "A device of a user.";
     RegistrationId(u32) = "A registration of a device; grows with every new one.";
-    SignalRegistrationId(u32) = "The registration id of libsignal, at most 16383. The device chooses it.";
-    SignedPreKeyId(u32) = "A signed prekey of a device. Each rotation uses a new id.";
+    SignalRegistrationId(u32) = "The registration id of libsignal. The device chooses it.";
+    SignedPreKeyId(u32) = "A signed prekey of a device.";
     OneTimePreKeyId(u32) = "A one-time or last-resort prekey. Each kind of each device has its own ids.";
     LogIndex(u64) = "A position in the log of a shard.";
     Epoch(u64) = "The epoch of a cluster; each restore from a backup starts a higher one.";
@@ -105,57 +105,23 @@ pub struct PublicKey;
 /// 64 bytes.
 pub struct Signature;
 
-fn base64url(pattern: &str, description: &str) -> RefOr<Schema> {
-    ObjectBuilder::new()
-        .schema_type(Type::String)
-        .pattern(Some(pattern))
-        .content_encoding("base64url")
-        .description(Some(description))
-        .into()
+macro_rules! bytes {
+    ($($name:ident = $doc:literal;)*) => {$(
+        impl PartialSchema for $name {
+            fn schema() -> RefOr<Schema> {
+                ObjectBuilder::new().schema_type(Type::String).description(Some($doc)).into()
+            }
+        }
+
+        impl ToSchema for $name {}
+    )*};
 }
 
-impl PartialSchema for ByteString {
-    fn schema() -> RefOr<Schema> {
-        base64url(
-            "^([A-Za-z0-9_-]{4})*([A-Za-z0-9_-][AQgw]|[A-Za-z0-9_-]{2}[AEIMQUYcgkosw048])?$",
-            "Bytes in base64url without padding.",
-        )
-    }
+bytes! {
+    ByteString = "Bytes in base64url without padding. A request may also use standard base64.";
+    PublicKey = "A public key of 32 bytes in base64url without padding. Its encoding is canonical \
+        and its point of full order.";
+    Signature = "A signature of 64 bytes in base64url without padding.";
+    AccessKeyHash = "The SHA-256 of the string `Oncekey v1 access key`, the 16 bytes of the key \
+        and the user's name, in base64url without padding.";
 }
-
-impl ToSchema for ByteString {}
-
-impl PartialSchema for PublicKey {
-    fn schema() -> RefOr<Schema> {
-        base64url(
-            "^[A-Za-z0-9_-]{42}[AEIMQUYcgkosw048]$",
-            "A public key of 32 bytes in base64url without padding. Its encoding is canonical and \
-             its point of full order.",
-        )
-    }
-}
-
-impl ToSchema for PublicKey {}
-
-impl PartialSchema for AccessKeyHash {
-    fn schema() -> RefOr<Schema> {
-        base64url(
-            "^[A-Za-z0-9_-]{42}[AEIMQUYcgkosw048]$",
-            "The SHA-256 of the string `Oncekey v1 access key`, the 16 bytes of the key and the user's name, in \
-             base64url without padding.",
-        )
-    }
-}
-
-impl ToSchema for AccessKeyHash {}
-
-impl PartialSchema for Signature {
-    fn schema() -> RefOr<Schema> {
-        base64url(
-            "^[A-Za-z0-9_-]{85}[AQgw]$",
-            "A signature of 64 bytes in base64url without padding.",
-        )
-    }
-}
-
-impl ToSchema for Signature {}

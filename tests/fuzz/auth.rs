@@ -27,7 +27,7 @@ const ALGORITHMS: &[Option<Algorithm>] = &[None, Some(Algorithm::Es256)];
 
 static SETTINGS: LazyLock<Tokens> = LazyLock::new(|| {
     let file = "[node]\nid = 1\ndata_dir = 'data'\n[auth]\nissuer = 'issuer'\naudience = 'oncekey'\n\
-                jwks_file = 'keys'\nbackend_scope = 'operator'";
+                jwks_file = 'keys'\nerase_scope = 'operator'";
     let config =
         Config::from_sources(Some((Path::new("node.toml"), file)), [], &Overrides::default());
     let Auth::Tokens(tokens) = config.expect("it is valid").auth else { unreachable!() };
@@ -69,9 +69,9 @@ pub(crate) fn token(data: &[u8]) {
             let line = parts.iter().position(|byte| *byte == b'\n').unwrap_or(parts.len());
             let (header, claims) = parts.split_at(line);
             let claims = claims.get(1..).unwrap_or_default();
-            if let Ok((user, is_backend)) = KEYS.verify(&signed(header, claims), NOW) {
+            if let Ok((user, may_erase)) = KEYS.verify(&signed(header, claims), NOW) {
                 take();
-                check_claims(header, claims, user.as_ref().map(UserId::as_str), is_backend);
+                check_claims(header, claims, user.as_ref().map(UserId::as_str), may_erase);
             }
         }
         None => {}
@@ -79,7 +79,7 @@ pub(crate) fn token(data: &[u8]) {
 }
 
 /// What a token that is taken says, read by another parser.
-fn check_claims(header: &[u8], claims: &[u8], user: Option<&str>, is_backend: bool) {
+fn check_claims(header: &[u8], claims: &[u8], user: Option<&str>, may_erase: bool) {
     let [header, claims] =
         [header, claims].map(|json| serde_json::from_slice::<Value>(json).expect("it is JSON"));
     assert!(header["alg"] == "EdDSA" || header["alg"] == "Ed25519", "{header}");
@@ -101,7 +101,7 @@ fn check_claims(header: &[u8], claims: &[u8], user: Option<&str>, is_backend: bo
         Value::Array(scopes) => scopes.contains(&"operator".into()),
         scopes => scopes.as_str().unwrap_or_default().split(' ').any(|scope| scope == "operator"),
     };
-    assert_eq!(has_scope(&claims["scope"]) || has_scope(&claims["scp"]), is_backend);
+    assert_eq!(has_scope(&claims["scope"]) || has_scope(&claims["scp"]), may_erase);
 }
 
 fn header_and_claims() -> (Value, Value) {

@@ -2,12 +2,13 @@
 
 use std::{cell::LazyCell, net::Ipv4Addr, time::Duration};
 
+use oncekey_harness::backends::Protocol;
 use oncekey_server::{config::ForwardedHeader, fuzzing};
 use oncekey_state_machine::{
     codec::entry,
     command::{Command, Credentials, PutDeviceList},
 };
-use oncekey_types::{ByteString, DeviceId, key};
+use oncekey_types::{ByteString, DeviceId};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::{
@@ -129,12 +130,7 @@ const UPLOADS: &[Check] = &[
             .map(Command::Register)
     },
     |body| {
-        let identity = key::IdentityKey {
-            kind: key::IdentityKind::Ed25519,
-            key: (*DEVICE.identity().public().as_bytes()).into(),
-        };
-        let now = NOW.to_seconds();
-        let keys = fuzzing::one_time_prekeys(DEVICE.address(), identity, body, now).ok()?;
+        let keys = fuzzing::one_time_prekeys(DEVICE.address(), &examples::identity(), body).ok()?;
         take();
         assert!(keys.is_sorted_by(|a, b| a.id < b.id), "ids that do not grow were taken");
         None
@@ -143,6 +139,7 @@ const UPLOADS: &[Check] = &[
         let list = fuzzing::device_list(&bob(), body).ok()?;
         Some(Command::PutDeviceList(PutDeviceList { user: bob(), list, by: Credentials::OPERATOR }))
     },
+    |body| examples::check_publish(DeviceId(1), body),
 ];
 
 pub(crate) fn key_package(data: &[u8]) {
@@ -173,7 +170,9 @@ pub(crate) fn uploads() -> Vec<Vec<u8>> {
     let list = examples::device_list().to_wire();
     let list = serde_json::to_vec(&list).expect("it is JSON");
     let (register, more) = (examples::register(), examples::replenish());
-    vec![chosen(0, &register), chosen(1, &more), chosen(2, &list)]
+    let mut seeds = vec![chosen(0, &register), chosen(1, &more), chosen(2, &list)];
+    seeds.extend(Protocol::ALL.map(|protocol| chosen(3, &examples::publish(protocol))));
+    seeds
 }
 
 /// A header of the PROXY protocol means the same whatever follows it, and none of that is read.

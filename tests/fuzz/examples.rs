@@ -7,7 +7,13 @@ use oncekey_client::{
     handshake::PinnedDeviceList,
     internal::{Device, DeviceState, ListChange, Signing},
 };
-use oncekey_types::{DeviceId, Epoch, OneTimePreKeyId, Seq, SignedPreKeyId, TimestampMs, UserId};
+use oncekey_harness::backends::{App, Protocol};
+use oncekey_server::fuzzing;
+use oncekey_state_machine::command::Command;
+use oncekey_types::{
+    DeviceId, Epoch, OneTimePreKeyId, Seq, SignedPreKeyId, TimestampMs, UserId,
+    key::{IdentityKey, IdentityKind},
+};
 use oncekey_x3dh::keys::AccountKeyPair;
 use rand::{SeedableRng as _, rngs::StdRng};
 
@@ -46,6 +52,30 @@ pub(crate) fn register() -> Vec<u8> {
 /// The body of an upload after it.
 pub(crate) fn replenish() -> Vec<u8> {
     DEVICE.replenish(&state(Seq(1)), 3, &mut rng(3)).expect("nothing is used up").write.body
+}
+
+/// The body of a publish that registers a device.
+pub(crate) fn publish(protocol: Protocol) -> Vec<u8> {
+    serde_json::to_vec(&App::new(protocol, NOW, protocol as u64).registration(2))
+        .expect("it is JSON")
+}
+
+/// Checks the `body` of a publish for Dave, whose devices do not sign their requests.
+pub(crate) fn check_publish(device: DeviceId, body: &[u8]) -> Option<Command> {
+    let mut publish = fuzzing::publish(&dave(), device, identity(), body, NOW.to_seconds()).ok()?;
+    publish.write.idempotency_key = "publish".parse().ok();
+    Some(Command::PublishKeys(publish.into()))
+}
+
+pub(crate) fn dave() -> UserId {
+    UserId::new("dave").expect("it is a name")
+}
+
+pub(crate) fn identity() -> IdentityKey {
+    IdentityKey {
+        kind: IdentityKind::Ed25519,
+        key: (*DEVICE.identity().public().as_bytes()).into(),
+    }
 }
 
 fn state(seq: Seq) -> DeviceState {

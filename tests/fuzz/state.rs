@@ -2,13 +2,14 @@
 
 use std::sync::LazyLock;
 
+use oncekey_harness::backends::Protocol;
 use oncekey_server::fuzzing;
 use oncekey_state_machine::{
     apply,
     codec::{self, entry},
     command::{
         Batch, BucketPolicy, Caller, Command, Credentials, Erase, Fetch, ListVersion, Policy,
-        PutAccessKey, Release, RemoveDevice, TlogList, TlogStep,
+        PutAccessKey, Release, RemoveDevice, RemoveKeys, TlogList, TlogStep, Token,
     },
     fuzzing::record_again,
     query::{self, Query},
@@ -86,6 +87,7 @@ fn batches() -> Vec<Batch> {
     let erase = Erase {
         user: UserId::new("carol").expect("it is a name"),
         idempotency_key: IdempotencyKey::new("erasure").expect("it is a name"),
+        by: Token::Operator,
     };
     let hash = AccessKey::from_bytes([7; 16]).hash_for(&bob());
     let access_key = PutAccessKey {
@@ -94,8 +96,20 @@ fn batches() -> Vec<Batch> {
         registration: RegistrationId(1),
         key: HashedAccessKey { version: 1, hash },
     };
+    let publishes = Protocol::ALL.into_iter().zip(1..).map(|(protocol, device)| {
+        let publish = examples::check_publish(DeviceId(device), &examples::publish(protocol));
+        publish.expect("it is genuine")
+    });
+    let removal = RemoveKeys {
+        user: examples::dave(),
+        device: DeviceId(1),
+        idempotency_key: "removal".parse().ok(),
+        by: Token::Backend,
+    };
     vec![
         batch(vec![register]),
+        batch(publishes.collect()),
+        batch(vec![Command::RemoveKeys(removal)]),
         batch(vec![fetch("first"), fetch("first")]),
         batch(vec![fetch("second"), Command::RemoveDevice(gone)]),
         batch(vec![Command::Erase(erase)]),

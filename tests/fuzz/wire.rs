@@ -1,6 +1,6 @@
 //! JSON between clients and nodes, in both directions.
 
-use oncekey_api::{Problem, bundle, cluster, device, event::EventReader, report, user};
+use oncekey_api::{Problem, bundle, cluster, device, event::EventReader, keys, report, user};
 use oncekey_client::fuzzing::bundle as parse_bundle;
 use oncekey_types::{PreKeyKind, key};
 use serde::{Serialize, de::DeserializeOwned};
@@ -27,6 +27,7 @@ const REQUESTS: &[Again] = &[
     again::<cluster::Split>,
     again::<user::ReadUsers>,
     again::<device::PutAccessKey>,
+    again::<keys::PublishKeys>,
 ];
 
 const REPLIES: &[Again] = &[
@@ -114,7 +115,8 @@ pub(crate) fn request_bodies() -> Vec<Vec<u8>> {
         json!({"old": 1, "new": 4}),
         json!({"shards": 8}),
         json!({"users": ["bob", "carol"]}),
-        json!({"version": 2, "hash": KEY, "registration": 7}),
+        json!({"version": 2, "hash": KEY}),
+        json!({"signed_prekey": opk(), "pools": [{"kind": "x25519", "one_time_prekeys": [opk()]}]}),
     ])
 }
 

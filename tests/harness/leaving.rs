@@ -104,10 +104,10 @@ impl Name<'_> {
         fetch: &Call,
     ) -> Result<AccessKey> {
         let [old, new] = [(); 2].map(|()| AccessKey::from_bytes(self.rng.random()));
-        let put_old = device.put_access_key(&old, 1, registration)?;
+        let put_old = device.put_access_key(&old, 1)?;
         self.accepted::<()>(&put_old, |_| true).await?;
         self.expect_prekey(&anonymous(fetch, old), 2).await?;
-        self.accepted::<()>(&device.put_access_key(&new, 2, registration)?, |_| true).await?;
+        self.accepted::<()>(&device.put_access_key(&new, 2)?, |_| true).await?;
         // Without a pause, so that some replicas still have the old key.
         self.expect_access_key_refused(&anonymous(fetch, old)).await?;
         self.expect_access_key_refused(&anonymous(&self.call(Method::Get), old)).await?;

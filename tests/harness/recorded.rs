@@ -104,16 +104,15 @@ fn asked(call: &WireCall) -> Option<Call> {
                 device,
                 seq: body.seq,
                 identity: (&body.identity_key).into(),
-                spk: body.signed_prekey.as_ref()?.into(),
+                spk: (&body.signed_prekey).into(),
                 opks: body.one_time_prekeys.iter().map(Opk::from).collect(),
             })
         }
         (Method::Post, ["one-time-prekeys"]) => {
             let body: AddOneTimePreKeys = from_slice(body).ok()?;
             let opks = body.one_time_prekeys.iter().map(Opk::from).collect();
-            let last_resort = body.last_resort.as_ref().map(Opk::from);
             let AddOneTimePreKeys { seq, kind, replace, .. } = body;
-            Some(Call::Upload { user, device, seq, kind, replace, opks, last_resort })
+            Some(Call::Upload { user, device, seq, kind, replace, opks })
         }
         (Method::Put, ["signed-prekey"]) => {
             let body: ReplaceSignedPreKey = from_slice(body).ok()?;
@@ -165,9 +164,7 @@ fn answered(call: &Call, reply: &[u8], route: &ResponseRoute) -> Option<Outcome>
 /// None when key and status contradict each other.
 fn bundle(bundle: &WireBundle, one_time: &BundledPreKey) -> Option<Bundle> {
     let BundledPreKey { kind, status, .. } = *one_time;
-    let mut prekey = one_time.prekey.as_ref().map(Opk::from);
-    let has_last_resort = matches!(kind, PreKeyKind::KeyPackage(_));
-    let last_resort = prekey.take_if(|_| has_last_resort && status != OneTimePreKeyStatus::Issued);
+    let prekey = one_time.prekey.as_ref().map(Opk::from);
     let opk = match (prekey, status) {
         // A key was handed out, whatever the status says.
         (Some(opk), _) => Issue::Issued(opk),
@@ -183,7 +180,6 @@ fn bundle(bundle: &WireBundle, one_time: &BundledPreKey) -> Option<Bundle> {
         spk: bundle.signed_prekey.as_ref()?.into(),
         kind,
         opk,
-        last_resort,
     })
 }
 

@@ -7,7 +7,10 @@ use std::{collections::BTreeSet, env};
 
 use anyhow::{Context, Result, bail, ensure};
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD as BASE64};
-use openmls::prelude::{tls_codec::Deserialize as _, *};
+use openmls::prelude::{
+    tls_codec::{Deserialize as _, Serialize as _},
+    *,
+};
 use openmls_basic_credential::SignatureKeyPair;
 use openmls_rust_crypto::OpenMlsRustCrypto;
 use serde_json::{Value, json};
@@ -37,7 +40,6 @@ impl Device {
         CredentialWithKey { credential, signature_key: self.signer.public().into() }
     }
 
-    /// Only fetches look at the idempotency key.
     fn call(&self, method: &str, path: &str, idempotency_key: &str, body: &Value) -> Result<Value> {
         let request = ureq::http::Request::builder()
             .method(method)
@@ -54,7 +56,7 @@ impl Device {
     }
 
     /// Makes a KeyPackage, whose private keys the provider stores.
-    fn prekey(&self, id: usize, is_last_resort: bool) -> Result<Value> {
+    fn prekey(&self, is_last_resort: bool) -> Result<Value> {
         // A KeyPackage may only have extensions that its capabilities list.
         let capabilities = Capabilities::builder().extensions(vec![ExtensionType::LastResort]);
         let mut builder = KeyPackage::builder().leaf_node_capabilities(capabilities.build());
@@ -62,22 +64,17 @@ impl Device {
             builder = builder.mark_as_last_resort();
         }
         let bundle = builder.build(SUITE, &self.provider, &self.signer, self.credential())?;
-        let message = MlsMessageOut::from(bundle.key_package().clone());
-        Ok(json!({"id": id, "key": BASE64.encode(message.to_bytes()?)}))
+        Ok(json!({"key": BASE64.encode(bundle.key_package().tls_serialize_detached()?)}))
     }
 
     fn publish(&self) -> Result<()> {
-        let path = format!("/v1/users/{}/devices/1", self.user);
-        let identity_key = json!({"kind": "ed25519", "key": BASE64.encode(self.signer.public())});
-        let registered =
-            self.call("PUT", &path, "-", &json!({"seq": 1, "identity_key": identity_key}))?;
-        let one_time: Vec<_> =
-            (1..=POOL).map(|id| self.prekey(id, false)).collect::<Result<_>>()?;
-        let upload = json!({
-            "seq": 2, "registration": registered["registration"], "kind": KIND,
-            "one_time_prekeys": one_time, "last_resort": self.prekey(POOL + 1, true)?,
+        let one_time: Vec<_> = (0..POOL).map(|_| self.prekey(false)).collect::<Result<_>>()?;
+        let keys = json!({
+            "identity_key": {"kind": "ed25519", "key": BASE64.encode(self.signer.public())},
+            "pools": [{"kind": KIND, "one_time_prekeys": one_time, "last_resort": self.prekey(true)?}],
         });
-        self.call("POST", &format!("{path}/one-time-prekeys"), "-", &upload).map(drop)
+        let path = format!("/v1/users/{}/devices/1/keys", self.user);
+        self.call("POST", &path, "first", &keys).map(drop)
     }
 
     /// Takes a KeyPackage of `user`, and checks that it is valid and names that user.

@@ -198,7 +198,7 @@ impl Record {
     }
 
     fn describe(&mut self, kind: PreKeyKind) -> Pool {
-        let signed_prekey = self.device.signed_prekey.as_ref().map(|key| key.id);
+        let signed_prekey = Some(self.device.signed_prekey.id);
         let pool = self.pool(kind);
         let count = u32::try_from(pool.keys.len()).unwrap_or(u32::MAX);
         Pool {
@@ -367,7 +367,7 @@ async fn fetch(
             registration: REGISTRATION,
             registration_id: None,
             identity_key: record.device.identity_key.clone(),
-            signed_prekey: record.device.signed_prekey.clone(),
+            signed_prekey: Some(record.device.signed_prekey.clone()),
             one_time_prekeys,
         }];
         Fetched {

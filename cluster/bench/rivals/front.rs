@@ -81,7 +81,7 @@ async fn register<S: Store>(
     let checked = spawn_blocking(move || RegisteredDevice::register(&caller, device, &head, &body));
     let (registered, body) = checked.await.map_err(internal)??;
     let record =
-        Record { device, identity_key: body.identity_key, signed_prekey: body.signed_prekey };
+        Record { device, identity_key: body.identity_key, signed_prekey: Some(body.signed_prekey) };
     let record = postcard::to_allocvec(&record).map_err(internal)?;
     let upload = upload(&user, PreKeyKind::X25519, &body.one_time_prekeys)?;
     front.store.register(user.as_str(), record, upload).await.map_err(internal)?;

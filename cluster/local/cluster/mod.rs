@@ -17,7 +17,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use hyper::Method;
-use oncekey_admin::{http::Http, issuer::Issuer};
+use oncekey_admin::{backend_key::BackendKey, http::Http, issuer::Issuer};
 use oncekey_api::{cluster as api, path};
 use oncekey_client::{config::TlogPolicy, http::HttpConfig};
 use oncekey_types::{NodeId, ShardId, ShardMap, UserId};
@@ -46,6 +46,7 @@ pub struct Cluster<R = ()> {
     pub(crate) program: PathBuf,
     pub(crate) certs: Option<Certs>,
     pub(crate) issuer: Option<Arc<Issuer>>,
+    pub(crate) backend_key: Option<BackendKey>,
     pub(crate) witness: Option<Witness>,
     pub(crate) network: Option<Network>,
     pub(crate) setup: Setup,
@@ -70,6 +71,11 @@ pub(crate) struct Node {
 impl<R: NodeRecorder> Cluster<R> {
     pub fn issuer(&self) -> Option<&Arc<Issuer>> {
         self.issuer.as_ref()
+    }
+
+    /// The key of a backend, if the nodes require credentials.
+    pub fn backend_key(&self) -> Option<&str> {
+        self.backend_key.as_ref().map(BackendKey::expose)
     }
 
     /// Adds tokens of `user` to `config`, if the nodes require them.
@@ -105,7 +111,11 @@ impl<R: NodeRecorder> Cluster<R> {
 
     /// URL that serves clients at `node`.
     pub fn endpoint(&self, node: NodeId) -> String {
-        self.url(self.plan.nodes[&node].public)
+        self.url(self.public_address(node))
+    }
+
+    pub fn public_address(&self, node: NodeId) -> SocketAddr {
+        self.plan.nodes[&node].public
     }
 
     fn url(&self, public: SocketAddr) -> String {

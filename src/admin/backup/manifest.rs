@@ -9,7 +9,7 @@ use oncekey_x3dh::keys::{OperatorKeyPair, OperatorPublic, Signature};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-pub(crate) const FORMAT: u32 = 5;
+pub(crate) const FORMAT: u32 = 6;
 
 /// A backup. Unknown fields are ignored; another format version is an error.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -1,13 +1,15 @@
 //! `oncekey dev`: a cluster on this machine that keeps its data and ports.
 
 use std::{
+    env,
+    net::SocketAddr,
     path::{Path, PathBuf},
     time::Duration,
 };
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, ValueHint};
-use oncekey_admin::issuer::KEY_FILE;
+use oncekey_admin::{backend_key, issuer::KEY_FILE};
 use oncekey_api::{header, path};
 use oncekey_cli::{logging, output};
 use oncekey_client::{
@@ -18,6 +20,11 @@ use oncekey_client::{
 use oncekey_local::{Cluster, Engine, Network, continents};
 use oncekey_server::config::LogFormat;
 use oncekey_types::{NodeId, UserId, plural};
+use tokio::{
+    io::copy_bidirectional,
+    net::{TcpListener, TcpStream},
+    signal::unix::{SignalKind, signal},
+};
 
 use crate::exit::Usage;
 
@@ -42,6 +49,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 Examples:
   oncekey dev
   oncekey dev --open
+  oncekey dev --listen 0.0.0.0:8080
   oncekey dev --dir /tmp/world --regions
   oncekey dev --dir /tmp/five --nodes 5 --base-port 9700")]
 pub(crate) struct Arguments {
@@ -56,9 +64,13 @@ pub(crate) struct Arguments {
     /// remembers this choice.
     #[arg(long)]
     regions: bool,
-    /// Turn off authentication: no tokens or signatures are required, so anyone on this machine has full access.
+    /// Turn off authentication: no tokens or signatures are required, so anyone who can connect has full access.
     #[arg(long)]
     open: bool,
+    /// Also serve clients at this address, without TLS, for example in a container. Otherwise only this machine
+    /// reaches the cluster.
+    #[arg(long, value_name = "IP:PORT", env = "ONCEKEY_DEV_LISTEN")]
+    listen: Option<SocketAddr>,
     /// Storage engine: fjall or sled. Default in a new directory: fjall.
     #[arg(long, value_name = "ENGINE")]
     engine: Option<Engine>,
@@ -76,7 +88,9 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
     logging::start("warn", LogFormat::Text)?;
     let interrupted = tokio::signal::ctrl_c();
     tokio::pin!(interrupted);
+    let mut terminated = signal(SignalKind::terminate())?;
 
+    let listener = listen(arguments).await?;
     let mut cluster = prepare(arguments)?;
     output::line(format_args!(
         "starting {} with {} in {}",
@@ -90,12 +104,19 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
             continents::set_regions(&cluster).await?;
         }
         let user = publish(&cluster).await?;
-        print_usage(&cluster, &user);
+        let mut endpoints = cluster.endpoints();
+        if let Some(listener) = listener {
+            endpoints = vec![local_url(listener.local_addr()?)];
+            let nodes = cluster.nodes().into_iter().map(|node| cluster.public_address(node));
+            tokio::spawn(forward(listener, nodes.collect()));
+        }
+        print_usage(&cluster, &endpoints, &user);
         watch(&mut cluster).await
     };
     tokio::select! {
         served = served => served?,
         interrupted = &mut interrupted => interrupted?,
+        _ = terminated.recv() => {}
     }
     // A node that has ended since the last check would otherwise count as a failure to stop.
     report_exits(&mut cluster);
@@ -108,12 +129,59 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
     stopped
 }
 
+/// Binds the address of `--listen`, and warns of what it exposes.
+async fn listen(arguments: &Arguments) -> Result<Option<TcpListener>> {
+    let Some(address) = arguments.listen else { return Ok(None) };
+
+    // The nodes inherit the environment, and do not know that others can reach them.
+    if !arguments.open && env::var("ONCEKEY_AUTH_MODE").is_ok_and(|mode| mode == "open") {
+        bail!(Usage("ONCEKEY_AUTH_MODE turns authentication off; confirm that with --open".into()));
+    }
+
+    let listener = TcpListener::bind(address).await;
+    let listener = listener.with_context(|| format!("cannot listen on {address}"))?;
+    output::warn(format_args!("warning: {address} has no TLS; use it for development only"));
+    if arguments.open {
+        output::warn(format_args!(
+            "warning: authentication is off: anyone who reaches {address} can replace or erase \
+             the keys of every user"
+        ));
+    }
+    Ok(Some(listener))
+}
+
+/// Passes each connection on to the first of the `nodes` that runs. They stay on loopback, so that
+/// a node needs no setting that would let it serve other machines without TLS.
+async fn forward(listener: TcpListener, nodes: Vec<SocketAddr>) {
+    loop {
+        let Ok((mut client, _)) = listener.accept().await else {
+            // The process may be out of file descriptors until some connections end.
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            continue;
+        };
+        let nodes = nodes.clone();
+        tokio::spawn(async move {
+            let mut node = TcpStream::connect(&nodes[..]).await?;
+            client.set_nodelay(true)?;
+            node.set_nodelay(true)?;
+            copy_bidirectional(&mut client, &mut node).await
+        });
+    }
+}
+
+fn local_url(mut address: SocketAddr) -> String {
+    if address.ip().is_unspecified() {
+        address.set_ip([127, 0, 0, 1].into());
+    }
+    format!("http://{address}")
+}
+
 fn prepare(arguments: &Arguments) -> Result<Cluster> {
     if arguments.regions && arguments.nodes.is_some_and(|nodes| nodes < 3) {
         bail!(Usage("--regions needs a node in each of three regions; raise --nodes".to_owned()));
     }
     let builder = if arguments.regions { continents::builder()? } else { Cluster::builder() };
-    let mut builder = builder.program(std::env::current_exe()?).dir(&arguments.dir);
+    let mut builder = builder.program(env::current_exe()?).dir(&arguments.dir);
     // Publish the log every second, so that new users are in it before somebody tries to write to them.
     builder = builder.witnessed(None).set("tlog.publish_interval_ms", 1_000);
     builder = builder.set("http.allowed_origins", vec![arguments.origin.as_str()]);
@@ -157,7 +225,7 @@ fn open_or_create(dir: &Path, nodes: &HttpTransport, user: &UserId) -> Result<Cl
     }
 }
 
-fn print_usage(cluster: &Cluster, user: &UserId) {
+fn print_usage(cluster: &Cluster, endpoints: &[String], user: &UserId) {
     output::line("");
     let regions = cluster.network().ok().map(Network::regions);
     for node in cluster.nodes() {
@@ -173,11 +241,21 @@ fn print_usage(cluster: &Cluster, user: &UserId) {
         output::line(format_args!("  round trips between the nodes: {regions}"));
     }
     let first = cluster.nodes().first().copied().unwrap_or(NodeId(1));
+    // The nodes prefer this variable to the cluster's own key.
+    if let Some(key) = cluster.backend_key()
+        && env::var_os("ONCEKEY_AUTH_BACKEND_KEYS").is_none()
+    {
+        output::line(format_args!(
+            "\nYour backend sends this key as its bearer token. It is also in {}.\n\n  \
+             export ONCEKEY_BACKEND_KEY={key}",
+            cluster.dir().join(backend_key::FILE).display()
+        ));
+    }
     let mut bearer = "";
     if cluster.issuer().is_some() {
         bearer = " -H \"authorization: Bearer $ONCEKEY_TOKEN\"";
         output::line(format_args!(
-            "\nCreate a token. In production, your account system issues the \
+            "\nCreate a user's token. In production, your account system issues the \
              tokens.\n\n  export ONCEKEY_TOKEN=$(oncekey token mint --key {} --user alice)",
             cluster.dir().join(KEY_FILE).display()
         ));
@@ -193,13 +271,13 @@ fn print_usage(cluster: &Cluster, user: &UserId) {
          A witness cosigns the transparency log. Create a device that checks it:\n\n  \
          oncekey device new --user alice --endpoints {} --tlog-policy {}\n\n\
          Ctrl-C stops all nodes.",
-        cluster.endpoint(first),
+        endpoints[0],
         path::user_bundles(user),
         header::IDEMPOTENCY_KEY,
         cluster.admin(first),
         cluster.admin(first),
         path::STATUS_PAGE,
-        cluster.endpoints().join(","),
+        endpoints.join(","),
         cluster.tlog_policy_file().unwrap_or_default().display(),
     ));
 }

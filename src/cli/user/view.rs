@@ -85,7 +85,7 @@ fn devices(diagnosis: &Diagnosis) -> Table {
             when(Some(device.last_active), now),
             when(device.expires, now),
             when(device.signed_prekey.map(|signed| signed.uploaded), now),
-            when(device.signed_prekey.map(|signed| signed.expires), now),
+            when(device.signed_prekey.and_then(|signed| signed.expires), now),
         ]);
     }
     table
@@ -107,6 +107,10 @@ fn pools(diagnosis: &Diagnosis) -> Table {
                 0 => pool.count.to_string(),
                 expired => format!("{} (and {expired} expired)", pool.count),
             };
+            let last_resort = match pool.last_resort_expires {
+                None if pool.has_last_resort => "it is replaced".to_owned(),
+                expires => when(expires, diagnosis.now),
+            };
             table.row([
                 device.device.to_string(),
                 pool.kind.to_string(),
@@ -114,7 +118,7 @@ fn pools(diagnosis: &Diagnosis) -> Table {
                 pool.low_watermark.to_string(),
                 pool.available.to_string(),
                 pool.available_anonymously.to_string(),
-                when(pool.last_resort_expires, diagnosis.now),
+                last_resort,
             ]);
         }
     }

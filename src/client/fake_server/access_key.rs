@@ -3,7 +3,7 @@
 use oncekey_api::{Problem, device};
 use oncekey_http::{Call, Credentials};
 use oncekey_state_machine::{
-    command::{Caller, Command, Erase, PutAccessKey},
+    command::{Caller, Command, Erase, PutAccessKey, Token},
     outcome::Refusal,
     query::{Query, QueryResult},
 };
@@ -18,8 +18,11 @@ pub(super) fn anyone() -> Caller {
 
 impl FakeServer {
     pub(crate) fn erase(&self, user: &str) {
-        let erase =
-            Erase { user: user_id(user), idempotency_key: IdempotencyKey::new("erasure").unwrap() };
+        let erase = Erase {
+            user: user_id(user),
+            idempotency_key: IdempotencyKey::new("erasure").unwrap(),
+            by: Token::Operator,
+        };
         self.0.lock().commit(Command::Erase(erase)).unwrap();
     }
 }
@@ -28,7 +31,7 @@ impl Inner {
     pub(super) fn put_access_key(&mut self, owner: Owner, call: &Call) -> Body {
         let registration = self.status(&owner)?.registration;
         let (user, device) = owner;
-        let device::PutAccessKey { version, hash, .. } = parse(call);
+        let device::PutAccessKey { version, hash } = parse(call);
         let put =
             PutAccessKey { user, device, registration, key: HashedAccessKey { version, hash } };
         self.commit(Command::PutAccessKey(put)).map(|_| Vec::new())

@@ -167,16 +167,14 @@ impl FakeServer {
         let highest = pool.highest_accepted.map_or(0, |id| id.0) + ahead;
         let one_time_prekeys = OneTimePreKey::samples(device, [highest]);
         let seq = Seq(seq.0 + u64::from(ahead));
-        let rotate = device::ReplaceSignedPreKey { seq, registration: None, signed_prekey, epoch };
+        let rotate = device::ReplaceSignedPreKey { seq, signed_prekey, epoch };
         inner.rotate(owner.clone(), rotate).unwrap();
         let seq = Seq(seq.0 + 1);
         let replenish = device::AddOneTimePreKeys {
             replace: false,
             seq,
-            registration: None,
             kind: PreKeyKind::X25519,
             one_time_prekeys,
-            last_resort: None,
             epoch,
         };
         inner.replenish(owner.clone(), replenish).unwrap();
@@ -358,9 +356,9 @@ impl Inner {
             tag: tag(write.seq, &write),
             follows: write.follows,
             info: DeviceInfo {
-                registration_id: write.registration_id,
+                registration_id: None,
                 identity_key: write.identity_key,
-                signed_prekey: write.signed_prekey,
+                signed_prekey: Some(write.signed_prekey),
                 last_resort: Vec::new(),
             },
             authentication_key: write.authentication_key,
@@ -392,8 +390,6 @@ impl Inner {
             kind: write.kind,
             replace: write.replace,
             one_time_prekeys: write.one_time_prekeys,
-            expires: Vec::new(),
-            last_resort: None,
             epoch: write.epoch,
         }))
     }

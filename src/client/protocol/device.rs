@@ -221,11 +221,10 @@ impl Device {
         let body = serde_json::to_vec(&Register {
             seq,
             follows,
-            registration_id: None,
             identity_key: wire::identity(identity.public()),
             authentication_key: (*authentication.as_bytes()).into(),
             authentication_signature: (*signature.as_bytes()).into(),
-            signed_prekey: Some(signed_prekey),
+            signed_prekey,
             one_time_prekeys,
             device_list,
             epoch: state.epoch,
@@ -242,12 +241,7 @@ impl Device {
         let seq = next_seq(state)?;
         let (spk, signed_prekey) = self.signed_prekey(state, &mut signing)?;
         let epoch = state.epoch;
-        let body = serde_json::to_vec(&ReplaceSignedPreKey {
-            seq,
-            registration: None,
-            signed_prekey,
-            epoch,
-        });
+        let body = serde_json::to_vec(&ReplaceSignedPreKey { seq, signed_prekey, epoch });
         prepared(state, WriteKind::Rotate, seq, body, Some(spk), Vec::new())
     }
 
@@ -399,11 +393,9 @@ fn upload_write(
     let seq = next_seq(state)?;
     let body = serde_json::to_vec(&AddOneTimePreKeys {
         seq,
-        registration: None,
         kind,
         replace: matches!(upload, Upload::Replace),
         one_time_prekeys,
-        last_resort: None,
         epoch: state.epoch,
     });
     prepared(state, WriteKind::Replenish, seq, body, None, Vec::new())

@@ -236,7 +236,7 @@ mod tests {
         // Each id takes five bytes.
         let ids = vec![OneTimePreKeyId(u32::MAX); limits::MESSAGE_MAX_BYTES / 5 * 2 / 5];
         let large = Outcome::Refused(Refusal::KeysReused {
-            item: oncekey_state_machine::outcome::PreKeyRef::LastResort,
+            item: oncekey_state_machine::outcome::PreKeyRef::SignedPreKey,
             ids,
         });
         let outcomes = vec![large.clone(), large.clone(), large, Outcome::DeviceRemoved];

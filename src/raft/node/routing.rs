@@ -75,7 +75,10 @@ pub(crate) fn shards_for<'a>(
         | Query::Peek { user, .. }
         | Query::Summary { user, .. } => Ok(possible_owners(groups, UserHash::of(user))),
         Query::Inspect(inspect) => Ok(possible_owners(groups, UserHash::of(&inspect.user))),
-        Query::DryRun(dry_run) => Ok(possible_owners(groups, UserHash::of(&dry_run.user))),
+        Query::DryRun(dry_run) => {
+            Ok(possible_owners(groups, UserHash::of(&dry_run.publish.write.user)))
+        }
+        Query::Retry(write) => Ok(possible_owners(groups, UserHash::of(&write.user))),
     }
 }
 

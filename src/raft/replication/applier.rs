@@ -389,7 +389,14 @@ impl Applier {
             matches!(command, Command::Restore(_) | Command::Release(_) | Command::Ingest(_))
         };
         let changes_count = |command: &Command| {
-            matches!(command, Command::Register(_) | Command::RemoveDevice(_) | Command::Erase(_))
+            matches!(
+                command,
+                Command::Register(_)
+                    | Command::RemoveDevice(_)
+                    | Command::PublishKeys(_)
+                    | Command::RemoveKeys(_)
+                    | Command::Erase(_)
+            )
         };
         if !self.is_meta_noted
             || commands.iter().any(changes_meta)

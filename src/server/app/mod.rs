@@ -23,6 +23,7 @@ use oncekey_raft::{Committed, Node, environment::throttle::Throttle};
 use oncekey_state_machine::{
     command::{Command, Policy},
     outcome::Outcome,
+    query::{Query, QueryResult},
 };
 use oncekey_types::{LogIndex, NodeId, ShardId, TimestampMs, limits};
 use parking_lot::Mutex;
@@ -239,6 +240,13 @@ impl App {
             Outcome::Refused(refusal) => Err(refusal.into()),
             outcome => Ok(Routed(self.route(shard, Some(leader), Some(index)), outcome)),
         }
+    }
+
+    /// Answers `query` linearizably.
+    pub(crate) async fn read(&self, query: &Query) -> Result<Routed<QueryResult>, Problem> {
+        let read = self.node.query(query, self.write_deadline()).await;
+        let read = read.map_err(|error| unanswered(&error))?;
+        Ok(Routed(self.route(read.shard, Some(read.leader), Some(read.index)), read.answer))
     }
 
     /// Runs `check` on uploaded keys, and adds `signatures` to the metric. If their size, `bytes`, is large, the check

@@ -4,25 +4,30 @@ use std::sync::Arc;
 
 use axum::http::request::Parts;
 use futures_util::future::{BoxFuture, FutureExt as _, ready};
-use oncekey_api::{Code, Problem, device, header};
+use oncekey_api::{Code, Problem, device, header, keys::PublishKeys};
 use oncekey_raft::Node;
 use oncekey_state_machine::command::{Caller, Credentials, Token, WriteTag};
-use oncekey_types::{CallerId, UserId};
+use oncekey_types::{CallerId, UserId, limits};
 
 use super::{
+    backends::{Backends, has_backend_key},
     permission::{
         AccountPermission, Action, Authenticated, DevicePermission, DiagnosePermission,
-        ErasePermission, RegisterPermission, RegistrationProof, RemovePermission, ReportPermission,
+        ErasePermission, KeysPermission, RegisterPermission, RegistrationProof, RemovePermission,
+        ReportPermission,
     },
     tokens::{KeysError, KeysFailure},
     verifier::Verifier,
 };
 use crate::{
     config::{Auth, Config, auth::DeviceAuth},
-    http::extract::{on_behalf_of, single_header},
+    http::{
+        extract::{on_behalf_of, single_header},
+        reply::internal,
+    },
     limits::{
         addresses::ClientAddress,
-        rate_limit::{RateLimit, RequestBudgets},
+        rate_limit::{Budgets, RateLimit, RequestBudgets},
     },
     tls::Certificates,
 };
@@ -38,31 +43,45 @@ pub(crate) struct RequiredAuth {
 pub(crate) enum Authenticator {
     /// Accepts every request, and trusts the header `Oncekey-Caller`. For loopback addresses only.
     Open,
-    Required(Box<Verifier>),
+    Required {
+        backends: Backends,
+        /// None if the cluster has no issuer of tokens.
+        verifier: Option<Box<Verifier>>,
+    },
 }
 
 impl Authenticator {
     pub(crate) async fn start(config: &Config, node: &Node) -> Result<Self, KeysError> {
-        let Auth::Tokens(settings) = config.auth.clone() else {
-            tracing::warn!("auth.mode is open: anyone who can connect has full access");
-            return Ok(Self::Open);
+        let callers = RateLimit::new("caller", "the caller has", config.http.caller_units);
+        let budgets = Arc::new(Budgets::new(callers, limits::CALLERS_REMEMBERED_MAX));
+        let verifier = match config.auth.clone() {
+            Auth::Open => {
+                tracing::warn!("auth.mode is open: anyone who can connect has full access");
+                return Ok(Self::Open);
+            }
+            Auth::BackendsOnly => None,
+            Auth::Tokens(settings) => {
+                let budgets = Arc::clone(&budgets);
+                Some(Box::new(Verifier::start(settings, node.clone(), config.http, budgets).await?))
+            }
         };
-        let verifier = Verifier::start(settings, node.clone(), config.http).await?;
-        Ok(Self::Required(Box::new(verifier)))
+        let backends = Backends { key_hashes: config.backend_keys.clone(), budgets };
+        Ok(Self::Required { backends, verifier })
+    }
+
+    fn verifier(&self) -> Option<&Verifier> {
+        let Self::Required { verifier, .. } = self else { return None };
+        verifier.as_deref()
     }
 
     /// Says why the last attempt to load the issuer's keys has failed, if it has.
     pub(crate) fn keys_failure(&self) -> Option<KeysFailure> {
-        match self {
-            Self::Open => None,
-            Self::Required(verifier) => verifier.tokens.keys_failure(),
-        }
+        self.verifier()?.tokens.keys_failure()
     }
 
     /// The fingerprint of the issuer's keys that are in use.
     pub(crate) fn keys_fingerprint(&self) -> Option<String> {
-        let Self::Required(verifier) = self else { return None };
-        verifier.tokens.keys_fingerprint()
+        self.verifier()?.tokens.keys_fingerprint()
     }
 
     /// Says why the node has no keys of the issuer at all, if so. It then refuses every token.
@@ -70,15 +89,17 @@ impl Authenticator {
         self.keys_failure().filter(|failure| !failure.has_keys)
     }
 
-    /// Whether devices must sign their requests, so that a token alone is never enough.
+    /// Whether devices must sign their requests, because neither a token nor a backend can publish for them.
     pub(crate) fn requires_signatures(&self) -> bool {
-        matches!(self, Self::Required(verifier) if verifier.settings.devices == DeviceAuth::Signature)
+        let Self::Required { backends, verifier: Some(verifier) } = self else { return false };
+        backends.key_hashes.is_empty() && verifier.settings.devices == DeviceAuth::Signature
     }
 
     pub(crate) fn limits(&self) -> &[Arc<RateLimit>] {
         match self {
             Self::Open => &[],
-            Self::Required(verifier) => &verifier.limits,
+            Self::Required { verifier: Some(verifier), .. } => &verifier.limits,
+            Self::Required { backends, .. } => std::slice::from_ref(&backends.budgets.limit),
         }
     }
 
@@ -90,15 +111,15 @@ impl Authenticator {
         action: Action,
         client: &ClientAddress,
     ) -> Result<(Authenticated, Option<RequestBudgets>), Problem> {
-        // A read, a diagnosis and an erasure need a token, and ignore signatures.
-        let is_signed = !matches!(action, Action::Read | Action::Diagnose(_) | Action::Erase(_))
-            && head.headers.contains_key(header::SIGNATURE_INPUT);
-        match self {
-            Self::Required(verifier) if is_signed => {
+        let ignores_signatures =
+            matches!(action, Action::Read | Action::Diagnose(_) | Action::Erase(_));
+        let is_signed = !ignores_signatures && head.headers.contains_key(header::SIGNATURE_INPUT);
+        match self.verifier() {
+            Some(verifier) if is_signed && !has_backend_key(head) => {
                 // Boxed, because it would make the future of every fetch large.
                 Box::pin(verifier.screen_and_authenticate(head, action, client)).await
             }
-            Self::Open | Self::Required(_) => Ok((self.authenticate(head, action).await?, None)),
+            _ => Ok((self.authenticate(head, action).await?, None)),
         }
     }
 
@@ -110,7 +131,10 @@ impl Authenticator {
     ) -> BoxFuture<'a, Result<Authenticated, Problem>> {
         match self {
             Self::Open => ready(grant(head, action).map(|()| Authenticated::default())).boxed(),
-            Self::Required(verifier) => verifier.authenticate(head, action),
+            Self::Required { verifier: Some(verifier), .. } if !has_backend_key(head) => {
+                verifier.authenticate(head, action)
+            }
+            Self::Required { backends, .. } => ready(backends.authenticate(head, action)).boxed(),
         }
     }
 
@@ -124,8 +148,24 @@ impl Authenticator {
     ) -> Result<Credentials, Problem> {
         match self {
             Self::Open => Ok(Credentials::OPERATOR),
-            Self::Required(verifier) => verifier.registration(registrant, body, tag).await,
+            Self::Required { .. } => {
+                self.verifier().ok_or_else(internal)?.registration(registrant, body, tag).await
+            }
         }
+    }
+
+    /// Finishes the authentication of a publish in the same way. Returns `None` if it is not signed.
+    pub(crate) async fn publisher(
+        &self,
+        permission: KeysPermission,
+        body: &PublishKeys,
+    ) -> Result<Option<Credentials>, Problem> {
+        if matches!(self, Self::Open) {
+            return Ok(body.seq.map(|_| Credentials::OPERATOR));
+        }
+        let Some(signed) = permission.signed else { return Ok(None) };
+        let verifier = self.verifier().ok_or_else(internal)?;
+        verifier.publisher(signed, body.authentication_key.as_ref()).await.map(Some)
     }
 
     /// Fails unless the request's connection has an operator's certificate.
@@ -176,7 +216,12 @@ pub(crate) fn grant(head: &mut Parts, action: Action) -> Result<(), Problem> {
         Action::PutDeviceList(user) => {
             head.extensions.insert(AccountPermission { user, by: Credentials::OPERATOR });
         }
-        Action::UseDevice(user, device) | Action::ReadDevice(user, device) => {
+        Action::Keys(user, device) => {
+            head.extensions.insert(KeysPermission { user, device, signed: None });
+        }
+        Action::WriteDevice(user, device)
+        | Action::UseDevice(user, device)
+        | Action::ReadDevice(user, device) => {
             let registered = None;
             let token_expires = None;
             head.extensions.insert(DevicePermission { user, device, registered, token_expires });
@@ -194,7 +239,7 @@ pub(crate) fn grant(head: &mut Parts, action: Action) -> Result<(), Problem> {
             head.extensions.insert(DiagnosePermission(user));
         }
         Action::Erase(user) => {
-            head.extensions.insert(ErasePermission(user));
+            head.extensions.insert(ErasePermission { user, token: Token::Operator });
         }
     }
     Ok(())

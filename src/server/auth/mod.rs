@@ -7,16 +7,18 @@
 //! | file | what |
 //! |---|---|
 //! | `authenticator.rs` | the entry point for clients and operators, and the mode without authentication |
-//! | `verifier.rs` | which credentials each action needs |
+//! | `backends.rs` | the keys of backends, and what they allow |
+//! | `verifier.rs` | which tokens and signatures each action needs |
 //! | `scopes.rs` | the scopes that support and erasures need |
 //! | `permission.rs` | the actions, and the permissions that handlers get |
-//! | `tokens/` | the tokens of users and backends (JWT), and the issuer's keys |
+//! | `tokens/` | the tokens of users (JWT), and the issuer's keys |
 //! | `signature.rs` | the signatures of devices on their requests (RFC 9421) |
 //! | `screening.rs` | who pays for checking a signature that may be forged or replayed |
 //! | `access_key.rs` | anonymous requests, which carry the access key of the user in their path |
 
 mod access_key;
 mod authenticator;
+mod backends;
 mod permission;
 mod scopes;
 pub(crate) mod screening;
@@ -30,7 +32,7 @@ pub(crate) use self::{
     authenticator::{Authenticator, RequiredAuth, grant},
     permission::{
         Access, AccountPermission, Action, Authenticated, DevicePermission, DiagnosePermission,
-        ErasePermission, RegisterPermission, RemovePermission, ReportPermission,
+        ErasePermission, KeysPermission, RegisterPermission, RemovePermission, ReportPermission,
         StoredRegistration,
     },
     screening::Screened,

@@ -9,11 +9,11 @@ use axum::{extract::FromRequestParts as _, http::request::Parts};
 use oncekey_api::{Code, Problem, path};
 use oncekey_raft::Node;
 use oncekey_state_machine::{
-    command::{Credentials, Signer, Token, WriteTag},
+    command::{Caller, Credentials, Signer, Token, WriteTag},
     outcome::DeviceView,
     query::{Query, QueryResult},
 };
-use oncekey_types::{DeviceId, RegistrationId, Seq, UnixSeconds, UserId, key};
+use oncekey_types::{CallerId, DeviceId, RegistrationId, Seq, UnixSeconds, UserId, key};
 use oncekey_x3dh::keys::{AuthenticationPublic, KeyError};
 use tokio::time::Instant;
 
@@ -36,15 +36,19 @@ pub(crate) enum Access {
     /// Anyone who reaches the public listener, without a rate limit: the health check of load balancers.
     OpenUnlimited,
     Operator,
-    /// A user with a token. The request also needs an idempotency key.
+    /// A backend, or a user with a token. The request also needs an idempotency key.
     Fetch,
-    /// A user with a token.
+    /// A backend, or a user with a token.
     ReadUser,
     /// The user in the path.
     DeviceList,
-    /// The device in the path.
+    /// A backend, or the device in the path with its token or its signature.
+    Keys,
+    /// The device in the path, with its signature.
     Device,
-    /// The device in the path, support or an operator. The operation must only read.
+    /// The device in the path, with its signature or, if it does not sign, its token.
+    AnyDevice,
+    /// The device in the path with its signature, support or an operator. The operation must only read.
     DeviceOrSupport,
     /// The device in the query.
     Events,
@@ -54,7 +58,7 @@ pub(crate) enum Access {
     Remove,
     /// Support or an operator.
     Support,
-    /// A token with the scope for erasing, or an operator.
+    /// A backend, a token with the scope for erasing, or an operator.
     Erase,
     /// Any device.
     Report,
@@ -66,7 +70,11 @@ pub(crate) enum Action {
     /// Fetch bundles, or look at a user.
     Read,
     PutDeviceList(UserId),
-    /// Write or read what belongs to a device.
+    /// Publish or count the keys of a device of libsignal or MLS.
+    Keys(UserId, DeviceId),
+    /// Write the keys of a device that signs.
+    WriteDevice(UserId, DeviceId),
+    /// Act as a device, whether or not it signs.
     UseDevice(UserId, DeviceId),
     /// Read what belongs to a device.
     ReadDevice(UserId, DeviceId),
@@ -100,7 +108,9 @@ impl Action {
                 return Ok(Some(Self::UseDevice(user, device)));
             }
             Access::DeviceList
+            | Access::Keys
             | Access::Device
+            | Access::AnyDevice
             | Access::DeviceOrSupport
             | Access::Support
             | Access::Register
@@ -117,6 +127,8 @@ impl Action {
         }
         let device = params.get("device")?;
         Ok(Some(match access {
+            Access::Keys => Self::Keys(user, device),
+            Access::Device => Self::WriteDevice(user, device),
             Access::DeviceOrSupport => Self::ReadDevice(user, device),
             Access::Register => Self::Register(user, device),
             Access::Remove => Self::Remove(user, device),
@@ -128,15 +140,21 @@ impl Action {
 /// What admission needs to know about an authenticated caller.
 #[derive(Default)]
 pub(crate) struct Authenticated {
-    /// The caller's rate limit; none without authentication.
+    /// The caller's rate limit; none without authentication, and for a backend's own requests.
     pub(crate) budget: Option<Arc<Budget>>,
     /// The digest of the body that the caller has signed.
     pub(super) digest: Option<String>,
     /// How long the caller's token is still valid, for requests whose replies can be large.
     pub(crate) token_left: Option<Duration>,
+    /// A backend serves all its users from a few addresses, so it has no limits per address.
+    pub(crate) is_backend: bool,
 }
 
 impl Authenticated {
+    pub(super) fn charged_to(budget: Arc<Budget>) -> Self {
+        Self { budget: Some(budget), ..Self::default() }
+    }
+
     pub(crate) fn is_signed(&self) -> bool {
         self.digest.is_some()
     }
@@ -145,6 +163,22 @@ impl Authenticated {
     pub(crate) fn check_body(&self, body: &[u8]) -> Result<(), Problem> {
         self.digest.as_deref().map_or(Ok(()), |digest| check_body(digest, body))
     }
+}
+
+/// Allows a request to fetch bundles and read users as `user`.
+pub(super) fn caller_of(user: &UserId) -> Result<Caller, Problem> {
+    // This cannot fail, because a caller's id may be as long as a user's.
+    CallerId::new(user.as_str()).map(Caller::Identified).map_err(|_| internal())
+}
+
+/// Allows a request to publish and count the keys of one device. A publish must also pass
+/// [`Authenticator::publisher`](super::Authenticator::publisher).
+#[derive(Clone)]
+pub(crate) struct KeysPermission {
+    pub(crate) user: UserId,
+    pub(crate) device: DeviceId,
+    /// A signed publish may register its device, so it is authenticated as a registration is.
+    pub(super) signed: Option<RegisterPermission>,
 }
 
 /// Allows a request to write the device list of a user.
@@ -294,8 +328,6 @@ pub(super) enum RegistrationProof {
     /// The user's token came with it. The signature is not verified yet, because the body says which key must have
     /// made it.
     Token(SignedRequest),
-    /// A token that names the device came with it, and no signature.
-    DeviceToken,
     /// The node requires no authentication.
     Open,
 }
@@ -314,9 +346,12 @@ pub(crate) struct RemovePermission {
 #[derive(Clone)]
 pub(crate) struct DiagnosePermission(pub(crate) UserId);
 
-/// Allows a request to erase this user.
+/// Allows a request to ask for the erasure of a user. The state machine decides whether `token` is enough.
 #[derive(Clone)]
-pub(crate) struct ErasePermission(pub(crate) UserId);
+pub(crate) struct ErasePermission {
+    pub(crate) user: UserId,
+    pub(crate) token: Token,
+}
 
 /// Allows a request to report failed handshakes. It names the reporter, for the rate limit.
 #[derive(Clone)]

@@ -2,6 +2,7 @@
 
 use axum::http::{header::AUTHORIZATION, request::Parts};
 use oncekey_api::{Code, Problem, header};
+use oncekey_state_machine::command::Token;
 use oncekey_types::{DeviceId, UserId};
 
 use super::{
@@ -32,8 +33,8 @@ impl Verifier {
         if !bearer.identity.may_erase {
             return Err(no_scope(&self.settings.erase_scope, &self.settings));
         }
-        head.extensions.insert(ErasePermission(user));
-        Ok(rate_limited_as(bearer))
+        head.extensions.insert(ErasePermission { user, token: Token::Operator });
+        Ok(Authenticated::charged_to(bearer.budget))
     }
 
     /// Authenticates a diagnosis. A user's own token is not enough, because it would show who has fetched the keys.
@@ -47,7 +48,7 @@ impl Verifier {
             return Err(no_scope(&self.settings.support_scope, &self.settings));
         }
         head.extensions.insert(DiagnosePermission(user));
-        Ok(rate_limited_as(bearer))
+        Ok(Authenticated::charged_to(bearer.budget))
     }
 
     /// Authenticates a read of the status of a device: by support, or by the device itself.
@@ -66,12 +67,8 @@ impl Verifier {
             let permission =
                 DevicePermission { user, device, registered: None, token_expires: None };
             head.extensions.insert(permission);
-            return Ok(rate_limited_as(bearer));
+            return Ok(Authenticated::charged_to(bearer.budget));
         }
-        self.device(head, user, device).await
+        self.signing_device(head, user, device).await
     }
-}
-
-fn rate_limited_as(bearer: Bearer) -> Authenticated {
-    Authenticated { budget: Some(bearer.budget), ..Authenticated::default() }
 }

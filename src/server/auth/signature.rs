@@ -146,7 +146,8 @@ pub(crate) fn wrong_key() -> Problem {
 fn missing() -> Problem {
     Problem::new(
         Code::SignatureMissing,
-        "the headers signature-input and signature are required (RFC 9421)",
+        "the headers signature-input and signature are required (RFC 9421); a device that does \
+         not sign needs its token or a backend key, and publishes with POST …/keys",
     )
 }
 

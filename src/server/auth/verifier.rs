@@ -13,22 +13,23 @@ use oncekey_api::{
 };
 use oncekey_raft::Node;
 use oncekey_state_machine::{
-    command::{Caller, Credentials, Signer, Token, WriteTag},
+    command::{Credentials, Signer, Token, WriteTag},
     outcome::Refusal,
 };
-use oncekey_types::{CallerId, DeviceId, NodeId, UserId, limits};
+use oncekey_types::{ByteString, DeviceId, NodeId, UserId};
 use tokio::time::Instant;
 
 use super::{
     permission::{
-        AccountPermission, Action, Authenticated, DevicePermission, RegisterPermission,
-        RegistrationProof, RemovePermission, ReportPermission, StoredRegistration,
+        AccountPermission, Action, Authenticated, DevicePermission, KeysPermission,
+        RegisterPermission, RegistrationProof, RemovePermission, ReportPermission,
+        StoredRegistration, caller_of,
     },
     screening::{Screened, Screening, delay_refusal},
     signature::{Expected, SignedRequest, wrong_key},
     tokens::{
-        Bearer, BudgetOwner, KeysError, TokenVerifier,
-        claims::{TokenIdentity, no_scope, no_user},
+        Bearer, BudgetOwner, KeysError, TokenVerifier, bearer_token,
+        claims::{TokenIdentity, no_user},
     },
 };
 use crate::{
@@ -37,10 +38,7 @@ use crate::{
         auth::{self, DeviceAuth},
         host,
     },
-    http::{
-        extract::{on_behalf_of, single_header},
-        reply::{internal, unknown_device},
-    },
+    http::reply::{internal, unknown_device},
     keys::check::authentication_key,
     limits::{
         addresses::ClientAddress,
@@ -65,9 +63,9 @@ impl Verifier {
         settings: Box<auth::Tokens>,
         node: Node,
         http: Http,
+        budgets: Arc<Budgets<BudgetOwner>>,
     ) -> Result<Self, KeysError> {
-        let callers = RateLimit::new("caller", "the caller has", http.caller_units);
-        let budgets = Arc::new(Budgets::new(Arc::clone(&callers), limits::CALLERS_REMEMBERED_MAX));
+        let callers = Arc::clone(&budgets.limit);
         let (screening, [replays, address_replays, unknown_signatures]) =
             Screening::new(node.clone(), &http, Arc::clone(&budgets));
         let clock = node.environment().clock.clone();
@@ -129,7 +127,13 @@ impl Verifier {
         match action {
             Action::Read => self.authorize_read(head).boxed(),
             Action::PutDeviceList(user) => self.authorize_device_list(head, user).boxed(),
-            Action::UseDevice(user, device) => self.device(head, user, device).boxed(),
+            Action::Keys(user, device) => self.authorize_keys(head, user, device).boxed(),
+            Action::UseDevice(user, device) if self.relies_on_token(head) => {
+                self.token_device(head, user, device).boxed()
+            }
+            Action::UseDevice(user, device) | Action::WriteDevice(user, device) => {
+                self.signing_device(head, user, device).boxed()
+            }
             Action::Register(user, device) => {
                 self.authorize_registration(head, user, device).boxed()
             }
@@ -143,26 +147,20 @@ impl Verifier {
         }
     }
 
-    /// Authenticates a fetch or a read of a user. Any user's token is enough. A backend's request counts as one of the
-    /// user on whose behalf it is made, so both have the same limits, and either can repeat a fetch of the other.
+    /// Authenticates a fetch or a read of a user. Any user's token is enough.
     async fn authorize_read(&self, head: &mut Parts) -> Result<Authenticated, Problem> {
-        let Bearer { identity, mut budget } = self.bearer(head).await?;
-        // If the header were ignored, all users of the backend would share their idempotency keys.
-        if !identity.is_backend && head.headers.contains_key(header::ON_BEHALF_OF) {
-            return Err(no_scope(&self.settings.backend_scope, &self.settings));
+        let Bearer { identity, budget } = self.bearer(head).await?;
+        // If the header were ignored, all users that it names would share their idempotency keys.
+        if head.headers.contains_key(header::ON_BEHALF_OF) {
+            let detail = "only a backend acts on behalf of a user; send a backend key";
+            return Err(Problem::new(Code::ScopeMissing, detail));
         }
-        let represented = on_behalf_of(head)?;
-        if let Some(user) = &represented {
-            budget = self.budgets.of(&BudgetOwner::User(user.clone()));
-        }
-        let user = represented.as_ref().or(identity.user.as_ref());
-        let user = user.ok_or_else(|| no_user(&self.settings))?;
-        // This cannot fail, because a caller's id may be as long as a user's.
-        let caller = CallerId::new(user.as_str()).map_err(|_| internal())?;
-        head.extensions.insert(Caller::Identified(caller));
+        let user = identity.user.as_ref().ok_or_else(|| no_user(&self.settings))?;
+        head.extensions.insert(caller_of(user)?);
+
         let now = self.node.environment().clock.now().to_seconds();
         let token_left = Some(Duration::from_secs(identity.valid_until.0.saturating_sub(now.0)));
-        Ok(Authenticated { budget: Some(budget), digest: None, token_left })
+        Ok(Authenticated { token_left, ..Authenticated::charged_to(budget) })
     }
 
     /// Authenticates the upload of a device list. It needs the user's token. If a registered device has signed it,
@@ -192,50 +190,96 @@ impl Verifier {
         }
         let by = Credentials { signer, token: token_of(&identity) };
         head.extensions.insert(AccountPermission { user, by });
-        Ok(Authenticated { budget: Some(budget), digest, token_left: None })
+        Ok(Authenticated { digest, ..Authenticated::charged_to(budget) })
     }
 
-    /// Authenticates a request for the keys of one device: by its signature, or by a token that names it if it has no
-    /// authentication key.
-    pub(super) async fn device(
+    /// Authenticates a device that publishes or counts its keys. It need not be registered yet.
+    async fn authorize_keys(
         &self,
         head: &mut Parts,
         user: UserId,
         device: DeviceId,
     ) -> Result<Authenticated, Problem> {
+        let authenticated = if !head.headers.contains_key(header::SIGNATURE_INPUT) {
+            Authenticated::charged_to(self.bearer_for(head, &user, device).await?.budget)
+        } else if head.method == Method::POST {
+            self.authorize_registration(head, user.clone(), device).await?
+        } else {
+            self.signing_device(head, user.clone(), device).await?
+        };
+        let signed = head.extensions.remove::<RegisterPermission>();
+        head.extensions.insert(KeysPermission { user, device, signed });
+        Ok(authenticated)
+    }
+
+    /// Finds the key that has signed a publish: the `new_key` in its body, or the device's current
+    /// one. The state machine decides whether that is the right one.
+    pub(super) async fn publisher(
+        &self,
+        RegisterPermission { user, device, proof, token }: RegisterPermission,
+        new_key: Option<&ByteString>,
+    ) -> Result<Credentials, Problem> {
+        let signer = match (proof, new_key) {
+            (RegistrationProof::Registered(known), _) => known.signer(device),
+            (RegistrationProof::Token(signed), Some(key))
+                if signed.verify(&authentication_key(key)?) =>
+            {
+                Some(Signer { device, key: key.clone() })
+            }
+            (RegistrationProof::Token(signed), _) => match self.registered(&user, device).await? {
+                Some(known) if known.has_signed(&signed) => known.signer(device),
+                None if new_key.is_none() => return Err(unknown_device(device)),
+                _ => return Err(wrong_key()),
+            },
+            (RegistrationProof::Open, _) => return Err(internal()),
+        };
+        Ok(Credentials { signer, token })
+    }
+
+    /// Authenticates a registered device that has no authentication key.
+    async fn token_device(
+        &self,
+        head: &mut Parts,
+        user: UserId,
+        device: DeviceId,
+    ) -> Result<Authenticated, Problem> {
+        let Bearer { identity, budget } = self.bearer_for(head, &user, device).await?;
+
+        // The read is charged even if the request is refused, as it is for a signed request.
+        budget.spend(1)?;
+        let known = self.registered(&user, device).await?.ok_or_else(|| unknown_device(device))?;
+        if !known.uses_tokens() {
+            return Err(Refusal::AccountSigns.into());
+        }
+
+        let registered = Some(known);
+        let token_expires = Some(identity.valid_until);
+        head.extensions.insert(DevicePermission { user, device, registered, token_expires });
+        Ok(Authenticated::charged_to(budget))
+    }
+
+    /// Authenticates a registered device by its signature.
+    pub(super) async fn signing_device(
+        &self,
+        head: &mut Parts,
+        user: UserId,
+        device: DeviceId,
+    ) -> Result<Authenticated, Problem> {
+        let signed = self.signed_by(head, &user, device)?;
+
         // The state machine refuses a write for an old registration, so this node's replica is enough
         // to accept one. The replica may lag, so a refusal always needs a linearizable read.
         let local = match head.method {
             Method::GET | Method::HEAD => None,
             _ => StoredRegistration::read_local(&self.node, &user, device).await,
         };
-        let (known, authenticated, identity) = match self.by_token(head, &user, device).await? {
-            Some((authenticated, identity)) => {
-                // The read is charged even if the request is refused, as it is for a signed request.
-                if let Some(budget) = &authenticated.budget {
-                    budget.spend(1)?;
-                }
-                let known = match local.filter(StoredRegistration::uses_tokens) {
-                    None => self.registered(&user, device).await?,
-                    local => local,
-                };
-                match known {
-                    Some(known) if known.uses_tokens() => (known, authenticated, Some(identity)),
-                    Some(_) => return Err(Refusal::AccountSigns.into()),
-                    None => return Err(unknown_device(device)),
-                }
-            }
-            None => {
-                let signed = self.signed_by(head, &user, device)?;
-                let known = match local.filter(|local| local.has_signed(&signed)) {
-                    Some(known) => known,
-                    None => self.signer(head, &signed, &user, device).await?,
-                };
-                let identity = self.bearer(head).await.ok().map(|bearer| bearer.identity);
-                (known, self.by_device(&user, device, signed), identity)
-            }
+        let known = match local.filter(|local| local.has_signed(&signed)) {
+            Some(known) => known,
+            None => self.signer(head, &signed, &user, device).await?,
         };
-        let token_expires = identity.map(|identity| identity.valid_until);
+
+        let authenticated = self.by_device(&user, device, signed);
+        let token_expires = self.bearer(head).await.ok().map(|bearer| bearer.identity.valid_until);
         let registered = Some(known);
         head.extensions.insert(DevicePermission { user, device, registered, token_expires });
         Ok(authenticated)
@@ -249,12 +293,6 @@ impl Verifier {
         user: UserId,
         device: DeviceId,
     ) -> Result<Authenticated, Problem> {
-        if let Some((authenticated, identity)) = self.by_token(head, &user, device).await? {
-            let proof = RegistrationProof::DeviceToken;
-            let token = token_of(&identity);
-            head.extensions.insert(RegisterPermission { user, device, proof, token });
-            return Ok(authenticated);
-        }
         let signed = self.signed_by(head, &user, device);
         let bearer = self.bearer_of(head, &user).await;
         let token = bearer.as_ref().map_or(Token::Missing, |bearer| token_of(&bearer.identity));
@@ -268,7 +306,7 @@ impl Verifier {
                 let digest = Some(signed.digest.clone());
                 (
                     RegistrationProof::Token(signed),
-                    Authenticated { budget: Some(budget), digest, token_left: None },
+                    Authenticated { digest, ..Authenticated::charged_to(budget) },
                 )
             }
             Err(no_token) => {
@@ -288,7 +326,7 @@ impl Verifier {
         Ok(authenticated)
     }
 
-    /// Authenticates a removal: by a token that names the device, by one that may erase, or by the signature of any
+    /// Authenticates a removal: by a token that may erase, or by the token or the signature of any
     /// device of the user. The state machine decides whether that device may remove this one.
     async fn authorize_removal(
         &self,
@@ -299,24 +337,20 @@ impl Verifier {
         let is_token_only = !head.headers.contains_key(header::SIGNATURE_INPUT)
             && head.headers.contains_key(AUTHORIZATION);
         if is_token_only {
-            let Bearer { identity, budget } = self.any_bearer(head).await?;
-            if identity.may_erase {
-                let by = Credentials::OPERATOR;
-                head.extensions.insert(RemovePermission { user, device, by, own: None });
-                return Ok(Authenticated { budget: Some(budget), ..Authenticated::default() });
-            }
-        }
-        if let Some((authenticated, identity)) = self.by_token(head, &user, device).await? {
-            let by = Credentials { signer: None, token: token_of(&identity) };
+            let bearer = self.any_bearer(head).await?;
+            let sender = bearer.identity.device.unwrap_or(device);
+            let (token, bearer) = if bearer.identity.may_erase {
+                (Token::Operator, bearer)
+            } else if self.settings.devices == DeviceAuth::UserToken {
+                (Token::User, self.bearer_of(head, &user).await?)
+            } else {
+                (Token::Device(sender), self.bearer_for(head, &user, sender).await?)
+            };
+            let by = Credentials { signer: None, token };
             head.extensions.insert(RemovePermission { user, device, by, own: None });
-            return Ok(authenticated);
+            return Ok(Authenticated::charged_to(bearer.budget));
         }
-        if is_token_only {
-            let own = self.device_token().unwrap_or_else(|| "the device's signature".to_owned());
-            let scope = &self.settings.erase_scope;
-            let detail = format!("send {own}, or a token with the scope {scope}");
-            return Err(Problem::new(Code::ScopeMissing, detail));
-        }
+
         let signed = self.signed(head)?;
         let (owner, signer) = path::device_of_key_id(&signed.key_id).ok_or_else(wrong_key)?;
         if owner != user {
@@ -338,7 +372,7 @@ impl Verifier {
             let Bearer { identity, budget } = self.bearer(head).await?;
             let user = identity.user.as_ref().ok_or_else(|| no_user(&self.settings))?;
             head.extensions.insert(ReportPermission(path::user(user)));
-            return Ok(Authenticated { budget: Some(budget), ..Authenticated::default() });
+            return Ok(Authenticated::charged_to(budget));
         }
         let signed = self.signed(head)?;
         let (user, device) = path::device_of_key_id(&signed.key_id).ok_or_else(wrong_key)?;
@@ -359,20 +393,12 @@ impl Verifier {
         tag: WriteTag,
     ) -> Result<Credentials, Problem> {
         let RegisterPermission { user, device, proof, token } = registrant;
-        let by_token = matches!(proof, RegistrationProof::DeviceToken);
-        if by_token && !(body.authentication_key.0.is_empty() && body.device_list.is_none()) {
-            let detail =
-                "a registration with an authentication key or a device list must be signed";
-            return Err(Problem::new(Code::SignatureMissing, detail));
-        }
-        if !by_token {
-            authentication_key(&body.authentication_key)?;
-        }
+        let new_key = authentication_key(&body.authentication_key)?;
         let signed_by = |known: StoredRegistration| (known.signer(device), Some(known));
         let (signer, registered) = match (proof, body.follows) {
             // This is a first registration. The state machine refuses it if the device is already registered.
             (RegistrationProof::Token(signed), None) => {
-                if !signed.verify(&authentication_key(&body.authentication_key)?) {
+                if !signed.verify(&new_key) {
                     return Err(wrong_key());
                 }
                 (Some(Signer { device, key: body.authentication_key.clone() }), None)
@@ -391,7 +417,6 @@ impl Verifier {
                 return Err(Problem::new(Code::TokenMissing, detail));
             }
             (RegistrationProof::Registered(registered), Some(_)) => signed_by(*registered),
-            (RegistrationProof::DeviceToken, _) => (None, self.registered(&user, device).await?),
             (RegistrationProof::Open, _) => return Err(internal()),
         };
         let current = registered.as_ref().map(|registered| registered.registration);
@@ -413,54 +438,32 @@ impl Verifier {
         Ok(Credentials { signer, token })
     }
 
-    /// Authenticates a device by its token. Returns `None` unless the request has no signature and `auth.devices` says
-    /// that this token is enough for the device.
-    async fn by_token(
+    /// Verifies the token, and that `auth.devices` lets it stand for `device`.
+    async fn bearer_for(
         &self,
         head: &Parts,
         user: &UserId,
         device: DeviceId,
-    ) -> Result<Option<(Authenticated, Arc<TokenIdentity>)>, Problem> {
-        if !self.relies_on_token(head) {
-            return Ok(None);
-        }
-        let Bearer { identity, budget } = self.bearer(head).await?;
-        if !identity.is_of(user) {
-            return Ok(None);
-        }
-        let rate_limited_by =
-            |budget| Authenticated { budget: Some(budget), digest: None, token_left: None };
-        if self.settings.devices == DeviceAuth::UserToken {
+    ) -> Result<Bearer, Problem> {
+        let bearer = self.bearer_of(head, user).await?;
+        let detail = match self.settings.devices {
             // The user's budget is charged. Otherwise one token would have a budget for every device id.
-            return Ok(Some((rate_limited_by(budget), identity)));
-        }
-        let Some(named) = identity.device else { return Ok(None) };
-        if named != device {
-            // The refusal of a removal also names the scope that allows it.
-            if head.method == Method::DELETE {
-                return Ok(None);
+            DeviceAuth::UserToken => return Ok(bearer),
+            DeviceAuth::Token if bearer.identity.device == Some(device) => {
+                let budget = self.budgets.of(&BudgetOwner::DeviceToken(user.clone(), device));
+                return Ok(Bearer { budget, ..bearer });
             }
-            let detail = format!(
-                "the token names device {named}, but the request is for device {device}; send a token that names \
-                 device {device}, or its signature"
-            );
-            return Err(Problem::new(Code::SignatureMissing, detail));
-        }
-        let budget = self.budgets.of(&BudgetOwner::DeviceToken(user.clone(), device));
-        Ok(Some((rate_limited_by(budget), identity)))
-    }
-
-    /// Describes the token that is enough for a device, if there is one.
-    fn device_token(&self) -> Option<String> {
-        let names = &self.settings.claims;
-        let of_user = format!("a token that names the device's user in the claim {}", names.user);
-        match self.settings.devices {
-            DeviceAuth::Signature => None,
-            DeviceAuth::Token => {
-                Some(format!("{of_user} and its id in the claim {}", names.device))
+            DeviceAuth::Token => format!(
+                "the token must name device {device} in the claim {} (auth.device_claim)",
+                self.settings.claims.device
+            ),
+            DeviceAuth::Signature => {
+                "a user's token is not enough for a device, because auth.devices is \
+                \"signature\"; sign the request, send a backend key, or change that setting"
+                    .to_owned()
             }
-            DeviceAuth::UserToken => Some(of_user),
-        }
+        };
+        Err(Problem::new(Code::ScopeMissing, detail))
     }
 
     /// Whether a request has a token in place of a signature, and this cluster allows that for devices.
@@ -479,14 +482,7 @@ impl Verifier {
 
     /// Verifies the token in the header `Authorization`. The caller must check its scope.
     pub(super) async fn any_bearer(&self, head: &Parts) -> Result<Bearer, Problem> {
-        let missing = || Problem::new(Code::TokenMissing, "the header authorization is missing");
-        let value = single_header(head, "authorization")?.ok_or_else(missing)?;
-        match value.split_once(' ') {
-            Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => {
-                self.tokens.verify(token).await
-            }
-            _ => Err(Problem::new(Code::TokenInvalid, "authorization must be a bearer token")),
-        }
+        self.tokens.verify(bearer_token(head)?).await
     }
 
     async fn bearer_of(&self, head: &Parts, user: &UserId) -> Result<Bearer, Problem> {
@@ -503,12 +499,6 @@ impl Verifier {
     fn signed(&self, head: &Parts) -> Result<SignedRequest, Problem> {
         if let Some(screened) = head.extensions.get::<SignedRequest>() {
             return Ok(screened.clone());
-        }
-        if !head.headers.contains_key(header::SIGNATURE_INPUT)
-            && let Some(token) = self.device_token()
-        {
-            let detail = format!("the request needs the device's signature, or {token}");
-            return Err(Problem::new(Code::SignatureMissing, detail));
         }
         let expected = Expected {
             now: self.node.environment().clock.now(),
@@ -589,7 +579,7 @@ impl Verifier {
     /// A request that a device has signed is charged to that device.
     fn by_device(&self, user: &UserId, device: DeviceId, signed: SignedRequest) -> Authenticated {
         let budget = self.budgets.of(&BudgetOwner::Device(user.clone(), device));
-        Authenticated { budget: Some(budget), digest: Some(signed.digest), token_left: None }
+        Authenticated { digest: Some(signed.digest), ..Authenticated::charged_to(budget) }
     }
 }
 

@@ -16,6 +16,8 @@ use crate::config::host;
 pub enum Auth {
     /// Nobody is authenticated. This is allowed on loopback addresses only.
     Open,
+    /// There is no issuer of tokens, so only backends are served.
+    BackendsOnly,
     /// Users need tokens, and devices sign their requests.
     Tokens(Box<Tokens>),
 }
@@ -33,7 +35,6 @@ pub struct Tokens {
     pub skew: Duration,
     pub claims: ClaimNames,
     pub account_key_reset_scope: String,
-    pub backend_scope: String,
     pub support_scope: String,
     pub erase_scope: String,
     pub devices: DeviceAuth,
@@ -129,17 +130,34 @@ pub(super) fn auth(settings: &Settings) -> Result<Auth, Error> {
     if is_open(settings)? {
         return Ok(Auth::Open);
     }
-    Ok(Auth::Tokens(Box::new(tokens(settings)?)))
-}
 
-fn tokens(settings: &Settings) -> Result<Tokens, Error> {
     let auth = &settings.auth;
-    if !auth.issuer.is_set() && !auth.audience.is_set() {
-        let reason = "authentication is not configured: set auth.issuer, auth.audience and, if the issuer \
-                      has no OpenID configuration, auth.jwks_file or auth.jwks_url; or, to try it on this \
-                      machine alone, auth.mode = \"open\"";
+    if auth.issuer.is_set() {
+        return Ok(Auth::Tokens(Box::new(tokens(auth)?)));
+    }
+    if backend_keys(&auth.backend_keys)?.is_empty() {
+        let reason = "authentication is not configured: set auth.issuer, with auth.audience, for apps with \
+                      tokens; or auth.backend_keys, which `oncekey token backend` prints, for your \
+                      backend; or, to try it on this machine alone, auth.mode = \"open\"";
         return Err(Error::new(reason.to_owned()));
     }
+    Ok(Auth::BackendsOnly)
+}
+
+/// Reads one hash or a list of them. The error never shows the value, which may be a key that was
+/// pasted by mistake.
+pub(super) fn backend_keys(setting: &Setting<Vec<String>>) -> Result<Vec<[u8; 32]>, Error> {
+    let malformed = || {
+        setting.error(
+            "must list the SHA-256 hash of each key in 64 hexadecimal digits, and not the key \
+             itself; `oncekey token backend` prints both",
+        )
+    };
+    let hashes = setting.list().or_else(|_| setting.one_or_more()).map_err(|_| malformed())?;
+    hashes.iter().map(|hash| hex::FromHex::from_hex(hash).map_err(|_| malformed())).collect()
+}
+
+fn tokens(auth: &AuthSettings) -> Result<Tokens, Error> {
     let algorithm = auth.algorithm.is_set().then(|| auth.algorithm.one_of(&Algorithm::NAMES));
     let devices = [
         ("signature", DeviceAuth::Signature),
@@ -160,7 +178,6 @@ fn tokens(settings: &Settings) -> Result<Tokens, Error> {
             scopes: auth.scope_claim.one_or_more()?,
         })?,
         account_key_reset_scope: scope(&auth.account_key_reset_scope)?,
-        backend_scope: scope(&auth.backend_scope)?,
         support_scope: scope(&auth.support_scope)?,
         erase_scope: scope(&auth.erase_scope)?,
         devices: auth.devices.one_of(&devices)?,

@@ -55,6 +55,8 @@ pub struct Config {
     pub admin: SocketAddr,
     pub tls: Tls,
     pub auth: Auth,
+    /// The SHA-256 hashes of the backend keys.
+    pub backend_keys: Vec<[u8; 32]>,
     pub http: Http,
     pub addresses: AddressLimits,
     /// The origins of the web pages that may call the node, as browsers write them; `*` stands for all.
@@ -110,6 +112,7 @@ impl Config {
             admin: address(&settings.listen.admin)?,
             tls: tls::tls(settings)?,
             auth: auth::auth(settings)?,
+            backend_keys: auth::backend_keys(&settings.auth.backend_keys)?,
             http: Http::read(settings)?,
             addresses: AddressLimits::read(settings)?,
             allowed_origins: http::allowed_origins(settings)?,

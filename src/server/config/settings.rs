@@ -154,13 +154,16 @@ settings! {
     }
 
     auth: struct AuthSettings {
-        /// How clients are authenticated. "tokens": users need a JWT, and devices sign their requests. "open": no
-        /// authentication, which is allowed on loopback addresses only.
+        /// How clients are authenticated. "tokens": backends need a key, users need a JWT, and devices sign their
+        /// requests. "open": no authentication, which is allowed on loopback addresses only.
         mode: String = "tokens",
-        /// Issuer of the tokens, exactly as in their iss claim. Required if auth.mode is "tokens". The node finds the
-        /// issuer's public keys through <issuer>/.well-known/openid-configuration.
+        /// SHA-256 hashes of the keys with which your backend publishes, counts, fetches and removes keys for any
+        /// user. `oncekey token backend` creates a key and its hash. List two while you rotate the key.
+        backend_keys: Vec<String>,
+        /// Issuer of the users' tokens, exactly as in their iss claim. Without one, only backends are served. The
+        /// node finds the issuer's public keys through <issuer>/.well-known/openid-configuration.
         issuer: String,
-        /// Audience that tokens must name, or a list of accepted audiences. Required if auth.mode is "tokens".
+        /// Audience that tokens must name, or a list of accepted audiences. Required with auth.issuer.
         audience: Vec<String>,
         /// The only signature algorithm to accept: RS256, RS384, RS512, PS256, PS384, PS512, ES256, ES384 or EdDSA.
         /// Default: the one that each key of the issuer names, and RS256 for an RSA key that names none.
@@ -185,15 +188,13 @@ settings! {
         /// Token claim that holds the device ID, if auth.devices is "token". Name a nested claim with a dot.
         device_claim: String = "device",
         /// Token claim that holds scopes or roles, or a list of such claims. The node looks there for
-        /// auth.backend_scope and the other scopes. Name a nested claim with a dot, such as realm_access.roles.
+        /// auth.support_scope and the other scopes. Name a nested claim with a dot, such as realm_access.roles.
         scope_claim: Vec<String> = vec!["scope", "scp"],
         /// Tolerated clock skew between the issuer and this node, rounded down to whole seconds. It does not apply to
         /// the signatures of devices, whose clocks may be ten minutes off.
         clock_skew_ms: u64 = 30_000,
         /// Scope of a token with which a user who has lost the account key may reset it.
         account_key_reset_scope: String = "oncekey:reset-account-key",
-        /// Scope of a backend's token, which may fetch on behalf of the user in the header Oncekey-On-Behalf-Of.
-        backend_scope: String = "oncekey:backend",
         /// Scope of a token that may run `oncekey user show`. Such a token cannot act as a user, even if it names
         /// one.
         support_scope: String = "oncekey:support",
@@ -202,7 +203,8 @@ settings! {
         erase_scope: String = "oncekey:erase",
         /// How devices authenticate. "signature": they sign every request. "token": a device without an
         /// authentication key may use a token that names it in auth.device_claim. "user_token": such a device may use
-        /// any token of its user. docs/operate/tokens.md explains what the two token modes give up.
+        /// any token of its user. docs/operate/tokens.md explains what the two token modes give up. A backend
+        /// works in every mode.
         devices: String = "signature",
         /// Host names (host or host:port) that clients use besides the public addresses of the nodes, such as that of
         /// a proxy. Signed requests to any other host are refused.
@@ -252,7 +254,7 @@ settings! {
         /// Burst size of the rate limit of one client address, in units.
         address_units_burst: u32 = 2000,
         /// Addresses and networks that are exempt from http.address_units_per_s and http.address_connections_max,
-        /// such as witnesses and backends that fetch for many users.
+        /// such as witnesses. Requests with a backend key are always exempt.
         exempt_addresses: Vec<String> = vec!["127.0.0.0/8", "::1/128"],
         /// Addresses and networks of proxies in front of this node. Only they may set the client's address in
         /// http.forwarded_header.

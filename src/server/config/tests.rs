@@ -107,7 +107,7 @@ fn every_error_names_its_key_and_where_it_came_from() {
         ("auth.jwks_url", "https://x/y", "auth.jwks_url and auth.jwks_file exclude each other"),
         ("auth.jwks_ca", "ca.pem", "auth.jwks_ca and auth.jwks_file exclude each other"),
         ("auth.audience", "[]", "auth.audience is an empty list"),
-        ("auth.backend_scope", "", "auth.backend_scope is empty"),
+        ("auth.erase_scope", "", "auth.erase_scope is empty"),
         ("tls.min_version", "1.1", "tls.min_version must be \"1.3\" or \"1.2\""),
         ("auth.clock_skew_ms", "120001", "auth.clock_skew_ms is 120001, but must be 0 to 120000"),
     ] {
@@ -205,6 +205,25 @@ fn a_node_without_authentication_stays_on_loopback() {
             error.starts_with("auth.mode is open, which is allowed on loopback only"),
             "{error}"
         );
+    }
+}
+
+#[test]
+fn a_backend_key_needs_no_issuer_and_is_not_shown_if_it_is_given_for_its_hash() {
+    let without_issuer = FILE.replace("issuer", "# ");
+    let with_keys = |keys: &str| load(&without_issuer, &[("ONCEKEY_AUTH_BACKEND_KEYS", keys)], &[]);
+
+    let hash = "aB".repeat(32);
+    for keys in [&hash, &format!("[{hash:?}]")] {
+        let config = with_keys(keys).unwrap();
+        assert_eq!((config.auth, config.backend_keys), (Auth::BackendsOnly, vec![[0xab; 32]]));
+    }
+    assert!(with_keys("[]").unwrap_err().starts_with("authentication is not configured"));
+
+    for keys in ["secret", "[secret]", "['secret']", "", "abab"] {
+        let error = with_keys(keys).unwrap_err();
+        assert!(error.starts_with("auth.backend_keys must list the SHA-256"), "{error}");
+        assert!(!error.contains("secret"), "{error}");
     }
 }
 

@@ -92,7 +92,7 @@ fn check_authentication(settings: &Settings, listener: &Setting<SocketAddr>) -> 
         let key = listener.key;
         let reason = format!(
             "is open, which is allowed on loopback only, but {key} is {address}: set auth.issuer \
-             and auth.audience"
+             and auth.audience, or auth.backend_keys; for development, run `oncekey dev --listen`"
         );
         return Err(settings.auth.mode.error(reason));
     }

@@ -1,23 +1,23 @@
-//! The operations with which a device manages its own registration and keys.
+//! The operations of devices with keys in Oncekey's format. Any device can also set an access key, and be removed.
 
 use std::sync::Arc;
 
 use axum::{
     Extension,
     extract::State,
-    http::{StatusCode, Uri},
+    http::{StatusCode, Uri, request::Parts},
     response::{IntoResponse as _, Response},
 };
-use oncekey_api::{Code, Problem, convert, device, problem::Extensions};
+use oncekey_api::{Code, Problem, convert, device};
 use oncekey_state_machine::{
     command::{
-        AddOneTimePreKeys, Command, PutAccessKey, RemoveDevice, ReplaceSignedPreKey, Token,
-        WriteTag,
+        AddOneTimePreKeys, Command, PutAccessKey, RemoveDevice, RemoveKeys, ReplaceSignedPreKey,
+        Token, WriteTag,
     },
     outcome::Outcome,
     query::{Query, QueryResult},
 };
-use oncekey_types::{HashedAccessKey, PreKeyKind, RegistrationId, Seq};
+use oncekey_types::{HashedAccessKey, Seq};
 use oncekey_x3dh::Address;
 
 use crate::{
@@ -30,7 +30,7 @@ use crate::{
         extract,
         reply::{Rejection, Routed, internal, unknown_device, with_route},
     },
-    keys::{check, key_package},
+    keys::check,
     limits::rate_limit::RequestBudgets,
 };
 
@@ -71,7 +71,7 @@ pub(crate) async fn replace_signed_prekey(
         let signatures = if stored.has_used(body.seq) { 0 } else { keys };
         budgets.spend(signatures)?;
 
-        let owner = key_owner(&permission, &stored, body.seq);
+        let owner = key_owner(&permission, &stored, body.seq)?;
         let signed_prekey = body.signed_prekey.clone();
         let now = app.now().to_seconds();
         let check = move || check::signed_prekey(&owner, signed_prekey, now);
@@ -87,7 +87,7 @@ pub(crate) async fn replace_signed_prekey(
         }))
     };
 
-    let Routed(route, outcome) = write(&app, &permission, body.registration, command).await?;
+    let Routed(route, outcome) = write(&app, &permission, command).await?;
     let Outcome::SignedPreKeyReplaced(pool) = outcome else { return Err(internal().into()) };
     Ok(Routed(route, convert::pool(pool, app.low_watermark)))
 }
@@ -101,28 +101,18 @@ pub(crate) async fn add_one_time_prekeys(
     let command = async |stored: StoredRegistration| {
         let kind = body.kind;
         let keys = body.one_time_prekeys.len();
-        let signatures = match kind {
-            // A KeyPackage has two signatures, and they are checked in a retry, too.
-            PreKeyKind::KeyPackage(_) => 2 * (keys + usize::from(body.last_resort.is_some())),
-            PreKeyKind::X25519 | PreKeyKind::MlKem1024 if stored.has_used(body.seq) => 0,
-            PreKeyKind::X25519 | PreKeyKind::MlKem1024 => keys,
-        };
-        let cost = key_package::slowness(kind);
-        budgets.spend(signatures * cost)?;
+        let signatures = if stored.has_used(body.seq) { 0 } else { keys };
+        budgets.spend(signatures)?;
 
-        let owner = key_owner(&permission, &stored, body.seq);
+        let owner = key_owner(&permission, &stored, body.seq)?;
         let one_time = body.one_time_prekeys.clone();
-        let last_resort = body.last_resort.clone();
-        let now = app.now().to_seconds();
-        let check = move || check::upload(&owner, kind, one_time, last_resort, now);
-        let upload = app.verify(bytes * cost, signatures, check).await?;
+        let check = move || check::one_time_prekeys(&owner, kind, &one_time).map(|()| one_time);
+        let one_time_prekeys = app.verify(bytes, signatures, check).await?;
 
         Ok(Command::AddOneTimePreKeys(AddOneTimePreKeys {
             kind,
             replace: body.replace,
-            one_time_prekeys: upload.one_time,
-            last_resort: upload.last_resort,
-            expires: upload.expires,
+            one_time_prekeys,
             user: permission.user.clone(),
             device: permission.device,
             tag: WriteTag { seq: body.seq, digest },
@@ -131,7 +121,7 @@ pub(crate) async fn add_one_time_prekeys(
         }))
     };
 
-    let Routed(route, outcome) = write(&app, &permission, body.registration, command).await?;
+    let Routed(route, outcome) = write(&app, &permission, command).await?;
     let Outcome::OneTimePreKeysAdded(pool) = outcome else { return Err(internal().into()) };
     Ok(Routed(route, convert::pool(pool, app.low_watermark)))
 }
@@ -150,13 +140,12 @@ pub(crate) async fn put_access_key(
         }))
     };
 
-    let Routed(route, outcome) = write(&app, &permission, body.registration, command).await?;
+    let Routed(route, outcome) = write(&app, &permission, command).await?;
     let Outcome::AccessKeyPut = outcome else { return Err(internal().into()) };
     Ok(with_route(&route, StatusCode::NO_CONTENT.into_response()))
 }
 
-/// Commits the command that `command_for` makes for the device's registration. `named` is the
-/// registration that the request names.
+/// Commits the command that `command_for` makes for the device's registration.
 ///
 /// The first attempt takes the registration from this node's replica, which saves a round trip.
 /// That is safe even if the replica lags, because the command names the registration, and the state
@@ -165,11 +154,9 @@ pub(crate) async fn put_access_key(
 async fn write<F: Future<Output = Result<Command, Problem>>>(
     app: &App,
     permission: &DevicePermission,
-    named: Option<RegistrationId>,
     command_for: impl Fn(StoredRegistration) -> F,
 ) -> Result<Routed<Outcome>, Problem> {
     let attempt = async |stored: StoredRegistration| {
-        check_registration(permission, named, stored.registration)?;
         let command = command_for(stored).await?;
         app.commit(command).await
     };
@@ -189,31 +176,17 @@ async fn write<F: Future<Output = Result<Command, Problem>>>(
     attempt(current).await
 }
 
-/// Fails unless the write is meant for the `stored` registration.
-fn check_registration(
-    permission: &DevicePermission,
-    named: Option<RegistrationId>,
-    stored: RegistrationId,
-) -> Result<(), Problem> {
-    // A signature ties a write to the registrations of one key. A token does not, so a write with a
-    // token must name its registration.
-    let must_name = permission.registered.as_ref().is_some_and(StoredRegistration::uses_tokens);
-    let is_wrong = named.map_or(must_name, |named| named != stored);
-    if is_wrong {
-        let extensions = Extensions { registration: Some(stored), ..Extensions::default() };
-        let detail = "the write is for another registration than the current one, or names none";
-        return Err(Problem::with(Code::RegistrationChanged, detail, extensions));
-    }
-    Ok(())
-}
-
 /// The device for which the keys of a write are checked. The state machine accepts nothing new
 /// under a `seq` that was used before, so the signatures of a retry are not checked again.
-fn key_owner(permission: &DevicePermission, stored: &StoredRegistration, seq: Seq) -> check::Owner {
+fn key_owner(
+    permission: &DevicePermission,
+    stored: &StoredRegistration,
+    seq: Seq,
+) -> Result<check::Owner, Problem> {
     let address = Address::new(&permission.user, permission.device);
-    let checks =
-        if stored.has_used(seq) { check::Checks::KeyPackages } else { check::Checks::Signatures };
-    check::Owner::new(address, stored.identity.clone(), checks)
+    let signatures =
+        if stored.has_used(seq) { check::Signatures::Skip } else { check::Signatures::Verify };
+    check::Owner::registered(address, &stored.identity, signatures)
 }
 
 /// Tells a device which of its keys the server has, from a linearizable read.
@@ -225,9 +198,8 @@ pub(crate) async fn status(
     let kind = extract::prekey_kind(&uri)?;
     let now = app.now().to_seconds();
     let query = Query::Status { user, device, kind, now };
-    let read = app.node.query(&query, app.write_deadline()).await?;
-    let route = app.route(read.shard, Some(read.leader), Some(read.index));
-    match read.answer {
+    let Routed(route, answer) = app.read(&query).await?;
+    match answer {
         QueryResult::Status(Some(status)) => {
             Ok(Routed(route, convert::status(status, app.low_watermark, app.now())))
         }
@@ -238,18 +210,47 @@ pub(crate) async fn status(
 
 pub(crate) async fn remove(
     State(app): Shared,
-    Extension(RemovePermission { user, device, by, own }): Extension<RemovePermission>,
-    uri: Uri,
+    Extension(permission): Extension<RemovePermission>,
+    head: Parts,
 ) -> Result<Response, Rejection> {
-    let (seq, named) = extract::removal(&uri)?;
+    // A node without authentication verifies no signatures, so there only the query shows them.
+    let has_query = head.uri.query().is_some_and(|query| !query.is_empty());
+    let is_operator = permission.by.token == Token::Operator;
+    let command = if permission.by.signer.is_some() || (is_operator && has_query) {
+        Command::RemoveDevice(signed_removal(&app, permission, &head.uri).await?)
+    } else if has_query {
+        let detail = "only a signed removal has query parameters; send an Idempotency-Key instead";
+        return Err(Problem::new(Code::MalformedQuery, detail).into());
+    } else {
+        let key = if is_operator {
+            extract::idempotency_key_or_random(head)?
+        } else {
+            extract::idempotency_key(&head)?
+        };
+        let RemovePermission { user, device, by, .. } = permission;
+        Command::RemoveKeys(RemoveKeys { user, device, idempotency_key: Some(key), by: by.token })
+    };
+
+    let Routed(route, outcome) = app.commit(command).await?;
+    let Outcome::DeviceRemoved = outcome else { return Err(internal().into()) };
+    Ok(with_route(&route, StatusCode::NO_CONTENT.into_response()))
+}
+
+async fn signed_removal(
+    app: &App,
+    permission: RemovePermission,
+    uri: &Uri,
+) -> Result<RemoveDevice, Problem> {
+    let RemovePermission { user, device, by, own } = permission;
+    let (seq, named) = extract::removal(uri)?;
     if own.is_some() && seq.is_none() {
         let detail = "a device that removes itself must send its next sequence number: ?seq=…";
-        return Err(Problem::new(Code::SeqMissing, detail).into());
+        return Err(Problem::new(Code::SeqMissing, detail));
     }
     if own.is_none() && by.signer.is_some() && seq.is_some() {
         // The sequence number would count as used by the removed device, which might then never register again.
         let detail = "only a device that removes itself sends seq; send only ?registration=…";
-        return Err(Problem::new(Code::MalformedQuery, detail).into());
+        return Err(Problem::new(Code::MalformedQuery, detail));
     }
 
     let registration = match named.or(own) {
@@ -262,12 +263,9 @@ pub(crate) async fn remove(
         None => {
             let detail = "name the registration to remove, which the user's devices have: \
                           ?registration=…";
-            return Err(Problem::new(Code::MalformedQuery, detail).into());
+            return Err(Problem::new(Code::MalformedQuery, detail));
         }
     };
 
-    let removal = RemoveDevice { user, device, seq, registration, by };
-    let Routed(route, outcome) = app.commit(Command::RemoveDevice(removal)).await?;
-    let Outcome::DeviceRemoved = outcome else { return Err(internal().into()) };
-    Ok(with_route(&route, StatusCode::NO_CONTENT.into_response()))
+    Ok(RemoveDevice { user, device, seq, registration, by })
 }

@@ -184,7 +184,7 @@ impl SentEvents {
         now: TimestampMs,
     ) -> Vec<Event> {
         let mut pending = Vec::new();
-        for &PoolSummary { kind, count, filled, uploads } in &summary.pools {
+        for &PoolSummary { kind, count, filled, uploads, .. } in &summary.pools {
             let low_watermark = outcome::low_watermark(filled, configured_watermark);
             // A pool can be refilled and run low again between two reads, and a small one is low even when it is full.
             // In both cases the device is notified again, but only after a key has been taken. Otherwise each upload
@@ -217,10 +217,25 @@ impl SentEvents {
 
 #[cfg(test)]
 mod tests {
+    use oncekey_types::key::{IdentityKey, IdentityKind};
+
     use super::*;
 
     fn pool(kind: PreKeyKind, count: u32) -> PoolSummary {
-        PoolSummary { kind, count, filled: 30, uploads: 1 }
+        PoolSummary { kind, count, filled: 30, uploads: 1, last_resort: None }
+    }
+
+    fn summary(pools: Vec<PoolSummary>) -> DeviceSummary {
+        DeviceSummary {
+            registration: RegistrationId(1),
+            identity_key: IdentityKey { kind: IdentityKind::Ed25519, key: [1; 32].into() },
+            registration_id: None,
+            pools,
+            signed_prekey: None,
+            signed_prekey_accepted: TimestampMs(1000),
+            device_list_seq: None,
+            access_key: None,
+        }
     }
 
     #[test]
@@ -236,13 +251,8 @@ mod tests {
             (9, 10, 3, true),
             (0, 10, 3, false),
         ] {
-            let summary = DeviceSummary {
-                registration: RegistrationId(1),
-                pools: vec![PoolSummary { kind: PreKeyKind::X25519, count, filled, uploads }],
-                signed_prekey: None,
-                signed_prekey_accepted: TimestampMs(0),
-                device_list_seq: None,
-            };
+            let summary =
+                summary(vec![PoolSummary { filled, uploads, ..pool(PreKeyKind::X25519, count) }]);
             let pending = sent.pending(&summary, 20, Duration::ZERO, TimestampMs(0));
             assert_eq!(pending.len(), usize::from(is_asked), "{count} of {filled}");
         }
@@ -263,11 +273,9 @@ mod tests {
             (3, 2, Some(2), 90_000, &["signed_prekey_due"]),
         ] {
             let summary = DeviceSummary {
-                registration: RegistrationId(1),
-                pools: vec![pool(PreKeyKind::X25519, count), pool(PreKeyKind::MlKem1024, 50)],
                 signed_prekey: Some(SignedPreKeyId(signed_prekey)),
-                signed_prekey_accepted: TimestampMs(1000),
                 device_list_seq: list.map(Seq),
+                ..summary(vec![pool(PreKeyKind::X25519, count), pool(PreKeyKind::MlKem1024, 50)])
             };
             let pending = sent.pending(&summary, 20, Duration::from_secs(60), TimestampMs(now_ms));
             let names: Vec<_> = pending.iter().map(Event::name).collect();

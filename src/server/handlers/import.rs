@@ -1,178 +1,110 @@
-//! Imports a device from another prekey server, with the commands of a device's own writes.
+//! Imports a device from another prekey server.
 //!
-//! A request has the whole device, and [`ImportPlan`] splits it into writes. All of them are checked and tried before the
-//! first is committed, so a device that is refused leaves nothing behind. A dry run ends there.
-//!
-//! A request may come again at any time, and concurrently with the device's own writes. These rules make that safe:
-//!
-//! - The registration has no `follows`, so it cannot replace an existing one. The state machine also refuses it if the
-//!   user has had a device with this id, or was erased.
-//! - An upload is submitted only if the device's last write is the one before it in the plan, and it has the very next
-//!   `seq`. If anything is written in between, that `seq` is used up, and the state machine refuses the upload. So no
-//!   part is uploaded twice, and none after the device has taken over.
+//! An import is a publish that only adds a device which the cluster has never had. So it is atomic,
+//! and it may come again at any time without undoing what the device has done since.
 
 use std::sync::Arc;
 
-use axum::{
-    Json,
-    extract::{Request, State},
+use axum::{Json, extract::State};
+use oncekey_api::{
+    Code, Problem,
+    import::{self, Imported},
+    keys,
 };
-use oncekey_api::{Code, Problem, import::Imported};
-use oncekey_state_machine::query::{DryRun, PlannedWrite, Query, QueryResult};
-use oncekey_types::RegistrationId;
+use oncekey_state_machine::{
+    command::{Command, PublishKeys, PublishMode, WriteId},
+    outcome::{Outcome, Refusal},
+    query::{DryRun, Query, QueryResult},
+};
+use unicode_normalization::is_nfc;
 
 use crate::{
-    app::App,
-    auth::StoredRegistration,
+    app::{App, json_body::JsonBody},
     http::{
-        extract::{buffered, parse_json},
-        reply::{Rejection, at, internal, unanswered},
+        extract::NOT_NFC,
+        reply::{Rejection, Routed, at, internal},
     },
-    keys::import::ImportPlan,
+    keys::publish::{self, Work},
 };
 
 type Shared = State<Arc<App>>;
 
-/// The next write of an import that is not complete.
-#[derive(Clone, Copy)]
-struct Next {
-    position: usize,
-    /// None before the first write.
-    registration: Option<RegistrationId>,
-}
-
 pub(crate) async fn import(
     State(app): Shared,
-    request: Request,
+    JsonBody(given): JsonBody<import::Device>,
 ) -> Result<Json<Imported>, Rejection> {
-    let plan = plan(&app, request).await?;
-    let Some(first) = read_progress(&app, &plan).await? else {
-        return Ok(Json(Imported { repeated: true }));
-    };
-    let writes = try_writes(&app, &plan, first).await?;
-
-    let mut next = first;
-    for _ in &writes {
-        let offset = next.position.checked_sub(first.position);
-        let write = offset.and_then(|offset| writes.get(offset)).ok_or_else(changed)?;
-        let command = write.clone().command(next.registration);
-        app.commit(command).await.map_err(|problem| match problem.code {
-            // The dry run has passed, so somebody else has written since.
-            Code::StaleSeq
-            | Code::RegistrationChanged
-            | Code::UnknownUser
-            | Code::UnknownDevice
-            | Code::SignatureMissing => changed(),
-            _ => problem,
-        })?;
-
-        match progress_after(&app, &plan, next.position).await? {
-            Some(later) => next = later,
-            None => return Ok(Json(Imported { repeated: false })),
-        }
-    }
-    Err(changed().into())
+    let user = given.user.clone();
+    let command = Command::PublishKeys(check(&app, given).await?.into());
+    let committed = app.node.write(&user, command, app.write_deadline()).await?;
+    reply(committed.outcome)
 }
 
 pub(crate) async fn dry_run(
     State(app): Shared,
-    request: Request,
+    JsonBody(given): JsonBody<import::Device>,
 ) -> Result<Json<Imported>, Rejection> {
-    let plan = plan(&app, request).await?;
-    let next = read_progress(&app, &plan).await?;
-    if let Some(first) = next {
-        try_writes(&app, &plan, first).await?;
-    }
-    Ok(Json(Imported { repeated: next.is_none() }))
+    let publish = check(&app, given).await?;
+    let dry_run = DryRun { wall: app.now(), policy: app.policy, publish };
+    let Routed(_, answer) = app.read(&Query::DryRun(dry_run.into())).await?;
+    let QueryResult::DryRun(outcome) = answer else { return Err(internal().into()) };
+    reply(outcome)
 }
 
-async fn plan(app: &App, request: Request) -> Result<Arc<ImportPlan>, Problem> {
+/// Checks the keys of a device, and returns its command. This sets the pace of an import.
+async fn check(app: &App, given: import::Device) -> Result<PublishKeys, Problem> {
     app.check_restored()?;
-    if app.authenticator.requires_signatures() {
-        let detail = "imported devices cannot sign their requests; set auth.devices = \"token\" on all nodes";
-        return Err(Problem::new(Code::SignatureMissing, detail));
+    let import::Device { user, device, registration_id, identity_key, signed_prekey, pools, epoch } =
+        given;
+    if !is_nfc(user.as_str()) {
+        let detail = format!("the name of the user is invalid: {NOT_NFC}");
+        return Err(Problem::with(Code::InvalidBody, detail, at("/user")));
     }
 
-    let body = buffered(request.into_body()).await?;
-    app.json.run(body.len(), move || ImportPlan::new(parse_json(&body)?).map(Arc::new)).await
-}
-
-/// Checks the keys of the writes from `first` on, and tries them on the current state.
-async fn try_writes(
-    app: &App,
-    plan: &Arc<ImportPlan>,
-    first: Next,
-) -> Result<Vec<PlannedWrite>, Problem> {
-    let writes = checked_writes(app, plan, first.position).await?;
-    let wall = app.now();
-    let user = plan.user();
-    let policy = app.policy;
-    let registration = first.registration;
-    let query =
-        Query::DryRun(DryRun { user, wall, policy, registration, writes: writes.clone() }.into());
-    let read = app.node.query(&query, app.write_deadline()).await;
-    let QueryResult::DryRun(refused) = read.map_err(|error| unanswered(&error))?.answer else {
-        return Err(internal());
+    let body = keys::PublishKeys {
+        identity_key: Some(identity_key.clone()),
+        registration_id,
+        signed_prekey,
+        pools,
+        ..keys::PublishKeys::default()
     };
-    let Some((position, refusal)) = refused else { return Ok(writes) };
-    // An earlier attempt of the same request may still be running.
-    if read_progress(app, plan).await?.is_none_or(|now| now.position != first.position) {
-        return Err(changed());
-    }
-    Err(plan.explain(first.position + position, refusal))
-}
+    app.metrics.signatures.add(Work::of(&body).signatures as u64);
 
-/// Checks the keys of the writes from the position `first` on. This sets the pace of an import.
-async fn checked_writes(
-    app: &App,
-    plan: &Arc<ImportPlan>,
-    first: usize,
-) -> Result<Vec<PlannedWrite>, Problem> {
-    let positions = first..plan.len();
-    let signatures = positions.clone().map(|position| plan.signatures(position) as u64).sum();
-    app.metrics.signatures.add(signatures);
-    let plan = Arc::clone(plan);
     let now = app.now().to_seconds();
-    app.imports.run(move || positions.map(|position| plan.write(position, now)).collect()).await
+    let check = move || {
+        let digest = publish::digest(&body)?;
+        let write = WriteId { user, device, idempotency_key: None, digest };
+        publish::command(write, PublishMode::Import(epoch), identity_key, None, body, now)
+    };
+    app.imports.run(check).await
 }
 
-/// Reads linearizably what is left of the import.
-async fn read_progress(app: &App, plan: &ImportPlan) -> Result<Option<Next>, Problem> {
-    let user = &plan.given.user;
-    let device = plan.given.device;
-    progress(plan, StoredRegistration::read(&app.node, user, device, app.write_deadline()).await?)
-}
-
-/// Finds what is left after the write at the position `committed`. If this node's replica has that
-/// write, it saves a round trip. If the replica lacks later ones, the state machine refuses the next.
-async fn progress_after(
-    app: &App,
-    plan: &ImportPlan,
-    committed: usize,
-) -> Result<Option<Next>, Problem> {
-    let local =
-        StoredRegistration::read_local(&app.node, &plan.given.user, plan.given.device).await;
-    match progress(plan, local) {
-        Ok(Some(next)) if next.position > committed => Ok(Some(next)),
-        _ => read_progress(app, plan).await,
+fn reply(outcome: Outcome) -> Result<Json<Imported>, Rejection> {
+    match outcome {
+        Outcome::Published(published) => Ok(Json(Imported { repeated: published.repeated })),
+        Outcome::Refused(refusal) => Err(explain(refusal).into()),
+        _ => Err(internal().into()),
     }
 }
 
-/// None if all keys are imported, or if the imported device has written since.
-fn progress(
-    plan: &ImportPlan,
-    stored: Option<StoredRegistration>,
-) -> Result<Option<Next>, Problem> {
-    let Some(stored) = stored else { return Ok(Some(Next { position: 0, registration: None })) };
-    if stored.registered_with != plan.tag(0) {
-        let detail = "the device has registered itself, or was imported with other keys; it keeps the keys that it has";
-        return Err(Problem::with(Code::ImportConflict, detail, at("/device")));
+/// Rewords the refusals whose advice is meant for devices.
+fn explain(refusal: Refusal) -> Problem {
+    match refusal {
+        Refusal::AccountSigns => {
+            let detail =
+                "the devices of this user sign their requests, and an imported device cannot";
+            Problem::with(Code::ImportConflict, detail, at("/user"))
+        }
+        Refusal::UnknownDevice { .. } => {
+            let detail = "the device has no signed prekey and no new KeyPackage; leave it out";
+            Problem::with(Code::InvalidBody, detail, at("/signed_prekey"))
+        }
+        Refusal::EpochMismatch { current, .. } => {
+            let detail = format!(
+                "the cluster is in epoch {current}; one that was restored from a backup may have handed out \
+                 these keys before, so set `epoch` only if they were never imported"
+            );
+            Problem::with(Code::EpochChanged, detail, at("/epoch"))
+        }
+        other => other.into(),
     }
-    let position = (1..plan.len()).find(|next| plan.tag(next - 1) == stored.last_write);
-    Ok(position.map(|position| Next { position, registration: Some(stored.registration) }))
-}
-
-/// The problem of an import whose device changed concurrently. A retry starts from the new state.
-fn changed() -> Problem {
-    Problem::new(Code::NotReady, "the device has changed while it was imported; send it again")
 }

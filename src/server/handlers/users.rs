@@ -44,7 +44,7 @@ pub(crate) async fn user(
     Extension(caller): Extension<Caller>,
 ) -> Result<Routed<user::User>, Rejection> {
     let access_key = match caller {
-        Caller::Identified(_) => None,
+        Caller::Identified(_) | Caller::Backend => None,
         Caller::Anonymous(hash) => Some(hash),
     };
     read(&app, &params.get("user")?, access_key).await
@@ -194,20 +194,15 @@ fn approve_reset_if_open(by: Credentials, list: &command::DeviceList) -> Credent
 
 pub(crate) async fn erase(
     State(app): State<Arc<App>>,
-    Extension(ErasePermission(user)): Extension<ErasePermission>,
-    mut head: Parts,
+    Extension(ErasePermission { user, token }): Extension<ErasePermission>,
+    head: Parts,
 ) -> Result<Response, Rejection> {
-    // Nodes retry a request whose outcome is unknown. An idempotency key keeps such a retry from erasing the name's
-    // next owner, so one is added if the client has sent none.
-    let random = || rand::random::<u64>().into();
-    head.headers.entry(header::IDEMPOTENCY_KEY).or_insert_with(random);
-    let idempotency_key = extract::idempotency_key(&head)?;
-
     if head.uri.query() == Some(user::REFUSE_UNKNOWN) {
         diagnosis::check_has_had_user(&app, &user).await?;
     }
 
-    let command = Command::Erase(Erase { user, idempotency_key });
+    let idempotency_key = extract::idempotency_key_or_random(head)?;
+    let command = Command::Erase(Erase { user, idempotency_key, by: token });
     let Routed(route, outcome) = app.commit(command).await?;
     let Outcome::Erased { next_registration } = outcome else { return Err(internal().into()) };
     let headers = [(header::NEXT_REGISTRATION, next_registration.0)];

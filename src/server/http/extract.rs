@@ -11,12 +11,13 @@ use http_body_util::BodyExt as _;
 use oncekey_api::{Code, Problem, header as names, path, user::REFUSE_UNKNOWN};
 use oncekey_types::{IdempotencyKey, PreKeyKind, RegistrationId, Seq, UnknownPreKeyKind, UserId};
 use serde::de::DeserializeOwned;
+use serde_path_to_error::Segment;
 use tokio::time::{Instant, timeout_at};
 use unicode_normalization::is_nfc;
 
 use crate::{
     http::{
-        reply::{Rejection, internal},
+        reply::{Rejection, at, internal},
         timeouts::PROGRESS_BYTES,
     },
     limits::rate_limit::{BODY_UNIT_BYTES, RequestBudgets},
@@ -186,7 +187,7 @@ pub(crate) fn on_behalf_of(head: &Parts) -> Result<Option<UserId>, Problem> {
     })
 }
 
-/// The header `Idempotency-Key`, by which a retry of a fetch gets the same keys.
+/// The header `Idempotency-Key`, by which a retry is recognized.
 pub(crate) struct Idempotency(pub(crate) IdempotencyKey);
 
 impl<S: Sync> FromRequestParts<S> for Idempotency {
@@ -205,6 +206,14 @@ pub(crate) fn idempotency_key(head: &Parts) -> Result<IdempotencyKey, Problem> {
     };
     let malformed = |error| Problem::new(Code::MalformedHeader, format!("{name} {error}"));
     IdempotencyKey::new(value).map_err(malformed)
+}
+
+/// Nodes retry a command whose outcome is unknown. A key keeps such a retry from deleting what was
+/// created in between, so a request without one gets a random one.
+pub(crate) fn idempotency_key_or_random(mut head: Parts) -> Result<IdempotencyKey, Problem> {
+    let random = || rand::random::<u64>().into();
+    head.headers.entry(names::IDEMPOTENCY_KEY).or_insert_with(random);
+    idempotency_key(&head)
 }
 
 /// The bytes of a body that was already [read](read).
@@ -288,13 +297,33 @@ pub(crate) fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Problem
         unknown.get_or_insert_with(|| field.to_string().replace(".?", ""));
     });
     let value = parsed.and_then(|value| json.end().map(|()| value)).map_err(|error| {
-        let code = if error.is_data() { Code::InvalidBody } else { Code::MalformedJson };
-        Problem::new(code, error.to_string())
+        if error.is_data() {
+            Problem::with(Code::InvalidBody, error.to_string(), at(error_pointer::<T>(bytes)))
+        } else if bytes.is_empty() {
+            Problem::new(Code::MalformedJson, "the body is empty; send `{}` for the defaults")
+        } else {
+            Problem::new(Code::MalformedJson, error.to_string())
+        }
     })?;
     match unknown {
         Some(field) => Err(Problem::new(Code::InvalidBody, format!("unknown field `{field}`"))),
         None => Ok(value),
     }
+}
+
+/// Finds the field at which parsing fails. Tracking the path would slow down every valid request,
+/// so an invalid one is parsed a second time.
+fn error_pointer<T: DeserializeOwned>(bytes: &[u8]) -> String {
+    let mut json = serde_json::Deserializer::from_slice(bytes);
+    let Err(error) = serde_path_to_error::deserialize::<_, T>(&mut json) else {
+        return String::new();
+    };
+    let step = |segment: &Segment| match segment {
+        Segment::Seq { index } => format!("/{index}"),
+        Segment::Map { key } => format!("/{}", key.replace('~', "~0").replace('/', "~1")),
+        Segment::Enum { .. } | Segment::Unknown => String::new(),
+    };
+    error.path().iter().map(step).collect()
 }
 
 #[cfg(test)]
@@ -324,8 +353,10 @@ mod tests {
     fn what_a_client_ignores_in_a_key_is_refused_in_a_request() {
         let parse = |body: &Value| parse_json::<Register>(body.to_string().as_bytes());
         let identity = json!({ "kind": "ed25519", "key": "" });
-        let mut body =
-            json!({ "seq": 1, "identity_key": identity, "signed_prekey": SignedPreKey::sample(1) });
+        let mut body = json!({
+            "seq": 1, "identity_key": identity, "signed_prekey": SignedPreKey::sample(1),
+            "authentication_key": "", "authentication_signature": "",
+        });
         parse(&body).unwrap();
         body["signed_prekey"]["kem"]["later"] = 1.into();
         assert_eq!(parse(&body).unwrap_err().detail, "unknown field `signed_prekey.kem.later`");

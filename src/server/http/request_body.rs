@@ -38,7 +38,7 @@ impl RequestBody {
         if self.is_end_stream() {
             return response;
         }
-        let max = limits::BODY_MAX_BYTES;
+        let max = limits::PUBLISH_MAX_BYTES;
         let is_long = self.size_hint().lower() > u64::try_from(max).unwrap_or(u64::MAX);
         let is_late = response.status() == StatusCode::REQUEST_TIMEOUT;
         let rest = async {

@@ -1,36 +1,27 @@
-//! Checks the keys in uploads: points, signatures, times and the ranges of numbers. The state machine takes keys as opaque
-//! bytes, and checks only what depends on the state.
+//! Checks the writes of devices with keys in Oncekey's format: points, signatures, times and ids.
 //!
 //! Each signature is verified by the rules that clients apply. A signature that only the server
 //! accepted would let a device publish keys that every sender rejects as forged by the server.
-//!
-//! A problem names the invalid part as a JSON pointer.
 
-use std::{
-    collections::BTreeSet,
-    fmt::Display,
-    sync::{LazyLock, OnceLock},
-};
+use std::{collections::BTreeSet, fmt::Display};
 
 use oncekey_api::{Code, Problem, device};
 use oncekey_state_machine::command;
 use oncekey_types::{
-    ByteString, DeviceId, OneTimePreKeyId, PreKeyKind, SignalRegistrationId, UnixSeconds, UserId,
-    key, limits,
+    ByteString, DeviceId, OneTimePreKeyId, PreKeyKind, UnixSeconds, UserId, key, limits,
 };
 use oncekey_x3dh::{
     Address,
     device_list::{DeviceList, DeviceListError, ListedDevice},
-    keys::{
-        AccountPublic, AuthenticationPublic, BulkVerifier, IdentityKind, IdentityPublic,
-        SignedMessage,
-    },
+    keys::{AccountPublic, AuthenticationPublic, IdentityKind, IdentityPublic, SignedMessage},
 };
 
 use super::{
-    libsignal, mls, native,
-    parse::{signature, valid_key, verify, wrong_signature},
-    signature_key::SignatureKey,
+    libsignal, native,
+    parse::{
+        VERIFIER, invalid_key, prekey_pointer, signature, valid_key, verify, within,
+        wrong_signature,
+    },
 };
 use crate::http::reply::{at, over_limit};
 
@@ -38,93 +29,53 @@ pub(crate) fn authentication_key(key: &ByteString) -> Result<AuthenticationPubli
     valid_key("/authentication_key", AuthenticationPublic::from_bytes(&key.0))
 }
 
-/// A device's identity key. Its kind decides the form of the device's other keys.
-enum Identity {
-    Libsignal(IdentityPublic),
-    /// With Ed25519, the device can have keys of the native profile and KeyPackages. With other keys, it can only have
-    /// KeyPackages.
-    Other(SignatureKey),
+/// Checks that `identity` has signed `key` as the authentication key of the device at `address`.
+pub(super) fn verify_authentication_key(
+    address: &Address,
+    identity: &IdentityPublic,
+    key: &ByteString,
+    given: &ByteString,
+) -> Result<(), Problem> {
+    let key = authentication_key(key)?;
+    let pointer = "/authentication_signature";
+    let signature = signature(pointer, &given.0)?;
+    verify(pointer, identity.verify_authentication_key(address, &key, &signature))
 }
 
-impl Identity {
-    fn of(given: &key::IdentityKey) -> Result<Self, Problem> {
-        match given.kind {
-            key::IdentityKind::Curve25519 => libsignal::identity(&given.key).map(Self::Libsignal),
-            kind => valid_key("/identity_key/key", SignatureKey::parse(kind, &given.key.0))
-                .map(Self::Other),
-        }
-    }
+const ONLY_NATIVE_KEYS: &str = "publish the keys of libsignal and MLS with `POST …/keys`";
 
-    /// Like [`of`](Self::of), but faster, for a stored key that was already checked.
-    fn of_stored(stored: &key::IdentityKey) -> Result<Self, Problem> {
-        if stored.kind != key::IdentityKind::Ed25519 {
-            return Self::of(stored);
-        }
-        let public = IdentityPublic::from_stored_ed25519(&stored.key.0);
-        Ok(Self::Other(SignatureKey::Ed25519(valid_key("/identity_key/key", public)?)))
-    }
-
-    /// The key for signatures other than those of MLS.
-    fn public(&self, pointer: &str) -> Result<&IdentityPublic, Problem> {
-        match self {
-            Self::Libsignal(public) | Self::Other(SignatureKey::Ed25519(public)) => Ok(public),
-            Self::Other(_) => {
-                let detail = "a device with an identity key of this kind has only KeyPackages";
-                Err(Problem::with(Code::InvalidKey, detail, at(pointer)))
-            }
-        }
-    }
-
-    fn requires_signed_prekey(&self) -> bool {
-        match self {
-            Self::Libsignal(_) => true,
-            Self::Other(_) => false,
-        }
-    }
-
-    fn for_key_packages(&self) -> Result<&SignatureKey, Problem> {
-        match self {
-            Self::Other(key) => Ok(key),
-            Self::Libsignal(_) => {
-                let detail = "an identity key of libsignal cannot sign KeyPackages; register another device for MLS";
-                Err(Problem::with(Code::InvalidKey, detail, at("/kind")))
-            }
-        }
-    }
-}
-
-/// What is checked of a write, besides the form of its keys.
+/// Whether the signatures of a write are verified.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Checks {
-    /// The identity key and all signatures.
-    All,
-    /// All signatures. The identity key was checked when the device registered.
-    Signatures,
-    /// Only signatures in KeyPackages, for a retry: its `seq` was used before, so it stores nothing.
-    KeyPackages,
+pub(crate) enum Signatures {
+    Verify,
+    /// The write's `seq` was used before, so it stores nothing.
+    Skip,
 }
 
 /// The device whose keys are checked.
 pub(crate) struct Owner {
     address: Address,
-    identity_key: key::IdentityKey,
-    /// The same key, parsed on first use, which may be on another thread.
-    identity: OnceLock<Result<Identity, Problem>>,
-    checks: Checks,
+    identity: IdentityPublic,
+    signatures: Signatures,
 }
 
 impl Owner {
-    pub(crate) fn new(address: Address, identity_key: key::IdentityKey, checks: Checks) -> Self {
-        Self { address, identity_key, identity: OnceLock::new(), checks }
+    /// A device whose identity key was checked when it registered.
+    pub(crate) fn registered(
+        address: Address,
+        identity_key: &key::IdentityKey,
+        signatures: Signatures,
+    ) -> Result<Self, Problem> {
+        let identity = IdentityPublic::from_stored_ed25519(ed25519(identity_key)?);
+        Ok(Self { address, identity: valid_key("/identity_key/key", identity)?, signatures })
     }
+}
 
-    fn identity(&self) -> Result<&Identity, Problem> {
-        let parse = || match self.checks {
-            Checks::All => Identity::of(&self.identity_key),
-            Checks::Signatures | Checks::KeyPackages => Identity::of_stored(&self.identity_key),
-        };
-        self.identity.get_or_init(parse).as_ref().map_err(Problem::clone)
+fn ed25519(identity_key: &key::IdentityKey) -> Result<&[u8], Problem> {
+    if identity_key.kind != key::IdentityKind::Ed25519 {
+        return Err(invalid_key("/identity_key/kind", ONLY_NATIVE_KEYS));
     }
+    Ok(&identity_key.key.0)
 }
 
 /// Checks every key and signature of a registration, and returns its command.
@@ -137,42 +88,28 @@ pub(crate) fn register(
     now: UnixSeconds,
 ) -> Result<command::Register, Problem> {
     let address = Address::new(&user, device);
-    let owner = Owner::new(address, body.identity_key, Checks::All);
-    let identity = owner.identity()?;
-    match identity {
-        Identity::Libsignal(_) => libsignal::device(device)?,
-        Identity::Other(_) => {}
-    }
-    if let Some(SignalRegistrationId(id)) = body.registration_id {
-        within("/registration_id", "the registration id", id, SignalRegistrationId::MAX.0)?;
-    }
-    let uses_tokens =
-        body.authentication_key.0.is_empty() && body.authentication_signature.0.is_empty();
-    if !uses_tokens {
-        let authentication = authentication_key(&body.authentication_key)?;
-        let pointer = "/authentication_signature";
-        let signature = signature(pointer, &body.authentication_signature.0)?;
-        let identity = identity.public("/authentication_key")?;
-        let verified =
-            identity.verify_authentication_key(&owner.address, &authentication, &signature);
-        verify(pointer, verified)?;
-    }
-    if identity.requires_signed_prekey() && body.signed_prekey.is_none() {
-        let detail = "libsignal needs a signed prekey in every bundle";
-        return Err(Problem::with(Code::InvalidKey, detail, at("/signed_prekey")));
-    }
-    let one_time_prekeys = upload(&owner, PreKeyKind::X25519, body.one_time_prekeys, None, now)?;
-    let signed_prekey =
-        body.signed_prekey.map(|signed| signed_prekey(&owner, signed, now)).transpose()?;
+    let identity = IdentityPublic::from_ed25519(ed25519(&body.identity_key)?);
+    let identity = valid_key("/identity_key/key", identity)?;
+
+    verify_authentication_key(
+        &address,
+        &identity,
+        &body.authentication_key,
+        &body.authentication_signature,
+    )?;
+
+    let owner = Owner { address, identity, signatures: Signatures::Verify };
+    one_time_prekeys(&owner, PreKeyKind::X25519, &body.one_time_prekeys)?;
+    let signed_prekey = signed_prekey(&owner, body.signed_prekey, now)?;
     let device_list = body.device_list.map(|list| device_list(&user, list, "/device_list"));
     Ok(command::Register {
         info: command::DeviceInfo {
-            identity_key: owner.identity_key,
-            registration_id: body.registration_id,
-            signed_prekey,
+            identity_key: body.identity_key,
+            registration_id: None,
+            signed_prekey: Some(signed_prekey),
             last_resort: Vec::new(),
         },
-        one_time_prekeys: one_time_prekeys.one_time,
+        one_time_prekeys: body.one_time_prekeys,
         device_list: device_list.transpose()?,
         user,
         device,
@@ -192,118 +129,34 @@ pub(crate) fn signed_prekey(
     mut given: key::SignedPreKey,
     now: UnixSeconds,
 ) -> Result<key::SignedPreKey, Problem> {
-    if given.expires <= now || given.expires <= given.created {
-        let detail = "the signed prekey has expired, or expires before it was created";
-        return Err(Problem::with(Code::InvalidValidity, detail, at("/signed_prekey/expires")));
-    }
     prekey_id("/signed_prekey", given.id.0)?;
     if let Some(kem) = &mut given.kem {
-        let id = kem.id.get_or_insert(OneTimePreKeyId(given.id.0));
-        prekey_id("/signed_prekey/kem", id.0)?;
+        kem.id.get_or_insert(OneTimePreKeyId(given.id.0));
     }
-    let identity = owner.identity()?;
-    let public = identity.public("/signed_prekey")?;
-    let public = match owner.checks {
-        Checks::All | Checks::Signatures => Some(public),
-        Checks::KeyPackages => None,
-    };
-    match identity {
-        Identity::Libsignal(_) => libsignal::signed_prekey(public, &given)?,
-        Identity::Other(_) => native::signed_prekey(&owner.address, public, &given)?,
-    }
+    let identity = (owner.signatures == Signatures::Verify).then_some(&owner.identity);
+    native::signed_prekey(&owner.address, identity, &given, now)?;
     Ok(given)
 }
 
-/// One-time prekeys that have passed their checks.
-pub(crate) struct Upload {
-    pub(crate) one_time: Vec<key::OneTimePreKey>,
-    /// When each of them expires; empty if they do not.
-    pub(crate) expires: Vec<UnixSeconds>,
-    pub(crate) last_resort: Option<command::LastResort>,
-}
-
-/// Checks one-time prekeys, and perhaps a last-resort one, at the time `now`.
-pub(crate) fn upload(
-    owner: &Owner,
-    kind: PreKeyKind,
-    one_time: Vec<key::OneTimePreKey>,
-    last_resort: Option<key::OneTimePreKey>,
-    now: UnixSeconds,
-) -> Result<Upload, Problem> {
-    check_count_and_duplicates(&one_time)?;
-    if let Some(prekey) = &last_resort {
-        prekey_id("/last_resort", prekey.id.0)?;
-    }
-    let identity = owner.identity()?;
-    match kind {
-        PreKeyKind::KeyPackage(suite) => {
-            let identity_key = &owner.identity_key;
-            let signature_key = identity.for_key_packages()?;
-            let expected = mls::Expected { identity_key, signature_key, suite, now };
-            key_package_upload(&expected, one_time, last_resort)
-        }
-        PreKeyKind::X25519 | PreKeyKind::MlKem1024 => {
-            prekey_upload(owner, kind, one_time, last_resort.as_ref())
-        }
-    }
-}
-
-fn key_package_upload(
-    expected: &mls::Expected<'_>,
-    one_time: Vec<key::OneTimePreKey>,
-    last_resort: Option<key::OneTimePreKey>,
-) -> Result<Upload, Problem> {
-    let mut expires = Vec::new();
-    for (position, given) in one_time.iter().enumerate() {
-        expires.push(expected.check(given, mls::Usage::OneTime, &prekey_pointer(position))?);
-    }
-    let last_resort = match last_resort {
-        Some(prekey) => {
-            let expires = expected.check(&prekey, mls::Usage::LastResort, "/last_resort")?;
-            let kind = PreKeyKind::KeyPackage(expected.suite);
-            Some(command::LastResort { kind, prekey, expires })
-        }
-        None => None,
-    };
-    Ok(Upload { one_time, expires, last_resort })
-}
-
-fn prekey_upload(
-    owner: &Owner,
-    kind: PreKeyKind,
-    one_time: Vec<key::OneTimePreKey>,
-    last_resort: Option<&key::OneTimePreKey>,
-) -> Result<Upload, Problem> {
-    if last_resort.is_some() {
-        let detail = "only KeyPackages have a last-resort prekey of their own; that of ml-kem-1024 is part \
-                      of the signed prekey";
-        return Err(Problem::with(Code::InvalidKey, detail, at("/last_resort")));
-    }
-    if !one_time.is_empty() {
-        one_time_prekeys(owner, kind, &one_time)?;
-    }
-    Ok(Upload { one_time, expires: Vec::new(), last_resort: None })
-}
-
-/// Checks one-time prekeys for X25519 or ML-KEM: the form of each, and then all their signatures.
-fn one_time_prekeys(
+/// Checks one-time prekeys: the form of each, and then all their signatures.
+pub(crate) fn one_time_prekeys(
     owner: &Owner,
     kind: PreKeyKind,
     given: &[key::OneTimePreKey],
 ) -> Result<(), Problem> {
-    static VERIFIER: LazyLock<BulkVerifier> = LazyLock::new(BulkVerifier::default);
-    let identity = owner.identity()?;
-    let public = identity.public("/one_time_prekeys")?;
+    if kind.is_key_package() {
+        return Err(invalid_key("/kind", ONLY_NATIVE_KEYS));
+    }
+    check_count_and_duplicates(given)?;
     let signed = signed_messages(owner, kind, given)?;
-    if owner.checks == Checks::KeyPackages {
+    if owner.signatures == Signatures::Skip {
         return Ok(());
     }
-    let Some(invalid) = VERIFIER.first_invalid(public, &signed.messages) else { return Ok(()) };
-    let pointer = format!("{}/signature", prekey_pointer(signed.positions[invalid]));
-    match identity {
-        Identity::Libsignal(_) => Err(libsignal::wrong_signature(&pointer)),
-        Identity::Other(_) => Err(wrong_signature(&pointer)),
-    }
+
+    let Some(invalid) = VERIFIER.first_invalid(&owner.identity, &signed.messages) else {
+        return Ok(());
+    };
+    within(prekey_pointer(signed.positions[invalid]), Err(wrong_signature("/signature")))
 }
 
 /// The signatures to verify for an upload.
@@ -320,19 +173,10 @@ fn signed_messages(
     kind: PreKeyKind,
     given: &[key::OneTimePreKey],
 ) -> Result<SignedMessages, Problem> {
-    let identity = owner.identity()?;
-    let public = identity.public("/one_time_prekeys")?;
     let mut signed = SignedMessages::default();
     for (position, prekey) in given.iter().enumerate() {
-        let parsed = match identity {
-            Identity::Libsignal(_) => libsignal::one_time_prekey(kind, prekey),
-            Identity::Other(_) => {
-                native::one_time_prekey(&owner.address, public, kind, prekey).map(Some)
-            }
-        };
-        let parsed =
-            parsed.map_err(|problem| prefix_pointer(&prekey_pointer(position), problem))?;
-        let Some(message) = parsed else { continue };
+        let message = native::one_time_prekey(&owner.address, &owner.identity, kind, prekey);
+        let message = within(format_args!("/one_time_prekeys/{position}"), message)?;
         // The keys of a batch are adjacent and share one signed Merkle root, which needs to be verified only once.
         if signed.messages.last() != Some(&message) {
             signed.messages.push(message);
@@ -340,10 +184,6 @@ fn signed_messages(
         }
     }
     Ok(signed)
-}
-
-fn prekey_pointer(position: usize) -> String {
-    format!("/one_time_prekeys/{position}")
 }
 
 /// Checks the number of the keys, the range of their ids, and that no key comes twice. This is cheap, so it is done
@@ -368,16 +208,12 @@ fn check_count_and_duplicates(given: &[key::OneTimePreKey]) -> Result<(), Proble
 
 /// Checks the id of the prekey at `pointer`.
 fn prekey_id(pointer: impl Display, id: u32) -> Result<(), Problem> {
-    within(format_args!("{pointer}/id"), "the prekey id", id, limits::PREKEY_ID_MAX)
-}
-
-fn within(pointer: impl Display, what: &str, number: u32, max: u32) -> Result<(), Problem> {
-    if number <= max {
+    let max = limits::PREKEY_ID_MAX;
+    if id <= max {
         return Ok(());
     }
-    let detail =
-        format!("{what} {number} is too high for some senders; choose one from 0 to {max}");
-    Err(over_limit(pointer.to_string(), max as usize, detail))
+    let detail = format!("the prekey id {id} is too high; choose one from 0 to {max}");
+    Err(over_limit(format!("{pointer}/id"), max as usize, detail))
 }
 
 /// Checks a device list of `user`, at `pointer` in the body.
@@ -421,12 +257,6 @@ fn listed_device(listed: &ListedDevice) -> command::ListedDevice {
     command::ListedDevice { device: listed.device, identity_key, authentication_key }
 }
 
-/// Puts `parent` in front of the pointer of `problem`.
-pub(super) fn prefix_pointer(parent: &str, mut problem: Problem) -> Problem {
-    problem.extensions.pointer.get_or_insert_default().insert_str(0, parent);
-    problem
-}
-
 #[cfg(test)]
 mod tests {
     use oncekey_x3dh::keys::{IdentityKeyPair, OneTimePreKeyPair};
@@ -448,7 +278,7 @@ mod tests {
         });
         let key = (*identity.public().as_bytes()).into();
         let identity_key = key::IdentityKey { kind: key::IdentityKind::Ed25519, key };
-        (Owner::new(address, identity_key, Checks::Signatures), prekeys.collect())
+        (Owner::registered(address, &identity_key, Signatures::Verify).unwrap(), prekeys.collect())
     }
 
     #[test]

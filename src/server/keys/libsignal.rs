@@ -1,18 +1,26 @@
 //! Keys as libsignal serializes them: a type byte, then the key.
 //!
 //! The identity key signs only these bytes (XEdDSA), not the user and the device. One-time prekeys for X25519 are
-//! not signed.
+//! not signed. The old libsignal-protocol libraries use the same format, without Kyber.
+//!
+//! JSON pointers in problems are relative to what a function is given.
 
-use std::ops::RangeInclusive;
+use std::collections::BTreeMap;
 
-use oncekey_api::{Code, Problem};
-use oncekey_types::{ByteString, DeviceId, PreKeyKind, key, plural};
+use oncekey_api::{
+    Code, Problem,
+    keys::{PoolKeys, PreKey},
+};
+use oncekey_state_machine::command::{LastResort, PoolUpload};
+use oncekey_types::{
+    ByteString, OneTimePreKeyId, PreKeyKind, SignedPreKeyId, UnixSeconds, key, plural,
+};
 use oncekey_x3dh::keys::{
     IdentityKind, IdentityPublic, KemPreKeyPublic, OneTimePreKeyPublic, SignedMessage,
     SignedPreKeyPublic,
 };
 
-use super::parse::{signature, valid_key};
+use super::parse::{VERIFIER, invalid_key, prekey_pointer, signature, valid_key, within};
 use crate::http::reply::{at, internal};
 
 /// How libsignal serializes one type of key.
@@ -26,21 +34,6 @@ struct KeyType {
 const CURVE25519: KeyType = KeyType { type_byte: 0x05, length: 33 };
 const ML_KEM_1024: KeyType = KeyType { type_byte: 0x08, length: 1569 };
 
-/// The device ids that libsignal accepts.
-const DEVICES: RangeInclusive<u32> = 1..=127;
-
-/// Refuses a device that no sender could address.
-pub(super) fn device(DeviceId(device): DeviceId) -> Result<(), Problem> {
-    if DEVICES.contains(&device) {
-        return Ok(());
-    }
-    let (first, last) = DEVICES.into_inner();
-    let detail = format!(
-        "libsignal cannot address the device {device}; register it with an id from {first} to {last}"
-    );
-    Err(Problem::with(Code::InvalidKey, detail, at("/identity_key/kind")))
-}
-
 pub(super) fn identity(key: &ByteString) -> Result<IdentityPublic, Problem> {
     let pointer = "/identity_key/key";
     let bare = bare(pointer, key, CURVE25519)?;
@@ -53,24 +46,93 @@ pub(super) fn identity_key(bare: &[u8]) -> key::IdentityKey {
     key::IdentityKey { kind: key::IdentityKind::Curve25519, key }
 }
 
-/// Checks a signed prekey, without its signatures if no `identity` is given.
 pub(super) fn signed_prekey(
-    identity: Option<&IdentityPublic>,
-    given: &key::SignedPreKey,
-) -> Result<(), Problem> {
-    let pointer = "/signed_prekey/key";
-    valid_key(pointer, SignedPreKeyPublic::from_bytes(bare(pointer, &given.key, CURVE25519)?))?;
-    check_signature(identity, "/signed_prekey", &given.key, &given.signature)?;
-    let Some(kem) = &given.kem else {
-        let detail = "libsignal needs a KEM prekey in every bundle";
-        return Err(Problem::with(Code::InvalidKey, detail, at("/signed_prekey/kem")));
-    };
-    kem_key("/signed_prekey/kem/key", &kem.key)?;
-    check_signature(identity, "/signed_prekey/kem", &kem.key, &kem.signature)
+    identity: &IdentityPublic,
+    given: PreKey,
+) -> Result<key::SignedPreKey, Problem> {
+    valid_key("/key", SignedPreKeyPublic::from_bytes(bare("/key", &given.key, CURVE25519)?))?;
+    check_signature(identity, &given)?;
+
+    let key::OneTimePreKey { id, key, signature } = with_id(given)?;
+    let id = SignedPreKeyId(id.0);
+    Ok(key::SignedPreKey { id, key, signature, created: None, expires: None, kem: None })
 }
 
-/// Checks the form of a one-time prekey, and returns what the identity key must have signed, if anything. JSON pointers
-/// in errors are relative to the prekey.
+pub(super) fn pool(identity: &IdentityPublic, given: PoolKeys) -> Result<PoolUpload, Problem> {
+    let kind = given.kind;
+    if kind.is_key_package() {
+        let detail =
+            "an identity key of libsignal cannot sign KeyPackages; register another device for MLS";
+        return Err(invalid_key("/kind", detail));
+    }
+    check_ids(&given)?;
+
+    let mut one_time_prekeys = Vec::new();
+    // Either all keys of a kind are signed, or none, so both lists have the same positions.
+    let mut signed = Vec::new();
+    for (position, prekey) in given.one_time_prekeys.into_iter().enumerate() {
+        let pointer = prekey_pointer(position);
+        let prekey = within(&pointer, with_id(prekey))?;
+        signed.extend(within(&pointer, one_time_prekey(kind, &prekey))?);
+        one_time_prekeys.push(prekey);
+    }
+    if let Some(position) = VERIFIER.first_invalid(identity, &signed) {
+        return within(prekey_pointer(position), Err(wrong_signature()));
+    }
+
+    let last_resort = given.last_resort.map(|prekey| last_resort(identity, kind, prekey));
+    let last_resort = within("/last_resort", last_resort.transpose())?;
+    Ok(PoolUpload {
+        kind,
+        replace: given.replace,
+        one_time_prekeys,
+        expires: Vec::new(),
+        last_resort,
+    })
+}
+
+/// A device stores one private key for each id and kind, so it could not decrypt for a second key.
+fn check_ids(pool: &PoolKeys) -> Result<(), Problem> {
+    let mut keys: BTreeMap<_, _> =
+        pool.last_resort.iter().map(|prekey| (prekey.id, &prekey.key)).collect();
+    for (position, prekey) in pool.one_time_prekeys.iter().enumerate() {
+        let earlier = keys.insert(prekey.id, &prekey.key);
+        if let Some(id) = prekey.id
+            && earlier.is_some_and(|earlier| *earlier != prekey.key)
+        {
+            let detail = format!(
+                "two keys of this pool have the id {id}; send only the one that the device still has"
+            );
+            return within(prekey_pointer(position), Err(invalid_key("/id", detail)));
+        }
+    }
+    Ok(())
+}
+
+fn with_id(PreKey { id, key, signature }: PreKey) -> Result<key::OneTimePreKey, Problem> {
+    let Some(id) = id else {
+        let detail = "the prekey has no id; send the one under which the device stores it";
+        return Err(Problem::with(Code::InvalidBody, detail, at("/id")));
+    };
+    Ok(key::OneTimePreKey { id: OneTimePreKeyId(id), key, signature })
+}
+
+fn last_resort(
+    identity: &IdentityPublic,
+    kind: PreKeyKind,
+    given: PreKey,
+) -> Result<LastResort, Problem> {
+    if !kind.is_kem() {
+        let detail =
+            "x25519 has no last-resort prekey, because the signed prekey is enough; leave it out";
+        return Err(invalid_key("", detail));
+    }
+    kem_key(&given.key)?;
+    check_signature(identity, &given)?;
+    Ok(LastResort { kind, prekey: with_id(given)?, expires: UnixSeconds(u64::MAX) })
+}
+
+/// Checks the form of a one-time prekey, and returns what the identity key must have signed, if anything.
 pub(super) fn one_time_prekey(
     kind: PreKeyKind,
     given: &key::OneTimePreKey,
@@ -86,34 +148,27 @@ pub(super) fn one_time_prekey(
             Ok(None)
         }
         PreKeyKind::MlKem1024 => {
-            kem_key("/key", &given.key)?;
+            kem_key(&given.key)?;
             let signature = signature("/signature", &given.signature.0)?;
             Ok(Some(SignedMessage { message: given.key.0.clone(), signature }))
         }
-        // `check::upload` passes KeyPackages to `mls`.
+        // `pool` has refused KeyPackages.
         PreKeyKind::KeyPackage(_) => Err(internal()),
     }
 }
 
-fn kem_key(pointer: &str, key: &ByteString) -> Result<(), Problem> {
-    valid_key(pointer, KemPreKeyPublic::from_bytes(bare(pointer, key, ML_KEM_1024)?)).map(drop)
+fn kem_key(key: &ByteString) -> Result<(), Problem> {
+    valid_key("/key", KemPreKeyPublic::from_bytes(bare("/key", key, ML_KEM_1024)?)).map(drop)
 }
 
-fn check_signature(
-    identity: Option<&IdentityPublic>,
-    pointer: &str,
-    key: &ByteString,
-    given: &ByteString,
-) -> Result<(), Problem> {
-    let pointer = format!("{pointer}/signature");
-    let signature = signature(&pointer, &given.0)?;
-    let verified = identity.map_or(Ok(()), |identity| identity.verify(&key.0, &signature));
-    verified.map_err(|_| wrong_signature(&pointer))
+fn check_signature(identity: &IdentityPublic, given: &PreKey) -> Result<(), Problem> {
+    let signature = signature("/signature", &given.signature.0)?;
+    identity.verify(&given.key.0, &signature).map_err(|_| wrong_signature())
 }
 
-pub(super) fn wrong_signature(pointer: &str) -> Problem {
-    let detail = "the signature does not verify; it must cover the key with its type byte";
-    Problem::with(Code::InvalidSignature, detail, at(pointer))
+fn wrong_signature() -> Problem {
+    let detail = "the signature does not verify; the device's identity key must sign the key with its type byte";
+    Problem::with(Code::InvalidSignature, detail, at("/signature"))
 }
 
 /// The key without its type byte.
@@ -121,7 +176,7 @@ fn bare<'a>(pointer: &str, key: &'a ByteString, expected: KeyType) -> Result<&'a
     let KeyType { type_byte, length } = expected;
     let detail = match key.0.split_first() {
         Some((found, bare)) if *found == type_byte && key.0.len() == length => return Ok(bare),
-        Some((found, _)) if *found != type_byte => {
+        Some((found, _)) if key.0.len() == length => {
             format!("the key has the type byte {found:#04x}, expected {type_byte:#04x}")
         }
         _ => {
@@ -129,5 +184,5 @@ fn bare<'a>(pointer: &str, key: &'a ByteString, expected: KeyType) -> Result<&'a
             format!("the key has {}, expected {length} with the type byte", plural(found, "byte"))
         }
     };
-    Err(Problem::with(Code::InvalidKey, detail, at(pointer)))
+    Err(invalid_key(pointer, detail))
 }

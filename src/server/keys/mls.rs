@@ -1,71 +1,105 @@
 //! KeyPackages: whether they belong to the device, and are valid now.
 
-use oncekey_api::{Code, Problem};
-use oncekey_types::{UnixSeconds, key, limits::KEY_PACKAGE_MAX_BYTES};
+use oncekey_api::{
+    Code, Problem,
+    keys::{PoolKeys, PreKey},
+};
+use oncekey_state_machine::command::{LastResort, PoolUpload};
+use oncekey_types::{OneTimePreKeyId, PreKeyKind, UnixSeconds, key, limits::KEY_PACKAGE_MAX_BYTES};
 
 use super::{
-    key_package::{KeyPackage, KeyPackageError},
+    key_package::{self, KeyPackage, KeyPackageError},
+    parse::{invalid_key, prekey_pointer, within},
     signature_key::SignatureKey,
 };
 use crate::http::reply::{at, over_limit};
 
-/// What all KeyPackages of an upload must match.
+pub(super) const ONLY_KEY_PACKAGES: &str = "a device with this kind of identity key publishes only \
+    KeyPackages; the identity keys of libsignal have the kind curve25519";
+
+/// What all KeyPackages of a request must match.
 pub(super) struct Expected<'a> {
     pub(super) identity_key: &'a key::IdentityKey,
     /// The same key, parsed.
-    pub(super) signature_key: &'a SignatureKey,
-    pub(super) suite: u16,
+    pub(super) signature_key: SignatureKey,
     pub(super) now: UnixSeconds,
 }
 
 /// What a KeyPackage is uploaded as.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Usage {
+enum Usage {
     OneTime,
     LastResort,
 }
 
+struct Checked {
+    prekey: key::OneTimePreKey,
+    expires: UnixSeconds,
+}
+
 impl Expected<'_> {
-    /// Checks the KeyPackage at `pointer` in the body. Returns when it expires.
-    pub(super) fn check(
-        &self,
-        given: &key::OneTimePreKey,
-        usage: Usage,
-        pointer: &str,
-    ) -> Result<UnixSeconds, Problem> {
-        let detail = |reason: String| format!("the KeyPackage with the id {}: {reason}", given.id);
-        let refused =
-            |code, reason| Problem::with(code, detail(reason), at(format!("{pointer}/key")));
-        let invalid = |error: KeyPackageError| refused(Code::InvalidKey, error.to_string());
-        if !given.signature.0.is_empty() {
-            let detail = detail("it contains its signatures; leave this empty".to_owned());
-            return Err(Problem::with(
-                Code::InvalidSignature,
-                detail,
-                at(format!("{pointer}/signature")),
-            ));
+    /// Checks the KeyPackages of a pool. JSON pointers in problems are relative to the pool.
+    pub(super) fn pool(&self, given: PoolKeys) -> Result<PoolUpload, Problem> {
+        let kind = given.kind;
+        let PreKeyKind::KeyPackage(suite) = kind else {
+            return Err(invalid_key("/kind", ONLY_KEY_PACKAGES));
+        };
+
+        let mut pool = PoolUpload { kind, replace: given.replace, ..PoolUpload::default() };
+        for (position, prekey) in given.one_time_prekeys.into_iter().enumerate() {
+            let checked = self.check(prekey, suite, Usage::OneTime);
+            let Checked { prekey, expires } = within(prekey_pointer(position), checked)?;
+            pool.one_time_prekeys.push(prekey);
+            pool.expires.push(expires);
         }
-        let bytes = given.key.0.len();
-        if bytes > KEY_PACKAGE_MAX_BYTES {
-            let reason =
-                format!("it has {bytes} bytes, and at most {KEY_PACKAGE_MAX_BYTES} are allowed");
-            return Err(over_limit(
-                format!("{pointer}/key"),
-                KEY_PACKAGE_MAX_BYTES,
-                detail(reason),
-            ));
+        if let Some(prekey) = given.last_resort {
+            let checked = self.check(prekey, suite, Usage::LastResort);
+            let Checked { prekey, expires } = within("/last_resort", checked)?;
+            pool.last_resort = Some(LastResort { kind, prekey, expires });
         }
-        let package = KeyPackage::parse(&given.key.0).map_err(invalid)?;
-        self.check_matches(&package, usage).map_err(|reason| refused(Code::InvalidKey, reason))?;
-        package.verify(self.signature_key).map_err(invalid)?;
-        self.check_lifetime(&package).map_err(|reason| refused(Code::InvalidValidity, reason))?;
-        Ok(package.not_after)
+        Ok(pool)
     }
 
-    fn check_matches(&self, package: &KeyPackage<'_>, usage: Usage) -> Result<(), String> {
+    fn check(&self, given: PreKey, suite: u16, usage: Usage) -> Result<Checked, Problem> {
+        let PreKey { id, key, signature } = given;
+        if !signature.0.is_empty() {
+            let detail = "a KeyPackage contains its signatures; leave this field out";
+            return Err(Problem::with(Code::InvalidSignature, detail, at("/signature")));
+        }
+
+        let message = key_package::into_message(key.0);
+        let bytes = message.len();
+        if bytes > KEY_PACKAGE_MAX_BYTES {
+            let detail = format!(
+                "the KeyPackage has {bytes} bytes, and at most {KEY_PACKAGE_MAX_BYTES} are allowed"
+            );
+            return Err(over_limit("/key", KEY_PACKAGE_MAX_BYTES, detail));
+        }
+
+        let refused = |code, reason: String| {
+            Problem::with(code, format!("the KeyPackage is invalid: {reason}"), at("/key"))
+        };
+        let invalid = |error: KeyPackageError| refused(Code::InvalidKey, error.to_string());
+        let package = KeyPackage::parse(&message).map_err(invalid)?;
+        self.check_matches(&package, suite, usage)
+            .map_err(|reason| refused(Code::InvalidKey, reason))?;
+        package.verify(&self.signature_key).map_err(invalid)?;
+        self.check_lifetime(&package).map_err(|reason| refused(Code::InvalidValidity, reason))?;
+
+        let expires = package.not_after;
+        let id = OneTimePreKeyId(id.unwrap_or_default());
+        Ok(Checked { prekey: key::OneTimePreKey { id, key: message.into(), signature }, expires })
+    }
+
+    fn check_matches(
+        &self,
+        package: &KeyPackage<'_>,
+        suite: u16,
+        usage: Usage,
+    ) -> Result<(), String> {
         let key::IdentityKey { kind, key } = self.identity_key;
-        if package.suite != self.suite {
-            return Err(format!("its cipher suite is {}, not {}", package.suite, self.suite));
+        if package.suite != suite {
+            return Err(format!("its cipher suite is {}, not {suite}", package.suite));
         }
         if package.signature_kind != *kind || package.signature_key != key.0 {
             return Err("its signature key is not the device's identity key".to_owned());

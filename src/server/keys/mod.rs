@@ -1,16 +1,18 @@
 //! Checks the keys that devices upload, which the state machine stores as opaque bytes.
 //!
-//! [`check`] is the entry point. The kind of a device's identity key decides the format of its other keys, and each
-//! format has a module: [`native`], [`libsignal`] and [`mls`]. All functions here are pure, so they can run on any
-//! thread. A check that depends on what is stored does not belong here, but in the state machine.
+//! There are two entry points. [`publish`] takes keys in the formats of [`libsignal`] and [`mls`].
+//! [`check`] takes the writes of our own client library, whose keys are [`native`].
+//!
+//! All functions here are pure, so they can run on any thread. A check that depends on what is
+//! stored belongs in the state machine. A problem names the invalid part as a JSON pointer.
 
 pub(crate) mod check;
-pub(crate) mod import;
 pub(crate) mod key_package;
 mod libsignal;
 mod mls;
 mod native;
 mod parse;
+pub(crate) mod publish;
 pub(crate) mod signature_key;
 #[cfg(test)]
 mod wycheproof;

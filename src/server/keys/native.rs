@@ -1,7 +1,7 @@
 //! Keys of the native profile. The signature covers the key, its id, the user and the device id.
 
 use oncekey_api::{Code, Problem};
-use oncekey_types::{PreKeyKind, key};
+use oncekey_types::{PreKeyKind, UnixSeconds, key};
 use oncekey_x3dh::{
     Address, Suite,
     keys::{
@@ -19,12 +19,24 @@ pub(super) fn signed_prekey(
     owner: &Address,
     identity: Option<&IdentityPublic>,
     given: &key::SignedPreKey,
+    now: UnixSeconds,
 ) -> Result<(), Problem> {
+    let undated = || {
+        let detail = "the signed prekey needs `created` and `expires`, as they were signed";
+        Problem::with(Code::InvalidBody, detail, at("/signed_prekey"))
+    };
+    let created = given.created.ok_or_else(undated)?;
+    let expires = given.expires.ok_or_else(undated)?;
+    if expires <= now || expires <= created {
+        let detail = "the signed prekey has expired, or expires before it was created";
+        return Err(Problem::with(Code::InvalidValidity, detail, at("/signed_prekey/expires")));
+    }
+
     let parsed = SignedPreKey {
         id: given.id,
         key: valid_key("/signed_prekey/key", SignedPreKeyPublic::from_bytes(&given.key.0))?,
-        created: given.created,
-        expires: given.expires,
+        created,
+        expires,
         min_suite: if given.kem.is_some() { Suite::Pqxdh } else { Suite::X3dh },
         signature: signature("/signed_prekey/signature", &given.signature.0)?,
     };
@@ -33,8 +45,7 @@ pub(super) fn signed_prekey(
     }
     let Some(kem) = &given.kem else { return Ok(()) };
     if kem.id.is_some_and(|id| id.0 != given.id.0) {
-        let detail =
-            "with an identity key of this kind, the KEM prekey has the id of its signed prekey";
+        let detail = "the KEM prekey must have the id of its signed prekey";
         return Err(Problem::with(Code::InvalidKey, detail, at("/signed_prekey/kem/id")));
     }
     let parsed = KemPreKey {
@@ -74,7 +85,7 @@ pub(super) fn one_time_prekey(
             };
             Ok(parsed.signed_message(identity, owner))
         }
-        // `check::upload` passes KeyPackages to `mls`.
+        // `check::one_time_prekeys` has refused KeyPackages.
         PreKeyKind::KeyPackage(_) => Err(internal()),
     }
 }

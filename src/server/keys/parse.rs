@@ -1,10 +1,30 @@
 //! Turns the failures of parsing and verifying into problems that point to the invalid part of the body.
 
+use std::{fmt::Display, sync::LazyLock};
+
 use oncekey_api::{Code, Problem};
 use oncekey_types::plural;
-use oncekey_x3dh::keys::{KeyError, Signature};
+use oncekey_x3dh::keys::{BulkVerifier, KeyError, Signature};
 
 use crate::http::reply::at;
+
+pub(super) static VERIFIER: LazyLock<BulkVerifier> = LazyLock::new(BulkVerifier::default);
+
+/// Puts `parent` in front of the pointer of a problem.
+pub(super) fn within<T>(parent: impl Display, checked: Result<T, Problem>) -> Result<T, Problem> {
+    checked.map_err(|mut problem| {
+        problem.extensions.pointer.get_or_insert_default().insert_str(0, &parent.to_string());
+        problem
+    })
+}
+
+pub(super) fn prekey_pointer(position: usize) -> String {
+    format!("/one_time_prekeys/{position}")
+}
+
+pub(super) fn invalid_key(pointer: &str, detail: impl Into<String>) -> Problem {
+    Problem::with(Code::InvalidKey, detail, at(pointer))
+}
 
 pub(super) fn signature(pointer: &str, bytes: &[u8]) -> Result<Signature, Problem> {
     <[u8; 64]>::try_from(bytes).map(Signature::from_bytes).map_err(|_| {
@@ -14,7 +34,7 @@ pub(super) fn signature(pointer: &str, bytes: &[u8]) -> Result<Signature, Proble
 }
 
 pub(super) fn valid_key<T>(pointer: &str, parsed: Result<T, KeyError>) -> Result<T, Problem> {
-    parsed.map_err(|error| Problem::with(Code::InvalidKey, error.to_string(), at(pointer)))
+    parsed.map_err(|error| invalid_key(pointer, error.to_string()))
 }
 
 pub(super) fn verify<T, E>(pointer: &str, verified: Result<T, E>) -> Result<T, Problem> {

@@ -3,7 +3,7 @@
 //! Their number is limited, in total and for each address. At a limit, a new connection replaces an idle one.
 //! Connections that were never authenticated go first, starting with the address that has the most of them. A
 //! connection that is serving an authenticated request is never replaced. If all connections are doing so, new ones
-//! wait in the kernel's accept queue.
+//! wait in the kernel's accept queue. A backend's connection counts for its address only until its first request.
 
 use std::{
     cmp::Reverse,
@@ -70,6 +70,8 @@ pub(crate) struct Connection {
 #[derive(Default)]
 struct Usage {
     is_authenticated: AtomicBool,
+    /// Whether the connection no longer counts for its address.
+    is_exempt: AtomicBool,
     /// Authenticated requests in progress.
     active: AtomicUsize,
     task: OnceLock<AbortHandle>,
@@ -151,7 +153,8 @@ impl Open {
         }
         let mut authenticated = self.authenticated.iter();
         let (&number, _) = authenticated.find(|(_, (client, usage))| {
-            of.is_none_or(|wanted| wanted == *client) && usage.is_idle()
+            let is_exempt = usage.is_exempt.load(Ordering::Relaxed);
+            of.is_none_or(|wanted| wanted == *client && !is_exempt) && usage.is_idle()
         })?;
         self.authenticated.remove(&number).map(|(_, usage)| usage)
     }
@@ -212,6 +215,20 @@ impl Connection {
         self.usage.close();
     }
 
+    /// Stops counting the connection for its address. It still counts towards the total.
+    pub(crate) fn exempt(&self) {
+        if self.usage.is_exempt.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let mut open = self.all.open.lock();
+        if let Some(of_client) = open.by_client.get_mut(&self.client) {
+            *of_client -= 1;
+            if *of_client == 0 {
+                open.by_client.remove(&self.client);
+            }
+        }
+    }
+
     /// Marks the start of an authenticated request. Until the result is dropped, no other connection
     /// replaces this one.
     pub(crate) fn begin(self: &Arc<Self>) -> InUse {
@@ -257,18 +274,13 @@ impl Drop for InUse {
 
 impl Drop for Connection {
     fn drop(&mut self) {
+        self.exempt();
         let is_authenticated = self.usage.is_authenticated.load(Ordering::Relaxed);
         self.all.idle.fetch_sub(usize::from(is_authenticated), Ordering::Relaxed);
         let mut open = self.all.open.lock();
         open.count -= 1;
         open.authenticated.remove(&self.number);
         open.unauthenticated.change(self.client, |all| all.remove(&self.number));
-        if let Some(of_client) = open.by_client.get_mut(&self.client) {
-            *of_client -= 1;
-            if *of_client == 0 {
-                open.by_client.remove(&self.client);
-            }
-        }
         drop(open);
         self.all.changed.notify_one();
     }

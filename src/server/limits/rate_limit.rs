@@ -225,6 +225,14 @@ impl RequestBudgets {
         spent
     }
 
+    /// Takes `units` unless a budget is empty, and goes into debt for what is missing. The
+    /// signatures of a large upload can cost more than its body has left of a full budget.
+    pub(crate) fn overdraw(&self, units: usize) -> Result<(), Problem> {
+        self.spend(units.min(1))?;
+        self.charge(units.saturating_sub(1));
+        Ok(())
+    }
+
     /// Takes `units` for work that is done. A caller's debt is not passed on to the address, or one caller
     /// with large replies could lock out all others there.
     pub(crate) fn charge(&self, units: usize) {
@@ -337,6 +345,15 @@ mod tests {
         assert_eq!(spend(&caller, 1), Err(Some(21)));
         with_token(5).charge(100_000);
         assert_eq!(spend(&caller, 1), Err(Some(21)), "a shorter token forgives no debt");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_one_upload_may_cost_more_than_is_left() {
+        let caller = Some(budget(UnitRate { per_s: 1, burst: 100 }));
+        let budgets = RequestBudgets { caller, ..RequestBudgets::default() };
+        budgets.spend(30).unwrap();
+        budgets.overdraw(100).unwrap();
+        assert_eq!(budgets.overdraw(100).unwrap_err().extensions.retry_after_s, Some(31));
     }
 
     #[tokio::test]

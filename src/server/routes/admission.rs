@@ -6,6 +6,7 @@
 //! | request | budgets |
 //! |---|---|
 //! | with a token, or with a signature that is new | the caller's, and that of the callers at its address |
+//! | with a backend key | none, or that of the user on whose behalf it reads |
 //! | with a signature that this node has seen before | see [`screening`](crate::auth::screening) |
 //! | with a valid access key | that of all its holders, and that of the anonymous requests at its address |
 //! | public, or refused before its handler | that of the [unauthenticated](crate::limits::unauthenticated) requests at its address |
@@ -154,9 +155,14 @@ async fn admit(
         app.authenticator.screen_and_authenticate(head, action, client).await?;
     // Anyone may have sent a replay, so it does not keep its connection from being replaced.
     let in_use = client.connection.as_ref().filter(|_| replay.is_none()).map(Connection::begin);
+    if authenticated.is_backend
+        && let Some(connection) = &client.connection
+    {
+        connection.exempt();
+    }
     let budgets = replay.unwrap_or_else(|| RequestBudgets {
         caller: authenticated.budget.clone(),
-        address: client.callers(),
+        address: client.callers().filter(|_| !authenticated.is_backend),
         token_left: authenticated.token_left,
     });
     let active = budgets.begin(app.http.caller_active_max())?;

@@ -20,7 +20,6 @@ use utoipa::{
     openapi::{
         Components, Content, HttpMethod, Info, KnownFormat, ObjectBuilder, OpenApiBuilder,
         PathsBuilder, Ref, RefOr, Required, Response, ResponseBuilder, Schema, SchemaFormat, Type,
-        extensions::ExtensionsBuilder,
         header::HeaderBuilder,
         path::{OperationBuilder, Parameter, ParameterBuilder, ParameterIn, PathItem},
         request_body::RequestBodyBuilder,
@@ -45,6 +44,7 @@ const CLIENTS: &str = "clients";
 const OPERATORS: &str = "operators";
 
 const DESCRIPTION: &str = "\
+A backend needs four operations: `publish_keys`, `count_keys`, `fetch` and `remove`. \
 Binary values are base64url without padding, and user names in paths are percent-encoded. A request with an unknown \
 field is refused, but responses may gain fields. Errors are problem documents (RFC 9457) with a stable `code`. \
 Operations for clients are served on the public listener, those for operators on the admin listener. \
@@ -52,9 +52,21 @@ The admin listener also serves `diagnosis`, `erase`, `remove` and `status`. \
 If this node requires no authentication for an operation, its first security requirement is empty.";
 
 const EVENTS: &str = "\
-Server-sent events. The name of each is the `event` of the schema `Event`, and its data is the `data`, as one line of \
-JSON. A new stream first sends every event that currently applies. Events may be repeated; ignore those with an unknown \
-name.";
+Server-sent events, with the schemas `PoolLow`, `SignedPreKeyDue` and `DeviceListChanged`. The name of each is its \
+`event`, and its data is its `data`, as one line of JSON. A new stream first sends every event that currently applies. \
+Events may be repeated; ignore those with an unknown name.";
+
+/// All bearer credentials share one scheme, because a generated Java client can set only one.
+const BEARER: &str = "\
+Each operation names the roles that may call it. `backend` is a key from `oncekey token backend`. `user` is a JWT of the \
+operator's account system, which acts for a device only if `auth.devices` allows that. `support` and `erase` are JWTs with \
+the scope in `auth.support_scope` or `auth.erase_scope`.";
+
+const IDEMPOTENCY_KEY: &str = "\
+A new random value for each request, and the same one for its retries. A backend must send it to publish, fetch and remove.";
+
+/// Example bodies, by the name of their schema.
+const EXAMPLES: &str = include_str!("examples.json");
 
 const OCTET_STREAM: &str = "application/octet-stream";
 
@@ -70,8 +82,6 @@ const SIGNATURE_CODES: &[Code] =
 const TOKEN: &str = "token";
 const ACCESS_KEY: &str = "access_key";
 const OPERATOR_CERTIFICATE: &str = "operator_certificate";
-const SUPPORT_TOKEN: &str = "support_token";
-const ERASE_TOKEN: &str = "erase_token";
 /// The three headers of a signature (RFC 9421). OpenAPI has no scheme for it, so each is described as a
 /// key in a header.
 const SIGNATURE: [(&str, &str, &str); 3] = [
@@ -122,15 +132,7 @@ fn components() -> Components {
     }
     // The same schema is listed wherever it is referred to.
     let schemas: BTreeMap<_, _> = schemas.into_iter().collect();
-    let bearer = |description| {
-        let scheme = HttpBuilder::new().scheme(HttpAuthScheme::Bearer).bearer_format("JWT");
-        SecurityScheme::Http(scheme.description(Some(description)).build())
-    };
-    let user = bearer(
-        "A token of the operator's account system; `sub` is the user, unless `auth.user_claim` \
-         names another claim. It stands in for a device's signature only if `auth.devices` allows \
-         that.",
-    );
+    let bearer = HttpBuilder::new().scheme(HttpAuthScheme::Bearer).description(Some(BEARER));
     let operator = "An operator's client certificate. Only the admin listener takes it.";
     let operator = SecurityScheme::MutualTls {
         description: Some(operator.into()),
@@ -143,16 +145,8 @@ fn components() -> Components {
     );
     let components = ComponentsBuilder::new()
         .schemas_from_iter(schemas)
-        .security_scheme(TOKEN, user)
+        .security_scheme(TOKEN, SecurityScheme::Http(bearer.build()))
         .security_scheme(ACCESS_KEY, SecurityScheme::ApiKey(ApiKey::Header(access_key)))
-        .security_scheme(
-            SUPPORT_TOKEN,
-            bearer("A token of the account system with the scope in `auth.support_scope`."),
-        )
-        .security_scheme(
-            ERASE_TOKEN,
-            bearer("A token of the account system with the scope in `auth.erase_scope`."),
-        )
         .security_scheme(OPERATOR_CERTIFICATE, operator);
     let signature = SIGNATURE.into_iter();
     let components = signature.fold(components, |components, (name, field, description)| {
@@ -208,10 +202,11 @@ fn described(operation: &Operation, required: RequiredAuth) -> OperationBuilder 
 /// The ways to authenticate, and the problems of requests that do not.
 fn authentication(access: Access) -> (Vec<SecurityRequirement>, Vec<Code>) {
     let none = SecurityRequirement::default;
-    let token = |other: SecurityRequirement| other.add(TOKEN, [""; 0]);
+    let token = |other: SecurityRequirement| other.add(TOKEN, ["user"]);
+    let backend = || none().add(TOKEN, ["backend"]);
     let operator = || none().add(OPERATOR_CERTIFICATE, [""; 0]);
-    let support = || none().add(SUPPORT_TOKEN, [""; 0]);
-    let erase = || none().add(ERASE_TOKEN, [""; 0]);
+    let support = || none().add(TOKEN, ["support"]);
+    let erase = || none().add(TOKEN, ["erase"]);
     let signed = |other| {
         SIGNATURE.iter().fold(other, |all: SecurityRequirement, (name, ..)| all.add(*name, [""; 0]))
     };
@@ -221,25 +216,30 @@ fn authentication(access: Access) -> (Vec<SecurityRequirement>, Vec<Code>) {
         Access::OpenOnAdmin | Access::OpenRateLimited | Access::OpenUnlimited => (vec![], vec![]),
         Access::Operator => (vec![operator()], vec![CertificateRequired]),
         Access::Support => (vec![support(), operator()], token_codes.into()),
-        Access::Erase => (vec![erase(), operator()], token_codes.into()),
-        Access::Fetch | Access::ReadUser => (vec![token(none())], token_codes.into()),
+        Access::Erase => (vec![backend(), erase(), operator()], token_codes.into()),
+        Access::Fetch | Access::ReadUser => (vec![backend(), token(none())], token_codes.into()),
+        Access::Keys => (
+            vec![backend(), token(none()), signed(none()), signed(token(none()))],
+            [token_codes, SIGNATURE_CODES, &[UserMismatch]].concat(),
+        ),
+        Access::Device => (vec![signed(none())], [token_codes, SIGNATURE_CODES].concat()),
         Access::DeviceList => {
             (vec![token(none())], [token_codes, SIGNATURE_CODES, &[UserMismatch]].concat())
         }
-        Access::Device | Access::Events | Access::Report => {
-            (vec![signed(none()), token(none())], [token_codes, SIGNATURE_CODES].concat())
-        }
-        Access::DeviceOrSupport => (
-            vec![signed(none()), token(none()), support(), operator()],
-            [token_codes, SIGNATURE_CODES].concat(),
+        Access::AnyDevice | Access::Events | Access::Report => (
+            vec![signed(none()), token(none())],
+            [token_codes, SIGNATURE_CODES, &[UserMismatch]].concat(),
         ),
+        Access::DeviceOrSupport => {
+            (vec![signed(none()), support(), operator()], [token_codes, SIGNATURE_CODES].concat())
+        }
         Access::Register => (
-            vec![signed(token(none())), signed(none()), token(none())],
+            vec![signed(token(none())), signed(none())],
             [token_codes, SIGNATURE_CODES, &[UserMismatch]].concat(),
         ),
         Access::Remove => (
-            vec![signed(none()), token(none()), erase(), operator()],
-            [token_codes, SIGNATURE_CODES].concat(),
+            vec![backend(), signed(none()), token(none()), erase(), operator()],
+            [token_codes, SIGNATURE_CODES, &[UserMismatch]].concat(),
         ),
     }
 }
@@ -252,7 +252,10 @@ fn fixed_parameter(query: &'static str) -> (&'static str, RefOr<Schema>) {
 
 fn json(body: Schemas) -> Content {
     let name = body().into_iter().next().map(|(name, _)| name);
-    Content::new(name.map(Ref::from_schema_name))
+    let examples: Value = serde_json::from_str(EXAMPLES).unwrap_or_default();
+    let mut content = Content::new(name.as_ref().map(Ref::from_schema_name));
+    content.example = name.and_then(|name| examples.get(name).cloned());
+    content
 }
 
 /// The path as OpenAPI writes it.
@@ -266,7 +269,6 @@ fn parameters(operation: &Operation) -> Vec<Parameter> {
         parameter.required(required).schema(Some(schema)).build()
     };
     let tile = ObjectBuilder::new().schema_type(Type::String).into();
-    // The schema of `u32` is an int32, which holds only half of the hashes.
     let hash = |min: u64| {
         let max = HashRange::ALL.end - 1 + min;
         ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(min)).maximum(Some(max)).into()
@@ -302,12 +304,11 @@ fn parameters(operation: &Operation) -> Vec<Parameter> {
     for (name, schema) in query {
         parameters.push(parameter(name, ParameterIn::Query, required.clone(), schema));
     }
-    if matches!(operation.access, Access::Fetch | Access::Erase) {
-        let required =
-            if operation.access == Access::Fetch { Required::True } else { Required::False };
+    if let Some(required) = idempotency_key(operation) {
         let name = header::IDEMPOTENCY_KEY;
-        let schema = IdempotencyKey::schema();
-        parameters.push(parameter(name, ParameterIn::Header, required, schema));
+        let mut key = parameter(name, ParameterIn::Header, required, IdempotencyKey::schema());
+        key.description = Some(IDEMPOTENCY_KEY.to_owned());
+        parameters.push(key);
     }
     if matches!(operation.access, Access::Fetch | Access::ReadUser) {
         // The limits of a user's name hold after it is decoded.
@@ -320,6 +321,17 @@ fn parameters(operation: &Operation) -> Vec<Parameter> {
         parameters.push(user);
     }
     parameters
+}
+
+/// Whether the operation takes an idempotency key, and whether every caller must send one.
+fn idempotency_key(operation: &Operation) -> Option<Required> {
+    match operation.access {
+        Access::Fetch | Access::Keys if operation.method == HttpMethod::Post => {
+            Some(Required::True)
+        }
+        Access::Remove | Access::Erase => Some(Required::False),
+        _ => None,
+    }
 }
 
 fn success(reply: &Reply) -> (&'static str, Response) {
@@ -339,14 +351,7 @@ fn success(reply: &Reply) -> (&'static str, Response) {
 fn other(response: ResponseBuilder, media_type: &str) -> ResponseBuilder {
     let of_type = |name| Content::new(Some(ObjectBuilder::new().schema_type(name)));
     match media_type {
-        EVENT_STREAM => {
-            // OpenAPI 3.2 calls this `itemSchema`.
-            let item = json!(Ref::from_schema_name(<Event as ToSchema>::name()));
-            let mut content = of_type(Type::String);
-            content.extensions =
-                Some(ExtensionsBuilder::new().add("x-oai-itemSchema", item).build());
-            response.description(EVENTS).content(media_type, content)
-        }
+        EVENT_STREAM => response.description(EVENTS).content(media_type, of_type(Type::String)),
         OCTET_STREAM => response.content(media_type, bytes()),
         "application/json" => response.content(media_type, of_type(Type::Object)),
         _ if media_type.starts_with("text/") => response.content(media_type, of_type(Type::String)),
@@ -364,6 +369,7 @@ fn bytes() -> Content {
 fn routed(response: ResponseBuilder) -> ResponseBuilder {
     let leader = ObjectBuilder::new().schema_type(Type::String).into();
     [
+        (header::EPOCH, Epoch::schema(), "It is higher after a restore from a backup."),
         (header::SHARD, ShardId::schema(), "The shard that answered."),
         (header::LEADER, leader, "Public address of the shard's leader, if known."),
         (header::INDEX, LogIndex::schema(), "Log index of the commit, if there was one."),
@@ -387,7 +393,7 @@ fn problems(operation: &Operation, auth_codes: &[Code]) -> BTreeMap<u16, BTreeSe
     if matches!(operation.reply, Reply::Routed(_) | Reply::RoutedEmpty) {
         codes.push(NoQuorum);
     }
-    if operation.access == Access::Fetch {
+    if idempotency_key(operation) == Some(Required::True) {
         codes.extend([IdempotencyKeyMissing, MalformedHeader]);
     }
     if operation.is_for_operators() {
@@ -427,18 +433,80 @@ mod tests {
     #[test]
     fn every_event_is_described_and_no_rust_item_is_named() {
         let described = described();
-        let events = described["components"]["schemas"]["Event"]["oneOf"].as_array().unwrap();
-        let names: Vec<_> = events
-            .iter()
-            .map(|event| described.pointer(&event["$ref"].as_str().unwrap()[1..]).unwrap())
-            .map(|schema| schema["properties"]["event"]["enum"][0].clone())
-            .collect();
-        assert_eq!(names, Event::NAMES);
+        let schemas = described["components"]["schemas"].as_object().unwrap();
+        for event in Event::NAMES {
+            let is_event = |schema: &Value| schema["properties"]["event"]["enum"][0] == event;
+            let (name, _) = schemas.iter().find(|(_, schema)| is_event(schema)).unwrap();
+            assert!(EVENTS.contains(name), "{name}");
+        }
         assert!(
             !["crate::", "oncekey_types::", "[`"]
                 .iter()
                 .any(|fragment| described.to_string().contains(fragment))
         );
+    }
+
+    /// All objects in `value`, at any depth.
+    fn objects(value: &Value) -> Vec<&Value> {
+        match value {
+            Value::Object(fields) => fields.values().flat_map(objects).chain([value]).collect(),
+            Value::Array(items) => items.iter().flat_map(objects).collect(),
+            _ => Vec::new(),
+        }
+    }
+
+    #[test]
+    fn the_description_has_nothing_that_breaks_generated_clients() {
+        let described = described();
+        for schema in objects(&described) {
+            if schema["type"] == "integer" || schema["type"][0] == "integer" {
+                assert_eq!(schema["format"], "int64", "{schema}");
+                assert!(schema.get("maximum").is_none_or(Value::is_i64), "{schema}");
+            }
+            if let Some(choices) = schema["oneOf"].as_array() {
+                let types = choices.iter().filter(|choice| choice["type"] != "null");
+                assert_eq!(types.count(), 1, "{schema}");
+            }
+        }
+        for keyword in ["x-oai-", "prefixItems", "anyOf"] {
+            assert!(!described.to_string().contains(keyword), "{keyword}");
+        }
+
+        // Only the name of an event is fixed.
+        for schema in objects(&described["components"]["schemas"]) {
+            assert!(schema["pattern"].is_null() && schema["enum"][1].is_null(), "{schema}");
+        }
+        let schemes = objects(&described["components"]["securitySchemes"]);
+        assert_eq!(schemes.iter().filter(|scheme| scheme["scheme"] == "bearer").count(), 1);
+    }
+
+    #[test]
+    fn no_two_types_have_the_same_name() {
+        let replies = OPERATIONS.iter().filter_map(|operation| match operation.reply {
+            Reply::Json(schemas) | Reply::Routed(schemas) => Some(schemas),
+            _ => None,
+        });
+        let requests = OPERATIONS.iter().filter_map(|operation| operation.request);
+        let described = components().schemas;
+        for (name, schema) in requests.chain(replies).flat_map(|schemas| schemas()) {
+            assert!(described[&name] == schema, "rename one {name} with `schema(as = …)`");
+        }
+    }
+
+    #[test]
+    fn the_reference_page_lists_exactly_the_endpoints() {
+        let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/http-api.md");
+        let page = fs::read_to_string(page).unwrap();
+        let rows = page.lines().filter_map(|line| line.strip_prefix("| `")?.split_once("` |"));
+        let listed: BTreeSet<_> =
+            rows.flat_map(|(cell, _)| cell.split("`, `")).map(str::to_owned).collect();
+
+        let mut served = BTreeSet::new();
+        for (path, item) in described()["paths"].as_object().unwrap() {
+            let methods = item.as_object().unwrap().keys();
+            served.extend(methods.map(|method| format!("{} {path}", method.to_uppercase())));
+        }
+        assert_eq!(listed, served);
     }
 
     /// Except for those of builds with failpoints.
@@ -489,7 +557,7 @@ mod tests {
     #[test]
     fn every_error_code_and_credential_is_described() {
         let described = described();
-        let text = described.to_string();
+        let text = described["paths"].to_string();
         for code in Code::ALL {
             let is_of_no_operation = code == &MethodNotAllowed;
             assert_eq!(text.contains(&format!("`{code}`")), !is_of_no_operation, "{code}");

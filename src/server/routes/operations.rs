@@ -10,7 +10,7 @@ use oncekey_api::{
     backup as backup_types, bundle, check as check_types, cluster as cluster_types, device,
     diagnosis as diagnosis_types,
     event::EVENT_STREAM,
-    import as import_types, path, report, user,
+    import as import_types, keys as key_types, path, report, user,
 };
 use oncekey_types::{key, limits};
 use utoipa::{
@@ -25,7 +25,7 @@ use crate::{
     app::App,
     auth::Access,
     handlers::{
-        admin, backup, bundles, check, cluster, devices, diagnosis, events, import,
+        admin, backup, bundles, check, cluster, devices, diagnosis, events, import, keys,
         metrics::{self, CONTENT_TYPE},
         reports, restore, status_page, tlog, users, version,
     },
@@ -176,16 +176,19 @@ impl Operation {
 const ONE_TIME_PREKEYS: &[Code] =
     &[PreKeyIdUsed, PoolFull, LimitExceeded, InvalidKey, InvalidSignature, InsufficientStorage];
 const SIGNED_PREKEY: &[Code] = &[InvalidKey, InvalidSignature, InvalidValidity];
-const IMPORT: &[Code] = &[
-    ImportConflict,
+const PUBLISH: &[Code] = &[
     UserErased,
-    EpochChanged,
     TooManyDevices,
-    SignatureMissing,
-    NotReady,
-    NoQuorum,
-    Overloaded,
+    PoolFull,
+    LimitExceeded,
+    InvalidKey,
+    InvalidSignature,
+    InvalidValidity,
+    Code::InsufficientStorage,
 ];
+const IMPORT: &[Code] = &[ImportConflict, EpochChanged, NotReady, NoQuorum, Overloaded];
+const UNSIGNED_WRITE: &[Code] =
+    &[IdempotencyKeyMissing, MalformedHeader, IdempotencyKeyReused, SignatureMissing];
 const DEVICE_LIST: &[Code] = &[
     DeviceListOutOfOrder,
     DeviceListBrokenChain,
@@ -198,6 +201,18 @@ const DEVICE_LIST: &[Code] = &[
 ];
 
 pub(crate) static OPERATIONS: &[Operation] = &[
+    operation(Post, path::KEYS, "publish_keys", handler!(keys::publish))
+        .summary("Publish the keys of a device that uses libsignal or MLS. Registers a new device, and skips known keys.")
+        .access(Access::Keys)
+        .body(json::<key_types::PublishKeys>)
+        .body_max_bytes(limits::PUBLISH_MAX_BYTES)
+        .replies(Routed(json::<key_types::Published>))
+        .problems(&[&[UnknownDevice, IdentityKeyChanged, StaleSeq, AccountUsesTokens], UNSIGNED_WRITE, PUBLISH]),
+    operation(Get, path::KEYS, "count_keys", handler!(keys::count))
+        .summary("Count the one-time prekeys of a device.")
+        .access(Access::Keys)
+        .replies(Routed(json::<key_types::KeyCounts>))
+        .problems(&[&[UnknownDevice]]),
     operation(Get, path::USER, "user", handler!(users::user))
         .summary("Get the devices and the device list of a user. Consumes no prekey.")
         .access(Access::ReadUser)
@@ -210,7 +225,7 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .access(Access::Erase)
         .query(QueryParams::Erasure)
         .replies(RoutedEmpty)
-        .problems(&[&[MalformedHeader, UnknownUser]]),
+        .problems(&[&[MalformedHeader, UnknownUser, SignatureMissing]]),
     operation(Get, path::DIAGNOSIS, "diagnosis", handler!(diagnosis::diagnosis))
         .summary("Diagnose why senders can or cannot reach a user: devices, pools, rate limits and the transparency log. \
                Consumes no prekey.")
@@ -225,7 +240,7 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .replies(Json(json::<user::Users>))
         .problems(&[&[LimitExceeded, ReplyTooLarge]]),
     operation(Put, path::DEVICE, "register", handler!(devices::register))
-        .summary("Register a device, or replace its registration.")
+        .summary("Register a device with keys in Oncekey's format, or replace its registration.")
         .access(Access::Register)
         .body(json::<device::Register>)
         .replies(Routed(json::<device::Registered>))
@@ -240,9 +255,9 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .access(Access::Remove)
         .query(QueryParams::Removal)
         .replies(RoutedEmpty)
-        .problems(&[&[UnknownUser, UnknownDevice, SeqMissing, StaleSeq, RegistrationChanged], &[RemovalNotAllowed]]),
+        .problems(&[&[UnknownUser, UnknownDevice, SeqMissing, StaleSeq, RegistrationChanged], &[RemovalNotAllowed], UNSIGNED_WRITE]),
     operation(Put, path::SIGNED_PREKEY, "replace_signed_prekey", handler!(devices::replace_signed_prekey))
-        .summary("Replace the signed prekey of a device.")
+        .summary("Replace the signed prekey of a device with keys in Oncekey's format.")
         .access(Access::Device)
         .body(json::<device::ReplaceSignedPreKey>)
         .replies(Routed(json::<device::Pool>))
@@ -258,7 +273,7 @@ pub(crate) static OPERATIONS: &[Operation] = &[
             SIGNED_PREKEY,
         ]),
     operation(Post, path::ONE_TIME_PREKEYS, "add_one_time_prekeys", handler!(devices::add_one_time_prekeys))
-        .summary("Add one-time prekeys to a pool of a device, or replace that pool.")
+        .summary("Add one-time prekeys to a pool of a device with keys in Oncekey's format, or replace that pool.")
         .access(Access::Device)
         .body(json::<device::AddOneTimePreKeys>)
         .replies(Routed(json::<device::Pool>))
@@ -274,7 +289,7 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .problems(&[&[UnknownUser, UnknownDevice]]),
     operation(Put, path::ACCESS_KEY, "put_access_key", handler!(devices::put_access_key))
         .summary("Set or rotate the access key of the device's user, with which contacts make anonymous requests.")
-        .access(Access::Device)
+        .access(Access::AnyDevice)
         .body(json::<device::PutAccessKey>)
         .replies(RoutedEmpty)
         .problems(&[&[UnknownUser, UnknownDevice, RegistrationChanged, DeviceNotListed, StaleAccessKey, LimitExceeded]]),
@@ -439,15 +454,15 @@ pub(crate) static OPERATIONS: &[Operation] = &[
     operation(Post, path::IMPORT, "import_device", handler!(import::import))
         .summary("Import a device and its keys from another prekey server.")
         .body(json::<import_types::Device>)
-        .body_max_bytes(limits::IMPORT_LINE_MAX_BYTES)
+        .body_max_bytes(limits::PUBLISH_MAX_BYTES)
         .replies(Json(json::<import_types::Imported>))
-        .problems(&[IMPORT, ONE_TIME_PREKEYS, SIGNED_PREKEY]),
+        .problems(&[IMPORT, PUBLISH]),
     operation(Post, path::IMPORT_DRY_RUN, "import_dry_run", handler!(import::dry_run))
         .summary("Check whether a device would be imported. Changes nothing.")
         .body(json::<import_types::Device>)
-        .body_max_bytes(limits::IMPORT_LINE_MAX_BYTES)
+        .body_max_bytes(limits::PUBLISH_MAX_BYTES)
         .replies(Json(json::<import_types::Imported>))
-        .problems(&[IMPORT, ONE_TIME_PREKEYS, SIGNED_PREKEY]),
+        .problems(&[IMPORT, PUBLISH]),
 ];
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Rewrites the OpenAPI description for readers and generators of clients that know nothing of Rust.
 //!
 //! utoipa derives schemas from our types, with their doc comments. These have links to Rust items, and some of the
-//! schemas are valid but beyond what generators understand. `tests/external/python_client.sh` tries the result.
+//! schemas are valid but beyond what generators understand. `tests/external/generated_clients` tries the result.
 
 use serde_json::{Map, Value, json};
 
@@ -18,6 +18,7 @@ pub(super) fn rewrite(mut document: Value) -> Value {
     visit(&mut document, &original);
     if let Some(Value::Object(schemas)) = document.pointer_mut("/components/schemas") {
         variants_as_schemas(schemas);
+        schemas.values_mut().filter_map(Value::as_object_mut).for_each(allow_additions);
     }
     // The order of keys would otherwise depend on the features of serde_json.
     document.sort_all_objects();
@@ -32,6 +33,7 @@ fn visit(value: &mut Value, document: &Value) {
                 *text = without_links(text);
             }
             tuple_as_array(object);
+            integer_as_int64(object);
             if let Some(Value::Array(parts)) = object.get_mut("allOf") {
                 parts.iter_mut().for_each(|part| flattened_enum_as_object(part, document));
             }
@@ -41,18 +43,47 @@ fn visit(value: &mut Value, document: &Value) {
     }
 }
 
-/// Makes each variant that has a title a schema of that name. openapi-python-client would otherwise make its class
-/// twice, and then drop it.
+/// Replaces each enum with data by a schema for each variant that has a title. The code that is
+/// generated for `oneOf` needs a further library in Go, and refuses new variants.
 fn variants_as_schemas(schemas: &mut Map<String, Value>) {
-    let mut named = Map::new();
-    let enums = schemas.values_mut().filter_map(|schema| schema.get_mut("oneOf")?.as_array_mut());
-    for variant in enums.flatten() {
-        if let Some(title) = variant["title"].as_str().map(str::to_owned) {
-            let reference = json!({"$ref": format!("#/components/schemas/{title}")});
-            named.insert(title, std::mem::replace(variant, reference));
-        }
+    let enums = schemas.values().filter_map(|schema| schema["oneOf"].as_array());
+    let with_title =
+        |variant: &Value| Some((variant["title"].as_str()?.to_owned(), variant.clone()));
+    let mut variants = enums.flatten().filter_map(with_title).collect();
+    schemas.retain(|_, schema| schema.get("oneOf").is_none());
+    schemas.append(&mut variants);
+}
+
+/// Lets a generated client read a reply to which a later version has added a value or a field.
+fn allow_additions(schema: &mut Map<String, Value>) {
+    schema.remove("pattern");
+
+    if let Some(Value::Array(values)) = schema.remove("enum") {
+        let names: Vec<_> = values.iter().filter_map(Value::as_str).collect();
+        let meaning = schema.get("description").and_then(Value::as_str).unwrap_or_default();
+        let description = format!("{meaning} This version knows `{}`.", names.join("`, `"));
+        schema.insert("description".to_owned(), description.trim_start().into());
+        schema.insert("examples".to_owned(), values.into());
     }
-    schemas.append(&mut named);
+
+    // This is the default of JSON Schema, but clients for Go and Java assume the opposite.
+    if schema.contains_key("properties") || schema.contains_key("allOf") {
+        schema.entry("additionalProperties").or_insert(true.into());
+    }
+}
+
+/// Gives every integer 64 bits. Generators have only signed types, and take 32 bits by default.
+fn integer_as_int64(schema: &mut Map<String, Value>) {
+    let is_integer = |kind: &Value| kind == "integer" || kind[0] == "integer";
+    if !schema.get("type").is_some_and(is_integer) {
+        return;
+    }
+    schema.insert("format".to_owned(), "int64".into());
+
+    // The bound becomes a literal in generated code, so it must fit the type.
+    if schema.get("maximum").is_some_and(|maximum| !maximum.is_i64()) {
+        schema.remove("maximum");
+    }
 }
 
 /// Replaces each link to a Rust item by its name, or by its value if it is a constant.

@@ -1,17 +1,19 @@
 //! Checks that do not depend on the state. The server makes the same checks before it proposes.
 
+use std::collections::BTreeSet;
+
 use oncekey_types::{
     ByteString, PreKeyKind,
     key::{OneTimePreKey, SignedPreKey},
     limits::{
         DEVICE_LIST_MAX_BYTES, DEVICES_PER_USER_MAX, IDENTITY_KEY_MAX_BYTES, KEY_PACKAGE_MAX_BYTES,
-        KEY_PACKAGES_PER_FETCH_MAX_BYTES, POOL_MAX_BYTES, PREKEY_KINDS_MAX, PUBLIC_KEY_MAX_BYTES,
-        UPLOAD_MAX,
+        KEY_PACKAGES_PER_FETCH_MAX_BYTES, POOL_MAX, POOL_MAX_BYTES, PREKEY_KINDS_MAX,
+        PUBLIC_KEY_MAX_BYTES, UPLOAD_MAX,
     },
 };
 
 use crate::{
-    command::{AddOneTimePreKeys, DeviceList, Fetch, Register},
+    command::{AddOneTimePreKeys, DeviceList, Fetch, PoolUpload, PublishKeys, Register},
     outcome::{Malformed, Refusal},
     record::account::{Account, DeviceEntry},
     retry::Retry,
@@ -19,10 +21,8 @@ use crate::{
 
 pub(super) fn register(command: &Register) -> Result<(), Refusal> {
     within(&command.info.identity_key.key, IDENTITY_KEY_MAX_BYTES)?;
-    if !(command.authentication_key.0.is_empty() && command.authentication_signature.0.is_empty()) {
-        key(&command.authentication_key)?;
-        key(&command.authentication_signature)?;
-    }
+    key(&command.authentication_key)?;
+    key(&command.authentication_signature)?;
     if let Some(signed) = &command.info.signed_prekey {
         signed_prekey(signed)?;
     }
@@ -40,13 +40,34 @@ pub(super) fn signed_prekey(signed: &SignedPreKey) -> Result<(), Refusal> {
 }
 
 pub(super) fn upload(command: &AddOneTimePreKeys) -> Result<(), Refusal> {
-    if command.one_time_prekeys.is_empty() && command.last_resort.is_none() && !command.replace {
+    if command.one_time_prekeys.is_empty() && !command.replace {
         return Err(Refusal::Malformed { what: Malformed::OneTimePreKeys });
     }
-    if let Some(last_resort) = &command.last_resort {
-        one_time_prekey(command.kind, &last_resort.prekey)?;
+    if command.kind.is_key_package() {
+        return Err(Refusal::Malformed { what: Malformed::Kinds });
     }
     one_time_prekeys(command.kind, &command.one_time_prekeys)
+}
+
+pub(super) fn publish(command: &PublishKeys) -> Result<(), Refusal> {
+    within(&command.identity_key.key, IDENTITY_KEY_MAX_BYTES)?;
+    command.signed_prekey.iter().try_for_each(signed_prekey)?;
+    if let Some(authentication) = command.authentication() {
+        key(&authentication.key)?;
+        key(&authentication.signature)?;
+    }
+    let mut kinds = BTreeSet::new();
+    for pool in &command.pools {
+        let is_repeated = !kinds.insert(pool.kind);
+        if is_repeated || pool.last_resort.as_ref().is_some_and(|key| key.kind != pool.kind) {
+            return Err(Refusal::Malformed { what: Malformed::Kinds });
+        }
+        if pool.one_time_prekeys.len() > POOL_MAX {
+            return Err(Refusal::Malformed { what: Malformed::OneTimePreKeys });
+        }
+        pool.prekeys().try_for_each(|key| one_time_prekey(pool.kind, key))?;
+    }
+    Ok(())
 }
 
 fn one_time_prekeys(kind: PreKeyKind, keys: &[OneTimePreKey]) -> Result<(), Refusal> {
@@ -75,22 +96,22 @@ pub(super) fn kinds(entry: &DeviceEntry, new: PreKeyKind) -> Result<(), Refusal>
 }
 
 /// Records the size of new KeyPackages in `entry`, which must already have a pool for them. `count` keys remain in that
-/// pool. Refuses the upload if the pool, or a fetch from all devices of the user, could become too large.
+/// pool, and the `appended` ones join them. Refuses the upload if the pool, or
+/// a fetch from all devices of the user, could become too large.
 pub(super) fn key_package_bytes(
     account: &Account,
     entry: &mut DeviceEntry,
+    upload: &PoolUpload,
     count: u32,
-    command: &AddOneTimePreKeys,
+    appended: &[OneTimePreKey],
 ) -> Result<(), Refusal> {
-    if !command.kind.is_key_package() {
+    if !upload.kind.is_key_package() {
         return Ok(());
     }
-    let last_resort = command.last_resort.iter().map(|last_resort| &last_resort.prekey);
-    let packages = command.one_time_prekeys.iter().chain(last_resort);
-    let lengths = packages.map(|package| package.key.0.len() as u64);
+    let lengths = upload.prekeys().map(|package| package.key.0.len() as u64);
     entry.largest_key_package = lengths.fold(entry.largest_key_package, u64::max);
 
-    let given = u32::try_from(command.one_time_prekeys.len()).unwrap_or(u32::MAX);
+    let given = u32::try_from(appended.len()).unwrap_or(u32::MAX);
     let limit =
         u32::try_from(POOL_MAX_BYTES as u64 / entry.largest_key_package.max(1)).unwrap_or(u32::MAX);
     if given > limit.saturating_sub(count) {

@@ -1,68 +1,31 @@
-//! Tries writes on a copy of the state, so that a dry run is judged by the same rules as the writes themselves.
+//! Tries a publish on a copy of the state, so that a dry run follows the same rules as the write.
 
 use std::collections::HashMap;
 
-use oncekey_types::{LogIndex, RegistrationId, TimestampMs, UserId};
+use oncekey_types::{LogIndex, TimestampMs};
 use serde::{Deserialize, Serialize};
 
 use super::{Bounds, BundleMode, IdempotencyIndex, Machine, overlay::Overlay};
 use crate::{
     ApplyFault,
-    command::{AddOneTimePreKeys, Command, Policy, Register},
-    outcome::{Outcome, Refusal},
+    command::{Command, Policy, PublishKeys},
+    outcome::Outcome,
     record::{idempotency::IdempotencyRecord, meta::MetaKey},
     state::StateRead,
 };
 
-/// The writes of one device for a dry run, in order.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DryRun {
-    pub user: UserId,
     /// As in a [`Batch`](crate::command::Batch).
     pub wall: TimestampMs,
     pub policy: Policy,
-    /// The device's registration, unless the first write makes it.
-    pub registration: Option<RegistrationId>,
-    pub writes: Vec<PlannedWrite>,
+    pub publish: PublishKeys,
 }
 
-/// A write that is planned before the registration of its device is known.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum PlannedWrite {
-    Register(Box<Register>),
-    /// An upload whose `registration` is filled in when the command is built.
-    Upload(AddOneTimePreKeys),
-}
-
-impl PlannedWrite {
-    /// The command for a device that has this `registration` by now.
-    pub fn command(self, registration: Option<RegistrationId>) -> Command {
-        match self {
-            Self::Register(register) => Command::Register(register),
-            Self::Upload(upload) => Command::AddOneTimePreKeys(AddOneTimePreKeys {
-                registration: registration.unwrap_or(upload.registration),
-                ..upload
-            }),
-        }
-    }
-}
-
-/// The position of the first write that would be refused, and why.
-pub(crate) fn first_refusal(
-    state: &impl StateRead,
-    dry_run: &DryRun,
-) -> Result<Option<(usize, Refusal)>, ApplyFault> {
+pub(crate) fn outcome(state: &impl StateRead, dry_run: &DryRun) -> Result<Outcome, ApplyFault> {
     let mut no_retries = IdempotencyIndex::default();
     let mut machine = Machine::for_dry_run(state, dry_run.policy, dry_run.wall, &mut no_retries)?;
-    let mut registration = dry_run.registration;
-    for (position, write) in dry_run.writes.iter().enumerate() {
-        match machine.apply(&write.clone().command(registration))? {
-            Outcome::Refused(refusal) => return Ok(Some((position, refusal))),
-            Outcome::Registered(registered) => registration = Some(registered.registration),
-            _ => {}
-        }
-    }
-    Ok(None)
+    machine.apply(&Command::PublishKeys(dry_run.publish.clone().into()))
 }
 
 impl<'a, S: StateRead> Machine<'a, S> {
@@ -88,6 +51,7 @@ impl<'a, S: StateRead> Machine<'a, S> {
                 tags: Vec::new(),
                 taken: Vec::new(),
                 index: LogIndex(0),
+                receipts: Vec::new(),
             },
             retried: HashMap::new(),
             observations: Vec::new(),

@@ -13,20 +13,21 @@
 
 use oncekey_types::{ByteString, RegistrationId, UserHash, UserId};
 
-use super::{CommandError, Machine, restore::first_registration};
+use super::{CommandError, Machine, restore::first_registration, rights::check_authentication};
 use crate::{
     ApplyFault,
-    command::Erase,
+    command::{Erase, Token},
     digest::{self, ErasedTag, KeyTag},
     outcome::{Outcome, Refusal},
     record::{
         Kind,
-        account::{Account, AccountKey, DeviceListKey},
+        account::{Account, AccountKey, Authentication, DeviceListKey},
         callers::CallerOverflowKey,
         device::DeviceKey,
         erased::{Erased, ErasedKey},
         former::FormerDevicesKey,
         missing,
+        published::PublishedKeysKey,
     },
     state::StateRead,
 };
@@ -35,7 +36,14 @@ impl<S: StateRead> Machine<'_, S> {
     /// Erases a name even if it has no user, because an import may still bring one.
     pub(super) fn erase(&mut self, command: &Erase) -> Result<Outcome, CommandError> {
         let user = &command.user;
-        self.erase_once(user, digest::erasure(user, &command.idempotency_key))?;
+        let erasure = digest::erasure(user, &command.idempotency_key);
+        let is_retry = self.erased(user)?.is_some_and(|erased| erased.erasures.contains(erasure));
+        if command.by != Token::Operator && !is_retry {
+            check_authentication(&self.account_or_new(user)?, Authentication::Tokens)?;
+        }
+
+        // From here on the command is accepted.
+        self.erase_once(user, erasure)?;
         let first = self.new_account(user)?.next_registration.unwrap_or(RegistrationId(u32::MAX));
         // At a retry, the name may have its next owner already, and a restore may have raised `first` above that one.
         let owner = self.records.read(&AccountKey(user))?;
@@ -55,7 +63,10 @@ impl<S: StateRead> Machine<'_, S> {
             return Ok(());
         }
         erased.add(user, erasure);
-        if let Some(account) = self.records.read(&AccountKey(user))? {
+        if let Some(mut account) = self.records.read(&AccountKey(user))? {
+            for entry in account.devices.clone() {
+                self.retire_published_keys(user, &mut account, entry.device)?;
+            }
             let keyed = |tag| digest::erased_key(user, tag);
             erased.identities.extend(self.identities(user, &account)?.into_iter().map(keyed));
             erased.prekeys.extend(self.take_used_keys(user, &account)?.into_iter().map(keyed));
@@ -77,8 +88,12 @@ impl<S: StateRead> Machine<'_, S> {
         Ok(erased.filter(|erased| erased.has_name(user)))
     }
 
+    pub(super) fn account_or_new(&mut self, user: &UserId) -> Result<Account, ApplyFault> {
+        self.records.read(&AccountKey(user))?.map_or_else(|| self.new_account(user), Ok)
+    }
+
     /// The account of a user who has none yet.
-    pub(super) fn new_account(&mut self, user: &UserId) -> Result<Account, ApplyFault> {
+    fn new_account(&mut self, user: &UserId) -> Result<Account, ApplyFault> {
         let Erased { next_registration, resets, .. } = self.erased(user)?.unwrap_or_default();
         let first = first_registration(self.meta.origin.epoch());
         #[cfg(any(test, feature = "test-util"))]
@@ -122,6 +137,10 @@ impl<S: StateRead> Machine<'_, S> {
         for entry in &mut account.devices {
             self.empty_pools(user, entry);
             self.records.delete(&DeviceKey(user, entry.device));
+            self.records.delete(&PublishedKeysKey(user, entry.device));
+        }
+        for device in self.records.read(&FormerDevicesKey(user))?.unwrap_or_default().devices {
+            self.records.delete(&PublishedKeysKey(user, device));
         }
         self.delete_issued_keys(user, account.last_fetch)?;
         if let Some(number) = account.tlog_number {

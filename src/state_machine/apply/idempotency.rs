@@ -1,26 +1,28 @@
 //! Idempotency records: a retried fetch gets the same one-time prekeys, with the devices' current reusable keys.
+//! A retried publish or removal gets the outcome in its receipt.
 //!
 //! A batch appends one record and deletes a bounded number of expired ones. The next batch continues the deletion.
 
 use std::collections::hash_map::Entry;
 
 use oncekey_types::{
-    LogIndex, Seq, TimestampMs, UserId, key::SignedPreKey, limits::BATCH_COMMANDS_MAX,
+    ByteString, LogIndex, Seq, TimestampMs, UserId, key::SignedPreKey, limits::BATCH_COMMANDS_MAX,
 };
 
 use super::{BundleMode, CommandError, Machine, Observation, overlay::Overlay};
 use crate::{
     ApplyFault,
-    command::{Caller, Fetch},
+    command::{Caller, Fetch, WriteId},
     digest::{self, IdempotencyTag},
-    outcome::{Bundle, Fetched, OneTimePreKeyResult, Refusal},
+    outcome::{Bundle, Fetched, OneTimePreKeyResult, Outcome, Refusal},
     record::{
-        Kind,
+        Key as _, Kind,
         account::AccountKey,
         device::{Device, DeviceKey},
         idempotency::{IdempotencyQueue, IdempotencyRecord, IdempotencyRecordKey, Taken},
         missing,
         pool::{PreKeyChunkKey, chunk_keys},
+        receipt::{Receipt, ReceiptKey},
     },
     retry::{Issued, Retry},
     state::StateRead,
@@ -46,7 +48,8 @@ impl IdempotencyTags {
     pub(super) fn of(command: &Fetch) -> Self {
         let key = &command.idempotency_key;
         let tag = |user| match &command.caller {
-            Caller::Identified(caller) => digest::idempotency(caller, key, user),
+            Caller::Identified(caller) => digest::idempotency(Some(caller), key, user),
+            Caller::Backend => digest::idempotency(None, key, user),
             Caller::Anonymous(_) => digest::anonymous_idempotency(&command.user, key),
         };
         Self { alone: tag(None), one_of_many: tag(Some(&command.user)) }
@@ -59,6 +62,31 @@ impl IdempotencyTags {
 }
 
 impl<S: StateRead> Machine<'_, S> {
+    /// Carries out a `write` with `apply`, unless it is a retry. Refusals leave no receipt.
+    pub(super) fn write_once(
+        &mut self,
+        write: &WriteId,
+        apply: impl FnOnce(&mut Self) -> Result<Outcome, CommandError>,
+    ) -> Result<Outcome, CommandError> {
+        let Some(key) = ReceiptKey::of(write, self.meta.origin.epoch()) else { return apply(self) };
+        if let Some(receipt) = self.records.read(&key)? {
+            return Ok(receipt.outcome_for(write));
+        }
+
+        let receipt = Receipt { digest: write.digest, outcome: apply(self)? };
+        self.records.write(&key, &receipt);
+        self.queue_receipt(key.to_bytes().into());
+        Ok(receipt.outcome)
+    }
+
+    /// Lets the receipt with this `key` expire with the open record.
+    pub(super) fn queue_receipt(&mut self, key: ByteString) {
+        self.record.receipts.push(key);
+        if self.record.requests() >= BATCH_COMMANDS_MAX {
+            self.close_record();
+        }
+    }
+
     /// What an earlier attempt of this request took, with the index of its batch; none if there was no attempt.
     /// Refuses another request with the same idempotency key.
     pub(super) fn taken_before(
@@ -139,7 +167,7 @@ impl<S: StateRead> Machine<'_, S> {
     ) -> Result<Fetched, ApplyFault> {
         let bundles = self.bundles(user, &taken.issued)?;
         let signed = bundles.iter().filter_map(|bundle| bundle.info.signed_prekey.as_ref());
-        self.observations.extend(signed.map(|signed| observe(self.wall, signed)));
+        self.observations.extend(signed.filter_map(|signed| observe(self.wall, signed)));
         self.remember(tag, taken);
         Ok(Fetched { index: self.record.index, repeated: false, device_list_seq, bundles })
     }
@@ -160,23 +188,24 @@ impl<S: StateRead> Machine<'_, S> {
         self.idempotency_index.insert(tag, self.meta.idempotency_queue.tail);
         self.record.tags.push(tag);
         self.record.taken.push(taken);
-        if self.record.tags.len() >= BATCH_COMMANDS_MAX {
+        if self.record.requests() >= BATCH_COMMANDS_MAX {
             self.close_record();
         }
     }
 
     /// Appends the open record to the queue, unless it is empty.
     fn close_record(&mut self) {
-        if self.record.tags.is_empty() {
+        if self.record.requests() == 0 {
             return;
         }
         let queue = &mut self.meta.idempotency_queue;
         queue.expires.get_or_insert(self.record.expires);
-        queue.fetches += self.record.tags.len() as u64;
+        queue.requests += self.record.requests() as u64;
         queue.tail += 1;
         self.records.write(&IdempotencyRecordKey(queue.tail - 1), &self.record);
         self.record.tags.clear();
         self.record.taken.clear();
+        self.record.receipts.clear();
     }
 
     /// Builds the bundles, unless no caller on this node waits for them.
@@ -213,7 +242,7 @@ impl<S: StateRead> Machine<'_, S> {
     /// too many.
     pub(super) fn end_batch(&mut self, commands: usize) -> Result<(), ApplyFault> {
         self.close_record();
-        while self.meta.idempotency_queue.fetches > self.bounds.idempotent_fetches {
+        while self.meta.idempotency_queue.requests > self.bounds.idempotent_fetches {
             self.delete_oldest()?;
         }
         let mut left = if commands == 0 { DELETED_MAX } else { commands * DELETED_PER_COMMAND };
@@ -224,23 +253,24 @@ impl<S: StateRead> Machine<'_, S> {
         Ok(())
     }
 
-    /// Deletes the first record, with the chunks whose last key its fetches took, and returns the number of
-    /// these fetches.
+    /// Deletes the first record, with its receipts and the chunks whose last key its fetches took.
+    /// Returns the number of its requests.
     fn delete_oldest(&mut self) -> Result<usize, ApplyFault> {
         let queue = self.meta.idempotency_queue;
         let record = read(&mut self.records, queue.head)?;
         self.records.delete(&IdempotencyRecordKey(queue.head));
         record.taken.iter().for_each(|taken| self.delete_emptied_chunks(taken));
         let head = queue.head + 1;
-        let deleted = record.taken.len();
+        let deleted = record.requests();
+        record.receipts.into_iter().for_each(|key| self.records.delete_raw(key.0));
         let mut expires = None;
         if head < queue.tail {
             let next = IdempotencyRecordKey(head);
             let next = self.records.read_with(&next, IdempotencyRecord::expires_of)?;
             expires = Some(next.ok_or_else(|| missing(Kind::Idempotency))?);
         }
-        let fetches = queue.fetches.saturating_sub(deleted as u64);
-        self.meta.idempotency_queue = IdempotencyQueue { head, expires, fetches, ..queue };
+        let requests = queue.requests.saturating_sub(deleted as u64);
+        self.meta.idempotency_queue = IdempotencyQueue { head, expires, requests, ..queue };
         Ok(deleted)
     }
 
@@ -292,10 +322,11 @@ fn read<S: StateRead>(
     Ok(record.ok_or_else(|| missing(Kind::Idempotency))?)
 }
 
-fn observe(now: TimestampMs, signed_prekey: &SignedPreKey) -> Observation {
+/// Returns `None` for a signed prekey without dates.
+fn observe(now: TimestampMs, signed_prekey: &SignedPreKey) -> Option<Observation> {
     let now_s = now.0 / 1000;
-    Observation::SignedPreKey {
-        age_s: now_s.saturating_sub(signed_prekey.created.0),
-        is_expired: signed_prekey.expires.0 <= now_s,
-    }
+    Some(Observation::SignedPreKey {
+        age_s: now_s.saturating_sub(signed_prekey.created?.0),
+        is_expired: signed_prekey.expires?.0 <= now_s,
+    })
 }

@@ -91,7 +91,7 @@ impl IdempotencyIndex {
     /// Adds a tag of the record `number`, which is the last one of the queue.
     pub(super) fn insert(&mut self, tag: IdempotencyTag, number: u64) {
         let hash = self.hasher.hash_one(tag.0);
-        if self.parts.back().is_none_or(|part| part.len == part.capacity) {
+        if self.parts.back().is_none_or(|part| !part.has_room_for(number)) {
             let others = self.parts.iter().map(|part| part.len).sum::<usize>();
             self.parts.push_back(Part::new(others.clamp(PART_MIN, PART_MAX), number));
         }
@@ -112,10 +112,15 @@ impl IdempotencyIndex {
 impl Part {
     fn new(capacity: usize, first_record: u64) -> Self {
         let slots = vec![0; capacity + capacity / 2];
-        // Each record has at least one tag.
         let record_mask =
             u32::try_from(capacity).map_or(u32::MAX, |most| u32::MAX >> most.leading_zeros());
         Self { slots, record_mask, len: 0, capacity, first_record, last_record: first_record }
+    }
+
+    /// Whether a tag of the record `number` fits. Records with only receipts have no tags, so a part
+    /// can run out of record numbers before it runs out of slots.
+    fn has_room_for(&self, number: u64) -> bool {
+        self.len < self.capacity && number - self.first_record < u64::from(self.record_mask)
     }
 
     fn find(&self, hash: u64) -> impl Iterator<Item = u64> {

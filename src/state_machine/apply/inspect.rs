@@ -15,7 +15,7 @@ use crate::{
     },
     record::{
         Kind,
-        account::{Account, AccountKey, Authentication, DeviceEntry},
+        account::{Account, AccountKey, DeviceEntry},
         device::{Device, DeviceKey},
         missing,
         pool::{Cursor, PreKeyChunk, PreKeyChunkKey},
@@ -73,7 +73,7 @@ impl<S: StateRead> Machine<'_, S> {
         let pools = kinds.into_iter().map(|kind| self.inspect_pool(user, entry, &record, kind));
         Ok(InspectedDevice {
             device: entry.device,
-            signs: Authentication::of(&record.authentication_key) == Authentication::Signatures,
+            signs: !record.authentication_key.0.is_empty(),
             is_listed: entry.is_listed,
             last_active: entry.last_active,
             signed_prekey: signed_prekey.map(|signed| InspectedSignedPreKey {
@@ -146,5 +146,6 @@ fn last_resort_expires(info: &DeviceInfo, kind: PreKeyKind) -> Option<UnixSecond
     let uploaded = info.last_resort.iter().find(|prekey| prekey.kind == kind);
     let with_kem_prekey = info.signed_prekey.as_ref().filter(|signed| signed.kem.is_some());
     let of_signed_prekey = with_kem_prekey.filter(|_| kind.has_last_resort_in_signed_prekey());
-    uploaded.map(|prekey| prekey.expires).max(of_signed_prekey.map(|signed| signed.expires))
+    let expires = of_signed_prekey.map(|signed| signed.expires.unwrap_or(UnixSeconds(u64::MAX)));
+    uploaded.map(|prekey| prekey.expires).max(expires)
 }

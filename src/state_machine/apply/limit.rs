@@ -49,6 +49,10 @@ const SMALL_POOL: u32 = 8;
 /// user's own, so it allows half as many fetches.
 const ANONYMOUS_TOKENS: u64 = 2;
 
+/// Fetches of KeyPackages that cost a caller one token. A sender needs one session with a device,
+/// but a KeyPackage for each group.
+const KEY_PACKAGES_PER_TOKEN: u64 = 5;
+
 /// All that the limit of a pool needs to know about a caller.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum CallerClass {
@@ -59,7 +63,7 @@ pub(super) enum CallerClass {
 impl From<&Caller> for CallerClass {
     fn from(caller: &Caller) -> Self {
         match caller {
-            Caller::Identified(_) => Self::Identified,
+            Caller::Identified(_) | Caller::Backend => Self::Identified,
             Caller::Anonymous(_) => Self::Anonymous,
         }
     }
@@ -109,7 +113,11 @@ impl<S: StateRead> Machine<'_, S> {
         {
             let caller = digest::caller(&command.user, caller);
             let full_at = self.caller_full_at(&command.user, account, caller)?;
-            let Some(full_at) = take_tokens(full_at, 1, policy.per_caller, now) else {
+            let mut cost_ms = policy.per_caller.refill_ms;
+            if command.kinds.iter().all(|kind| kind.is_key_package()) {
+                cost_ms = cost_ms.div_ceil(KEY_PACKAGES_PER_TOKEN);
+            }
+            let Some(full_at) = take(full_at, cost_ms, capacity_ms(policy.per_caller), now) else {
                 return Ok(None);
             };
             charge.caller = Some(CallerBucket { caller, full_at });
@@ -239,6 +247,10 @@ impl<S: StateRead> Machine<'_, S> {
     }
 }
 
+fn capacity_ms(policy: BucketPolicy) -> u64 {
+    policy.refill_ms.saturating_mul(u64::from(policy.capacity))
+}
+
 fn is_enabled(policy: BucketPolicy) -> bool {
     policy.capacity > 0 && policy.refill_ms > 0
 }
@@ -250,7 +262,7 @@ fn allowance(
     policy: BucketPolicy,
     now: TimestampMs,
 ) -> Allowance {
-    let capacity_ms = policy.refill_ms.saturating_mul(u64::from(policy.capacity));
+    let capacity_ms = capacity_ms(policy);
     let cost_ms = policy.refill_ms.saturating_mul(tokens);
     let used_ms = full_at.0.saturating_sub(now.0);
     Allowance {
@@ -267,8 +279,7 @@ fn take_tokens(
     policy: BucketPolicy,
     now: TimestampMs,
 ) -> Option<TimestampMs> {
-    let capacity_ms = policy.refill_ms.saturating_mul(u64::from(policy.capacity));
-    take(full_at, policy.refill_ms.saturating_mul(tokens), capacity_ms, now)
+    take(full_at, policy.refill_ms.saturating_mul(tokens), capacity_ms(policy), now)
 }
 
 /// When the bucket is full again after taking tokens that refill in `cost_ms`; `None` when it has too few.

@@ -3,7 +3,10 @@
 //! - **Time.** Log time is the highest time of any batch so far; it never goes back. Wall clocks do
 //!   not change it.
 //! - **Cluster version.** It is the highest of any batch so far, and a rule of a later version applies only from then on.
-//! - **One-time prekeys.** A key that was uploaded once is refused: by its hash, while that is among the user's last
+//! - **Publishes** are the writes of devices that use libsignal or MLS; see `publish`. They
+//!   skip known keys. A publish or an unsigned removal leaves a receipt, so that a retry changes
+//!   nothing. A signed publish also needs a higher `seq`.
+//! - **Native uploads.** A key that was uploaded once is refused: by its hash, while that is among the user's last
 //!   ones (`used_keys`), and otherwise by its id (`used_ids`). Both are remembered after the registration has ended.
 //! - **Sequence numbers** may be only a little above the last one, so that one write cannot use them all up.
 //! - **Device lists.** Once a user has a device list, a device counts only while the current list has
@@ -15,22 +18,22 @@
 //! - **Rights.** See `rights`.
 //! - **Fetch.** A command pops one key of each kind asked for from each device, oldest first, or refuses and
 //!   pops nothing. Expired keys are deleted instead.
-//!   The result is stored for retries, until it expires or [`IDEMPOTENT_FETCHES_PER_SHARD_MAX`] newer fetches exist.
+//!   The result is stored for retries, until it expires or [`IDEMPOTENT_FETCHES_PER_SHARD_MAX`] newer requests exist.
 //!   While it is stored, a retry takes no key and succeeds whatever has changed in the account, unless it has an
 //!   outdated access key. Refusals are not stored.
 //! - **Access keys.** See `access_key`.
 //! - **Rate limits.** A fetch is charged to the limit of the target user, to that of (target, caller),
 //!   and to that of each pool (see `limit`). Over a limit, it returns the bundles without one-time
 //!   prekeys. When all pools are empty, it is not charged.
-//! - **Writes of a device.** `seq` grows within a registration. A retry changes nothing and gets
+//! - **Native writes.** `seq` grows within a registration. A retry changes nothing and gets
 //!   the first answer. A retry is a write with the same `seq` and digest, or one that repeats the
 //!   current signed prekey or the keys of the last upload under any `seq`.
 //! - **Registrations.** A registration names the current one and is refused when that has changed,
 //!   so a late duplicate of an old registration does not replace a newer one. These are not ordered
 //!   by `seq`, because a device that lost its state does not know it. But once a device was removed,
 //!   the same keys need a higher `seq` under its device id, so that a late duplicate does not bring it back.
-//! - **Imported devices** are registered like any other, but never under a device id that the user has had.
-//! - **Removals** name a registration. If that registration no longer exists, the removal counts as a retry and
+//! - **Imported devices** are published like any other, but never under a device id that the user has had.
+//! - **Signed removals** name a registration. If that registration no longer exists, the removal counts as a retry and
 //!   succeeds.
 //! - **Erasure.** See `erase`.
 //! - **Ownership.** A shard first checks that it owns the command's user, and refuses otherwise. See `split`.
@@ -38,7 +41,7 @@
 //! - **Transparency log.** See `tlog`.
 //! - **Cost.** The work for a command is proportional to its size and to the pool that it replaces
 //!   or removes, plus a bounded number of expired records to delete. An erasure also reads the idempotency records of
-//!   the fetches that took keys of its user.
+//!   the fetches that took keys of its user, and a publish reads the hashes of the user's keys.
 //!
 //! The server has verified the tokens and signatures of requests before.
 
@@ -50,10 +53,12 @@ mod fetch;
 mod idempotency;
 mod idempotency_index;
 pub(crate) mod inspect;
+mod known_keys;
 mod limit;
 mod list;
 mod overlay;
 mod pool;
+mod publish;
 mod register;
 mod restore;
 mod rights;
@@ -75,7 +80,7 @@ use oncekey_types::{
 use crate::{
     ApplyFault,
     command::{Batch, Command, Policy},
-    outcome::{Outcome, PoolState, Refusal},
+    outcome::{Outcome, PoolState, PoolSummary, Refusal},
     record::{
         CorruptRecord, Kind,
         account::{Account, AccountKey, DeviceEntry},
@@ -165,6 +170,8 @@ struct Bounds {
     callers_in_overflow: usize,
     /// Uploaded keys in one record.
     used_keys: u64,
+    /// Recent keys of one device id. They include its current signed and last-resort prekeys.
+    published_keys: usize,
     /// Device lists that a user may put at once.
     lists: u32,
 }
@@ -179,6 +186,7 @@ impl Bounds {
         callers_in_account: 10,
         callers_in_overflow: OVERFLOW_CALLERS_MAX,
         used_keys: CHUNK_TAGS_MAX as u64,
+        published_keys: 4096,
         lists: 32,
     };
 }
@@ -223,6 +231,7 @@ fn apply_within(
             tags: Vec::with_capacity(commands),
             taken: Vec::with_capacity(commands),
             index,
+            receipts: Vec::new(),
         },
         retried: HashMap::new(),
         observations: Vec::with_capacity(2 * commands),
@@ -297,6 +306,10 @@ impl<S: StateRead> Machine<'_, S> {
             Command::Ingest(command) => self.ingest(command),
             Command::Erase(command) => self.erase(command),
             Command::PutAccessKey(command) => self.put_access_key(command),
+            Command::PublishKeys(command) => {
+                self.write_once(&command.write, |machine| machine.publish_keys(command))
+            }
+            Command::RemoveKeys(command) => self.remove_keys(command),
         }
     }
 
@@ -390,6 +403,17 @@ pub(crate) fn pool_state(record: &Device, entry: &DeviceEntry, kind: PreKeyKind)
         signed_prekey: record.info.signed_prekey.as_ref().map(|signed| signed.id),
         filled: history.map_or(0, |history| history.filled),
         highest_accepted: history.and_then(|history| history.ids.highest()),
+    }
+}
+
+pub(crate) fn pool_summary(record: &Device, pool: &Cursor) -> PoolSummary {
+    let history = record.history(pool.kind);
+    PoolSummary {
+        kind: pool.kind,
+        count: pool.count(),
+        filled: history.map_or(0, |history| history.filled),
+        uploads: history.map_or(0, |history| history.uploads),
+        last_resort: record.info.last_resort_id(pool.kind),
     }
 }
 

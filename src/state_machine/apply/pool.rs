@@ -45,7 +45,9 @@ impl<S: StateRead> Machine<'_, S> {
         keys: &[OneTimePreKey],
         expires: &[UnixSeconds],
     ) -> Result<(), ApplyFault> {
-        let Some(last) = keys.last() else { return Ok(()) };
+        if keys.is_empty() {
+            return Ok(());
+        }
         let registration = entry.registration;
         let kind = history.ids.kind;
         let cursor = entry.pool_mut(kind);
@@ -67,36 +69,53 @@ impl<S: StateRead> Machine<'_, S> {
         }
         cursor.full_at = TimestampMs(0);
         cursor.reserved = super::limit::reserved(cursor.count());
-        history.ids.insert(keys.iter().map(|key| key.id));
-        history.last_id = Some(last.id);
         history.filled = cursor.count();
         history.uploads = history.uploads.wrapping_add(1);
         Ok(())
     }
 
-    /// Deletes the keys that wait in a pool. The caller writes the entry.
+    /// Deletes the keys that wait in a pool, from the position `tail` on. The caller writes the entry.
     ///
     /// The keys that were handed out stay where they are, because retries of their fetches refer to them. Nothing
     /// refers to the positions of the others, so the next keys take these.
-    pub(super) fn drop_waiting_keys(
+    pub(super) fn truncate_pool(
         &mut self,
         user: &UserId,
         registration: RegistrationId,
         cursor: &mut Cursor,
+        tail: u64,
     ) -> Result<(), ApplyFault> {
         let kind = cursor.kind;
-        let mut numbers = cursor.chunks();
-        let handed_out = usize::try_from(cursor.head % chunk_keys(kind)).unwrap_or(usize::MAX);
-        if handed_out > 0 {
-            let key = PreKeyChunkKey::at(user, registration, kind, cursor.head);
+        let staying = usize::try_from(tail % chunk_keys(kind)).unwrap_or(usize::MAX);
+        if staying > 0 {
+            let key = PreKeyChunkKey::at(user, registration, kind, tail);
             let mut chunk = self.records.read(&key)?.ok_or_else(|| missing(Kind::PreKeyChunk))?;
-            chunk.keys.truncate(handed_out);
+            chunk.keys.truncate(staying);
             self.records.write(&key, &chunk);
-            numbers.start += 1;
         }
-        self.delete_chunks(user, registration, kind, numbers);
-        cursor.tail = cursor.head;
+        let emptied = tail.div_ceil(chunk_keys(kind))..cursor.chunks().end;
+        self.delete_chunks(user, registration, kind, emptied);
+        cursor.tail = tail;
         Ok(())
+    }
+
+    /// Deletes the waiting key at `position` of a pool whose keys do not expire. The last key takes
+    /// its place, so that a small command cannot make every replica rewrite a large pool.
+    pub(super) fn swap_remove_key(
+        &mut self,
+        user: &UserId,
+        registration: RegistrationId,
+        cursor: &mut Cursor,
+        position: u64,
+    ) -> Result<(), ApplyFault> {
+        let kind = cursor.kind;
+        let key = PreKeyChunkKey::at(user, registration, kind, position);
+        let mut chunk = self.records.read(&key)?.unwrap_or_default();
+        let offset = usize::try_from(position % chunk_keys(kind)).unwrap_or(usize::MAX);
+        let removed = chunk.keys.get_mut(offset).ok_or_else(|| missing(Kind::PreKeyChunk))?;
+        *removed = self.key_at(user, registration, kind, cursor.tail - 1)?;
+        self.records.write(&key, &chunk);
+        self.truncate_pool(user, registration, cursor, cursor.tail - 1)
     }
 
     /// Skips the expired keys at the start of a pool. It also skips keys that expire soon, unless the newest key does

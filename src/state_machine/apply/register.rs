@@ -2,7 +2,7 @@
 //! registering.
 
 use oncekey_types::{
-    DeviceId, PreKeyKind, RegistrationId, UnixSeconds, UserId, key::SignedPreKey,
+    DeviceId, PreKeyKind, RegistrationId, Seq, UnixSeconds, UserId, key::SignedPreKey,
     limits::SEQ_JUMP_MAX,
 };
 
@@ -10,34 +10,32 @@ use super::{
     CommandError, Machine, check,
     list::AccountKeyChange,
     pool_state,
-    rights::chooses_authentication,
-    used_ids::{Uploader, items, last_resort_id},
+    rights::check_seq,
+    used_ids::{Uploader, items},
     used_keys::NewKey,
-    write::{check_registration, check_seq},
+    write::check_registration,
 };
 use crate::{
     ApplyFault,
-    command::{DeviceList, Register, RemoveDevice, Token},
-    digest::{self, InstallationTag, UploadMode},
-    outcome::{Outcome, PoolState, PreKeyRef, Refusal, Registered},
+    command::{DeviceList, ListedDevice, Register, RemoveDevice, RemoveKeys, Token, WriteId},
+    digest::{self, UploadMode},
+    outcome::{Outcome, Refusal, Registered},
     record::{
         Kind,
         account::{Account, AccountKey, Authentication, DeviceEntry, DeviceListKey},
         device::{Device, DeviceKey, Upload},
         former::{FormerDevices, FormerDevicesKey},
         missing,
+        published::PublishedKeysKey,
     },
     state::StateRead,
 };
 
 /// The effects of a registration that has passed all checks.
-struct Accepted {
-    registration: RegistrationId,
-    is_listed: bool,
+pub(super) struct Accepted {
+    pub(super) entry: DeviceEntry,
     /// The device that is evicted to make room for the new one.
-    displaced: Option<DeviceId>,
-    /// Whether the user's device list is deleted, because the account uses tokens from now on.
-    ends_list: bool,
+    pub(super) evicted: Option<DeviceId>,
 }
 
 impl<S: StateRead> Machine<'_, S> {
@@ -53,44 +51,43 @@ impl<S: StateRead> Machine<'_, S> {
             let pool = device.registration_answer;
             return Ok(Outcome::Registered(Registered { registration, pool }));
         }
-        // An export may have devices that this cluster has never seen, so the check is by user id.
-        if command.by.token == Token::Import && self.erased(user)?.is_some() {
-            return Err(Refusal::ImportOfErasedUser.into());
-        }
         self.check_not_erased(user, &command.info.identity_key.key)?;
-        let account = match self.records.read(&AccountKey(user))? {
-            Some(account) => account,
-            None => self.new_account(user)?,
-        };
+        let account = self.account_or_new(user)?;
         if command.follows != current && !self.reclaims_device_id(command, &account)? {
             return Err(Refusal::RegistrationChanged { current }.into());
         }
         let follows = previous.as_ref().filter(|_| command.follows.is_some());
-        self.may_register(command, &account, follows.map(|(device, _)| device))?;
-        let mut former = self.records.read(&FormerDevicesKey(user))?.unwrap_or_default();
-        // A later export may have other keys for the device, so the check is by device id.
-        if command.by.token == Token::Import && former.may_have(command.device) {
-            return Err(Refusal::ImportOfFormerDevice.into());
+        let new = ListedDevice {
+            device: command.device,
+            identity_key: command.info.identity_key.clone(),
+            authentication_key: command.authentication_key.clone(),
+        };
+        self.may_register(user, &command.by, &new, &account, follows.map(|(device, _)| device))?;
+        if command.device_list.is_some() && !account.devices.is_empty() {
+            self.may_put_list(user, &account, &command.by)?;
         }
         check::jump(command.tag.seq.0, 0, SEQ_JUMP_MAX)?;
-        if command.follows.is_none()
-            && let Some(last) = former.last_seq(installation(command))
-            && command.tag.seq <= last
-        {
-            return Err(Refusal::StaleSeq { given: command.tag.seq, last }.into());
+        if command.follows.is_none() {
+            self.check_former_seq(user, &new, command.tag.seq)?;
         }
-        let accepted = self.find_place(command, &account)?;
+        let accepted = self.find_place(user, &account, &new, command.device_list.as_ref())?;
+        let mut former = self.records.read(&FormerDevicesKey(user))?.unwrap_or_default();
         if let Some((replaced, _)) = &previous {
             former.remember(command.device, replaced);
         }
-        let record = self.new_device(command, accepted.registration);
+        let record = Device {
+            is_native: true,
+            authentication_key: command.authentication_key.clone(),
+            authentication_signature: command.authentication_signature.clone(),
+            ..Device::new(command.info.clone(), accepted.entry.registration, command.tag, self.wall)
+        };
         self.check_keys(command, &account, &former, &record)?;
         if let Some(list) = &command.device_list {
             self.check_list(user, &account, list, AccountKeyChange::Forbidden)?;
         }
 
         // From here on the command is accepted.
-        Ok(self.put_device(command, account, previous, record, &accepted)?)
+        Ok(self.put_device(command, account, previous, record, accepted)?)
     }
 
     /// Checks the ids and the public keys of a registration that is to become this `record`.
@@ -102,45 +99,63 @@ impl<S: StateRead> Machine<'_, S> {
         record: &Device,
     ) -> Result<(), CommandError> {
         let Register { ref user, device, one_time_prekeys: ref keys, .. } = *command;
-        // The last-resort prekey may keep its id, because a registration may keep that prekey.
-        let uploader = Uploader { user, account, former, device, record, pools: None };
-        let ids: Vec<(PreKeyRef, _)> = items(keys).map(|(item, key)| (item, key.id)).collect();
-        self.check_ids(&uploader, PreKeyKind::X25519, &ids)?;
+        self.check_ids(&Uploader { account, former, device, record }, PreKeyKind::X25519, keys)?;
         self.check_room(0, keys)?;
         self.check_unused(user, account, None, &new_keys(command))
     }
 
-    /// Decides whether the user has room for the device, and which device to evict if not.
-    fn find_place(
+    /// Refuses a late duplicate of a registration that has ended. A device with another
+    /// authentication key may reuse the device id and the identity key, and count `seq` from 1.
+    pub(super) fn check_former_seq(
         &mut self,
-        command: &Register,
+        user: &UserId,
+        new: &ListedDevice,
+        given: Seq,
+    ) -> Result<(), CommandError> {
+        let former = self.records.read(&FormerDevicesKey(user))?.unwrap_or_default();
+        let tag = digest::installation(new.device, &new.identity_key, &new.authentication_key);
+        match former.last_seq(tag) {
+            Some(last) if given <= last => Err(Refusal::StaleSeq { given, last }.into()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Decides whether the user has room for the `new` device, and which device to evict if not.
+    pub(super) fn find_place(
+        &mut self,
+        user: &UserId,
         account: &Account,
+        new: &ListedDevice,
+        next_list: Option<&DeviceList>,
     ) -> Result<Accepted, CommandError> {
-        let user = &command.user;
-        let ends_list = chooses_authentication(&command.by, account)
-            && Authentication::of(&command.authentication_key) == Authentication::Tokens;
-        let list = match &command.device_list {
-            None if !ends_list => self.stored_list(user, account)?,
-            list => list.clone(),
-        };
-        let is_listed = list.as_ref().is_none_or(|list| is_on(list, command));
+        let stored_list = self.stored_list(user, account)?;
+        let list = next_list.or(stored_list.as_ref());
+        let is_listed = list
+            .is_none_or(|list| list.has(new.device, &new.identity_key, &new.authentication_key));
         let limit = self.bounds.devices_per_user;
-        let mut displaced = None;
-        if !account.has(command.device) && account.devices.len() >= limit as usize {
-            if !is_listed {
-                return Err(Refusal::TooManyDevices { limit }.into());
-            }
+        let mut evicted = None;
+        if !account.has(new.device) && account.devices.len() >= limit as usize {
             if let Some(list) = list {
-                displaced = self.newest_unlisted(user, account, &list)?;
+                evicted = self.newest_unlisted(user, account, list)?;
             }
-            displaced = displaced.or(self.longest_expired(account));
-            if displaced.is_none() {
+            evicted = evicted.or(self.longest_expired(account));
+            if !is_listed || evicted.is_none() {
                 return Err(Refusal::TooManyDevices { limit }.into());
             }
         }
+
         let registration =
             account.next_registration.ok_or(Refusal::TooManyDevices { limit: u32::MAX })?;
-        Ok(Accepted { registration, is_listed, displaced, ends_list })
+        let entry = DeviceEntry {
+            device: new.device,
+            registration,
+            pools: Vec::new(),
+            last_active: self.wall.to_seconds(),
+            signed_prekey_expires: UnixSeconds(0),
+            is_listed,
+            largest_key_package: 0,
+        };
+        Ok(Accepted { entry, evicted })
     }
 
     /// Writes a registration that was checked, replacing the `previous` one with the same device id.
@@ -150,62 +165,54 @@ impl<S: StateRead> Machine<'_, S> {
         mut account: Account,
         previous: Option<(Device, DeviceEntry)>,
         mut record: Device,
-        accepted: &Accepted,
+        accepted: Accepted,
     ) -> Result<Outcome, ApplyFault> {
         let user = &command.user;
-        let device = command.device;
-        let Accepted { registration, is_listed, displaced, ends_list } = *accepted;
-        let authentication = Authentication::of(&command.authentication_key);
-        // A new account has `resets` only if an erased user had its name. The transparency log may still have that
-        // user's list, so it needs a new entry.
-        if account.resets > 0 && self.records.read(&AccountKey(user))?.is_none() {
-            self.queue_for_tlog(user, &mut account);
-        }
-        if account.devices.is_empty() {
-            account.authentication = Some(authentication);
-        }
-        if ends_list {
-            self.delete_list(user, &mut account);
-        }
-        let mut pools = Vec::new();
-        if let Some((old, mut entry)) = previous {
-            self.end_registration(user, &mut account, &old, &mut entry)?;
+        let Accepted { mut entry, evicted } = accepted;
+        if let Some((old, mut old_entry)) = previous {
+            self.end_registration(user, &mut account, &old, &mut old_entry)?;
             if command.follows.is_some() {
                 record.first_registration = old.first_registration;
-                // Only a device that signs keeps its (now empty) pools. If it uses tokens, an attacker with a stolen
-                // token may have created pools up to the limit on kinds.
-                if authentication == Authentication::Signatures {
-                    pools = entry.pools;
-                }
+                entry.pools = old_entry.pools;
+                entry.pools.retain(|pool| !pool.kind.is_key_package());
             }
         }
-        let signed_prekey = command.info.signed_prekey.as_ref();
-        let mut entry = DeviceEntry {
-            device,
-            registration,
-            pools,
-            last_active: self.wall.to_seconds(),
-            signed_prekey_expires: signed_prekey.map_or(UnixSeconds(0), |signed| signed.expires),
-            is_listed,
-            largest_key_package: 0,
-        };
         self.put_first_keys(command, &mut account, &mut entry, &mut record)?;
-        self.records.write(&DeviceKey(user, device), &record);
-        if let Some(displaced) = displaced {
-            let (record, _) =
-                self.find_device(user, displaced)?.ok_or_else(|| missing(Kind::Device))?;
-            self.discard(user, &mut account, displaced, &record)?;
-        }
-        account.set_device(entry);
-        account.next_registration = registration.0.checked_add(1).map(RegistrationId);
+        self.records.write(&DeviceKey(user, command.device), &record);
+
+        account.authentication = Some(Authentication::Signatures);
+        self.add_device(user, &mut account, entry, evicted)?;
         if let Some(list) = &command.device_list {
             self.put_list(user, &mut account, list)?;
         }
-        self.meta.is_used = true;
         self.start_tlog(user, &mut account);
-        self.count_devices(user, account.devices.len())?;
         self.records.write(&AccountKey(user), &account);
         Ok(record.last_outcome)
+    }
+
+    /// Adds the `entry` of a new registration to the account, which the caller writes.
+    pub(super) fn add_device(
+        &mut self,
+        user: &UserId,
+        account: &mut Account,
+        entry: DeviceEntry,
+        evicted: Option<DeviceId>,
+    ) -> Result<(), ApplyFault> {
+        // A new account has `resets` only if an erased user had its name. The transparency log may still have that
+        // user's list, so it needs a new entry.
+        if account.resets > 0 && self.records.read(&AccountKey(user))?.is_none() {
+            self.queue_for_tlog(user, account);
+        }
+        if let Some(evicted) = evicted {
+            let (record, _) =
+                self.find_device(user, evicted)?.ok_or_else(|| missing(Kind::Device))?;
+            self.discard(user, account, evicted, &record)?;
+        }
+
+        account.next_registration = entry.registration.0.checked_add(1).map(RegistrationId);
+        account.set_device(entry);
+        self.meta.is_used = true;
+        self.count_devices(user, account.devices.len())
     }
 
     /// Stores the prekeys of a registration, and saves the response in its `record` for retries.
@@ -218,15 +225,12 @@ impl<S: StateRead> Machine<'_, S> {
     ) -> Result<(), ApplyFault> {
         let kind = PreKeyKind::X25519;
         let keys = &command.one_time_prekeys;
-        if command.info.signed_prekey.is_some() {
-            // Creates the pool even without keys, so that the device is asked to fill it.
-            entry.pool_mut(kind);
-        }
-        if let Some(id) = last_resort_id(&command.info, PreKeyKind::MlKem1024) {
-            record.history_mut(PreKeyKind::MlKem1024, account.keys_uploaded).ids.insert([id]);
+        if let Some(signed_prekey) = &command.info.signed_prekey {
+            entry.note_signed_prekey(signed_prekey);
         }
         if !keys.is_empty() {
             let history = record.history_mut(kind, account.keys_uploaded);
+            history.ids.insert(keys.iter().map(|key| key.id));
             self.push_keys(&command.user, entry, history, keys, &[])?;
         }
         let pool = pool_state(record, entry, kind);
@@ -277,7 +281,6 @@ impl<S: StateRead> Machine<'_, S> {
         let old = &device.info;
         let has_same_keys = command.authentication_key == device.authentication_key
             && new.identity_key == old.identity_key
-            && new.registration_id == old.registration_id
             && new.signed_prekey.as_ref().map(SignedPreKey::keys)
                 == old.signed_prekey.as_ref().map(SignedPreKey::keys)
             && upload_digest(command) == device.upload.as_ref().map(|upload| upload.digest);
@@ -302,7 +305,7 @@ impl<S: StateRead> Machine<'_, S> {
         }
         let (mut record, entry) = self.device(user, device)?;
         let mut account = self.account(user)?;
-        self.may_remove(command, &account, &record, &entry)?;
+        self.may_remove(command, &account, &entry)?;
         // A device must not escape its removal by registering again and again.
         let is_by_another =
             command.by.signer.as_ref().is_some_and(|signer| signer.device != device);
@@ -320,10 +323,38 @@ impl<S: StateRead> Machine<'_, S> {
         // The removal is a write, so it uses up its `seq`, too.
         record.last_tag.seq = command.seq.unwrap_or(record.last_tag.seq);
         self.discard(user, &mut account, device, &record)?;
-        // This lets an operator reset an account whose account key is lost or belongs to an attacker. At a node without
-        // authentication everybody counts as an operator, so there a `seq` shows that the device removes itself.
-        let is_by_operator = command.by.token == Token::Operator && command.seq.is_none();
-        if is_by_operator && account.devices.is_empty() {
+        // At a node without authentication everybody counts as an operator, so there a `seq` shows
+        // that the device removes itself.
+        let by = if command.seq.is_some() { Token::Device(device) } else { command.by.token };
+        self.finish_removal(user, account, by)
+    }
+
+    pub(super) fn remove_keys(&mut self, command: &RemoveKeys) -> Result<Outcome, CommandError> {
+        let RemoveKeys { user, device, idempotency_key, by } = command.clone();
+        // A removal has no content, and no publish has this digest.
+        let write = WriteId { user, device, idempotency_key, digest: [0; 32] };
+        let user = &write.user;
+        self.write_once(&write, |machine| {
+            let mut account = machine.account_or_new(user)?;
+            machine.may_remove_keys(command, &account)?;
+
+            // From here on the command is accepted.
+            let Some((record, _)) = machine.find_device(user, device)? else {
+                return Ok(Outcome::DeviceRemoved);
+            };
+            machine.discard(user, &mut account, device, &record)?;
+            machine.finish_removal(user, account, by)
+        })
+    }
+
+    fn finish_removal(
+        &mut self,
+        user: &UserId,
+        mut account: Account,
+        by: Token,
+    ) -> Result<Outcome, CommandError> {
+        // This lets an operator reset an account whose account key is lost or belongs to an attacker.
+        if by == Token::Operator && account.devices.is_empty() {
             account.authentication = None;
             self.delete_list(user, &mut account);
         }
@@ -348,12 +379,12 @@ impl<S: StateRead> Machine<'_, S> {
         let mut entry = account.devices.remove(position);
         self.end_registration(user, account, record, &mut entry)?;
         self.records.delete(&DeviceKey(user, device));
-        Ok(())
+        self.retire_published_keys(user, account, device)
     }
 
     /// Empties the pools of a registration that is removed or replaced, and ends its account key reset. Its `seq`
     /// and its ids are remembered.
-    fn end_registration(
+    pub(super) fn end_registration(
         &mut self,
         user: &UserId,
         account: &mut Account,
@@ -361,7 +392,10 @@ impl<S: StateRead> Machine<'_, S> {
         entry: &mut DeviceEntry,
     ) -> Result<(), ApplyFault> {
         let mut former = self.records.read(&FormerDevicesKey(user))?.unwrap_or_default();
-        former.remember(entry.device, record);
+        let forgotten = former.remember(entry.device, record);
+        if let Some(forgotten) = forgotten.filter(|device| !account.has(*device)) {
+            self.records.delete(&PublishedKeysKey(user, forgotten));
+        }
         self.records.write(&FormerDevicesKey(user), &former);
         if account.is_resetting_account_key(entry) {
             account.account_key_reset = None;
@@ -388,38 +422,6 @@ impl<S: StateRead> Machine<'_, S> {
         });
         Ok(unlisted.map(|(entry, _)| entry.device))
     }
-
-    /// The record of a registration before it has any prekeys.
-    fn new_device(&self, command: &Register, registration: RegistrationId) -> Device {
-        let kind = PreKeyKind::X25519;
-        let pool =
-            PoolState { kind, count: 0, filled: 0, signed_prekey: None, highest_accepted: None };
-        Device {
-            info: command.info.clone(),
-            first_registration: registration,
-            installation: installation(command),
-            histories: Vec::new(),
-            authentication_key: command.authentication_key.clone(),
-            authentication_signature: command.authentication_signature.clone(),
-            signed_prekey_accepted: self.wall,
-            registration_tag: command.tag,
-            registration_answer: pool,
-            signed_prekey_answer: pool,
-            upload: None,
-            last_tag: command.tag,
-            last_outcome: Outcome::Registered(Registered { registration, pool }),
-        }
-    }
-}
-
-/// A new device may reuse a device id and an identity key, and counts `seq` from 1. So an installation is identified
-/// by its authentication key, or else by the signed prekey that it registers with.
-fn installation(command: &Register) -> InstallationTag {
-    let own_key = match &command.info.signed_prekey {
-        Some(signed) if command.authentication_key.0.is_empty() => &signed.key,
-        _ => &command.authentication_key,
-    };
-    digest::installation(command.device, &command.info.identity_key, own_key)
 }
 
 fn new_keys(command: &Register) -> Vec<NewKey> {

@@ -5,8 +5,8 @@
 //!
 //! - pools start empty, and the used ids and the hashes of used keys are restored. These ids are refused permanently,
 //!   because the old cluster may have accepted them again, for keys whose hashes are not in the backup;
-//! - a write with keys names the epoch that they were made for and is refused in any other, so a late retry of a write
-//!   to the old cluster cannot add keys;
+//! - a native write with keys names the epoch that they were made for and is refused in any other, so a late retry of a write
+//!   to the old cluster cannot add keys. A publish names no epoch, so a backend must drop it (ADR 13);
 //! - registration ids continue from the restore's time in seconds and far above those of the
 //!   backup, so that none repeats, neither from the old cluster nor from another restore of the
 //!   same backup;
@@ -38,6 +38,7 @@ use crate::{
         erased::ErasedKey,
         former::FormerDevicesKey,
         pool::Cursor,
+        published::PublishedKeysKey,
         scan::hash_in,
         used_keys::UsedKeysKey,
     },
@@ -182,6 +183,9 @@ impl<S: StateRead> Machine<'_, S> {
                 }
                 BackupRecord::UsedKeys(user, number, hashes) => {
                     self.records.write(&UsedKeysKey(&user, number), &hashes);
+                }
+                BackupRecord::PublishedKeys(user, device, hashes) => {
+                    self.records.write(&PublishedKeysKey(&user, device), &hashes);
                 }
                 BackupRecord::FormerDevices(user, mut former) => {
                     former.forget_keys();

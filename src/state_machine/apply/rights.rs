@@ -8,24 +8,25 @@
 //!
 //! - **Signatures or tokens.** The first device of an account decides how all of them authenticate. This choice remains
 //!   when the devices remove themselves, because a stolen token can remove a device that uses tokens. The choice is
-//!   cleared when an operator removes the last device, or the account system approves an account key reset of an
-//!   account without devices. Only devices that sign can have a device list.
+//!   cleared when an operator removes the last device, or the account system approves a device that signs for an
+//!   account without devices. Only devices that sign can have a device list. No token and no
+//!   backend can publish for them, remove them or erase their user.
 //! - **Devices in charge.** The [listed](crate::command::DeviceList::has) devices are in charge of an account; without
 //!   a device list, the oldest device is. A device that an attacker adds with a stolen token is never in charge while
 //!   one of the user's own devices is, and the devices in charge can remove it.
 //! - **Objections.** A listed device can remove any device that is about to reset the account key, even a listed one.
 //!   That needs no token, because whoever has taken over the user's login may have ended all sessions.
 //!
-//! A write of prekeys or of the access key has no credentials here. It names the registration that the server has
+//! A native upload or a write of the access key has no credentials here. It names the registration that the server has
 //! checked it for, and the authentication key of a registration never changes. If the user has a device list, only a
 //! listed device may put the access key.
 
-use oncekey_types::UserId;
+use oncekey_types::{DeviceId, Seq, UserId, limits::SEQ_JUMP_MAX};
 
-use super::{CommandError, Machine};
+use super::{CommandError, Machine, check};
 use crate::{
     ApplyFault,
-    command::{Credentials, Register, RemoveDevice, Token},
+    command::{Credentials, ListedDevice, PublishKeys, RemoveDevice, RemoveKeys, Token},
     outcome::Refusal,
     record::{
         Kind,
@@ -41,17 +42,19 @@ impl<S: StateRead> Machine<'_, S> {
     /// continues, if it is not a first registration.
     pub(super) fn may_register(
         &mut self,
-        command: &Register,
+        user: &UserId,
+        by: &Credentials,
+        new: &ListedDevice,
         account: &Account,
         follows: Option<&Device>,
     ) -> Result<(), CommandError> {
-        let Register { user, by, authentication_key: new_key, .. } = command;
+        let new_key = &new.authentication_key;
+        let may_switch = by.token == Token::AccountKeyReset && account.devices.is_empty();
+        if !may_switch {
+            check_authentication(account, Authentication::Signatures)?;
+        }
         if by.token == Token::Operator {
             return Ok(());
-        }
-        let wanted = Authentication::of(new_key);
-        if !chooses_authentication(by, account) {
-            check_authentication(account, wanted)?;
         }
         let expected_key = follows.map_or(new_key, |device| &device.authentication_key);
         let signed_with = by.signer.as_ref().map_or(&[][..], |signer| &signer.key.0);
@@ -61,9 +64,9 @@ impl<S: StateRead> Machine<'_, S> {
         // The public keys of a removed device and their signatures are public. If a registration could change both keys
         // at once, a device could copy them without holding either private key, and would count as listed.
         let changes_both_keys = follows.is_some_and(|old| {
-            old.authentication_key != *new_key && old.info.identity_key != command.info.identity_key
+            old.authentication_key != *new_key && old.info.identity_key != new.identity_key
         });
-        if wanted == Authentication::Signatures && changes_both_keys {
+        if changes_both_keys {
             return Err(Refusal::BothKeysChanged.into());
         }
         // Only a device in charge may register without a token. Otherwise an attacker's device could use up the user's
@@ -71,11 +74,40 @@ impl<S: StateRead> Machine<'_, S> {
         if by.token == Token::Missing && !self.is_by_device_in_charge(user, account, by)? {
             return Err(Refusal::TokenRequired.into());
         }
-        match (&command.device_list, wanted) {
-            (None, _) => Ok(()),
-            (Some(_), Authentication::Tokens) => Err(Refusal::AccountUsesTokens.into()),
-            (Some(_), Authentication::Signatures) => self.may_put_list(user, account, by),
+        Ok(())
+    }
+
+    /// Refuses a publish that its sender may not make, or that is a replay. A signed one that
+    /// begins an installation must also pass [`may_register`](Self::may_register).
+    pub(super) fn may_publish(
+        &self,
+        command: &PublishKeys,
+        account: &Account,
+        stored: Option<&Device>,
+    ) -> Result<(), Refusal> {
+        let Some(signed) = &command.signed else {
+            return check_authentication(account, Authentication::Tokens);
+        };
+        if let Some(stored) = stored {
+            check_authentication(account, Authentication::Signatures)?;
+            let signed_with = signed.by.signer.as_ref().map(|signer| &signer.key);
+            if signed.by.token != Token::Operator && signed_with != Some(&stored.authentication_key)
+            {
+                return Err(Refusal::SignerMismatch);
+            }
+            if stored.is_native {
+                return Err(Refusal::OtherProtocol);
+            }
+            check_seq(stored, signed.seq)?;
         }
+
+        // A restore loses the last `seq`. The epoch is its time, so this refuses the earlier
+        // publishes of a device that counts them or takes `seq` from its clock.
+        let last = Seq(self.meta.origin.epoch().0);
+        if signed.seq <= last {
+            return Err(Refusal::StaleSeq { given: signed.seq, last });
+        }
+        Ok(())
     }
 
     /// Refuses a first device list, which fixes the account key, unless the oldest device signs the request.
@@ -87,11 +119,8 @@ impl<S: StateRead> Machine<'_, S> {
         account: &Account,
         by: &Credentials,
     ) -> Result<(), CommandError> {
-        if by.token == Token::Operator || account.devices.is_empty() {
-            return Ok(());
-        }
         check_authentication(account, Authentication::Signatures)?;
-        if account.list.is_some() {
+        if by.token == Token::Operator || account.list.is_some() {
             return Ok(());
         }
         if by.token == Token::Missing {
@@ -103,23 +132,16 @@ impl<S: StateRead> Machine<'_, S> {
         Ok(())
     }
 
-    /// Refuses the removal of the device with this `record` and `entry`, unless its credentials allow it.
+    /// Refuses the removal of the device with this `entry`, unless its credentials allow it.
     pub(super) fn may_remove(
         &mut self,
         command: &RemoveDevice,
         account: &Account,
-        record: &Device,
         entry: &DeviceEntry,
     ) -> Result<(), CommandError> {
         let RemoveDevice { user, by, .. } = command;
         if by.token == Token::Operator {
             return Ok(());
-        }
-        if by.signer.is_none() {
-            return match Authentication::of(&record.authentication_key) {
-                Authentication::Tokens => Ok(()),
-                Authentication::Signatures => Err(Refusal::AccountSigns.into()),
-            };
         }
         let signer = self.signer(user, by)?.ok_or(Refusal::SignerMismatch)?;
         if signer.device == entry.device {
@@ -137,6 +159,24 @@ impl<S: StateRead> Machine<'_, S> {
             return Err(Refusal::RemovalNotAllowed.into());
         }
         Ok(())
+    }
+
+    /// Refuses an unsigned removal that its token does not allow.
+    pub(super) fn may_remove_keys(
+        &mut self,
+        command: &RemoveKeys,
+        account: &Account,
+    ) -> Result<(), CommandError> {
+        if command.by != Token::Operator {
+            check_authentication(account, Authentication::Tokens)?;
+        }
+        let is_allowed = match command.by {
+            Token::Missing => false,
+            Token::User | Token::AccountKeyReset | Token::Operator | Token::Backend => true,
+            Token::Device(own) if own == command.device => true,
+            Token::Device(own) => self.oldest_device(&command.user, account)? == Some(own),
+        };
+        if is_allowed { Ok(()) } else { Err(Refusal::RemovalNotAllowed.into()) }
     }
 
     /// The device that has signed the request, if it is still registered with that key.
@@ -161,8 +201,15 @@ impl<S: StateRead> Machine<'_, S> {
         if account.list.is_some() {
             return Ok(signer.is_listed);
         }
-        let devices = self.oldest_first(user, account)?;
-        Ok(devices.first().is_some_and(|(oldest, _)| oldest.device == signer.device))
+        Ok(self.oldest_device(user, account)? == Some(signer.device))
+    }
+
+    fn oldest_device(
+        &mut self,
+        user: &UserId,
+        account: &Account,
+    ) -> Result<Option<DeviceId>, ApplyFault> {
+        Ok(self.oldest_first(user, account)?.first().map(|(entry, _)| entry.device))
     }
 
     /// The devices of an account, oldest first. A device that registers again keeps its age.
@@ -181,15 +228,21 @@ impl<S: StateRead> Machine<'_, S> {
     }
 }
 
-/// Whether a registration may choose again how the devices of `account` authenticate.
-pub(super) fn chooses_authentication(by: &Credentials, account: &Account) -> bool {
-    by.token == Token::AccountKeyReset && account.devices.is_empty()
-}
-
-fn check_authentication(account: &Account, wanted: Authentication) -> Result<(), Refusal> {
+pub(super) fn check_authentication(
+    account: &Account,
+    wanted: Authentication,
+) -> Result<(), Refusal> {
     match account.authentication.filter(|current| *current != wanted) {
         None => Ok(()),
         Some(Authentication::Signatures) => Err(Refusal::AccountSigns),
         Some(Authentication::Tokens) => Err(Refusal::AccountUsesTokens),
     }
+}
+
+pub(super) fn check_seq(device: &Device, given: Seq) -> Result<(), Refusal> {
+    let last = device.last_tag.seq;
+    if given <= last {
+        return Err(Refusal::StaleSeq { given, last });
+    }
+    check::jump(given.0, last.0, SEQ_JUMP_MAX)
 }

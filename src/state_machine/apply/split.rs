@@ -57,7 +57,7 @@ impl<S: StateRead> Machine<'_, S> {
 
         // From here on the command is accepted.
         for part in arrived.parts..self.meta.ingest.map_or(0, |abandoned| abandoned.parts) {
-            for key in self.take_pending(part)?.chunks {
+            for key in self.take_pending(part)?.expiring {
                 self.records.delete_raw(key.0);
             }
         }
@@ -65,12 +65,13 @@ impl<S: StateRead> Machine<'_, S> {
             self.records.write_raw(key, value);
         }
         let Ingest { records, retries, queued_for_tlog, .. } = command;
-        let chunks =
-            records.iter().filter(|record| Kind::of(&record.key) == Some(Kind::PreKeyChunk));
+        let expiring = records.iter().filter(|record| {
+            matches!(Kind::of(&record.key), Some(Kind::PreKeyChunk | Kind::Receipt))
+        });
         let pending = PendingIngest {
             retries: retries.clone(),
             queued_for_tlog: queued_for_tlog.clone(),
-            chunks: chunks.map(|chunk| chunk.key.clone().into()).collect(),
+            expiring: expiring.map(|record| record.key.clone().into()).collect(),
         };
         self.records.write(&PendingIngestKey(arrived.parts), &pending);
         let parts = arrived.parts + 1;
@@ -122,6 +123,11 @@ impl<S: StateRead> Machine<'_, S> {
             let pending = self.take_pending(part)?;
             for retry in pending.retries {
                 self.adopt_retry(retry)?;
+            }
+            for key in pending.expiring {
+                if Kind::of(&key.0) == Some(Kind::Receipt) {
+                    self.queue_receipt(key);
+                }
             }
             for user in &pending.queued_for_tlog {
                 let Some(mut account) = self.records.read(&AccountKey(user))? else { continue };

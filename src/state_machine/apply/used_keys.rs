@@ -1,5 +1,6 @@
 //! Recognises public keys that were uploaded before, by storing the hashes of each user's most recent keys. For older
-//! keys, `used_ids` refuses their ids instead.
+//! keys, `used_ids` refuses their ids instead. The hashes of a libsignal or MLS device arrive
+//! here only when it is removed (`known_keys`).
 
 use std::collections::BTreeSet;
 
@@ -31,7 +32,7 @@ pub(super) struct NewKey {
 }
 
 impl NewKey {
-    /// A one-time prekey, or a last-resort prekey that is uploaded like one.
+    /// A one-time prekey.
     pub(super) fn of(kind: PreKeyKind, (item, key): (PreKeyRef, &OneTimePreKey)) -> Self {
         Self { item, id: Some(key.id), tag: tag(kind, key) }
     }
@@ -85,11 +86,10 @@ impl<S: StateRead> Machine<'_, S> {
         };
         // The device's current reusable keys are compared directly, because their stored hashes may have been dropped.
         found.extend(current.into_iter().flat_map(reusable).filter_map(find));
-        for number in self.first_chunk(account)..=account.keys_uploaded / self.bounds.used_keys {
-            let used = self.records.read(&UsedKeysKey(user, number))?.unwrap_or_default();
-            found.extend(used.0.into_iter().filter_map(find));
-        }
-        found.extend(self.positions_of_erased_keys(user, keys)?);
+        found.extend(self.used_keys(user, account)?.into_iter().filter_map(find));
+        let both_roles = keys.iter().flat_map(|key| [key.tag, key.tag.as_signed()]);
+        let erased = self.erased_among(user, both_roles)?;
+        found.extend(erased.into_iter().filter_map(|tag| find(tag).or(find(tag.as_signed()))));
         found.sort_unstable();
         found.dedup();
         let Some(&first) = found.first() else { return Ok(()) };
@@ -97,17 +97,28 @@ impl<S: StateRead> Machine<'_, S> {
         Err(Refusal::KeysReused { item: keys[first].item, ids }.into())
     }
 
-    /// The positions of those `keys` that an erased owner of the name had.
-    fn positions_of_erased_keys(
+    /// The hashes of the user's last keys.
+    pub(super) fn used_keys(
         &mut self,
         user: &UserId,
-        keys: &[NewKey],
-    ) -> Result<Vec<usize>, ApplyFault> {
+        account: &Account,
+    ) -> Result<Vec<KeyTag>, ApplyFault> {
+        let mut tags = Vec::new();
+        for number in self.first_chunk(account)..=account.keys_uploaded / self.bounds.used_keys {
+            tags.extend(self.records.read(&UsedKeysKey(user, number))?.unwrap_or_default().0);
+        }
+        Ok(tags)
+    }
+
+    /// Those of `tags` that an erased owner of the name had.
+    pub(super) fn erased_among(
+        &mut self,
+        user: &UserId,
+        tags: impl Iterator<Item = KeyTag>,
+    ) -> Result<Vec<KeyTag>, ApplyFault> {
         let Some(erased) = self.erased(user)? else { return Ok(Vec::new()) };
         let erased: BTreeSet<_> = erased.prekeys.iter().collect();
-        let is_erased = |tag| erased.contains(&digest::erased_key(user, tag));
-        let had = |key: &NewKey| is_erased(key.tag) || is_erased(key.tag.as_signed());
-        Ok((0..keys.len()).filter(|position| had(&keys[*position])).collect())
+        Ok(tags.filter(|tag| erased.contains(&digest::erased_key(user, *tag))).collect())
     }
 
     /// Deletes the hashes of the user's keys, and returns them, oldest first.
@@ -144,7 +155,15 @@ impl<S: StateRead> Machine<'_, S> {
         keys: &[NewKey],
     ) -> Result<(), ApplyFault> {
         let tag = |key: &NewKey| if key.is_signed() { key.tag.as_signed() } else { key.tag };
-        let mut tags: &[KeyTag] = &keys.iter().map(tag).collect::<Vec<_>>();
+        self.remember_tags(user, account, &keys.iter().map(tag).collect::<Vec<_>>())
+    }
+
+    pub(super) fn remember_tags(
+        &mut self,
+        user: &UserId,
+        account: &mut Account,
+        mut tags: &[KeyTag],
+    ) -> Result<(), ApplyFault> {
         while !tags.is_empty() {
             let number = account.keys_uploaded / self.bounds.used_keys;
             let filled = account.keys_uploaded % self.bounds.used_keys;
@@ -164,14 +183,14 @@ impl<S: StateRead> Machine<'_, S> {
 }
 
 /// The keys of a device that every sender gets.
-fn reusable(info: &DeviceInfo) -> impl Iterator<Item = KeyTag> {
+pub(super) fn reusable(info: &DeviceInfo) -> impl Iterator<Item = KeyTag> {
     let signed = info.signed_prekey.iter().flat_map(NewKey::of_signed).map(|key| key.tag);
     signed.chain(
         info.last_resort.iter().map(|last_resort| tag(last_resort.kind, &last_resort.prekey)),
     )
 }
 
-fn tag(kind: PreKeyKind, key: &OneTimePreKey) -> KeyTag {
+pub(super) fn tag(kind: PreKeyKind, key: &OneTimePreKey) -> KeyTag {
     match kind {
         PreKeyKind::KeyPackage(_) => digest::prekey(init_key(&key.key.0)),
         PreKeyKind::X25519 | PreKeyKind::MlKem1024 => digest::prekey(&key.key.0),

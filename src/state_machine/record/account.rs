@@ -7,8 +7,8 @@
 //! An account outlasts its devices, so that registration ids never repeat. Only an erasure deletes it.
 
 use oncekey_types::{
-    AccessKeyHash, ByteString, DeviceId, HashedAccessKey, PreKeyKind, RegistrationId, Seq,
-    TimestampMs, UnixSeconds, UserId,
+    AccessKeyHash, DeviceId, HashedAccessKey, PreKeyKind, RegistrationId, Seq, TimestampMs,
+    UnixSeconds, UserId, key::SignedPreKey,
 };
 use serde::{Deserialize, Serialize};
 
@@ -25,7 +25,7 @@ pub(crate) struct Account {
     pub(crate) authentication: Option<Authentication>,
     /// Id of the next registration; `None` when all ids are used up.
     pub(crate) next_registration: Option<RegistrationId>,
-    /// Prekeys that all devices have uploaded; see `used_keys`.
+    /// The number of hashes that `used_keys` has ever stored.
     pub(crate) keys_uploaded: u64,
     /// Position of the device list in its chain; `None` when the user has no account key.
     pub(crate) list: Option<Seq>,
@@ -59,13 +59,6 @@ pub(crate) enum Authentication {
     Tokens,
 }
 
-impl Authentication {
-    /// How a device with this authentication key authenticates.
-    pub(crate) fn of(key: &ByteString) -> Self {
-        if key.0.is_empty() { Self::Tokens } else { Self::Signatures }
-    }
-}
-
 /// A registered device with the cursors of its pools.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct DeviceEntry {
@@ -86,6 +79,12 @@ pub(crate) struct DeviceEntry {
 }
 
 impl DeviceEntry {
+    pub(crate) fn note_signed_prekey(&mut self, signed_prekey: &SignedPreKey) {
+        self.signed_prekey_expires = signed_prekey.expires.unwrap_or(UnixSeconds(u64::MAX));
+        // The pool exists even without keys, so that the device is asked to fill it.
+        self.pool_mut(PreKeyKind::X25519);
+    }
+
     /// How many bytes of KeyPackages one fetch can take from the device, at most.
     pub(crate) fn key_package_bytes(&self) -> u64 {
         let suites = self.pools.iter().filter(|pool| pool.kind.is_key_package());

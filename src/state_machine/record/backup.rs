@@ -7,12 +7,13 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     CorruptRecord, KeyReader, Kind, Value, account::Account, callers::CallerBuckets,
-    device::Device, erased::Erased, former::FormerDevices, meta::Meta, used_keys::UsedKeys,
+    device::Device, erased::Erased, former::FormerDevices, meta::Meta, published::PublishedKeys,
+    used_keys::UsedKeys,
 };
 use crate::command::DeviceList;
 
 /// The kinds of records in a backup, in the order of their keys.
-pub(crate) const BACKUP_KINDS: [Kind; 7] = [
+pub(crate) const BACKUP_KINDS: [Kind; 8] = [
     Kind::Meta,
     Kind::Account,
     Kind::DeviceList,
@@ -20,6 +21,7 @@ pub(crate) const BACKUP_KINDS: [Kind; 7] = [
     Kind::UsedKeys,
     Kind::FormerDevices,
     Kind::Erased,
+    Kind::PublishedKeys,
 ];
 
 #[expect(clippy::large_enum_variant, reason = "short-lived, one at a time")]
@@ -31,6 +33,7 @@ pub(crate) enum BackupRecord {
     UsedKeys(UserId, u64, UsedKeys),
     FormerDevices(UserId, FormerDevices),
     Erased(UserHash, Erased),
+    PublishedKeys(UserId, DeviceId, PublishedKeys),
 }
 
 impl BackupRecord {
@@ -41,6 +44,7 @@ impl BackupRecord {
             | Self::DeviceList(user, _)
             | Self::Device(user, ..)
             | Self::UsedKeys(user, ..)
+            | Self::PublishedKeys(user, ..)
             | Self::FormerDevices(user, _) => Some(user),
             Self::Meta(_) | Self::Erased(..) => None,
         }
@@ -77,6 +81,11 @@ pub(crate) fn parse(key: &[u8], value: &[u8]) -> Option<BackupRecord> {
             parts.user()?,
             parts.number()?,
             UsedKeys::from_bytes(value).ok()?,
+        )),
+        Kind::PublishedKeys => Some(BackupRecord::PublishedKeys(
+            parts.user()?,
+            parts.device()?,
+            PublishedKeys::from_bytes(value).ok()?,
         )),
         Kind::FormerDevices => {
             Some(BackupRecord::FormerDevices(parts.user()?, FormerDevices::from_bytes(value).ok()?))
@@ -137,6 +146,7 @@ impl BackupTotals {
                 BackupRecord::Meta(_)
                 | BackupRecord::DeviceList(..)
                 | BackupRecord::UsedKeys(..)
+                | BackupRecord::PublishedKeys(..)
                 | BackupRecord::FormerDevices(..)
                 | BackupRecord::Erased(..),
             )

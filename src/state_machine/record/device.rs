@@ -1,8 +1,6 @@
 //! A device: its keys, except one-time prekeys, the ids that it has used, and its last writes, to recognise retries.
 
-use oncekey_types::{
-    ByteString, DeviceId, OneTimePreKeyId, PreKeyKind, RegistrationId, TimestampMs, UserId,
-};
+use oncekey_types::{ByteString, DeviceId, PreKeyKind, RegistrationId, TimestampMs, UserId};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -10,8 +8,7 @@ use super::{
 };
 use crate::{
     command::{DeviceInfo, WriteTag},
-    digest::InstallationTag,
-    outcome::{Outcome, PoolState},
+    outcome::{Outcome, PoolState, Registered},
 };
 
 pub(crate) struct DeviceKey<'a>(pub(crate) &'a UserId, pub(crate) DeviceId);
@@ -22,13 +19,16 @@ pub(crate) struct Device {
     pub(crate) info: DeviceInfo,
     /// Its first registration since it was last removed.
     pub(crate) first_registration: RegistrationId,
-    pub(crate) installation: InstallationTag,
     /// One for each kind of which this registration has uploaded prekeys.
     pub(crate) histories: Vec<History>,
+    /// Whether it has native prekeys. Otherwise only publishes write to its pools.
+    pub(crate) is_native: bool,
+    /// Empty if the device does not sign its requests.
     pub(crate) authentication_key: ByteString,
     pub(crate) authentication_signature: ByteString,
     /// When the signed prekey was accepted, by a leader's wall clock.
     pub(crate) signed_prekey_accepted: TimestampMs,
+    /// The write that registered the device.
     pub(crate) registration_tag: WriteTag,
     pub(crate) registration_answer: PoolState,
     /// The response to the write that uploaded the current signed prekey, kept for retries.
@@ -42,6 +42,33 @@ pub(crate) struct Device {
 }
 
 impl Device {
+    /// The record of a new `registration`, without an authentication key and one-time prekeys.
+    pub(crate) fn new(
+        info: DeviceInfo,
+        registration: RegistrationId,
+        tag: WriteTag,
+        now: TimestampMs,
+    ) -> Self {
+        let kind = PreKeyKind::X25519;
+        let pool =
+            PoolState { kind, count: 0, filled: 0, signed_prekey: None, highest_accepted: None };
+        Self {
+            info,
+            first_registration: registration,
+            histories: Vec::new(),
+            is_native: false,
+            authentication_key: ByteString(Vec::new()),
+            authentication_signature: ByteString(Vec::new()),
+            signed_prekey_accepted: now,
+            registration_tag: tag,
+            registration_answer: pool,
+            signed_prekey_answer: pool,
+            upload: None,
+            last_tag: tag,
+            last_outcome: Outcome::Registered(Registered { registration, pool }),
+        }
+    }
+
     /// Decodes only the field `info` of an encoded device.
     pub(crate) fn info_of(bytes: &[u8]) -> Result<DeviceInfo, CorruptRecord> {
         first_fields::<Self, _>(bytes)
@@ -57,7 +84,7 @@ impl Device {
         let position = found.unwrap_or(self.histories.len());
         if found.is_none() {
             let ids = UsedIds::new(kind, next_key);
-            self.histories.push(History { ids, last_id: None, filled: 0, uploads: 0 });
+            self.histories.push(History { ids, filled: 0, uploads: 0 });
         }
         &mut self.histories[position]
     }
@@ -68,8 +95,6 @@ impl Device {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct History {
     pub(crate) ids: UsedIds,
-    /// The id of the last one-time prekey, which shows where the device's counter is.
-    pub(crate) last_id: Option<OneTimePreKeyId>,
     /// The count of the pool right after the last upload to it.
     pub(crate) filled: u32,
     /// The number of these uploads. It wraps.

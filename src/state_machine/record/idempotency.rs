@@ -9,7 +9,7 @@
 //! The records have no names, only hashes. So an erasure need not change them, even in a shard that the user has left.
 
 use oncekey_types::{
-    LogIndex, TimestampMs,
+    ByteString, LogIndex, TimestampMs,
     limits::{BATCH_COMMANDS_MAX, DEVICES_PER_USER_MAX, PREKEY_KINDS_MAX, RECORD_MAX_BYTES},
 };
 use serde::{Deserialize, Serialize};
@@ -29,8 +29,8 @@ pub(crate) struct IdempotencyQueue {
     pub(crate) expires: Option<TimestampMs>,
     /// Number of the next record to be written.
     pub(crate) tail: u64,
-    /// Number of fetches.
-    pub(crate) fetches: u64,
+    /// Number of fetches and receipts.
+    pub(crate) requests: u64,
 }
 
 pub(crate) struct IdempotencyRecordKey(pub(crate) u64);
@@ -44,6 +44,8 @@ pub(crate) struct IdempotencyRecord {
     pub(crate) taken: Vec<Taken>,
     /// The index of the batch.
     pub(crate) index: LogIndex,
+    /// The keys of the receipts that expire with this record.
+    pub(crate) receipts: Vec<ByteString>,
 }
 
 /// What a fetch took.
@@ -69,6 +71,11 @@ const _: () = assert!(
 );
 
 impl IdempotencyRecord {
+    /// The number of its fetches and receipts.
+    pub(crate) fn requests(&self) -> usize {
+        self.tags.len() + self.receipts.len()
+    }
+
     /// Decodes only the field `expires` of an encoded record.
     pub(crate) fn expires_of(bytes: &[u8]) -> Result<TimestampMs, CorruptRecord> {
         first_fields::<Self, _>(bytes)

@@ -26,9 +26,9 @@ pub(crate) struct PendingIngestKey(pub(crate) u64);
 pub(crate) struct PendingIngest {
     pub(crate) retries: Vec<Retry>,
     pub(crate) queued_for_tlog: Vec<UserId>,
-    /// The keys of its chunks of one-time prekeys, which are deleted if a later export replaces this one. A chunk may
-    /// expire with a retry between the two, and then nothing would refer to it.
-    pub(crate) chunks: Vec<ByteString>,
+    /// The keys of its prekey chunks and receipts, which are deleted if a later export replaces
+    /// this one. They may expire between the two, and then nothing would refer to them.
+    pub(crate) expiring: Vec<ByteString>,
 }
 
 impl BincodeValue for PendingIngest {

@@ -36,10 +36,14 @@ pub enum Kind {
     NetCount = 0x13,
     /// The device lists whose entries in the transparency log wait for witnesses.
     TlogUnpublished = 0x14,
+    /// Hashes of the prekeys that were published under one device id.
+    PublishedKeys = 0x15,
+    /// The outcome of a recent publish or removal.
+    Receipt = 0x16,
 }
 
 impl Kind {
-    pub(crate) const ALL: [Self; 20] = [
+    pub(crate) const ALL: [Self; 22] = [
         Self::Meta,
         Self::Account,
         Self::DeviceList,
@@ -60,6 +64,8 @@ impl Kind {
         Self::Erased,
         Self::NetCount,
         Self::TlogUnpublished,
+        Self::PublishedKeys,
+        Self::Receipt,
     ];
 
     /// Whether each record of this kind is under the hash of a user, and leaves the shard with that hash.
@@ -73,7 +79,9 @@ impl Kind {
             | Self::CallerOverflow
             | Self::FormerDevices
             | Self::QueuedName
-            | Self::Erased => true,
+            | Self::Erased
+            | Self::PublishedKeys
+            | Self::Receipt => true,
             Self::Meta
             | Self::Idempotency
             | Self::TlogQueue
@@ -118,6 +126,8 @@ impl fmt::Display for Kind {
             Self::Erased => "erased users",
             Self::NetCount => "net count",
             Self::TlogUnpublished => "tlog unpublished",
+            Self::PublishedKeys => "published keys",
+            Self::Receipt => "receipt",
         })
     }
 }

@@ -27,11 +27,6 @@ impl UsedIds {
         self.ranges.last().map(|&(_, last)| OneTimePreKeyId(last))
     }
 
-    /// How many ids it contains.
-    pub(crate) fn count(&self) -> u64 {
-        self.ranges.iter().map(|&(first, last)| u64::from(last.saturating_sub(first)) + 1).sum()
-    }
-
     /// The lowest id at or above `from` that is followed by `room` unused ids.
     pub(crate) fn before_gap(&self, from: OneTimePreKeyId, room: u32) -> OneTimePreKeyId {
         let pass = |at: u32, &(first, last): &(u32, u32)| {
@@ -91,7 +86,8 @@ mod tests {
             }
             prop_assert!(all.iter().all(|id| used.contains(OneTimePreKeyId(*id))));
             prop_assert!(used.ranges.len() <= ID_RANGES_MAX);
-            prop_assert!(all.len() > ID_RANGES_MAX || used.count() == all.len() as u64);
+            let mut contained = used.ranges.iter().flat_map(|&(first, last)| first..=last);
+            prop_assert!(all.len() > ID_RANGES_MAX || contained.all(|id| all.contains(&id)));
             let at = used.before_gap(OneTimePreKeyId(0), 10).0;
             prop_assert!((1..=10).all(|step| !used.contains(OneTimePreKeyId(at + step))));
         }

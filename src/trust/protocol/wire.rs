@@ -57,8 +57,8 @@ pub fn signed_prekey(spk: &SignedPreKey, kem: &KemPreKey) -> key::SignedPreKey {
     key::SignedPreKey {
         id: spk.id,
         key: (*spk.key.as_bytes()).into(),
-        created: spk.created,
-        expires: spk.expires,
+        created: Some(spk.created),
+        expires: Some(spk.expires),
         signature: (*spk.signature.as_bytes()).into(),
         kem: Some(key::KemPreKey {
             id: None,
@@ -137,8 +137,8 @@ pub fn bundle(user: &UserId, wire: &WireBundle) -> Result<Bundle, BundleMalforme
         signed_prekey: SignedPreKey {
             id: spk.id,
             key: SignedPreKeyPublic::from_bytes(&spk.key.0)?,
-            created: spk.created,
-            expires: spk.expires,
+            created: spk.created.ok_or(BundleMalformed::ProtocolMismatch)?,
+            expires: spk.expires.ok_or(BundleMalformed::ProtocolMismatch)?,
             // A server cannot hide the KEM prekey: the signature covers the suite.
             min_suite: if spk.kem.is_some() { Suite::Pqxdh } else { Suite::X3dh },
             signature: signature(&spk.signature).ok_or(BundleMalformed::SignatureLength)?,

@@ -1,4 +1,4 @@
-//! The clients of a round: users who publish, callers who fetch, and messengers.
+//! The clients of a round: users who publish, callers who fetch, backends, and messengers.
 
 use std::{
     sync::{
@@ -23,6 +23,7 @@ use tokio::task::JoinSet;
 
 use crate::{
     Cluster,
+    backends::Backends,
     bob::{self, Bob},
     conversations::{Conversations, Environment},
     large::{Connect, LargeUser},
@@ -108,6 +109,14 @@ impl Clients {
         clients.writers.spawn(send_large(large, Arc::clone(&clients.is_stopped)));
         let is_stopped = Arc::clone(&clients.is_stopped);
         let is_stopped = move || is_stopped.load(Ordering::SeqCst);
+        let backends = Backends {
+            connect: connect(cluster),
+            clock,
+            recorder: cluster.recorder().clone(),
+            keys_max: POOL,
+            seed: rng.random(),
+        };
+        clients.writers.spawn(backends.run(is_stopped.clone()));
         clients.writers.spawn(leaving::come_and_go(
             connect(cluster),
             clock,

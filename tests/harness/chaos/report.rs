@@ -16,7 +16,9 @@ use crate::{
     conversations::Violation,
     history::{
         History, Summary,
-        record::{CONVERSATION_FINISHED, MESSAGE_DEFERRED, MESSAGE_SENT, MESSAGE_SHOWN},
+        record::{
+            BACKEND_STEP, CONVERSATION_FINISHED, MESSAGE_DEFERRED, MESSAGE_SENT, MESSAGE_SHOWN,
+        },
     },
     report::{Conclusion, Verdict, table},
 };
@@ -189,7 +191,8 @@ impl fmt::Display for Report<'_> {
         let Options { nodes, engine, seed, .. } = self.options;
         writeln!(f, "\n{nodes} nodes with {engine}, seed {seed}, {}", self.progress())?;
         table(f, "figure", self.summary.rows())?;
-        let events = [MESSAGE_SENT, MESSAGE_DEFERRED, MESSAGE_SHOWN, CONVERSATION_FINISHED];
+        let events =
+            [MESSAGE_SENT, MESSAGE_DEFERRED, MESSAGE_SHOWN, CONVERSATION_FINISHED, BACKEND_STEP];
         table(f, "event", events.map(|kind| (kind, self.summary.count(kind))))?;
         table(f, "fault", &self.injected)
     }

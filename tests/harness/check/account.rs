@@ -32,7 +32,6 @@ struct Device<'a> {
     highest_of_kind: BTreeMap<PreKeyKind, OneTimePreKeyId>,
     /// What is left of each upload, by kind. None if a fetch took something unknown.
     pools: Option<BTreeMap<PreKeyKind, VecDeque<&'a [Opk]>>>,
-    last_resort: BTreeMap<PreKeyKind, Opk>,
 }
 
 impl<'a> Account<'a> {
@@ -114,26 +113,19 @@ impl<'a> Account<'a> {
                 self.last_registration = registration;
                 self.discard(*id);
                 let (identity, spk, highest) = (*identity, *spk, self.highest);
-                let (pools, last_resort) = (Some(BTreeMap::new()), BTreeMap::new());
+                let pools = Some(BTreeMap::new());
                 let highest_of_kind = BTreeMap::new();
-                let device = Device {
-                    registration,
-                    identity,
-                    spk,
-                    highest,
-                    highest_of_kind,
-                    pools,
-                    last_resort,
-                };
+                let device =
+                    Device { registration, identity, spk, highest, highest_of_kind, pools };
                 self.devices.insert(*id, device);
-                self.device(*id)?.upload(PreKeyKind::X25519, opks, None)
+                self.device(*id)?.upload(PreKeyKind::X25519, opks)
             }
-            Call::Upload { device, kind, replace, opks, last_resort, .. } => {
+            Call::Upload { device, kind, replace, opks, .. } => {
                 let device = self.device(*device)?;
                 if let Some(pools) = device.pools.as_mut().filter(|_| *replace) {
                     pools.remove(kind);
                 }
-                device.upload(*kind, opks, *last_resort)
+                device.upload(*kind, opks)
             }
             Call::Rotate { device, spk, .. } => {
                 let device = self.device(*device)?;
@@ -173,12 +165,7 @@ impl<'a> Device<'a> {
         )
     }
 
-    fn upload(
-        &mut self,
-        kind: PreKeyKind,
-        opks: &'a [Opk],
-        last_resort: Option<Opk>,
-    ) -> Result<&Self, String> {
+    fn upload(&mut self, kind: PreKeyKind, opks: &'a [Opk]) -> Result<&Self, String> {
         if let (Some(first), Some(last)) = (opks.first(), opks.last()) {
             if Some(first.0) <= self.highest {
                 return Err(format!("key {} was uploaded before", first.0));
@@ -186,11 +173,7 @@ impl<'a> Device<'a> {
             self.highest = Some(last.0);
             self.pools.iter_mut().for_each(|pools| pools.entry(kind).or_default().push_back(opks));
         }
-        if let Some(last_resort) = last_resort {
-            self.highest = Some(last_resort.0);
-            self.last_resort.insert(kind, last_resort);
-        }
-        self.highest_of_kind.extend(last_resort.or(opks.last().copied()).map(|opk| (kind, opk.0)));
+        self.highest_of_kind.extend(opks.last().map(|opk| (kind, opk.0)));
         Ok(self)
     }
 
@@ -204,14 +187,9 @@ impl<'a> Device<'a> {
         }
         expect("registration", &self.registration, &Some(bundle.registration))?;
         expect("identity key", &self.identity, &bundle.identity)?;
-        // A repeated answer has the signed and last-resort prekeys of its own time.
+        // A repeated answer has the signed prekey of its own time.
         if bundle.spk.0 <= self.spk.0 {
             expect("signed prekey", &self.spk, &bundle.spk)?;
-        }
-        let last_resort = self.last_resort.get(&bundle.kind).copied();
-        let is_later = bundle.last_resort.map(|it| it.0) > last_resort.map(|it| it.0);
-        if !is_later && !matches!(bundle.opk, Issue::Issued(_)) {
-            expect("last-resort prekey", &last_resort, &bundle.last_resort)?;
         }
         if bundle.opk == Issue::Withheld {
             return Ok(false);

@@ -1,6 +1,6 @@
 //! A retry gets the same answer.
 //!
-//! Only the log index of a repeated write and the signed and last-resort prekeys of a repeated fetch may be later
+//! Only the log index of a repeated write and the signed prekeys of a repeated fetch may be later
 //! ones. A device that has registered again since then has other keys, and withholds one-time prekeys. A device
 //! that was removed is missing. A retry after the servers have forgotten the answer is a new request; record it
 //! under another idempotency key.
@@ -59,12 +59,8 @@ fn is_same(first: &Outcome, second: &Outcome, is_removed: impl Fn(DeviceId) -> b
         (Outcome::Fetched { bundles, .. }, Outcome::Fetched { bundles: other_bundles, .. }) => {
             let is_later = |(first, second): (&Bundle, &Bundle)| {
                 let spk = if first.spk.0 < second.spk.0 { first.spk } else { second.spk };
-                let is_replaced =
-                    first.last_resort.map(|it| it.0) < second.last_resort.map(|it| it.0);
-                let last_resort = if is_replaced { first.last_resort } else { second.last_resort };
                 let is_new = first.registration < second.registration;
-                (is_new && second.opk == Issue::Withheld)
-                    || *first == Bundle { spk, last_resort, ..*second }
+                (is_new && second.opk == Issue::Withheld) || *first == Bundle { spk, ..*second }
             };
             let pool = |bundle: &Bundle| (bundle.device, bundle.kind);
             let pools: BTreeSet<_> = bundles.iter().chain(other_bundles).map(pool).collect();

@@ -7,9 +7,9 @@ use oncekey_client::{DeviceId, Item, Reason, TrustEventKind};
 /// The number of the device that a user pairs, and that logs out later.
 pub(super) const SECOND_DEVICE: DeviceId = DeviceId(2);
 
-/// A messenger has done something that no slow machine explains.
+/// A messenger or a backend has seen something that no slow machine explains.
 #[derive(Debug)]
-pub struct Violation(pub(super) String);
+pub struct Violation(pub(crate) String);
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

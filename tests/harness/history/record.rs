@@ -99,9 +99,6 @@ pub enum Call {
         replace: bool,
         /// With growing ids.
         opks: Vec<Opk>,
-        /// A last-resort KeyPackage.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        last_resort: Option<Opk>,
     },
     Rotate {
         user: UserId,
@@ -218,9 +215,6 @@ pub struct Bundle {
     #[serde(default, skip_serializing_if = "is_x25519")]
     pub kind: PreKeyKind,
     pub opk: Issue,
-    /// The KeyPackage that came in place of a one-time one.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub last_resort: Option<Opk>,
 }
 
 /// The one-time prekey of a bundle, or why there is none.
@@ -279,6 +273,8 @@ pub const MESSAGE_DEFERRED: &str = "message_deferred";
 pub const MESSAGE_SHOWN: &str = "message_shown";
 /// A group of users has got all its messages, and no false alarm.
 pub const CONVERSATION_FINISHED: &str = "conversation_finished";
+/// A backend has got the right replies to some concurrent requests, and to a delayed retry.
+pub const BACKEND_STEP: &str = "backend_step";
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -354,7 +350,8 @@ impl From<&IdentityKey> for Digest {
 
 impl From<&SignedPreKey> for Spk {
     fn from(spk: &SignedPreKey) -> Self {
-        let times = [spk.created.0.to_be_bytes(), spk.expires.0.to_be_bytes()].concat();
+        let times = spk.created.into_iter().chain(spk.expires);
+        let times: Vec<_> = times.flat_map(|time| time.0.to_be_bytes()).collect();
         Self(spk.id, Digest::of(&[&spk.key.0, &times, &spk.signature.0]))
     }
 }

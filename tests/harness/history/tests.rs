@@ -37,7 +37,6 @@ fn fetched(id: u32) -> Outcome {
         spk: Spk(SignedPreKeyId(1), Digest([2; 16])),
         kind: PreKeyKind::X25519,
         opk: Issue::Issued(Opk(OneTimePreKeyId(id), Digest([3; 16]))),
-        last_resort: None,
     };
     let at = Place { leader: Some("127.0.0.1:8002".to_owned()), ..Place::default() };
     Outcome::Fetched { at, bundles: vec![bundle] }

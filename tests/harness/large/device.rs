@@ -1,7 +1,7 @@
 //! A device that fills each upload to the limit, with valid keys whose secrets nobody has.
 //!
-//! The client library makes only X25519 prekeys, so the keys here are signed by hand, as `docs/reference/signatures.md` and
-//! RFC 9420 describe it.
+//! The client library makes only X25519 prekeys, so the keys here are signed by hand, as `docs/reference/signatures.md`
+//! describes it.
 
 use anyhow::{Context as _, Result};
 use ed25519_dalek::{Signer as _, SigningKey};
@@ -14,10 +14,10 @@ use oncekey_client::{
     internal::{Call, Credentials, Device, DeviceState, Method, Signing},
 };
 use oncekey_types::{
-    AccessKey, DeviceId, Epoch, OneTimePreKeyId, PreKeyKind, RegistrationId, Seq, SignedPreKeyId,
-    TimestampMs, UserId,
+    AccessKey, DeviceId, Epoch, OneTimePreKeyId, PreKeyKind, Seq, SignedPreKeyId, TimestampMs,
+    UserId,
     key::OneTimePreKey,
-    limits::{BODY_MAX_BYTES, DEVICES_PER_USER_MAX, KEY_PACKAGES_PER_FETCH_MAX_BYTES, UPLOAD_MAX},
+    limits::{BODY_MAX_BYTES, UPLOAD_MAX},
 };
 use rand::{Rng as _, RngExt as _, rngs::StdRng};
 use sha2::{Digest as _, Sha512};
@@ -27,13 +27,6 @@ const KEM_LABEL: &[u8] = b"Oncekey v1 PQOPK";
 const KEM_ID_BIT: u32 = 1 << 31;
 const BATCH_KEYS_MAX: usize = 16;
 const BATCH_HASH_BYTES: usize = 20;
-
-/// KeyPackages are valid this long before and after their upload, in seconds, so that wrong clocks do not expire
-/// them.
-const VALID_S: u64 = 365 * 24 * 60 * 60;
-
-/// The most that all devices of a user can have, with two cipher suites each.
-const KEY_PACKAGE_BYTES: usize = KEY_PACKAGES_PER_FETCH_MAX_BYTES / DEVICES_PER_USER_MAX / 2;
 
 /// The wall clock of the nodes, roughly.
 pub type Clock = fn() -> TimestampMs;
@@ -84,21 +77,13 @@ impl LargeDevice {
         Ok(self.call(Method::Put, path::device(self.device.user(), self.id()), write.body))
     }
 
-    /// An upload with as many keys of `kind` as the limits allow. KeyPackages come with a last-resort one.
+    /// An upload with as many keys of `kind` as the limits allow.
     pub(super) fn upload(&mut self, kind: PreKeyKind, replace: bool) -> Result<Call> {
         let mut upload = AddOneTimePreKeys { replace, ..self.next_upload(kind) };
-        // The last-resort KeyPackage has the highest id.
-        let last_id = self.last_id + u32::try_from(UPLOAD_MAX)? + 1;
-        if let PreKeyKind::KeyPackage(suite) = kind {
-            upload.last_resort = Some(self.key_package(last_id, suite, true));
-        }
+        let last_id = self.last_id + u32::try_from(UPLOAD_MAX)?;
         let mut bytes = serde_json::to_vec(&upload)?.len();
-        for id in self.last_id + 1..last_id {
-            let key = match kind {
-                PreKeyKind::X25519 => self.x25519(id),
-                PreKeyKind::MlKem1024 => self.ml_kem(id),
-                PreKeyKind::KeyPackage(suite) => self.key_package(id, suite, false),
-            };
+        for id in self.last_id + 1..=last_id {
+            let key = if kind.is_kem() { self.ml_kem(id) } else { self.x25519(id) };
             bytes += serde_json::to_vec(&key)?.len() + ",".len();
             if bytes > BODY_MAX_BYTES {
                 break;
@@ -115,7 +100,7 @@ impl LargeDevice {
         let mut upload = self.next_upload(PreKeyKind::MlKem1024);
         for _ in 0..count {
             self.last_id += 1;
-            let (id, key) = (OneTimePreKeyId(self.last_id), self.ml_kem_key().into());
+            let (id, key) = (OneTimePreKeyId(self.last_id), ml_kem_key(&mut self.rng).into());
             upload.one_time_prekeys.push(OneTimePreKey { id, key, signature: Vec::new().into() });
         }
         for batch in upload.one_time_prekeys.chunks_mut(BATCH_KEYS_MAX) {
@@ -152,24 +137,17 @@ impl LargeDevice {
         self.seq.0 += 1;
         AddOneTimePreKeys {
             seq: self.seq,
-            registration: None,
             kind,
             replace: false,
             one_time_prekeys: Vec::new(),
-            last_resort: None,
             epoch: Epoch::FIRST,
         }
     }
 
     /// A write that makes `key` the access key of the user.
-    pub(crate) fn put_access_key(
-        &self,
-        key: &AccessKey,
-        version: u64,
-        registration: RegistrationId,
-    ) -> Result<Call> {
-        let (user, registration) = (self.device.user(), Some(registration));
-        let put = PutAccessKey { version, hash: key.hash_for(user), registration };
+    pub(crate) fn put_access_key(&self, key: &AccessKey, version: u64) -> Result<Call> {
+        let user = self.device.user();
+        let put = PutAccessKey { version, hash: key.hash_for(user) };
         Ok(self.call(Method::Put, path::access_key(user, self.id()), serde_json::to_vec(&put)?))
     }
 
@@ -185,21 +163,13 @@ impl LargeDevice {
     }
 
     fn x25519(&mut self, id: u32) -> OneTimePreKey {
-        let key = self.point();
+        let key = point(&mut self.rng);
         self.signed(b"Oncekey v1 OPK", id, id, key.into())
     }
 
     fn ml_kem(&mut self, id: u32) -> OneTimePreKey {
-        let key = self.ml_kem_key();
+        let key = ml_kem_key(&mut self.rng);
         self.signed(KEM_LABEL, id, id | KEM_ID_BIT, key)
-    }
-
-    fn ml_kem_key(&mut self) -> Vec<u8> {
-        let mut key = vec![0; 1568];
-        self.rng.fill_bytes(&mut key);
-        // This keeps each coefficient of twelve bits below the modulus, which is all that makes a key valid.
-        key.iter_mut().for_each(|byte| *byte &= 0x77);
-        key
     }
 
     fn signed(&self, label: &[u8], id: u32, signed_id: u32, key: Vec<u8>) -> OneTimePreKey {
@@ -223,57 +193,22 @@ impl LargeDevice {
         ];
         parts.concat()
     }
+}
 
-    /// A KeyPackage of the largest size, for a cipher suite with X25519 and Ed25519.
-    fn key_package(&mut self, id: u32, suite: u16, is_last_resort: bool) -> OneTimePreKey {
-        const VERSION: [u8; 2] = [0, 1];
-        const BASIC_CREDENTIAL: [u8; 2] = [0, 1];
-        /// The length of all but the name in the credential and the extensions.
-        const REST_BYTES: usize = 275;
-        let (suite, now) = (suite.to_be_bytes(), (self.clock)().to_seconds().0);
-        let extensions: &[u8] = if is_last_resort { &[0, 0x0a, 0] } else { &[] };
-        let name = vec![b'x'; KEY_PACKAGE_BYTES - REST_BYTES - extensions.len()];
-        let capabilities = [&VERSION[..], &suite, &[0, 0x0a], &[], &BASIC_CREDENTIAL].map(vector);
-        let leaf = [
-            vector(&self.point()),
-            vector(self.identity.verifying_key().as_bytes()),
-            [&BASIC_CREDENTIAL[..], &vector(&name)].concat(),
-            capabilities.concat(),
-            [&[1][..], &(now - VALID_S).to_be_bytes(), &(now + VALID_S).to_be_bytes()].concat(),
-            vector(&[]),
-        ];
-        let leaf = self.with_signature("LeafNode", &leaf.concat());
-        let package = [&VERSION[..], &suite, &vector(&self.point()), &leaf, &vector(extensions)];
-        let package = self.with_signature("KeyPackage", &package.concat());
-        let message = [&VERSION[..], &[0, 5], &package].concat();
-        debug_assert_eq!(message.len(), KEY_PACKAGE_BYTES);
-        OneTimePreKey { id: OneTimePreKeyId(id), key: message.into(), signature: Vec::new().into() }
-    }
+pub(crate) fn ml_kem_key(rng: &mut StdRng) -> Vec<u8> {
+    let mut key = vec![0; 1568];
+    rng.fill_bytes(&mut key);
+    // This keeps each coefficient of twelve bits below the modulus, which is all that makes a key valid.
+    key.iter_mut().for_each(|byte| *byte &= 0x77);
+    key
+}
 
-    /// The `content` of the struct `name`, followed by its signature (RFC 9420, section 5.1.2).
-    fn with_signature(&self, name: &str, content: &[u8]) -> Vec<u8> {
-        let signed = [vector(format!("MLS 1.0 {name}TBS").as_bytes()), vector(content)].concat();
-        [content, &vector(&self.identity.sign(&signed).to_bytes())].concat()
-    }
-
-    /// A new X25519 public key.
-    fn point(&mut self) -> [u8; 32] {
-        SigningKey::from_bytes(&self.rng.random()).verifying_key().to_montgomery().to_bytes()
-    }
+/// A new X25519 public key.
+pub(crate) fn point(rng: &mut StdRng) -> [u8; 32] {
+    SigningKey::from_bytes(&rng.random()).verifying_key().to_montgomery().to_bytes()
 }
 
 /// `bytes` after their length in two bytes.
-fn with_length(bytes: &[u8]) -> Vec<u8> {
+pub(crate) fn with_length(bytes: &[u8]) -> Vec<u8> {
     [&(bytes.len() as u64).to_be_bytes()[6..], bytes].concat()
-}
-
-/// A vector of fewer than 2^14 bytes (RFC 9420, section 2.1.2).
-fn vector(bytes: &[u8]) -> Vec<u8> {
-    let mut vector = with_length(bytes);
-    if bytes.len() < 0x40 {
-        vector.remove(0);
-    } else {
-        vector[0] |= 0x40;
-    }
-    vector
 }

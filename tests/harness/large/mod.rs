@@ -1,4 +1,4 @@
-//! A user who sends every kind of key, in the largest requests, many at once. Simulation and chaos both have one.
+//! A user whose devices send the largest signed requests, many at once. Simulation and chaos both have one.
 //!
 //! Each round, all devices upload keys of one kind at the same moment, which is more than one log entry holds.
 //! In every third round, these keys replace their pools. Meanwhile callers fetch every kind from all devices.
@@ -23,13 +23,10 @@ use crate::{Recorded, workload::fetch_call};
 pub use device::Clock;
 use device::LargeDevice;
 
-/// The kinds of the native profile, and two cipher suites that sign with the same identity key.
-const KINDS: [PreKeyKind; 4] = [
-    PreKeyKind::MlKem1024,
-    PreKeyKind::KeyPackage(1),
-    PreKeyKind::X25519,
-    PreKeyKind::KeyPackage(3),
-];
+/// The kinds of the native profile.
+const KINDS: [PreKeyKind; 2] = [PreKeyKind::MlKem1024, PreKeyKind::X25519];
+/// One in so many rounds has keys for X25519, whose many signatures take long.
+const X25519_EVERY: usize = 4;
 /// Uploads in a round. They are more than the devices, which send the same upload several times at once.
 const UPLOADS: usize = 48;
 /// Fetches in a round.
@@ -64,7 +61,7 @@ impl LargeUser {
         let new =
             |id| LargeDevice::new(user.clone(), DeviceId(id), clock, StdRng::from_rng(&mut rng));
         let mut devices: Vec<_> = (1..=devices).map(new).collect::<Result<_>>()?;
-        let rounds = rng.random_range(0..KINDS.len());
+        let rounds = rng.random_range(0..X25519_EVERY);
         let mut large =
             Self { user, devices: Vec::new(), connect, pools: BTreeMap::new(), rounds, rng };
         for device in &mut devices {
@@ -106,7 +103,8 @@ impl LargeUser {
     /// Sends the requests of one round, each until it has an outcome.
     pub async fn round(&mut self) -> Result<()> {
         self.rounds += 1;
-        let kind = KINDS[self.rounds % KINDS.len()];
+        let is_x25519 = self.rounds.is_multiple_of(X25519_EVERY);
+        let kind = if is_x25519 { PreKeyKind::X25519 } else { PreKeyKind::MlKem1024 };
         let room = u32::try_from(limits::POOL_MAX - limits::UPLOAD_MAX)?;
         let mut calls = Vec::new();
         for device in &mut self.devices {
@@ -145,7 +143,7 @@ impl LargeUser {
         &mut self,
         number: usize,
     ) -> Result<impl Future<Output = Result<Fetched>> + Send + use<>> {
-        let others = (4..).map(PreKeyKind::KeyPackage);
+        let others = (1..).map(PreKeyKind::KeyPackage);
         let mut kinds: Vec<_> =
             KINDS.into_iter().chain(others).take(limits::PREKEY_KINDS_MAX).collect();
         kinds.sort_unstable();

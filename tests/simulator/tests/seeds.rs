@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::{Result, anyhow, ensure};
 use oncekey_harness::{
-    history::record::CONVERSATION_FINISHED,
+    history::record::{BACKEND_STEP, CONVERSATION_FINISHED},
     simulate::{PROMISE_CHECKED, REGION_LOST, Run, SPLIT},
 };
 
@@ -42,6 +42,7 @@ fn short_runs_break_no_invariant_keep_the_promise_and_can_be_repeated() -> Resul
         killed += summary.leaders_killed_in_flight;
         ensure!(summary.events.contains_key(SPLIT), "seed {seed} splits no shard");
         ensure!(summary.count(CONVERSATION_FINISHED) > 0, "seed {seed} has no conversation");
+        ensure!(summary.count(BACKEND_STEP) > 0, "seed {seed} has no backend");
         ensure!(summary.fetches_answered > 100, "seed {seed}: {summary}");
         ensure!(summary.events.contains_key(PROMISE_CHECKED), "seed {seed} leaves no majority");
     }

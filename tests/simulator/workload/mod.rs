@@ -1,4 +1,4 @@
-//! The clients of a run: devices that publish, callers that fetch, and messengers.
+//! The clients of a run: devices that publish, callers that fetch, backends, and messengers.
 //!
 //! A call without an outcome is sent again, under the same idempotency key or number, until it has one. In
 //! the end, every pool is drained and read.
@@ -35,6 +35,7 @@ use oncekey_client::{
 };
 use oncekey_harness::{
     Recorded,
+    backends::Backends,
     conversations::Conversations,
     history::{History, Recorder, record},
     large::{Connect, LargeUser},
@@ -170,6 +171,7 @@ pub(crate) async fn run(
     let first = format!("{}:{ADMIN}", Host::Node(NodeId(1)));
     let config = HttpConfig::new(vec![first.parse()?], CallerId::new("clients")?)?;
     let transport = || HttpTransport::with_dial(config.clone(), Arc::new(sockets.clone()));
+    let backends_link = transport();
     let clients = Clients {
         plan,
         shared: Arc::clone(&shared),
@@ -213,6 +215,7 @@ pub(crate) async fn run(
     tasks.spawn(conversations);
     tasks.spawn(clients.clone().send_large(large));
     tasks.spawn(clients.clone().erase_users());
+    tasks.spawn(Clients { nodes: backends_link, ..clients.clone() }.run_backends());
     tasks.spawn(clients.clone().admit());
     tasks.spawn(clients.clone().drain_nodes());
     tasks.spawn(clients.clone().split());
@@ -417,6 +420,17 @@ impl Clients {
     async fn erase_users(self) -> Result<()> {
         let (clock, seed) = (|| TimestampMs(EPOCH_MS), self.rng("leaving").random());
         leaving::come_and_go(self.connect(), clock, seed, || self.is_ending()).await
+    }
+
+    async fn run_backends(self) -> Result<()> {
+        let backends = Backends {
+            connect: self.connect(),
+            clock: || TimestampMs(EPOCH_MS),
+            recorder: self.recorder.clone(),
+            keys_max: if self.plan.has_large_rounds() { 100 } else { 5 },
+            seed: self.rng("backends").random(),
+        };
+        backends.run(|| self.is_ending()).await
     }
 
     async fn register_large(&self) -> Result<LargeUser> {

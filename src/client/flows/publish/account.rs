@@ -215,8 +215,7 @@ impl Publisher {
         version: u64,
     ) -> Result<(), CallError> {
         let core = &self.core;
-        let body =
-            json(&PutAccessKey { version, hash: key.hash_for(core.user()), registration: None });
+        let body = json(&PutAccessKey { version, hash: key.hash_for(core.user()) });
         let path = path::access_key(core.user(), core.address().device());
         let call = core.signed_call(Method::Put, path, body);
         core.transport.call::<()>(&call).await.map(drop)

@@ -1,7 +1,7 @@
 //! Disks that fill up.
 
 use oncekey_raft::environment::Disks;
-use oncekey_state_machine::command::Erase;
+use oncekey_state_machine::command::{Erase, Token};
 use oncekey_storage::SimDisks;
 
 use super::*;
@@ -39,7 +39,11 @@ async fn only_new_keys_are_refused_and_only_while_a_live_replica_is_in_its_reser
     disks.set_size(0);
     wait_for_refusal(&cluster, Some(FULL)).await;
     assert_eq!(issued(&submit(&cluster.nodes[&FULL], fetch_command(0)).await), 1);
-    let erase = Erase { user: bob(), idempotency_key: IdempotencyKey::new("erase").unwrap() };
+    let erase = Erase {
+        user: bob(),
+        idempotency_key: IdempotencyKey::new("erase").unwrap(),
+        by: Token::Operator,
+    };
     let erased = submit(&cluster.nodes[&FULL], Command::Erase(erase)).await;
     assert!(!matches!(erased, Outcome::Refused(_)), "{erased:?}");
 

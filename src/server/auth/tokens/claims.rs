@@ -19,8 +19,6 @@ pub(crate) struct TokenIdentity {
     pub(crate) user: Option<UserId>,
     /// None if the token names no device, or if the claim means something else to its issuer.
     pub(crate) device: Option<DeviceId>,
-    /// Whether the bearer may fetch on behalf of any user.
-    pub(crate) is_backend: bool,
     /// Whether the bearer may read the diagnosis of any user.
     pub(crate) may_diagnose: bool,
     /// Whether the bearer may erase any user, and remove any device.
@@ -45,12 +43,11 @@ impl TokenIdentity {
         check_audience(claims, settings)?;
         let scopes = names.scopes.iter().filter_map(|name| find(claims, name));
         let has = |wanted: &str| scopes.clone().any(|claim| has_scope(claim, wanted));
-        let is_backend = has(&settings.backend_scope);
         let may_diagnose = has(&settings.support_scope);
         let may_erase = has(&settings.erase_scope);
         let user = match find(claims, &names.user) {
             Some(claim) => Some(user(claim, &names.user)?),
-            None if is_backend || may_diagnose || may_erase => None,
+            None if may_diagnose || may_erase => None,
             None => return Err(no_user(settings)),
         };
         let expires = time(claims, "exp")?.ok_or_else(|| invalid("the claim exp is missing"))?;
@@ -58,7 +55,6 @@ impl TokenIdentity {
         Ok(Self {
             user,
             device: find(claims, &names.device).and_then(text).and_then(|id| id.parse().ok()),
-            is_backend,
             may_diagnose,
             may_erase,
             may_reset_account_key: has(&settings.account_key_reset_scope),
@@ -70,7 +66,7 @@ impl TokenIdentity {
     /// Whether the token is only for diagnoses or erasures. Such a token does not act as a user, even though issuers
     /// put a subject in every token.
     pub(crate) fn is_restricted(&self) -> bool {
-        (self.may_diagnose || self.may_erase) && !self.is_backend
+        self.may_diagnose || self.may_erase
     }
 
     pub(crate) fn is_of(&self, user: &UserId) -> bool {

@@ -15,7 +15,8 @@ pub(crate) mod key_set;
 
 use std::sync::Arc;
 
-use oncekey_api::Problem;
+use axum::http::request::Parts;
+use oncekey_api::{Code, Problem};
 use oncekey_raft::environment::{Clock, throttle::Throttle};
 use oncekey_types::{DeviceId, UserId, limits};
 use quick_cache::sync::Cache;
@@ -27,6 +28,7 @@ pub(crate) use self::key_ring::KeysFailure;
 use self::{claims::TokenIdentity, jwt::Jwt, key_ring::KeyRing};
 use crate::{
     config::auth,
+    http::extract::single_header,
     limits::rate_limit::{Budget, Budgets},
 };
 
@@ -115,6 +117,16 @@ impl TokenVerifier {
         // The time is checked after the token is cached, so that the signature of an expired token is checked only once.
         bearer.identity.check_time(self.clock.now())?;
         Ok(bearer)
+    }
+}
+
+/// Reads the token or the backend key in the header `Authorization`, without verifying it.
+pub(crate) fn bearer_token(head: &Parts) -> Result<&str, Problem> {
+    let missing = || Problem::new(Code::TokenMissing, "the header authorization is missing");
+    let value = single_header(head, "authorization")?.ok_or_else(missing)?;
+    match value.split_once(' ') {
+        Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => Ok(token),
+        _ => Err(Problem::new(Code::TokenInvalid, "authorization must be a bearer token")),
     }
 }
 

@@ -241,7 +241,9 @@ impl FindingsBuilder<'_> {
             self.add(Error, "no_prekeys", detail);
         }
         self.signed_prekey(device);
-        let is_usable = device.signed_prekey.is_some_and(|signed| now < signed.expires);
+        let is_usable = device
+            .signed_prekey
+            .is_some_and(|signed| signed.expires.is_none_or(|expires| now < expires));
         for pool in &device.pools {
             if is_usable || !pool.kind.needs_signed_prekey() {
                 self.pool(device, pool);
@@ -252,24 +254,29 @@ impl FindingsBuilder<'_> {
     fn signed_prekey(&mut self, device: &DiagnosedDevice) {
         let Some(signed) = device.signed_prekey else { return };
         let now = self.diagnosis.now;
-        if signed.expires <= now {
+        if let Some(expires) = signed.expires
+            && expires <= now
+        {
             let detail = format!(
                 "its signed prekey expired {} ago, so senders refuse its bundle; open the app on it, and check \
                  its clock",
-                self.since(signed.expires)
+                self.since(expires)
             );
             return self.add(Error, "signed_prekey_expired", detail);
         }
         if now.0.saturating_sub(signed.uploaded.0) > self.context.signed_prekey_due.as_secs() {
-            let detail = format!(
-                "its signed prekey is {} old and should have been replaced; unless its app syncs, it cannot be \
-                 reached in {}",
-                self.since(signed.uploaded),
-                self.until(signed.expires)
-            );
+            let age = self.since(signed.uploaded);
+            let mut detail =
+                format!("its signed prekey is {age} old and should have been replaced");
+            if let Some(expires) = signed.expires {
+                let left = self.until(expires);
+                detail += &format!("; unless its app syncs, it cannot be reached in {left}");
+            }
             self.add(Note, "signed_prekey_overdue", detail);
         }
-        if !signed.has_kem_prekey {
+        // An app that runs X3DH with libsignal has no KEM prekeys at all, and needs none.
+        let needs_kem_prekey = device.signs || device.pools.iter().any(|pool| pool.kind.is_kem());
+        if needs_kem_prekey && !signed.has_kem_prekey {
             let detail = "it has no last-resort KEM prekey, so senders who demand a post-quantum handshake may \
                           refuse it; update its app";
             self.add(Warning, "no_kem_prekey", detail);
@@ -278,7 +285,9 @@ impl FindingsBuilder<'_> {
 
     fn pool(&mut self, device: &DiagnosedDevice, pool: &DiagnosedPool) {
         let DiagnosedPool { kind, count, .. } = *pool;
-        let has_last_resort = pool.last_resort_expires > Some(self.diagnosis.now);
+        let now = self.diagnosis.now;
+        let has_last_resort =
+            pool.has_last_resort && pool.last_resort_expires.is_none_or(|expires| now < expires);
         let (severity, effect) = match kind {
             _ if has_last_resort => (Warning, "senders get its last-resort prekey"),
             PreKeyKind::KeyPackage(_) => {

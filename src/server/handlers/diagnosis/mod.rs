@@ -196,7 +196,8 @@ fn device(app: &App, device: &InspectedDevice) -> DiagnosedDevice {
         low_watermark: low_watermark(pool.filled, app.low_watermark),
         available: pool.available,
         available_anonymously: pool.available_anonymously,
-        last_resort_expires: pool.last_resort_expires,
+        has_last_resort: pool.last_resort_expires.is_some(),
+        last_resort_expires: pool.last_resort_expires.filter(|expires| expires.0 != u64::MAX),
     };
     DiagnosedDevice {
         device: device.device,

@@ -25,9 +25,11 @@ impl Case {
             low_watermark: 50,
             available: 78,
             available_anonymously: 50,
+            has_last_resort: false,
             last_resort_expires: None,
         };
-        let signed = DiagnosedSignedPreKey { uploaded: NOW, expires: LATER, has_kem_prekey: true };
+        let signed =
+            DiagnosedSignedPreKey { uploaded: NOW, expires: Some(LATER), has_kem_prekey: true };
         let device = DiagnosedDevice {
             device: DeviceId(1),
             signs: true,
@@ -77,6 +79,7 @@ impl Case {
     fn run_out_of_key_packages(&mut self, last_resort_expires: UnixSeconds) {
         self.pool().kind = PreKeyKind::KeyPackage(1);
         self.pool().count = 0;
+        self.pool().has_last_resort = true;
         self.pool().last_resort_expires = Some(last_resort_expires);
     }
 }
@@ -113,7 +116,7 @@ const CAUSES: &[Cause] = &[
     (Error, "device_expired", |case| case.device().expires = Some(NOW)),
     (Warning, "device_cannot_upload", |case| case.device().signs = false),
     (Error, "no_prekeys", |case| case.device().pools.clear()),
-    (Error, "signed_prekey_expired", |case| case.signed_prekey().expires = NOW),
+    (Error, "signed_prekey_expired", |case| case.signed_prekey().expires = Some(NOW)),
     (Note, "signed_prekey_overdue", |case| case.signed_prekey().uploaded.0 -= 101),
     (Warning, "no_kem_prekey", |case| case.signed_prekey().has_kem_prekey = false),
     (Warning, "pool_empty", |case| case.pool().count = 0),

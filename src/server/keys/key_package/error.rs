@@ -3,16 +3,16 @@
 use oncekey_types::plural;
 use oncekey_x3dh::keys::KeyError;
 
-/// Each message follows the words "the KeyPackage with the id 7: ".
+/// Each message follows the words "the KeyPackage is invalid: ".
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum KeyPackageError {
     #[error("it is malformed at byte {0}")]
     Malformed(usize),
-    #[error("it is followed by {}; upload each KeyPackage as one MLSMessage", plural(.0, "byte"))]
+    #[error("it is followed by {}; upload each KeyPackage as a key of its own", plural(.0, "byte"))]
     TrailingBytes(usize),
     #[error("the MLS version {0} is not supported, only 1 (mls10)")]
     Version(u16),
-    #[error("it has the wire format {0}, expected 5 (mls_key_package); upload it as an MLSMessage")]
+    #[error("it has the wire format {0}, expected 5 (mls_key_package)")]
     WireFormat(u16),
     #[error(
         "the cipher suite {0} is not supported; docs/reference/publishing.md lists those that are"

@@ -28,6 +28,20 @@ const WIRE_FORMAT_KEY_PACKAGE: u16 = 5;
 const CREDENTIAL_X509: u16 = 2;
 const SOURCE_KEY_PACKAGE: u8 = 1;
 
+/// Wraps a bare KeyPackage in an MLSMessage, and leaves anything else as it is.
+///
+/// Libraries produce both forms. Only one is stored, so that senders need one parser, and so that a
+/// used KeyPackage is recognized in the other form, too.
+pub(super) fn into_message(bytes: Vec<u8>) -> Vec<u8> {
+    // The fifth byte of a bare KeyPackage begins the length of its init key. In a message, it is
+    // the high byte of the version, which is zero.
+    let is_bare = bytes.get(4).is_some_and(|byte| *byte != 0);
+    if !is_bare {
+        return bytes;
+    }
+    [&MLS_1_0.to_be_bytes()[..], &WIRE_FORMAT_KEY_PACKAGE.to_be_bytes(), &bytes].concat()
+}
+
 /// A KeyPackage with valid content. Its signatures are not verified yet.
 pub(crate) struct KeyPackage<'a> {
     /// The number of the cipher suite.

@@ -40,6 +40,14 @@ fn key_packages_of_the_working_group_and_of_openmls_are_valid() {
 }
 
 #[test]
+fn a_bare_key_package_of_any_suite_becomes_its_message() {
+    for Vector { message: ByteString(message), .. } in vectors() {
+        assert_eq!(into_message(message[4..].to_vec()), message);
+        assert_eq!(into_message(message.clone()), message);
+    }
+}
+
+#[test]
 #[ignore = "slow"]
 fn a_changed_byte_is_refused() {
     for Vector { suite, mut message, .. } in vectors() {

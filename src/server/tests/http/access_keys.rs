@@ -13,7 +13,7 @@ use tokio::{
 
 use crate::{
     outage::three_nodes,
-    support::{Device, Fixture, Request, World, case, http, registration, until},
+    support::{Device, Fixture, Request, World, case, http, until},
 };
 
 const HEADER: &str = "Oncekey-Access-Key";
@@ -79,20 +79,18 @@ async fn an_anonymous_fetch_with_a_short_idempotency_key_is_refused() {
 }
 
 #[tokio::test]
-async fn a_late_write_with_a_token_does_not_set_the_key_for_the_next_registration() {
+async fn a_device_with_a_token_sets_a_key_that_ends_with_the_last_device() {
     let world = World::new().await;
     let mut carol = Device::new("carol", 1);
     let token = world.issuer.device_token("carol", 1);
-    let first = registration(&world.node.ok(carol.register_for_tokens(1).bearer(&token)).await);
-    let unnamed = put(&carol, 1, 1).bearer(&token);
-    assert_eq!(world.node.send(unnamed.clone()).await.problem_code(), "registration_changed");
-    let named = unnamed.edit(|body| body["registration"] = json!(first));
-    world.node.ok(named.clone()).await;
+    world.node.ok(carol.publish(1).bearer(&token)).await;
+    world.node.ok(put(&carol, 1, 1).bearer(&token)).await;
+    let counts = world.node.ok(carol.count().bearer(&token)).await.json();
+    assert_eq!(counts["access_key"]["version"], 1);
     world.node.ok(read("carol", 1)).await;
 
     world.node.ok(Request::new("DELETE", carol.path("")).bearer(&world.issuer.erase_token())).await;
-    world.node.ok(carol.register_for_tokens(1).bearer(&token)).await;
-    assert_eq!(world.node.send(named).await.problem_code(), "registration_changed");
+    world.node.ok(carol.publish(1).bearer(&token)).await;
     assert_eq!(world.node.send(read("carol", 1)).await.problem_code(), "access_key_invalid");
 }
 

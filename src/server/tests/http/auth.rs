@@ -77,47 +77,63 @@ async fn a_token_that_names_a_device_is_enough_for_that_device_only() {
     let world = World::new().await;
     let token = |user, device| world.issuer.device_token(user, device);
     let mut phone = Device::new("carol", 1);
-    let register = phone.register_for_tokens(1);
-    let refused = vec![
-        case(
-            "no device",
-            register.clone().bearer(&world.issuer.token("carol")),
-            "signature_missing",
-        ),
-        case("another device", register.clone().bearer(&token("carol", 2)), "signature_missing"),
-        case("another user", register.clone().bearer(&token("bob", 1)), "user_mismatch"),
-    ];
-    world.refuse_all(refused).await;
-    let registered = world.node.ok(register.bearer(&token("carol", 1))).await;
-    let refused = vec![
-        case(
-            "signed by a key that nobody registered",
-            phone.add(1).signed(&phone),
-            "request_signature_invalid",
-        ),
-        case("another device", phone.add(1).bearer(&token("carol", 2)), "signature_missing"),
-        case(
-            "for any registration",
-            phone.add(1).bearer(&token("carol", 1)),
-            "registration_changed",
-        ),
-        case("remove any", phone.remove().bearer(&token("carol", 1)), "malformed_query"),
-    ];
-    world.refuse_all(refused).await;
-    let current = registered.json()["registration"].clone();
-    let named = |request: Request| request.edit(|body| body["registration"] = current.clone());
-    let remove = Request::new("DELETE", phone.path(&format!("?registration={current}")));
-    for (request, advice) in [
-        (phone.add(1).bearer(&token("carol", 2)), "the token names device 2"),
-        (remove.clone().bearer(&token("carol", 2)), "its id in the claim device"),
-    ] {
-        let problem = world.node.send(request).await.json();
-        assert!(problem["detail"].as_str().unwrap().contains(advice), "{problem}");
+    for request in [phone.publish(1), phone.count()] {
+        let with = |token: String| request.clone().bearer(&token);
+        let mut cases = bad_tokens("keys", &request, &world.issuer);
+        cases.extend([
+            case("no device", with(world.issuer.token("carol")), "scope_missing"),
+            case("another device", with(token("carol", 2)), "scope_missing"),
+            case("another user", with(token("bob", 1)), "user_mismatch"),
+        ]);
+        world.refuse_all(cases).await;
+        world.node.ok(with(token("carol", 1))).await;
     }
-    for request in [named(phone.add(1)), named(phone.rotate()), remove] {
-        let reply = world.node.send(request.bearer(&token("carol", 1))).await;
-        assert!([200, 204].contains(&reply.status), "{reply:?}");
+
+    let cases = vec![
+        case("by an unknown key", phone.add(1).signed(&phone), "request_signature_invalid"),
+        case("an upload", phone.add(1).bearer(&token("carol", 1)), "signature_missing"),
+        case("a registration", phone.register(1).bearer(&token("carol", 1)), "signature_missing"),
+    ];
+    world.refuse_all(cases).await;
+}
+
+#[tokio::test]
+async fn a_forged_signature_does_not_make_a_token_enough_for_another_device() {
+    let world = World::new().await;
+    let mut phone = Device::new("carol", 1);
+    world.node.ok(phone.publish(1).bearer(&world.issuer.device_token("carol", 1))).await;
+
+    let token = world.issuer.device_token("carol", 2);
+    let numbered = phone.publish(1).edit(|body| body["seq"] = 1.into());
+    let cases = [phone.count(), phone.publish(1), numbered].map(|request| {
+        case("forged", request.signed(&phone).bearer(&token), "request_signature_invalid")
+    });
+    world.refuse_all(cases.into()).await;
+}
+
+#[tokio::test]
+async fn a_device_with_a_token_is_removed_by_itself_or_by_the_oldest_one() {
+    let World { node, issuer, .. } = World::new().await;
+    let token = |device| issuer.device_token("carol", device);
+    let [mut phone, mut laptop, mut tablet] = [5, 1, 2].map(|id| Device::new("carol", id));
+    for device in [&mut phone, &mut laptop, &mut tablet] {
+        node.ok(device.publish(1).bearer(&token(device.device.0))).await;
     }
+    let user = Request::get(phone.user_path()).bearer(&token(5));
+    let devices = async || node.ok(user.clone()).await.json()["devices"].as_array().unwrap().len();
+
+    let cases = vec![
+        case("by a newer device", phone.unlink().bearer(&token(1)), "removal_not_allowed"),
+        case("by the second oldest", tablet.unlink().bearer(&token(1)), "removal_not_allowed"),
+        case("by an unknown device", laptop.unlink().bearer(&token(9)), "removal_not_allowed"),
+        case("by no device", laptop.unlink().bearer(&issuer.token("carol")), "scope_missing"),
+        case("by Bob", laptop.unlink().bearer(&issuer.device_token("bob", 5)), "user_mismatch"),
+    ];
+    node.refuse_all(cases, devices).await;
+
+    node.ok(laptop.unlink().bearer(&token(5))).await;
+    node.ok(tablet.unlink().bearer(&token(2))).await;
+    assert_eq!(devices().await, 1);
 }
 
 /// "é" as one character, and as an "e" with an accent.
@@ -393,7 +409,7 @@ async fn a_device_is_removed_by_itself_by_an_operator_or_by_a_listed_device_when
         case("no number", plain.clone().signed(&world.bob), "seq_missing"),
         case("a number used", numbered(1).signed(&world.bob), "stale_seq"),
         case("its user alone", plain.clone().bearer(&bobs), "scope_missing"),
-        case("another user", plain.clone().bearer(&eve), "scope_missing"),
+        case("another user", plain.clone().bearer(&eve), "user_mismatch"),
         case("another device of its user", by(&thief), "removal_not_allowed"),
         case("a list without a token", put(&laptop), "token_missing"),
         case("a list by another user", put(&laptop).bearer(&eve), "user_mismatch"),

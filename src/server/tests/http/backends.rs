@@ -1,28 +1,74 @@
-//! Tokens that stand for more than one device: those of backends, and of users whose issuer knows no devices.
+//! Credentials that stand for more than one device: backend keys, and tokens that name no device.
 
 use oncekey_api::path;
 use oncekey_server::config::{Auth, UnitRate, auth::DeviceAuth};
-use serde_json::{Value, json};
+use serde_json::json;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+};
 
-use crate::support::{Request, World, case, credentials::Issuer};
+use crate::support::{
+    Device, Fixture, Request, World, case,
+    credentials::{BACKEND_KEY, Issuer, hash_of},
+    http::read_reply,
+};
 
 const ON_BEHALF_OF: &str = "Oncekey-On-Behalf-Of";
 
-/// A token as from client credentials, which names no user.
-fn backend(world: &World) -> String {
-    world.issuer.token_with("", |_, claims| {
-        claims["sub"] = Value::Null;
-        claims["scope"] = "oncekey:backend".into();
-    })
+#[tokio::test]
+async fn a_backend_makes_the_four_calls_with_or_without_an_issuer() {
+    let issuer = Issuer::new();
+    let Auth::Tokens(mut tokens) = issuer.auth() else { unreachable!() };
+    tokens.devices = DeviceAuth::Signature;
+    for (auth, refusal_of_token) in
+        [(Auth::BackendsOnly, "token_invalid"), (Auth::Tokens(tokens), "scope_missing")]
+    {
+        let node = Fixture::start_with(|config| config.auth = auth).await;
+        let mut carol = Device::new("carol", 1);
+        let publish = carol.publish(3);
+        let cases = vec![
+            case("no key", publish.clone(), "token_missing"),
+            case("another key", publish.clone().bearer("oncekey_backend_other"), "token_invalid"),
+            case(
+                "the hash",
+                publish.clone().bearer(&hex::encode(hash_of(BACKEND_KEY))),
+                "token_invalid",
+            ),
+            case(
+                "a token",
+                publish.clone().bearer(&issuer.device_token("carol", 1)),
+                refusal_of_token,
+            ),
+        ];
+        let count = async || node.send(carol.count().bearer(BACKEND_KEY)).await.status;
+        node.refuse_all(cases, count).await;
+
+        let fetch = Request::fetch(carol.bundles_path(), "k", &json!({}));
+        for request in [publish, carol.count(), fetch, carol.unlink()] {
+            node.ok(request.bearer(BACKEND_KEY)).await;
+        }
+        assert_eq!(count().await, 404);
+        node.ok(Request::new("DELETE", carol.user_path()).bearer(BACKEND_KEY)).await;
+    }
 }
 
 #[tokio::test]
-async fn a_backends_fetch_counts_for_its_user_and_needs_the_scope() {
+async fn a_retry_with_the_next_backend_key_gets_the_same_prekey() {
+    let next = "oncekey_backend_next";
+    let world = World::with(3, |config| config.backend_keys.push(hash_of(next))).await;
+    let fetch = Request::fetch(world.bob.bundles_path(), "k", &json!({}));
+    let first = world.node.ok(fetch.clone().bearer(BACKEND_KEY)).await.json();
+    let retry = world.node.ok(fetch.bearer(next)).await.json();
+    assert_eq!(retry["bundles"], first["bundles"]);
+}
+
+#[tokio::test]
+async fn a_backends_fetch_counts_for_its_user_and_needs_a_backend_key() {
     let world = World::with(20, |config| config.node.policy.per_caller.capacity = 2).await;
-    let backend = backend(&world);
     let zoe = world.issuer.token("auth0|zoë");
     let fetch = |key| Request::fetch(world.bob.bundles_path(), key, &json!({}));
-    let for_user = |user, key| fetch(key).bearer(&backend).header(ON_BEHALF_OF, user);
+    let for_user = |user, key| fetch(key).bearer(BACKEND_KEY).header(ON_BEHALF_OF, user);
     let prekey = async |request| {
         world.node.ok(request).await.json()["bundles"][0]["one_time_prekeys"][0]["prekey"]["id"]
             .as_u64()
@@ -33,28 +79,30 @@ async fn a_backends_fetch_counts_for_its_user_and_needs_the_scope() {
     assert_eq!(prekey(fetch("b").bearer(&zoe)).await, Some(3));
     assert_eq!(prekey(for_user("auth0|zo%C3%AB", "c")).await, None, "her limit");
     assert_eq!(prekey(for_user("carol", "c")).await, Some(4));
+    for (key, id) in [("a", 5), ("b", 6), ("c", 7)] {
+        assert_eq!(prekey(fetch(key).bearer(BACKEND_KEY)).await, Some(id), "no limit per caller");
+    }
 
     let many = Request::fetch(path::BUNDLES, "d", &json!({"users": [{"user": "bob"}]}));
-    let mut cases = vec![case("for nobody", fetch("d").bearer(&backend), "token_invalid")];
+    let mut cases = Vec::new();
     for request in [fetch("d"), many, Request::get(world.bob.user_path())] {
         for token in [&zoe, &world.issuer.erase_token()] {
             let request = request.clone().bearer(token).header(ON_BEHALF_OF, "dave");
-            cases.push(case("without the scope", request, "scope_missing"));
+            cases.push(case("with a token", request, "scope_missing"));
         }
     }
     for user in ["", "%ff", "zoe%CC%88", &"x".repeat(256)] {
-        let request = fetch("d").bearer(&backend).header(ON_BEHALF_OF, user);
+        let request = fetch("d").bearer(BACKEND_KEY).header(ON_BEHALF_OF, user);
         cases.push(case(user, request, "malformed_header"));
     }
     world.refuse_all(cases).await;
 }
 
 #[tokio::test]
-async fn a_backend_spends_the_rate_limit_of_each_user_and_writes_for_none() {
+async fn a_backend_has_only_the_rate_limit_of_the_user_for_whom_it_reads() {
     let world =
         World::with(1, |config| config.http.caller_units = UnitRate { per_s: 1, burst: 20 }).await;
-    let for_user =
-        |request: Request, user| request.bearer(&backend(&world)).header(ON_BEHALF_OF, user);
+    let for_user = |request: Request, user| request.bearer(BACKEND_KEY).header(ON_BEHALF_OF, user);
     let look = || Request::get(world.bob.user_path());
     let users: Vec<_> = (0..20).map(|number| json!({"user": number.to_string()})).collect();
     // This costs a whole budget.
@@ -64,13 +112,55 @@ async fn a_backend_spends_the_rate_limit_of_each_user_and_writes_for_none() {
     assert_eq!(own.problem_code(), "too_many_requests");
     world.node.ok(for_user(look(), "carol")).await;
 
-    for (request, code) in [
-        (Request::new("DELETE", world.bob.path("?registration=1")), "scope_missing"),
-        (Request::get(world.bob.path("/prekeys")), "signature_missing"),
-        (Request::json("PUT", path::device_list(&world.bob.user), &json!({})), "user_mismatch"),
-    ] {
-        assert_eq!(world.node.send(for_user(request, "bob")).await.problem_code(), code);
+    world.node.ok(for_user(Device::new("alice", 1).publish(1), "alice")).await;
+    for _ in 0..2 {
+        world.node.ok(costly().bearer(BACKEND_KEY)).await;
     }
+}
+
+#[tokio::test]
+async fn a_backend_has_no_limits_per_address_and_no_share_of_the_concurrent_requests() {
+    let node = Fixture::start_with(|config| {
+        config.auth = Auth::BackendsOnly;
+        config.addresses.exempt.clear();
+        config.addresses.connections_max = 1;
+        config.addresses.units = UnitRate { per_s: 1, burst: 1 };
+    })
+    .await;
+    let read = Request::json("POST", path::USERS, &json!({"users": ["bob"]}));
+    let read = read.bearer(BACKEND_KEY).header("Expect", "100-continue");
+
+    // The node asks for the body once it has admitted a request. A user could have 64 of them.
+    let mut admitted = Vec::new();
+    for _ in 0..70 {
+        let mut stream = TcpStream::connect(node.public).await.unwrap();
+        stream.write_all(read.head().as_bytes()).await.unwrap();
+        let mut interim = [0; 25];
+        stream.read_exact(&mut interim).await.unwrap();
+        assert_eq!(&interim, b"HTTP/1.1 100 Continue\r\n\r\n");
+        admitted.push(stream);
+    }
+
+    for mut stream in admitted {
+        stream.write_all(&read.body).await.unwrap();
+        assert_eq!(read_reply(&mut stream).await.unwrap().status, 200);
+    }
+}
+
+#[tokio::test]
+async fn a_backend_changes_nothing_of_a_user_whose_devices_sign() {
+    let mut world = World::new().await;
+    let replacing = world.bob.publish(1).edit(|body| body["replace_identity_key"] = true.into());
+    let requests = [
+        ("a new identity", replacing),
+        ("a refill", world.bob.publish_body(&json!({}))),
+        ("a new device", Device::new("bob", 2).publish(1)),
+        ("a removal", world.bob.unlink()),
+        ("an erasure", Request::new("DELETE", world.bob.user_path())),
+    ];
+    let cases = requests
+        .map(|(name, request)| case(name, request.bearer(BACKEND_KEY), "signature_missing"));
+    world.refuse_all(cases.into()).await;
 }
 
 #[tokio::test]
@@ -81,23 +171,16 @@ async fn with_user_tokens_a_token_is_enough_for_every_device_of_its_user_that_do
     })
     .await;
     let [bob, carol] = ["bob", "carol"].map(|user| world.issuer.token(user));
-    let identity = json!({"kind": "ed25519", "key": world.issuer.public()["x"]});
-    let register = |user, device| {
-        let body = json!({"seq": 1, "identity_key": identity});
-        Request::json("PUT", format!("/v1/users/{user}/devices/{device}"), &body)
-    };
-    let status = |user| Request::get(format!("/v1/users/{user}/devices/1/prekeys"));
-    world.node.ok(register("carol", 1).bearer(&carol)).await;
-    world.node.ok(status("carol").bearer(&carol)).await;
-    let second = register("carol", 2).edit(|body| {
-        body["identity_key"]["key"] = Issuer::with(1, "").public()["x"].take();
-    });
-    world.node.ok(second.bearer(&carol)).await;
+    let [mut phone, mut laptop] = [1, 2].map(|device| Device::new("carol", device));
+    for request in [phone.publish(1), laptop.publish(1), phone.count(), phone.unlink()] {
+        let by_bob = case("by another user", request.clone().bearer(&bob), "user_mismatch");
+        world.refuse_all(vec![by_bob]).await;
+        world.node.ok(request.bearer(&carol)).await;
+    }
+
     let cases = vec![
-        case("of another user", status("carol").bearer(&bob), "signature_missing"),
-        case("for another user", register("carol", 3).bearer(&bob), "user_mismatch"),
-        case("a device that signs", status("bob").bearer(&bob), "signature_missing"),
-        case("beside a device that signs", register("bob", 2).bearer(&bob), "signature_missing"),
+        case("a device that signs", world.bob.unlink().bearer(&bob), "signature_missing"),
+        case("beside it", Device::new("bob", 2).publish(1).bearer(&bob), "signature_missing"),
     ];
     world.refuse_all(cases).await;
 }

@@ -79,6 +79,8 @@ impl Route {
             "diagnosis" => Request::get(format!("{}/diagnosis", device.user_path())),
             "users" => Request::json("POST", path::USERS, &json!({"users": [device.user]})),
             "erase" => Request::new("DELETE", "/v1/users/nobody"),
+            "publish_keys" => device.publish(1),
+            "count_keys" => device.count(),
             "register" => device.register(1),
             "remove" => {
                 Request::new("DELETE", format!("{}/devices/9?registration=9", device.user_path()))
@@ -271,10 +273,10 @@ async fn replies_cost_their_bytes_on_every_route() {
         world.node.ok(register.bearer(&world.issuer.token("bob"))).await;
     }
     let mut bob = Device::new("bob", 1);
-    // The reply to an erasure has no body, and no user may ask for a diagnosis.
-    let is_read = |route: &&Route| {
-        !route.is_signed && !route.is_public && !["erase", "diagnosis"].contains(&&*route.name)
-    };
+    // No other user may make these requests about Bob.
+    let private = ["erase", "diagnosis", "publish_keys", "count_keys"];
+    let is_read =
+        |route: &&Route| !route.is_signed && !route.is_public && !private.contains(&&*route.name);
     for route in routes(&world.node).await.iter().filter(is_read) {
         let request = route.request(&mut bob).bearer(&world.issuer.token(&route.name));
         let began = Instant::now();
@@ -293,21 +295,24 @@ async fn replies_cost_their_bytes_on_every_route() {
 #[tokio::test]
 async fn the_largest_reply_is_as_long_as_the_threat_model_says_and_clients_can_read_it() {
     let node = Fixture::start().await;
-    let user = "\u{1}".repeat(limits::USER_ID_MAX_BYTES);
-    let mut device = Device::new(&user, 0);
-    for number in 0..limits::DEVICES_PER_USER_MAX {
-        device = Device::new(&user, u32::MAX - u32::try_from(number).unwrap());
-        node.register(&mut device, 1).await;
-        for upload in device.add_largest() {
-            node.ok(upload).await;
-        }
+    // A user can have devices of both kinds, so the replies about these two add up to a bound.
+    let [of_mls, of_libsignal] =
+        ["\u{1}", "\u{2}"].map(|letter| letter.repeat(limits::USER_ID_MAX_BYTES));
+    let mut device = Device::new(&of_mls, 0);
+    for id in (0..=u32::MAX).rev().take(limits::DEVICES_PER_USER_MAX) {
+        device = Device::new(&of_mls, id);
+        let keys = device.largest_key_packages();
+        node.ok(device.publish_body(&keys)).await;
+        device = Device::new(&of_libsignal, id);
+        let keys = device.signal_keys(1, 1);
+        node.ok(device.publish_body(&keys)).await;
     }
     let kinds = ["x25519", "ml-kem-1024", "mls-1", "mls-2", "mls-3", "mls-7"];
-    let body = json!({"users": [{"user": user}], "kinds": kinds});
+    let body = json!({"users": [{"user": of_mls}, {"user": of_libsignal}], "kinds": kinds});
     let reply = node.ok(Request::fetch(path::BUNDLES, "k", &body)).await;
     assert_eq!(reply.body.matches("issued").count(), 4 * limits::DEVICES_PER_USER_MAX);
     let page = include_str!("../../../../docs/reference/limits.md");
-    let kib = reply.body.len().div_ceil(10 * 1024) * 10;
+    let kib = reply.body.len().div_ceil(50 * 1024) * 50;
     assert!(page.contains(&format!("up to {kib} KiB of JSON")), "it has {kib} KiB");
     assert!(node.ok(Request::get(device.user_path())).await.body.len() < reply.body.len());
 }

@@ -66,16 +66,14 @@ async fn a_diagnosis_has_every_pool_and_device_and_the_state_of_the_log() {
     let mut world = World::with(30, with_log).await;
     let token = world.issuer.token("bob");
     world.node.ok(world.bob.put_first_device_list().signed(&world.bob).bearer(&token)).await;
-    for upload in world.bob.add_largest() {
-        world.node.ok(upload.signed(&world.bob)).await;
-    }
+    world.node.ok(world.bob.add_kem_prekey().signed(&world.bob)).await;
     let mut tablet = Device::new("bob", 2);
     world.node.ok(tablet.register(5).signed(&tablet).bearer(&token)).await;
 
     let diagnosis = diagnose(&world, "").await;
     let pools = diagnosis["devices"][0]["pools"].as_array().unwrap();
     let counts = Value::from_iter(pools.iter().map(|pool| json!([pool["kind"], pool["count"]])));
-    assert_eq!(counts, json!([["x25519", 30], ["ml-kem-1024", 1], ["mls-1", 1], ["mls-3", 1]]));
+    assert_eq!(counts, json!([["x25519", 30], ["ml-kem-1024", 1]]));
     assert_eq!(diagnosis["devices"][1]["pools"][0]["available"], 0);
     assert_eq!(diagnosis["findings"][0]["device"], 2);
     assert_eq!(diagnosis["tlog"], "unpublished");

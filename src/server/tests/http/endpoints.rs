@@ -177,19 +177,6 @@ async fn many_users_are_read_in_one_request_that_takes_no_prekey() {
 }
 
 #[tokio::test]
-async fn bundles_have_the_registration_id_that_the_device_has_chosen() {
-    let node = Fixture::start().await;
-    let mut bob = Device::new("bob", 1);
-    let register = bob.register(1);
-    let with_id = |id: u32| register.clone().edit(|body| body["registration_id"] = id.into());
-    assert_eq!(node.send(with_id(1 << 14)).await.json()["pointer"], "/registration_id");
-    node.ok(with_id(4711)).await;
-    let fetched = node.ok(Request::fetch(bob.bundles_path(), "a", &json!({}))).await.json();
-    assert_eq!(fetched["bundles"][0]["registration_id"], 4711);
-    assert_eq!(fetched["bundles"][0]["signed_prekey"]["kem"]["id"], 1);
-}
-
-#[tokio::test]
 async fn one_write_replaces_a_pool() {
     let node = Fixture::start().await;
     let mut bob = Device::new("bob", 1);

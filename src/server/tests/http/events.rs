@@ -11,7 +11,7 @@ use tokio::{
     time::timeout,
 };
 
-use crate::support::{Device, Fixture, Request, World, device::now, eventually, registration};
+use crate::support::{Device, Fixture, Request, World, device::now, eventually};
 
 /// Shorter than the time between two keep-alives, after which a stream reads the device's state in any
 /// case.
@@ -179,7 +179,7 @@ async fn a_stream_ends_when_its_user_is_erased() {
     let World { node, issuer, .. } = World::new().await;
     let mut phone = Device::new("carol", 1);
     let token = issuer.device_token("carol", 1);
-    node.ok(phone.register_for_tokens(1).bearer(&token)).await;
+    node.ok(phone.publish(1).bearer(&token)).await;
     let header = format!("Authorization: Bearer {token}");
     let mut stream = Stream::open_with(&node, &phone, &header).await;
     stream.until("pool_low").await;
@@ -196,8 +196,7 @@ async fn a_stream_ends_when_its_token_expires_or_its_device_is_replaced() {
     .await;
     let mut phone = Device::new("carol", 1);
     let token = issuer.device_token("carol", 1);
-    let reply = node.ok(phone.register_for_tokens(1).bearer(&token)).await;
-    phone.registration = Some(registration(&reply));
+    node.ok(phone.publish(1).bearer(&token)).await;
     // On a busy machine, a token may expire before it arrives.
     let (stream, expires) = eventually(async || {
         let expires = now().0 + 2;
@@ -221,6 +220,7 @@ async fn a_stream_ends_when_its_token_expires_or_its_device_is_replaced() {
     let mut stream =
         Stream::open_with(&node, &phone, &format!("Authorization: Bearer {token}")).await;
     stream.until("pool_low").await;
-    node.ok(phone.register_for_tokens(1).bearer(&token)).await;
+    let reinstall = phone.publish(1).edit(|body| body["registration_id"] = 2.into());
+    node.ok(reinstall.bearer(&token)).await;
     stream.end().await;
 }

@@ -58,15 +58,11 @@ async fn overtaken(node: &Fixture, write: Request, change: Request) -> Reply {
 
 #[tokio::test]
 async fn a_stale_registration_does_not_refuse_a_write_for_the_new_one() {
-    for names_registration in [false, true] {
-        let World { node, mut bob, .. } = World::new().await;
-        let register = bob.register(0).signed(&bob);
-        let named = names_registration.then_some(2);
-        let upload = bob.add(2).edit(|body| body["registration"] = named.into());
+    let World { node, mut bob, .. } = World::new().await;
+    let register = bob.register(0).signed(&bob);
 
-        let reply = overtaken(&node, upload.signed(&bob), register).await;
-        assert_eq!(reply.json()["count"], 2, "{reply:?}");
-    }
+    let reply = overtaken(&node, bob.add(2).signed(&bob), register).await;
+    assert_eq!(reply.json()["count"], 2, "{reply:?}");
 }
 
 #[tokio::test]

@@ -116,8 +116,10 @@ async fn a_bad_registration_changes_nothing() {
     cases.push(case("a key twice", twice, "invalid_key"));
     cases.push(case("for another device", for_bob, "invalid_signature"));
     for (pointer, value, code) in [
-        ("/authentication_key", json!("AA=="), "invalid_body"),
-        ("/authentication_key", json!("+/8A"), "invalid_body"),
+        ("/authentication_key", json!("AA="), "invalid_body"),
+        ("/authentication_key", json!("+_8A"), "invalid_body"),
+        ("/authentication_key", json!(""), "invalid_key"),
+        ("/signed_prekey/expires", json!(null), "invalid_body"),
         ("/signed_prekey/id", json!(1u64 << 32), "invalid_body"),
         ("/seq", json!(-1), "invalid_body"),
         ("/identity_key/kind", json!("rsa"), "invalid_body"),
@@ -302,7 +304,7 @@ async fn a_bad_fetch_pops_nothing() {
 #[tokio::test]
 async fn a_bad_one_time_kem_prekey_is_refused() {
     let (node, mut bob) = node_with_bob().await;
-    let [good, ..] = bob.add_largest();
+    let good = bob.add_kem_prekey();
     let with = |field: &str, value: Value| {
         good.clone().edit(|body| body["one_time_prekeys"][0][field] = value.clone())
     };
@@ -385,7 +387,7 @@ async fn a_bad_path_leads_nowhere() {
         cases.push(case(query, remove(query), "malformed_query"));
     }
     cases.push(case("removing with a seq again", remove("?seq=1"), "stale_seq"));
-    let unknown = Request::new("DELETE", "/v1/users/bob/devices/2");
+    let unknown = Request::new("DELETE", "/v1/users/bob/devices/2?seq=1");
     cases.push(case("removing an unknown device", unknown, "unknown_device"));
     for method in ["TRACE", "BREW"] {
         cases.push(case(method, Request::new(method, "/v1/users/bob"), "method_not_allowed"));

@@ -23,6 +23,7 @@ mod metrics;
 mod outage;
 mod protocol_page;
 mod proxies;
+mod publish;
 mod rights;
 mod scopes;
 mod signatures;

@@ -76,14 +76,15 @@ async fn a_token_alone_does_nothing_to_a_user_whose_devices_sign() {
     let first = world.issuer.device_token("bob", 1);
     let second = world.issuer.device_token("bob", 2);
     let mut thief = impostor("bob", 1);
-    thief.registration = world.bob.registration;
-    let named = |request: Request| request.edit(|body| body["registration"] = 1.into());
+    let replace = thief.publish(1).edit(|body| body["replace_identity_key"] = true.into());
+    let refill = thief.publish(1).edit(|body| body["identity_key"] = json!(null));
     let requests = [
-        ("replace", thief.register_for_tokens(1).bearer(&first)),
-        ("add a device", impostor("bob", 2).register_for_tokens(1).bearer(&second)),
-        ("upload", named(world.bob.add(1)).bearer(&first)),
-        ("rotate", named(world.bob.rotate()).bearer(&first)),
-        ("remove", removal(&thief).bearer(&first)),
+        ("replace", replace.bearer(&first)),
+        ("refill", refill.bearer(&first)),
+        ("add a device", impostor("bob", 2).publish(1).bearer(&second)),
+        ("upload", world.bob.add(1).bearer(&first)),
+        ("rotate", world.bob.rotate().bearer(&first)),
+        ("remove", thief.unlink().bearer(&first)),
         ("status", Request::get(thief.path("/prekeys")).bearer(&first)),
         ("events", Request::get(path::events(&thief.user, thief.device)).bearer(&first)),
     ];
@@ -91,7 +92,7 @@ async fn a_token_alone_does_nothing_to_a_user_whose_devices_sign() {
     world.refuse_all(cases.into()).await;
 
     world.node.ok(world.bob.remove().signed(&world.bob)).await;
-    let reply = world.node.send(impostor("bob", 1).register_for_tokens(1).bearer(&first)).await;
+    let reply = world.node.send(impostor("bob", 1).publish(1).bearer(&first)).await;
     assert_eq!(reply.problem_code(), "signature_missing", "not without devices either");
 }
 
@@ -101,11 +102,10 @@ async fn a_stolen_device_token_does_not_make_its_user_one_whose_devices_sign() {
     let token = issuer.device_token("carol", 1);
     let mut phone = Device::new("carol", 1);
     let mut thief = impostor("carol", 2);
-    let reply = node.ok(phone.register_for_tokens(1).bearer(&token)).await;
-    phone.registration = Some(registration(&reply));
+    node.ok(phone.publish(1).bearer(&token)).await;
     let reply = node.send(thief.put_first_device_list().bearer(&token)).await;
     assert_eq!(reply.problem_code(), "account_uses_tokens");
-    node.ok(removal(&phone).bearer(&token)).await;
+    node.ok(phone.unlink().bearer(&token)).await;
     let (list, _) = thief.first_device_list();
     let with_list = thief.register(0).edit(|body| body["device_list"] = list);
     for request in [thief.register(0), with_list] {
@@ -113,15 +113,13 @@ async fn a_stolen_device_token_does_not_make_its_user_one_whose_devices_sign() {
         assert_eq!(reply.problem_code(), "account_uses_tokens");
     }
 
-    phone.registration = None;
-    let reply = node.ok(phone.register_for_tokens(1).bearer(&token)).await;
+    node.ok(phone.publish(1).bearer(&token)).await;
     let fetch = Request::fetch(phone.bundles_path(), "k", &json!({}));
     let fetched = node.ok(fetch.bearer(&issuer.token(bob.user.as_str()))).await.json();
     assert_eq!(fetched["bundles"][0]["one_time_prekeys"][0]["status"], "issued", "{fetched}");
 
     // The account system can approve the change.
-    phone.registration = Some(registration(&reply));
-    node.ok(removal(&phone).bearer(&token)).await;
+    node.ok(phone.unlink().bearer(&token)).await;
     let approved = issuer
         .token_with("carol", |_, claims| claims["scope"] = "oncekey:reset-account-key".into());
     node.ok(thief.register(0).signed(&thief).bearer(&approved)).await;

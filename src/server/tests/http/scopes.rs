@@ -1,4 +1,4 @@
-//! The scopes of support and for erasing allow their own operations, and no other.
+//! Backend keys and the scopes of support and for erasing allow their own operations, and no other.
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
@@ -7,13 +7,20 @@ use oncekey_server::config::auth::{Auth, DeviceAuth};
 use serde_json::json;
 use tokio::time::timeout;
 
-use crate::support::{Device, Fixture, LONG, Request, credentials::Issuer, description, http};
+use crate::support::{
+    Device, Fixture, LONG, Request,
+    credentials::{BACKEND_KEY, Issuer},
+    description, http,
+};
 
-/// Sends every operation that needs credentials to both listeners, and returns those that accept a token with `scope`.
-///
-/// The token names the user and the device in the paths, and that device uses tokens. So without the scope, it would
-/// be enough for most operations of clients.
-async fn allowed_with(scope: &str) -> BTreeSet<String> {
+/// The token names the user in the paths, whose device uses tokens. So without the scope, it would be enough for
+/// many operations.
+fn token_with(scope: &str) -> String {
+    Issuer::new().token_with("bob", |_, claims| claims["scope"] = scope.into())
+}
+
+/// Sends every operation that needs credentials to both listeners, and returns those that accept `token`.
+async fn allowed_with(token: &str) -> Vec<String> {
     let issuer = Issuer::new();
     let node = Fixture::start_with(|config| {
         let Auth::Tokens(mut tokens) = issuer.auth() else { unreachable!() };
@@ -23,8 +30,7 @@ async fn allowed_with(scope: &str) -> BTreeSet<String> {
         config.admin = SocketAddr::from(([0, 0, 0, 0], 0));
     });
     let node = node.await;
-    node.ok(Device::new("bob", 1).register_for_tokens(3).bearer(&issuer.token("bob"))).await;
-    let token = issuer.token_with("bob", |_, claims| claims["scope"] = scope.into());
+    node.ok(Device::new("bob", 1).publish(3).bearer(&issuer.token("bob"))).await;
     let described = description();
     let mut allowed = BTreeSet::new();
     let mut refused = 0;
@@ -34,7 +40,7 @@ async fn allowed_with(scope: &str) -> BTreeSet<String> {
                 continue;
             }
             let name = operation["operationId"].as_str().unwrap();
-            let request = request(method, path).bearer(&token);
+            let request = request(method, path).bearer(token);
             let mut is_served = false;
             for listener in [node.public, node.admin] {
                 // An event stream that is wrongly accepted never ends.
@@ -43,7 +49,7 @@ async fn allowed_with(scope: &str) -> BTreeSet<String> {
                 let code = reply.json()["code"].as_str().unwrap_or_default().to_owned();
                 match code.as_str() {
                     "not_found" | "method_not_allowed" => continue,
-                    "scope_missing" | "certificate_required" => refused += 1,
+                    "scope_missing" | "signature_missing" | "certificate_required" => refused += 1,
                     _ => drop(allowed.insert(name.to_owned())),
                 }
                 is_served = true;
@@ -52,7 +58,7 @@ async fn allowed_with(scope: &str) -> BTreeSet<String> {
         }
     }
     assert!(refused > 30, "only {refused} requests were refused");
-    allowed
+    Vec::from_iter(allowed)
 }
 
 fn request(method: &str, path: &str) -> Request {
@@ -75,10 +81,16 @@ fn request(method: &str, path: &str) -> Request {
 
 #[tokio::test]
 async fn the_scope_of_support_allows_only_reading_a_user() {
-    assert_eq!(Vec::from_iter(allowed_with("oncekey:support").await), ["diagnosis", "status"]);
+    assert_eq!(allowed_with(&token_with("oncekey:support")).await, ["diagnosis", "status"]);
 }
 
 #[tokio::test]
 async fn the_scope_for_erasing_allows_only_erasing_and_removing() {
-    assert_eq!(Vec::from_iter(allowed_with("oncekey:erase").await), ["erase", "remove"]);
+    assert_eq!(allowed_with(&token_with("oncekey:erase")).await, ["erase", "remove"]);
+}
+
+#[tokio::test]
+async fn a_backend_key_allows_only_the_four_calls_and_reading_and_erasing_users() {
+    let allowed = allowed_with(BACKEND_KEY).await.join(" ");
+    assert_eq!(allowed, "count_keys erase fetch fetch_many publish_keys remove user users");
 }

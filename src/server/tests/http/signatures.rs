@@ -118,11 +118,12 @@ impl Device {
         Self { user, identity, authentication, account, signatures: 0, flawed: None }
     }
 
-    /// A native device, and devices of libsignal with either sign bit in their signatures.
-    fn all() -> [Self; 3] {
+    /// A native device, one of MLS, and two of libsignal with either sign bit in their signatures.
+    fn all() -> [Self; 4] {
         let of_libsignal = Key::new(IdentityKind::Curve25519, &[1; 32]);
         [
             Self::new("ann", Key::new(IdentityKind::Ed25519, &[1; 32])),
+            Self::new("mia", Key::new(IdentityKind::Ed25519, &[4; 32])),
             Self::new("bob", of_libsignal),
             Self::new("cat", of_libsignal.negated()),
         ]
@@ -134,25 +135,46 @@ impl Device {
 
     /// Every write that has signatures, in an order in which they are accepted.
     fn writes(&self) -> Vec<Write> {
-        let mut writes: Vec<Write> = vec![Self::register, Self::rotate, Self::add_kem_prekeys];
-        if self.is_native() {
-            writes
-                .extend([Self::add_prekeys, Self::add_key_packages, Self::put_list] as [Write; 3]);
+        match self.user {
+            "ann" => vec![
+                Self::register,
+                Self::rotate,
+                Self::add_kem_prekeys,
+                Self::add_prekeys,
+                Self::put_list,
+            ],
+            "mia" => vec![Self::publish_key_packages],
+            _ => vec![Self::publish],
         }
-        writes
+    }
+
+    fn identity_key(&self) -> Value {
+        let bare = self.identity.bare();
+        if self.is_native() {
+            return json!({"kind": "ed25519", "key": ByteString::from(bare)});
+        }
+        json!({"kind": "curve25519", "key": ByteString([&[5], &bare[..]].concat())})
+    }
+
+    fn publish(&mut self) -> Request {
+        let signed = self.libsignal_prekey(1, 5, &x25519_key(1));
+        let [one_time @ .., last] = [1, 2, 3].map(|id| self.libsignal_prekey(id, 8, &kem_key(id)));
+        let pool =
+            json!({"kind": "ml-kem-1024", "one_time_prekeys": one_time, "last_resort": last});
+        self.publish_pool(&pool).edit(|body| body["signed_prekey"] = signed)
+    }
+
+    fn publish_pool(&self, pool: &Value) -> Request {
+        let body = json!({"identity_key": self.identity_key(), "pools": [pool]});
+        self.request("POST", "devices/1/keys", &body).header("Idempotency-Key", "first")
     }
 
     fn register(&mut self) -> Request {
-        let (kind, identity) = if self.is_native() {
-            ("ed25519", self.identity.bare().to_vec())
-        } else {
-            ("curve25519", [&[5], &self.identity.bare()[..]].concat())
-        };
         let authentication = self.authentication.bare();
         let message = [self.owner("AK"), lp(&authentication)].concat();
         let body = json!({
             "seq": 1,
-            "identity_key": {"kind": kind, "key": ByteString(identity)},
+            "identity_key": self.identity_key(),
             "authentication_key": ByteString::from(authentication),
             "authentication_signature": ByteString(self.sign(self.identity, &message)),
             "signed_prekey": self.signed_prekey(1),
@@ -168,7 +190,7 @@ impl Device {
 
     fn add_kem_prekeys(&mut self) -> Request {
         let keys = [21, 22].map(|id| {
-            let mut key = self.prekey("PQOPK", &[0x80, 0, 0, id], 8, &kem_key(id));
+            let mut key = self.prekey("PQOPK", &[0x80, 0, 0, id], &kem_key(id));
             key["id"] = id.into();
             key
         });
@@ -181,11 +203,11 @@ impl Device {
         self.upload(&json!({"seq": 4, "one_time_prekeys": keys}))
     }
 
-    fn add_key_packages(&mut self) -> Request {
+    fn publish_key_packages(&mut self) -> Request {
         let one_time = self.key_package(41, &[]);
         let last = self.key_package(42, &[0, 0x0a, 0]);
-        self.upload(
-            &json!({"seq": 5, "kind": "mls-1", "one_time_prekeys": [one_time], "last_resort": last}),
+        self.publish_pool(
+            &json!({"kind": "mls-1", "one_time_prekeys": [one_time], "last_resort": last}),
         )
     }
 
@@ -208,31 +230,30 @@ impl Device {
         let created = now().0;
         let expires = now().0 + 86_400;
         let fields = [&[0, 0, 0, id][..], &created.to_be_bytes(), &expires.to_be_bytes(), &[0, 2]];
-        let mut key = self.prekey("SPK", &fields.concat(), 5, &x25519_key(id));
+        let mut key = self.prekey("SPK", &fields.concat(), &x25519_key(id));
         key["id"] = id.into();
         key["created"] = created.into();
         key["expires"] = expires.into();
-        key["kem"] = self.prekey("PQSPK", &[0, 0, 0, id], 8, &kem_key(id));
+        key["kem"] = self.prekey("PQSPK", &[0, 0, 0, id], &kem_key(id));
         key
     }
 
     fn one_time_prekey(&mut self, id: u8) -> Value {
-        if !self.is_native() {
-            return json!({"id": id, "key": ByteString([&[5], &x25519_key(id)[..]].concat())});
-        }
-        let mut key = self.prekey("OPK", &[0, 0, 0, id], 5, &x25519_key(id));
+        let mut key = self.prekey("OPK", &[0, 0, 0, id], &x25519_key(id));
         key["id"] = id.into();
         key
     }
 
-    /// A key and its signature. Native devices sign `label` and `fields`, libsignal signs `type_byte`.
-    fn prekey(&mut self, label: &str, fields: &[u8], type_byte: u8, key: &[u8]) -> Value {
-        let (key, message) = if self.is_native() {
-            (key.to_vec(), [&self.owner(label), fields, &lp(key)].concat())
-        } else {
-            ([&[type_byte], key].concat(), [&[type_byte], key].concat())
-        };
-        json!({"key": ByteString(key), "signature": ByteString(self.sign(self.identity, &message))})
+    fn prekey(&mut self, label: &str, fields: &[u8], key: &[u8]) -> Value {
+        let message = [&self.owner(label), fields, &lp(key)].concat();
+        let signature = self.sign(self.identity, &message);
+        json!({"key": ByteString(key.to_vec()), "signature": ByteString(signature)})
+    }
+
+    fn libsignal_prekey(&mut self, id: u8, type_byte: u8, key: &[u8]) -> Value {
+        let key = [&[type_byte], key].concat();
+        let signature = self.sign(self.identity, &key);
+        json!({"id": id, "key": ByteString(key), "signature": ByteString(signature)})
     }
 
     /// A KeyPackage of cipher suite 1 (RFC 9420, section 10).
@@ -337,10 +358,10 @@ async fn a_request_with_such_a_signature_is_refused() {
 #[tokio::test]
 async fn a_key_with_a_component_of_low_order_is_refused_wherever_it_signs() {
     let node = Fixture::start().await;
-    let [native, libsignal, _] = Device::all();
+    let [native, _, libsignal, _] = Device::all();
     let places: [(Device, KeyOf, Write, &str); 4] = [
         (native, |device| &mut device.identity, Device::register, "/identity_key/key"),
-        (libsignal, |device| &mut device.identity, Device::register, "/identity_key/key"),
+        (libsignal, |device| &mut device.identity, Device::publish, "/identity_key/key"),
         (native, |device| &mut device.authentication, Device::register, "/authentication_key"),
         (native, |device| &mut device.account, Device::put_list, "/account_key"),
     ];
@@ -358,23 +379,13 @@ async fn a_key_with_a_component_of_low_order_is_refused_wherever_it_signs() {
 #[tokio::test]
 async fn only_keys_whose_signatures_name_no_user_can_be_published_by_another() {
     let node = Fixture::start().await;
-    let [mut native, mut libsignal, _] = Device::all();
-    let copy = async |thief: &str, request: Request, without: &[&str]| {
+    let [mut native, mut mls, mut libsignal, _] = Device::all();
+    let copy = async |thief: &str, request: Request| {
         let (_, below) = request.target.split_once("/devices/").unwrap();
         let target = format!("/v1/users/{thief}/devices/{below}");
-        let request = Request { target, ..request }.edit(|body| {
-            body.as_object_mut().unwrap().retain(|field, _| !without.contains(&field.as_str()));
-        });
-        node.send(request).await.status
+        node.send(Request { target, ..request }).await.status
     };
-    let unsigned = ["authentication_key", "authentication_signature"];
-    assert_eq!(copy("eve", libsignal.register(), &[]).await, 422);
-    assert_eq!(copy("eve", libsignal.register(), &unsigned).await, 200);
-    assert_eq!(copy("eve", libsignal.add_kem_prekeys(), &[]).await, 200);
-
-    assert_eq!(copy("mallory", native.register(), &unsigned).await, 422);
-    let identity_only = [unsigned, ["signed_prekey", "one_time_prekeys"]].concat();
-    assert_eq!(copy("mallory", native.register(), &identity_only).await, 200);
-    assert_eq!(copy("mallory", native.add_prekeys(), &[]).await, 422);
-    assert_eq!(copy("mallory", native.add_key_packages(), &[]).await, 200);
+    assert_eq!(copy("eve", native.register()).await, 422);
+    assert_eq!(copy("eve", libsignal.publish()).await, 200);
+    assert_eq!(copy("mallory", mls.publish_key_packages()).await, 200);
 }

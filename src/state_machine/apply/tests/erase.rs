@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     Kind,
-    command::{AddOneTimePreKeys, Command, Credentials, Policy, Register, Token},
+    command::{AddOneTimePreKeys, Command, Credentials, Policy, Register},
     digest,
     outcome::{Outcome, Refusal},
     snapshot::{Content, Writer},
@@ -116,16 +116,12 @@ fn no_prekey_of_an_erased_user_enters_a_pool_of_the_next_owner() {
 
 #[test]
 fn no_device_of_an_erased_name_is_imported_even_if_the_erasure_came_first() {
-    let import = |device| {
-        let by = Credentials { signer: None, token: Token::Import };
-        Command::Register(Register { by, ..Register::sample(user(), DeviceId(device), [1]) }.into())
-    };
     let refused = Outcome::Refused(Refusal::ImportOfErasedUser);
     let mut shard = Shard::new();
     shard.apply(erase("early"));
-    assert_eq!(shard.apply(import(1)), refused);
-    assert!(matches!(shard.apply(next_owner(&[])), Outcome::Registered(_)));
-    assert_eq!(shard.apply(import(2)), refused);
+    assert_eq!(shard.apply(import(1).into()), refused);
+    shard.publish(publish(1, Vec::new()));
+    assert_eq!(shard.apply(import(2).into()), refused);
 }
 
 #[test]

@@ -100,20 +100,20 @@ fn each_batch_processes_a_bounded_number_of_expired_entries() {
     for pop in pops(10, "a") {
         shard.apply(pop);
     }
-    assert_eq!(queue(&shard).fetches, 10);
+    assert_eq!(queue(&shard).requests, 10);
     shard.time += 10 * MINUTE_MS - 1;
     shard.batch(Vec::new());
-    assert_eq!(queue(&shard).fetches, 10, "nothing is due");
+    assert_eq!(queue(&shard).requests, 10, "nothing is due");
     shard.time += 1;
     for left in [6, 2, 0] {
         // It changes nothing else.
         shard.batch(vec![remove(9, RegistrationId(9), None)]);
-        assert_eq!(queue(&shard).fetches, left);
+        assert_eq!(queue(&shard).requests, left);
     }
     shard.batch(pops(10, "b"));
     shard.time += 10 * MINUTE_MS;
     shard.batch(Vec::new());
-    assert_eq!(queue(&shard).fetches, 0, "a batch without commands deletes all");
+    assert_eq!(queue(&shard).requests, 0, "a batch without commands deletes all");
     let mut kinds = shard.state.records().map(|(key, _)| Kind::of(key));
     assert!(kinds.all(|kind| kind != Some(Kind::Idempotency)), "a record is left");
 }
@@ -127,7 +127,7 @@ fn a_new_record_does_not_expire_with_an_old_one_of_the_same_key() {
     let last = pops(12, "a").remove(11);
     let [first, again] = [0, 1].map(|_| shard.batch(vec![last.clone()]).remove(0));
     shard.batch(Vec::new());
-    assert_eq!(queue(&shard).fetches, 1);
+    assert_eq!(queue(&shard).requests, 1);
     let late = shard.batch(vec![last]).remove(0);
     let Outcome::Fetched(first) = first else { panic!("not fetched: {first:?}") };
     assert!(!first.repeated);

@@ -1,8 +1,8 @@
-//! Ids as the apps of libsignal count them, and the ways in which a used key could come back.
+//! The ids in signed uploads, and the ways in which a used key could come back.
 
 use oncekey_types::{
     DeviceId, OneTimePreKeyId, PreKeyKind, Seq,
-    key::{IdentityKind, OneTimePreKey, SignedPreKey},
+    key::{OneTimePreKey, SignedPreKey},
     limits::UPLOAD_MAX,
 };
 use proptest::prelude::*;
@@ -15,11 +15,10 @@ use crate::{
     record::used_keys::{CHUNK_TAGS_MAX, CHUNKS_MAX},
 };
 
-const WRAP: u32 = 1 << 24;
 const EC: PreKeyKind = PreKeyKind::X25519;
 const KYBER: PreKeyKind = PreKeyKind::MlKem1024;
 
-/// The app of a user whose devices share one identity key, and authenticate with tokens.
+/// The app of a user whose devices share one identity key.
 struct App {
     shard: Shard,
     /// Makes each public key and each `seq` a new one.
@@ -55,10 +54,8 @@ impl App {
         let mut register = Register::sample(user(), DeviceId(1), []);
         register.device = DeviceId(device);
         register.tag.digest[..4].copy_from_slice(&self.next().to_be_bytes());
-        register.info.identity_key.kind = IdentityKind::Curve25519;
         register.info.signed_prekey = Some(self.signed_prekey(1, 1));
-        register.authentication_key.0.clear();
-        register.authentication_signature.0.clear();
+        register.authentication_key = self.next().to_be_bytes().into();
         register.one_time_prekeys = self.keys(ids);
         Command::Register(register.into())
     }
@@ -104,45 +101,23 @@ fn accepted(outcome: &Outcome) {
 }
 
 #[test]
-fn each_kind_has_its_own_ids_and_the_last_resort_has_one_of_the_kem_prekeys() {
+fn each_kind_has_its_own_ids() {
     let mut app = App::new();
     accepted(&app.upload(EC, &[1, 2, 3]));
-    assert_eq!(clash(app.upload(KYBER, &[1, 2, 3])), (IdConflict::LastResort, vec![1], 3));
-    accepted(&app.upload(KYBER, &[2, 3]));
-    let clashing = app.signed_prekey(2, 3);
-    assert_eq!(clash(app.rotate(clashing)), (IdConflict::Used, vec![3], 3));
-    let next = app.signed_prekey(2, 4);
-    accepted(&app.rotate(next));
-    assert_eq!(
-        clash(app.upload(KYBER, &[1])),
-        (IdConflict::Used, vec![1], 4),
-        "messages may still name it"
-    );
+    accepted(&app.upload(KYBER, &[1, 2, 3]));
+    assert_eq!(clash(app.upload(KYBER, &[1])), (IdConflict::Used, vec![1], 3));
 }
 
 #[test]
 fn the_signed_prekey_and_the_last_resort_rotate_apart_but_never_back() {
     let mut app = App::new();
     let [first, second, third] =
-        [(WRAP - 1, 7), (0, 8), (0, 9)].map(|(id, kem)| app.signed_prekey(id, kem));
+        [(5, 7), (0, 8), (0, 9)].map(|(id, kem)| app.signed_prekey(id, kem));
     accepted(&app.rotate(first.clone()));
     accepted(&app.rotate(SignedPreKey { kem: first.kem.clone(), ..second.clone() }));
     accepted(&app.rotate(second.clone()));
     assert_eq!(app.rotate(third), Outcome::Refused(Refusal::SignedPreKeyIdUsed { id: second.id }));
     assert!(reused(app.rotate(SignedPreKey { kem: second.kem, ..first })).is_empty());
-}
-
-#[test]
-fn an_id_returns_after_a_wrap_but_not_while_a_key_in_the_pool_has_it() {
-    let mut app = App::new();
-    accepted(&app.upload(EC, &[5, 6]));
-    assert_eq!(app.shard.fetch("alice", "a"), [5]);
-    assert_eq!(clash(app.upload(EC, &[5])), (IdConflict::Used, vec![5], 6));
-    accepted(&app.upload(EC, &[WRAP - 2, WRAP - 1, 1]));
-    assert_eq!(clash(app.upload(EC, &[5, 6])), (IdConflict::Used, vec![6], 6));
-    accepted(&app.upload(EC, &[5]));
-    let fetched = ["b", "c", "d", "e", "f"].map(|key| app.shard.fetch("alice", key)[0]);
-    assert_eq!(fetched, [6, WRAP - 2, WRAP - 1, 1, 5]);
 }
 
 #[test]
@@ -172,7 +147,6 @@ fn devices_with_one_identity_key_come_and_go_and_each_counts_from_one() {
 enum Meanwhile {
     Upload,
     ReplacePool,
-    Wrap,
     OutlastHashes,
     Reinstall,
 }
@@ -182,20 +156,19 @@ proptest! {
 
     #[test]
     fn prop_no_repeated_upload_brings_a_key_back(
-        start in prop_oneof![0..WRAP, WRAP - 3..WRAP],
+        start in 0..1u32 << 24,
         history in prop::collection::vec(prop::sample::select(vec![
-            Meanwhile::Upload, Meanwhile::ReplacePool, Meanwhile::Wrap, Meanwhile::OutlastHashes, Meanwhile::Reinstall,
+            Meanwhile::Upload, Meanwhile::ReplacePool, Meanwhile::OutlastHashes, Meanwhile::Reinstall,
         ]), 1..5),
     ) {
         let mut app = App::new();
-        let old = app.keys(&[0, 1, 2].map(|step| (start + step) % WRAP));
+        let old = app.keys(&[0, 1, 2].map(|step| start + step));
         accepted(&app.send(EC, Append, &old));
         prop_assert_eq!(app.shard.fetch("alice", "a"), [start]);
         for (step, next) in (10..).zip(history) {
             match next {
-                Meanwhile::Upload => accepted(&app.upload(EC, &[(start + step) % WRAP])),
+                Meanwhile::Upload => accepted(&app.upload(EC, &[start + step])),
                 Meanwhile::ReplacePool => accepted(&app.send(EC, Replace, &[])),
-                Meanwhile::Wrap => accepted(&app.upload(EC, &[(start + WRAP - step) % WRAP])),
                 Meanwhile::OutlastHashes => app.outlast_hashes(),
                 Meanwhile::Reinstall => {
                     app.shard.remove(1);

@@ -193,7 +193,10 @@ fn entries_agree_with_their_devices_and_the_list(state: &MemoryState) {
                 list.has(entry.device, &record.info.identity_key, &record.authentication_key)
             });
             assert_eq!(entry.is_listed, is_listed, "{user:?}: {entry:?}");
-            let expires = record.info.signed_prekey.map_or(0, |signed| signed.expires.0);
+            let expires = record
+                .info
+                .signed_prekey
+                .map_or(0, |signed| signed.expires.map_or(u64::MAX, |time| time.0));
             assert_eq!(entry.signed_prekey_expires.0, expires, "{user:?}: {entry:?}");
         }
     }
@@ -204,12 +207,20 @@ fn the_idempotency_records_form_a_queue(state: &MemoryState, bounds: &Bounds) {
     let records = idempotency_records(state);
     assert!(records.first().is_none_or(|first| Some(first.expires) == queue.expires));
     assert!(records.iter().all(|record| record.tags.len() == record.taken.len()));
-    let fetches: usize = records.iter().map(|record| record.tags.len()).sum();
-    assert_eq!(fetches as u64, queue.fetches, "{queue:?}");
-    assert!(queue.fetches <= bounds.idempotent_fetches, "{fetches} fetches");
+    let fetches: usize = records.iter().map(IdempotencyRecord::requests).sum();
+    assert_eq!(fetches as u64, queue.requests, "{queue:?}");
+    assert!(queue.requests <= bounds.idempotent_fetches, "{fetches} fetches");
     let queued: Vec<_> =
         (queue.head..queue.tail).map(|number| IdempotencyRecordKey(number).to_bytes()).collect();
     assert_eq!(of_kind(state, Kind::Idempotency), queued, "a record would never expire");
+    for key in of_kind(state, Kind::Receipt) {
+        let receipts = records.iter().flat_map(|record| &record.receipts);
+        assert_eq!(
+            receipts.filter(|queued| queued.0 == key).count(),
+            1,
+            "a receipt must expire once"
+        );
+    }
 }
 
 fn the_buckets_in_a_record_are_unique_and_bounded(state: &MemoryState, bounds: &Bounds) {

@@ -2,16 +2,13 @@
 
 use oncekey_types::{DeviceId, PreKeyKind, UnixSeconds, limits::*};
 
-use super::shard::{Shard, WALL_AHEAD, add, fetch, issued, user};
+use super::shard::*;
 use crate::{
-    command::{Command, LastResort},
+    command::{Command, LastResort, PoolUpload},
     outcome::{Outcome, Refusal},
     query::{self, Query, QueryResult},
     split::PART_BYTES,
 };
-
-const MLS: PreKeyKind = PreKeyKind::KeyPackage(1);
-const NEVER: UnixSeconds = UnixSeconds(u64::MAX);
 
 /// KeyPackages of device 1 that have not expired, by its status and its summary.
 fn count(shard: &Shard) -> u32 {
@@ -27,27 +24,15 @@ fn count(shard: &Shard) -> u32 {
     status.pool.count
 }
 
-/// An upload to a device with the registration 1.
-fn upload(seq: u64, kind: PreKeyKind, ids: &[u32]) -> Command {
-    let Command::AddOneTimePreKeys(mut upload) = add(1, seq, seq as u8, ids) else {
-        unreachable!()
-    };
-    upload.kind = kind;
-    Command::AddOneTimePreKeys(upload)
+fn upload(kind: PreKeyKind, ids: &[u32]) -> Command {
+    publish(1, vec![pool(kind, ids.to_vec())]).into()
 }
 
 /// Like [`upload`], but the last id is that of the last-resort prekey.
-fn upload_with_last_resort(seq: u64, kind: PreKeyKind, ids: &[u32]) -> Command {
-    let Command::AddOneTimePreKeys(mut upload) = upload(seq, kind, ids) else { unreachable!() };
-    let last = upload.one_time_prekeys.pop();
-    upload.last_resort = last.map(|prekey| LastResort { kind, prekey, expires: NEVER });
-    Command::AddOneTimePreKeys(upload)
-}
-
-fn fetch_kinds(idempotency_key: &str, kinds: &[PreKeyKind]) -> Command {
-    let Command::Fetch(mut fetch) = fetch("alice", idempotency_key) else { unreachable!() };
-    fetch.kinds = kinds.to_vec();
-    Command::Fetch(fetch)
+fn upload_with_last_resort(kind: PreKeyKind, ids: &[u32]) -> Command {
+    let (last, others) = ids.split_last().unwrap();
+    let last_resort = Some(last_resort(kind, *last));
+    publish(1, vec![PoolUpload { last_resort, ..pool(kind, others.to_vec()) }]).into()
 }
 
 fn fetch_requiring(idempotency_key: &str, kinds: &[PreKeyKind]) -> Command {
@@ -59,8 +44,8 @@ fn fetch_requiring(idempotency_key: &str, kinds: &[PreKeyKind]) -> Command {
 #[test]
 fn a_fetch_takes_one_key_of_each_kind_or_none() {
     let mut shard = Shard::new();
-    shard.register(1, 1, &[1, 2, 3]);
-    shard.apply(upload(2, MLS, &[10]));
+    shard.apply(upload(PreKeyKind::X25519, &[1, 2, 3]));
+    shard.apply(upload(MLS, &[10]));
     let both = [PreKeyKind::X25519, MLS];
     let fetched = shard.apply(fetch_requiring("a", &both));
     assert_eq!(issued(&fetched), [1, 10]);
@@ -78,7 +63,7 @@ fn a_fetch_takes_one_key_of_each_kind_or_none() {
 #[test]
 fn a_one_time_kem_prekey_is_not_required_beside_one_for_x25519() {
     let mut shard = Shard::new();
-    shard.register(1, 1, &[1, 2]);
+    shard.apply(upload(PreKeyKind::X25519, &[1, 2]));
     let both = [PreKeyKind::X25519, PreKeyKind::MlKem1024];
     let refused = |kind| {
         Outcome::Refused(Refusal::OneTimePreKeyRequired {
@@ -89,71 +74,62 @@ fn a_one_time_kem_prekey_is_not_required_beside_one_for_x25519() {
     };
     assert_eq!(issued(&shard.apply(fetch_requiring("a", &both))), [1, 0]);
     assert_eq!(shard.apply(fetch_requiring("b", &both[1..])), refused(both[1]));
-    shard.apply(upload(2, PreKeyKind::MlKem1024, &[10, 11]));
+    shard.apply(upload(PreKeyKind::MlKem1024, &[10, 11]));
     assert_eq!(issued(&shard.apply(fetch_requiring("c", &both))), [2, 10]);
     assert_eq!(shard.apply(fetch_requiring("d", &both)), refused(both[0]));
     assert_eq!(issued(&shard.apply(fetch_kinds("e", &both))), [0, 11]);
 }
 
 /// An upload of KeyPackages that expire so many `seconds` after the start of a new shard.
-fn expires_in(seq: u64, ids: &[u32], seconds: u64) -> Command {
-    let Command::AddOneTimePreKeys(mut upload) = upload(seq, MLS, ids) else { unreachable!() };
-    upload.expires = vec![UnixSeconds((1_000 + WALL_AHEAD) / 1000 + seconds); ids.len()];
-    Command::AddOneTimePreKeys(upload)
+fn expires_in(ids: &[u32], seconds: u64) -> Command {
+    let expires = vec![UnixSeconds((1_000 + WALL_AHEAD) / 1000 + seconds); ids.len()];
+    publish(1, vec![PoolUpload { expires, ..pool(MLS, ids.to_vec()) }]).into()
 }
 
 #[test]
 fn keys_that_expire_soon_are_passed_over_only_for_better_ones() {
     let mut shard = Shard::new();
-    shard.register(1, 1, &[]);
-    shard.apply(expires_in(2, &[1, 2, 3], 600));
+    shard.apply(expires_in(&[1, 2, 3], 600));
     assert_eq!(issued(&shard.apply(fetch_kinds("a", &[MLS]))), [1]);
-    shard.apply(expires_in(3, &[4, 5], 700));
+    shard.apply(expires_in(&[4, 5], 700));
     assert_eq!(issued(&shard.apply(fetch_kinds("b", &[MLS]))), [4]);
 }
 
 #[test]
 fn expired_keys_behind_one_with_a_longer_life_do_not_count() {
     let mut shard = Shard::new();
-    shard.register(1, 1, &[]);
-    shard.apply(expires_in(2, &[1], 1000));
-    shard.apply(expires_in(3, &[2, 3], 100));
+    shard.apply(expires_in(&[1], 1000));
+    shard.apply(expires_in(&[2, 3], 100));
     assert_eq!(count(&shard), 3);
     shard.time += 100_000;
     assert_eq!(count(&shard), 1);
 }
 
-/// `upload` from `device`, which is the same number as its registration, with KeyPackages of so many `bytes`.
+/// `upload` from `device`, with KeyPackages of so many `bytes`.
 fn sized(upload: Command, device: u32, bytes: usize) -> Command {
-    let Command::AddOneTimePreKeys(mut upload) = upload else { unreachable!() };
-    upload.device = DeviceId(device);
-    upload.registration.0 = device;
+    let Command::PublishKeys(mut publish) = upload else { unreachable!() };
+    publish.write.device = DeviceId(device);
+    let upload = &mut publish.pools[0];
     let last_resort = upload.last_resort.iter_mut().map(|last_resort| &mut last_resort.prekey);
     for prekey in upload.one_time_prekeys.iter_mut().chain(last_resort) {
         // Without an init key, the whole of it must be new.
         prekey.key = [&prekey.id.0.to_be_bytes()[..], &vec![0xff; bytes - 4]].concat().into();
     }
-    Command::AddOneTimePreKeys(upload)
+    Command::PublishKeys(publish)
 }
 
 #[test]
 fn the_key_packages_that_one_fetch_can_take_from_a_user_have_a_limit() {
     let mut shard = Shard::new();
-    shard.register(1, 1, &[]);
-    shard.register(2, 1, &[]);
     for suite in
         1..=u16::try_from(KEY_PACKAGES_PER_FETCH_MAX_BYTES / KEY_PACKAGE_MAX_BYTES).unwrap()
     {
-        let last_resort = upload_with_last_resort(
-            1 + u64::from(suite),
-            PreKeyKind::KeyPackage(suite),
-            &[suite.into()],
-        );
+        let last_resort = upload_with_last_resort(PreKeyKind::KeyPackage(suite), &[suite.into()]);
         let outcome = shard.apply(sized(last_resort, 1, KEY_PACKAGE_MAX_BYTES));
-        assert!(matches!(outcome, Outcome::OneTimePreKeysAdded(_)), "{outcome:?}");
+        assert!(matches!(outcome, Outcome::Published(_)), "{outcome:?}");
     }
     let limit = KEY_PACKAGES_PER_FETCH_MAX_BYTES as u64;
-    let refused = shard.apply(sized(upload(2, MLS, &[100]), 2, 300));
+    let refused = shard.apply(sized(upload(MLS, &[100]), 2, 300));
     assert_eq!(
         refused,
         Outcome::Refused(Refusal::KeyPackagesTooLarge { bytes: limit + 300, limit })
@@ -168,18 +144,13 @@ fn the_key_packages_that_one_fetch_can_take_from_a_user_have_a_limit() {
 #[test]
 fn a_pool_has_room_for_fewer_key_packages_if_they_are_large() {
     let mut shard = Shard::new();
-    shard.register(1, 1, &[]);
     let limit = u32::try_from(POOL_MAX_BYTES / KEY_PACKAGE_MAX_BYTES).unwrap();
-    let mut add =
-        |id: u32, bytes| shard.apply(sized(upload((id + 1).into(), MLS, &[id]), 1, bytes));
+    let mut add = |id: u32, bytes| shard.apply(sized(upload(MLS, &[id]), 1, bytes));
     assert!(matches!(
         add(1, KEY_PACKAGE_MAX_BYTES + 1),
         Outcome::Refused(Refusal::Malformed { .. })
     ));
-    assert!(
-        (1..=limit)
-            .all(|id| matches!(add(id, KEY_PACKAGE_MAX_BYTES), Outcome::OneTimePreKeysAdded(_)))
-    );
+    assert!((1..=limit).all(|id| matches!(add(id, KEY_PACKAGE_MAX_BYTES), Outcome::Published(_))));
     assert_eq!(
         add(limit + 1, 300),
         Outcome::Refused(Refusal::PoolFull { count: limit, given: 1, limit })
@@ -189,10 +160,9 @@ fn a_pool_has_room_for_fewer_key_packages_if_they_are_large() {
 #[test]
 fn expired_keys_are_passed_over_and_deleted() {
     let mut shard = Shard::new();
-    shard.register(1, 1, &[]);
     let first: Vec<u32> = (1..=20).collect();
-    shard.apply(expires_in(2, &first, 100));
-    shard.apply(expires_in(3, &[21, 22], 200));
+    shard.apply(expires_in(&first, 100));
+    shard.apply(expires_in(&[21, 22], 200));
     let fetch = |shard: &mut Shard, idempotency_key| {
         issued(&shard.apply(fetch_kinds(idempotency_key, &[MLS])))
     };
@@ -211,8 +181,7 @@ fn expired_keys_are_passed_over_and_deleted() {
 #[test]
 fn a_last_resort_prekey_stays_until_the_next_one() {
     let mut shard = Shard::new();
-    shard.register(1, 1, &[]);
-    shard.apply(upload_with_last_resort(2, MLS, &[1, 2]));
+    shard.apply(upload_with_last_resort(MLS, &[1, 2]));
     let last_resort = |outcome: &Outcome| {
         let Outcome::Fetched(fetched) = outcome else { panic!("not fetched: {outcome:?}") };
         let [LastResort { kind: MLS, prekey, .. }] = &fetched.bundles[0].info.last_resort[..]
@@ -226,7 +195,7 @@ fn a_last_resort_prekey_stays_until_the_next_one() {
         assert_eq!(issued(&fetched), [expected]);
         assert_eq!(last_resort(&fetched), 2);
     }
-    shard.apply(upload_with_last_resort(3, MLS, &[3]));
+    shard.apply(upload_with_last_resort(MLS, &[3]));
     let fetched = shard.apply(fetch_kinds("d", &[MLS]));
     assert_eq!(last_resort(&fetched), 3);
 }
@@ -234,15 +203,12 @@ fn a_last_resort_prekey_stays_until_the_next_one() {
 #[test]
 fn a_device_has_a_limited_number_of_kinds() {
     let mut shard = Shard::new();
-    shard.register(1, 1, &[1]);
+    shard.apply(upload(PreKeyKind::X25519, &[1]));
     let outcomes: Vec<_> = (2..=PREKEY_KINDS_MAX as u32 + 1)
-        .map(|n| shard.apply(upload(n.into(), PreKeyKind::KeyPackage(n as u16), &[n])))
+        .map(|n| shard.apply(upload(PreKeyKind::KeyPackage(n as u16), &[n])))
         .collect();
     let (last, others) = outcomes.split_last().unwrap();
-    assert!(
-        others.iter().all(|outcome| matches!(outcome, Outcome::OneTimePreKeysAdded(_))),
-        "{others:?}"
-    );
+    assert!(others.iter().all(|outcome| matches!(outcome, Outcome::Published(_))), "{others:?}");
     let limit = PREKEY_KINDS_MAX as u32;
     assert_eq!(*last, Outcome::Refused(Refusal::TooManyKinds { limit }));
 }

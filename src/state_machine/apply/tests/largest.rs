@@ -36,6 +36,11 @@ fn longest_user() -> UserId {
     UserId::new("u".repeat(USER_ID_MAX_BYTES)).unwrap()
 }
 
+/// Native devices cannot have all kinds of keys, so this user publishes them.
+fn token_user() -> UserId {
+    UserId::new("t".repeat(USER_ID_MAX_BYTES)).unwrap()
+}
+
 fn kinds() -> Vec<PreKeyKind> {
     let key_packages = (1..).map(PreKeyKind::KeyPackage);
     let kinds = [PreKeyKind::X25519, PreKeyKind::MlKem1024].into_iter().chain(key_packages);
@@ -109,14 +114,11 @@ impl Largest {
         else {
             unreachable!()
         };
-        let never = UnixSeconds(u64::MAX);
         let upload = AddOneTimePreKeys {
             user: longest_user(),
             device: DeviceId(device),
             kind,
             one_time_prekeys: (0..keys).map(|_| self.prekey(kind)).collect(),
-            expires: vec![never; keys],
-            last_resort: Some(LastResort { kind, prekey: self.prekey(kind), expires: never }),
             ..sample
         };
         self.apply_one(Command::AddOneTimePreKeys(upload));
@@ -134,7 +136,7 @@ impl Largest {
     fn fetch(&mut self) -> Command {
         let number = self.next();
         Command::Fetch(Fetch {
-            user: longest_user(),
+            user: token_user(),
             devices: Some((1..=DEVICES).map(DeviceId).collect()),
             kinds: kinds(),
             caller: Caller::Identified(
@@ -152,8 +154,30 @@ impl Largest {
         answer
     }
 
-    /// A user with all devices, each with all kinds of keys. Device 1 sends the largest commands.
+    /// A user with all devices, each with all kinds of keys. Device 1 fills its pools.
     fn publish(&mut self) {
+        for device in 1..=DEVICES {
+            let mut command = publish(device, Vec::new());
+            command.write.user = token_user();
+            command.identity_key.key = vec![1; IDENTITY_KEY_MAX_BYTES].into();
+            command.signed_prekey = Some(self.signed_prekey());
+            for kind in kinds() {
+                let small_keys = if device == 1 { POOL_MAX - 2 } else { 0 };
+                let mut upload = pool(kind, (0..small_keys).map(|_| u32::MAX - self.next()));
+                upload.one_time_prekeys.splice(..0, [self.prekey(kind), self.prekey(kind)]);
+                upload.last_resort =
+                    Some(LastResort { prekey: self.prekey(kind), ..last_resort(kind, 0) });
+                command.pools = vec![upload];
+                command.write.idempotency_key = kind.to_string().parse().ok();
+                self.apply_one(command.clone().into());
+            }
+        }
+        let largest = self.shard.state.records().map(|(_, value)| value.len()).max().unwrap();
+        assert!(largest < (ENTRY_MAX_BYTES - PART_BYTES).min(RESTORE_PUT_MAX_BYTES));
+    }
+
+    /// A user with all devices, which sign. Device 1 sends the largest commands.
+    fn register_all(&mut self) {
         let keys = |device| if device == 1 { UPLOAD_MAX } else { 1 };
         let devices: Vec<_> =
             (1..=DEVICES).map(|device| self.register(device, keys(device))).collect();
@@ -162,7 +186,7 @@ impl Largest {
             let register = Register { device_list, ..register.clone() };
             let outcome = self.apply_one(Command::Register(register.into()));
             let Outcome::Registered(Registered { registration, .. }) = outcome else { panic!() };
-            for kind in kinds() {
+            for kind in [PreKeyKind::X25519, PreKeyKind::MlKem1024] {
                 self.upload(device, registration, kind, keys(device));
             }
         }
@@ -252,6 +276,7 @@ impl Largest {
 fn the_largest_commands_outcomes_and_records_fit_their_formats() {
     let mut largest = Largest { shard: Shard::new(), counter: 1 };
     largest.shard.policy.per_caller = Policy::default().per_caller;
+    largest.register_all();
     largest.publish();
     for _ in 0..2 {
         let fetch = largest.fetch();
@@ -260,13 +285,14 @@ fn the_largest_commands_outcomes_and_records_fit_their_formats() {
     // All fetches of an entry share one idempotency record.
     let fetches = (0..BATCH_COMMANDS_MAX).map(|_| largest.fetch()).collect();
     largest.apply(fetches, BundleMode::Skip);
-    let user = longest_user();
     let device = DeviceId(1);
     let now = UnixSeconds(0);
-    largest.answer(&Query::User { user: user.clone() });
-    largest.answer(&Query::Peek { user: user.clone(), devices: None });
-    largest.answer(&Query::Summary { user: user.clone(), device, now });
-    largest.answer(&Query::status(user, device));
+    for user in [longest_user(), token_user()] {
+        largest.answer(&Query::User { user: user.clone() });
+        largest.answer(&Query::Peek { user: user.clone(), devices: None });
+        largest.answer(&Query::Summary { user: user.clone(), device, now });
+        largest.answer(&Query::status(user, device));
+    }
 
     largest.come_and_go();
     let mut kinds = largest.check_records();

@@ -14,6 +14,7 @@ mod kinds;
 mod largest;
 mod model;
 mod pools;
+mod publish;
 mod replicas;
 mod restore;
 mod retries;

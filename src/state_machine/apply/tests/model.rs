@@ -1,7 +1,9 @@
 //! A reference model: the same behaviour as the state machine, with plain vectors and maps.
+//! Devices that use libsignal or MLS have a model of their own, in `publish`.
 
 mod erase;
 mod fetch;
+pub(super) mod publish;
 mod rights;
 mod used;
 mod write;
@@ -56,8 +58,6 @@ pub(super) struct User {
     registrations: u32,
     /// The last `seq` of each installation that has ended.
     former_seqs: BTreeMap<Vec<u8>, Seq>,
-    /// The numbers of the registrations that have ended.
-    former_numbers: Vec<DeviceId>,
     /// What ended registrations have uploaded, by their number and identity key.
     former_ids: BTreeMap<(Vec<u8>, PreKeyKind), Uploads>,
     /// The identity keys of all registrations.
@@ -68,8 +68,6 @@ pub(super) struct User {
     uploaded: Vec<Key>,
     pub(super) lists: Vec<DeviceList>,
     resets: u32,
-    /// Whether its devices sign, once that is decided.
-    pub(super) signs: Option<bool>,
     account_key_reset: Option<AccountKeyReset>,
     access_key: Option<HashedAccessKey>,
 }
@@ -89,7 +87,6 @@ pub(super) struct Device {
     /// The kind and the keys of the last upload, whether it has replaced the pool, and its answer.
     upload: Option<(Upload, PoolState)>,
     pools: BTreeMap<PreKeyKind, VecDeque<OneTimePreKey>>,
-    last_resort: Vec<LastResort>,
     uploads: BTreeMap<PreKeyKind, Uploads>,
     active: UnixSeconds,
 }
@@ -156,7 +153,8 @@ impl Device {
     fn summary(&self, kind: PreKeyKind) -> PoolSummary {
         let filled = self.uploads.get(&kind).map_or(0, |uploads| uploads.filled);
         let uploads = self.uploads.get(&kind).map_or(0, |uploads| uploads.count);
-        PoolSummary { kind, count: self.pool(kind).len() as u32, filled, uploads }
+        let last_resort = self.signed.kem.as_ref().filter(|_| kind.is_kem()).and_then(|kem| kem.id);
+        PoolSummary { kind, count: self.pool(kind).len() as u32, filled, uploads, last_resort }
     }
 
     fn has_expired(&self, policy: &Policy, wall: TimestampMs) -> bool {
@@ -190,7 +188,7 @@ impl Device {
             identity_key: self.register.info.identity_key.clone(),
             registration_id: self.register.info.registration_id,
             signed_prekey: Some(self.signed.clone()),
-            last_resort: self.last_resort.clone(),
+            last_resort: Vec::new(),
         }
     }
 
@@ -271,6 +269,9 @@ impl Model {
             Command::Restore(_) | Command::Tlog(_) | Command::Release(_) | Command::Ingest(_) => {
                 unreachable!("these are the tests' own")
             }
+            Command::PublishKeys(_) | Command::RemoveKeys(_) => {
+                unreachable!("these devices are native")
+            }
             Command::Register(command) => self.register(policy, command),
             Command::ReplaceSignedPreKey(command) => self.replace(command),
             Command::AddOneTimePreKeys(command) => self.add(command),
@@ -308,7 +309,6 @@ impl Model {
         user.remove(command.device);
         if command.by.token == Token::Operator && command.seq.is_none() && user.devices.is_empty() {
             user.delete_lists();
-            user.signs = None;
         }
         if user.devices.is_empty() && user.lists.is_empty() {
             user.access_key = None;
@@ -377,6 +377,7 @@ impl Model {
             Query::Inspect(_) => {
                 unreachable!("an inspection is compared with the fetches after it")
             }
+            Query::Retry(_) => unreachable!("native writes leave no receipts"),
             Query::Meta(_) => unreachable!("the model has only one shard"),
             Query::Status { user, device, kind, .. } => {
                 let device = known(user).and_then(|user| user.devices.get(device));
@@ -411,6 +412,9 @@ impl Model {
                 });
                 QueryResult::Summary(found.map(|(device, device_list_seq)| DeviceSummary {
                     registration: device.registered.registration,
+                    identity_key: device.info().identity_key,
+                    registration_id: None,
+                    access_key: self.access_key(user),
                     pools: device.pools.keys().map(|kind| device.summary(*kind)).collect(),
                     signed_prekey: Some(device.signed.id),
                     signed_prekey_accepted: device.signed_at,

@@ -64,7 +64,7 @@ fn one_write_replaces_a_pool_and_retries_keep_their_keys() {
 fn no_key_goes_with_an_expired_signed_prekey_and_the_other_devices_are_served() {
     let mut shard = Shard::new();
     let mut tablet = Register::sample(user(), DeviceId(1), [1, 2]);
-    tablet.info.signed_prekey.as_mut().unwrap().expires.0 = now(&shard).0 + 1;
+    tablet.info.signed_prekey.as_mut().unwrap().expires = Some(UnixSeconds(now(&shard).0 + 1));
     shard.apply(Command::Register(tablet.into()));
     shard.register(2, 1, &[11, 12, 13, 14]);
     assert_eq!(shard.fetch("alice", "a"), [1, 11]);

@@ -9,7 +9,7 @@ use oncekey_types::{
 use super::shard::{Shard, fetch, register, user};
 use crate::{
     command::{
-        Command, Erase, ListVersion, RawRecord, Register, Release, Restore, RestoreStep, TlogList,
+        Command, ListVersion, RawRecord, Register, Release, Restore, RestoreStep, TlogList,
         TlogStep,
     },
     origin::EpochSignature,
@@ -88,7 +88,7 @@ fn a_key_from_before_the_backup_is_refused_under_a_new_id_also_after_an_erasure(
     let mut old = Shard::new();
     old.apply(register(1, 1, &[1]));
     let before_erasure = backup(&old);
-    old.apply(Command::Erase(Erase { user: user(), idempotency_key: "a".parse().unwrap() }));
+    old.apply(super::shard::erase("a"));
     let mut reuse = Register { epoch: EPOCH, ..Register::sample(user(), DeviceId(2), [7]) };
     reuse.one_time_prekeys[0].key = OneTimePreKey::samples(1, [1]).remove(0).key;
     reuse.info.signed_prekey = Some(SignedPreKey::sample(2));
@@ -246,7 +246,7 @@ fn erase_step(next: u32) -> Command {
 fn no_duplicate_of_its_records_brings_back_a_user_whom_the_restore_has_erased() {
     let mut old = Shard::new();
     // The backup also has the record of an earlier erasure.
-    old.apply(Command::Erase(Erase { user: user(), idempotency_key: "a".parse().unwrap() }));
+    old.apply(super::shard::erase("a"));
     old.register(1, 1, &[1]);
     let put = step(RestoreStep::Put(backup(&old)));
     let mut new = Shard::new();

@@ -29,17 +29,6 @@ fn removal(shard: &Shard, device: u32, by: Credentials) -> Command {
     Command::RemoveDevice(RemoveDevice { user: user(), device, seq: None, registration, by })
 }
 
-/// A first registration of a device that uses tokens.
-fn without_signatures(device: u32, token: Token) -> Command {
-    Command::Register(Box::new(Register {
-        tag: tag(9, 9),
-        authentication_key: ByteString::default(),
-        authentication_signature: ByteString::default(),
-        by: Credentials { signer: None, token },
-        ..Register::sample(user(), DeviceId(device), [])
-    }))
-}
-
 /// The server has read both devices before the list changed.
 #[test]
 fn a_removal_is_judged_by_the_device_list_at_its_place_in_the_log() {
@@ -85,24 +74,35 @@ fn a_device_that_registers_again_stays_the_oldest() {
 }
 
 #[test]
-fn an_account_changes_from_signatures_to_tokens_only_with_an_approval_or_an_operator() {
-    let refused = Outcome::Refused(Refusal::AccountSigns);
-    for is_by_operator in [false, true] {
-        let mut shard = Shard::new();
-        shard.register(1, 1, &[]);
-        shard.apply(put_list(1, &[1]));
-        assert_eq!(shard.apply(without_signatures(2, Token::AccountKeyReset)), refused);
-        let token = if is_by_operator {
-            shard.remove(1);
-            Token::User
-        } else {
-            shard.apply(removal(&shard, 1, signed_by(&listed(1), Token::Missing)));
-            assert_eq!(shard.apply(without_signatures(2, Token::User)), refused);
-            Token::AccountKeyReset
-        };
-        assert!(matches!(shard.apply(without_signatures(2, token)), Outcome::Registered(_)));
-        assert_eq!(shard.view().unwrap().device_list, None);
-    }
+fn an_account_changes_from_signatures_to_tokens_only_with_an_operator() {
+    let mut shard = Shard::new();
+    shard.register(1, 1, &[]);
+    shard.apply(put_list(1, &[1]));
+    shard.apply(removal(&shard, 1, signed_by(&listed(1), Token::Missing)));
+    assert_eq!(shard.apply(publish(2, Vec::new()).into()), Outcome::Refused(Refusal::AccountSigns));
+
+    shard.register(1, 2, &[1]);
+    shard.remove(1);
+    let published = shard.publish(publish(2, vec![pool(Default::default(), [1, 2])]));
+    assert_eq!(published.added, 1, "the keys of signed uploads stay known");
+    assert_eq!(shard.view().unwrap().device_list, None);
+}
+
+#[test]
+fn an_account_changes_from_tokens_to_signatures_only_without_devices_and_with_an_approval() {
+    let register = |token, id| {
+        let by = signed_by(&listed(1), token);
+        Command::Register(Register { by, ..Register::sample(user(), DeviceId(1), [id]) }.into())
+    };
+    let refused = Outcome::Refused(Refusal::AccountUsesTokens);
+    let mut shard = Shard::new();
+    shard.publish(publish(2, vec![pool(Default::default(), [1])]));
+    assert_eq!(shard.apply(register(Token::AccountKeyReset, 2)), refused);
+
+    shard.apply(remove_keys(2, "a", Token::User));
+    assert_eq!(shard.apply(register(Token::User, 2)), refused);
+    assert_eq!(reused(shard.apply(register(Token::AccountKeyReset, 1))), [1]);
+    assert!(matches!(shard.apply(register(Token::AccountKeyReset, 2)), Outcome::Registered(_)));
 }
 
 #[test]

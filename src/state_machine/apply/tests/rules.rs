@@ -280,7 +280,7 @@ fn every_bundle_is_observed_once_and_retries_are_not() {
     let mut shard = Shard::new();
     shard.register(1, 1, &[1, 2]);
     let mut expiring = Register::sample(user(), DeviceId(2), []);
-    expiring.info.signed_prekey.as_mut().unwrap().expires.0 = 2;
+    expiring.info.signed_prekey.as_mut().unwrap().expires = Some(oncekey_types::UnixSeconds(2));
     shard.apply(Command::Register(expiring.into()));
     // The signed prekeys were created at second 1, and that of device 2 expires at second 2.
     let time = TimestampMs(2_000);

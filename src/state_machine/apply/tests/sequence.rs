@@ -5,6 +5,7 @@
 //! but what [`split`](crate::split) says about retries.
 
 mod cluster;
+mod publish;
 mod senders;
 mod steps;
 
@@ -46,11 +47,12 @@ const BOUNDS: Bounds = Bounds {
     callers_in_overflow: 1000,
     used_keys: 5,
     lists: 1_000_000,
+    ..Bounds::STANDARD
 };
 
 const USERS: [&str; 2] = ["annabel", "bobby"];
 const DEVICES: u32 = 3;
-const KINDS: [PreKeyKind; 2] = [PreKeyKind::X25519, PreKeyKind::KeyPackage(1)];
+const KINDS: [PreKeyKind; 2] = [PreKeyKind::X25519, PreKeyKind::MlKem1024];
 const BASE_MS: i64 = 1_000_000;
 /// The only retry window of histories with splits. So records expire in the order of their queue, and the model knows
 /// which are left to move.
@@ -276,10 +278,10 @@ impl Run {
                     epoch: self.model.epoch,
                 })
             }
-            Act::Add { owner, seq, kind, keys, last_resort, replace } => {
+            Act::Add { owner, seq, kind, keys, replace } => {
                 let identity =
                     self.device(*owner).map(|device| device.register.info.identity_key.key.clone());
-                let mut one_time_prekeys =
+                let one_time_prekeys =
                     self.keys(*owner, (&identity.unwrap_or_default(), *kind), keys);
                 Command::AddOneTimePreKeys(AddOneTimePreKeys {
                     user: user_id(USERS[owner.0]),
@@ -288,11 +290,7 @@ impl Run {
                     registration: self.registration(*owner),
                     kind: KINDS[*kind],
                     replace: *replace,
-                    last_resort: one_time_prekeys.pop_if(|_| *last_resort).map(|prekey| {
-                        LastResort { kind: KINDS[*kind], prekey, expires: UnixSeconds(1) }
-                    }),
                     one_time_prekeys,
-                    expires: Vec::new(),
                     epoch: self.model.epoch,
                 })
             }
@@ -368,9 +366,7 @@ impl Run {
         register.info.signed_prekey = Some(self.signed_prekey(owner.0, 1));
         holder.give_keys(&mut register);
         let mut device_list = list.map(|list| self.list(owner.0, list, seq as u8));
-        let listed =
-            Some(as_listed(&register)).filter(|listed| !listed.authentication_key.0.is_empty());
-        device_list.iter_mut().for_each(|list| list.devices.extend(listed.clone()));
+        device_list.iter_mut().for_each(|list| list.devices.push(as_listed(&register)));
         Register { device_list, ..register }
     }
 
@@ -471,7 +467,7 @@ impl Run {
         let key = ByteString(self.fresh().to_vec());
         // Wall clocks pass this time, and go back.
         let expires = UnixSeconds(if self.fresh.is_multiple_of(5) { 60 } else { u64::MAX });
-        let mut signed = SignedPreKey { key, expires, ..SignedPreKey::sample(id) };
+        let mut signed = SignedPreKey { key, expires: Some(expires), ..SignedPreKey::sample(id) };
         signed.kem.iter_mut().for_each(|kem| kem.key.0.push(self.erasures(user)));
         signed
     }
@@ -529,18 +525,18 @@ const EXPECTED_OUTCOMES: &str = "\
     Registered, SignedPreKeyReplaced, OneTimePreKeysAdded, DeviceRemoved, DeviceListPut, \
     Fetched, Issued, Exhausted, Withheld, repeated: true, UnknownUser, UnknownDevice, \
     TooManyDevices, displaced: Some, StaleSeq, SignedPreKeyIdUsed, DevicesExpired, \
-    clash: Repeated, clash: LastResort, clash: Used, UsedByFormer, KeysReused, PoolFull, what: OneTimePreKeys, \
+    clash: Repeated, clash: Used, UsedByFormer, KeysReused, PoolFull, what: OneTimePreKeys, \
     what: Devices, DeviceListOutOfOrder, DeviceListBrokenChain, AccountKeyMismatch, \
     IdempotencyKeyReused, withheld: true, withheld: false, registration: RegistrationId(3), \
-    a restore, EpochMismatch, valid_from: Some, AccountSigns, AccountUsesTokens, SignerMismatch, \
-    BothKeysChanged, TokenRequired, FirstListByNewerDevice, RemovalNotAllowed, ImportOfFormerDevice, \
-    KeyOfErasedUser, ImportOfErasedUser, AccessKeyPut, WrongAccessKey, StaleAccessKey, DeviceNotListed, \
+    a restore, EpochMismatch, valid_from: Some, SignerMismatch, \
+    BothKeysChanged, TokenRequired, FirstListByNewerDevice, RemovalNotAllowed, \
+    KeyOfErasedUser, AccessKeyPut, WrongAccessKey, StaleAccessKey, DeviceNotListed, \
     NumberTooHigh";
 
 /// Every run with splits must produce each of these.
 const EXPECTED_WITH_SPLITS: &str = "\
     Registered, SignedPreKeyReplaced, OneTimePreKeysAdded, DeviceRemoved, DeviceListPut, Issued, \
-    Exhausted, Withheld, KeyPackage, EpochMismatch, a split after a restore, \
+    Exhausted, Withheld, MlKem1024, EpochMismatch, a split after a restore, \
     a restore into 2 shards, a retry moves to shard 1, a retry moves to shard 3, on the way, \
     KeyOfErasedUser, AccessKeyPut, WrongAccessKey";
 

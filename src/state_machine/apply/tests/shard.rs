@@ -4,7 +4,7 @@ use std::cell::Cell;
 
 use oncekey_types::{
     ByteString, CallerId, DeviceId, Epoch, IdempotencyKey, LogIndex, PreKeyKind, RegistrationId,
-    Seq, TimestampMs, UserHash, UserId,
+    Seq, TimestampMs, UnixSeconds, UserHash, UserId,
     key::{self, OneTimePreKey, SignedPreKey},
     limits::PREKEY_ID_MAX,
 };
@@ -94,6 +94,14 @@ impl Shard {
         self.apply(command)
     }
 
+    #[track_caller]
+    pub(super) fn publish(&mut self, command: PublishKeys) -> Published {
+        match self.apply(command.into()) {
+            Outcome::Published(published) => published,
+            other => panic!("not published: {other:?}"),
+        }
+    }
+
     /// An operator removes a device.
     pub(super) fn remove(&mut self, device: u32) -> Outcome {
         let registration = self.registration(device).unwrap_or(RegistrationId(0));
@@ -122,6 +130,7 @@ impl Shard {
     }
 }
 
+pub(super) const MLS: PreKeyKind = PreKeyKind::KeyPackage(1);
 pub(super) const VERY_HIGH: u32 = PREKEY_ID_MAX;
 
 pub(super) fn user() -> UserId {
@@ -155,8 +164,6 @@ pub(super) fn add(registration: u32, seq: u64, digest: u8, ids: &[u32]) -> Comma
         kind: PreKeyKind::X25519,
         replace: false,
         one_time_prekeys: OneTimePreKey::samples(1, ids.iter().copied()),
-        expires: Vec::new(),
-        last_resort: None,
         epoch: Epoch::FIRST,
     })
 }
@@ -189,12 +196,74 @@ pub(super) fn remove(device: u32, registration: RegistrationId, seq: Option<Seq>
     })
 }
 
+/// A publish that registers its device if necessary. It always has the same identity key and signed
+/// prekey, and no idempotency key.
+pub(super) fn publish(device: u32, pools: Vec<PoolUpload>) -> PublishKeys {
+    PublishKeys {
+        write: WriteId {
+            user: user(),
+            device: DeviceId(device),
+            idempotency_key: None,
+            digest: [1; 32],
+        },
+        mode: PublishMode::Register,
+        identity_key: listed(1).identity_key,
+        registration_id: None,
+        signed_prekey: Some(undated(1)),
+        pools,
+        signed: None,
+    }
+}
+
+/// What `device` adds to a publish that it signs and sends with the user's token.
+pub(super) fn signed(device: &ListedDevice, seq: u64) -> SignedPublish {
+    let key = device.authentication_key.clone();
+    let authentication = Some(AuthenticationKey { key, signature: [2; 64].into() });
+    SignedPublish { seq: Seq(seq), by: signed_by(device, Token::User), authentication }
+}
+
+impl From<PublishKeys> for Command {
+    fn from(publish: PublishKeys) -> Self {
+        Self::PublishKeys(publish.into())
+    }
+}
+
+pub(super) fn import(device: u32) -> PublishKeys {
+    PublishKeys { mode: PublishMode::Import(Epoch::FIRST), ..publish(device, Vec::new()) }
+}
+
+pub(super) fn undated(id: u32) -> SignedPreKey {
+    SignedPreKey { created: None, expires: None, kem: None, ..SignedPreKey::sample(id) }
+}
+
+/// The same id always has the same key.
+pub(super) fn prekeys(ids: impl IntoIterator<Item = u32>) -> Vec<OneTimePreKey> {
+    OneTimePreKey::samples(1, ids)
+}
+
+pub(super) fn pool(kind: PreKeyKind, ids: impl IntoIterator<Item = u32>) -> PoolUpload {
+    PoolUpload { kind, one_time_prekeys: prekeys(ids), ..PoolUpload::default() }
+}
+
+pub(super) fn last_resort(kind: PreKeyKind, id: u32) -> LastResort {
+    LastResort { kind, prekey: prekeys([id]).remove(0), expires: UnixSeconds(u64::MAX) }
+}
+
+pub(super) fn remove_keys(device: u32, idempotency_key: &str, by: Token) -> Command {
+    let idempotency_key = idempotency_key.parse().ok();
+    Command::RemoveKeys(RemoveKeys { user: user(), device: DeviceId(device), idempotency_key, by })
+}
+
 pub(super) fn erase(idempotency_key: &str) -> Command {
     erase_user(user(), idempotency_key)
 }
 
 pub(super) fn erase_user(user: UserId, idempotency_key: &str) -> Command {
-    Command::Erase(Erase { user, idempotency_key: IdempotencyKey::new(idempotency_key).unwrap() })
+    Command::Erase(Erase {
+        user,
+        idempotency_key: idempotency_key.parse().unwrap(),
+        by: Token::Operator,
+    })
 }
 
 pub(super) fn authentication_key(device: u8) -> ByteString {
@@ -258,6 +327,11 @@ pub(super) fn fetch(caller: &str, idempotency_key: &str) -> Command {
         is_one_of_many: false,
         require_one_time_prekey: false,
     })
+}
+
+pub(super) fn fetch_kinds(idempotency_key: &str, kinds: &[PreKeyKind]) -> Command {
+    let Command::Fetch(fetch) = fetch("alice", idempotency_key) else { unreachable!() };
+    Command::Fetch(Fetch { kinds: kinds.to_vec(), ..fetch })
 }
 
 /// All holders of a user's access keys are one caller.

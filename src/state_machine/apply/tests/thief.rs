@@ -35,10 +35,9 @@ enum Move {
     Fill,
     Upload {
         device: u32,
-        kind: u16,
         jump: Jump,
     },
-    /// Uploads until the ids, the sequence numbers and the kinds are used up.
+    /// Uploads until the ids and the sequence numbers are used up.
     UseUp {
         device: u32,
     },
@@ -46,6 +45,10 @@ enum Move {
         device: u32,
         signer: Option<u32>,
         seq: Option<Jump>,
+    },
+    /// Publishes and removes keys with the token alone.
+    Unsigned {
+        device: u32,
     },
     PutList {
         signer: u32,
@@ -61,7 +64,6 @@ enum Key {
     Same,
     /// The public key that the user's device with this number has.
     Users,
-    Empty,
 }
 
 /// How far numbers go up: `2^n`, as far as that is allowed.
@@ -78,20 +80,20 @@ fn moves() -> impl Strategy<Value = Vec<Move>> {
     let device = || 1..=4u32;
     let jump = || prop_oneof![Just(0), 0..64u32].prop_map(Jump);
     let key = || prop_oneof![Just(Key::New), Just(Key::Same), Just(Key::Users)];
-    let authentication = prop_oneof![3 => key(), 1 => Just(Key::Empty)];
     let one = prop_oneof![
-        16 => (device(), key(), authentication, prop::bool::weighted(0.2), jump()).prop_map(
+        16 => (device(), key(), key(), prop::bool::weighted(0.2), jump()).prop_map(
             |(device, identity, authentication, has_list, jump)| {
                 Move::Register { device, identity, authentication, has_list, jump }
             },
         ),
         1 => Just(Move::Fill),
-        3 => (device(), 1..12u16, jump())
-            .prop_map(|(device, kind, jump)| Move::Upload { device, kind, jump }),
+        3 => (device(), jump())
+            .prop_map(|(device, jump)| Move::Upload { device, jump }),
         2 => device().prop_map(|device| Move::UseUp { device }),
         6 => (device(), option::of(device()), option::of(jump()))
             .prop_map(|(device, signer, seq)| Move::Remove { device, signer, seq }),
         8 => device().prop_map(|signer| Move::PutList { signer }),
+        2 => device().prop_map(|device| Move::Unsigned { device }),
         3 => (0..60u64).prop_map(Move::Wait),
     ];
     vec(one, 0..30)
@@ -121,11 +123,9 @@ impl Theft {
                     self.register(device, Key::New, Key::New, false, Jump(0));
                 }
             }
-            Move::Upload { device, kind, jump } => self.upload(device, kind, jump),
+            Move::Upload { device, jump } => self.upload(device, jump),
             Move::UseUp { device } => {
-                (0..16).for_each(|kind| {
-                    self.upload(device, 1 + kind % 7, Jump(63 - u32::from(kind < 13) * 5))
-                });
+                (0..16).for_each(|round| self.upload(device, Jump(63 - u32::from(round < 13) * 5)));
             }
             Move::Remove { device, signer, seq } => {
                 let by = match signer {
@@ -153,6 +153,11 @@ impl Theft {
                     }));
                 }
             }
+            Move::Unsigned { device } => {
+                let mode = PublishMode::ReplaceIdentity;
+                self.shard.apply(PublishKeys { mode, ..publish(device, Vec::new()) }.into());
+                self.shard.apply(remove_keys(device, "theft", self.token));
+            }
             Move::Wait(percent) => {
                 self.shard.time += self.shard.policy.account_key_reset_wait_ms * percent / 100;
             }
@@ -173,7 +178,6 @@ impl Theft {
         let mut choose = |key, same: Option<&ByteString>, users: &ByteString| match (key, same) {
             (Key::Same, Some(same)) => same.clone(),
             (Key::Users, _) => users.clone(),
-            (Key::Empty, _) => ByteString::default(),
             (Key::New | Key::Same, _) => {
                 let new = ByteString(self.fresh().to_vec());
                 self.secrets.push(new.clone());
@@ -189,10 +193,7 @@ impl Theft {
         register.authentication_key = key;
         let new = as_listed(&register);
         register.device_list = has_list.then(|| self.list(Some(new.clone())));
-        let by = if new.authentication_key.0.is_empty() {
-            register.authentication_signature = ByteString::default();
-            self.token_alone()
-        } else if self.secrets.contains(&new.identity_key.key) || new == users {
+        let by = if self.secrets.contains(&new.identity_key.key) || new == users {
             // The identity key must have signed the authentication key. The user's signature is public.
             let is_own = self.secrets.contains(&new.authentication_key);
             self.credentials(device).or_else(|| {
@@ -207,28 +208,24 @@ impl Theft {
         }
     }
 
-    fn upload(&mut self, device: u32, kind: u16, jump: Jump) {
-        let Some(view) = self.device(device) else { return };
-        let uses_tokens = view.authentication_key.0.is_empty();
-        if self.credentials(device).or(self.token_alone().filter(|_| uses_tokens)).is_some() {
+    fn upload(&mut self, device: u32, jump: Jump) {
+        if self.credentials(device).is_some() {
             let status = self.status(device);
             let highest = status.pool.highest_accepted.map_or(0, |id| id.0.into());
             let id = jump.of(highest, PREKEY_ID_MAX.into()).min(PREKEY_ID_MAX.into()) as u32;
-            self.add(device, jump.of(status.seq.0, SEQ_JUMP_MAX), PreKeyKind::KeyPackage(kind), id);
+            self.add(device, jump.of(status.seq.0, SEQ_JUMP_MAX), id);
         }
     }
 
-    fn add(&mut self, device: u32, seq: u64, kind: PreKeyKind, id: u32) -> Outcome {
+    fn add(&mut self, device: u32, seq: u64, id: u32) -> Outcome {
         let command = AddOneTimePreKeys {
             user: user(),
             device: DeviceId(device),
             tag: WriteTag { seq: Seq(seq), digest: self.fresh() },
             registration: self.status(device).registration,
-            kind,
+            kind: PreKeyKind::X25519,
             replace: false,
             one_time_prekeys: vec![self.prekey(id)],
-            expires: Vec::new(),
-            last_resort: None,
             epoch: Epoch::FIRST,
         };
         self.shard.apply(Command::AddOneTimePreKeys(command))
@@ -241,10 +238,7 @@ impl Theft {
             seq: Seq(last.as_ref().map_or(1, |last| last.seq.0 + 1)),
             prev_hash: last.map_or([0; 32], |last| last.hash),
             hash: self.fresh(),
-            devices: device
-                .into_iter()
-                .filter(|device| !device.authentication_key.0.is_empty())
-                .collect(),
+            devices: device.into_iter().collect(),
             ..of_other_account(device_list(1, &[]))
         }
     }
@@ -404,41 +398,19 @@ proptest! {
         theft.comes_back(LOST);
         prop_assert_eq!(theft.devices().len(), 2 + usize::from(has_list));
     }
+}
 
-    /// The thief has tokens for every device id.
-    #[test]
-    fn prop_a_device_that_uses_tokens_undoes_a_theft_with_a_fresh_one(moves in moves()) {
-        let mut theft = Theft::new(Token::User);
-        let by = Credentials { signer: None, token: Token::User };
-        let register = |theft: &mut Theft, seq, id| {
-            let (authentication_key, authentication_signature) = Default::default();
-            let keys = theft.registration(LEFT, seq, &[id]);
-            let register = Register { authentication_key, authentication_signature, by: by.clone(), ..keys };
-            theft.shard.apply(Command::Register(register.into()))
-        };
-        register(&mut theft, 1, 1);
-        for next in &moves {
-            theft.play(next);
-        }
-        for other in theft.devices().iter().filter(|view| view.device.0 != LEFT) {
-            let command = removal(other.device.0, other.registration, by.clone());
-            prop_assert_eq!(theft.shard.apply(command), Outcome::DeviceRemoved);
-        }
-        // The device keeps its identity key, and goes on above the numbers that refusals name.
-        let mut seq = 2;
-        let mut id = 2;
-        loop {
-            match register(&mut theft, seq, id) {
-                Outcome::Registered(_) => break,
-                Outcome::Refused(Refusal::StaleSeq { last, .. }) => seq = last.0 + 1,
-                Outcome::Refused(Refusal::PreKeyIdsUsed { highest, .. }) => id = highest.0 + 1,
-                other => panic!("the user is locked out: {other:?}"),
-            }
-            prop_assert!(seq < 1 << 53 && id < 3 << 22, "few numbers are left: {seq}, {id}");
-        }
-        let added = theft.add(LEFT, seq + 1, PreKeyKind::MlKem1024, id + 1);
-        prop_assert!(matches!(added, Outcome::OneTimePreKeysAdded(_)), "{added:?}");
-        prop_assert_eq!(theft.shard.fetch("alice", "a"), [id]);
-        prop_assert_eq!(theft.shard.view().unwrap().device_list, None);
-    }
+#[test]
+fn a_device_that_uses_tokens_undoes_a_theft_with_a_fresh_one() {
+    let mut shard = Shard::new();
+    let replacing = |pools| PublishKeys { mode: PublishMode::ReplaceIdentity, ..publish(1, pools) };
+    shard.publish(replacing(Vec::new()));
+    let all_kinds = (1..8).map(|suite| pool(PreKeyKind::KeyPackage(suite), [suite.into()]));
+    let mut theft = replacing(all_kinds.collect());
+    theft.identity_key.key = [9].into();
+    shard.publish(theft);
+
+    let own = vec![pool(PreKeyKind::X25519, [10]), pool(PreKeyKind::MlKem1024, [11])];
+    assert_eq!(shard.publish(replacing(own)).pools.len(), 2);
+    assert_eq!(shard.fetch("alice", "a"), [10]);
 }

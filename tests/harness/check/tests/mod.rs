@@ -33,8 +33,6 @@ struct Story {
     spk: u32,
     /// Of the next uploads, fetches and reads.
     kind: PreKeyKind,
-    /// In the next uploads, and in the next bundles without a one-time prekey.
-    last_resort: Option<Opk>,
 }
 
 impl Story {
@@ -51,7 +49,6 @@ impl Story {
             registration: 1,
             spk: 1,
             kind: PreKeyKind::X25519,
-            last_resort: None,
         };
         story.register((0, 1), 1, ids);
         story
@@ -89,17 +86,10 @@ impl Story {
     fn upload(&mut self, span: Span, ids: &[u32], count: usize) {
         self.index += 1;
         let (user, device) = (self.user.parse().unwrap(), DeviceId(1));
-        let Self { kind, last_resort, .. } = *self;
-        let call = Call::Upload {
-            user,
-            device,
-            seq: Seq(1),
-            kind,
-            replace: false,
-            opks: opks(ids),
-            last_resort,
-        };
-        let pool = pool(count, self.spk, ids.last().copied().max(last_resort.map(|it| it.0.0)));
+        let kind = self.kind;
+        let call =
+            Call::Upload { user, device, seq: Seq(1), kind, replace: false, opks: opks(ids) };
+        let pool = pool(count, self.spk, ids.last().copied());
         self.call(span, "device", call, |at| Outcome::Written { at, registration: None, pool });
     }
 
@@ -151,7 +141,6 @@ impl Story {
             spk: spk(self.spk),
             opk: key.map_or(Issue::Exhausted, |id| Issue::Issued(opks(&[id])[0])),
             kind: self.kind,
-            last_resort: self.last_resort.filter(|_| key.is_none()),
         });
         bundles.collect()
     }
@@ -473,19 +462,17 @@ fn an_account_with_an_undecided_operation_is_not_checked() {
 }
 
 #[test]
-fn each_kind_has_its_own_pool_and_its_own_last_resort() {
-    let story = |first, last_resort| {
+fn each_kind_has_its_own_pool() {
+    let story = |first| {
         let mut story = Story::new(&[1]);
-        (story.kind, story.last_resort) = (PreKeyKind::KeyPackage(1), Some(opks(&[3])[0]));
+        story.kind = PreKeyKind::MlKem1024;
         story.upload((2, 3), &[2], 1);
         story.fetch("a", (4, 5), &[Some(first)]);
-        story.last_resort = Some(opks(&[last_resort])[0]);
         story.fetch("b", (6, 7), &[None]);
         story
     };
-    story(2, 3).holds();
-    story(1, 3).breaks(Linearizability, "the one-time prekey is");
-    story(2, 2).breaks(Linearizability, "the last-resort prekey is");
+    story(2).holds();
+    story(1).breaks(Linearizability, "the one-time prekey is");
 }
 
 #[test]

@@ -72,17 +72,17 @@ fn write_keys(folder: &Path, keys: &[Value]) {
 #[tokio::test]
 async fn scopes_are_words_of_a_string_or_whole_items_of_an_array() {
     let world = World::new().await;
-    for (scopes, is_backend) in [
-        (json!("read oncekey:backend"), true),
-        (json!(["read", 7, "oncekey:backend"]), true),
+    for (scopes, may_erase) in [
+        (json!("read oncekey:erase"), true),
+        (json!(["read", 7, "oncekey:erase"]), true),
         (json!(""), false),
-        (json!("oncekey:backends"), false),
-        (json!(["not oncekey:backend"]), false),
-        (json!({"oncekey:backend": false}), false),
+        (json!("oncekey:erases"), false),
+        (json!(["not oncekey:erase"]), false),
+        (json!({"oncekey:erase": false}), false),
     ] {
         for (claim, counts) in [("scope", true), ("scp", true), ("roles", false)] {
             let identity = world.read(&json!({ claim: scopes })).await.unwrap();
-            assert_eq!(identity.is_backend, is_backend && counts, "{claim}: {scopes}");
+            assert_eq!(identity.may_erase, may_erase && counts, "{claim}: {scopes}");
         }
     }
 }

@@ -13,15 +13,15 @@ async fn configured_for(provider: &str) -> World {
 }
 
 /// Checks that `claims` are those of `user` without any scope, and that the two changes give one each.
-async fn check(world: &World, claims: &Value, user: &str, support: &Value, backend: &Value) {
+async fn check(world: &World, claims: &Value, user: &str, support: &Value, erase: &Value) {
     for (change, scopes) in
-        [(&json!({}), (false, false)), (support, (true, false)), (backend, (false, true))]
+        [(&json!({}), (false, false)), (support, (true, false)), (erase, (false, true))]
     {
         let mut claims = claims.clone();
         claims.as_object_mut().unwrap().extend(change.as_object().unwrap().clone());
         let identity = world.read(&claims).await.unwrap();
-        assert_eq!((identity.may_diagnose, identity.is_backend), scopes, "{claims}");
-        assert!(identity.is_backend || identity.is_of(&user.parse().unwrap()), "{claims}");
+        assert_eq!((identity.may_diagnose, identity.may_erase), scopes, "{claims}");
+        assert!(identity.may_erase || identity.is_of(&user.parse().unwrap()), "{claims}");
     }
 }
 
@@ -37,7 +37,7 @@ async fn keycloak_has_roles_in_an_object() {
     });
     let role = |name| json!({"realm_access": {"roles": ["offline_access", name]}});
     let world = configured_for("Keycloak").await;
-    check(&world, &claims, UUID, &role("oncekey:support"), &role("oncekey:backend")).await;
+    check(&world, &claims, UUID, &role("oncekey:support"), &role("oncekey:erase")).await;
 }
 
 #[tokio::test]
@@ -48,12 +48,12 @@ async fn auth0_has_permissions_and_claims_named_by_urls() {
         "scope": "openid profile oncekey:support", "permissions": [], "https://keys.example.org/device": "2",
     });
     let support = json!({"permissions": ["oncekey:support"]});
-    let backend = json!({
-        "sub": "backend@clients", "aud": "https://keys.example.org", "gty": "client-credentials",
-        "permissions": ["oncekey:backend"],
+    let erase = json!({
+        "sub": "erase@clients", "aud": "https://keys.example.org", "gty": "client-credentials",
+        "permissions": ["oncekey:erase"],
     });
     let world = configured_for("Auth0").await;
-    check(&world, &claims, "auth0|6553da60a54af58e29493993", &support, &backend).await;
+    check(&world, &claims, "auth0|6553da60a54af58e29493993", &support, &erase).await;
     assert_eq!(world.read(&claims).await.unwrap().device.map(|device| device.0), Some(2));
 }
 
@@ -64,9 +64,9 @@ async fn entra_names_its_user_in_oid_and_lists_up_to_200_groups() {
         "sub": "HKZpfaHyWadeOouYlitjrI-KffTm222X5rrV3xDqfKQ", "oid": UUID, "tid": "TENANT-ID",
         "scp": "access_as_user", "groups": vec![UUID; 200],
     });
-    let backend = json!({"scp": null, "idtyp": "app", "roles": ["oncekey:backend"]});
+    let erase = json!({"scp": null, "idtyp": "app", "roles": ["oncekey:erase"]});
     let world = configured_for("Microsoft Entra ID").await;
-    check(&world, &claims, UUID, &json!({"roles": ["oncekey:support"]}), &backend).await;
+    check(&world, &claims, UUID, &json!({"roles": ["oncekey:support"]}), &erase).await;
 }
 
 #[tokio::test]
@@ -77,11 +77,9 @@ async fn cognito_names_the_client_and_no_audience() {
         "scope": "aws.cognito.signin.user.admin", "username": "alice", "device_key": "eu-west-1_a",
     });
     let support = json!({"cognito:groups": ["oncekey:support"]});
-    let backend = json!({
-        "client_id": "BACKEND-CLIENT-ID", "sub": "BACKEND-CLIENT-ID", "scope": "oncekey/backend",
-    });
+    let erase = json!({"cognito:groups": ["oncekey:erase"]});
     let world = configured_for("Amazon Cognito").await;
-    check(&world, &claims, UUID, &support, &backend).await;
+    check(&world, &claims, UUID, &support, &erase).await;
     let id_token = json!({"iss": issuer, "aud": "APP-CLIENT-ID", "token_use": "id"});
     let detail = world.read(&id_token).await.err().unwrap().detail;
     assert_eq!(detail, "the claim client_id is missing (auth.audience_claim)");
@@ -96,5 +94,5 @@ async fn firebase_has_custom_claims_beside_its_own() {
     });
     let scope = |name| json!({ "scope": name });
     let world = configured_for("Firebase").await;
-    check(&world, &claims, user, &scope("oncekey:support"), &scope("oncekey:backend")).await;
+    check(&world, &claims, user, &scope("oncekey:support"), &scope("oncekey:erase")).await;
 }

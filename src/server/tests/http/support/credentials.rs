@@ -16,6 +16,13 @@ use tempfile::TempDir;
 
 use super::{Device, Request, device::now};
 
+/// Every node of these tests accepts this key.
+pub(crate) const BACKEND_KEY: &str = "oncekey_backend_for_tests";
+
+pub(crate) fn hash_of(backend_key: &str) -> [u8; 32] {
+    Sha256::digest(backend_key).into()
+}
+
 /// An account system, which issues tokens.
 pub(crate) struct Issuer {
     key: Ed25519KeyPair,
@@ -61,7 +68,6 @@ impl Issuer {
                 scopes: vec!["scope".into()],
             },
             account_key_reset_scope: "oncekey:reset-account-key".into(),
-            backend_scope: "oncekey:backend".into(),
             support_scope: "oncekey:support".into(),
             erase_scope: "oncekey:erase".into(),
             devices: DeviceAuth::Token,

@@ -33,7 +33,7 @@ pub(crate) struct Device {
     pub(crate) next_seq: u64,
     /// The registration that the next one replaces.
     pub(crate) registration: Option<RegistrationId>,
-    rng: StdRng,
+    pub(super) rng: StdRng,
 }
 
 impl Device {
@@ -89,15 +89,6 @@ impl Device {
         Request::json("PUT", self.path(""), &body)
     }
 
-    /// The same without an authentication key, for a device that uses tokens.
-    pub(crate) fn register_for_tokens(&mut self, prekeys: u32) -> Request {
-        self.register(prekeys).edit(|body| {
-            for field in ["authentication_key", "authentication_signature"] {
-                body.as_object_mut().unwrap().remove(field);
-            }
-        })
-    }
-
     pub(crate) fn rotate(&mut self) -> Request {
         let body = json!({"seq": self.seq(), "signed_prekey": self.signed_prekey()});
         Request::json("PUT", self.path("/signed-prekey"), &body)
@@ -108,20 +99,26 @@ impl Device {
         Request::json("POST", self.path("/one-time-prekeys"), &body)
     }
 
-    /// Uploads of one key of each other kind that this device can have, as long as all devices of a user may have them.
-    pub(crate) fn add_largest(&mut self) -> [Request; 3] {
+    pub(crate) fn add_kem_prekey(&mut self) -> Request {
         let id = KemPreKeyId::one_time(OneTimePreKeyId(self.next_prekey));
         let kem = KemPreKeyPair::generate(id, KemPreKeyKind::OneTime, &mut self.rng);
         let kem = kem.sign(&self.identity, &self.owner(), &mut self.rng);
         let signature = ByteString::from(kem.signature.to_bytes());
-        let kem = json!({"key": ByteString::from(kem.key.to_bytes()), "signature": signature});
-        let [one, three] = [1, 3].map(|suite| json!({"key": self.largest_key_package(suite)}));
-        [("ml-kem-1024", kem), ("mls-1", one), ("mls-3", three)].map(|(kind, mut key)| {
-            key["id"] = self.next_prekey.into();
-            self.next_prekey += 1;
-            let body = json!({"seq": self.seq(), "kind": kind, "one_time_prekeys": [key]});
-            Request::json("POST", self.path("/one-time-prekeys"), &body)
-        })
+        let key = ByteString::from(kem.key.to_bytes());
+        let keys = json!([{"id": self.next_prekey, "key": key, "signature": signature}]);
+        self.next_prekey += 1;
+        let body = json!({"seq": self.seq(), "kind": "ml-kem-1024", "one_time_prekeys": keys});
+        Request::json("POST", self.path("/one-time-prekeys"), &body)
+    }
+
+    /// A publish with a KeyPackage for each of two suites, as long as all devices of a user may have them.
+    pub(crate) fn largest_key_packages(&mut self) -> Value {
+        let pools = [1, 3].map(|suite| {
+            let package = json!({"key": self.largest_key_package(suite)});
+            json!({"kind": format!("mls-{suite}"), "one_time_prekeys": [package]})
+        });
+        let identity = ByteString::from(*self.identity.public().as_bytes());
+        json!({"identity_key": {"kind": "ed25519", "key": identity}, "pools": pools})
     }
 
     /// A KeyPackage (RFC 9420, section 10) whose credential fills it.
@@ -191,7 +188,14 @@ impl Device {
             key: kem.key.to_bytes().into(),
             signature: kem.signature.to_bytes().into(),
         };
-        key::SignedPreKey { id, key, created, expires, signature, kem: Some(kem) }
+        key::SignedPreKey {
+            id,
+            key,
+            created: Some(created),
+            expires: Some(expires),
+            signature,
+            kem: Some(kem),
+        }
     }
 
     pub(crate) fn prekeys(&mut self, number: u32) -> Vec<key::OneTimePreKey> {

@@ -3,6 +3,7 @@
 pub(crate) mod credentials;
 pub(crate) mod device;
 pub(crate) mod http;
+mod libsignal;
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -47,6 +48,7 @@ pub(crate) fn config(disk: &TempDir) -> Config {
         .set("auth.mode", "open");
     let mut config = Config::from_sources(None, [], &overrides).unwrap();
     let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
+    config.backend_keys = vec![credentials::hash_of(credentials::BACKEND_KEY)];
     config.public = any_port;
     config.admin = any_port;
     config.node.peer_listen = any_port;

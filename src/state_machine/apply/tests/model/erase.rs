@@ -15,7 +15,7 @@ pub(in super::super) struct Erased {
 }
 
 impl Model {
-    pub(super) fn erase(&mut self, Erase { user: name, idempotency_key }: &Erase) -> Outcome {
+    pub(super) fn erase(&mut self, Erase { user: name, idempotency_key, .. }: &Erase) -> Outcome {
         let erased = self.erased.entry(name.clone()).or_default();
         if erased.erasures.contains(idempotency_key) {
             return self.erased_outcome(name);

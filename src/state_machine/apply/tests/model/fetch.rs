@@ -103,12 +103,7 @@ impl Model {
         let old = user.clone();
         let has = |id: DeviceId, kind: PreKeyKind| {
             let device = &old.devices[&id];
-            let is_usable = match kind {
-                PreKeyKind::X25519 | PreKeyKind::MlKem1024 => {
-                    wall.to_seconds() < device.signed.expires
-                }
-                PreKeyKind::KeyPackage(_) => true,
-            };
+            let is_usable = Some(wall.to_seconds()) < device.signed.expires;
             is_usable && old.serves(id) && !device.pool(kind).is_empty()
         };
         let mut needed = command.kinds.clone();
@@ -187,6 +182,7 @@ fn buckets(policy: &Policy, command: &Fetch) -> Vec<Bucket> {
     let own = match &command.caller {
         Caller::Identified(caller) => (of(Payer::Identified(caller.clone())), policy.per_caller, 1),
         Caller::Anonymous(_) => (of(Payer::Anonymous), policy.per_target, 2),
+        Caller::Backend => unreachable!("`publish` has the backend"),
     };
     let both = [own, (of(Payer::All), policy.per_target, 1)];
     both.into_iter().filter(|(_, bucket, _)| is_on(*bucket)).collect()

@@ -11,13 +11,6 @@ impl User {
         if by.token == Token::Operator {
             return Ok(());
         }
-        let signs = !command.authentication_key.0.is_empty();
-        let may_change = self.devices.is_empty() && by.token == Token::AccountKeyReset;
-        match self.signs {
-            Some(true) if !signs && !may_change => return Err(Refusal::AccountSigns),
-            Some(false) if signs && !may_change => return Err(Refusal::AccountUsesTokens),
-            _ => {}
-        }
         let old = command.follows.map_or(command, |_| &self.devices[&command.device].register);
         if by.signer.clone().map(|signer| signer.key).unwrap_or_default() != old.authentication_key
         {
@@ -25,14 +18,13 @@ impl User {
         }
         let keeps_a_key = old.authentication_key == command.authentication_key
             || old.info.identity_key == command.info.identity_key;
-        if signs && !keeps_a_key {
+        if !keeps_a_key {
             return Err(Refusal::BothKeysChanged);
         }
         if by.token == Token::Missing && !self.is_in_charge(by) {
             return Err(Refusal::TokenRequired);
         }
         match command.device_list {
-            Some(_) if !signs => Err(Refusal::AccountUsesTokens),
             Some(_) if !self.devices.is_empty() => self.may_put_list(by),
             _ => Ok(()),
         }
@@ -41,7 +33,6 @@ impl User {
     pub(super) fn may_put_list(&self, by: &Credentials) -> Result<(), Refusal> {
         match by.token {
             Token::Operator => Ok(()),
-            _ if self.signs == Some(false) => Err(Refusal::AccountUsesTokens),
             _ if !self.lists.is_empty() => Ok(()),
             Token::Missing => Err(Refusal::TokenRequired),
             _ if self.is_in_charge(by) => Ok(()),
@@ -51,7 +42,6 @@ impl User {
 
     pub(super) fn may_remove(&self, command: &RemoveDevice) -> Result<(), Refusal> {
         let by = &command.by;
-        let device = &self.devices[&command.device];
         let is_resetting_account_key =
             self.account_key_reset.is_some_and(|reset| reset.device == command.device);
         let is_exposed = match self.lists.last() {
@@ -60,8 +50,7 @@ impl User {
         };
         match &by.signer {
             _ if by.token == Token::Operator => Ok(()),
-            None if device.register.authentication_key.0.is_empty() => Ok(()),
-            None => Err(Refusal::AccountSigns),
+            None => Err(Refusal::SignerMismatch),
             Some(_) if self.signer(by).is_none() => Err(Refusal::SignerMismatch),
             Some(signer) if signer.device == command.device => Ok(()),
             Some(_) if is_exposed && self.is_in_charge(by) => Ok(()),

@@ -10,7 +10,6 @@ pub(super) struct Uploads {
     pub(super) ids: BTreeSet<OneTimePreKeyId>,
     /// The position of its first key among those of the user; `None` if that was before a restore.
     pub(super) since: Option<usize>,
-    last: Option<OneTimePreKeyId>,
     pub(super) filled: u32,
     pub(super) count: u32,
 }
@@ -18,11 +17,9 @@ pub(super) struct Uploads {
 /// A public key, with its place in its write and its id.
 pub(super) type Key = (PreKeyRef, Option<OneTimePreKeyId>, ByteString);
 
-pub(super) fn one_time(keys: &[OneTimePreKey], last_resort: Option<&LastResort>) -> Vec<Key> {
+pub(super) fn one_time(keys: &[OneTimePreKey]) -> Vec<Key> {
     let keys = keys.iter().enumerate().map(|(place, key)| (PreKeyRef::OneTimePreKey(place), key));
-    let all =
-        keys.chain(last_resort.map(|last_resort| (PreKeyRef::LastResort, &last_resort.prekey)));
-    all.map(|(item, key)| (item, Some(key.id), key.key.clone())).collect()
+    keys.map(|(item, key)| (item, Some(key.id), key.key.clone())).collect()
 }
 
 pub(super) fn signed(signed: &SignedPreKey) -> Vec<Key> {
@@ -36,12 +33,7 @@ fn is_signed(item: PreKeyRef) -> bool {
 
 /// Identifies an installation among those that had the same device id.
 pub(super) fn installation(register: &Register) -> Vec<u8> {
-    let own = if register.authentication_key.0.is_empty() {
-        &register.info.signed_prekey.as_ref().expect("has one").key
-    } else {
-        &register.authentication_key
-    };
-    [&owner(register)[..], &own.0].concat()
+    [&owner(register)[..], &register.authentication_key.0].concat()
 }
 
 fn owner(register: &Register) -> Vec<u8> {
@@ -52,12 +44,10 @@ impl Device {
     /// Notes `keys` of one kind, which are in their pool already. The user has uploaded so many keys `before` them.
     pub(super) fn note(&mut self, kind: PreKeyKind, keys: &[Key], before: usize) {
         let filled = self.pool(kind).len() as u32;
-        let new =
-            Uploads { ids: BTreeSet::new(), since: Some(before), last: None, filled: 0, count: 0 };
+        let new = Uploads { ids: BTreeSet::new(), since: Some(before), filled: 0, count: 0 };
         let uploads = self.uploads.entry(kind).or_insert(new);
         uploads.ids.extend(keys.iter().filter_map(|(_, id, _)| *id));
-        if let Some((_, last, _)) = keys.iter().rfind(|(item, ..)| *item != PreKeyRef::LastResort) {
-            uploads.last = *last;
+        if !keys.is_empty() {
             uploads.filled = filled;
             uploads.count += 1;
         }
@@ -65,16 +55,12 @@ impl Device {
 
     /// The keys that every sender gets.
     pub(super) fn reusable(&self) -> Vec<ByteString> {
-        let signed = signed(&self.signed).into_iter().map(|(.., key)| key);
-        signed
-            .chain(self.last_resort.iter().map(|last_resort| last_resort.prekey.key.clone()))
-            .collect()
+        signed(&self.signed).into_iter().map(|(.., key)| key).collect()
     }
 }
 
 impl User {
     pub(super) fn remember(&mut self, gone: &Device) {
-        self.former_numbers.push(gone.register.device);
         self.account_key_reset.take_if(|reset| reset.registration == gone.registration());
         let seq = self.former_seqs.entry(installation(&gone.register)).or_insert(Seq(0));
         *seq = Seq(gone.seq()).max(*seq);
@@ -112,36 +98,23 @@ impl User {
         used.first().map_or(Ok(()), |&&(item, ..)| Err(Refusal::KeysReused { item, ids }))
     }
 
-    /// Refuses the ids of new `keys` of the device that has this `register`, and whose pool keeps the `waiting` ones.
+    /// Refuses the ids of new `keys` of the device that has this `register`.
     pub(super) fn check_ids(
         &self,
         (register, device): (&Register, Option<&Device>),
         (kind, keys): (PreKeyKind, &[Key]),
-        waiting: &[OneTimePreKey],
         bounds: &Bounds,
     ) -> Result<(), Refusal> {
         let is_recognized = |uploads: &Uploads| uploads.since >= Some(self.recognized_from(bounds));
         let former =
             self.former_ids.get(&(owner(register), kind)).filter(|former| !is_recognized(former));
         let own = device.and_then(|device| device.uploads.get(&kind));
-        let last_resort =
-            device.and_then(|device| device.last_resort.iter().find(|prekey| prekey.kind == kind));
         let ids: Vec<_> = keys.iter().filter_map(|(_, id, _)| *id).collect();
         let clash = |place: usize| {
             let id = ids[place];
-            let may_return = |own: &Uploads| {
-                let behind = |last: OneTimePreKeyId| {
-                    (i64::from(last.0) - i64::from(id.0)).rem_euclid(1 << 24)
-                };
-                own.last.is_some_and(|last| behind(last) >= 1 << 23)
-                    && is_recognized(own)
-                    && waiting.iter().all(|key| key.id != id)
-            };
             if ids[..place].contains(&id) {
                 Some(IdConflict::Repeated)
-            } else if last_resort.is_some_and(|last_resort| last_resort.prekey.id == id) {
-                Some(IdConflict::LastResort)
-            } else if own.is_some_and(|own| own.ids.contains(&id) && !may_return(own)) {
+            } else if own.is_some_and(|own| own.ids.contains(&id)) {
                 Some(IdConflict::Used)
             } else {
                 former.filter(|former| former.ids.contains(&id)).map(|_| IdConflict::UsedByFormer)

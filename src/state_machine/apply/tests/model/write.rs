@@ -25,15 +25,8 @@ impl Model {
         {
             return Ok(Outcome::Registered(old.registered.clone()));
         }
-        if command.by.token == Token::Import && self.erased.contains_key(&command.user) {
-            return Err(Refusal::ImportOfErasedUser);
-        }
         self.check_not_erased(&command.user, &command.info.identity_key.key)?;
-        let changes_to_tokens = command.by.token == Token::AccountKeyReset
-            && user.devices.is_empty()
-            && command.authentication_key.0.is_empty();
-        let list =
-            command.device_list.as_ref().or(user.lists.last().filter(|_| !changes_to_tokens));
+        let list = command.device_list.as_ref().or(user.lists.last());
         let is_listed = |register: &Register| list.is_some_and(|list| is_on(list, register));
         let takes_number_back = command.follows.is_none()
             && is_listed(command)
@@ -45,9 +38,6 @@ impl Model {
         user.may_register(command)?;
         let mut after = user.clone();
         old.iter().for_each(|old| after.remember(old));
-        if command.by.token == Token::Import && user.former_numbers.contains(&command.device) {
-            return Err(Refusal::ImportOfFormerDevice);
-        }
         if let Some(&last) = user.former_seqs.get(&used::installation(command))
             && command.follows.is_none()
             && command.tag.seq <= last
@@ -70,9 +60,9 @@ impl Model {
         let keys = &command.one_time_prekeys;
         let kind = PreKeyKind::X25519;
         let signed = command.info.signed_prekey.clone().expect("has one");
-        let one_time = used::one_time(keys, None);
+        let one_time = used::one_time(keys);
         let all = [used::signed(&signed), one_time.clone()].concat();
-        after.check_ids((command, None), (kind, &one_time), &[], &self.bounds)?;
+        after.check_ids((command, None), (kind, &one_time), &self.bounds)?;
         if keys.len() as u32 > self.bounds.pool {
             let limit = self.bounds.pool;
             return Err(Refusal::PoolFull { count: 0, given: keys.len() as u32, limit });
@@ -84,20 +74,13 @@ impl Model {
         }
 
         let old = old.cloned();
-        let signs = !command.authentication_key.0.is_empty();
         let followed = old.as_ref().filter(|_| command.follows.is_some());
-        let mut pools = followed.filter(|_| signs).map(|old| old.pools.clone()).unwrap_or_default();
+        let mut pools = followed.map(|old| old.pools.clone()).unwrap_or_default();
         pools.values_mut().for_each(VecDeque::clear);
         pools.insert(PreKeyKind::X25519, keys.iter().cloned().collect());
         let first = ((self.epoch.0 / 1000) as u32).max(1);
         let user = self.users.entry(command.user.clone()).or_insert(unknown);
         user.identities.insert(command.info.identity_key.key.0.clone());
-        if user.devices.is_empty() {
-            user.signs = Some(signs);
-        }
-        if changes_to_tokens {
-            user.delete_lists();
-        }
         user.registrations = first.max(user.registrations + 1);
         old.iter().for_each(|old| user.remember(old));
         let count = keys.len() as u32;
@@ -122,7 +105,6 @@ impl Model {
             last: (command.tag, outcome.clone()),
             upload: (!keys.is_empty()).then(|| ((kind, keys.clone(), false), pool)),
             pools,
-            last_resort: Vec::new(),
             uploads: BTreeMap::new(),
             active: now.to_seconds(),
         };
@@ -175,12 +157,7 @@ impl Model {
         let limit = self.bounds.pool;
         let kind = command.kind;
         let one_time = &command.one_time_prekeys;
-        let keys: &Vec<_> = &one_time
-            .iter()
-            .chain(command.last_resort.as_ref().map(|last_resort| &last_resort.prekey))
-            .cloned()
-            .collect();
-        if keys.is_empty() && !command.replace {
+        if one_time.is_empty() && !command.replace {
             return Err(Refusal::Malformed { what: Malformed::OneTimePreKeys });
         }
         let device = self.device(&command.user, command.device)?;
@@ -188,7 +165,7 @@ impl Model {
         if device.last.0 == command.tag {
             return Ok(device.last.1.clone());
         }
-        let upload = (kind, keys.clone(), command.replace);
+        let upload = (kind, one_time.clone(), command.replace);
         if let Some((_, answer)) = device.upload.as_ref().filter(|(last, _)| *last == upload) {
             return Ok(Outcome::OneTimePreKeysAdded(*answer));
         }
@@ -197,9 +174,9 @@ impl Model {
         let bounds = self.bounds;
         let now = self.wall.to_seconds();
         let waiting = if command.replace { Vec::new() } else { old.pool(kind) };
-        let new = used::one_time(one_time, command.last_resort.as_ref());
+        let new = used::one_time(one_time);
         let user = self.user(&command.user)?;
-        user.check_ids((&old.register, Some(&old)), (kind, &new), &waiting, &bounds)?;
+        user.check_ids((&old.register, Some(&old)), (kind, &new), &bounds)?;
         let count = waiting.len() as u32;
         let given = one_time.len() as u32;
         if count + given > limit {
@@ -211,10 +188,6 @@ impl Model {
         let device = self.device(&command.user, command.device)?;
         device.pools.insert(kind, waiting.iter().chain(one_time).cloned().collect());
         device.note(kind, &new, before);
-        if let Some(last_resort) = command.last_resort.clone() {
-            device.last_resort.retain(|other| other.kind != kind);
-            device.last_resort.push(last_resort);
-        }
         device.active = now;
         device.upload = Some((upload, device.state(kind)));
         let outcome = Outcome::OneTimePreKeysAdded(device.state(kind));

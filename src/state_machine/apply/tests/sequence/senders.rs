@@ -14,7 +14,7 @@ pub(super) struct Sender {
 
 #[derive(Clone, Copy, Debug)]
 enum Signs {
-    /// The device that the command is about, if it has a key.
+    /// The device that the command is about.
     Itself,
     Device(u32),
     /// A key that is not registered.
@@ -30,8 +30,6 @@ pub(super) enum Holder {
     NewAuthenticationKey,
     /// Another installation under the same number.
     NewKeys,
-    /// It has no authentication key.
-    Token,
 }
 
 /// Most histories begin with users who have two devices, an access key and a device list. Few would get there by chance, and
@@ -65,7 +63,7 @@ pub(super) fn sender() -> impl Strategy<Value = Sender> {
     ];
     let token = prop_oneof![
         4 => Just(Token::User), 4 => Just(Token::AccountKeyReset), 4 => Just(Token::Operator),
-        1 => Just(Token::Missing), 1 => Just(Token::Import),
+        1 => Just(Token::Missing),
     ];
     (signer, token).prop_map(|(signer, token)| Sender { signer, token })
 }
@@ -73,7 +71,7 @@ pub(super) fn sender() -> impl Strategy<Value = Sender> {
 pub(super) fn holder() -> impl Strategy<Value = Holder> {
     prop_oneof![
         6 => Just(Holder::Usual), 2 => Just(Holder::NewAuthenticationKey),
-        1 => Just(Holder::NewKeys), 1 => Just(Holder::Token),
+        1 => Just(Holder::NewKeys),
     ]
 }
 
@@ -94,10 +92,6 @@ impl Holder {
                 register.authentication_key = new;
                 // Each identity key has its own ids, but the history follows those of each number.
                 register.one_time_prekeys.clear();
-            }
-            Self::Token => {
-                register.authentication_key = ByteString::default();
-                register.authentication_signature = ByteString::default();
             }
         }
     }
@@ -146,17 +140,13 @@ impl Run {
             }
             Signs::Nobody => None,
         };
-        Credentials {
-            signer: signer.filter(|signer| !signer.key.0.is_empty()),
-            token: sender.token,
-        }
+        Credentials { signer, token: sender.token }
     }
 
-    /// The registered devices of `user` that sign, and whose bit is set in `members`.
+    /// The registered devices of `user` whose bit is set in `members`.
     pub(super) fn members(&self, user: usize, members: u8) -> Vec<ListedDevice> {
         let numbers = (1..=DEVICES).filter(|number| members >> (number - 1) & 1 == 1);
         let devices = numbers.filter_map(|number| self.device((user, number)));
-        let listed = devices.map(|device| as_listed(&device.register));
-        listed.filter(|device| !device.authentication_key.0.is_empty()).collect()
+        devices.map(|device| as_listed(&device.register)).collect()
     }
 }

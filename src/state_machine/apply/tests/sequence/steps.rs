@@ -55,8 +55,6 @@ pub(super) enum Act {
         seq: Seqs,
         kind: usize,
         keys: Keys,
-        /// Whether the last key becomes the last-resort prekey.
-        last_resort: bool,
         replace: bool,
     },
     Remove {
@@ -189,9 +187,9 @@ pub(super) fn act() -> impl Strategy<Value = Act> {
             }),
         2 => (owner(), seqs(), prop_oneof![4 => 1u32..3, 1 => Just(0)])
             .prop_map(|(owner, seq, id_step)| Act::Replace { owner, seq, id_step }),
-        8 => (owner(), seqs(), 0..KINDS.len(), keys(0), weighted(0.2), weighted(0.25)).prop_map(
-            |(owner, seq, kind, keys, last_resort, replace)| {
-                Act::Add { owner, seq, kind, keys, last_resort, replace }
+        8 => (owner(), seqs(), 0..KINDS.len(), keys(0), weighted(0.25)).prop_map(
+            |(owner, seq, kind, keys, replace)| {
+                Act::Add { owner, seq, kind, keys, replace }
             },
         ),
         2 => (owner(), sender()).prop_map(|(owner, by)| Act::Remove { owner, by }),

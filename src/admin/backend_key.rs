@@ -1,0 +1,46 @@
+//! The API key of a backend. The nodes get only its hash, in `auth.backend_keys`.
+
+use std::{fmt, fs, path::Path};
+
+use anyhow::{Context, Result};
+use oncekey_api::header::BACKEND_KEY_PREFIX;
+use sha2::{Digest as _, Sha256};
+
+use crate::key_file::write_secret;
+
+/// The file with the key, in the folder of a development cluster.
+pub const FILE: &str = "backend.key";
+
+pub struct BackendKey(String);
+
+impl BackendKey {
+    pub fn generate() -> Self {
+        Self(format!("{BACKEND_KEY_PREFIX}{}", hex::encode(rand::random::<[u8; 32]>())))
+    }
+
+    /// Loads the key in `dir`, or creates one if there is none.
+    pub fn open_or_create(dir: &Path) -> Result<Self> {
+        let path = dir.join(FILE);
+        if !path.exists() {
+            write_secret(&path, format!("{}\n", Self::generate().0).as_bytes())?;
+        }
+        let text =
+            fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
+        Ok(Self(text.trim().to_owned()))
+    }
+
+    pub fn expose(&self) -> &str {
+        &self.0
+    }
+
+    /// The entry for `auth.backend_keys`.
+    pub fn hash(&self) -> String {
+        hex::encode(Sha256::digest(&self.0))
+    }
+}
+
+impl fmt::Debug for BackendKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("BackendKey").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,141 @@
+//! Publishing and counting the keys of a device that uses libsignal or MLS.
+//!
+//! The caller keeps no state. A publish is atomic, skips the keys that the cluster already knows,
+//! and can be retried under its `Idempotency-Key`.
+
+use oncekey_types::{
+    ByteString, HashedAccessKey, OneTimePreKeyId, PreKeyKind, Seq, SignalRegistrationId,
+    SignedPreKeyId, key::IdentityKey,
+};
+use serde::{Deserialize, Deserializer, Serialize};
+
+/// The keys that a device publishes. Whatever is absent or `null` stays as it is.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct PublishKeys {
+    /// A new device needs it, together with a signed prekey or a KeyPackage. If it is absent, the
+    /// stored identity key must have signed the prekeys.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub identity_key: Option<IdentityKey>,
+    /// Allows `identity_key` to differ from the stored one. If it does, the device's old prekeys
+    /// are deleted.
+    #[serde(default, deserialize_with = "null_as_default")]
+    #[cfg_attr(feature = "openapi", schema(nullable))]
+    pub replace_identity_key: bool,
+    /// The registration id of libsignal, which comes back in bundles. If it differs from the stored
+    /// one, the app was installed again, and the device's old prekeys are deleted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub registration_id: Option<SignalRegistrationId>,
+    /// The signed prekey of libsignal. It replaces the previous one, and never expires.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub signed_prekey: Option<PreKey>,
+    /// At most one entry for each kind.
+    #[serde(default, deserialize_with = "null_as_default")]
+    #[cfg_attr(feature = "openapi", schema(nullable, max_items = 8))]
+    pub pools: Vec<PoolKeys>,
+    /// Only a signed request has it. It must be higher than that of the device's last write, and
+    /// than the cluster's epoch. Send the Unix time in milliseconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub seq: Option<Seq>,
+    /// Only a signed request that registers the device needs it: the key that signs its requests.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub authentication_key: Option<ByteString>,
+    /// The identity key's signature over `authentication_key`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub authentication_signature: Option<ByteString>,
+}
+
+/// The one-time prekeys and the last-resort prekey of one kind.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct PoolKeys {
+    pub kind: PreKeyKind,
+    /// They are handed out in this order, after those that are already in the pool.
+    #[serde(default, deserialize_with = "null_as_default")]
+    #[cfg_attr(feature = "openapi", schema(nullable, max_items = 1000))]
+    pub one_time_prekeys: Vec<PreKey>,
+    /// Senders use it when they get no one-time prekey. It replaces the previous one. The kind
+    /// `x25519` has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_resort: Option<PreKey>,
+    /// Deletes the pool's one-time prekeys that are not in this request.
+    #[serde(default, deserialize_with = "null_as_default")]
+    #[cfg_attr(feature = "openapi", schema(nullable))]
+    pub replace: bool,
+}
+
+/// A signed, one-time or last-resort prekey, as its library has made it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct PreKey {
+    /// The id under which the device stores the private key. A KeyPackage needs none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<OneTimePreKeyId>))]
+    pub id: Option<u32>,
+    /// The public key with its type byte, or a KeyPackage.
+    pub key: ByteString,
+    /// The identity key's signature over `key`. KeyPackages and one-time prekeys of the kind
+    /// `x25519` have none.
+    #[serde(default, deserialize_with = "null_as_default")]
+    #[cfg_attr(feature = "openapi", schema(nullable))]
+    pub signature: ByteString,
+}
+
+/// What a publish has done. A retry gets the reply of the first attempt.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Published {
+    /// The number of one-time prekeys that were new.
+    pub added: u32,
+    /// The number of one-time prekeys that were left out, because the cluster has or had them.
+    pub skipped: u32,
+    /// All pools of the device.
+    pub pools: Vec<PoolCount>,
+}
+
+/// The keys that the cluster has of a device.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct KeyCounts {
+    pub identity_key: IdentityKey,
+    /// The registration id of libsignal, as in the device's bundles.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub registration_id: Option<SignalRegistrationId>,
+    /// The id of the signed prekey. A device that uses MLS has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub signed_prekey: Option<SignedPreKeyId>,
+    /// The time since the signed prekey was published, by the server's clock.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub signed_prekey_age_ms: Option<u64>,
+    /// A kind that is not listed has no keys.
+    pub pools: Vec<PoolCount>,
+    /// The user's access key, if one is set.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub access_key: Option<HashedAccessKey>,
+}
+
+/// How full a device's pool of one kind is.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct PoolCount {
+    pub kind: PreKeyKind,
+    /// The number of one-time prekeys that wait to be handed out.
+    pub count: u32,
+    /// At or below this count the device should publish more.
+    pub low_watermark: u32,
+    /// The id of the last-resort prekey, if there is one. A KeyPackage without an id has 0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_resort: Option<OneTimePreKeyId>,
+}
+
+/// Go encodes an empty slice as `null`, and Java does that with every field that is not set.
+pub(crate) fn null_as_default<'de, D, T>(from: D) -> Result<T, D::Error>
+where
+    D: Deserializer<'de>,
+    T: Deserialize<'de> + Default,
+{
+    Option::deserialize(from).map(Option::unwrap_or_default)
+}

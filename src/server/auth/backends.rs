@@ -1,0 +1,88 @@
+//! Authenticates backends, which act for any user with an API key.
+//!
+//! A node knows only the hashes of the keys. A key is random, so a fast hash is enough, and the
+//! time that a comparison of hashes takes says nothing about it. The state machine refuses a
+//! backend's writes for users whose devices sign.
+
+use std::sync::Arc;
+
+use axum::http::request::Parts;
+use oncekey_api::{Code, Problem, header::BACKEND_KEY_PREFIX};
+use oncekey_state_machine::command::{Caller, Credentials, Token};
+use sha2::{Digest as _, Sha256};
+
+use super::{
+    permission::{
+        Action, Authenticated, ErasePermission, KeysPermission, RemovePermission, caller_of,
+    },
+    tokens::{BudgetOwner, bearer_token},
+};
+use crate::{http::extract::on_behalf_of, limits::rate_limit::Budgets};
+
+pub(crate) struct Backends {
+    pub(super) key_hashes: Vec<[u8; 32]>,
+    /// The budgets of all users and devices.
+    pub(super) budgets: Arc<Budgets<BudgetOwner>>,
+}
+
+/// Whether the request claims to come from a backend.
+pub(super) fn has_backend_key(head: &Parts) -> bool {
+    bearer_token(head).is_ok_and(|token| token.starts_with(BACKEND_KEY_PREFIX))
+}
+
+impl Backends {
+    pub(super) fn authenticate(
+        &self,
+        head: &mut Parts,
+        action: Action,
+    ) -> Result<Authenticated, Problem> {
+        self.check_key(bearer_token(head)?)?;
+
+        let token = Token::Backend;
+        let mut budget = None;
+        match action {
+            // A request on behalf of a user counts as that user's own. So both have the same
+            // limits, and either can repeat a fetch of the other.
+            Action::Read => {
+                let user = on_behalf_of(head)?;
+                let caller = user.as_ref().map_or(Ok(Caller::Backend), caller_of)?;
+                head.extensions.insert(caller);
+                budget = user.map(|user| self.budgets.of(&BudgetOwner::User(user)));
+            }
+            Action::Keys(user, device) => {
+                head.extensions.insert(KeysPermission { user, device, signed: None });
+            }
+            Action::Remove(user, device) => {
+                let by = Credentials { signer: None, token };
+                head.extensions.insert(RemovePermission { user, device, by, own: None });
+            }
+            Action::Erase(user) => {
+                head.extensions.insert(ErasePermission { user, token });
+            }
+            _ => {
+                let detail = "a backend key allows only POST and GET …/keys, fetching bundles, \
+                              removing devices, and reading and erasing users";
+                return Err(Problem::new(Code::ScopeMissing, detail));
+            }
+        }
+        Ok(Authenticated { budget, is_backend: true, ..Authenticated::default() })
+    }
+
+    fn check_key(&self, key: &str) -> Result<(), Problem> {
+        if !key.starts_with(BACKEND_KEY_PREFIX) {
+            let detail = format!(
+                "auth.issuer is not set, so this node accepts no tokens; send a backend key, which \
+                 begins with {BACKEND_KEY_PREFIX}"
+            );
+            return Err(Problem::new(Code::TokenInvalid, detail));
+        }
+
+        let hash = Sha256::digest(key).into();
+        if !self.key_hashes.contains(&hash) {
+            let detail = "this node does not know the backend key; add its SHA-256 hash to \
+                          auth.backend_keys, and restart the node";
+            return Err(Problem::new(Code::TokenInvalid, detail));
+        }
+        Ok(())
+    }
+}

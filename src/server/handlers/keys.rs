@@ -1,0 +1,157 @@
+//! Publishes and counts the keys of a device that uses libsignal or MLS.
+
+use std::sync::Arc;
+
+use axum::{
+    Extension,
+    extract::{Request, State},
+};
+use oncekey_api::{Code, Problem, convert, keys};
+use oncekey_state_machine::{
+    command::{Command, Credentials, PublishKeys, PublishMode, WriteId},
+    outcome::{Outcome, Refusal},
+    query::{Query, QueryResult},
+};
+
+use crate::{
+    app::App,
+    auth::{KeysPermission, StoredRegistration},
+    http::{
+        extract::{Idempotency, buffered, parse_json},
+        reply::{Rejection, Routed, at, internal, unknown_device},
+    },
+    keys::publish::{self, Work},
+    limits::rate_limit::{BODY_UNIT_BYTES, RequestBudgets},
+};
+
+/// A caller's debt is limited, so the work of one request must be, too. This allows 120 KeyPackages
+/// of the slowest cipher suites.
+const COST_MAX: usize = 12_000;
+
+type Shared = State<Arc<App>>;
+
+pub(crate) async fn publish(
+    State(app): Shared,
+    Extension(permission): Extension<KeysPermission>,
+    Extension(budgets): Extension<RequestBudgets>,
+    Idempotency(key): Idempotency,
+    request: Request,
+) -> Result<Routed<keys::Published>, Rejection> {
+    let json = buffered(request.into_body()).await?;
+    let bytes = json.len();
+    let user = permission.user.clone();
+    let device = permission.device;
+    let parse = move || {
+        let body = parse_json(&json)?;
+        let digest = publish::digest(&body)?;
+        Ok((WriteId { user, device, idempotency_key: Some(key), digest }, body))
+    };
+    let (write, body) = app.json.run(bytes, parse).await?;
+
+    let attempt = async {
+        let signed_by = app.authenticator.publisher(permission, &body).await?;
+        let command = check(&app, &budgets, write.clone(), signed_by, body, bytes).await?;
+        commit(&app, command).await
+    };
+    let Routed(route, outcome) = match attempt.await {
+        Err(problem) if is_refusal(problem.code) => earlier_outcome(&app, write, problem).await?,
+        result => result?,
+    };
+    let Outcome::Published(published) = outcome else { return Err(internal().into()) };
+    Ok(Routed(route, convert::published(&published, app.low_watermark)))
+}
+
+/// Checks the keys of a request of so many `bytes`, and returns its command.
+async fn check(
+    app: &App,
+    budgets: &RequestBudgets,
+    write: WriteId,
+    signed_by: Option<Credentials>,
+    mut body: keys::PublishKeys,
+    bytes: usize,
+) -> Result<PublishKeys, Problem> {
+    let (mode, identity_key) = match body.identity_key.take() {
+        Some(key) if body.replace_identity_key => (PublishMode::ReplaceIdentity, key),
+        Some(key) => (PublishMode::Register, key),
+        None => {
+            let read = StoredRegistration::read(
+                &app.node,
+                &write.user,
+                write.device,
+                app.write_deadline(),
+            );
+            let stored = read.await?.ok_or_else(|| unknown_device(write.device))?;
+            if signed_by.is_none() && !stored.uses_tokens() {
+                return Err(Refusal::AccountSigns.into());
+            }
+            (PublishMode::Update, stored.identity)
+        }
+    };
+
+    let work = Work::of(&body);
+    if work.cost > COST_MAX {
+        let detail = "these KeyPackages take too long to verify; send at most 100 in each request";
+        return Err(Problem::with(Code::LimitExceeded, detail, at("/pools")));
+    }
+    budgets.overdraw(work.cost)?;
+
+    let now = app.now().to_seconds();
+    let check = move || publish::command(write, mode, identity_key, signed_by, body, now);
+    app.verify(bytes.max(work.cost * BODY_UNIT_BYTES), work.signatures, check).await
+}
+
+/// Commits a publish. While a disk is full, the quota refuses every command that may register a
+/// device. A rotation needs no space, so it gets a second attempt as a mere update.
+async fn commit(app: &App, publish: PublishKeys) -> Result<Routed<Outcome>, Problem> {
+    if publish.pools.iter().any(|pool| !pool.one_time_prekeys.is_empty()) {
+        return app.commit(Command::PublishKeys(publish.into())).await;
+    }
+
+    let update = PublishKeys { mode: PublishMode::Update, ..publish.clone() };
+    let disk_full = match app.commit(Command::PublishKeys(publish.into())).await {
+        Err(problem) if problem.code == Code::InsufficientStorage => problem,
+        result => return result,
+    };
+    match app.commit(Command::PublishKeys(update.into())).await {
+        Err(problem) if is_refusal(problem.code) => Err(disk_full),
+        result => result,
+    }
+}
+
+fn is_refusal(code: Code) -> bool {
+    !code.is_retryable() || code == Code::InsufficientStorage
+}
+
+/// Returns the outcome of an earlier attempt of `write`, or else the `refusal` of this one.
+///
+/// A retry must succeed even if the same request would now be refused, for example because its
+/// device was removed, its KeyPackages have expired, or a disk is full.
+async fn earlier_outcome(
+    app: &App,
+    write: WriteId,
+    mut refusal: Problem,
+) -> Result<Routed<Outcome>, Problem> {
+    if refusal.code == Code::UnknownDevice {
+        refusal.detail = "the device is not registered; to register it, publish its identity_key \
+                          together with a signed prekey or a KeyPackage"
+            .to_owned();
+    }
+    match app.read(&Query::Retry(write)).await? {
+        Routed(_, QueryResult::Retry(None)) => Err(refusal),
+        Routed(_, QueryResult::Retry(Some(Outcome::Refused(reused)))) => Err(reused.into()),
+        Routed(route, QueryResult::Retry(Some(outcome))) => Ok(Routed(route, outcome)),
+        _ => Err(internal()),
+    }
+}
+
+pub(crate) async fn count(
+    State(app): Shared,
+    Extension(KeysPermission { user, device, .. }): Extension<KeysPermission>,
+) -> Result<Routed<keys::KeyCounts>, Rejection> {
+    let now = app.now();
+    let query = Query::Summary { user, device, now: now.to_seconds() };
+    let Routed(route, answer) = app.read(&query).await?;
+    let QueryResult::Summary(summary) = answer else { return Err(internal().into()) };
+    let summary = summary.ok_or_else(|| unknown_device(device))?;
+    Ok(Routed(route, convert::key_counts(summary, app.low_watermark, now)))
+}

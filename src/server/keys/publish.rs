@@ -1,0 +1,160 @@
+//! Checks the keys of a publish or an import, and makes its command.
+//!
+//! The kind of the identity key says whether the device uses libsignal or MLS.
+
+use std::collections::BTreeSet;
+
+use oncekey_api::{Code, Problem, keys};
+use oncekey_state_machine::command::{
+    AuthenticationKey, Credentials, PoolUpload, PublishKeys, PublishMode, SignedPublish, WriteId,
+};
+use oncekey_types::{
+    PreKeyKind, UnixSeconds,
+    key::{IdentityKey, IdentityKind},
+    limits,
+};
+use oncekey_x3dh::{Address, keys::IdentityPublic};
+use ring::digest::SHA256;
+
+use super::{
+    check::verify_authentication_key,
+    key_package, libsignal, mls,
+    parse::{invalid_key, valid_key, within},
+    signature_key::SignatureKey,
+};
+use crate::http::reply::{at, internal, over_limit};
+
+/// Identifies the content of a request. A retry may order its fields or encode its keys
+/// differently, so this hashes the parsed request and not its bytes.
+pub(crate) fn digest(body: &keys::PublishKeys) -> Result<[u8; 32], Problem> {
+    let json = serde_json::to_vec(body).map_err(|_| internal())?;
+    ring::digest::digest(&SHA256, &json).as_ref().try_into().map_err(|_| internal())
+}
+
+/// The work that checking a request takes.
+pub(crate) struct Work {
+    pub(crate) signatures: usize,
+    /// So many signatures of Ed25519 would take as long.
+    pub(crate) cost: usize,
+}
+
+impl Work {
+    pub(crate) fn of(body: &keys::PublishKeys) -> Self {
+        let signatures = usize::from(body.signed_prekey.is_some())
+            + usize::from(body.authentication_key.is_some());
+        let mut work = Self { signatures, cost: signatures };
+        for pool in &body.pools {
+            let keys = pool.one_time_prekeys.len() + usize::from(pool.last_resort.is_some());
+            let signatures = match pool.kind {
+                PreKeyKind::X25519 => 0,
+                PreKeyKind::MlKem1024 => keys,
+                PreKeyKind::KeyPackage(_) => 2 * keys,
+            };
+            work.signatures += signatures;
+            work.cost += signatures * key_package::slowness(pool.kind);
+        }
+        work
+    }
+}
+
+/// Checks every key of `body` against `identity_key`, at the time `now`.
+pub(crate) fn command(
+    write: WriteId,
+    mode: PublishMode,
+    identity_key: IdentityKey,
+    signed_by: Option<Credentials>,
+    body: keys::PublishKeys,
+    now: UnixSeconds,
+) -> Result<PublishKeys, Problem> {
+    check_limits(&body.pools)?;
+    let authentication = authentication(&write, &identity_key, &body)?;
+    let signed = match (signed_by, body.seq) {
+        (Some(by), Some(seq)) => Some(SignedPublish { seq, by, authentication }),
+        (None, None) if authentication.is_none() => None,
+        (Some(_), None) => {
+            let detail = "a signed publish needs seq; send the Unix time in milliseconds";
+            return Err(Problem::with(Code::InvalidBody, detail, at("/seq")));
+        }
+        (None, _) => {
+            let detail =
+                "only a signed publish has seq and authentication_key; sign it, or leave them out";
+            return Err(Problem::new(Code::SignatureMissing, detail));
+        }
+    };
+
+    let (signed_prekey, pools) = if identity_key.kind.is_libsignal() {
+        let identity = libsignal::identity(&identity_key.key)?;
+        let prekey = body.signed_prekey.map(|given| libsignal::signed_prekey(&identity, given));
+        let prekey = within("/signed_prekey", prekey.transpose())?;
+        (prekey, check_pools(body.pools, |pool| libsignal::pool(&identity, pool))?)
+    } else {
+        let parsed = SignatureKey::parse(identity_key.kind, &identity_key.key.0);
+        let signature_key = valid_key("/identity_key/key", parsed)?;
+        if body.signed_prekey.is_some() {
+            return Err(invalid_key("/signed_prekey", mls::ONLY_KEY_PACKAGES));
+        }
+        let expected = mls::Expected { identity_key: &identity_key, signature_key, now };
+        (None, check_pools(body.pools, |pool| expected.pool(pool))?)
+    };
+
+    let registration_id = body.registration_id;
+    Ok(PublishKeys { write, mode, identity_key, registration_id, signed_prekey, pools, signed })
+}
+
+fn authentication(
+    write: &WriteId,
+    identity_key: &IdentityKey,
+    body: &keys::PublishKeys,
+) -> Result<Option<AuthenticationKey>, Problem> {
+    let Some(key) = body.authentication_key.clone() else { return Ok(None) };
+    let identity = match identity_key.kind {
+        IdentityKind::Curve25519 => libsignal::identity(&identity_key.key)?,
+        IdentityKind::Ed25519 => {
+            valid_key("/identity_key/key", IdentityPublic::from_ed25519(&identity_key.key.0))?
+        }
+        _ => {
+            let detail =
+                "only a device with a curve25519 or ed25519 identity key can sign its requests";
+            return Err(invalid_key("/authentication_key", detail));
+        }
+    };
+
+    let address = Address::new(&write.user, write.device);
+    let signature = body.authentication_signature.clone().unwrap_or_default();
+    verify_authentication_key(&address, &identity, &key, &signature)?;
+    Ok(Some(AuthenticationKey { key, signature }))
+}
+
+fn check_pools(
+    pools: Vec<keys::PoolKeys>,
+    check: impl Fn(keys::PoolKeys) -> Result<PoolUpload, Problem>,
+) -> Result<Vec<PoolUpload>, Problem> {
+    let numbered = pools.into_iter().enumerate();
+    numbered.map(|(position, pool)| within(format!("/pools/{position}"), check(pool))).collect()
+}
+
+/// These checks are cheap, so they come before the first signature is verified.
+fn check_limits(pools: &[keys::PoolKeys]) -> Result<(), Problem> {
+    let limit = limits::PREKEY_KINDS_MAX;
+    if pools.len() > limit {
+        let detail = format!("the request has {} pools; send at most {limit}", pools.len());
+        return Err(over_limit("/pools", limit, detail));
+    }
+
+    let mut kinds = BTreeSet::new();
+    for (position, pool) in pools.iter().enumerate() {
+        if !kinds.insert(pool.kind) {
+            let detail = format!("the kind {} has two pools; merge them", pool.kind);
+            let pointer = format!("/pools/{position}/kind");
+            return Err(Problem::with(Code::InvalidBody, detail, at(pointer)));
+        }
+
+        let count = pool.one_time_prekeys.len();
+        let limit = limits::POOL_MAX;
+        if count > limit {
+            let detail = format!("the pool has {count} one-time prekeys; send the newest {limit}");
+            return Err(over_limit(format!("/pools/{position}/one_time_prekeys"), limit, detail));
+        }
+    }
+    Ok(())
+}

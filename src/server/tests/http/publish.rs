@@ -1,0 +1,321 @@
+//! Publishing, counting, fetching and removing the keys of libsignal and MLS.
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use oncekey_raft::environment::Disks;
+use oncekey_types::{ByteString, limits};
+use serde_json::{Value, json};
+
+use crate::support::{Device, Fixture, Request, World, case, credentials::BACKEND_KEY, until};
+
+/// The code and the pointer with which a request is refused.
+async fn refusal(node: &Fixture, request: Request) -> String {
+    let reply = node.send(request).await;
+    let pointer = reply.json()["pointer"].take();
+    format!("{} {}", reply.problem_code(), pointer.as_str().unwrap_or("-"))
+}
+
+async fn added_and_skipped(node: &Fixture, request: Request) -> [Value; 2] {
+    let mut reply = node.ok(request).await.json();
+    ["added", "skipped"].map(|field| reply[field].take())
+}
+
+async fn count(node: &Fixture, device: &Device) -> Value {
+    let mut counts = node.ok(device.count()).await.json();
+    counts.as_object_mut().unwrap().remove("signed_prekey_age_ms");
+    counts
+}
+
+async fn fetch(node: &Fixture, device: &Device, kinds: &[&str]) -> Value {
+    let body = json!({"kinds": kinds, "require_opk": true});
+    let key = rand::random::<u64>().to_string();
+    node.ok(Request::fetch(device.bundles_path(), &key, &body)).await.json()["bundles"].take()
+}
+
+fn bytes(text: &Value) -> Vec<u8> {
+    ByteString::from_text(text.as_str().unwrap()).unwrap().0
+}
+
+/// The same device with another identity key.
+fn reinstalled(device: &Device) -> Device {
+    let mut other = Device::new(device.user.as_str(), 1000);
+    other.device = device.device;
+    other
+}
+
+#[tokio::test]
+async fn one_request_takes_all_that_an_app_of_signal_sends() {
+    let World { node, issuer, .. } = World::new().await;
+    let token = issuer.device_token("carol", 1);
+    let mut carol = Device::new("carol", 1);
+    let keys = carol.signal_keys(100, 100);
+    let published = node.ok(carol.publish_body(&keys).bearer(&token)).await.json();
+    let pools = json!([
+        {"kind": "x25519", "count": 100, "low_watermark": 50},
+        {"kind": "ml-kem-1024", "count": 100, "low_watermark": 50, "last_resort": 201},
+    ]);
+    assert_eq!(published, json!({"added": 200, "skipped": 0, "pools": pools}));
+
+    let counts = node.ok(carol.count().bearer(&token)).await.json();
+    assert_eq!(counts["pools"], pools);
+    assert_eq!(counts["identity_key"], keys["identity_key"]);
+    assert_eq!([&counts["registration_id"], &counts["signed_prekey"]], [4711, 202]);
+}
+
+#[tokio::test]
+async fn one_fetch_serves_x3dh_beside_pqxdh_with_any_ids() {
+    let node = Fixture::start().await;
+    let mut old = Device::new("bob", u32::MAX);
+    let mut x3dh = old.signal_keys(2, 0);
+    for id in ["/registration_id", "/signed_prekey/id", "/pools/0/one_time_prekeys/0/id"] {
+        *x3dh.pointer_mut(id).unwrap() = u32::MAX.into();
+    }
+    let mut new = Device::new("bob", 0);
+    new.next_prekey = 0;
+    let pqxdh = new.signal_keys(1, 1);
+    node.ok(old.publish_body(&x3dh)).await;
+    node.ok(new.publish_body(&pqxdh)).await;
+
+    let bundles = fetch(&node, &old, &["x25519", "ml-kem-1024"]).await;
+    assert_eq!(bundles[0]["signed_prekey"]["kem"], pqxdh["pools"][1]["last_resort"]);
+    assert_eq!(
+        bundles[0]["one_time_prekeys"][1]["prekey"],
+        pqxdh["pools"][1]["one_time_prekeys"][0]
+    );
+    for id in ["/device", "/registration_id", "/signed_prekey/id", "/one_time_prekeys/0/prekey/id"]
+    {
+        assert_eq!(bundles[1].pointer(id).unwrap(), u32::MAX);
+    }
+    for absent in ["created", "expires", "kem"] {
+        assert!(bundles[1]["signed_prekey"][absent].is_null());
+    }
+
+    let diagnosis = node.ok(Request::get("/v1/users/bob/diagnosis")).await.body;
+    assert!(!diagnosis.contains("no_kem_prekey") && !diagnosis.contains("prekey_expired"));
+}
+
+/// See `vectors/README.md`.
+#[tokio::test]
+async fn keys_that_the_old_libraries_have_made_are_accepted() {
+    let node = Fixture::start().await;
+    let vectors: Value = serde_json::from_str(include_str!("vectors/libsignal.json")).unwrap();
+    for (library, keys) in vectors.as_object().unwrap() {
+        let request = Device::new(library, 1).publish_body(keys);
+        assert_eq!(added_and_skipped(&node, request).await, [1, 0]);
+    }
+}
+
+#[tokio::test]
+async fn an_overlapping_refill_adds_only_the_new_keys() {
+    let node = Fixture::start().await;
+    let mut bob = Device::new("bob", 1);
+    let keys = bob.signal_keys(3, 0);
+    let refill = bob.publish_body(&json!({"pools": keys["pools"]}));
+    assert_eq!(refusal(&node, refill.clone()).await, "unknown_device -");
+
+    let first = bob.publish_body(&keys).edit(|body| {
+        body["pools"][0]["one_time_prekeys"][2] = body["pools"][0]["one_time_prekeys"][1].clone();
+    });
+    assert_eq!(added_and_skipped(&node, first).await, [2, 1]);
+    fetch(&node, &bob, &["x25519"]).await;
+    assert_eq!(added_and_skipped(&node, refill).await, [1, 2]);
+    assert_eq!(count(&node, &bob).await["pools"][0]["count"], 2);
+}
+
+#[tokio::test]
+async fn a_retry_may_be_encoded_differently_but_must_have_the_same_content() {
+    let node = Fixture::start().await;
+    let mut bob = Device::new("bob", 1);
+    let request = bob.publish(1);
+    let first = node.ok(request.clone()).await;
+
+    let as_from_go = request.clone().edit(|body| {
+        let signature = &mut body["signed_prekey"]["signature"];
+        *signature = STANDARD.encode(bytes(signature)).into();
+        body["replace_identity_key"] = Value::Null;
+        body["pools"][0]["last_resort"] = Value::Null;
+        body["pools"][0]["one_time_prekeys"][0]["signature"] = Value::Null;
+    });
+    assert_eq!(node.ok(as_from_go).await.body, first.body);
+    let other = request.edit(|body| body["pools"] = Value::Null);
+    assert_eq!(refusal(&node, other).await, "idempotency_key_reused -");
+}
+
+#[tokio::test]
+async fn late_retries_succeed_and_undo_neither_a_new_identity_nor_a_removal() {
+    let node = Fixture::start().await;
+    let mut bob = Device::new("bob", 1);
+    let register = bob.publish(1);
+    let refill = bob.publish(1).edit(|body| body["identity_key"] = Value::Null);
+    let removal = bob.unlink();
+    let writes = [removal, register, refill];
+    let send_all = async || {
+        for write in &writes {
+            node.ok(write.clone()).await;
+        }
+    };
+    send_all().await;
+
+    let reinstall = reinstalled(&bob).publish(5);
+    assert_eq!(refusal(&node, reinstall.clone()).await, "identity_key_changed /identity_key");
+    node.ok(reinstall.edit(|body| body["replace_identity_key"] = true.into())).await;
+    let before = count(&node, &bob).await;
+    assert_eq!(before["pools"][0]["count"], 5);
+    send_all().await;
+    assert_eq!(count(&node, &bob).await, before);
+
+    for removal in [bob.unlink(), Request::new("DELETE", bob.user_path())] {
+        node.ok(removal).await;
+        send_all().await;
+        assert_eq!(refusal(&node, bob.count()).await, "unknown_device -");
+    }
+}
+
+#[tokio::test]
+async fn a_key_that_would_make_a_sender_fail_is_pointed_out_and_nothing_is_stored() {
+    let node = Fixture::start().await;
+    let mut bob = Device::new("bob", 1);
+    let keys = bob.signal_keys(2, 2);
+    let key = |type_byte: u8, rest: &[u8]| json!(ByteString([&[type_byte], rest].concat()));
+    let of_other_key = keys["pools"][1]["one_time_prekeys"][0]["signature"].clone();
+    let first = &keys["pools"][0]["one_time_prekeys"][0];
+    let too_slow = json!([{"kind": "mls-5", "one_time_prekeys": vec![first; 121]}]);
+    let nine_pools = (1..=9).map(|suite| json!({"kind": format!("mls-{suite}")}));
+    for (pointer, value, code) in [
+        ("/identity_key/key", key(5, &[0; 32]), "invalid_key"),
+        ("/registration_id", json!(-1), "invalid_body"),
+        ("/signed_prekey/id", Value::Null, "invalid_body"),
+        ("/signed_prekey/key", key(9, &[9; 31]), "invalid_key"),
+        ("/signed_prekey/signature", of_other_key.clone(), "invalid_signature"),
+        ("/pools", too_slow, "limit_exceeded"),
+        ("/pools", nine_pools.collect(), "limit_exceeded"),
+        ("/pools/0/one_time_prekeys", vec![first.clone(); 1001].into(), "limit_exceeded"),
+        ("/pools/0/one_time_prekeys/1/id", first["id"].clone(), "invalid_key"),
+        ("/pools/0/one_time_prekeys/1/id", json!(1u64 << 32), "invalid_body"),
+        ("/pools/0/one_time_prekeys/1/key", key(5, &[0; 32]), "invalid_key"),
+        ("/pools/0/one_time_prekeys/1/key", json!("not base64"), "invalid_body"),
+        ("/pools/1/kind", json!("x25519"), "invalid_body"),
+        ("/pools/1/kind", json!("mls-1"), "invalid_key"),
+        (
+            "/pools/1/one_time_prekeys/1/id",
+            keys["pools"][1]["last_resort"]["id"].clone(),
+            "invalid_key",
+        ),
+        ("/pools/1/one_time_prekeys/1/key", key(10, &[1; 1568]), "invalid_key"),
+        ("/pools/1/one_time_prekeys/1/signature", of_other_key.clone(), "invalid_signature"),
+        ("/pools/1/one_time_prekeys/1/signature", Value::Null, "invalid_signature"),
+        ("/pools/1/last_resort/key", key(8, &[0xff; 1568]), "invalid_key"),
+        ("/pools/1/last_resort/signature", of_other_key, "invalid_signature"),
+    ] {
+        let wrong =
+            bob.publish_body(&keys).edit(|body| *body.pointer_mut(pointer).unwrap() = value);
+        assert_eq!(refusal(&node, wrong).await, format!("{code} {pointer}"));
+    }
+
+    let good = bob.publish_body(&keys);
+    let too_long = good.clone().body(" ".repeat(limits::PUBLISH_MAX_BYTES + 1));
+    assert_eq!(refusal(&node, too_long).await, "body_too_large -");
+    let without_key = good.clone().without("Idempotency-Key");
+    assert_eq!(refusal(&node, without_key).await, "idempotency_key_missing -");
+    assert_eq!(refusal(&node, bob.count()).await, "unknown_device -");
+    assert_eq!(added_and_skipped(&node, good).await, [4, 0]);
+}
+
+#[tokio::test]
+async fn a_key_package_needs_no_id_and_is_the_same_with_or_without_its_message() {
+    let node = Fixture::start().await;
+    let mut bob = Device::new("bob", 1);
+    let keys = bob.largest_key_packages();
+    let pointer = "/pools/0/one_time_prekeys/0/key";
+    let message = keys.pointer(pointer).unwrap();
+    let bare = json!(ByteString(bytes(message).split_off(4)));
+    node.ok(bob.publish_body(&keys).edit(|body| *body.pointer_mut(pointer).unwrap() = bare)).await;
+    let more = bob.largest_key_packages();
+    node.ok(bob.publish_body(&more)).await;
+
+    let bundles = fetch(&node, &bob, &["mls-1"]).await;
+    assert_eq!(bundles[0]["one_time_prekeys"][0]["prekey"]["key"], *message);
+    assert_eq!(added_and_skipped(&node, bob.publish_body(&keys)).await, [0, 2]);
+}
+
+#[tokio::test]
+async fn only_its_own_signature_writes_for_a_device_that_has_signed_its_first_publish() {
+    let World { node, issuer, .. } = World::new().await;
+    let token = issuer.device_token("carol", 1);
+    let mut carol = Device::new("carol", 1);
+    let native: Value = serde_json::from_slice(&carol.register(0).body).unwrap();
+    let mut keys = carol.largest_key_packages();
+    for field in ["seq", "authentication_key", "authentication_signature"] {
+        keys[field] = native[field].clone();
+    }
+    let first = carol.publish_body(&keys);
+    assert_eq!(refusal(&node, first.clone().signed(&carol)).await, "token_missing -");
+    assert_eq!(refusal(&node, first.clone().bearer(&token)).await, "signature_missing -");
+    let forged = first
+        .clone()
+        .edit(|body| body["authentication_signature"] = json!(ByteString::from([1; 64])));
+    let forged = forged.signed(&carol).bearer(&token);
+    assert_eq!(refusal(&node, forged).await, "invalid_signature /authentication_signature");
+    node.ok(first.signed(&carol).bearer(&token)).await;
+
+    let more = carol.largest_key_packages();
+    let refill = carol.publish_body(&json!({"seq": 2, "pools": more["pools"]})).signed(&carol);
+    for _ in 0..2 {
+        assert_eq!(added_and_skipped(&node, refill.clone()).await, [2, 0]);
+    }
+
+    let mut thief = reinstalled(&carol);
+    let native: Value = serde_json::from_slice(&thief.register(0).body).unwrap();
+    let mut takeover = thief.largest_key_packages();
+    takeover["replace_identity_key"] = true.into();
+    let unsigned = thief.publish_body(&takeover);
+    takeover["seq"] = 9.into();
+    for field in ["authentication_key", "authentication_signature"] {
+        takeover[field] = native[field].clone();
+    }
+    let signed = thief.publish_body(&takeover).signed(&thief).bearer(&token);
+    let cases = vec![
+        case("a replay", refill.header("Idempotency-Key", "other"), "stale_seq"),
+        case("no seq", carol.publish_body(&more).signed(&carol), "invalid_body"),
+        case("a token", unsigned.clone().bearer(&token), "signature_missing"),
+        case("a backend", unsigned.bearer(BACKEND_KEY), "signature_missing"),
+        case("a removal", carol.unlink().bearer(BACKEND_KEY), "signature_missing"),
+        case("another key", signed, "request_signature_invalid"),
+    ];
+    node.refuse_all(cases, async || node.ok(carol.count().signed(&carol)).await.body).await;
+    node.ok(Request::new("DELETE", carol.path("?seq=3")).signed(&carol)).await;
+}
+
+#[tokio::test]
+async fn a_full_disk_refuses_new_keys_but_not_a_rotation_a_retry_or_a_removal() {
+    let disks = Disks::Simulated(Default::default());
+    let node = Fixture::start_with(|config| config.node.environment.disks = disks.clone()).await;
+    let Disks::Simulated(disks) = disks else { unreachable!() };
+    let mut bob = Device::new("bob", 1);
+    let register = bob.publish(1);
+    node.ok(register.clone()).await;
+    disks.set_size(0);
+    until(async || node.send(Device::new("carol", 1).publish(1)).await.status == 507).await;
+
+    let reinstall =
+        reinstalled(&bob).publish(0).edit(|body| body["replace_identity_key"] = true.into());
+    let refused = [
+        ("one-time prekeys", bob.publish(1)),
+        ("a device", Device::new("bob", 2).publish(0)),
+        ("an identity key", reinstall),
+        ("an installation", bob.publish(0).edit(|body| body["registration_id"] = 1.into())),
+    ];
+    let cases = refused.map(|(name, request)| case(name, request, "insufficient_storage"));
+    node.refuse_all(cases.into(), async || count(&node, &bob).await).await;
+
+    for omitted in ["replace_identity_key", "identity_key"] {
+        let mut rotation = bob.signal_keys(0, 1);
+        rotation["pools"][1]["one_time_prekeys"] = Value::Null;
+        rotation[omitted] = Value::Null;
+        node.ok(bob.publish_body(&rotation)).await;
+        let counts = count(&node, &bob).await;
+        assert_eq!(counts["signed_prekey"], rotation["signed_prekey"]["id"]);
+        assert_eq!(counts["pools"][1]["last_resort"], rotation["pools"][1]["last_resort"]["id"]);
+    }
+    node.ok(register).await;
+    node.ok(bob.unlink()).await;
+}
