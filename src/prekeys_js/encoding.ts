@@ -9,7 +9,12 @@ export function base64(bytes: Uint8Array): string {
   return btoa(Array.from(bytes, (byte) => String.fromCharCode(byte)).join(""));
 }
 
-/** Encodes as base64url without padding, the form of all keys in requests. */
+/** Percent-encodes a user's name exactly as nodes do when they check a signature. */
+export function encodeUser(user: string): string {
+  return encodeURIComponent(user).replace(/[!'()*]/g, (char) => `%${char.charCodeAt(0).toString(16).toUpperCase()}`);
+}
+
+/** Encodes as base64url without padding. */
 export function encode(bytes: Uint8Array): string {
   return base64(bytes).replaceAll("+", "-").replaceAll("/", "_").replaceAll("=", "");
 }
@@ -18,13 +23,6 @@ export function decode(text: string): Bytes {
   return Uint8Array.from(atob(text.replaceAll("-", "+").replaceAll("_", "/")), (char) => char.charCodeAt(0));
 }
 
-/** Percent-encodes a user's name exactly as nodes do when they check a signature. */
-export function encodeUser(user: string): string {
-  // A URL with one of these would lead to another path.
-  if (["", ".", ".."].includes(user)) throw new TypeError('the name of a user must not be empty, "." or ".."');
-  return encodeURIComponent(user).replace(/[!'()*]/g, (char) => `%${char.charCodeAt(0).toString(16).toUpperCase()}`);
-}
-
-export function unixSeconds(): number {
-  return Math.floor(Date.now() / 1000);
+export async function sha256(...parts: (string | Bytes)[]): Promise<string> {
+  return encode(new Uint8Array(await crypto.subtle.digest("SHA-256", await new Blob(parts).arrayBuffer())));
 }

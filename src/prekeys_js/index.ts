@@ -1,19 +1,10 @@
-/**
- * Publishes and fetches the keys of libsignal ({@link SignalDevice}) and MLS ({@link MlsDevice}) at an Oncekey cluster.
- *
- * `device.ts` has the methods that both share. It reads through `directory.ts`, and writes through `publisher.ts`,
- * which decides what to upload, and `state.ts`, which is everything that is stored. `access.ts` sets the access key.
- * `nodes.ts` sends every request.
- *
- * @packageDocumentation
- */
+// `client.ts` has the calls of the HTTP API, which `nodes.ts` retries. A backend needs nothing else. `device.ts` adds
+// what the apps of libsignal and MLS share, and `publisher.ts` decides what they upload.
 
-export type { Device, DeviceOptions, FetchOptions, AnonymousOptions, WatchOptions } from "./device.js";
-export type { DeviceInfo, UserDevices } from "./directory.js";
-export { DeviceGoneError, OncekeyError, RefusedError, StateError, UnavailableError, type Problem } from "./errors.js";
-export { SignalDevice } from "./libsignal.js";
-export type { SignalBundle, SignalIds, SignalKey, SignalOptions } from "./libsignal.js";
-export { MlsDevice } from "./mls.js";
-export type { MlsBundle, MlsFetchOptions, MlsIds, MlsKey, MlsOptions, SignatureKind } from "./mls.js";
-export type { AnonymousFetch, TokenSource } from "./nodes.js";
+export { Client, type CallOptions, type ClientOptions, type FetchOptions, type ReadOptions } from "./client.js";
+export type { Device, DeviceOptions } from "./device.js";
+export { DeviceGoneError, RefusedError, UnavailableError } from "./errors.js";
+export { SignalDevice, type SignalBundle, type SignalKey, type SignalOptions } from "./libsignal.js";
+export { MlsDevice, type MlsBundle, type MlsKey, type MlsOptions } from "./mls.js";
 export type { Storage } from "./storage.js";
+export type { Bundle, Counts, Fetched, Keys, Problem, Published, User } from "./wire.js";

@@ -1,206 +1,141 @@
-// Sends a request until its outcome is known. A request without a reply may have taken effect, so the next node gets
-// exactly the same one, and recognizes it by its `seq` or its idempotency key.
+// Retries and failover. All attempts of a call have the same bytes and the same idempotency key, so they can be hedged:
+// if a node is silent, the next one is asked too, and the first answer wins. No attempt has a timeout of its own, which
+// a slow DNS lookup or a slow link would miss every time.
 
-import { RefusedError, UnavailableError, type Problem } from "./errors.js";
-import type { Signer } from "./signing.js";
-import type { MaybeStale, Results } from "./wire.js";
+import { attempt, type Answer, type Failure, type Request } from "./attempt.js";
+import { RefusedError, UnavailableError, isRefusal } from "./errors.js";
+import { backoff, wait } from "./time.js";
 
-/**
- * Returns the user's access token. It is called before every request, so return a cached one, unless `refresh` says
- * that a node has refused it.
- */
-export type TokenSource = (request: { refresh: boolean }) => string | Promise<string>;
+/** No call lasts longer, so that all its attempts fall within the cluster's retry window. */
+export const CALL_MAX_MS = 300_000;
+const HEDGE_MS = 1500;
+/** A node that has just lost its quorum is silent for almost this long. */
+const SAME_NODE_MS = 4000;
+/** How long a stale answer waits for a better one. That is enough to reach another continent. */
+const QUORUM_SEARCH_MS = 800;
+/** After this time, calls return to the nearest node. */
+const PREFERENCE_MS = 60_000;
+const BYTES_PER_MS = { usual: 32, slowest: 0.75 };
 
-/** Sends a request like `fetch`, but over a connection and a TLS session that no other request uses. */
-export type AnonymousFetch = (
-  url: URL,
-  request: { method: string; headers: Headers; body?: string; signal: AbortSignal },
-) => Promise<Response>;
-
-export interface Request {
-  method: "GET" | "PUT" | "POST" | "DELETE";
-  path: string;
-  body?: string;
-  idempotencyKey?: string;
-  signer?: Signer;
-  /** If set, the request has no token. */
-  anonymous?: { accessKey: string; fetch: AnonymousFetch };
-  signal?: AbortSignal;
-}
-
-export interface Reply<T> {
-  body: T;
-  epoch?: number;
-}
-
-/** An attempt that is worth repeating. */
-interface Failure {
-  cause: unknown;
-  retryAfterMs: number;
-}
-
-/** A node gives up on a quorum earlier, so only a node or a network that hangs takes this long. */
-const ATTEMPT_MS = 10_000;
-const PAUSE_MAX_MS = 2_000;
-const RETRY_AFTER_MAX_MS = 3_600_000;
+/** No attempt begins after `retryUntil`. If the link may be slow, running attempts get more time for their bytes. */
+type Deadline = { retryUntil: number; allowsSlowLink: boolean };
+type Target = { node: string; tries: number; readyAt: number };
 
 export class Nodes {
-  readonly #origins: string[];
-  readonly #token: TokenSource;
-  readonly #timeoutMs: number;
-  /** The node that is asked first, until it fails. */
-  #preferred = 0;
+  #preferred = { node: "", until: 0 };
+  /** The last epoch that each node has reported. */
+  readonly #epochs = new Map<string, number>();
+  /** What `Retry-After` has asked of all calls. Each caller has rate limits of its own. */
+  #pauses: { node: string; caller?: string; until: number }[] = [];
 
-  constructor(urls: readonly string[], token: TokenSource, timeoutMs: number) {
-    this.#origins = urls.map(originOf);
-    if (urls.length === 0) throw new TypeError("`nodes` is empty; list the URLs of the nodes");
-    this.#token = token;
-    this.#timeoutMs = timeoutMs;
-  }
+  constructor(readonly origins: string[]) {}
 
-  /**
-   * Returns a reply without a quorum only if no node has a better one.
-   *
-   * @param field A field that every reply of a node has. A success without it comes from something else, such as a
-   * captive portal. Undefined if the reply has no body.
-   */
-  call<T>(request: Request, field: string | undefined): Promise<Reply<T>> {
-    return this.#repeat(request, async (response) => {
-      if (field === undefined && response.status === 204) return {};
-      const body = await response.json();
-      if (field === undefined || body?.[field] == null) throw new Error("the reply does not come from an Oncekey node");
-      return body;
-    });
-  }
+  async send(request: Request, { retryUntil, allowsSlowLink }: Deadline): Promise<Answer> {
+    const startDate = Date.now();
+    const latestEnd = allowsSlowLink ? performance.now() + CALL_MAX_MS : retryUntil;
+    const uploadBytes = allowsSlowLink ? (request.body?.length ?? 0) : 0;
+    const hedgeMs = Math.min(HEDGE_MS, (retryUntil - performance.now()) / this.origins.length);
+    const targets = this.#ranked().map((node) => ({ node, tries: 0, readyAt: 0 }));
+    const readyAt = (target: Target) => Math.max(target.readyAt, this.#pausedUntil(target.node, request));
+    const running = new Map<AbortController, Promise<[AbortController, Target, Answer | Failure]>>();
+    let end = retryUntil + uploadBytes / BYTES_PER_MS.slowest;
+    let hedgeAt = 0;
+    let stale: { node: string; answer: Answer } | undefined;
+    let cause: unknown = new Error("the nodes are silent, or have asked for a pause");
 
-  /** Like {@link call}, for a request for many users that names only one. It returns the result for that user. */
-  async callForOne<T>(request: Request, user: string, field: "fetched" | "found"): Promise<T> {
-    const read = async (response: Response) => {
-      const { results } = (await response.json()) as Results;
-      const { problem, [field]: value } = results.find((result) => result.user === user) ?? {};
-      if (problem) throw new RefusedError(problem);
-      if (!value) throw new Error("the reply lacks the user");
-      return value as T;
+    const onData = (bytes: number) => {
+      if (!stale) end += bytes / BYTES_PER_MS.slowest;
+      hedgeAt = Math.min(hedgeAt + bytes / BYTES_PER_MS.slowest, performance.now() + SAME_NODE_MS);
     };
-    return (await this.#repeat(request, read)).body;
-  }
+    const ask = (target: Target) => {
+      // `fetch` shows no progress of an upload. If a second copy is silent too, the link is probably slow.
+      const rate = running.size > 0 && uploadBytes > 4096 ? BYTES_PER_MS.slowest : BYTES_PER_MS.usual;
+      hedgeAt = performance.now() + hedgeMs + uploadBytes / rate;
+      target.tries++;
+      target.readyAt = performance.now() + SAME_NODE_MS * target.tries;
+      const controller = new AbortController();
+      const sent = attempt(target.node, { ...request, signal: controller.signal }, onData);
+      running.set(
+        controller,
+        sent.then((outcome) => [controller, target, outcome]),
+      );
+    };
 
-  /** Opens a stream, which stays open until the node ends it or the request's signal aborts. */
-  async open(request: Request): Promise<ReadableStream<Uint8Array>> {
-    return (await this.#repeat(request, async (response) => response.body!)).body;
-  }
+    try {
+      // The monotonic clock may stand still while the device sleeps, so the date counts too.
+      while (performance.now() < Math.min(end, latestEnd) && Date.now() - startDate < CALL_MAX_MS) {
+        request.signal?.throwIfAborted();
+        const now = performance.now();
+        const ready = targets.filter((target) => readyAt(target) <= now).sort((a, b) => a.tries - b.tries);
+        const nextAt = Math.max(now, hedgeAt, Math.min(...targets.map(readyAt)));
+        const mayRetry = !stale && nextAt < retryUntil;
+        if (!mayRetry && running.size === 0) break;
+        if (mayRetry && nextAt === now) {
+          ask(ready[0]!);
+          continue;
+        }
 
-  async #bearer(request: { refresh: boolean }): Promise<Record<string, string>> {
-    const token = await this.#token(request);
-    // The error of `Headers` would contain the token.
-    if (typeof token !== "string" || !/^[!-~]+$/.test(token)) throw new TypeError("`token` has not returned a token");
-    return { authorization: `Bearer ${token}` };
-  }
+        const wakeAt = mayRetry ? nextAt : Math.min(end, latestEnd);
+        const finished = await wait(wakeAt - now, request.signal, Promise.race(running.values()));
+        if (!finished) continue;
+        const [controller, target, outcome] = finished;
+        running.delete(controller);
 
-  async #repeat<T>(request: Request, read: (response: Response) => Promise<T>): Promise<Reply<T>> {
-    const deadline = performance.now() + this.#timeoutMs;
-    const count = this.#origins.length;
-    let node = this.#preferred;
-    let failures = 0;
-    let refresh = false;
-    let refreshed = false;
-    let stale: Reply<T> | undefined;
-    for (;;) {
-      const { anonymous } = request;
-      const credentials: Record<string, string> = anonymous
-        ? { "oncekey-access-key": anonymous.accessKey }
-        : await this.#bearer({ refresh });
-      const limitMs = Math.min(ATTEMPT_MS, deadline - performance.now());
-      const outcome = await attempt(this.#origins[node]!, request, credentials, limitMs, read);
-      request.signal?.throwIfAborted();
-      refresh = outcome instanceof RefusedError && outcome.code.startsWith("token_") && !refreshed;
-      refreshed ||= refresh;
-      if (refresh) continue;
-      if (outcome instanceof RefusedError) throw outcome;
-      if ("body" in outcome) {
-        if ((outcome.body as MaybeStale).as_of == null) return outcome;
-        stale = outcome;
+        if ("cause" in outcome) {
+          controller.abort();
+          cause = outcome.cause;
+          if (isRefusal(cause, "insufficient_storage")) throw new UnavailableError(cause, outcome.retryAfterMs);
+          this.#notePause(target.node, request, outcome);
+          target.readyAt = performance.now() + Math.max(outcome.retryAfterMs, backoff(target.tries, 100, 5000));
+          hedgeAt = 0;
+        } else if (this.#isFinal(outcome, request)) {
+          return this.#accept(target.node, outcome);
+        } else if (!stale) {
+          stale = { node: target.node, answer: outcome };
+          end = performance.now() + QUORUM_SEARCH_MS;
+          // A single URL may be a load balancer, so it is asked again.
+          const others = targets.length === 1 ? targets : ready.filter((other) => other !== target);
+          others.forEach(ask);
+        }
       }
-      node = (node + 1) % count;
-      this.#preferred = node;
-      failures++;
-      const failure = "body" in outcome ? { cause: undefined, retryAfterMs: 0 } : outcome;
-      // Another node may be healthy, so it is asked at once, unless that would evade a rate limit.
-      const isLimited = failure.cause instanceof RefusedError && failure.cause.problem.status === 429;
-      const pauses = isLimited || failures % count === 0;
-      const pauseMs = pauses ? Math.max(failure.retryAfterMs, backoff(failures / count, 100, PAUSE_MAX_MS)) : 0;
-      const isLate = performance.now() + pauseMs >= deadline;
-      if (stale && (isLate || failures > count)) return stale;
-      if (isLate) throw new UnavailableError(failure.cause, failure.retryAfterMs);
-      await sleep(pauseMs, request.signal);
+    } finally {
+      for (const controller of running.keys()) controller.abort();
     }
+    if (stale) return this.#accept(stale.node, stale.answer);
+    const retryAt = running.size > 0 ? 0 : Math.min(...targets.map(readyAt));
+    throw new UnavailableError(cause, Math.max(0, retryAt - performance.now()));
+  }
+
+  /** An older epoch is the cluster from before a restore. Keys that it has accepted must not reach the new one too. */
+  #isFinal({ isStale, epoch }: Answer, { expects }: Request): boolean {
+    return !isStale && (epoch >= Math.max(...this.#epochs.values()) || expects === "added" || expects === "stream");
+  }
+
+  #accept(node: string, answer: Answer): Answer {
+    if (node !== this.#ranked()[0]) this.#preferred = { node, until: performance.now() + PREFERENCE_MS };
+    this.#epochs.set(node, answer.epoch);
+    return answer;
+  }
+
+  #ranked(): string[] {
+    const { node, until } = this.#preferred;
+    if (performance.now() < until) return [...new Set([node, ...this.origins])];
+    return [...this.origins].sort((a, b) => (this.#epochs.get(b) ?? 0) - (this.#epochs.get(a) ?? 0));
+  }
+
+  #notePause(node: string, request: Request, { cause, retryAfterMs }: Failure): void {
+    // Other errors may concern only one shard.
+    if (cause instanceof RefusedError && !isRefusal(cause, "too_many_requests", "overloaded")) return;
+    this.#pauses = this.#pauses.filter(({ until }) => until > performance.now());
+    this.#pauses.push({ node, caller: callerOf(request), until: performance.now() + retryAfterMs });
+  }
+
+  #pausedUntil(node: string, request: Request): number {
+    const pauses = this.#pauses.filter((pause) => pause.node === node && pause.caller === callerOf(request));
+    return Math.max(0, ...pauses.map(({ until }) => until));
   }
 }
 
-/** Whether the same request can succeed later, or at another node. */
-export function isTemporary({ status }: Problem): boolean {
-  return status >= 500 || status === 408 || status === 429;
-}
-
-async function attempt<T>(
-  origin: string,
-  { method, path, body, idempotencyKey, signer, anonymous, signal }: Request,
-  credentials: Record<string, string>,
-  limitMs: number,
-  read: (response: Response) => Promise<T>,
-): Promise<Reply<T> | RefusedError | Failure> {
-  const url = new URL(origin + path);
-  const headers = new Headers({ ...credentials, ...(await signer?.(method, url, body ?? "")) });
-  if (body !== undefined) headers.set("content-type", "application/json");
-  if (idempotencyKey !== undefined) headers.set("idempotency-key", idempotencyKey);
-  const timeout = new AbortController();
-  const timer = setTimeout(() => timeout.abort(new Error("the node has not answered")), limitMs);
-  let retryAfterMs = 0;
-  try {
-    const either = signal ? AbortSignal.any([signal, timeout.signal]) : timeout.signal;
-    const init = { method, headers, body, signal: either, redirect: "error", cache: "no-store" } as const;
-    const response = await (anonymous?.fetch ?? fetch)(url, init);
-    const epoch = numberIn(response, "oncekey-epoch");
-    if (response.ok) return { body: await read(response), epoch };
-    retryAfterMs = Math.min(1000 * (numberIn(response, "retry-after") ?? 0), RETRY_AFTER_MAX_MS);
-    const problem: Problem | null = await response.json().catch(() => null);
-    // The error page of a proxy does not say what the cluster has done.
-    if (typeof problem?.code !== "string" || problem.status !== response.status) {
-      throw new Error(`a proxy has answered with the status ${response.status}`);
-    }
-    throw new RefusedError(problem, epoch);
-  } catch (cause) {
-    return cause instanceof RefusedError && !isTemporary(cause.problem) ? cause : { cause, retryAfterMs };
-  } finally {
-    clearTimeout(timer);
-  }
-}
-
-function numberIn(response: Response, header: string): number | undefined {
-  const value = response.headers.get(header) ?? "";
-  return /^\d+$/.test(value) ? Number(value) : undefined;
-}
-
-function originOf(node: string): string {
-  const url = new URL(node);
-  if (/^https?:$/.test(url.protocol) && url.href === `${url.origin}/`) return url.origin;
-  throw new TypeError("each of `nodes` must be a URL without a path, such as https://keys.example");
-}
-
-/** Exponential backoff with jitter, so that devices do not all retry at once. */
-export function backoff(round: number, firstMs: number, maxMs: number): number {
-  return Math.min(maxMs, firstMs * 2 ** round) * (0.5 + Math.random() / 2);
-}
-
-/** Ends early, and without an error, when `signal` aborts. */
-export function sleep(ms: number, signal?: AbortSignal): Promise<void> {
-  return new Promise((resolve) => {
-    const end = () => {
-      clearTimeout(timer);
-      signal?.removeEventListener("abort", end);
-      resolve();
-    };
-    const timer = setTimeout(end, signal?.aborted ? 0 : ms);
-    signal?.addEventListener("abort", end);
-  });
+function callerOf({ headers }: Request): string | undefined {
+  return headers?.["oncekey-access-key"] ?? headers?.["oncekey-on-behalf-of"];
 }

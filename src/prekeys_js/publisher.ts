@@ -1,359 +1,290 @@
-// Decides what a device uploads. Each upload takes four steps, and a crash after any of them loses nothing:
+// Decides what a device uploads, and when it deletes private keys.
 //
-// 1. Its ids are reserved and saved, so that no id ever names two private keys.
-// 2. The application makes the keys, and stores the private ones.
-// 3. The requests are saved.
-// 4. They are sent until the cluster has responded (outbox.ts).
+// Keys are sent in one call and never again, so not even a restored cluster gets them twice. Every upload has a new
+// signed prekey or last-resort key, whose random id comes back with the counts. That id shows whether an upload without
+// a reply has arrived, and whether the cluster still agrees with the storage. If it does not, all keys are replaced.
 
-import { keepAccessKey, rotateAccessKey } from "./access.js";
-import { readOne } from "./directory.js";
-import { encode, unixSeconds, type Bytes } from "./encoding.js";
-import { DeviceGoneError, StateError, UnavailableError, isStateError, isRefusal } from "./errors.js";
-import type { Outbox } from "./outbox.js";
-import { endorsement, newAuthenticationKey } from "./signing.js";
-import { SIGNED, abandonWrites, catchUp, confirm, isRolledBack, keepNewest, reserve, tick } from "./state.js";
-import type { KeyGroup, Keys, State, Write } from "./state.js";
+import { isNewest, lostKey, remember } from "./access.js";
+import { devicePath, type CallOptions, type Client, type Reply } from "./client.js";
+import { encode, type Bytes } from "./encoding.js";
+import { DeviceGoneError, UnavailableError, isOutOfSpace, isRefusal } from "./errors.js";
+import { endorsement, newAuthenticationKey, signer, type AuthenticationKey } from "./signing.js";
+import { DAY_MS } from "./time.js";
 import type * as wire from "./wire.js";
 
-export const KYBER = "ml-kem-1024";
+/** Names a private key. `kind` is that of its pool, or `signed`. */
+export type Key = { kind: string; id: number; lastResort: boolean; isConfirmed?: boolean };
 
-/** Names one private key of the application. */
-export interface KeyName extends KeyGroup {
-  id: number;
-}
-
-/** Makes and deletes the keys of a device, in the same way for libsignal and MLS. */
-export interface KeySource {
-  identityKey: wire.IdentityKey;
-  registrationId?: number;
-  /** The kinds of its one-time prekeys. */
+/** What differs between libsignal and MLS. */
+export interface Library {
+  identity: Pick<wire.Counts, "identity_key" | "registration_id">;
   kinds: string[];
-  /** Without a signed prekey, each kind has its own last-resort key, and all keys expire. */
-  hasSignedPreKey: boolean;
-  make(key: KeyName, lifetime: { notBefore: number; notAfter: number }): Promise<Omit<wire.PreKey, "id">>;
-  delete(key: KeyName): unknown;
+  /** The signed prekey and the last-resort keys. */
+  reusable: Omit<Key, "id">[];
+  oneTimeKeysExpire: boolean;
+  make(key: Key): Promise<wire.PreKey>;
+  delete(key: Key): unknown;
 }
 
-export interface UploadPolicy {
-  poolSize: number;
-  rotateAfterMs: number;
-  deleteAfterMs: number;
-  /** Set if the device signs its requests. */
-  sign?: (message: Bytes) => Uint8Array | Promise<Uint8Array>;
+export const FORMAT = 2;
+
+export class State {
+  format = FORMAT;
+  /** The idempotency key of the first registration, until the cluster is known to have accepted one. */
+  registrationKey: string | null = crypto.randomUUID();
+  authenticationKey?: AuthenticationKey;
+  /** The number of the last signed write. */
+  seq = 0;
+  epoch = 0;
+  due: "rotation" | "replacement" | null = "replacement";
+  rotatedAt = 0;
+  failedUploads = 0;
+  pending: { keys: Key[]; replace: boolean; madeAt: number } | null = null;
+  /** The oldest key is first, as in the pools. */
+  published: Key[] = [];
+  /** The keys that the cluster no longer hands out. `at` is a value of `elapsedMs`. */
+  retired: (Key & { at: number })[] = [];
+  elapsedMs = 0;
+  loadedAt = Date.now();
+  accessKeys: wire.AccessKey[] = [];
 }
 
-/** Senders can reach a device that is offline for twelve weeks, the default lifetime in OpenMLS. */
-export const LIFETIME_S = 84 * 86_400;
-/** Clocks of senders and nodes may be this far behind that of the device. */
-const SKEW_S = 3600;
-const UPLOAD_MAX = 200;
-/** A request body can have 64 KiB, and its other fields need less than 1 KiB. */
-const UPLOAD_MAX_BYTES = 63 * 1024;
-/** Each kind may clash with its old ids a few times. A cluster that refuses more often has another reason. */
-const ROUNDS_MAX = 12;
+export type Sign = (message: Bytes) => Uint8Array | Promise<Uint8Array>;
+type Settings = { user: string; device: number; poolSize: number; rotateAfterMs: number; deleteAfterMs: number };
+type Context = { client: Client; library: Library; settings: Settings; signal?: AbortSignal; save(): unknown };
 
-/** Whether a registration may take the place of an earlier one with the same device id. */
-type RegistrationMode = "first" | "replace";
+/** A request can have 512 KiB, and the last key may go beyond this. */
+const UPLOAD_BYTES = 384 * 1024;
+const UPLOADS_MAX = 32;
 
 /** Use it only while holding the lock of the device. */
 export class Publisher {
-  readonly state: State;
-
   constructor(
-    readonly outbox: Outbox,
-    readonly keySource: KeySource,
-    readonly policy: UploadPolicy,
+    readonly state: State,
+    readonly context: Context,
   ) {
-    this.state = outbox.state;
+    // At most a week counts at once, so neither a corrected clock nor a long time offline deletes keys early.
+    state.elapsedMs += Math.min(Math.max(Date.now() - state.loadedAt, 0), 7 * DAY_MS);
+    state.loadedAt = Date.now();
   }
 
-  /**
-   * Repeats the writes that an earlier call has left. If they are out of date, later steps make new ones. Uploads for
-   * which the cluster has no space stay saved, unless they would hold up a rotation or another urgent write.
-   */
-  async resume({ isUrgent = false } = {}): Promise<void> {
-    // If the status fails, so will the write, with the error that callers expect.
-    if (this.state.writes.length > 0) await this.#noteRollback().catch(() => {});
-    await this.outbox.flush().catch((error) => {
-      const isOutOfSpace = error instanceof UnavailableError && isRefusal(error.cause, "insufficient_storage");
-      const mustGoOn = isUrgent || (this.keySource.hasSignedPreKey && this.#isDue(SIGNED));
-      if (isOutOfSpace && mustGoOn && this.state.registration !== undefined) return;
-      if (!isOutOfDate(error) && !isRefusal(error, "invalid_validity")) throw error;
-    });
-    // A crash may have left ids that were reserved for no write.
-    abandonWrites(this.state);
+  get callOptions(): CallOptions {
+    const { settings, signal } = this.context;
+    const key = this.state.authenticationKey;
+    return { signal, signer: key && signer(settings.user, settings.device, key) };
   }
 
-  /** Marks all keys as due if the cluster was rolled back. Once it has accepted another write, the rollback cannot be detected. */
-  async #noteRollback(): Promise<void> {
-    const { state } = this;
-    if (state.registration === undefined) return;
-    for (const kind of this.keySource.kinds) {
-      if (!isRolledBack(state, kind, await this.#status(kind))) continue;
-      state.renewed = {};
-      await this.outbox.save();
-      return this.outbox.reportRollback();
+  async register(mode: "first" | "again", sign?: Sign): Promise<void> {
+    const idempotencyKey = mode === "first" ? this.state.registrationKey : crypto.randomUUID();
+    if (idempotencyKey) {
+      this.state.due = "replacement";
+      const authentication = sign && (await this.#authentication(sign));
+      const fields = { ...this.context.library.identity, ...authentication, replace_identity_key: mode === "again" };
+      await this.#upload(() => this.context.settings.poolSize, fields, idempotencyKey).catch((error) => {
+        // An earlier registration has arrived after all, and the device may have been removed since.
+        if (!isRefusal(error, "idempotency_key_reused")) throw error;
+        this.state.registrationKey = null;
+      });
     }
+    await this.maintain();
   }
 
-  async register(mode: RegistrationMode): Promise<void> {
-    const isOvertaken = (error: unknown) =>
-      isStateError(error, "already_registered") || (error instanceof DeviceGoneError && error.reason !== "erased");
-    await repeat(
-      () => this.#register(mode),
-      (error) => isOutOfDate(error) || (mode === "replace" && isOvertaken(error)),
-    );
-  }
-
-  async #register(mode: RegistrationMode): Promise<void> {
-    const { state, keySource } = this;
-    const { sign } = this.policy;
-    const { context } = this.outbox;
-    const { current, epoch } = await this.#lookUp();
-    if (current && mode === "first") throw new StateError("already_registered");
-    if (current?.authentication_key && current.authentication_key !== state.authenticationKey?.public) {
-      throw new StateError("authentication_key_lost");
-    }
-    if (current?.authentication_key && !sign) {
-      throw new TypeError("this device signs its requests; pass `authentication: 'signature'`, or remove it first");
-    }
-    abandonWrites(state);
-    const key = sign && (state.authenticationKey ?? (await newAuthenticationKey()));
-    const signature = key && (await sign(endorsement(context.user, context.device, keySource.identityKey.key, key)));
-    const signed = keySource.hasSignedPreKey ? await this.#makeSignedPreKey() : undefined;
-    const identityKey = keySource.identityKey.key;
-    Object.assign(state, { identityKey, authenticationKey: key, registration: undefined, epoch, renewed: {} });
-    if (state.seq >= 2 ** 52) state.seq = 0;
-    this.#queue(
-      { method: "PUT", path: "", keys: signed?.keys ?? [], renews: signed && SIGNED },
-      {
-        follows: current?.registration,
-        identity_key: keySource.identityKey,
-        registration_id: keySource.registrationId,
-        authentication_key: key?.public,
-        authentication_signature: signature && encode(signature),
-        signed_prekey: signed?.signed_prekey,
-      },
-    );
-    await this.#send();
-  }
-
-  /** Continues a registration that the device has not made itself, and keeps its one-time prekeys. */
-  async takeOver(nextIds: Record<string, number>): Promise<void> {
-    const { state, keySource } = this;
-    const { current } = await this.#lookUp();
-    if (!current || current.authentication_key) throw new StateError("not_imported");
-    if (current.identity_key.key !== keySource.identityKey.key) throw new StateError("identity_mismatch");
-    state.registration = current.registration;
-    Object.assign(state.nextIds, nextIds);
-    for (const kind of keySource.kinds) {
-      const status = await this.#status(kind);
-      Object.assign(state, { epoch: status.epoch, seq: status.seq });
-      this.#catchUp(kind, status);
-      // The device does not know when KeyPackages expire that it has not uploaded, so they stay due.
-      if (keySource.hasSignedPreKey) state.renewed[kind] = Date.now();
-    }
-    await this.outbox.save();
-  }
-
-  /** Replaces the keys that are due, refills the pools that are low, and deletes old private keys. */
   async maintain(): Promise<void> {
-    await repeat(async () => {
-      const statuses = await this.#readPools();
-      // The access key comes first, or an excluded contact could take the new prekeys.
-      await keepAccessKey(this.outbox, [...statuses.values()].at(-1)?.access_key);
-      if (this.keySource.hasSignedPreKey && this.#isDue(SIGNED)) await this.#rotateSignedPreKey();
-      for (const [kind, { pool }] of statuses) {
-        const { poolSize } = this.policy;
-        if (this.#isDue(kind)) {
-          await this.#upload(kind, poolSize, "replace");
-        } else if (pool.count <= pool.low_watermark) {
-          // An imported pool may be low although it is larger than `poolSize`. Only an upload lifts its limit.
-          await this.#upload(kind, Math.max(poolSize - pool.count, poolSize >> 1), "add");
-        }
-      }
-    }, isOutOfDate).finally(async () => {
-      await this.#deleteOldKeys();
-      await this.outbox.save();
-    });
+    const { state } = this;
+    const { library, settings } = this.context;
+    for (let uploads = 0; uploads < UPLOADS_MAX; uploads++) {
+      const counts = await this.count();
+      await this.#reconcile(counts);
+      // A date far in the future comes from a clock that was wrong.
+      const isOld = Math.abs(Date.now() - state.rotatedAt) >= settings.rotateAfterMs;
+      if (isOld && uploads === 0) state.due = library.oneTimeKeysExpire ? "replacement" : (state.due ?? "rotation");
+      const poolOf = (kind: string) =>
+        counts.pools.find((pool) => pool.kind === kind) ?? { count: 0, low_watermark: 0 };
+      if (!state.due && library.kinds.map(poolOf).every((pool) => pool.count > pool.low_watermark)) return;
+
+      const wanted = (kind: string) => {
+        const { count, low_watermark } = poolOf(kind);
+        return state.due === "replacement" ? settings.poolSize : Math.max(settings.poolSize, low_watermark + 2) - count;
+      };
+      await this.#upload(wanted).catch(async (error) => {
+        if (isOutOfSpace(error) && state.due) await this.#upload(() => 0);
+        // The device may have been removed or replaced since it was counted.
+        if (isRefusal(error, "unknown_user", "unknown_device", "invalid_signature", "invalid_key")) await this.count();
+        throw error;
+      });
+    }
   }
 
-  /** Marks the keys that senders can use more than once as due for rotation. */
-  async expire(): Promise<void> {
-    for (const kind of this.#rotatingKinds()) delete this.state.renewed[kind];
-    await this.outbox.save();
-  }
-
-  async rotateAccessKey(): Promise<string> {
-    const rotate = async () => {
-      const status = await this.#status(this.keySource.kinds[0]!);
-      return rotateAccessKey(this.outbox, status.access_key);
+  /** Fails unless the cluster has this installation. */
+  async count(): Promise<Reply<wire.Counts>> {
+    const { client, library, settings } = this.context;
+    const gone = (reason: "removed" | "replaced", epoch: number) => {
+      if (epoch < this.state.epoch) return new UnavailableError(new Error("the node is from before a restore"));
+      return new DeviceGoneError(epoch > this.state.epoch && !this.state.registrationKey ? "restored" : reason);
     };
-    return repeat(rotate, (error) => isRefusal(error, "stale_access_key"));
+    const counts = await client.count(settings.user, settings.device, this.callOptions).catch(async (error) => {
+      if (isRefusal(error, "request_signature_invalid") && (await this.#hasOtherKey()))
+        throw gone("replaced", error.epoch);
+      throw isRefusal(error, "unknown_user", "unknown_device") ? gone("removed", error.epoch) : error;
+    });
+    const { identity_key, registration_id = counts.registration_id } = library.identity;
+    if (counts.identity_key.key !== identity_key.key) throw gone("replaced", counts.epoch);
+    if ((counts.registration_id ?? registration_id) !== registration_id) throw gone("replaced", counts.epoch);
+    this.state.registrationKey = null;
+    const { accessKeys } = this.state;
+    if (isNewest(accessKeys, counts.access_key)) this.state.accessKeys = remember(accessKeys, counts.access_key);
+    return counts;
+  }
+
+  /** The cluster refuses a version that is more than 2^16 above the `stored` one. */
+  async putAccessKey({ version, hash }: wire.AccessKey, stored?: wire.AccessKey): Promise<void> {
+    const key = { version: Math.min(version, (stored?.version ?? 0) + 2 ** 16), hash };
+    const { client, settings } = this.context;
+    const path = `${devicePath(settings.user, settings.device)}/access-key`;
+    await client.call({ method: "PUT", path, body: JSON.stringify(key), expects: "no content" }, this.callOptions);
+    this.state.accessKeys = remember(this.state.accessKeys, key);
   }
 
   async remove(): Promise<void> {
+    const { client, settings } = this.context;
+    await this.count();
+    const seq = this.#nextSeq();
+    const path = devicePath(settings.user, settings.device) + (seq ? `?seq=${seq}` : "");
+    await client.call({ method: "DELETE", path, expects: "no content" }, this.callOptions);
+  }
+
+  /** Only signed writes have a number. It follows the clock, so that a restored cluster refuses earlier ones. */
+  #nextSeq(): number | undefined {
+    if (!this.state.authenticationKey) return undefined;
+    this.state.seq = Math.max(this.state.seq + 1, Date.now());
+    return this.state.seq;
+  }
+
+  async #authentication(sign: Sign) {
+    const { library, settings } = this.context;
+    this.state.authenticationKey ??= await newAuthenticationKey();
+    const key = this.state.authenticationKey;
+    const signature = await sign(endorsement(settings.user, settings.device, library.identity.identity_key.key, key));
+    return { authentication_key: key.public, authentication_signature: encode(signature) };
+  }
+
+  /** A signature also fails if a proxy changes the request, and then the device is not gone. */
+  async #hasOtherKey(): Promise<boolean> {
+    const { client, settings, signal } = this.context;
+    const { devices } = await client.readUser(settings.user, { signal });
+    const ownKey = this.state.authenticationKey?.public;
+    return devices.some((entry) => entry.device === settings.device && entry.authentication_key !== ownKey);
+  }
+
+  async #reconcile({ pools, signed_prekey, access_key, epoch }: Reply<wire.Counts>): Promise<void> {
     const { state } = this;
-    try {
-      await this.resume({ isUrgent: true });
-      await this.#readPools();
-      if (state.authenticationKey) state.seq++;
-      const query = state.authenticationKey ? `seq=${state.seq}` : `registration=${state.registration}`;
-      state.writes.push({ method: "DELETE", path: `?${query}`, keys: [] });
-      await this.#send();
-    } catch (error) {
-      if (!(error instanceof DeviceGoneError && error.reason === "removed")) throw error;
+    const { library } = this.context;
+    const poolOf = (kind: string) => pools.find((pool) => pool.kind === kind);
+    const ids = library.reusable.map(({ kind }) => (kind === "signed" ? signed_prekey : poolOf(kind)?.last_resort));
+    const isCurrent = (keys: Key[]) => ids.every((id) => keys.some((key) => key.id === id));
+    if (state.pending && isCurrent(state.pending.keys)) this.#confirm();
+    if (epoch === state.epoch && isCurrent(state.retired.filter((key) => key.isConfirmed)))
+      await this.#reportRollback();
+    if (epoch !== state.epoch || !isCurrent(state.published)) state.due = "replacement";
+    state.epoch = epoch;
+
+    for (const kind of library.kinds) {
+      const oneTime = state.published.filter((key) => key.kind === kind && !key.lastResort);
+      const handedOut = oneTime.length - (poolOf(kind)?.count ?? 0);
+      if (handedOut < 0) state.due = "replacement";
+      if (state.due !== "replacement") this.#retire(oneTime.slice(0, handedOut));
     }
+    if (state.due !== "replacement") await this.#deleteOldKeys();
+
+    // The access key comes before any upload, or an excluded contact could take the new prekeys.
+    const lost = lostKey(state.accessKeys, access_key);
+    if (lost) await this.putAccessKey(lost, access_key);
   }
 
-  async #lookUp(): Promise<{ current?: wire.Device; epoch: number }> {
-    const { context, signal } = this.outbox;
-    const { body, epoch = 0 } = await readOne(context.nodes, context.user, signal);
-    if (body.as_of != null) throw new UnavailableError(new Error("no node has a quorum"), 0);
-    return { current: body.devices.find(({ device }) => device === context.device), epoch };
+  /** Only old disks bring back a replaced key. A failed report must not stop the repair; other devices report too. */
+  async #reportRollback(): Promise<void> {
+    const body = JSON.stringify({ cluster_rollback: 1 });
+    const request = { method: "POST", path: "/v1/reports", body, expects: "no content" } as const;
+    await this.context.client.call(request, { ...this.callOptions, signal: AbortSignal.timeout(2000) }).catch(() => {});
   }
 
-  async #status(kind: string): Promise<wire.Status> {
-    const status = await this.outbox.call<wire.Status>("GET", `/prekeys?kind=${kind}`);
-    // Only an attacker writes with a `seq` that is too large for JavaScript to increment, and only a registration resets it.
-    if (status.registration !== this.state.registration || status.seq >= 2 ** 52) {
-      throw this.outbox.gone("replaced", status.epoch);
-    }
-    return status;
-  }
-
-  async #readPools(): Promise<Map<string, wire.Status>> {
+  /** Uploads new reusable keys, and up to `wanted` one-time keys of each kind. */
+  async #upload(wanted: (kind: string) => number, registration?: wire.Keys, idempotencyKey?: string): Promise<void> {
     const { state } = this;
-    const statuses = new Map<string, wire.Status>();
-    for (const kind of this.keySource.kinds) statuses.set(kind, await this.#status(kind));
-    // Somebody else has written with the device's token, or the storage was restored to an older state.
-    const isStorageStale = [...statuses.values()].some(({ seq }) => seq > state.seq);
-    const wasRolledBack = [...statuses].some(([kind, status]) => isRolledBack(state, kind, status));
-    if (wasRolledBack) await this.outbox.reportRollback();
-    for (const [kind, status] of statuses) {
-      if (isStorageStale) this.#catchUp(kind, status);
-      if (isStorageStale || wasRolledBack || status.epoch !== state.epoch) state.renewed = {};
-      Object.assign(state, { epoch: status.epoch, seq: Math.max(state.seq, status.seq) });
-      if (!isStorageStale) keepNewest(state, { kind, lastResort: false }, status.pool.count);
-      confirm(state, kind, status);
+    const { client, library, settings, save } = this.context;
+    const replace = state.due === "replacement";
+    const keys = this.#newKeys(wanted);
+    this.#retire(state.pending?.keys ?? []);
+    state.pending = { keys, replace, madeAt: Date.now() };
+    // Uploads shrink while they fail. So they fit a slow link or a strict proxy, and leave few unused private keys.
+    let bytesLeft = UPLOAD_BYTES / 4 ** state.failedUploads;
+    await save();
+
+    const pools = library.kinds.map((kind): wire.PoolKeys => ({ kind, replace, one_time_prekeys: [] }));
+    const body = { ...registration, pools, seq: this.#nextSeq() };
+    for (const [index, key] of keys.entries()) {
+      const prekey = await library.make(key);
+      const pool = pools.find(({ kind }) => kind === key.kind);
+      if (!pool) body.signed_prekey = prekey;
+      else if (key.lastResort) pool.last_resort = prekey;
+      else pool.one_time_prekeys!.push(prekey);
+      bytesLeft -= JSON.stringify(prekey).length;
+      if (bytesLeft < 0 && index >= library.reusable.length + library.kinds.length) keys.splice(index + 1);
     }
-    return statuses;
+    state.failedUploads++;
+    await save();
+
+    const options = { ...this.callOptions, idempotencyKey };
+    const { epoch } = await client.publish(settings.user, settings.device, body, options);
+    if (registration) Object.assign(state, { epoch, registrationKey: null });
+    this.#confirm();
+    // The next upload brings the keys that did not fit.
+    if (bytesLeft < 0) state.due = "rotation";
   }
 
-  #catchUp(kind: string, { pool }: wire.Status): void {
-    catchUp(this.state, kind, pool.highest_accepted);
-    catchUp(this.state, SIGNED, pool.signed_prekey);
-  }
-
-  #rotatingKinds(): string[] {
-    return this.keySource.hasSignedPreKey ? [SIGNED] : this.keySource.kinds;
-  }
-
-  #isDue(kind: string): boolean {
-    const renewed = this.state.renewed[kind];
-    if (renewed === undefined) return true;
-    // A time far in the future comes from a clock that was wrong.
-    return this.#rotatingKinds().includes(kind) && Math.abs(Date.now() - renewed) >= this.policy.rotateAfterMs;
-  }
-
-  async #rotateSignedPreKey(): Promise<void> {
-    const { keys, signed_prekey } = await this.#makeSignedPreKey();
-    this.#queue({ method: "PUT", path: "/signed-prekey", keys, renews: SIGNED }, { signed_prekey });
-    await this.#send();
-  }
-
-  async #makeSignedPreKey() {
-    const signedGroup = { kind: SIGNED, lastResort: false };
-    const kemGroup = { kind: KYBER, lastResort: true };
-    const signed = await this.#make(signedGroup, 1);
-    const kem = await this.#make(kemGroup, 1);
-    const created = unixSeconds();
-    const signed_prekey = { ...signed[0], created, expires: created + LIFETIME_S, kem: kem[0] };
-    return { signed_prekey, keys: [idsOf(signedGroup, signed), idsOf(kemGroup, kem)] };
-  }
-
-  /** Uploads `count` new one-time prekeys, in as many requests as they need. */
-  async #upload(kind: string, count: number, mode: "add" | "replace"): Promise<void> {
-    const oneTimeGroup = { kind, lastResort: false };
-    const lastResortGroup = { kind, lastResort: true };
-    let replace = mode === "replace";
-    let lastResort = replace && !this.keySource.hasSignedPreKey ? await this.#make(lastResortGroup, 1) : [];
-    const rest = await this.#make(oneTimeGroup, count);
-    while (rest.length > 0) {
-      const prekeys = rest.splice(0, countThatFits(rest, lastResort));
-      const keys = [idsOf(oneTimeGroup, prekeys), ...lastResort.map((prekey) => idsOf(lastResortGroup, [prekey]))];
-      this.#queue(
-        { method: "POST", path: "/one-time-prekeys", keys, renews: replace ? kind : undefined },
-        { kind, replace, one_time_prekeys: prekeys, last_resort: lastResort[0] },
-      );
-      // Only the first request replaces the pool and has the last-resort key.
-      replace = false;
-      lastResort = [];
+  /** The reusable keys come first, and then the kinds take turns, so that an upload can be cut short. */
+  #newKeys(wanted: (kind: string) => number): Key[] {
+    const { pending, published, retired } = this.state;
+    const { kinds, reusable } = this.context.library;
+    const keys = [...reusable];
+    for (let turn = 0; kinds.some((kind) => turn < wanted(kind)); turn++) {
+      keys.push(...kinds.filter((kind) => turn < wanted(kind)).map((kind) => ({ kind, lastResort: false })));
     }
-    await this.#send();
+    const taken = new Set([...(pending?.keys ?? []), ...published, ...retired].map(({ id }) => id));
+    return keys.map((key) => ({ ...key, id: takeId(taken) }));
   }
 
-  async #make(group: KeyGroup, count: number): Promise<wire.PreKey[]> {
-    const { ids } = reserve(this.state, group, count);
-    await this.outbox.save();
-    const now = unixSeconds();
-    const lifetime = { notBefore: now - SKEW_S, notAfter: now + LIFETIME_S };
-    const prekeys = [];
-    for (const id of ids) prekeys.push({ id, ...(await this.keySource.make({ ...group, id }, lifetime)) });
-    return prekeys;
+  #confirm(): void {
+    const { state } = this;
+    const { keys, replace, madeAt } = state.pending!;
+    const isReplaced = ({ kind, lastResort }: Key) => replace || lastResort || kind === "signed";
+    this.#retire(state.published.filter(isReplaced));
+    state.published.push(...keys.map((key) => ({ ...key, isConfirmed: true })));
+    if (replace || !this.context.library.oneTimeKeysExpire) state.rotatedAt = madeAt;
+    Object.assign(state, { pending: null, due: null, failedUploads: 0 });
   }
 
-  #queue(write: Write, fields: object): void {
-    const { registration, epoch } = this.state;
-    this.state.seq++;
-    const body = JSON.stringify({ seq: this.state.seq, registration, epoch, ...fields });
-    this.state.writes.push({ ...write, body });
-  }
-
-  async #send(): Promise<void> {
-    await this.outbox.save();
-    await this.outbox.flush();
+  #retire(keys: Key[]): void {
+    const { state } = this;
+    state.published = state.published.filter((key) => !keys.includes(key));
+    state.retired.push(...keys.map((key) => ({ ...key, at: state.elapsedMs })));
   }
 
   async #deleteOldKeys(): Promise<void> {
-    const now = tick(this.state);
-    const isOld = ({ at }: { at: number }) => now - at >= this.policy.deleteAfterMs;
-    const { retired } = this.state;
-    const old = retired.filter(isOld);
-    for (const { kind, lastResort, ids } of old) {
-      for (const id of ids) await this.keySource.delete({ kind, id, lastResort });
-    }
-    this.state.retired = retired.filter((keys) => !old.includes(keys));
-  }
-}
-
-/** Whether new keys with new ids and a new `seq` would be accepted. */
-function isOutOfDate(error: unknown): boolean {
-  return isRefusal(error, "stale_seq", "prekey_id_used", "epoch_changed");
-}
-
-async function repeat<T>(work: () => Promise<T>, isWorthRepeating: (error: unknown) => boolean): Promise<T> {
-  for (let round = 1; ; round++) {
-    try {
-      return await work();
-    } catch (error) {
-      if (round === ROUNDS_MAX || !isWorthRepeating(error)) throw error;
+    const { retired, elapsedMs } = this.state;
+    const { library, settings } = this.context;
+    while (retired[0] && elapsedMs - retired[0].at >= settings.deleteAfterMs) {
+      const { kind, id, lastResort } = retired[0];
+      await library.delete({ kind, id, lastResort });
+      retired.shift();
     }
   }
 }
 
-function idsOf(group: KeyGroup, prekeys: wire.PreKey[]): Keys {
-  return { ...group, ids: prekeys.map(({ id }) => id) };
-}
-
-/** How many of `prekeys` fit into one request beside `others`. An oversized key is sent alone, and refused. */
-function countThatFits(prekeys: wire.PreKey[], others: wire.PreKey[]): number {
-  let bytes = JSON.stringify(others).length;
-  let count = 0;
-  for (const prekey of prekeys.slice(0, UPLOAD_MAX)) {
-    bytes += JSON.stringify(prekey).length + 1;
-    if (bytes > UPLOAD_MAX_BYTES) break;
-    count++;
-  }
-  return others.length > 0 ? count : Math.max(count, 1);
+/** Signal's apps keep their ids below 2^24, so these never overwrite a key from before the app used this package. */
+function takeId(taken: Set<number>): number {
+  const id = 2 ** 24 + Math.floor(Math.random() * (2 ** 31 - 2 ** 24));
+  if (taken.has(id)) return takeId(taken);
+  taken.add(id);
+  return id;
 }

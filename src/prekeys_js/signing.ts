@@ -1,6 +1,6 @@
 // Signatures of requests, for devices that have an authentication key (docs/reference/authentication.md, "Sign requests").
 
-import { base64, decode, encodeUser, unixSeconds, utf8, type Bytes } from "./encoding.js";
+import { base64, decode, encodeUser, utf8, type Bytes } from "./encoding.js";
 
 /** An Ed25519 key pair in base64url. */
 export interface AuthenticationKey {
@@ -40,7 +40,7 @@ export function signer(user: string, device: number, key: AuthenticationKey): Si
       "@query": url.search || "?",
       "content-digest": digest,
     });
-    const now = unixSeconds();
+    const now = Math.floor(Date.now() / 1000);
     const parameters =
       `(${components.map(([name]) => `"${name}"`).join(" ")});created=${now};expires=${now + 60};` +
       `keyid="${encodeUser(user)}/${device}";alg="ed25519";tag="oncekey"`;

@@ -1,67 +1,48 @@
-// The parts of the bodies in docs/reference/openapi.json that this package uses.
+// The bodies of docs/reference/openapi.json. Keys and signatures are base64url; requests may also use base64.
 
-import type { Problem } from "./errors.js";
+export type Problem = { status: number; code: string; detail: string; pointer?: string; seq?: number };
+export type IdentityKey = { kind: string; key: string };
+export type PreKey = { id: number; key: string; signature?: string };
+export type NewPreKey = Omit<PreKey, "id"> & { id?: number };
+export type PoolKeys = { kind: string; one_time_prekeys?: NewPreKey[]; last_resort?: NewPreKey; replace?: boolean };
+export type Pool = { kind: string; count: number; low_watermark: number; last_resort?: number };
+export type AccessKey = { version: number; hash: string };
+export type Published = { added: number; skipped: number; pools: Pool[] };
 
-export interface IdentityKey {
-  kind: string;
-  key: string;
+export interface Keys {
+  identity_key?: IdentityKey;
+  replace_identity_key?: boolean;
+  registration_id?: number;
+  signed_prekey?: PreKey;
+  pools?: PoolKeys[];
 }
 
-export interface PreKey {
-  id: number;
-  key: string;
-  signature?: string;
-}
-
-export interface SignedPreKey extends Required<PreKey> {
-  created: number;
-  expires: number;
-  kem: Required<PreKey>;
+export interface Counts {
+  identity_key: IdentityKey;
+  registration_id?: number;
+  signed_prekey?: number;
+  signed_prekey_age_ms?: number;
+  pools: Pool[];
+  access_key?: AccessKey;
 }
 
 export interface Bundle {
   device: number;
   identity_key: IdentityKey;
   registration_id: number;
-  signed_prekey?: SignedPreKey | null;
+  signed_prekey?: PreKey & { kem?: PreKey | null };
   one_time_prekeys: { kind: string; status: string; prekey?: PreKey | null }[];
 }
 
-/** A reply has `as_of` if a node has answered from its own replica, without a quorum. */
-export interface MaybeStale {
-  as_of?: number | null;
-}
-
-export interface Fetched extends MaybeStale {
-  bundles: Bundle[];
-}
-
-export interface Device {
+/** `as_of` is set if no node had a quorum. Changes after that time, in Unix milliseconds, are missing. */
+export type Fetched = { bundles: Bundle[]; as_of?: number | null };
+export type User = { devices: Device[]; as_of?: number | null };
+/** `registration` changes when the device is reinstalled, which invalidates your sessions with it. */
+export type Device = {
   device: number;
   identity_key: IdentityKey;
-  authentication_key: string;
+  authentication_key?: string;
   registration: number;
   last_active: number;
-  expires?: number | null;
-}
-
-export interface User extends MaybeStale {
-  devices: Device[];
-}
-
-export interface Results {
-  results: { user: string; fetched?: Fetched; found?: User; problem?: Problem }[];
-}
-
-export interface AccessKey {
-  version: number;
-  hash: string;
-}
-
-export interface Status {
-  access_key?: AccessKey;
-  epoch: number;
-  registration: number;
-  seq: number;
-  pool: { count: number; low_watermark: number; highest_accepted?: number | null; signed_prekey?: number | null };
-}
+};
+export type Result = { user: string; fetched?: Fetched; found?: User; problem?: Problem };

@@ -3,15 +3,14 @@
 import assert from "node:assert/strict";
 import * as signal from "@signalapp/libsignal-client";
 import { Stores, connect, decrypt, encrypt, anonymousFetch, toPreKeyBundle } from "./guide.mjs";
-import { ask, intercepting, step, tokenOf } from "./support.mjs";
+import { ask, intercepting, signing, step, tokenOf } from "./support.mjs";
 
 const INVALID = { name: "RefusedError", code: "access_key_invalid" };
 
 // A registered device. `open` is like a start of the app.
 async function install(user, { device = 1, signs } = {}) {
   const stores = new Stores(user, device);
-  const signing = signs && { authentication: "signature", sign: (bytes) => stores.identity.privateKey.sign(bytes) };
-  stores.open = () => connect(stores, () => tokenOf(user, device), { poolSize: 8, ...signing });
+  stores.open = () => connect(stores, () => tokenOf(user, device), { poolSize: 8, ...(signs && signing(stores)) });
   await stores.open().register();
   return stores;
 }
@@ -19,25 +18,23 @@ async function install(user, { device = 1, signs } = {}) {
 // Alice's app fails if the package asks for her token.
 const alice = new Stores("alice");
 const anonymous = (options) => connect(alice, () => assert.fail("the token is used"), { anonymousFetch, ...options });
-const reads = (user, accessKey) => anonymous().readDevicesOf(user, { accessKey });
+const reads = (user, accessKey) => anonymous().client.readUser(user, { accessKey });
 
-for (const signs of [false, true]) {
-  await step(`a session begins without a name, ${signs ? "with signatures" : "with tokens"}`, async () => {
-    const user = `zoë (${signs})`;
-    const bob = await install(user, { signs });
-    const accessKey = await bob.open().rotateAccessKey();
-    await intercepting(
-      () => assert.fail("a shared connection is used"),
-      async () => {
-        assert.equal((await reads(user, accessKey)).devices.length, 1);
-        const [bundle] = await anonymous({ timeoutMs: 10_000 }).fetchBundles(user, { accessKey });
-        assert(bundle.preKey && !bundle.kyberPreKey.lastResort);
-        await signal.processPreKeyBundle(toPreKeyBundle(bundle), bob.address, alice.address, alice, alice);
-      },
-    );
-    assert.equal(await decrypt(bob, alice.address, await encrypt(alice, bob.address, "text")), "text");
-  });
-}
+await step("a session begins anonymously", async () => {
+  const user = "zoë (1)";
+  const bob = await install(user, { signs: true });
+  const accessKey = await bob.open().rotateAccessKey();
+  await intercepting(
+    () => assert.fail("a shared connection is used"),
+    async () => {
+      assert.equal((await reads(user, accessKey)).devices.length, 1);
+      const [bundle] = await anonymous({ timeoutMs: 10_000 }).fetchBundles(user, { accessKey });
+      assert(bundle.preKey && !bundle.kyberPreKey.lastResort);
+      await signal.processPreKeyBundle(toPreKeyBundle(bundle), bob.address, alice.address, alice, alice);
+    },
+  );
+  assert.equal(await decrypt(bob, alice.address, await encrypt(alice, bob.address, "text")), "text");
+});
 
 await step("a replaced key is refused, and its retry gets the same prekey with the new one", async () => {
   const bob = await install("replaced");
@@ -68,10 +65,10 @@ await step("no mistake in the options leads to a request with the token", async 
   const accessKey = "A".repeat(22);
   for (const asks of [
     () => reads("replaced", undefined),
-    () => reads("replaced", "short"),
+    () => reads("replaced", ""),
     () => anonymous({ anonymousFetch: undefined }).fetchBundles("replaced", { accessKey }),
     () => anonymous().fetchBundlesOfMany(["replaced"], { accessKey }),
-    () => anonymous().readDevices(["replaced"], { accessKey }),
+    () => anonymous().client.readUsers(["replaced"], { accessKey }),
   ])
     await assert.rejects(asks, TypeError);
 });

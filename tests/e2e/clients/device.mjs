@@ -1,20 +1,18 @@
-// The life of a device that uses the package: crashes, counters, rotation, reinstalls, removals and a restore.
+// The life of a device that uses the package: crashes, rotation, reinstalls, removals and a restore.
 
 import assert from "node:assert/strict";
 import { existsSync, readFileSync, readdirSync, writeFileSync } from "node:fs";
+import { Client } from "@oncekey/prekeys";
 import * as signal from "@signalapp/libsignal-client";
 import { Stores, connect, decrypt, encrypt, makeKey, toPreKeyBundle } from "./guide.mjs";
-import { ask, byHand, call, encode, intercepting, step, tokenOf } from "./support.mjs";
+import { ask, byHand, call, encode, intercepting, nodes, signing, step, tokenOf } from "./support.mjs";
 
-const [CURVE, KYBER, POOL, WRAP] = ["x25519", "ml-kem-1024", 4, 2 ** 24];
+const [CURVE, KYBER, POOL] = ["x25519", "ml-kem-1024", 4];
 const gone = (reason) => ({ name: "DeviceGoneError", reason });
-const mismatch = (code) => ({ name: "StateError", code });
-const signing = (stores) => ({ authentication: "signature", sign: (bytes) => stores.identity.privateKey.sign(bytes) });
 
 // A new installation. `open` is like a start of the app, or another tab.
-async function install(user, { identity, signs } = {}) {
+async function install(user, { signs } = {}) {
   const stores = new Stores(user);
-  stores.identity = identity ?? stores.identity;
   stores.logIn = async () => {
     stores.token = await tokenOf(user);
     stores.hand = byHand(stores.token, user);
@@ -44,12 +42,12 @@ async function drain(bob) {
 }
 
 const assertFull = async (bob) => assert.equal((await drain(bob)).length, POOL + 1);
-const operator = async (method, path) => call(await ask("erase token"), method, path);
+const asBackend = async (method, path) => call(await ask("backend key"), method, path);
 
 // Runs `register`, and stops it for good at its effect number `at`. Returns whether it got so far.
 function crashes(bob, at, seen) {
   return new Promise((resolve, reject) => {
-    const effect = () => at-- === 0 && new Promise(() => resolve(true));
+    const effect = () => at-- <= 0 && new Promise(() => resolve(true));
     const storage = {
       get: (name) => bob.storage.get(name),
       set: async (name, text) => [await effect(), bob.storage.set(name, text)],
@@ -63,63 +61,49 @@ function crashes(bob, at, seen) {
     };
     const around = async ({ method, body }, send) => {
       if (method === "GET") return send();
-      if (![...bob.storage.values()][0].includes(JSON.stringify(body))) reject(new Error("a write was not saved"));
       seen.writes.add(body);
-      await effect();
+      // A request that hangs would be hedged. A refusal ends the call, which then stops at its next save.
+      const refusal = Response.json({ status: 400, code: "crashed" }, { status: 400 });
+      if (effect()) return refusal;
       const response = await send();
-      await effect();
-      return response;
+      return effect() ? refusal : response;
     };
     intercepting(around, () => bob.open({ storage, makeKey: make }).register()).then(() => resolve(false), reject);
   });
 }
 
-await step("a crash at any point loses nothing, and a write is repeated unchanged", async () => {
+await step("a crash at any point loses nothing, and no key is sent again", async () => {
   for (let at = 0; ; at++) {
     const [bob, seen] = [await install(`crash-${at}`), { ids: new Set(), writes: new Set() }];
     if (!(await crashes(bob, at, seen))) {
-      assert(at > 20);
+      assert(at > 12);
       return `${at} points`;
     }
     await crashes(bob, Infinity, seen);
-    assert.deepEqual(
-      [...seen.writes].map((body) => JSON.parse(body).seq),
-      [1, 2, 3],
-    );
+    const pools = [...seen.writes].flatMap((body) => JSON.parse(body).pools);
+    const sent = pools.flatMap((pool) => pool.one_time_prekeys).map(({ key }) => key);
+    assert.equal(new Set(sent).size, sent.length);
+    await bob.open({ deleteAfterMs: 0 }).maintain();
+    assert.equal(bob.preKeys.size, POOL);
     await assertFull(bob);
   }
 });
 
-// An expired registration would be replaced instead of finished. libsignal's signature does not cover the dates.
-function withCurrentDates(saved) {
-  const dates = /(?<="(?:created|expires)\\+":)\d+/g;
-  const [created] = saved.match(dates) ?? assert.fail("the saved registration has no dates");
-  const age = Math.floor(Date.now() / 1000) - Number(created);
-  return saved.replace(dates, (date) => Number(date) + age);
-}
-
-await step("a registration that any version has saved is finished by this one", async () => {
+await step("a registration that any version has begun is finished by this one", async () => {
   const { FIXTURES, VERSION, KEEP_FIXTURES } = process.env;
   const file = (version) => `${FIXTURES}/${version}/libsignal.json`;
-  const identity = signal.PrivateKey.deserialize(new Uint8Array(32).fill(64));
-  const device = (version) =>
-    install(`saved-${version}`, {
-      identity: new signal.IdentityKeyPair(identity.getPublicKey(), identity),
-      signs: true,
-    });
   if (KEEP_FIXTURES && !existsSync(file(VERSION))) {
-    const bob = await device(VERSION);
-    const loseWrites = ({ method }, send) => (method === "GET" ? send() : Promise.reject(new TypeError("lost")));
-    await assert.rejects(intercepting(loseWrites, () => bob.open().register({ signed: 7 })));
+    const bob = await install(`saved-${VERSION}`);
+    await assert.rejects(intercepting(Response.error, () => bob.open({ timeoutMs: 100 }).register()));
     writeFileSync(file(VERSION), JSON.stringify([...bob.storage]));
   }
   for (const version of readdirSync(FIXTURES).filter((name) => /^\d/.test(name))) {
-    const saved = withCurrentDates(readFileSync(file(version), "utf8"));
-    const bob = Object.assign(await device(version), { storage: new Map(JSON.parse(saved)) });
-    await bob.open().register();
-    await bob.open().rotate();
-    const [{ signedPreKey }] = await bob.open().fetchBundles(bob.address.name());
-    assert.deepEqual([signedPreKey.id, ...bob.signedPreKeys.keys()], [8, 8]);
+    const bob = await install(`saved-${version}`);
+    const storage = new Map(JSON.parse(readFileSync(file(version), "utf8")));
+    const abandoned = [];
+    await bob.open({ storage, deleteAfterMs: 0, deleteKey: (key) => abandoned.push(key) }).register();
+    assert.equal(abandoned.length, 2 * POOL + 2);
+    await assertFull(bob);
   }
 });
 
@@ -130,22 +114,40 @@ await step("calls that overlap take turns", async () => {
   await assertFull(bob);
 });
 
-await step("each kind has its own counter, which wraps", async () => {
-  const bob = await install("wrap");
-  await bob.open().register({ [CURVE]: WRAP - 2, [KYBER]: WRAP - 2, signed: WRAP - 1 });
-  assert.deepEqual(
-    (await drain(bob)).map(({ preKey, kyberPreKey }) => [preKey?.id, kyberPreKey.id]),
-    [
-      [WRAP - 2, WRAP - 1],
-      [WRAP - 1, 1],
-      [1, 2],
-      [2, 3],
-      [undefined, WRAP - 2],
-    ],
+await step("the default pools take one upload, and larger ones several", async () => {
+  for (const [poolSize, expected] of [
+    [100, 1],
+    [200, 2],
+  ]) {
+    const bob = await install(`pool-${poolSize}`);
+    const uploads = new Set();
+    const record = ({ body }, send) => (body && uploads.add(body), send());
+    await intercepting(record, () => bob.open({ poolSize }).register());
+    assert.deepEqual([uploads.size, (await bob.hand.pool(KYBER)).count], [expected, poolSize]);
+  }
+});
+
+await step("uploads shrink until they pass a proxy", async () => {
+  const bob = await install("proxied");
+  const proxy = ({ body }, send) =>
+    body?.length > 30_000 ? new Response("", { status: 413, headers: { "retry-after": 600 } }) : send();
+  const register = () => intercepting(proxy, () => bob.open({ poolSize: 16 }).register());
+  for (const _ of [1, 2]) await assert.rejects(register(), { name: "UnavailableError" });
+  await register();
+  assert.equal((await bob.hand.pool(KYBER)).count, 16);
+});
+
+await step("a full disk does not stop a rotation", async () => {
+  const bob = await registered("full");
+  const [before] = await drain(bob);
+  const hasOneTimeKeys = (body) => body && JSON.parse(body).pools[0].one_time_prekeys.length > 0;
+  const full = ({ body }, send) =>
+    hasOneTimeKeys(body) ? Response.json({ status: 507, code: "insufficient_storage" }, { status: 507 }) : send();
+  await assert.rejects(
+    intercepting(full, () => bob.open().rotate()),
+    { name: "UnavailableError" },
   );
-  await bob.open().rotate();
-  const [{ preKey, signedPreKey }] = await drain(bob);
-  assert.deepEqual([preKey.id, signedPreKey.id], [3, 1]);
+  assert.notEqual((await drain(bob))[0].signedPreKey.id, before.signedPreKey.id);
 });
 
 await step("keys rotate when they are due, and only keys that are no longer handed out are deleted", async () => {
@@ -155,123 +157,125 @@ await step("keys rotate when they are due, and only keys that are no longer hand
   await bob.open().maintain();
   assert.deepEqual(held(), [1, POOL, POOL + 1]);
   await bob.open({ rotateAfterMs: 1 }).maintain();
-  assert.deepEqual(held(), [2, POOL, POOL + 2]);
+  assert.deepEqual(held(), [2, POOL + 1, POOL + 3]);
   await bob.open({ deleteAfterMs: 0 }).maintain();
-  assert.deepEqual(held(), [1, POOL - 1, POOL]);
+  assert.deepEqual(held(), [1, POOL, POOL + 1]);
   assert(!bob.signedPreKeys.has(unused.signedPreKey.id) && !bob.preKeys.has(unused.preKey.id));
-  assert.equal((await drain(bob)).length, POOL);
+  await assertFull(bob);
 });
 
 await step("a clock that is corrected deletes no key early", async () => {
   const [bob, now] = [await registered("clock"), Date.now];
   const [{ preKey }] = await bob.open().fetchBundles("clock");
   Date.now = () => now() - 100 * 86_400_000;
-  await assert.rejects(bob.open().maintain(), { name: "RefusedError" }).finally(() => (Date.now = now));
+  await bob
+    .open()
+    .maintain()
+    .finally(() => (Date.now = now));
   await bob.open().maintain();
   assert(bob.preKeys.has(preKey.id));
 });
 
-await step("replies of gateways are not trusted, and a false refusal overwrites no private key", async () => {
-  const bob = await install("deceived");
-  await bob.open().register({ signed: 100 });
-  const first = bob.signedPreKeys.get(100);
-  const lies = [
-    () => Response.json({ status: 409, code: "prekey_id_used", kind: "signed", highest: 99 }, { status: 409 }),
-    () => Response.json({}),
-    async (send) => (await send(), Response.json({ status: "error", code: "BAD_GATEWAY" }, { status: 502 })),
-  ];
-  await intercepting(
-    ({ method }, send) => (method === "PUT" && lies.length > 0 ? lies.shift()(send) : send()),
-    () => bob.open().rotate(),
-  );
-  assert.equal(bob.signedPreKeys.get(100), first);
-  await bob.open({ deleteAfterMs: 0 }).maintain();
-  await assertFull(bob);
-});
-
-await step("a thief's keys are replaced, however high the seq", async () => {
+await step("keys that a thief has added are replaced", async () => {
   const bob = await registered("robbed");
-  const stolen = (id) => [{ id, key: encode(signal.PrivateKey.generate().getPublicKey().serialize()) }];
-  await bob.hand.upload(CURVE, stolen(WRAP + 1), { seq: 2 ** 40 });
+  await bob.hand.upload(CURVE, [{ id: 1, key: encode(signal.PrivateKey.generate().getPublicKey().serialize()) }]);
   await bob.open().maintain();
-  await assertFull(bob);
-  await bob.hand.upload(CURVE, stolen(2 * WRAP), { seq: 2 ** 60 });
-  await assert.rejects(bob.open().maintain(), gone("replaced"));
-  await bob.open().registerAgain();
   await assertFull(bob);
 });
 
-await step("a device takes over keys that it has not uploaded", async () => {
-  const bob = await install("imported");
-  const nextIds = { signed: 8, [CURVE]: 5, [KYBER]: 6 };
-  await assert.rejects(bob.open().takeOver(nextIds), mismatch("not_imported"));
-  await bob.open({ storage: new Map() }).register({ signed: 7, [CURVE]: 1, [KYBER]: 1 });
-  await assert.rejects((await install("imported")).open().takeOver(nextIds), mismatch("identity_mismatch"));
-  await assert.rejects(bob.open().maintain(), mismatch("not_registered"));
-  for (const _ of [1, 2]) await bob.open({ deleteAfterMs: 0 }).takeOver(nextIds);
-  const [{ preKey, signedPreKey }] = await drain(bob);
-  assert.deepEqual([preKey.id, signedPreKey.id, bob.signedPreKeys.has(7)], [1, 8, true]);
+await step("a device whose storage was restored replaces the keys that it has lost", async () => {
+  const bob = await registered("forgetful");
+  const backup = { storage: new Map(bob.storage), preKeys: new Map(bob.preKeys) };
+  await drain(bob);
   await bob.open().maintain();
-  assert.equal((await drain(bob))[0].preKey.id, 5);
+  await Object.assign(bob, backup).open().maintain();
+  await assertFull(bob);
 });
 
-await step("a device takes over although an import has overtaken its registration", async () => {
-  const bob = await install("overtaken");
-  let imported;
-  await assert.rejects(
-    intercepting(
-      async ({ method }, send) => {
-        const other = { storage: Object.assign(new Map(), { lock: (_, work) => work() }) };
-        if (method === "PUT" && !imported) await (imported = bob.open(other).register({ [CURVE]: 1, [KYBER]: 1 }));
-        return send();
-      },
-      () => bob.open().register(),
-    ),
-    mismatch("already_registered"),
-  );
-  await bob.open().takeOver({ signed: 1, [CURVE]: 100, [KYBER]: 100 });
-  await assertFull(bob);
+await step("a backend makes the four calls for a device with X3DH, which then takes over", async () => {
+  const backend = new Client({ nodes: nodes(), backendKey: await ask("backend key") });
+  const bob = await install("served");
+  const prekey = async (kind, id) => {
+    const { key, signature } = await makeKey(bob, { kind, id });
+    return { id, key: encode(key), signature: signature && encode(signature) };
+  };
+  const keys = {
+    identity_key: { kind: "curve25519", key: encode(bob.identity.publicKey.serialize()) },
+    registration_id: bob.registrationId,
+    signed_prekey: await prekey("signed", 7),
+    pools: [{ kind: CURVE, one_time_prekeys: [await prekey(CURVE, 1), await prekey(CURVE, 2)] }],
+  };
+  await assert.rejects(bob.open().maintain(), gone("removed"));
+  assert.equal((await backend.publish("served", 1, keys, { idempotencyKey: "first" })).added, 2);
+  const { bundles } = await backend.fetchBundles("served", { onBehalfOf: "zoë" });
+  assert.equal(bundles[0].one_time_prekeys[0].prekey.id, 1);
+  assert.equal((await backend.count("served", 1)).pools[0].count, 1);
+
+  await bob.open({ kyber: false, deleteAfterMs: 0 }).maintain();
+  const [{ preKey, kyberPreKey }] = await bob.open().fetchBundles("served");
+  assert.deepEqual([bob.preKeys.has(preKey.id), bob.preKeys.has(1), kyberPreKey], [true, true, null]);
   await bob.open().maintain();
-  assert.equal((await drain(bob))[0].preKey.id, 100);
+  await assertFull(bob);
+
+  await backend.remove("served", 1);
+  await backend.publish("served", 1, keys, { idempotencyKey: "first" });
+  await assert.rejects(backend.count("served", 1), ({ problem }) => problem.status === 404);
 });
 
 await step("a reinstall takes the place of the old installation only when it is told to", async () => {
   const [old, bob] = [await registered("reinstall"), await install("reinstall")];
-  await assert.rejects(bob.open().register(), mismatch("already_registered"));
-  await assert.rejects(bob.open({ storage: old.storage }).maintain(), mismatch("identity_mismatch"));
+  await assert.rejects(bob.open().register(), { code: "identity_key_changed" });
   await bob.open().registerAgain();
   await assert.rejects(old.open().register(), gone("replaced"));
+  await old.open().remove();
   await assertFull(bob);
 });
 
-for (const signs of [false, true]) {
-  await step(`a removed device stays away, ${signs ? "with signatures" : "with tokens"}`, async () => {
-    const user = `auth0|zoë (${signs})/*`;
-    const bob = await registered(user, { signs });
-    await bob.open().rotate();
+await step("a removed device stays away, even if it is in the middle of a rotation", async () => {
+  const user = "auth0|zoë (1)/*";
+  const bob = await registered(user);
+  const removeFirst = async ({ body }, send) => (body && (await asBackend("DELETE", bob.hand.path)), send());
+  const duringRotation = () =>
+    assert.rejects(
+      intercepting(removeFirst, () => bob.open().rotate()),
+      gone("removed"),
+    );
+  for (const remove of [() => bob.open().remove(), duringRotation]) {
+    await remove();
+    await assert.rejects(bob.open().register(), gone("removed"));
+    await assert.rejects(bob.open().fetchBundles(user), { name: "RefusedError", code: "unknown_user" });
+    await bob.open().remove();
     await bob.open().registerAgain();
     await assertFull(bob);
-    if (signs) {
-      await assert.rejects(bob.open({ authentication: "token" }).registerAgain(), TypeError);
-      await assert.rejects(bob.hand.status(CURVE), { code: "signature_missing" });
-      await assert.rejects(
-        (await install(user, { signs })).open().registerAgain(),
-        mismatch("authentication_key_lost"),
-      );
-    }
-    for (const remove of [() => bob.open().remove(), () => operator("DELETE", bob.hand.path)]) {
-      await remove();
-      await bob.open().remove();
-      await assert.rejects(bob.open().register(), gone("removed"));
-      await assert.rejects(bob.open().fetchBundles(user), { name: "RefusedError", code: "unknown_user" });
-      await bob.open().registerAgain();
-      await assertFull(bob);
-    }
-    await operator("DELETE", bob.hand.path);
-    await registered(user, { signs });
-    await assert.rejects(bob.open().register(), gone("replaced"));
-  });
-}
+  }
+});
+
+await step("neither a token nor a backend can write for a device that signs", async () => {
+  const user = "auth0|zoë (2)/*";
+  const bob = await registered(user, { signs: true });
+  const isDenied = (error) => [401, 403].includes((error.problem ?? error).status);
+  await assert.rejects(bob.hand.upload(CURVE, [], { replace: true }), isDenied);
+  await assert.rejects(asBackend("DELETE", bob.hand.path), isDenied);
+  await assert.rejects((await install(user, { signs: true })).open().registerAgain(), isDenied);
+
+  // The storage loses a write whose number came from a clock that was ahead.
+  const now = Date.now;
+  Date.now = () => now() + 4000;
+  await bob
+    .open({ storage: new Map(bob.storage) })
+    .rotate()
+    .finally(() => (Date.now = now));
+  await bob.open().maintain();
+  await assertFull(bob);
+
+  for (const _ of [1, 2]) await bob.open().remove();
+  await assert.rejects(bob.open().register(), gone("removed"));
+  for (const _ of [1, 2]) await bob.open().registerAgain();
+  await assertFull(bob);
+  await bob.open().remove();
+  await registered(user, { signs: true });
+  await assert.rejects(bob.open().register(), gone("replaced"));
+});
 
 const withoutReplies = (work) =>
   assert.rejects(
@@ -283,26 +287,34 @@ const withoutReplies = (work) =>
     { name: "UnavailableError" },
   );
 
+await step("an upload whose reply was lost is recognized", async () => {
+  const bob = await registered("unanswered");
+  await drain(bob);
+  await withoutReplies(() => bob.open({ timeoutMs: 1500 }).maintain());
+  await bob.open({ makeKey: assert.fail, deleteAfterMs: 0 }).maintain();
+  await assertFull(bob);
+});
+
 await step("a registration whose reply was lost does not undo a removal", async () => {
   const bob = await install("late");
   await withoutReplies(() => bob.open({ timeoutMs: 1500 }).register());
-  await operator("DELETE", bob.hand.path);
+  await asBackend("DELETE", bob.hand.path);
   for (const _ of [1, 2]) await assert.rejects(bob.open().register(), gone("removed"));
 });
 
 await step("an erased user stays away, also when the name has a new owner", async () => {
   const [bob, late] = [await registered("erased"), await install("erased-early")];
   await withoutReplies(() => late.open({ timeoutMs: 1500 }).register());
-  for (const user of ["erased", "erased-early"]) await operator("DELETE", `/v1/users/${user}`);
+  for (const user of ["erased", "erased-early"]) await asBackend("DELETE", `/v1/users/${user}`);
   await assert.rejects(bob.open().register(), gone("removed"));
-  for (const _ of [1, 2]) await assert.rejects(late.open().register(), gone("erased"));
+  for (const _ of [1, 2]) await assert.rejects(late.open().register(), gone("removed"));
   const owner = await registered("erased");
   await assert.rejects(bob.open().register(), gone("replaced"));
-  await assert.rejects(bob.open().registerAgain(), gone("erased"));
+  await assert.rejects(bob.open().registerAgain(), { code: "user_erased" });
   await assertFull(owner);
 });
 
-await step("after a rollback of all disks, devices replace their keys and report it", async () => {
+await step("after a rollback of all disks, devices replace their keys, and report a lost upload", async () => {
   const writer = await registered("writer", { signs: true });
   const reader = await registered("reader");
   await ask("snapshot volumes");
@@ -319,14 +331,11 @@ await step("after a rollback of all disks, devices replace their keys and report
     assert.equal(bundles.length, POOL + 1);
     assert(!bundles.some(({ preKey }) => old.has(preKey?.id)));
   }
-  assert.equal(await ask("rollback reports"), "2");
+  assert.equal(await ask("rollback reports"), "1");
 });
 
 await step("after a restore, devices publish new keys, and no old one comes back", async () => {
-  const [quiet, busy] = [await registered("quiet"), await registered("busy")];
-  const unused = await install("same-ids");
-  await unused.open().register({ [CURVE]: 1, [KYBER]: 1 });
-  await unused.open().remove();
+  const [quiet, busy] = [await registered("quiet", { signs: true }), await registered("busy")];
   await ask("backup");
   const newer = await registered("newer");
   await drain(busy);
@@ -344,10 +353,4 @@ await step("after a restore, devices publish new keys, and no old one comes back
   await assert.rejects(newer.open().register(), gone("restored"));
   await newer.open().registerAgain();
   await assertFull(newer);
-
-  // The cluster no longer knows the keys that had these ids, so it refuses the ids, and names free ones.
-  const again = await install("same-ids", { identity: unused.identity });
-  await again.open().register({ [CURVE]: 1, [KYBER]: 1 });
-  const bundles = await drain(again);
-  assert.deepEqual([bundles.length, bundles[0].preKey.id], [POOL + 1, POOL + 1]);
 });

@@ -35,16 +35,13 @@ const [DICTIONARY, LAST_RESORT] = [6, 10];
 const extension = (extensionType, ...data) => ({ extensionType, extensionData: Uint8Array.from(data) });
 const basic = { credentialType: "basic", identity: Buffer.from("bob") };
 
-// A registered device. `make` returns a KeyPackage that is signed after `change` has changed it.
+// A device. `make` returns a KeyPackage that is signed after `change` has changed it.
 async function mlsDevice(name) {
   const suite = await mls.getCiphersuiteImpl(mls.getCiphersuiteFromName(name));
   const [user, kind] = [`/v1/users/${randomUUID()}`, `mls-${mls.ciphersuites[name]}`];
   const keys = await suite.signature.keygen();
   const identity_key = { kind: mls.getCiphersuiteFromName(name).signature.toLowerCase(), key: encode(keys.publicKey) };
-  const { registration, detail } = await call("PUT", `${user}/devices/1`, { seq: 1, identity_key });
-  assert(registration, detail);
-  let counter = 1;
-  const prekey = (message) => ({ id: ++counter, key: encode(message) });
+  const prekey = (message) => ({ key: encode(message) });
   return {
     async make(change = () => {}) {
       const capabilities = { ...mls.defaultCapabilities(), extensions: [DICTIONARY, LAST_RESORT] };
@@ -62,12 +59,9 @@ async function mlsDevice(name) {
       return mls.encodeMlsMessage({ version: "mls10", wireformat: "mls_key_package", keyPackage });
     },
     upload: (oneTime, lastResort) =>
-      call("POST", `${user}/devices/1/one-time-prekeys`, {
-        seq: ++counter,
-        registration,
-        kind,
-        one_time_prekeys: oneTime.map(prekey),
-        last_resort: lastResort && prekey(lastResort),
+      call("POST", `${user}/devices/1/keys`, {
+        identity_key,
+        pools: [{ kind, one_time_prekeys: oneTime.map(prekey), last_resort: lastResort && prekey(lastResort) }],
       }),
     async claim() {
       const { bundles } = await call("POST", `${user}/bundles`, { kinds: [kind] });
@@ -92,7 +86,7 @@ async function mlsDevice(name) {
 async function assertRefused(device, message, what) {
   const { code, pointer, detail } = await device.upload([message]);
   assert.match(`${code}`, /^invalid_/, `${what} is accepted`);
-  assert.equal(pointer, "/one_time_prekeys/0/key");
+  assert.equal(pointer, "/pools/0/one_time_prekeys/0/key");
   console.log(`${what}: ${detail}`);
 }
 
@@ -149,11 +143,13 @@ async function publish(number, change = () => {}) {
   change(keys);
   const sign = (key) => bob.privateKey.sign(key);
   const signed = (key) => ({ key: encode(key), signature: encode(sign(key)) });
-  const { code } = await call("PUT", `/v1/users/${randomUUID()}/devices/${number}`, {
-    seq: 1,
+  const { code } = await call("POST", `/v1/users/${randomUUID()}/devices/${number}/keys`, {
     identity_key: { kind: "curve25519", key: encode(keys.identity) },
-    signed_prekey: { id: 1, created: now, expires: now + 86_400, ...signed(keys.signed), kem: signed(keys.kem) },
-    one_time_prekeys: [{ id: 1, key: encode(keys.oneTime) }],
+    signed_prekey: { id: 1, ...signed(keys.signed) },
+    pools: [
+      { kind: "x25519", one_time_prekeys: [{ id: 1, key: encode(keys.oneTime) }] },
+      { kind: "ml-kem-1024", last_resort: { id: 1, ...signed(keys.kem) } },
+    ],
   });
   const store = {
     getIdentityKeyPair: async () => alice,
@@ -190,7 +186,8 @@ const [accepted, refused] = [
   { code: "invalid_key", works: false },
 ];
 for (const number of [1, 127]) assert.deepEqual(await publish(number), accepted);
-for (const number of [0, 128, 257, 2 ** 32 - 1]) assert.deepEqual(await publish(number), refused, `device ${number}`);
+// Older versions of libsignal have device ids of 31 bits.
+for (const number of [128, 2 ** 31 - 1]) assert.deepEqual(await publish(number), { code: undefined, works: false });
 for (const name of ["identity", "signed", "oneTime", "kem"]) {
   const changes = [(keys) => (keys[name][0] += 2), (keys) => (keys[name] = keys[name].subarray(0, -1))];
   if (name !== "kem")

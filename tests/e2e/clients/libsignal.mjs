@@ -13,12 +13,12 @@ const [alice, bob] = await Promise.all(
     const [stores, token] = [new Stores(user), await tokenOf(user)];
     // The leader comes first, so that a request is likely to be cut off.
     const device = connect(stores, () => token, { nodes: [...new Set([leader, ...nodes()])], poolSize: 60 });
-    await device.register({ [CURVE]: 1000, [KYBER]: 1000 });
+    await device.register();
     return Object.assign(stores, { device, hand: byHand(token, user) });
   }),
 );
-const state = () => Promise.all([CURVE, KYBER].map((kind) => bob.hand.status(kind)));
-const counts = async () => (await state()).map(({ pool }) => pool.count);
+const state = () => Promise.all([CURVE, KYBER].map((kind) => bob.hand.pool(kind)));
+const counts = async () => (await state()).map(({ count }) => count);
 const issued = { [CURVE]: new Set(), [KYBER]: new Set() };
 
 async function fetchFromBob(idempotencyKey) {
@@ -102,72 +102,51 @@ async function refused(name, kind, prekeys, expected) {
 }
 
 const key = kyberKey();
-const [
-  {
-    pool: { highest_accepted: highest },
-  },
-] = await state();
 await refused("wrong type byte", CURVE, [ec(), ec(ecKey().with(0, 6))], {
   code: "invalid_key",
-  pointer: "/one_time_prekeys/1/key",
+  pointer: "/pools/0/one_time_prekeys/1/key",
   detail: /type byte 0x06, expected 0x05/,
 });
 await refused("Kyber key of the wrong length", KYBER, [kyber(), kyber(key.slice(0, -1))], {
   code: "invalid_key",
-  pointer: "/one_time_prekeys/1/key",
+  pointer: "/pools/0/one_time_prekeys/1/key",
   detail: /1568 bytes, expected 1569/,
 });
 await refused("signature over the bare key", KYBER, [kyber(), kyber(key, key.slice(1))], {
   code: "invalid_signature",
-  pointer: "/one_time_prekeys/1/signature",
-  detail: /cover the key with its type byte/,
+  pointer: "/pools/0/one_time_prekeys/1/signature",
+  detail: /sign the key with its type byte/,
 });
-await refused("id that was used", CURVE, [ec(ecKey(), highest), ec()], {
-  code: "prekey_id_used",
-  pointer: "/one_time_prekeys/0/id",
-  conflicts: [highest],
+
+await step("skipped: used keys under other ids, and the last resort as a one-time prekey", async () => {
+  const used = (kind) => Buffer.from([...issued[kind]][0], "base64url");
+  const lastResort = bob.kyberPreKeys
+    .get([...bob.lastResorts].at(-1))
+    .publicKey()
+    .serialize();
+  for (const [kind, prekey] of [
+    [CURVE, ec(used(CURVE))],
+    [KYBER, kyber(used(KYBER))],
+    [KYBER, kyber(lastResort)],
+  ]) {
+    const { added, skipped } = await bob.hand.upload(kind, [prekey]);
+    assert.deepEqual([added, skipped], [0, 1]);
+  }
 });
-const notOneTime = [
-  kyber(),
-  kyber(
-    bob.kyberPreKeys
-      .get(Math.max(...bob.lastResorts))
-      .publicKey()
-      .serialize(),
-  ),
-];
-await refused("last-resort Kyber key as a one-time prekey", KYBER, notOneTime, {
-  code: "invalid_key",
-  conflicts: [notOneTime[1].id],
-});
-for (const [kind, [used]] of Object.entries(issued)) {
-  const make = kind === CURVE ? ec : kyber;
-  const prekeys = [make(), make(Buffer.from(used, "base64url"))];
-  await refused(`used key under another id, ${kind}`, kind, prekeys, {
-    code: "invalid_key",
-    conflicts: [prekeys[1].id],
-    detail: /uploaded before/,
-  });
-}
 
 await step("accepted: the Kyber key with the right length and signature", async () => {
-  assert.equal((await bob.hand.upload(KYBER, [kyber(), kyber(key)])).count, 61);
+  assert.equal((await bob.hand.upload(KYBER, [kyber(), kyber(key)])).added, 2);
 });
 
-await step("the ids 2^24 - 1 and 0, and a new last resort beside the same signed prekey", async () => {
+await step("the ids 2^32 - 1 and 0, and a new last resort beside the same signed prekey", async () => {
   const make = async (kind, id, lastResort) => {
     const { key, signature = [] } = await makeKey(bob, { kind, id, lastResort });
     return { id, key: encode(key), signature: encode(signature) };
   };
-  const ids = [2 ** 24 - 1, 0];
-  const {
-    signedPreKey: { id, key, signature },
-  } = await fetchFromBob();
+  const ids = [2 ** 32 - 1, 0];
   await bob.hand.upload(CURVE, [await make(CURVE, ids[0]), await make(CURVE, ids[1])], { replace: true });
   await bob.hand.upload(KYBER, [await make(KYBER, ids[0])], { replace: true });
-  const [created, kem] = [Math.floor(Date.now() / 1000), await make(KYBER, ids[1], true)];
-  const signed_prekey = { id, key: encode(key), signature: encode(signature), created, expires: created + 3600, kem };
-  await bob.hand.write("PUT", "signed-prekey", { signed_prekey });
+  await bob.hand.upload(KYBER, [], { last_resort: await make(KYBER, ids[1], true) });
   for (const id of ids) {
     const bundle = await fetchFromBob();
     assert.deepEqual([bundle.registrationId, bundle.preKey.id, bundle.kyberPreKey.id], [bob.registrationId, id, id]);

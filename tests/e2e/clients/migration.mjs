@@ -1,153 +1,437 @@
-// A messenger with libsignal moves from the tables of docs/build/migration.md to Oncekey. This script is its devices, its
-// senders and its old server. It asks the test for the operator's steps.
+// Runs the example of docs/build/migration.md: two instances of the backend, apps that talk and sign up all the time,
+// and an operator whose moves are killed. A proxy in front of each node holds chosen requests, so that a kill hits an
+// exact point without a hook in the backend.
 
 import assert from "node:assert/strict";
-import { execFileSync, spawn } from "node:child_process";
+import { execFile, spawn } from "node:child_process";
 import { randomInt } from "node:crypto";
 import { once } from "node:events";
-import * as signal from "@signalapp/libsignal-client";
-import { connect, decrypt, encrypt, makeKey, Stores, toPreKeyBundle } from "./guide.mjs";
-import { ask, tokenOf, until } from "./support.mjs";
+import { copyFileSync, readFileSync } from "node:fs";
+import http from "node:http";
+import { buffer, text } from "node:stream/consumers";
+import { setTimeout as sleep } from "node:timers/promises";
+import { promisify } from "node:util";
+import { ask, nodes, step, until } from "./support.mjs";
 
-const [WRAP, POOL] = [2 ** 24, 24];
-const [X25519, KYBER] = ["x25519", "ml-kem-1024"];
-const { users, environment } = JSON.parse(await ask("setting"));
+const POOL = 6;
+const { example, guide, postgres, backendKey } = JSON.parse(await ask("setting"));
+Object.assign(process.env, Object.fromEntries(postgres));
+copyFileSync(`${example}/app.mjs`, "app.mjs"); // Here it finds libsignal.
+const { App } = await import("./app.mjs");
 
-async function logIn(stores) {
-  const token = await tokenOf(stores.address.name(), stores.address.deviceId());
-  return connect(stores, () => token, { poolSize: POOL });
+// The network between the backend and Oncekey.
+
+let trap;
+let staleFetchOf; // The next fetch of this user takes prekeys, but is answered as if the quorum was lost meanwhile.
+
+// Holds the next publish for `app` whose body `matches`. Resolves to a function that delivers it and drops the reply.
+function holdPublish(app, matches = () => true) {
+  return new Promise((resolve) => (trap = { path: keysPath(app), matches, resolve }));
 }
 
-// The old server.
-Object.assign(process.env, Object.fromEntries(environment));
-const PSQL = ["-XqAt", "-v", "ON_ERROR_STOP=1", "-U", "messenger"];
-const sql = (input) => execFileSync("psql", PSQL, { input, encoding: "utf8", stdio: "pipe" }).trim();
-const bytea = (bytes) => (bytes ? `'\\x${Buffer.from(bytes).toString("hex")}'` : "NULL");
-const owner = ({ address }) => `'${address.name()}', ${address.deviceId()}`;
-const take = (stores, kind) => `DELETE FROM prekeys WHERE ctid = (SELECT ctid FROM prekeys
-  WHERE (user_id, device_id, kind) = (${owner(stores)}, '${kind}') ORDER BY key_id LIMIT 1) RETURNING key_id;`;
+const keysPath = ({ user, device }) => `/v1/users/${encodeURIComponent(user)}/devices/${device}/keys`;
+const hasPrekeys = ({ pools }) => pools.some((pool) => pool.one_time_prekeys);
 
-// Each kind has its own counter, which wraps as on Android.
-async function nextKey(stores, kind, lastResort = false) {
-  const id = stores.next[kind];
-  stores.next[kind] = (id + 1) % (WRAP - 1);
-  return { id, ...(await makeKey(stores, { kind, id, lastResort })) };
+async function forward(node, { url, method, headers }, body) {
+  const request = http.request(node + url, { method, headers }).on("error", () => {});
+  const [reply] = await once(request.end(body), "response");
+  return { status: reply.statusCode, body: await buffer(reply) };
 }
 
-async function upload(stores, kind, count) {
-  const rows = [];
-  while (rows.length < count) {
-    const { id, key, signature } = await nextKey(stores, kind);
-    rows.push(`(${owner(stores)}, '${kind}', ${id}, ${bytea(key)}, ${bytea(signature)})`);
+// Sends a request to the nodes until one gives a final answer, and returns its status.
+async function deliver(request, body) {
+  let reply;
+  await until("an answer from Oncekey", async () => {
+    reply = await forward(pick(nodes()), request, body).catch(() => {});
+    return reply?.status < 500;
+  });
+  return reply.status;
+}
+
+async function startProxy(node) {
+  async function relay(request, response) {
+    const body = await buffer(request);
+    if (request.method === "POST" && request.url === trap?.path && trap.matches(JSON.parse(body))) {
+      trap.resolve(async () => {
+        assert.equal(await deliver(request, body), 200);
+        response.destroy();
+      });
+      trap = undefined;
+      return;
+    }
+    const reply = await forward(node, request, body);
+    if (request.url === `/v1/users/${staleFetchOf}/bundles`) {
+      reply.body = JSON.stringify({ ...JSON.parse(reply.body), bundles: [], as_of: 0 });
+      staleFetchOf = undefined;
+    }
+    response.writeHead(reply.status).end(reply.body);
   }
-  sql(`INSERT INTO prekeys VALUES ${rows}`);
+
+  const proxy = http.createServer((request, response) => relay(request, response).catch(() => response.destroy()));
+  await once(proxy.listen(0, "127.0.0.1"), "listening");
+  return `http://127.0.0.1:${proxy.address().port}`;
 }
 
-async function publish(user, number, { next, identity, x25519 = POOL } = {}) {
-  const stores = new Stores(user, number);
-  const start = () => randomInt(1, WRAP - 1000);
-  stores.identity = identity ?? stores.identity;
-  stores.next = { signed: start(), [X25519]: start(), [KYBER]: start(), ...next };
-  [stores.signed, stores.kem] = [await nextKey(stores, "signed"), await nextKey(stores, KYBER, true)];
-  const keys = [stores.signed, stores.kem].map(({ id, key, signature }) => [id, bytea(key), bytea(signature)]);
-  const identityKey = bytea(stores.identity.publicKey.serialize());
-  sql(`INSERT INTO devices VALUES (${owner(stores)}, ${stores.registrationId}, ${identityKey}, ${keys})`);
-  await upload(stores, X25519, x25519);
-  await upload(stores, KYBER, POOL);
-  return stores;
+async function oncekeyHas(app) {
+  const headers = { authorization: `Bearer ${backendKey}` };
+  const status = await deliver({ url: keysPath(app), method: "GET", headers });
+  assert([200, 404].includes(status), `Oncekey answered ${status}`);
+  return status === 200;
 }
 
-// The bundle of the old server, with the X25519 prekey that it has taken, if any.
-function oldBundle(stores, id) {
-  return {
-    device: stores.address.deviceId(),
-    registrationId: stores.registrationId,
-    identityKey: stores.identity.publicKey.serialize(),
-    signedPreKey: stores.signed,
-    preKey: id ? { id: Number(id), key: stores.preKeys.get(Number(id)).publicKey().serialize() } : null,
-    kyberPreKey: { ...stores.kem, lastResort: true },
-  };
+// The operator.
+
+const proxies = await Promise.all(nodes().map(startProxy));
+const env = { ...process.env, ONCEKEY_ENDPOINTS: proxies.join(","), ONCEKEY_BACKEND_KEY: backendKey };
+const blocks = [...readFileSync(guide, "utf8").matchAll(/```sh\n(.*?)\n```/gs)];
+const commandsNotRun = new Set(blocks.flatMap(([, block]) => block.split("\n")));
+
+// Starts a command, which ends with this script at the latest.
+function start(command) {
+  commandsNotRun.delete(command);
+  const words = command.replace(":8080", ":0").split(" ");
+  const child = spawn("setpriv", ["--pdeathsig=KILL", ...words], { cwd: example, env });
+  return Object.assign(child, { errors: text(child.stderr), exited: once(child, "exit") });
 }
 
-// Senders. Every message is a first one, and waits until its device is back.
-const [waiting, handedOut] = [[], new Set()];
-async function write(sender, user, bundle) {
-  const to = devices.find(({ address }) => address.name() === user && address.deviceId() === bundle.device);
-  assert.equal(bundle.registrationId, to.registrationId);
-  for (const { key } of [bundle.preKey, bundle.kyberPreKey].filter((prekey) => prekey && !prekey.lastResort)) {
-    assert(!handedOut.has(bytea(key)), "a one-time prekey was handed out twice");
-    handedOut.add(bytea(key));
+async function finish(child, expectedCode = 0) {
+  const output = (await text(child.stdout)) + (await child.errors);
+  const [code] = await child.exited;
+  assert.equal(code, expectedCode, output);
+  return output.trim();
+}
+
+const run = (command, expectedCode) => finish(start(command), expectedCode);
+
+async function kill(child) {
+  child.kill("SIGKILL");
+  const [, signal] = await child.exited;
+  assert.equal(signal, "SIGKILL", `the process ended before it was killed: ${await child.errors}`);
+}
+
+const instances = [];
+const backends = [];
+
+async function startInstance(index) {
+  instances[index] = start("./backend serve 127.0.0.1:8080");
+  const [line] = await once(instances[index].stdout, "data");
+  backends[index] = `${line}`.match(/http\S+/)[0];
+}
+
+async function killAndRestartInstances() {
+  for (const [index, instance] of instances.entries()) {
+    await kill(instance);
+    await startInstance(index);
   }
-  await signal.processPreKeyBundle(toPreKeyBundle(bundle), to.address, sender.address, sender, sender);
-  const text = `from ${sender.address} to ${to.address}, number ${waiting.length}`;
-  waiting.push({ to, from: sender.address, text, message: await encrypt(sender, to.address, text) });
 }
 
-// All senders write to all users, each so many times.
-function writeToAll(rounds) {
-  return Promise.all(
-    senders.flatMap(({ stores, client }) =>
-      users.map(async (user) => {
-        for (let round = 0; round < rounds; round++) {
-          for (const bundle of await client.fetchBundles(user)) await write(stores, user, bundle);
-        }
-      }),
-    ),
-  );
+async function sql(query) {
+  const { stdout } = await promisify(execFile)("psql", ["-XqAtc", query]);
+  return stdout.trim();
 }
 
-async function readAll() {
-  for (const { to, from, text, message } of waiting.splice(0)) assert.equal(await decrypt(to, from, message), text);
+const countRows = async (rows) => Number(await sql(`SELECT count(*) FROM ${rows}`));
+
+// Kills `command` while it waits for the rows of `app` in `table`.
+async function killAtRows(command, table, app) {
+  const locker = start("psql -XqAt");
+  locker.stdin.write(`BEGIN; SELECT pg_backend_pid() FROM ${table} WHERE user_id = '${app.user}' FOR UPDATE;\n`);
+  const [lines] = await once(locker.stdout, "data");
+  const blocked = `pg_stat_activity WHERE ${parseInt(lines)} = ANY (pg_blocking_pids(pid))`;
+
+  const mover = start(command);
+  await until("the move to wait for the rows", () => countRows(blocked));
+  await kill(mover);
+  await kill(locker);
+  await until("the rows to be unlocked", async () => (await countRows(blocked)) === 0);
 }
 
-// The first device has wrapped already, and the second wraps when it refills. The third has counters that overlap, and
-// more keys than an upload takes.
-const first = await publish(users[0], 1, { next: { [X25519]: WRAP - 10 } });
-const devices = [
-  first,
-  await publish(users[0], 2, { next: { [KYBER]: WRAP - POOL - 5 }, identity: first.identity }),
-  await publish(users[1], 1, { next: { signed: 1, [X25519]: 1, [KYBER]: 1 }, x25519: 230 }),
-];
-for (const user of users.slice(2)) devices.push(await publish(user, 1));
-const senders = [];
-for (const stores of [new Stores("ann"), new Stores("ben")]) senders.push({ stores, client: await logIn(stores) });
-const [{ stores: ann }] = senders;
-for (const stores of devices) await write(ann, stores.address.name(), oldBundle(stores, sql(take(stores, X25519))));
-await ask("rehearse");
+// Kills a move and both instances while a publish is in the network. Returns the function that delivers it.
+async function killAtPublish(app, matches) {
+  const held = holdPublish(app, matches);
+  const mover = start("./backend move 100");
+  const deliverLate = await Promise.race([held, mover.exited]);
+  await kill(mover);
+  await killAndRestartInstances();
+  return deliverLate;
+}
 
-// The old server is in the middle of handing out a key when the operator freezes it.
-const slow = spawn("psql", PSQL, { stdio: ["pipe", "pipe", "inherit"] });
-slow.stdin.write(`BEGIN; ${take(first, X25519)}\n`);
-const [taken] = await once(slow.stdout, "data");
-const imported = ask("switch over");
-await until("the freeze to wait", () => sql("SELECT count(*) FROM pg_locks WHERE NOT granted") !== "0");
-slow.stdin.end("COMMIT;\n");
-await write(ann, users[0], oldBundle(first, `${taken}`.trim()));
-await imported;
-await write(ann, users[0], oldBundle(first, sql(take(first, X25519))));
-assert.throws(() => sql("DELETE FROM devices"), /moving to Oncekey/);
+// The apps, and what is checked for every bundle and every message.
 
-// Each pool is emptied, so every key must have come from one of the two servers, once.
-const emptied = writeToAll(POOL / 2 + 1);
-const before = waiting.length;
-await until("the first messages", () => waiting.length > before);
-await ask("kill");
-await emptied;
-assert.equal(handedOut.size, 2 * POOL * devices.length + 3, "only the large pool has given more than a pool has");
-await ask("import again");
-await writeToAll(1);
-assert.equal(handedOut.size, 2 * POOL * devices.length + 5, "only the large pool has keys left");
+const installed = new Map();
+const handedOut = new Set();
+const lastResorts = new Set();
+let decrypted = 0;
 
-await readAll();
-for (const stores of devices) await (await logIn(stores)).takeOver(stores.next);
-await ask("import again");
-handedOut.clear();
-await writeToAll(4);
-assert.equal(handedOut.size, 2 * 8 * devices.length, "every device has refilled both pools");
-assert(devices[1].kyberPreKeys.has(10), "a counter has wrapped");
-await readAll();
+class ObservedApp extends App {
+  uploads = [];
+  prekeysHandedOut = 0;
 
-await ask("erase and go back");
-assert.equal(sql(take(first, X25519)), "");
-await upload(first, X25519, 1);
-assert.notEqual(sql(take(first, X25519)), "");
+  async request(method, path, body) {
+    if (method === "PUT") this.uploads.push(body);
+    if (body?.pqLastResortPreKey) lastResorts.add(body.pqLastResortPreKey.key);
+
+    const reply = await super.request(method, path, body);
+    for (const bundle of reply?.devices ?? []) checkBundle(decodeURIComponent(path.split("/")[2]), bundle);
+    return reply;
+  }
+}
+
+function checkBundle(user, { deviceId, preKey, pqPreKey }) {
+  const owner = installed.get(`${user}.${deviceId}`);
+  assert(owner, `a removed device of ${user} is back`);
+  for (const { key } of [preKey, pqPreKey].filter((prekey) => prekey && !lastResorts.has(prekey.key))) {
+    assert(!handedOut.has(key), `a one-time prekey of ${user} was handed out twice`);
+    handedOut.add(key);
+    owner.prekeysHandedOut++;
+  }
+}
+
+const pick = (items) => items[randomInt(items.length)];
+
+async function install(user, options) {
+  const app = new ObservedApp({ backends, user, poolSize: POOL, ...options });
+  installed.set(`${app.address}`, app);
+  await app.signUp();
+  return app;
+}
+
+async function unlink(app) {
+  await app.unlink(app.device);
+  installed.delete(`${app.address}`);
+}
+
+async function write(sender, recipient) {
+  const greeting = `hello ${randomInt(2 ** 32)}`;
+  const messages = await sender.write(recipient.user, greeting);
+  assert(messages.some(({ to }) => to.deviceId() === recipient.device));
+  for (const message of messages) {
+    assert.equal(await installed.get(`${message.to}`).read(message), greeting);
+    decrypted++;
+  }
+}
+
+// Writes to `app` until its pools are empty, and returns how many prekeys each of the two had.
+async function drain(app) {
+  const before = app.prekeysHandedOut;
+  await until(`the pools of ${app.user} to be empty`, async () => {
+    await write(alice, app);
+    const counts = await app.request("GET", "/keys");
+    return counts.count + counts.pqCount === 0;
+  });
+  return (app.prekeysHandedOut - before) / 2;
+}
+
+async function expectRefill(app) {
+  await app.refill();
+  assert.equal(await drain(app), POOL, `${app.user} has not refilled`);
+}
+
+const crowd = [];
+let isTalking = true;
+let outages = 0;
+let isOncekeyUp = true;
+
+// No request of an app may fail, except a count while Oncekey is down.
+async function talk(sender) {
+  for (let round = 0; isTalking; round++) {
+    const app = pick(crowd);
+    await write(sender, app);
+    if (round % 7 === 0) await app.rotate();
+    if (round % 20 === 0) crowd.push(await install(`${pick("abcdefgh")}|zoë/${sender.user} ${round}`));
+
+    const outagesBefore = outages;
+    await app.refill().catch((error) => {
+      const sawOutage = !isOncekeyUp || outages > outagesBefore;
+      if (!sawOutage || !error.message.includes("503")) throw error;
+    });
+    await sleep(80);
+  }
+}
+
+async function duringOutage(work) {
+  isOncekeyUp = false;
+  await work();
+  isOncekeyUp = true;
+  outages++;
+}
+
+// The migration. A move takes the users in the order of their names. The crowd leaves the named users alone.
+
+await run("psql -v ON_ERROR_STOP=1 -f schema.sql");
+await Promise.all([0, 1].map(startInstance));
+const alice = await install("auth0|alicé 100%");
+const victims = await Promise.all(["bob", "carol", "dave", "erin", "frank"].map((user) => install(user)));
+const [bob, carol, dave, erin, frank] = victims;
+const grace = await install("grace");
+const pioneers = await sql("SELECT 'user' || n FROM generate_series(1, 999) n WHERE bucket('user' || n) = 0 LIMIT 2");
+const [fullUser, busyUser] = pioneers.split("\n");
+const full = await install(fullUser, { poolSize: 100 });
+crowd.push(await install(busyUser), await install(busyUser, { device: 2 }));
+const senders = await Promise.all(["sam", "sue"].map((user) => install(user)));
+const talking = Promise.all(senders.map(talk));
+
+async function expectRollout(percent) {
+  assert.equal(await countRows(`users WHERE in_oncekey <> (bucket(user_id) < ${percent})`), 0);
+  assert.equal(await countRows("prekeys JOIN users USING (user_id) WHERE in_oncekey"), 0);
+  return `${await countRows("users WHERE in_oncekey")} of ${await countRows("users")} users are in Oncekey`;
+}
+
+async function moveAllWithKills() {
+  // The move is killed before and after Oncekey gets step 1, within step 2, and before and after Oncekey gets step 3.
+  const lateRegistration = await killAtPublish(bob);
+  await write(alice, bob);
+  await killAtPublish(carol).then((deliverNow) => deliverNow());
+  await write(alice, carol);
+  await killAtRows("./backend move 100", "prekeys", dave);
+  await write(alice, dave);
+  const latePrekeys = await killAtPublish(erin, hasPrekeys);
+  await write(alice, erin);
+  await killAtPublish(frank, hasPrekeys).then((deliverNow) => deliverNow());
+  await write(alice, frank);
+
+  await lateRegistration();
+  await latePrekeys();
+  const left = await Promise.all(victims.map(drain));
+  assert.deepEqual(left, [0, POOL - 1, POOL - 1, POOL, POOL - 1]);
+
+  // The leader dies during a publish. The reply is lost too, so the move retries.
+  const held = holdPublish(grace, hasPrekeys);
+  const moving = run("./backend move 100");
+  const deliverNow = await held;
+  await duringOutage(async () => {
+    await ask("kill the leader of", grace.user);
+    await deliverNow();
+    await moving;
+    await ask("start all nodes");
+  });
+  staleFetchOf = grace.user;
+  assert.equal(await drain(grace), POOL);
+
+  // Apps repeat uploads whose prekeys the table has handed out.
+  for (const app of [...victims, grace]) {
+    await app.request("PUT", "/keys", app.uploads.at(-1));
+    assert.equal(await drain(app), 0);
+    await app.refill();
+  }
+  return expectRollout(100);
+}
+
+await step("one percent moves", async () => {
+  await write(alice, full);
+  await run("./backend move 1");
+  assert.deepEqual(await full.request("GET", "/keys"), { count: 99, pqCount: 99 });
+  await write(alice, full);
+  assert(await oncekeyHas(full));
+  assert(!(await oncekeyHas(bob)));
+  return expectRollout(1);
+});
+
+await step("all move, with five kills of the backend and one of a leader", moveAllWithKills);
+
+await step("Oncekey is down, and all move back, with a kill", async () => {
+  const tablet = await install(alice.user, { device: 2 });
+  for (const app of victims) await write(alice, app);
+  await duringOutage(async () => {
+    await ask("kill all nodes");
+    const [newcomer] = await Promise.all([install("newcomer"), unlink(tablet), bob.rotate()]);
+    await Promise.all([write(alice, newcomer), write(bob, alice), assert.rejects(bob.refill(), /503/)]);
+
+    await killAtRows("./backend move 0", "users", dave);
+    assert((await countRows("users WHERE in_oncekey")) > 0);
+    await run("./backend move 0");
+    await expectRefill(newcomer);
+
+    // A move that cannot reach Oncekey costs no prekey.
+    await newcomer.refill();
+    assert.match(await run("./backend move 100", 1), /stopped after 0 users/);
+    await run("./backend move 0");
+    assert.equal(await drain(newcomer), POOL);
+    await ask("start all nodes");
+  });
+
+  assert(await oncekeyHas(tablet));
+  await run("./backend repeat-removals");
+  assert(!(await oncekeyHas(tablet)));
+
+  // Apps repeat uploads whose prekeys Oncekey has handed out. Later they delete the keys that still wait there.
+  for (const app of [...victims, grace]) {
+    await app.request("PUT", "/keys", app.uploads.at(-1));
+    assert.equal(await drain(app), 0);
+    app.stores.preKeys.clear();
+    app.stores.kyberPreKeys.clear();
+    app.stores.signedPreKeys.clear();
+    await app.rotate();
+    await app.refill();
+  }
+  return expectRollout(0);
+});
+
+await step("all move again, with the same kills", moveAllWithKills);
+
+await step("an upload arrives after a reinstall, and another after a removal", async () => {
+  async function installWithLateUpload(device) {
+    const held = holdPublish({ user: "heidi", device });
+    const installing = install("heidi", { device });
+    const deliverLate = await held;
+    await killAndRestartInstances();
+    return { app: await installing, deliverLate };
+  }
+
+  const phone = await installWithLateUpload(1);
+  const tablet = await installWithLateUpload(2);
+  const newPhone = await install("heidi");
+  await unlink(tablet.app);
+  for (const { app, deliverLate } of [phone, tablet]) {
+    await deliverLate();
+    await assert.rejects(app.request("PUT", "/keys", app.uploads[0]), /400/);
+  }
+  assert.equal(await drain(newPhone), 0);
+  await expectRefill(newPhone);
+});
+
+await step("Oncekey is restored from a backup", async () => {
+  const tablet = await install(bob.user, { device: 2 });
+  await ask("back up");
+  await unlink(tablet);
+  assert(!(await oncekeyHas(tablet)));
+  const apps = [bob, await install(carol.user), await install("ivan")];
+  for (const app of apps) await write(alice, app);
+
+  await duringOutage(() => ask("restore"));
+  for (const app of apps) {
+    await app.request("PUT", "/keys", app.uploads.at(-1));
+    assert.equal(await drain(app), 0);
+    await expectRefill(app);
+  }
+  assert(await oncekeyHas(tablet));
+  await run("./backend repeat-removals");
+  assert(!(await oncekeyHas(tablet)));
+});
+
+await step("a user with a damaged key stays behind, and a move back overtakes a move", async () => {
+  await run("./backend move 0");
+  await dave.refill();
+  const held = holdPublish(dave);
+  const overtaken = run("./backend move 100");
+  const deliverNow = await held;
+  await run("./backend move 0");
+  await deliverNow();
+  await overtaken;
+  await expectRollout(0);
+
+  await sql(`UPDATE devices SET signed_prekey['signature'] = last_resort['signature'] WHERE user_id = 'dave'`);
+  assert.match(await run("./backend move 100", 1), /"dave": the user stays .* invalid_signature \/signed_prekey/);
+  assert.equal(await countRows("users WHERE NOT in_oncekey"), 1);
+  await dave.rotate();
+  await run("./backend move 100");
+  assert.equal(await drain(dave), POOL);
+  return expectRollout(100);
+});
+
+isTalking = false;
+await talking;
+assert.deepEqual([...commandsNotRun], [], "the test must run every command of the guide");
+console.log(`All ${decrypted} first messages were decrypted. None of ${handedOut.size} one-time prekeys came twice.`);
+await Promise.all(instances.map(kill));
+process.exit();

@@ -20,7 +20,7 @@ const leaderFirst = [...new Set([await ask("leader of", "bob"), ...nodes()])];
 async function newUser(user, options) {
   const [stores, token] = [await newStores(user), await tokenOf(user)];
   const device = connect(stores, leaderFirst, () => token, { poolSize: 2, ...options?.(stores) });
-  await device.register({ "mls-1": 1 });
+  await device.register();
   return Object.assign(stores, { device, hand: byHand(token, user) });
 }
 const alice = await newUser("alice");
@@ -30,15 +30,14 @@ const carol = await newUser("carol", ({ signatureKeys }) => ({
   sign: (message) => suite.signature.sign(signatureKeys.signKey, message),
 }));
 
-let lastId = 1000;
-const prekey = (keyPackage) => keyPackage && { id: ++lastId, key: encode(toMessage(keyPackage)) };
+const prekey = (keyPackage) => keyPackage && { key: encode(toMessage(keyPackage)) };
 const upload = (user, keyPackages, lastResort, replace) =>
   user.hand.upload("mls-1", keyPackages.map(prekey), { last_resort: prekey(lastResort), replace });
 async function lasting(user, seconds, extensions) {
   const now = Math.floor(Date.now() / 1000);
   return (await generate(user, { notBefore: now - 3600, notAfter: now + seconds }, extensions)).publicPackage;
 }
-const count = async (user) => (await user.hand.status("mls-1")).pool.count;
+const count = async (user) => (await user.hand.pool("mls-1")).count;
 const issued = new Set();
 
 async function claimFromBob() {
@@ -84,14 +83,16 @@ await step("claims while the leader is killed, and a group of three", async () =
   await talk([first, mls.decodeMlsMessage(before[0].keyPackage, 0)[0].keyPackage], [bob, carol]);
 });
 
-await step("the last resort makes two groups, and is replaced after its use", async () => {
+await step("the last resort makes two groups, and is rotated once", async () => {
   let keyPackage;
   do keyPackage = await claimFromBob();
   while (!isLastResort(keyPackage));
   assert.deepEqual([await count(bob), issued.size], [0, POOL]);
   assert.deepEqual(await claimFromBob(), keyPackage);
   assert((await alice.device.fetchBundles("bob"))[0].lastResort);
+  const stored = bob.keyPackages.size;
   for (const _ of [1, 2]) await talk([keyPackage], [bob]);
+  assert.equal(bob.keyPackages.size, stored + POOL + 1);
   assert.equal(await count(bob), POOL);
   await talk([await claimFromBob()], [bob]);
 });
@@ -118,7 +119,7 @@ await step("a device with two cipher suites", async () => {
   }));
   const fetched = await alice.device.fetchBundlesOfMany(["dave", "bob"], { suite: 3 });
   assert.deepEqual(fetched.get("bob"), []);
-  assert.deepEqual([await count(dave), (await dave.hand.status("mls-3")).pool.count], [2, 1]);
+  assert.deepEqual([await count(dave), (await dave.hand.pool("mls-3")).count], [2, 1]);
   const [own, daves] = [await inSuite(alice, suite3), made.get(encode(fetched.get("dave")[0].keyPackage))];
   const state = await mls.createGroup(Buffer.from("group"), own.publicPackage, own.privatePackage, [], suite3);
   const extraProposals = [{ proposalType: "add", add: { keyPackage: daves.publicPackage } }];
@@ -131,16 +132,17 @@ const valid = await lasting(bob, 86_400);
 // One of two KeyPackages is invalid: the error names it, and neither is stored.
 async function refused(name, invalid, expected, lastResort) {
   await step(`refused: ${name}`, async () => {
-    const before = await bob.hand.status("mls-1");
+    const before = await bob.hand.pool("mls-1");
     const uploaded = upload(bob, invalid ? [valid, invalid] : [valid], lastResort);
-    await assert.rejects(uploaded, expected(lastId));
-    assert.deepEqual(await bob.hand.status("mls-1"), before);
+    await assert.rejects(uploaded, expected);
+    assert.deepEqual(await bob.hand.pool("mls-1"), before);
   });
 }
-const invalid =
-  (code, detail, pointer = "/one_time_prekeys/1/key") =>
-  (id) => ({ code, pointer, detail: new RegExp(`the id ${id}: .*${detail}`) });
-const used = (id) => ({ code: "invalid_key", conflicts: [id], detail: /uploaded before/ });
+const invalid = (code, detail, pointer = "/pools/0/one_time_prekeys/1/key") => ({
+  code,
+  pointer,
+  detail: new RegExp(detail),
+});
 
 await refused("expired", await lasting(bob, -1), invalid("invalid_validity", "expired"));
 await refused(
@@ -149,28 +151,20 @@ await refused(
   invalid("invalid_key", "its signature key is not"),
 );
 await refused("of another suite", (await inSuite(bob, suite3)).publicPackage, invalid("invalid_key", "is 3, not 1"));
-await refused("used", first, used);
-const { signKey } = bob.signatureKeys;
-const lifetime = { ...first.leafNode.lifetime, notAfter: first.leafNode.lifetime.notAfter - 1n };
-const leafNode = await signLeafNodeKeyPackage({ ...first.leafNode, lifetime }, signKey, suite.signature);
-await refused("used and signed again", await signKeyPackage({ ...first, leafNode }, signKey, suite.signature), used);
 await refused(
   "last resort without the extension",
   undefined,
-  invalid("invalid_key", "needs the extension last_resort", "/last_resort/key"),
+  invalid("invalid_key", "needs the extension last_resort", "/pools/0/last_resort/key"),
   await lasting(bob, 3600),
 );
 
-await step("refused under an id that was used, and accepted under a new one", async () => {
-  const {
-    pool: { highest_accepted: highest },
-  } = await bob.hand.status("mls-1");
-  await assert.rejects(bob.hand.upload("mls-1", [{ ...prekey(valid), id: highest }]), {
-    code: "prekey_id_used",
-    conflicts: [highest],
-    highest,
-  });
-  assert.equal((await upload(bob, [valid])).count, POOL);
+await step("a used KeyPackage is skipped, also with new signatures", async () => {
+  const { signKey } = bob.signatureKeys;
+  const lifetime = { ...first.leafNode.lifetime, notAfter: first.leafNode.lifetime.notAfter - 1n };
+  const leafNode = await signLeafNodeKeyPackage({ ...first.leafNode, lifetime }, signKey, suite.signature);
+  const signedAgain = await signKeyPackage({ ...first, leafNode }, signKey, suite.signature);
+  assert.equal((await upload(bob, [first])).added, 0);
+  assert.equal((await upload(bob, [signedAgain, valid])).added, 1);
 });
 
 await step("expired KeyPackages are passed over", async () => {

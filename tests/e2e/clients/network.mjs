@@ -2,12 +2,11 @@
 
 import assert from "node:assert/strict";
 import { Stores, connect } from "./guide.mjs";
-import { ask, byHand, call, intercepting, nodes, step, tokenOf, until } from "./support.mjs";
+import { ask, byHand, call, encode, intercepting, nodes, signing, step, tokenOf, until } from "./support.mjs";
 
 async function open(user, options) {
   const [stores, token] = [new Stores(user), await tokenOf(user)];
-  const signs = { sign: (bytes) => stores.identity.privateKey.sign(bytes) };
-  const device = connect(stores, () => token, { ...signs, ...options });
+  const device = connect(stores, () => token, { ...(options?.signs && signing(stores)), ...options });
   return Object.assign(stores, { token, device, hand: byHand(token, user) });
 }
 
@@ -36,7 +35,7 @@ await step("a watch refills the pools before senders get no one-time prekey", as
     const [{ preKey, kyberPreKey }] = await (await open(`sender-${sender}`)).device.fetchBundles("bob");
     assert(preKey && !kyberPreKey.lastResort, `sender ${sender} has no one-time prekey`);
     for (const kind of ["x25519", "ml-kem-1024"]) {
-      await until("a refill", () => bob.hand.status(kind).then(({ pool }) => pool.count > pool.low_watermark));
+      await until("a refill", () => bob.hand.pool(kind).then((pool) => pool.count > pool.low_watermark));
     }
   }
   running.abort();
@@ -44,7 +43,7 @@ await step("a watch refills the pools before senders get no one-time prekey", as
 });
 
 await step("a watch that signs rotates when it is asked to, and ends when its device is removed", async () => {
-  const carol = await open("carol", { authentication: "signature", poolSize: 30 });
+  const carol = await open("carol", { signs: true, poolSize: 30 });
   await carol.device.register();
   let ended;
   await intercepting(withEventsOfALaterVersion, () => {
@@ -57,14 +56,14 @@ await step("a watch that signs rotates when it is asked to, and ends when its de
 
 await step("more users than one request can have", async () => {
   const users = [...Array.from({ length: 70 }, (_, at) => `nobody-${at}`), "bob", "bob"];
-  const read = await alice.device.readDevices(users);
+  const read = await alice.device.client.readUsers(users);
   assert.deepEqual(
-    [...read.values()].map(({ devices }) => devices.length),
-    [...Array(70).fill(0), 1],
+    [...read.values()].map(({ devices, code }) => code ?? devices.length),
+    [...Array(70).fill("unknown_user"), 1],
   );
   const fetched = await alice.device.fetchBundlesOfMany(users);
   assert.equal(fetched.get("nobody-69").code, "unknown_user");
-  assert.deepEqual(fetched.get("bob")[0].identityKey, read.get("bob").devices[0].identityKey);
+  assert.deepEqual(encode(fetched.get("bob")[0].identityKey), read.get("bob").devices[0].identity_key.key);
 });
 
 await step("hostile names do not fail the other users of a request", async () => {
@@ -77,13 +76,13 @@ await step("hostile names do not fail the other users of a request", async () =>
   }
 });
 
-await step("a refused token is refreshed once, and no error shows a token", async () => {
+await step("a refused token is refreshed, and no error shows a token", async () => {
   const asked = [];
   const fetchWith = (fresh) =>
     connect(alice, ({ refresh }) => (asked.push(refresh), refresh ? fresh : "old")).fetchBundles("bob");
   await fetchWith(alice.token);
   await assert.rejects(fetchWith("bad"), { name: "RefusedError", code: "token_invalid" });
-  assert.deepEqual(asked, [false, true, false, true]);
+  assert.deepEqual(asked, [false, true, false, true, true]);
   await assert.rejects(fetchWith("secret\ntoken"), (error) => !error.message.includes("secret"));
 });
 
@@ -98,7 +97,7 @@ await step("a lost reply takes no second key", async () => {
     },
     () => alice.device.fetchBundles("dave"),
   );
-  assert.deepEqual([keys.length, new Set(keys).size, (await dave.hand.status("x25519")).pool.count], [3, 1, 29]);
+  assert.deepEqual([keys.length >= 3, new Set(keys).size, (await dave.hand.pool("x25519")).count], [true, 1, 29]);
 });
 
 await step("users whose part of a request has failed get the same keys when they are asked for alone", async () => {
@@ -109,7 +108,9 @@ await step("users whose part of a request has failed get the same keys when they
     async (_, send) => {
       if (taken) return send();
       taken = (await (await send()).json()).results;
-      return Response.json({ results: users.map(() => ({ problem: { status: 503, code: "no_quorum", detail: "" } })) });
+      return Response.json({
+        results: users.map((user) => ({ user, problem: { status: 504, code: "timeout", detail: "" } })),
+      });
     },
     () => alice.device.fetchBundlesOfMany(users),
   );
@@ -120,7 +121,7 @@ await step("users whose part of a request has failed get the same keys when they
 });
 
 await step("a rate limit is waited for", async () => {
-  const eager = await open("eager");
+  const eager = await open("eager", { nodes: nodes().slice(0, 1) });
   const users = Array.from({ length: 64 }, (_, at) => `nobody-${at}`);
   let [allowedAt, isEarly] = [0, false];
   await intercepting(
@@ -131,7 +132,7 @@ await step("a rate limit is waited for", async () => {
       if (response.status === 429) allowedAt = performance.now() + 1000 * response.headers.get("retry-after") - 20;
       return response;
     },
-    () => until("a rate limit", async () => (await eager.device.readDevices(users)) && allowedAt > 0),
+    () => until("a rate limit", async () => (await eager.device.client.readUsers(users)) && allowedAt > 0),
   );
   assert(!isEarly, "the package has not waited");
 });

@@ -1,15 +1,22 @@
 // What a web client does at a node on another origin. A test calls `visit` in a browser, and gets what the page saw.
 
+// libsignal has generated these keys.
+const KEYS = {
+  identity_key: { kind: "curve25519", key: "BbDJlGhxbYENuQUiVi9hT539Hg_HLLNxy5be8EOEtrB8" },
+  signed_prekey: {
+    id: 7,
+    key: "BV3mFgh8MWoWnFfIuAbttw6OkxKCBQ7bMiALYDjLxTJR",
+    signature: "cwHDWKEOnpSNIkq6s-nulM1rTiSJL2yGZn3XZqusJsbcfxfdncHsOgVrjyQy9sUoDwQosn8TcXe8QBSsf5A6gw",
+  },
+};
+
 async function visit(node, token, peer) {
   const headers = { authorization: `Bearer ${token}`, "content-type": "application/json" };
   const call = (method, path, body, more) =>
     fetch(node + path, { method, headers: { ...headers, ...more }, body: body && JSON.stringify(body) });
   const device = "/v1/users/alice/devices/1";
 
-  const { publicKey } = await crypto.subtle.generateKey("Ed25519", true, ["sign"]);
-  const identity_key = { kind: "ed25519", key: (await crypto.subtle.exportKey("jwk", publicKey)).x };
-  const registered = await call("PUT", device, { seq: 1, identity_key });
-  const { registration } = await registered.json();
+  const registered = await call("POST", `${device}/keys`, KEYS, { "idempotency-key": "publish" });
 
   const bundles = `/v1/users/${encodeURIComponent(peer)}/bundles`;
   const fetched = await call("POST", bundles, {}, { "idempotency-key": "first" });
@@ -19,7 +26,7 @@ async function visit(node, token, peer) {
   const events = await call("GET", "/v1/events?user=alice&device=1");
   const stream = events.body.pipeThrough(new TextDecoderStream()).getReader();
   const first = await stream.read();
-  const removed = await call("DELETE", `${device}?registration=${registration}`);
+  const removed = await call("DELETE", device, undefined, { "idempotency-key": "remove" });
   while (!(await stream.read()).done);
 
   return {

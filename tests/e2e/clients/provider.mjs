@@ -15,7 +15,7 @@ import Provider from "oidc-provider";
 
 const resource = process.env.ONCEKEY_AUDIENCE;
 const redirect_uri = "https://app.example/callback";
-const programScopes = "oncekey:backend oncekey:erase";
+const programScopes = "oncekey:erase";
 const secret = randomBytes(32).toString("hex");
 console.info = console.error; // Standard output is for the answers.
 

@@ -21,6 +21,12 @@ export async function ask(...words) {
 
 export const tokenOf = (user, device = 1) => ask("token", user, device);
 
+// The options of a libsignal device that signs its requests.
+export const signing = (stores) => ({
+  authentication: "signature",
+  sign: (bytes) => stores.identity.privateKey.sign(bytes),
+});
+
 export async function step(name, run) {
   console.log(`${name} ...`);
   console.log(`${name}: ${(await run()) ?? "done"}`);
@@ -46,7 +52,11 @@ export async function intercepting(around, work) {
 
 // Sends a request without the package, to look at the cluster or to upload what the package never would.
 export async function call(token, method, path, body) {
-  const headers = { authorization: `Bearer ${token}`, "content-type": "application/json" };
+  const headers = {
+    authorization: `Bearer ${token}`,
+    "content-type": "application/json",
+    "idempotency-key": crypto.randomUUID(),
+  };
   let reply;
   await until(`an answer to ${method} ${path}`, async () => {
     for (const node of nodes()) {
@@ -64,16 +74,11 @@ export function byHand(token, user, device = 1) {
   const path = `/v1/users/${encodeURIComponent(user)}/devices/${device}`;
   return {
     path,
-    async status(kind) {
-      const { signed_prekey_age_ms, ...status } = await call(token, "GET", `${path}/prekeys?kind=${kind}`);
-      return status;
+    async pool(kind) {
+      const { pools } = await call(token, "GET", `${path}/keys`);
+      return pools.find((pool) => pool.kind === kind);
     },
-    async write(method, what, body) {
-      const { seq, registration, epoch } = await this.status("x25519");
-      return call(token, method, `${path}/${what}`, { seq: seq + 1, registration, epoch, ...body });
-    },
-    upload(kind, one_time_prekeys, more) {
-      return this.write("POST", "one-time-prekeys", { kind, one_time_prekeys, ...more });
-    },
+    upload: (kind, one_time_prekeys, more) =>
+      call(token, "POST", `${path}/keys`, { pools: [{ kind, one_time_prekeys, ...more }] }),
   };
 }

@@ -53,12 +53,12 @@ async fn two_users_of_libsignal_write_to_each_other_while_a_leader_is_killed() -
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Node.js and ts-mls"]
 async fn users_of_mls_make_groups_of_key_packages_while_a_leader_is_killed() -> Result<()> {
-    play("mls.mjs", "mls", small).await
+    play("mls.mjs", "mls", || small().set("policy.low_watermark", 0)).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Node.js and libsignal"]
-async fn a_device_keeps_its_keys_through_crashes_wraps_reinstalls_and_a_restore() -> Result<()> {
+async fn a_device_keeps_its_keys_through_crashes_reinstalls_and_a_restore() -> Result<()> {
     play("device.mjs", "libsignal", || {
         small().nodes(1).set("policy.low_watermark", 1).set("http.address_units_per_s", 0)
     })
@@ -85,6 +85,14 @@ async fn contacts_use_access_keys_and_never_their_tokens_instead() -> Result<()>
     .await
 }
 
+#[tokio::test]
+#[ignore = "needs Node.js"]
+async fn the_package_gets_past_partitions_proxies_and_slow_networks() -> Result<()> {
+    let mut script = Script::start("faults.mjs", "libsignal", &[]).await?;
+    ensure!(script.next_request().await?.is_none(), "the script needs no cluster");
+    Ok(())
+}
+
 /// A token of `user` that is enough for the `device`.
 fn token(cluster: &Cluster, user: &str, device: u32) -> Result<String> {
     let claims = Claims { device: Some(DeviceId(device)), ..Claims::new(user) };
@@ -106,6 +114,7 @@ async fn play(script: &str, guide: &str, nodes: fn() -> Builder) -> Result<()> {
                 let claims = Claims { scope: "oncekey:erase".into(), ..Claims::new("accounts") };
                 cluster.issuer().context("an issuer")?.token(&claims)
             }
+            ["backend key"] => cluster.backend_key().context("a backend key")?.to_owned(),
             ["leader of", user] => cluster.endpoint(cluster.leader_of(&user.parse()?).await?),
             [verb @ ("kill" | "pause" | "resume"), endpoint] => {
                 let node = cluster.nodes().into_iter().find(|it| cluster.endpoint(*it) == endpoint);

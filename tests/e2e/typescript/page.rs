@@ -68,7 +68,7 @@ async fn a_page_on_another_origin_makes_a_group_and_its_tabs_share_a_device() ->
     // Alice writes from the second tab, and Bob reads in the first. Whichever listens refills the pool, once.
     let invitation = call(&browser, "invite", json!(["Hello group!", 3])).await?;
     let seen = call(&browser, "settled", json!([2])).await?;
-    ensure!(seen == json!({"made": 10, "listening": 1, "waiting": 1}), "{seen}");
+    ensure!(seen == json!({"made": 11, "listening": 1, "waiting": 1}), "{seen}");
     browser.switch_to(&tabs[0]).await?;
     let text = call(&browser, "read", json!([invitation])).await?;
     ensure!(text == "Hello group!", "{text}");
@@ -82,7 +82,7 @@ async fn a_page_on_another_origin_makes_a_group_and_its_tabs_share_a_device() ->
     browser.switch_to(&tabs[left]).await?;
     let invitation = call(&browser, "invite", json!(["Hello again!", 3])).await?;
     let seen = call(&browser, "settled", json!([1])).await?;
-    ensure!(seen == json!({"made": 13, "listening": 1, "waiting": 0}), "{seen}");
+    ensure!(seen == json!({"made": 15, "listening": 1, "waiting": 0}), "{seen}");
     let text = call(&browser, "read", json!([invitation])).await?;
     ensure!(text == "Hello again!", "{text}");
     browser.close().await?;

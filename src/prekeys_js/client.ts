@@ -1,0 +1,176 @@
+import type { Request } from "./attempt.js";
+import { encodeUser } from "./encoding.js";
+import { RefusedError, UnavailableError, isRefusal, isRetryable } from "./errors.js";
+import { CALL_MAX_MS, Nodes } from "./nodes.js";
+import { wait } from "./time.js";
+import type * as wire from "./wire.js";
+
+export interface ClientOptions {
+  /** The URL of the load balancer, or those of several nodes, nearest first. */
+  nodes: readonly string[];
+  /** The key from `oncekey token backend`. Never ship it in an app. */
+  backendKey?: string;
+  /** Returns the user's access token: a cached one, unless `refresh` is set. */
+  token?(request: { refresh: boolean }): string | Promise<string>;
+  /** The deadline of a request. The default is 30 seconds, and up to five minutes for a device on a slow link. */
+  timeoutMs?: number;
+  /** Sends requests that have an access key, over connections that never carry the user's token. */
+  anonymousFetch?: Request["fetch"];
+}
+
+/** Pass an `idempotencyKey` if you may repeat the call within ten minutes. The default is a random one. */
+export type CallOptions = { idempotencyKey?: string } & Pick<Request, "signal" | "signer">;
+/** With the other user's `accessKey`, a request is anonymous. With `onBehalfOf`, it has that user's rate limits. */
+export type ReadOptions = CallOptions & { accessKey?: string; onBehalfOf?: string };
+export type FetchOptions = ReadOptions & { kinds?: string[]; devices?: readonly number[] };
+/** The epoch rises when the cluster is restored from a backup. */
+export type Reply<T> = T & { epoch: number };
+export type Outcomes<T> = Map<string, T | RefusedError | UnavailableError>;
+
+const USERS_PER_REQUEST = 64;
+const TOKEN_TRIES = 3;
+
+/** The HTTP API with retries and failover. Calls fail with a {@link RefusedError} or an {@link UnavailableError}. */
+export class Client {
+  readonly #options: ClientOptions;
+  readonly #nodes: Nodes;
+
+  constructor(options: ClientOptions) {
+    if (options.nodes.length === 0 || !options.nodes.every((node) => /^https?:\/\/[^/?#@]+\/?$/.test(node))) {
+      throw new TypeError("`nodes` must list URLs without a path, such as https://keys.example");
+    }
+    checkRange("timeoutMs", options.timeoutMs, 1, CALL_MAX_MS);
+    this.#options = options;
+    this.#nodes = new Nodes(options.nodes.map((node) => new URL(node).origin));
+  }
+
+  /** Publishes keys atomically. It registers an unknown device, and skips keys that the cluster knows. */
+  async publish(user: string, device: number, keys: wire.Keys, options?: CallOptions): Promise<Reply<wire.Published>> {
+    const path = `${devicePath(user, device)}/keys`;
+    return this.call({ method: "POST", path, body: JSON.stringify(keys), expects: "added" }, options);
+  }
+
+  async count(user: string, device: number, options?: CallOptions): Promise<Reply<wire.Counts>> {
+    return this.call({ method: "GET", path: `${devicePath(user, device)}/keys`, expects: "pools" }, options);
+  }
+
+  /** Takes a one-time prekey of each of the `kinds`, by default `x25519`, from each device or those in `devices`. */
+  async fetchBundles(user: string, options: FetchOptions = {}): Promise<Reply<wire.Fetched>> {
+    const devices = options.devices && [...new Set(options.devices)].sort((a, b) => a - b);
+    const body = JSON.stringify({ kinds: options.kinds, devices });
+    return this.call({ method: "POST", path: `${userPath(user)}/bundles`, body, expects: "bundles" }, options);
+  }
+
+  /** Removes a device. It also succeeds if there is none. */
+  async remove(user: string, device: number, options?: CallOptions): Promise<void> {
+    await this.call({ method: "DELETE", path: devicePath(user, device), expects: "no content" }, options);
+  }
+
+  fetchBundlesOfMany(users: readonly string[], given?: Omit<FetchOptions, "devices">): Promise<Outcomes<wire.Fetched>> {
+    const options = { ...given, idempotencyKey: given?.idempotencyKey ?? crypto.randomUUID() };
+    const bodyOf = (batch: string[]) => ({ kinds: options.kinds, users: batch.map((user) => ({ user })) });
+    return this.#inBatches("/v1/bundles", users, bodyOf, (user) => this.fetchBundles(user, options), options);
+  }
+
+  /** Lists a user's devices, and takes no keys. */
+  async readUser(user: string, options?: ReadOptions): Promise<Reply<wire.User>> {
+    return this.call({ method: "GET", path: userPath(user), expects: "devices" }, options);
+  }
+
+  readUsers(users: readonly string[], options: ReadOptions = {}): Promise<Outcomes<wire.User>> {
+    const bodyOf = (batch: string[]) => ({ users: batch });
+    return this.#inBatches("/v1/users", users, bodyOf, (user) => this.readUser(user, options), options);
+  }
+
+  /** Each user has an outcome, because one user's failure must not lose the keys that were taken for the others. */
+  async #inBatches<T>(
+    path: string,
+    users: readonly string[],
+    bodyOf: (batch: string[]) => object,
+    askAlone: (user: string) => Promise<T>,
+    options: ReadOptions,
+  ): Promise<Outcomes<T>> {
+    if ("accessKey" in options) throw new TypeError("an access key belongs to one user; ask for each user separately");
+    const outcomes: Outcomes<T> = new Map();
+    const rest = [...new Set(users)];
+    let outage: UnavailableError | undefined;
+    while (rest.length > 0) {
+      const batch = rest.splice(0, USERS_PER_REQUEST);
+      const request: Request = { method: "POST", path, body: JSON.stringify(bodyOf(batch)), expects: "results" };
+      const reply = outage ?? (await this.call<{ results: wire.Result[] }>(request, options).catch(asOutcome));
+      if (reply instanceof UnavailableError) outage = reply;
+
+      const settle = async (user: string) => {
+        // One invalid name is enough for a node to refuse the whole batch.
+        if (isRefusal(reply, "malformed_json", "invalid_body", "body_too_large")) return askAlone(user);
+        if (reply instanceof Error) return reply;
+        const { problem, fetched, found } = reply.results.find((result) => result.user === user) ?? {};
+        if (problem && !isRetryable(problem) && problem.code !== "reply_too_large") return new RefusedError(problem);
+        return ((fetched ?? found) as T) ?? askAlone(user);
+      };
+      const settled = await Promise.all(batch.map((user) => settle(user).catch(asOutcome)));
+      batch.forEach((user, index) => outcomes.set(user, settled[index]!));
+    }
+    return outcomes;
+  }
+
+  /** @internal */
+  async call<T>(request: Request, options: ReadOptions = {}): Promise<Reply<T>> {
+    const { backendKey, token, timeoutMs, anonymousFetch } = this.#options;
+    const { signal, signer, onBehalfOf, idempotencyKey = crypto.randomUUID() } = options;
+    const retryUntil = performance.now() + (timeoutMs ?? 30_000);
+    const deadline = { retryUntil, allowsSlowLink: !backendKey && !timeoutMs };
+    const headers: Record<string, string> = { "content-type": "application/json" };
+    if (request.method !== "GET") headers["idempotency-key"] = headerValue("idempotencyKey", idempotencyKey);
+    if (onBehalfOf !== undefined) headers["oncekey-on-behalf-of"] = encodeUser(onBehalfOf);
+
+    // An access key that is `undefined` by mistake must not lead to a request with the token.
+    const isAnonymous = "accessKey" in options;
+    if (isAnonymous && !anonymousFetch) throw new TypeError("an access key needs the option `anonymousFetch`");
+    if (isAnonymous) headers["oncekey-access-key"] = headerValue("accessKey", options.accessKey);
+    else if (backendKey) headers.authorization = `Bearer ${headerValue("backendKey", backendKey.trim())}`;
+    const fetch = isAnonymous ? anonymousFetch : undefined;
+
+    for (let tries = 1; ; tries++) {
+      if (token && !isAnonymous) {
+        const getToken = async () => ({ token: await token({ refresh: tries > 1 }) });
+        const retried = getToken()
+          .catch(getToken)
+          .catch((cause) => Promise.reject(new UnavailableError(cause)));
+        const result = await wait(retryUntil - performance.now(), signal, retried);
+        if (!result) throw new UnavailableError(new Error("the function `token` has not returned in time"));
+        headers.authorization = `Bearer ${headerValue("token", result.token)}`;
+      }
+      const { value, epoch } = await this.#nodes.send({ ...request, headers, fetch, signal, signer }, deadline);
+      if (!(value instanceof RefusedError)) return { ...(value as T), epoch };
+      if (!token || !value.code.startsWith("token_") || tries === TOKEN_TRIES) throw value;
+    }
+  }
+}
+
+export function devicePath(user: string, device: number): string {
+  return `${userPath(user)}/devices/${encodeURIComponent(device)}`;
+}
+
+function userPath(user: string): string {
+  // Dots would lead to another path, and a lone surrogate has no encoding.
+  if (!/^\.{0,2}$|\p{Surrogate}/u.test(user)) return `/v1/users/${encodeUser(user)}`;
+  const detail = 'the name of a user must be valid Unicode, and not empty, "." or ".."';
+  throw new RefusedError({ status: 400, code: "malformed_path", detail });
+}
+
+/** The error of `Headers` would quote the secret. */
+function headerValue(option: string, value: unknown): string {
+  if (typeof value === "string" && /^[!-~]+$/.test(value)) return value;
+  throw new TypeError(`\`${option}\` must be a string of visible ASCII characters`);
+}
+
+function asOutcome(error: unknown): RefusedError | UnavailableError {
+  if (error instanceof RefusedError || error instanceof UnavailableError) return error;
+  throw error;
+}
+
+export function checkRange(option: string, value: number | undefined, min: number, max: number): void {
+  if (value === undefined || (Number.isInteger(value) && value >= min && value <= max)) return;
+  throw new TypeError(`\`${option}\` must be a whole number from ${min} to ${max}`);
+}
