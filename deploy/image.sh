@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds the image of a node: deploy/image.sh [TAG]
+# Builds the image of a node from an optimised or an existing program: deploy/image.sh [TAG]
 #
 #   BASE=…      the base image; the default is in the Dockerfile
 #   ONCEKEY=…   an existing build of `oncekey`; without it, deploy/build.sh makes one
@@ -13,5 +13,6 @@ trap 'rm -rf "$context"' EXIT
 if [ -n "${ONCEKEY:-}" ]; then cp "$ONCEKEY" "$context/oncekey"; else deploy/build.sh "$context/oncekey"; fi
 mkdir "$context/data" "$context/licenses"
 cp LICENSE-* ${NOTICES:+"$NOTICES"} "$context/licenses"
-cp deploy/Dockerfile "$context"
-docker build --network none ${BASE:+--build-arg "BASE=$BASE"} --tag "$tag" "$context"
+# The context takes the place of the stage that compiles. --build-context would need Docker 23.
+sed -e '/ AS source$/,/^$/d' -e 's|--from=source \(.*\)/out/|\1|' Dockerfile > "$context/Dockerfile"
+docker build --network none --target node ${BASE:+--build-arg "BASE=$BASE"} --tag "$tag" "$context"

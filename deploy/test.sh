@@ -68,6 +68,12 @@ for id in 1 2 3; do
     | grep -qx 'true 10001:10001 \[ALL\]'
 done
 say "each without root, without capabilities, on a read-only file system"
+key=$(cat deploy/compose/secrets/backend.key)
+for id in 1 2 3; do
+  curl --silent --cacert deploy/compose/secrets/ca.pem --header "Authorization: Bearer $key" \
+    "https://localhost:808$id/v1/users/nobody" | grep -q unknown_user
+done
+say "a backend on this machine reaches each of them"
 
 compose run --rm load > "$folder/load.log" &
 load=$!

@@ -1,9 +1,13 @@
 # A cluster of three nodes in three regions, for development:
 #
-#   deploy/image.sh && deploy/compose/setup.sh
-#   docker-compose -f deploy/compose/compose.yaml up -d
+#   docker build --tag oncekey . && deploy/compose/setup.sh
+#   docker compose -f deploy/compose/compose.yaml up -d
+#
+# This machine reaches the nodes at https://localhost:8081 to 8083, with secrets/ca.pem and secrets/backend.key.
+# To put load on them:
+#
 #   cargo build --release -p oncekey-bench
-#   docker-compose -f deploy/compose/compose.yaml run --rm load
+#   docker compose -f deploy/compose/compose.yaml run --rm load
 #
 # Clients reach each node over the network of its region, and the nodes reach each other over `wan`. `load`
 # fetches one-time prekeys. It exits with 0 only if each went to one client, even if you kill a node meanwhile.
@@ -18,6 +22,9 @@ x-container: &container
 
 x-node: &node
   <<: *container
+  command: [serve, --config, /etc/oncekey/node.toml]
+  healthcheck:
+    test: [CMD, /usr/bin/oncekey, health, --config, /etc/oncekey/node.toml]
   # Allow 20 seconds more than http.drain_timeout_ms.
   stop_grace_period: 30s
 
@@ -29,6 +36,8 @@ services:
       ONCEKEY_NODE_REGION: eu
       ONCEKEY_ADVERTISE_PEER: node-1:7080
       ONCEKEY_ADVERTISE_PUBLIC: https://node-1:8080
+      ONCEKEY_AUTH_BACKEND_KEYS: ${ONCEKEY_AUTH_BACKEND_KEYS:-[]}
+    ports: ["127.0.0.1:8081:8080"]
     networks: [eu, wan]
     volumes:
       - node-1:/var/lib/oncekey
@@ -45,6 +54,8 @@ services:
       ONCEKEY_NODE_REGION: us
       ONCEKEY_ADVERTISE_PEER: node-2:7080
       ONCEKEY_ADVERTISE_PUBLIC: https://node-2:8080
+      ONCEKEY_AUTH_BACKEND_KEYS: ${ONCEKEY_AUTH_BACKEND_KEYS:-[]}
+    ports: ["127.0.0.1:8082:8080"]
     networks: [us, wan]
     volumes:
       - node-2:/var/lib/oncekey
@@ -61,6 +72,8 @@ services:
       ONCEKEY_NODE_REGION: ap
       ONCEKEY_ADVERTISE_PEER: node-3:7080
       ONCEKEY_ADVERTISE_PUBLIC: https://node-3:8080
+      ONCEKEY_AUTH_BACKEND_KEYS: ${ONCEKEY_AUTH_BACKEND_KEYS:-[]}
+    ports: ["127.0.0.1:8083:8080"]
     networks: [ap, wan]
     volumes:
       - node-3:/var/lib/oncekey

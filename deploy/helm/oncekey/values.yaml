@@ -29,8 +29,9 @@ config:
   cluster:
     name: oncekey
   auth:
-    # Required: the issuer of your account system's tokens.
-    issuer: ""
+    # Set at least one of these: the hashes that `oncekey token backend` prints, or the issuer of your users' tokens.
+    # backend_keys: [HASH]
+    # issuer: https://accounts.example.org
     audience: oncekey
   storage:
     # Under attack, a node can take another 5 GiB. Both must fit into `resources.limits.memory`.
