@@ -53,8 +53,8 @@ pub(crate) fn parse_bundle(owner: &Device, fetched: oncekey_api::bundle::Bundle)
         signed_prekey: SignedPreKey {
             id: signed.id,
             key: SignedPreKeyPublic::from_bytes(&signed.key.0).unwrap(),
-            created: signed.created,
-            expires: signed.expires,
+            created: signed.created.unwrap(),
+            expires: signed.expires.unwrap(),
             min_suite: Suite::Pqxdh,
             signature: signature(&signed.signature),
         },

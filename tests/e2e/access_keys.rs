@@ -161,7 +161,7 @@ async fn forwarding(cluster: &Cluster, owner: &Client) -> Result<HttpTransport> 
 
 async fn put(through: &HttpTransport, owner: &Client, key: &AccessKey, version: u64) -> Result<()> {
     let (user, now) = (owner.user(), TimestampMs(0).plus(SystemTime::UNIX_EPOCH.elapsed()?));
-    let put = PutAccessKey { version, hash: key.hash_for(user), registration: None };
+    let put = PutAccessKey { version, hash: key.hash_for(user) };
     let (path, body) = (path::access_key(user, DeviceId(1)), serde_json::to_vec(&put)?);
     let credentials = Credentials::Signature(owner.export()?.device.signer(now));
     let call = Call::new(Method::Put, path, body.into(), credentials);

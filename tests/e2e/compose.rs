@@ -20,6 +20,8 @@ async fn every_service_lacks_privileges_and_has_a_command_that_the_program_knows
     for (name, service) in services {
         ensure!(service["read_only"] == true && service["cap_drop"][0] == "ALL", "{name}");
         ensure!(service["security_opt"][0] == "no-new-privileges:true", "{name}");
+        let port = service["ports"][0].as_str().unwrap_or_default();
+        ensure!(port.starts_with("127.0.0.1:") == name.starts_with("node-"), "{name}");
     }
     let services = services.values().filter(|service| service["entrypoint"].is_null());
     let commands: Vec<_> = services.filter_map(|service| service["command"].as_array()).collect();

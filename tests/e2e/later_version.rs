@@ -157,13 +157,10 @@ async fn the_client_library_ignores_what_it_does_not_know() -> Result<()> {
 async fn the_commands_of_operators_ignore_what_they_do_not_know() -> Result<()> {
     let (cluster, dir) = (small().nodes(1).start().await?, tempfile::tempdir()?);
     let later = proxy(cluster.admin(NodeId(1))).await?;
-    let [place, devices] =
-        ["backups", "devices"].map(|it| dir.path().join(it).display().to_string());
-    let key = json!({ "kind": "ed25519", "key": "iojj3XQJ8ZX9UtstPLpdcspnCb8dlBIb83SIAbQPb1w" });
-    std::fs::write(
-        &devices,
-        json!({ "user": "bob", "device": 1, "identity_key": key }).to_string(),
-    )?;
+    let place = dir.path().join("backups").display().to_string();
+    let devices = dir.path().join("devices").display().to_string();
+    let lines = include_str!("fixtures/devices.jsonl");
+    std::fs::write(&devices, lines.lines().next().unwrap_or_default())?;
     succeeds(&["import", &devices, "--admin", &later]).await?;
     succeeds(&["cluster", "split", "--shards", "3", "--admin", &later]).await?;
     let status = program::status(&later).await?;

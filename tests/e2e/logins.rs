@@ -5,7 +5,10 @@ use std::sync::Arc;
 use anyhow::{Context, Result, ensure};
 use axum::{Router, response::Html};
 use hyper::{Method, StatusCode};
-use oncekey_admin::http::{Http, Reply};
+use oncekey_admin::{
+    backend_key::BackendKey,
+    http::{Http, Reply},
+};
 use oncekey_api::{header, path};
 use oncekey_client::http::{HttpConfig, HttpTransport, Token};
 use oncekey_harness::Cluster;
@@ -44,19 +47,24 @@ async fn fetch(endpoint: &str, token: &str, on_behalf_of: Option<&str>) -> Resul
 #[ignore = "needs Node.js and oidc-provider"]
 async fn nodes_find_the_keys_of_a_provider_and_serve_its_users_and_their_backend() -> Result<()> {
     let mut provider = Provider::start().await?;
-    let cluster = provider.trusted_by(small()).start().await?;
+    let backend = BackendKey::generate();
+    let cluster =
+        provider.trusted_by(small()).set("auth.backend_keys", backend.hash()).start().await?;
     publish(&cluster, &mut provider).await?;
     let [one, two, three] = [1, 2, 3].map(|node| cluster.endpoint(NodeId(node)));
 
-    let (alice, backend) =
-        (provider.user_token("alice").await?, provider.program_token("oncekey:backend").await?);
-    let first: Value = fetch(&one, &backend, Some("alice")).await?.parse()?;
+    let alice = provider.user_token("alice").await?;
+    let first: Value = fetch(&one, backend.expose(), Some("alice")).await?.parse()?;
     let retry: Value = fetch(&two, &alice, None).await?.parse()?;
-    let carols: Value = fetch(&three, &backend, Some("carol")).await?.parse()?;
+    let carols: Value = fetch(&three, backend.expose(), Some("carol")).await?.parse()?;
     ensure!(retry["repeated"] == true && retry["bundles"] == first["bundles"], "{retry}");
     ensure!(carols["repeated"] == false && carols["bundles"] != first["bundles"], "{carols}");
     let refused = fetch(&one, &alice, Some("carol")).await?;
     ensure!(refused.status == StatusCode::FORBIDDEN, "{}", refused.text());
+
+    let erasing: Token = provider.program_token("oncekey:erase").await?.parse()?;
+    let http = Http::default().authorized(Some(erasing.bearer()?));
+    http.request(Method::DELETE, &format!("{one}/v1/users/carol")).await?.expect_success()?;
 
     provider.rotate().await?;
     let renewed = provider.user_token("alice").await?;

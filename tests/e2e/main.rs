@@ -19,7 +19,6 @@ mod formation;
 mod formats;
 #[cfg(target_os = "linux")]
 mod growth;
-mod imported;
 mod interop;
 #[cfg(target_os = "linux")]
 mod kubernetes;

@@ -1,6 +1,6 @@
 //! Backups go to a real server of S3, SeaweedFS, and come back from it.
 
-use std::{ffi::OsStr, fs, path::Path, process::Command, time::UNIX_EPOCH};
+use std::{ffi::OsStr, fs, path::Path, process::Command};
 
 use anyhow::{Context, Result, bail, ensure};
 use hyper::Method;
@@ -12,7 +12,7 @@ use oncekey_local::{
     ports::Port,
     wait::{self, Seen},
 };
-use oncekey_types::{NodeId, UnixSeconds};
+use oncekey_types::NodeId;
 use serde_json::json;
 
 use crate::support::{LIMIT, file, program::succeeds, server};
@@ -65,14 +65,11 @@ async fn backups_in_a_bucket_are_taken_pruned_verified_and_restored() -> Result<
     cluster.finish().await
 }
 
-/// Imports the users, and returns the last. libsignal signs neither names nor times, so all can have the same keys.
+/// Imports the users, and returns the last. libsignal does not sign names, so all can have the same keys.
 async fn import_users(admin: &str, dir: &Path) -> Result<Device> {
     let devices = fs::read_to_string(file("tests/e2e/fixtures/devices.jsonl"))?;
     let mut device: Device = serde_json::from_str(devices.lines().next().unwrap_or_default())?;
-    let signed = device.signed_prekey.as_mut().context("the first device is not of libsignal")?;
-    let now = UNIX_EPOCH.elapsed()?.as_secs();
-    (signed.created, signed.expires) = (UnixSeconds(now), UnixSeconds(now + 86_400));
-    device.pools.clear();
+    device.pools.iter_mut().for_each(|pool| pool.one_time_prekeys.clear());
     let mut lines = Vec::new();
     for number in 0..USERS {
         device.user = format!("{number:0255}").parse()?;

@@ -76,9 +76,12 @@ pub(crate) fn typescript() -> Result<NotRun> {
 }
 
 pub(crate) fn openapi() -> Result<NotRun> {
-    require(&["schemathesis", "openapi-python-client"])?;
+    require(&["schemathesis", "openapi-generator-cli", "java", "go"])?;
+    let unformatted = command("gofmt -l deploy docs tests/external").read()?;
+    ensure!(unformatted.is_empty(), "the format differs; run `gofmt -w` on {unformatted}");
+
     command("cargo build --locked").run()?;
-    command("bash tests/external/python_client.sh").run()?;
+    command("python3 -B tests/external/generated_clients").run()?;
     command("bash tests/external/schemathesis.sh").run()?;
     Ok(Vec::new())
 }

@@ -83,7 +83,7 @@ const TASKS: &[Task] = &[
     Task { name: "wasm", run: packages::npm::compile_and_lint,
         about: "Compile the client library for WebAssembly, and run clippy on it" },
     Task { name: "openapi", run: checks::openapi,
-        about: "Try a node with a client and with requests that are generated from its OpenAPI description" },
+        about: "Try nodes with clients and requests that are generated from the OpenAPI description" },
     Task { name: "tlog", run: checks::tlog,
         about: "Check the transparency log with a witness and readers that others wrote" },
     Task { name: "dependencies", run: checks::dependencies,

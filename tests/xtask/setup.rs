@@ -54,6 +54,9 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("python3", "python3-venv"),
 ];
 
+/// Where Debian puts the PostgreSQL driver that the example backend in Go uses.
+const GO_POSTGRES_DRIVER: &str = "/usr/share/gocode/src/github.com/lib/pq";
+
 const EXTRA_PROGRAMS: &[(&str, &str)] = &[("qemu-aarch64", "qemu-user"), ("readelf", "binutils")];
 
 /// The version of Rust that is taken from conda-forge. Libraries work only with the compiler of their own version.
@@ -65,6 +68,9 @@ pub(crate) fn run() -> Result<NotRun> {
         let mut packages = missing_packages(PROGRAMS);
         if !kotlin::jna().exists() {
             packages.push("libjna-java");
+        }
+        if !Path::new(GO_POSTGRES_DRIVER).exists() {
+            packages.push("golang-github-lib-pq-dev");
         }
         debian_packages(&packages)?;
         servers()?;
@@ -80,7 +86,7 @@ pub(crate) fn run() -> Result<NotRun> {
     conda(KOTLIN)?.args(["--no-deps", "kotlin=2.3.20"]).run()?;
     conda(TOOLS)?
         .args(["--no-deps", "gradle=9.3.1", "actionlint=1.7.12", "cargo-llvm-cov=0.8.5"])
-        .args(["mdbook=0.5.2", "mdbook-mermaid=0.17.0", "lychee=0.23.0"])
+        .args(["mdbook=0.5.2", "mdbook-mermaid=0.17.0", "lychee=0.23.0", "go=1.26.3"])
         .run()?;
     // Each of these two has only one source, which a machine behind a package mirror does not reach.
     if libraries_of(Path::new("rustc"), MICROCONTROLLER).is_none()

@@ -15,7 +15,7 @@ pub(crate) const VENV: &str = "target/venv";
 /// The folder into which `setup` installs the compiler of Kotlin.
 pub(crate) const KOTLIN: &str = "target/kotlin";
 
-/// The folder into which `setup` installs Gradle, actionlint and cargo-llvm-cov.
+/// The folder into which `setup` installs Go, Gradle, actionlint and cargo-llvm-cov.
 pub(crate) const TOOLS: &str = "target/tools";
 
 /// How the variables begin in which `cargo run` describes this crate. The build script of ring watches some of them,

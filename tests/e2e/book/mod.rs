@@ -1,5 +1,7 @@
 //! Runs the commands of the book in a shell, as written except for addresses, paths and placeholders.
 
+mod container;
+mod import;
 mod operate;
 mod page;
 mod shell;
@@ -40,7 +42,8 @@ fn pages_in(folder: &str) -> Result<Vec<String>> {
 
 #[test]
 fn every_command_of_the_book_is_run_by_a_test_or_says_why_not() -> Result<()> {
-    let mut tested = vec![tutorial::README, tutorial::TUTORIAL];
+    let mut tested = vec![tutorial::README, tutorial::TUTORIAL, tutorial::HTTP_API];
+    tested.push(import::PAGE);
     tested.extend(operate::CLUSTER_PAGES);
     tested.extend(operate::USER_PAGES);
     for (page, test) in RUN_ELSEWHERE {

@@ -98,7 +98,7 @@ fn log_in(shell: &mut Shell, cluster: &Cluster) -> Result<()> {
     shell.export("ONCEKEY_CERTIFICATE", "operator.pem");
     shell.export("ONCEKEY_OPERATOR_KEY_FILE", "operator.jwk");
     shell.export("CURL_CA_BUNDLE", "ca.pem");
-    shell.export("BACKEND_TOKEN", token(cluster, "backend", "oncekey:backend")?);
+    shell.export("ONCEKEY_BACKEND_KEY", cluster.backend_key().context("no backend key")?);
     shell.export("TOKEN", token(cluster, "alice", "")?);
     shell.export("KEY_FROM_ALICES_APP", "first");
     Ok(())
@@ -136,6 +136,7 @@ async fn the_commands_for_users_and_backups_succeed() -> Result<()> {
         register(&shell, &old, user, user).await?;
     }
 
+    shell.run(&page.script("token backend")?).await?;
     shell.expect(&page.script("users/nobody")?, "unknown_user").await?;
     shell.expect(&page.script("On-Behalf-Of")?, r#""status":"issued""#).await?;
     shell.expect(&page.script("user show")?, "bob").await?;

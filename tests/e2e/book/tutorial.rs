@@ -1,4 +1,4 @@
-//! Follows the README's fetch and then the tutorial on the same cluster, and compares what they print.
+//! Follows the pages that use `oncekey dev`, and compares what their commands print.
 
 use std::fs;
 
@@ -15,6 +15,7 @@ use crate::support::{LIMIT, installed};
 
 pub(super) const README: &str = "README.md";
 pub(super) const TUTORIAL: &str = "docs/start.md";
+pub(super) const HTTP_API: &str = "docs/reference/http-api.md";
 
 /// The base port that the pages assume.
 const WRITTEN_BASE_PORT: u16 = 8700;
@@ -22,7 +23,7 @@ const WRITTEN_BASE_PORT: u16 = 8700;
 const OFFSETS: [u16; 9] = [1, 2, 3, 11, 12, 13, 21, 22, 23];
 
 /// Finds a base port with free ports above it. They are below the range from which other tests get theirs.
-fn free_base_port() -> Result<u16> {
+pub(super) fn free_base_port() -> Result<u16> {
     let candidates = (0..100).map(|_| 10_000 + rand::random::<u16>() % 200 * 100);
     for base in candidates {
         if OFFSETS.iter().all(|offset| Port::exactly(base + offset).is_ok()) {
@@ -42,7 +43,11 @@ fn with_ports(script: &str, base: u16) -> String {
 }
 
 /// Starts `oncekey dev`, and returns it with the process id that it prints for node 1.
-async fn start_cluster(shell: &Shell, script: &str, base: u16) -> Result<(Process, String)> {
+pub(super) async fn start_cluster(
+    shell: &Shell,
+    script: &str,
+    base: u16,
+) -> Result<(Process, String)> {
     let log = shell.file("dev.log");
     let script = format!("exec {} --base-port {base}", script.trim());
     let mut dev = Process::spawn(shell.command(&script), &log)?;
@@ -55,6 +60,38 @@ async fn start_cluster(shell: &Shell, script: &str, base: u16) -> Result<(Proces
     let line = printed.lines().find(|line| line.trim_start().starts_with("node 1 "));
     let (_, pid) = line.and_then(|line| line.split_once("process ")).context("no process id")?;
     Ok((dev, pid.to_owned()))
+}
+
+/// Runs the page's blocks in one shell, because they share variables, and checks their output.
+async fn run_examples(shell: &Shell, page: &Page, base: u16) -> Result<()> {
+    let mut script = String::new();
+    for (index, example) in page.examples.iter().enumerate() {
+        let commands = with_ports(&example.script, base);
+        script += &format!("{{\n{commands}}} > output-{index}\n");
+    }
+    shell.run(&script).await?;
+
+    for (index, example) in page.examples.iter().enumerate() {
+        example.check_output(&fs::read_to_string(shell.file(&format!("output-{index}")))?)?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs curl and jq"]
+async fn the_four_calls_print_what_the_page_shows() -> Result<()> {
+    installed("curl")?;
+    installed("jq")?;
+    let mut page = Page::read(HTTP_API)?;
+    let base = free_base_port()?;
+    let shell = Shell::new()?;
+    let (mut dev, _) = start_cluster(&shell, &page.script("oncekey dev ")?, base).await?;
+
+    let outcome = run_examples(&shell, &page, base).await;
+
+    dev.signal(Signal::INT)?;
+    dev.wait(LIMIT).await?;
+    outcome
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -70,16 +107,10 @@ async fn the_readme_and_the_tutorial_print_what_they_show() -> Result<()> {
     let (mut dev, pid) = start_cluster(&shell, &page.script("oncekey dev ")?, base).await?;
     let status = with_ports(&page.script("cluster status")?, base);
 
-    // The blocks share variables and a function, so one shell runs them all.
-    let mut script = String::new();
-    for (index, example) in page.examples.iter().enumerate() {
-        let commands = with_ports(&example.script, base).replace("PID", &pid);
-        script += &format!("{{\n{commands}}} > output-{index}\n");
+    for example in &mut page.examples {
+        example.script = example.script.replace("PID", &pid);
     }
-    shell.run(&script).await?;
-    for (index, example) in page.examples.iter().enumerate() {
-        example.check_output(&fs::read_to_string(shell.file(&format!("output-{index}")))?)?;
-    }
+    run_examples(&shell, &page, base).await?;
 
     // The exit code 7 means that there are alarms.
     let reports_loss =

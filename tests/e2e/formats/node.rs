@@ -13,6 +13,7 @@ use oncekey_api::{
     backup::Plan,
     bundle::{Bundle, Fetched},
     import::{Device, Imported},
+    keys::{PreKey, Published},
     path,
     user::User,
 };
@@ -24,7 +25,10 @@ use oncekey_local::{
     ports::Port,
     wait::{self, Seen},
 };
-use oncekey_types::{NodeId, OneTimePreKeyId, Seq, key::OneTimePreKey};
+use oncekey_types::{
+    NodeId, Seq,
+    key::{KemPreKey, OneTimePreKey, SignedPreKey},
+};
 use serde_json::{Value, json};
 
 use crate::support::{LIMIT, program::succeeds};
@@ -61,6 +65,7 @@ pub(super) async fn reopen(dir: &Path) -> Result<Cluster> {
 pub(super) async fn begin(cluster: &Cluster, dir: &Path) -> Result<()> {
     for device in devices(dir)? {
         import(cluster, &device).await?.expect_success()?;
+        publish_again(cluster, &device, "first").await?.expect_success()?;
         fetch(cluster, &device, 0).await?;
     }
     erase(cluster, dir, ERASED[0]).await
@@ -96,23 +101,32 @@ async fn check_device(cluster: &Cluster, device: &Device) -> Result<()> {
     for number in [2, 0, 1, 3] {
         let bundle = fetch(cluster, device, number).await?;
         for (pool, got) in device.pools.iter().zip(&bundle.one_time_prekeys) {
-            let expected = pool.one_time_prekeys.get(number).or(pool.last_resort.as_ref());
-            ensure!(got.prekey.as_ref() == expected, "fetch {number} gets {got:?}");
+            let last_resort = pool.last_resort.as_ref().filter(|_| pool.kind.is_key_package());
+            let expected = pool.one_time_prekeys.get(number).or(last_resort);
+            let prekey = got.prekey.clone().map(as_published);
+            ensure!(prekey.as_ref() == expected, "fetch {number} gets {got:?}");
         }
     }
-    let registration = fetch(cluster, device, 3).await?.registration;
-    let owner = Claims { device: Some(device.device), ..Claims::new(device.user.as_str()) };
-    let path = path::one_time_prekeys(&device.user, device.device);
-    for pool in &device.pools {
-        let used = OneTimePreKey { id: OneTimePreKeyId(9), ..pool.one_time_prekeys[0].clone() };
-        let upload = json!({
-            "seq": 9, "registration": registration, "kind": pool.kind, "one_time_prekeys": [used],
-        });
-        let (http, url) = caller(cluster, &owner, &path)?;
-        let problem = http.json(Method::POST, &url, &[], &upload).await?.problem()?;
-        ensure!(problem.code == Code::InvalidKey, "a used key gets {problem}");
+
+    let Published { added, .. } = publish_again(cluster, device, "later").await?.parse()?;
+    ensure!(added == 0, "used keys are accepted again");
+    // The reply to a retry has the counts of its first attempt.
+    let Published { pools, .. } = publish_again(cluster, device, "first").await?.parse()?;
+    for (pool, counted) in device.pools.iter().zip(pools) {
+        ensure!(counted.count as usize == pool.one_time_prekeys.len(), "a retry is forgotten");
     }
     Ok(())
+}
+
+async fn publish_again(cluster: &Cluster, device: &Device, idempotency_key: &str) -> Result<Reply> {
+    let owner = Claims { device: Some(device.device), ..Claims::new(device.user.as_str()) };
+    let (http, url) = caller(cluster, &owner, &path::keys(&device.user, device.device))?;
+    let body = json!({ "pools": device.pools });
+    http.json(Method::POST, &url, &[("idempotency-key", idempotency_key)], &body).await
+}
+
+fn as_published(OneTimePreKey { id, key, signature }: OneTimePreKey) -> PreKey {
+    PreKey { id: Some(id.0), key, signature }
 }
 
 pub(super) async fn check_backup(dir: &Path) -> Result<()> {
@@ -174,7 +188,14 @@ async fn fetch(cluster: &Cluster, device: &Device, number: usize) -> Result<Bund
     })
     .await?;
     ensure!(bundle.identity_key == device.identity_key);
-    ensure!(bundle.signed_prekey == device.signed_prekey);
+    if let Some(expected) = &device.signed_prekey {
+        let signed = bundle.signed_prekey.clone().context("the signed prekey is missing")?;
+        let SignedPreKey { id, key, signature, kem, .. } = signed;
+        ensure!(PreKey { id: Some(id.0), key, signature } == *expected);
+        let KemPreKey { id, key, signature } = kem.context("the last-resort prekey is missing")?;
+        let last_resort = PreKey { id: id.map(|id| id.0), key, signature };
+        ensure!(Some(last_resort) == device.pools[1].last_resort);
+    }
     ensure!(bundle.registration_id == device.registration_id);
     ensure!(bundle.one_time_prekeys.len() == kinds.len());
     Ok(bundle)

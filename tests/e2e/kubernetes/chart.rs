@@ -78,6 +78,7 @@ const MISTAKES: &[(&str, &str)] = &[
     ("--set=regions.eu.host=https://eu.example.org", "/regions/eu/host"),
     ("--set-json=regions.eu.networks=[]", "regions.eu.networks is not set"),
     ("--set=votingRegions={us,europe}", r#"votingRegions names "europe""#),
+    ("--set=config.auth.backend_keys={oncekey_backend_1}", "/config/auth/backend_keys"),
     ("--set=config.auth.issuer=", "/config/auth/issuer"),
     ("--set=config.raft.heartbeat=50", "config.raft.heartbeat is not a setting"),
     ("--set=config.http.heartbeat_ms=50", "config.http.heartbeat_ms is not a setting"),

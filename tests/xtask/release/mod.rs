@@ -25,7 +25,7 @@ use crate::{
 const CRATES: [&str; 8] =
     ["types", "x3dh", "tlog", "state-machine", "api", "trust", "http", "client"];
 /// What the program's archive takes from the repository.
-const BESIDE_THE_PROGRAM: &str = ":(glob)*.md docs deploy";
+const BESIDE_THE_PROGRAM: &str = ":(glob)*.md Dockerfile docs deploy";
 
 pub(crate) fn run() -> Result<NotRun> {
     let commit = clean_commit()?;

@@ -1,0 +1,5 @@
+module example.org/backend
+
+go 1.22
+
+require github.com/lib/pq v1.10.9
