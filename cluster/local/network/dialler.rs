@@ -39,23 +39,35 @@ type Ports = (u16, u16);
 #[derive(Debug, Default)]
 pub(super) struct Diallers {
     connections: BTreeMap<Ports, u32>,
-    listed: Option<Instant>,
+    /// When the last listings began, the latest first.
+    listed: [Option<Instant>; READS_MAX],
 }
 
 impl Diallers {
     /// The process that has opened the connection that was `accepted` at that time, if the last listing shows it.
     pub(super) fn known(&self, ports: Ports, accepted: Instant) -> Option<u32> {
         // In an older listing, another connection may have had these ports.
-        self.connections.get(&ports).copied().filter(|_| self.listed > Some(accepted))
+        self.connections.get(&ports).copied().filter(|_| self.listed[0] > Some(accepted))
     }
 
     /// Asks the system which of `processes` has opened a connection.
-    pub(super) fn find(&mut self, ports: Ports, processes: &[u32]) -> Option<u32> {
+    ///
+    /// All listings since it was `accepted` count as attempts. Otherwise, on a busy machine, the
+    /// searches for abandoned connections would delay new ones until those are abandoned, too.
+    pub(super) fn find(
+        &mut self,
+        ports: Ports,
+        accepted: Instant,
+        processes: &[u32],
+    ) -> Option<u32> {
         if !Path::new(SOCKETS).exists() {
             return find_with_lsof(ports.0, ports.1, processes);
         }
-        (0..READS_MAX).find_map(|_| {
-            self.listed = Some(Instant::now());
+
+        let attempts = self.listed.iter().filter(|began| **began > Some(accepted)).count();
+        (attempts..READS_MAX).find_map(|_| {
+            self.listed.rotate_right(1);
+            self.listed[0] = Some(Instant::now());
             self.connections = connections(processes);
             self.connections.get(&ports).copied()
         })
@@ -103,6 +115,17 @@ mod tests {
     use std::net::{TcpListener, TcpStream};
 
     use super::*;
+
+    #[test]
+    fn abandoned_connections_share_their_listings() {
+        let accepted = Instant::now();
+        let mut diallers = Diallers::default();
+        assert_eq!(diallers.find((1, 2), accepted, &[]), None);
+
+        let listed = diallers.listed;
+        assert_eq!(diallers.find((3, 4), accepted, &[]), None);
+        assert_eq!(diallers.listed, listed);
+    }
 
     #[test]
     #[ignore = "needs lsof"]

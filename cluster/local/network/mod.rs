@@ -287,7 +287,8 @@ impl Shared {
         let mut process = diallers.known(ports, accepted.into_std());
         if process.is_none() {
             let all = Vec::from_iter(processes.values().copied());
-            process = spawn_blocking(move || diallers.find(ports, &all)).await?;
+            process =
+                spawn_blocking(move || diallers.find(ports, accepted.into_std(), &all)).await?;
         }
         let node = processes.into_iter().find(|(_, it)| Some(*it) == process).map(|(node, _)| node);
         node.ok_or_else(|| io::Error::other("no node holds the connection"))
