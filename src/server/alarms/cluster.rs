@@ -372,11 +372,11 @@ fn of_report(view: &ClusterView, node: NodeId, report: &NodeReport) -> Vec<Alarm
         let detail = "clients are served, but more slowly; check the network between them";
         alarms.push(AlarmKind::PartialPartition.alarm(summary, detail));
     }
-    alarms.extend(of_disk(node, report.disk));
+    alarms.extend(of_disk(node, report.disk, report.shard_bytes.values().sum()));
     alarms
 }
 
-fn of_disk(node: NodeId, disk: DiskSpace) -> Option<Alarm> {
+fn of_disk(node: NodeId, disk: DiskSpace, live_bytes: u64) -> Option<Alarm> {
     let summary = format!("the disk of node {node} is nearly full");
     let detail = format!(
         "{} MiB are free; keep {} MiB free, because new keys are refused below {} MiB",
@@ -388,7 +388,11 @@ fn of_disk(node: NodeId, disk: DiskSpace) -> Option<Alarm> {
         let summary = format!("{summary}, so its shards refuse new keys");
         return Some(AlarmKind::DiskNearlyFull.alarm(summary, detail));
     }
-    (!disk.fits(0)).then(|| ticket(AlarmKind::DiskNearlyFull.alarm(summary, detail)))
+
+    // The node collects its garbage by itself, so that is no reason to call an operator.
+    let garbage_bytes = disk.state.saturating_sub(live_bytes);
+    let collected = DiskSpace { free: disk.free.saturating_add(garbage_bytes), ..disk };
+    (!collected.fits(0)).then(|| ticket(AlarmKind::DiskNearlyFull.alarm(summary, detail)))
 }
 
 fn of_group_alarm(view: &ClusterView, node: NodeId, reported: &GroupAlarmReport) -> Option<Alarm> {

@@ -90,12 +90,16 @@ impl ClusterView {
 
 #[test]
 fn a_disk_raises_a_ticket_from_80_percent_and_a_page_when_keys_are_refused() {
-    let severity_at = |percent: u64| {
+    let severity_at = |percent: u64, garbage_percent: u64| {
         let mut view = three_nodes();
         view.report(3).disk = oncekey_raft::DiskSpace::new(100 << 24, percent << 24);
+        view.report(3).shard_bytes = [(ShardId::FIRST, (percent - garbage_percent) << 24)].into();
         alarms(&view).first().map(|alarm| alarm.severity)
     };
-    assert_eq!([79, 81, 91].map(severity_at), [None, Some(Severity::Ticket), Some(Severity::Page)]);
+    assert_eq!(severity_at(79, 0), None);
+    assert_eq!(severity_at(81, 0), Some(Severity::Ticket));
+    assert_eq!(severity_at(83, 5), None);
+    assert_eq!(severity_at(91, 20), Some(Severity::Page));
 }
 
 #[test]
