@@ -74,6 +74,7 @@ async fn the_commands_that_change_a_cluster_succeed() -> Result<()> {
     cluster.kill(NodeId(3))?;
     let new = start_joining(&mut cluster).await?;
     shell.run(&page.script("cluster replace")?.replace("3 4", &format!("3 {new}"))).await?;
+    shell.run(&page.script("cluster replicas 5")?).await?;
 
     page.finish()?;
     cluster.finish().await
