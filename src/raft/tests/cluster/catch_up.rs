@@ -20,7 +20,7 @@ pub(crate) async fn expect_kept(cluster: &Cluster, node: NodeId, last: LogIndex)
     let node = &cluster.nodes[&node];
     let id = node.shard_of(&bob());
     let purged = cluster.wait("it purges", |_| shard(node, id).purged > last);
-    timeout(Duration::from_secs(2), purged).await.expect_err("the entries are purged");
+    assert!(timeout(Duration::from_secs(2), purged).await.is_err(), "the entries are purged");
 }
 
 /// Starts a node in a region of its own. It soon has every reason to purge, except the limit.
