@@ -22,7 +22,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
 static QUEUE: OnceLock<Queue> = OnceLock::new();
 
-/// From now on, a thread of its own writes what [`Stderr`] gets.
+/// From now on, a thread of its own writes what `Stderr` gets.
 pub fn never_block() -> io::Result<()> {
     thread::Builder::new().name("log".to_owned()).spawn(|| QUEUE.wait().copy_to(io::stderr()))?;
     QUEUE.get_or_init(Queue::default);
