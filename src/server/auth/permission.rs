@@ -54,7 +54,8 @@ pub(crate) enum Access {
     Events,
     /// The device in the path, with or without the user.
     Register,
-    /// The device in the path, another device of the user, or whoever may erase the user.
+    /// The device in the path, another device of the user, a backend, an operator, or a token with
+    /// the erase scope.
     Remove,
     /// Support or an operator.
     Support,

@@ -385,6 +385,7 @@ impl Round<'_> {
         let node = self.any_node()?;
         self.event("disk_full", Some(node), "");
         self.hosts.disk_of(node)?.fill_to_reserve()?;
+        // This is the duration of the fault, which the node must survive under load.
         tokio::time::sleep(Duration::from_secs(2)).await;
         ensure!(self.cluster.exit_status(node)?.is_none(), "node {node} stopped in its reserve");
 
