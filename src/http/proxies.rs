@@ -28,7 +28,7 @@ impl Proxies {
             .http(placeholder("HTTP_PROXY"))
             .https(placeholder("HTTPS_PROXY"))
             .no(variable("NO_PROXY"));
-        Self { valid: Matcher::from_env(), invalid: invalid.build() }
+        Self { valid: Matcher::from_env(), invalid: invalid.build_lossy() }
     }
 
     /// The proxy through which `node` is reached; `None` for a direct connection.
@@ -53,6 +53,5 @@ fn variable(name: &str) -> String {
 }
 
 fn is_invalid(proxy: &str) -> bool {
-    let parsed = Matcher::builder().all(proxy).build().intercept(&Uri::from_static("http://node"));
-    !proxy.is_empty() && parsed.is_none()
+    Matcher::builder().all(proxy).build_strict().is_err()
 }
