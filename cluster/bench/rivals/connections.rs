@@ -15,8 +15,8 @@ pub(super) trait Connect: Store + Sized {
     fn connect(port: u16, connections: usize) -> impl Future<Output = Result<Self>> + Send;
 }
 
-/// The connection with the fewest requests, so that a request does not queue behind another while a connection is idle.
-/// A request counts for as long as it holds the returned handle.
+/// The connection with the fewest requests, so that a request does not queue behind another while a
+/// connection is idle. A request counts for as long as it holds the returned handle.
 pub(super) fn least_busy<C>(connections: &[Arc<C>]) -> Result<Arc<C>> {
     let least = connections.iter().min_by_key(|connection| Arc::strong_count(connection));
     least.cloned().context("there is no connection")

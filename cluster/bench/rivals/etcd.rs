@@ -1,6 +1,7 @@
-//! etcd: three nodes, which sync every write before they acknowledge it. A fetch takes two round trips, because
-//! etcd cannot delete the first key of a range. One transaction reads the device and the first key of each pool, and another
-//! deletes these keys. If somebody else was faster, the fetch tries that pool again.
+//! etcd: three nodes, which sync every write before they acknowledge it. A fetch takes two round
+//! trips, because etcd cannot delete the first key of a range. One transaction reads the device and
+//! the first key of each pool, and another deletes these keys. If somebody else was faster, the
+//! fetch tries that pool again.
 //!
 //! The read is serializable: one node answers it without asking the others.
 //!

@@ -1,4 +1,5 @@
-//! Keys in the memory of the front. It shows what the front alone costs, which no store behind it can undercut.
+//! Keys in the memory of the front. It shows what the front alone costs, which no store behind it
+//! can undercut.
 
 use std::{
     collections::{HashMap, VecDeque},

@@ -1,7 +1,8 @@
 //! Stores that an operator might use instead of Oncekey.
 //!
-//! Each is started from nothing with three replicas, and gets the same requests as the nodes, through a [`front`] in a
-//! process of its own. The CPU time of the front counts as that of the store.
+//! Each is started from nothing with three replicas, and gets the same requests as the nodes,
+//! through a [`front`] in a process of its own. The CPU time of the front counts as that of the
+//! store.
 
 #[cfg(feature = "rivals")]
 mod connections;
@@ -39,16 +40,19 @@ use crate::usage::Meter;
 pub(crate) enum Rival {
     /// No store, disk or replica: what HTTPS and the checks alone cost.
     Memory,
-    /// Three nodes, which sync every write. They never compact their history, so that cost is missing.
+    /// Three nodes, which sync every write. They never compact their history, so that cost is
+    /// missing.
     #[cfg(feature = "rivals")]
     Etcd,
-    /// A primary and two standbys, one of which must have the change on disk. Each has 512 MB of shared buffers, while a
-    /// node has at most 256 MiB of cache. Checkpoints are up to 30 minutes apart, and one is forced only after publishing, so
-    /// the CPU time and the writes of a workload lack most of their cost.
+    /// A primary and two standbys, one of which must have the change on disk. Each has 512 MB of
+    /// shared buffers, while a node has at most 256 MiB of cache. Checkpoints are up to 30 minutes
+    /// apart, and one is forced only after publishing, so the CPU time and the writes of a workload
+    /// lack most of their cost.
     #[cfg(feature = "rivals")]
     Postgres,
-    /// A primary and two replicas, one of which must have received the change (WAIT 1). Each syncs its append-only file at
-    /// every write (appendfsync always) and never rewrites it, so that cost is missing.
+    /// A primary and two replicas, one of which must have received the change (WAIT 1). Each syncs
+    /// its append-only file at every write (appendfsync always) and never rewrites it, so that cost
+    /// is missing.
     #[cfg(feature = "rivals")]
     Redis,
     /// The same with a script that also keeps the answer for retries, as Oncekey does.

@@ -1,5 +1,5 @@
-//! PostgreSQL: a primary and two standbys. Each operation is one prepared statement. A fetch deletes the first row of
-//! each pool that nobody else has locked.
+//! PostgreSQL: a primary and two standbys. Each operation is one prepared statement. A fetch
+//! deletes the first row of each pool that nobody else has locked.
 //!
 //! `fsync` and `synchronous_commit` are on: a commit is on two disks before it is acknowledged.
 //! PostgreSQL refuses to run as root; then it runs as the user `postgres`.
@@ -37,7 +37,8 @@ pub(super) const SETTINGS: [&str; 13] = [
     "wal_level=replica",
     "max_wal_size=8GB",
     "checkpoint_timeout=30min",
-    // A plan never depends on the user, and must use the indexes although it is made while the tables are empty.
+    // A plan never depends on the user, and must use the indexes although it is made while the
+    // tables are empty.
     "plan_cache_mode=force_generic_plan",
     "enable_seqscan=off",
     "jit=off",
@@ -118,7 +119,8 @@ fn start_server(servers: &mut Servers, name: &str, port: u16) -> Result<()> {
     servers.start(name, server)
 }
 
-/// Brings the tables into the state of ones that have been there for long: vacuumed, analysed and written out.
+/// Brings the tables into the state of ones that have been there for long: vacuumed, analysed and
+/// written out.
 pub(super) async fn checkpoint(ports: &[u16]) -> Result<()> {
     let primary = *ports.first().context("there is no primary")?;
     session(primary).await?.batch_execute("VACUUM ANALYZE").await?;
@@ -221,7 +223,8 @@ fn columns(upload: &Upload) -> (Vec<i32>, Vec<&[u8]>) {
     upload.keys.iter().map(|key| (key.id.cast_signed(), &key.bytes[..])).unzip()
 }
 
-/// Selects the record of the device `$1`, and a key that it deletes from each of so many `pools`, from `$2` on.
+/// Selects the record of the device `$1`, and a key that it deletes from each of so many `pools`,
+/// from `$2` on.
 fn take_statement(pools: usize) -> String {
     let deletions = (2..pools + 2).map(|number| {
         format!(

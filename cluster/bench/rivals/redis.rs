@@ -1,8 +1,8 @@
-//! Redis: a primary and two replicas, each with an append-only file that is synced at every write. A pool is
-//! a list. Each operation is one round trip, and a write ends with `WAIT 1`.
+//! Redis: a primary and two replicas, each with an append-only file that is synced at every write.
+//! A pool is a list. Each operation is one round trip, and a write ends with `WAIT 1`.
 //!
-//! `WAIT 1` says that one replica has *received* the change. Whether it has synced it is not known before
-//! `WAITAOF` of Redis 7.2.
+//! `WAIT 1` says that one replica has *received* the change. Whether it has synced it is not known
+//! before `WAITAOF` of Redis 7.2.
 
 use std::{path::Path, process::Command, sync::Arc, time::Duration};
 

@@ -21,6 +21,10 @@ const CONNECTIONS: usize = 10;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The shortest that a node has here: `http.fetch_timeout_ms` and six round trips of 120 ms.
 const FETCH_TIMEOUT: Duration = Duration::from_millis(2720);
+/// A fetch that has waited longer for a connection might take a key just before its timeout.
+const QUEUE_TIMEOUT: Duration = Duration::from_millis(500);
+/// Long enough to connect to the farthest replica and to read from it.
+const REPLICA_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct Routing<S> {
     primary: watch::Receiver<Arc<Primary<S>>>,
@@ -72,7 +76,8 @@ impl<S: Connect> Store for Routing<S> {
         }
 
         for replica in &self.replicas {
-            if let Ok(Found { record: Some(record), .. }) = replica.read(fetch.device).await {
+            let found = timeout(REPLICA_TIMEOUT, replica.read(fetch.device)).await;
+            if let Ok(Ok(Found { record: Some(record), .. })) = found {
                 return Ok(Taken { record, keys: Vec::new() });
             }
         }
@@ -109,7 +114,7 @@ impl<S: Connect> Primary<S> {
             return self.store.take(fetch).await;
         }
 
-        let permit = Arc::clone(&self.permits).acquire_owned().await?;
+        let permit = timeout(QUEUE_TIMEOUT, Arc::clone(&self.permits).acquire_owned()).await??;
         let device = fetch.device.to_owned();
         let pools = fetch.pools.to_vec();
         let key = fetch.idempotency_key.to_owned();
