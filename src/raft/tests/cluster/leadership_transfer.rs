@@ -108,6 +108,24 @@ async fn leadership_stays_when_the_target_of_a_transfer_does_not_respond() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_deposed_leader_sends_no_heartbeat_with_its_successors_vote() {
+    let cluster = Cluster::start(1000).await;
+    let id = led_by(&cluster, LEADER).await;
+    submit(&cluster.nodes[&LEADER], register()).await;
+
+    // One poll asks a quorum to confirm the leader. The transfer goes on with that confirmation
+    // only when its target already leads.
+    let mut late_transfer = Box::pin(transfer(&cluster, id));
+    assert!((&mut late_transfer).now_or_never().is_none());
+    led_by(&cluster, TARGET).await;
+    late_transfer.await;
+
+    let successor = &cluster.nodes[&TARGET];
+    assert!(successor.faulted().now_or_never().is_none(), "the successor has crashed");
+    assert_eq!(issued(&submit(successor, fetch_command(1)).await), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_removal_whose_answer_is_lost_with_its_leader_is_answered_by_the_next() {
     let (cluster, links) = linked(&[]).await;
     let asked = NodeId(2);
