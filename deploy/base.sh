@@ -9,7 +9,8 @@ trap 'rm -rf "$root"' EXIT
 ldd "$program" | grep -o '/[^ ]*' | while read -r library; do
   install -D -m 0755 "$(readlink -f "$library")" "$root$library"
 done
-# A release's program is built for an old glibc, in which these were separate libraries. So it links them even if PROGRAM does not.
+# A release's program is built for an old glibc, in which these were separate libraries. So it links
+# them even if PROGRAM does not.
 libc=$(ldd "$program" | grep -o '/[^ ]*/libc\.so[^ ]*')
 folder=$(dirname "$libc")
 install -m 0755 -t "$root$folder" "$folder"/{libpthread.so.0,libdl.so.2}

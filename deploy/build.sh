@@ -5,7 +5,8 @@
 # Needs the llvm-profdata of the compiler's LLVM: `rustup component add llvm-tools`.
 #
 #   BENCH=…   an existing release build of `oncekey-bench`
-#   GLIBC=…   the oldest glibc that the program must run with, such as 2.17; needs zig and cargo-zigbuild
+#   GLIBC=…   the oldest glibc that the program must run with, such as 2.17; needs zig and
+#             cargo-zigbuild
 set -euo pipefail
 file=$(realpath "${1:?name the file to build}")
 cd "$(dirname "$0")/.."
@@ -28,23 +29,27 @@ export CARGO_PROFILE_RELEASE_LTO=fat CARGO_PROFILE_RELEASE_CODEGEN_UNITS=1
 # Asked to strip debug information, zig also strips the function names that backtraces show.
 [ -z "${GLIBC:-}" ] || export CARGO_PROFILE_RELEASE_STRIP=false
 # build RUSTFLAGS
-# With --target, the flags do not apply to build scripts. Builds with other flags would only fill the usual folder.
+# With --target, the flags do not apply to build scripts. Builds with other flags would only fill
+# the usual folder.
 build() {
   RUSTFLAGS=$1 cargo "${GLIBC:+zig}build" --release --locked --target "$host${GLIBC:+.$GLIBC}" \
     --target-dir "$profile/target" -p oncekey-cli --features full
 }
 program=$profile/target/$host/release/oncekey
 
-# A profile finds functions by their symbols, which differ between `build` and `zigbuild`. So both builds use the same
-# command. But zig cannot link the instrumented program, which only has to run here.
+# A profile finds functions by their symbols, which differ between `build` and `zigbuild`. So both
+# builds use the same command. But zig cannot link the instrumented program, which only has to run
+# here.
 build "-Cprofile-generate=$profile${GLIBC:+ -Clinker=cc}"
 export ONCEKEY_BIN=$program LLVM_PROFILE_FILE=$profile/%p.profraw
-# Code that is missing from the profile is optimised for size. So the run includes flushes and an import.
+# Code that is missing from the profile is optimised for size. So the run includes flushes and an
+# import.
 "$bench" --data-mb 100 --workloads steady-state,fixed-rate,new-connections --import 100 --runs 2 --duration-ms 2000
 llvm-profdata merge --output "$profile/merged" "$profile"/*.profraw
 build "-Cprofile-use=$profile/merged"
 
-# The compiler silently ignores a profile that has other symbols. The pattern skips the underscore that macOS prepends.
+# The compiler silently ignores a profile that has other symbols. The pattern skips the underscore
+# that macOS prepends.
 nm "$program" | grep -o '_[RZ][^ ]*14oncekey_server[^ ]*' > "$profile/symbols"
 if ! llvm-profdata show --all-functions "$profile/merged" | grep -F -f "$profile/symbols" > /dev/null; then
   echo "the profile has no function of the program: the two builds must differ only in RUSTFLAGS" >&2

@@ -6,8 +6,8 @@
 #   ONCEKEY=…   an existing build of `oncekey`
 #   BASE=…      the base image; by default made from this machine's libraries
 #
-# Needs docker and docker-compose, as in Debian's docker.io and docker-compose. Starts a daemon of its own
-# if none answers, and stops it at the end. No network is needed.
+# Needs docker and docker-compose, as in Debian's docker.io and docker-compose. Starts a daemon of
+# its own if none answers, and stops it at the end. No network is needed.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 log=${1:-deploy-test.log}

@@ -1,5 +1,5 @@
-// Draws the book's diagrams in the colours of its theme. This replaces the script of mdbook-mermaid 0.17, which looks for
-// the buttons of an earlier mdBook.
+// Draws the book's diagrams in the colours of its theme. This replaces the script of mdbook-mermaid
+// 0.17, which looks for the buttons of an earlier mdBook.
 {
   const page = document.documentElement;
   const isDark = () => ["ayu", "coal", "navy"].some((theme) => page.classList.contains(theme));

@@ -23,7 +23,8 @@ jobs:
           - name: coverage
             run: cargo xtask coverage
     runs-on: ubuntu-24.04
-    # The tasks install Debian's packages, and some tests create network namespaces and mount file systems.
+    # The tasks install Debian's packages, and some tests create network namespaces and mount file
+    # systems.
     container:
       image: rust:1.95-bookworm
       options: --privileged --init

@@ -3,14 +3,16 @@
 #   docker build --tag oncekey . && deploy/compose/setup.sh
 #   docker compose -f deploy/compose/compose.yaml up -d
 #
-# This machine reaches the nodes at https://localhost:8081 to 8083, with secrets/ca.pem and secrets/backend.key.
+# This machine reaches the nodes at https://localhost:8081 to 8083, with secrets/ca.pem and
+# secrets/backend.key.
 # To put load on them:
 #
 #   cargo build --release -p oncekey-bench
 #   docker compose -f deploy/compose/compose.yaml run --rm load
 #
-# Clients reach each node over the network of its region, and the nodes reach each other over `wan`. `load`
-# fetches one-time prekeys. It exits with 0 only if each went to one client, even if you kill a node meanwhile.
+# Clients reach each node over the network of its region, and the nodes reach each other over `wan`.
+# `load` fetches one-time prekeys. It exits with 0 only if each went to one client, even if you kill
+# a node meanwhile.
 
 x-container: &container
   image: ${ONCEKEY_IMAGE:-oncekey}
@@ -83,7 +85,8 @@ services:
       - ./secrets/node-3.pem:/etc/oncekey/node.pem:ro
       - ./secrets/node-3-key.pem:/etc/oncekey/node-key.pem:ro
 
-  # Forms the cluster; later it changes nothing. With three replicas of each shard, further nodes share the users.
+  # Forms the cluster; later it changes nothing. With three replicas of each shard, further nodes
+  # share the users.
   init:
     <<: *container
     command: [cluster, init, --replicas=3]

@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# Creates certificates for the compose cluster, a key that signs tokens, and a backend key. For development only; see
-# docs/operate/tls.md and docs/operate/tokens.md for production.
+# Creates certificates for the compose cluster, a key that signs tokens, and a backend key. For
+# development only; see docs/operate/tls.md and docs/operate/tokens.md for production.
 set -euo pipefail
 cd "$(dirname "$0")"
 image=${ONCEKEY_IMAGE:-oncekey}
 rm -rf secrets
-# The user of the image creates the files, so that the nodes can read their keys. You own the folders, so that the
-# next run can remove the files without root.
+# The user of the image creates the files, so that the nodes can read their keys. You own the
+# folders, so that the next run can remove the files without root.
 mkdir -m 0777 secrets secrets/issuer
 oncekey() {
   docker run --rm --network none --read-only --cap-drop ALL --volume "$PWD/secrets:/secrets" "$image" "$@"

@@ -1,5 +1,6 @@
-# The layout "a voter on each continent" of docs/operate/regions.md. Here the regions share no network: each pod has a load
-# balancer, and `networks` has the addresses from which a region's pods reach the internet.
+# The layout "a voter on each continent" of docs/operate/regions.md. Here the regions share no
+# network: each pod has a load balancer, and `networks` has the addresses from which a region's pods
+# reach the internet.
 regions:
   us:
     firstId: 101

@@ -1,5 +1,5 @@
-# The layout "voters close together" of docs/operate/regions.md: three regions of the US vote, and Europe and Asia have
-# learners. Here the regions share a network that routes the addresses of pods.
+# The layout "voters close together" of docs/operate/regions.md: three regions of the US vote, and
+# Europe and Asia have learners. Here the regions share a network that routes the addresses of pods.
 regions:
   us-east:
     firstId: 101

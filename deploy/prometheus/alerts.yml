@@ -1,8 +1,10 @@
-# Alerts of an Oncekey cluster. `severity: page` needs a person now, `ticket` can wait for the morning.
+# Alerts of an Oncekey cluster. `severity: page` needs a person now, `ticket` can wait for the
+# morning.
 # docs/operate/runbook.md says what to do. Test: promtool test rules alerts_test.yml
 groups:
-  # The nodes decide what is wrong. These rules only wait until an alarm has lasted, so that an election or a restart
-  # wakes nobody. Every node lists the alarms of the whole cluster, and one node is enough.
+  # The nodes decide what is wrong. These rules only wait until an alarm has lasted, so that an
+  # election or a restart wakes nobody. Every node lists the alarms of the whole cluster, and one
+  # node is enough.
   - name: oncekey-alarms
     rules:
       - alert: OncekeyPage
@@ -37,8 +39,8 @@ groups:
           summary: "{{ $labels.job }}: {{ $labels.instance }} does not answer Prometheus"
           description: "What only this node sees is not reported."
           runbook: docs/operate/runbook.md#scrape-fails
-      # Nodes do not know the schedule. This is three times the interval of deploy/systemd/oncekey-backup.timer; change
-      # both together.
+      # Nodes do not know the schedule. This is three times the interval of
+      # deploy/systemd/oncekey-backup.timer; change both together.
       - alert: OncekeyBackupOverdue
         expr: time() - max by (job) (oncekey_last_backup_timestamp_seconds) > 3 * 3600
         for: 1h

@@ -1,5 +1,5 @@
-# Prometheus for one cluster. The alerts and the dashboard expect that job names begin with "oncekey". Give
-# each further cluster a job of its own.
+# Prometheus for one cluster. The alerts and the dashboard expect that job names begin with
+# "oncekey". Give each further cluster a job of its own.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

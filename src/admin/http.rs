@@ -120,7 +120,7 @@ impl Http {
     ///
     /// # Errors
     ///
-    /// If `url` is invalid, and as for [`send`](Self::send).
+    /// If `url` is invalid, or [`send`](Self::send) fails.
     pub async fn request(&self, method: Method, url: &str) -> Result<Reply> {
         self.send(Request::builder().method(method).uri(url).body(Full::default())?).await
     }
@@ -129,8 +129,7 @@ impl Http {
     ///
     /// # Errors
     ///
-    /// If `url` or a header is invalid or `body` cannot be serialized, and as for
-    /// [`send`](Self::send).
+    /// If `url` or a header is invalid, `body` cannot be serialized, or [`send`](Self::send) fails.
     pub async fn json(
         &self,
         method: Method,

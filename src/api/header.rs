@@ -7,8 +7,8 @@ pub const IDEMPOTENCY_KEY: &str = "idempotency-key";
 /// turned off. Otherwise the node takes the caller from the token.
 pub const CALLER: &str = "oncekey-caller";
 /// Request: the user on whose behalf a backend acts, percent-encoded as in a path. Rate limits and
-/// idempotency keys are scoped to that user. It needs a backend key, and counts only for fetches
-/// and reads of users.
+/// idempotency keys are scoped to that user. It needs a backend key, and applies only to requests
+/// that fetch bundles or read users.
 pub const ON_BEHALF_OF: &str = "oncekey-on-behalf-of";
 /// Request: the access key of the user in the path, in base64url, in place of a token. It is
 /// accepted only by the requests that read one user or fetch one user's bundles.
@@ -28,7 +28,8 @@ pub const LEADER: &str = "oncekey-leader";
 /// Response: the Raft log index of the commit. A retry gets the original index. Absent if the node
 /// responded without a quorum.
 pub const INDEX: &str = "oncekey-index";
-/// Response to an erasure: the `next_registration` of its [record](crate::backup::Erasure).
+/// Response to an erasure: a registration id that is higher than all those of the erased user. It
+/// goes into the [record](crate::backup::Erasure) of the erasure.
 pub const NEXT_REGISTRATION: &str = "oncekey-next-registration";
 /// Response to a [backup](crate::backup) request: the start of the range of user hashes that the
 /// response covers.

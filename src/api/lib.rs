@@ -4,6 +4,15 @@
 //! ([`Code`]) of the API, and does no I/O. For a first look, read [`keys`] for publishing prekeys
 //! and [`bundle`] for fetching them.
 //!
+//! ```
+//! use oncekey_api::path;
+//! use oncekey_types::UserId;
+//!
+//! let bob = UserId::new("bob@example.org")?;
+//! assert_eq!(path::user_bundles(&bob), "/v1/users/bob%40example.org/bundles");
+//! # Ok::<(), oncekey_types::TextError>(())
+//! ```
+//!
 //! These conventions hold everywhere:
 //!
 //! - Bytes are base64url without padding. Requests may also use standard base64.

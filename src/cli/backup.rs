@@ -75,10 +75,10 @@ pub(crate) struct Backup {
 enum Command {
     /// Generate an operator key and print its public key.
     ///
-    /// The operator key signs backups and the epoch of a restored cluster. Use one key for all
-    /// clusters that serve the same devices, and for no others. Give the public key to the devices
-    /// (`oncekey device new --operator-key`, or `HttpConfig::with_operator_key` of the client
-    /// library).
+    /// The operator key signs backups and the epoch of a restored cluster. Use one key for a
+    /// cluster and all clusters that are restored from it, and for no others. Give the public key
+    /// to the devices (`oncekey device new --operator-key`, or `HttpConfig::with_operator_key` of
+    /// the client library).
     Key {
         /// File to write the private key to. It must not exist yet.
         #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]

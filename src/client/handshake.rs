@@ -11,8 +11,11 @@
 //!
 //! ```no_run
 //! # use oncekey_client::{StoreSecret, http::HttpTransport};
-//! # async fn example(nodes: HttpTransport, secret: StoreSecret) -> Result<(), Box<dyn std::error::Error>> {
-//! use oncekey_client::handshake::{Client, FetchOptions, NewDevice, ReceivedHandshake, SqliteKeyStore};
+//! # async fn example(nodes: HttpTransport, secret: StoreSecret)
+//! # -> Result<(), Box<dyn std::error::Error>> {
+//! use oncekey_client::handshake::{
+//!     Client, FetchOptions, NewDevice, ReceivedHandshake, SqliteKeyStore,
+//! };
 //!
 //! // Once for each device. Later: `Client::open`.
 //! let new = NewDevice::new("alice".parse()?, 1).with_new_account();
@@ -24,7 +27,9 @@
 //!
 //! for device in alice.fetch(bob.user(), &FetchOptions::default()).await?.bundles {
 //!     let outgoing = alice.initiate(device.bundle?, b"hello", b"")?;
-//!     if let ReceivedHandshake::New { payload, session } = bob.receive(&outgoing.message, b"").await? {
+//!     if let ReceivedHandshake::New { payload, session } =
+//!         bob.receive(&outgoing.message, b"").await?
+//!     {
 //!         // Anybody can claim to be alice: show a name only when it is confirmed.
 //!         assert_eq!(session.peer.confirmed(), Some(alice.address()));
 //!         assert_eq!((payload.as_bytes(), session.id), (&b"hello"[..], outgoing.session.id));

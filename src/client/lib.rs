@@ -11,8 +11,10 @@
 //! #     pub fn list() -> Vec<Vec<u8>> { Vec::new() }
 //! #     pub fn delete(_: &[u8]) {}
 //! # }
-//! # async fn run(secret: StoreSecret, transport: HttpTransport) -> Result<(), Box<dyn std::error::Error>> {
-//! let chat = Messenger::open("keys", secret, transport, "alice/1".parse()?, Config::default()).await?;
+//! # async fn run(secret: StoreSecret, transport: HttpTransport)
+//! # -> Result<(), Box<dyn std::error::Error>> {
+//! let chat =
+//!     Messenger::open("keys", secret, transport, "alice/1".parse()?, Config::default()).await?;
 //! let sync_again_after = chat.sync().await?;
 //! chat.send("message 1", &["bob"], "hello").await?;
 //!

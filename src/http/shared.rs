@@ -31,6 +31,7 @@ pub(crate) struct Shared {
     nodes: Mutex<Nodes>,
     /// The date of the last reply, and when that arrived.
     date: Mutex<Option<(TimestampMs, Instant)>>,
+    /// When the token source last timed out.
     token_timed_out: Mutex<Option<Instant>>,
 }
 
@@ -151,6 +152,7 @@ impl Shared {
     pub(crate) fn note_failure(&self, node: &Endpoint, call: &Call, failure: &AttemptFailure) {
         // A NAT or a load balancer that has dropped one connection has dropped the idle ones, too.
         self.pools.close(node, CallKind::of(call));
+        // A broken connection does not show that the node is down, so the node keeps its rank.
         if *failure != AttemptFailure::Lost {
             self.nodes().ranking.move_to_back(node);
         }
@@ -159,7 +161,8 @@ impl Shared {
 
 /// Whether a retryable error concerns only this call, and so must not delay others. A full cluster
 /// still serves reads, and one shard may lack a quorum while the others work. Changes of a device
-/// list have a rate limit of their own, and so has each access key.
+/// list have a rate limit of their own. So has each access key, which is why the rate limit of a
+/// call with other credentials to try (`has_fallback`) delays no other call.
 fn spares_other_calls(error: &AttemptFailure, call: &Call) -> bool {
     match error {
         _ if error.is_out_of_space() => true,

@@ -15,6 +15,22 @@
 //! A server sends a [`Proof`] with a device list. The client checks it with [`Proof::verify`],
 //! against the [`TlogPolicy`] that came with the application.
 //!
+//! ```
+//! use oncekey_tlog::{Listed, Proof, ProofError, TlogPolicy};
+//! use oncekey_types::{UnixSeconds, UserId};
+//!
+//! fn is_in_log(
+//!     user: &UserId,
+//!     shown: &Listed,
+//!     proof: &Proof,
+//!     policy: &TlogPolicy,
+//!     now: UnixSeconds,
+//! ) -> Result<bool, ProofError> {
+//!     proof.verify(user, policy, now)?;
+//!     Ok(proof.list() == Some(shown))
+//! }
+//! ```
+//!
 //! The crate does no I/O.
 
 mod client_policy;

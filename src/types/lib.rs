@@ -1,4 +1,18 @@
 //! Identifiers, public keys and limits shared by every Oncekey crate.
+//!
+//! A user id is validated when it is created, and its hash decides which shard stores the user:
+//!
+//! ```
+//! use oncekey_types::{ShardMap, UserHash, UserId};
+//!
+//! assert!(UserId::new("").is_err());
+//! let alice = UserId::new("alice")?;
+//!
+//! let shards = ShardMap::new(4)?;
+//! let shard = shards.shard_of(&alice);
+//! assert!(shards.range(shard).contains(UserHash::of(&alice)));
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
 // The derived schemas need std.
 #![cfg_attr(not(feature = "openapi"), no_std)]
 

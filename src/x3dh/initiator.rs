@@ -87,17 +87,20 @@ impl VerifiedBundle {
         let kem = bundle.kem_prekey.as_ref().map(|kem| kem.key.encapsulate(&mut rng));
         let (kem_ct, kem_secret) = kem.unzip();
 
-        // th = SHA-256(CTX) covers both addresses and all public keys. It goes into every derived
-        // key, so the two sides get the same keys only if they agree on who talks to whom.
+        // The transcript hash th = SHA-256(CTX) covers both addresses and all public keys. It goes
+        // into every derived key, so the two sides get the same keys only if they agree on who
+        // talks to whom.
         let th = context(&local, &bundle, ephemeral.public(), kem_ct.as_ref(), app_ad).transcript();
 
+        // Derive the key of the first payload (K_init), the root key and the first chain key:
         // SK                = HKDF(F ‖ DH1 ‖ DH2 ‖ DH3 [‖ DH4] [‖ SS], th)
         // K_init ‖ RK ‖ CK0 = HKDF-Expand(SK, th)
         let ikm = agree(&local, &ephemeral, &bundle, kem_secret.as_ref())?;
         let sk = SharedKey::derive(ikm, &th);
         let (key, session) = sk.expand(th);
 
-        // Bob computes the same hash, and stores it to detect replays (X3DH, section 4.2).
+        // `dedup` is a hash of the handshake's public keys. Bob computes it too, and stores it to
+        // detect replays (X3DH, section 4.2).
         let opk = bundle.one_time_prekey.as_ref();
         let dedup = DedupKey::new(
             local.identity.public(),

@@ -1,5 +1,5 @@
-# Starts a node for the script that sources this file, from the root of the repository. The program is $ONCEKEY, or
-# else target/debug/oncekey. The node and its $folder go when the script ends.
+# Starts a node for the script that sources this file, from the root of the repository. The program
+# is $ONCEKEY, or else target/debug/oncekey. The node and its $folder go when the script ends.
 program=$(realpath "${ONCEKEY:-${CARGO_TARGET_DIR:-target}/debug/oncekey}")
 
 folder=$(mktemp -d)
@@ -35,7 +35,8 @@ TOML
   "$program" cluster --admin "http://127.0.0.1:$admin" init > "$folder/printed"
   well
 }
-# Waits until the node is well: one that has just formed its cluster may be so, then not, for a moment.
+# Waits until the node is well: one that has just formed its cluster may be so, then not, for a
+# moment.
 well() {
   for _ in $(seq 600); do
     "$program" health --config "$config" "$@" 2> "$folder/health" && return

@@ -20,8 +20,8 @@ try() {
 }
 
 # Operations for clients are on the public listener, those for operators on the other. A stream of
-# events does not end by itself. What operators write comes last, as it may take the node apart; it must
-# answer all the same.
+# events does not end by itself. What operators write comes last, as it may take the node apart; it
+# must answer all the same.
 start open 'mode = "open"'
 try anyone "$public" --include-tag clients --exclude-operation-id events
 try anyone "$admin" --include-tag operators --exclude-method POST

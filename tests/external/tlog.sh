@@ -1,10 +1,12 @@
 #!/usr/bin/env bash
-# Tests the transparency log with C2SP tools of others: a witness cosigns it, and readers verify it. Then the node
-# loses its data and signs a shorter log and a fork, which the witness and the readers must refuse.
+# Tests the transparency log with C2SP tools of others: a witness cosigns it, and readers verify it.
+# Then the node loses its data and signs a shorter log and a fork, which the witness and the readers
+# must refuse.
 #
 #   tests/external/tlog.sh
 #
-# Needs the program (ONCEKEY=…, else target/debug/oncekey), and aics-witness, aics-tlog and tlog-tiles on the path.
+# Needs the program (ONCEKEY=…, else target/debug/oncekey), and aics-witness, aics-tlog and
+# tlog-tiles on the path.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 program=$(realpath "${ONCEKEY:-${CARGO_TARGET_DIR:-target}/debug/oncekey}")

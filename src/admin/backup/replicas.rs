@@ -33,8 +33,9 @@ impl Replicas {
         Ok(Self(replicas))
     }
 
-    /// Opens a stream of the users just below the hash `to`, from the newest replica that has them.
-    /// A replica that fails is dropped from the list. Returns `None` when no such replica is left.
+    /// A backup goes from the highest user hash down to zero, and has reached `to`. This opens a
+    /// stream of the next range, from the newest replica that has it. A replica that fails is
+    /// dropped from the list. Returns `None` when no such replica is left.
     pub(crate) async fn stream(&mut self, to: u64) -> Option<UserStream> {
         loop {
             let (position, hashes) = self.newest(to)?;

@@ -37,7 +37,8 @@ pub enum Preset {
     /// Messages are sent even if a device has no one-time prekeys left, or an access key is
     /// refused.
     AvailabilityFirst,
-    /// Messages wait for a one-time prekey, for confirmed keys, and for a valid access key.
+    /// Messages wait for a one-time prekey, for a valid access key, and until a quorum and the
+    /// transparency log (if one is configured) have confirmed a new contact's keys.
     SecurityFirst,
 }
 
@@ -82,8 +83,8 @@ pub struct Options {
     /// neither publishes nor fetches any, and handshakes use the last-resort KEM prekey.
     #[cfg_attr(feature = "uniffi", uniffi(default = None))]
     pub one_time_kem_prekeys: Option<u32>,
-    /// Whether a request is repeated with the token if the servers refuse a contact's access key,
-    /// which shows them who is asking. Otherwise messages to that contact wait.
+    /// Whether a request is repeated with the token if the servers refuse a contact's access key.
+    /// The token shows them who is asking. If this is off, messages to that contact wait.
     #[cfg_attr(feature = "uniffi", uniffi(default = None))]
     pub token_fallback: Option<bool>,
     /// Whether a first message waits until its recipient has a one-time prekey.
@@ -149,7 +150,7 @@ pub enum PoolPlan {
         arrivals_per_day: u32,
         /// The longest offline period to prepare for.
         offline: Duration,
-        /// How often the device should have to upload while it is online.
+        /// The intended time between uploads while the device is online.
         upload_every: Duration,
     },
     /// The application chooses the size.
@@ -297,6 +298,7 @@ impl PoolPlan {
                         format!("its target must be above its watermark, and at most {limit}");
                     return Err(OncekeyError::invalid("the pool", rule));
                 }
+                // The demand is unknown, so the plan promises no offline period in `covers_s`.
                 Ok(config::PoolPlan { watermark, batch: target - watermark, target, covers_s: 0 })
             }
         }

@@ -30,7 +30,10 @@ export class Remote {
     );
   }
 
-  /** Starts a worker, and opens a messenger in it. `values` are the arguments between the folder and the options. */
+  /**
+   * Starts a worker, and opens a messenger in it. `values` are the arguments between the folder and
+   * the options.
+   */
   static async start(constructorName: string, folder: string, values: unknown[], { tokens, ...options }: Options) {
     const remote = new Remote(tokens);
     const request: Start = { constructorName, folder, values, options, hasTokens: Boolean(tokens) };

@@ -11,7 +11,10 @@ export interface Platform {
   post(packet: Packet): void;
   /** The WebAssembly, or its URL. */
   wasm: URL | BufferSource;
-  /** Returns the function that unlocks `folder`, or nothing if it is in use. The lock must end with the worker. */
+  /**
+   * Returns the function that unlocks `folder`, or nothing if it is in use. The lock must end with
+   * the worker.
+   */
   lock(folder: string): Promise<(() => void) | undefined>;
   openFiles(folder: string): Promise<Files>;
   /** Makes `fetch` trust only these certificate authorities. A browser cannot do that. */
@@ -81,7 +84,10 @@ export function serve(platform: Platform): Channel {
   return channel;
 }
 
-/** Throws the failure to lock a folder. A `TypeError` from the platform means that retrying cannot help. */
+/**
+ * Throws the failure to lock a folder. A `TypeError` from the platform means that retrying cannot
+ * help.
+ */
 function cannotOpen(error: Error): never {
   const detail = `the folder cannot be opened: ${error.message}`;
   const isRetryable = !(error instanceof TypeError);

@@ -16,9 +16,9 @@ const ENDPOINTS: &str = "http://127.0.0.1:8701,http://127.0.0.1:8702,http://127.
 ///
 /// The home directory contains the device's key store, encrypted with a passphrase, and the
 /// addresses of the servers. The servers do not deliver messages, so devices share a mailbox folder
-/// instead, which you can copy between machines with any tool. Every command except new, status and
-/// plan first receives the messages that are waiting there for this device, and finishes by
-/// writing its outgoing messages and receipts there.
+/// instead, which you can copy between machines with any tool. A command first receives the
+/// messages that are waiting there for this device, and finishes by writing its outgoing messages
+/// and receipts there. The exceptions are `new`, `status` and `plan`.
 ///
 /// The passphrase is read from --passphrase-file or ONCEKEY_PASSPHRASE; otherwise you are prompted
 /// for it. It cannot be passed as an argument, because other users of the machine could see it.
@@ -130,8 +130,8 @@ pub(super) enum Action {
     /// Rotate your access key, so that the old one allows no more anonymous lookups. Your contacts
     /// receive the new key, unless they are blocked.
     RotateAccessKey,
-    /// Look up a user under your own identity when their access key is refused. The servers then
-    /// learn that you message this user. Only the security-first preset waits for this permission.
+    /// Allow looking up a user under your own identity when their access key is refused. The
+    /// servers then learn that you message this user. Only the security-first preset needs this.
     AllowIdentifiedLookup {
         /// The user to look up.
         user: String,
@@ -166,7 +166,7 @@ Pair a second device for Carol (left) with her first one (right):
     /// your contacts.
     ///
     /// Run this on the device that holds the account key. As an exception, your other devices can
-    /// use it to object to a device that is waiting to reset the account key.
+    /// run this command to object to a device that is waiting to reset the account key.
     Remove {
         /// Id of the device to remove.
         device: u32,

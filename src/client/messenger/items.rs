@@ -78,8 +78,8 @@ pub struct Message {
     /// message and crashes before `acknowledge`, the inbox shows the message again. Use this id,
     /// together with `from`, to recognize the duplicate.
     pub unique_id: [u8; 16],
-    /// The user who wrote it. For the copy of a message that another of this user's devices has
-    /// sent, it is this device's own user.
+    /// The user who wrote it. A device also gets copies of what its user sends from other devices;
+    /// in those, this is the local user.
     pub from: UserId,
     /// The device that has sent it.
     pub device: DeviceId,
@@ -89,8 +89,8 @@ pub struct Message {
     /// was read with a device list [that was too old](crate::Config::max_list_age). Mark such a
     /// message in the user interface, because the servers or a removed device may have forged it.
     pub is_unconfirmed: bool,
-    /// For the copy of this user's own message, its recipients. Otherwise only this device's user,
-    /// because recipients do not learn of each other.
+    /// The recipients, if the local user sent the message from another device. A message from
+    /// anybody else lists only the local user, because recipients do not learn of each other.
     pub to: Vec<UserId>,
     /// When it was written, by the sender's clock. Messages can arrive in any order, so sort them
     /// by this.
@@ -144,8 +144,8 @@ debug_only!(SilentDevice { number });
 /// The report that a messenger has given up sending a message, either to all devices of a user or
 /// to a single device.
 ///
-/// Once a device of the user has the message, the user's other devices cause a report only if they
-/// cannot decrypt the message or it is damaged.
+/// Once the message has reached one device of a user, a failure to reach another is not reported,
+/// unless that device cannot decrypt the message or the message is damaged.
 /// [`unconfirmed_deliveries`](crate::Messenger::unconfirmed_deliveries) lists all devices that lack
 /// it.
 #[derive(Clone)]
@@ -159,7 +159,7 @@ pub struct Undelivered {
 
 debug_only!(Undelivered { to });
 
-/// A user, or one of its devices, for whom a message is not in the outbox.
+/// A user or a device to which a message cannot be sent, for now or for good.
 #[derive(Clone, PartialEq, Eq)]
 pub struct UnsentRecipient {
     /// A recipient, or this device's own user.

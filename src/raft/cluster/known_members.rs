@@ -168,10 +168,10 @@ impl KnownMembers {
             let may_be_newer = match entry.source {
                 Source::Initial | Source::Membership(_) => false,
                 Source::Shard => true,
-                Source::JoinReply => !state.admits(self.me),
+                Source::JoinReply => !state.is_admitted(self.me),
                 Source::OtherMember { revision } => revision > state.revision,
             };
-            !removed.contains(node) && (may_be_newer || state.admits(*node))
+            !removed.contains(node) && (may_be_newer || state.is_admitted(*node))
         });
 
         // Add or refresh the nodes that `state` admits.

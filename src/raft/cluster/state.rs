@@ -386,7 +386,7 @@ impl ClusterState {
         self.cluster.as_ref().map_or(1, |cluster| cluster.replicas)
     }
 
-    pub(crate) fn admits(&self, node: NodeId) -> bool {
+    pub(crate) fn is_admitted(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(MemberRecord::is_admitted)
     }
 
@@ -608,7 +608,7 @@ fn replace(state: &mut ClusterState, old: NodeId, new: NodeId) -> ClusterResult 
     if old == new {
         return Err(ClusterRefusal::SameNode(old));
     }
-    if state.removed.contains(&old) && state.admits(new) {
+    if state.removed.contains(&old) && state.is_admitted(new) {
         // The command is a retry, and the replacement has finished meanwhile.
         return Ok(());
     }

@@ -1,9 +1,10 @@
 //! Requests a snapshot for a replica, and discards a replica that has moved away. `snapshots.rs`
 //! fetches what is requested here.
 //!
-//! A node that is no longer a member of a group *discards* its replica: it installs a snapshot of
-//! the leader without the records. For Raft this is a snapshot like any other, so the node keeps
-//! its vote, goes on voting, and knows that it must not campaign.
+//! A node that is no longer a member of a group *discards* its replica: it installs an empty
+//! snapshot, which has the leader's last applied log id and membership but no records. For Raft
+//! this is a snapshot like any other, so the node keeps its stored vote, still answers vote
+//! requests, and knows that it must not campaign.
 //!
 //! Nothing reads or changes a discarded replica. If the node becomes a member again, it refuses
 //! appends until it has fetched a snapshot. So nothing is ever applied to the empty state, and the

@@ -1,4 +1,8 @@
 //! Forming a cluster, joining it, and moving replicas between its nodes.
+//!
+//! `group` is the membership group, which decides on these changes, whereas `groups` holds all Raft
+//! groups of this node. `moved` finds members whose address has changed, and `discard` deletes
+//! replicas that have moved to other nodes.
 
 pub(crate) mod bootstrap;
 pub(crate) mod discard;

@@ -283,7 +283,7 @@ impl<'a> Planner<'a> {
         let added = wanted - &placement.current.voters;
         let is_gone = |voter: &NodeId| {
             let limit = if added.contains(voter) { Health::Lost } else { Health::LongDead };
-            self.health.of(*voter) >= limit || !self.state.admits(*voter)
+            self.health.of(*voter) >= limit || !self.state.is_admitted(*voter)
         };
 
         let usable = &self.active - &self.out_of_space(placement);

@@ -32,7 +32,7 @@ pub(crate) async fn announce_versions(
 ) {
     let me = membership.group.me;
     let pool = &membership.group.pool;
-    if membership.watch().wait_for(|state| state.admits(me)).await.is_err() {
+    if membership.watch().wait_for(|state| state.is_admitted(me)).await.is_err() {
         return;
     }
 
@@ -44,7 +44,7 @@ pub(crate) async fn announce_versions(
 
         let is_due = |state: &Arc<ClusterState>| {
             let is_outdated = state.versions_of(me) != versions;
-            state.admits(me) && (is_outdated || versions.should_pin(state.version.target))
+            state.is_admitted(me) && (is_outdated || versions.should_pin(state.version.target))
         };
         if membership.watch().wait_for(is_due).await.is_err() {
             return;

@@ -348,7 +348,7 @@ fn check_nodes(state: &ClusterState, reports: &LiveReports) -> Result<(), Obstac
         return Err(Obstacle::Lost(node));
     }
 
-    for (node, report) in reports.iter().filter(|(node, _)| state.admits(**node)) {
+    for (node, report) in reports.iter().filter(|(node, _)| state.is_admitted(**node)) {
         if let Some(other) =
             state.active().find(|other| other != node && !report.paths.contains_key(other))
         {

@@ -185,6 +185,7 @@ impl Started {
             // The Raft protocol.
             Append::KIND => request.answer(|request| self.append(request)),
             Heartbeat::KIND => request.answer(move |Heartbeat(request)| async move {
+                // A node whose disk hangs must not count towards the leader's quorum.
                 self.group(request.group)?.check_log_progress()?;
                 self.append(request).await
             }),
@@ -220,6 +221,7 @@ impl Started {
             ForwardWrite::KIND => request.answer(|request: ForwardWrite| async move {
                 let ForwardWrite { shard, command, version, trace } = request;
                 let batcher = &self.shard(shard)?.batcher;
+                // The command may need a cluster version that this node has not seen yet.
                 batcher.raise_version(version);
                 Ok(batcher.submit(*command, trace).await)
             }),

@@ -34,8 +34,8 @@ const FAILURES_URGENT_AFTER: Duration = Duration::from_secs(10);
 /// The longest that the transparency log may have a backlog without an alarm. With the default
 /// publishing interval, this leaves time for a second attempt.
 const PUBLICATION_MAX: Duration = Duration::from_secs(15);
-/// How long the transparency log may have a backlog, however short the publishing interval is.
-const PUBLICATION_MIN: Duration = Duration::from_secs(3);
+/// A backlog is tolerated for this long plus two publishing intervals, up to `PUBLICATION_MAX`.
+const PUBLICATION_MARGIN: Duration = Duration::from_secs(3);
 /// How long an alarm stays raised after a device has reported a reused prekey or a rollback.
 const DEVICE_REPORT_SHOWN_FOR: Duration = Duration::from_secs(60 * 60);
 /// How long a split may show no progress. Progress is measured in whole percents, and even the
@@ -204,7 +204,7 @@ fn transparency_log(app: &App) -> Option<Alarm> {
     } else {
         // If publishing fails because of an election, it is retried after `settings.every`, so we
         // allow for two intervals.
-        let backlog_age_max = PUBLICATION_MAX.min(2 * settings.every + PUBLICATION_MIN);
+        let backlog_age_max = PUBLICATION_MAX.min(2 * settings.every + PUBLICATION_MARGIN);
         let backlog = app.tlog_backlog.lock().clone();
         let backlog = backlog.filter(|backlog| backlog.since.elapsed() > backlog_age_max)?;
         backlog.error.unwrap_or_else(|| "more device lists wait than it can publish".to_owned())

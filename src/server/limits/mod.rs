@@ -1,7 +1,7 @@
 //! Keeps one client from using up what all clients share.
 //!
-//! Anything that counts clients' use of the node belongs here. These modules only count and decide;
-//! `routes::admission` applies them to requests, and `http::listener` to connections.
+//! These modules count what each client uses, and define the limits; `routes::admission` applies
+//! them to requests, and `http::listener` to connections.
 //!
 //! | module | limits |
 //! |---|---|

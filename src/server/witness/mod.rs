@@ -1,4 +1,5 @@
-//! A witness that checks every entry of a log before it cosigns (c2sp.org/tlog-witness).
+//! A witness, which checks every entry of a transparency log before it cosigns a checkpoint
+//! (c2sp.org/tlog-witness).
 //!
 //! Anyone can reach a witness, and signed checkpoints are public, so a valid signature does not
 //! prove that a node has sent the request. The witness limits what replayed requests can cost: only
@@ -55,7 +56,7 @@ use crate::{
 
 /// The maximum number of open connections. At the limit, a new connection evicts an idle one.
 pub const CONNECTIONS_MAX: usize = 4096;
-/// Large enough for the longest note together with the longest proof.
+/// Large enough for the longest signed checkpoint together with the longest consistency proof.
 const BODY_MAX_BYTES: usize = 16 * 1024;
 const TIMEOUTS: Timeouts = Timeouts {
     io: Duration::from_secs(10),
@@ -174,11 +175,12 @@ impl Shared {
 
         let extended = match log.check(&request) {
             Ok(Some(cosignature)) => {
-                // The request repeats the last checkpoint. The logs from before a restore (the
-                // predecessors) are normally dropped below, by the request that extends the new
-                // log. But if the node disconnected during that request, its handler was cancelled
-                // while the extension went on. So we drop them here too, unless the size is zero,
-                // which means that the new log has never been extended.
+                // The request repeats the last checkpoint.
+                //
+                // Once a restored cluster's log has entries, the logs from before the restore must
+                // be dropped. The request that extends the log normally does that, below. But if
+                // its sender disconnects, the extension finishes without the handler, so the retry
+                // has to drop them.
                 if request.note.checkpoint.size > 0 {
                     self.logs.drop_predecessors(&log);
                 }

@@ -1,8 +1,8 @@
 //! The transparency log of the cluster's device lists.
 //!
-//! The first shard has the log, and every shard has a queue of its users whose lists have changed.
-//! The leader of the first shard repeats these steps, and after a failure the next leader begins
-//! again:
+//! Here, "log" and "entry" never mean Raft's. The first shard stores the log, and every shard has a
+//! queue of its users whose lists have changed. The leader of the first shard repeats these steps,
+//! and after a failure the next leader begins again:
 //!
 //! 1. It reads the log's step counter, and then the queues with the newest lists.
 //! 2. [`TlogStep::Sequence`] *sequences* the lists that the log lacks: it appends an entry for
@@ -49,7 +49,8 @@ use crate::{
     state::StateRead,
 };
 
-/// Hashes in a full tile, and entries in a full bundle.
+/// The number of hashes in a full tile, and of entries in a full entry bundle
+/// (c2sp.org/tlog-tiles).
 const TILE_WIDTH: u64 = 256;
 
 impl<S: StateRead> Machine<'_, S> {
@@ -80,8 +81,8 @@ impl<S: StateRead> Machine<'_, S> {
         }
     }
 
-    pub(super) fn advance_tlog(&mut self, step: &TlogStep) -> Result<Outcome, CommandError> {
-        match step {
+    pub(super) fn advance_tlog(&mut self, command: &TlogStep) -> Result<Outcome, CommandError> {
+        match command {
             TlogStep::Sequence { vrf_key, step, lists } => self.sequence(vrf_key, *step, lists)?,
             TlogStep::Publish { size, checkpoint } => self.publish(*size, checkpoint)?,
             TlogStep::Dequeue { end } => self.dequeue(*end)?,
@@ -89,7 +90,8 @@ impl<S: StateRead> Machine<'_, S> {
         Ok(Outcome::TlogAdvanced)
     }
 
-    /// Appends an unpublished entry for each of the `lists` that the log lacks (step 2).
+    /// Appends an unpublished entry for each of the `lists` that the log lacks (step 2). The
+    /// argument `step` is the value of the log's counter that the leader read before the lists.
     fn sequence(
         &mut self,
         vrf_key: &Hash,
@@ -109,9 +111,9 @@ impl<S: StateRead> Machine<'_, S> {
         tlog.vrf_key = *vrf_key;
         tlog.step = step + 1;
 
-        // Mark this shard as used, even if all the users are in other shards. A used shard refuses
-        // a restore. Otherwise the restored cluster, whose log must start empty, would inherit
-        // these entries.
+        // Mark this shard as used, even if all the users are in other shards. That makes it refuse
+        // a restore: a restored cluster must start with an empty log, and would inherit these
+        // entries.
         self.meta.is_used |= !lists.is_empty();
 
         // Find the lists that differ from what the log has. An empty log takes the first one in any
@@ -121,7 +123,8 @@ impl<S: StateRead> Machine<'_, S> {
             let key = TlogListedKey(list.label);
             let logged = self.records.read(&key)?.unwrap_or_default();
             let is_empty = tlog.size == 0 && new.is_empty();
-            if logged.listed != list.version.listed || is_empty {
+            let has_list_changed = logged.listed != list.version.listed;
+            if has_list_changed || is_empty {
                 new.push(list.clone());
             } else if logged != list.version {
                 // The log already has this list, but the user's number of account key resets has

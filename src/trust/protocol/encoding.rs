@@ -19,10 +19,20 @@ pub trait Validated: Sized {
     fn from_raw(raw: Self::Raw) -> Option<Self>;
 }
 
+/// Writes the raw form of `value`.
+///
+/// # Errors
+///
+/// Fails if the raw form cannot be serialized.
 pub fn serialize<S: Serializer>(value: &impl Validated, to: S) -> Result<S::Ok, S::Error> {
     value.to_raw().serialize(to)
 }
 
+/// Reads a raw form, and validates it.
+///
+/// # Errors
+///
+/// Fails if the raw form cannot be decoded, or is not a valid `T`.
 pub fn deserialize<'de, T: Validated, D: Deserializer<'de>>(from: D) -> Result<T, D::Error> {
     T::from_raw(T::Raw::deserialize(from)?).ok_or_else(|| D::Error::custom("invalid key"))
 }

@@ -1,7 +1,10 @@
 //! Values that name an installation or a session.
 
 use oncekey_types::{ByteString, DeviceId, UserId, debug_only};
-use oncekey_x3dh::{Address, SessionKeys, keys::IdentityPublic};
+use oncekey_x3dh::{
+    Address, SessionKeys,
+    keys::{IdentityPublic, KeyError},
+};
 use serde::{Deserialize, Serialize};
 
 /// One installation of the application. A device that is reinstalled keeps its id, but is another
@@ -44,10 +47,10 @@ impl From<Fingerprint> for ByteString {
 }
 
 impl TryFrom<ByteString> for Fingerprint {
-    type Error = &'static str;
+    type Error = KeyError;
 
     fn try_from(bytes: ByteString) -> Result<Self, Self::Error> {
-        bytes.to_array().map(Self).ok_or("an identity key has 32 bytes")
+        bytes.to_array().map(Self).ok_or(KeyError::Length { bytes: bytes.0.len(), expected: 32 })
     }
 }
 

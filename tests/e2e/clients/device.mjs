@@ -1,4 +1,5 @@
-// The life of a device that uses the package: crashes, rotation, reinstalls, removals and a restore.
+// The life of a device that uses the package: crashes, rotation, reinstalls, removals and a
+// restore.
 
 import assert from "node:assert/strict";
 import { existsSync, readFileSync, readdirSync, writeFileSync } from "node:fs";
@@ -29,7 +30,8 @@ async function registered(user, options) {
   return stores;
 }
 
-// Takes all one-time prekeys and the last resort, and checks that the device reads a message to each.
+// Takes all one-time prekeys and the last resort, and checks that the device reads a message to
+// each.
 async function drain(bob) {
   const [bundles, sender] = [[], connect(new Stores("alice"), () => bob.token)];
   do {
@@ -62,7 +64,8 @@ function crashes(bob, at, seen) {
     const around = async ({ method, body }, send) => {
       if (method === "GET") return send();
       seen.writes.add(body);
-      // A request that hangs would be hedged. A refusal ends the call, which then stops at its next save.
+      // A request that hangs would be hedged. A refusal ends the call, which then stops at its next
+      // save.
       const refusal = Response.json({ status: 400, code: "crashed" }, { status: 400 });
       if (effect()) return refusal;
       const response = await send();

@@ -1,4 +1,5 @@
-// The retries of the package with its default settings, against scripted nodes and on a simulated clock.
+// The retries of the package with its default settings, against scripted nodes and on a simulated
+// clock.
 
 import assert from "node:assert/strict";
 import { Client } from "@oncekey/prekeys";

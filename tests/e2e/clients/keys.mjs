@@ -1,5 +1,5 @@
-// Gives the same keys to a cluster and to ts-mls or libsignal. The cluster must accept what the libraries make, and
-// refuse what they refuse. ONCEKEY_ENDPOINT names a node that needs no tokens.
+// Gives the same keys to a cluster and to ts-mls or libsignal. The cluster must accept what the
+// libraries make, and refuse what they refuse. ONCEKEY_ENDPOINT names a node that needs no tokens.
 
 import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
@@ -19,7 +19,8 @@ const succeeds = (attempt) =>
     () => false,
   );
 
-// Repeats a request until its outcome is known. Returns the reply, which has a `code` if it is a problem.
+// Repeats a request until its outcome is known. Returns the reply, which has a `code` if it is a
+// problem.
 async function call(method, path, body) {
   const headers = { "content-type": "application/json", "idempotency-key": randomUUID() };
   for (;;) {
@@ -103,7 +104,8 @@ for (const name of Object.keys(mls.ciphersuites)) {
   await device.add(await device.claim());
   console.log(`${name} is accepted, with ${withChain.length} bytes`);
 
-  // Whether such a key is valid depends on the suite. The cluster is stricter only about keys that are not reduced.
+  // Whether such a key is valid depends on the suite. The cluster is stricter only about keys that
+  // are not reduced.
   const damages = [(key) => key.fill(0), (key) => key.fill(0xff, 1, 4), (key) => key.subarray(1)];
   for (const [number, damage] of damages.entries()) {
     for (const [which, change] of [
@@ -133,8 +135,8 @@ for (const [what, change] of Object.entries({
 
 // libsignal
 
-// Publishes a device whose keys `change` has changed before they are signed. Returns the first problem of the
-// cluster, and whether libsignal can start a session with the same keys.
+// Publishes a device whose keys `change` has changed before they are signed. Returns the first
+// problem of the cluster, and whether libsignal can start a session with the same keys.
 async function publish(number, change = () => {}) {
   const [bob, alice] = [signal.IdentityKeyPair.generate(), signal.IdentityKeyPair.generate()];
   const curve = () => signal.PrivateKey.generate().getPublicKey().serialize();

@@ -1,5 +1,5 @@
-// Two users of libsignal write to each other while a leader is killed. Then Bob uploads by hand what the cluster must
-// refuse.
+// Two users of libsignal write to each other while a leader is killed. Then Bob uploads by hand
+// what the cluster must refuse.
 
 import assert from "node:assert/strict";
 import * as signal from "@signalapp/libsignal-client";

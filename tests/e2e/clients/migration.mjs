@@ -1,6 +1,6 @@
-// Runs the example of docs/build/migration.md: two instances of the backend, apps that talk and sign up all the time,
-// and an operator whose moves are killed. A proxy in front of each node holds chosen requests, so that a kill hits an
-// exact point without a hook in the backend.
+// Runs the example of docs/build/migration.md: two instances of the backend, apps that talk and
+// sign up all the time, and an operator whose moves are killed. A proxy in front of each node holds
+// chosen requests, so that a kill hits an exact point without a hook in the backend.
 
 import assert from "node:assert/strict";
 import { execFile, spawn } from "node:child_process";
@@ -24,7 +24,8 @@ const { App } = await import("./app.mjs");
 let trap;
 let staleFetchOf; // The next fetch of this user takes prekeys, but is answered as if the quorum was lost meanwhile.
 
-// Holds the next publish for `app` whose body `matches`. Resolves to a function that delivers it and drops the reply.
+// Holds the next publish for `app` whose body `matches`. Resolves to a function that delivers it
+// and drops the reply.
 function holdPublish(app, matches = () => true) {
   return new Promise((resolve) => (trap = { path: keysPath(app), matches, resolve }));
 }
@@ -146,7 +147,8 @@ async function killAtRows(command, table, app) {
   await until("the rows to be unlocked", async () => (await countRows(blocked)) === 0);
 }
 
-// Kills a move and both instances while a publish is in the network. Returns the function that delivers it.
+// Kills a move and both instances while a publish is in the network. Returns the function that
+// delivers it.
 async function killAtPublish(app, matches) {
   const held = holdPublish(app, matches);
   const mover = start("./backend move 100");
@@ -256,7 +258,8 @@ async function duringOutage(work) {
   outages++;
 }
 
-// The migration. A move takes the users in the order of their names. The crowd leaves the named users alone.
+// The migration. A move takes the users in the order of their names. The crowd leaves the named
+// users alone.
 
 await run("psql -v ON_ERROR_STOP=1 -f schema.sql");
 await Promise.all([0, 1].map(startInstance));
@@ -278,7 +281,8 @@ async function expectRollout(percent) {
 }
 
 async function moveAllWithKills() {
-  // The move is killed before and after Oncekey gets step 1, within step 2, and before and after Oncekey gets step 3.
+  // The move is killed before and after Oncekey gets step 1, within step 2, and before and after
+  // Oncekey gets step 3.
   const lateRegistration = await killAtPublish(bob);
   await write(alice, bob);
   await killAtPublish(carol).then((deliverNow) => deliverNow());
@@ -354,7 +358,8 @@ await step("Oncekey is down, and all move back, with a kill", async () => {
   await run("./backend repeat-removals");
   assert(!(await oncekeyHas(tablet)));
 
-  // Apps repeat uploads whose prekeys Oncekey has handed out. Later they delete the keys that still wait there.
+  // Apps repeat uploads whose prekeys Oncekey has handed out. Later they delete the keys that still
+  // wait there.
   for (const app of [...victims, grace]) {
     await app.request("PUT", "/keys", app.uploads.at(-1));
     assert.equal(await drain(app), 0);

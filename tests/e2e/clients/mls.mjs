@@ -1,4 +1,5 @@
-// Three users of ts-mls create groups while a leader is killed. Then Bob uploads by hand what the cluster must refuse.
+// Three users of ts-mls create groups while a leader is killed. Then Bob uploads by hand what the
+// cluster must refuse.
 
 import assert from "node:assert/strict";
 import * as mls from "ts-mls";

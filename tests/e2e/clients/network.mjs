@@ -1,4 +1,5 @@
-// How the package talks to three nodes with the usual limits: events, many users, tokens, limits and failing nodes.
+// How the package talks to three nodes with the usual limits: events, many users, tokens, limits
+// and failing nodes.
 
 import assert from "node:assert/strict";
 import { Stores, connect } from "./guide.mjs";

@@ -1,4 +1,5 @@
-// What a web client does at a node on another origin. A test calls `visit` in a browser, and gets what the page saw.
+// What a web client does at a node on another origin. A test calls `visit` in a browser, and gets
+// what the page saw.
 
 // libsignal has generated these keys.
 const KEYS = {

@@ -1,11 +1,13 @@
-// An OpenID provider, which signs access tokens for Oncekey with RS256. It prints its issuer, and then answers each
-// line of standard input with one line:
+// An OpenID provider, which signs access tokens for Oncekey with RS256. It prints its issuer, and
+// then answers each line of standard input with one line:
 //
-//   user N NAME    logs the user in on device N, with an authorization code and PKCE, and prints the access token
+//   user N NAME    logs the user in on device N, with an authorization code and PKCE, and
+//                  prints the access token
 //   program SCOPE  prints an access token from client credentials
 //   rotate         replaces the signing key, under the same id
 //
-// A user's token has the device, as text, in the claim https://keys.example/device. ONCEKEY_AUDIENCE is the audience.
+// A user's token has the device, as text, in the claim https://keys.example/device.
+// ONCEKEY_AUDIENCE is the audience.
 
 import { createHash, generateKeyPairSync, randomBytes } from "node:crypto";
 import { once } from "node:events";

@@ -1,4 +1,5 @@
-// What the scripts share that tests/e2e/typescript runs. `guide.mjs`, beside them, is the program of a guide.
+// What the scripts share that tests/e2e/typescript runs. `guide.mjs`, beside them, is the program
+// of a guide.
 
 import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -10,7 +11,8 @@ const answers = createInterface({ input: process.stdin })[Symbol.asyncIterator](
 let waiting = 0;
 process.stdin.unref();
 
-// Asks the test to do something, and returns its answer. Standard input keeps the script alive only meanwhile.
+// Asks the test to do something, and returns its answer. Standard input keeps the script alive only
+// meanwhile.
 export async function ask(...words) {
   console.log(`ask ${JSON.stringify(words.map(String))}`);
   if (waiting++ === 0) process.stdin.ref();
@@ -40,7 +42,8 @@ export async function until(what, holds) {
 
 const realFetch = fetch;
 
-// Runs `work` while `around(request, send)` sees each request of the package, and can lose it or its reply.
+// Runs `work` while `around(request, send)` sees each request of the package, and can lose it or
+// its reply.
 export async function intercepting(around, work) {
   globalThis.fetch = (url, init) => around({ url, ...init }, () => realFetch(url, init));
   try {
@@ -50,7 +53,8 @@ export async function intercepting(around, work) {
   }
 }
 
-// Sends a request without the package, to look at the cluster or to upload what the package never would.
+// Sends a request without the package, to look at the cluster or to upload what the package never
+// would.
 export async function call(token, method, path, body) {
   const headers = {
     authorization: `Bearer ${token}`,

@@ -1,6 +1,6 @@
 /*
- * Preloaded into a node: its wall clock is ahead by as many hours as the file that ONCEKEY_TEST_AHEAD names
- * has bytes.
+ * Preloaded into a node: its wall clock is ahead by as many hours as the file that
+ * ONCEKEY_TEST_AHEAD names has bytes.
  */
 #define _GNU_SOURCE
 #include <stdlib.h>

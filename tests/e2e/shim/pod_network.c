@@ -1,7 +1,7 @@
 /*
- * Preloaded into a node, gives it the network of a pod: POD_IP instead of all addresses and of the loopback
- * address, and the names in the file POD_HOSTS, with "address name" on each line. As with the Service for
- * clients, port 443 leads to port 8080.
+ * Preloaded into a node, gives it the network of a pod: POD_IP instead of all addresses and of the
+ * loopback address, and the names in the file POD_HOSTS, with "address name" on each line. As with
+ * the Service for clients, port 443 leads to port 8080.
  */
 #define _GNU_SOURCE
 #include <arpa/inet.h>

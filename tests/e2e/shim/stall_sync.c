@@ -1,6 +1,7 @@
 /*
- * Preloaded into a node: a sync of a file whose path contains ONCEKEY_TEST_STALL_PATH hangs while the file
- * that ONCEKEY_TEST_STALL_SYNC names exists. It makes that file one byte long, to show that it hangs.
+ * Preloaded into a node: a sync of a file whose path contains ONCEKEY_TEST_STALL_PATH hangs while
+ * the file that ONCEKEY_TEST_STALL_SYNC names exists. It makes that file one byte long, to show
+ * that it hangs.
  */
 #define _GNU_SOURCE
 #include <limits.h>

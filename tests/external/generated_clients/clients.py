@@ -28,7 +28,8 @@ class Go:
     def __init__(self, folder):
         generate("go", folder)
         self.program = folder / "call"
-        # Without a module proxy, the build fails if the client needs more than the standard library.
+        # Without a module proxy, the build fails if the client needs more than the standard
+        # library.
         environment = {**os.environ, "CGO_ENABLED": "0", "GOPROXY": "off"}
         source = Path(__file__).resolve().with_name("call.go")
         subprocess.run(["go", "build", "-o", self.program, source], cwd=folder, env=environment, check=True)

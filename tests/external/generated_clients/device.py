@@ -29,7 +29,8 @@ class Device:
         self.user = user
         self.id = 2**31 - 1
         self.prekey_ids = itertools.count(ID_MAX, -1)
-        # libsignal publishes the Montgomery form of the key, and puts the Edwards sign into each signature.
+        # libsignal publishes the Montgomery form of the key, and puts the Edwards sign into each
+        # signature.
         self.secret = Ed25519PrivateKey.generate()
         self.sign_bit, y = divmod(int.from_bytes(self.secret.public_key().public_bytes_raw(), "little"), 2**255)
         self.identity_key = b"\x05" + ((1 + y) * pow(1 - y, -1, PRIME) % PRIME).to_bytes(32, "little")

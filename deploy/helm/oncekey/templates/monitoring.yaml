@@ -1,7 +1,7 @@
 {{- if has .Values.region .Values.monitoring.regions }}
 {{- $labels := merge (include "oncekey.labels" (list . "monitoring") | fromYaml) .Values.monitoring.labels }}
-# The targets are the nodes of all regions, because alerts compare them. They are listed and not discovered, so that a
-# node whose pod is gone counts as down.
+# The targets are the nodes of all regions, because alerts compare them. They are listed and not
+# discovered, so that a node whose pod is gone counts as down.
 apiVersion: monitoring.coreos.com/v1alpha1
 kind: ScrapeConfig
 metadata:
@@ -20,7 +20,8 @@ spec:
         - {{ . }}:9080
         {{- end }}
   relabelings:
-    # The alerts and the dashboard expect one job for each cluster, whose name begins with "oncekey".
+    # The alerts and the dashboard expect one job for each cluster, whose name begins with
+    # "oncekey".
     - targetLabel: job
       replacement: oncekey/{{ .Values.config.cluster.name }}
 ---

@@ -1,6 +1,6 @@
 {{- if .Values.networkPolicy.enabled }}
-# This policy covers all pods of the release, and limits only what comes in. It does not restrict `kubectl exec` and
-# `kubectl port-forward`, which operators use.
+# This policy covers all pods of the release, and limits only what comes in. It does not restrict
+# `kubectl exec` and `kubectl port-forward`, which operators use.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -26,7 +26,8 @@ spec:
         - ipBlock: { cidr: {{ . | quote }} }
         {{- end }}
         {{- end }}
-    # The backup job and Prometheus connect to the admin listener, the latter also from other regions.
+    # The backup job and Prometheus connect to the admin listener, the latter also from other
+    # regions.
     - ports: [{ port: admin }]
       from:
         - podSelector:

@@ -1,5 +1,5 @@
-# Only one node of this region is evicted at a time. The budget knows nothing of other Kubernetes clusters, so give the
-# regions different maintenance windows.
+# Only one node of this region is evicted at a time. The budget knows nothing of other Kubernetes
+# clusters, so give the regions different maintenance windows.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

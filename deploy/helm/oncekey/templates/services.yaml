@@ -20,7 +20,8 @@ spec:
   ports:
     - { name: public, port: 443, targetPort: public }
 ---
-# This Service gives the nodes and the witness their names. Nodes need each other before they can become ready.
+# This Service gives the nodes and the witness their names. Nodes need each other before they can
+# become ready.
 apiVersion: v1
 kind: Service
 metadata:

@@ -31,7 +31,8 @@ spec:
         {{- end }}
     spec:
       {{- include "oncekey.pod" . | nindent 6 }}
-      # After SIGTERM, the node goes on serving while load balancers remove it, so it needs no hook that delays the signal.
+      # After SIGTERM, the node goes on serving while load balancers remove it, so it needs no hook
+      # that delays the signal.
       terminationGracePeriodSeconds: {{ div (dig "http" "drain_timeout_ms" 10000 .Values.config) 1000 | add 50 }}
       affinity:
         podAntiAffinity:
@@ -40,7 +41,8 @@ spec:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
                 matchLabels: {{- $selector | nindent 18 }}
-      # This also keeps nodes off machines that have no zone. The machines of a lost zone are tainted, and do not count.
+      # This also keeps nodes off machines that have no zone. The machines of a lost zone are
+      # tainted, and do not count.
       topologySpreadConstraints:
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
@@ -71,8 +73,8 @@ spec:
             - { name: public, containerPort: 8080 }
             - { name: peer, containerPort: 7080 }
             - { name: admin, containerPort: 9080 }
-          # A node answers once it can read its state. If it has to fetch that from other nodes, this can take
-          # hours. Waiting for a quorum or an operator does not count as a failure.
+          # A node answers once it can read its state. If it has to fetch that from other nodes,
+          # this can take hours. Waiting for a quorum or an operator does not count as a failure.
           startupProbe:
             httpGet: { path: /livez, port: admin, scheme: HTTPS }
             periodSeconds: 2
@@ -102,7 +104,8 @@ spec:
           configMap: { name: oncekey }
         - name: public
           secret: { secretName: {{ .Values.tls.publicSecret }}, defaultMode: 0440 }
-        # The CSI driver creates the key of a pod on its machine, and renews the certificate. No other pod can read the key.
+        # The CSI driver creates the key of a pod on its machine, and renews the certificate. No
+        # other pod can read the key.
         - name: node
           csi:
             driver: csi.cert-manager.io

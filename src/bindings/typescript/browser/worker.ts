@@ -4,13 +4,16 @@ import { Files } from "../generated/oncekey.js";
 import { serve } from "../serve.js";
 
 /**
- * How long to wait for a folder that is in use. After a reload, the old page's worker holds the folder for a moment:
- * Chromium gives a busy worker two seconds to end.
+ * How long to wait for a folder that is in use. After a reload, the old page's worker holds the
+ * folder for a moment: Chromium gives a busy worker two seconds to end.
  */
 const HANDOVER_MS = 3000;
 const PAUSE_MS = 50;
 
-/** Takes a Web Lock for `folder`. Returns the function that releases it, or nothing if the folder is in use. */
+/**
+ * Takes a Web Lock for `folder`. Returns the function that releases it, or nothing if the folder is
+ * in use.
+ */
 function lock(folder: string): Promise<(() => void) | undefined> {
   return new Promise((resolve, reject) => {
     if (!isSecureContext) throw new TypeError("only pages from https or localhost can store keys");
@@ -26,7 +29,10 @@ function lock(folder: string): Promise<(() => void) | undefined> {
   });
 }
 
-/** Opens the files, with retries: when a worker ends, a browser may release its lock before it closes its files. */
+/**
+ * Opens the files, with retries: when a worker ends, a browser may release its lock before it
+ * closes its files.
+ */
 async function openFiles(folder: string): Promise<Files> {
   for (let waited = 0; ; waited += PAUSE_MS) {
     try {

@@ -92,7 +92,10 @@ async function showPairingCode() {
   showScreen("pairing");
 }
 
-/** Sends the queued messages, receives the envelopes in the mailbox, and then empties the outbox and the inbox. */
+/**
+ * Sends the queued messages, receives the envelopes in the mailbox, and then empties the outbox and
+ * the inbox.
+ */
 async function exchange() {
   for (const line of Object.values(lines).filter(({ status }) => status === "queued")) {
     await chat.send(line.id, [line.peer], line.text);
@@ -175,7 +178,10 @@ function lineOf({ sender, device, to, uniqueId, sentAt, body, isUnconfirmed }) {
   return { id: `${from} ${uniqueId}`, kind, peer, from, isUnconfirmed, at: sentAt.getTime(), text };
 }
 
-/** A line whose id is known replaces the old one, so a message that comes again after a crash is shown once. */
+/**
+ * A line whose id is known replaces the old one, so a message that comes again after a crash is
+ * shown once.
+ */
 function store({ id = crypto.randomUUID(), kind = "notice", at = Date.now(), ...rest }) {
   lines[id] = { id, kind, at, ...rest };
   localStorage.setItem(chat.address, JSON.stringify(lines));

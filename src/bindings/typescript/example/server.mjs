@@ -1,7 +1,7 @@
 // Serves the page, and is the mailbox of all devices: `node server.mjs [PORT]`.
 //
-// It sees only envelopes, which hide their message and their sender. A real mailbox also keeps them on disk, and lets only
-// their device read and delete them.
+// It sees only envelopes, which hide their message and their sender. A real mailbox also keeps them
+// on disk, and lets only their device read and delete them.
 
 import { randomUUID } from "node:crypto";
 import { readFile } from "node:fs/promises";

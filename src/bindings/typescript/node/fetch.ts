@@ -30,7 +30,9 @@ const STORES = ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bun
 /** Each `connections` object has its own agent for each node, keyed by the node's origin. */
 const pools = new WeakMap<object, Map<string, http.Agent>>();
 let systemTrust: tls.SecureContext | undefined;
-/** The option `caCertificate`. It replaces the system's authorities for nodes, but not for a proxy. */
+/**
+ * The option `caCertificate`. It replaces the system's authorities for nodes, but not for a proxy.
+ */
 let configuredTrust: tls.SecureContext | undefined;
 
 function readIfPresent(file: string | undefined): string[] {
@@ -72,7 +74,10 @@ function newAgent(node: URL, { idle, timeoutMs }: Options["connections"]): http.
   return agent;
 }
 
-/** Trusts only the authorities in `pem` for nodes. Other messengers have their own workers, and are not affected. */
+/**
+ * Trusts only the authorities in `pem` for nodes. Other messengers have their own workers, and are
+ * not affected.
+ */
 export function trustOnly(pem: string): void {
   try {
     // Validate the PEM first. Given an empty string, Node.js would trust its default authorities.

@@ -67,7 +67,10 @@ class OpenFile {
   close = () => fs.closeSync(this.descriptor);
 }
 
-/** Without a sync of its folder, a power failure could lose the directory entry of a new file, and with it every key. */
+/**
+ * Without a sync of its folder, a power failure could lose the directory entry of a new file, and
+ * with it every key.
+ */
 function syncParent(path: string): void {
   const folder = fs.openSync(dirname(path), "r");
   fs.fsyncSync(folder);

@@ -10,7 +10,10 @@ import * as tls from "node:tls";
 
 /** Loopback hosts bypass the proxy, which would connect to its own machine. */
 const THIS_MACHINE = ["localhost", "127.0.0.1", "::1"];
-/** Frees the socket of a tunnel that the proxy never opens. The request itself has timed out long before. */
+/**
+ * Frees the socket of a tunnel that the proxy never opens. The request itself has timed out long
+ * before.
+ */
 const TUNNEL_TIMEOUT_MS = 60_000;
 
 function variable(name: string): string {
@@ -85,7 +88,10 @@ function openTunnel(proxy: URL, target: string, proxyTrust: () => tls.SecureCont
   });
 }
 
-/** Gives each connection of `agent` to `node` a tunnel of its own, so that the proxy cannot mix their requests. */
+/**
+ * Gives each connection of `agent` to `node` a tunnel of its own, so that the proxy cannot mix
+ * their requests.
+ */
 export function connectThrough(agent: http.Agent, proxy: URL, node: URL, proxyTrust: () => tls.SecureContext): void {
   const createConnection = (options: tls.ConnectionOptions, done: (error: Error | null, socket?: Socket) => void) => {
     openTunnel(proxy, `${node.hostname}:${options.port}`, proxyTrust)

@@ -38,8 +38,9 @@ impl Messenger {
     }
 
     /// Adds the device that shows `code` to the user's signed list, replacing any earlier
-    /// installation with the same device id. Empty the outbox next. The new device calls
-    /// [`sync`](Self::sync), and receives the contacts in envelopes from this device.
+    /// installation with the same device id. Next, deliver the envelopes in the
+    /// [outbox](Self::outbox). The new device calls [`sync`](Self::sync), and receives the contacts
+    /// in envelopes from this device.
     ///
     /// # Errors
     ///
@@ -87,9 +88,9 @@ impl Messenger {
         self.refresh_own_user().await
     }
 
-    /// Revokes one of this user's devices, such as a stolen one. Empty the outbox next: it tells
-    /// the contacts at once. Without that, they learn of it within 10 minutes if the servers answer
-    /// them; see [`Config::max_list_age`](crate::Config::max_list_age).
+    /// Revokes one of this user's devices, such as a stolen one. Next, deliver the envelopes in the
+    /// outbox: they tell the contacts at once. Without that, they learn of it within 10 minutes if
+    /// the servers answer them; see [`Config::max_list_age`](crate::Config::max_list_age).
     ///
     /// If a contact's account key was accepted or verified only on the removed device, that
     /// decision is withdrawn, with an [event](crate::TrustEventKind::TrustRevised). Users who were
@@ -136,13 +137,14 @@ impl Messenger {
         Ok(())
     }
 
-    /// Unregisters this device and erases its folder, without the help of another device. Read the
-    /// inbox and empty the outbox first, because waiting messages are erased without a report.
+    /// Unregisters this device and erases its folder, without the help of another device. First
+    /// read the inbox and deliver the envelopes in the outbox, because waiting messages are erased
+    /// without a report.
     ///
-    /// **Empty the outbox again afterwards.** Its last envelopes tell the contacts and the user's
-    /// other devices, and exist only in memory. Other calls fail with [`Error::LoggedOut`] from
-    /// then on. Drop the messenger to wipe its keys from memory; then [`open`](Self::open) creates
-    /// a new device in the folder.
+    /// **Afterwards, deliver the new envelopes in the outbox.** They tell the contacts and the
+    /// user's other devices, and exist only in memory. Other calls fail with [`Error::LoggedOut`]
+    /// from then on. Drop the messenger to wipe its keys from memory; then [`open`](Self::open)
+    /// creates a new device in the folder.
     ///
     /// The decisions about contacts that were made on this device remain valid. The device stays on
     /// the signed list until the first device [removes](Self::remove_device) it. **If this is the

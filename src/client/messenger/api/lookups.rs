@@ -98,7 +98,7 @@ impl Messenger {
 
             let is_own = user == step.me();
             let held_keys = if is_own { Vec::new() } else { step.held_keys(user)? };
-            let keys = Vec::from_iter(held_keys.iter().map(|held| held.key.clone()));
+            let keys = Vec::from_iter(held_keys.iter().map(|held| held.candidate.clone()));
             let mut lookups = gate.lookups(&keys);
 
             // A newly paired device does not identify itself with its token until it has received

@@ -1,11 +1,12 @@
 //! Decides whether an envelope is read, held or refused.
 //!
-//! The *gate* says, from the trust record of the sender's user, whether an envelope may be read. If
+//! For each user, this device keeps a *trust record* with the pinned account key and device list.
+//! The *gate* checks the sender against that record, and says whether the envelope may be read. If
 //! not yet, the envelope is *held*: it is stored undecrypted until a lookup of the sender's device
 //! list, or our user's decision about a changed key, lets it pass.
 //!
 //! Anybody can create an envelope under any sender's name. If every envelope could cause a lookup,
-//! a malicious node could forge one for each user name, and learn from the lookups who this
+//! a malicious node could forge an envelope from each user, and learn from the lookups who this
 //! device's contacts are. If it forged control messages, such as receipts, the application would
 //! not even notice, because it never sees those. So a control message normally causes a lookup only
 //! if its sender is on a device list that we have already pinned.
@@ -73,13 +74,14 @@ pub(in crate::messenger) struct Processed {
 
 /// The access key in a held envelope.
 pub(in crate::messenger) struct HeldKey {
-    pub(in crate::messenger) key: EnvelopeKey,
+    pub(in crate::messenger) candidate: EnvelopeKey,
     envelope: HeldId,
 }
 
 impl HeldKey {
     fn access_key(&self) -> AccessKey {
-        self.key.key.key
+        let shared = &self.candidate.key;
+        shared.key
     }
 }
 
@@ -171,8 +173,8 @@ impl Step<'_> {
             if let Ok(incoming) = unseal(self.device, &held.envelope)
                 && let Some(key) = incoming.packet.shared_access_key()
             {
-                let key = EnvelopeKey { key, sender: incoming.from };
-                keys.push(HeldKey { key, envelope: held.number });
+                let candidate = EnvelopeKey { key, sender: incoming.from };
+                keys.push(HeldKey { candidate, envelope: held.number });
             }
         }
         Ok(keys)
@@ -191,13 +193,14 @@ impl Step<'_> {
         Ok(())
     }
 
-    /// Stops trying `keys`, after the servers have refused them all and the token is not allowed.
-    /// Unless they are from a contact, their envelopes cause no further lookups.
+    /// Stops trying `keys`, after the servers have refused them all and the lookup may not fall
+    /// back to our token. The envelopes that brought these keys cause no further lookups, unless
+    /// they are from a contact.
     pub(in crate::messenger) fn give_up_keys(&self, gate: &Gate, keys: &[HeldKey]) -> Result<()> {
         for held in keys {
-            // If the sender belongs to a new account key that awaits the user's decision, keep its
-            // access key. It is needed for the lookup after the user accepts the account key.
-            if !is_offered(gate, &held.key.sender) {
+            // The sender may be listed under a new account key that our user has yet to accept.
+            // Keep its access key then, because the lookup after that decision needs it.
+            if !is_offered(gate, &held.candidate.sender) {
                 self.tx.give_up_key(held.envelope)?;
             }
         }
@@ -220,9 +223,9 @@ impl Step<'_> {
         // Look the user up first if the header has changed the trust record, or if the pinned list
         // is stale and lookups are not backing off after a failure.
         let has_changed = *gate != before;
-        let is_fresh = !has_changed && (!gate.is_stale() || gate.is_paused());
+        let is_refresh_due = gate.is_stale() && !gate.is_paused();
         // A device that writes after its logout may have been restored, which a lookup would show.
-        if !is_fresh || gate.is_logged_out(incoming.from.device) {
+        if has_changed || is_refresh_due || gate.is_logged_out(incoming.from.device) {
             return self.hold(&incoming, bytes, &gate);
         }
         if gate.check_sender(&incoming.from, incoming.traffic(), self.now).is_err() {
@@ -284,15 +287,15 @@ impl Step<'_> {
 
         // Envelopes from the known devices of contacts have a separate storage budget, so that
         // forged envelopes cannot evict them. The module's documentation explains `needs_lookup`.
-        let is_listed = gate.check_listed(from.device, from.fingerprint()).is_ok();
+        let is_sender_listed = gate.check_listed(from.device, from.fingerprint()).is_ok();
         let is_pairing = user == self.me() && !self.is_listed()?;
         let new = NewHeld {
             user,
             envelope,
             traffic,
-            is_from_contact: self.is_contact(gate) && (is_listed || is_offered(gate, from)),
+            is_from_contact: self.is_contact(gate) && (is_sender_listed || is_offered(gate, from)),
             has_access_key: incoming.packet.access_key.is_some(),
-            needs_lookup: is_pairing || is_for_message || is_listed,
+            needs_lookup: is_pairing || is_for_message || is_sender_listed,
         };
 
         // Store the envelope, and evict older envelopes until the budget is met.
@@ -345,8 +348,8 @@ impl Step<'_> {
     ) -> Result<Received> {
         // The gate accepts the last envelopes of a device for an hour after its logout. If our
         // clock has jumped ahead, an envelope seems to have missed that hour although it has not.
-        // So do not refuse it for good while its arrival time is far ahead of the time that has
-        // certainly been reached.
+        // So keep it while its arrival time is more than an hour ahead of `confirmed_time`, which
+        // one jump of the clock cannot advance.
         let is_logged_out = reason == Reason::NotListed && gate.is_logged_out(from.device);
         if is_logged_out && held.arrived.since(self.confirmed_time.timestamp()) > HOUR {
             reason = Reason::Unavailable;

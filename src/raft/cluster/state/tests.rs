@@ -326,7 +326,7 @@ proptest! {
             prop_assert!(state.removed.is_superset(&before.removed));
             prop_assert!(state.removed.iter().all(|node| !state.nodes.contains_key(node)));
             prop_assert!(state.active().next().is_some(), "no node is active: {:?}", state);
-            prop_assert!(state.paused.iter().all(|node| state.admits(*node)));
+            prop_assert!(state.paused.iter().all(|node| state.is_admitted(*node)));
             prop_assert!(state.shards.keys().map(|shard| shard.0).eq(0..state.shard_count()));
             prop_assert!((before.shard_count()..=state.growth.shards_wanted).contains(&state.shard_count()));
             prop_assert!(before.split().is_none() || state.shard_count() == before.shard_count());

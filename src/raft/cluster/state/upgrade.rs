@@ -24,7 +24,7 @@ impl ClusterState {
     /// Refuses to admit `node` if it has not pinned the target version. A node that is already a
     /// member passes, because the version does not become active until that member has pinned it.
     pub(super) fn check_version_of(&self, node: NodeId) -> ClusterResult {
-        if self.nodes.contains_key(&node) && !self.admits(node) {
+        if self.nodes.contains_key(&node) && !self.is_admitted(node) {
             self.version.check_new_member(node, self.versions_of(node))?;
         }
         Ok(())

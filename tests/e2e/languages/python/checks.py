@@ -215,7 +215,8 @@ async def a_forked_child_never_hangs() -> None:
 
 async def the_options_take_effect(cat: Messenger, dan: Messenger) -> None:
     await cat.sync()
-    # Dan's signed prekey is due within half an hour, and one first message takes his pool down to its watermark.
+    # Dan's signed prekey is due within half an hour, and one first message takes his pool down to
+    # its watermark.
     assert await dan.sync() <= HOUR / 2
     woken = asyncio.create_task(dan.wait_for_sync(HOUR))
     await cat.rotate_signed_prekey()

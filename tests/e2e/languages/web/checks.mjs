@@ -120,7 +120,8 @@ test("a folder has one process at a time, and survives a kill between its writes
   await Promise.all([ann.close(), again.close()]);
 });
 
-// Browsers and Node.js wrap the key store in the format of SQLite's file system, which an update of that crate could change.
+// Browsers and Node.js wrap the key store in the format of SQLite's file system, which an update of
+// that crate could change.
 test("the folder of every version opens", async () => {
   const { FIXTURES, VERSION, KEEP_FIXTURES } = process.env;
   const archive = (version) => join(FIXTURES, version, "typescript.tar.gz");

@@ -1,5 +1,5 @@
-// Loaded into the messenger's worker, this kills the process at the write number CRASH_AT. It also fails a worker that
-// answers a call while something that it has written is not synced.
+// Loaded into the messenger's worker, this kills the process at the write number CRASH_AT. It also
+// fails a worker that answers a call while something that it has written is not synced.
 
 const assert = require("node:assert");
 const fs = require("node:fs");

@@ -1,4 +1,5 @@
-// Calls the functions of a module in Chromium. The page posts each result, and gets the next call as the reply.
+// Calls the functions of a module in Chromium. The page posts each result, and gets the next call
+// as the reply.
 
 import { spawn } from "node:child_process";
 import { once } from "node:events";

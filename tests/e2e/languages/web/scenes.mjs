@@ -1,4 +1,5 @@
-// What checks.mjs runs both in Node.js and in a page. `place` has a folder, the nodes, and a prefix for users.
+// What checks.mjs runs both in Node.js and in a page. `place` has a folder, the nodes, and a prefix
+// for users.
 
 import { Messenger, OncekeyError } from "@oncekey/messenger";
 
@@ -152,7 +153,10 @@ export async function deliveryAndLogout(place) {
   await Promise.all([ann.close(), ben.close()]);
 }
 
-/** Secrets are sealed, so they cannot be searched for. But a long message shows in how many bytes are not zero. */
+/**
+ * Secrets are sealed, so they cannot be searched for. But a long message shows in how many bytes
+ * are not zero.
+ */
 export async function erasure(place, read = readPrivateFiles) {
   const [ann, ben, name] = await pair(place);
   const files = () => read(`${place.folder}/${ben.address}`);

@@ -1,4 +1,5 @@
-// Node.js trusts the configured or the system's authorities, uses a proxy, and an error says why a node cannot be reached.
+// Node.js trusts the configured or the system's authorities, uses a proxy, and an error says why a
+// node cannot be reached.
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
@@ -16,7 +17,8 @@ async function sync(node, options) {
   return chat.sync().finally(() => chat.close());
 }
 
-// Some failures are retried until the deadline. The others keep the default, because a busy machine is slow at TLS.
+// Some failures are retried until the deadline. The others keep the default, because a busy machine
+// is slow at TLS.
 const BRIEFLY = { deadline: 3000 };
 
 function failsWith(networkError, node, options) {

@@ -29,7 +29,8 @@ do {
     precondition(error.localizedDescription == "the messenger is closed; open it again")
 }
 
-// Cancelling a call cancels the function that it waits for, and the cancelled task can still close the messenger.
+// Cancelling a call cancels the function that it waits for, and the cancelled task can still close
+// the messenger.
 let (events, report) = AsyncStream<Void>.makeStream()
 let waiting = try await device("ann") { [report] in
     defer { report.finish() }
