@@ -188,14 +188,11 @@ fn finish(builder: ConfigBuilder<ClientConfig, WantsClientCert>) -> Arc<ClientCo
 }
 
 /// The cryptography of TLS, for clients and nodes alike. Its key exchange is not post-quantum.
+///
+/// We leave the choice of algorithms to rustls, although its favourite curve, P-384, is slow.
+#[expect(deprecated, reason = "rustls prefers aws-lc, which takes minutes to build")]
 pub fn crypto_provider() -> CryptoProvider {
-    #[expect(deprecated, reason = "rustls prefers aws-lc, which takes minutes to build")]
-    let provider = ring::default_provider();
-
-    // rustls offers P-384 first, which takes many times the CPU time of X25519.
-    let kx_groups =
-        vec![ring::kx_group::X25519, ring::kx_group::SECP256R1, ring::kx_group::SECP384R1];
-    CryptoProvider { kx_groups, ..provider }
+    ring::default_provider()
 }
 
 fn builder() -> ConfigBuilder<ClientConfig, WantsVerifier> {
@@ -337,19 +334,6 @@ mod tests {
         assert!(greets(&tls, "127.0.0.1", &shown).await);
         assert!(!greets(&tls, "node.example", &certificate()).await);
         assert!(Tls::pinned(b"hello").is_err());
-    }
-
-    #[tokio::test]
-    async fn a_handshake_uses_the_cheapest_key_exchange() {
-        let shown = certificate();
-        let tls = Tls::from_pem(shown.cert.pem().as_bytes()).unwrap();
-        let (here, there) = duplex(16 * 1024);
-
-        let (client, _server) =
-            tokio::join!(tls.connect("node.example", here), server(&shown).accept(there));
-
-        let group = client.unwrap().get_ref().1.negotiated_key_exchange_group().unwrap();
-        assert_eq!(group.name(), rustls::NamedGroup::X25519);
     }
 
     #[test]
