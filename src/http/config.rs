@@ -65,8 +65,10 @@ impl HttpConfig {
         if !(1..=limits::ENDPOINTS_MAX).contains(&endpoints.len()) {
             return Err(HttpConfigError::Endpoints { endpoints: endpoints.len() });
         }
-        let caller =
-            HeaderValue::try_from(String::from(caller)).map_err(|_| HttpConfigError::Caller)?;
+
+        // A header value that is made from a string must be ASCII, and a user's name need not be.
+        let caller = String::from(caller).into_bytes();
+        let caller = HeaderValue::try_from(caller).map_err(|_| HttpConfigError::Caller)?;
 
         Ok(Self {
             endpoints,
