@@ -147,7 +147,8 @@ settings! {
         /// have to wait that long.
         retry_window_ms: u64 = 600_000,
         /// How many times one caller may fetch one user in a burst before one-time prekeys are
-        /// withheld. A caller regains this many fetches per hour. 0: no limit.
+        /// withheld. A caller regains this many fetches per hour. Five fetches of KeyPackages count
+        /// as one. 0: no limit.
         per_caller_capacity: u32 = 6,
         /// How many times all callers together may fetch one user in a burst before one-time
         /// prekeys are withheld. They regain this many fetches in 100 minutes. 0: no limit.
