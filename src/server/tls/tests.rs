@@ -319,7 +319,9 @@ async fn present(
     let files::Pair { chain, key, .. } = files::pair(own).unwrap();
     let key = files::provider().key_provider.load_private_key(key).unwrap();
     let ca = files(node.dir.path()).authorities;
-    let client = ClientConfig::builder_with_protocol_versions(&[version])
+    let client = ClientConfig::builder_with_provider(oncekey_http::crypto_provider().into())
+        .with_protocol_versions(&[version])
+        .unwrap()
         .with_root_certificates(files::authorities(&ca, &fs::read(&ca)?).unwrap())
         .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(CertifiedKey::new(chain, key))));
     let server = node.certificates.for_operators("0.0.0.0:9080".parse().unwrap()).unwrap();

@@ -55,7 +55,11 @@ impl Secure {
     async fn connect(&self, trusted: &CertificateDer<'static>) -> Option<TlsStream<TcpStream>> {
         let mut roots = RootCertStore::empty();
         roots.add(trusted.clone()).unwrap();
-        let config = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+        let config = ClientConfig::builder_with_provider(oncekey_http::crypto_provider().into())
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_root_certificates(roots)
+            .with_no_client_auth();
         let stream = TcpStream::connect(self.node.public).await.unwrap();
         let name = ServerName::try_from("127.0.0.1").unwrap();
         TlsConnector::from(Arc::new(config)).connect(name, stream).await.ok()
@@ -103,7 +107,9 @@ async fn tls_12_is_spoken_only_if_the_operator_allows_it() {
     {
         let mut roots = RootCertStore::empty();
         roots.add(secure.certificate.clone()).unwrap();
-        let config = ClientConfig::builder_with_protocol_versions(&[&TLS12]);
+        let config = ClientConfig::builder_with_provider(oncekey_http::crypto_provider().into())
+            .with_protocol_versions(&[&TLS12])
+            .unwrap();
         let config = config.with_root_certificates(roots).with_no_client_auth();
         let name = ServerName::try_from("127.0.0.1").unwrap();
         let stream = TcpStream::connect(address).await.unwrap();
