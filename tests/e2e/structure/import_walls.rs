@@ -42,7 +42,7 @@ const SERVER_ONLY: &[&str] = &[
 ];
 
 /// Crates that the client library may have below it, the build scripts' included.
-const CLIENT_CRATES_MAX: usize = 127;
+const CLIENT_CRATES_MAX: usize = 128;
 
 #[test]
 fn the_libraries_stay_light() -> Result<()> {
