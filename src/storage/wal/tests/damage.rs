@@ -44,13 +44,23 @@ fn a_flipped_bit_is_detected_or_harmless() {
 fn without_a_mark_only_the_last_batch_can_look_torn() {
     let disk = SimDisk::new();
     let (mut test, _) = TestLog::open(&disk).unwrap();
-    let script = script();
-    let (last, before) = script.split_last().unwrap();
-    test.run(before).unwrap();
+    test.run(&script()).unwrap();
     let prior = test.acknowledged.content();
-    test.step(last).unwrap();
-    // The process is killed before it writes a mark.
-    disk.kill();
+
+    // The process is killed at the moment of the acknowledgement. Any later, the log might have
+    // rewritten old entries, and that batch would be the last one.
+    let killed = disk.clone();
+    let saved = result_of(|done| {
+        let kill = move |result| {
+            killed.kill();
+            done(result);
+        };
+        test.wal.save_vote(ShardId(3), Bytes::from_static(b"last"), Box::new(kill));
+    });
+    saved.unwrap();
+    let intact = content(&disk.fork()).unwrap();
+    assert_eq!(intact[&ShardId(3)].vote.as_deref(), Some(&b"last"[..]));
+
     let newest = segment_names(&disk).pop().unwrap();
     let mut torn = 0;
     for byte in 0..disk.content(&newest).unwrap().len() {
@@ -58,12 +68,13 @@ fn without_a_mark_only_the_last_batch_can_look_torn() {
         disk.flip_bit(&newest, byte, 3);
         match content(&disk) {
             Ok(found) if found == prior => torn += 1,
-            Ok(found) => assert_eq!(found, test.acknowledged.content(), "byte {byte} of {newest}"),
+            Ok(found) => assert_eq!(found, intact, "byte {byte} of {newest}"),
             Err(WalFault::Damaged { .. } | WalFault::Format { .. }) => {}
             Err(error) => panic!("byte {byte} of {newest}: {error}"),
         }
     }
-    // A header and two records.
+
+    // A header and one record.
     assert!((40..200).contains(&torn), "{torn} bytes of the last batch");
 }
 
