@@ -1,4 +1,5 @@
-//! Single HTTP requests, for admin listeners and tests. The client library retries; this does not.
+//! An HTTP client for the nodes' admin API and for tests. Unlike the client library, it never
+//! retries a request.
 
 use std::time::Duration;
 
@@ -45,8 +46,8 @@ impl Default for Http {
 }
 
 impl Http {
-    /// A client whose requests time out after `timeout`, which includes reading the reply, but not
-    /// DNS.
+    /// Creates a client whose requests time out after `timeout`. The timeout covers reading the
+    /// reply, but not the DNS lookup.
     pub fn with_timeout(timeout: Duration) -> Self {
         let connector = Connector::new();
         Self { client: client(connector.clone()), connector, authorization: None, timeout }

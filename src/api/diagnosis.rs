@@ -1,5 +1,5 @@
-//! The diagnosis of a user for support staff: everything that decides whether senders reach the
-//! user, but no keys.
+//! A report on one user, for support staff. It shows everything that decides whether senders can
+//! start a session with the user, but contains no keys.
 
 use oncekey_types::{DeviceId, PreKeyKind, Seq, ShardId, TimestampMs, UnixSeconds, UserId};
 use serde::{Deserialize, Deserializer, Serialize};

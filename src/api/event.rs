@@ -57,7 +57,7 @@ impl Event {
         }
     }
 
-    /// The event in the format of a stream.
+    /// Encodes the event as `text/event-stream`.
     pub fn to_text(&self) -> String {
         let data = match self {
             Self::PoolLow { kind, count, low_watermark } => {
@@ -86,8 +86,8 @@ pub struct EventReader {
     data: String,
 }
 
-/// An event whose data is not parsed yet. A later version may send names that this one does not
-/// know.
+/// An event whose data is not parsed yet. A newer server may send event names that this version
+/// does not know.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RawEvent {
     pub name: String,

@@ -6,6 +6,8 @@
 //! hash  = SHA-256(lp("Oncekey v1 devices") ‖ bytes)
 //! ```
 //!
+//! `lp(x)` is `x` with a 16-bit length prefix, and all integers are big-endian.
+//!
 //! The user's account key (UK) signs `lp("Oncekey v1 devices") ‖ bytes`. IK and AK are a device's
 //! identity key and authentication key. The lists of a user form a hash chain: `prev_hash` is the
 //! hash of the previous list, or zeros in the first list, whose `seq` is 1.
@@ -78,7 +80,7 @@ pub enum DeviceListError {
     /// The device ids do not increase, or one occurs twice.
     #[error("the devices are not in ascending order")]
     Order,
-    /// Sequence numbers start at 1, and only the first list has a previous hash of zeros.
+    /// `seq` is 0, or does not match `prev_hash`, which must be zeros if and only if `seq` is 1.
     #[error("the sequence number does not match the previous hash")]
     Start,
     /// The user's name is over its limit.
@@ -113,8 +115,8 @@ pub enum SuccessionError {
         /// The lower sequence number of this list.
         offered: Seq,
     },
-    /// The list has the sequence number of the pinned one but different content, or it has a
-    /// different predecessor.
+    /// The list has the same sequence number as the pinned one but different content, or it has the
+    /// next sequence number but its `prev_hash` is not the hash of the pinned list.
     #[error("the device list forks at {offered}")]
     Fork {
         /// The sequence number of this list.

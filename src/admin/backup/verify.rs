@@ -30,9 +30,9 @@ pub enum VerifyError {
 /// A backup that [`verify`] has accepted.
 ///
 /// A restore reads the files a second time, and anyone who can write to the location could have
-/// replaced them by then. The signed digest of a file would show that only at its end, when the
-/// forged chunks are already in the cluster. So we remember the digest of every chunk, and check
-/// each chunk before it is sent.
+/// replaced them by then. The manifest signs only the digest of each whole file, so we would notice
+/// only at the end of the file, when the forged chunks are already in the cluster. So we remember
+/// the digest of every chunk, and check each chunk before it is sent.
 #[derive(Debug)]
 pub struct VerifiedBackup {
     pub manifest: Manifest,
@@ -42,8 +42,8 @@ pub struct VerifiedBackup {
 }
 
 impl VerifiedBackup {
-    /// Reads `file` again, and calls `each` with its chunks. Fails before the first chunk that has
-    /// changed.
+    /// Reads `file` again, and calls `each` with its chunks. If a chunk has changed since it was
+    /// verified, this fails without passing that chunk to `each`.
     pub(crate) async fn read_again<E: From<VerifyError>>(
         &self,
         file: &BackupFile,
@@ -69,7 +69,8 @@ fn digest_of(chunk: &[u8]) -> [u8; 32] {
 /// # Errors
 ///
 /// [`VerifyError::Manifest`] if the manifest is missing, damaged, unsupported or not signed by
-/// `operator`. The other variants name the first file that is unreadable or does not match it.
+/// `operator`. The other variants name the first file that is unreadable or does not match the
+/// manifest.
 pub async fn verify(
     location: &Location,
     operator: &OperatorPublic,

@@ -1,10 +1,11 @@
 //! Recognizes the envelopes, items and events that an application passes back.
 //!
 //! These values are plain data, so that no language has to free them. Each carries a *ticket*, an
-//! opaque handle that consists of a random prefix for the open messenger, the name of a queue, and
-//! the value's number in that queue. Because of the prefix, a trust event that is passed to the
-//! wrong messenger is refused, instead of resolving the event with the same number there. This
-//! guards against mistakes, not against a malicious application.
+//! opaque handle that consists of a prefix, the name of a queue, and the value's number in that
+//! queue. Each messenger draws a random prefix when it is opened. So if the application passes a
+//! trust event to the wrong messenger, that messenger refuses it, and does not mistake it for its
+//! own event with the same number. This guards against mistakes, not against a malicious
+//! application.
 
 use std::cell::RefCell;
 

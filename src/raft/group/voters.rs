@@ -1,8 +1,8 @@
 //! Changes of a group's members and of its leader.
 //!
 //! A new node joins as a learner, and becomes a voter only after it has applied the group's log.
-//! Every other voter must also have connected to it, so that all of them know its disk and would
-//! notice if it came back with another one.
+//! Every other voter must also have connected to it, so that all of them know the identity of its
+//! disk, and would notice if the node came back with a different disk.
 //!
 //! The voters change only while a majority of the new voters is up, because otherwise the group
 //! could no longer commit anything. openraft uses joint consensus, or a single entry if every old
@@ -43,8 +43,8 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum GroupChange {
-    /// Make these nodes the members of the group, and no others. Old members stay until the
-    /// `awaited` learners have caught up or are lost.
+    /// Make these nodes the members of the group, and no others. Old members are removed only after
+    /// the `awaited` learners have caught up. A learner that is down is not waited for.
     SetMembers { to: Replicas, awaited: BTreeSet<NodeId> },
     /// Make the voter `to` the leader.
     TransferLeadership { to: NodeId },
@@ -103,8 +103,8 @@ pub enum ChangeError {
     /// Only a voter can become the leader.
     #[error("node {0} is not a voter of the shard")]
     NotAVoter(NodeId),
-    /// A voter has not connected to the new node yet, and could not recognize another disk under
-    /// its id.
+    /// A voter has not connected to the new node yet, so it would not notice if that node came back
+    /// with a different disk.
     #[error("node {by} has not connected to node {node} yet")]
     NotConnected {
         node: NodeId,
@@ -214,9 +214,9 @@ impl Group {
         }
     }
 
-    /// Runs [`Self::set_members`], but stops as soon as the membership plans another placement for
-    /// the shard. The node that asked for the change cannot cancel it, and an outdated change could
-    /// undo the next one.
+    /// Runs [`Self::set_members`], but stops as soon as the membership group records another
+    /// placement for the shard. The node that asked for the change cannot cancel it, and an
+    /// outdated change could undo the next one.
     async fn set_members_while_planned(
         &self,
         to: &Replicas,
@@ -357,12 +357,12 @@ impl Group {
         }
     }
 
-    /// [`TRANSFER_TIMEOUT`], plus time for the distance between the nodes.
+    /// [`TRANSFER_TIMEOUT`], plus six network round trips.
     pub(crate) fn transfer_timeout(&self) -> Duration {
         TRANSFER_TIMEOUT + 6 * self.liveness.round_trip()
     }
 
-    /// The last entry that `node` has, as far as this leader knows.
+    /// The index of the last log entry that `node` has, as far as this leader knows.
     fn matched(&self, node: NodeId) -> Option<u64> {
         let replication = self.raft_metrics().replication?;
         replication.get(&node)?.as_ref().map(|last| last.index)

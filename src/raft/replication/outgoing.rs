@@ -32,7 +32,7 @@ use crate::{
 const OPEN_MAX: usize = 64;
 /// Idle time after which an open snapshot is dropped.
 const IDLE_MAX: Duration = Duration::from_secs(60);
-/// The bytes of each chunk that are sent for [`Purpose::Verify`].
+/// How many bytes from the start of each chunk are sent for [`Purpose::Verify`].
 const PROGRESS_BYTES: usize = 4096;
 
 /// Opens a snapshot of a group's state, for [`PullSnapshot`]. It replaces any snapshot of that
@@ -65,7 +65,8 @@ pub(crate) struct PullSnapshot {
     pub(crate) transfer: u64,
     pub(crate) offset: usize,
     pub(crate) length: usize,
-    /// The bytes before this offset have arrived. When all have, the snapshot is closed.
+    /// Acknowledges the bytes before this offset. The sender closes the snapshot once the whole
+    /// stream is acknowledged.
     pub(crate) received: usize,
 }
 
@@ -101,7 +102,7 @@ struct SnapshotStream {
 }
 
 impl SnapshotTransfers {
-    /// Opens a view of `store` for the node `by`. Blocks.
+    /// Opens a snapshot of `store` for the node `by`. This blocks the calling thread.
     pub(crate) fn open(
         &self,
         by: NodeId,
@@ -161,9 +162,10 @@ impl SnapshotTransfers {
         };
         let mut source = source.lock_owned().await;
 
-        // A piece that is already buffered is returned without a blocking thread. On a busy
-        // machine, each pull would wait in turn for a thread. The receiver would mistake that delay
-        // for congestion and ask for smaller pieces, each of which would wait just as long.
+        // A piece that is already buffered is returned at once, without using the pool of blocking
+        // threads. Otherwise, on a busy machine, each pull would wait in turn for a thread. The
+        // receiver would mistake that delay for congestion and ask for smaller pieces, each of
+        // which would wait just as long.
         let is_buffered = source.has_buffered(&pull);
         let mut read = move || (source.read(&pull), source.buffer.is_empty());
         let (piece, has_all_arrived) =

@@ -1,5 +1,6 @@
-//! Says which further losses the cluster survives, so that every shard and the membership group
-//! keep a quorum.
+//! Computes the cluster's remaining fault tolerance: how many more nodes it can lose, and whether
+//! it can lose a zone or a region. The cluster survives a loss if every shard and the membership
+//! group keep a quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +24,7 @@ pub(crate) fn survival(view: &ClusterView) -> Option<Survival> {
     }
 
     // The group with the fewest spare voters decides. `None` sorts first, so it is the minimum if
-    // any group does not work.
+    // any group lacks a quorum or a leader.
     let Some(nodes) = view.groups.iter().map(|group| spare_voters(view, group)).min().flatten()
     else {
         return Some(survives_nothing(
@@ -97,8 +98,9 @@ fn fatal_domains(view: &ClusterView, domain: FailureDomain) -> BTreeSet<Option<S
 }
 
 /// Returns the clause of the summary that lists the `fatal` failure domains (", but not of zone
-/// a"), or `None` if none of them has a name. If the nodes are in too few domains for a better
-/// placement, the clause says that too, because there may be no alarm that tells the operator.
+/// a"), or `None` if none of them has a name. If the nodes span fewer than three domains, no
+/// placement of voters can survive the loss of every single one. The clause then says so, because
+/// there may be no alarm that tells the operator.
 fn caveat(
     view: &ClusterView,
     domain: FailureDomain,

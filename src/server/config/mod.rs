@@ -61,12 +61,12 @@ pub struct Config {
     pub backend_keys: Vec<[u8; 32]>,
     pub http: Http,
     pub addresses: AddressLimits,
-    /// The origins of the web pages that may call the node, as browsers write them; `*` stands for
-    /// all.
+    /// The origins that CORS allows, in the format of the `Origin` header. `*` allows all origins.
     pub allowed_origins: Vec<String>,
-    /// The number of one-time prekeys at or below which a device is always asked to upload more.
+    /// A device is asked to upload more one-time prekeys when a pool has this many or fewer. For a
+    /// large pool it is asked earlier.
     pub low_watermark: u32,
-    /// The age at which a device is asked to rotate its signed prekey.
+    /// A device is asked to rotate its signed prekey when the key reaches this age.
     pub signed_prekey_due: Duration,
     /// Whether the node serves clients only after a restore has filled the cluster.
     pub awaits_restore: bool,

@@ -52,8 +52,8 @@ pub(crate) async fn begin(
     check_version(&app, cluster_version)?;
     let signature = signature.as_ref().map(parse_signature).transpose()?;
 
-    // Change nothing if the caller only asks for the current epoch (by sending the first epoch), or
-    // if this restore has already begun with another epoch.
+    // In two cases we change nothing and only report the current epoch: the caller has sent epoch 0
+    // to ask for it, or this restore has already begun with another epoch.
     let begun = check_new(&app, backup).await?;
     let current = begun.map_or(Epoch::FIRST, |begun| begun.epoch);
     if epoch.is_first() || (begun.is_some() && current != epoch) {
@@ -119,8 +119,9 @@ pub(crate) async fn records(
         let record = RawRecord { key, value };
         match hash {
             Some(hash) => of_users.push((hash, record)),
-            // A record without a user holds the log time of the old cluster. Every shard needs it,
-            // because the rate limits of all users refer to that time.
+            // A record that belongs to no user holds the old cluster's log time (the clock of its
+            // state machine). Every shard needs it, because all users' rate limits are stored as
+            // times on that clock.
             None => drop(in_every_shard(&app, &put(vec![record])).await?),
         }
     }
@@ -187,9 +188,9 @@ pub(crate) async fn end(State(app): Shared, params: Params) -> Result<Json<Resto
     Ok(Json(restored))
 }
 
-/// Fails if any shard would refuse to be restored from `backup`. The first step cannot be undone,
-/// so all shards are checked before any of them commits it. Returns the epoch if this restore has
-/// begun before.
+/// Fails if any shard would refuse to be restored from `backup`. [`RestoreStep::Begin`] cannot be
+/// undone, so all shards are checked before any of them commits it. Returns the epoch if this
+/// restore has begun before.
 async fn check_new(app: &App, backup: BackupId) -> Result<Option<Begun>, Rejection> {
     let mut next = Some(UserHash(0));
     let mut begun = None;
@@ -247,7 +248,7 @@ async fn take_step(
     }
 }
 
-/// The first hash of the next shard; none after the last.
+/// Returns the first hash after the range of `shard`, or `None` at the end of the hash space.
 fn hash_after(shard: &ShardMeta) -> Option<UserHash> {
     u32::try_from(shard.ownership.owned.end).ok().map(UserHash)
 }

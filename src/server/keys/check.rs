@@ -1,4 +1,5 @@
-//! Checks the writes of devices with keys in Oncekey's format: points, signatures, times and ids.
+//! Validates the keys that a device uploads in Oncekey's native format: their curve points,
+//! signatures, timestamps and ids.
 //!
 //! Each signature is verified by the same rules that clients apply. If the server were more
 //! lenient, a device could publish keys that every sender rejects, and the senders would conclude
@@ -59,7 +60,7 @@ pub(crate) struct Owner {
 }
 
 impl Owner {
-    /// A device whose identity key was checked when it registered.
+    /// Creates the owner for a registered device, whose identity key was validated at registration.
     pub(crate) fn registered(
         address: Address,
         identity_key: &key::IdentityKey,
@@ -77,7 +78,7 @@ fn ed25519(identity_key: &key::IdentityKey) -> Result<&[u8], Problem> {
     Ok(&identity_key.key.0)
 }
 
-/// Checks every key and signature of a registration, and returns its command.
+/// Checks every key and signature of a registration, and returns the command for the state machine.
 pub(crate) fn register(
     user: UserId,
     device: DeviceId,
@@ -139,7 +140,7 @@ pub(crate) fn signed_prekey(
     Ok(given)
 }
 
-/// Checks one-time prekeys: the form of each, and then all their signatures.
+/// Checks that each one-time prekey is well-formed, and then verifies all their signatures.
 pub(crate) fn one_time_prekeys(
     owner: &Owner,
     kind: PreKeyKind,
@@ -267,7 +268,7 @@ mod tests {
 
     use super::*;
 
-    /// A device, and so many one-time prekeys as its client library signs them.
+    /// Returns a device and `count` one-time prekeys, signed in batches as a client signs them.
     fn device_with(count: u32) -> (Owner, Vec<key::OneTimePreKey>) {
         let rng = &mut rand::rng();
         let identity = IdentityKeyPair::from_seed(&[1; 32]);

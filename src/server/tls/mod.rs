@@ -1,10 +1,10 @@
 //! TLS on the three listeners of a node. The node's certificate serves all of them, unless the
 //! operator configures a separate certificate for clients.
 //!
-//! Beyond loopback, nodes authenticate each other with mTLS, so no node can claim another's id. The
-//! id is part of the certificate (see [`node_name`]): whoever has a certificate that a CA in
-//! `tls.ca` has signed for that name, and its key, can act as that node. Operators present a client
-//! certificate of the same CAs (see [`operator_name`]).
+//! Nodes that do not connect over loopback authenticate each other with mTLS, so no node can claim
+//! another's id. The id is part of the name in the certificate (see [`node_name`]). To act as a
+//! node, one needs a certificate for that name from a CA in `tls.ca`, and its private key.
+//! Operators present a client certificate from the same CAs (see [`operator_name`]).
 //!
 //! Only TLS 1.3 is used, unless the operator allows 1.2 on the listener for clients. Files are
 //! reloaded when they change, and new connections use the new certificates.
@@ -58,7 +58,7 @@ pub fn is_reachable(listener: SocketAddr) -> bool {
 /// Returns the current configuration of a listener.
 pub(crate) type ListenerTls = Box<dyn Fn() -> Arc<ServerConfig> + Send + Sync>;
 
-/// A client that trusts the CA certificates in the file `path`.
+/// Returns the configuration of a TLS client that trusts the CA certificates in the file `path`.
 pub(crate) fn client(path: &Path) -> Result<ClientConfig, LoadError> {
     let roots = files::authorities(path, &files::read(path, &mut Sha256::new())?)?;
     let unusable = |error| LoadError::new(path, format!("cannot be used: {error}"));
@@ -125,7 +125,8 @@ impl Certificates {
         Some(Box::new(move || Arc::clone(&own.get().admin)))
     }
 
-    /// The verifier with the current CAs and revocations.
+    /// Returns the verifier for operators' client certificates, with the current CAs and
+    /// revocations.
     pub(crate) fn operators(&self) -> Option<Arc<OperatorVerifier>> {
         Some(Arc::clone(&self.own.as_ref()?.get().operators))
     }

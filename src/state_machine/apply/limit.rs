@@ -2,28 +2,28 @@
 //!
 //! The limits keep callers from draining a user's pools. A bucket is stored as a single number,
 //! `full_at`: the log time at which it is full again. Taking a token moves that time `refill_ms`
-//! into the future, and fails if it would then be more than `capacity × refill_ms` from now. So
-//! buckets refill without any write.
+//! into the future, and fails if it would then be more than `capacity × refill_ms` from now. A
+//! bucket therefore refills as time passes, without any write.
 //!
 //! All buckets are stored with the *target*, the user whose keys are fetched:
 //!
 //! - **The target's bucket** is charged for every fetch that takes a key.
-//! - **Each identified caller** has a bucket per target, which need not be stored while it is full.
-//!   A few of these buckets are kept in the target's account, and the rest in a separate *overflow
-//!   record*. If that record has too many, we drop the buckets that are closest to full, so their
-//!   callers start again with a full bucket.
+//! - **Each identified caller** has a bucket per target. A full bucket need not be stored. A few of
+//!   the others are kept in the target's account, and the rest in a separate *overflow record*.
+//!   If that record has too many, we drop the buckets that are closest to full, so their callers
+//!   start again with a full bucket.
 //! - **Each pool** of one-time prekeys has a bucket, in which a key costs more the fewer keys are
 //!   left. Callers can take about three quarters of a pool at once. The rest is handed out slowly,
 //!   so that it lasts while the device is offline. A device that is online is asked for more keys
-//!   earlier, at the [low watermark](crate::outcome::low_watermark).
+//!   before this rationing begins, at the [low watermark](crate::outcome::low_watermark).
 //! - **All anonymous callers** share one bucket, with half the capacity and half the rate of the
 //!   target's. They cannot be told apart, so a single one may empty it.
 //!
 //! Anonymous callers also get no more keys once a pool is down to half of its size after the last
 //! upload. Taking that first half costs less than half of the pool's tokens, so both keys and
-//! tokens remain for identified callers. Anonymous callers must, however, be able to drain a pool
-//! to the low watermark. Otherwise a pool that only they use would stop serving them, and its
-//! device would never be asked for more keys.
+//! tokens remain for identified callers. This reserve must not be larger than the low watermark.
+//! Otherwise a pool that only anonymous callers use would stop serving them above the watermark,
+//! and its device would never be asked for more keys.
 
 use core::{mem, time::Duration};
 
@@ -50,9 +50,9 @@ use crate::{
 const POOL_REFILL_MS: u64 = 14 * 24 * 60 * 60 * 1000;
 /// The capacity of a pool's bucket, as the time that it takes to refill completely.
 const POOL_CAPACITY_MS: u64 = POOL_REFILL_MS / 2 * 3;
-/// After a burst of [`Bounds::lists`](super::Bounds::lists) device lists, a user may publish one
-/// more in each such interval. The limit exists because the transparency log keeps every list
-/// forever.
+/// The time in which a user earns the right to publish one more device list, after a burst of
+/// [`Bounds::lists`](super::Bounds::lists) lists. The limit exists because the transparency log
+/// keeps every list forever.
 const LIST_REFILL_MS: u64 = 10 * 60 * 1000;
 /// The cost of a key stops rising when its pool is down to this many keys.
 const SMALL_POOL: u32 = 8;
@@ -66,7 +66,7 @@ const ANONYMOUS_TOKENS: u64 = 2;
 /// sender needs only one session with a device, but a new KeyPackage for each group.
 const KEY_PACKAGES_PER_TOKEN: u64 = 5;
 
-/// All that the limit of a pool needs to know about a caller.
+/// Whether a caller is anonymous. A pool's rate limit needs to know nothing else about the caller.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum CallerClass {
     Identified,
@@ -160,8 +160,8 @@ impl<S: StateRead> Machine<'_, S> {
         Ok(bucket.map_or(self.now(), |bucket| bucket.full_at))
     }
 
-    /// Returns what is left of the rate limit of `caller`, or of a caller who has never fetched if
-    /// none is given. Returns `None` if the policy disables that limit.
+    /// Returns what is left of the rate limit of `caller` for the target `user`. If `caller` is
+    /// `None`, it reports a full bucket. Returns `None` if the policy disables that limit.
     pub(super) fn caller_allowance(
         &mut self,
         user: &UserId,

@@ -26,7 +26,7 @@ use crate::{
 
 /// A KeyPackage that expires within this many seconds may be too old by the time a sender uses it.
 /// The sender's clock may be ahead, and a retry can return the same KeyPackage for the whole retry
-/// window, which by default is this long.
+/// window. This margin equals the default retry window.
 const EXPIRES_SOON_S: u64 = 10 * 60;
 
 impl<S: StateRead> Machine<'_, S> {
@@ -40,9 +40,9 @@ impl<S: StateRead> Machine<'_, S> {
         Ok(())
     }
 
-    /// Appends validated `keys` to the device's pool of the kind that `history` is about. `expires`
-    /// has the expiry of each key, or is empty if they do not expire. The caller must write `entry`
-    /// and the device record that contains `history`.
+    /// Appends validated `keys` to one of the device's pools. `history` determines which kind of
+    /// pool. `expires` has the expiry of each key, or is empty if they do not expire. The caller
+    /// must write `entry` and the device record that contains `history`.
     pub(super) fn push_keys(
         &mut self,
         user: &UserId,
@@ -88,8 +88,8 @@ impl<S: StateRead> Machine<'_, S> {
         Ok(())
     }
 
-    /// Deletes the keys that wait in a pool, from the position `tail` on. The caller writes the
-    /// entry.
+    /// Truncates a pool: deletes the waiting keys at position `tail` and after it. The caller
+    /// writes the entry.
     ///
     /// Keys that were handed out keep their positions, because retries of their fetches refer to
     /// them. Nothing refers to the positions of the deleted keys, so the next upload reuses them.

@@ -14,8 +14,8 @@
 //!
 //! * All public keys are validated when they are first parsed. So each key has exactly one
 //!   encoding, and duplicates are equal byte by byte.
-//!   * An Ed25519 key is a canonically encoded point, without low order or a torsion component.
-//!   * An X25519 key has u < p, so bit 255 is clear, and does not have low order.
+//!   * An Ed25519 key is a canonically encoded point that is torsion-free and not of low order.
+//!   * An X25519 key is not of low order, and its u-coordinate is below p, so bit 255 is clear.
 //!   * An ML-KEM key has only coefficients below the modulus.
 //! * Servers and clients accept the same signatures, those that `verify_strict` of ed25519-dalek
 //!   accepts: S is below the group order, R is canonical and not of low order, and the equation
