@@ -48,9 +48,6 @@ pub enum HttpConfigError {
         /// How many were given.
         endpoints: usize,
     },
-    /// The caller's name cannot be the value of an HTTP header.
-    #[error("the caller has a control character")]
-    Caller,
 }
 
 impl HttpConfig {
@@ -59,16 +56,17 @@ impl HttpConfig {
     ///
     /// # Errors
     ///
-    /// [`HttpConfigError`] if there are no endpoints or more than 64, or `caller` has a control
-    /// character.
+    /// [`HttpConfigError`] if there are no endpoints or more than 64.
     pub fn new(endpoints: Vec<Endpoint>, caller: CallerId) -> Result<Self, HttpConfigError> {
         if !(1..=limits::ENDPOINTS_MAX).contains(&endpoints.len()) {
             return Err(HttpConfigError::Endpoints { endpoints: endpoints.len() });
         }
 
-        // A header value that is made from a string must be ASCII, and a user's name need not be.
-        let caller = String::from(caller).into_bytes();
-        let caller = HeaderValue::try_from(caller).map_err(|_| HttpConfigError::Caller)?;
+        // Nodes accept only a short ASCII name in the header, and a user's name need not be one.
+        let caller = String::from(caller);
+        let escaped: String = caller.escape_default().take(limits::CALLER_ID_MAX_BYTES).collect();
+        #[expect(clippy::expect_used, reason = "escaping leaves only printable ASCII")]
+        let caller = HeaderValue::try_from(escaped).expect("the name is printable ASCII");
 
         Ok(Self {
             endpoints,

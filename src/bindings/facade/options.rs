@@ -232,13 +232,11 @@ impl Options {
     }
 
     /// Builds the HTTP transport to the nodes. `caller` identifies the user to nodes that run
-    /// without authentication, and is ignored by all others. It is escaped and truncated, because
-    /// nodes accept only short ASCII names.
+    /// without authentication, and is ignored by all others.
     pub(crate) fn transport(&self, caller: &str) -> Result<http::HttpTransport, OncekeyError> {
         let nodes =
             self.nodes.iter().map(|node| parse("a node", node)).collect::<Result<_, _>>()?;
-        let caller = String::from_iter(caller.escape_default().take(limits::CALLER_ID_MAX_BYTES));
-        let mut config = http::HttpConfig::new(nodes, parse("the address", &caller)?)
+        let mut config = http::HttpConfig::new(nodes, parse("the address", caller)?)
             .map_err(|error| OncekeyError::InvalidArgument { detail: error.to_string() })?;
         self.set_retries(&mut config)?;
 

@@ -373,12 +373,21 @@ async fn calls_share_a_connection() {
 }
 
 #[test]
-fn a_configuration_has_endpoints_and_a_caller_that_fits_a_header() {
+fn any_name_of_a_caller_becomes_a_header_that_a_node_accepts() {
+    let endpoint: Endpoint = "127.0.0.1:1".parse().unwrap();
+    for name in ["zoë", "a\nb", &"é".repeat(127)] {
+        let config = HttpConfig::new(vec![endpoint.clone()], name.parse().unwrap()).unwrap();
+        let sent = config.caller.to_str().unwrap();
+        assert!(CallerId::new(sent).is_ok(), "{sent}");
+    }
+}
+
+#[test]
+fn a_configuration_has_a_limited_number_of_endpoints() {
     let endpoint: Endpoint = "127.0.0.1:1".parse().unwrap();
     let caller = |name: &str| CallerId::new(name).unwrap();
     let endpoints = |count| vec![endpoint.clone(); count];
-    assert!(HttpConfig::new(endpoints(1), caller("ålice")).is_ok());
-    assert_eq!(HttpConfig::new(endpoints(1), caller("a\nb")).unwrap_err(), HttpConfigError::Caller);
+    assert!(HttpConfig::new(endpoints(1), caller("alice")).is_ok());
     for count in [0, limits::ENDPOINTS_MAX + 1] {
         assert_eq!(
             HttpConfig::new(endpoints(count), caller("alice")).unwrap_err(),
