@@ -28,7 +28,7 @@ pub enum OncekeyError {
     /// The folder belongs to another device, or `restore` was given a folder that is not empty.
     DeviceMismatch { detail: String },
     /// The folder cannot be read or written at the moment, for example because the disk is full.
-    /// Repeat the call.
+    /// Repeat the call. If that fails too, close the messenger and open it again.
     Store { detail: String },
     /// The folder or the backup is damaged, or was written by a later version of this library.
     Damaged { detail: String },

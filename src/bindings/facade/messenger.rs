@@ -20,6 +20,8 @@ use crate::{
 /// A messenger works on a thread of its own, so its calls do not block the application. Calls may
 /// overlap, and a call that fails can be repeated. A call can also be cancelled; in TypeScript,
 /// only `close` does that.
+///
+/// All errors are of the type `OncekeyError`, whose variants say when they occur and what to do.
 #[cfg_attr(feature = "uniffi", derive(uniffi::Object))]
 pub struct Messenger {
     worker: Worker,

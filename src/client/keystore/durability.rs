@@ -58,20 +58,27 @@ pub(super) fn checkpoint(connection: &Connection) -> Result<(), KeyStoreError> {
     // Checkpoint before shrinking, so that erased pages are overwritten before the file system gets
     // them back.
     truncate_log(connection)?;
-    if let Err(error) = shrink(connection) {
-        tracing::warn!(?error, "the key store has not released its free space");
+
+    match shrink(connection) {
+        Ok(true) => return truncate_log(connection),
+        Ok(false) => {}
+        Err(error) if is_failed_sync(&error) => return Err(error.into()),
+        Err(error) => tracing::warn!(?error, "the key store has not released its free space"),
     }
     Ok(())
+}
+
+/// Whether `error` is a failed fsync. It must not be retried, because a second fsync could succeed
+/// although the data is lost.
+pub(super) fn is_failed_sync(error: &rusqlite::Error) -> bool {
+    error.sqlite_extended_error_code() == Some(SQLITE_IOERR_FSYNC)
 }
 
 fn truncate_log(connection: &Connection) -> Result<(), KeyStoreError> {
     let is_busy = connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get(0));
     match is_busy {
         Ok(false) => return Ok(()),
-        // A second fsync could succeed although the data is lost.
-        Err(error) if error.sqlite_extended_error_code() == Some(SQLITE_IOERR_FSYNC) => {
-            return Err(error.into());
-        }
+        Err(error) if is_failed_sync(&error) => return Err(error.into()),
         _ => tracing::warn!(?is_busy, "the write-ahead log of the key store was not emptied"),
     }
 
@@ -82,12 +89,13 @@ fn truncate_log(connection: &Connection) -> Result<(), KeyStoreError> {
     synced.map_err(|error| KeyStoreError::Backend(error.into()))
 }
 
-fn shrink(connection: &Connection) -> Result<(), KeyStoreError> {
-    if should_shrink(connection)? {
+/// Releases the free pages if there are many, and returns whether it has done so.
+fn shrink(connection: &Connection) -> rusqlite::Result<bool> {
+    let is_due = should_shrink(connection)?;
+    if is_due {
         connection.pragma_query(None, "incremental_vacuum", |_| Ok(()))?;
-        truncate_log(connection)?;
     }
-    Ok(())
+    Ok(is_due)
 }
 
 fn pages(connection: &Connection, pragma: &str) -> rusqlite::Result<u32> {

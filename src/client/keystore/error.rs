@@ -51,7 +51,8 @@ pub enum KeyStoreError {
         /// The length of the passphrase in UTF-8.
         bytes: usize,
     },
-    /// SQLite or the file system failed.
+    /// SQLite or the file system failed. After a failed fsync, every write fails with this error
+    /// until the store is opened again.
     #[error("the key store failed")]
     Backend(#[source] Box<dyn std::error::Error + Send + Sync>),
     /// The store was open when this process was forked. It stays with the parent.

@@ -49,7 +49,7 @@ pub struct SqliteKeyStore {
     /// Lock this only while holding the lock of `connection`.
     unlocked: Mutex<Unlocked>,
     pub(super) clock: Mutex<StoredClock>,
-    /// Whether the last checkpoint has failed, so that a commit may be visible but not on disk.
+    /// Whether an fsync has failed, so that a commit may be visible but not on disk.
     has_sync_failed: Mutex<bool>,
     #[cfg(test)]
     pub(crate) crash_at: Mutex<Option<CrashPoint>>,
@@ -269,7 +269,12 @@ impl SqliteKeyStore {
 
         #[cfg(test)]
         self.crash(CrashPoint::BeforeCommit)?;
-        transaction.commit()?;
+        let committed = transaction.commit();
+        if committed.as_ref().is_err_and(durability::is_failed_sync) {
+            *self.has_sync_failed.lock() = true;
+        }
+        committed?;
+
         self.clock.lock().state.finish_correction(correction);
         #[cfg(test)]
         self.crash(CrashPoint::AfterCommit)?;
@@ -279,10 +284,14 @@ impl SqliteKeyStore {
         }
 
         if has_written && durability == Durability::Checkpointed {
-            durability::checkpoint(&connection)
-                .inspect_err(|_| *self.has_sync_failed.lock() = true)?;
+            self.checkpoint(&connection)?;
         }
         Ok(result)
+    }
+
+    /// Runs a [checkpoint](durability::checkpoint). If it fails, the store refuses further writes.
+    fn checkpoint(&self, connection: &Connection) -> Result<(), KeyStoreError> {
+        durability::checkpoint(connection).inspect_err(|_| *self.has_sync_failed.lock() = true)
     }
 
     /// Calls `seen` on the thread of each statement.
@@ -332,7 +341,7 @@ impl SqliteKeyStore {
     /// Empties the write-ahead log, which may hold older versions of erased secrets.
     pub(super) fn truncate_wal(&self) {
         let Ok(connection) = self.connection() else { return };
-        if let Err(error) = durability::checkpoint(&connection) {
+        if let Err(error) = self.checkpoint(&connection) {
             tracing::warn!(?error, "the write-ahead log of the key store was not emptied");
         }
     }

@@ -36,6 +36,24 @@ fn another_handle_neither_reads_nor_writes_after_the_secret_has_changed() {
 }
 
 #[test]
+#[cfg_attr(not(unix), ignore = "renames an open file")]
+fn a_failed_sync_after_a_change_of_the_secret_stops_all_writes() {
+    let folder = tempfile::tempdir().unwrap();
+    let store = SqliteKeyStore::open(folder.path(), &key()).unwrap();
+    let reader = store.block_checkpoints();
+
+    // SQLite still writes to the renamed log, but the key store cannot open it to sync it.
+    let log = folder.path().join("keystore.sqlite3-wal");
+    let renamed = log.with_extension("renamed");
+    std::fs::rename(&log, &renamed).unwrap();
+    store.change_secret(&key()).unwrap();
+    std::fs::rename(&renamed, &log).unwrap();
+    drop(reader);
+
+    assert!(matches!(store.create(&device()), Err(KeyStoreError::Backend(_))));
+}
+
+#[test]
 fn after_a_change_of_the_secret_the_old_one_no_longer_opens_the_store() {
     let folder = tempfile::tempdir().unwrap();
     let store = SqliteKeyStore::open(folder.path(), &key()).unwrap();
