@@ -1,7 +1,8 @@
 //! Checks of the shape and size of commands. Each function is named after what it checks.
 //!
-//! None of them reads the state. The server already rejects malformed requests before it proposes
-//! them, but every replica repeats the checks, because they keep each record within its size limit.
+//! They use only their arguments, and read nothing from storage. The server already rejects
+//! malformed requests before it proposes them, but every replica repeats the checks, because they
+//! keep each record within its size limit.
 
 use std::collections::BTreeSet;
 
