@@ -98,8 +98,8 @@ enum Command {
 ///
 /// First stop all nodes of the old cluster. Start the new nodes with `starts_from = "backup"` in
 /// the `[cluster]` section, so that they serve no clients before the restore, and run
-/// `oncekey cluster init`. If you change `cluster.name`, the nodes need new peer certificates
-/// (`oncekey certs node`). To resume an interrupted restore, run the command again.
+/// `oncekey cluster init`. If you change `cluster.name`, nodes and operators need new certificates
+/// (`oncekey certs`). To resume an interrupted restore, run the command again.
 ///
 /// The restored cluster starts a new epoch: it never hands out a one-time prekey of the old
 /// cluster, and devices publish new ones when they next connect.

@@ -3,7 +3,7 @@
 //! A connection begins with a handshake, the *greeting*, in which the peer identifies itself. After
 //! that, each request is served only if the peer is still a member. A request also says how much
 //! the peer has written to its write-ahead log. We remember that position, so that we can recognize
-//! the peer if it ever restarts from an old copy of its disk (ADR 6).
+//! the peer if it ever restarts from an old copy of its disk (ADR 10).
 //!
 //! The requests of one connection start in the order in which they arrived, so that the appends of
 //! a shard reach openraft in order.

@@ -6,7 +6,7 @@
 //!
 //! Requests and replies carry their sender's *log position*, which says how much it has written to
 //! its write-ahead log. If a node later comes back with less, it runs on an old copy of its disk
-//! and is refused (ADR 6). The position in a reply is recorded before the caller gets that reply.
+//! and is refused (ADR 10). The position in a reply is recorded before the caller gets that reply.
 //!
 //! A network may drop packets silently, and only a new connection shows when it has recovered. So a
 //! link also ends when any connection falls silent. The pings of `group::pings` test the control

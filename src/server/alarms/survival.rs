@@ -28,7 +28,7 @@ pub(crate) fn survival(view: &ClusterView) -> Option<Survival> {
     let Some(nodes) = view.groups.iter().map(|group| spare_voters(view, group)).min().flatten()
     else {
         return Some(survives_nothing(
-            "the cluster survives no further loss: it lacks a quorum already",
+            "the cluster survives no further loss: it already lacks a quorum or a leader",
         ));
     };
     if nodes == 0 {

@@ -232,7 +232,7 @@ fn a_group_has_too_few_replicas_if_a_voter_is_missing_unhealthy_or_behind() {
 fn a_node_that_does_not_know_never_says_that_all_is_well() {
     let cut_off = three_nodes().without(&[2, 3]);
     assert_eq!(cut_off.names(), "quorum_lost membership_without_quorum node_down node_down");
-    assert!(cut_off.survives().ends_with("it lacks a quorum already"));
+    assert!(cut_off.survives().ends_with("it already lacks a quorum or a leader"));
 
     let refused =
         ClusterView { not_a_member: Some(NotAMember::NoCluster(NodeId(1))), ..three_nodes() };

@@ -171,8 +171,8 @@ impl FindingsBuilder<'_> {
         }
 
         if device_list_seq.is_none() && devices.iter().any(|device| device.signs) {
-            let detail = "there is no device list, so apps that use Messenger treat the user as unknown; apps \
-                          that use only the handshake need none";
+            let detail = "there is no device list, so apps that use the client library treat the \
+                          user as unknown; apps that use libsignal or MLS need none";
             self.add(Warning, NO_DEVICE_LIST, detail);
         }
 
