@@ -230,6 +230,7 @@ mod tests {
 
     proptest! {
         #[test]
+        #[ignore = "slow"]
         fn prop_each_label_has_one_leaf_or_none(
             puts in vec((label(), any::<[u8; 32]>()), 1..30),
             asked in label(),

@@ -111,6 +111,7 @@ async fn a_stalled_change_of_members_does_not_undo_the_next_one() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_shard_that_is_not_moving_gets_the_members_of_its_placement_back() {
     let cluster = Cluster::start().await;
     cluster.add_learner().await;

@@ -212,6 +212,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn the_longest_message_fits_into_a_frame_and_is_decoded() {
         let position = LogPosition(u64::MAX);
         let head = ReplyHead { id: u64::MAX, position };

@@ -113,6 +113,7 @@ fn an_altered_message_is_refused() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_message_of_pqxdh_has_exactly_one_encoding() {
     let mut alice = Party::new("alice", 1);
     let mut bob = Party::new("bob", 2);

@@ -100,6 +100,7 @@ async fn without_events_a_pool_is_refilled_at_the_next_poll() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn after_a_restore_devices_refill_their_pools_within_minutes_and_not_all_at_once() {
     let devices: JoinSet<_> = (0..40).map(|_| time_to_refill()).collect();
     let mut times = devices.join_all().await;

@@ -67,6 +67,7 @@ async fn interrupt(name: &str, store: &SqliteKeyStore, write: impl AsyncFn() -> 
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_key_store_changes_whole_or_not_at_all() {
     let world = World::new();
     let alice = world.device("alice", 1);

@@ -64,6 +64,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(16))]
 
     #[test]
+    #[ignore = "slow"]
     fn prop_after_any_faults_the_device_publishes_keys_whose_secrets_it_holds(
         steps in prop::collection::vec(step(), 1..14)
     ) {

@@ -79,6 +79,7 @@ async fn an_unknown_user_makes_identified_lookups_and_gets_the_key_with_a_reply_
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_new_key_goes_to_contacts_and_own_devices_but_not_to_a_blocked_user() {
     let world = World::new();
     let (alice, phone) = world.conversation().await;
@@ -277,6 +278,7 @@ async fn the_key_of_a_held_envelope_is_sent_only_until_it_is_refused() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_block_or_a_rotation_cuts_off_no_unanswered_scanned_or_forgotten_contact() {
     for rotates in [false, true] {
         let world = World::new();

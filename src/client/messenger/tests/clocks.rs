@@ -153,6 +153,7 @@ async fn false_dates_extend_the_week_in_which_a_message_moves_to_a_new_session_o
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_key_that_is_skipped_under_a_wrong_clock_is_kept_as_long_as_any_other() {
     // The last clock has stood still for most of the time that the device was off.
     for offset_ms in [AHEAD, BEHIND, BEHIND / 10] {

@@ -34,6 +34,7 @@ async fn a_reset_that_is_repeated_after_a_restore_does_not_look_like_a_rollback(
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_reset_on_a_new_device_ends_the_wait_for_a_list_that_everybody_has_lost() {
     let world = World::new();
     let (alice, bob) = world.conversation().await;

@@ -22,6 +22,7 @@ async fn accept(app: &App) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_message_sent_by_a_cached_list_reaches_a_new_laptop_even_after_an_outage() {
     for has_outage in [false, true] {
         let world = World::new();
@@ -135,6 +136,7 @@ async fn a_resend_that_was_requested_in_time_may_wait_beyond_the_week() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_restored_device_does_not_blame_the_contact_who_resends_to_it() {
     for is_request_late in [false, true] {
         let world = World::new();

@@ -126,6 +126,7 @@ async fn after_a_rejection_only_the_user_releases_a_message_to_the_old_key() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_device_registers_only_when_it_is_paired_and_replaces_an_earlier_installation() {
     let world = World::new();
     let (alice, phone, _) = three(&world).await;

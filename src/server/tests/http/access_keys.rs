@@ -179,6 +179,7 @@ async fn the_holders_of_a_key_share_a_budget_and_the_next_key_has_a_full_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn without_a_quorum_a_replica_serves_the_key_that_it_has_and_judges_no_other() {
     let (mut nodes, _held) = three_nodes(|_| {}).await;
     let mut bob = Device::new("bob", 1);

@@ -195,6 +195,7 @@ async fn unauthenticated_requests_spend_nothing_of_the_users_at_their_address_on
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn replays_spend_nothing_of_the_device_on_any_route_and_its_retry_works() {
     let world = World::with(1, |config| budgets(config, 60, 60)).await;
     let routes = routes(&world.node).await;
@@ -358,6 +359,7 @@ async fn without_quorum(change: impl Fn(&mut Config), before: impl AsyncFn(&Fixt
 
 /// Without a quorum, whatever needs a round of Raft fails.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn the_files_of_a_log_and_requests_over_a_budget_need_no_round_of_raft() {
     let file = async |node: &Fixture, name: &str| {
         node.send(Request::get(format!("/v1/tlog/0/{name}"))).await

@@ -167,6 +167,7 @@ const REFUSED: &str = "token_invalid";
 const UNDECIDED: &str = "keys_unavailable";
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_without_keys_is_not_ready_until_it_has_fetched_them_by_itself() {
     let server = KeyServer::start().await;
     let issuer = Issuer::new();

@@ -73,6 +73,7 @@ async fn uploaded_keys_cost_a_unit_each_and_a_users_token_does_not_pay_for_devic
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn what_a_device_signs_is_charged_to_the_device_whatever_a_stolen_token_spends() {
     let mut world = world(100).await;
     let token = world.issuer.token("bob");

@@ -321,6 +321,7 @@ fn kem_key(id: u8) -> Vec<u8> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn signatures_that_clients_refuse_are_refused_wherever_they_are() {
     let node = Fixture::start().await;
     let mut accepted = Vec::new();

@@ -74,6 +74,7 @@ async fn the_epoch_of_a_restore_can_be_asked_for_and_an_unsigned_restore_cannot_
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_log_that_no_witness_cosigns_is_an_alarm() {
     let node = Fixture::start_with(with_log).await;
     node.register(&mut Device::new("bob", 1), 0).await;

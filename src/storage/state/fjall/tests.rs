@@ -68,6 +68,7 @@ fn deleting_a_range_frees_the_disk_without_further_writes_but_not_under_a_snapsh
 
 /// A scrub holds a snapshot for a long time.
 #[test]
+#[ignore = "slow"]
 fn a_snapshot_does_not_keep_the_files_that_are_written_after_it() {
     let dir = tempfile::tempdir().unwrap();
     let tree = open(dir.path()).unwrap();

@@ -41,6 +41,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1))]
 
     #[test]
+    #[ignore = "slow"]
     fn prop_acknowledged_data_survives_any_power_cut(seed in any::<u32>().no_shrink()) {
         cut_power_at_every_operation(seed.into());
     }

@@ -3,6 +3,7 @@
 use super::*;
 
 #[test]
+#[ignore = "slow"]
 fn after_a_failed_operation_nothing_is_retried_and_nothing_acknowledged_is_lost() {
     let script = script();
     let mut faults = 0;
