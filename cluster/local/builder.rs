@@ -222,7 +222,10 @@ impl<R: NodeRecorder> Builder<R> {
                     .with_context(|| format!("cannot create {}", dir.display()))?;
                 Folder::Given(fs::canonicalize(dir)?)
             }
-            None => Folder::Temporary(TempDir::with_prefix("oncekey-")?),
+            None => {
+                let dir = TempDir::with_prefix("oncekey-");
+                Folder::Temporary(dir.context("cannot create a temporary folder; check TMPDIR")?)
+            }
         };
         let dir = folder.path();
         let (plan, homes) = match Plan::read(dir)? {

@@ -35,7 +35,12 @@ impl Port {
     ///
     /// Fails if the port cannot be bound, usually because another program listens on it.
     pub fn exactly(port: u16) -> Result<Self> {
-        Self::reserve(Ipv4Addr::LOCALHOST, port).with_context(|| format!("port {port} of 127.0.0.1 is in use; stop the program that uses it, or choose another base port"))
+        Self::reserve(Ipv4Addr::LOCALHOST, port).with_context(|| {
+            format!(
+                "port {port} of 127.0.0.1 is in use; stop the program that uses it, or start a \
+                 cluster in a new folder with another base port"
+            )
+        })
     }
 
     pub fn address(&self) -> SocketAddr {

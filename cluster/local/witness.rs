@@ -116,6 +116,9 @@ impl Witness {
         command.arg("--dir").arg(&self.dir).arg("--listen").arg(self.address.to_string());
         command.arg("--parent").arg(std::process::id().to_string());
         command.args(self.operator_key.iter().map(|key| format!("--operator-key={key}")));
+
+        // The shell may still have the CA of another cluster, which the witness must not inherit.
+        command.env_remove("ONCEKEY_CA");
         command.envs(self.ca.iter().map(|ca| ("ONCEKEY_CA", ca)));
 
         self.process = Some(Process::spawn(command, &self.log())?);

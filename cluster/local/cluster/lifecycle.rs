@@ -427,11 +427,15 @@ impl<R: NodeRecorder> Cluster<R> {
         }
 
         for node in self.running() {
-            if let Some(status) = self.exit_status(node)? {
-                let how = describe(status);
-                let text = self.with_log(node, &format!("ended with {how}"));
-                return Err(UnexpectedExit(text).into());
-            }
+            let Some(status) = self.exit_status(node)? else { continue };
+
+            // A killed node had no time to log anything, so its last lines would only mislead.
+            let text = if status.signal() == Some(Signal::KILL.as_raw()) {
+                format!("node {node} was killed (signal 9)")
+            } else {
+                self.with_log(node, &format!("ended with {}", describe(status)))
+            };
+            return Err(UnexpectedExit(text).into());
         }
         Ok(())
     }

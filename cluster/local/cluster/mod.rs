@@ -345,7 +345,14 @@ impl<R: NodeRecorder> Cluster<R> {
     /// Makes an error message about `node` that ends with the last lines of its log.
     fn with_log(&self, node: NodeId, what: &str) -> String {
         let tail = self.log_tail(node, TAIL_LINES).unwrap_or_else(|error| format!("{error:#}"));
-        format!("node {node} {what}; the end of {}:\n{tail}\n", self.log(node).display())
+        let log = self.log(node);
+        if tail.is_empty() {
+            return format!(
+                "node {node} {what}; {} is empty, so its disk may be full",
+                log.display()
+            );
+        }
+        format!("node {node} {what}; the end of {}:\n{tail}\n", log.display())
     }
 }
 

@@ -277,15 +277,15 @@ fn print_usage(cluster: &Cluster, endpoints: &[String], user: &UserId) {
         output::line(format_args!(
             "\nCreate a user's token. In production, your account system issues the \
              tokens.\n\n  export ONCEKEY_TOKEN=$(oncekey token mint --key {} --user alice)",
-            cluster.dir().join(KEY_FILE).display()
+            quoted(&cluster.dir().join(KEY_FILE))
         ));
     }
 
     output::line(format_args!(
         "\n\
-         Fetch a bundle of {user}. A retry gets the same key from any node. Change the idempotency \
-         key to get the next one.\n\n  \
-         curl -s -X POST {}{}{bearer} -H '{}: try-1' -H 'content-type: application/json' -d '{{}}'\n\n\
+         Fetch a bundle of {user}. A retry gets the same key from any node.\n\
+         Change the idempotency key to get the next one.\n\n  \
+         curl -X POST {}{}{bearer} -H '{}: try-1' -H 'content-type: application/json' -d '{{}}'\n\n\
          Show the state of the cluster, here or in a browser:\n\n  \
          oncekey cluster --admin {} status\n  \
          {}{}\n\n\
@@ -299,8 +299,14 @@ fn print_usage(cluster: &Cluster, endpoints: &[String], user: &UserId) {
         cluster.admin(first),
         path::STATUS_PAGE,
         endpoints.join(","),
-        cluster.tlog_policy_file().unwrap_or_default().display(),
+        quoted(&cluster.tlog_policy_file().unwrap_or_default()),
     ));
+}
+
+/// Formats a path for a command that the user pastes into a shell.
+fn quoted(path: &Path) -> String {
+    let path = path.to_string_lossy();
+    shlex::try_quote(&path).unwrap_or(path.clone()).into_owned()
 }
 
 /// Reports each node that exits. Runs until the future is dropped.

@@ -36,7 +36,7 @@ pub(crate) fn survival(view: &ClusterView) -> Option<Survival> {
         let needed: BTreeSet<NodeId> = tight.flat_map(|group| view.healthy_voters(group)).collect();
         let needed = list(needed, "or");
         return Some(survives_nothing(&format!(
-            "the cluster does not survive the loss of node {needed}"
+            "the cluster has a quorum, but does not survive the loss of node {needed}"
         )));
     }
 

@@ -193,7 +193,10 @@ fn a_lost_region_pages_until_its_voters_are_rebuilt() {
     let counts =
         "shard 0 has 2 of 3 voters in working order; the membership group has 3 of 5 voters";
     assert!(short.detail.starts_with(counts), "{short}");
-    assert_eq!(view.survives(), "the cluster does not survive the loss of node 1, 5 or 6");
+    assert_eq!(
+        view.survives(),
+        "the cluster has a quorum, but does not survive the loss of node 1, 5 or 6"
+    );
 
     let rebuilt = cluster(&SEVEN, &[1, 5, 7], &[1, 5, 7]).without(&[2, 3, 4]);
     assert_eq!(rebuilt.names(), "node_down majority_in_one_failure_domain");
@@ -224,7 +227,10 @@ fn a_group_has_too_few_replicas_if_a_voter_is_missing_unhealthy_or_behind() {
         let mut view = three_nodes();
         view.add_alarm(2, alarm);
         assert_eq!(view.names(), names);
-        assert_eq!(view.survives(), "the cluster does not survive the loss of node 1 or 3");
+        assert_eq!(
+            view.survives(),
+            "the cluster has a quorum, but does not survive the loss of node 1 or 3"
+        );
     }
 }
 
