@@ -11,6 +11,8 @@ use crate::{
 };
 
 const PICTURE: &str = "docs/demo.svg";
+/// How long the last frame shows before the recording plays for the first time.
+const FIRST_PAUSE_MS: u32 = 10_000;
 
 /// termtosvg ignores the exit code of what it records, so success leaves a file behind.
 const SCRIPT: &str = r#"sh -c 'echo "$ oncekey demo"; "$PROGRAM" demo && touch succeeded'"#;
@@ -32,6 +34,16 @@ pub(crate) fn run() -> Result<NotRun> {
         .run()?;
     ensure!(folder.path().join("succeeded").exists(), "the demo failed; {PICTURE} is unchanged");
 
-    fs::copy(folder.path().join("demo.svg"), root().join(PICTURE))?;
+    let picture = fs::read_to_string(folder.path().join("demo.svg"))?;
+    fs::write(root().join(PICTURE), begin_at_the_end(&picture)?)?;
     Ok(NotRun::new())
+}
+
+/// Lets the animation begin in the pause after its last frame. A reader then sees the result at
+/// once, instead of an empty terminal.
+fn begin_at_the_end(picture: &str) -> Result<String> {
+    const ANIMATION: &str = "animation-name:roll;";
+    ensure!(picture.contains(ANIMATION), "termtosvg has written a picture without `{ANIMATION}`");
+    let delay = format!("animation-delay:calc({FIRST_PAUSE_MS}ms - var(--animation-duration));");
+    Ok(picture.replace(ANIMATION, &format!("{ANIMATION}{delay}")))
 }
