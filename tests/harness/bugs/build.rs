@@ -61,6 +61,9 @@ impl Programs {
         let packages = CRATES.map(|name| format!("--package=oncekey-{name}"));
         let mut arguments = vec!["build", "--profile", "soak", "--bins", "--tests"];
         arguments.extend(["--features", "oncekey-cli/failpoints,oncekey-cli/sled"]);
+        // The simulator needs this feature anyway. But unless it is named here, cargo does not
+        // resolve the dependency that it adds to the tests of Raft.
+        arguments.extend(["--features", "oncekey-raft/test-util"]);
         arguments.extend(packages.iter().map(String::as_str));
         let built = cargo(&copy, &arguments)?;
         let tests = built.into_iter().filter(|artifact| artifact.profile.test);
