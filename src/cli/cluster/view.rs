@@ -344,7 +344,7 @@ mod tests {
                 region: false,
                 zone: false,
                 nodes: 0,
-                summary: "the cluster does not survive the loss of node 1 or 2".to_owned(),
+                summary: "the cluster has a quorum, but does not survive the loss of node 1 or 2".to_owned(),
             }),
             cluster_version: oncekey_api::version::VersionStatus {
                 summary: "cluster version 1".to_owned(),
@@ -408,7 +408,7 @@ users: 1, devices: 2
 
 cluster version 1
 
-the cluster does not survive the loss of node 1 or 2
+the cluster has a quorum, but does not survive the loss of node 1 or 2
 
 problem: node 3 does not answer: start it; see docs/operate/runbook.md#node-down";
         assert_eq!(table(&cluster()), want);
