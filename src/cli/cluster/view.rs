@@ -344,7 +344,8 @@ mod tests {
                 region: false,
                 zone: false,
                 nodes: 0,
-                summary: "the cluster has a quorum, but does not survive the loss of node 1 or 2".to_owned(),
+                summary: "the cluster has a quorum, but does not survive the loss of node 1 or 2"
+                    .to_owned(),
             }),
             cluster_version: oncekey_api::version::VersionStatus {
                 summary: "cluster version 1".to_owned(),
