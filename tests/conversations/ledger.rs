@@ -137,6 +137,8 @@ pub(crate) struct Memory {
     pub(crate) blocks: BTreeMap<User, BlockDecision>,
     /// When it has last asked its user about a changed account key.
     pub(crate) key_changes: BTreeMap<User, TimestampMs>,
+    /// When its user has last accepted an account key on it.
+    pub(crate) accepted: BTreeMap<User, TimestampMs>,
     /// The users whose false keys it has used.
     pub(crate) deceived_about: BTreeSet<User>,
     pub(crate) known_removed: BTreeSet<Id>,

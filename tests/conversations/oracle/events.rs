@@ -5,7 +5,7 @@ use oncekey_types::DeviceId;
 
 use crate::{
     clock::START,
-    ledger::{Cause, Id, User},
+    ledger::{Acceptance, Cause, Id, User},
     servers::Log,
     world::{World, user_named},
 };
@@ -71,12 +71,19 @@ impl World {
     pub(crate) fn check_release(&self, id: Id, envelope: &Envelope) {
         let peer = user_named(envelope.to.user_id().unwrap().as_str());
         let Some(message) = &envelope.message_id else { return };
-        let Some(asked) = self.installs[id].memory.key_changes.get(peer) else { return };
+        let memory = &self.installs[id].memory;
+        let Some(asked) = memory.key_changes.get(peer) else { return };
 
-        // An earlier decision of another device may have arrived since.
+        // An earlier decision may have arrived from another device since. That includes a decision
+        // of this device which its backup lacks, because the others send it back after a restore.
+        let has_other_device = self.select(|install| install.user == self.user(id)).len() > 1;
+        let is_lost = |at| memory.accepted.get(peer).is_none_or(|kept| *kept < at);
+        let may_have_arrived =
+            |accepted: &Acceptance| accepted.on != id || (has_other_device && is_lost(accepted.at));
+
         let acceptances = self.ledger.relation(self.user(id), peer).acceptances;
         let is_accepted =
-            acceptances.iter().any(|accepted| accepted.at >= *asked || accepted.on != id);
+            acceptances.iter().any(|accepted| accepted.at >= *asked || may_have_arrived(accepted));
         if !is_accepted {
             self.violation(id, &format!("sends a message before a key is accepted: {message}"));
         }

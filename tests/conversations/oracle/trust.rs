@@ -29,7 +29,10 @@ impl World {
         let at = self.now();
         let relation = self.ledger.relation_mut(self.user(id), peer);
         match decision {
-            TrustDecision::Accept => relation.acceptances.push(Acceptance { at, on: id }),
+            TrustDecision::Accept => {
+                relation.acceptances.push(Acceptance { at, on: id });
+                self.installs[id].memory.accepted.insert(peer, at);
+            }
             TrustDecision::Reject => relation.has_rejected = true,
         }
     }
