@@ -52,5 +52,5 @@ jobs:
         with:
           python-version: "3.12"
       - run: cargo run -- demo
-      - run: pip install ./src/bindings/python
+      - run: pip install ./src/sdk/bindings/python
       - run: python -c "import oncekey"

@@ -1,4 +1,4 @@
-//! The format of `src/client/protocol/packet.rs`, as an attacker would write it down. The test
+//! The format of `src/sdk/client/protocol/packet.rs`, as an attacker would write it down. The test
 //! fails if it cannot decode a messenger's packet with it.
 
 use oncekey_types::{AccessKey, Seq, TimestampMs};

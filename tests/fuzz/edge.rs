@@ -149,7 +149,7 @@ pub(crate) fn key_package(data: &[u8]) {
 }
 
 pub(crate) fn key_packages() -> Vec<Vec<u8>> {
-    let vectors = include_str!("../../src/server/keys/key_package/vectors/openmls.json");
+    let vectors = include_str!("../../src/node/server/keys/key_package/vectors/openmls.json");
     let vectors: Vec<serde_json::Value> = serde_json::from_str(vectors).expect("it is JSON");
     let message = |vector: &serde_json::Value| ByteString::from_text(vector["message"].as_str()?);
     vectors.iter().map(|vector| message(vector).expect("it is base64url").0).collect()

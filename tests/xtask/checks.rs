@@ -18,7 +18,7 @@ const WORKSPACE: [&str; 2] =
 
 pub(crate) fn format() -> Result<NotRun> {
     command("cargo fmt --all --check").run()?;
-    command("cargo fmt --all --check --manifest-path src/bindings/Cargo.toml").run()?;
+    command("cargo fmt --all --check --manifest-path src/sdk/bindings/Cargo.toml").run()?;
     command("cargo fmt --check --manifest-path tests/openmls/Cargo.toml").run()?;
     Ok(Vec::new())
 }
@@ -66,11 +66,11 @@ pub(crate) fn prebuild() -> Result<NotRun> {
 }
 
 pub(crate) fn typescript() -> Result<NotRun> {
-    let compiler = root().join("src/prekeys_js/node_modules/.bin/tsc");
+    let compiler = root().join("src/sdk/prekeys_js/node_modules/.bin/tsc");
     ensure!(compiler.exists(), "TypeScript is not installed; run `cargo xtask setup`");
-    command("npm exec --offline --prefix src/prekeys_js -- tsc --noEmit -p src/prekeys_js")
+    command("npm exec --offline --prefix src/sdk/prekeys_js -- tsc --noEmit -p src/sdk/prekeys_js")
         .run()?;
-    command("npm exec --offline --prefix src/bindings/typescript -- prettier --check")
+    command("npm exec --offline --prefix src/sdk/bindings/typescript -- prettier --check")
         .arg("{src,cluster,tests}/**/*.{ts,js,mjs,cjs}")
         .run()
         .context("the format differs; run the same command with `--write` in place of `--check`")?;
@@ -98,7 +98,7 @@ pub(crate) fn tlog() -> Result<NotRun> {
 pub(crate) fn dependencies() -> Result<NotRun> {
     require(&["cargo-deny"])?;
     let deny = |arguments: &str| {
-        ["Cargo.toml", "src/bindings/Cargo.toml"].iter().try_for_each(|manifest| {
+        ["Cargo.toml", "src/sdk/bindings/Cargo.toml"].iter().try_for_each(|manifest| {
             command(&format!("cargo deny --locked --manifest-path {manifest} {arguments}")).run()
         })
     };

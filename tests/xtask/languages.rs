@@ -112,7 +112,8 @@ fn project(language: &str) -> Result<PathBuf> {
 
 /// The program in a README, with the expression `node` in place of the nodes of `oncekey dev`.
 pub(crate) fn readme(language: &str, node: &str) -> Result<String> {
-    let text = fs::read_to_string(root().join("src/bindings").join(language).join("README.md"))?;
+    let text =
+        fs::read_to_string(root().join("src/sdk/bindings").join(language).join("README.md"))?;
     let block = text.split("```").find(|block| block.contains(DEV_NODE));
     let program = block.and_then(|block| block.strip_prefix(language));
     let program = program.with_context(|| format!("the README for {language} has no program"))?;

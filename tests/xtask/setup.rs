@@ -2,8 +2,8 @@
 //! nightly tasks.
 //!
 //! Debian's packages go into the system, rustup's targets into the toolchain, and the advisory
-//! database into cargo's home. The compiler of TypeScript goes into `src/prekeys_js/node_modules`,
-//! and everything else into `target`.
+//! database into cargo's home. The compiler of TypeScript goes into
+//! `src/sdk/prekeys_js/node_modules`, and everything else into `target`.
 
 use std::{fs, path::Path, process::Command};
 
@@ -172,8 +172,8 @@ fn npm_packages() -> Result<()> {
         fs::copy(from.join(file), to.join(file)).with_context(|| format!("cannot copy {file}"))?;
     }
     command("npm ci --no-fund --no-audit --prefix target/clients").run()?;
-    command("npm ci --no-fund --no-audit --prefix src/bindings/typescript").run()?;
-    command("npm ci --no-fund --no-audit --prefix src/prekeys_js").run()
+    command("npm ci --no-fund --no-audit --prefix src/sdk/bindings/typescript").run()?;
+    command("npm ci --no-fund --no-audit --prefix src/sdk/prekeys_js").run()
 }
 
 fn python_packages() -> Result<()> {

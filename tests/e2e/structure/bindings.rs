@@ -8,21 +8,21 @@ use anyhow::{Context, Result, ensure};
 
 use crate::support::file;
 
-/// Each enum, the file that declares it, and the file in `src/bindings` that must name all its
+/// Each enum, the file that declares it, and the file in `src/sdk/bindings` that must name all its
 /// variants.
 const MIRRORS: &[(&str, &str, &str)] = &[
-    ("Error", "client/messenger/error.rs", "facade/error.rs"),
+    ("Error", "sdk/client/messenger/error.rs", "facade/error.rs"),
     ("NetworkError", "http/network_error.rs", "facade/error.rs"),
-    ("Preset", "client/flows/preset.rs", "facade/options.rs"),
-    ("Reason", "trust/protocol/reason.rs", "facade/reason.rs"),
-    ("TrustEventKind", "trust/events.rs", "facade/trust.rs"),
+    ("Preset", "sdk/client/flows/preset.rs", "facade/options.rs"),
+    ("Reason", "sdk/trust/protocol/reason.rs", "facade/reason.rs"),
+    ("TrustEventKind", "sdk/trust/events.rs", "facade/trust.rs"),
 ];
 
 #[test]
 fn the_bindings_have_every_variant() -> Result<()> {
     for (name, source, mirror) in MIRRORS {
         let source = read(source)?;
-        let mirror_source = read(&format!("bindings/{mirror}"))?;
+        let mirror_source = read(&format!("sdk/bindings/{mirror}"))?;
         let known: BTreeSet<_> = words(&mirror_source).collect();
         let (_, body) = source.split_once(&format!("\npub enum {name} {{")).context(*name)?;
         let lines = body.lines().take_while(|line| *line != "}");
@@ -31,7 +31,7 @@ fn the_bindings_have_every_variant() -> Result<()> {
             variants.filter(|word| word.starts_with(char::is_uppercase)).collect();
         ensure!(!variants.is_empty(), "no variant of {name} was found");
         for variant in variants {
-            ensure!(known.contains(variant), "src/bindings/{mirror} lacks {name}::{variant}");
+            ensure!(known.contains(variant), "src/sdk/bindings/{mirror} lacks {name}::{variant}");
         }
     }
     Ok(())
@@ -39,9 +39,9 @@ fn the_bindings_have_every_variant() -> Result<()> {
 
 #[test]
 fn the_bindings_have_every_option() -> Result<()> {
-    let facade = read("bindings/facade/options.rs")?;
+    let facade = read("sdk/bindings/facade/options.rs")?;
     let transport = read("http/config.rs")?;
-    let client = read("client/flows/config.rs")?;
+    let client = read("sdk/client/flows/config.rs")?;
     let mut options = names(&client, "    pub ", ':')?;
     options.extend(names(&transport, "    pub ", ':')?);
     options.extend(names(&transport, "    pub fn with_", '(')?);
@@ -55,9 +55,9 @@ fn the_bindings_have_every_option() -> Result<()> {
 
 #[test]
 fn the_bindings_have_every_method() -> Result<()> {
-    let facade = read("bindings/facade/messenger.rs")?;
+    let facade = read("sdk/bindings/facade/messenger.rs")?;
     let mut client = String::new();
-    for entry in fs::read_dir(file("src/client/messenger/api"))? {
+    for entry in fs::read_dir(file("src/sdk/client/messenger/api"))? {
         client += &fs::read_to_string(entry?.path())?;
     }
     for method in names(&client, "    pub async fn ", '(')? {

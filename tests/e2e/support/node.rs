@@ -57,7 +57,7 @@ impl Project {
 }
 
 async fn pack(into: &Path) -> Result<PathBuf> {
-    let name = npm(into, &["pack"], &file("src/prekeys_js")).await?;
+    let name = npm(into, &["pack"], &file("src/sdk/prekeys_js")).await?;
     Ok(into.join(name.lines().last().context("npm pack names no file")?))
 }
 

@@ -26,7 +26,7 @@ pub(super) enum Layer {
 }
 
 impl Layer {
-    /// Whether it runs code of the crate in this `folder` of `src`. If not, it cannot find a bug
+    /// Whether it runs code of the crate whose `folder` has this name. If not, it cannot find a bug
     /// there.
     pub(super) fn runs(self, folder: &str) -> bool {
         match self {

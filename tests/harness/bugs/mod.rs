@@ -44,9 +44,12 @@ struct Bug {
     name: &'static str,
     /// What it does, in a sentence.
     about: &'static str,
-    /// The folder in `src` of the crate that it is planted in.
+    /// The name of the folder of the crate that it is planted in, such as `raft`.
     folder: &'static str,
 }
+
+/// The folders in `src` that are no crates, but contain some.
+const CRATE_GROUPS: [&str; 3] = ["core", "node", "sdk"];
 
 static ALL: LazyLock<Vec<Bug>> = LazyLock::new(|| {
     let patch = include_str!("../planted.patch");
@@ -55,7 +58,8 @@ static ALL: LazyLock<Vec<Bug>> = LazyLock::new(|| {
             .split("diff --git a/src/")
             .skip(1)
             .find(|diff| diff.contains(&format!("\"{name}\"")));
-        diff.and_then(|diff| diff.split('/').next()).unwrap_or_default()
+        let mut folders = diff.unwrap_or_default().split('/');
+        folders.find(|folder| !CRATE_GROUPS.contains(folder)).unwrap_or_default()
     };
     let head = patch.lines().take_while(|line| !line.starts_with("diff "));
     let listed = head.filter_map(|line| line.strip_prefix("- ")?.split_once(": "));
@@ -140,5 +144,14 @@ mod tests {
         let planted = added.filter(|line| line.contains("planted"));
         let quoted = planted.filter_map(|line| line.split('"').nth(1));
         assert_eq!(listed, quoted.filter(|name| *name != look::VARIABLE).collect());
+    }
+
+    #[test]
+    fn every_bug_is_in_a_crate_whose_own_tests_look_for_it() {
+        let layers = Layer::value_variants();
+        for Bug { name, folder, .. } in ALL.iter() {
+            let has_layer = layers.iter().any(|layer| layer.folder() == Some(folder));
+            assert!(has_layer, "{name} is planted in {folder:?}, which is no layer's crate");
+        }
     }
 }

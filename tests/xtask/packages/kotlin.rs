@@ -33,7 +33,7 @@ pub(crate) fn build(builds: &[Build], into: &Path) -> Result<PathBuf> {
     draft.add_licenses("META-INF", into)?;
 
     let cache = target_dir().join("gradle");
-    command("gradle pack --quiet --offline --no-daemon --project-dir src/bindings/kotlin")
+    command("gradle pack --quiet --offline --no-daemon --project-dir src/sdk/bindings/kotlin")
         .arg("--project-cache-dir")
         .arg(cache.join("project"))
         // Like the compiler, Gradle ends before the optimiser would pay off.

@@ -1,4 +1,4 @@
-//! Builds the packages of the client library for other languages, from `src/bindings`.
+//! Builds the packages of the client library for other languages, from `src/sdk/bindings`.
 
 mod common;
 pub(crate) mod kotlin;

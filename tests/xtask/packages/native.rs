@@ -21,7 +21,7 @@ use crate::{
 /// A command of cargo in the workspace of the bindings.
 pub(crate) fn cargo(arguments: &str) -> Command {
     let mut cargo = command(&format!("cargo {arguments}"));
-    cargo.current_dir(root().join("src/bindings")).env("CARGO_TARGET_DIR", built());
+    cargo.current_dir(root().join("src/sdk/bindings")).env("CARGO_TARGET_DIR", built());
     cargo
 }
 
@@ -36,7 +36,7 @@ pub(super) fn run_maturin(build: Build) -> Result<PathBuf> {
     let folder = empty_folder(built().join("wheel"))?;
     let mut maturin = command("maturin build --out");
     maturin.arg(&folder);
-    maturin.current_dir(root().join("src/bindings/python")).env("CARGO_TARGET_DIR", built());
+    maturin.current_dir(root().join("src/sdk/bindings/python")).env("CARGO_TARGET_DIR", built());
     select(&mut maturin, build)?;
     if build.linker == Linker::Zig {
         require_extra(&["python-zig"])?;
@@ -111,9 +111,9 @@ impl Draft {
         Ok(Self { folder: empty_folder(built().join("draft"))? })
     }
 
-    /// Copies `file` to `path` in the package. A relative `file` is in `src/bindings`.
+    /// Copies `file` to `path` in the package. A relative `file` is in `src/sdk/bindings`.
     pub(super) fn add(&self, path: &str, file: impl AsRef<Path>) -> Result<()> {
-        let from = root().join("src/bindings").join(file);
+        let from = root().join("src/sdk/bindings").join(file);
         let to = self.folder.join(path);
         fs::create_dir_all(to.parent().unwrap_or(&self.folder))?;
         fs::copy(&from, to).with_context(|| format!("cannot copy {}", from.display()))?;

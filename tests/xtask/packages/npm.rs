@@ -15,7 +15,7 @@ use crate::{
     shell::{Run as _, command, is_installed, root, target_dir},
 };
 
-const SOURCES: &str = "src/bindings/typescript";
+const SOURCES: &str = "src/sdk/bindings/typescript";
 /// These flags disable the largest parts of SQLite that the key store does not use.
 const SQLITE_FLAGS: &str =
     "-USQLITE_ENABLE_FTS5 -USQLITE_ENABLE_RTREE -USQLITE_ENABLE_SESSION -DSQLITE_OMIT_JSON";

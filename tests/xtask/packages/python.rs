@@ -1,4 +1,4 @@
-//! The wheel, which maturin builds from `src/bindings/python/pyproject.toml`.
+//! The wheel, which maturin builds from `src/sdk/bindings/python/pyproject.toml`.
 
 use std::{
     fs,
@@ -14,7 +14,7 @@ pub(crate) fn build(build: Build, into: &Path) -> Result<PathBuf> {
     // A wheel that goes into a release gets the notices of others. maturin packs only what is in
     // the project's folder.
     let notices = into.join(DEPENDENCIES);
-    let packed_notices = root().join("src/bindings/python/oncekey").join(DEPENDENCIES);
+    let packed_notices = root().join("src/sdk/bindings/python/oncekey").join(DEPENDENCIES);
     if notices.exists() {
         fs::copy(notices, &packed_notices)?;
     }

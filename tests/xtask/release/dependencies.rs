@@ -23,12 +23,12 @@ const PARTS: [(&str, &str); 3] = [
     ),
     (
         "The packages for Python, Kotlin and Swift",
-        "--manifest-path src/bindings/Cargo.toml -p oncekey-facade --features uniffi \
+        "--manifest-path src/sdk/bindings/Cargo.toml -p oncekey-facade --features uniffi \
          --target x86_64-unknown-linux-gnu --target aarch64-unknown-linux-gnu",
     ),
     (
         "The package @oncekey/messenger",
-        "--manifest-path src/bindings/Cargo.toml -p oncekey-wasm --target wasm32-unknown-unknown",
+        "--manifest-path src/sdk/bindings/Cargo.toml -p oncekey-wasm --target wasm32-unknown-unknown",
     ),
 ];
 /// How the names of files with a notice begin.
@@ -39,7 +39,7 @@ const NO_NOTICE: &str =
 
 pub(super) fn describe(commit: &str) -> Result<String> {
     let sources = empty_folder("target/drafts/vendor")?;
-    command("cargo vendor --quiet --locked --versioned-dirs --sync src/bindings/Cargo.toml")
+    command("cargo vendor --quiet --locked --versioned-dirs --sync src/sdk/bindings/Cargo.toml")
         .arg(&sources)
         .read()?;
     let mut text = format!("# Dependencies of Oncekey {VERSION}, commit {commit}\n\n{SOURCES}\n");

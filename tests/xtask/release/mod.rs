@@ -87,8 +87,8 @@ fn clean_commit() -> Result<String> {
 fn check_version() -> Result<()> {
     for (file, text) in [
         ("CHANGELOG.md", format!("## [{VERSION}]")),
-        ("src/prekeys_js/package.json", format!(r#""version": "{VERSION}""#)),
-        ("src/bindings/python/pyproject.toml", format!(r#"version = "{VERSION}""#)),
+        ("src/sdk/prekeys_js/package.json", format!(r#""version": "{VERSION}""#)),
+        ("src/sdk/bindings/python/pyproject.toml", format!(r#"version = "{VERSION}""#)),
         ("deploy/helm/oncekey/Chart.yaml", format!("version: {VERSION}\nappVersion: {VERSION}")),
     ] {
         let has_version = fs::read_to_string(root().join(file))?.contains(&text);
@@ -108,7 +108,7 @@ fn crates(dist: &Path) -> Result<()> {
 }
 
 fn package_for_libsignal(dist: &Path) -> Result<()> {
-    let draft = export("HEAD:src/prekeys_js", "oncekey-prekeys")?;
+    let draft = export("HEAD:src/sdk/prekeys_js", "oncekey-prekeys")?;
     command("cp LICENSE-APACHE LICENSE-MIT").arg(&draft).run()?;
     command("npm pack --silent --pack-destination").arg(dist).current_dir(draft).run()
 }

@@ -34,7 +34,7 @@ fn answers(requests: &[Value]) -> Vec<Value> {
 
 fn vectors(name: &str) -> Value {
     let path =
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("../../src/x3dh/tests/vectors").join(name);
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("../../src/core/x3dh/tests/vectors").join(name);
     let text = fs::read_to_string(&path).unwrap_or_else(|error| panic!("{path:?}: {error}"));
     serde_json::from_str(&text).expect("JSON")
 }
