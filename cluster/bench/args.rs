@@ -109,10 +109,6 @@ pub(crate) struct Arguments {
     /// names their program. May be repeated.
     #[arg(long = "variant", value_name = "NAME VARIABLE=VALUE …", conflicts_with = "endpoints", help_heading = LOCAL)]
     variants: Vec<Variant>,
-    /// Also measure nodes whose clients send each request to the leader of its shard. A backend
-    /// with connections to all nodes can do that; the client library does not.
-    #[arg(long, conflicts_with_all = ["endpoints", "continents"], help_heading = LOCAL)]
-    to_leader: bool,
     /// Also measure nodes behind HAProxy, which must be in PATH.
     #[arg(long, conflicts_with_all = ["endpoints", "continents"], help_heading = LOCAL)]
     pub(crate) load_balancer: bool,
@@ -181,12 +177,9 @@ impl Arguments {
 
     /// All variants, beginning with the plain nodes.
     pub(crate) fn variants(&self) -> Vec<Variant> {
-        let named = |name: &str| Variant { name: name.to_owned(), ..Variant::default() };
+        let plain = Variant { name: ONCEKEY.to_owned(), ..Variant::default() };
 
-        let mut all = vec![named(ONCEKEY)];
-        if self.to_leader {
-            all.push(Variant { follows_leaders: true, ..named("to-leader") });
-        }
+        let mut all = vec![plain];
         all.extend_from_slice(&self.variants);
         all
     }
@@ -206,12 +199,11 @@ impl Arguments {
     }
 }
 
-/// Local nodes with another program, other settings or other clients.
+/// Local nodes with another program or other settings.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Variant {
     pub(crate) name: String,
     pub(crate) variables: Vec<(String, String)>,
-    pub(crate) follows_leaders: bool,
 }
 
 impl FromStr for Variant {
@@ -226,6 +218,6 @@ impl FromStr for Variant {
             let (variable, value) = word.split_once('=').context("expected VARIABLE=VALUE")?;
             Ok((variable.to_owned(), value.to_owned()))
         });
-        Ok(Self { name, variables: variables.collect::<Result<_>>()?, follows_leaders: false })
+        Ok(Self { name, variables: variables.collect::<Result<_>>()? })
     }
 }

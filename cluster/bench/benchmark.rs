@@ -170,9 +170,7 @@ async fn start_all(arguments: &Arguments) -> Result<Vec<Deployment>> {
                 continents::place_leaders(&cluster).await?;
             }
 
-            let mut deployment = local(arguments, name, cluster, None)?;
-            deployment.follows_leaders = variant.follows_leaders;
-            all.push(deployment);
+            all.push(local(arguments, name, cluster, None)?);
         }
     }
 

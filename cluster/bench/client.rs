@@ -1,9 +1,8 @@
 //! A client that sends the requests of a `Messenger` with the default configuration. `library_test`
 //! keeps the two equal.
 //!
-//! Like the library, it prefers one endpoint whichever node leads, unless its [`Target`] knows the
-//! leaders. It retries a request at the next endpoint for up to [`REQUEST_TIMEOUT`]. A refusal ends
-//! the benchmark.
+//! Like the library, it prefers one endpoint whichever node leads. It retries a request at the next
+//! endpoint for up to [`REQUEST_TIMEOUT`]. A refusal ends the benchmark.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -14,7 +13,7 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use oncekey_api::{Code, Problem, bundle::OneTimePreKeyStatus, header};
 use oncekey_client::internal::{AttemptFailure, AttemptVerdict, decode_reply};
-use oncekey_types::{OneTimePreKeyId, PreKeyKind, UserId};
+use oncekey_types::{OneTimePreKeyId, PreKeyKind};
 use serde::{
     Deserialize,
     de::{DeserializeOwned, IgnoredAny},
@@ -97,7 +96,7 @@ impl Client {
     /// Opens the three connections of a first contact, if all clients call this at once.
     pub(crate) async fn connect(&self) -> Result<()> {
         let member = self.population.random_member();
-        let look_up = || self.call(&member, member.device.lookup().with_header(&member.token));
+        let look_up = || self.call(member.device.lookup().with_header(&member.token));
         try_join!(look_up(), look_up(), self.look_up_sender()).map(drop)
     }
 
@@ -117,7 +116,7 @@ impl Client {
         )?;
 
         for request in member.device.after_registration(self.population.epoch())? {
-            self.call(&member, request.with_header(&member.token)).await?;
+            self.call(request.with_header(&member.token)).await?;
         }
         self.population.add(member);
         Ok(())
@@ -125,7 +124,7 @@ impl Client {
 
     async fn register(&self, member: &Member) -> Result<()> {
         let Member { device, token, .. } = member;
-        let call = |request: Request| self.call(member, request.with_header(token));
+        let call = |request: Request| self.call(request.with_header(token));
 
         // A new device first finds out that its user has no other.
         let looked_up = call(device.lookup()).await;
@@ -149,8 +148,8 @@ impl Client {
         let had_quorum = |Fetched { bundles: [bundle] }: &Fetched| {
             bundle.one_time_prekeys.iter().all(|key| key.status != OneTimePreKeyStatus::Unavailable)
         };
-        let fetching = self.send(&recipient.device.user, &fetch, had_quorum);
-        let (fetched, ()) = try_join!(fetching, self.call(recipient, lookup))?;
+        let fetching = self.send(&fetch, had_quorum);
+        let (fetched, ()) = try_join!(fetching, self.call(lookup))?;
 
         let Fetched { bundles: [bundle] } = fetched;
         let issued = |key: BundledPreKey| Some(key.prekey?.id);
@@ -164,12 +163,12 @@ impl Client {
     /// Makes the request of the recipient of a first message. A random user stands for its sender.
     pub(crate) async fn look_up_sender(&self) -> Result<()> {
         let sender = self.population.random_member();
-        self.call(&sender, sender.device.anonymous_lookup()).await
+        self.call(sender.device.anonymous_lookup()).await
     }
 
     /// Reads the status of both pools, as a device does before it refills them.
     pub(crate) async fn read_pools(&self, member: &Member, token: &str) -> Result<()> {
-        let status = |kind| self.call(member, member.device.status(kind).with_header(token));
+        let status = |kind| self.call(member.device.status(kind).with_header(token));
         try_join!(status(PreKeyKind::X25519), status(PreKeyKind::MlKem1024)).map(drop)
     }
 
@@ -177,24 +176,23 @@ impl Client {
     pub(crate) async fn poll(&mut self) -> Result<()> {
         let member = self.population.random_member();
         let token = self.wake_up_as(member.device.user.as_str());
-        self.call(&member, member.device.status(PreKeyKind::X25519).with_header(&token)).await
+        self.call(member.device.status(PreKeyKind::X25519).with_header(&token)).await
     }
 
-    /// Sends a request about `member`, and ignores the content of the reply.
-    pub(crate) async fn call(&self, member: &Member, request: Request) -> Result<()> {
-        self.send(&member.device.user, &request, |_: &IgnoredAny| true).await.map(drop)
+    /// Sends `request`, and ignores the content of the reply.
+    pub(crate) async fn call(&self, request: Request) -> Result<()> {
+        self.send(&request, |_: &IgnoredAny| true).await.map(drop)
     }
 
     /// Sends `request` until it gets a reply that `is_final`.
     async fn send<T: DeserializeOwned>(
         &self,
-        user: &UserId,
         request: &Request,
         is_final: impl Fn(&T) -> bool,
     ) -> Result<T> {
         let started = Instant::now();
         let mut route = Route {
-            endpoint: self.target.leader_of(user).unwrap_or(self.preferred_endpoint),
+            endpoint: self.preferred_endpoint,
             is_anonymous: request.headers.contains(header::ACCESS_KEY),
         };
 

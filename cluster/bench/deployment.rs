@@ -57,8 +57,6 @@ pub(crate) struct Deployment {
     pub(crate) name: String,
     pub(crate) target: Arc<Target>,
     pub(crate) servers: Servers,
-    /// Whether the clients learn the leaders before each run, and send each request to its own.
-    pub(crate) follows_leaders: bool,
     pub(crate) population: Arc<Population>,
     /// First contacts per second of the fastest run so far.
     fastest: BTreeMap<Workload, f64>,
@@ -86,7 +84,6 @@ impl Deployment {
             name,
             target: Arc::new(target),
             servers,
-            follows_leaders: false,
             population: Arc::new(Population::new()),
             fastest: BTreeMap::new(),
         }
@@ -167,13 +164,7 @@ impl Deployment {
     }
 
     /// Returns the clients for `plan`. Their handshakes would otherwise distort a short run.
-    pub(crate) async fn connect(&mut self, plan: Plan) -> Result<Vec<Client>> {
-        if self.follows_leaders
-            && let Servers::Local { cluster, .. } = &self.servers
-        {
-            self.target = Arc::new(self.target.with_leaders(cluster).await?);
-        }
-
+    pub(crate) async fn connect(&self, plan: Plan) -> Result<Vec<Client>> {
         let clients = Client::many(&self.target, &self.population, plan.clients.into());
         if matches!(plan.workload, Workload::SteadyState | Workload::FixedRate) {
             try_join_all(clients.iter().map(Client::connect)).await?;

@@ -214,7 +214,7 @@ impl Worker {
 
         for upload in refill {
             let began = self.schedule.started.elapsed();
-            self.client.call(&member, upload.with_header(token)).await?;
+            self.client.call(upload.with_header(token)).await?;
             self.samples.uploads.push(self.schedule.sample(began));
         }
         member.refills.send_modify(|done| *done += 1);

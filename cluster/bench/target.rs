@@ -1,7 +1,6 @@
 //! The endpoints and credentials of a benchmark.
 
 use std::{
-    collections::BTreeMap,
     sync::{Arc, Once},
     time::Duration,
 };
@@ -15,8 +14,6 @@ use oncekey_client::{
     http::Tls,
     internal::{AttemptFailure, Connector},
 };
-use oncekey_local::Cluster;
-use oncekey_types::{ShardId, ShardMap, UserId};
 
 use crate::connection::Connection;
 
@@ -29,12 +26,6 @@ pub(crate) const TOKEN_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
 pub(crate) struct Target {
     endpoints: Vec<Endpoint>,
     pub(crate) credentials: Arc<Credentials>,
-    leaders: Option<Leaders>,
-}
-
-struct Leaders {
-    shards: ShardMap,
-    endpoints: BTreeMap<ShardId, usize>,
 }
 
 struct Endpoint {
@@ -85,29 +76,7 @@ impl Target {
             Ok(Endpoint { uri, unreachable_warning: Once::new() })
         };
         let endpoints = endpoints.iter().map(parse).collect::<Result<_>>()?;
-        Ok(Self { endpoints, credentials, leaders: None })
-    }
-
-    /// The nodes of `cluster`, for a backend that knows their current leaders.
-    pub(crate) async fn with_leaders(&self, cluster: &Cluster) -> Result<Self> {
-        let nodes = cluster.nodes();
-        let placement = cluster.status(nodes[0]).await?.placement;
-        let shards = ShardMap::new(placement.len().try_into()?)?;
-
-        let mut endpoints = BTreeMap::new();
-        for placed in placement {
-            let leader = nodes.iter().position(|node| placed.leader == Some(*node));
-            endpoints.insert(placed.shard, leader.context("a shard has no leader")?);
-        }
-
-        let target = Self::new(&cluster.endpoints(), Arc::clone(&self.credentials))?;
-        Ok(Self { leaders: Some(Leaders { shards, endpoints }), ..target })
-    }
-
-    /// The endpoint that leads the shard of `user`, if the leaders are known.
-    pub(crate) fn leader_of(&self, user: &UserId) -> Option<usize> {
-        let Leaders { shards, endpoints } = self.leaders.as_ref()?;
-        endpoints.get(&shards.shard_of(user)).copied()
+        Ok(Self { endpoints, credentials })
     }
 
     pub(crate) fn endpoint_count(&self) -> usize {
