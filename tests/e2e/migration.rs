@@ -61,7 +61,7 @@ async fn a_messenger_moves_in_from_postgresql_and_loses_no_message() -> Result<(
 /// Copies the example into `dir`, and builds it there.
 async fn build_example(dir: &Path) -> Result<()> {
     ensure!(Path::new(DRIVER).is_dir(), "lib/pq is not installed; run `cargo xtask setup`");
-    for entry in fs::read_dir(file("docs/build/migration"))? {
+    for entry in fs::read_dir(file("deploy/example-backend"))? {
         let entry = entry?;
         fs::copy(entry.path(), dir.join(entry.file_name()))?;
     }

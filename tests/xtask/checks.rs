@@ -79,7 +79,7 @@ pub(crate) fn typescript() -> Result<NotRun> {
 
 pub(crate) fn openapi() -> Result<NotRun> {
     require(&["schemathesis", "openapi-generator-cli", "java", "go"])?;
-    let unformatted = command("gofmt -l deploy docs tests/external").read()?;
+    let unformatted = command("gofmt -l deploy tests/external").read()?;
     ensure!(unformatted.is_empty(), "the format differs; run `gofmt -w` on {unformatted}");
 
     command("cargo build --locked").run()?;
