@@ -52,8 +52,8 @@
 //! prekey again and again (`state/fjall/store.rs`, ADR 30).
 //!
 //! **The engine is pluggable.** It only needs ordered keys and atomic batches (`state/engine.rs`).
-//! fjall is the default, and sled is the alternative (ADR 3). fjall runs without its journal, so
-//! that all it has on disk can be verified (ADR 24).
+//! The default is called fjall, and is our own code on `lsm-tree`; sled is the alternative (ADR 3).
+//! Ours has no journal, so that all it has on disk can be verified (ADR 24).
 //!
 //! **Tests can cut the power.** The log reaches its files only through [`disk::Disk`], so the same
 //! code runs on a simulated disk that loses unsynced writes. [`SimDisks`] adds a simulated engine,

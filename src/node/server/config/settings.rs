@@ -115,8 +115,8 @@ settings! {
     }
 
     storage: struct StorageSettings {
-        /// Storage engine for the state: "fjall" or "sled". sled loses acknowledged data when the
-        /// power fails.
+        /// Storage engine for the state: "fjall", which is our own code on the crate lsm-tree, or
+        /// "sled". sled loses acknowledged data when the power fails.
         engine: String = "fjall",
         /// Size of the storage engine's cache. Fetches stay fast as long as it holds the devices
         /// that are being fetched, at about 2 kB per device.

@@ -2,7 +2,7 @@
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum EngineKind {
-    /// The LSM-tree of fjall 3, without its journal.
+    /// Our own engine on `lsm-tree`, a crate of the project fjall (ADR 3).
     #[default]
     Fjall,
     /// sled 0.34. It does not sync its files itself, so we sync them at each checkpoint. But sled

@@ -1,5 +1,5 @@
-//! The default state engine. It uses fjall's LSM-tree (the crate `lsm-tree`) directly, without the
-//! journal that the crate `fjall` adds.
+//! The default state engine. It is our own code on the crate `lsm-tree`, and has its name from the
+//! project fjall, which makes that crate. It does without the crate `fjall` and its journal.
 //!
 //! We leave the journal out because our write-ahead log already has every write, and because fjall
 //! silently recovers a wrong state from a damaged journal. Without the journal, a keyspace consists
