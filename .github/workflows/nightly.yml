@@ -16,12 +16,14 @@ jobs:
       fail-fast: false
       matrix:
         include:
+          - name: all
+            run: .ci/run all
           - name: soak
-            run: cargo xtask soak --minutes 180
+            run: cargo xtask setup && cargo xtask soak --minutes 180
           - name: platforms
-            run: cargo xtask platforms arm64
+            run: cargo xtask setup-extra platforms arm64
           - name: coverage
-            run: cargo xtask coverage
+            run: cargo xtask setup-extra coverage
     runs-on: ubuntu-24.04
     # The tasks install Debian's packages, and some tests create network namespaces and mount file
     # systems.
@@ -32,7 +34,6 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: ./.github/actions/prepare
-      - run: cargo xtask setup setup-extra
       - run: ${{ matrix.run }}
       - uses: actions/upload-artifact@v4
         if: ${{ !cancelled() }}

@@ -11,12 +11,15 @@ pub mod conversations;
 pub mod damage;
 pub mod history;
 pub mod large;
+pub mod later_version;
 pub mod leaving;
 pub mod program;
 mod recorded;
 mod report;
+pub mod shim;
 pub mod simulate;
 pub mod support;
+pub mod volumes;
 pub mod workload;
 
 use std::fs;

@@ -1,8 +1,15 @@
-//! What the end-to-end tests of both tiers share.
+//! What the end-to-end tests in `tests/smoke`, `tests/e2e` and `tests/interop` share.
 
-use std::{fs, time::Duration};
+use std::{
+    env, fs,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use anyhow::{Context, Result, ensure};
+use hyper::Method;
+use oncekey_admin::http::Http;
+use oncekey_api::path;
 use oncekey_client::{
     handshake::{Client, NewDevice, SqliteKeyStore},
     internal::Transport,
@@ -11,7 +18,7 @@ use oncekey_local::Engine;
 use oncekey_types::NodeId;
 
 use crate::{
-    Builder, Cluster,
+    Builder, Cluster, WORKSPACE,
     check::{self, Invariant, Report},
     history::Recorder,
 };
@@ -62,4 +69,26 @@ pub fn expect_log_line(cluster: &Cluster, node: NodeId, text: &str) -> Result<()
         cluster.log_tail(node, 20)?
     );
     Ok(())
+}
+
+/// What `node` serves at `/metrics`.
+pub async fn metrics(cluster: &Cluster, node: NodeId) -> Result<String> {
+    let url = format!("{}{}", cluster.admin(node), path::METRICS);
+    let reply = Http::with_timeout(LIMIT).request(Method::GET, &url).await?;
+    reply.expect_success()?;
+    Ok(reply.text())
+}
+
+/// A file of the repository.
+pub fn file(path: &str) -> PathBuf {
+    Path::new(WORKSPACE).join(path)
+}
+
+/// The path of `program`, which a test needs. Such a test is `#[ignore]`d, and a task of
+/// `cargo xtask` runs it.
+pub fn installed(program: &str) -> Result<PathBuf> {
+    let path = env::var_os("PATH").unwrap_or_default();
+    let folders = env::split_paths(&path).chain(["/usr/sbin".into()]);
+    let found = folders.map(|dir| dir.join(program)).find(|file| file.is_file());
+    found.with_context(|| format!("{program} is not installed; run `cargo xtask setup-all`"))
 }

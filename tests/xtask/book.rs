@@ -12,11 +12,11 @@ use anyhow::{Context, Result};
 
 use crate::{
     not_run::NotRun,
-    shell::{Run as _, command, require, root, target_dir},
+    shell::{Run as _, command, require_all, root, target_dir},
 };
 
 pub(crate) fn run() -> Result<NotRun> {
-    require(&["mdbook", "mdbook-mermaid", "lychee"])?;
+    require_all(&["mdbook", "mdbook-mermaid", "lychee"])?;
     let draft = tempfile::tempdir()?;
     let sources = draft.path().join("src");
     copy_repository(&sources)?;

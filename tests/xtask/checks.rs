@@ -6,37 +6,38 @@
 use anyhow::{Context, Result, ensure};
 
 use crate::{
-    languages,
     not_run::NotRun,
     setup::ADVISORIES_FETCHED,
-    shell::{Run as _, command, require, root},
+    shell::{Run as _, command, require_all, root},
 };
-
-/// The lints and the documentation select the same features, so they check the dependencies once.
-const WORKSPACE: [&str; 2] =
-    ["--workspace", "--features=oncekey-bench/criterion,oncekey-bench/rivals"];
 
 pub(crate) fn format() -> Result<NotRun> {
     command("cargo fmt --all --check").run()?;
     command("cargo fmt --all --check --manifest-path src/sdk/bindings/Cargo.toml").run()?;
-    command("cargo fmt --check --manifest-path tests/openmls/Cargo.toml").run()?;
+    command("cargo fmt --check --manifest-path tests/interop/openmls/client/Cargo.toml").run()?;
     Ok(Vec::new())
 }
 
 pub(crate) fn lints() -> Result<NotRun> {
-    command("cargo clippy --locked --all-targets")
-        .args(WORKSPACE)
-        .args(["--", "-D", "warnings"])
-        .run()?;
-    // A build of the workspace enables `otlp` and `sled`. Built alone, the programs have no
-    // optional features.
-    command("cargo clippy --locked -p oncekey-cli -p oncekey-bench -- -D warnings").run()?;
+    command("cargo clippy --locked --workspace --all-targets -- -D warnings").run()?;
     Ok(Vec::new())
 }
 
 pub(crate) fn docs() -> Result<NotRun> {
-    command("cargo doc --locked --no-deps")
-        .args(WORKSPACE)
+    command("cargo doc --locked --workspace --no-deps").env("RUSTDOCFLAGS", "-D warnings").run()?;
+    Ok(Vec::new())
+}
+
+/// Checks the sets of features that `lints` and `docs` do not see.
+pub(crate) fn features() -> Result<NotRun> {
+    // A build of the workspace enables `otlp` and `sled`. Built alone, the programs have no
+    // optional features.
+    command("cargo clippy --locked -p oncekey-cli -p oncekey-bench -- -D warnings").run()?;
+
+    let benchmark = "--locked --workspace --features=oncekey-bench/criterion,oncekey-bench/rivals \
+                     --bin=oncekey-bench";
+    command(&format!("cargo clippy {benchmark} --bench=apply -- -D warnings")).run()?;
+    command(&format!("cargo doc {benchmark} --no-deps"))
         .env("RUSTDOCFLAGS", "-D warnings")
         .run()?;
     Ok(Vec::new())
@@ -50,24 +51,15 @@ pub(crate) fn planted() -> Result<NotRun> {
 }
 
 pub(crate) fn workflows() -> Result<NotRun> {
-    require(&["actionlint"])?;
+    require_all(&["actionlint"])?;
     command("actionlint").run()?;
     Ok(Vec::new())
 }
 
-/// Builds what has a target folder of its own, so it can run beside the tasks that build the main
-/// workspace.
-pub(crate) fn prebuild() -> Result<NotRun> {
-    command("cargo build --locked --manifest-path tests/openmls/Cargo.toml")
-        .args(["--target-dir", "target/openmls"])
-        .run()?;
-    languages::lint()?;
-    Ok(Vec::new())
-}
-
 pub(crate) fn typescript() -> Result<NotRun> {
-    let compiler = root().join("src/sdk/prekeys_js/node_modules/.bin/tsc");
-    ensure!(compiler.exists(), "TypeScript is not installed; run `cargo xtask setup`");
+    let prettier = root().join("src/sdk/bindings/typescript/node_modules/.bin/prettier");
+    ensure!(prettier.exists(), "the npm packages are not installed; run `cargo xtask setup-all`");
+
     command("npm exec --offline --prefix src/sdk/prekeys_js -- tsc --noEmit -p src/sdk/prekeys_js")
         .run()?;
     command("npm exec --offline --prefix src/sdk/bindings/typescript -- prettier --check")
@@ -78,25 +70,25 @@ pub(crate) fn typescript() -> Result<NotRun> {
 }
 
 pub(crate) fn openapi() -> Result<NotRun> {
-    require(&["schemathesis", "openapi-generator-cli", "java", "go"])?;
-    let unformatted = command("gofmt -l deploy tests/external").read()?;
+    require_all(&["schemathesis", "openapi-generator-cli", "java", "go"])?;
+    let unformatted = command("gofmt -l deploy tests/interop/scripts").read()?;
     ensure!(unformatted.is_empty(), "the format differs; run `gofmt -w` on {unformatted}");
 
     command("cargo build --locked").run()?;
-    command("python3 -B tests/external/generated_clients").run()?;
-    command("bash tests/external/schemathesis.sh").run()?;
+    command("python3 -B tests/interop/scripts/generated_clients").run()?;
+    command("bash tests/interop/scripts/schemathesis.sh").run()?;
     Ok(Vec::new())
 }
 
 pub(crate) fn tlog() -> Result<NotRun> {
-    require(&["aics-witness", "aics-tlog", "tlog-tiles"])?;
+    require_all(&["aics-witness", "aics-tlog", "tlog-tiles"])?;
     command("cargo build --locked").run()?;
-    command("bash tests/external/tlog.sh").run()?;
+    command("bash tests/interop/scripts/tlog.sh").run()?;
     Ok(Vec::new())
 }
 
 pub(crate) fn dependencies() -> Result<NotRun> {
-    require(&["cargo-deny"])?;
+    require_all(&["cargo-deny"])?;
     let deny = |arguments: &str| {
         ["Cargo.toml", "src/sdk/bindings/Cargo.toml"].iter().try_for_each(|manifest| {
             command(&format!("cargo deny --locked --manifest-path {manifest} {arguments}")).run()
@@ -104,7 +96,9 @@ pub(crate) fn dependencies() -> Result<NotRun> {
     };
     deny("check bans licenses sources")?;
     if !root().join(ADVISORIES_FETCHED).exists() {
-        return Ok(vec!["the advisories, whose database `setup` could not download".to_owned()]);
+        return Ok(vec![
+            "the advisories, whose database `setup-all` could not download".to_owned(),
+        ]);
     }
     deny("--offline check advisories")?;
     Ok(Vec::new())

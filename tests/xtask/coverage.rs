@@ -10,12 +10,12 @@ use anyhow::{Context, Result};
 use crate::{
     compiler::{compilers, host, libraries_of},
     not_run::NotRun,
-    shell::{Run as _, command, require, target_dir},
+    shell::{Run as _, command, require_all, target_dir},
 };
 
 /// Runs the tests of the `packages` that the user has named, or else of the workspace.
 pub(crate) fn run(packages: &[String]) -> Result<NotRun> {
-    require(&["cargo-llvm-cov"])?;
+    require_all(&["cargo-llvm-cov"])?;
     let rustc = compiler_with_llvm_tools()?;
     let folder = target_dir().join("coverage");
     let mut tests = command("cargo llvm-cov --locked --html --output-dir");

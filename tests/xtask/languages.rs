@@ -1,6 +1,6 @@
-//! The tasks `languages` and `swift`. They install each package into an empty project in
-//! `target/languages`, with the programs of `tests/e2e/languages` and of the package's README, and
-//! run the tests that use these projects.
+//! The tasks `python`, `languages` and `swift`. They install each package into an empty project in
+//! `target/languages`, with the programs of `tests/interop/languages` and of the package's README,
+//! and run the tests that use these projects.
 
 use std::{
     fs,
@@ -10,25 +10,37 @@ use std::{
 use anyhow::{Context, Result, ensure};
 
 use crate::{
+    interop,
     not_run::NotRun,
-    packages::{Build, Profile, cargo, copy_folder, empty_folder, kotlin, npm, python, swift},
+    packages::{
+        Build, Profile, build_with_clippy, copy_folder, empty_folder, kotlin, npm, python, swift,
+    },
     shell::{Run as _, command, is_installed, require, root},
 };
 
-const TESTS: &str = "cargo test --locked --workspace --test e2e -- --ignored --test-threads=4";
+/// The tests that need only Python, and those that need Swift.
+const PYTHON_TESTS: &str = "languages::python::";
+const SWIFT_TESTS: &str = "languages::swift::";
 
 /// The node of `oncekey dev` that the READMEs name.
 const DEV_NODE: &str = r#""127.0.0.1:8701""#;
 
-pub(crate) fn run() -> Result<NotRun> {
-    lint()?;
-    test(Build::for_this_machine(Profile::Dev)?)?;
+pub(crate) fn run_python() -> Result<NotRun> {
+    install_python(Build::for_this_machine(Profile::Dev)?)?;
+    interop::tests().arg(PYTHON_TESTS).run()?;
     Ok(Vec::new())
 }
 
+pub(crate) fn run() -> Result<NotRun> {
+    install_all_but_swift(Build::for_this_machine(Profile::Dev)?)?;
+    interop::tests().args(["languages::", "--skip", PYTHON_TESTS, "--skip", SWIFT_TESTS]).run()?;
+    Ok(Vec::new())
+}
+
+/// Runs the tests of both `python` and `languages`, on the `build` of a release.
 pub(crate) fn test(build: Build) -> Result<()> {
     install_all_but_swift(build)?;
-    command(TESTS).args(["languages::", "--skip", "languages::swift::"]).run()
+    interop::tests().args(["languages::", "--skip", SWIFT_TESTS]).run()
 }
 
 pub(crate) fn run_with_swift() -> Result<NotRun> {
@@ -39,20 +51,16 @@ pub(crate) fn run_with_swift() -> Result<NotRun> {
     let build = Build::for_this_machine(Profile::Dev)?;
     install_swift(build)?;
     install_all_but_swift(build)?;
-    command(TESTS).arg("languages::swift::").run()?;
+    interop::tests().arg(SWIFT_TESTS).run()?;
     Ok(Vec::new())
 }
 
-/// `cargo clippy` would check all dependencies again. As the compiler of a build, clippy shares
-/// them with the packages.
-pub(crate) fn lint() -> Result<()> {
-    ["oncekey-facade --features uniffi", "oncekey-generator", "oncekey-wasm-bindgen"]
-        .iter()
-        .try_for_each(|package| {
-            cargo(&format!("rustc --locked -p {package} -- -D warnings"))
-                .env("RUSTC_WORKSPACE_WRAPPER", "clippy-driver")
-                .run()
-        })
+/// The task `bindings`. It has a target folder of its own, so it can run beside the tasks that
+/// build the main workspace.
+pub(crate) fn lint_native() -> Result<NotRun> {
+    build_with_clippy("oncekey-facade --features uniffi")?;
+    build_with_clippy("oncekey-generator")?;
+    Ok(Vec::new())
 }
 
 fn install_all_but_swift(build: Build) -> Result<()> {
@@ -106,7 +114,7 @@ fn install_web(profile: Profile) -> Result<()> {
 /// A new folder with only the programs of the tests.
 fn project(language: &str) -> Result<PathBuf> {
     let project = empty_folder(Path::new("target/languages").join(language))?;
-    copy_folder(Path::new("tests/e2e/languages").join(language), &project)?;
+    copy_folder(Path::new("tests/interop/languages").join(language), &project)?;
     Ok(project)
 }
 

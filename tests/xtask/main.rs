@@ -12,6 +12,7 @@ mod checks;
 mod compiler;
 mod coverage;
 mod glibc;
+mod interop;
 mod languages;
 mod no_std;
 mod not_run;
@@ -52,44 +53,58 @@ type Call<'a> = Box<dyn Fn() -> Result<NotRun> + 'a>;
 const TASKS: &[Task] = &[
     Task { name: "quick", run: quick::run,
         about: "Check a change: format, lints, and the fast tests of the changed crates" },
-    Task { name: "prebuild", run: checks::prebuild,
-        about: "Compile OpenMLS and the bindings ahead of the tasks `second-tier` and `languages`" },
     Task { name: "setup", run: setup::run,
-        about: "Install the programs and libraries that the tasks below need" },
-    Task { name: "setup-extra", run: setup::run_extra,
-        about: "Install what `arm64`, `platforms`, `coverage`, `record-demo` and `release` need" },
+        about: "Install the programs and libraries that `.ci/run` needs" },
     Task { name: "format", run: checks::format,
         about: "Check the format of the code" },
-    Task { name: "lints", run: checks::lints,
-        about: "Run clippy, with and without the optional features" },
-    Task { name: "docs", run: checks::docs,
-        about: "Build the documentation of the crates, which checks its links" },
-    Task { name: "book", run: book::run,
-        about: "Build the documents into a book in target/book, and check their links" },
-    Task { name: "workflows", run: checks::workflows,
-        about: "Check the GitHub workflows with actionlint" },
     Task { name: "planted", run: checks::planted,
         about: "Check that the patch with the planted bugs applies" },
+    Task { name: "lints", run: checks::lints,
+        about: "Run clippy on the workspace" },
+    Task { name: "docs", run: checks::docs,
+        about: "Build the documentation of the crates, which checks its links" },
+    Task { name: "bindings", run: languages::lint_native,
+        about: "Compile the library for Python, Kotlin and Swift, and run clippy on it" },
+    Task { name: "second-tier", run: second_tier::run,
+        about: "Run our own tests that `cargo test` leaves out: they need time, test hooks or root" },
+    Task { name: "soak-slice", run: soak::run_slice,
+        about: "Run a short round of chaos with a fixed seed, on the builds of the tests" },
+    Task { name: "libsignal", run: interop::run_libsignal,
+        about: "Test the four calls behind a backend, and @oncekey/prekeys, with the real libsignal" },
+    Task { name: "python", run: languages::run_python,
+        about: "Test the package for Python in conversations with a real node" },
+
+    Task { name: "setup-all", run: setup::run_all,
+        about: "Like `setup`, and install what `.ci/run all` adds: the tasks from here to `languages`" },
+    Task { name: "workflows", run: checks::workflows,
+        about: "Check the GitHub workflows with actionlint" },
+    Task { name: "book", run: book::run,
+        about: "Build the documents into a book in target/book, and check their links" },
     Task { name: "typescript", run: checks::typescript,
         about: "Check the format of all TypeScript and JavaScript, and the types of @oncekey/prekeys" },
-    Task { name: "second-tier", run: second_tier::run,
-        about: "Run the tests that `cargo test` leaves out: they need time, other programs or root" },
-    Task { name: "soak-slice", run: soak::run_slice,
-        about: "Run a short soak with a fixed seed, on the builds of the tests" },
-    Task { name: "languages", run: languages::run,
-        about: "Test the packages for Python, Kotlin, Node.js and browsers, in one conversation" },
-    Task { name: "swift", run: languages::run_with_swift,
-        about: "Test the Swift package in that conversation; install Swift 6 yourself" },
-    Task { name: "no-std", run: no_std::run,
-        about: "Build the handshake without std, for WebAssembly and for a microcontroller" },
-    Task { name: "wasm", run: packages::npm::compile_and_lint,
-        about: "Compile the client library for WebAssembly, and run clippy on it" },
+    Task { name: "dependencies", run: checks::dependencies,
+        about: "Check the licenses, sources and security advisories of the dependencies" },
+    Task { name: "features", run: checks::features,
+        about: "Run clippy without the optional features, and on those of the benchmark" },
+    Task { name: "benchmark", run: second_tier::run_benchmark,
+        about: "Run the tests of oncekey-bench" },
+    Task { name: "interop", run: interop::run,
+        about: "Test with Kubernetes, S3, proxies, logins, Chromium, Prometheus and libraries of MLS" },
     Task { name: "openapi", run: checks::openapi,
         about: "Try nodes with clients and requests that are generated from the OpenAPI description" },
     Task { name: "tlog", run: checks::tlog,
         about: "Check the transparency log with a witness and readers that others wrote" },
-    Task { name: "dependencies", run: checks::dependencies,
-        about: "Check the licenses, sources and security advisories of the dependencies" },
+    Task { name: "no-std", run: no_std::run,
+        about: "Build the handshake without std, for WebAssembly and for a microcontroller" },
+    Task { name: "wasm", run: packages::npm::compile_and_lint,
+        about: "Compile the client library for WebAssembly, and run clippy on it" },
+    Task { name: "languages", run: languages::run,
+        about: "Test the packages for Python, Kotlin, Node.js and browsers, in one conversation" },
+
+    Task { name: "setup-extra", run: setup::run_extra,
+        about: "Like `setup-all`, and install what the remaining tasks need, except Swift" },
+    Task { name: "swift", run: languages::run_with_swift,
+        about: "Test the Swift package in that conversation; install Swift 6 yourself" },
     Task { name: "arm64", run: arm64::run,
         about: "Build the program and the wheel for Linux on arm64, and run a conversation under qemu" },
     Task { name: "npm", run: packages::tasks::npm_package,
@@ -220,9 +235,11 @@ Without one, a package is built for this machine.
 
 Examples:
   cargo xtask quick                after an edit
-  cargo xtask setup second-tier    the slow tests, and those with Chromium, nginx, libsignal and others
+  cargo xtask setup second-tier    the slow tests
+  cargo xtask setup-all interop    the tests with Kubernetes, nginx, Chromium and others
   cargo xtask soak                 search for bugs with new seeds; it has a --help of its own
-  .ci/run                          everything that must pass, with the demo and `cargo test`
+  .ci/run                          what every change must pass, with the demo and `cargo test`
+  .ci/run all                      that, and all checks with other people's programs
 
 The last lines say how each task ended: ok, FAILED, or NOT RUN with the part that was left out.
 The exit code is 1 if a task failed."

@@ -1,7 +1,7 @@
-//! The task `second-tier`, which runs the tests that `cargo test` leaves out.
+//! The tasks `second-tier` and `benchmark`, which run our own tests that `cargo test` leaves out.
 //!
-//! It asks cargo for the targets, so a new crate or test program is in this tier unless it is in
-//! the first.
+//! `second-tier` asks cargo for the targets, so it has every new crate or test program that is not
+//! in the first tier.
 
 use std::{fs, process::Command};
 
@@ -12,6 +12,9 @@ use crate::{
     shell::{Run as _, command, is_root, target_dir},
     targets::{self, Kind, Target},
 };
+
+/// The crates whose tests have tasks of their own.
+const OTHER_TASKS: [&str; 2] = ["oncekey-bench", "oncekey-interop"];
 
 /// These tests mount a file system.
 const MOUNTING_TESTS: [&str; 2] = [
@@ -26,9 +29,8 @@ pub(crate) fn run() -> Result<NotRun> {
     command("cargo build --locked").run()?;
     fs::copy(target_dir().join("debug/oncekey"), &earlier).context("cannot copy the program")?;
 
-    // `many_users` only writes a backup for cluster/sizing.sh. The languages have a task
-    // of their own, which builds their packages first.
-    let mut skipped = vec!["backup::verify::tests::many_users", "languages::"];
+    // `many_users` only writes a backup for cluster/sizing.sh.
+    let mut skipped = vec!["backup::verify::tests::many_users"];
     let mut not_run = Vec::new();
     if !is_root()? || !cfg!(target_os = "linux") {
         skipped.extend(MOUNTING_TESTS);
@@ -39,17 +41,26 @@ pub(crate) fn run() -> Result<NotRun> {
     for mut tests in test_commands()? {
         tests.env("ONCEKEY_EARLIER", &earlier);
         tests.args(skipped.iter().map(|name| format!("--skip={name}")));
-        // Browsers, Kubernetes and simulations need more of the machine than other tests.
+        // Clusters and simulations need more of the machine than the tests of the first tier.
         tests.arg("--test-threads=4");
         result = result.and(tests.run());
     }
     result.map(|()| not_run)
 }
 
+pub(crate) fn run_benchmark() -> Result<NotRun> {
+    command("cargo test --locked --workspace --bin=oncekey-bench --test=bench --no-fail-fast")
+        .args(["--", "--include-ignored", "--test-threads=4"])
+        .run()?;
+    Ok(Vec::new())
+}
+
 /// The calls of cargo, to which the caller can add options of the test programs.
 fn test_commands() -> Result<Vec<Command>> {
-    let second_tier = targets::all()?.into_iter().filter(|target| !target.is_first_tier);
-    let (libraries, others): (Vec<_>, _) = second_tier.partition(|target| target.kind == Kind::Lib);
+    let mut second_tier = targets::all()?;
+    second_tier.retain(|target| !target.is_first_tier && !OTHER_TASKS.contains(&&*target.package));
+    let (libraries, others): (Vec<_>, _) =
+        second_tier.into_iter().partition(|target| target.kind == Kind::Lib);
 
     // A build of the whole workspace has the test hooks and the optional features. With `--lib`,
     // it would compile the unit tests of the first tier again.

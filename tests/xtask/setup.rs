@@ -1,9 +1,9 @@
-//! The task `setup`, which installs what `.ci/run` needs, and `setup-extra` for the release and the
-//! nightly tasks.
+//! The tasks that install programs: `setup` for `.ci/run`, `setup-all` for `.ci/run all`, and
+//! `setup-extra` for the release and the other nightly tasks. Each includes the one before it.
 //!
 //! Debian's packages go into the system, rustup's targets into the toolchain, and the advisory
-//! database into cargo's home. The compiler of TypeScript goes into
-//! `src/sdk/prekeys_js/node_modules`, and everything else into `target`.
+//! database into cargo's home. The compiler of TypeScript goes into the `node_modules` of our npm
+//! packages, and everything else into `target`.
 
 use std::{fs, path::Path, process::Command};
 
@@ -17,20 +17,14 @@ use crate::{
     not_run::NotRun,
     packages::{LINUX_ARM64, LINUX_X86_64, kotlin},
     platforms,
-    shell::{KOTLIN, Run as _, TOOLS, VENV, command, is_installed, is_root, root},
+    shell::{GO, KOTLIN, Run as _, TOOLS, VENV, command, is_installed, is_root, root},
 };
 
-/// This file exists if the last `setup` has downloaded the advisory database.
+/// This file exists if the last `setup-all` has downloaded the advisory database.
 pub(crate) const ADVISORIES_FETCHED: &str = "target/advisories-fetched";
 
-/// The programs that tests and tasks run, each with its Debian package.
+/// The programs that `.ci/run` needs, each with its Debian package.
 const PROGRAMS: &[(&str, &str)] = &[
-    ("chromium", "chromium"),
-    ("chromedriver", "chromium-driver"),
-    ("prometheus", "prometheus"),
-    ("promtool", "prometheus"),
-    ("nginx", "nginx"),
-    ("haproxy", "haproxy"),
     ("ip", "iproute2"),
     ("iptables", "iptables"),
     ("mkfs.ext4", "e2fsprogs"),
@@ -49,11 +43,21 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("psql", "postgresql"),
     ("node", "nodejs"),
     ("npm", "npm"),
+    ("python3", "python3-venv"),
+];
+
+/// The programs that `.ci/run all` adds.
+const PROGRAMS_OF_ALL: &[(&str, &str)] = &[
+    ("chromium", "chromium"),
+    ("chromedriver", "chromium-driver"),
+    ("prometheus", "prometheus"),
+    ("promtool", "prometheus"),
+    ("nginx", "nginx"),
+    ("haproxy", "haproxy"),
     // These two build SQLite for WebAssembly.
     ("clang", "clang"),
     ("llvm-ar", "llvm"),
     ("javac", "default-jdk-headless"),
-    ("python3", "python3-venv"),
 ];
 
 /// Where Debian puts the PostgreSQL driver that the example backend in Go uses.
@@ -69,19 +73,40 @@ pub(crate) fn run() -> Result<NotRun> {
     let mut not_run = Vec::new();
     if cfg!(target_os = "linux") {
         let mut packages = missing_packages(PROGRAMS);
-        if !kotlin::jna().exists() {
-            packages.push("libjna-java");
-        }
         if !Path::new(GO_POSTGRES_DRIVER).exists() {
             packages.push("golang-github-lib-pq-dev");
         }
         debian_packages(&packages)?;
+    } else {
+        not_run.push("Debian's packages, which need Linux".to_owned());
+    }
+
+    npm_packages()?;
+    pip_install()?.args(["--requirement", "tests/xtask/requirements.txt"]).run()?;
+    // Debian's Go is too old for the example backend.
+    conda(GO)?.args(["--no-deps", "go=1.26.3"]).run()?;
+    Ok(not_run)
+}
+
+/// The task `setup-all`.
+pub(crate) fn run_all() -> Result<NotRun> {
+    let mut not_run = run()?;
+    if cfg!(target_os = "linux") {
+        let mut packages = missing_packages(PROGRAMS_OF_ALL);
+        if !kotlin::jna().exists() {
+            packages.push("libjna-java");
+        }
+        debian_packages(&packages)?;
         servers()?;
     } else {
-        not_run.push("Debian's packages and the servers, which need Linux".to_owned());
+        not_run.push("Kubernetes and S3, which need Linux".to_owned());
     }
-    npm_packages()?;
-    python_packages()?;
+
+    command("npm ci --no-fund --no-audit --prefix src/sdk/bindings/typescript").run()?;
+    pip_install()?
+        .args(["--ignore-requires-python", "--requirement", "tests/xtask/requirements-all.txt"])
+        .run()?;
+
     if compiler_for(WASM).is_err() && command("rustup target add").arg(WASM).run().is_err() {
         second_compiler(&[WASM])?;
     }
@@ -89,8 +114,9 @@ pub(crate) fn run() -> Result<NotRun> {
     conda(KOTLIN)?.args(["--no-deps", "kotlin=2.3.20"]).run()?;
     conda(TOOLS)?
         .args(["--no-deps", "gradle=9.3.1", "actionlint=1.7.12", "cargo-llvm-cov=0.8.5"])
-        .args(["mdbook=0.5.2", "mdbook-mermaid=0.17.0", "lychee=0.23.0", "go=1.26.3"])
+        .args(["mdbook=0.5.2", "mdbook-mermaid=0.17.0", "lychee=0.23.0"])
         .run()?;
+
     // Each of these two has only one source, which a machine behind a package mirror does not
     // reach.
     if libraries_of(Path::new("rustc"), MICROCONTROLLER).is_none()
@@ -111,8 +137,10 @@ pub(crate) fn run() -> Result<NotRun> {
     Ok(not_run)
 }
 
-/// The task `setup-extra`, which follows `setup`.
+/// The task `setup-extra`.
 pub(crate) fn run_extra() -> Result<NotRun> {
+    let mut not_run = run_all()?;
+
     let mut targets = vec![WASM, LINUX_X86_64.triple, LINUX_ARM64.triple];
     targets.extend(platforms::TARGETS);
     let has_targets = targets.iter().all(|target| compiler_for(target).is_ok());
@@ -126,7 +154,8 @@ pub(crate) fn run_extra() -> Result<NotRun> {
         .args(["ziglang==0.17.1", "cargo-zigbuild==0.24.1", "termtosvg-ng==1.4.1"])
         .run()?;
     if !cfg!(target_os = "linux") {
-        return Ok(vec!["qemu and its system for arm64, which need Linux".to_owned()]);
+        not_run.push("qemu and its system for arm64, which need Linux".to_owned());
+        return Ok(not_run);
     }
     debian_packages(&missing_packages(EXTRA_PROGRAMS))?;
     conda(arm64::SYSTEM)?
@@ -134,7 +163,7 @@ pub(crate) fn run_extra() -> Result<NotRun> {
         .arg(format!("sysroot_linux-aarch64={}", glibc::OLDEST))
         .env("CONDA_OVERRIDE_GLIBC", glibc::OLDEST)
         .run()?;
-    Ok(Vec::new())
+    Ok(not_run)
 }
 
 fn missing_packages(programs: &[(&str, &'static str)]) -> Vec<&'static str> {
@@ -163,23 +192,16 @@ fn debian_packages(packages: &[&str]) -> Result<()> {
         .run()
 }
 
-/// Installs libsignal, a library of MLS and an OpenID provider, which tests in `tests/e2e` run, and
-/// the compiler of TypeScript.
+/// Installs libsignal, a library of MLS and an OpenID provider, which tests in `tests/interop` run,
+/// and the compiler of TypeScript.
 fn npm_packages() -> Result<()> {
-    let (from, to) = (root().join("tests/e2e/clients"), root().join("target/clients"));
+    let (from, to) = (root().join("tests/interop/clients"), root().join("target/clients"));
     fs::create_dir_all(&to)?;
     for file in ["package.json", "package-lock.json"] {
         fs::copy(from.join(file), to.join(file)).with_context(|| format!("cannot copy {file}"))?;
     }
     command("npm ci --no-fund --no-audit --prefix target/clients").run()?;
-    command("npm ci --no-fund --no-audit --prefix src/sdk/bindings/typescript").run()?;
     command("npm ci --no-fund --no-audit --prefix src/sdk/prekeys_js").run()
-}
-
-fn python_packages() -> Result<()> {
-    pip_install()?
-        .args(["--ignore-requires-python", "--requirement", "tests/external/requirements.txt"])
-        .run()
 }
 
 fn pip_install() -> Result<Command> {
@@ -189,8 +211,8 @@ fn pip_install() -> Result<Command> {
     Ok(command("pip install --quiet --disable-pip-version-check"))
 }
 
-/// Installs Kubernetes, Helm and a server of S3, against which `tests/e2e` tries the deployment
-/// files and backups.
+/// Installs Kubernetes, Helm and a server of S3, against which `tests/interop` tries the
+/// deployment files and backups.
 fn servers() -> Result<()> {
     // They are written in Go, and need no other package.
     conda("target/servers")?

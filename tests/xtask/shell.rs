@@ -12,10 +12,13 @@ use anyhow::{Context, Result, ensure};
 /// The Python environment that `setup` creates.
 pub(crate) const VENV: &str = "target/venv";
 
-/// The folder into which `setup` installs the compiler of Kotlin.
+/// The folder into which `setup-all` installs the compiler of Kotlin.
 pub(crate) const KOTLIN: &str = "target/kotlin";
 
-/// The folder into which `setup` installs Go, Gradle, actionlint and cargo-llvm-cov.
+/// The folder into which `setup` installs Go.
+pub(crate) const GO: &str = "target/go";
+
+/// The folder into which `setup-all` installs Gradle, actionlint, cargo-llvm-cov and mdBook.
 pub(crate) const TOOLS: &str = "target/tools";
 
 /// How the variables begin in which `cargo run` describes this crate. The build script of ring
@@ -33,8 +36,8 @@ pub(crate) fn target_dir() -> PathBuf {
     root().join(env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()))
 }
 
-/// The command `line`, whose words are separated by spaces. It finds the programs that `setup` has
-/// installed.
+/// The command `line`, whose words are separated by spaces. It finds the programs that the setup
+/// tasks have installed.
 pub(crate) fn command(line: &str) -> Command {
     let mut words = line.split_whitespace();
     let mut command = program(words.next().unwrap_or_default());
@@ -70,7 +73,12 @@ pub(crate) fn require(programs: &[&str]) -> Result<()> {
     require_from("setup", programs)
 }
 
-/// Like [`require`], for the programs that `.ci/run` does not need.
+/// Like [`require`], for the programs that only `.ci/run all` needs.
+pub(crate) fn require_all(programs: &[&str]) -> Result<()> {
+    require_from("setup-all", programs)
+}
+
+/// Like [`require`], for the programs that not even `.ci/run all` needs.
 pub(crate) fn require_extra(programs: &[&str]) -> Result<()> {
     require_from("setup-extra", programs)
 }
@@ -85,6 +93,7 @@ fn require_from(task: &str, programs: &[&str]) -> Result<()> {
 fn search_path() -> Vec<PathBuf> {
     let mut folders = vec![
         root().join(VENV).join("bin"),
+        root().join(GO).join("bin"),
         root().join(TOOLS).join("bin"),
         root().join(KOTLIN).join("libexec/kotlin/bin"),
     ];

@@ -159,6 +159,6 @@ mod tests {
             assert_eq!(target.name, name);
             assert_eq!(target.is_first_tier, is_first_tier, "{file}");
         }
-        assert!(containing(&["tests/openmls/main.rs"]).unwrap().is_empty());
+        assert!(containing(&["src/sdk/bindings/facade/lib.rs"]).unwrap().is_empty());
     }
 }

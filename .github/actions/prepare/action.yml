@@ -1,5 +1,5 @@
 name: Prepare
-description: Adds to the image rust:bookworm what `cargo xtask setup` does not install itself.
+description: Adds to the image rust:bookworm what the setup tasks of `cargo xtask` do not install themselves.
 runs:
   using: composite
   steps:

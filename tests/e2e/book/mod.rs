@@ -17,10 +17,10 @@ use crate::support::file;
 
 /// The pages whose commands are run outside this module, each with the file of its test.
 const RUN_ELSEWHERE: [(&str, &str); 7] = [
-    ("docs/build/libsignal.md", "tests/e2e/typescript/mod.rs"),
-    ("docs/build/migration.md", "tests/e2e/migration.rs"),
-    ("docs/build/mls.md", "tests/e2e/typescript/mod.rs"),
-    ("docs/operate/kubernetes.md", "tests/e2e/kubernetes/applied.rs"),
+    ("docs/build/libsignal.md", "tests/interop/prekeys_js.rs"),
+    ("docs/build/migration.md", "tests/interop/migration.rs"),
+    ("docs/build/mls.md", "tests/interop/prekeys_js.rs"),
+    ("docs/operate/kubernetes.md", "tests/interop/kubernetes/applied.rs"),
     ("docs/operate/production.md", "tests/e2e/production.rs"),
     ("docs/operate/runbook.md", "tests/e2e/production.rs"),
     ("docs/operate/transparency-log.md", "tests/e2e/production.rs"),

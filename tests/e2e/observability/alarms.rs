@@ -5,8 +5,8 @@ use oncekey_harness::{Cluster, backups::awaiting_restore};
 use oncekey_local::wait::{self, Seen};
 use oncekey_types::NodeId;
 
-use super::{LIMIT, metrics};
-use crate::support::{program, small};
+use super::LIMIT;
+use crate::support::{metrics, program, small};
 
 /// Waits until the status at `node` lists exactly the alarms with these runbook `sections`, and
 /// says `text`.

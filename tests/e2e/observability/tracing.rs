@@ -16,8 +16,8 @@ use prost::Message as _;
 use serde_json::json;
 use tokio::{net::TcpListener, sync::Mutex};
 
-use super::{LIMIT, metrics};
-use crate::support::{Bob, small};
+use super::LIMIT;
+use crate::support::{Bob, metrics, small};
 
 const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 const PARENT: &str = "00f067aa0ba902b7";

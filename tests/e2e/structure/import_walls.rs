@@ -16,8 +16,8 @@ const FENCED: &[(&str, &[&str])] = &[
     ("openraft", &["raft"]),
     ("lsm-tree", &["storage"]),
     ("sled", &["storage"]),
-    // The benchmark has the servers that it compares nodes with.
-    ("axum", &["server", "cli", "bench"]),
+    // The benchmark has the servers that it compares nodes with, and the harness has a proxy.
+    ("axum", &["server", "cli", "bench", "harness"]),
     // The smoke tests only enable a feature for the tests of the client.
     ("rusqlite", &["client", "smoke"]),
     ("object_store", &["admin"]),

@@ -4,44 +4,11 @@
 //! A test that fails leaves configurations, logs and data of its nodes and prints where.
 
 pub(crate) mod chat;
-pub(crate) mod node;
-pub(crate) mod postgres;
-pub(crate) mod provider;
-pub(crate) mod shim;
-pub(crate) mod volumes;
 
-use std::{
-    env, fs,
-    path::{Path, PathBuf},
-    process::Command,
-};
+use std::{fs, path::PathBuf};
 
-use anyhow::{Context, Result, ensure};
-pub(crate) use oncekey_harness::{bob::Bob, nodes, program, support::*};
-
-/// The path of `program`, which a test needs. Such a test is `#[ignore]`d, and
-/// `cargo xtask second-tier` runs it.
-pub(crate) fn installed(program: &str) -> Result<PathBuf> {
-    let path = env::var_os("PATH").unwrap_or_default();
-    let folders = env::split_paths(&path).chain(["/usr/sbin".into()]);
-    let found = folders.map(|dir| dir.join(program)).find(|file| file.is_file());
-    found.with_context(|| format!("{program} is not installed; run `cargo xtask setup`"))
-}
-
-/// A command for a `program` of Kubernetes, Helm or SeaweedFS, whose working folder and home is
-/// `dir`.
-pub(crate) fn server(program: &str, dir: &Path) -> Result<Command> {
-    let path = file("target/servers/bin").join(program);
-    ensure!(path.is_file(), "{program} is not installed; run `cargo xtask setup`");
-    let mut command = Command::new(path);
-    command.current_dir(dir).env_clear().env("HOME", dir);
-    Ok(command)
-}
-
-/// A file of the repository.
-pub(crate) fn file(path: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path)
-}
+use anyhow::Result;
+pub(crate) use oncekey_harness::{bob::Bob, nodes, program, shim, support::*, volumes};
 
 /// All Rust files of the repository.
 pub(crate) fn rust_files() -> Result<Vec<PathBuf>> {

@@ -12,11 +12,11 @@ use super::{
     Build, VERSION,
     native::{Draft, compile, generate},
 };
-use crate::shell::{Run as _, command, find, require, target_dir};
+use crate::shell::{Run as _, command, find, require_all, target_dir};
 
 /// The jar gets one library for each of the `builds`.
 pub(crate) fn build(builds: &[Build], into: &Path) -> Result<PathBuf> {
-    require(&["gradle"])?;
+    require_all(&["gradle"])?;
     let mut compiler = compiler(&dependencies()?)?;
     let draft = Draft::new()?;
     let mut libraries = Vec::new();
@@ -61,8 +61,9 @@ pub(crate) fn jna() -> PathBuf {
 
 /// The jars that the POM names. Two of them come with the compiler.
 pub(crate) fn dependencies() -> Result<Vec<PathBuf>> {
-    let compiler = find("kotlinc").context("kotlinc is not installed; run `cargo xtask setup`")?;
+    let compiler =
+        find("kotlinc").context("kotlinc is not installed; run `cargo xtask setup-all`")?;
     let lib = compiler.canonicalize()?.with_file_name("../lib");
-    ensure!(jna().exists(), "JNA is not installed; run `cargo xtask setup`, or set JNA_JAR");
+    ensure!(jna().exists(), "JNA is not installed; run `cargo xtask setup-all`, or set JNA_JAR");
     Ok(vec![jna(), lib.join("kotlin-stdlib.jar"), lib.join("kotlinx-coroutines-core-jvm.jar")])
 }

@@ -10,5 +10,5 @@ mod target;
 pub(crate) mod tasks;
 
 pub(crate) use common::{DEPENDENCIES, Profile, VERSION, copy_folder, copy_licenses, empty_folder};
-pub(crate) use native::cargo;
+pub(crate) use native::{build_with_clippy, cargo};
 pub(crate) use target::{Build, LINUX_ARM64, LINUX_X86_64, Target};

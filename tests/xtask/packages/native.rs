@@ -25,6 +25,14 @@ pub(crate) fn cargo(arguments: &str) -> Command {
     cargo
 }
 
+/// Builds a `package` of the bindings with clippy as its compiler. `cargo clippy` would check all
+/// dependencies again, while this shares them with the builds of the packages.
+pub(crate) fn build_with_clippy(package: &str) -> Result<()> {
+    cargo(&format!("rustc --locked -p {package} -- -D warnings"))
+        .env("RUSTC_WORKSPACE_WRAPPER", "clippy-driver")
+        .run()
+}
+
 fn built() -> PathBuf {
     target_dir().join("bindings")
 }

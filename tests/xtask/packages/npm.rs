@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::{Result, ensure};
 
-use super::{Profile, VERSION, copy_folder, copy_licenses, empty_folder};
+use super::{Profile, VERSION, build_with_clippy, copy_folder, copy_licenses, empty_folder};
 use crate::{
     compiler::{compiler_for, libraries_of},
     no_std::WASM,
@@ -64,6 +64,8 @@ pub(crate) fn serve_example() -> Result<NotRun> {
 /// The task `wasm`.
 pub(crate) fn compile_and_lint() -> Result<NotRun> {
     cargo("build")?.run()?;
+    build_with_clippy("oncekey-wasm-bindgen")?;
+
     // Clippy cannot use the libraries of a second compiler.
     if libraries_of(Path::new("rustc"), WASM).is_none() {
         return Ok(vec![format!("clippy for {WASM}, which rustup has not added")]);

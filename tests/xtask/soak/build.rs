@@ -68,11 +68,11 @@ impl Build {
     }
 
     /// Uses the programs that the second tier of the tests has built.
-    pub(super) fn of_tests(searches: &[Search]) -> Result<Self> {
-        let test_programs = compile(&property_tests(searches)?)?;
+    pub(super) fn of_tests() -> Result<Self> {
         // With `--examples`, cargo enables the features of dev-dependencies, as it does for tests.
-        command("cargo build --locked --workspace --bins --examples").run()?;
-        Ok(Self { folder: target_dir().join("debug"), test_programs })
+        command("cargo build --locked --workspace --bin=oncekey --bin=oncekey-harness --examples")
+            .run()?;
+        Ok(Self { folder: target_dir().join("debug"), test_programs: Vec::new() })
     }
 }
 

@@ -3,7 +3,8 @@
 //!
 //! The soak has optimised programs, a time budget and new seeds. Its slice runs in `.ci/run`, so it
 //! uses the builds of the tests and a fixed seed: a change must not be refused for an old bug
-//! that a new seed happens to find. It leaves out the routine operations, which take minutes.
+//! that a new seed happens to find. The slice has only chaos. The two tiers already run the
+//! simulator and the property tests with fixed seeds, and the routine operations take minutes.
 
 mod build;
 mod harness;
@@ -11,11 +12,7 @@ mod options;
 mod properties;
 mod report;
 
-use std::{
-    fs::File,
-    path::Path,
-    time::{Duration, Instant},
-};
+use std::{fs::File, path::Path, time::Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 
@@ -32,7 +29,6 @@ use crate::{
 
 /// A search gets at least an eighth of the soak, even if the routine operations have used it up.
 const SHARE_MIN_DIVISOR: u32 = 8;
-/// The two tiers have already run the property tests with the seed 0.
 const SLICE_SEED: u64 = 1;
 /// The slice's chaos injects only these faults, because it is short and its nodes have no
 /// failpoints.
@@ -68,18 +64,8 @@ pub(crate) fn run(options: &Options) -> Result<NotRun> {
 
 pub(crate) fn run_slice() -> Result<NotRun> {
     let mut report = Report::new(SLICE_SEED);
-    let build = Build::of_tests(&Search::all())?;
-    for search in Search::all() {
-        let name = search.name();
-        match &search {
-            Search::Routine => {}
-            Search::Chaos => report.add(name, || chaos_slice(&build)),
-            Search::Simulation => report.add(name, || simulation_slice(&build)),
-            Search::Properties { filter } => {
-                report.add(name, || properties::run(&build, filter, SLICE_SEED, Duration::ZERO));
-            }
-        }
-    }
+    let build = Build::of_tests()?;
+    report.add(Search::Chaos.name(), || chaos_slice(&build));
     report.finish()
 }
 
@@ -97,15 +83,4 @@ fn chaos_slice(build: &Build) -> Result<Conclusion> {
         }
     }
     bail!("{SLICE_CHAOS_ATTEMPTS} runs were inconclusive; try again when the machine is less busy")
-}
-
-fn simulation_slice(build: &Build) -> Result<Conclusion> {
-    let arguments = format!("--seed {SLICE_SEED} --seeds 1 --seconds 6");
-    let conclusion = harness::simulate(build, &arguments)?;
-    ensure!(
-        conclusion.verdict != Verdict::Inconclusive,
-        "the run proves too little: {}",
-        conclusion.remarks.join("; ")
-    );
-    Ok(conclusion)
 }

@@ -90,7 +90,7 @@ fn random_seed() -> u64 {
 impl Search {
     /// The searches that need root come first, so that the others can have their time. The property
     /// tests come last, because their runs are the shortest and so end closest to the deadline.
-    pub(super) fn all() -> Vec<Self> {
+    fn all() -> Vec<Self> {
         vec![
             Self::Routine,
             Self::Chaos,

@@ -1,5 +1,5 @@
-//! The OpenAPI 3.1 description of the interface. `tests/external/schemathesis.sh` checks a running
-//! node against it.
+//! The OpenAPI 3.1 description of the interface. `tests/interop/scripts/schemathesis.sh` checks a
+//! running node against it.
 //!
 //! `docs/reference/openapi.json` is a copy. Regenerate it with
 //! `UPDATE_EXPECT=1 cargo test -p oncekey-server --lib is_current`.

@@ -3,7 +3,7 @@
 //!
 //! utoipa derives schemas from our types and their doc comments. The comments contain links to Rust
 //! items, and some schemas are valid but too advanced for code generators.
-//! `tests/external/generated_clients` tests the result with real generators.
+//! `tests/interop/scripts/generated_clients` tests the result with real generators.
 
 use serde_json::{Map, Value, json};
 

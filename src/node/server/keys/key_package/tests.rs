@@ -1,4 +1,4 @@
-//! `tests/e2e/clients/keys.mjs` compares the same rules with those of ts-mls.
+//! `tests/interop/clients/keys.mjs` compares the same rules with those of ts-mls.
 
 use oncekey_types::ByteString;
 use serde::Deserialize;

@@ -1,0 +1,41 @@
+//! The tasks `libsignal` and `interop`, which run the tests of `tests/interop`. Those of the
+//! packages for other languages have [tasks of their own](crate::languages), which build the
+//! packages first.
+
+use std::process::Command;
+
+use anyhow::Result;
+
+use crate::{
+    not_run::NotRun,
+    shell::{Run as _, command},
+};
+
+/// The modules of tests that `.ci/run` keeps: the four calls behind a backend, and our package for
+/// apps on libsignal. Nothing else would find a key that these hand out twice or lose.
+const LIBSIGNAL: [&str; 2] = ["migration::", "prekeys_js::"];
+
+pub(crate) fn run_libsignal() -> Result<NotRun> {
+    tests().args(LIBSIGNAL).run()?;
+    Ok(Vec::new())
+}
+
+/// Runs the tests that no other task runs, so a new test cannot be left out.
+pub(crate) fn run() -> Result<NotRun> {
+    // The test of OpenMLS would build this itself, and take the cores from the tests beside it.
+    command("cargo build --locked --manifest-path tests/interop/openmls/client/Cargo.toml")
+        .args(["--target-dir", "target/openmls"])
+        .run()?;
+
+    let skipped = LIBSIGNAL.iter().chain(&["languages::"]);
+    tests().args(skipped.map(|module| format!("--skip={module}"))).run()?;
+    Ok(Vec::new())
+}
+
+/// The call of cargo, to which the caller adds the names of the tests to run or to skip.
+pub(crate) fn tests() -> Command {
+    let mut cargo = command("cargo test --locked --workspace --test interop -- --include-ignored");
+    // Browsers and Kubernetes need more of the machine than other tests.
+    cargo.arg("--test-threads=4");
+    cargo
+}
