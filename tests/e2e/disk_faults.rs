@@ -66,7 +66,7 @@ async fn a_split_waits_until_every_disk_has_room_for_it() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failed_sync_stops_the_node_and_not_the_cluster() -> Result<()> {
     let dir = TempDir::new()?;
-    let shim = shim::compile("tests/e2e/shim/fail_sync.c", dir.path())?;
+    let shim = shim::compile("fail_sync", dir.path())?;
     let trigger = dir.path().join("trigger");
     let path = |path: &Path| path.to_str().map(str::to_owned).context("a path in UTF-8");
     let cluster = small()
@@ -106,7 +106,7 @@ async fn a_node_whose_log_hangs_ends_on_sigterm_and_names_the_disk() -> Result<(
 /// Starts a cluster in which [`NODE`] hangs in a sync of a file with this `name`, until the
 /// returned file is removed.
 async fn stall(dir: &Path, name: &str) -> Result<(Cluster, PathBuf)> {
-    let (shim, trigger) = (shim::compile("tests/e2e/shim/stall_sync.c", dir)?, dir.join("trigger"));
+    let (shim, trigger) = (shim::compile("stall_sync", dir)?, dir.join("trigger"));
     let cluster = small()
         .set("http.drain_timeout_ms", 1000)
         .variable(NODE, "TOKIO_WORKER_THREADS", "1")

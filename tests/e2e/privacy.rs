@@ -77,8 +77,7 @@ struct Week {
 impl Week {
     async fn begin() -> Result<Self> {
         let dir = tempfile::tempdir()?;
-        let (shim, ahead) =
-            (shim::compile("tests/e2e/shim/ahead.c", dir.path())?, dir.path().join("ahead"));
+        let (shim, ahead) = (shim::compile("ahead", dir.path())?, dir.path().join("ahead"));
         let mut builder = oncekey_harness::builder().authenticated();
         for node in [1, 2, 3].map(NodeId) {
             builder = builder.variable(node, "LD_PRELOAD", shim.to_string_lossy());

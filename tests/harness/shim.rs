@@ -9,10 +9,9 @@ use anyhow::{Context, Result, ensure};
 
 use crate::support::file;
 
-/// Compiles `source`, a file of the repository, into the folder `dir`.
-pub fn compile(source: &str, dir: &Path) -> Result<PathBuf> {
-    let source = file(source);
-    let name = source.file_name().context("the source is no file")?;
+/// Compiles `shim/NAME.c` into the folder `dir`.
+pub fn compile(name: &str, dir: &Path) -> Result<PathBuf> {
+    let source = file(&format!("tests/harness/shim/{name}.c"));
     let shim = dir.join(name).with_extension("so");
 
     let compiler = std::env::var("CC").unwrap_or_else(|_| "cc".to_owned());

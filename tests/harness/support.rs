@@ -90,5 +90,7 @@ pub fn installed(program: &str) -> Result<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
     let folders = env::split_paths(&path).chain(["/usr/sbin".into()]);
     let found = folders.map(|dir| dir.join(program)).find(|file| file.is_file());
-    found.with_context(|| format!("{program} is not installed; run `cargo xtask setup-all`"))
+    found.with_context(|| {
+        format!("{program} is not installed; install it, or run `cargo xtask setup-all`")
+    })
 }

@@ -4,7 +4,7 @@
 
 use std::process::Command;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 
 use crate::{
     not_run::NotRun,
@@ -16,8 +16,20 @@ use crate::{
 const LIBSIGNAL: [&str; 2] = ["migration::", "prekeys_js::"];
 
 pub(crate) fn run_libsignal() -> Result<NotRun> {
-    tests().args(LIBSIGNAL).run()?;
+    run_modules(&LIBSIGNAL)?;
     Ok(Vec::new())
+}
+
+/// Runs the tests of `modules`.
+pub(crate) fn run_modules(modules: &[&str]) -> Result<()> {
+    // A filter that matches nothing passes, so a renamed module would silently leave `.ci/run`.
+    let listed = tests().arg("--list").read()?;
+    for module in modules {
+        let has_tests = listed.lines().any(|test| test.starts_with(module));
+        ensure!(has_tests, "tests/interop has no tests in {module}; correct its name in the task");
+    }
+
+    tests().args(modules).run()
 }
 
 /// Runs the tests that no other task runs, so a new test cannot be left out.

@@ -22,12 +22,16 @@ use crate::{
 const PYTHON_TESTS: &str = "languages::python::";
 const SWIFT_TESTS: &str = "languages::swift::";
 
+/// The folder with a project for each language.
+const PROJECTS: &str = "target/languages";
+
 /// The node of `oncekey dev` that the READMEs name.
 const DEV_NODE: &str = r#""127.0.0.1:8701""#;
 
 pub(crate) fn run_python() -> Result<NotRun> {
     install_python(Build::for_this_machine(Profile::Dev)?)?;
-    interop::tests().arg(PYTHON_TESTS).run()?;
+    check_python_types()?;
+    interop::run_modules(&[PYTHON_TESTS])?;
     Ok(Vec::new())
 }
 
@@ -40,6 +44,7 @@ pub(crate) fn run() -> Result<NotRun> {
 /// Runs the tests of both `python` and `languages`, on the `build` of a release.
 pub(crate) fn test(build: Build) -> Result<()> {
     install_all_but_swift(build)?;
+    check_python_types()?;
     interop::tests().args(["languages::", "--skip", SWIFT_TESTS]).run()
 }
 
@@ -51,7 +56,7 @@ pub(crate) fn run_with_swift() -> Result<NotRun> {
     let build = Build::for_this_machine(Profile::Dev)?;
     install_swift(build)?;
     install_all_but_swift(build)?;
-    interop::tests().arg(SWIFT_TESTS).run()?;
+    interop::run_modules(&[SWIFT_TESTS])?;
     Ok(Vec::new())
 }
 
@@ -70,19 +75,19 @@ fn install_all_but_swift(build: Build) -> Result<()> {
 }
 
 fn install_python(build: Build) -> Result<()> {
-    require(&["mypy"])?;
     let project = project("python")?;
     let wheel = python::build(build, &project)?;
     let readme = readme("python", r#"os.environ["NODE"]"#)?;
     fs::write(project.join("readme.py"), format!("import os\n{readme}"))?;
     command("python3 -m venv --without-pip venv").current_dir(&project).run()?;
-    command("pip --python venv install --quiet --no-index")
-        .arg(wheel)
-        .current_dir(&project)
-        .run()?;
-    // The wheel promises types, so programs that use it must pass a type checker.
+    command("pip --python venv install --quiet --no-index").arg(wheel).current_dir(&project).run()
+}
+
+/// The wheel promises types, so programs that use it must pass a type checker.
+fn check_python_types() -> Result<()> {
+    require(&["mypy"])?;
     command("mypy --python-executable venv/bin/python readme.py participant.py checks.py")
-        .current_dir(&project)
+        .current_dir(root().join(PROJECTS).join("python"))
         .run()
 }
 
@@ -113,7 +118,7 @@ fn install_web(profile: Profile) -> Result<()> {
 
 /// A new folder with only the programs of the tests.
 fn project(language: &str) -> Result<PathBuf> {
-    let project = empty_folder(Path::new("target/languages").join(language))?;
+    let project = empty_folder(Path::new(PROJECTS).join(language))?;
     copy_folder(Path::new("tests/interop/languages").join(language), &project)?;
     Ok(project)
 }

@@ -75,7 +75,7 @@ const TASKS: &[Task] = &[
         about: "Test the package for Python in conversations with a real node" },
 
     Task { name: "setup-all", run: setup::run_all,
-        about: "Like `setup`, and install what `.ci/run all` adds: the tasks from here to `languages`" },
+        about: "Like `setup`, and install what the tasks of `.ci/run all` need" },
     Task { name: "workflows", run: checks::workflows,
         about: "Check the GitHub workflows with actionlint" },
     Task { name: "book", run: book::run,

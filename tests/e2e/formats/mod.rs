@@ -77,7 +77,7 @@ fn start_again(time: u64, variable: &str, version: &Path) -> Result<()> {
     let output = Command::new(env::current_exe()?)
         .args(["--include-ignored", "--exact"])
         .arg(thread::current().name().context("the thread of the test has no name")?)
-        .env("LD_PRELOAD", shim::compile("tests/e2e/shim/behind.c", dir.path())?)
+        .env("LD_PRELOAD", shim::compile("behind", dir.path())?)
         .env("ONCEKEY_TEST_BEHIND_S", (UNIX_EPOCH.elapsed()?.as_secs() - time).to_string())
         .env(binary::VARIABLE, binary::find()?)
         // Without optimization, each of the many futures in a conversation has a place of its own

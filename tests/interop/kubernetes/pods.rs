@@ -1,7 +1,7 @@
 //! Runs the pods of the chart as processes, as the Kubernetes clusters of several regions would.
 //!
 //! Each pod has a loopback address of its own, which changes when the pod is started again, and the
-//! names of the others (`pod_network.c`). A pod is called `REGION/NAME` here.
+//! names of the others (the harness's `shim/pod_network.c`). A pod is called `REGION/NAME` here.
 
 use std::{
     collections::BTreeMap,
@@ -68,7 +68,7 @@ impl Pods {
             println!("the files of the pods are in {}", dir.path().display());
         }
         Ok(Self {
-            shim: shim::compile("tests/interop/kubernetes/pod_network.c", dir.path())?,
+            shim: shim::compile("pod_network", dir.path())?,
             network: Arc::new(Network::new(dir.path().to_owned())),
             releases: BTreeMap::new(),
             running: BTreeMap::new(),

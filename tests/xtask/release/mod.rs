@@ -68,6 +68,10 @@ pub(crate) fn run() -> Result<NotRun> {
     } else {
         not_run.push("the image, which needs Docker".to_owned());
     }
+    // Until a version is tagged, users build these files themselves, so this is no failure.
+    if !fs::read_to_string(root().join("CHANGELOG.md"))?.contains(&format!("## [{VERSION}]")) {
+        not_run.push(format!("step 1 of RELEASING.md, so CHANGELOG.md does not list {VERSION}"));
+    }
 
     ensure!(clean_commit()? == commit, "the commit has changed meanwhile; run the task again");
     // The checksums come last, so that a failed task leaves none.
@@ -86,7 +90,6 @@ fn clean_commit() -> Result<String> {
 /// Checks the files that cannot take the version from the workspace.
 fn check_version() -> Result<()> {
     for (file, text) in [
-        ("CHANGELOG.md", format!("## [{VERSION}]")),
         ("src/sdk/prekeys_js/package.json", format!(r#""version": "{VERSION}""#)),
         ("src/sdk/bindings/python/pyproject.toml", format!(r#"version = "{VERSION}""#)),
         ("deploy/helm/oncekey/Chart.yaml", format!("version: {VERSION}\nappVersion: {VERSION}")),

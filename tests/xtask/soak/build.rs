@@ -12,7 +12,7 @@ use crate::{
 };
 
 pub(super) struct Build {
-    /// The folder with `oncekey`, `oncekey-harness` and `oncekey-simulator`.
+    /// The folder with the programs that the searches run.
     pub(super) folder: PathBuf,
     pub(super) test_programs: Vec<TestProgram>,
 }
