@@ -88,7 +88,7 @@ pub fn file(path: &str) -> PathBuf {
 /// `cargo xtask` runs it.
 pub fn installed(program: &str) -> Result<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
-    let folders = env::split_paths(&path).chain(["/usr/sbin".into()]);
+    let folders = env::split_paths(&path).chain(["/usr/sbin".into(), file("target/go/bin")]);
     let found = folders.map(|dir| dir.join(program)).find(|file| file.is_file());
     found.with_context(|| {
         format!("{program} is not installed; install it, or run `cargo xtask setup-all`")

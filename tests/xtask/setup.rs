@@ -43,7 +43,6 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("psql", "postgresql"),
     ("node", "nodejs"),
     ("npm", "npm"),
-    ("python3", "python3-venv"),
 ];
 
 /// The programs that `.ci/run all` adds.
@@ -75,6 +74,10 @@ pub(crate) fn run() -> Result<NotRun> {
         let mut packages = missing_packages(PROGRAMS);
         if !Path::new(GO_POSTGRES_DRIVER).exists() {
             packages.push("golang-github-lib-pq-dev");
+        }
+        // Debian leaves this module out of Python, and `venv` needs it.
+        if command("python3 -c").arg("import ensurepip").read().is_err() {
+            packages.push("python3-venv");
         }
         debian_packages(&packages)?;
     } else {
@@ -195,6 +198,10 @@ fn debian_packages(packages: &[&str]) -> Result<()> {
 /// Installs libsignal, a library of MLS and an OpenID provider, which tests in `tests/interop` run,
 /// and the compiler of TypeScript.
 fn npm_packages() -> Result<()> {
+    // Debian 12 has Node.js 18, with which the tests would fail only at the end of `.ci/run`.
+    let version = command("node --print parseInt(process.versions.node)").read()?;
+    ensure!(version.parse::<u32>()? >= 20, "Node.js {version} is too old; install 20 or later");
+
     let (from, to) = (root().join("tests/interop/clients"), root().join("target/clients"));
     fs::create_dir_all(&to)?;
     for file in ["package.json", "package-lock.json"] {

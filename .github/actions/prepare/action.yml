@@ -14,5 +14,3 @@ runs:
       run: |
         git config --global --add safe.directory "$GITHUB_WORKSPACE"
         rustup component add clippy rustfmt
-        apt-get update -qq
-        apt-get install -y -qq --no-install-recommends python3-venv
