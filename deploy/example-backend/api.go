@@ -10,6 +10,7 @@ import (
 	"net/http"
 	"net/url"
 	"strconv"
+	"time"
 )
 
 const maxUploadBytes = 512 << 10
@@ -53,8 +54,12 @@ func (b Backend) upload(request *http.Request, caller Address) (any, error) {
 		return nil, err
 	}
 
+	// Taking the time under the user's lock gives Oncekey the same order of writes as PostgreSQL,
+	// as far as the clocks of the instances agree.
+	var lockedAt time.Time
 	var inOncekey bool
 	err = withUser(ctx, b.db, caller.User, func(tx *sql.Tx, user User) (err error) {
+		lockedAt = time.Now()
 		inOncekey = user.InOncekey
 		if device, err = saveDevice(ctx, tx, user, device); err != nil {
 			return err
@@ -75,7 +80,8 @@ func (b Backend) upload(request *http.Request, caller Address) (any, error) {
 
 	// The prekeys now count as seen, so this is their only chance, even if the app hangs up.
 	// If it fails, senders can still reach the device, and its next count makes it refill.
-	if err := b.oncekey.Publish(context.WithoutCancel(ctx), device, Update{Pools: pools}); err != nil {
+	update := Update{Pools: pools, Time: lockedAt}
+	if err := b.oncekey.Publish(context.WithoutCancel(ctx), device, update); err != nil {
 		slog.Warn("the one-time prekeys of an upload may be lost", "error", err)
 	}
 	return nil, nil
@@ -146,8 +152,10 @@ func (b Backend) unlink(request *http.Request, caller Address) (any, error) {
 	}
 	address := Address{User: caller.User, DeviceID: uint32(id)}
 
+	var lockedAt time.Time
 	var inOncekey bool
 	err = withUser(ctx, b.db, address.User, func(tx *sql.Tx, user User) error {
+		lockedAt = time.Now()
 		if _, found := user.Devices[address.DeviceID]; !found {
 			return nil
 		}
@@ -163,7 +171,7 @@ func (b Backend) unlink(request *http.Request, caller Address) (any, error) {
 		return nil, err
 	}
 
-	if err := b.oncekey.Remove(context.WithoutCancel(ctx), address); err != nil {
+	if err := b.oncekey.Remove(context.WithoutCancel(ctx), address, lockedAt); err != nil {
 		slog.Warn("a removed device may stay in Oncekey until repeat-removals runs", "error", err)
 	}
 	return nil, nil

@@ -10,6 +10,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"log/slog"
 	"net/http"
 	"net/url"
 	"sync/atomic"
@@ -44,8 +45,8 @@ type Call struct {
 	Body, Reply  any
 }
 
-// Do makes a call. All attempts have the same idempotency key, so the call takes effect at most
-// once. After an error, it may have taken effect, or may still do so.
+// Do makes a call. All attempts have the same idempotency key, so a fetch takes its prekeys at most
+// once. A write has its time for that. After an error, a call may have taken effect, or may still.
 func (c *Client) Do(ctx context.Context, call Call) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
@@ -140,6 +141,16 @@ func isRetryable(err error) bool {
 func ignoreUnknown(err error) error {
 	var problem *Problem
 	if errors.As(err, &problem) && (problem.Code == "unknown_user" || problem.Code == "unknown_device") {
+		return nil
+	}
+	return err
+}
+
+// ignoreStale returns nil if err only says that a later write or a restore has superseded this one.
+func ignoreStale(err error) error {
+	var problem *Problem
+	if errors.As(err, &problem) && problem.Code == "stale_write" {
+		slog.Warn("a write has come too late; if that is frequent, check the clocks", "error", err)
 		return nil
 	}
 	return err

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"time"
 )
 
 // move puts percent of the users into Oncekey and the others into the table, one user at a time.
@@ -56,12 +57,13 @@ func (b Backend) move(ctx context.Context, percent int) error {
 func (b Backend) moveToOncekey(ctx context.Context, id string) error {
 	// Step 1: Register the devices with empty pools. If Oncekey is down or refuses one, the user
 	// loses nothing. Prekeys from before a move back must go: the app may have deleted them since.
+	readAt := time.Now()
 	user, err := readUser(ctx, b.db, id)
 	if err != nil || user.InOncekey {
 		return err
 	}
 	for _, device := range user.Devices {
-		if err := b.oncekey.Publish(ctx, device, Update{Replace: true}); err != nil {
+		if err := b.oncekey.Publish(ctx, device, Update{Replace: true, Time: readAt}); err != nil {
 			return fmt.Errorf("the user stays in the table because of device %d: %w", device.DeviceID, err)
 		}
 	}
@@ -70,6 +72,7 @@ func (b Backend) moveToOncekey(ctx context.Context, id string) error {
 	drained := map[uint32]Pools{}
 	err = withUser(ctx, b.db, id, func(tx *sql.Tx, locked User) error {
 		user = locked
+		readAt = time.Now()
 		var switched bool
 		err := tx.QueryRowContext(ctx, `
 			UPDATE users SET in_oncekey = bucket(user_id) < (SELECT percent FROM rollout FOR SHARE)
@@ -92,7 +95,7 @@ func (b Backend) moveToOncekey(ctx context.Context, id string) error {
 	// Oncekey may have them, or may still get them.
 	var failures []error
 	for deviceID, pools := range drained {
-		if err := b.oncekey.Publish(ctx, user.Devices[deviceID], Update{Pools: pools}); err != nil {
+		if err := b.oncekey.Publish(ctx, user.Devices[deviceID], Update{Pools: pools, Time: readAt}); err != nil {
 			failures = append(failures, fmt.Errorf("the user has moved, but device %d must refill: %w", deviceID, err))
 		}
 	}
@@ -108,11 +111,12 @@ func (b Backend) moveBack(ctx context.Context, id string) error {
 }
 
 // repeatRemovals removes the devices that Oncekey may still have after an outage, a kill,
-// a late request, a move back or a restore.
+// a move back or a restore.
 func (b Backend) repeatRemovals(ctx context.Context) error {
 	address := Address{}
 	for {
 		// Reading one row at a time skips a device that is linked again while this runs.
+		readAt := time.Now()
 		err := b.db.QueryRowContext(ctx, `
 			SELECT user_id, device_id FROM removals LEFT JOIN devices USING (user_id, device_id)
 			WHERE (user_id, device_id) > ($1, $2) AND identity_key IS NULL
@@ -125,7 +129,7 @@ func (b Backend) repeatRemovals(ctx context.Context) error {
 			return err
 		}
 
-		err = b.oncekey.Remove(ctx, address)
+		err = b.oncekey.Remove(ctx, address, readAt)
 		if concernsOneUser(err) {
 			fmt.Printf("%q: %v\n", address.User, err)
 		} else if err != nil {

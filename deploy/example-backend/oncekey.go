@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"net/url"
+	"time"
 )
 
 // Oncekey is the new Store. It has no state.
@@ -15,6 +16,9 @@ type object = map[string]any
 type Update struct {
 	Pools   Pools
 	Replace bool
+	// When the backend read the device from its database. However late the update arrives, it
+	// undoes no later one.
+	Time time.Time
 }
 
 // Publish always sends the device's other keys too. So it also registers a device that is new,
@@ -22,6 +26,7 @@ type Update struct {
 func (o Oncekey) Publish(ctx context.Context, device Device, update Update) error {
 	pools, replace := update.Pools, update.Replace
 	body := object{
+		"time":                 update.Time.UnixMilli(),
 		"identity_key":         object{"kind": "curve25519", "key": device.IdentityKey},
 		"replace_identity_key": true, // The backend has already accepted this identity key.
 		"registration_id":      device.RegistrationID,
@@ -31,7 +36,8 @@ func (o Oncekey) Publish(ctx context.Context, device Device, update Update) erro
 			{"kind": Kyber, "one_time_prekeys": pools[Kyber], "replace": replace, "last_resort": device.LastResort},
 		},
 	}
-	return o.client.Do(ctx, Call{Method: "POST", Path: devicePath(device.Address) + "/keys", Body: body})
+	err := o.client.Do(ctx, Call{Method: "POST", Path: devicePath(device.Address) + "/keys", Body: body})
+	return ignoreStale(err)
 }
 
 // Count finds no prekeys if Oncekey lacks this installation, which makes the app upload some.
@@ -67,7 +73,7 @@ func (o Oncekey) Take(ctx context.Context, sender string, user User) (Taken, err
 
 	taken := Taken{}
 	for _, bundle := range reply.Bundles {
-		// After a late request or a restore, Oncekey may have an earlier installation.
+		// After a lost request or a restore, Oncekey may have an earlier installation.
 		if !user.Devices[bundle.Device].isInstallation(bundle.IdentityKey.Key, bundle.RegistrationID) {
 			continue
 		}
@@ -80,8 +86,10 @@ func (o Oncekey) Take(ctx context.Context, sender string, user User) (Taken, err
 	return taken, nil
 }
 
-func (o Oncekey) Remove(ctx context.Context, address Address) error {
-	return o.client.Do(ctx, Call{Method: "DELETE", Path: devicePath(address)})
+// Remove removes the device that had the address at the given time, and none that was linked later.
+func (o Oncekey) Remove(ctx context.Context, address Address, at time.Time) error {
+	path := fmt.Sprintf("%s?time=%d", devicePath(address), at.UnixMilli())
+	return ignoreStale(o.client.Do(ctx, Call{Method: "DELETE", Path: path}))
 }
 
 func devicePath(address Address) string {

@@ -67,6 +67,7 @@ pub(crate) fn connections() -> Vec<Vec<u8>> {
         "GET /v1/users/bob HTTP/1.1\r\nhost: a\r\n\r\n",
         "GET /v1/users/%E2%82%AC%2E/devices/4294967295/prekeys HTTP/1.1\r\nhost: a\r\n\r\n",
         "DELETE /v1/users/bob/devices/1?seq=7 HTTP/1.1\r\nhost: a\r\n\r\n",
+        "DELETE /v1/users/bob/devices/1?time=1790000000000 HTTP/1.1\r\nhost: a\r\n\r\n",
         "GET /v1/events?user=bob&device=1 HTTP/1.1\r\nhost: a\r\n\r\n",
         "POST /v1/users/bob/bundles HTTP/1.1\r\nhost: a\r\nidempotency-key: k\r\ncontent-type: \
          application/json\r\ncontent-length: 2\r\n\r\n{}",

@@ -62,8 +62,7 @@ pub(crate) fn publish(protocol: Protocol) -> Vec<u8> {
 
 /// Checks the `body` of a publish for Dave, whose devices do not sign their requests.
 pub(crate) fn check_publish(device: DeviceId, body: &[u8]) -> Option<Command> {
-    let mut publish = fuzzing::publish(&dave(), device, identity(), body, NOW.to_seconds()).ok()?;
-    publish.write.idempotency_key = "publish".parse().ok();
+    let publish = fuzzing::publish(&dave(), device, identity(), body, NOW.to_seconds()).ok()?;
     Some(Command::PublishKeys(publish.into()))
 }
 

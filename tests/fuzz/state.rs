@@ -103,8 +103,8 @@ fn batches() -> Vec<Batch> {
     let removal = RemoveKeys {
         user: examples::dave(),
         device: DeviceId(1),
-        idempotency_key: "removal".parse().ok(),
-        by: Token::Backend,
+        time: NOW,
+        by: Credentials { signer: None, token: Token::Backend },
     };
     vec![
         batch(vec![register]),

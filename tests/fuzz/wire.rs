@@ -116,7 +116,10 @@ pub(crate) fn request_bodies() -> Vec<Vec<u8>> {
         json!({"shards": 8}),
         json!({"users": ["bob", "carol"]}),
         json!({"version": 2, "hash": KEY}),
-        json!({"signed_prekey": opk(), "pools": [{"kind": "x25519", "one_time_prekeys": [opk()]}]}),
+        json!({
+            "time": 1_790_000_000_000_u64, "signed_prekey": opk(),
+            "pools": [{"kind": "x25519", "one_time_prekeys": [opk()]}],
+        }),
     ])
 }
 

@@ -81,7 +81,7 @@ impl LoadBalancer {
 
         let body = " ".repeat(498 * 1024);
         let upload = format!(
-            "POST /v1/users/bob/devices/1/keys HTTP/1.1\r\nhost: x\r\nidempotency-key: k\r\n\
+            "POST /v1/users/bob/devices/1/keys HTTP/1.1\r\nhost: x\r\n\
              content-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",
             body.len()
         );

@@ -104,7 +104,7 @@ async fn clients_go_on(
     // The largest publish reaches a node, which refuses it for its missing token.
     let keys = format!("{proxy}/v1/users/carol/devices/1/keys");
     let largest = json!(" ".repeat(PUBLISH_MAX_BYTES - 2));
-    let reply = http.json(Method::POST, &keys, &[("idempotency-key", "large")], &largest).await?;
+    let reply = http.json(Method::POST, &keys, &[], &largest).await?;
     ensure!(reply.status == StatusCode::UNAUTHORIZED, "{}: {}", reply.status, reply.text());
 
     let clients = async {

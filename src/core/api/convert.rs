@@ -2,7 +2,7 @@
 
 use oncekey_state_machine::{
     command::{DeviceInfo, Policy},
-    outcome::{self, OneTimePreKeyResult, PreKeyRef, Refusal},
+    outcome::{self, OneTimePreKeyResult, PreKeyRef, PublishPart, Refusal},
 };
 use oncekey_types::{
     DeviceId, PreKeyKind, RegistrationId, SignalRegistrationId, TimestampMs, UnixSeconds, UserId,
@@ -113,8 +113,27 @@ fn registration_id(
 /// Builds the response to a publish. `low_watermark` is the configured minimum; a large pool
 /// reports a higher watermark.
 pub fn published(published: &outcome::Published, low_watermark: u32) -> keys::Published {
-    let pools = pool_counts(&published.pools, low_watermark);
-    keys::Published { added: published.added, skipped: published.skipped, pools }
+    let superseded = published.superseded.iter();
+    let superseded =
+        superseded.map(|late| keys::Superseded { pointer: pointer_to(late.part), time: late.by });
+
+    keys::Published {
+        added: published.added,
+        skipped: published.skipped,
+        superseded: superseded.collect(),
+        pools: pool_counts(&published.pools, low_watermark),
+    }
+}
+
+fn pointer_to(part: PublishPart) -> String {
+    match part {
+        PublishPart::SignedPreKey => "/signed_prekey".to_owned(),
+        PublishPart::LastResort { pool } => format!("/pools/{pool}/last_resort"),
+        PublishPart::OneTimePreKeys { pool } => format!("/pools/{pool}/one_time_prekeys"),
+        PublishPart::OneTimePreKey { pool, position } => {
+            format!("/pools/{pool}/one_time_prekeys/{position}")
+        }
+    }
 }
 
 /// Builds the response that counts a device's keys. `low_watermark` is as in [`published`].
@@ -244,6 +263,9 @@ impl From<Refusal> for Problem {
             Refusal::StaleSeq { given: _, last } => {
                 (Code::StaleSeq, Extensions { seq: Some(last), ..none })
             }
+            Refusal::StaleWrite { earliest, .. } => {
+                (Code::StaleWrite, Extensions { time: Some(earliest), ..none })
+            }
             Refusal::RegistrationChanged { current } => {
                 (Code::RegistrationChanged, Extensions { registration: current, ..none })
             }
@@ -264,6 +286,14 @@ impl From<Refusal> for Problem {
             ),
             Refusal::KeysReused { item, ids } => {
                 (Code::InvalidKey, Extensions { conflicts: ids, ..at(item, "key") })
+            }
+            Refusal::OneTimePreKeyReused { part } => {
+                let pointer = Some(format!("{}/key", pointer_to(part)));
+                (Code::InvalidKey, Extensions { pointer, ..none })
+            }
+            Refusal::IdOfLastResort { part, id } => {
+                let pointer = Some(format!("{}/id", pointer_to(part)));
+                (Code::PreKeyIdUsed, Extensions { pointer, conflicts: vec![id], ..none })
             }
             Refusal::NumberTooHigh { given: _, highest } => {
                 (Code::LimitExceeded, Extensions { limit: Some(highest), ..none })

@@ -1,7 +1,6 @@
 //! Header names, in lower case.
 
-/// Request: identifies a fetch, a publish or an unsigned removal, so that a retry gets the same
-/// response.
+/// Request: identifies a fetch or an erasure, so that a retry gets the same response.
 pub const IDEMPOTENCY_KEY: &str = "idempotency-key";
 /// Request: names the caller, for rate limits and idempotency. It is read only if authentication is
 /// turned off. Otherwise the node takes the caller from the token.

@@ -1,11 +1,11 @@
 //! Publishing and counting the keys of a device that uses libsignal or MLS.
 //!
 //! The caller keeps no state. A publish is atomic, skips the keys that the cluster already knows,
-//! and can be retried under its `Idempotency-Key`.
+//! and is ordered among the device's other writes by its `time`.
 
 use oncekey_types::{
-    ByteString, HashedAccessKey, OneTimePreKeyId, PreKeyKind, Seq, SignalRegistrationId,
-    SignedPreKeyId, key::IdentityKey,
+    ByteString, HashedAccessKey, OneTimePreKeyId, PreKeyKind, SignalRegistrationId, SignedPreKeyId,
+    TimestampMs, key::IdentityKey,
 };
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -14,6 +14,10 @@ use serde::{Deserialize, Deserializer, Serialize};
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PublishKeys {
+    /// When you took the request, in Unix milliseconds. Send the same time in every retry. A write
+    /// never undoes one with a later time. It may be up to a minute ahead of the servers' clocks,
+    /// and up to seven days behind.
+    pub time: TimestampMs,
     /// The device's identity key. A new device must send it, together with a signed prekey or a
     /// KeyPackage. If it is absent, the stored identity key must have signed the prekeys.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -34,11 +38,6 @@ pub struct PublishKeys {
     #[serde(default, deserialize_with = "null_as_default")]
     #[cfg_attr(feature = "openapi", schema(nullable, max_items = 8))]
     pub pools: Vec<PoolKeys>,
-    /// The sequence number of the write, only for signed requests. It must be higher than that of
-    /// the device's last write, and higher than the cluster's epoch. Send the Unix time in
-    /// milliseconds.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub seq: Option<Seq>,
     /// The key that signs the device's requests. It is needed only in a signed request that
     /// registers the device.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -87,7 +86,7 @@ pub struct PreKey {
     pub signature: ByteString,
 }
 
-/// What a publish has done. A retry gets the reply of the first attempt.
+/// What a publish has done. If its first attempt was applied, a retry skips all its keys.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Published {
@@ -95,8 +94,21 @@ pub struct Published {
     pub added: u32,
     /// The number of one-time prekeys that were left out, because the cluster has or had them.
     pub skipped: u32,
+    /// The parts of the request that were left out, because a later write has decided them.
+    pub superseded: Vec<Superseded>,
     /// All pools of the device.
     pub pools: Vec<PoolCount>,
+}
+
+/// A part of a publish that has come too late: a signed or last-resort prekey after a later one,
+/// one-time prekeys after a later replacement of their pool, or one after a later key with its id.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Superseded {
+    /// The part, as a JSON pointer (RFC 6901) into the request.
+    pub pointer: String,
+    /// The time of the later write. If your request was new, one of the two clocks is wrong.
+    pub time: TimestampMs,
 }
 
 /// The keys that the cluster has of a device.

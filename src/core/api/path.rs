@@ -5,7 +5,9 @@
 //! `_`, `.` and `~`. A proxy may change this encoding; see [`normalized`]. A proxy that decodes
 //! `/`, or resolves the names `.` and `..`, makes such users unreachable.
 
-use oncekey_types::{BackupId, DeviceId, Epoch, HashRange, RegistrationId, Seq, UserId};
+use oncekey_types::{
+    BackupId, DeviceId, Epoch, HashRange, RegistrationId, Seq, TimestampMs, UserId,
+};
 use percent_encoding::{
     AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode, utf8_percent_encode,
 };
@@ -103,7 +105,13 @@ pub fn device(user: &UserId, device: DeviceId) -> String {
     device_path(DEVICE, user, device)
 }
 
-/// Path and query of a removal by the device itself, with the sequence number `seq`.
+/// Path and query of a removal that its caller took at `time`.
+pub fn remove_keys(user: &UserId, device: DeviceId, time: TimestampMs) -> String {
+    format!("{}?time={}", self::device(user, device), time.0)
+}
+
+/// Path and query with which a device with keys in Oncekey's format removes itself. `seq` is its
+/// next sequence number.
 pub fn remove_device(user: &UserId, device: DeviceId, seq: Seq) -> String {
     format!("{}?seq={seq}", self::device(user, device))
 }

@@ -9,7 +9,7 @@
 use std::fmt;
 
 use oncekey_types::{
-    DeviceId, Epoch, OneTimePreKeyId, PreKeyKind, RegistrationId, Seq, SignedPreKeyId,
+    DeviceId, Epoch, OneTimePreKeyId, PreKeyKind, RegistrationId, Seq, SignedPreKeyId, TimestampMs,
 };
 use serde::{Deserialize, Serialize};
 
@@ -22,8 +22,7 @@ enum Retry {
     No,
     /// Nothing was changed. The same request may succeed later, or at another node now.
     Yes,
-    /// Like `Yes`, but the request may have been carried out. A retry under the same idempotency
-    /// key or `seq` finds out.
+    /// Like `Yes`, but the request may have been carried out. An unchanged retry finds out.
     Unknown,
 }
 
@@ -102,9 +101,9 @@ codes! {
     /// An anonymous fetch has an idempotency key that is too short to be random. Use at least 22
     /// characters, such as 16 random bytes in base64url.
     IdempotencyKeyTooShort = "idempotency_key_too_short", 400, "The idempotency key is too short", No;
-    /// A device asks to remove itself, and the query has no `seq`. Add `?seq=` with the device's
-    /// next sequence number.
-    SeqMissing = "seq_missing", 400, "The query parameter seq is missing", No;
+    /// The `time` of a write is more than a minute ahead of the servers' clocks, or more than seven
+    /// days behind. Send Unix milliseconds, and check your clock against the `time` in the error.
+    ClockSkew = "clock_skew", 400, "The write's time is far from the servers' clocks", No;
 
     /// The request needs a bearer token and has none. Send one in the header `Authorization`.
     TokenMissing = "token_missing", 401, "A token is required", No;
@@ -177,6 +176,10 @@ codes! {
     /// again.
     RequestTimeout = "request_timeout", 408, "The body did not arrive in time", Yes;
 
+    /// The write would undo a later removal, erasure or restore, or a later publish with all that a
+    /// registration needs. The `time` in the error is the earliest that it could have had. Drop a
+    /// write that was delayed. If it is new, check the clocks of all writers.
+    StaleWrite = "stale_write", 409, "A later write has superseded this one", No;
     /// The write's `seq` is not higher than that of the device's last accepted write, and the write
     /// is not a retry of it. Send the write with a number above the `seq` in the error.
     StaleSeq = "stale_seq", 409, "The write's seq was used before", No;
@@ -192,8 +195,8 @@ codes! {
     /// with `replace_identity_key`, which deletes the old prekeys and changes the safety number.
     IdentityKeyChanged = "identity_key_changed", 409, "The device has another identity key", No;
     /// A prekey has an id that another prekey of the same kind and device has or had. Generate new
-    /// prekeys with ids above `highest` in place of those in `conflicts`. A new signed prekey needs
-    /// a different id than `signed_prekey`.
+    /// prekeys in place of those in `conflicts`, with ids above `highest` if the error has that. A
+    /// new signed prekey needs a different id than `signed_prekey`.
     PreKeyIdUsed = "prekey_id_used", 409, "The id of a prekey was used before", No;
     /// The upload would take the pool above its `limit`; it has `count` keys now. Upload fewer
     /// keys, or set `replace`.
@@ -277,14 +280,14 @@ codes! {
     IdempotencyKeyReused =
         "idempotency_key_reused", 422, "The idempotency key was used for another request", No;
 
-    /// The node has a local fault, and a write may have been applied. Retry at another node, with
-    /// the same `seq` or idempotency key.
+    /// The node has a local fault, and a write may have been applied. Send the same request to
+    /// another node.
     Internal = "internal", 500, "Internal error", Unknown;
     /// The node has too many requests or event streams, and did not accept this one. Retry at
     /// another node, or later with backoff.
     Overloaded = "overloaded", 503, "The node is overloaded", Yes;
-    /// No quorum of replicas answered in time, and a write may have been applied. Retry with the
-    /// same `seq` or idempotency key.
+    /// No quorum of replicas answered in time, and a write may have been applied. Send the same
+    /// request again.
     NoQuorum = "no_quorum", 503, "No quorum is available", Unknown;
     /// The node is shutting down and did not accept the request. Retry at another node.
     ShuttingDown = "shutting_down", 503, "The node is shutting down", Yes;
@@ -294,8 +297,8 @@ codes! {
     /// The node cannot serve the request yet, for example because it is starting, has not joined a
     /// cluster, or a restore is running. Retry at another node or later.
     NotReady = "not_ready", 503, "The node is not ready", Yes;
-    /// The node could not answer in time, and a write may have been applied. Retry with the same
-    /// `seq` or idempotency key.
+    /// The node could not answer in time, and a write may have been applied. Send the same request
+    /// again.
     Timeout = "timeout", 504, "The node could not answer in time", Unknown;
     /// A disk of the cluster is nearly full, so registrations and new one-time prekeys are refused.
     /// All other requests still work. Retry after the time in `Retry-After`; another node would
@@ -304,8 +307,7 @@ codes! {
 }
 
 impl Code {
-    /// Whether the same request, with the same idempotency key or `seq`, may succeed later or at
-    /// another node.
+    /// Whether the same request may succeed later or at another node.
     pub const fn is_retryable(self) -> bool {
         !matches!(self.retry(), Retry::No)
     }
@@ -360,6 +362,9 @@ pub struct Extensions {
     /// The sequence number of the last accepted write.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub seq: Option<Seq>,
+    /// A time that the servers would have accepted in the write.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub time: Option<TimestampMs>,
     /// The version of the stored access key; 0 if there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub access_key_version: Option<u64>,
@@ -496,8 +501,8 @@ is for people; it may quote the request, so do not log it. The [OpenAPI document
 operation, and the further fields that some codes have.
 
 The column *retry* says whether the same request may succeed later or at another node. A request that fails has changed
-nothing, except with `reply_too_large` or where the *outcome is unknown*. In that case, a retry with the same
-[`seq`](publishing.md#counters) or `Idempotency-Key` is safe, and finds out.
+nothing, except with `reply_too_large` or where the *outcome is unknown*. In that case, it is safe to send the same
+request again, which finds out.
 
 | code | status | retry | cause, and what to do |
 |---|---|---|---|

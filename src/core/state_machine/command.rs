@@ -132,7 +132,7 @@ impl Command {
             Self::Fetch(command) => Some(&command.user),
             Self::Erase(command) => Some(&command.user),
             Self::PutAccessKey(command) => Some(&command.user),
-            Self::PublishKeys(command) => Some(&command.write.user),
+            Self::PublishKeys(command) => Some(&command.user),
             Self::RemoveKeys(command) => Some(&command.user),
             Self::Restore(_) | Self::Tlog(_) | Self::Release(_) | Self::Ingest(_) => None,
         }
@@ -169,7 +169,7 @@ impl Command {
             Self::ReplaceSignedPreKey(command) => Some(command.epoch),
             Self::AddOneTimePreKeys(command) => Some(command.epoch),
             Self::PublishKeys(command) => match command.mode {
-                PublishMode::Import(epoch) => Some(epoch),
+                PublishMode::Import { epoch, .. } => Some(epoch),
                 PublishMode::Update | PublishMode::Register | PublishMode::ReplaceIdentity => None,
             },
             Self::RemoveDevice(_)
@@ -214,6 +214,16 @@ impl DeviceInfo {
             return self.signed_prekey.as_ref()?.last_resort().map(|(id, _)| id);
         }
         Some(self.last_resort.iter().find(|other| other.kind == kind)?.prekey.id)
+    }
+
+    /// Whether `given` is the last-resort prekey of its kind, under the same id.
+    pub(crate) fn has_last_resort(&self, given: &LastResort) -> bool {
+        let LastResort { kind, prekey, .. } = given;
+        if kind.has_last_resort_in_signed_prekey() {
+            let current = self.signed_prekey.as_ref().and_then(SignedPreKey::last_resort);
+            return current == Some((prekey.id, &prekey.key));
+        }
+        self.last_resort.iter().any(|own| own.kind == *kind && own.prekey == *prekey)
     }
 }
 
@@ -363,14 +373,14 @@ pub struct AddOneTimePreKeys {
     pub epoch: Epoch,
 }
 
-/// Removes one particular registration of a device. [`RemoveKeys`] is the removal that needs no
-/// signature.
+/// Removes one particular registration of a device. [`RemoveKeys`] is the removal that has a time
+/// instead.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RemoveDevice {
     pub user: UserId,
     pub device: DeviceId,
-    /// The sequence number, if the device removes itself. It must be higher than the last accepted
-    /// one.
+    /// The sequence number, if a device with native prekeys removes itself. It must be higher than
+    /// the last accepted one.
     pub seq: Option<Seq>,
     /// The registration to remove. When one device removes another, it may also name an earlier
     /// registration, so that the other device cannot escape by registering again.
@@ -378,24 +388,15 @@ pub struct RemoveDevice {
     pub by: Credentials,
 }
 
-/// Identifies a [`PublishKeys`] or a [`RemoveKeys`], and its retries.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct WriteId {
-    pub user: UserId,
-    pub device: DeviceId,
-    /// A write without an idempotency key does not have its outcome stored, so its retry is applied
-    /// again. Only operators send such writes.
-    pub idempotency_key: Option<IdempotencyKey>,
-    /// SHA-256 of the request's content, which a retry must repeat.
-    #[serde(with = "oncekey_types::octets")]
-    pub digest: [u8; 32],
-}
-
 /// Atomically publishes keys of a device that uses libsignal or MLS. Keys that were published
 /// before are skipped.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PublishKeys {
-    pub write: WriteId,
+    pub user: UserId,
+    pub device: DeviceId,
+    /// When the caller took the request. It orders the device's writes, and a retry has the same.
+    /// That of an import is zero, so every other write is later.
+    pub time: TimestampMs,
     pub mode: PublishMode,
     /// The key with which the server has verified the prekeys.
     pub identity_key: IdentityKey,
@@ -413,9 +414,6 @@ pub struct PublishKeys {
 /// The additional fields of a publish that a device has signed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SignedPublish {
-    /// The sequence number protects against replays. The idempotency key cannot do that, because
-    /// the signature does not cover it.
-    pub seq: Seq,
     pub by: Credentials,
     /// The device's authentication key, which a new installation must send. A key that differs from
     /// the stored one begins a new installation.
@@ -433,6 +431,22 @@ impl PublishKeys {
     pub(crate) fn authentication(&self) -> Option<&AuthenticationKey> {
         self.signed.as_ref()?.authentication.as_ref()
     }
+
+    /// Whether it has the mode and the keys that a new installation needs.
+    pub(crate) fn can_install(&self) -> bool {
+        let mut packages = self.pools.iter().filter(|pool| pool.kind.is_key_package());
+        let has_key_package = packages.any(|pool| pool.prekeys().next().is_some());
+        let is_reachable = self.signed_prekey.is_some() || has_key_package;
+        let can_authenticate = self.signed.is_none() || self.authentication().is_some();
+        is_reachable && can_authenticate && self.mode != PublishMode::Update
+    }
+
+    /// Whether it would register its device again after a removal, for which a signature alone is
+    /// not enough.
+    pub(crate) fn can_register(&self) -> bool {
+        let has_token = self.signed.as_ref().is_none_or(|signed| signed.by.token != Token::Missing);
+        self.can_install() && has_token
+    }
 }
 
 /// What a publish may do besides changing the prekeys of a registered device.
@@ -445,7 +459,12 @@ pub enum PublishMode {
     /// It may also begin a new installation with another identity key.
     ReplaceIdentity,
     /// It may only register a device that the cluster has never had, and only in this epoch.
-    Import(Epoch),
+    Import {
+        epoch: Epoch,
+        /// SHA-256 of the imported keys, by which a repeated import is recognized.
+        #[serde(with = "oncekey_types::octets")]
+        digest: [u8; 32],
+    },
 }
 
 /// The prekeys of one kind in a publish.
@@ -469,14 +488,14 @@ impl PoolUpload {
     }
 }
 
-/// Removes whichever device has this id, on the authority of a token alone.
+/// Removes the device that had this id at a given time.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RemoveKeys {
     pub user: UserId,
     pub device: DeviceId,
-    /// See [`WriteId::idempotency_key`].
-    pub idempotency_key: Option<IdempotencyKey>,
-    pub by: Token,
+    /// See [`PublishKeys::time`].
+    pub time: TimestampMs,
+    pub by: Credentials,
 }
 
 /// Deletes all records of a user.

@@ -26,9 +26,9 @@ pub(crate) struct InstallationTag(pub(crate) u64);
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct CallerTag(pub(crate) u64);
 
-/// Identifies a request and its retries. For a fetch, it is a hash of the caller and the
-/// idempotency key, and also of the user if the request is for several users (see [`idempotency`]).
-/// The idempotency key is random, so the tag does not reveal the caller.
+/// Identifies a fetch and its retries. It is a hash of the caller and the idempotency key, and also
+/// of the user if the request is for several users (see [`idempotency`]). The idempotency key is
+/// random, so the tag does not reveal the caller.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct IdempotencyTag(#[serde(with = "oncekey_types::octets")] pub(crate) [u8; 16]);
 
@@ -141,18 +141,6 @@ pub(crate) fn pool(signed_prekey: Option<&SignedPreKey>, pool: &[OneTimePreKey])
 pub(crate) fn anonymous_idempotency(user: &UserId, key: &IdempotencyKey) -> IdempotencyTag {
     let mut hash = Hash::new("Oncekey v1 anonymous request");
     hash.lp(user.as_bytes());
-    hash.lp(key.as_str().as_bytes());
-    hash.finish_tag()
-}
-
-/// The first 16 bytes of `SHA-256(lp("Oncekey v1 write") ‖ lp(epoch) ‖ u32 device ‖ lp(idempotency
-/// key))`. The epoch is included for this case: a removal reaches a new, empty cluster, and a
-/// restore then brings the device back. When the removal is repeated, it must take effect, and not
-/// be answered as a retry.
-pub(crate) fn write(epoch: Epoch, device: DeviceId, key: &IdempotencyKey) -> IdempotencyTag {
-    let mut hash = Hash::new("Oncekey v1 write");
-    hash.lp(&epoch.0.to_be_bytes());
-    hash.u32(device.0);
     hash.lp(key.as_str().as_bytes());
     hash.finish_tag()
 }

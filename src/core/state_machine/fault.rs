@@ -19,4 +19,7 @@ pub enum ApplyFault {
     ChecksumMismatch,
     #[error("the in-memory index of idempotency records does not match the state")]
     StaleIdempotencyIndex,
+    /// This is a bug. Going on could hand out a key twice, because its position would be reused.
+    #[error("a pool with the positions {head}..{tail} cannot end at {end}")]
+    PoolOutOfBounds { head: u64, tail: u64, end: u64 },
 }

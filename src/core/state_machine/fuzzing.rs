@@ -18,9 +18,9 @@ use crate::{
         meta::Meta,
         pool::PreKeyChunk,
         published::PublishedKeys,
-        receipt::Receipt,
         scan,
         tlog::{QueuedHash, Tlog, UnpublishedLists},
+        tombstones::Tombstones,
         used_keys::UsedKeys,
     },
     state::{Changes, ReadFault, StateScan},
@@ -53,7 +53,7 @@ pub fn record_again(key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
         Kind::NetCount => again::<NetCount>(value),
         Kind::TlogUnpublished => again::<UnpublishedLists>(value),
         Kind::PublishedKeys => again::<PublishedKeys>(value),
-        Kind::Receipt => again::<Receipt>(value),
+        Kind::Tombstones => again::<Tombstones>(value),
     }
 }
 

@@ -36,9 +36,9 @@
 //!
 //! # An upload
 //!
-//! A device that uses libsignal or MLS sends a *publish* (`apply/publish.rs`). A retry is
-//! recognized by its idempotency key. A first attempt adds the keys whose hashes are new, and skips
-//! the known ones (`apply/known_keys.rs`).
+//! A device that uses libsignal or MLS sends a *publish* (`apply/publish.rs`). It adds the keys
+//! whose hashes are new, and skips the known ones (`apply/known_keys.rs`). It has the time at which
+//! its caller took the request, so a late attempt cannot undo a later write (`apply/order.rs`).
 //!
 //! A device that uses our own client library sends a *native* upload (`apply/write.rs`). A retry is
 //! recognized by its sequence number and digest. A first attempt is refused if it repeats one of

@@ -56,17 +56,43 @@ pub enum Outcome {
     Published(Published),
 }
 
-/// The result of a publish. A retry gets the result of the first attempt.
+/// The result of a publish.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Published {
     /// The number of one-time prekeys that were new.
     pub added: u32,
     /// The number of one-time prekeys that were skipped because they had been published before.
     pub skipped: u32,
+    /// The parts that were not applied, because a later write has decided them.
+    pub superseded: Vec<Superseded>,
     /// All pools of the device.
     pub pools: Vec<PoolSummary>,
-    /// Whether this is the answer to a retry. For a retried import, the other fields are empty.
+    /// Whether this is an import that was applied before. The other fields are then empty.
     pub repeated: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Superseded {
+    pub part: PublishPart,
+    /// The time of the later write.
+    pub by: TimestampMs,
+}
+
+/// A part of a publish. Pools and keys are named by their positions in it, from 0.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum PublishPart {
+    SignedPreKey,
+    LastResort {
+        pool: usize,
+    },
+    /// All one-time prekeys of a pool, and its replacement if the publish asks for that.
+    OneTimePreKeys {
+        pool: usize,
+    },
+    OneTimePreKey {
+        pool: usize,
+        position: usize,
+    },
 }
 
 /// The users that a shard owns, and how the shard was created.
@@ -314,10 +340,35 @@ pub enum Refusal {
     )]
     ImportOfExistingDevice,
     #[error(
-        "the device was registered with another kind of request; use `POST …/keys` for libsignal and \
-         MLS devices, and the other uploads for devices with native prekeys"
+        "the device was registered with another kind of request; libsignal and MLS devices use \
+         `POST …/keys` and `DELETE …?time=`, and devices with native prekeys the requests with a `seq`"
     )]
     OtherProtocol,
+    /// The write is from before an `event` that it must not undo, which was at `earliest`.
+    #[error(
+        "{event}, so this write's time {time} is too early, and {earliest} is the earliest; drop a \
+         write that was delayed; if it is new, check the clocks of all writers"
+    )]
+    StaleWrite { time: TimestampMs, earliest: TimestampMs, event: LaterEvent },
+    #[error(
+        "the key was published as a one-time prekey, so it cannot become a signed or last-resort \
+         prekey; generate a new key"
+    )]
+    OneTimePreKeyReused { part: PublishPart },
+    /// An app has one private key for each id, so one of the two keys could no longer decrypt.
+    #[error("a one-time prekey has the id {id} of the last-resort prekey; give it another id")]
+    IdOfLastResort { part: PublishPart, id: OneTimePreKeyId },
+}
+
+/// What has happened after the time of a write, and so refuses it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
+pub enum LaterEvent {
+    #[error("the cluster was restored from a backup")]
+    Restore,
+    #[error("the device was removed, or its user was erased")]
+    Removal,
+    #[error("the device has registered, or has again published all that a registration needs")]
+    Installation,
 }
 
 /// A prekey in a write.

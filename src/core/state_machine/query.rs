@@ -14,7 +14,7 @@ pub use crate::apply::dry_run::DryRun;
 use crate::{
     ApplyFault,
     apply::{dry_run, inspect, pool_state, pool_summary, tlog},
-    command::{Fetch, WriteId},
+    command::Fetch,
     digest,
     inspection::{Inspect, Inspection},
     outcome::{
@@ -31,7 +31,6 @@ use crate::{
         meta::{Meta, MetaKey},
         missing,
         pool::{PreKeyChunk, PreKeyChunkKey, chunk_keys},
-        receipt::ReceiptKey,
     },
     state::StateRead,
 };
@@ -64,10 +63,6 @@ pub enum Query {
     AccessKey { user: UserId },
     /// Everything that decides what a fetch of a user would get. It changes nothing.
     Inspect(Box<Inspect>),
-    /// The saved outcome of a write, if the write is a retry. A server asks this before it refuses
-    /// a publish as invalid, because the publish may have been valid, and applied, at its first
-    /// attempt.
-    Retry(WriteId),
 }
 
 impl Query {
@@ -90,8 +85,7 @@ impl Query {
             | Self::AccessKey { user }
             | Self::Peek { user, .. }
             | Self::Summary { user, .. } => Some(user),
-            Self::DryRun(dry_run) => Some(&dry_run.publish.write.user),
-            Self::Retry(write) => Some(&write.user),
+            Self::DryRun(dry_run) => Some(&dry_run.publish.user),
             Self::Inspect(inspect) => Some(&inspect.user),
             Self::Tlog(..) | Self::Meta(_) => None,
         }
@@ -139,8 +133,6 @@ pub enum QueryResult {
     DryRun(Outcome),
     AccessKey(Option<AccessKeyHash>),
     Inspection(Box<Inspection>),
-    /// `None` if no write with this idempotency key is remembered.
-    Retry(Option<Outcome>),
 }
 
 /// Answers `query` from `state`.
@@ -172,7 +164,6 @@ pub fn answer(state: &impl StateRead, query: &Query) -> Result<QueryResult, Appl
             read(state, &AccountRecordKey(user))?.and_then(|account| account.access_key_hash()),
         ),
         Query::DryRun(request) => QueryResult::DryRun(dry_run::outcome(state, request)?),
-        Query::Retry(write) => QueryResult::Retry(retry(state, write)?),
         Query::Inspect(request) => {
             QueryResult::Inspection(inspect::inspect(state, request)?.into())
         }
@@ -262,11 +253,6 @@ pub fn read_ahead(state: &impl StateRead, fetch: &Fetch) -> Result<(), ApplyFaul
 /// from its public keys alone.
 pub fn pool_digest(signed_prekey: Option<&SignedPreKey>, pool: &[OneTimePreKey]) -> [u8; 32] {
     digest::pool(signed_prekey, pool)
-}
-
-fn retry(state: &impl StateRead, write: &WriteId) -> Result<Option<Outcome>, ApplyFault> {
-    let Some(key) = ReceiptKey::of(write, meta(state)?.origin.epoch()) else { return Ok(None) };
-    Ok(read(state, &key)?.map(|receipt| receipt.outcome_for(write)))
 }
 
 /// Answers [`Query::Status`], or returns `None` if the device is not registered.

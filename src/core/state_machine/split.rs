@@ -3,8 +3,8 @@
 //! The users move in the order of their hashes, in short *rounds*:
 //!
 //! 1. The source applies a [`Release`](crate::command::Release). From then on it refuses commands
-//!    and queries for these users. Their records do not change any more, except that receipts and
-//!    chunks of used keys are deleted when their retries expire.
+//!    and queries for these users. Their records do not change any more, except that chunks of
+//!    used keys are deleted when their retries expire.
 //! 2. An [`Export`] reads their records from a consistent view of the source that includes the
 //!    release, and cuts them into *parts*.
 //! 3. The target applies each part as an [`Ingest`]. With the last one it adopts the users: their

@@ -2,10 +2,12 @@
 //! comment names, unless the comment says otherwise.
 //!
 //! Every request and every queue of a node has a limit, either here or beside the queue. Only the
-//! number of users, the transparency log and the number of erasure records are unbounded.
+//! number of users, the transparency log and the records of erasures and removals are unbounded.
 //!
 //! All replicas must agree on the limits that the state machine enforces, so changing one of those
 //! is a change of the format.
+
+use core::time::Duration;
 
 /// Shards of a cluster.
 pub const SHARDS_MAX: u16 = 256;
@@ -32,6 +34,13 @@ pub const IDEMPOTENCY_KEY_MAX_BYTES: usize = 64;
 /// Minimum length of the idempotency key of an anonymous fetch in bytes. It is the length of 16
 /// random bytes in base64url.
 pub const ANONYMOUS_IDEMPOTENCY_KEY_MIN_BYTES: usize = 22;
+
+/// How far the time of a publish or a removal may be ahead of a node's clock. A clock that is ahead
+/// by less can make other writes count as earlier for that long.
+pub const WRITE_TIME_AHEAD_MAX: Duration = Duration::from_secs(60);
+/// How far that time may be behind. It lets a backend's retry queue outlast a long outage. An
+/// earlier time comes from a wrong clock, or is in seconds.
+pub const WRITE_TIME_BEHIND_MAX: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
 /// Devices of one user.
 pub const DEVICES_PER_USER_MAX: usize = 32;

@@ -133,7 +133,7 @@ impl Format {
 }
 
 const IDENTITY: &[u8] = br#"{
-  "version": 6,
+  "version": 7,
   "cluster": "oncekey",
   "node": 1,
   "incarnation": 11400714819323198485,
@@ -143,7 +143,7 @@ const IDENTITY: &[u8] = br#"{
   "excluded": null,
   "initial_members": null,
   "pinned_version": 1,
-  "checksum": 3240826643
+  "checksum": 3090885811
 }"#;
 
 fn stored(record: &impl Serialize) -> Option<Vec<u8>> {

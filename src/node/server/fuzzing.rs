@@ -25,7 +25,7 @@ use crate::{
     },
     config::auth,
     http::{
-        extract::{self, Idempotency, Params},
+        extract::{self, Idempotency, Params, Removal},
         listener::serve_http,
         proxy_protocol,
         reply::Rejection,
@@ -98,8 +98,11 @@ async fn target(mut head: Parts) -> Result<String, Rejection> {
     let user = params.get("user")?;
     let Ok(device) = params.get("device") else { return Ok(path::user(&user) + &key) };
     Ok(match extract::removal(&head.uri)? {
-        (Some(seq), _) => path::remove_device(&user, device, seq),
-        (_, Some(registration)) => path::remove_other_device(&user, device, registration),
+        Removal { time: Some(time), .. } => path::remove_keys(&user, device, time),
+        Removal { seq: Some(seq), .. } => path::remove_device(&user, device, seq),
+        Removal { registration: Some(other), .. } => {
+            path::remove_other_device(&user, device, other)
+        }
         _ => path::device(&user, device),
     })
 }
@@ -148,11 +151,10 @@ pub fn publish(
     now: UnixSeconds,
 ) -> Result<command::PublishKeys, Problem> {
     let mut body: keys::PublishKeys = extract::parse_json(body)?;
-    let digest = publish::digest(&body)?;
-    let write = command::WriteId { user: user.clone(), device, idempotency_key: None, digest };
     let identity_key = body.identity_key.take().unwrap_or(stored);
-    let signed_by = body.seq.map(|_| command::Credentials::OPERATOR);
-    publish::command(write, command::PublishMode::Register, identity_key, signed_by, body, now)
+    let signed_by = body.authentication_key.as_ref().map(|_| command::Credentials::OPERATOR);
+    let author = publish::Author { user: user.clone(), device, signed_by };
+    publish::command(author, command::PublishMode::Register, identity_key, body, now)
 }
 
 /// Whether `message` has a well-formed KeyPackage that is signed by its own signature key.

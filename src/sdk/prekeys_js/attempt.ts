@@ -20,7 +20,7 @@ export interface Request {
 }
 
 /** A result or a final refusal. It is stale if the node had no quorum. */
-export type Answer = { value: object | RefusedError; epoch: number; isStale?: boolean };
+export type Answer = { value: object | RefusedError; epoch: number; clockOffsetMs: number; isStale?: boolean };
 /** A failure that a retry may cure. */
 export type Failure = { cause: unknown; retryAfterMs: number };
 
@@ -45,14 +45,15 @@ export async function attempt(
     const response = await (request.fetch ?? fetch)(url, init);
 
     const epoch = Number(response.headers.get("oncekey-epoch")) || 0;
+    const clockOffsetMs = clockOffset(response.headers);
     const isStream = response.ok && response.headers.get("content-type")?.startsWith("text/event-stream");
-    if (expects === "stream" && isStream) return { value: { stream: response.body }, epoch };
-    if (expects === "no content" && response.status === 204) return { value: {}, epoch };
+    if (expects === "stream" && isStream) return { value: { stream: response.body }, epoch, clockOffsetMs };
+    if (expects === "no content" && response.status === 204) return { value: {}, epoch, clockOffsetMs };
 
     retryAfterMs = retryAfter(response.headers);
     const value = await readJson(response, onData);
     if (response.ok && value?.[expects] != null) {
-      return { value, epoch, isStale: value.as_of != null || value.results?.some(lacksQuorum) };
+      return { value, epoch, clockOffsetMs, isStale: value.as_of != null || value.results?.some(lacksQuorum) };
     }
 
     // Anything else from a node is a problem document that repeats the HTTP status.
@@ -60,7 +61,7 @@ export async function attempt(
       throw new Error(`a proxy or a captive portal has answered with the status ${response.status}`);
     }
     const refusal = new RefusedError(value, epoch);
-    return isRetryable(value) ? { cause: refusal, retryAfterMs } : { value: refusal, epoch };
+    return isRetryable(value) ? { cause: refusal, retryAfterMs } : { value: refusal, epoch, clockOffsetMs };
   } catch (cause) {
     return { cause, retryAfterMs };
   }
@@ -79,6 +80,16 @@ async function readJson(response: Response, onData: (bytes: number) => void) {
     onData(chunk.value.length);
   }
   return new Response(text).json().catch(() => undefined);
+}
+
+/**
+ * Returns how far the cluster's clock is ahead of ours. The header `Date` is rounded down to
+ * seconds and takes time to arrive, so a clock that is slightly ahead of it counts as right.
+ */
+function clockOffset(headers: Headers): number {
+  const now = Date.now();
+  const date = Date.parse(headers.get("date") ?? "") || now;
+  return Math.min(Math.max(now, date), date + 2000) - now;
 }
 
 /**

@@ -21,16 +21,18 @@ export interface ClientOptions {
   anonymousFetch?: Request["fetch"];
 }
 
+export type CallOptions = Pick<Request, "signal" | "signer">;
 /**
- * Pass an `idempotencyKey` if you may repeat the call within ten minutes. The default is a random
- * one.
+ * `time` orders a write among the others of its device, in Unix milliseconds. The default is now.
+ * If you may delay or repeat the call, pass the time at which you took the app's request.
  */
-export type CallOptions = { idempotencyKey?: string } & Pick<Request, "signal" | "signer">;
+export type WriteOptions = CallOptions & { time?: number };
 /**
  * With the other user's `accessKey`, a request is anonymous. With `onBehalfOf`, a backend names the
- * sender, whose rate limits then apply.
+ * sender, whose rate limits then apply. Pass an `idempotencyKey` if you may repeat a fetch within
+ * ten minutes; the default is a random one.
  */
-export type ReadOptions = CallOptions & { accessKey?: string; onBehalfOf?: string };
+export type ReadOptions = CallOptions & { accessKey?: string; onBehalfOf?: string; idempotencyKey?: string };
 export type FetchOptions = ReadOptions & { kinds?: string[]; devices?: readonly number[] };
 /** The epoch rises when the cluster is restored from a backup. */
 export type Reply<T> = T & { epoch: number };
@@ -58,11 +60,13 @@ export class Client {
 
   /**
    * Publishes keys atomically. It registers an unknown device, and skips keys that the cluster
-   * knows.
+   * knows. It never undoes a write with a later time: it then leaves out the `superseded` parts,
+   * or is refused with `stale_write`.
    */
-  async publish(user: string, device: number, keys: wire.Keys, options?: CallOptions): Promise<Reply<wire.Published>> {
+  async publish(user: string, device: number, keys: wire.Keys, options?: WriteOptions): Promise<Reply<wire.Published>> {
     const path = `${devicePath(user, device)}/keys`;
-    return this.call({ method: "POST", path, body: JSON.stringify(keys), expects: "added" }, options);
+    const body = JSON.stringify({ ...keys, time: options?.time ?? Date.now() });
+    return this.call({ method: "POST", path, body, expects: "added" }, options);
   }
 
   /**
@@ -83,9 +87,13 @@ export class Client {
     return this.call({ method: "POST", path: `${userPath(user)}/bundles`, body, expects: "bundles" }, options);
   }
 
-  /** Removes a device. It also succeeds if there is none. */
-  async remove(user: string, device: number, options?: CallOptions): Promise<void> {
-    await this.call({ method: "DELETE", path: devicePath(user, device), expects: "no content" }, options);
+  /**
+   * Removes a device. It also succeeds if there is none. If the device has registered after the
+   * removal's time, it stays, and the call is refused with `stale_write`.
+   */
+  async remove(user: string, device: number, options?: WriteOptions): Promise<void> {
+    const path = `${devicePath(user, device)}?time=${options?.time ?? Date.now()}`;
+    await this.call({ method: "DELETE", path, expects: "no content" }, options);
   }
 
   /**
@@ -150,6 +158,14 @@ export class Client {
     return outcomes;
   }
 
+  /**
+   * The time by the cluster's clock, as far as the last reply has shown it.
+   * @internal
+   */
+  now(): number {
+    return Date.now() + this.#nodes.clockOffsetMs;
+  }
+
   /** @internal */
   async call<T>(request: Request, options: ReadOptions = {}): Promise<Reply<T>> {
     const { backendKey, token, timeoutMs, anonymousFetch } = this.#options;
@@ -158,7 +174,8 @@ export class Client {
     const deadline = { retryUntil, allowsSlowLink: !backendKey && !timeoutMs };
 
     const headers: Record<string, string> = { "content-type": "application/json" };
-    if (request.method !== "GET") headers["idempotency-key"] = headerValue("idempotencyKey", idempotencyKey);
+    const isFetch = request.path.endsWith("/bundles");
+    if (isFetch) headers["idempotency-key"] = headerValue("idempotencyKey", idempotencyKey);
     if (onBehalfOf !== undefined) headers["oncekey-on-behalf-of"] = encodeUser(onBehalfOf);
 
     // Test for the property and not for its value. If an access key is `undefined` by mistake, the

@@ -75,7 +75,7 @@ export abstract class Device<Bundle, Options extends ReadOptions> {
 
   /** Whether the storage has a registration. It does not use the network. */
   async isRegistered(): Promise<boolean> {
-    return (await this.#load()).registrationKey === null;
+    return (await this.#load()).isRegistered;
   }
 
   /**
@@ -251,10 +251,10 @@ export abstract class Device<Bundle, Options extends ReadOptions> {
       try {
         return await work(publisher);
       } catch (error) {
-        if (!isRefusal(error, "stale_seq")) throw error;
-        // Sequence numbers follow the clock, and this clock is behind an earlier write or a
-        // restore. Continue from the cluster's number, and try once more.
-        state.seq = Math.max(error.problem.seq ?? 0, error.epoch);
+        if (!isRefusal(error, "stale_write", "clock_skew")) throw error;
+        // Our times may be behind a removal or a restore, so continue from one that the cluster
+        // accepts. If the device is gone instead, its count shows that before it writes again.
+        state.time = error.problem.time ?? 0;
         return await work(publisher);
       } finally {
         await save();

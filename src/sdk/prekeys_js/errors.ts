@@ -7,6 +7,8 @@ import type { Problem } from "./wire.js";
 export class RefusedError extends Error {
   override readonly name = "RefusedError";
   readonly code: string;
+  /** Whether the call has made an earlier attempt, which may have taken effect. */
+  followsAttempt = false;
 
   constructor(
     readonly problem: Problem,

@@ -2,7 +2,14 @@
 // else. `device.ts` adds what the apps of libsignal and MLS share, and `publisher.ts` decides what
 // they upload.
 
-export { Client, type CallOptions, type ClientOptions, type FetchOptions, type ReadOptions } from "./client.js";
+export {
+  Client,
+  type CallOptions,
+  type ClientOptions,
+  type FetchOptions,
+  type ReadOptions,
+  type WriteOptions,
+} from "./client.js";
 export type { Device, DeviceOptions } from "./device.js";
 export { DeviceGoneError, RefusedError, UnavailableError } from "./errors.js";
 export { SignalDevice, type SignalBundle, type SignalKey, type SignalOptions } from "./libsignal.js";

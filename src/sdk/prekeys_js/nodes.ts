@@ -1,4 +1,4 @@
-// Retries and failover. All attempts of a call have the same body and the same idempotency key, so
+// Retries and failover. All attempts of a call have the same time or the same idempotency key, so
 // they can be hedged: if a node is silent, the next one is asked too, and the first answer wins.
 //
 // Attempts have no timeouts of their own. With a slow DNS lookup or a slow link, every attempt
@@ -42,6 +42,9 @@ export class Nodes {
    * each has its own rate limits.
    */
   #pauses: { node: string; caller?: string; until: number }[] = [];
+
+  /** How far the cluster's clock was ahead of ours at the last answer. */
+  clockOffsetMs = 0;
 
   constructor(readonly origins: string[]) {}
 
@@ -118,6 +121,8 @@ export class Nodes {
           target.readyAt = performance.now() + Math.max(outcome.retryAfterMs, backoff(target.tries, 100, 5000));
           hedgeAt = 0;
         } else if (this.#isFinal(outcome, request)) {
+          const attempts = targets.reduce((sum, { tries }) => sum + tries, 0);
+          if (outcome.value instanceof RefusedError) outcome.value.followsAttempt = attempts > 1;
           return this.#accept(target.node, outcome);
         } else if (!stale) {
           // Keep the first stale answer as a fallback, and briefly ask the other nodes.
@@ -150,6 +155,7 @@ export class Nodes {
   #accept(node: string, answer: Answer): Answer {
     if (node !== this.#ranked()[0]) this.#preferred = { node, until: performance.now() + PREFERENCE_MS };
     this.#epochs.set(node, answer.epoch);
+    this.clockOffsetMs = answer.clockOffsetMs;
     return answer;
   }
 

@@ -10,7 +10,7 @@
 import { isNewest, lostKey, remember } from "./access.js";
 import { devicePath, type CallOptions, type Client, type Reply } from "./client.js";
 import { encode, type Bytes } from "./encoding.js";
-import { DeviceGoneError, UnavailableError, isOutOfSpace, isRefusal } from "./errors.js";
+import { DeviceGoneError, RefusedError, UnavailableError, isOutOfSpace, isRefusal } from "./errors.js";
 import { endorsement, newAuthenticationKey, signer, type AuthenticationKey } from "./signing.js";
 import { DAY_MS } from "./time.js";
 import type * as wire from "./wire.js";
@@ -29,19 +29,17 @@ export interface Library {
   delete(key: Key): unknown;
 }
 
-export const FORMAT = 2;
+export const FORMAT = 3;
 
 /** What a device keeps in its storage, as JSON. */
 export class State {
   format = FORMAT;
-  /**
-   * The idempotency key of the first registration. It is `null` once the device is known to be
-   * registered.
-   */
-  registrationKey: string | null = crypto.randomUUID();
+  isRegistered = false;
+  /** The time of a registration whose outcome is unknown. */
+  registeringSince?: number;
   authenticationKey?: AuthenticationKey;
-  /** The sequence number of the last signed write. */
-  seq = 0;
+  /** The time of the last write. The next one has a later time, whatever the clock shows. */
+  time = 0;
   epoch = 0;
   /**
    * What the next upload must do. A rotation renews the signed prekey and the last-resort keys; a
@@ -72,6 +70,8 @@ type Context = { client: Client; library: Library; settings: Settings; signal?: 
  */
 const UPLOAD_BYTES = 384 * 1024;
 const UPLOADS_MAX = 32;
+/** The cluster refuses a write whose time is more than seven days old. */
+const WRITE_AGE_MAX_MS = 6 * DAY_MS;
 
 /** Updates a device's keys and its `state`. Use it only while holding the device's lock. */
 export class Publisher {
@@ -92,19 +92,56 @@ export class Publisher {
   }
 
   async register(mode: "first" | "again", sign?: Sign): Promise<void> {
-    const idempotencyKey = mode === "first" ? this.state.registrationKey : crypto.randomUUID();
-    if (idempotencyKey) {
-      this.state.due = "replacement";
+    const { state } = this;
+    if (mode === "again") delete state.registeringSince;
+
+    if (mode === "again" || !state.isRegistered) {
+      state.due = "replacement";
       const authentication = sign && (await this.#authentication(sign));
       const fields = { ...this.context.library.identity, ...authentication, replace_identity_key: mode === "again" };
-      await this.#upload(() => this.context.settings.poolSize, fields, idempotencyKey).catch((error) => {
-        // If the idempotency key was already used, an earlier attempt has registered the device. We
-        // do not register it again, because it may have been removed since.
-        if (!isRefusal(error, "idempotency_key_reused")) throw error;
-        this.state.registrationKey = null;
-      });
+      await this.#registerOnce(fields);
     }
     await this.maintain();
+  }
+
+  /**
+   * Makes a registration. All its attempts have the same time, also across crashes, so none of them
+   * undoes a removal that has followed an earlier one.
+   */
+  async #registerOnce(fields: wire.Keys): Promise<void> {
+    const { state } = this;
+    const { client, settings } = this.context;
+
+    // The reply also tells us the cluster's time, which the date of this device may be far from.
+    const isResumed = state.registeringSince !== undefined;
+    const isKnown = await this.#isKnown();
+    if (isResumed && isKnown) return void delete state.registeringSince;
+    const time = Math.max(state.registeringSince ?? this.#nextTime(), client.now() - WRITE_AGE_MAX_MS);
+    state.registeringSince = time;
+
+    try {
+      await this.#upload(() => settings.poolSize, fields, time);
+    } catch (error) {
+      if (!(error instanceof RefusedError)) throw error;
+      delete state.registeringSince;
+
+      // If an earlier attempt was applied, the device has been removed since, which `maintain` will
+      // report. But a restore makes all earlier writes stale, and is no reason to stay away.
+      const isRemoved = isRefusal(error, "stale_write") && error.problem.time !== error.epoch;
+      if (!isRemoved || !(isResumed || error.followsAttempt)) throw error;
+      state.isRegistered = true;
+    }
+  }
+
+  /** Whether the cluster has this installation. */
+  async #isKnown(): Promise<boolean> {
+    try {
+      await this.count();
+      return true;
+    } catch (error) {
+      if (error instanceof DeviceGoneError || error instanceof RefusedError) return false;
+      throw error;
+    }
   }
 
   /**
@@ -148,7 +185,7 @@ export class Publisher {
     const { client, library, settings } = this.context;
     const gone = (reason: "removed" | "replaced", epoch: number) => {
       if (epoch < this.state.epoch) return new UnavailableError(new Error("the node is from before a restore"));
-      return new DeviceGoneError(epoch > this.state.epoch && !this.state.registrationKey ? "restored" : reason);
+      return new DeviceGoneError(epoch > this.state.epoch && this.state.isRegistered ? "restored" : reason);
     };
 
     const counts = await client.count(settings.user, settings.device, this.callOptions).catch(async (error) => {
@@ -162,7 +199,7 @@ export class Publisher {
     if (counts.identity_key.key !== identity_key.key) throw gone("replaced", counts.epoch);
     if ((counts.registration_id ?? registration_id) !== registration_id) throw gone("replaced", counts.epoch);
 
-    this.state.registrationKey = null;
+    this.state.isRegistered = true;
     const { accessKeys } = this.state;
     if (isNewest(accessKeys, counts.access_key)) this.state.accessKeys = remember(accessKeys, counts.access_key);
     return counts;
@@ -183,20 +220,14 @@ export class Publisher {
   async remove(): Promise<void> {
     const { client, settings } = this.context;
     await this.count();
-    const seq = this.#nextSeq();
-    const path = devicePath(settings.user, settings.device) + (seq ? `?seq=${seq}` : "");
-    await client.call({ method: "DELETE", path, expects: "no content" }, this.callOptions);
+    await client.remove(settings.user, settings.device, { ...this.callOptions, time: this.#nextTime() });
   }
 
-  /**
-   * Returns the sequence number for the next write, if the device signs its writes. The numbers
-   * follow the clock, so that a restored cluster can refuse replays of writes from before the
-   * restore.
-   */
-  #nextSeq(): number | undefined {
-    if (!this.state.authenticationKey) return undefined;
-    this.state.seq = Math.max(this.state.seq + 1, Date.now());
-    return this.state.seq;
+  /** Chooses the time of a write. Every write follows a count, so we know the cluster's clock. */
+  #nextTime(): number {
+    const { state } = this;
+    state.time = Math.max(state.time + 1, this.context.client.now());
+    return state.time;
   }
 
   async #authentication(sign: Sign) {
@@ -263,7 +294,7 @@ export class Publisher {
   }
 
   /** Uploads new reusable keys, and up to `wanted` one-time keys of each kind. */
-  async #upload(wanted: (kind: string) => number, registration?: wire.Keys, idempotencyKey?: string): Promise<void> {
+  async #upload(wanted: (kind: string) => number, registration?: wire.Keys, time = this.#nextTime()): Promise<void> {
     const { state } = this;
     const { client, library, settings, save } = this.context;
 
@@ -280,7 +311,7 @@ export class Publisher {
 
     // Make the keys. When the request is full, cutting `keys` short also ends the loop.
     const pools = library.kinds.map((kind): wire.PoolKeys => ({ kind, replace, one_time_prekeys: [] }));
-    const body = { ...registration, pools, seq: this.#nextSeq() };
+    const body = { ...registration, pools };
     for (const [index, key] of keys.entries()) {
       const prekey = await library.make(key);
       const pool = pools.find(({ kind }) => kind === key.kind);
@@ -295,9 +326,17 @@ export class Publisher {
     state.failedUploads++;
     await save();
 
-    const options = { ...this.callOptions, idempotencyKey };
-    const { epoch } = await client.publish(settings.user, settings.device, body, options);
-    if (registration) Object.assign(state, { epoch, registrationKey: null });
+    const options = { ...this.callOptions, time };
+    const { epoch, superseded } = await client.publish(settings.user, settings.device, body, options);
+    if (registration) Object.assign(state, { epoch, isRegistered: true, registeringSince: undefined });
+
+    // The storage has lost a later write, or another clock is ahead. Start again after that write.
+    if (superseded.length > 0) {
+      state.time = Math.max(...superseded.map((part) => part.time));
+      Object.assign(state, { due: "replacement", failedUploads: 0 });
+      return;
+    }
+
     this.#confirm();
     // The next upload brings the keys that did not fit.
     if (bytesLeft < 0) state.due = "rotation";

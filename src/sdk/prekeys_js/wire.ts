@@ -1,14 +1,16 @@
 // The bodies of docs/reference/openapi.json. Keys and signatures are base64url; requests may also
 // use base64.
 
-export type Problem = { status: number; code: string; detail: string; pointer?: string; seq?: number };
+export type Problem = { status: number; code: string; detail: string; pointer?: string; time?: number };
 export type IdentityKey = { kind: string; key: string };
 export type PreKey = { id: number; key: string; signature?: string };
 export type NewPreKey = Omit<PreKey, "id"> & { id?: number };
 export type PoolKeys = { kind: string; one_time_prekeys?: NewPreKey[]; last_resort?: NewPreKey; replace?: boolean };
 export type Pool = { kind: string; count: number; low_watermark: number; last_resort?: number };
 export type AccessKey = { version: number; hash: string };
-export type Published = { added: number; skipped: number; pools: Pool[] };
+/** A part of a publish that was left out, and the time of the later write that has decided it. */
+export type Superseded = { pointer: string; time: number };
+export type Published = { added: number; skipped: number; superseded: Superseded[]; pools: Pool[] };
 
 export interface Keys {
   identity_key?: IdentityKey;

@@ -1,7 +1,7 @@
 //! What the data folder and the backup of a fixture hold. Each imported pool has three keys, and
 //! two are handed out.
 
-use std::{fs, path::Path};
+use std::{fs, path::Path, time::UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
 use hyper::Method;
@@ -66,7 +66,7 @@ pub(super) async fn reopen(dir: &Path) -> Result<Cluster> {
 pub(super) async fn begin(cluster: &Cluster, dir: &Path) -> Result<()> {
     for device in devices(dir)? {
         import(cluster, &device).await?.expect_success()?;
-        publish_again(cluster, &device, "first").await?.expect_success()?;
+        publish_again(cluster, &device).await?.expect_success()?;
         fetch(cluster, &device, 0).await?;
     }
     erase(cluster, dir, ERASED[0]).await
@@ -110,21 +110,16 @@ async fn check_device(cluster: &Cluster, device: &Device) -> Result<()> {
         }
     }
 
-    let Published { added, .. } = publish_again(cluster, device, "later").await?.parse()?;
+    let Published { added, .. } = publish_again(cluster, device).await?.parse()?;
     ensure!(added == 0, "used keys are accepted again");
-    // The reply to a retry has the counts of its first attempt.
-    let Published { pools, .. } = publish_again(cluster, device, "first").await?.parse()?;
-    for (pool, counted) in device.pools.iter().zip(pools) {
-        ensure!(counted.count as usize == pool.one_time_prekeys.len(), "a retry is forgotten");
-    }
     Ok(())
 }
 
-async fn publish_again(cluster: &Cluster, device: &Device, idempotency_key: &str) -> Result<Reply> {
+async fn publish_again(cluster: &Cluster, device: &Device) -> Result<Reply> {
     let owner = Claims { device: Some(device.device), ..Claims::new(device.user.as_str()) };
     let (http, url) = caller(cluster, &owner, &path::keys(&device.user, device.device))?;
-    let body = json!({ "pools": device.pools });
-    http.json(Method::POST, &url, &[("idempotency-key", idempotency_key)], &body).await
+    let body = json!({ "time": UNIX_EPOCH.elapsed()?.as_millis(), "pools": device.pools });
+    http.json(Method::POST, &url, &[], &body).await
 }
 
 fn as_published(OneTimePreKey { id, key, signature }: OneTimePreKey) -> PreKey {

@@ -90,6 +90,7 @@ impl App {
             }
         });
         keys.identity_key = self.rng.random_bool(0.5).then(|| self.identity_key());
+        keys.replace_identity_key = keys.identity_key.is_some() && self.rng.random();
         keys.pools.iter_mut().for_each(|pool| pool.replace = self.rng.random_ratio(1, 5));
         keys
     }
@@ -110,7 +111,7 @@ impl App {
         count: usize,
         reusable: fn(&mut Self, PreKeyKind) -> Option<PreKey>,
     ) -> PublishKeys {
-        let mut keys = PublishKeys::default();
+        let mut keys = PublishKeys { time: self.started, ..PublishKeys::default() };
         for &kind in self.kinds() {
             let one_time_prekeys = self.latest(kind, Role::OneTime, count);
             let mut pool = PoolKeys { kind, one_time_prekeys, ..PoolKeys::default() };
@@ -132,7 +133,7 @@ impl App {
         all[first..].to_vec()
     }
 
-    fn identity_key(&self) -> IdentityKey {
+    pub(super) fn identity_key(&self) -> IdentityKey {
         let public = self.identity.verifying_key();
         if self.protocol == Protocol::Mls {
             return IdentityKey { kind: IdentityKind::Ed25519, key: public.to_bytes().into() };

@@ -2,8 +2,11 @@
 //!
 //! Each user has one backend, which works in steps. A step sends a few requests at once, each until
 //! it has an outcome, and some order of them must explain all replies (`model`). Then the backend
-//! retries an earlier write, which must get its first reply and change nothing. Attempts that timed
-//! out may arrive at any time, and must change nothing either.
+//! retries an earlier write, which must change nothing. Attempts that timed out may arrive at any
+//! time, and must change nothing either.
+//!
+//! Now and then a write waits in a retry queue for some steps, so its first attempt arrives after
+//! later writes.
 
 mod app;
 mod model;
@@ -19,7 +22,7 @@ use oncekey_api::{
     path,
 };
 use oncekey_client::internal::{Call, Credentials, Method};
-use oncekey_types::{CallerId, DeviceId, UserId};
+use oncekey_types::{CallerId, DeviceId, TimestampMs, UserId};
 use parking_lot::Mutex;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde_json::{Value, from_value};
@@ -38,8 +41,12 @@ const DEVICE: DeviceId = DeviceId(1);
 const PAUSE_MAX_MS: u64 = 300;
 /// The transport would wait so long for an upload that hangs that the retry window could end.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
-/// A delayed retry repeats one of so many latest writes.
-const WRITES_KEPT: usize = 8;
+/// A late retry repeats one of so many latest writes.
+const WRITES_KEPT: usize = 16;
+/// What a request can get if its device is gone, or is no longer the installation that made it. The
+/// model says whether it must be refused.
+const REFUSALS: [Code; 4] =
+    [Code::UnknownDevice, Code::StaleWrite, Code::InvalidSignature, Code::InvalidKey];
 
 pub struct Backends {
     pub connect: Arc<Connect>,
@@ -62,6 +69,8 @@ impl Backends {
                 app: App::new(protocol, (self.clock)(), rng.random()),
                 checker: Checker::new(),
                 writes: VecDeque::new(),
+                queued: None,
+                last_time: TimestampMs(0),
                 rng: StdRng::from_rng(&mut rng),
                 network_rng: Mutex::new(StdRng::from_rng(&mut rng)),
             };
@@ -77,16 +86,13 @@ struct Backend<'a> {
     app: App,
     checker: Checker,
     /// The latest publishes and removals, newest first.
-    writes: VecDeque<Answered>,
+    writes: VecDeque<Request>,
+    /// A write that has its time, and has not been sent yet.
+    queued: Option<Request>,
+    last_time: TimestampMs,
     rng: StdRng,
     /// Concurrent requests draw their nodes and pauses from it.
     network_rng: Mutex<StdRng>,
-}
-
-struct Answered {
-    request: Request,
-    idempotency_key: u64,
-    reply: Reply,
 }
 
 impl Backend<'_> {
@@ -104,73 +110,107 @@ impl Backend<'_> {
         let mut requests = self.choose_requests();
         requests.push(Request::Count);
         self.send_and_check(requests).await?;
+        self.use_queue().await.context("with a late first attempt")?;
         pause(&mut self.rng).await;
 
-        let write = &self.writes[self.rng.random_range(0..self.writes.len())];
-        let Answered { request, idempotency_key, reply } = write;
-        let again = self.send(request, *idempotency_key).await.context("a delayed retry")?;
-        ensure!(again == *reply, "a retry got {again:?}, and its first attempt {reply:?}");
-        self.send_and_check(vec![Request::Count]).await.context("after a delayed retry")
+        let retry = self.writes[self.rng.random_range(0..self.writes.len())].clone();
+        let before = self.send_and_check(vec![Request::Count]).await?;
+        self.send_and_check(vec![retry]).await.context("a late retry")?;
+        let after = self.send_and_check(vec![Request::Count]).await?;
+        ensure!(before == after, "a late retry has changed {before:?} to {after:?}");
+        Ok(())
     }
 
-    /// Chooses requests that succeed in any order. A refusal is not remembered, so a late attempt
-    /// of a refused request could still take effect.
+    /// Chooses requests that succeed in any order.
     fn choose_requests(&mut self) -> Vec<Request> {
         match self.rng.random_range(0..20) {
-            0..3 => vec![Request::Remove],
+            0..3 => vec![Request::Remove(self.next_time())],
             3 => {
                 self.app.reinstall();
                 let keys = PublishKeys { replace_identity_key: true, ..self.app.registration(3) };
-                vec![Request::Publish(keys)]
+                vec![self.publish(keys)]
             }
-            _ if !self.checker.has_device() => {
-                [1, 2].map(|count| Request::Publish(self.app.registration(count))).into()
-            }
+            _ if !self.checker.has_device() => [1, 2]
+                .map(|count| self.app.registration(count))
+                .map(|keys| self.publish(keys))
+                .into(),
             4 => {
                 let mut keys = self.app.registration(self.setup.keys_max);
                 keys.pools.iter_mut().for_each(|pool| pool.replace = true);
-                vec![Request::Publish(keys), Request::Fetch]
+                vec![self.publish(keys), Request::Fetch]
             }
             5..8 => {
-                let publish = Request::Publish(self.app.refill());
-                vec![publish.clone(), publish, Request::Fetch]
+                let refill = self.refill();
+                vec![refill.clone(), refill, Request::Fetch]
             }
-            8..14 => vec![Request::Publish(self.app.refill()), Request::Fetch],
+            8..14 => vec![self.refill(), Request::Fetch],
             _ => vec![Request::Fetch; 3],
         }
     }
 
-    async fn send_and_check(&mut self, requests: Vec<Request>) -> Result<()> {
-        let keys: Vec<u64> = requests.iter().map(|_| self.rng.random()).collect();
-        let sending = requests.iter().zip(&keys).map(|(request, key)| self.send(request, *key));
-        let replies = try_join_all(Vec::from_iter(sending)).await?;
-        self.checker.check(&requests, &replies)?;
-
-        for ((request, idempotency_key), reply) in requests.into_iter().zip(keys).zip(replies) {
-            if matches!(request, Request::Publish(_) | Request::Remove) {
-                self.writes.push_front(Answered { request, idempotency_key, reply });
-            }
+    /// Queues a write, or perhaps sends the one that is queued.
+    ///
+    /// The queue has room for only one. With two, the first could be refused and yet be acceptable
+    /// after the second, so that an attempt which had timed out would take effect unseen.
+    async fn use_queue(&mut self) -> Result<()> {
+        if self.queued.is_none() && self.checker.has_device() {
+            let is_removal = self.rng.random_ratio(1, 4);
+            let write = if is_removal { Request::Remove(self.next_time()) } else { self.refill() };
+            self.queued = Some(write);
+        } else if let Some(write) = self.queued.take_if(|_| self.rng.random()) {
+            self.send_and_check(vec![write]).await?;
         }
-        self.writes.truncate(WRITES_KEPT);
         Ok(())
     }
 
+    fn refill(&mut self) -> Request {
+        let keys = self.app.refill();
+        self.publish(keys)
+    }
+
+    fn publish(&mut self, keys: PublishKeys) -> Request {
+        let keys = PublishKeys { time: self.next_time(), ..keys };
+        Request::Publish { keys: keys.into(), author: self.app.identity_key() }
+    }
+
+    fn next_time(&mut self) -> TimestampMs {
+        self.last_time = self.last_time.next().max((self.setup.clock)());
+        self.last_time
+    }
+
+    async fn send_and_check(&mut self, requests: Vec<Request>) -> Result<Vec<Reply>> {
+        let sending = requests.iter().map(|request| self.send(request));
+        let replies = try_join_all(Vec::from_iter(sending)).await?;
+        self.checker.check(&requests, &replies)?;
+
+        for request in requests {
+            if matches!(request, Request::Publish { .. } | Request::Remove(_)) {
+                self.writes.push_front(request);
+            }
+        }
+        self.writes.truncate(WRITES_KEPT);
+        Ok(replies)
+    }
+
     /// Sends `request` until a quorum has answered it.
-    async fn send(&self, request: &Request, idempotency_key: u64) -> Result<Reply> {
-        let mut call = self.call(request)?;
-        call.idempotency_key = Some(idempotency_key.to_string().parse()?);
-        let caller = CallerId::new(self.user.as_str())?;
+    async fn send(&self, request: &Request) -> Result<Reply> {
         let mut rng = StdRng::from_rng(&mut *self.network_rng.lock());
+        let mut call = self.call(request)?;
+        call.idempotency_key = Some(rng.random::<u64>().to_string().parse()?);
+        let caller = CallerId::new(self.user.as_str())?;
+
         loop {
             let nodes = (self.setup.connect)(&caller, &self.user, &mut rng)?.unrecorded();
             match timeout(CALL_TIMEOUT, nodes.call::<Value>(&call)).await {
                 Ok(Ok(answer)) if answer.reply["as_of"].is_null() => {
                     return self.parse(request, answer.reply);
                 }
+                // While most nodes have wrong clocks, they refuse our times.
                 Ok(Err(error)) => {
-                    if let Some(problem) = error.refusal() {
-                        ensure!(problem.code == Code::UnknownDevice, "{}: {problem}", call.path);
-                        return Ok(Reply::UnknownDevice);
+                    let refusal = error.refusal().filter(|problem| problem.code != Code::ClockSkew);
+                    if let Some(problem) = refusal {
+                        ensure!(REFUSALS.contains(&problem.code), "{}: {problem}", call.path);
+                        return Ok(Reply::Refused);
                     }
                 }
                 _ => {}
@@ -182,22 +222,24 @@ impl Backend<'_> {
     fn call(&self, request: &Request) -> Result<Call> {
         let keys = path::keys(&self.user, DEVICE);
         let (method, path, body) = match request {
-            Request::Publish(body) => (Method::Post, keys, serde_json::to_vec(body)?),
+            Request::Publish { keys: body, .. } => (Method::Post, keys, serde_json::to_vec(body)?),
             Request::Count => (Method::Get, keys, Vec::new()),
             Request::Fetch => {
                 let fetch = Fetch { kinds: self.app.kinds().to_vec(), ..Fetch::default() };
                 (Method::Post, path::user_bundles(&self.user), serde_json::to_vec(&fetch)?)
             }
-            Request::Remove => (Method::Delete, path::device(&self.user, DEVICE), Vec::new()),
+            Request::Remove(time) => {
+                (Method::Delete, path::remove_keys(&self.user, DEVICE, *time), Vec::new())
+            }
         };
         Ok(Call::new(method, path, body.into(), Credentials::Token))
     }
 
     fn parse(&self, request: &Request, body: Value) -> Result<Reply> {
         Ok(match request {
-            Request::Publish(_) => Reply::published(&from_value(body)?),
+            Request::Publish { .. } => Reply::published(&from_value(body)?),
             Request::Count => Reply::counted(from_value(body)?),
-            Request::Remove => Reply::Removed,
+            Request::Remove(_) => Reply::Removed,
             Request::Fetch => {
                 let Fetched { bundles, .. } = from_value(body)?;
                 let [bundle] = &bundles[..] else { bail!("a fetch got {} bundles", bundles.len()) };

@@ -2,26 +2,29 @@
 //!
 //! The app gives each key an id of its own, so ids stand for keys here.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, ensure};
-use oncekey_api::keys::{KeyCounts, PoolCount, PreKey, PublishKeys, Published};
-use oncekey_types::{PreKeyKind, key::IdentityKey};
+use oncekey_api::keys::{KeyCounts, PoolCount, PoolKeys, PreKey, PublishKeys, Published};
+use oncekey_types::{PreKeyKind, TimestampMs, key::IdentityKey};
 
 #[derive(Clone)]
 pub(super) enum Request {
-    Publish(PublishKeys),
+    Publish {
+        keys: Box<PublishKeys>,
+        /// The identity key of the installation that has made the keys.
+        author: IdentityKey,
+    },
     Count,
     Fetch,
-    Remove,
+    Remove(TimestampMs),
 }
 
 #[derive(PartialEq, Debug)]
 pub(super) enum Reply {
+    /// The reply may be that to a retry, so its counts say nothing about the first attempt.
     Published {
-        added: u32,
-        skipped: u32,
-        pools: Levels,
+        has_superseded_part: bool,
     },
     Counted {
         identity: Option<IdentityKey>,
@@ -31,7 +34,7 @@ pub(super) enum Reply {
     /// The one-time prekeys, in the order of their kinds.
     Fetched(Vec<u32>),
     Removed,
-    UnknownDevice,
+    Refused,
 }
 
 type Levels = BTreeMap<PreKeyKind, Level>;
@@ -44,7 +47,7 @@ pub(super) struct Level {
 
 impl Reply {
     pub(super) fn published(reply: &Published) -> Self {
-        Self::Published { added: reply.added, skipped: reply.skipped, pools: levels(&reply.pools) }
+        Self::Published { has_superseded_part: !reply.superseded.is_empty() }
     }
 
     pub(super) fn counted(reply: KeyCounts) -> Self {
@@ -87,7 +90,7 @@ impl Checker {
         }
 
         let mut state = self.states[0].clone();
-        let in_order: Vec<_> = requests.iter().map(|request| state.apply(request)).collect();
+        let in_order: Vec<_> = requests.iter().map(|request| state.apply(request, &[])).collect();
         ensure!(
             !found.is_empty(),
             "no order of the requests explains {replies:?}; one order would give {in_order:?}"
@@ -102,20 +105,35 @@ struct State {
     device: Device,
     /// All keys that were ever published.
     known: BTreeSet<u32>,
+    /// Writes from before this time are those of a removed device. It is zero without one.
+    ended: TimestampMs,
 }
 
 #[derive(Clone, PartialEq, Default)]
 struct Device {
     /// `None` while the device is not registered.
     identity: Option<IdentityKey>,
-    signed_prekey: Option<u32>,
+    signed_prekey: Reusable,
     pools: BTreeMap<PreKeyKind, Pool>,
+    /// The time of the publish that registered it, or zero if it is the first installation.
+    reinstalled: TimestampMs,
+    /// The time of the latest publish that could have registered it.
+    registered: TimestampMs,
 }
 
 #[derive(Clone, PartialEq, Default)]
 struct Pool {
-    waiting: VecDeque<u32>,
-    last_resort: Option<u32>,
+    /// Each key has the time of its publish. A late replacement may change their order.
+    waiting: BTreeMap<u32, TimestampMs>,
+    last_resort: Reusable,
+    replaced: TimestampMs,
+}
+
+/// A signed or last-resort prekey, and the time of the latest publish that had one.
+#[derive(Clone, PartialEq, Default)]
+struct Reusable {
+    id: Option<u32>,
+    time: TimestampMs,
 }
 
 impl State {
@@ -128,82 +146,132 @@ impl State {
             let mut rest = open.to_vec();
             let (request, reply) = rest.remove(first);
             let mut next = self.clone();
-            if next.apply(request) == *reply {
+            let fetched = if let Reply::Fetched(ids) = reply { &ids[..] } else { &[] };
+            if next.apply(request, fetched) == *reply {
                 next.linearize(&rest, found);
             }
         }
     }
 
-    fn apply(&mut self, request: &Request) -> Reply {
+    /// A fetch takes those of the `preferred` keys that wait in a pool.
+    fn apply(&mut self, request: &Request, preferred: &[u32]) -> Reply {
         let device = &mut self.device;
         match request {
-            Request::Publish(keys) => self.publish(keys),
-            Request::Remove => {
-                *device = Device::default();
-                Reply::Removed
-            }
-            _ if device.identity.is_none() => Reply::UnknownDevice,
+            Request::Publish { keys, author } => self.publish(keys, author),
+            Request::Remove(time) => self.remove(*time),
+            _ if device.identity.is_none() => Reply::Refused,
             Request::Count => Reply::Counted {
                 identity: device.identity.clone(),
-                signed_prekey: device.signed_prekey,
+                signed_prekey: device.signed_prekey.id,
                 pools: device.levels(),
             },
             Request::Fetch => {
                 let pools = device.pools.values_mut();
-                Reply::Fetched(pools.filter_map(|pool| pool.waiting.pop_front()).collect())
+                Reply::Fetched(pools.filter_map(|pool| pool.take(preferred)).collect())
             }
         }
     }
 
-    fn publish(&mut self, keys: &PublishKeys) -> Reply {
-        let Self { device, known } = self;
-        if keys.identity_key.is_some() && keys.identity_key != device.identity {
-            *device = Device { identity: keys.identity_key.clone(), ..Device::default() };
+    fn remove(&mut self, time: TimestampMs) -> Reply {
+        if time < self.device.registered {
+            return Reply::Refused;
         }
-        rotate(&mut device.signed_prekey, keys.signed_prekey.as_ref(), known);
 
-        let mut added = 0;
-        let mut skipped = 0;
+        self.ended = self.ended.max(time.next());
+        self.device = Device::default();
+        Reply::Removed
+    }
+
+    fn publish(&mut self, keys: &PublishKeys, author: &IdentityKey) -> Reply {
+        let Self { device, known, ended } = self;
+        let time = keys.time;
+        let has_key_package = keys.pools.iter().any(|pool| {
+            let has_keys = pool.last_resort.is_some() || !pool.one_time_prekeys.is_empty();
+            pool.kind.is_key_package() && has_keys
+        });
+        let can_register =
+            keys.identity_key.is_some() && (keys.signed_prekey.is_some() || has_key_package);
+
+        // Refuse the writes of former installations.
+        let is_installed = device.identity.as_ref() == Some(author);
+        let is_accepted = if is_installed {
+            keys.identity_key.is_some() || time >= device.reinstalled
+        } else {
+            can_register && time > device.registered
+        };
+        if time < *ended || !is_accepted {
+            return Reply::Refused;
+        }
+
+        if !is_installed {
+            let has_predecessor = device.identity.is_some() || *ended > TimestampMs(0);
+            let reinstalled = if has_predecessor { time } else { TimestampMs(0) };
+            *device = Device { identity: Some(author.clone()), reinstalled, ..Device::default() };
+        }
+        if can_register {
+            device.registered = device.registered.max(time);
+        }
+
+        let mut has_superseded_part =
+            !device.signed_prekey.rotate(keys.signed_prekey.as_ref(), time);
         for upload in &keys.pools {
             let pool = device.pools.entry(upload.kind).or_default();
-            rotate(&mut pool.last_resort, upload.last_resort.as_ref(), known);
-            let dropped = if upload.replace { pool.waiting.split_off(0) } else { VecDeque::new() };
-            for id in upload.one_time_prekeys.iter().filter_map(|prekey| prekey.id) {
-                let is_new = known.insert(id);
-                added += u32::from(is_new);
-                skipped += u32::from(!is_new);
-                if is_new || dropped.contains(&id) {
-                    pool.waiting.push_back(id);
-                }
-            }
+            has_superseded_part |= !pool.last_resort.rotate(upload.last_resort.as_ref(), time);
+            has_superseded_part |= !pool.upload(upload, time, known);
         }
-        Reply::Published { added, skipped, pools: device.levels() }
+        Reply::Published { has_superseded_part }
     }
 }
 
 impl Device {
     fn levels(&self) -> Levels {
         let level =
-            |pool: &Pool| Level { count: pool.waiting.len(), last_resort: pool.last_resort };
+            |pool: &Pool| Level { count: pool.waiting.len(), last_resort: pool.last_resort.id };
         self.pools.iter().map(|(kind, pool)| (*kind, level(pool))).collect()
     }
 }
 
-/// A rotation never goes back to an earlier key, but a new installation may begin with one.
-fn rotate(current: &mut Option<u32>, sent: Option<&PreKey>, known: &mut BTreeSet<u32>) {
-    let Some(id) = sent.and_then(|prekey| prekey.id) else { return };
-    let is_new = known.insert(id);
-    if is_new || current.is_none() {
-        *current = Some(id);
+impl Pool {
+    /// Returns `false` if a later publish has replaced the pool.
+    fn upload(&mut self, upload: &PoolKeys, time: TimestampMs, known: &mut BTreeSet<u32>) -> bool {
+        let ids: Vec<_> = upload.one_time_prekeys.iter().filter_map(|prekey| prekey.id).collect();
+        if time < self.replaced {
+            return !upload.replace && ids.is_empty();
+        }
+
+        if upload.replace {
+            self.replaced = time;
+            self.waiting.retain(|id, added| *added >= time || ids.contains(id));
+            self.waiting.values_mut().for_each(|added| *added = time.max(*added));
+        }
+        let new = ids.into_iter().filter(|id| known.insert(*id));
+        self.waiting.extend(new.map(|id| (id, time)));
+        true
+    }
+
+    fn take(&mut self, preferred: &[u32]) -> Option<u32> {
+        let found = preferred.iter().find(|id| self.waiting.contains_key(id));
+        let id = *found.or(self.waiting.keys().next())?;
+        self.waiting.remove(&id);
+        Some(id)
+    }
+}
+
+impl Reusable {
+    /// The latest publish decides. Returns `false` if that has left out the `sent` key.
+    fn rotate(&mut self, sent: Option<&PreKey>, time: TimestampMs) -> bool {
+        let Some(sent) = sent else { return true };
+        if time >= self.time {
+            *self = Self { id: sent.id, time };
+        }
+        self.id == sent.id
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use oncekey_types::TimestampMs;
-
     use super::{
-        Request::{Count, Fetch, Publish, Remove},
+        Request::{Count, Fetch, Remove},
         *,
     };
     use crate::backends::{App, Protocol};
@@ -211,18 +279,23 @@ mod tests {
     /// Changes the state of a server after a write, given its state before that write.
     type Fault = fn(&mut Device, Device);
 
+    fn registration(app: &mut App, count: usize) -> Request {
+        Request::Publish { keys: app.registration(count).into(), author: app.identity_key() }
+    }
+
     /// Whether the checker accepts a server that has this `fault` at the `write`.
     fn is_accepted(write: fn(&mut App) -> Request, fault: Fault) -> bool {
-        let mut app = App::new(Protocol::Pqxdh, TimestampMs(0), 1);
+        let mut app = App::new(Protocol::Pqxdh, TimestampMs(1), 1);
         let mut server = State::default();
         let mut checker = Checker::new();
         let mut check = |server: &mut State, requests: &[Request]| {
             // This server gets concurrent requests in reverse.
-            let mut replies = Vec::from_iter(requests.iter().rev().map(|last| server.apply(last)));
+            let mut replies =
+                Vec::from_iter(requests.iter().rev().map(|last| server.apply(last, &[])));
             replies.reverse();
             checker.check(requests, &replies).is_ok()
         };
-        assert!(check(&mut server, &[Publish(app.registration(3))]));
+        assert!(check(&mut server, &[registration(&mut app, 3)]));
 
         let before = server.device.clone();
         assert!(check(&mut server, &[write(&mut app), Count]));
@@ -239,23 +312,23 @@ mod tests {
     fn a_key_that_comes_twice_is_found_although_the_counts_are_right() {
         let takes_last_key: Fault = |device, before| {
             *device = before;
-            device.pools.values_mut().for_each(|pool| pool.waiting.truncate(2));
+            device.pools.values_mut().for_each(|pool| _ = pool.waiting.pop_last());
         };
         assert_found(|_| Fetch, takes_last_key);
     }
 
     #[test]
     fn a_lost_or_partial_publish_is_found() {
-        let publish = |app: &mut App| Publish(app.registration(2));
+        let publish = |app: &mut App| registration(app, 2);
         assert_found(publish, |device, before| *device = before);
         assert_found(publish, |device, mut before| device.pools.extend(before.pools.pop_last()));
     }
 
     #[test]
     fn an_undone_rotation_or_removal_is_found() {
-        let rotation = |app: &mut App| Publish(app.registration(0));
+        let rotation = |app: &mut App| registration(app, 0);
         assert_found(rotation, |device, before| device.signed_prekey = before.signed_prekey);
         assert_found(rotation, |device, before| device.pools = before.pools);
-        assert_found(|_| Remove, |device, before| *device = before);
+        assert_found(|_| Remove(TimestampMs(2)), |device, before| *device = before);
     }
 }

@@ -273,7 +273,7 @@ pub const MESSAGE_DEFERRED: &str = "message_deferred";
 pub const MESSAGE_SHOWN: &str = "message_shown";
 /// A group of users has got all its messages, and no false alarm.
 pub const CONVERSATION_FINISHED: &str = "conversation_finished";
-/// A backend has got the right replies to some concurrent requests, and to a delayed retry.
+/// A backend has got the right replies to some concurrent requests, and to late writes.
 pub const BACKEND_STEP: &str = "backend_step";
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

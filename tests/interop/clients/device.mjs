@@ -97,7 +97,8 @@ await step("a registration that any version has begun is finished by this one", 
   const file = (version) => `${FIXTURES}/${version}/libsignal.json`;
   if (KEEP_FIXTURES && !existsSync(file(VERSION))) {
     const bob = await install(`saved-${VERSION}`);
-    await assert.rejects(intercepting(Response.error, () => bob.open({ timeoutMs: 100 }).register()));
+    const dropUploads = ({ body }, send) => (body ? Response.error() : send());
+    await assert.rejects(intercepting(dropUploads, () => bob.open({ timeoutMs: 1000 }).register()));
     writeFileSync(file(VERSION), JSON.stringify([...bob.storage]));
   }
   for (const version of readdirSync(FIXTURES).filter((name) => /^\d/.test(name))) {
@@ -209,7 +210,8 @@ await step("a backend makes the four calls for a device with X3DH, which then ta
     pools: [{ kind: CURVE, one_time_prekeys: [await prekey(CURVE, 1), await prekey(CURVE, 2)] }],
   };
   await assert.rejects(bob.open().maintain(), gone("removed"));
-  assert.equal((await backend.publish("served", 1, keys, { idempotencyKey: "first" })).added, 2);
+  const time = Date.now();
+  assert.equal((await backend.publish("served", 1, keys, { time })).added, 2);
   const { bundles } = await backend.fetchBundles("served", { onBehalfOf: "zoë" });
   assert.equal(bundles[0].one_time_prekeys[0].prekey.id, 1);
   assert.equal((await backend.count("served", 1)).pools[0].count, 1);
@@ -221,7 +223,7 @@ await step("a backend makes the four calls for a device with X3DH, which then ta
   await assertFull(bob);
 
   await backend.remove("served", 1);
-  await backend.publish("served", 1, keys, { idempotencyKey: "first" });
+  await assert.rejects(backend.publish("served", 1, keys, { time }), { code: "stale_write" });
   await assert.rejects(backend.count("served", 1), ({ problem }) => problem.status === 404);
 });
 
@@ -261,7 +263,7 @@ await step("neither a token nor a backend can write for a device that signs", as
   await assert.rejects(asBackend("DELETE", bob.hand.path), isDenied);
   await assert.rejects((await install(user, { signs: true })).open().registerAgain(), isDenied);
 
-  // The storage loses a write whose number came from a clock that was ahead.
+  // The storage loses a write whose time came from a clock that was ahead.
   const now = Date.now;
   Date.now = () => now() + 4000;
   await bob
@@ -278,6 +280,25 @@ await step("neither a token nor a backend can write for a device that signs", as
   await bob.open().remove();
   await registered(user, { signs: true });
   await assert.rejects(bob.open().register(), gone("replaced"));
+});
+
+await step("a device with a wrong date registers, rotates and removes itself", async () => {
+  const now = Date.now;
+  for (const days of [-400, -2, 2]) {
+    const bob = await install(`date-${days}`);
+    await asBackend("DELETE", bob.hand.path);
+    Date.now = () => now() + days * 86_400_000;
+    try {
+      await bob.open().register();
+      await bob.open().rotate();
+    } finally {
+      Date.now = now;
+    }
+    await bob.open().rotate();
+    await assertFull(bob);
+    await bob.open().remove();
+    await assert.rejects(bob.open().maintain(), gone("removed"));
+  }
 });
 
 const withoutReplies = (work) =>
@@ -303,6 +324,22 @@ await step("a registration whose reply was lost does not undo a removal", async 
   await withoutReplies(() => bob.open({ timeoutMs: 1500 }).register());
   await asBackend("DELETE", bob.hand.path);
   for (const _ of [1, 2]) await assert.rejects(bob.open().register(), gone("removed"));
+});
+
+await step("a repeated registration whose first attempt was applied does not undo a removal", async () => {
+  const bob = await registered("late-again");
+  let isFirst = true;
+  const removeAfterFirst = async ({ body }, send) => {
+    if (!body || !isFirst) return send();
+    isFirst = false;
+    await send();
+    await asBackend("DELETE", bob.hand.path);
+    return Response.error();
+  };
+  await assert.rejects(
+    intercepting(removeAfterFirst, () => bob.open().registerAgain()),
+    gone("removed"),
+  );
 });
 
 await step("an erased user stays away, also when the name has a new owner", async () => {

@@ -61,6 +61,7 @@ async function mlsDevice(name) {
     },
     upload: (oneTime, lastResort) =>
       call("POST", `${user}/devices/1/keys`, {
+        time: Date.now(),
         identity_key,
         pools: [{ kind, one_time_prekeys: oneTime.map(prekey), last_resort: lastResort && prekey(lastResort) }],
       }),
@@ -146,6 +147,7 @@ async function publish(number, change = () => {}) {
   const sign = (key) => bob.privateKey.sign(key);
   const signed = (key) => ({ key: encode(key), signature: encode(sign(key)) });
   const { code } = await call("POST", `/v1/users/${randomUUID()}/devices/${number}/keys`, {
+    time: Date.now(),
     identity_key: { kind: "curve25519", key: encode(keys.identity) },
     signed_prekey: { id: 1, ...signed(keys.signed) },
     pools: [

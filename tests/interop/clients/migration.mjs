@@ -25,7 +25,7 @@ let trap;
 let staleFetchOf; // The next fetch of this user takes prekeys, but is answered as if the quorum was lost meanwhile.
 
 // Holds the next publish for `app` whose body `matches`. Resolves to a function that delivers it
-// and drops the reply.
+// and drops the reply, which must have the given status.
 function holdPublish(app, matches = () => true) {
   return new Promise((resolve) => (trap = { path: keysPath(app), matches, resolve }));
 }
@@ -53,8 +53,8 @@ async function startProxy(node) {
   async function relay(request, response) {
     const body = await buffer(request);
     if (request.method === "POST" && request.url === trap?.path && trap.matches(JSON.parse(body))) {
-      trap.resolve(async () => {
-        assert.equal(await deliver(request, body), 200);
+      trap.resolve(async (status = 200) => {
+        assert.equal(await deliver(request, body), status);
         response.destroy();
       });
       trap = undefined;
@@ -294,10 +294,11 @@ async function moveAllWithKills() {
   await killAtPublish(frank, hasPrekeys).then((deliverNow) => deliverNow());
   await write(alice, frank);
 
+  // Bob's late registration asks to replace his pools, and must spare the keys that came after it.
   await lateRegistration();
   await latePrekeys();
   const left = await Promise.all(victims.map(drain));
-  assert.deepEqual(left, [0, POOL - 1, POOL - 1, POOL, POOL - 1]);
+  assert.deepEqual(left, [POOL - 1, POOL - 1, POOL - 1, POOL, POOL - 1]);
 
   // The leader dies during a publish. The reply is lost too, so the move retries.
   const held = holdPublish(grace, hasPrekeys);
@@ -388,10 +389,11 @@ await step("an upload arrives after a reinstall, and another after a removal", a
   const newPhone = await install("heidi");
   await unlink(tablet.app);
   for (const { app, deliverLate } of [phone, tablet]) {
-    await deliverLate();
+    await deliverLate(409);
     await assert.rejects(app.request("PUT", "/keys", app.uploads[0]), /400/);
   }
-  assert.equal(await drain(newPhone), 0);
+  assert.equal(await oncekeyHas(tablet.app), false);
+  assert((await drain(newPhone)) > 0);
   await expectRefill(newPhone);
 });
 

@@ -17,7 +17,7 @@ async function visit(node, token, peer) {
     fetch(node + path, { method, headers: { ...headers, ...more }, body: body && JSON.stringify(body) });
   const device = "/v1/users/alice/devices/1";
 
-  const registered = await call("POST", `${device}/keys`, KEYS, { "idempotency-key": "publish" });
+  const registered = await call("POST", `${device}/keys`, { time: Date.now(), ...KEYS });
 
   const bundles = `/v1/users/${encodeURIComponent(peer)}/bundles`;
   const fetched = await call("POST", bundles, {}, { "idempotency-key": "first" });
@@ -27,7 +27,7 @@ async function visit(node, token, peer) {
   const events = await call("GET", "/v1/events?user=alice&device=1");
   const stream = events.body.pipeThrough(new TextDecoderStream()).getReader();
   const first = await stream.read();
-  const removed = await call("DELETE", device, undefined, { "idempotency-key": "remove" });
+  const removed = await call("DELETE", `${device}?time=${Date.now()}`);
   while (!(await stream.read()).done);
 
   return {

@@ -61,6 +61,10 @@ export async function call(token, method, path, body) {
     "content-type": "application/json",
     "idempotency-key": crypto.randomUUID(),
   };
+  const time = Date.now();
+  if (method === "POST" && path.endsWith("/keys")) body = { time, ...body };
+  if (method === "DELETE" && path.includes("/devices/")) path += `?time=${time}`;
+
   let reply;
   await until(`an answer to ${method} ${path}`, async () => {
     for (const node of nodes()) {

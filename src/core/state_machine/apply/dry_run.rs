@@ -56,7 +56,6 @@ impl<'a, S: StateRead> Machine<'a, S> {
                 tags: Vec::new(),
                 taken: Vec::new(),
                 index: LogIndex(0),
-                receipts: Vec::new(),
             },
             retried: HashMap::new(),
             observations: Vec::new(),

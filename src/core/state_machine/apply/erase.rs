@@ -76,7 +76,10 @@ impl<S: StateRead> Machine<'_, S> {
         }
         erased.add(user, erasure);
 
-        if let Some(mut account) = self.records.read(&AccountRecordKey(user))? {
+        let account = self.records.read(&AccountRecordKey(user))?;
+        self.add_erasure_tombstone(user, account.as_ref())?;
+
+        if let Some(mut account) = account {
             // Keep short hashes (*tags*) of the user's keys, so that a replayed request cannot
             // upload these keys again.
             for entry in account.devices.clone() {

@@ -1,15 +1,13 @@
-//! Makes fetches and publishes idempotent, and also those removals of a device that are authorized
-//! by a token instead of a signature.
+//! Makes fetches idempotent.
 //!
 //! Every command may arrive twice, because clients and nodes retry when they get no response. A
 //! retried fetch gets the same one-time prekeys as its first attempt, together with the devices'
-//! current signed and last-resort prekeys. A retried publish or removal gets the outcome of its
-//! first attempt, which is stored in a *receipt*.
+//! current signed and last-resort prekeys.
 //!
 //! A *batch* is the list of commands in one Raft log entry. While a batch is applied, the results
-//! of its fetches and the storage keys of its receipts are collected in memory, in the *open
-//! record* (`Machine::record`). At the end of the batch, that record is appended to a queue in the
-//! state. A fetch is found again by its *tag*, a hash of its caller and idempotency key.
+//! of its fetches are collected in memory, in the *open record* (`Machine::record`). At the end of
+//! the batch, that record is appended to a queue in the state. A fetch is found again by its *tag*,
+//! a hash of its caller and idempotency key.
 //!
 //! Records leave the queue when their retry window has ended, or when the queue is too long. Each
 //! batch deletes a bounded number of expired ones, and leaves the rest to later batches.
@@ -17,23 +15,22 @@
 use std::collections::hash_map::Entry;
 
 use oncekey_types::{
-    ByteString, LogIndex, Seq, TimestampMs, UserId, key::SignedPreKey, limits::BATCH_COMMANDS_MAX,
+    LogIndex, Seq, TimestampMs, UserId, key::SignedPreKey, limits::BATCH_COMMANDS_MAX,
 };
 
 use super::{BundleMode, CommandError, Machine, Observation, overlay::Overlay};
 use crate::{
     ApplyFault,
-    command::{Caller, Fetch, WriteId},
+    command::{Caller, Fetch},
     digest::{self, IdempotencyTag},
-    outcome::{Bundle, Fetched, OneTimePreKeyResult, Outcome, Refusal},
+    outcome::{Bundle, Fetched, OneTimePreKeyResult, Refusal},
     record::{
-        Key as _, Kind,
+        Kind,
         account::AccountRecordKey,
         device::{Device, DeviceKey},
         idempotency::{IdempotencyQueue, IdempotencyRecord, IdempotencyRecordKey, Taken},
         missing,
         pool::{PreKeyChunkKey, chunk_keys},
-        receipt::{Receipt, ReceiptKey},
     },
     retry::{Issued, Retry},
     state::StateRead,
@@ -79,34 +76,6 @@ impl IdempotencyTags {
 }
 
 impl<S: StateRead> Machine<'_, S> {
-    /// Carries out `write` by calling `apply`, and saves the outcome in a receipt. If the write
-    /// already has a receipt, returns the saved outcome instead. A write that is refused or has no
-    /// idempotency key leaves no receipt, so its retry is evaluated again.
-    pub(super) fn write_once(
-        &mut self,
-        write: &WriteId,
-        apply: impl FnOnce(&mut Self) -> Result<Outcome, CommandError>,
-    ) -> Result<Outcome, CommandError> {
-        let Some(key) = ReceiptKey::of(write, self.meta.origin.epoch()) else { return apply(self) };
-        if let Some(receipt) = self.records.read(&key)? {
-            return Ok(receipt.outcome_for(write));
-        }
-
-        let receipt = Receipt { digest: write.digest, outcome: apply(self)? };
-        self.records.write(&key, &receipt);
-        self.queue_receipt(key.to_bytes().into());
-        Ok(receipt.outcome)
-    }
-
-    /// Adds the `key` of a receipt to the open record, so that the receipt is deleted together with
-    /// that record.
-    pub(super) fn queue_receipt(&mut self, key: ByteString) {
-        self.record.receipts.push(key);
-        if self.record.requests() >= BATCH_COMMANDS_MAX {
-            self.close_record();
-        }
-    }
-
     /// Looks for an earlier attempt of this fetch, and returns what it took and the log index at
     /// which it did. Refuses the fetch if its idempotency key was used for a different request.
     pub(super) fn earlier_attempt(
@@ -250,7 +219,6 @@ impl<S: StateRead> Machine<'_, S> {
 
         self.record.tags.clear();
         self.record.taken.clear();
-        self.record.receipts.clear();
     }
 
     /// Builds the bundles, unless no caller on this node waits for them.
@@ -310,10 +278,9 @@ impl<S: StateRead> Machine<'_, S> {
         let record = read(&mut self.records, queue.head)?;
         let deleted = record.requests();
 
-        // Delete the record, and everything that was kept only for retries of its requests.
+        // Delete the record, and everything that was kept only for retries of its fetches.
         self.records.delete(&IdempotencyRecordKey(queue.head));
         record.taken.iter().for_each(|taken| self.delete_emptied_chunks(taken));
-        record.receipts.into_iter().for_each(|key| self.records.delete_raw(key.0));
 
         // The queue caches when its oldest record expires, so look that up for the next record.
         let head = queue.head + 1;

@@ -33,8 +33,6 @@ use crate::{
 /// A one-time prekey is stored under its plain tag. A *reusable* key, which is a signed or
 /// last-resort prekey, is stored under the variant that [`KeyTag::as_signed`] returns.
 pub(super) struct KnownKeys {
-    /// The keys that were published under this device id.
-    of_device: HashSet<KeyTag>,
     /// The keys that any device of the user has sent, including this one.
     of_user: HashSet<KeyTag>,
     /// The keys of this publish that have been processed, in order. Each has the tag of the role in
@@ -43,30 +41,28 @@ pub(super) struct KnownKeys {
 }
 
 impl KnownKeys {
+    /// Whether the key is known in either role.
+    pub(super) fn contains(&self, tag: KeyTag) -> bool {
+        self.of_user.contains(&tag) || self.of_user.contains(&tag.as_signed())
+    }
+
     /// Notes a one-time prekey, and returns whether it is new.
     pub(super) fn admit_one_time(&mut self, tag: KeyTag) -> bool {
         let tag = if self.of_user.contains(&tag.as_signed()) { tag.as_signed() } else { tag };
         self.note(tag)
     }
 
-    /// Notes a signed or last-resort prekey, and returns whether it should replace the `current`
-    /// one. It should, except in two cases:
-    ///
-    /// - The key was once published as a one-time prekey.
-    /// - The device has a current key, and has published the given key before. Accepting it would
-    ///   undo a rotation. A device without a current key, such as a new installation, may publish
-    ///   an earlier key again.
-    pub(super) fn admit_reusable<K>(&mut self, tag: KeyTag, current: Option<&K>) -> bool {
+    /// Notes a signed or last-resort prekey, and returns whether it may be one. It may not if it
+    /// was published as a one-time prekey, which a sender may already have got.
+    pub(super) fn admit_reusable(&mut self, tag: KeyTag) -> bool {
         let was_one_time = self.of_user.contains(&tag);
-        let is_earlier = self.of_device.contains(&tag.as_signed());
-        self.note(if was_one_time { tag } else { tag.as_signed() });
-        !was_one_time && (current.is_none() || !is_earlier)
+        self.note(tag.as_signed());
+        !was_one_time
     }
 
     /// Notes that the publish has this key, and returns whether the key is new to the user.
     fn note(&mut self, tag: KeyTag) -> bool {
         self.sent.push(tag);
-        self.of_device.insert(tag);
         self.of_user.insert(tag)
     }
 }
@@ -80,7 +76,7 @@ impl<S: StateRead> Machine<'_, S> {
         account: &Account,
         own: &PublishedKeys,
     ) -> Result<KnownKeys, ApplyFault> {
-        let user = &command.write.user;
+        let user = &command.user;
 
         // Look for each key of the publish in both roles.
         let signed = command.signed_prekey.iter().map(|signed| digest::prekey(&signed.key.0));
@@ -90,16 +86,15 @@ impl<S: StateRead> Machine<'_, S> {
             signed.chain(pooled).flat_map(|tag| [tag, tag.as_signed()]).collect();
         let is_sought = |tag: &KeyTag| sought.contains(tag);
 
-        let of_device: HashSet<_> = own.tags().filter(is_sought).collect();
-        let mut of_user = of_device.clone();
-        for other in account.devices.iter().filter(|entry| entry.device != command.write.device) {
+        let mut of_user: HashSet<_> = own.tags().filter(is_sought).collect();
+        for other in account.devices.iter().filter(|entry| entry.device != command.device) {
             let published = self.records.read(&PublishedKeysKey(user, other.device))?;
             of_user.extend(published.unwrap_or_default().tags().filter(is_sought));
         }
         of_user.extend(self.used_keys(user, account)?.into_iter().filter(is_sought));
         of_user.extend(self.erased_among(user, sought.iter().copied())?);
 
-        Ok(KnownKeys { of_device, of_user, sent: Vec::new() })
+        Ok(KnownKeys { of_user, sent: Vec::new() })
     }
 
     /// Copies the tags of a `device` that is being removed to the list for the whole user. The

@@ -36,11 +36,10 @@
 //! library make *native* writes: they register, replace the signed prekey, or upload one-time
 //! prekeys.
 //!
-//! - **Publishes** skip the keys that the shard already knows. The outcome of a publish or of an
-//!   unsigned removal is stored as a *receipt*, so that a retry changes nothing. A signed publish
-//!   also needs a higher sequence number, `seq`, than the last (see `publish`). An *import* is a
-//!   publish that migrates a device from another system. It is refused if the user has ever had a
-//!   device with that id.
+//! - **Publishes** skip the keys that the shard already knows (see `publish`). They and their
+//!   removals are ordered by their callers' times, so neither a retry nor a late first attempt
+//!   undoes a later write (see `order`). An *import* is a publish that migrates a device from
+//!   another system. It is refused if the user has ever had a device with that id.
 //! - **Native writes** have a `seq` that grows within a registration. A retry changes nothing and
 //!   gets the first answer. A write counts as a retry if it has the same `seq` and digest as the
 //!   last one. A write that repeats the current signed prekey, or the keys of the last upload,
@@ -83,6 +82,7 @@ pub(crate) mod inspect;
 mod known_keys;
 mod limit;
 mod list;
+mod order;
 mod overlay;
 mod pool;
 mod publish;
@@ -275,7 +275,6 @@ fn apply_within(
             tags: Vec::with_capacity(commands),
             taken: Vec::with_capacity(commands),
             index,
-            receipts: Vec::new(),
         },
         retried: HashMap::new(),
         observations: Vec::with_capacity(2 * commands),
@@ -362,9 +361,7 @@ impl<S: StateRead> Machine<'_, S> {
             Command::Ingest(command) => self.ingest(command),
             Command::Erase(command) => self.erase(command),
             Command::PutAccessKey(command) => self.put_access_key(command),
-            Command::PublishKeys(command) => {
-                self.write_once(&command.write, |machine| machine.publish_keys(command))
-            }
+            Command::PublishKeys(command) => self.publish_keys(command),
             Command::RemoveKeys(command) => self.remove_keys(command),
         }
     }

@@ -101,6 +101,10 @@ impl<S: StateRead> Machine<'_, S> {
         tail: u64,
     ) -> Result<(), ApplyFault> {
         let kind = cursor.kind;
+        if !(cursor.head..=cursor.tail).contains(&tail) {
+            let Cursor { head, tail: old, .. } = *cursor;
+            return Err(ApplyFault::PoolOutOfBounds { head, tail: old, end: tail });
+        }
 
         // If the new tail is in the middle of a chunk, shorten that chunk.
         let staying = usize::try_from(tail % chunk_keys(kind)).unwrap_or(usize::MAX);
@@ -117,8 +121,8 @@ impl<S: StateRead> Machine<'_, S> {
         Ok(())
     }
 
-    /// Deletes the waiting key at `position` of a pool whose keys do not expire. The last key takes
-    /// its place, so that a small command cannot make every replica rewrite a large pool.
+    /// Deletes the waiting key at `position` of a pool. The last key takes its place, so that a
+    /// small command cannot make every replica rewrite a large pool.
     pub(super) fn swap_remove_key(
         &mut self,
         user: &UserId,
@@ -132,10 +136,16 @@ impl<S: StateRead> Machine<'_, S> {
         let offset = usize::try_from(position % chunk_keys(kind)).unwrap_or(usize::MAX);
         let removed = chunk.keys.get_mut(offset).ok_or_else(|| missing(Kind::PreKeyChunk))?;
 
-        *removed = self.key_at(user, registration, kind, cursor.tail - 1)?;
+        // A key that expires has a chunk of its own, which holds its date.
+        let last = cursor.tail - 1;
+        *removed = self.key_at(user, registration, kind, last)?;
+        if kind.has_expiry() {
+            let moved = self.records.read(&PreKeyChunkKey::at(user, registration, kind, last))?;
+            chunk.expires = moved.and_then(|moved| moved.expires);
+        }
         self.records.write(&key, &chunk);
 
-        self.truncate_pool(user, registration, cursor, cursor.tail - 1)
+        self.truncate_pool(user, registration, cursor, last)
     }
 
     /// Advances the head of a pool past its expired keys, and returns the numbers of their chunks,

@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     ApplyFault,
-    command::{DeviceList, ListedDevice, Register, RemoveDevice, RemoveKeys, Token, WriteId},
+    command::{DeviceList, ListedDevice, Register, RemoveDevice, RemoveKeys, Token},
     digest::{self, UploadMode},
     outcome::{Outcome, Refusal, Registered},
     record::{
@@ -134,7 +134,7 @@ impl<S: StateRead> Machine<'_, S> {
     /// Refuses a late duplicate of a registration that has ended: to register the same keys again,
     /// a device needs a higher `seq` than its last. A device with a new authentication key may
     /// reuse the device id and the identity key, and count `seq` from 1.
-    pub(super) fn check_former_seq(
+    fn check_former_seq(
         &mut self,
         user: &UserId,
         new: &ListedDevice,
@@ -203,12 +203,17 @@ impl<S: StateRead> Machine<'_, S> {
         let user = &command.user;
         let Accepted { mut entry, evicted } = accepted;
 
+        // A removal from before now was meant for an earlier device with this id.
+        record.times.registered = self.wall;
+
         // A device that continues its registration keeps its age and its pools, which are now
         // empty. A device that takes over the id from another inherits nothing.
         if let Some((old, mut old_entry)) = previous {
             self.end_registration(user, &mut account, &old, &mut old_entry)?;
+            self.refuse_retries_of(user, command.device, &old)?;
             if command.follows.is_some() {
                 record.first_registration = old.first_registration;
+                record.times.registered = old.times.registered;
                 entry.pools = old_entry.pools;
                 entry.pools.retain(|pool| !pool.kind.is_key_package());
             }
@@ -247,6 +252,7 @@ impl<S: StateRead> Machine<'_, S> {
             let (record, _) =
                 self.find_device(user, evicted)?.ok_or_else(|| missing(Kind::Device))?;
             self.discard(user, account, evicted, &record)?;
+            self.refuse_retries_of(user, evicted, &record)?;
         }
 
         account.next_registration = entry.registration.0.checked_add(1).map(RegistrationId);
@@ -369,6 +375,9 @@ impl<S: StateRead> Machine<'_, S> {
         }
 
         if let Some(seq) = command.seq {
+            if !record.is_native {
+                return Err(Refusal::OtherProtocol.into());
+            }
             check_seq(&record, seq)?;
         }
 
@@ -376,6 +385,7 @@ impl<S: StateRead> Machine<'_, S> {
         // The removal is a write, so it uses up its `seq`, too.
         record.last_tag.seq = command.seq.unwrap_or(record.last_tag.seq);
         self.discard(user, &mut account, device, &record)?;
+        self.refuse_retries_of(user, device, &record)?;
 
         // On a node without authentication, every request has an operator's credentials. But a
         // device that removes itself, which we recognize by its `seq`, must not reset the account
@@ -384,27 +394,23 @@ impl<S: StateRead> Machine<'_, S> {
         self.finish_removal(user, account, by)
     }
 
-    /// Removes whichever device has this id, on the authority of a token, and succeeds even if
-    /// there is none. `write_once` stores the outcome, so that a retry does not remove a device
-    /// that has registered since the first attempt.
+    /// Removes the device that had this id at the command's time. It succeeds even if there is
+    /// none, and leaves a tombstone then too, because an earlier registration may still arrive.
     pub(super) fn remove_keys(&mut self, command: &RemoveKeys) -> Result<Outcome, CommandError> {
-        let RemoveKeys { user, device, idempotency_key, by } = command.clone();
-        // A removal has no content to hash, so its digest is all zeros. No publish has that digest,
-        // so we still notice if a removal and a publish use the same idempotency key.
-        let write = WriteId { user, device, idempotency_key, digest: [0; 32] };
-        let user = &write.user;
+        let RemoveKeys { ref user, device, time, ref by } = *command;
+        let mut account = self.account_or_new(user)?;
+        let stored = self.find_device(user, device)?.map(|(record, _)| record);
 
-        self.write_once(&write, |machine| {
-            let mut account = machine.account_or_new(user)?;
-            machine.may_remove_keys(command, &account)?;
+        self.may_remove_keys(command, &account, stored.as_ref())?;
+        if let Some(record) = &stored {
+            self.check_removal_time(command, record)?;
+        }
 
-            // From here on the command is accepted.
-            let Some((record, _)) = machine.find_device(user, device)? else {
-                return Ok(Outcome::DeviceRemoved);
-            };
-            machine.discard(user, &mut account, device, &record)?;
-            machine.finish_removal(user, account, by)
-        })
+        // From here on the command is accepted.
+        self.add_tombstone(user, device, time.next())?;
+        let Some(record) = stored else { return Ok(Outcome::DeviceRemoved) };
+        self.discard(user, &mut account, device, &record)?;
+        self.finish_removal(user, account, by.token)
     }
 
     /// Cleans up an account that may have lost its last device, and writes it.
@@ -446,6 +452,19 @@ impl<S: StateRead> Machine<'_, S> {
         self.end_registration(user, account, record, &mut entry)?;
         self.records.delete(&DeviceKey(user, device));
         self.retire_published_keys(user, account, device)
+    }
+
+    /// Keeps a device's own publishes from bringing it back after a removal that has no time.
+    fn refuse_retries_of(
+        &mut self,
+        user: &UserId,
+        device: DeviceId,
+        record: &Device,
+    ) -> Result<(), ApplyFault> {
+        if record.is_native {
+            return Ok(());
+        }
+        self.add_tombstone(user, device, record.times.latest.next())
     }
 
     /// Empties the pools of a registration that is removed or replaced, and cancels any account key

@@ -11,8 +11,7 @@
 //!   that id, and we lack that key's hash.
 //! - A write in Oncekey's native protocol names the epoch that its keys were made for, and is
 //!   refused in any other. So a late retry of a write to the old cluster cannot add keys. A publish
-//!   of libsignal or MLS keys names no epoch, so a backend must not retry a publish across a
-//!   restore (ADR 13).
+//!   of libsignal or MLS keys is refused if its time is before the restore (ADR 13).
 //! - Registration ids continue far above those in the backup, and at least at the time of the
 //!   restore in seconds. So they repeat neither those of the old cluster nor those of another
 //!   restore of the same backup.

@@ -90,9 +90,8 @@ impl<S: StateRead> Machine<'_, S> {
         Ok(())
     }
 
-    /// Refuses a publish that its sender may not make, or that is a replay. If a signed publish is
-    /// the first from a new installation of the app, it must also pass
-    /// [`may_register`](Self::may_register).
+    /// Refuses a publish that its sender may not make. If a signed publish is the first from a new
+    /// installation of the app, it must also pass [`may_register`](Self::may_register).
     pub(super) fn may_publish(
         &self,
         command: &PublishKeys,
@@ -114,16 +113,6 @@ impl<S: StateRead> Machine<'_, S> {
             if stored.is_native {
                 return Err(Refusal::OtherProtocol);
             }
-            check_seq(stored, signed.seq)?;
-        }
-
-        // A restore forgets the `seq` of every write since the backup, so those publishes could be
-        // replayed. We therefore also require a `seq` above the epoch, which is the time of the
-        // restore in milliseconds. That refuses all earlier publishes of a device, whether it
-        // counts `seq` up or takes it from its clock.
-        let last = Seq(self.meta.origin.epoch().0);
-        if signed.seq <= last {
-            return Err(Refusal::StaleSeq { given: signed.seq, last });
         }
         Ok(())
     }
@@ -187,21 +176,38 @@ impl<S: StateRead> Machine<'_, S> {
         Ok(())
     }
 
-    /// Refuses an unsigned removal that its token does not allow.
+    /// Refuses the removal of the `stored` device, or of none, unless its credentials allow it.
     pub(super) fn may_remove_keys(
         &mut self,
         command: &RemoveKeys,
         account: &Account,
+        stored: Option<&Device>,
     ) -> Result<(), CommandError> {
-        if command.by != Token::Operator {
+        let RemoveKeys { ref user, device, ref by, .. } = *command;
+
+        // A signature lets a device remove only itself.
+        if let Some(signer) = &by.signer {
+            if signer.device != device {
+                return Err(Refusal::RemovalNotAllowed.into());
+            }
+            return match stored {
+                Some(stored) if stored.authentication_key != signer.key => {
+                    Err(Refusal::SignerMismatch.into())
+                }
+                Some(stored) if stored.is_native => Err(Refusal::OtherProtocol.into()),
+                Some(_) | None => Ok(()),
+            };
+        }
+
+        if by.token != Token::Operator {
             check_authentication(account, Authentication::Tokens)?;
         }
 
-        let is_allowed = match command.by {
+        let is_allowed = match by.token {
             Token::Missing => false,
             Token::User | Token::AccountKeyReset | Token::Operator | Token::Backend => true,
-            Token::Device(own) if own == command.device => true,
-            Token::Device(own) => self.oldest_device(&command.user, account)? == Some(own),
+            Token::Device(own) if own == device => true,
+            Token::Device(own) => self.oldest_device(user, account)? == Some(own),
         };
 
         if is_allowed { Ok(()) } else { Err(Refusal::RemovalNotAllowed.into()) }

@@ -85,9 +85,8 @@ impl<S: StateRead> Machine<'_, S> {
             self.records.write_raw(key, value);
         }
         let Ingest { records, retries, queued_for_tlog, .. } = command;
-        let expiring = records.iter().filter(|record| {
-            matches!(Kind::of(&record.key), Some(Kind::PreKeyChunk | Kind::Receipt))
-        });
+        let expiring =
+            records.iter().filter(|record| Kind::of(&record.key) == Some(Kind::PreKeyChunk));
         let pending = PendingIngest {
             retries: retries.clone(),
             queued_for_tlog: queued_for_tlog.clone(),
@@ -150,17 +149,11 @@ impl<S: StateRead> Machine<'_, S> {
         meta.time = meta.time.max(source.time);
         self.record.expires = meta.time.plus(Duration::from_millis(self.policy.retry_window_ms));
 
-        // Now that the users are ours, add their retries, receipts and device lists to our queues.
+        // Now that the users are ours, add their retries and device lists to our queues.
         for part in 0..parts {
             let pending = self.take_pending(part)?;
             for retry in pending.retries {
                 self.adopt_retry(retry)?;
-            }
-
-            for key in pending.expiring {
-                if Kind::of(&key.0) == Some(Kind::Receipt) {
-                    self.queue_receipt(key);
-                }
             }
 
             for user in &pending.queued_for_tlog {

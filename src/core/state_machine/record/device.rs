@@ -9,7 +9,7 @@ use super::{
     BincodeValue, CorruptRecord, Key, KeyReader, KeyWriter, Kind, first_fields, used_ids::UsedIds,
 };
 use crate::{
-    command::{DeviceInfo, WriteTag},
+    command::{DeviceInfo, PublishKeys, WriteTag},
     outcome::{Outcome, PoolState, Registered},
 };
 
@@ -44,6 +44,21 @@ pub(crate) struct Device {
     pub(crate) last_tag: WriteTag,
     /// Outcome of the last write.
     pub(crate) last_outcome: Outcome,
+    /// A device with native prekeys has only `registered`, by a leader's wall clock.
+    pub(crate) times: WriteTimes,
+}
+
+/// The times of an installation's publishes, by their callers' clocks (see `apply::order`).
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct WriteTimes {
+    /// The publish that began the installation, or zero if the device id has had no earlier one.
+    pub(crate) reinstalled: TimestampMs,
+    /// The latest publish that has registered the device, or would have after a removal.
+    pub(crate) registered: TimestampMs,
+    /// The latest publish that had a signed prekey.
+    pub(crate) signed_prekey: TimestampMs,
+    /// The latest publish of all.
+    pub(crate) latest: TimestampMs,
 }
 
 impl Device {
@@ -72,7 +87,16 @@ impl Device {
             upload: None,
             last_tag: tag,
             last_outcome: Outcome::Registered(Registered { registration, pool }),
+            times: WriteTimes::default(),
         }
+    }
+
+    /// Whether `publish` has another identity key, authentication key or Signal registration id.
+    pub(crate) fn is_other_installation(&self, publish: &PublishKeys) -> bool {
+        let registration_ids = publish.registration_id.zip(self.info.registration_id);
+        publish.identity_key != self.info.identity_key
+            || publish.authentication().is_some_and(|new| new.key != self.authentication_key)
+            || registration_ids.is_some_and(|(new, old)| new != old)
     }
 
     /// Decodes only the field `info` of an encoded device.
@@ -90,8 +114,13 @@ impl Device {
         let found = self.histories.iter().position(|history| history.ids.kind == kind);
         let position = found.unwrap_or(self.histories.len());
         if found.is_none() {
-            let ids = UsedIds::new(kind, next_key);
-            self.histories.push(History { ids, filled: 0, uploads: 0 });
+            self.histories.push(History {
+                ids: UsedIds::new(kind, next_key),
+                filled: 0,
+                uploads: 0,
+                replaced_at: TimestampMs(0),
+                last_resort_at: TimestampMs(0),
+            });
         }
         &mut self.histories[position]
     }
@@ -106,6 +135,10 @@ pub(crate) struct History {
     pub(crate) filled: u32,
     /// The number of uploads to the pool, which wraps around.
     pub(crate) uploads: u32,
+    /// The time of the latest publish that has replaced the pool.
+    pub(crate) replaced_at: TimestampMs,
+    /// The time of the latest publish that had a last-resort prekey of this kind.
+    pub(crate) last_resort_at: TimestampMs,
 }
 
 /// The digest of an upload and the response to it, kept for retries.

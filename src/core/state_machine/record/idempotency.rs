@@ -12,7 +12,7 @@
 //! which matters because some may be in a shard that the user has left.
 
 use oncekey_types::{
-    ByteString, LogIndex, TimestampMs,
+    LogIndex, TimestampMs,
     limits::{BATCH_COMMANDS_MAX, DEVICES_PER_USER_MAX, PREKEY_KINDS_MAX, RECORD_MAX_BYTES},
 };
 use serde::{Deserialize, Serialize};
@@ -32,7 +32,7 @@ pub(crate) struct IdempotencyQueue {
     pub(crate) expires: Option<TimestampMs>,
     /// Number of the next record to be written.
     pub(crate) tail: u64,
-    /// Number of fetches and receipts.
+    /// Number of fetches.
     pub(crate) requests: u64,
 }
 
@@ -47,8 +47,6 @@ pub(crate) struct IdempotencyRecord {
     pub(crate) taken: Vec<Taken>,
     /// The log index of the batch.
     pub(crate) index: LogIndex,
-    /// The storage keys of the receipts (saved outcomes of writes) that expire with this record.
-    pub(crate) receipts: Vec<ByteString>,
 }
 
 /// What a fetch took.
@@ -76,9 +74,9 @@ const _: () = assert!(
 );
 
 impl IdempotencyRecord {
-    /// The number of its fetches and receipts.
+    /// The number of its fetches.
     pub(crate) fn requests(&self) -> usize {
-        self.tags.len() + self.receipts.len()
+        self.tags.len()
     }
 
     /// Decodes only the field `expires` of an encoded record.

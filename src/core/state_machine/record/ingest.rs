@@ -27,9 +27,9 @@ pub(crate) struct PendingIngestKey(pub(crate) u64);
 pub(crate) struct PendingIngest {
     pub(crate) retries: Vec<Retry>,
     pub(crate) queued_for_tlog: Vec<UserId>,
-    /// The storage keys of the part's prekey chunks and receipts. If the source starts again with a
-    /// newer export, we delete these records. They may have expired in the source in the meantime,
-    /// so that the newer export lacks them, and then nothing else would ever delete them here.
+    /// The storage keys of the part's prekey chunks. If the source starts again with a newer
+    /// export, we delete these records. They may have expired in the source in the meantime, so
+    /// that the newer export lacks them, and then nothing else would ever delete them here.
     pub(crate) expiring: Vec<ByteString>,
 }
 

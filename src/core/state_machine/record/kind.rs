@@ -39,8 +39,8 @@ pub enum Kind {
     TlogUnpublished = 0x14,
     /// Hashes of the prekeys that were published under one device id.
     PublishedKeys = 0x15,
-    /// The outcome of a recent publish or removal.
-    Receipt = 0x16,
+    /// The times of a user's removals and erasure.
+    Tombstones = 0x16,
 }
 
 impl Kind {
@@ -66,7 +66,7 @@ impl Kind {
         Self::NetCount,
         Self::TlogUnpublished,
         Self::PublishedKeys,
-        Self::Receipt,
+        Self::Tombstones,
     ];
 
     /// Whether the keys of this kind begin with a user's hash, so that the records move with that
@@ -83,7 +83,7 @@ impl Kind {
             | Self::QueuedName
             | Self::Erased
             | Self::PublishedKeys
-            | Self::Receipt => true,
+            | Self::Tombstones => true,
             Self::Meta
             | Self::Idempotency
             | Self::TlogQueue
@@ -129,7 +129,7 @@ impl fmt::Display for Kind {
             Self::NetCount => "net count",
             Self::TlogUnpublished => "tlog unpublished",
             Self::PublishedKeys => "published keys",
-            Self::Receipt => "receipt",
+            Self::Tombstones => "tombstones",
         })
     }
 }

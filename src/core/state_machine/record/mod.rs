@@ -15,7 +15,7 @@
 //! | 0x03 | device list | user | the signed device list |
 //! | 0x04 | device | user, device | registration, keys, last writes, used prekey ids |
 //! | 0x05 | prekey chunk | tag of the user, registration, kind, number | up to eight one-time prekeys of the pool |
-//! | 0x06 | idempotency | number | which one-time prekeys the fetches of a batch took, and the keys of its receipts |
+//! | 0x06 | idempotency | number | which one-time prekeys the fetches of a batch took |
 //! | 0x07 | used keys | user, number | hashes of uploaded prekeys |
 //! | 0x08 | tlog queue | number | the hash of a user whose device list the transparency log may lack |
 //! | 0x09 | tlog | – | its step counter, size, number of unpublished entries, and checkpoint |
@@ -24,14 +24,14 @@
 //! | 0x0c | tlog map | depth, prefix | a branch of the map |
 //! | 0x0d | tlog listed | label | what the map commits to, and after how many resets |
 //! | 0x0e | caller overflow | user | the callers' token buckets that do not fit in the account |
-//! | 0x0f | pending ingest | part | retries and queued users that wait for the last part of an ingest, and the keys of its chunks and receipts |
+//! | 0x0f | pending ingest | part | retries and queued users that wait for the last part of an ingest, and the keys of its chunks |
 //! | 0x10 | former devices | user | the device ids, the last `seq`, the used prekey ids and the hashes of the identity keys of registrations that have ended |
 //! | 0x11 | queued name | hash, number | the name of the user with this number in the tlog queue |
 //! | 0x12 | erased users | hash | keyed hashes of their keys, and the numbers at which the next owner of a name begins |
 //! | 0x13 | net count | – | users and devices that were added here, minus those that were removed here |
 //! | 0x14 | tlog unpublished | – | the device lists whose entries wait for witnesses |
 //! | 0x15 | published keys | user, device | hashes of the waiting and the last prekeys of a libsignal or MLS device |
-//! | 0x16 | receipt | tag of the user, tag of the write | the digest and the outcome of a publish or a removal |
+//! | 0x16 | tombstones | tag of the user | the times before which writes are refused, after removals or an erasure |
 
 pub(crate) mod account;
 pub(crate) mod backup;
@@ -47,9 +47,9 @@ mod kind;
 pub(crate) mod meta;
 pub(crate) mod pool;
 pub(crate) mod published;
-pub(crate) mod receipt;
 pub(crate) mod scan;
 pub(crate) mod tlog;
+pub(crate) mod tombstones;
 pub(crate) mod used_ids;
 pub(crate) mod used_keys;
 
@@ -95,7 +95,7 @@ impl Kind {
             }
             Self::Erased => check::<erased::Erased>(key, value, |key| key.hash().map(drop)),
             Self::PublishedKeys => check::<published::PublishedKeys>(key, value, device::read_key),
-            Self::Receipt => check::<receipt::Receipt>(key, value, receipt::read_key),
+            Self::Tombstones => check::<tombstones::Tombstones>(key, value, tombstones::read_key),
             Self::NetCount => check::<count::NetCount>(key, value, |_| Some(())),
             Self::TlogUnpublished => check::<tlog::UnpublishedLists>(key, value, |_| Some(())),
         }

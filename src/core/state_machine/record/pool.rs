@@ -58,6 +58,7 @@ impl Cursor {
 
     /// Returns the number of keys that wait in the pool.
     pub(crate) fn count(&self) -> u32 {
+        debug_assert!(self.head <= self.tail, "the head has passed the tail: {self:?}");
         u32::try_from(self.tail.saturating_sub(self.head)).unwrap_or(u32::MAX)
     }
 

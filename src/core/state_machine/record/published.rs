@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use ahash::HashSet;
-use oncekey_types::{DeviceId, OneTimePreKeyId, PreKeyKind, UserId};
+use oncekey_types::{DeviceId, OneTimePreKeyId, PreKeyKind, TimestampMs, UserId};
 use serde::{Deserialize, Serialize};
 
 use super::{BincodeValue, Key, KeyWriter, Kind};
@@ -26,6 +26,8 @@ pub(crate) struct PublishedKeys {
 pub(crate) struct PooledKey {
     pub(crate) id: OneTimePreKeyId,
     pub(crate) tag: KeyTag,
+    /// The time of the publish that has added it.
+    pub(crate) time: TimestampMs,
 }
 
 impl PublishedKeys {

@@ -94,8 +94,7 @@ pub(crate) fn shards_for<'a>(
         | Query::Peek { user, .. }
         | Query::Summary { user, .. } => user,
         Query::Inspect(inspect) => &inspect.user,
-        Query::DryRun(dry_run) => &dry_run.publish.write.user,
-        Query::Retry(write) => &write.user,
+        Query::DryRun(dry_run) => &dry_run.publish.user,
     };
     Ok(possible_owners(groups, UserHash::of(user)))
 }

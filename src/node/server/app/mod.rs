@@ -18,7 +18,7 @@ use std::{
     time::Duration,
 };
 
-use oncekey_api::{Code, Problem, bundle::Route, cluster::Serving};
+use oncekey_api::{Code, Problem, bundle::Route, cluster::Serving, problem::Extensions};
 use oncekey_raft::{Committed, Node, environment::throttle::Throttle};
 use oncekey_state_machine::{
     command::{Command, Policy},
@@ -205,6 +205,35 @@ impl App {
             return Ok(());
         };
         Err(Problem::new(Code::NotReady, why))
+    }
+
+    /// Refuses the `time` of a publish or a removal if it cannot be that of a right clock.
+    pub(crate) fn check_write_time(&self, time: TimestampMs) -> Result<(), Problem> {
+        let now = self.now();
+        let (distance, direction) = if time.since(now) > limits::WRITE_TIME_AHEAD_MAX {
+            (time.since(now), "ahead of")
+        } else if now.since(time) > limits::WRITE_TIME_BEHIND_MAX {
+            (now.since(time), "behind")
+        } else {
+            return Ok(());
+        };
+
+        // Another unit makes the number a thousand times too small or too large, or more.
+        let advice = if time.0 < now.0 / 100 {
+            "it seems to be in seconds; send Unix milliseconds"
+        } else if time.0 / 100 > now.0 {
+            "it seems to be in microseconds or nanoseconds; send Unix milliseconds"
+        } else {
+            "check your clock"
+        };
+        let detail = format!(
+            "the time {} is {} s {direction} the servers' clocks, which show {}: {advice}",
+            time.0,
+            distance.as_secs(),
+            now.0,
+        );
+        let extensions = Extensions { time: Some(now), ..Extensions::default() };
+        Err(Problem::with(Code::ClockSkew, detail, extensions))
     }
 
     pub(crate) fn now(&self) -> TimestampMs {

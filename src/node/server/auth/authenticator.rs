@@ -168,11 +168,13 @@ impl Authenticator {
     pub(crate) async fn publisher(
         &self,
         permission: KeysPermission,
+        head: &Parts,
         body: &PublishKeys,
     ) -> Result<Option<Credentials>, Problem> {
         if matches!(self, Self::Open) {
-            // An open node checks no signatures, and treats a publish with a `seq` as signed.
-            return Ok(body.seq.map(|_| Credentials::OPERATOR));
+            // An open node takes any signature as valid.
+            let is_signed = head.headers.contains_key(header::SIGNATURE_INPUT);
+            return Ok(is_signed.then_some(Credentials::OPERATOR));
         }
 
         let Some(signed) = permission.signed else { return Ok(None) };

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use axum::{
     Extension,
     extract::State,
-    http::{StatusCode, Uri, request::Parts},
+    http::{StatusCode, Uri},
     response::{IntoResponse as _, Response},
 };
 use oncekey_api::{Code, Problem, convert, device};
@@ -218,30 +218,29 @@ pub(crate) async fn status(
 
 /// Removes a device and its keys.
 ///
-/// A retry must never remove a new device that has taken the same id. A signed removal prevents
-/// that by naming the registration to remove, and an unsigned one by its idempotency key.
+/// A late attempt must never remove a new device that has taken the same id. So a removal either
+/// has a time, or is about one registration.
 pub(crate) async fn remove(
     State(app): Shared,
     Extension(permission): Extension<RemovePermission>,
-    head: Parts,
+    uri: Uri,
 ) -> Result<Response, Rejection> {
+    let query = extract::removal(&uri)?;
+
     // A node without authentication treats every caller as an operator, and verifies no signatures.
-    // There we recognize a signed removal by its query parameters.
-    let has_query = head.uri.query().is_some_and(|query| !query.is_empty());
-    let is_operator = permission.by.token == Token::Operator;
-    let command = if permission.by.signer.is_some() || (is_operator && has_query) {
-        Command::RemoveDevice(signed_removal(&app, permission, &head.uri).await?)
-    } else if has_query {
-        let detail = "only a signed removal has query parameters; send an Idempotency-Key instead";
-        return Err(Problem::new(Code::MalformedQuery, detail).into());
-    } else {
-        let key = if is_operator {
-            extract::idempotency_key_or_random(head)?
-        } else {
-            extract::idempotency_key(&head)?
-        };
+    let may_name_registration =
+        permission.by.signer.is_some() || permission.by.token == Token::Operator;
+    let names_registration = query.seq.is_some() || query.registration.is_some();
+    let command = if let Some(time) = query.time {
+        app.check_write_time(time)?;
         let RemovePermission { user, device, by, .. } = permission;
-        Command::RemoveKeys(RemoveKeys { user, device, idempotency_key: Some(key), by: by.token })
+        Command::RemoveKeys(RemoveKeys { user, device, time, by })
+    } else if may_name_registration && names_registration {
+        Command::RemoveDevice(signed_removal(&app, permission, query).await?)
+    } else {
+        let detail = "a removal needs ?time=…, the Unix time in milliseconds at which you took the \
+                      request; only devices that sign send seq or registration instead";
+        return Err(Problem::new(Code::MalformedQuery, detail).into());
     };
 
     let Routed(route, outcome) = app.commit(command).await?;
@@ -253,13 +252,13 @@ pub(crate) async fn remove(
 async fn signed_removal(
     app: &App,
     permission: RemovePermission,
-    uri: &Uri,
+    query: extract::Removal,
 ) -> Result<RemoveDevice, Problem> {
     let RemovePermission { user, device, by, own } = permission;
-    let (seq, named) = extract::removal(uri)?;
+    let extract::Removal { seq, registration: named, .. } = query;
     if own.is_some() && seq.is_none() {
         let detail = "a device that removes itself must send its next sequence number: ?seq=…";
-        return Err(Problem::new(Code::SeqMissing, detail));
+        return Err(Problem::new(Code::MalformedQuery, detail));
     }
     if own.is_none() && by.signer.is_some() && seq.is_some() {
         // One device is removing another (`own` is set only if a device removes itself). The state

@@ -13,10 +13,11 @@ use oncekey_api::{
     keys,
 };
 use oncekey_state_machine::{
-    command::{Command, PublishKeys, PublishMode, WriteId},
+    command::{Command, PublishKeys, PublishMode},
     outcome::{Outcome, Refusal},
     query::{DryRun, Query, QueryResult},
 };
+use ring::digest::SHA256;
 use unicode_normalization::is_nfc;
 
 use crate::{
@@ -25,7 +26,7 @@ use crate::{
         extract::NOT_NFC,
         reply::{Rejection, Routed, at, internal},
     },
-    keys::publish::{self, Work},
+    keys::publish::{self, Author, Work},
 };
 
 type Shared = State<Arc<App>>;
@@ -74,11 +75,18 @@ async fn check(app: &App, given: import::Device) -> Result<PublishKeys, Problem>
 
     let now = app.now().to_seconds();
     let check = move || {
-        let digest = publish::digest(&body)?;
-        let write = WriteId { user, device, idempotency_key: None, digest };
-        publish::command(write, PublishMode::Import(epoch), identity_key, None, body, now)
+        let author = Author { user, device, signed_by: None };
+        let mode = PublishMode::Import { epoch, digest: digest(&body)? };
+        publish::command(author, mode, identity_key, body, now)
     };
     app.imports.run(check).await
+}
+
+/// Identifies the keys of an import. Another export may order its fields or encode its keys
+/// differently, so this hashes the parsed request and not its bytes.
+fn digest(body: &keys::PublishKeys) -> Result<[u8; 32], Problem> {
+    let json = serde_json::to_vec(body).map_err(|_| internal())?;
+    ring::digest::digest(&SHA256, &json).as_ref().try_into().map_err(|_| internal())
 }
 
 fn reply(outcome: Outcome) -> Result<Json<Imported>, Rejection> {

@@ -8,7 +8,7 @@ use axum::{
 };
 use oncekey_api::{Code, Problem, convert, keys};
 use oncekey_state_machine::{
-    command::{Command, Credentials, PublishKeys, PublishMode, WriteId},
+    command::{Command, PublishKeys, PublishMode},
     outcome::{Outcome, Refusal},
     query::{Query, QueryResult},
 };
@@ -17,10 +17,10 @@ use crate::{
     app::App,
     auth::{KeysPermission, StoredRegistration},
     http::{
-        extract::{Idempotency, buffered, parse_json},
+        extract::{buffered, parse_json},
         reply::{Rejection, Routed, at, internal, unknown_device},
     },
-    keys::publish::{self, Work},
+    keys::publish::{self, Author, Work},
     limits::rate_limit::{BODY_UNIT_BYTES, RequestBudgets},
 };
 
@@ -33,35 +33,26 @@ const COST_MAX: usize = 12_000;
 
 type Shared = State<Arc<App>>;
 
-/// Checks the keys that a device publishes, and commits them as one command. If the request is
-/// refused but an earlier attempt of it has succeeded, it gets the result of that attempt.
+/// Checks the keys that a device publishes, and commits them as one command.
 pub(crate) async fn publish(
     State(app): Shared,
     Extension(permission): Extension<KeysPermission>,
     Extension(budgets): Extension<RequestBudgets>,
-    Idempotency(key): Idempotency,
     request: Request,
 ) -> Result<Routed<keys::Published>, Rejection> {
-    let json = buffered(request.into_body()).await?;
+    let (head, body) = request.into_parts();
+    let json = buffered(body).await?;
     let bytes = json.len();
+    let body: keys::PublishKeys = app.json.run(bytes, move || parse_json(&json)).await?;
+
     let user = permission.user.clone();
     let device = permission.device;
-    let parse = move || {
-        let body = parse_json(&json)?;
-        let digest = publish::digest(&body)?;
-        Ok((WriteId { user, device, idempotency_key: Some(key), digest }, body))
-    };
-    let (write, body) = app.json.run(bytes, parse).await?;
+    let signed_by = app.authenticator.publisher(permission, &head, &body).await?;
+    app.check_write_time(body.time)?;
 
-    let attempt = async {
-        let signed_by = app.authenticator.publisher(permission, &body).await?;
-        let command = check(&app, &budgets, write.clone(), signed_by, body, bytes).await?;
-        commit(&app, command).await
-    };
-    let Routed(route, outcome) = match attempt.await {
-        Err(problem) if is_refusal(problem.code) => earlier_outcome(&app, write, problem).await?,
-        result => result?,
-    };
+    let author = Author { user, device, signed_by };
+    let attempt = async { commit(&app, check(&app, &budgets, author, body, bytes).await?).await };
+    let Routed(route, outcome) = attempt.await.map_err(explain)?;
     let Outcome::Published(published) = outcome else { return Err(internal().into()) };
     Ok(Routed(route, convert::published(&published, app.low_watermark)))
 }
@@ -71,8 +62,7 @@ pub(crate) async fn publish(
 async fn check(
     app: &App,
     budgets: &RequestBudgets,
-    write: WriteId,
-    signed_by: Option<Credentials>,
+    author: Author,
     mut body: keys::PublishKeys,
     bytes: usize,
 ) -> Result<PublishKeys, Problem> {
@@ -82,9 +72,9 @@ async fn check(
         None => {
             // Without an identity key in the body, the keys are checked against the stored one.
             let deadline = app.write_deadline();
-            let read = StoredRegistration::read(&app.node, &write.user, write.device, deadline);
-            let stored = read.await?.ok_or_else(|| unknown_device(write.device))?;
-            if signed_by.is_none() && !stored.uses_tokens() {
+            let read = StoredRegistration::read(&app.node, &author.user, author.device, deadline);
+            let stored = read.await?.ok_or_else(|| unknown_device(author.device))?;
+            if author.signed_by.is_none() && !stored.uses_tokens() {
                 return Err(Refusal::AccountSigns.into());
             }
             (PublishMode::Update, stored.identity)
@@ -101,7 +91,7 @@ async fn check(
     // `verify` decides by the number of bytes whether to use a worker thread. A small body can have
     // slow signatures, so we convert their cost to bytes and pass the larger number.
     let now = app.now().to_seconds();
-    let check = move || publish::command(write, mode, identity_key, signed_by, body, now);
+    let check = move || publish::command(author, mode, identity_key, body, now);
     app.verify(bytes.max(work.cost * BODY_UNIT_BYTES), work.signatures, check).await
 }
 
@@ -134,27 +124,14 @@ fn is_refusal(code: Code) -> bool {
     !code.is_retryable() || code == Code::InsufficientStorage
 }
 
-/// Returns the outcome of an earlier attempt of `write`, or else the `refusal` of this one.
-///
-/// A retry must succeed even if the same request would now be refused, for example because its
-/// device was removed, its KeyPackages have expired, or a disk is full.
-async fn earlier_outcome(
-    app: &App,
-    write: WriteId,
-    mut refusal: Problem,
-) -> Result<Routed<Outcome>, Problem> {
-    if refusal.code == Code::UnknownDevice {
-        refusal.detail = "the device is not registered; to register it, publish its identity_key \
+/// Adds the advice that only a publish can follow.
+fn explain(mut problem: Problem) -> Problem {
+    if problem.code == Code::UnknownDevice {
+        problem.detail = "the device is not registered; to register it, publish its identity_key \
                           together with a signed prekey or a KeyPackage"
             .to_owned();
     }
-
-    match app.read(&Query::Retry(write)).await? {
-        Routed(_, QueryResult::Retry(None)) => Err(refusal),
-        Routed(_, QueryResult::Retry(Some(Outcome::Refused(reused)))) => Err(reused.into()),
-        Routed(route, QueryResult::Retry(Some(outcome))) => Ok(Routed(route, outcome)),
-        _ => Err(internal()),
-    }
+    problem
 }
 
 /// Returns how many one-time prekeys a device has left, from a linearizable read.

@@ -26,7 +26,7 @@ use oncekey_state_machine::{
     outcome::{self, Outcome, Refusal, ShardMeta},
     snapshot,
 };
-use oncekey_types::{BackupId, ByteString, Epoch, ShardId, UserHash, limits};
+use oncekey_types::{BackupId, ByteString, Epoch, ShardId, TimestampMs, UserHash, limits};
 
 use crate::{
     app::{App, json_body::JsonBody},
@@ -65,9 +65,32 @@ pub(crate) async fn begin(
         return Err(Problem::new(Code::ClusterNotNew, detail).into());
     }
 
+    if begun.is_none() {
+        check_epoch_time(epoch, app.now())?;
+    }
+
     tracing::info!(%backup, %epoch, "restore started");
     let begin = command::Restore { backup, epoch, step: RestoreStep::Begin(signature) };
     Ok(Json(in_every_shard(&app, &begin).await?))
+}
+
+/// Refuses an epoch, which is the operator's time, unless it is about `now`.
+///
+/// The cluster will refuse the writes from before its epoch. A later epoch would block new writes.
+/// An earlier one would admit retries of writes whose keys the old cluster has handed out.
+fn check_epoch_time(epoch: Epoch, now: TimestampMs) -> Result<(), Problem> {
+    let time = TimestampMs(epoch.0);
+    let distance = time.since(now).max(now.since(time));
+    if distance <= limits::WRITE_TIME_AHEAD_MAX {
+        return Ok(());
+    }
+
+    let detail = format!(
+        "the clock of the machine that runs the restore differs by {} s from those of the nodes; \
+         correct it, and restore again",
+        distance.as_secs()
+    );
+    Err(Problem::new(Code::ClockSkew, detail))
 }
 
 /// A restore that an earlier request has begun.

@@ -9,7 +9,9 @@ use axum::{
 };
 use http_body_util::BodyExt as _;
 use oncekey_api::{Code, Problem, header as names, path, user::REFUSE_UNKNOWN};
-use oncekey_types::{IdempotencyKey, PreKeyKind, RegistrationId, Seq, UnknownPreKeyKind, UserId};
+use oncekey_types::{
+    IdempotencyKey, PreKeyKind, RegistrationId, Seq, TimestampMs, UnknownPreKeyKind, UserId,
+};
 use serde::de::DeserializeOwned;
 use serde_path_to_error::Segment;
 use tokio::time::{Instant, timeout_at};
@@ -77,7 +79,7 @@ fn is_percent_encoded(path: &str) -> bool {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum QueryParams {
     None,
-    /// `registration`, and `seq` if the device removes itself.
+    /// Those of a [`Removal`].
     Removal,
     /// `user` and `device`.
     Device,
@@ -140,29 +142,40 @@ pub(crate) fn prekey_kind(uri: &Uri) -> Result<PreKeyKind, Problem> {
     })
 }
 
-/// Parses the query of a removal: the sequence number of the write, and the registration to remove.
-pub(crate) fn removal(uri: &Uri) -> Result<(Option<Seq>, Option<RegistrationId>), Problem> {
+/// The query of a removal.
+#[derive(Default)]
+pub(crate) struct Removal {
+    /// When the caller took the request. It excludes the other two.
+    pub(crate) time: Option<TimestampMs>,
+    /// The sequence number, if a device with keys in Oncekey's format removes itself.
+    pub(crate) seq: Option<Seq>,
+    pub(crate) registration: Option<RegistrationId>,
+}
+
+pub(crate) fn removal(uri: &Uri) -> Result<Removal, Problem> {
     let malformed = || {
-        let detail = "the query parameters are seq and registration, both numbers";
+        let detail = "expected ?time=… in Unix milliseconds, or the numbers seq and registration";
         Problem::new(Code::MalformedQuery, detail)
     };
 
-    let mut seq = None;
-    let mut registration = None;
+    let mut removal = Removal::default();
     let query = uri.query().filter(|query| !query.is_empty());
     for parameter in query.into_iter().flat_map(|query| query.split('&')) {
         match parameter.split_once('=') {
-            Some(("seq", text)) if seq.is_none() => {
-                seq = Some(canonical(text).ok_or_else(malformed)?);
+            Some(("time", text)) if query == Some(parameter) => {
+                removal.time = Some(TimestampMs(canonical(text).ok_or_else(malformed)?));
             }
-            Some(("registration", text)) if registration.is_none() => {
-                registration = Some(canonical(text).ok_or_else(malformed)?);
+            Some(("seq", text)) if removal.seq.is_none() => {
+                removal.seq = Some(canonical(text).ok_or_else(malformed)?);
+            }
+            Some(("registration", text)) if removal.registration.is_none() => {
+                removal.registration = Some(canonical(text).ok_or_else(malformed)?);
             }
             _ => return Err(malformed()),
         }
     }
 
-    Ok((seq, registration))
+    Ok(removal)
 }
 
 /// Parses `text` only if it is in canonical form. For example, `007` is refused.
@@ -205,7 +218,7 @@ impl<S: Sync> FromRequestParts<S> for Idempotency {
     }
 }
 
-pub(crate) fn idempotency_key(head: &Parts) -> Result<IdempotencyKey, Problem> {
+fn idempotency_key(head: &Parts) -> Result<IdempotencyKey, Problem> {
     let name = names::IDEMPOTENCY_KEY;
     let Some(value) = single_header(head, name)? else {
         let detail = "set a unique Idempotency-Key, and reuse it for retries";
@@ -218,7 +231,7 @@ pub(crate) fn idempotency_key(head: &Parts) -> Result<IdempotencyKey, Problem> {
 
 /// Returns the request's idempotency key, or a random key if it has none.
 ///
-/// A deletion needs a key even if its client never retries, because the node itself retries a
+/// An erasure needs a key even if its client never retries, because the node itself retries a
 /// command whose outcome is unknown. Without a key, that retry could delete something that was
 /// created after the first attempt.
 pub(crate) fn idempotency_key_or_random(mut head: Parts) -> Result<IdempotencyKey, Problem> {

@@ -6,15 +6,14 @@ use std::collections::BTreeSet;
 
 use oncekey_api::{Code, Problem, keys};
 use oncekey_state_machine::command::{
-    AuthenticationKey, Credentials, PoolUpload, PublishKeys, PublishMode, SignedPublish, WriteId,
+    AuthenticationKey, Credentials, PoolUpload, PublishKeys, PublishMode, SignedPublish,
 };
 use oncekey_types::{
-    PreKeyKind, UnixSeconds,
+    DeviceId, PreKeyKind, UnixSeconds, UserId,
     key::{IdentityKey, IdentityKind},
     limits,
 };
 use oncekey_x3dh::{Address, keys::IdentityPublic};
-use ring::digest::SHA256;
 
 use super::{
     check::verify_authentication_key,
@@ -22,13 +21,14 @@ use super::{
     parse::{invalid_key, valid_key, within},
     signature_key::SignatureKey,
 };
-use crate::http::reply::{at, internal, over_limit};
+use crate::http::reply::{at, over_limit};
 
-/// Identifies the content of a request. A retry may order its fields or encode its keys
-/// differently, so this hashes the parsed request and not its bytes.
-pub(crate) fn digest(body: &keys::PublishKeys) -> Result<[u8; 32], Problem> {
-    let json = serde_json::to_vec(body).map_err(|_| internal())?;
-    ring::digest::digest(&SHA256, &json).as_ref().try_into().map_err(|_| internal())
+/// The device that a publish is for.
+pub(crate) struct Author {
+    pub(crate) user: UserId,
+    pub(crate) device: DeviceId,
+    /// The credentials of a signed request.
+    pub(crate) signed_by: Option<Credentials>,
 }
 
 /// The work that checking a request takes.
@@ -59,31 +59,22 @@ impl Work {
 }
 
 /// Checks every key of `body` against `identity_key` at the time `now`, and returns the command.
-/// `signed_by` has the credentials of a signed request.
 pub(crate) fn command(
-    write: WriteId,
+    author: Author,
     mode: PublishMode,
     identity_key: IdentityKey,
-    signed_by: Option<Credentials>,
     body: keys::PublishKeys,
     now: UnixSeconds,
 ) -> Result<PublishKeys, Problem> {
     check_limits(&body.pools)?;
 
-    let authentication = authentication(&write, &identity_key, &body)?;
-    let signed = match (signed_by, body.seq) {
-        (Some(by), Some(seq)) => Some(SignedPublish { seq, by, authentication }),
-        (None, None) if authentication.is_none() => None,
-        (Some(_), None) => {
-            let detail = "a signed publish needs seq; send the Unix time in milliseconds";
-            return Err(Problem::with(Code::InvalidBody, detail, at("/seq")));
-        }
-        (None, _) => {
-            let detail =
-                "only a signed publish has seq and authentication_key; sign it, or leave them out";
-            return Err(Problem::new(Code::SignatureMissing, detail));
-        }
-    };
+    let authentication = authentication(&author, &identity_key, &body)?;
+    let Author { user, device, signed_by } = author;
+    if signed_by.is_none() && authentication.is_some() {
+        let detail = "only a signed publish has authentication_key; sign it, or leave the key out";
+        return Err(Problem::new(Code::SignatureMissing, detail));
+    }
+    let signed = signed_by.map(|by| SignedPublish { by, authentication });
 
     let (signed_prekey, pools) = if identity_key.kind.is_libsignal() {
         let identity = libsignal::identity(&identity_key.key)?;
@@ -100,14 +91,24 @@ pub(crate) fn command(
         (None, check_pools(body.pools, |pool| expected.pool(pool))?)
     };
 
-    let registration_id = body.registration_id;
-    Ok(PublishKeys { write, mode, identity_key, registration_id, signed_prekey, pools, signed })
+    let keys::PublishKeys { time, registration_id, .. } = body;
+    Ok(PublishKeys {
+        user,
+        device,
+        time,
+        mode,
+        identity_key,
+        registration_id,
+        signed_prekey,
+        pools,
+        signed,
+    })
 }
 
 /// Returns the authentication key in `body`, if there is one, after checking that the identity key
 /// has signed it.
 fn authentication(
-    write: &WriteId,
+    author: &Author,
     identity_key: &IdentityKey,
     body: &keys::PublishKeys,
 ) -> Result<Option<AuthenticationKey>, Problem> {
@@ -124,7 +125,7 @@ fn authentication(
         }
     };
 
-    let address = Address::new(&write.user, write.device);
+    let address = Address::new(&author.user, author.device);
     let signature = body.authentication_signature.clone().unwrap_or_default();
     verify_authentication_key(&address, &identity, &key, &signature)?;
     Ok(Some(AuthenticationKey { key, signature }))

@@ -14,7 +14,7 @@ use oncekey_api::{
 };
 use oncekey_types::{
     BackupId, DeviceId, Epoch, HashRange, IdempotencyKey, LogIndex, PreKeyKind, RegistrationId,
-    Seq, ShardId, UserId,
+    Seq, ShardId, TimestampMs, UserId,
 };
 use serde_json::{Value, json};
 use utoipa::{
@@ -65,7 +65,7 @@ operator's account system, which acts for a device only if `auth.devices` allows
 the scope in `auth.support_scope` or `auth.erase_scope`.";
 
 const IDEMPOTENCY_KEY: &str = "\
-A new random value for each request, and the same one for its retries. A backend must send it to publish, fetch and remove.";
+A new random value for each request, and the same one for its retries.";
 
 /// Example bodies, by the name of their schema.
 const EXAMPLES: &str = include_str!("examples.json");
@@ -316,7 +316,11 @@ fn parameters(operation: &Operation) -> Vec<Parameter> {
         }
         QueryParams::Removal => (
             Required::False,
-            vec![("seq", Seq::schema()), ("registration", RegistrationId::schema())],
+            vec![
+                ("time", TimestampMs::schema()),
+                ("seq", Seq::schema()),
+                ("registration", RegistrationId::schema()),
+            ],
         ),
         QueryParams::PreKeyKind => (Required::False, vec![("kind", PreKeyKind::schema())]),
         QueryParams::State => (Required::False, vec![fixed_parameter(cluster::WITH_STATE)]),
@@ -350,10 +354,8 @@ fn parameters(operation: &Operation) -> Vec<Parameter> {
 /// Whether the operation takes an idempotency key, and whether every caller must send one.
 fn idempotency_key(operation: &Operation) -> Option<Required> {
     match operation.access {
-        Access::Fetch | Access::Keys if operation.method == HttpMethod::Post => {
-            Some(Required::True)
-        }
-        Access::Remove | Access::Erase => Some(Required::False),
+        Access::Fetch => Some(Required::True),
+        Access::Erase => Some(Required::False),
         _ => None,
     }
 }

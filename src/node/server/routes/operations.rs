@@ -192,8 +192,7 @@ const PUBLISH: &[Code] = &[
     Code::InsufficientStorage,
 ];
 const IMPORT: &[Code] = &[ImportConflict, EpochChanged, NotReady, NoQuorum, Overloaded];
-const UNSIGNED_WRITE: &[Code] =
-    &[IdempotencyKeyMissing, MalformedHeader, IdempotencyKeyReused, SignatureMissing];
+const TIMED_WRITE: &[Code] = &[ClockSkew, StaleWrite, SignatureMissing];
 const DEVICE_LIST: &[Code] = &[
     DeviceListOutOfOrder,
     DeviceListBrokenChain,
@@ -212,7 +211,7 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .body(json::<key_types::PublishKeys>)
         .body_max_bytes(limits::PUBLISH_MAX_BYTES)
         .replies(Routed(json::<key_types::Published>))
-        .problems(&[&[UnknownDevice, IdentityKeyChanged, StaleSeq, AccountUsesTokens], UNSIGNED_WRITE, PUBLISH]),
+        .problems(&[&[UnknownDevice, IdentityKeyChanged, AccountUsesTokens, PreKeyIdUsed], TIMED_WRITE, PUBLISH]),
     operation(Get, path::KEYS, "count_keys", handler!(keys::count))
         .summary("Count the one-time prekeys of a device.")
         .access(Access::Keys)
@@ -256,11 +255,12 @@ pub(crate) static OPERATIONS: &[Operation] = &[
             SIGNED_PREKEY,
         ]),
     operation(Delete, path::DEVICE, "remove", handler!(devices::remove))
-        .summary("Remove a device and all its keys.")
+        .summary("Remove a device and all its keys. Send `time`, the Unix time in milliseconds at which you took the request, \
+               and the same in every retry. Only devices that sign send `seq` or `registration` instead.")
         .access(Access::Remove)
         .query(QueryParams::Removal)
         .replies(RoutedEmpty)
-        .problems(&[&[UnknownUser, UnknownDevice, SeqMissing, StaleSeq, RegistrationChanged], &[RemovalNotAllowed], UNSIGNED_WRITE]),
+        .problems(&[&[UnknownUser, UnknownDevice, StaleSeq, RegistrationChanged], &[RemovalNotAllowed, InvalidBody], TIMED_WRITE]),
     operation(Put, path::SIGNED_PREKEY, "replace_signed_prekey", handler!(devices::replace_signed_prekey))
         .summary("Replace the signed prekey of a device with keys in Oncekey's format.")
         .access(Access::Device)
@@ -443,7 +443,7 @@ pub(crate) static OPERATIONS: &[Operation] = &[
                already begun.")
         .body(json::<backup_types::Restore>)
         .replies(Json(json::<backup_types::Restored>))
-        .problems(&[&[ClusterNotNew, NoQuorum]]),
+        .problems(&[&[ClusterNotNew, ClockSkew, NoQuorum]]),
     operation(Post, path::RESTORE_RECORDS, "restore_records", handler!(restore::records))
         .summary("Restore one chunk of a backup, which is the request body.")
         .problems(&[&[ClusterNotNew, EpochChanged, InvalidBody, LimitExceeded, BodyTooLarge, NoQuorum, InsufficientStorage]]),

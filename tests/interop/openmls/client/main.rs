@@ -5,7 +5,7 @@
 //! device 1. This program sends each request once; docs/reference/http-api.md says how a real
 //! client repeats them.
 
-use std::{collections::BTreeSet, env};
+use std::{collections::BTreeSet, env, time::UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail, ensure};
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD as BASE64};
@@ -72,6 +72,7 @@ impl Device {
     fn publish(&self) -> Result<()> {
         let one_time: Vec<_> = (0..POOL).map(|_| self.prekey(false)).collect::<Result<_>>()?;
         let keys = json!({
+            "time": UNIX_EPOCH.elapsed()?.as_millis(),
             "identity_key": {"kind": "ed25519", "key": BASE64.encode(self.signer.public())},
             "pools": [{"kind": KIND, "one_time_prekeys": one_time, "last_resort": self.prekey(true)?}],
         });

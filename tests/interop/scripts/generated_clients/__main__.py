@@ -8,6 +8,7 @@ Run `python3 tests/interop/scripts/generated_clients` in the root of the reposit
 
 import json
 import tempfile
+import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from http.client import HTTPConnection
@@ -35,6 +36,10 @@ def new_key():
     return str(uuid.uuid4())
 
 
+def now_ms():
+    return time.time_ns() // 1_000_000
+
+
 class Backend:
     def __init__(self, client, address, rewrite=lambda reply: reply):
         self.client = client
@@ -52,9 +57,8 @@ class Backend:
         return exchange.reply
 
     def publish(self, device, keys, status=200):
-        return self.call(
-            "publish_keys", status, user=device.user, device=device.id, idempotency_key=new_key(), publish_keys=keys
-        )
+        body = {**keys, "time": now_ms()}
+        return self.call("publish_keys", status, user=device.user, device=device.id, publish_keys=body)
 
     def count(self, device, status=200):
         return self.call("count_keys", status, user=device.user, device=device.id)
@@ -64,7 +68,7 @@ class Backend:
         return self.call("fetch", status, user=device.user, idempotency_key=idempotency_key or new_key(), fetch=body)
 
     def remove(self, device, status=204):
-        return self.call("remove", status, user=device.user, device=device.id, idempotency_key=new_key())
+        return self.call("remove", status, user=device.user, device=device.id, time=now_ms())
 
 
 def prekeys(fetched):

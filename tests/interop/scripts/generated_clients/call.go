@@ -20,6 +20,7 @@ type call struct {
 	Operation      string
 	User           string
 	Device         int64
+	Time           int64
 	IdempotencyKey string              `json:"idempotency_key"`
 	PublishKeys    oncekey.PublishKeys `json:"publish_keys"`
 	Fetch          oncekey.Fetch
@@ -35,13 +36,13 @@ func (c call) send() (any, *http.Response, error) {
 
 	switch c.Operation {
 	case "publish_keys":
-		return api.PublishKeys(ctx, c.User, c.Device).IdempotencyKey(c.IdempotencyKey).PublishKeys(c.PublishKeys).Execute()
+		return api.PublishKeys(ctx, c.User, c.Device).PublishKeys(c.PublishKeys).Execute()
 	case "count_keys":
 		return api.CountKeys(ctx, c.User, c.Device).Execute()
 	case "fetch":
 		return api.Fetch(ctx, c.User).IdempotencyKey(c.IdempotencyKey).Fetch(c.Fetch).Execute()
 	case "remove":
-		response, err := api.Remove(ctx, c.User, c.Device).IdempotencyKey(c.IdempotencyKey).Execute()
+		response, err := api.Remove(ctx, c.User, c.Device).Time(c.Time).Execute()
 		return nil, response, err
 	case "fetch_many":
 		return api.FetchMany(ctx).IdempotencyKey(c.IdempotencyKey).FetchMany(c.FetchMany).Execute()

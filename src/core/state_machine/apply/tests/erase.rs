@@ -64,7 +64,8 @@ fn an_erased_user_is_unknown_and_leaves_only_records_without_the_name() {
     let outcomes = shard.batch(last.into_iter().chain([erase("first")]).collect());
     assert_eq!((issued(&outcomes[1]), &outcomes[3]), (vec![18], &erased_below(3)));
 
-    assert_eq!(kinds(&shard), [Kind::Meta, Kind::Idempotency, Kind::Erased, Kind::NetCount]);
+    let left = [Kind::Meta, Kind::Idempotency, Kind::Erased, Kind::NetCount, Kind::Tombstones];
+    assert_eq!(kinds(&shard), left);
     name_is_in_no_record(&shard.state, &user());
     assert_eq!(shard.view(), None);
     assert_eq!(shard.apply(fetch("alice", "new")), Outcome::Refused(Refusal::UnknownUser));

@@ -215,14 +215,6 @@ fn the_idempotency_records_form_a_queue(state: &MemoryState, bounds: &Bounds) {
     let queued: Vec<_> =
         (queue.head..queue.tail).map(|number| IdempotencyRecordKey(number).to_bytes()).collect();
     assert_eq!(of_kind(state, Kind::Idempotency), queued, "a record would never expire");
-    for key in of_kind(state, Kind::Receipt) {
-        let receipts = records.iter().flat_map(|record| &record.receipts);
-        assert_eq!(
-            receipts.filter(|queued| queued.0 == key).count(),
-            1,
-            "a receipt must expire once"
-        );
-    }
 }
 
 fn the_buckets_in_a_record_are_unique_and_bounded(state: &MemoryState, bounds: &Bounds) {

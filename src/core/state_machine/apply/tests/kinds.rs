@@ -108,7 +108,7 @@ fn expired_keys_behind_one_with_a_longer_life_do_not_count() {
 /// `upload` from `device`, with KeyPackages of so many `bytes`.
 fn sized(upload: Command, device: u32, bytes: usize) -> Command {
     let Command::PublishKeys(mut publish) = upload else { unreachable!() };
-    publish.write.device = DeviceId(device);
+    publish.device = DeviceId(device);
     let upload = &mut publish.pools[0];
     let last_resort = upload.last_resort.iter_mut().map(|last_resort| &mut last_resort.prekey);
     for prekey in upload.one_time_prekeys.iter_mut().chain(last_resort) {

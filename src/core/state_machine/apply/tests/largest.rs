@@ -158,7 +158,7 @@ impl Largest {
     fn publish(&mut self) {
         for device in 1..=DEVICES {
             let mut command = publish(device, Vec::new());
-            command.write.user = token_user();
+            command.user = token_user();
             command.identity_key.key = vec![1; IDENTITY_KEY_MAX_BYTES].into();
             command.signed_prekey = Some(self.signed_prekey());
             for kind in kinds() {
@@ -168,7 +168,6 @@ impl Largest {
                 upload.last_resort =
                     Some(LastResort { prekey: self.prekey(kind), ..last_resort(kind, 0) });
                 command.pools = vec![upload];
-                command.write.idempotency_key = kind.to_string().parse().ok();
                 self.apply_one(command.clone().into());
             }
         }

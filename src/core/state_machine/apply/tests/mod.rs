@@ -13,6 +13,7 @@ mod invariants;
 mod kinds;
 mod largest;
 mod model;
+mod order;
 mod pools;
 mod publish;
 mod replicas;

@@ -378,7 +378,6 @@ impl Model {
             Query::Inspect(_) => {
                 unreachable!("an inspection is compared with the fetches after it")
             }
-            Query::Retry(_) => unreachable!("native writes leave no receipts"),
             Query::Meta(_) => unreachable!("the model has only one shard"),
             Query::Status { user, device, kind, .. } => {
                 let device = known(user).and_then(|user| user.devices.get(device));

@@ -1,13 +1,12 @@
 //! The limits of what publishes remember, at their real sizes. `sequence/publish.rs` has the model.
 
-use oncekey_types::{BackupId, Epoch, PreKeyKind, Seq, limits::REMOVED_DEVICES_MAX};
+use oncekey_types::{PreKeyKind, limits::REMOVED_DEVICES_MAX};
 
 use super::shard::*;
 use crate::{
     Kind,
     command::*,
-    outcome::{Outcome, Published, Refusal},
-    query::{self, Query, QueryResult},
+    outcome::{Outcome, Refusal},
 };
 
 const EC: PreKeyKind = PreKeyKind::X25519;
@@ -36,9 +35,9 @@ fn the_last_keys_of_a_device_id_are_recognized_whatever_other_devices_do() {
     shard.churn(2, 10_000..15_000);
     assert_eq!(shard.added(2, pool(KYBER, [0])), 0, "under another device and kind");
 
-    shard.apply(remove_keys(1, "a", Token::Backend));
+    shard.apply(remove_keys(1, Token::Backend));
     assert_eq!(shard.added(3, pool(EC, [1])), 0, "under another device after a removal");
-    shard.apply(remove_keys(2, "b", Token::Backend));
+    shard.apply(remove_keys(2, Token::Backend));
     assert_eq!(shard.added(1, pool(EC, [2])), 0, "after a new registration");
 
     shard.apply(erase("c"));
@@ -70,19 +69,6 @@ fn an_app_may_send_a_key_that_no_message_has_used_for_ever() {
 }
 
 #[test]
-fn a_signed_prekey_does_not_come_back_however_long_it_was_in_use() {
-    let mut shard = Shard::new();
-    shard.publish(publish(1, Vec::new()));
-    for first in (0..5000).step_by(1000) {
-        let refill = PoolUpload { replace: true, ..pool(EC, first..first + 1000) };
-        shard.publish(PublishKeys { signed_prekey: None, ..publish(1, vec![refill]) });
-    }
-    shard.publish(PublishKeys { signed_prekey: Some(undated(2)), ..publish(1, Vec::new()) });
-    shard.publish(publish(1, Vec::new()));
-    assert_eq!(shard.view().unwrap().devices[0].info.signed_prekey, Some(undated(2)));
-}
-
-#[test]
 fn only_so_many_former_device_ids_keep_their_hashes() {
     let mut shard = Shard::new();
     shard.added(1, pool(EC, [0]));
@@ -98,50 +84,6 @@ fn only_so_many_former_device_ids_keep_their_hashes() {
 }
 
 #[test]
-fn a_retry_is_recognized_however_many_writes_follow_and_also_by_a_query() {
-    let mut shard = Shard::new();
-    let mut first = publish(1, vec![pool(EC, [1])]);
-    first.write.idempotency_key = "first".parse().ok();
-    let query = Query::Retry(first.write.clone());
-    assert_eq!(query::answer(&shard.state, &query).unwrap(), QueryResult::Retry(None));
-    let repeated = Outcome::Published(Published { repeated: true, ..shard.publish(first.clone()) });
-
-    shard.batch((0..2000).map(|key| remove_keys(1, &key.to_string(), Token::Backend)).collect());
-    assert_eq!(shard.apply(first.into()), repeated);
-    assert_eq!(query::answer(&shard.state, &query).unwrap(), QueryResult::Retry(Some(repeated)));
-    assert_eq!(shard.view(), None);
-}
-
-#[test]
-fn a_retried_fetch_gets_its_key_however_many_writes_came_between_fetches() {
-    for writes in 0..20 {
-        let mut shard = Shard::new();
-        shard.added(1, pool(EC, [1, 2, 3]));
-        assert_eq!(shard.fetch("alice", "a"), [1]);
-        for key in 0..writes {
-            shard.apply(remove_keys(2, &format!("removal-{key}"), Token::Backend));
-        }
-        assert_eq!(shard.fetch("alice", "b"), [2]);
-
-        shard.added(1, PoolUpload { replace: true, ..pool(EC, [4]) });
-        assert_eq!(shard.fetch("alice", "a"), [1], "after {writes} writes");
-        assert_eq!(shard.fetch("alice", "b"), [2], "after {writes} writes");
-    }
-}
-
-#[test]
-fn a_removal_that_came_before_a_restore_takes_effect_when_it_is_repeated() {
-    let mut shard = Shard::new();
-    shard.apply(remove_keys(1, "a", Token::Backend));
-    for step in [RestoreStep::Begin(None), RestoreStep::End] {
-        shard.apply(Command::Restore(Restore { backup: BackupId([1; 16]), epoch: Epoch(1), step }));
-    }
-    shard.publish(publish(1, Vec::new()));
-    shard.apply(remove_keys(1, "a", Token::Backend));
-    assert_eq!(shard.view(), None);
-}
-
-#[test]
 fn no_backend_or_token_writes_for_a_user_whose_devices_sign() {
     let mut shard = Shard::new();
     shard.register(1, 1, &[]);
@@ -150,13 +92,13 @@ fn no_backend_or_token_writes_for_a_user_whose_devices_sign() {
         PublishKeys { mode: PublishMode::ReplaceIdentity, ..publish(1, Vec::new()) }.into(),
         publish(2, Vec::new()).into(),
         import(2).into(),
-        remove_keys(1, "a", Token::Backend),
-        remove_keys(1, "b", Token::User),
-        remove_keys(1, "c", Token::Device(listed(1).device)),
+        remove_keys(1, Token::Backend),
+        remove_keys(1, Token::User),
+        remove_keys(1, Token::Device(listed(1).device)),
         Command::Erase(erase),
     ];
     assert_eq!(shard.batch(commands), vec![Outcome::Refused(Refusal::AccountSigns); 7]);
-    assert_eq!(shard.apply(remove_keys(1, "d", Token::Operator)), Outcome::DeviceRemoved);
+    assert_eq!(shard.apply(remove_keys(1, Token::Operator)), Outcome::DeviceRemoved);
 }
 
 #[test]
@@ -190,7 +132,7 @@ fn by_default_a_caller_gets_key_packages_for_thirty_groups_and_a_backend_more() 
 fn a_signed_publish_respects_the_device_list_and_does_not_mix_with_native_uploads() {
     let mut shard = Shard::new();
     let by = |device| PublishKeys {
-        signed: Some(signed(&listed(device), 5)),
+        signed: Some(signed(&listed(device))),
         ..publish(device, vec![pool(EC, [device])])
     };
     shard.publish(by(1));
@@ -201,28 +143,4 @@ fn a_signed_publish_respects_the_device_list_and_does_not_mix_with_native_upload
     shard.apply(put_list(1, &[1, 2]));
     shard.publish(by(3));
     assert_eq!(shard.fetch("alice", "a"), [1, 2, 0]);
-}
-
-#[test]
-fn a_replay_of_a_signed_publish_is_refused_also_after_a_removal_or_a_restore() {
-    let with_seq =
-        |seq| PublishKeys { signed: Some(signed(&listed(1), seq)), ..publish(1, Vec::new()) };
-    let stale = |last| Outcome::Refused(Refusal::StaleSeq { given: Seq(5), last: Seq(last) });
-    let mut shard = Shard::new();
-    shard.publish(with_seq(5));
-    assert_eq!(shard.apply(with_seq(5).into()), stale(5));
-    shard.remove(1);
-    assert_eq!(shard.apply(with_seq(5).into()), stale(5));
-    shard.publish(with_seq(6));
-
-    let mut restored = Shard::new();
-    for step in [RestoreStep::Begin(None), RestoreStep::End] {
-        restored.apply(Command::Restore(Restore {
-            backup: BackupId([1; 16]),
-            epoch: Epoch(9),
-            step,
-        }));
-    }
-    assert_eq!(restored.apply(with_seq(5).into()), stale(9));
-    restored.publish(with_seq(10));
 }

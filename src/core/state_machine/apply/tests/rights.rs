@@ -99,7 +99,7 @@ fn an_account_changes_from_tokens_to_signatures_only_without_devices_and_with_an
     shard.publish(publish(2, vec![pool(Default::default(), [1])]));
     assert_eq!(shard.apply(register(Token::AccountKeyReset, 2)), refused);
 
-    shard.apply(remove_keys(2, "a", Token::User));
+    shard.apply(remove_keys(2, Token::User));
     assert_eq!(shard.apply(register(Token::User, 2)), refused);
     assert_eq!(reused(shard.apply(register(Token::AccountKeyReset, 1))), [1]);
     assert!(matches!(shard.apply(register(Token::AccountKeyReset, 2)), Outcome::Registered(_)));

@@ -1,6 +1,9 @@
 //! A shard under test, and commands for it.
 
-use std::cell::Cell;
+use std::{
+    cell::Cell,
+    sync::atomic::{AtomicU64, Ordering},
+};
 
 use oncekey_types::{
     ByteString, CallerId, DeviceId, Epoch, IdempotencyKey, LogIndex, PreKeyKind, RegistrationId,
@@ -196,16 +199,19 @@ pub(super) fn remove(device: u32, registration: RegistrationId, seq: Option<Seq>
     })
 }
 
+/// The time of a new write, which is later than all before it and than any shard's wall clock.
+fn next_time() -> TimestampMs {
+    static NEXT: AtomicU64 = AtomicU64::new(2 * WALL_AHEAD);
+    TimestampMs(NEXT.fetch_add(10, Ordering::Relaxed))
+}
+
 /// A publish that registers its device if necessary. It always has the same identity key and signed
-/// prekey, and no idempotency key.
+/// prekey.
 pub(super) fn publish(device: u32, pools: Vec<PoolUpload>) -> PublishKeys {
     PublishKeys {
-        write: WriteId {
-            user: user(),
-            device: DeviceId(device),
-            idempotency_key: None,
-            digest: [1; 32],
-        },
+        user: user(),
+        device: DeviceId(device),
+        time: next_time(),
         mode: PublishMode::Register,
         identity_key: listed(1).identity_key,
         registration_id: None,
@@ -216,10 +222,10 @@ pub(super) fn publish(device: u32, pools: Vec<PoolUpload>) -> PublishKeys {
 }
 
 /// What `device` adds to a publish that it signs and sends with the user's token.
-pub(super) fn signed(device: &ListedDevice, seq: u64) -> SignedPublish {
+pub(super) fn signed(device: &ListedDevice) -> SignedPublish {
     let key = device.authentication_key.clone();
     let authentication = Some(AuthenticationKey { key, signature: [2; 64].into() });
-    SignedPublish { seq: Seq(seq), by: signed_by(device, Token::User), authentication }
+    SignedPublish { by: signed_by(device, Token::User), authentication }
 }
 
 impl From<PublishKeys> for Command {
@@ -229,7 +235,8 @@ impl From<PublishKeys> for Command {
 }
 
 pub(super) fn import(device: u32) -> PublishKeys {
-    PublishKeys { mode: PublishMode::Import(Epoch::FIRST), ..publish(device, Vec::new()) }
+    let mode = PublishMode::Import { epoch: Epoch::FIRST, digest: [1; 32] };
+    PublishKeys { mode, time: TimestampMs(0), ..publish(device, Vec::new()) }
 }
 
 pub(super) fn undated(id: u32) -> SignedPreKey {
@@ -249,9 +256,10 @@ pub(super) fn last_resort(kind: PreKeyKind, id: u32) -> LastResort {
     LastResort { kind, prekey: prekeys([id]).remove(0), expires: UnixSeconds(u64::MAX) }
 }
 
-pub(super) fn remove_keys(device: u32, idempotency_key: &str, by: Token) -> Command {
-    let idempotency_key = idempotency_key.parse().ok();
-    Command::RemoveKeys(RemoveKeys { user: user(), device: DeviceId(device), idempotency_key, by })
+pub(super) fn remove_keys(device: u32, token: Token) -> Command {
+    let by = Credentials { signer: None, token };
+    let device = DeviceId(device);
+    Command::RemoveKeys(RemoveKeys { user: user(), device, time: next_time(), by })
 }
 
 pub(super) fn erase(idempotency_key: &str) -> Command {

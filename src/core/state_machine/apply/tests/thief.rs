@@ -158,7 +158,7 @@ impl Theft {
             Move::Unsigned { device } => {
                 let mode = PublishMode::ReplaceIdentity;
                 self.shard.apply(PublishKeys { mode, ..publish(device, Vec::new()) }.into());
-                self.shard.apply(remove_keys(device, "theft", self.token));
+                self.shard.apply(remove_keys(device, self.token));
             }
             Move::Wait(percent) => {
                 self.shard.time += self.shard.policy.account_key_reset_wait_ms * percent / 100;

@@ -9,6 +9,7 @@ use crate::support::{
     Case, Device, Fixture, Request, World, case,
     credentials::{Issuer, Signing, params},
     device::now,
+    libsignal::now_ms,
     registration,
 };
 
@@ -104,8 +105,7 @@ async fn a_forged_signature_does_not_make_a_token_enough_for_another_device() {
     world.node.ok(phone.publish(1).bearer(&world.issuer.device_token("carol", 1))).await;
 
     let token = world.issuer.device_token("carol", 2);
-    let numbered = phone.publish(1).edit(|body| body["seq"] = 1.into());
-    let cases = [phone.count(), phone.publish(1), numbered].map(|request| {
+    let cases = [phone.count(), phone.publish(1), phone.unlink()].map(|request| {
         case("forged", request.signed(&phone).bearer(&token), "request_signature_invalid")
     });
     world.refuse_all(cases.into()).await;
@@ -406,7 +406,7 @@ async fn a_device_is_removed_by_itself_by_an_operator_or_by_a_listed_device_when
         another.register(0).edit(|body| body["device_list"] = another.first_device_list().0);
     let cases = vec![
         case("nobody", plain.clone(), "signature_missing"),
-        case("no number", plain.clone().signed(&world.bob), "seq_missing"),
+        case("no number", plain.clone().signed(&world.bob), "malformed_query"),
         case("a number used", numbered(1).signed(&world.bob), "stale_seq"),
         case("its user alone", plain.clone().bearer(&bobs), "scope_missing"),
         case("another user", plain.clone().bearer(&eve), "user_mismatch"),
@@ -443,11 +443,10 @@ async fn a_device_is_removed_by_itself_by_an_operator_or_by_a_listed_device_when
 
     world.bob.registration = None;
     world.bob.next_prekey = 90;
-    for remove in [plain.bearer(&world.issuer.erase_token()), numbered(500).signed(&world.bob)] {
-        let again = world.bob.register(1).signed(&world.bob).bearer(&bobs);
-        world.node.ok(again).await;
-        world.node.ok(remove).await;
-    }
+    world.node.ok(world.bob.register(1).signed(&world.bob).bearer(&bobs)).await;
+    world.node.ok(world.bob.unlink().bearer(&world.issuer.erase_token())).await;
+    world.node.ok(world.bob.register(1).signed(&world.bob).bearer(&bobs)).await;
+    world.node.ok(numbered(500).signed(&world.bob)).await;
 }
 
 /// Anyone who saw the request can send it again while its signature is valid.
@@ -484,7 +483,7 @@ async fn in_a_restored_cluster_the_first_device_list_takes_the_same_signature() 
     let issuer = Issuer::new();
     let node = Fixture::start_with(|config| config.auth = issuer.auth()).await;
     let backup = BackupId([7; 16]);
-    let epoch = Epoch(1_800_000_000_000);
+    let epoch = Epoch(now_ms());
     let begin = json!({"backup": backup, "epoch": epoch});
     for request in [
         Request::json("POST", path::RESTORE, &begin),
@@ -561,7 +560,6 @@ async fn a_token_stolen_once_does_not_take_over_an_account() {
     assert_eq!((reply.status, reply.problem_code().as_str()), (401, "token_missing"), "{reply:?}");
 
     // An operator removes the thief's device, and Bob's is the oldest again.
-    let remove = Request::new("DELETE", thief.path(""));
-    assert_eq!(world.node.ask_admin(remove).await.status, 204);
+    assert_eq!(world.node.ask_admin(thief.unlink()).await.status, 204);
     world.node.ok(new.put_first_device_list().signed(&new).bearer(&bobs)).await;
 }

@@ -72,7 +72,7 @@ async fn no_export_changes_a_device_that_is_there_or_brings_back_one_that_is_gon
     assert_eq!(refusal(&node, &newer).await, "import_conflict /device");
     assert_eq!(count(&node, &bob).await, 2);
 
-    node.ok(Request::new("DELETE", bob.path(""))).await;
+    node.ok(bob.unlink()).await;
     for line in [first, newer] {
         assert_eq!(refusal(&node, &line).await, "import_conflict /device");
     }

@@ -5,7 +5,9 @@ use oncekey_raft::environment::Disks;
 use oncekey_types::{ByteString, limits};
 use serde_json::{Value, json};
 
-use crate::support::{Device, Fixture, Request, World, case, credentials::BACKEND_KEY, until};
+use crate::support::{
+    Device, Fixture, Request, World, case, credentials::BACKEND_KEY, libsignal::now_ms, until,
+};
 
 /// The code and the pointer with which a request is refused.
 async fn refusal(node: &Fixture, request: Request) -> String {
@@ -53,7 +55,7 @@ async fn one_request_takes_all_that_an_app_of_signal_sends() {
         {"kind": "x25519", "count": 100, "low_watermark": 50},
         {"kind": "ml-kem-1024", "count": 100, "low_watermark": 50, "last_resort": 201},
     ]);
-    assert_eq!(published, json!({"added": 200, "skipped": 0, "pools": pools}));
+    assert_eq!(published, json!({"added": 200, "skipped": 0, "superseded": [], "pools": pools}));
 
     let counts = node.ok(carol.count().bearer(&token)).await.json();
     assert_eq!(counts["pools"], pools);
@@ -122,52 +124,93 @@ async fn an_overlapping_refill_adds_only_the_new_keys() {
 }
 
 #[tokio::test]
-async fn a_retry_may_be_encoded_differently_but_must_have_the_same_content() {
+async fn a_request_may_be_encoded_as_go_does_it() {
     let node = Fixture::start().await;
-    let mut bob = Device::new("bob", 1);
-    let request = bob.publish(1);
-    let first = node.ok(request.clone()).await;
-
-    let as_from_go = request.clone().edit(|body| {
+    let request = Device::new("bob", 1).publish(1).edit(|body| {
         let signature = &mut body["signed_prekey"]["signature"];
         *signature = STANDARD.encode(bytes(signature)).into();
         body["replace_identity_key"] = Value::Null;
         body["pools"][0]["last_resort"] = Value::Null;
         body["pools"][0]["one_time_prekeys"][0]["signature"] = Value::Null;
     });
-    assert_eq!(node.ok(as_from_go).await.body, first.body);
-    let other = request.edit(|body| body["pools"] = Value::Null);
-    assert_eq!(refusal(&node, other).await, "idempotency_key_reused -");
+    assert_eq!(added_and_skipped(&node, request).await, [1, 0]);
+}
+
+fn at(time: u64, publish: Request) -> Request {
+    publish.edit(|body| body["time"] = time.into())
 }
 
 #[tokio::test]
-async fn late_retries_succeed_and_undo_neither_a_new_identity_nor_a_removal() {
+async fn writes_from_a_retry_queue_undo_neither_a_reinstall_nor_a_removal_nor_an_erasure() {
     let node = Fixture::start().await;
+    let queued_at = now_ms() - 3_600_000;
+    let replacing =
+        |publish: Request| publish.edit(|body| body["replace_identity_key"] = true.into());
     let mut bob = Device::new("bob", 1);
-    let register = bob.publish(1);
-    let refill = bob.publish(1).edit(|body| body["identity_key"] = Value::Null);
-    let removal = bob.unlink();
-    let writes = [removal, register, refill];
-    let send_all = async || {
-        for write in &writes {
-            node.ok(write.clone()).await;
-        }
-    };
-    send_all().await;
+    let refill = at(queued_at, replacing(bob.publish(1)));
+    let removal = bob.unlink_at(queued_at);
+    node.ok(at(queued_at - 1, bob.publish(1))).await;
 
     let reinstall = reinstalled(&bob).publish(5);
     assert_eq!(refusal(&node, reinstall.clone()).await, "identity_key_changed /identity_key");
-    node.ok(reinstall.edit(|body| body["replace_identity_key"] = true.into())).await;
-    let before = count(&node, &bob).await;
-    assert_eq!(before["pools"][0]["count"], 5);
-    send_all().await;
-    assert_eq!(count(&node, &bob).await, before);
+    node.ok(replacing(reinstall)).await;
+    let cases = vec![
+        case("a refill", refill.clone(), "stale_write"),
+        case("a removal", removal, "stale_write"),
+    ];
+    node.refuse_all(cases, async || count(&node, &bob).await).await;
 
-    for removal in [bob.unlink(), Request::new("DELETE", bob.user_path())] {
-        node.ok(removal).await;
-        send_all().await;
+    for end in [bob.unlink(), Request::new("DELETE", bob.user_path())] {
+        node.ok(end).await;
+        assert_eq!(refusal(&node, refill.clone()).await, "stale_write -");
         assert_eq!(refusal(&node, bob.count()).await, "unknown_device -");
     }
+}
+
+#[tokio::test]
+async fn a_late_publish_says_what_a_later_one_has_superseded_and_adds_the_rest() {
+    let node = Fixture::start().await;
+    let now = now_ms();
+    let mut bob = Device::new("bob", 1);
+    let early = bob.signal_keys(1, 1);
+    let mut keys = bob.signal_keys(1, 1);
+    keys["pools"][1]["replace"] = true.into();
+    node.ok(at(now, bob.publish_body(&keys))).await;
+
+    let reply = node.ok(at(now - 5000, bob.publish_body(&early))).await.json();
+    let pointers = ["/signed_prekey", "/pools/1/last_resort", "/pools/1/one_time_prekeys"];
+    assert_eq!(reply["superseded"], json!(pointers.map(|at| json!({"pointer": at, "time": now}))));
+    assert_eq!(reply["added"], 1);
+
+    // A restored phone has the early keys again.
+    node.ok(at(now + 1, bob.publish_body(&early))).await;
+    assert_eq!(count(&node, &bob).await["signed_prekey"], early["signed_prekey"]["id"]);
+}
+
+#[tokio::test]
+async fn a_wrong_clock_or_unit_is_named_and_holds_up_no_later_write() {
+    let node = Fixture::start().await;
+    let now = now_ms();
+    let mut bob = Device::new("bob", 1);
+    for (time, advice) in [
+        (now / 1000, "in seconds"),
+        (now * 1000, "in microseconds"),
+        (now + 3_600_000, "check your clock"),
+        (now - 30 * 86_400_000, "check your clock"),
+    ] {
+        for write in [at(time, bob.publish(1)), bob.unlink_at(time)] {
+            let reply = node.send(write).await;
+            assert_eq!(reply.problem_code(), "clock_skew");
+            assert!(reply.body.contains(advice), "{reply:?}");
+            assert!(reply.json()["time"].as_u64().unwrap() >= now);
+        }
+    }
+
+    let without_time =
+        bob.publish(1).edit(|body| drop(body.as_object_mut().unwrap().remove("time")));
+    assert_eq!(node.send(without_time).await.problem_code(), "invalid_body");
+    assert_eq!(refusal(&node, Request::new("DELETE", bob.path(""))).await, "malformed_query -");
+    assert_eq!(added_and_skipped(&node, bob.publish(1)).await, [1, 0]);
 }
 
 #[tokio::test]
@@ -214,8 +257,6 @@ async fn a_key_that_would_make_a_sender_fail_is_pointed_out_and_nothing_is_store
     let good = bob.publish_body(&keys);
     let too_long = good.clone().body(" ".repeat(limits::PUBLISH_MAX_BYTES + 1));
     assert_eq!(refusal(&node, too_long).await, "body_too_large -");
-    let without_key = good.clone().without("Idempotency-Key");
-    assert_eq!(refusal(&node, without_key).await, "idempotency_key_missing -");
     assert_eq!(refusal(&node, bob.count()).await, "unknown_device -");
     assert_eq!(added_and_skipped(&node, good).await, [4, 0]);
 }
@@ -244,7 +285,7 @@ async fn only_its_own_signature_writes_for_a_device_that_has_signed_its_first_pu
     let mut carol = Device::new("carol", 1);
     let native: Value = serde_json::from_slice(&carol.register(0).body).unwrap();
     let mut keys = carol.largest_key_packages();
-    for field in ["seq", "authentication_key", "authentication_signature"] {
+    for field in ["authentication_key", "authentication_signature"] {
         keys[field] = native[field].clone();
     }
     let first = carol.publish_body(&keys);
@@ -255,44 +296,42 @@ async fn only_its_own_signature_writes_for_a_device_that_has_signed_its_first_pu
         .edit(|body| body["authentication_signature"] = json!(ByteString::from([1; 64])));
     let forged = forged.signed(&carol).bearer(&token);
     assert_eq!(refusal(&node, forged).await, "invalid_signature /authentication_signature");
-    node.ok(first.signed(&carol).bearer(&token)).await;
+    node.ok(first.clone().signed(&carol).bearer(&token)).await;
 
     let more = carol.largest_key_packages();
-    let refill = carol.publish_body(&json!({"seq": 2, "pools": more["pools"]})).signed(&carol);
-    for _ in 0..2 {
-        assert_eq!(added_and_skipped(&node, refill.clone()).await, [2, 0]);
-    }
+    let refill = carol.publish_body(&json!({"pools": more["pools"]})).signed(&carol);
+    assert_eq!(added_and_skipped(&node, refill.clone()).await, [2, 0]);
+    assert_eq!(added_and_skipped(&node, refill).await, [0, 2]);
 
     let mut thief = reinstalled(&carol);
     let native: Value = serde_json::from_slice(&thief.register(0).body).unwrap();
     let mut takeover = thief.largest_key_packages();
     takeover["replace_identity_key"] = true.into();
     let unsigned = thief.publish_body(&takeover);
-    takeover["seq"] = 9.into();
     for field in ["authentication_key", "authentication_signature"] {
         takeover[field] = native[field].clone();
     }
     let signed = thief.publish_body(&takeover).signed(&thief).bearer(&token);
     let cases = vec![
-        case("a replay", refill.header("Idempotency-Key", "other"), "stale_seq"),
-        case("no seq", carol.publish_body(&more).signed(&carol), "invalid_body"),
+        case("a seq", Request::new("DELETE", carol.path("?seq=3")).signed(&carol), "invalid_body"),
         case("a token", unsigned.clone().bearer(&token), "signature_missing"),
         case("a backend", unsigned.bearer(BACKEND_KEY), "signature_missing"),
         case("a removal", carol.unlink().bearer(BACKEND_KEY), "signature_missing"),
         case("another key", signed, "request_signature_invalid"),
     ];
     node.refuse_all(cases, async || node.ok(carol.count().signed(&carol)).await.body).await;
-    node.ok(Request::new("DELETE", carol.path("?seq=3")).signed(&carol)).await;
+
+    node.ok(carol.unlink().signed(&carol)).await;
+    assert_eq!(refusal(&node, first.signed(&carol).bearer(&token)).await, "stale_write -");
 }
 
 #[tokio::test]
-async fn a_full_disk_refuses_new_keys_but_not_a_rotation_a_retry_or_a_removal() {
+async fn a_full_disk_refuses_new_keys_but_not_a_rotation_or_a_removal() {
     let disks = Disks::Simulated(Default::default());
     let node = Fixture::start_with(|config| config.node.environment.disks = disks.clone()).await;
     let Disks::Simulated(disks) = disks else { unreachable!() };
     let mut bob = Device::new("bob", 1);
-    let register = bob.publish(1);
-    node.ok(register.clone()).await;
+    node.ok(bob.publish(1)).await;
     disks.set_size(0);
     until(async || node.send(Device::new("carol", 1).publish(1)).await.status == 507).await;
 
@@ -316,6 +355,5 @@ async fn a_full_disk_refuses_new_keys_but_not_a_rotation_a_retry_or_a_removal() 
         assert_eq!(counts["signed_prekey"], rotation["signed_prekey"]["id"]);
         assert_eq!(counts["pools"][1]["last_resort"], rotation["pools"][1]["last_resort"]["id"]);
     }
-    node.ok(register).await;
     node.ok(bob.unlink()).await;
 }

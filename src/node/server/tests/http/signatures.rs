@@ -12,7 +12,7 @@ use oncekey_x3dh::keys::{
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha512};
 
-use crate::support::{Fixture, Request, World, case, device::now};
+use crate::support::{Fixture, Request, World, case, device::now, libsignal::now_ms};
 
 /// How a signature differs from an honest one. Each of them still satisfies `8·S·B = 8·R + 8·h·A`.
 #[derive(Clone, Copy, Debug)]
@@ -166,8 +166,8 @@ impl Device {
     }
 
     fn publish_pool(&self, pool: &Value) -> Request {
-        let body = json!({"identity_key": self.identity_key(), "pools": [pool]});
-        self.request("POST", "devices/1/keys", &body).header("Idempotency-Key", "first")
+        let body = json!({"time": now_ms(), "identity_key": self.identity_key(), "pools": [pool]});
+        self.request("POST", "devices/1/keys", &body)
     }
 
     fn register(&mut self) -> Request {

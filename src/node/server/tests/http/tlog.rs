@@ -18,7 +18,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use crate::support::{Device, Fixture, LONG, Request, until};
+use crate::support::{Device, Fixture, LONG, Request, libsignal::now_ms, until};
 
 /// A log whose only witness is down, so its entries are served but never published.
 pub(crate) fn with_log(config: &mut Config) {
@@ -35,7 +35,7 @@ pub(crate) fn with_log(config: &mut Config) {
 async fn after_a_restore_the_new_log_is_served_only_under_the_urls_of_its_epoch() {
     let node = Fixture::start_with(with_log).await;
     let backup = BackupId([7; 16]);
-    let epoch = Epoch(1_800_000_000_000);
+    let epoch = Epoch(now_ms());
     let file = async |epoch, name| {
         node.send(Request::get(format!("{}/{name}", path::tlog("", epoch)))).await
     };
@@ -67,9 +67,18 @@ async fn the_epoch_of_a_restore_can_be_asked_for_and_an_unsigned_restore_cannot_
     let begin = async |body| node.ask_admin(Request::json("POST", path::RESTORE, &body)).await;
     let inquiry = json!({"backup": backup, "epoch": 0});
     assert_eq!(begin(inquiry.clone()).await.json()["epoch"], 0);
-    assert_eq!(begin(json!({"backup": backup, "epoch": 9})).await.status, 200);
-    assert_eq!(begin(inquiry).await.json()["epoch"], 9);
-    let signed = begin(json!({"backup": backup, "epoch": 9, "signature": "A".repeat(86)})).await;
+
+    // The operator's clock must be right.
+    let epoch = now_ms();
+    for wrong in [epoch - 3_600_000, epoch + 3_600_000] {
+        let reply = begin(json!({"backup": backup, "epoch": wrong})).await;
+        assert_eq!(reply.problem_code(), "clock_skew");
+    }
+
+    assert_eq!(begin(json!({"backup": backup, "epoch": epoch})).await.status, 200);
+    assert_eq!(begin(inquiry).await.json()["epoch"], epoch);
+    let signed =
+        begin(json!({"backup": backup, "epoch": epoch, "signature": "A".repeat(86)})).await;
     assert!(signed.body.contains("restored without the operator's signature"), "{signed:?}");
 }
 

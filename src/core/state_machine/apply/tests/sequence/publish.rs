@@ -1,14 +1,15 @@
 //! Random histories of the four calls (publish, count, fetch and remove), with imports, erasures,
-//! late retries, snapshots, splits and restores. Everything must agree with the model.
+//! snapshots, splits and restores. The callers' clocks differ, and retries and first attempts arrive
+//! late. Everything must agree with the model.
 
 use std::collections::BTreeSet;
 
-use oncekey_types::{OneTimePreKeyId, SignalRegistrationId, UserHash};
+use oncekey_types::{OneTimePreKeyId, SignalRegistrationId};
 use proptest::{bool::weighted, sample::subsequence};
 
 use super::{
     super::{
-        model::publish::{PublishingUser, Reply},
+        model::publish::{PublishingUser, Reply, Summary},
         shard::{MLS, last_resort, listed, prekeys, publish, signed, undated, user},
     },
     *,
@@ -34,24 +35,32 @@ enum Step {
 
 #[derive(Clone, Debug)]
 enum Call {
-    Publish(Publish),
-    Remove {
-        device: u32,
-        key: u8,
-        by: Token,
+    Write {
+        write: Write,
+        /// How far the caller's clock is ahead.
+        skew_ms: i64,
+        /// Whether the first attempt is held back, so that only a `Late` call delivers it.
+        is_delayed: bool,
     },
     Fetch(Vec<PreKeyKind>),
     Erase,
-    /// An earlier write arrives again.
-    Retry {
+    /// An earlier write arrives, for the first time or again.
+    Late {
         back: usize,
     },
 }
 
 #[derive(Clone, Debug)]
+enum Write {
+    Publish(Publish),
+    Remove { device: u32, token: Token },
+}
+
+#[derive(Clone, Debug)]
 struct Publish {
     device: u32,
-    key: u8,
+    /// Whether it signs if the user has no device.
+    signs_first: bool,
     mode: PublishMode,
     has_other_identity: bool,
     registration_id: Option<u32>,
@@ -92,22 +101,22 @@ fn call() -> impl Strategy<Value = Call> {
         .prop_map(|(replace, keys, last_resort)| Pool { replace, keys, last_resort });
     let mode = prop_oneof![
         2 => Just(PublishMode::Update), 4 => Just(PublishMode::Register),
-        2 => Just(PublishMode::ReplaceIdentity), 1 => Just(PublishMode::Import(Epoch::FIRST)),
+        2 => Just(PublishMode::ReplaceIdentity), 1 => Just(PublishMode::Import { epoch: Epoch::FIRST, digest: [0; 32] }),
     ];
-    let write = || (1..=DEVICES, 0..40u8);
     let pools = vec(option::of(pool), KINDS.len());
     let sender = prop_oneof![
         8 => Just(Sender::Usual), 2 => Just(Sender::OtherAuthentication), 1 => Just(Sender::WrongKey),
         3 => Just(Sender::NextKey), 1 => Just(Sender::WithoutKey), 1 => Just(Sender::WithoutToken),
     ];
     let installation = (mode, weighted(0.15), option::weighted(0.2, 1..3u32));
-    let publish = (write(), installation, option::weighted(0.7, key()), pools, sender);
     let publish =
-        publish.prop_map(|((device, key), installation, signed_prekey, pools, sender)| {
+        ((1..=DEVICES, weighted(0.33)), installation, option::weighted(0.7, key()), pools, sender);
+    let publish =
+        publish.prop_map(|((device, signs_first), installation, signed_prekey, pools, sender)| {
             let (mode, has_other_identity, registration_id) = installation;
             Publish {
                 device,
-                key,
+                signs_first,
                 mode,
                 has_other_identity,
                 registration_id,
@@ -118,12 +127,18 @@ fn call() -> impl Strategy<Value = Call> {
         });
     let of_device = (1..=DEVICES).prop_map(|id| Token::Device(DeviceId(id)));
     let by = prop_oneof![Just(Token::Backend), Just(Token::Operator), of_device];
+    let write = prop_oneof![
+        5 => publish.prop_map(Write::Publish),
+        1 => (1..=DEVICES, by).prop_map(|(device, token)| Write::Remove { device, token }),
+    ];
+    // Writes in one batch often have the same time.
+    let skew_ms = prop_oneof![Just(0), -3000..3000i64];
     prop_oneof![
-        20 => publish.prop_map(Call::Publish),
-        4 => (write(), by).prop_map(|((device, key), by)| Call::Remove { device, key, by }),
+        24 => (write, skew_ms, weighted(0.2))
+            .prop_map(|(write, skew_ms, is_delayed)| Call::Write { write, skew_ms, is_delayed }),
         10 => subsequence(KINDS.to_vec(), 1..=3).prop_map(Call::Fetch),
         1 => Just(Call::Erase),
-        8 => (0..15usize).prop_map(|back| Call::Retry { back }),
+        8 => (0..15usize).prop_map(|back| Call::Late { back }),
     ]
 }
 
@@ -163,7 +178,7 @@ impl Run {
             expected: Expected::default(),
             backup: None,
             epoch: Epoch::FIRST,
-            time: 1,
+            time: 1_000_000,
             writes: Vec::new(),
             keys_made: 0,
             calls_made: 0,
@@ -191,20 +206,24 @@ impl Run {
     }
 
     fn batch(&mut self, calls: &[Call]) {
-        // A receipt counts until it is deleted, and an empty batch deletes all that have expired.
-        self.serve(Vec::new());
         let commands: Vec<_> = calls.iter().filter_map(|call| self.command(call)).collect();
         for (command, outcome) in commands.iter().zip(self.serve(commands.clone())) {
             let Some(outcome) = outcome else { continue };
             let model = &mut self.expected.user;
-            model.receipts.retain(|_, receipt| receipt.due > self.time);
             let expected = match command.epoch().filter(|given| *given != self.epoch) {
                 Some(given) => Err(Refusal::EpochMismatch { given, current: self.epoch }),
-                None => model.apply(command, self.time + SPLIT_RETRY_WINDOW_MS, &BOUNDS),
+                None => model.apply(command, TimestampMs(self.time), &BOUNDS),
             };
 
-            if let Outcome::Published(Published { repeated: true, .. }) = outcome {
-                self.seen.insert(format!("a retry with {} shards", self.cluster.len()));
+            match &outcome {
+                Outcome::Published(published) => {
+                    self.seen
+                        .extend(published.superseded.iter().map(|late| format!("{:?}", late.part)));
+                }
+                Outcome::Refused(Refusal::StaleWrite { event, .. }) => {
+                    self.seen.insert(format!("{event:?} with {} shards", self.cluster.len()));
+                }
+                _ => {}
             }
             let reply = reply(outcome);
             if let Ok(Reply::Fetched(bundles)) = &reply {
@@ -230,23 +249,17 @@ impl Run {
     }
 
     fn advance_split(&mut self, part_bytes: usize) {
-        let adoption = self.cluster.advance(self.time, 1, part_bytes);
-        if let Some(Adoption { range, exported, adopted, .. }) = adoption
-            && range.contains(UserHash::of(&user()))
-        {
-            let receipts = &mut self.expected.user.receipts;
-            receipts.retain(|_, receipt| receipt.due > exported);
-            receipts.values_mut().for_each(|receipt| receipt.due = adopted + SPLIT_RETRY_WINDOW_MS);
-        }
+        self.cluster.advance(self.time, 1, part_bytes);
     }
 
     fn restore(&mut self) {
         let Some((records, expected)) = &self.backup else { return };
-        self.epoch.0 += 1_000_000_000;
+        self.time += 1000;
+        self.epoch = Epoch(self.time);
         self.cluster.restore(records, self.epoch, &[]);
         self.expected = expected.clone();
         self.expected.user.epoch = self.epoch;
-        self.expected.user.receipts.clear();
+        self.expected.user.endings.clear();
         for device in &mut self.expected.user.devices {
             device.pools.values_mut().for_each(Vec::clear);
         }
@@ -267,7 +280,7 @@ impl Run {
         assert_eq!(counted.sum::<i64>(), devices.len() as i64);
     }
 
-    /// Erases the user, which must leave neither the name nor, after the retry window, a receipt.
+    /// Erases the user, which must leave no record with the name.
     fn end(&mut self) {
         while self.cluster.is_splitting() {
             self.advance_split(PART_BYTES);
@@ -277,8 +290,9 @@ impl Run {
         for state in self.cluster.states() {
             let kinds: Vec<_> =
                 state.records().filter_map(|(key, _)| crate::Kind::of(key)).collect();
+            let left = [crate::Kind::Erased, crate::Kind::Tombstones];
             assert!(
-                kinds.iter().all(|kind| !kind.is_of_user() || *kind == crate::Kind::Erased),
+                kinds.iter().all(|kind| !kind.is_of_user() || left.contains(kind)),
                 "{kinds:?}"
             );
         }
@@ -288,7 +302,7 @@ impl Run {
         self.calls_made += 1;
         let unique = self.calls_made.to_string();
         let write = match *call {
-            Call::Retry { back } => return self.writes.iter().nth_back(back).cloned(),
+            Call::Late { back } => return self.writes.iter().nth_back(back).cloned(),
             Call::Fetch(ref kinds) => {
                 return Some(Command::Fetch(Fetch {
                     user: user(),
@@ -301,23 +315,32 @@ impl Run {
                 }));
             }
             Call::Erase => erase_user(user(), &unique),
-            Call::Publish(ref call) => self.publish(call).into(),
-            Call::Remove { device, key, by } => Command::RemoveKeys(RemoveKeys {
-                user: user(),
-                device: DeviceId(device),
-                idempotency_key: key.to_string().parse().ok(),
-                by,
-            }),
+            Call::Write { ref write, skew_ms, .. } => {
+                self.write(write, TimestampMs(self.time.saturating_add_signed(skew_ms)))
+            }
         };
+
         self.writes.push(write.clone());
-        Some(write)
+        let is_delayed = matches!(call, Call::Write { is_delayed: true, .. });
+        (!is_delayed).then_some(write)
     }
 
-    fn publish(&mut self, call: &Publish) -> PublishKeys {
-        let mut command = PublishKeys { mode: call.mode, ..publish(call.device, Vec::new()) };
-        command.write.digest[..4].copy_from_slice(&self.calls_made.to_be_bytes());
-        if !matches!(call.mode, PublishMode::Import(_)) {
-            command.write.idempotency_key = call.key.to_string().parse().ok();
+    fn write(&mut self, write: &Write, time: TimestampMs) -> Command {
+        match *write {
+            Write::Publish(ref call) => self.publish(call, time).into(),
+            Write::Remove { device, token } => {
+                let by = Credentials { signer: None, token };
+                Command::RemoveKeys(RemoveKeys { user: user(), device: DeviceId(device), time, by })
+            }
+        }
+    }
+
+    fn publish(&mut self, call: &Publish, time: TimestampMs) -> PublishKeys {
+        let mut command = PublishKeys { mode: call.mode, time, ..publish(call.device, Vec::new()) };
+        if let PublishMode::Import { digest, .. } = &mut command.mode {
+            digest[..4].copy_from_slice(&self.calls_made.to_be_bytes());
+            command.time = TimestampMs(0);
+        } else {
             command.signed = self.signed(call);
         }
         let owner = self.expected.user.erasures.len() as u8;
@@ -345,7 +368,7 @@ impl Run {
     fn signed(&self, call: &Publish) -> Option<SignedPublish> {
         let devices = &self.expected.user.devices;
         let has_key = devices.first().map(|device| !device.authentication_key.0.is_empty());
-        let signs = has_key.unwrap_or(call.key.is_multiple_of(3));
+        let signs = has_key.unwrap_or(call.signs_first);
         if signs == (call.sender == Sender::OtherAuthentication) {
             return None;
         }
@@ -354,7 +377,7 @@ impl Run {
         if let Some(stored) = devices.iter().find(|stored| signs && stored.id == keys.device) {
             keys.authentication_key = stored.authentication_key.clone();
         }
-        let mut signed = signed(&keys, self.epoch.0 + u64::from(self.calls_made));
+        let mut signed = signed(&keys);
         match call.sender {
             Sender::Usual | Sender::OtherAuthentication => {}
             Sender::WrongKey => signed.by.signer.as_mut()?.key.0.push(1),
@@ -385,8 +408,8 @@ fn reply(outcome: Outcome) -> Result<Reply, Refusal> {
         (bundle.device, (bundle.info, keys.collect()))
     };
     match outcome {
-        Outcome::Published(Published { added, skipped, pools, .. }) => {
-            Ok(Reply::Published { added, skipped, counts: counts(&pools) })
+        Outcome::Published(Published { added, skipped, superseded, pools, .. }) => {
+            Ok(Reply::Published(Summary { added, skipped, superseded, counts: counts(&pools) }))
         }
         Outcome::Fetched(fetched) => {
             Ok(Reply::Fetched(fetched.bundles.into_iter().map(keys_of).collect()))
@@ -398,13 +421,14 @@ fn reply(outcome: Outcome) -> Result<Reply, Refusal> {
 
 /// Every run must produce each of these.
 const EXPECTED: &str = "\
-    UnknownUser, UnknownDevice, TooManyDevices, PoolFull, KeysReused, IdentityKeyChanged, \
-    IncompleteInstallation, IdempotencyKeyReused, RemovalNotAllowed, KeyOfErasedUser, EpochMismatch, \
-    ImportOfExistingDevice, ImportOfFormerDevice, ImportOfErasedUser, a retry with 3 shards, \
-    AccountSigns, AccountUsesTokens, SignerMismatch, TokenRequired, StaleSeq";
+    UnknownUser, UnknownDevice, TooManyDevices, PoolFull, OneTimePreKeyReused, IdOfLastResort, IdentityKeyChanged, \
+    IncompleteInstallation, RemovalNotAllowed, KeyOfErasedUser, EpochMismatch, \
+    ImportOfExistingDevice, ImportOfFormerDevice, ImportOfErasedUser, \
+    AccountSigns, AccountUsesTokens, SignerMismatch, TokenRequired, Restore with, Installation with, \
+    Removal with 3 shards, SignedPreKey, LastResort, OneTimePreKeys, OneTimePreKey {";
 
 #[test]
-fn prop_the_four_calls_follow_the_model_through_retries_splits_and_restores() {
+fn prop_the_four_calls_follow_the_model_through_late_writes_splits_and_restores() {
     let config = ProptestConfig::with_cases(40);
     let mut seeded = TestRunner::new(config.clone());
     let missing = RefCell::new(Vec::from_iter(EXPECTED.split(", ")));

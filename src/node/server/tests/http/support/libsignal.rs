@@ -1,5 +1,7 @@
 //! The keys and requests of a device that uses libsignal.
 
+use std::time::UNIX_EPOCH;
+
 use curve25519_dalek::edwards::CompressedEdwardsY;
 use oncekey_types::ByteString;
 use rand::RngExt as _;
@@ -15,18 +17,22 @@ impl Device {
         self.publish_body(&body)
     }
 
-    /// Publishes `body` under a new idempotency key.
+    /// Publishes `body` with the current time.
     pub(crate) fn publish_body(&self, body: &Value) -> Request {
-        with_new_key(Request::json("POST", self.path("/keys"), body))
+        Request::json("POST", self.path("/keys"), body).edit(|body| body["time"] = now_ms().into())
     }
 
     pub(crate) fn count(&self) -> Request {
         Request::get(self.path("/keys"))
     }
 
-    /// Removes the device without a signature.
+    /// Removes the device with the current time.
     pub(crate) fn unlink(&self) -> Request {
-        with_new_key(Request::new("DELETE", self.path("")))
+        self.unlink_at(now_ms())
+    }
+
+    pub(crate) fn unlink_at(&self, time: u64) -> Request {
+        Request::new("DELETE", self.path(&format!("?time={time}")))
     }
 
     /// All that an app publishes at once. Kyber prekeys come with a last-resort one.
@@ -80,6 +86,6 @@ impl Device {
     }
 }
 
-fn with_new_key(request: Request) -> Request {
-    request.header("Idempotency-Key", &rand::random::<u64>().to_string())
+pub(crate) fn now_ms() -> u64 {
+    UNIX_EPOCH.elapsed().unwrap().as_millis().try_into().unwrap()
 }

@@ -3,7 +3,7 @@
 pub(crate) mod credentials;
 pub(crate) mod device;
 pub(crate) mod http;
-mod libsignal;
+pub(crate) mod libsignal;
 
 use std::{net::SocketAddr, time::Duration};
 

@@ -1,0 +1,362 @@
+//! Writes that arrive late or cross. `sequence/publish.rs` has them in random histories.
+
+use oncekey_types::{
+    BackupId, DeviceId, Epoch, OneTimePreKeyId, PreKeyKind, SignalRegistrationId, TimestampMs,
+    UnixSeconds, limits::REMOVED_DEVICES_MAX,
+};
+
+use super::shard::*;
+use crate::{
+    command::*,
+    outcome::{LaterEvent, Outcome, PublishPart, Refusal, Superseded},
+};
+
+const EC: PreKeyKind = PreKeyKind::X25519;
+
+/// So many milliseconds after the wall clock of a new shard.
+fn time(offset: u64) -> TimestampMs {
+    TimestampMs(WALL_AHEAD + 1_000 + offset)
+}
+
+/// A publish for device 1 with its identity key and the signed prekey 1.
+fn at(offset: u64, pools: Vec<PoolUpload>) -> PublishKeys {
+    PublishKeys { time: time(offset), ..publish(1, pools) }
+}
+
+/// A publish with nothing but one-time prekeys.
+fn refill_at(offset: u64, ids: impl IntoIterator<Item = u32>) -> PublishKeys {
+    PublishKeys {
+        mode: PublishMode::Update,
+        signed_prekey: None,
+        ..at(offset, vec![pool(EC, ids)])
+    }
+}
+
+fn replacement_at(offset: u64, upload: PoolUpload) -> PublishKeys {
+    at(offset, vec![PoolUpload { replace: true, ..upload }])
+}
+
+fn rotation_at(offset: u64, id: u32) -> PublishKeys {
+    let last_resort = Some(last_resort(MLS, 100 + id));
+    let pools = vec![PoolUpload { last_resort, ..pool(MLS, []) }];
+    PublishKeys { signed_prekey: Some(undated(id)), ..at(offset, pools) }
+}
+
+fn installation_at(offset: u64, registration_id: u32, pools: Vec<PoolUpload>) -> PublishKeys {
+    PublishKeys {
+        registration_id: Some(SignalRegistrationId(registration_id)),
+        ..at(offset, pools)
+    }
+}
+
+fn removal_at(offset: u64, device: u32) -> Command {
+    let by = Credentials { signer: None, token: Token::Backend };
+    Command::RemoveKeys(RemoveKeys {
+        user: user(),
+        device: DeviceId(device),
+        time: time(offset),
+        by,
+    })
+}
+
+impl Shard {
+    /// The event for which `write` is refused.
+    #[track_caller]
+    fn too_late(&mut self, write: impl Into<Command>) -> LaterEvent {
+        match self.apply(write.into()) {
+            Outcome::Refused(Refusal::StaleWrite { event, .. }) => event,
+            other => panic!("not refused as late: {other:?}"),
+        }
+    }
+
+    /// The ids of the signed and the last-resort prekey of the first device.
+    fn reusable_ids(&self) -> [u32; 2] {
+        let info = self.view().unwrap().devices.remove(0).info;
+        [info.signed_prekey.unwrap().id.0, info.last_resort[0].prekey.id.0]
+    }
+
+    /// Fetches all one-time prekeys of this `kind`, and returns their ids in ascending order.
+    fn drain(&mut self, kind: PreKeyKind) -> Vec<u32> {
+        let mut ids = Vec::new();
+        loop {
+            let idempotency_key = self.index.to_string();
+            match issued(&self.apply(fetch_kinds(&idempotency_key, &[kind])))[0] {
+                0 => break,
+                id => ids.push(id),
+            }
+        }
+        ids.sort_unstable();
+        ids
+    }
+}
+
+#[test]
+fn no_earlier_publish_brings_back_a_removed_device_even_if_it_never_registered() {
+    for has_registered in [true, false] {
+        let mut shard = Shard::new();
+        if has_registered {
+            shard.publish(at(1, Vec::new()));
+        }
+        assert_eq!(shard.apply(removal_at(10, 1)), Outcome::DeviceRemoved);
+
+        assert_eq!(shard.too_late(at(9, vec![pool(EC, [1])])), LaterEvent::Removal);
+        assert_eq!(shard.view(), None);
+        shard.publish(at(11, Vec::new()));
+    }
+}
+
+#[test]
+fn a_late_removal_spares_a_device_that_has_registered_since_but_not_one_that_has_refilled() {
+    let mut shard = Shard::new();
+    shard.publish(at(1, Vec::new()));
+    shard.publish(at(10, Vec::new()));
+    assert_eq!(shard.too_late(removal_at(9, 1)), LaterEvent::Installation);
+
+    shard.publish(refill_at(30, [1]));
+    assert_eq!(shard.apply(removal_at(20, 1)), Outcome::DeviceRemoved);
+    assert_eq!(shard.view(), None);
+    shard.publish(at(25, Vec::new()));
+}
+
+#[test]
+fn with_equal_times_no_publish_undoes_a_removal_or_an_installation() {
+    let mut shard = Shard::new();
+    shard.publish(at(1, Vec::new()));
+    assert_eq!(shard.apply(removal_at(1, 1)), Outcome::DeviceRemoved);
+    assert_eq!(shard.too_late(at(1, Vec::new())), LaterEvent::Removal);
+
+    assert_eq!(shard.apply(removal_at(5, 1)), Outcome::DeviceRemoved);
+    assert_eq!(shard.too_late(at(5, Vec::new())), LaterEvent::Removal);
+
+    shard.publish(installation_at(6, 2, Vec::new()));
+    assert_eq!(shard.too_late(installation_at(6, 1, Vec::new())), LaterEvent::Installation);
+}
+
+#[test]
+fn neither_an_earlier_installation_nor_its_keys_reach_a_later_one() {
+    let mut shard = Shard::new();
+    shard.publish(installation_at(1, 1, Vec::new()));
+    shard.publish(installation_at(10, 2, vec![pool(EC, [1])]));
+
+    assert_eq!(shard.too_late(installation_at(9, 1, Vec::new())), LaterEvent::Installation);
+    assert_eq!(shard.too_late(refill_at(9, [2])), LaterEvent::Installation);
+    shard.publish(installation_at(9, 2, vec![pool(EC, [3])]));
+    assert_eq!(shard.drain(EC), [1, 3]);
+}
+
+#[test]
+fn a_refill_and_a_rotation_that_cross_both_take_effect() {
+    let mut shard = Shard::new();
+    shard.publish(at(10, Vec::new()));
+    shard.publish(refill_at(30, [1]));
+
+    assert_eq!(shard.publish(rotation_at(20, 2)).superseded, []);
+    assert_eq!(shard.publish(refill_at(5, [2])).superseded, []);
+    assert_eq!(shard.reusable_ids(), [2, 102]);
+    assert_eq!(shard.drain(EC), [1, 2]);
+}
+
+#[test]
+fn the_latest_write_decides_the_signed_and_the_last_resort_prekey_even_if_they_are_old() {
+    let mut shard = Shard::new();
+    shard.publish(rotation_at(1, 1));
+    shard.publish(rotation_at(20, 3));
+
+    let late = shard.publish(rotation_at(10, 2));
+    let parts = [PublishPart::SignedPreKey, PublishPart::LastResort { pool: 0 }];
+    assert_eq!(late.superseded, parts.map(|part| Superseded { part, by: time(20) }));
+    assert_eq!(shard.reusable_ids(), [3, 103]);
+
+    // The phone is restored from its backup.
+    assert_eq!(shard.publish(rotation_at(30, 1)).superseded, []);
+    assert_eq!(shard.reusable_ids(), [1, 101]);
+}
+
+#[test]
+fn a_one_time_prekey_that_is_sent_as_a_signed_prekey_is_refused() {
+    let mut shard = Shard::new();
+    shard.publish(at(1, vec![pool(EC, [7])]));
+
+    let mut rotation = rotation_at(2, 2);
+    rotation.signed_prekey.as_mut().unwrap().key = prekeys([7]).remove(0).key;
+    let refusal = Refusal::OneTimePreKeyReused { part: PublishPart::SignedPreKey };
+    assert_eq!(shard.apply(rotation.into()), Outcome::Refused(refusal));
+}
+
+#[test]
+fn a_replacement_drops_the_earlier_keys_and_no_later_ones_in_any_order_of_arrival() {
+    let writes = [refill_at(10, [1, 2]), replacement_at(20, pool(EC, [3])), refill_at(30, [4])];
+    for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
+        let mut shard = Shard::new();
+        shard.publish(at(1, Vec::new()));
+        for position in order.into_iter().chain(order) {
+            shard.publish(writes[position].clone());
+        }
+
+        let late = shard.publish(writes[0].clone());
+        let part = PublishPart::OneTimePreKeys { pool: 0 };
+        assert_eq!(late.superseded, [Superseded { part, by: time(20) }]);
+        assert_eq!(shard.drain(EC), [3, 4], "{order:?}");
+    }
+}
+
+#[test]
+fn a_retried_replacement_leaves_the_order_of_the_pool_as_it_is() {
+    let mut shard = Shard::new();
+    let replacement = replacement_at(10, pool(EC, [1, 2]));
+    shard.publish(replacement.clone());
+    shard.publish(refill_at(20, [3]));
+    shard.publish(replacement);
+
+    assert_eq!(["a", "b", "c"].map(|key| shard.fetch("alice", key)[0]), [1, 2, 3]);
+}
+
+#[test]
+fn an_upload_that_is_split_into_a_replacement_and_a_refill_keeps_all_its_keys() {
+    let parts = [replacement_at(10, pool(EC, [2])), refill_at(10, [3])];
+    for order in [[0, 1, 0], [1, 0, 1]] {
+        let mut shard = Shard::new();
+        shard.publish(at(1, vec![pool(EC, [1])]));
+        for position in order {
+            shard.publish(parts[position].clone());
+        }
+        assert_eq!(shard.drain(EC), [2, 3], "{order:?}");
+    }
+}
+
+#[test]
+fn a_replacement_of_a_pool_that_does_not_exist_yet_supersedes_an_earlier_refill() {
+    let mut shard = Shard::new();
+    shard.publish(replacement_at(20, pool(MLS, [])));
+
+    assert_eq!(shard.publish(at(10, vec![pool(MLS, [1])])).added, 0);
+}
+
+#[test]
+fn a_key_package_that_outlasts_a_late_replacement_keeps_its_expiry() {
+    let expiring = |id, seconds| {
+        let expires = vec![UnixSeconds(time(0).to_seconds().0 + seconds)];
+        PoolUpload { expires, ..pool(MLS, [id]) }
+    };
+    let mut shard = Shard::new();
+    shard.publish(at(1, vec![expiring(1, 1_000)]));
+    shard.publish(at(30, vec![expiring(2, 9_000)]));
+    shard.publish(replacement_at(20, pool(MLS, [])));
+
+    shard.time += 2_000_000;
+    assert_eq!(shard.drain(MLS), [2]);
+}
+
+#[test]
+fn a_late_key_does_not_displace_a_later_one_with_its_id() {
+    let mut shard = Shard::new();
+    shard.publish(at(20, vec![pool(EC, [1])]));
+
+    let mut late = refill_at(10, [2, 3]);
+    late.pools[0].one_time_prekeys[1].id.0 = 1;
+    let part = PublishPart::OneTimePreKey { pool: 0, position: 1 };
+    assert_eq!(shard.publish(late).superseded, [Superseded { part, by: time(20) }]);
+    assert_eq!(shard.drain(EC), [1, 2]);
+}
+
+#[test]
+fn no_write_from_before_an_erasure_reaches_the_name() {
+    let mut shard = Shard::new();
+    shard.publish(at(1, Vec::new()));
+    shard.time += 10;
+    shard.apply(erase("a"));
+
+    let with_new_identity = |offset| {
+        let mut publish = at(offset, Vec::new());
+        publish.identity_key.key = [9].into();
+        publish
+    };
+    assert_eq!(shard.too_late(with_new_identity(9)), LaterEvent::Removal);
+
+    shard.publish(with_new_identity(20));
+    assert_eq!(shard.too_late(removal_at(9, 1)), LaterEvent::Installation);
+}
+
+#[test]
+fn a_one_time_prekey_with_the_id_of_the_last_resort_prekey_is_refused_or_superseded() {
+    const KEM: PreKeyKind = PreKeyKind::MlKem1024;
+    let mut shard = Shard::new();
+    let last_resort = Some(last_resort(KEM, 7));
+    shard.publish(at(10, vec![PoolUpload { last_resort, ..pool(KEM, []) }]));
+
+    let mut upload = pool(KEM, [1, 2]);
+    let id = OneTimePreKeyId(7);
+    upload.one_time_prekeys[1].id = id;
+    let part = PublishPart::OneTimePreKey { pool: 0, position: 1 };
+    let outcome = shard.apply(at(11, vec![upload.clone()]).into());
+    assert_eq!(outcome, Outcome::Refused(Refusal::IdOfLastResort { part, id }));
+
+    let late = shard.publish(at(9, vec![upload]));
+    assert_eq!(late.superseded, [Superseded { part, by: time(10) }]);
+    assert_eq!(shard.drain(KEM), [1]);
+}
+
+#[test]
+fn a_write_from_before_a_restore_does_nothing() {
+    let mut shard = Shard::new();
+    let epoch = Epoch(time(10).0);
+    for step in [RestoreStep::Begin(None), RestoreStep::End] {
+        shard.apply(Command::Restore(Restore { backup: BackupId([1; 16]), epoch, step }));
+    }
+
+    assert_eq!(shard.too_late(at(9, Vec::new())), LaterEvent::Restore);
+    shard.publish(at(10, Vec::new()));
+    assert_eq!(shard.too_late(removal_at(9, 1)), LaterEvent::Restore);
+}
+
+#[test]
+fn many_removals_neither_erase_a_tombstone_nor_hold_up_a_registered_device() {
+    let mut shard = Shard::new();
+    shard.publish(at(1, Vec::new()));
+    for device in (2..).take(2 * REMOVED_DEVICES_MAX) {
+        shard.apply(removal_at(100 + u64::from(device), device));
+    }
+
+    let late = PublishKeys { device: DeviceId(2), ..at(50, Vec::new()) };
+    assert_eq!(shard.too_late(late), LaterEvent::Removal);
+    shard.publish(refill_at(50, [1]));
+    assert_eq!(shard.apply(removal_at(51, 1)), Outcome::DeviceRemoved);
+}
+
+#[test]
+fn a_late_removal_spares_a_device_with_native_prekeys_that_has_registered_since() {
+    let mut shard = Shard::new();
+    shard.time += 10;
+    shard.register(1, 1, &[1]);
+
+    let by = Credentials::OPERATOR;
+    let removal = RemoveKeys { user: user(), device: DeviceId(1), time: time(9), by };
+    assert_eq!(shard.too_late(Command::RemoveKeys(removal)), LaterEvent::Installation);
+}
+
+#[test]
+fn a_replay_of_a_signed_publish_does_not_bring_back_a_device_that_was_removed_without_a_time() {
+    let registration = PublishKeys { signed: Some(signed(&listed(1))), ..at(5, Vec::new()) };
+    let mut shard = Shard::new();
+    shard.publish(registration.clone());
+    shard.remove(1);
+
+    assert_eq!(shard.too_late(registration.clone()), LaterEvent::Removal);
+    shard.publish(PublishKeys { time: time(6), ..registration });
+}
+
+#[test]
+fn a_stolen_device_that_signs_cannot_escape_its_removal_with_times_in_the_future() {
+    let mut theft = installation_at(5, 1, Vec::new());
+    theft.signed = Some(signed(&listed(1)));
+    let mut shard = Shard::new();
+    shard.publish(theft.clone());
+    theft.time = time(60_000);
+    theft.registration_id = Some(SignalRegistrationId(2));
+    theft.signed.as_mut().unwrap().by.token = Token::Missing;
+    shard.publish(theft);
+
+    let by = Credentials::OPERATOR;
+    let removal = RemoveKeys { user: user(), device: DeviceId(1), time: time(10), by };
+    assert_eq!(shard.apply(Command::RemoveKeys(removal)), Outcome::DeviceRemoved);
+}
