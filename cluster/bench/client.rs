@@ -13,7 +13,7 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use oncekey_api::{Code, Problem, bundle::OneTimePreKeyStatus, header};
 use oncekey_client::internal::{AttemptFailure, AttemptVerdict, decode_reply};
-use oncekey_types::{OneTimePreKeyId, PreKeyKind};
+use oncekey_types::OneTimePreKeyId;
 use serde::{
     Deserialize,
     de::{DeserializeOwned, IgnoredAny},
@@ -166,17 +166,11 @@ impl Client {
         self.call(sender.device.anonymous_lookup()).await
     }
 
-    /// Reads the status of both pools, as a device does before it refills them.
-    pub(crate) async fn read_pools(&self, member: &Member, token: &str) -> Result<()> {
-        let status = |kind| self.call(member.device.status(kind).with_header(token));
-        try_join!(status(PreKeyKind::X25519), status(PreKeyKind::MlKem1024)).map(drop)
-    }
-
     /// Makes the hourly sync of a random idle device.
     pub(crate) async fn poll(&mut self) -> Result<()> {
         let member = self.population.random_member();
         let token = self.wake_up_as(member.device.user.as_str());
-        self.call(member.device.status(PreKeyKind::X25519).with_header(&token)).await
+        self.call(member.device.count().with_header(&token)).await
     }
 
     /// Sends `request`, and ignores the content of the reply.

@@ -4,22 +4,21 @@
 //! The signatures are real. The one-time prekeys are random bytes in a valid encoding, whose
 //! secrets nobody has.
 
-use std::{iter, ops::Range, sync::Arc};
+use std::{ops::Range, sync::Arc};
 
 use anyhow::Result;
 use ed25519_dalek::{Signer as _, SigningKey};
 use hyper::Method;
 use oncekey_api::{
-    device::{AddOneTimePreKeys, PutAccessKey, Register},
     header, import,
-    keys::{PoolKeys, PreKey},
+    keys::{PoolKeys, PreKey, PublishKeys, SignedPreKey},
     path,
     signature::content_digest,
 };
 use oncekey_types::{
-    AccessKey, ByteString, DeviceId, Epoch, OneTimePreKeyId, PreKeyKind, Seq, SignedPreKeyId,
-    UnixSeconds, UserId,
-    key::{self, IdentityKey, IdentityKind, KemPreKey, OneTimePreKey, SignedPreKey},
+    AccessKey, ByteString, DeviceId, Epoch, HashedAccessKey, OneTimePreKeyId, PreKeyKind, Seq,
+    SignedPreKeyId, UnixSeconds, UserId,
+    key::{self, IdentityKey, IdentityKind},
 };
 use oncekey_x3dh::{
     Address, Suite,
@@ -33,13 +32,13 @@ use rand::Rng as _;
 
 use crate::{
     request::{Request, Signer, now},
-    workload::{KEM_KEY_BYTES, KEM_UPLOAD_MAX, Profile, REFILL_KEYS, X25519_KEY_BYTES},
+    workload::{KEM_KEY_BYTES, Pool, Profile, REFILL_KEYS, X25519_KEY_BYTES},
 };
 
 const DEVICE: DeviceId = DeviceId(1);
 const SIGNED_PREKEY: SignedPreKeyId = SignedPreKeyId(1);
 const SIGNED_PREKEY_LIFETIME_S: u64 = 30 * 24 * 60 * 60;
-/// The id of the first key of each pool. The last-resort KEM prekey has the one before.
+/// The id of the first key of each pool. The last-resort KEM prekey of libsignal has the one before.
 pub(crate) const FIRST_ID: u32 = 2;
 /// The client library registers with so many one-time prekeys, and does not sign them in a batch.
 const SIGNED_ALONE: u32 = 16;
@@ -92,32 +91,34 @@ impl Device {
         }
     }
 
-    pub(crate) fn status(&self, kind: PreKeyKind) -> Request {
-        let path = format!("{}?kind={kind}", path::prekeys(&self.user, DEVICE));
-        self.signed(Method::GET, path, Vec::new())
+    /// Counts the keys of both pools.
+    pub(crate) fn count(&self) -> Request {
+        self.signed(Method::GET, path::keys_with_ids(&self.user, DEVICE), Vec::new())
     }
 
-    /// The first write, which has the device list and the first X25519 prekeys.
+    /// The first publish, which has the device list and the first X25519 prekeys.
     pub(crate) fn registration(&self, epoch: Epoch) -> Result<Request> {
         let identity = &self.identity;
         let address = Address::new(&self.user, DEVICE);
         let authentication = self.authentication.public();
         let signature =
             identity.sign_authentication_key(&address, authentication, &mut rand::rng());
-        let key = (*identity.public().as_bytes()).into();
 
-        let body = Register {
-            seq: Seq(1),
-            follows: None,
-            identity_key: IdentityKey { kind: IdentityKind::Ed25519, key },
-            authentication_key: (*authentication.as_bytes()).into(),
-            authentication_signature: (*signature.as_bytes()).into(),
-            signed_prekey: signed_prekey(identity, &address),
-            one_time_prekeys: self.first_prekeys()?,
+        let empty = |kind| PoolKeys { kind, replace: true, ..PoolKeys::default() };
+        let last_resort = Some(last_resort(identity, &address));
+        let pools = vec![
+            PoolKeys { last_resort, ..empty(PreKeyKind::MlKem1024) },
+            PoolKeys { one_time_prekeys: self.first_prekeys()?, ..empty(PreKeyKind::X25519) },
+        ];
+
+        self.publish(&PublishKeys {
+            signed_prekey: Some(signed_prekey(identity, &address)),
+            pools,
+            authentication_key: Some((*authentication.as_bytes()).into()),
+            authentication_signature: Some((*signature.as_bytes()).into()),
             device_list: Some(self.device_list(&address)?),
-            epoch,
-        };
-        Ok(self.signed(Method::PUT, path::device(&self.user, DEVICE), serde_json::to_vec(&body)?))
+            ..self.empty_publish(epoch)
+        })
     }
 
     fn device_list(&self, address: &Address) -> Result<key::DeviceList> {
@@ -125,7 +126,7 @@ impl Device {
             device: DEVICE,
             identity: *self.identity.public(),
             authentication: *self.authentication.public(),
-            added_at: now(),
+            added_at: now().to_seconds(),
         };
         let list = DeviceList::new(address, Seq(1), FIRST_PREV_HASH, vec![listed])?;
 
@@ -139,55 +140,46 @@ impl Device {
 
     /// The rest of a messenger's first sync, which checks the user, sets the access key and fills
     /// the pools.
-    pub(crate) fn after_registration(&self, epoch: Epoch) -> Result<Vec<Request>> {
-        let body = PutAccessKey { version: 1, hash: self.access_key.hash_for(&self.user) };
+    pub(crate) fn after_registration(&self, epoch: Epoch) -> Result<[Request; 3]> {
+        let body = HashedAccessKey { time: now(), hash: self.access_key.hash_for(&self.user) };
         let path = path::access_key(&self.user, DEVICE);
         let put_access_key = self.signed(Method::PUT, path, serde_json::to_vec(&body)?);
 
-        let mut requests = vec![self.lookup(), self.status(PreKeyKind::X25519), put_access_key];
-        for (seq, (kind, positions)) in (2..).map(Seq).zip(self.first_parts()) {
-            requests.push(self.upload(seq, kind, positions, epoch)?);
-        }
-        Ok(requests)
+        let fill = self.upload(epoch, missing_after_registration)?;
+        Ok([self.lookup(), put_access_key, fill])
     }
 
-    /// The kind and the positions of the keys in each upload of the first sync.
-    fn first_parts(&self) -> impl Iterator<Item = (PreKeyKind, Range<u32>)> {
-        let pools = self.profile.pools();
-        let kem_parts = pools[1..].iter().flat_map(|pool| {
-            let starts = (0..pool.keys).step_by(KEM_UPLOAD_MAX as usize);
-            starts.map(|start| (pool.kind, start..pool.keys.min(start + KEM_UPLOAD_MAX)))
-        });
-        iter::once((PreKeyKind::X25519, SIGNED_ALONE..pools[0].keys)).chain(kem_parts)
-    }
-
-    /// One upload for each pool, after so many `earlier` refills.
-    pub(crate) fn refill(&self, earlier: u32, epoch: Epoch) -> Result<Vec<Request>> {
-        let pools = self.profile.pools();
-        let writes = 1 + self.first_parts().count() + earlier as usize * pools.len();
-        let uploads = (writes as u64 + 1..).map(Seq).zip(pools).map(|(seq, pool)| {
+    /// The publish that refills the pools after so many `earlier` refills.
+    pub(crate) fn refill(&self, earlier: u32, epoch: Epoch) -> Result<Request> {
+        self.upload(epoch, |pool| {
             let start = pool.keys + earlier * REFILL_KEYS;
-            self.upload(seq, pool.kind, start..start + REFILL_KEYS, epoch)
-        });
-        uploads.collect()
+            start..start + REFILL_KEYS
+        })
     }
 
-    fn upload(
-        &self,
-        seq: Seq,
-        kind: PreKeyKind,
-        positions: Range<u32>,
-        epoch: Epoch,
-    ) -> Result<Request> {
-        let body = AddOneTimePreKeys {
-            seq,
-            kind,
-            replace: false,
-            one_time_prekeys: self.prekeys(kind, positions)?,
-            epoch,
-        };
-        let path = path::one_time_prekeys(&self.user, DEVICE);
-        Ok(self.signed(Method::POST, path, serde_json::to_vec(&body)?))
+    /// Adds the keys at these `positions` to each pool.
+    fn upload(&self, epoch: Epoch, positions: impl Fn(Pool) -> Range<u32>) -> Result<Request> {
+        let pools = self.profile.pools().iter().map(|&pool| {
+            let one_time_prekeys = self.prekeys(pool.kind, positions(pool))?;
+            Ok(PoolKeys { kind: pool.kind, one_time_prekeys, ..PoolKeys::default() })
+        });
+        let pools = pools.collect::<Result<_>>()?;
+        self.publish(&PublishKeys { pools, ..self.empty_publish(epoch) })
+    }
+
+    /// What the client library puts into every publish.
+    fn empty_publish(&self, epoch: Epoch) -> PublishKeys {
+        let key = (*self.identity.public().as_bytes()).into();
+        PublishKeys {
+            time: now(),
+            epoch: Some(epoch),
+            identity_key: Some(IdentityKey { kind: IdentityKind::Ed25519, key }),
+            ..PublishKeys::default()
+        }
+    }
+
+    fn publish(&self, body: &PublishKeys) -> Result<Request> {
+        Ok(self.signed(Method::POST, path::keys(&self.user, DEVICE), serde_json::to_vec(body)?))
     }
 
     fn signed(&self, method: Method, path: String, body: Vec<u8>) -> Request {
@@ -199,7 +191,7 @@ impl Device {
         Request { method, path, headers: String::new(), body, signer: Some(signer) }
     }
 
-    fn first_prekeys(&self) -> Result<Vec<OneTimePreKey>> {
+    fn first_prekeys(&self) -> Result<Vec<PreKey>> {
         let mut prekeys = Vec::new();
         for position in 0..SIGNED_ALONE {
             prekeys.extend(self.prekeys(PreKeyKind::X25519, position..position + 1)?);
@@ -207,14 +199,13 @@ impl Device {
 
         // Such a device makes no other write.
         if self.profile == Profile::X25519Only {
-            for (kind, positions) in self.first_parts() {
-                prekeys.extend(self.prekeys(kind, positions)?);
-            }
+            let pool = self.profile.pools()[0];
+            prekeys.extend(self.prekeys(pool.kind, missing_after_registration(pool))?);
         }
         Ok(prekeys)
     }
 
-    fn prekeys(&self, kind: PreKeyKind, positions: Range<u32>) -> Result<Vec<OneTimePreKey>> {
+    fn prekeys(&self, kind: PreKeyKind, positions: Range<u32>) -> Result<Vec<PreKey>> {
         let address = Address::new(&self.user, DEVICE);
         let ids = positions.map(|position| OneTimePreKeyId(FIRST_ID + position));
         let keys = Vec::from_iter(ids.map(|id| (id, random_key(kind))));
@@ -238,23 +229,27 @@ impl Device {
             signed.into_iter().map(|prekey| prekey.signature).collect()
         };
 
-        let prekeys = keys.into_iter().zip(signatures).map(|((id, key), signature)| {
-            OneTimePreKey { id, key: key.into(), signature: signature.to_bytes().into() }
+        let prekeys = keys.into_iter().zip(signatures).map(|((id, key), signature)| PreKey {
+            id: Some(id.0),
+            key: key.into(),
+            signature: signature.to_bytes().into(),
         });
         Ok(prekeys.collect())
     }
 }
 
+/// The positions of the keys that a messenger's registration leaves out of `pool`.
+fn missing_after_registration(pool: Pool) -> Range<u32> {
+    let registered = if pool.kind == PreKeyKind::X25519 { SIGNED_ALONE } else { 0 };
+    registered..pool.keys
+}
+
 fn signed_prekey(identity: &IdentityKeyPair, address: &Address) -> SignedPreKey {
     let rng = &mut rand::rng();
-    let created = now();
+    let created = now().to_seconds();
     let expires = UnixSeconds(created.0 + SIGNED_PREKEY_LIFETIME_S);
     let signed = SignedPreKeyPair::generate(SIGNED_PREKEY, Suite::Pqxdh, rng);
     let signed = signed.sign(identity, address, created, expires, rng);
-
-    let kem_id = KemPreKeyId::last_resort(SIGNED_PREKEY);
-    let kem = KemPreKeyPair::generate(kem_id, KemPreKeyKind::LastResort, rng);
-    let kem = kem.sign(identity, address, rng);
 
     SignedPreKey {
         id: SIGNED_PREKEY,
@@ -262,12 +257,15 @@ fn signed_prekey(identity: &IdentityKeyPair, address: &Address) -> SignedPreKey 
         created: Some(created),
         expires: Some(expires),
         signature: (*signed.signature.as_bytes()).into(),
-        kem: Some(KemPreKey {
-            id: Some(OneTimePreKeyId(kem_id.0)),
-            key: kem.key.to_bytes().into(),
-            signature: kem.signature.to_bytes().into(),
-        }),
     }
+}
+
+fn last_resort(identity: &IdentityKeyPair, address: &Address) -> PreKey {
+    let rng = &mut rand::rng();
+    let id = KemPreKeyId::last_resort(SIGNED_PREKEY);
+    let kem = KemPreKeyPair::generate(id, KemPreKeyKind::LastResort, rng);
+    let kem = kem.sign(identity, address, rng);
+    PreKey { id: None, key: kem.key.to_bytes().into(), signature: kem.signature.to_bytes().into() }
 }
 
 /// A device of libsignal with full pools, as another server would export it.
@@ -298,12 +296,19 @@ pub(crate) fn libsignal(user: UserId) -> import::Device {
     };
 
     let key = with_type(PreKeyKind::X25519, identity.verifying_key().to_montgomery().as_bytes());
+    let prekey = signed(PreKeyKind::X25519, SIGNED_PREKEY.0);
     import::Device {
         user,
         device: DEVICE,
         registration_id: None,
         identity_key: IdentityKey { kind: IdentityKind::Curve25519, key },
-        signed_prekey: Some(signed(PreKeyKind::X25519, SIGNED_PREKEY.0)),
+        signed_prekey: Some(SignedPreKey {
+            id: SIGNED_PREKEY,
+            key: prekey.key,
+            signature: prekey.signature,
+            created: None,
+            expires: None,
+        }),
         pools: vec![pool(PreKeyKind::X25519), pool(PreKeyKind::MlKem1024)],
         epoch: Epoch::default(),
     }

@@ -180,9 +180,7 @@ impl Worker {
             self.samples.fetches.push(self.schedule.sample(due));
 
             self.client.look_up_sender().await?;
-            if !contact.refill.is_empty() {
-                self.refill(contact).await?;
-            }
+            self.refill_if_due(contact).await?;
         }
         Ok(self.samples)
     }
@@ -200,9 +198,11 @@ impl Worker {
         self.client.fetch(member, token).await
     }
 
-    async fn refill(&mut self, contact: Contact) -> Result<()> {
+    async fn refill_if_due(&mut self, contact: Contact) -> Result<()> {
         let Contact { member, earlier_refills, refill, .. } = contact;
-        // The writes of a device must arrive in their order.
+        let Some(refill) = refill else { return Ok(()) };
+
+        // The audit expects the keys of a pool in the order of their ids.
         member.refills.subscribe().wait_for(|done| *done == earlier_refills).await?;
 
         let token = if self.schedule.plan.workload == Workload::NewConnections {
@@ -210,13 +210,11 @@ impl Worker {
         } else {
             &member.token
         };
-        self.client.read_pools(&member, token).await?;
+        self.client.call(member.device.count().with_header(token)).await?;
 
-        for upload in refill {
-            let began = self.schedule.started.elapsed();
-            self.client.call(upload.with_header(token)).await?;
-            self.samples.uploads.push(self.schedule.sample(began));
-        }
+        let began = self.schedule.started.elapsed();
+        self.client.call(refill.with_header(token)).await?;
+        self.samples.uploads.push(self.schedule.sample(began));
         member.refills.send_modify(|done| *done += 1);
         Ok(())
     }

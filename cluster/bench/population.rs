@@ -61,8 +61,8 @@ pub(crate) struct Contact {
     pub(crate) number: u32,
     /// How many refills these cause.
     pub(crate) earlier_refills: u32,
-    /// The uploads that this one causes; mostly none.
-    pub(crate) refill: Vec<Request>,
+    /// The publish that this one causes; mostly none.
+    pub(crate) refill: Option<Request>,
 }
 
 impl Population {
@@ -132,7 +132,7 @@ impl Population {
         }
 
         let contact = self.draw(&mut state)?;
-        if contact.as_ref().is_some_and(|contact| !contact.refill.is_empty()) {
+        if contact.as_ref().is_some_and(|contact| contact.refill.is_some()) {
             state.late_refills += 1;
         }
         Ok(contact)
@@ -158,9 +158,9 @@ impl Population {
         // second on.
         let counted = number + member.number % REFILL_KEYS;
         let earlier_refills = counted / REFILL_KEYS;
-        let mut refill = Vec::new();
+        let mut refill = None;
         if (counted + 1).is_multiple_of(REFILL_KEYS) {
-            refill = member.device.refill(earlier_refills, state.epoch)?;
+            refill = Some(member.device.refill(earlier_refills, state.epoch)?);
         }
         Ok(Some(Contact { member, number, earlier_refills, refill }))
     }
@@ -252,7 +252,7 @@ mod tests {
     fn a_tenth_of_the_first_contacts_cause_a_refill_even_if_no_device_has_had_ten() {
         let population = population(200);
         let contacts = iter::from_fn(|| population.next().unwrap()).take(400);
-        let refills = contacts.filter(|contact| !contact.refill.is_empty()).count();
+        let refills = contacts.filter(|contact| contact.refill.is_some()).count();
         assert!((10..=80).contains(&refills), "{refills} refills instead of about 40");
         assert_eq!(population.take_late_refills(), refills as u64, "none was prepared");
     }

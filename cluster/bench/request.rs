@@ -11,7 +11,7 @@ use oncekey_api::{
     header,
     signature::{self, Components, LIFETIME_MAX_S, Parameters},
 };
-use oncekey_types::UnixSeconds;
+use oncekey_types::{TimestampMs, UnixSeconds};
 use oncekey_x3dh::keys::AuthenticationKeyPair;
 
 pub(crate) struct Request {
@@ -44,7 +44,7 @@ impl Request {
         write!(bytes, "{method} {path} HTTP/1.1\r\nhost: {authority}\r\n{headers}")?;
 
         if let Some(Signer { key, key_id, content_digest }) = signer {
-            let created = now();
+            let created = now().to_seconds();
             let expires = UnixSeconds(created.0 + LIFETIME_MAX_S);
             let parameters = Parameters { created, expires, key_id }.to_string();
 
@@ -74,6 +74,6 @@ impl Request {
     }
 }
 
-pub(crate) fn now() -> UnixSeconds {
-    UnixSeconds(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs())
+pub(crate) fn now() -> TimestampMs {
+    TimestampMs(0).plus(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default())
 }

@@ -4,11 +4,9 @@ use clap::ValueEnum;
 use oncekey_types::PreKeyKind;
 use serde::Serialize;
 
-/// The client library replaces the keys of both pools after so many first contacts, with one upload
-/// for each.
+/// The client library replaces the keys of both pools after so many first contacts, with one
+/// publish.
 pub(crate) const REFILL_KEYS: u32 = 10;
-/// The most KEM prekeys that the client library sends in one upload.
-pub(crate) const KEM_UPLOAD_MAX: u32 = 20;
 /// First contacts with one device. By default, nodes withhold keys after 200, and the last quarter
 /// of a pool.
 pub(crate) const CONTACTS_PER_DEVICE: u32 = 140;

@@ -336,7 +336,7 @@ pub enum CallError {
         attempts: Attempts,
     },
     /// Some node may have carried the request out. To find out, repeat the request with the same
-    /// idempotency key or `seq`.
+    /// idempotency key or time.
     #[error(
         "the outcome is unknown, the request may have been applied: {failure}{}",
         attempts.origin_of(failure)

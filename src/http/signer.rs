@@ -2,7 +2,7 @@
 //!
 //! Each attempt is signed again with the device's authentication key (RFC 9421). The signature is
 //! valid for one minute, and only for the host that the attempt goes to. If a write is replayed
-//! within that minute, the server recognizes it by its `seq`.
+//! within that minute, the server takes it for a retry.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -13,11 +13,11 @@ use oncekey_x3dh::keys::{AuthenticationKeyPair, AuthenticationPublic};
 /// The HTTP methods that the servers' interface uses. Displays as in a request line.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Method {
-    /// Reads a user, the status of a device, or its events.
+    /// Reads a user, the counts of a device's keys, or its events.
     Get,
-    /// Registers a device, or replaces a signed prekey or a device list.
+    /// Sets an access key or a device list.
     Put,
-    /// Fetches bundles, adds one-time prekeys, or reports failures.
+    /// Fetches bundles, publishes keys, or reports failures.
     Post,
     /// Removes a device.
     Delete,

@@ -8,7 +8,6 @@ use futures_util::future::try_join_all;
 use oncekey_api::{
     Code,
     bundle::{Fetch, Fetched},
-    device::PutAccessKey,
     path,
     user::User,
 };
@@ -19,7 +18,9 @@ use oncekey_client::{
 };
 use oncekey_harness::{Cluster, workload::fetch_call};
 use oncekey_local::wait::{self, Seen};
-use oncekey_types::{AccessKey, DeviceId, NodeId, PreKeyKind, TimestampMs, UserId};
+use oncekey_types::{
+    AccessKey, DeviceId, HashedAccessKey, NodeId, PreKeyKind, TimestampMs, UserId,
+};
 use serde_json::Value;
 
 use crate::support::{LIMIT, device, nodes};
@@ -51,14 +52,14 @@ async fn holders_get_half_of_a_pool_and_a_replaced_key_gets_nothing() -> Result<
     ensure!(distinct.len() == POOL / 2 && flood.len() + 1 == POOL / 2, "they got {flood:?}");
     ensure!(prekey(&each[1], &fetch(BOB, None, "named")?).await?.is_some(), "Alice is starved");
 
-    put(&forwarding(&cluster, &bob).await?, &bob, &NEW, 2).await?;
+    put(&forwarding(&cluster, &bob).await?, &bob, &NEW).await?;
     for node in &each {
         expect_invalid(node, &fetch(BOB, Some(OLD), "first")?).await?;
         let retried = prekey(node, &fetch(BOB, Some(NEW), "first")?).await?;
         ensure!(retried == Some(first), "the retry got {retried:?}, not {first}");
     }
     invalid_keys_get_one_answer_and_write_nothing(&cluster, &each).await?;
-    let left = bob.status().await?.server.pool.count;
+    let left = bob.status().await?.server.pool(PreKeyKind::X25519).count;
     ensure!(usize::try_from(left)? == POOL / 2 - 1, "{left} keys are left");
     bob.replenish(POOL).await?;
     ensure!(prekey(&each[2], &fetch(BOB, Some(NEW), "refilled")?).await?.is_some());
@@ -93,7 +94,7 @@ async fn a_replica_that_has_missed_a_replacement_does_not_serve_the_old_key() ->
         })
         .await?;
         cluster.pause(late)?;
-        put(&others, &bob, &key(version), version.into()).await?;
+        put(&others, &bob, &key(version)).await?;
         let resume = async {
             // Meanwhile the other read arrives at the paused node.
             others.call::<User>(&read(BOB, key(version))?).await?;
@@ -146,7 +147,7 @@ async fn applied(cluster: &Cluster) -> Result<BTreeSet<u64>> {
 async fn publish(cluster: &Cluster, user: &str, key: &AccessKey) -> Result<Client> {
     let client = device(user, nodes(cluster, &cluster.endpoints(), user)?)?;
     client.publish(POOL).await?;
-    put(&forwarding(cluster, &client).await?, &client, key, 1).await?;
+    put(&forwarding(cluster, &client).await?, &client, key).await?;
     Ok(client)
 }
 
@@ -161,9 +162,9 @@ async fn forwarding(cluster: &Cluster, owner: &Client) -> Result<HttpTransport> 
     nodes(cluster, &[cluster.endpoint(follower(cluster, owner).await?)], owner.user().as_str())
 }
 
-async fn put(through: &HttpTransport, owner: &Client, key: &AccessKey, version: u64) -> Result<()> {
+async fn put(through: &HttpTransport, owner: &Client, key: &AccessKey) -> Result<()> {
     let (user, now) = (owner.user(), TimestampMs(0).plus(SystemTime::UNIX_EPOCH.elapsed()?));
-    let put = PutAccessKey { version, hash: key.hash_for(user) };
+    let put = HashedAccessKey { time: now, hash: key.hash_for(user) };
     let (path, body) = (path::access_key(user, DeviceId(1)), serde_json::to_vec(&put)?);
     let credentials = Credentials::Signature(owner.export()?.device.signer(now));
     let call = Call::new(Method::Put, path, body.into(), credentials);

@@ -17,7 +17,7 @@ use oncekey_harness::{
     backups::{OPERATOR, Wire, admins, awaiting_restore, device, refuse_all, restore},
 };
 use oncekey_local::wait::{self, Seen};
-use oncekey_types::{Epoch, NodeId, ShardId, ShardMap, TimestampMs};
+use oncekey_types::{Epoch, NodeId, PreKeyKind, ShardId, ShardMap, TimestampMs};
 use tempfile::TempDir;
 
 use crate::{
@@ -228,7 +228,10 @@ async fn expect_restored(devices: Vec<Client>, cluster: &Cluster) -> Result<()> 
     let wire = Wire::to(cluster, "devices")?;
     for device in devices {
         let device = device.with_transport(wire.clone());
-        ensure!(device.status().await?.server.pool.count == 0, "a key was restored");
+        ensure!(
+            device.status().await?.server.pool(PreKeyKind::X25519).count == 0,
+            "a key was restored"
+        );
     }
     Ok(())
 }

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, bail, ensure};
 use oncekey_api::bundle::OneTimePreKeyStatus;
 use oncekey_client::config::PoolPlan;
 use oncekey_harness::workload::{FetchOutcome, Fetcher};
-use oncekey_types::{CallerId, IdempotencyKey};
+use oncekey_types::{CallerId, IdempotencyKey, PreKeyKind};
 use tokio::task::JoinSet;
 
 use crate::support::Bob;
@@ -103,7 +103,8 @@ async fn a_thousand_tokens_do_not_empty_a_pool_and_friends_get_bundles() -> Resu
     ensure!(attack.all() == TOKENS && friends.all() == rounds * FRIENDS, "an answer is missing");
 
     let issued = greedy.keys.len() + attack.keys.len() + friends.keys.len();
-    let left = usize::try_from(victim.devices[0].status().await?.server.pool.count)?;
+    let left =
+        usize::try_from(victim.devices[0].status().await?.server.pool(PreKeyKind::X25519).count)?;
     ensure!(issued + left == pool, "{issued} handed out and {left} left of {pool}");
     ensure!(left > pool / 5, "only {left} are left of {pool}");
     cluster.finish().await

@@ -1,15 +1,23 @@
 //! A node checks a write of keys against its own replica before it passes it on, and that replica
 //! may lag.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, ensure};
+use oncekey_api::{
+    keys::{PublishKeys, Published},
+    path,
+};
 use oncekey_client::{
-    handshake::{Client, SqliteKeyStore},
+    handshake::{Client, SqliteKeyStore, error::CallError},
     http::{HttpConfig, HttpTransport},
+    internal::{Call, Credentials, Method},
 };
 use oncekey_local::Regions;
-use oncekey_types::NodeId;
+use oncekey_types::{
+    NodeId, TimestampMs,
+    key::{IdentityKey, IdentityKind},
+};
 
 use crate::support::{device, small};
 
@@ -40,16 +48,32 @@ async fn a_replica_that_lags_neither_refuses_a_new_device_nor_accepts_a_removed_
     copy.remove().await?;
     let new = device("new", through(leader, "new", 60)?)?;
     new.publish(1).await?;
-    let old = old.with_transport(through(lagging, "old", 1)?);
-    let new = new.with_transport(through(lagging, "new", 1)?);
-    let (by_old, by_new) = tokio::join!(old.rotate(), new.rotate());
+    let (by_old, by_new) = tokio::try_join!(
+        publish(&old, through(lagging, "old", 1)?),
+        publish(&new, through(lagging, "new", 1)?)
+    )?;
     for written in [by_old, by_new] {
-        ensure!(written.as_ref().is_err_and(|error| error.is_retryable()), "{written:?}");
+        ensure!(written.as_ref().is_err_and(CallError::is_retryable), "{written:?}");
     }
 
     others().for_each(|other| network.repair(lagging, other));
-    new.with_transport(through(lagging, "new", 60)?).rotate().await?;
-    let by_old = old.with_transport(through(lagging, "old", 60)?).rotate().await;
+    publish(&new, through(lagging, "new", 60)?).await??;
+    let by_old = publish(&old, through(lagging, "old", 60)?).await?;
     ensure!(by_old.as_ref().is_err_and(|error| !error.is_retryable()), "{by_old:?}");
     cluster.finish().await
+}
+
+/// Sends a signed publish of `owner`. The client itself would not get that far, because it counts
+/// its keys before it writes.
+async fn publish(owner: &Client, through: HttpTransport) -> Result<Result<Published, CallError>> {
+    let device = owner.export()?.device;
+    let time = TimestampMs(0).plus(UNIX_EPOCH.elapsed()?);
+    let key = (*device.identity().public().as_bytes()).into();
+    let identity_key = Some(IdentityKey { kind: IdentityKind::Ed25519, key });
+    let body = serde_json::to_vec(&PublishKeys { time, identity_key, ..PublishKeys::default() })?;
+
+    let path = path::keys(owner.user(), owner.address().device());
+    let credentials = Credentials::Signature(device.signer(time));
+    let call = Call::new(Method::Post, path, body.into(), credentials);
+    Ok(through.call(&call).await.map(|response| response.reply))
 }

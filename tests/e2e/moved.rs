@@ -4,6 +4,7 @@ use std::fs;
 
 use anyhow::{Result, ensure};
 use oncekey_local::wait::{self, Seen};
+use oncekey_types::PreKeyKind;
 
 use crate::support::{LIMIT, device, nodes, small};
 
@@ -38,6 +39,6 @@ async fn nodes_that_have_all_moved_find_each_other_through_cluster_join() -> Res
     })
     .await?;
     let bob = bob.with_transport(nodes(&cluster, &cluster.endpoints(), "bob")?);
-    ensure!(usize::try_from(bob.status().await?.server.pool.count)? == POOL);
+    ensure!(usize::try_from(bob.status().await?.server.pool(PreKeyKind::X25519).count)? == POOL);
     cluster.finish().await
 }

@@ -219,7 +219,7 @@ pub(crate) fn request_signature(data: &[u8]) {
 pub(crate) fn requests() -> Vec<Vec<u8>> {
     let signer = DEVICE.signer(NOW);
     [
-        (Method::Put, path::signed_prekey(&bob(), DeviceId(1)), &b"{\"seq\":1}"[..]),
+        (Method::Post, path::keys(&bob(), DeviceId(1)), &b"{\"time\":1}"[..]),
         (Method::Get, path::events(&bob(), DeviceId(1)), b""),
     ]
     .into_iter()

@@ -12,7 +12,7 @@ use oncekey_types::{ByteString, DeviceId};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::{
-    examples::{self, DEVICE, NOW, bob},
+    examples::{self, NOW, bob},
     target::{choose, chosen, take},
 };
 
@@ -65,14 +65,13 @@ fn exchange(bytes: &[u8]) -> Vec<u8> {
 pub(crate) fn connections() -> Vec<Vec<u8>> {
     [
         "GET /v1/users/bob HTTP/1.1\r\nhost: a\r\n\r\n",
-        "GET /v1/users/%E2%82%AC%2E/devices/4294967295/prekeys HTTP/1.1\r\nhost: a\r\n\r\n",
-        "DELETE /v1/users/bob/devices/1?seq=7 HTTP/1.1\r\nhost: a\r\n\r\n",
+        "GET /v1/users/%E2%82%AC%2E/devices/4294967295/keys?list=ids HTTP/1.1\r\nhost: a\r\n\r\n",
         "DELETE /v1/users/bob/devices/1?time=1790000000000 HTTP/1.1\r\nhost: a\r\n\r\n",
         "GET /v1/events?user=bob&device=1 HTTP/1.1\r\nhost: a\r\n\r\n",
         "POST /v1/users/bob/bundles HTTP/1.1\r\nhost: a\r\nidempotency-key: k\r\ncontent-type: \
          application/json\r\ncontent-length: 2\r\n\r\n{}",
-        "PUT /v1/users/bob/devices/1 HTTP/1.1\r\nhost: a\r\ntransfer-encoding: chunked\r\n\r\n2\r\n\
-         {}\r\n0\r\n\r\nGET /v1/users/x HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n",
+        "POST /v1/users/bob/devices/1/keys HTTP/1.1\r\nhost: a\r\ntransfer-encoding: chunked\r\n\r\n\
+         2\r\n{}\r\n0\r\n\r\nGET /v1/users/x HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n",
     ]
     .map(|text| text.as_bytes().to_vec())
     .into()
@@ -124,23 +123,11 @@ pub(crate) fn header_fields() -> Vec<Vec<u8>> {
 type Check = fn(&[u8]) -> Option<Command>;
 
 const UPLOADS: &[Check] = &[
-    |body| {
-        fuzzing::register(&bob(), DeviceId(1), body, NOW.to_seconds())
-            .ok()
-            .map(Box::new)
-            .map(Command::Register)
-    },
-    |body| {
-        let keys = fuzzing::one_time_prekeys(DEVICE.address(), &examples::identity(), body).ok()?;
-        take();
-        assert!(keys.is_sorted_by(|a, b| a.id < b.id), "ids that do not grow were taken");
-        None
-    },
+    |body| examples::check_publish(&bob(), DeviceId(1), body),
     |body| {
         let list = fuzzing::device_list(&bob(), body).ok()?;
         Some(Command::PutDeviceList(PutDeviceList { user: bob(), list, by: Credentials::OPERATOR }))
     },
-    |body| examples::check_publish(DeviceId(1), body),
 ];
 
 pub(crate) fn key_package(data: &[u8]) {
@@ -171,8 +158,8 @@ pub(crate) fn uploads() -> Vec<Vec<u8>> {
     let list = examples::device_list().to_wire();
     let list = serde_json::to_vec(&list).expect("it is JSON");
     let (register, more) = (examples::register(), examples::replenish());
-    let mut seeds = vec![chosen(0, &register), chosen(1, &more), chosen(2, &list)];
-    seeds.extend(Protocol::ALL.map(|protocol| chosen(3, &examples::publish(protocol))));
+    let mut seeds = vec![chosen(0, &register), chosen(0, &more), chosen(1, &list)];
+    seeds.extend(Protocol::ALL.map(|protocol| chosen(0, &examples::publish(protocol))));
     seeds
 }
 

@@ -5,13 +5,13 @@ use std::sync::LazyLock;
 use oncekey_client::{
     config::Lifetimes,
     handshake::PinnedDeviceList,
-    internal::{Device, DeviceState, ListChange, Signing},
+    internal::{Device, DeviceState, ListChange, Refill, Registration, Signing},
 };
 use oncekey_harness::backends::{App, Protocol};
 use oncekey_server::fuzzing;
 use oncekey_state_machine::command::Command;
 use oncekey_types::{
-    DeviceId, Epoch, OneTimePreKeyId, Seq, SignedPreKeyId, TimestampMs, UserId,
+    DeviceId, Epoch, OneTimePreKeyId, SignedPreKeyId, TimestampMs, UserId,
     key::{IdentityKey, IdentityKind},
 };
 use oncekey_x3dh::keys::AccountKeyPair;
@@ -43,15 +43,18 @@ pub(crate) fn device_list() -> PinnedDeviceList {
 
 /// The body of its registration.
 pub(crate) fn register() -> Vec<u8> {
-    let rng = &mut rng(2);
-    let at = Signing { now: NOW, lifetimes: &Lifetimes::default(), rng };
-    let list = Some(device_list().to_wire());
-    DEVICE.register(&state(Seq(0)), None, 2, list, at).expect("nothing is used up").write.body
+    let device_list = Some(device_list().to_wire());
+    let registration = Registration { one_time_prekeys: 2, device_list, unless_removed: true };
+    let lifetimes = &Lifetimes::default();
+    let signing = Signing { now: NOW, time: NOW, lifetimes, rng: &mut rng(2) };
+    DEVICE.register(&state(0), registration, signing).expect("nothing is used up").write.body
 }
 
-/// The body of an upload after it.
+/// The body of a refill after it.
 pub(crate) fn replenish() -> Vec<u8> {
-    DEVICE.replenish(&state(Seq(1)), 3, &mut rng(3)).expect("nothing is used up").write.body
+    let lifetimes = &Lifetimes::default();
+    let signing = Signing { now: NOW, time: NOW, lifetimes, rng: &mut rng(3) };
+    DEVICE.replenish(&state(10), Refill::x25519(3), signing).expect("nothing is used up").write.body
 }
 
 /// The body of a publish that registers a device.
@@ -60,31 +63,32 @@ pub(crate) fn publish(protocol: Protocol) -> Vec<u8> {
         .expect("it is JSON")
 }
 
-/// Checks the `body` of a publish for Dave, whose devices do not sign their requests.
-pub(crate) fn check_publish(device: DeviceId, body: &[u8]) -> Option<Command> {
-    let publish = fuzzing::publish(&dave(), device, identity(), body, NOW.to_seconds()).ok()?;
+/// Checks the `body` of a publish. Without an identity key, it must fit that of Bob's device.
+pub(crate) fn check_publish(user: &UserId, device: DeviceId, body: &[u8]) -> Option<Command> {
+    let publish = fuzzing::publish(user, device, identity(), body, NOW.to_seconds()).ok()?;
     Some(Command::PublishKeys(publish.into()))
 }
 
+/// A user whose devices do not sign their requests.
 pub(crate) fn dave() -> UserId {
     UserId::new("dave").expect("it is a name")
 }
 
-pub(crate) fn identity() -> IdentityKey {
+fn identity() -> IdentityKey {
     IdentityKey {
         kind: IdentityKind::Ed25519,
         key: (*DEVICE.identity().public().as_bytes()).into(),
     }
 }
 
-fn state(seq: Seq) -> DeviceState {
+fn state(highest_one_time_prekey: u32) -> DeviceState {
     DeviceState {
         epoch: Epoch::FIRST,
-        registration: None,
-        seq,
+        registered: None,
+        last_write: TimestampMs(0),
         current: None,
         highest_signed_prekey: SignedPreKeyId(0),
-        highest_one_time_prekey: OneTimePreKeyId(10 * u32::from(seq > Seq(0))),
+        highest_one_time_prekey: OneTimePreKeyId(highest_one_time_prekey),
         pending: None,
     }
 }

@@ -3,13 +3,12 @@
 use std::sync::LazyLock;
 
 use oncekey_harness::backends::Protocol;
-use oncekey_server::fuzzing;
 use oncekey_state_machine::{
     apply,
     codec::{self, entry},
     command::{
         Batch, BucketPolicy, Caller, Command, Credentials, Erase, Fetch, ListVersion, Policy,
-        PutAccessKey, Release, RemoveDevice, RemoveKeys, TlogList, TlogStep, Token,
+        PutAccessKey, Release, RemoveDevice, Sweep, TlogList, TlogStep, Token,
     },
     fuzzing::record_again,
     query::{self, Query},
@@ -19,7 +18,7 @@ use oncekey_state_machine::{
 };
 use oncekey_types::{
     AccessKey, CallerId, DeviceId, HashRange, HashedAccessKey, IdempotencyKey, LogIndex,
-    PreKeyKind, RegistrationId, UserHash, UserId, limits,
+    PreKeyKind, UserHash, UserId, limits,
 };
 
 use crate::{
@@ -74,16 +73,10 @@ fn fetch_by(caller: Caller, key: &str) -> Command {
 }
 
 fn batches() -> Vec<Batch> {
-    let now = NOW.to_seconds();
-    let register = fuzzing::register(&bob(), DeviceId(1), &examples::register(), now);
-    let register = Command::Register(register.expect("it is genuine").into());
-    let gone = RemoveDevice {
-        user: bob(),
-        device: DeviceId(2),
-        seq: None,
-        registration: RegistrationId(1),
-        by: Credentials::OPERATOR,
-    };
+    let register = examples::check_publish(&bob(), DeviceId(1), &examples::register());
+    let register = register.expect("it is genuine");
+    let gone =
+        RemoveDevice { user: bob(), device: DeviceId(2), time: NOW, by: Credentials::OPERATOR };
     let erase = Erase {
         user: UserId::new("carol").expect("it is a name"),
         idempotency_key: IdempotencyKey::new("erasure").expect("it is a name"),
@@ -93,14 +86,15 @@ fn batches() -> Vec<Batch> {
     let access_key = PutAccessKey {
         user: bob(),
         device: DeviceId(1),
-        registration: RegistrationId(1),
-        key: HashedAccessKey { version: 1, hash },
+        key: HashedAccessKey { time: NOW, hash },
+        by: Credentials::OPERATOR,
     };
     let publishes = Protocol::ALL.into_iter().zip(1..).map(|(protocol, device)| {
-        let publish = examples::check_publish(DeviceId(device), &examples::publish(protocol));
-        publish.expect("it is genuine")
+        let publish = examples::publish(protocol);
+        examples::check_publish(&examples::dave(), DeviceId(device), &publish)
+            .expect("it is genuine")
     });
-    let removal = RemoveKeys {
+    let removal = RemoveDevice {
         user: examples::dave(),
         device: DeviceId(1),
         time: NOW,
@@ -109,7 +103,7 @@ fn batches() -> Vec<Batch> {
     vec![
         batch(vec![register]),
         batch(publishes.collect()),
-        batch(vec![Command::RemoveKeys(removal)]),
+        batch(vec![Command::RemoveDevice(removal)]),
         batch(vec![fetch("first"), fetch("first")]),
         batch(vec![fetch("second"), Command::RemoveDevice(gone)]),
         batch(vec![Command::Erase(erase)]),
@@ -160,7 +154,8 @@ pub(crate) fn run_entry(data: &[u8]) {
     }
     let mut state = STATE.clone();
     state.commit(applied.changes);
-    let query = Query::status(bob(), DeviceId(1));
+    let query =
+        Query::Summary { user: bob(), device: DeviceId(1), now: NOW.to_seconds(), with_ids: true };
     query::answer(&state, &query).expect("the state can be read");
 
     // A shard that owns everybody refuses every ingest. Other commands are left out, because a
@@ -171,7 +166,9 @@ pub(crate) fn run_entry(data: &[u8]) {
 }
 
 pub(crate) fn entries() -> Vec<Vec<u8>> {
-    let others = [vec![release_bob(), fetch("third")], ingests(), tlog_steps()].map(batch);
+    let keys = STATE.records().map(|(key, _)| key.to_vec().into()).collect();
+    let sweep = vec![Command::Sweep(Sweep { keys, completes: 1 })];
+    let others = [vec![release_bob(), fetch("third")], ingests(), tlog_steps(), sweep].map(batch);
     batches().into_iter().chain(others).map(|batch| encode(batch).expect("it is small")).collect()
 }
 

@@ -1,12 +1,15 @@
 //! JSON between clients and nodes, in both directions.
 
-use oncekey_api::{Problem, bundle, cluster, device, event::EventReader, keys, report, user};
+use oncekey_api::{Problem, bundle, cluster, event::EventReader, keys, report, user};
 use oncekey_client::fuzzing::bundle as parse_bundle;
-use oncekey_types::{PreKeyKind, key};
+use oncekey_types::{HashedAccessKey, PreKeyKind, key};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
-use crate::target::{choose, chosen, comes_back, take};
+use crate::{
+    examples::NOW,
+    target::{choose, chosen, comes_back, take},
+};
 
 /// Parses a body and writes it again.
 type Again = fn(&[u8]) -> Option<Vec<u8>>;
@@ -16,9 +19,6 @@ fn again<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Option<Vec<u8>> {
 }
 
 const REQUESTS: &[Again] = &[
-    again::<device::Register>,
-    again::<device::ReplaceSignedPreKey>,
-    again::<device::AddOneTimePreKeys>,
     again::<key::DeviceList>,
     again::<bundle::Fetch>,
     again::<bundle::FetchMany>,
@@ -26,14 +26,13 @@ const REQUESTS: &[Again] = &[
     again::<cluster::Replace>,
     again::<cluster::Split>,
     again::<user::ReadUsers>,
-    again::<device::PutAccessKey>,
+    again::<HashedAccessKey>,
     again::<keys::PublishKeys>,
 ];
 
 const REPLIES: &[Again] = &[
-    again::<device::Registered>,
-    again::<device::Pool>,
-    again::<device::Status>,
+    again::<keys::Published>,
+    again::<keys::KeyCounts>,
     again::<user::User>,
     again::<user::DeviceListPut>,
     again::<bundle::Fetched>,
@@ -101,13 +100,6 @@ fn numbered(bodies: impl IntoIterator<Item = Value>) -> Vec<Vec<u8>> {
 
 pub(crate) fn request_bodies() -> Vec<Vec<u8>> {
     numbered([
-        json!({
-            "seq": 1, "identity_key": identity(), "authentication_key": KEY,
-            "authentication_signature": SIGNATURE, "signed_prekey": spk(),
-            "one_time_prekeys": [opk()], "device_list": list(),
-        }),
-        json!({"seq": 2, "signed_prekey": spk()}),
-        json!({"seq": 3, "one_time_prekeys": [opk(), opk()]}),
         list(),
         json!({"devices": [1, 2], "kinds": ["x25519", "mls-1"], "require_opk": true}),
         json!({"users": [{"user": "bob", "devices": [1]}, {"user": "carol"}]}),
@@ -115,19 +107,19 @@ pub(crate) fn request_bodies() -> Vec<Vec<u8>> {
         json!({"old": 1, "new": 4}),
         json!({"shards": 8}),
         json!({"users": ["bob", "carol"]}),
-        json!({"version": 2, "hash": KEY}),
+        json!({"time": NOW, "hash": KEY}),
         json!({
-            "time": 1_790_000_000_000_u64, "signed_prekey": opk(),
+            "time": NOW, "epoch": 1, "identity_key": identity(), "signed_prekey": spk(),
+            "authentication_key": KEY, "authentication_signature": SIGNATURE,
+            "device_list": list(), "unless_removed": true,
             "pools": [{"kind": "x25519", "one_time_prekeys": [opk()]}],
         }),
     ])
 }
 
 pub(crate) fn reply_bodies() -> Vec<Vec<u8>> {
-    let pool = json!({
-        "kind": "x25519", "count": 3, "low_watermark": 20, "signed_prekey": 12,
-        "highest_accepted": 341,
-    });
+    let pools =
+        json!([{"kind": "x25519", "count": 4, "low_watermark": 20, "ids": [[1, 3], [9, 9]]}]);
     let fetched = json!({
         "user": "bob", "device_list_seq": 1, "repeated": false, "as_of": null,
         "bundles": [{
@@ -138,14 +130,17 @@ pub(crate) fn reply_bodies() -> Vec<Vec<u8>> {
     let route = json!({"shard": 3, "leader": "127.0.0.1:8081", "index": 9});
     let problem = json!({
         "type": "urn:oncekey:problem:unknown_user", "title": "x", "status": 404,
-        "code": "unknown_user", "detail": "no such user", "conflicts": [3], "reasons": ["x"],
+        "code": "unknown_user", "detail": "no such user", "last_write": 3, "reasons": ["x"],
     });
     numbered([
-        json!({"registration": 7, "pool": pool}),
-        pool.clone(),
         json!({
-            "registration": 7, "seq": 9, "epoch": 1, "pool": pool, "signed_prekey_age_ms": 1000,
-            "ids": [[1, 3], [9, 9]], "digest": KEY, "access_key": {"version": 2, "hash": KEY},
+            "added": 3, "skipped": 1, "superseded": [{"pointer": "/signed_prekey", "time": NOW}],
+            "pools": pools,
+        }),
+        json!({
+            "identity_key": identity(), "signed_prekey": 12, "signed_prekey_age_ms": 1000,
+            "pools": pools, "last_write": NOW, "access_key": {"time": NOW, "hash": KEY},
+            "device_list_seq": 1, "account_key_reset": {"device": 2, "at": NOW},
         }),
         json!({
             "user": "bob", "device_list": list(), "as_of": null,

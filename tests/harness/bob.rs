@@ -9,7 +9,7 @@ use oncekey_client::{
     handshake::{Client, NewDevice, SqliteKeyStore, error::WriteError},
     http::{HttpConfig, HttpTransport},
 };
-use oncekey_types::UserId;
+use oncekey_types::{PreKeyKind, UserId};
 
 use crate::{
     Cluster, Recorded,
@@ -99,7 +99,7 @@ impl Bob {
         // requests undecided.
         let mut left = 0;
         for device in &self.devices {
-            left = retry(async || device.status().await).await?.server.pool.count.max(left);
+            left = count_keys(device).await?.max(left);
         }
         self.resend(fetcher, self.recorder.history()?.undecided(), usize::MAX).await?;
         let each = usize::try_from(left)? / DRAINERS + 1;
@@ -110,7 +110,7 @@ impl Bob {
         let answered = history.fetches().filter(|fetch| fetch.answer().is_some());
         self.resend(fetcher, answered.step_by(RESEND_EVERY), RESEND_MAX).await?;
         for device in &self.devices {
-            let count = retry(async || device.status().await).await?.server.pool.count;
+            let count = count_keys(device).await?;
             ensure!(count == 0, "{count} keys are left after the drain");
         }
         Ok(())
@@ -158,6 +158,12 @@ impl Bob {
     }
 }
 
+/// The number of X25519 prekeys that the servers have of `device`.
+async fn count_keys(device: &Client) -> Result<u32> {
+    let status = retry(async || device.status().await).await?;
+    Ok(status.server.pool(PreKeyKind::X25519).count)
+}
+
 async fn retry<T>(mut call: impl AsyncFnMut() -> Result<T, WriteError>) -> Result<T, WriteError> {
     for _ in 1..TRIES {
         match call().await {
@@ -174,7 +180,7 @@ pub fn any_node(endpoints: &[String], caller: &str, recorder: &Recorder) -> Resu
 }
 
 /// The nodes at `endpoints` for `caller`, with tokens of `user` if there is an `issuer`.
-pub(crate) fn of_user(
+fn of_user(
     endpoints: &[String],
     caller: &str,
     user: &UserId,
@@ -187,7 +193,7 @@ pub(crate) fn of_user(
     })
 }
 
-fn recorded(
+pub(crate) fn recorded(
     endpoints: &[String],
     caller: &str,
     recorder: &Recorder,

@@ -1,5 +1,6 @@
 //! Test harness: clusters of real node processes, faults, recorded histories and their checkers.
 
+pub mod accounts;
 pub mod backends;
 pub mod backups;
 pub mod bob;

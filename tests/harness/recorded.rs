@@ -4,9 +4,7 @@
 
 use oncekey_api::{
     bundle::{Bundle as WireBundle, BundledPreKey, Fetch, Fetched, OneTimePreKeyStatus},
-    device::{
-        AddOneTimePreKeys, Pool as WirePool, Register, Registered, ReplaceSignedPreKey, Status,
-    },
+    keys::{KeyCounts, PoolCount, PublishKeys, Published},
 };
 use oncekey_client::{
     handshake::error::CallError,
@@ -16,14 +14,14 @@ use oncekey_client::{
         ResponseRoute, Sending, Subscribing, Transport,
     },
 };
-use oncekey_types::{CallerId, PreKeyKind, UserId};
+use oncekey_types::{CallerId, TimestampMs, UserId};
 use percent_encoding::percent_decode_str;
 use serde::de::DeserializeOwned;
 use serde_json::from_slice;
 
 use crate::history::{
     Recorder,
-    record::{Bundle, Call, Issue, Opk, Outcome, Place, Pool},
+    record::{Bundle, Call, Counts, Issue, Opk, Outcome, Place, Publish, Spk, Upload},
 };
 
 /// Carries calls over HTTP, and records them.
@@ -49,7 +47,7 @@ impl Recorded {
     }
 
     /// The transport, for calls that a history cannot explain.
-    pub(crate) fn unrecorded(self) -> HttpTransport {
+    pub fn unrecorded(self) -> HttpTransport {
         self.inner
     }
 }
@@ -97,36 +95,22 @@ fn asked(call: &WireCall) -> Option<Call> {
     let ["devices", device, part @ ..] = rest else { return None };
     let device = device.parse().ok()?;
     match (call.method, part) {
-        (Method::Put, []) => {
-            let body: Register = from_slice(body).ok()?;
-            Some(Call::Register {
+        (Method::Post, ["keys"]) => {
+            let body: PublishKeys = from_slice(body).ok()?;
+            Some(Call::Publish(Publish {
                 user,
                 device,
-                seq: body.seq,
-                identity: (&body.identity_key).into(),
-                spk: (&body.signed_prekey).into(),
-                opks: body.one_time_prekeys.iter().map(Opk::from).collect(),
-            })
-        }
-        (Method::Post, ["one-time-prekeys"]) => {
-            let body: AddOneTimePreKeys = from_slice(body).ok()?;
-            let opks = body.one_time_prekeys.iter().map(Opk::from).collect();
-            let AddOneTimePreKeys { seq, kind, replace, .. } = body;
-            Some(Call::Upload { user, device, seq, kind, replace, opks })
-        }
-        (Method::Put, ["signed-prekey"]) => {
-            let body: ReplaceSignedPreKey = from_slice(body).ok()?;
-            Some(Call::Rotate { user, device, seq: body.seq, spk: (&body.signed_prekey).into() })
+                time: body.time,
+                identity: body.identity_key.as_ref()?.into(),
+                spk: body.signed_prekey.as_ref().map(Spk::from),
+                pools: body.pools.iter().map(Upload::from).collect(),
+            }))
         }
         (Method::Delete, []) => {
-            let seq = query.strip_prefix("seq=").and_then(|seq| seq.parse().ok());
-            Some(Call::Remove { user, device, seq })
+            let time = TimestampMs(query.strip_prefix("time=")?.parse().ok()?);
+            Some(Call::Remove { user, device, time })
         }
-        (Method::Get, ["prekeys"]) => {
-            let kind =
-                query.strip_prefix("kind=").map_or(Ok(PreKeyKind::X25519), str::parse).ok()?;
-            Some(Call::Status { user, device, kind })
-        }
+        (Method::Get, ["keys"]) => Some(Call::Count { user, device }),
         _ => None,
     }
 }
@@ -146,18 +130,22 @@ fn answered(call: &Call, reply: &[u8], route: &ResponseRoute) -> Option<Outcome>
                 None => Outcome::Fetched { at, bundles },
             }
         }
-        Call::Register { .. } => {
-            let Registered { registration, pool } = from_slice::<Registered>(reply).ok()?;
-            Outcome::Written { at, registration: Some(registration), pool: pool_of(&pool)? }
-        }
-        Call::Upload { .. } | Call::Rotate { .. } => {
-            let pool = from_slice::<WirePool>(reply).ok()?;
-            Outcome::Written { at, registration: None, pool: pool_of(&pool)? }
+        Call::Publish(_) => {
+            let Published { added, pools, .. } = from_slice(reply).ok()?;
+            Outcome::Published { at, added, counts: counts(&pools) }
         }
         Call::Remove { .. } => Outcome::Removed { at },
-        Call::Status { .. } => {
-            let Status { registration, pool, ids, .. } = from_slice::<Status>(reply).ok()?;
-            Outcome::Status { at, registration, pool: pool_of(&pool)?, ids }
+        Call::Count { .. } => {
+            let KeyCounts { identity_key, signed_prekey, last_write, pools, .. } =
+                from_slice(reply).ok()?;
+            Outcome::Counted {
+                at,
+                identity: (&identity_key).into(),
+                spk: signed_prekey?,
+                last_write,
+                counts: counts(&pools),
+                ids: pools.into_iter().filter_map(|pool| Some((pool.kind, pool.ids?))).collect(),
+            }
         }
     })
 }
@@ -184,9 +172,8 @@ fn bundle(bundle: &WireBundle, one_time: &BundledPreKey) -> Option<Bundle> {
     })
 }
 
-fn pool_of(pool: &WirePool) -> Option<Pool> {
-    let &WirePool { count, signed_prekey, highest_accepted: highest, .. } = pool;
-    Some(Pool { count, spk: signed_prekey?, highest })
+fn counts(pools: &[PoolCount]) -> Counts {
+    pools.iter().filter(|pool| pool.count > 0).map(|pool| (pool.kind, pool.count)).collect()
 }
 
 fn failed(error: &CallError) -> Outcome {

@@ -4,6 +4,7 @@
 //! same idempotency key until it is decided.
 
 use std::{
+    ops::RangeInclusive,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering},
@@ -14,11 +15,12 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use oncekey_admin::issuer::Issuer;
 use oncekey_api::{
-    Code,
+    Code, Problem,
     bundle::{Fetch, Fetched},
     path,
 };
 use oncekey_client::{
+    handshake::error::CallError,
     http::{HttpConfig, HttpTransport},
     internal::{Call, Credentials, Method},
 };
@@ -32,6 +34,29 @@ use crate::{Recorded, history::Recorder};
 const ATTEMPT_LIMIT: Duration = Duration::from_secs(3);
 /// Pause before an undecided fetch is sent again.
 const PAUSE: Duration = Duration::from_millis(50);
+
+/// For how long a cluster remembers the answer to a fetch.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum RetryWindow {
+    /// Longer than the run.
+    Long,
+    /// Shorter than some faults last. A retry of a fetch may then take another key, so nobody can
+    /// account for every key. Late writes must be as harmless as ever.
+    Short,
+}
+
+impl RetryWindow {
+    /// The length of a [short](Self::Short) window.
+    pub const SHORT_MS: u32 = 3_000;
+    /// For how long a node is frozen in a run with such a window.
+    pub const FREEZE_MS: RangeInclusive<u64> = 4_000..=7_000;
+}
+
+/// Why the cluster has refused a call, unless a retry can succeed. While most nodes have wrong
+/// clocks, they refuse the time of every write.
+pub fn final_refusal(error: &CallError) -> Option<&Problem> {
+    error.refusal().filter(|problem| problem.code != Code::ClockSkew)
+}
 
 /// What came of a fetch.
 #[derive(Debug)]

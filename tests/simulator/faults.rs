@@ -9,7 +9,7 @@
 
 use std::{collections::BTreeSet, ops::RangeInclusive, sync::atomic::Ordering, time::Duration};
 
-use oncekey_harness::simulate::DIED_WITHOUT_STATE;
+use oncekey_harness::{simulate::DIED_WITHOUT_STATE, workload::RetryWindow};
 use oncekey_types::NodeId;
 use rand::{RngExt as _, rngs::StdRng, seq::IndexedRandom as _};
 
@@ -320,8 +320,12 @@ impl Faults {
     fn disturb(&mut self, world: &World, id: NodeId) {
         let Some(kind) = self.draw_kind(&DISTURBANCES) else { return };
         let Some(other) = self.other(world, id) else { return };
+        let is_freeze = self.plan.retry_window == RetryWindow::Short && self.rng.random_ratio(1, 3);
         let longest = if self.rng.random_ratio(1, 4) { LONG_FAULT_MAX_MS } else { FAULT_MAX_MS };
-        let lasts = self.draw_ms(50..=longest);
+        let (kind, lasts) = match is_freeze {
+            true => (Kind::Pause, self.draw_ms(RetryWindow::FREEZE_MS)),
+            false => (kind, self.draw_ms(50..=longest)),
+        };
         let mut until = world.now() + lasts;
         match kind {
             Kind::ConnectionsHang => {

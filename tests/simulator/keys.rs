@@ -1,26 +1,28 @@
 //! A device whose keys are drawn from the seed.
 
+use std::sync::Arc;
+
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
+use oncekey_api::{keys::PublishKeys, path};
 use oncekey_client::{
     config::Lifetimes,
     handshake::PinnedDeviceList,
-    internal::{Device, DeviceState, ListChange, PreparedWrite, Signing},
+    internal::{
+        Call, Credentials, Device, DeviceState, ListChange, Method, PoolRefill, PreparedWrite,
+        Refill, Registration, Signing,
+    },
 };
-use oncekey_types::{
-    DeviceId, Epoch, OneTimePreKeyId, RegistrationId, Seq, SignedPreKeyId, TimestampMs, UserId,
-};
+use oncekey_types::{DeviceId, Epoch, OneTimePreKeyId, SignedPreKeyId, TimestampMs, UserId};
 use oncekey_x3dh::keys::AccountKeyPair;
 use rand::rngs::StdRng;
 
-use crate::clock::EPOCH_MS;
+use crate::clock::{EPOCH_MS, wall_clock};
 
 /// A device and what it has published. Forgets all secrets, as nobody opens a message here.
 pub(crate) struct Publisher {
-    pub(crate) device: Device,
+    pub(crate) device: Arc<Device>,
     state: DeviceState,
-    /// The last registration that was answered.
-    pub(crate) registration: Option<RegistrationId>,
     /// The newest device list that this device has signed, if it has the account key.
     pub(crate) list: Option<PinnedDeviceList>,
     rng: StdRng,
@@ -29,24 +31,24 @@ pub(crate) struct Publisher {
 impl Publisher {
     pub(crate) fn new(user: UserId, id: DeviceId, has_account: bool, mut rng: StdRng) -> Self {
         let account = has_account.then(|| AccountKeyPair::generate(&mut rng));
-        let device = Device::generate(user, id, account, &mut rng);
+        let device = Arc::new(Device::generate(user, id, account, &mut rng));
         let state = DeviceState {
             epoch: Epoch::FIRST,
-            registration: None,
-            seq: Seq(0),
+            registered: None,
+            last_write: TimestampMs(0),
             current: None,
             highest_signed_prekey: SignedPreKeyId(0),
             highest_one_time_prekey: OneTimePreKeyId(0),
             pending: None,
         };
-        Self { device, state, registration: None, list: None, rng }
+        Self { device, state, list: None, rng }
     }
 
     /// Gives the device a new identity, as if it was reinstalled.
     pub(crate) fn reinstall(&mut self) {
         let (user, id) = (self.device.user().clone(), self.device.address().device());
         let account = self.device.account().map(|key| AccountKeyPair::from_seed(&key.to_seed()));
-        self.device = Device::generate(user, id, account, &mut self.rng);
+        self.device = Arc::new(Device::generate(user, id, account, &mut self.rng));
     }
 
     /// Signs the next device list, in which a device that nobody has comes or goes.
@@ -71,35 +73,54 @@ impl Publisher {
         Ok(())
     }
 
-    pub(crate) fn register(&mut self, opks: usize) -> Result<Bytes> {
+    /// A registration, which may replace the device's identity key.
+    pub(crate) fn register(&mut self, one_time_prekeys: usize) -> Result<Call> {
         self.next_list(&ListChange::Add(Box::new(self.device.listed(TimestampMs(EPOCH_MS)))))?;
-        let list = self.list.as_ref().map(PinnedDeviceList::to_wire);
+        let device_list = self.list.as_ref().map(PinnedDeviceList::to_wire);
+        let registration = Registration { one_time_prekeys, device_list, unless_removed: false };
+        let mut prepared =
+            self.prepare(|device, state, signing| device.register(state, registration, signing))?;
+
+        let keys = serde_json::from_slice(&prepared.write.body)?;
+        let keys = PublishKeys { replace_identity_key: true, ..keys };
+        prepared.write.body = serde_json::to_vec(&keys)?;
+        Ok(self.call(prepared))
+    }
+
+    pub(crate) fn replenish(&mut self, x25519: PoolRefill) -> Result<Call> {
+        let refill = Refill { x25519, ..Refill::default() };
+        let prepared =
+            self.prepare(|device, state, signing| device.replenish(state, refill, signing))?;
+        Ok(self.call(prepared))
+    }
+
+    pub(crate) fn rotate(&mut self) -> Result<Call> {
+        let prepared = self.prepare(Device::rotate)?;
+        Ok(self.call(prepared))
+    }
+
+    /// Builds a write with the present time, and remembers that time and its ids.
+    fn prepare<E>(
+        &mut self,
+        build: impl FnOnce(&Device, &DeviceState, Signing<'_>) -> Result<PreparedWrite, E>,
+    ) -> Result<PreparedWrite, E> {
+        let Self { device, state, rng, .. } = self;
         let lifetimes = &Lifetimes::default();
-        let at = Signing { now: TimestampMs(EPOCH_MS), lifetimes, rng: &mut self.rng };
-        let write = self.device.register(&self.state, self.registration, opks, list, at)?;
-        Ok(self.keep(write))
-    }
+        let signing = Signing { now: TimestampMs(EPOCH_MS), time: wall_clock(), lifetimes, rng };
+        let prepared = build(device, state, signing)?;
 
-    pub(crate) fn replenish(&mut self, opks: usize) -> Result<Bytes> {
-        let write = self.device.replenish(&self.state, opks, &mut self.rng)?;
-        Ok(self.keep(write))
-    }
-
-    pub(crate) fn rotate(&mut self) -> Result<Bytes> {
-        let lifetimes = &Lifetimes::default();
-        let at = Signing { now: TimestampMs(EPOCH_MS), lifetimes, rng: &mut self.rng };
-        let write = self.device.rotate(&self.state, at)?;
-        Ok(self.keep(write))
-    }
-
-    /// Remembers the ids of `write`, and returns its body.
-    fn keep(&mut self, PreparedWrite { write, one_time_prekeys, .. }: PreparedWrite) -> Bytes {
-        let state = &mut self.state;
-        state.seq = write.seq;
+        let PreparedWrite { write, one_time_prekeys, .. } = &prepared;
+        state.last_write = write.time;
         state.highest_signed_prekey = write.signed_prekey.unwrap_or(state.highest_signed_prekey);
         if let Some(last) = one_time_prekeys.last() {
             state.highest_one_time_prekey = last.id();
         }
-        write.body.into()
+        Ok(prepared)
+    }
+
+    fn call(&self, prepared: PreparedWrite) -> Call {
+        let path = path::keys(self.device.user(), self.device.address().device());
+        let credentials = Credentials::Signature(self.device.signer(wall_clock()));
+        Call::new(Method::Post, path, prepared.write.body.into(), credentials)
     }
 }

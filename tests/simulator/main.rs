@@ -4,6 +4,7 @@
 //! the time or for random numbers get those of the simulation, so every run needs a process of its
 //! own. `oncekey-harness simulate` runs many seeds.
 
+mod auth;
 mod clock;
 mod corruption;
 mod damage;
@@ -18,6 +19,7 @@ mod plan;
 mod promise;
 mod run;
 mod splits;
+mod sweeps;
 mod trace;
 mod witness;
 mod workload;

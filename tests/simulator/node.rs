@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use oncekey_harness::workload::RetryWindow;
 use oncekey_raft::{
     Environment, Node,
     environment::{Blocking, Clock, Disks, Plaintext, Resource},
@@ -27,6 +28,7 @@ use tokio::{
 };
 
 use crate::{
+    auth::Auth,
     clock::{EPOCH_MS, now},
     corruption::{self, Phase},
     network::{Host, SimNetwork},
@@ -43,6 +45,7 @@ pub(crate) struct Machine {
     plan: Plan,
     network: SimNetwork,
     witness: Arc<Witness>,
+    auth: Option<Arc<Auth>>,
     pub(crate) disks: SimDisks,
     pub(crate) state_fault: Mutex<Phase>,
     /// How far the wall clock is from the time of the simulation, in milliseconds.
@@ -74,12 +77,14 @@ impl Machine {
         plan: Plan,
         network: SimNetwork,
         witness: Arc<Witness>,
+        auth: Option<Arc<Auth>>,
     ) -> Arc<Self> {
         Arc::new(Self {
             id: NodeId(id),
             plan,
             network,
             witness,
+            auth,
             state_fault: Mutex::default(),
             disks: SimDisks::new(),
             clock_offset_ms: AtomicI64::new(0),
@@ -227,15 +232,19 @@ impl Machine {
             .set("advertise.public", self.public())
             .set("listen.public", format!("127.0.0.1:{PUBLIC}"))
             .set("listen.admin", format!("127.0.0.1:{ADMIN}"))
-            .set("listen.peer", format!("127.0.0.1:{PEER}"))
-            // Nobody else is in the simulation.
-            .set("auth.mode", "open");
+            .set("listen.peer", format!("127.0.0.1:{PEER}"));
+        let settings = match &self.auth {
+            Some(auth) => {
+                let hosts = self.plan.stable_names(PUBLIC);
+                auth.configure(settings).set("auth.allowed_hosts", format!("{hosts:?}"))
+            }
+            None => settings.set("auth.mode", "open"),
+        };
         let mut config = Config::from_sources(None, [], &settings)?;
         // Of a simulated network; the configuration takes the loopback address for the only safe
-        // one.
+        // one. The admin listener keeps that address, so that the operator needs no certificate.
         let any = |port| SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), port);
-        (config.public, config.admin, config.node.peer_listen) =
-            (any(PUBLIC), any(ADMIN), any(PEER));
+        (config.public, config.node.peer_listen) = (any(PUBLIC), any(PEER));
         config.node.wal_segment_bytes = self.plan.segment_bytes();
         config.node.state_cache_bytes = 1 << 20;
         config.node.log_entries_max = self.plan.log_entries_max;
@@ -244,6 +253,9 @@ impl Machine {
         }
         if let Some(after_ms) = self.plan.repair_after_ms {
             config.node.timing.repair_after_ms = after_ms;
+        }
+        if self.plan.retry_window == RetryWindow::Short {
+            config.node.policy.retry_window_ms = RetryWindow::SHORT_MS.into();
         }
         config.addresses.units.per_s = 0;
         config.http.caller_units.per_s = 0;

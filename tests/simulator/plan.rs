@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use oncekey_harness::workload::RetryWindow;
 use oncekey_types::NodeId;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
@@ -67,6 +68,10 @@ pub(crate) struct Plan {
     /// Whether the cluster recovers before the lasting faults begin, or meets them as the others
     /// have left it.
     pub(crate) recovers_first: bool,
+    /// With a short one, nodes are often paused for longer than that.
+    pub(crate) retry_window: RetryWindow,
+    /// Whether the nodes require tokens, signatures and the backend key.
+    pub(crate) is_authenticated: bool,
     /// One bit for each [`Kind`] that occurs.
     pub(crate) kinds: u32,
 }
@@ -172,6 +177,8 @@ impl Plan {
             // two kills.
             kill_every_max_ms: 2_400 + 20 * farthest,
             fault_every_max_ms: rng.random_range(1_500..=6_000),
+            retry_window: RetryWindow::Long,
+            is_authenticated: seed % 3 == 2,
             recovers_first: rng.random(),
             regions: one_of(rng, [1, 2, nodes, nodes]),
         };
@@ -195,6 +202,15 @@ impl Plan {
             // Some of the regions have two nodes then.
             plan.regions = plan.regions.min(3);
         }
+        if seed.is_multiple_of(5) {
+            plan.retry_window = RetryWindow::Short;
+            plan.kinds |= Kind::Pause.bit();
+        }
+        // A node with a wrong clock would refuse signatures as expired, which clients take as
+        // final.
+        if plan.is_authenticated {
+            plan.kinds &= !Kind::WrongClock.bit();
+        }
         plan
     }
 
@@ -213,6 +229,11 @@ impl Plan {
 
     pub(crate) fn region(&self, node: u64) -> String {
         format!("region-{}", node % self.regions)
+    }
+
+    /// The endpoints of messengers, which stay the same while machines are replaced.
+    pub(crate) fn stable_names(&self, port: u16) -> Vec<String> {
+        (0..self.nodes).map(|place| format!("keys-{place}:{port}")).collect()
     }
 
     pub(crate) fn has(&self, kind: Kind) -> bool {
@@ -259,6 +280,12 @@ impl fmt::Display for Plan {
         write!(f, "{shards_first} to {shards_max} shards of {replicas} replicas; ")?;
         if let Some(raised) = self.raised_replicas() {
             write!(f, "raised to {raised} replicas; ")?;
+        }
+        if self.retry_window == RetryWindow::Short {
+            write!(f, "a short retry window; ")?;
+        }
+        if self.is_authenticated {
+            write!(f, "authentication; ")?;
         }
         write!(f, "{quiet_users} quiet users; round trips in ms:")?;
         let last = nodes

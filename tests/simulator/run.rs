@@ -19,6 +19,7 @@ use crate::{
     loss,
     plan::{Kind, Plan},
     promise::{Limit, Replicas, Watch, names},
+    sweeps,
     workload::Stage,
     world::World,
 };
@@ -42,6 +43,8 @@ const RELEASE_MAX: Duration = Duration::from_secs(10);
 const SETTLE_MAX: Duration = Duration::from_secs(3 * 5 * 60 + 90);
 /// Time for all replicas to apply the same entries then.
 const CONVERGE_MAX: Duration = Duration::from_secs(20);
+/// Time for the last erased accounts to be swept then. A leader looks for them every ten seconds.
+const SWEEP_MAX: Duration = Duration::from_secs(30);
 /// Time between two looks at the replicas.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
@@ -149,13 +152,25 @@ impl Run {
         loop {
             self.wait(world)?;
             if world.compare_replicas()? {
-                break;
+                return self.finish_sweeps(world);
             }
             if world.now() > deadline {
                 self.violations
                     .push(format!("the replicas did not converge within {CONVERGE_MAX:?}"));
+                return Ok(());
+            }
+        }
+    }
+
+    /// Demands that no erased account stays unswept.
+    fn finish_sweeps(&mut self, world: &mut World) -> Result<()> {
+        let deadline = world.now() + SWEEP_MAX;
+        while sweeps::unswept(world)? > 0 {
+            if world.now() > deadline {
+                self.violations.push(format!("erased accounts are unswept after {SWEEP_MAX:?}"));
                 break;
             }
+            self.wait(world)?;
         }
         Ok(())
     }

@@ -26,6 +26,7 @@ use parking_lot::Mutex;
 use turmoil::Sim;
 
 use crate::{
+    auth::Auth,
     clock::{EPOCH_MS, TICK},
     corruption::{Phase, StateFault},
     log::Messages,
@@ -59,6 +60,7 @@ pub(crate) struct World {
     pub(crate) network: SimNetwork,
     messages: Messages,
     pub(crate) witness: Arc<Witness>,
+    auth: Option<Arc<Auth>>,
 }
 
 #[derive(Clone, Copy)]
@@ -91,9 +93,11 @@ impl World {
             let (witness, sockets) = (Arc::clone(&witness), network.of(Host::Witness));
             sim.host(Host::Witness.to_string(), move || Arc::clone(&witness).run(sockets.clone()));
         }
-        let machines: BTreeMap<_, _> = (1..=plan.nodes)
-            .map(|id| (NodeId(id), Machine::new(id, plan, network.clone(), Arc::clone(&witness))))
-            .collect();
+        let auth = Auth::create(plan, &key_stores)?;
+        let machine =
+            |id| Machine::new(id, plan, network.clone(), Arc::clone(&witness), auth.clone());
+        let machines: BTreeMap<_, _> =
+            (1..=plan.nodes).map(|id| (NodeId(id), machine(id))).collect();
         let shared = Arc::new(Shared::new(history));
         *shared.members.lock() = machines.keys().copied().collect();
         for machine in machines.values() {
@@ -103,8 +107,10 @@ impl World {
             let (network, shared, recorder) =
                 (network.of(Host::Clients), Arc::clone(&shared), recorder.clone());
             let policy = witness.for_clients()?;
+            let accounts = auth.as_ref().map(|auth| auth.accounts.clone());
             sim.client(Host::Clients.to_string(), async move {
-                workload::run(plan, key_stores, network, shared, recorder, policy).await?;
+                workload::run(plan, key_stores, network, shared, recorder, policy, accounts)
+                    .await?;
                 Ok(())
             });
         }
@@ -124,6 +130,7 @@ impl World {
             network,
             messages,
             witness,
+            auth,
         };
         for id in world.machines.keys().copied().collect::<Vec<_>>() {
             world.start(id);
@@ -407,7 +414,8 @@ impl World {
 
     fn add_machine(&mut self, replaces: Option<NodeId>) -> NodeId {
         let id = self.machines.keys().last().map_or(1, |last| last.0 + 1);
-        let machine = Machine::new(id, self.plan, self.network.clone(), Arc::clone(&self.witness));
+        let (network, witness) = (self.network.clone(), Arc::clone(&self.witness));
+        let machine = Machine::new(id, self.plan, network, witness, self.auth.clone());
         let new = machine.id;
         add_host(&mut self.sim, &machine);
         self.machines.insert(new, machine);

@@ -17,7 +17,7 @@ async fn everything_acknowledged_survives_the_death_of_all_nodes() -> Result<()>
     for_every_engine(async |engine| {
         let mut cluster = small().engine(engine).start().await?;
         let bob = Bob::publish(&cluster, "bob", 2, POOL).await?;
-        let rotated = bob.devices[0].rotate().await?.signed_prekey;
+        let rotated = bob.devices[0].rotate().await?;
         let fetcher = bob.fetcher(&cluster.endpoints())?;
 
         let carol = Bob::publish(&cluster, "carol", 1, 0).await?;
@@ -43,9 +43,12 @@ async fn everything_acknowledged_survives_the_death_of_all_nodes() -> Result<()>
             Err(error) if error.is_retryable() => carol.devices[0].publish(LARGE_POOL).await?,
             Err(error) => return Err(error.into()),
         };
-        ensure!(usize::try_from(published.pool.count)? == LARGE_POOL, "{:?}", published.pool);
-        let spk = bob.devices[0].status().await?.server.pool.signed_prekey;
-        ensure!(spk == rotated, "signed prekey {spk:?} is current, {rotated:?} was acknowledged");
+        ensure!(usize::try_from(published.x25519.count)? == LARGE_POOL, "{published:?}");
+        let spk = bob.devices[0].status().await?.server.signed_prekey;
+        ensure!(
+            spk == Some(rotated),
+            "signed prekey {spk:?} is current, {rotated:?} was acknowledged"
+        );
         bob.settle(&fetcher).await?;
         carol.settle(&carol.fetcher(&cluster.endpoints())?).await?;
         check_history(cluster.recorder())?;

@@ -13,6 +13,7 @@ use oncekey_harness::{
     nodes,
     support::{device, listed_device, small},
 };
+use oncekey_types::PreKeyKind;
 
 const KEM_PREKEYS: u32 = 4;
 const SENDERS: usize = 6;
@@ -48,9 +49,9 @@ async fn each_one_time_kem_prekey_serves_one_sender_and_the_last_resort_the_othe
         );
     }
 
-    let count = async || anyhow::Ok(bob.status().await?.kem_pool.map(|pool| pool.count));
-    ensure!(count().await? == Some(0), "keys are left");
+    let count = async || anyhow::Ok(bob.status().await?.server.pool(PreKeyKind::MlKem1024).count);
+    ensure!(count().await? == 0, "keys are left");
     bob.maintain().await?;
-    ensure!(count().await? == Some(KEM_PREKEYS), "the pool was not refilled");
+    ensure!(count().await? == KEM_PREKEYS, "the pool was not refilled");
     cluster.finish().await
 }

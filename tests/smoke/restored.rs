@@ -76,7 +76,7 @@ impl Issued {
             self.fetch(wire, user, &format!("drain-{user}-{number}")).await?;
             let mut left = 0;
             for device in devices {
-                left += device.status().await?.server.pool.count;
+                left += device.status().await?.server.pool(PreKeyKind::X25519).count;
             }
             if left == 0 {
                 return Ok(());
@@ -178,7 +178,10 @@ async fn what_the_old_cluster_handed_out_never_comes_again() -> Result<()> {
     let (bob, tablet, carol) = (bob?, tablet?, carol?);
     for device in [&bob, &tablet, &carol] {
         let maintained = device.maintain().await?.context("the device is registered")?;
-        ensure!(maintained.restored.is_some() && maintained.pool.count > 0, "{maintained:?}");
+        ensure!(
+            maintained.restored.is_some() && maintained.pools.x25519.count > 0,
+            "{maintained:?}"
+        );
     }
     refuse_all(&wire, &writes).await?;
 
@@ -256,7 +259,7 @@ async fn the_last_of_three_disks_is_enough_for_a_new_cluster() -> Result<()> {
     ensure!(none == 0, "{none} keys of the last disk were handed out");
     let bob = bob.with_transport(Wire::to(&new, "bob/1")?);
     let maintained = bob.maintain().await?.context("the device is registered")?;
-    ensure!(maintained.restored.is_some() && maintained.pool.count > 0, "{maintained:?}");
+    ensure!(maintained.restored.is_some() && maintained.pools.x25519.count > 0, "{maintained:?}");
     issued.drain(&alice, "bob", &[&bob]).await?;
     new.finish().await
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use criterion::{BenchmarkId, Criterion, Throughput};
 use oncekey_state_machine::{
     BundleMode, Checksum, IdempotencyIndex, apply_next,
-    command::{Batch, Caller, Command, Fetch, Policy, Register},
+    command::{Batch, Caller, Command, Fetch, Policy, PublishKeys},
     outcome::Outcome,
     state::{ReadFault, StateRead},
 };
@@ -81,8 +81,8 @@ impl Replica {
         if self.fetches.is_multiple_of(FETCHES) {
             for place in 0..USERS {
                 let user = user_id(self.fetches + place);
-                let register = Register::sample(user, DeviceId(1), 1..=KEYS_PER_USER);
-                self.apply(vec![Command::Register(register.into())]);
+                let publish = PublishKeys::sample(user, DeviceId(1), 1..=KEYS_PER_USER);
+                self.apply(vec![publish.into()]);
             }
         }
         let numbers = self.fetches..self.fetches + size;

@@ -14,7 +14,7 @@ use std::{
 use anyhow::Result;
 use axum::{
     Json, Router,
-    extract::{Path, RawQuery, State},
+    extract::{Path, State},
     http::StatusCode,
     response::{IntoResponse, Response},
     routing::{get, post, put},
@@ -23,14 +23,15 @@ use axum::{
 use oncekey_api::{
     Code, Problem,
     bundle::{Bundle, BundledPreKey, Fetched, OneTimePreKeyStatus},
-    device::{AddOneTimePreKeys, Pool, PutAccessKey, Register, Registered, Status},
+    keys::{self, KeyCounts, PoolCount, PreKey, PublishKeys, Published},
     path,
     user::{Device, User},
 };
 use oncekey_local::{Network, observed::IssuedKey};
 use oncekey_types::{
     ByteString, DeviceId, HashedAccessKey, OneTimePreKeyId, PreKeyKind, RegistrationId, Seq,
-    UnixSeconds, UserId, key::OneTimePreKey,
+    TimestampMs, UnixSeconds, UserId,
+    key::{DeviceList, IdentityKey, KemPreKey, OneTimePreKey, SignedPreKey},
 };
 use serde::{Deserialize, Serialize};
 use tokio::{
@@ -64,22 +65,20 @@ struct Store {
 
 /// What a replica has of a user.
 struct Record {
-    device: Register,
-    pools: BTreeMap<PreKeyKind, KeyPool>,
+    identity_key: IdentityKey,
+    authentication_key: ByteString,
+    authentication_signature: ByteString,
+    signed_prekey: SignedPreKey,
+    device_list: Option<DeviceList>,
+    last_write: TimestampMs,
+    pools: BTreeMap<PreKeyKind, Vec<OneTimePreKey>>,
     access_key: Option<HashedAccessKey>,
-}
-
-#[derive(Default)]
-struct KeyPool {
-    keys: Vec<OneTimePreKey>,
-    highest_accepted: Option<OneTimePreKeyId>,
 }
 
 /// What a replica tells the others.
 #[derive(Clone, Serialize, Deserialize)]
 enum Change {
-    Registered(Box<Register>),
-    Added(Box<AddOneTimePreKeys>),
+    Published(Box<PublishKeys>),
     AccessKey(HashedAccessKey),
     HandedOut(PreKeyKind, OneTimePreKeyId),
 }
@@ -118,7 +117,7 @@ impl Replica {
         let mut keys = Vec::new();
         for (user, record) in self.store.users().iter() {
             for (&kind, pool) in &record.pools {
-                let ids = pool.keys.iter().map(|key| key.id);
+                let ids = pool.iter().map(|key| key.id);
                 keys.extend(ids.map(|id| IssuedKey {
                     user: user.clone(),
                     device: DEVICE,
@@ -147,14 +146,15 @@ impl Store {
     fn apply(&self, user: UserId, change: Change) {
         let mut users = self.users();
         match (change, users.get_mut(&user)) {
-            (Change::Registered(device), None) => drop(users.insert(user, Record::new(*device))),
-            (Change::Added(added), Some(record)) if added.seq > record.device.seq => {
-                record.device.seq = added.seq;
-                record.add(added.kind, added.one_time_prekeys);
+            (Change::Published(publish), None) => {
+                users.extend(Record::new(*publish).map(|record| (user, record)));
+            }
+            (Change::Published(publish), Some(record)) if publish.time > record.last_write => {
+                record.add(*publish);
             }
             (Change::AccessKey(key), Some(record)) => record.access_key = Some(key),
             (Change::HandedOut(kind, id), Some(record)) => {
-                record.pool(kind).keys.retain(|key| key.id != id);
+                record.pool(kind).retain(|key| key.id != id);
             }
             // The change is a retry, or its user is unknown.
             _ => {}
@@ -181,38 +181,55 @@ impl Store {
 }
 
 impl Record {
-    fn new(mut device: Register) -> Self {
-        let keys = std::mem::take(&mut device.one_time_prekeys);
-        let mut record = Self { device, pools: BTreeMap::new(), access_key: None };
-        record.add(PreKeyKind::X25519, keys);
-        record
+    /// Returns `None` unless `publish` has all that a registration needs.
+    fn new(mut publish: PublishKeys) -> Option<Self> {
+        let last_resort = publish.pools.iter_mut().find_map(|pool| pool.last_resort.take());
+        let kem =
+            last_resort.map(|PreKey { key, signature, .. }| KemPreKey { id: None, key, signature });
+        let keys::SignedPreKey { id, key, signature, created, expires } =
+            publish.signed_prekey.take()?;
+
+        let mut record = Self {
+            identity_key: publish.identity_key.take()?,
+            authentication_key: publish.authentication_key.take()?,
+            authentication_signature: publish.authentication_signature.take()?,
+            signed_prekey: SignedPreKey { id, key, created, expires, signature, kem },
+            device_list: publish.device_list.take(),
+            last_write: publish.time,
+            pools: BTreeMap::new(),
+            access_key: None,
+        };
+        record.add(publish);
+        Some(record)
     }
 
-    fn pool(&mut self, kind: PreKeyKind) -> &mut KeyPool {
+    fn pool(&mut self, kind: PreKeyKind) -> &mut Vec<OneTimePreKey> {
         self.pools.entry(kind).or_default()
     }
 
-    fn add(&mut self, kind: PreKeyKind, keys: Vec<OneTimePreKey>) {
-        let pool = self.pool(kind);
-        pool.highest_accepted = keys.last().map(|key| key.id).or(pool.highest_accepted);
-        pool.keys.extend(keys);
-    }
-
-    fn describe(&mut self, kind: PreKeyKind) -> Pool {
-        let signed_prekey = Some(self.device.signed_prekey.id);
-        let pool = self.pool(kind);
-        let count = u32::try_from(pool.keys.len()).unwrap_or(u32::MAX);
-        Pool {
-            kind,
-            count,
-            low_watermark: 0,
-            signed_prekey,
-            highest_accepted: pool.highest_accepted,
+    fn add(&mut self, publish: PublishKeys) {
+        self.last_write = publish.time;
+        for pool in publish.pools {
+            let prekeys =
+                pool.one_time_prekeys.into_iter().filter_map(|PreKey { id, key, signature }| {
+                    Some(OneTimePreKey { id: OneTimePreKeyId(id?), key, signature })
+                });
+            self.pool(pool.kind).extend(prekeys);
         }
     }
 
+    fn counts(&self) -> Vec<PoolCount> {
+        let counts = self.pools.iter().map(|(&kind, keys)| PoolCount {
+            kind,
+            count: u32::try_from(keys.len()).unwrap_or(u32::MAX),
+            ids: Some(keys.iter().map(|key| (key.id, key.id)).collect()),
+            ..PoolCount::default()
+        });
+        counts.collect()
+    }
+
     fn take_any(&mut self, kind: PreKeyKind) -> BundledPreKey {
-        let keys = &mut self.pool(kind).keys;
+        let keys = self.pool(kind);
         if keys.is_empty() {
             return BundledPreKey { kind, status: OneTimePreKeyStatus::Exhausted, prekey: None };
         }
@@ -268,10 +285,8 @@ async fn hear(store: Arc<Store>, listener: std::net::TcpListener) -> Result<()> 
 
 async fn serve(store: Arc<Store>, listener: std::net::TcpListener) -> Result<()> {
     let router = Router::new()
-        .route(path::DEVICE, put(register))
-        .route(path::ONE_TIME_PREKEYS, post(add_keys))
+        .route(path::KEYS, post(publish).get(count))
         .route(path::ACCESS_KEY, put(put_access_key))
-        .route(path::PREKEYS, get(status))
         .route(path::USER, get(user))
         .route(path::USER_BUNDLES, post(fetch));
     let listener = TcpListener::from_std(listener)?.tap_io(|stream| {
@@ -281,71 +296,53 @@ async fn serve(store: Arc<Store>, listener: std::net::TcpListener) -> Result<()>
     Ok(axum::serve(listener, router.with_state(store)).await?)
 }
 
-async fn register(
+async fn publish(
     State(store): State<Arc<Store>>,
     Path((user, _)): Path<(UserId, DeviceId)>,
-    Json(device): Json<Register>,
-) -> Reply<Registered> {
-    store.write(&user, Change::Registered(Box::new(device)));
-    store.reply(&user, |record| Registered {
-        registration: REGISTRATION,
-        pool: record.describe(PreKeyKind::X25519),
-    })
-}
-
-async fn add_keys(
-    State(store): State<Arc<Store>>,
-    Path((user, _)): Path<(UserId, DeviceId)>,
-    Json(added): Json<AddOneTimePreKeys>,
-) -> Reply<Pool> {
-    let kind = added.kind;
-    store.write(&user, Change::Added(Box::new(added)));
-    store.reply(&user, |record| record.describe(kind))
+    Json(publish): Json<PublishKeys>,
+) -> Reply<Published> {
+    store.write(&user, Change::Published(Box::new(publish)));
+    store.reply(&user, |record| Published { pools: record.counts(), ..Published::default() })
 }
 
 async fn put_access_key(
     State(store): State<Arc<Store>>,
     Path((user, _)): Path<(UserId, DeviceId)>,
-    Json(PutAccessKey { version, hash, .. }): Json<PutAccessKey>,
+    Json(key): Json<HashedAccessKey>,
 ) {
-    store.write(&user, Change::AccessKey(HashedAccessKey { version, hash }));
+    store.write(&user, Change::AccessKey(key));
 }
 
-async fn status(
+async fn count(
     State(store): State<Arc<Store>>,
     Path((user, _)): Path<(UserId, DeviceId)>,
-    RawQuery(query): RawQuery,
-) -> Reply<Status> {
-    let query = query.unwrap_or_default();
-    let kind = KINDS.into_iter().find(|kind| query.contains(&format!("kind={kind}")));
-    let kind = kind.unwrap_or_default();
-    store.reply(&user, |record| Status {
-        registration: REGISTRATION,
-        seq: record.device.seq,
-        epoch: record.device.epoch,
-        pool: record.describe(kind),
-        signed_prekey_age_ms: 0,
-        ids: record.pool(kind).keys.iter().map(|key| (key.id, key.id)).collect(),
-        digest: ByteString::default(),
-        account_key_reset: None,
+) -> Reply<KeyCounts> {
+    store.reply(&user, |record| KeyCounts {
+        identity_key: record.identity_key.clone(),
+        registration_id: None,
+        signed_prekey: Some(record.signed_prekey.id),
+        signed_prekey_age_ms: Some(0),
+        pools: record.counts(),
+        last_write: record.last_write,
         access_key: record.access_key,
         device_list_seq: DEVICE_LIST_SEQ,
+        account_key_reset: None,
     })
 }
 
 async fn user(State(store): State<Arc<Store>>, Path(user): Path<UserId>) -> Reply<User> {
-    store.reply(&user, |Record { device, .. }| {
+    store.reply(&user, |record| {
         let devices = vec![Device {
             device: DEVICE,
             registration: REGISTRATION,
             registration_id: None,
             last_active: UnixSeconds(0),
             expires: None,
-            identity_key: device.identity_key.clone(),
-            authentication_key: device.authentication_key.clone(),
-            authentication_signature: device.authentication_signature.clone(),
+            identity_key: record.identity_key.clone(),
+            authentication_key: record.authentication_key.clone(),
+            authentication_signature: record.authentication_signature.clone(),
         }];
-        let device_list = device.device_list.clone();
+        let device_list = record.device_list.clone();
         User { user: user.clone(), devices, device_list, as_of: None, tlog: None }
     })
 }
@@ -367,8 +364,8 @@ async fn fetch(
             device: DEVICE,
             registration: REGISTRATION,
             registration_id: None,
-            identity_key: record.device.identity_key.clone(),
-            signed_prekey: Some(record.device.signed_prekey.clone()),
+            identity_key: record.identity_key.clone(),
+            signed_prekey: Some(record.signed_prekey.clone()),
             one_time_prekeys,
         }];
         Fetched {

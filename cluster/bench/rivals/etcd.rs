@@ -173,8 +173,8 @@ impl Store for Etcd {
         Ok(Found { record, keys: ranges.next().map_or(0, |range| range.count).try_into()? })
     }
 
-    async fn add(&self, upload: Upload) -> Result<()> {
-        self.transact(puts(upload)).await.map(drop)
+    async fn add(&self, uploads: Vec<Upload>) -> Result<()> {
+        self.transact(uploads.into_iter().flat_map(puts).collect()).await.map(drop)
     }
 
     async fn take(&self, Fetch { device, pools, .. }: Fetch<'_>) -> Result<Taken> {

@@ -2,8 +2,8 @@
 //! of a node, and answers like one.
 //!
 //! It does less than a node wherever that is in doubt. It keeps the keys that verify uploads in its
-//! memory, has no rate limits, counts the keys of a pool only for a status, computes no digest of
-//! them, and remembers no used keys. It reaches its store without TLS.
+//! memory, has no rate limits, does not order writes, and remembers no used keys. It counts only
+//! the X25519 pool, only when it is asked to, and lists no ids. It reaches its store without TLS.
 
 use std::{
     collections::HashMap,
@@ -27,8 +27,9 @@ use oncekey_admin::issuer::{AUDIENCE, ISSUER};
 use oncekey_api::{
     Code, Problem,
     bundle::{Bundle, BundledPreKey, Fetched, OneTimePreKeyStatus},
-    device::{Pool, PutAccessKey, Registered, Status},
-    header, path,
+    header,
+    keys::{KeyCounts, PoolCount, Published},
+    path,
     user::{self, User},
 };
 use oncekey_server::{
@@ -36,10 +37,11 @@ use oncekey_server::{
     config::Auth,
     standalone::{self, RegisteredDevice, Tokens},
 };
+use oncekey_state_machine::command::{PoolUpload, PublishKeys};
 use oncekey_types::{
-    AccessKey, ByteString, DeviceId, Epoch, HashedAccessKey, PreKeyKind, RegistrationId, Seq,
+    AccessKey, ByteString, DeviceId, HashedAccessKey, PreKeyKind, RegistrationId, TimestampMs,
     UnixSeconds, UserId,
-    key::{DeviceList, IdentityKey, OneTimePreKey, SignedPreKey},
+    key::{DeviceList, IdentityKey, SignedPreKey},
 };
 use serde::{Deserialize, Serialize};
 use tokio::{
@@ -84,6 +86,20 @@ struct Record {
 }
 
 impl Record {
+    fn new(registration: PublishKeys) -> Result<Self, Problem> {
+        let signed = registration.signed.ok_or_else(|| internal("the publish is not signed"))?;
+        let authentication = signed.authentication.unwrap_or_default();
+        Ok(Self {
+            device: registration.device,
+            identity_key: registration.identity_key,
+            signed_prekey: registration.signed_prekey,
+            authentication_key: authentication.key,
+            authentication_signature: authentication.signature,
+            device_list: signed.device_list.map(|list| list.signed),
+            access_key: None,
+        })
+    }
+
     fn decode(found: &Found) -> Result<Self, Problem> {
         let unknown = || Problem::new(Code::UnknownUser, "the user has no device");
         postcard::from_bytes(found.record.as_ref().ok_or_else(unknown)?).map_err(internal)
@@ -92,10 +108,8 @@ impl Record {
 
 pub(super) fn router<S: Store>(store: S, tokens: Tokens) -> Router {
     Router::new()
-        .route(path::DEVICE, put(register::<S>))
-        .route(path::ONE_TIME_PREKEYS, post(add::<S>))
+        .route(path::KEYS, post(publish::<S>).get(count::<S>))
         .route(path::ACCESS_KEY, put(put_access_key::<S>))
-        .route(path::PREKEYS, get(status::<S>))
         .route(path::USER, get(look_up::<S>))
         .route(path::USER_BUNDLES, post(fetch::<S>))
         .with_state(Arc::new(Front { store, tokens, devices: Mutex::default() }))
@@ -114,49 +128,63 @@ pub(super) async fn tokens(key_set: &str) -> anyhow::Result<Tokens> {
     Ok(Tokens::start(&settings).await?)
 }
 
-async fn register<S: Store>(
+async fn publish<S: Store>(
     State(front): Shared<S>,
     Path((user, device)): Path<(UserId, DeviceId)>,
     head: Parts,
     body: Bytes,
-) -> Result<Json<Registered>, Rejection> {
+) -> Result<Json<Published>, Rejection> {
     let caller = front.tokens.user(&head).await?;
     if caller != user {
         return Err(Problem::new(Code::TokenInvalid, "the token is of another user").into());
     }
-    let checked = spawn_blocking(move || RegisteredDevice::register(&caller, device, &head, &body));
-    let (registered, body) = checked.await.map_err(internal)??;
 
-    let record = Record {
-        device,
-        identity_key: body.identity_key,
-        signed_prekey: Some(body.signed_prekey),
-        authentication_key: body.authentication_key,
-        authentication_signature: body.authentication_signature,
-        device_list: body.device_list,
-        access_key: None,
-    };
-    let record = postcard::to_allocvec(&record).map_err(internal)?;
-    let upload = upload(&user, PreKeyKind::X25519, &body.one_time_prekeys)?;
+    let registered = lock(&front.devices).get(&user).cloned();
+    match registered {
+        Some(registered) => add(&front.store, registered, head, body).await?,
+        None => register(&front, user, device, head, body).await?,
+    }
+    Ok(Json(Published::default()))
+}
+
+async fn register<S: Store>(
+    front: &Front<S>,
+    user: UserId,
+    device: DeviceId,
+    head: Parts,
+    body: Bytes,
+) -> Result<(), Problem> {
+    let checked = spawn_blocking(move || RegisteredDevice::register(&user, device, &head, &body));
+    let (registered, command) = checked.await.map_err(internal)??;
+
+    // A registration has no one-time KEM prekeys.
+    let user = command.user.clone();
+    let pool = command.pools.iter().find(|pool| pool.kind == PreKeyKind::X25519);
+    let upload = upload(&user, pool.ok_or_else(|| internal("the X25519 pool is missing"))?)?;
+    let record = postcard::to_allocvec(&Record::new(command)?).map_err(internal)?;
 
     front.store.register(user.as_str(), record, upload).await.map_err(internal)?;
     lock(&front.devices).insert(user, Arc::new(registered));
-    Ok(Json(Registered { registration: REGISTRATION, pool: pool(PreKeyKind::X25519) }))
+    Ok(())
 }
 
-async fn add<S: Store>(
-    State(front): Shared<S>,
-    Path((user, _)): Path<(UserId, DeviceId)>,
+async fn add(
+    store: &impl Store,
+    registered: Arc<RegisteredDevice>,
     head: Parts,
     body: Bytes,
-) -> Result<Json<Pool>, Rejection> {
-    let registered = front.signer(&user, &head).await?;
-    let body =
-        spawn_blocking(move || registered.upload(&head, &body)).await.map_err(internal)??;
+) -> Result<(), Problem> {
+    let checked = spawn_blocking(move || registered.publish(&head, &body));
+    let command = checked.await.map_err(internal)??;
 
-    let upload = upload(&user, body.kind, &body.one_time_prekeys)?;
-    front.store.add(upload).await.map_err(internal)?;
-    Ok(Json(pool(body.kind)))
+    // This is a retry of the registration, whose keys the store has.
+    if command.signed_prekey.is_some() {
+        return Ok(());
+    }
+
+    let uploads = command.pools.iter().map(|pool| upload(&command.user, pool));
+    let uploads = uploads.collect::<Result<_, _>>()?;
+    store.add(uploads).await.map_err(internal)
 }
 
 async fn put_access_key<S: Store>(
@@ -166,40 +194,37 @@ async fn put_access_key<S: Store>(
     body: Bytes,
 ) -> Result<(), Rejection> {
     front.signer(&user, &head).await?.authenticate(&head, &body)?;
-    let PutAccessKey { version, hash } = serde_json::from_slice(&body).map_err(internal)?;
+    let access_key: HashedAccessKey = serde_json::from_slice(&body).map_err(internal)?;
 
     let found = front.store.read(user.as_str(), None).await.map_err(internal)?;
     let mut record = Record::decode(&found)?;
-    record.access_key = Some(HashedAccessKey { version, hash });
+    record.access_key = Some(access_key);
 
     let record = postcard::to_allocvec(&record).map_err(internal)?;
     Ok(front.store.update(user.as_str(), record).await.map_err(internal)?)
 }
 
-async fn status<S: Store>(
+async fn count<S: Store>(
     State(front): Shared<S>,
     Path((user, _)): Path<(UserId, DeviceId)>,
     head: Parts,
-) -> Result<Json<Status>, Rejection> {
+) -> Result<Json<KeyCounts>, Rejection> {
     front.signer(&user, &head).await?.authenticate(&head, &[])?;
-    let kind = match head.uri.query() {
-        Some("kind=ml-kem-1024") => PreKeyKind::MlKem1024,
-        _ => PreKeyKind::X25519,
-    };
 
+    let kind = PreKeyKind::X25519;
     let name = pool_name(&user, kind);
     let found = front.store.read(user.as_str(), Some(&name)).await.map_err(internal)?;
-    Ok(Json(Status {
-        registration: REGISTRATION,
-        seq: Seq(1),
-        epoch: Epoch::FIRST,
-        pool: Pool { count: found.keys, ..pool(kind) },
-        signed_prekey_age_ms: 0,
-        ids: Vec::new(),
-        digest: ByteString::default(),
-        account_key_reset: None,
-        access_key: Record::decode(&found)?.access_key,
+    let record = Record::decode(&found)?;
+    Ok(Json(KeyCounts {
+        identity_key: record.identity_key,
+        registration_id: None,
+        signed_prekey: record.signed_prekey.map(|prekey| prekey.id),
+        signed_prekey_age_ms: None,
+        pools: vec![PoolCount { kind, count: found.keys, ..PoolCount::default() }],
+        last_write: TimestampMs(0),
+        access_key: record.access_key,
         device_list_seq: None,
+        account_key_reset: None,
     }))
 }
 
@@ -276,20 +301,16 @@ fn bundle(kinds: &[PreKeyKind], taken: &Taken) -> postcard::Result<Bundle> {
     })
 }
 
-fn upload(user: &UserId, kind: PreKeyKind, prekeys: &[OneTimePreKey]) -> Result<Upload, Problem> {
-    let keys = prekeys.iter().map(|prekey| {
+fn upload(user: &UserId, pool: &PoolUpload) -> Result<Upload, Problem> {
+    let keys = pool.one_time_prekeys.iter().map(|prekey| {
         let bytes = postcard::to_allocvec(prekey).map_err(internal)?;
         Ok(Key { id: prekey.id.0, bytes })
     });
-    Ok(Upload { pool: pool_name(user, kind), keys: keys.collect::<Result<_, Problem>>()? })
+    Ok(Upload { pool: pool_name(user, pool.kind), keys: keys.collect::<Result<_, Problem>>()? })
 }
 
 fn pool_name(user: &UserId, kind: PreKeyKind) -> String {
     format!("{}/{kind}", user.as_str())
-}
-
-fn pool(kind: PreKeyKind) -> Pool {
-    Pool { kind, count: 0, low_watermark: 0, signed_prekey: None, highest_accepted: None }
 }
 
 fn internal(error: impl Display) -> Problem {

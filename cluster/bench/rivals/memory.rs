@@ -20,7 +20,7 @@ pub(super) struct Memory {
 impl Store for Memory {
     async fn register(&self, device: &str, record: Vec<u8>, upload: Upload) -> Result<()> {
         lock(&self.records).insert(device.to_owned(), record);
-        self.add(upload).await
+        self.add(vec![upload]).await
     }
 
     async fn update(&self, device: &str, record: Vec<u8>) -> Result<()> {
@@ -34,8 +34,11 @@ impl Store for Memory {
         Ok(Found { record, keys: keys.unwrap_or_default().try_into()? })
     }
 
-    async fn add(&self, Upload { pool, keys }: Upload) -> Result<()> {
-        lock(&self.pools).entry(pool).or_default().extend(keys.into_iter().map(|key| key.bytes));
+    async fn add(&self, uploads: Vec<Upload>) -> Result<()> {
+        let mut pools = lock(&self.pools);
+        for Upload { pool, keys } in uploads {
+            pools.entry(pool).or_default().extend(keys.into_iter().map(|key| key.bytes));
+        }
         Ok(())
     }
 

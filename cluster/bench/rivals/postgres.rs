@@ -54,7 +54,7 @@ pub(super) const SCHEMA: &str = "\
     ALTER TABLE prekeys ALTER key SET STORAGE PLAIN";
 
 const ADD: &str = "\
-    INSERT INTO prekeys SELECT $1::text, * FROM unnest($2::int[], $3::bytea[]) ON CONFLICT DO NOTHING";
+    INSERT INTO prekeys SELECT * FROM unnest($1::text[], $2::int[], $3::bytea[]) ON CONFLICT DO NOTHING";
 const READ: &str = "SELECT record FROM devices WHERE name = $1";
 const UPDATE: &str = "UPDATE devices SET record = $2 WHERE name = $1";
 /// Goes before [`ADD`].
@@ -175,8 +175,8 @@ impl Store for Postgres {
     async fn register(&self, device: &str, record: Vec<u8>, upload: Upload) -> Result<()> {
         let connection = least_busy(&self.connections)?;
         let Connection { client, register, .. } = &*connection;
-        let (ids, keys) = columns(&upload);
-        client.execute(register, &[&upload.pool, &ids, &keys, &device, &record]).await?;
+        let Columns { pools, ids, keys } = Columns::of(std::slice::from_ref(&upload));
+        client.execute(register, &[&pools, &ids, &keys, &device, &record]).await?;
         Ok(())
     }
 
@@ -198,11 +198,11 @@ impl Store for Postgres {
         Ok(Found { record: row.try_get(0)?, keys: row.try_get::<_, i64>(1)?.try_into()? })
     }
 
-    async fn add(&self, upload: Upload) -> Result<()> {
+    async fn add(&self, uploads: Vec<Upload>) -> Result<()> {
         let connection = least_busy(&self.connections)?;
         let Connection { client, add, .. } = &*connection;
-        let (ids, keys) = columns(&upload);
-        client.execute(add, &[&upload.pool, &ids, &keys]).await?;
+        let Columns { pools, ids, keys } = Columns::of(&uploads);
+        client.execute(add, &[&pools, &ids, &keys]).await?;
         Ok(())
     }
 
@@ -219,8 +219,26 @@ impl Store for Postgres {
     }
 }
 
-fn columns(upload: &Upload) -> (Vec<i32>, Vec<&[u8]>) {
-    upload.keys.iter().map(|key| (key.id.cast_signed(), &key.bytes[..])).unzip()
+/// The parameters of [`ADD`], which have an element for each key.
+#[derive(Default)]
+struct Columns<'a> {
+    pools: Vec<&'a str>,
+    ids: Vec<i32>,
+    keys: Vec<&'a [u8]>,
+}
+
+impl<'a> Columns<'a> {
+    fn of(uploads: &'a [Upload]) -> Self {
+        let mut columns = Self::default();
+        for upload in uploads {
+            for key in &upload.keys {
+                columns.pools.push(&upload.pool);
+                columns.ids.push(key.id.cast_signed());
+                columns.keys.push(&key.bytes);
+            }
+        }
+        columns
+    }
 }
 
 /// Selects the record of the device `$1`, and a key that it deletes from each of so many `pools`,

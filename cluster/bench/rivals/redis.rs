@@ -122,7 +122,7 @@ impl Redis {
 
 impl Store for Redis {
     async fn register(&self, device: &str, record: Vec<u8>, upload: Upload) -> Result<()> {
-        let mut commands = push(&upload);
+        let mut commands = push(&[upload]);
         commands.cmd("SET").arg(device).arg(&record[..]);
         self.replicate(commands).await.map(drop)
     }
@@ -146,8 +146,8 @@ impl Store for Redis {
         Ok(Found { record, keys })
     }
 
-    async fn add(&self, upload: Upload) -> Result<()> {
-        self.replicate(push(&upload)).await.map(drop)
+    async fn add(&self, uploads: Vec<Upload>) -> Result<()> {
+        self.replicate(push(&uploads)).await.map(drop)
     }
 
     async fn take(&self, Fetch { device, pools, idempotency_key }: Fetch<'_>) -> Result<Taken> {
@@ -174,11 +174,13 @@ impl Store for Redis {
     }
 }
 
-fn push(upload: &Upload) -> Pipeline {
+fn push(uploads: &[Upload]) -> Pipeline {
     let mut commands = Pipeline::new();
-    commands.cmd("RPUSH").arg(&upload.pool);
-    for key in &upload.keys {
-        commands.arg(&key.bytes[..]);
+    for upload in uploads {
+        commands.cmd("RPUSH").arg(&upload.pool);
+        for key in &upload.keys {
+            commands.arg(&key.bytes[..]);
+        }
     }
     commands
 }

@@ -59,7 +59,8 @@ pub(super) trait Store: Send + Sync + 'static {
     /// node, the primary does not make sure that it still leads.
     fn read(&self, device: &str, pool: Option<&str>) -> impl Future<Output = Result<Found>> + Send;
 
-    fn add(&self, upload: Upload) -> impl Future<Output = Result<()>> + Send;
+    /// Appends keys to several pools, in one round trip.
+    fn add(&self, uploads: Vec<Upload>) -> impl Future<Output = Result<()>> + Send;
 
     /// Reads the record of a device, and removes the oldest key of each pool, so that nobody else
     /// gets it.

@@ -123,7 +123,7 @@ mod tests {
     use object_store::{ObjectStore, ObjectStoreExt as _, memory::InMemory, path::Path};
     use oncekey_state_machine::{
         BackupTotals, apply,
-        command::{Batch, Command, Policy, Register},
+        command::{Batch, Command, Policy, PublishKeys},
         snapshot::{Writer, records_of},
         state::MemoryState,
     };
@@ -134,15 +134,16 @@ mod tests {
     use super::*;
     use crate::backup::manifest::tests::{manifest, operator};
 
-    /// Gives `register` keys that cannot be compressed, of their real length.
-    fn randomize(register: &mut Register, rng: &mut StdRng) {
-        let signed = register.info.signed_prekey.as_mut().unwrap();
+    /// Gives `publish` keys that cannot be compressed, of their real length.
+    fn randomize(publish: &mut PublishKeys, rng: &mut StdRng) {
+        let signed = publish.signed_prekey.as_mut().unwrap();
+        let authentication = publish.signed.as_mut().unwrap().authentication.as_mut().unwrap();
         let kem =
             signed.kem.iter_mut().flat_map(|kem| [(&mut kem.key, 1568), (&mut kem.signature, 64)]);
         let keys = [
-            (&mut register.info.identity_key.key, 32),
-            (&mut register.authentication_key, 32),
-            (&mut register.authentication_signature, 64),
+            (&mut publish.identity_key.key, 32),
+            (&mut authentication.key, 32),
+            (&mut authentication.signature, 64),
             (&mut signed.key, 32),
             (&mut signed.signature, 64),
         ];
@@ -153,20 +154,20 @@ mod tests {
     }
 
     /// A state with `users` users, each with one device and two one-time prekeys.
-    fn state(users: u64, mut edit: impl FnMut(&mut Register)) -> MemoryState {
+    fn state(users: u64, mut edit: impl FnMut(&mut PublishKeys)) -> MemoryState {
         let mut state = MemoryState::default();
         for number in 1..=users {
             let user = format!("user-{number}").parse().unwrap();
-            let mut register = Register::sample(user, DeviceId(1), [1, 2]);
-            edit(&mut register);
-            let register = Command::Register(register.into());
+            let mut publish = PublishKeys::sample(user, DeviceId(1), [1, 2]);
+            edit(&mut publish);
+            let publish = Command::PublishKeys(publish.into());
             let time = TimestampMs(number);
             let batch = Batch {
                 time,
                 wall: time,
                 policy: Policy::default(),
                 version: Default::default(),
-                commands: vec![register],
+                commands: vec![publish],
             };
             state.commit(apply(&state, LogIndex(number), &batch).unwrap().changes);
         }
@@ -217,11 +218,11 @@ mod tests {
         let users = std::env::var("USERS").unwrap();
         let has_kem = std::env::var_os("X3DH").is_none();
         let mut rng = StdRng::seed_from_u64(1);
-        let edit = |register: &mut Register| {
+        let edit = |publish: &mut PublishKeys| {
             if !has_kem {
-                register.info.signed_prekey.as_mut().unwrap().kem = None;
+                publish.signed_prekey.as_mut().unwrap().kem = None;
             }
-            randomize(register, &mut rng);
+            randomize(publish, &mut rng);
         };
         let state = state(users.parse().unwrap(), edit);
         write(&Location::create(&place).unwrap(), &state, &[HashRange::ALL]).await;

@@ -4,7 +4,7 @@ use anyhow::Result;
 use oncekey_api::Code;
 use oncekey_cli::progress::busy;
 use oncekey_client::handshake::error::WriteError;
-use oncekey_types::plural;
+use oncekey_types::{PreKeyKind, plural};
 use serde_json::json;
 
 use super::{
@@ -31,12 +31,13 @@ pub(super) async fn run(home: &Home<'_>, output: Output) -> Result<()> {
     };
 
     let server = &report.server;
-    let kem = report.kem_pool.map_or(0, |pool| pool.count);
-    let age_s = server.signed_prekey_age_ms / 1000;
+    let kem = server.pool(PreKeyKind::MlKem1024).count;
+    let x25519 = server.pool(PreKeyKind::X25519).count;
+    let age_s = server.signed_prekey_age_ms.unwrap_or_default() / 1000;
     let mut lines = vec![
         format!(
             "{address} has {} and {}",
-            plural(server.pool.count, "one-time prekey"),
+            plural(x25519, "one-time prekey"),
             plural(kem, "one-time KEM prekey")
         ),
         format!("its signed prekey is {} old", age(age_s)),
@@ -61,7 +62,7 @@ pub(super) async fn run(home: &Home<'_>, output: Output) -> Result<()> {
     }
 
     json["registered"] = json!({
-        "one_time_prekeys": server.pool.count,
+        "one_time_prekeys": x25519,
         "one_time_kem_prekeys": kem,
         "signed_prekey_age_s": age_s,
         "missing_secrets": report.missing_secrets,

@@ -173,7 +173,7 @@ fn account(diagnosis: &Diagnosis) -> String {
     format!(
         "device list: {}\naccess key: {}\ntransparency log: {log}\nshard: {}",
         version(diagnosis.device_list_seq.map(|seq| seq.0)),
-        version(diagnosis.access_key_version),
+        if diagnosis.access_key_time.is_some() { "set" } else { "none" },
         diagnosis.shard
     )
 }

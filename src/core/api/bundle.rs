@@ -82,7 +82,7 @@ pub struct Fetched {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Bundle {
     pub device: DeviceId,
-    /// Changes when the device registers again.
+    /// Changes with each new installation of the device.
     pub registration: RegistrationId,
     /// The registration id for libsignal. Every device of libsignal has one.
     pub registration_id: Option<SignalRegistrationId>,

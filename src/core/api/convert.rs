@@ -2,7 +2,7 @@
 
 use oncekey_state_machine::{
     command::{DeviceInfo, Policy},
-    outcome::{self, OneTimePreKeyResult, PreKeyRef, PublishPart, Refusal},
+    outcome::{self, OneTimePreKeyResult, PublishPart, Refusal},
 };
 use oncekey_types::{
     DeviceId, PreKeyKind, RegistrationId, SignalRegistrationId, TimestampMs, UnixSeconds, UserId,
@@ -12,7 +12,7 @@ use oncekey_types::{
 use crate::{
     Code, Problem,
     bundle::{self, OneTimePreKeyStatus},
-    device, keys,
+    keys,
     problem::Extensions,
     user,
 };
@@ -150,7 +150,12 @@ pub fn key_counts(
         signed_prekey,
         signed_prekey_age_ms: signed_prekey.map(|_| age_ms),
         pools: pool_counts(&summary.pools, low_watermark),
+        last_write: summary.last_write,
         access_key: summary.access_key,
+        device_list_seq: summary.device_list_seq,
+        account_key_reset: summary
+            .account_key_reset
+            .map(|reset| keys::AccountKeyReset { device: reset.device, at: reset.date }),
     }
 }
 
@@ -160,44 +165,9 @@ fn pool_counts(pools: &[outcome::PoolSummary], low_watermark: u32) -> Vec<keys::
         count: pool.count,
         low_watermark: outcome::low_watermark(pool.filled, low_watermark),
         last_resort: pool.last_resort,
+        ids: pool.ids.clone(),
     };
     pools.iter().map(count).collect()
-}
-
-/// Describes one pool. `low_watermark` is as in [`published`].
-pub fn pool(pool: outcome::PoolState, low_watermark: u32) -> device::Pool {
-    device::Pool {
-        kind: pool.kind,
-        count: pool.count,
-        low_watermark: outcome::low_watermark(pool.filled, low_watermark),
-        signed_prekey: pool.signed_prekey,
-        highest_accepted: pool.highest_accepted,
-    }
-}
-
-/// Builds the response with a device's status. `low_watermark` is as in [`published`].
-pub fn status(
-    status: outcome::DeviceStatus,
-    low_watermark: u32,
-    now: TimestampMs,
-) -> device::Status {
-    let age = now.since(status.signed_prekey_accepted);
-    device::Status {
-        registration: status.registration,
-        seq: status.seq,
-        epoch: status.epoch,
-        pool: pool(status.pool, low_watermark),
-        signed_prekey_age_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
-        ids: status.ids,
-        digest: status.digest.into(),
-        account_key_reset: status.account_key_reset.map(|reset| device::AccountKeyReset {
-            device: reset.device,
-            registration: reset.registration,
-            at: reset.date,
-        }),
-        access_key: status.access_key,
-        device_list_seq: status.device_list_seq,
-    }
 }
 
 /// Builds the response to a read of a user. `as_of` is set if a replica has answered without a
@@ -237,16 +207,6 @@ pub fn user(
     }
 }
 
-/// Points to a `field` of a prekey in the body of a write.
-fn at(item: PreKeyRef, field: &str) -> Extensions {
-    let pointer = match item {
-        PreKeyRef::SignedPreKey => format!("/signed_prekey/{field}"),
-        PreKeyRef::KemPreKey => format!("/signed_prekey/kem/{field}"),
-        PreKeyRef::OneTimePreKey(position) => format!("/one_time_prekeys/{position}/{field}"),
-    };
-    Extensions { pointer: Some(pointer), ..Extensions::default() }
-}
-
 impl From<Refusal> for Problem {
     fn from(refusal: Refusal) -> Self {
         let detail = refusal.to_string();
@@ -260,40 +220,21 @@ impl From<Refusal> for Problem {
             Refusal::TooManyDevices { limit } => {
                 (Code::TooManyDevices, Extensions { limit: Some(limit.into()), ..none })
             }
-            Refusal::StaleSeq { given: _, last } => {
-                (Code::StaleSeq, Extensions { seq: Some(last), ..none })
-            }
             Refusal::StaleWrite { earliest, .. } => {
                 (Code::StaleWrite, Extensions { time: Some(earliest), ..none })
             }
-            Refusal::RegistrationChanged { current } => {
-                (Code::RegistrationChanged, Extensions { registration: current, ..none })
+            Refusal::DeviceWasRemoved { last_write } => {
+                (Code::UnknownDevice, Extensions { last_write: Some(last_write), ..none })
             }
 
-            // Uploads of prekeys.
-            Refusal::SignedPreKeyIdUsed { id } => (
-                Code::PreKeyIdUsed,
-                Extensions { signed_prekey: Some(id), ..at(PreKeyRef::SignedPreKey, "id") },
-            ),
-            Refusal::PreKeyIdsUsed { kind, item, conflicts, highest, .. } => (
-                Code::PreKeyIdUsed,
-                Extensions {
-                    kind: Some(kind),
-                    conflicts,
-                    highest: Some(highest),
-                    ..at(item, "id")
-                },
-            ),
-            Refusal::KeysReused { item, ids } => {
-                (Code::InvalidKey, Extensions { conflicts: ids, ..at(item, "key") })
-            }
+            // Publishes.
             Refusal::OneTimePreKeyReused { part } => {
                 let pointer = Some(format!("{}/key", pointer_to(part)));
                 (Code::InvalidKey, Extensions { pointer, ..none })
             }
-            Refusal::IdOfLastResort { part, id } => {
+            Refusal::IdOfLastResort { part, id: _ } => {
                 let pointer = Some(format!("{}/id", pointer_to(part)));
-                (Code::PreKeyIdUsed, Extensions { pointer, conflicts: vec![id], ..none })
+                (Code::PreKeyIdUsed, Extensions { pointer, ..none })
             }
             Refusal::NumberTooHigh { given: _, highest } => {
                 (Code::LimitExceeded, Extensions { limit: Some(highest), ..none })
@@ -353,15 +294,12 @@ impl From<Refusal> for Problem {
                 let pointer = Some("/identity_key".to_owned());
                 (Code::IdentityKeyChanged, Extensions { pointer, ..none })
             }
-            Refusal::IncompleteInstallation | Refusal::OtherProtocol => (Code::InvalidBody, none),
+            Refusal::IncompleteInstallation => (Code::InvalidBody, none),
             Refusal::ImportOfFormerDevice | Refusal::ImportOfExistingDevice => {
                 let pointer = Some("/device".to_owned());
                 (Code::ImportConflict, Extensions { pointer, ..none })
             }
             Refusal::WrongAccessKey => (Code::AccessKeyInvalid, none),
-            Refusal::StaleAccessKey { given: _, stored } => {
-                (Code::StaleAccessKey, Extensions { access_key_version: Some(stored), ..none })
-            }
             Refusal::DeviceNotListed => (Code::DeviceNotListed, none),
             Refusal::TokenRequired => (Code::TokenMissing, none),
             Refusal::RemovalNotAllowed => (Code::RemovalNotAllowed, none),

@@ -23,8 +23,8 @@ pub struct Diagnosis {
     pub devices: Vec<DiagnosedDevice>,
     /// The version of the device list; none without one.
     pub device_list_seq: Option<Seq>,
-    /// The version of the access key; none without one.
-    pub access_key_version: Option<u64>,
+    /// When the access key was set; none without one.
+    pub access_key_time: Option<TimestampMs>,
     pub limits: UserLimits,
     #[serde(deserialize_with = "log_state")]
     pub tlog: LogState,

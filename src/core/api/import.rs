@@ -4,7 +4,7 @@
 use oncekey_types::{DeviceId, Epoch, SignalRegistrationId, UserId, key::IdentityKey};
 use serde::{Deserialize, Serialize};
 
-use crate::keys::{PoolKeys, PreKey, null_as_default};
+use crate::keys::{PoolKeys, SignedPreKey, null_as_default};
 
 /// `POST` [`IMPORT`](crate::path::IMPORT) or [`IMPORT_DRY_RUN`](crate::path::IMPORT_DRY_RUN): a
 /// device with all its keys. The request may be sent again at any time, to any node. The file for
@@ -20,7 +20,7 @@ pub struct Device {
     pub registration_id: Option<SignalRegistrationId>,
     pub identity_key: IdentityKey,
     /// None if the device only has KeyPackages.
-    pub signed_prekey: Option<PreKey>,
+    pub signed_prekey: Option<SignedPreKey>,
     /// The device's one-time and last-resort prekeys, with at most one entry for each kind.
     #[serde(default, deserialize_with = "null_as_default")]
     #[cfg_attr(feature = "openapi", schema(nullable))]

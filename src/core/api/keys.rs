@@ -1,13 +1,19 @@
-//! Publishing and counting the keys of a device that uses libsignal or MLS.
+//! Publishing and counting the keys of a device.
 //!
 //! The caller keeps no state. A publish is atomic, skips the keys that the cluster already knows,
 //! and is ordered among the device's other writes by its `time`.
 
+use std::ops::Not;
+
 use oncekey_types::{
-    ByteString, HashedAccessKey, OneTimePreKeyId, PreKeyKind, SignalRegistrationId, SignedPreKeyId,
-    TimestampMs, key::IdentityKey,
+    ByteString, DeviceId, Epoch, HashedAccessKey, OneTimePreKeyId, PreKeyKind, Seq,
+    SignalRegistrationId, SignedPreKeyId, TimestampMs, UnixSeconds,
+    key::{DeviceList, IdentityKey},
 };
 use serde::{Deserialize, Deserializer, Serialize};
+
+/// The query with which a count also lists the ids in each pool.
+pub const WITH_IDS: &str = "list=ids";
 
 /// The keys that a device publishes. Whatever is absent or `null` stays as it is.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -18,22 +24,26 @@ pub struct PublishKeys {
     /// never undoes one with a later time. It may be up to a minute ahead of the servers' clocks,
     /// and up to seven days behind.
     pub time: TimestampMs,
+    /// The cluster's epoch when the keys were made, from the header `Oncekey-Epoch`. If it is set,
+    /// a cluster in any other epoch refuses the request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub epoch: Option<Epoch>,
     /// The device's identity key. A new device must send it, together with a signed prekey or a
     /// KeyPackage. If it is absent, the stored identity key must have signed the prekeys.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub identity_key: Option<IdentityKey>,
     /// Allows `identity_key` to differ from the stored one. If it does, the device's old prekeys
     /// are deleted.
-    #[serde(default, deserialize_with = "null_as_default")]
+    #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "Not::not")]
     #[cfg_attr(feature = "openapi", schema(nullable))]
     pub replace_identity_key: bool,
     /// The registration id of libsignal, which comes back in bundles. If it differs from the stored
     /// one, the app was installed again, and the device's old prekeys are deleted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub registration_id: Option<SignalRegistrationId>,
-    /// The signed prekey of libsignal. It replaces the previous one, and never expires.
+    /// The signed prekey, which replaces the previous one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub signed_prekey: Option<PreKey>,
+    pub signed_prekey: Option<SignedPreKey>,
     /// The one-time and last-resort prekeys, with at most one entry for each kind.
     #[serde(default, deserialize_with = "null_as_default")]
     #[cfg_attr(feature = "openapi", schema(nullable, max_items = 8))]
@@ -45,6 +55,35 @@ pub struct PublishKeys {
     /// The identity key's signature over `authentication_key`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub authentication_signature: Option<ByteString>,
+    /// The user's next device list, which is stored together with the keys. Only a signed request
+    /// can have it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub device_list: Option<DeviceList>,
+    /// Refuses to register the device if it was removed before, with the same keys. A device that
+    /// finds itself unknown learns in this way whether it was removed, or lost in a rollback. Only
+    /// a signed request can set it.
+    #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "Not::not")]
+    #[cfg_attr(feature = "openapi", schema(nullable))]
+    pub unless_removed: bool,
+}
+
+/// A signed prekey, as its device publishes it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = NewSignedPreKey))]
+#[serde(deny_unknown_fields)]
+pub struct SignedPreKey {
+    /// The id under which the device stores the private key.
+    pub id: SignedPreKeyId,
+    /// The public key. In libsignal's format it begins with a type byte.
+    pub key: ByteString,
+    /// The identity key's signature.
+    pub signature: ByteString,
+    /// The creation time in Unix seconds, as it was signed. Only Oncekey's format has it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub created: Option<UnixSeconds>,
+    /// The expiry time in Unix seconds, as it was signed. Only Oncekey's format has it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expires: Option<UnixSeconds>,
 }
 
 /// The one-time prekeys and the last-resort prekey of one kind.
@@ -63,23 +102,24 @@ pub struct PoolKeys {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_resort: Option<PreKey>,
     /// Deletes the pool's one-time prekeys that are not in this request.
-    #[serde(default, deserialize_with = "null_as_default")]
+    #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "Not::not")]
     #[cfg_attr(feature = "openapi", schema(nullable))]
     pub replace: bool,
 }
 
-/// A signed, one-time or last-resort prekey, as libsignal or the MLS library serializes it.
+/// A one-time or last-resort prekey, as the device's library serializes it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PreKey {
-    /// The id under which the device stores the private key. A KeyPackage needs none.
+    /// The id under which the device stores the private key. A KeyPackage needs none, and the
+    /// last-resort prekey in Oncekey's format has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<OneTimePreKeyId>))]
     pub id: Option<u32>,
-    /// The public key with its type byte, or a KeyPackage.
+    /// The public key, or a KeyPackage. In libsignal's format it begins with a type byte.
     pub key: ByteString,
-    /// The identity key's signature over `key`. KeyPackages and one-time prekeys of the kind
+    /// The identity key's signature. KeyPackages and libsignal's one-time prekeys of the kind
     /// `x25519` have none.
     #[serde(default, deserialize_with = "null_as_default")]
     #[cfg_attr(feature = "openapi", schema(nullable))]
@@ -87,12 +127,13 @@ pub struct PreKey {
 }
 
 /// What a publish has done. If its first attempt was applied, a retry skips all its keys.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Published {
     /// The number of one-time prekeys that were new.
     pub added: u32,
-    /// The number of one-time prekeys that were left out, because the cluster has or had them.
+    /// The number of one-time prekeys that were left out, because they wait in a pool or may
+    /// have been handed out.
     pub skipped: u32,
     /// The parts of the request that were left out, because a later write has decided them.
     pub superseded: Vec<Superseded>,
@@ -127,13 +168,41 @@ pub struct KeyCounts {
     pub signed_prekey_age_ms: Option<u64>,
     /// The device's pools. A kind that is not listed has no keys.
     pub pools: Vec<PoolCount>,
-    /// The user's access key, if one is set.
+    /// The `time` of the device's latest publish, or 0 if it was only imported.
+    pub last_write: TimestampMs,
+    /// The user's access key, if one is set. After a restore it may be an older one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub access_key: Option<HashedAccessKey>,
+    /// The sequence number of the user's device list, or 0 before the first. It is absent if a
+    /// reset of the account has deleted the list, so that no device mistakes this for data loss and
+    /// uploads the old list again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub device_list_seq: Option<Seq>,
+    /// The device that is about to replace the user's account key, if any. Only a signed request
+    /// gets it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub account_key_reset: Option<AccountKeyReset>,
+}
+
+impl KeyCounts {
+    /// The pool of this `kind`, which is empty if the device has none.
+    pub fn pool(&self, kind: PreKeyKind) -> PoolCount {
+        PoolCount::among(&self.pools, kind)
+    }
+}
+
+/// A pending reset of the user's account key by one device. Until the time `at`, another device on
+/// the device list can prevent the reset by removing that device.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct AccountKeyReset {
+    pub device: DeviceId,
+    /// The time from which the device may replace the account key.
+    pub at: TimestampMs,
 }
 
 /// How full a device's pool of one kind is.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PoolCount {
     pub kind: PreKeyKind,
@@ -144,6 +213,18 @@ pub struct PoolCount {
     /// The id of the last-resort prekey, if there is one. A KeyPackage without an id has 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_resort: Option<OneTimePreKeyId>,
+    /// The ids of the waiting keys as inclusive ranges, in the order in which they will be handed
+    /// out. Only a count with `?list=ids` has them, and of a device that signs only a signed one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ids: Option<Vec<(OneTimePreKeyId, OneTimePreKeyId)>>,
+}
+
+impl PoolCount {
+    /// Finds the pool of this `kind` among the `pools` of a reply. One that is not listed is empty.
+    pub fn among(pools: &[Self], kind: PreKeyKind) -> Self {
+        let found = pools.iter().find(|pool| pool.kind == kind);
+        found.cloned().unwrap_or(Self { kind, ..Self::default() })
+    }
 }
 
 /// Decodes `null` as the default value. Clients in Go send `null` for a nil slice, and those in

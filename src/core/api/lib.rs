@@ -34,7 +34,6 @@ pub mod check;
 pub mod cluster;
 #[cfg(feature = "state-machine")]
 pub mod convert;
-pub mod device;
 pub mod diagnosis;
 pub mod event;
 pub mod header;

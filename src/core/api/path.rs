@@ -5,9 +5,7 @@
 //! `_`, `.` and `~`. A proxy may change this encoding; see [`normalized`]. A proxy that decodes
 //! `/`, or resolves the names `.` and `..`, makes such users unreachable.
 
-use oncekey_types::{
-    BackupId, DeviceId, Epoch, HashRange, RegistrationId, Seq, TimestampMs, UserId,
-};
+use oncekey_types::{BackupId, DeviceId, Epoch, HashRange, TimestampMs, UserId};
 use percent_encoding::{
     AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode, utf8_percent_encode,
 };
@@ -18,14 +16,10 @@ pub const USER: &str = "/v1/users/{user}";
 /// `GET` tells support staff whether senders can reach the user, and if not, why. `?sender=`
 /// includes a particular sender in the diagnosis.
 pub const DIAGNOSIS: &str = "/v1/users/{user}/diagnosis";
+/// `DELETE` removes a device.
 pub const DEVICE: &str = "/v1/users/{user}/devices/{device}";
-/// `POST` publishes the keys of a device that uses libsignal or MLS, and `GET` counts them.
+/// `POST` publishes the keys of a device, and `GET` counts them.
 pub const KEYS: &str = "/v1/users/{user}/devices/{device}/keys";
-pub const SIGNED_PREKEY: &str = "/v1/users/{user}/devices/{device}/signed-prekey";
-pub const ONE_TIME_PREKEYS: &str = "/v1/users/{user}/devices/{device}/one-time-prekeys";
-/// `GET`: the status of a device's keys on the server. `?kind=` names a kind of one-time prekeys
-/// other than `x25519`.
-pub const PREKEYS: &str = "/v1/users/{user}/devices/{device}/prekeys";
 /// `PUT`: the device sets the access key of its user.
 pub const ACCESS_KEY: &str = "/v1/users/{user}/devices/{device}/access-key";
 pub const DEVICE_LIST: &str = "/v1/users/{user}/device-list";
@@ -106,40 +100,17 @@ pub fn device(user: &UserId, device: DeviceId) -> String {
 }
 
 /// Path and query of a removal that its caller took at `time`.
-pub fn remove_keys(user: &UserId, device: DeviceId, time: TimestampMs) -> String {
+pub fn remove_device(user: &UserId, device: DeviceId, time: TimestampMs) -> String {
     format!("{}?time={}", self::device(user, device), time.0)
-}
-
-/// Path and query with which a device with keys in Oncekey's format removes itself. `seq` is its
-/// next sequence number.
-pub fn remove_device(user: &UserId, device: DeviceId, seq: Seq) -> String {
-    format!("{}?seq={seq}", self::device(user, device))
-}
-
-/// Path and query of a removal by another device of the user, which names the registration to
-/// remove.
-pub fn remove_other_device(
-    user: &UserId,
-    device: DeviceId,
-    registration: RegistrationId,
-) -> String {
-    format!("{}?registration={registration}", self::device(user, device))
 }
 
 pub fn keys(user: &UserId, device: DeviceId) -> String {
     device_path(KEYS, user, device)
 }
 
-pub fn signed_prekey(user: &UserId, device: DeviceId) -> String {
-    device_path(SIGNED_PREKEY, user, device)
-}
-
-pub fn one_time_prekeys(user: &UserId, device: DeviceId) -> String {
-    device_path(ONE_TIME_PREKEYS, user, device)
-}
-
-pub fn prekeys(user: &UserId, device: DeviceId) -> String {
-    device_path(PREKEYS, user, device)
+/// Path and query of a count that also lists the ids in each pool.
+pub fn keys_with_ids(user: &UserId, device: DeviceId) -> String {
+    format!("{}?{}", keys(user, device), crate::keys::WITH_IDS)
 }
 
 pub fn access_key(user: &UserId, device: DeviceId) -> String {

@@ -13,7 +13,7 @@ pub enum OneTimePreKeyStatus {
     /// on the user's device list, or its signed prekey has expired.
     Exhausted,
     /// A rate limit of the caller, the user or the pool was reached; or the device lacks another
-    /// kind that the fetch requires; or this is a retry, and the device has registered again since
+    /// kind that the fetch requires; or this is a retry, and the device has a new installation since
     /// the first attempt.
     Withheld,
     /// No quorum was reachable, so the fetch may or may not have taken effect; see

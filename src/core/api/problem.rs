@@ -8,9 +8,7 @@
 
 use std::fmt;
 
-use oncekey_types::{
-    DeviceId, Epoch, OneTimePreKeyId, PreKeyKind, RegistrationId, Seq, SignedPreKeyId, TimestampMs,
-};
+use oncekey_types::{DeviceId, Epoch, PreKeyKind, Seq, TimestampMs};
 use serde::{Deserialize, Serialize};
 
 use crate::{later, prekey_status::OneTimePreKeyStatus};
@@ -142,7 +140,7 @@ codes! {
     /// list, send it from the oldest device, with a token. An operator can remove any device.
     RemovalNotAllowed = "removal_not_allowed", 403, "The device may not remove that device", No;
     /// The operation is for devices that sign their requests, and this user's devices do not.
-    /// Publish with `POST …/keys`, or remove all devices and register with a token that has the
+    /// Publish without a signature, or remove all devices and register with a token that has the
     /// scope `oncekey:reset-account-key`.
     AccountUsesTokens = "account_uses_tokens", 403, "The user's devices use tokens", No;
     /// The access key is wrong or was rotated, or the user has none or does not exist; the reply
@@ -164,7 +162,8 @@ codes! {
     UnknownUser = "unknown_user", 404, "The user has no registered device", No;
     /// The user has no registered device with this id. A sender should read the user's devices
     /// again. A publish registers the device if it has `identity_key` and a signed prekey or a
-    /// KeyPackage.
+    /// KeyPackage. If it has set `unless_removed` and the device was removed, the error has
+    /// `last_write`.
     UnknownDevice = "unknown_device", 404, "The device is not registered", No;
     /// An operator's request names a node that the cluster does not know. Look up the id with
     /// `oncekey cluster status`.
@@ -176,28 +175,16 @@ codes! {
     /// again.
     RequestTimeout = "request_timeout", 408, "The body did not arrive in time", Yes;
 
-    /// The write would undo a later removal, erasure or restore, or a later publish with all that a
-    /// registration needs. The `time` in the error is the earliest that it could have had. Drop a
-    /// write that was delayed. If it is new, check the clocks of all writers.
+    /// The write would undo a later removal, erasure, restore or access key, or a later publish
+    /// with all that a registration needs. The `time` in the error is the earliest that it could
+    /// have had. Drop a write that was delayed. If it is new, check the clocks of all writers.
     StaleWrite = "stale_write", 409, "A later write has superseded this one", No;
-    /// The write's `seq` is not higher than that of the device's last accepted write, and the write
-    /// is not a retry of it. Send the write with a number above the `seq` in the error.
-    StaleSeq = "stale_seq", 409, "The write's seq was used before", No;
-    /// The servers have an access key with a higher version, or a different key with this version,
-    /// usually because another device has rotated it. Use that device's key, or send a version
-    /// above `access_key_version`.
-    StaleAccessKey = "stale_access_key", 409, "The version of the access key was used before", No;
-    /// The `registration` of a removal, or the `follows` of a registration, is not the device's
-    /// current registration. The error has the current one in `registration`, or none if the device
-    /// is not registered. Read the device's state, then send a new write.
-    RegistrationChanged = "registration_changed", 409, "The device's registration has changed", No;
     /// The device is registered with another identity key. If the app was installed again, publish
     /// with `replace_identity_key`, which deletes the old prekeys and changes the safety number.
     IdentityKeyChanged = "identity_key_changed", 409, "The device has another identity key", No;
-    /// A prekey has an id that another prekey of the same kind and device has or had. Generate new
-    /// prekeys in place of those in `conflicts`, with ids above `highest` if the error has that. A
-    /// new signed prekey needs a different id than `signed_prekey`.
-    PreKeyIdUsed = "prekey_id_used", 409, "The id of a prekey was used before", No;
+    /// The one-time prekey at `pointer` has the id of the device's last-resort prekey of that kind.
+    /// Give it another id.
+    PreKeyIdUsed = "prekey_id_used", 409, "Another prekey has this id", No;
     /// The upload would take the pool above its `limit`; it has `count` keys now. Upload fewer
     /// keys, or set `replace`.
     PoolFull = "pool_full", 409, "The pool is full", No;
@@ -262,9 +249,10 @@ codes! {
     /// The reply to a fetch for many users has no room for this user's bundles. Their one-time
     /// prekeys were taken: retry with the same idempotency key and fewer users to get them.
     ReplyTooLarge = "reply_too_large", 422, "The reply would be too large", No;
-    /// A public key is malformed, is a low-order point or was uploaded before, or a registration
-    /// changes both the identity key and the authentication key. Correct or regenerate the key at
-    /// `pointer`. To change both keys, remove the device and register it again.
+    /// A public key is malformed, is a low-order point, or was a one-time prekey and would become a
+    /// reusable one; or a publish changes both the identity key and the authentication key. Correct
+    /// or regenerate the key at `pointer`. To change both keys, remove the device and register it
+    /// again.
     InvalidKey = "invalid_key", 422, "A public key is not valid", No;
     /// A signature in the body, such as that of a prekey or a device list, does not verify. Check
     /// which key made the signature at `pointer`, and which bytes it covers.
@@ -350,27 +338,12 @@ pub struct Extensions {
     pub kind: Option<PreKeyKind>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub device: Option<DeviceId>,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub conflicts: Vec<OneTimePreKeyId>,
-    /// New prekeys should get ids above this one. Enough unused ids of this kind follow it to fill
-    /// a pool.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub highest: Option<OneTimePreKeyId>,
-    /// The current signed prekey.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub signed_prekey: Option<SignedPreKeyId>,
-    /// The sequence number of the last accepted write.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub seq: Option<Seq>,
     /// A time that the servers would have accepted in the write.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub time: Option<TimestampMs>,
-    /// The version of the stored access key; 0 if there is none.
+    /// The `time` of the last write of a device that was removed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub access_key_version: Option<u64>,
-    /// The device's current registration.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub registration: Option<RegistrationId>,
+    pub last_write: Option<TimestampMs>,
     /// The sequence number that the user's next device list should have.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expected: Option<Seq>,

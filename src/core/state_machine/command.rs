@@ -92,11 +92,8 @@ pub struct BucketPolicy {
 /// - an operation of the HTTP interface (`handlers/mod.rs` in `oncekey-server`).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Command {
-    /// Register a device of our own client library, or replace its registration. It is boxed,
-    /// because it would otherwise double the size of every command.
-    Register(Box<Register>),
-    ReplaceSignedPreKey(ReplaceSignedPreKey),
-    AddOneTimePreKeys(AddOneTimePreKeys),
+    /// It is boxed, because it would otherwise triple the size of every command.
+    PublishKeys(Box<PublishKeys>),
     RemoveDevice(RemoveDevice),
     /// Store the next signed device list of a user.
     PutDeviceList(PutDeviceList),
@@ -115,38 +112,36 @@ pub enum Command {
     Erase(Erase),
     /// Set or rotate the access key of a user.
     PutAccessKey(PutAccessKey),
-    PublishKeys(Box<PublishKeys>),
-    RemoveKeys(RemoveKeys),
+    /// Delete used keys and chunks of erased accounts. Only the shard's leader proposes it.
+    Sweep(Sweep),
 }
 
 impl Command {
-    /// The user whose records the command reads or writes; `None` for a restore, a split and the
-    /// transparency log.
+    /// The user whose records the command reads or writes; `None` for a restore, a split, a sweep
+    /// and the transparency log.
     pub fn user(&self) -> Option<&UserId> {
         match self {
-            Self::Register(command) => Some(&command.user),
-            Self::ReplaceSignedPreKey(command) => Some(&command.user),
-            Self::AddOneTimePreKeys(command) => Some(&command.user),
             Self::RemoveDevice(command) => Some(&command.user),
             Self::PutDeviceList(command) => Some(&command.user),
             Self::Fetch(command) => Some(&command.user),
             Self::Erase(command) => Some(&command.user),
             Self::PutAccessKey(command) => Some(&command.user),
             Self::PublishKeys(command) => Some(&command.user),
-            Self::RemoveKeys(command) => Some(&command.user),
-            Self::Restore(_) | Self::Tlog(_) | Self::Release(_) | Self::Ingest(_) => None,
+            Self::Restore(_)
+            | Self::Tlog(_)
+            | Self::Release(_)
+            | Self::Ingest(_)
+            | Self::Sweep(_) => None,
         }
     }
 
-    /// Whether the command brings new devices or one-time prekeys into the cluster.
+    /// Whether the command may bring new devices or one-time prekeys into the cluster.
     pub fn adds_keys(&self) -> bool {
         match self {
-            Self::Register(_) => true,
             Self::PublishKeys(publish) => {
-                publish.mode != PublishMode::Update
+                publish.can_install()
                     || publish.pools.iter().any(|pool| !pool.one_time_prekeys.is_empty())
             }
-            Self::AddOneTimePreKeys(upload) => !upload.one_time_prekeys.is_empty(),
             Self::Restore(restore) => matches!(restore.step, RestoreStep::Put(_)),
             _ => false,
         }
@@ -160,40 +155,6 @@ impl Command {
             _ => None,
         }
     }
-
-    /// Returns the epoch that the command's keys were made for, if the command names one. Each
-    /// restore from a backup begins a new epoch.
-    pub fn epoch(&self) -> Option<Epoch> {
-        match self {
-            Self::Register(command) => Some(command.epoch),
-            Self::ReplaceSignedPreKey(command) => Some(command.epoch),
-            Self::AddOneTimePreKeys(command) => Some(command.epoch),
-            Self::PublishKeys(command) => match command.mode {
-                PublishMode::Import { epoch, .. } => Some(epoch),
-                PublishMode::Update | PublishMode::Register | PublishMode::ReplaceIdentity => None,
-            },
-            Self::RemoveDevice(_)
-            | Self::RemoveKeys(_)
-            | Self::PutDeviceList(_)
-            | Self::Fetch(_)
-            | Self::Erase(_)
-            | Self::PutAccessKey(_)
-            | Self::Restore(_)
-            | Self::Tlog(_)
-            | Self::Release(_)
-            | Self::Ingest(_) => None,
-        }
-    }
-}
-
-/// Identifies a device's write. `seq` grows with each new write of a registration; a write with the
-/// same `seq` and `digest` is a retry and gets the stored outcome.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct WriteTag {
-    pub seq: Seq,
-    /// SHA-256 of the request as the server received it.
-    #[serde(with = "oncekey_types::octets")]
-    pub digest: [u8; 32],
 }
 
 /// What a device publishes about itself when it registers, and what every bundle of it contains.
@@ -316,80 +277,7 @@ pub enum Token {
     Device(DeviceId),
 }
 
-/// Registers a device of our own client library, or replaces its registration.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Register {
-    pub user: UserId,
-    pub device: DeviceId,
-    pub tag: WriteTag,
-    /// The device's current registration, as the device knows it; `None` when it is not registered.
-    /// The command is refused when this is out of date.
-    pub follows: Option<RegistrationId>,
-    /// What senders get: the identity key and the first signed prekey.
-    pub info: DeviceInfo,
-    /// Authentication key (AK).
-    pub authentication_key: ByteString,
-    /// Signature of the identity key over the authentication key.
-    pub authentication_signature: ByteString,
-    /// First one-time prekeys for X25519, at most
-    /// [`UPLOAD_MAX`](oncekey_types::limits::UPLOAD_MAX).
-    pub one_time_prekeys: Vec<OneTimePreKey>,
-    /// The next device list, when the user has an account key.
-    pub device_list: Option<DeviceList>,
-    /// The cluster's epoch, as the device knows it. The command is refused in another epoch.
-    pub epoch: Epoch,
-    pub by: Credentials,
-}
-
-/// Rotates the signed prekey of a device that was registered with [`Register`].
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct ReplaceSignedPreKey {
-    pub user: UserId,
-    pub device: DeviceId,
-    pub tag: WriteTag,
-    /// The registration whose identity key signed the keys below.
-    pub registration: RegistrationId,
-    /// A new key needs a new id.
-    pub signed_prekey: SignedPreKey,
-    /// The cluster's epoch, as the device knows it. The command is refused in another epoch.
-    pub epoch: Epoch,
-}
-
-/// Uploads one-time prekeys of a device that was registered with [`Register`].
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct AddOneTimePreKeys {
-    pub user: UserId,
-    pub device: DeviceId,
-    pub tag: WriteTag,
-    /// The registration whose identity key signed the keys below.
-    pub registration: RegistrationId,
-    pub kind: PreKeyKind,
-    /// Whether the keys replace those that are in the pool.
-    pub replace: bool,
-    /// At most [`UPLOAD_MAX`](oncekey_types::limits::UPLOAD_MAX) keys, in the order in which they
-    /// are to be handed out. It may be empty only to empty the pool.
-    pub one_time_prekeys: Vec<OneTimePreKey>,
-    /// The cluster's epoch, as the device knows it. The command is refused in another epoch.
-    pub epoch: Epoch,
-}
-
-/// Removes one particular registration of a device. [`RemoveKeys`] is the removal that has a time
-/// instead.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct RemoveDevice {
-    pub user: UserId,
-    pub device: DeviceId,
-    /// The sequence number, if a device with native prekeys removes itself. It must be higher than
-    /// the last accepted one.
-    pub seq: Option<Seq>,
-    /// The registration to remove. When one device removes another, it may also name an earlier
-    /// registration, so that the other device cannot escape by registering again.
-    pub registration: RegistrationId,
-    pub by: Credentials,
-}
-
-/// Atomically publishes keys of a device that uses libsignal or MLS. Keys that were published
-/// before are skipped.
+/// Atomically publishes keys of a device, and registers it if necessary. Used keys are skipped.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PublishKeys {
     pub user: UserId,
@@ -397,13 +285,16 @@ pub struct PublishKeys {
     /// When the caller took the request. It orders the device's writes, and a retry has the same.
     /// That of an import is zero, so every other write is later.
     pub time: TimestampMs,
+    /// If it is set, the command is refused in any other epoch.
+    pub epoch: Option<Epoch>,
     pub mode: PublishMode,
     /// The key with which the server has verified the prekeys.
     pub identity_key: IdentityKey,
     /// An id that differs from the stored one begins a new *installation*, which drops all earlier
     /// prekeys of the device.
     pub registration_id: Option<SignalRegistrationId>,
-    /// Its `kem` is ignored, because the last-resort KEM prekey comes with its pool.
+    /// In Oncekey's format it has its KEM prekey, without an id. The last-resort KEM prekey of
+    /// libsignal comes with its pool instead.
     pub signed_prekey: Option<SignedPreKey>,
     /// The uploads, at most one for each kind of prekey.
     pub pools: Vec<PoolUpload>,
@@ -418,6 +309,10 @@ pub struct SignedPublish {
     /// The device's authentication key, which a new installation must send. A key that differs from
     /// the stored one begins a new installation.
     pub authentication: Option<AuthenticationKey>,
+    /// The user's next device list.
+    pub device_list: Option<DeviceList>,
+    /// Whether to refuse a registration if the same installation was removed before.
+    pub unless_removed: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -430,6 +325,10 @@ pub struct AuthenticationKey {
 impl PublishKeys {
     pub(crate) fn authentication(&self) -> Option<&AuthenticationKey> {
         self.signed.as_ref()?.authentication.as_ref()
+    }
+
+    pub(crate) fn device_list(&self) -> Option<&DeviceList> {
+        self.signed.as_ref()?.device_list.as_ref()
     }
 
     /// Whether it has the mode and the keys that a new installation needs.
@@ -458,9 +357,8 @@ pub enum PublishMode {
     Register,
     /// It may also begin a new installation with another identity key.
     ReplaceIdentity,
-    /// It may only register a device that the cluster has never had, and only in this epoch.
+    /// It may only register a device that the cluster has never had.
     Import {
-        epoch: Epoch,
         /// SHA-256 of the imported keys, by which a repeated import is recognized.
         #[serde(with = "oncekey_types::octets")]
         digest: [u8; 32],
@@ -490,7 +388,7 @@ impl PoolUpload {
 
 /// Removes the device that had this id at a given time.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct RemoveKeys {
+pub struct RemoveDevice {
     pub user: UserId,
     pub device: DeviceId,
     /// See [`PublishKeys::time`].
@@ -520,9 +418,18 @@ pub struct PutDeviceList {
 pub struct PutAccessKey {
     pub user: UserId,
     pub device: DeviceId,
-    /// The registration for which the server has authenticated the request.
-    pub registration: RegistrationId,
     pub key: HashedAccessKey,
+    pub by: Credentials,
+}
+
+/// One part of a [sweep](crate::sweep).
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Sweep {
+    /// The keys of the records to delete.
+    pub keys: Vec<ByteString>,
+    /// In the last part, the number of accounts that had been marked when the sweep began. In the
+    /// other parts it is zero.
+    pub completes: u64,
 }
 
 /// Who fetches, for rate limits and idempotency.
@@ -759,28 +666,34 @@ impl Default for Policy {
     }
 }
 
-impl Register {
-    /// Makes the first registration of a device with made-up keys, for tests and benchmarks. Its
-    /// signed prekey has the id 1, and its one-time prekeys have the given `ids`.
+impl PublishKeys {
+    /// Makes the signed registration of a device with made-up keys, for tests and benchmarks. Its
+    /// time is 1, its signed prekey has the id 1, and its one-time prekeys have the given `ids`.
     pub fn sample(user: UserId, device: DeviceId, ids: impl IntoIterator<Item = u32>) -> Self {
         let key = ByteString(device.0.to_be_bytes().repeat(8));
+        let one_time_prekeys = OneTimePreKey::samples(device.0, ids);
         Self {
             user,
             device,
-            tag: WriteTag { seq: Seq(1), digest: [1; 32] },
-            follows: None,
-            info: DeviceInfo {
-                identity_key: IdentityKey { kind: IdentityKind::Ed25519, key: key.clone() },
-                registration_id: None,
-                signed_prekey: Some(SignedPreKey::sample(1)),
-                last_resort: Vec::new(),
-            },
-            authentication_key: key,
-            authentication_signature: ByteString(vec![2; 64]),
-            one_time_prekeys: OneTimePreKey::samples(device.0, ids),
-            device_list: None,
-            epoch: Epoch::FIRST,
-            by: Credentials::OPERATOR,
+            time: TimestampMs(1),
+            epoch: None,
+            mode: PublishMode::Register,
+            identity_key: IdentityKey { kind: IdentityKind::Ed25519, key: key.clone() },
+            registration_id: None,
+            signed_prekey: Some(SignedPreKey::sample(1)),
+            pools: vec![PoolUpload { one_time_prekeys, ..PoolUpload::default() }],
+            signed: Some(SignedPublish {
+                by: Credentials::OPERATOR,
+                authentication: Some(AuthenticationKey { key, signature: ByteString(vec![2; 64]) }),
+                device_list: None,
+                unless_removed: false,
+            }),
         }
+    }
+}
+
+impl From<PublishKeys> for Command {
+    fn from(publish: PublishKeys) -> Self {
+        Self::PublishKeys(publish.into())
     }
 }

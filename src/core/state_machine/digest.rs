@@ -1,23 +1,17 @@
-//! Digests to compare uploads, pools, users, callers, devices and keys.
+//! Digests to compare users, callers, devices and keys.
 //!
 //! A *tag* is a truncated hash that stands in for a value in the state. In the formulas, `lp(x)` is
 //! `x` with a length prefix, `u16 length of x ‖ x`. Numbers are big-endian.
 
 use oncekey_types::{
-    ByteString, CallerId, DeviceId, Epoch, IdempotencyKey, PreKeyKind, UserId,
-    key::{IdentityKey, OneTimePreKey, SignedPreKey},
+    ByteString, CallerId, DeviceId, Epoch, IdempotencyKey, UserId,
+    key::{IdentityKey, SignedPreKey},
 };
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
+use xxhash_rust::xxh3::xxh3_64;
 
-/// A short hash of a device id and an identity key. Used prekey ids are remembered for each such
-/// pair.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct OwnerTag(pub(crate) u64);
-
-/// A short hash that distinguishes a device from earlier ones with the same device id and identity
-/// key.
+/// A short hash of a device id, an identity key and an authentication key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct InstallationTag(pub(crate) u64);
 
@@ -32,7 +26,11 @@ pub(crate) struct CallerTag(pub(crate) u64);
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct IdempotencyTag(#[serde(with = "oncekey_types::octets")] pub(crate) [u8; 16]);
 
-/// A short hash of a public key.
+/// A short hash of a prekey.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
+pub(crate) struct PreKeyTag(pub(crate) [u8; 6]);
+
+/// A short hash of an identity key or an account key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub(crate) struct KeyTag(pub(crate) [u8; 8]);
 
@@ -90,51 +88,6 @@ fn keyed(label: &str, key: &[u8], bytes: &[u8]) -> ErasedTag {
     ErasedTag(hash.finish_short().to_be_bytes())
 }
 
-/// What an upload does with the keys that are in the pool.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum UploadMode {
-    Append,
-    Replace,
-}
-
-/// Returns the digest by which a retried upload is recognized. It leaves out the signatures, so the
-/// same keys with new signatures count as the same upload.
-///
-/// `SHA-256(lp("Oncekey v1 upload") ‖ u32 kind ‖ u32 replace ‖ for each key (u32 id ‖
-/// XXH3-128(key)))`
-///
-/// A collision would cause an upload to be ignored as a retry. Only a caller who may write for the
-/// device can cause one, and that caller could replace the pool anyway. See [`prekey`] for the
-/// choice of the hash.
-pub(crate) fn upload(kind: PreKeyKind, mode: UploadMode, keys: &[OneTimePreKey]) -> [u8; 32] {
-    let mut hash = Hash::new("Oncekey v1 upload");
-    hash.u32(kind.number());
-    hash.u32(match mode {
-        UploadMode::Append => 0,
-        UploadMode::Replace => 1,
-    });
-
-    for key in keys {
-        hash.u32(key.id.0);
-        hash.0.update(xxh3_128(&key.key.0).to_be_bytes());
-    }
-    hash.finish()
-}
-
-/// See [`pool_digest`](crate::query::pool_digest).
-pub(crate) fn pool(signed_prekey: Option<&SignedPreKey>, pool: &[OneTimePreKey]) -> [u8; 32] {
-    let mut hash = Hash::new("Oncekey v1 pool");
-    hash.u32(signed_prekey.map_or(0, |signed| signed.id.0));
-    hash.lp(signed_prekey.map_or(&[], |signed| &signed.key.0));
-
-    hash.count(pool.len());
-    for key in pool {
-        hash.u32(key.id.0);
-        hash.lp(&key.key.0);
-    }
-    hash.finish()
-}
-
 /// The first 16 bytes of
 /// `SHA-256(lp("Oncekey v1 anonymous request") ‖ lp(user) ‖ lp(idempotency key))`. The access key
 /// is not hashed, so a retry is still recognized if the user has rotated the access key meanwhile.
@@ -172,14 +125,6 @@ pub(crate) fn caller(user: &UserId, caller: &CallerId) -> CallerTag {
     CallerTag(hash.finish_short())
 }
 
-/// The first eight bytes of `SHA-256(lp("Oncekey v1 owner") ‖ u32 device ‖ lp(identity key))`.
-pub(crate) fn owner(device: DeviceId, identity: &IdentityKey) -> OwnerTag {
-    let mut hash = Hash::new("Oncekey v1 owner");
-    hash.u32(device.0);
-    hash.lp(&identity.key.0);
-    OwnerTag(hash.finish_short())
-}
-
 /// The first eight bytes of `SHA-256(lp("Oncekey v1 installation") ‖ u32 device ‖ lp(identity key)
 /// ‖ lp(authentication key))`.
 pub(crate) fn installation(
@@ -194,14 +139,23 @@ pub(crate) fn installation(
     InstallationTag(hash.finish_short())
 }
 
-/// `XXH3-64(key)`, by which a prekey is recognized when it is uploaded again.
+/// The first six bytes of `XXH3-64(key)`, by which a prekey is recognized when it is published
+/// again.
 ///
-/// Every replica hashes every uploaded key, so the hash must be fast. It need not resist
+/// Every replica hashes every published key, so the hash must be fast. It need not resist
 /// collisions: a key always has the same tag, so a used key is always recognized. A collision can
-/// only cause a new key to be refused. To craft one, an attacker must know that key and be
-/// authorized to upload for the user, and could then upload the key itself.
-pub(crate) fn prekey(key: &[u8]) -> KeyTag {
-    KeyTag(xxh3_64(key).to_be_bytes())
+/// only cause a new key to be skipped, which happens to one key in 280 million if the account has a
+/// million used keys. To craft one, an attacker must know that key and be authorized to publish for
+/// the user, and could then publish the key itself.
+pub(crate) fn prekey(key: &[u8]) -> PreKeyTag {
+    let [first @ .., _, _] = xxh3_64(key).to_be_bytes();
+    PreKeyTag(first)
+}
+
+/// The tags of a signed prekey, and of the KEM prekey that it may have.
+pub(crate) fn signed_prekey(signed: &SignedPreKey) -> impl Iterator<Item = PreKeyTag> {
+    let kem = signed.kem.as_ref().map(|kem| &kem.key);
+    [&signed.key].into_iter().chain(kem).map(|key| prekey(&key.0))
 }
 
 /// The first eight bytes of `SHA-256(lp("Oncekey v1 key") ‖ lp(key))`, for identity keys and
@@ -210,14 +164,6 @@ pub(crate) fn key(key: &[u8]) -> KeyTag {
     let mut hash = Hash::new("Oncekey v1 key");
     hash.lp(key);
     KeyTag(hash.finish_short().to_be_bytes())
-}
-
-impl KeyTag {
-    /// Returns the tag under which the same key is remembered if it was uploaded as a signed or
-    /// last-resort prekey, and not as a one-time prekey.
-    pub(crate) fn as_signed(self) -> Self {
-        Self(self.0.map(|byte| !byte))
-    }
 }
 
 struct Hash(Sha256);
@@ -231,10 +177,6 @@ impl Hash {
 
     fn u32(&mut self, number: u32) {
         self.0.update(number.to_be_bytes());
-    }
-
-    fn count(&mut self, count: usize) {
-        self.u32(u32::try_from(count).unwrap_or(u32::MAX));
     }
 
     /// Hashes `bytes` with a length prefix. Names and keys have been validated, so their length
@@ -259,25 +201,5 @@ impl Hash {
     fn finish_short(self) -> u64 {
         let [a, b, c, d, e, f, g, h, ..] = self.finish();
         u64::from_be_bytes([a, b, c, d, e, f, g, h])
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_pool_digest_follows_its_formula() {
-        let key = OneTimePreKey::samples(1, [7]).remove(0);
-        let spk = SignedPreKey::sample(12);
-        let mut bytes = Vec::new();
-        bytes.extend_from_slice(&[0, 15]);
-        bytes.extend_from_slice(b"Oncekey v1 pool");
-        bytes.extend_from_slice(&[0, 0, 0, 12, 0, 32]);
-        bytes.extend_from_slice(&spk.key.0);
-        bytes.extend_from_slice(&[0, 0, 0, 1, 0, 0, 0, 7, 0, 32]);
-        bytes.extend_from_slice(&key.key.0);
-        let expected: [u8; 32] = Sha256::digest(&bytes).into();
-        assert_eq!(pool(Some(&spk), &[key]), expected);
     }
 }

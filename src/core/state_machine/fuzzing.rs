@@ -17,11 +17,11 @@ use crate::{
         ingest::PendingIngest,
         meta::Meta,
         pool::PreKeyChunk,
-        published::PublishedKeys,
+        pool_index::PoolIndex,
         scan,
         tlog::{QueuedHash, Tlog, UnpublishedLists},
         tombstones::Tombstones,
-        used_keys::UsedKeys,
+        used_keys::{Role, Unswept},
     },
     state::{Changes, ReadFault, StateScan},
 };
@@ -38,7 +38,7 @@ pub fn record_again(key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
         Kind::Device => again::<Device>(value),
         Kind::PreKeyChunk => again::<PreKeyChunk>(value),
         Kind::Idempotency => again::<IdempotencyRecord>(value),
-        Kind::UsedKeys => again::<UsedKeys>(value),
+        Kind::UsedKey => again::<Role>(value),
         Kind::TlogQueue => again::<QueuedHash>(value),
         Kind::Tlog => again::<Tlog>(value),
         Kind::TlogEntry => again::<Entry>(value),
@@ -52,7 +52,8 @@ pub fn record_again(key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
         Kind::Erased => again::<Erased>(value),
         Kind::NetCount => again::<NetCount>(value),
         Kind::TlogUnpublished => again::<UnpublishedLists>(value),
-        Kind::PublishedKeys => again::<PublishedKeys>(value),
+        Kind::PoolIndex => again::<PoolIndex>(value),
+        Kind::Unswept => again::<Unswept>(value),
         Kind::Tombstones => again::<Tombstones>(value),
     }
 }

@@ -41,7 +41,7 @@ pub struct InspectedAccount {
     /// The device ids on the device list, whether these devices are registered or not.
     pub listed_devices: Vec<DeviceId>,
     pub account_key_reset: Option<AccountKeyReset>,
-    pub access_key_version: Option<u64>,
+    pub access_key_time: Option<TimestampMs>,
     /// The limit on fetches by all callers together, unless the policy disables it.
     pub all_callers: Option<Allowance>,
     /// The limit on fetches by all holders of the access key together, unless it is disabled.

@@ -34,17 +34,15 @@
 //! 5. The positions of the keys go into the idempotency record of the batch, and the bundles into
 //!    the outcome.
 //!
-//! # An upload
+//! # A publish
 //!
-//! A device that uses libsignal or MLS sends a *publish* (`apply/publish.rs`). It adds the keys
-//! whose hashes are new, and skips the known ones (`apply/known_keys.rs`). It has the time at which
-//! its caller took the request, so a late attempt cannot undo a later write (`apply/order.rs`).
-//!
-//! A device that uses our own client library sends a *native* upload (`apply/write.rs`). A retry is
-//! recognized by its sequence number and digest. A first attempt is refused if it repeats one of
-//! the user's recent keys (`apply/used_keys.rs`) or the id of an older key (`apply/used_ids.rs`).
-//! That is why a key that was handed out cannot come back. Accepted keys are appended to the pool,
-//! or replace it (`apply/pool.rs`).
+//! 1. `apply/rights.rs` decides whether the sender may write for the device.
+//! 2. `apply/order.rs` compares the time at which the caller took the request with those of earlier
+//!    writes, so that a late attempt cannot undo a later one.
+//! 3. `apply/used_keys.rs` looks up the hash of each key. The known ones are skipped, which is why
+//!    a key that was handed out cannot come back.
+//! 4. `apply/publish.rs` registers the device if necessary (`apply/devices.rs`), rotates its signed
+//!    and last-resort prekeys, and adds the new keys to its pools (`apply/pool.rs`).
 //!
 //! # Design
 //!
@@ -95,6 +93,7 @@ mod retry;
 pub mod snapshot;
 pub mod split;
 pub mod state;
+pub mod sweep;
 mod version;
 
 pub use apply::{Applied, BundleMode, IdempotencyIndex, Observation, apply, apply_next};

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::retry::OneTimePreKeyResult;
 use crate::{
-    command::{DeviceInfo, DeviceList, ListVersion, WriteTag},
+    command::{DeviceInfo, DeviceList, ListVersion},
     origin::{EpochSignature, ShardOrigin},
     ownership::Ownership,
 };
@@ -23,9 +23,7 @@ use crate::{
 /// The result of one command.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Outcome {
-    Registered(Registered),
-    SignedPreKeyReplaced(PoolState),
-    OneTimePreKeysAdded(PoolState),
+    Published(Published),
     DeviceRemoved,
     DeviceListPut {
         /// Its position in the chain.
@@ -53,7 +51,8 @@ pub enum Outcome {
     },
     /// The access key was stored, now or earlier.
     AccessKeyPut,
-    Published(Published),
+    /// A part of a sweep is done.
+    Swept,
 }
 
 /// The result of a publish.
@@ -61,7 +60,8 @@ pub enum Outcome {
 pub struct Published {
     /// The number of one-time prekeys that were new.
     pub added: u32,
-    /// The number of one-time prekeys that were skipped because they had been published before.
+    /// The number of one-time prekeys that were skipped because they wait in a pool, or may
+    /// have been handed out.
     pub skipped: u32,
     /// The parts that were not applied, because a later write has decided them.
     pub superseded: Vec<Superseded>,
@@ -116,24 +116,6 @@ pub struct Restored {
     pub is_done: bool,
 }
 
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Registered {
-    pub registration: RegistrationId,
-    pub pool: PoolState,
-}
-
-/// A pool of a device right after a write.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct PoolState {
-    pub kind: PreKeyKind,
-    pub count: u32,
-    /// The count right after the last upload of one-time prekeys.
-    pub filled: u32,
-    pub signed_prekey: Option<SignedPreKeyId>,
-    /// The highest id of this kind that this registration has used; none before the first.
-    pub highest_accepted: Option<OneTimePreKeyId>,
-}
-
 /// Returns the number of keys at or below which a device is asked to refill a pool that had
 /// `filled` keys after its last upload. The result is never below the `configured` watermark.
 ///
@@ -178,36 +160,9 @@ pub enum Refusal {
     UnknownDevice { device: DeviceId },
     #[error("the user already has the maximum of {limit} devices; remove one first")]
     TooManyDevices { limit: u32 },
-    #[error("the write has seq {given}, which must be higher than the last accepted seq {last}")]
-    StaleSeq { given: Seq, last: Seq },
-    /// The command was made for another registration than the device's current one.
-    #[error(
-        "the device's registration has changed; to register again, set `follows` to the \
-         `registration` in this error, or omit it if this error has none"
-    )]
-    RegistrationChanged { current: Option<RegistrationId> },
-    #[error("the current signed prekey already has the id {id}; give the new one a different id")]
-    SignedPreKeyIdUsed { id: SignedPreKeyId },
-    /// Some prekeys have ids that are already used. `item` is the first of these prekeys, and
-    /// `conflicts` has all their ids. The ids after `highest` are free.
-    #[error("the {kind} id {id} of {item} {clash}; generate new prekeys with ids above {highest}")]
-    PreKeyIdsUsed {
-        kind: PreKeyKind,
-        item: PreKeyRef,
-        id: OneTimePreKeyId,
-        clash: IdConflict,
-        conflicts: Vec<OneTimePreKeyId>,
-        highest: OneTimePreKeyId,
-    },
-    /// Some public keys were uploaded before. `item` is the first of these prekeys. `ids` has all
-    /// their ids, except the id of a signed prekey.
-    #[error("the public key of {item} was uploaded before; generate a new key for each id")]
-    KeysReused { item: PreKeyRef, ids: Vec<OneTimePreKeyId> },
     /// A number is too far above the last one. The limit keeps a single write from using up all the
     /// remaining numbers.
-    #[error(
-        "the sequence number, version or epoch {given} is too far ahead; use at most {highest}"
-    )]
+    #[error("the sequence number or epoch {given} is too far ahead; use at most {highest}")]
     NumberTooHigh { given: u64, highest: u64 },
     #[error("the pool has {}; {given} more would exceed the limit of {limit}", plural(.count, "one-time prekey"))]
     PoolFull { count: u32, given: u32, limit: u32 },
@@ -318,10 +273,6 @@ pub enum Refusal {
     )]
     WrongAccessKey,
     #[error(
-        "the access key has version {given}, which must be higher than the stored version {stored}"
-    )]
-    StaleAccessKey { given: u64, stored: u64 },
-    #[error(
         "only a device on the user's device list may set the access key; add this device to the list first"
     )]
     DeviceNotListed,
@@ -339,11 +290,9 @@ pub enum Refusal {
         "the device is already registered, or was imported with other keys; it keeps the keys that it has"
     )]
     ImportOfExistingDevice,
-    #[error(
-        "the device was registered with another kind of request; libsignal and MLS devices use \
-         `POST …/keys` and `DELETE …?time=`, and devices with native prekeys the requests with a `seq`"
-    )]
-    OtherProtocol,
+    /// The publish asks not to bring back an installation that was removed.
+    #[error("the device was removed; to register it anyway, leave out `unless_removed`")]
+    DeviceWasRemoved { last_write: TimestampMs },
     /// The write is from before an `event` that it must not undo, which was at `earliest`.
     #[error(
         "{event}, so this write's time {time} is too early, and {earliest} is the earliest; drop a \
@@ -369,41 +318,8 @@ pub enum LaterEvent {
     Removal,
     #[error("the device has registered, or has again published all that a registration needs")]
     Installation,
-}
-
-/// A prekey in a write.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub enum PreKeyRef {
-    SignedPreKey,
-    /// The last-resort KEM prekey that comes with the signed prekey.
-    KemPreKey,
-    /// The one-time prekey at this position, from 0.
-    OneTimePreKey(usize),
-}
-
-impl core::fmt::Display for PreKeyRef {
-    fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
-        match self {
-            Self::SignedPreKey => f.write_str("the signed prekey"),
-            Self::KemPreKey => f.write_str("the last-resort KEM prekey"),
-            Self::OneTimePreKey(position) => {
-                write!(f, "the one-time prekey at position {position}")
-            }
-        }
-    }
-}
-
-/// Why a prekey cannot have its id.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
-pub enum IdConflict {
-    #[error("appears twice in this upload")]
-    Repeated,
-    #[error("was used by this device before")]
-    Used,
-    #[error(
-        "was used with this device id and identity key before, too long ago to verify that the key is new"
-    )]
-    UsedByFormer,
+    #[error("the user has another access key")]
+    AccessKey,
 }
 
 /// The part of a command that is malformed.
@@ -445,30 +361,6 @@ pub struct AccountKeyReset {
     pub date: TimestampMs,
 }
 
-/// A device's keys on the server, for the device itself.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct DeviceStatus {
-    pub registration: RegistrationId,
-    pub seq: Seq,
-    pub epoch: Epoch,
-    pub pool: PoolState,
-    /// When the current signed prekey was accepted, by a leader's wall clock.
-    pub signed_prekey_accepted: TimestampMs,
-    /// Ids in this pool as inclusive ranges, oldest first.
-    pub ids: Vec<(OneTimePreKeyId, OneTimePreKeyId)>,
-    /// SHA-256 over the signed prekey and this pool; see
-    /// [`pool_digest`](crate::query::pool_digest).
-    #[serde(with = "oncekey_types::octets")]
-    pub digest: [u8; 32],
-    /// The device that is about to replace the user's account key, if any.
-    pub account_key_reset: Option<AccountKeyReset>,
-    /// The user's access key, if one is set.
-    pub access_key: Option<HashedAccessKey>,
-    /// The sequence number of the user's device list. It is 0 if the user has never had a list, and
-    /// `None` if a reset has deleted the list.
-    pub device_list_seq: Option<Seq>,
-}
-
 /// What a device or its backend needs to decide which keys to publish.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DeviceSummary {
@@ -481,20 +373,30 @@ pub struct DeviceSummary {
     pub signed_prekey: Option<SignedPreKeyId>,
     /// When the current signed prekey was accepted, by a leader's wall clock.
     pub signed_prekey_accepted: TimestampMs,
-    /// Version of the user's device list; `None` when the user has no account key.
+    /// The time of the device's latest publish, by its caller's clock.
+    pub last_write: TimestampMs,
+    /// Whether the device signs its requests.
+    pub signs: bool,
+    /// The sequence number of the user's device list. It is 0 if the user has never had a list, and
+    /// `None` if a reset has deleted the list.
     pub device_list_seq: Option<Seq>,
+    /// The device that is about to replace the user's account key, if any.
+    pub account_key_reset: Option<AccountKeyReset>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PoolSummary {
     pub kind: PreKeyKind,
     pub count: u32,
-    /// See [`PoolState::filled`].
+    /// The count right after the last upload of one-time prekeys.
     pub filled: u32,
     /// The number of uploads to this pool, which wraps around. It reveals an upload even if `count`
     /// and `filled` are the same as before.
     pub uploads: u32,
     pub last_resort: Option<OneTimePreKeyId>,
+    /// The ids of the waiting keys as inclusive ranges, in the pool's order, if a query asks for
+    /// them.
+    pub ids: Option<Vec<(OneTimePreKeyId, OneTimePreKeyId)>>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -520,11 +422,8 @@ pub struct DeviceView {
     pub authentication_key: ByteString,
     /// Signature of the identity key over the authentication key.
     pub authentication_signature: ByteString,
-    /// Its last accepted write.
-    pub last_write: WriteTag,
-    /// When that write was accepted, by a leader's wall clock.
+    /// When its last write was accepted, by a leader's wall clock.
     pub last_active: UnixSeconds,
-    pub registered_with: WriteTag,
 }
 
 /// The front of a shard's queue for the transparency log.

@@ -4,33 +4,31 @@
 
 use oncekey_tlog::Hash;
 use oncekey_types::{
-    AccessKeyHash, ByteString, DeviceId, Epoch, HashRange, OneTimePreKeyId, PreKeyKind, Seq,
-    ShardId, TimestampMs, UnixSeconds, UserHash, UserId,
-    key::{OneTimePreKey, SignedPreKey},
+    AccessKeyHash, ByteString, DeviceId, Epoch, HashRange, OneTimePreKeyId, Seq, ShardId,
+    TimestampMs, UnixSeconds, UserHash, UserId,
 };
 use serde::{Deserialize, Serialize};
 
 pub use crate::apply::dry_run::DryRun;
 use crate::{
     ApplyFault,
-    apply::{dry_run, inspect, pool_state, pool_summary, tlog},
+    apply::{dry_run, inspect, pool_summary, tlog},
     command::Fetch,
-    digest,
     inspection::{Inspect, Inspection},
     outcome::{
-        DeviceStatus, DeviceSummary, DeviceView, Outcome, PeekedBundles, PoolState, PoolSummary,
-        ShardMeta, TlogHead, TlogProof, TlogQueued, UserView,
+        DeviceSummary, DeviceView, Outcome, PeekedBundles, ShardMeta, TlogHead, TlogProof,
+        TlogQueued, UserView,
     },
     record::{
         Key, Kind, Value,
         account::{Account, AccountRecordKey, DeviceEntry, DeviceListKey},
         callers::CallerOverflowKey,
-        corrupt,
         count::{NetCount, NetCountKey},
         device::{Device, DeviceKey},
         meta::{Meta, MetaKey},
         missing,
-        pool::{PreKeyChunk, PreKeyChunkKey, chunk_keys},
+        pool::PreKeyChunkKey,
+        pool_index::PoolIndexKey,
     },
     state::StateRead,
 };
@@ -38,9 +36,6 @@ use crate::{
 /// A read of one shard.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Query {
-    /// The signed prekey and one pool of a device, so that the device can compare them with its own
-    /// keys.
-    Status { user: UserId, device: DeviceId, kind: PreKeyKind, now: UnixSeconds },
     /// A user's devices and device list.
     User { user: UserId },
     /// Bundles without one-time prekeys, for when the shard has no quorum.
@@ -52,9 +47,9 @@ pub enum Query {
     /// A read of the transparency log, which is in the first shard, or of any shard's queue for
     /// that log.
     Tlog(ShardId, TlogQuery),
-    /// How many keys a device has left. The server also makes the device's events from it. The keys
-    /// in a pool are read only to find out which have expired.
-    Summary { user: UserId, device: DeviceId, now: UnixSeconds },
+    /// How many keys a device has left, and which if `with_ids` is set. The server also makes the
+    /// device's events from it.
+    Summary { user: UserId, device: DeviceId, now: UnixSeconds, with_ids: bool },
     /// The shard's range of users and its origin.
     Meta(ShardId),
     /// The outcome that a publish would have. It changes nothing.
@@ -66,12 +61,6 @@ pub enum Query {
 }
 
 impl Query {
-    /// Asks for the status of a device's X25519 pool. These keys do not expire, so no time is
-    /// needed.
-    pub fn status(user: UserId, device: DeviceId) -> Self {
-        Self::Status { user, device, kind: PreKeyKind::X25519, now: UnixSeconds(0) }
-    }
-
     /// A read of the transparency log itself.
     pub fn tlog(query: TlogQuery) -> Self {
         Self::Tlog(ShardId::FIRST, query)
@@ -80,8 +69,7 @@ impl Query {
     /// Returns the user whose shard must answer, or `None` for a query that names its shard.
     pub fn user(&self) -> Option<&UserId> {
         match self {
-            Self::Status { user, .. }
-            | Self::User { user }
+            Self::User { user }
             | Self::AccessKey { user }
             | Self::Peek { user, .. }
             | Self::Summary { user, .. } => Some(user),
@@ -113,7 +101,6 @@ pub enum TlogQuery {
 /// The result of a [`Query`]. It holds `None` when the user or a device does not exist.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum QueryResult {
-    Status(Option<DeviceStatus>),
     User(Option<UserView>),
     Peek(Option<PeekedBundles>),
     Summary(Option<DeviceSummary>),
@@ -152,13 +139,10 @@ pub fn answer(state: &impl StateRead, query: &Query) -> Result<QueryResult, Appl
 
     Ok(match query {
         Query::Meta(_) => QueryResult::Meta(meta(state)?),
-        Query::Status { user, device, kind, now } => {
-            QueryResult::Status(status(state, user, *device, *kind, *now)?)
-        }
         Query::User { user } => QueryResult::User(user_view(state, user)?),
         Query::Peek { user, devices } => QueryResult::Peek(peek(state, user, devices.as_deref())?),
-        Query::Summary { user, device, now } => {
-            QueryResult::Summary(summary(state, user, *device, *now)?)
+        Query::Summary { user, device, now, with_ids } => {
+            QueryResult::Summary(summary(state, user, *device, *now, *with_ids)?)
         }
         Query::AccessKey { user } => QueryResult::AccessKey(
             read(state, &AccountRecordKey(user))?.and_then(|account| account.access_key_hash()),
@@ -245,67 +229,32 @@ pub fn read_ahead(state: &impl StateRead, fetch: &Fetch) -> Result<(), ApplyFaul
     Ok(())
 }
 
-/// Digest of a signed prekey and a pool, for a device to compare with its own keys.
-///
-/// `SHA-256(lp("Oncekey v1 pool") ‖ u32 id ‖ lp(key) ‖ u32 n ‖ n × (u32 id ‖ lp(key)))`: first the
-/// signed prekey, zeros if there is none, then the one-time prekeys, oldest first; `lp(x)` is
-/// `u16 length ‖ x`, numbers are big-endian. It does not cover signatures, so a device computes it
-/// from its public keys alone.
-pub fn pool_digest(signed_prekey: Option<&SignedPreKey>, pool: &[OneTimePreKey]) -> [u8; 32] {
-    digest::pool(signed_prekey, pool)
-}
-
-/// Answers [`Query::Status`], or returns `None` if the device is not registered.
-fn status(
-    state: &impl StateRead,
-    user: &UserId,
-    device: DeviceId,
-    kind: PreKeyKind,
-    now: UnixSeconds,
-) -> Result<Option<DeviceStatus>, ApplyFault> {
-    let Some(account) = account(state, user)? else { return Ok(None) };
-    let Some(entry) = account.entry(device) else { return Ok(None) };
-    let record = self::device(state, user, device)?;
-
-    let count = live_count(state, user, entry, kind, now)?;
-    // Only the keys of an X25519 pool are listed and hashed, because other pools can be large.
-    let pool = match kind {
-        PreKeyKind::X25519 => pool(state, user, entry, kind)?,
-        PreKeyKind::MlKem1024 | PreKeyKind::KeyPackage(_) => Vec::new(),
-    };
-
-    Ok(Some(DeviceStatus {
-        registration: entry.registration,
-        seq: record.last_tag.seq,
-        epoch: meta(state)?.origin.epoch(),
-        pool: PoolState { count, ..pool_state(&record, entry, kind) },
-        signed_prekey_accepted: record.signed_prekey_accepted,
-        ids: ranges(&pool),
-        digest: pool_digest(record.info.signed_prekey.as_ref(), &pool),
-        account_key_reset: account.account_key_reset,
-        access_key: account.access_key,
-        device_list_seq: match account.list {
-            None if account.resets == 0 => Some(Seq(0)),
-            list => list,
-        },
-    }))
-}
-
 /// Answers [`Query::Summary`], or returns `None` if the device is not registered.
 fn summary(
     state: &impl StateRead,
     user: &UserId,
     device: DeviceId,
     now: UnixSeconds,
+    with_ids: bool,
 ) -> Result<Option<DeviceSummary>, ApplyFault> {
     let Some(account) = account(state, user)? else { return Ok(None) };
     let Some(entry) = account.entry(device) else { return Ok(None) };
     let record = self::device(state, user, device)?;
+    let signs = record.signs();
 
     let mut pools = Vec::with_capacity(entry.pools.len());
     for pool in &entry.pools {
-        let count = live_count(state, user, entry, pool.kind, now)?;
-        pools.push(PoolSummary { count, ..pool_summary(&record, pool) });
+        let mut summary = pool_summary(&record, pool);
+        if with_ids || pool.kind.has_expiry() {
+            let index = read(state, &PoolIndexKey(user, device, pool.kind))?.unwrap_or_default();
+            let mut waiting = index.waiting(pool)?;
+
+            // Lifetimes differ, so an expired key can be anywhere in the pool.
+            waiting.retain(|key| !key.has_expired(now));
+            summary.count = u32::try_from(waiting.len()).unwrap_or(u32::MAX);
+            summary.ids = with_ids.then(|| ranges(waiting.iter().map(|key| key.id)));
+        }
+        pools.push(summary);
     }
 
     Ok(Some(DeviceSummary {
@@ -316,7 +265,13 @@ fn summary(
         pools,
         signed_prekey: record.info.signed_prekey.map(|signed| signed.id),
         signed_prekey_accepted: record.signed_prekey_accepted,
-        device_list_seq: account.list,
+        last_write: record.times.latest,
+        signs,
+        device_list_seq: match account.list {
+            None if account.resets == 0 => Some(Seq(0)),
+            list => list,
+        },
+        account_key_reset: account.account_key_reset,
     }))
 }
 
@@ -378,9 +333,7 @@ fn view(
         info: record.info,
         authentication_key: record.authentication_key,
         authentication_signature: record.authentication_signature,
-        last_write: record.last_tag,
         last_active: entry.last_active,
-        registered_with: record.registration_tag,
     })
 }
 
@@ -396,67 +349,15 @@ fn device(state: &impl StateRead, user: &UserId, device: DeviceId) -> Result<Dev
     Ok(record.ok_or_else(|| missing(Kind::Device))?)
 }
 
-/// How many keys of a pool have not expired.
-fn live_count(
-    state: &impl StateRead,
-    user: &UserId,
-    entry: &DeviceEntry,
-    kind: PreKeyKind,
-    now: UnixSeconds,
-) -> Result<u32, ApplyFault> {
-    let Some(cursor) = entry.pool(kind) else { return Ok(0) };
-    if !kind.has_expiry() {
-        return Ok(cursor.count());
-    }
-
-    // Lifetimes differ, so an expired key can be anywhere in the pool.
-    let mut count = 0;
-    for position in cursor.head..cursor.tail {
-        let chunk = PreKeyChunkKey::at(user, entry.registration, kind, position).to_bytes();
-        let expires = state.get_with(&chunk, PreKeyChunk::expires_of)?;
-        let expires = expires.transpose()?.ok_or_else(|| missing(Kind::PreKeyChunk))?;
-        if expires > now {
-            count += 1;
-        }
-    }
-    Ok(count)
-}
-
-/// All keys of a pool, oldest first.
-pub(crate) fn pool(
-    state: &impl StateRead,
-    user: &UserId,
-    entry: &DeviceEntry,
-    kind: PreKeyKind,
-) -> Result<Vec<OneTimePreKey>, ApplyFault> {
-    let Some(cursor) = entry.pool(kind) else { return Ok(Vec::new()) };
-
-    let mut keys = Vec::new();
-    for number in cursor.chunks() {
-        let user = digest::user(user);
-        let registration = entry.registration;
-        let chunk = read(state, &PreKeyChunkKey { user, registration, kind, number })?;
-        let chunk = chunk.ok_or_else(|| missing(Kind::PreKeyChunk))?;
-        keys.extend(chunk.keys);
-    }
-
-    // The first chunk may begin with keys that have already been handed out.
-    let popped = usize::try_from(cursor.head % chunk_keys(kind)).unwrap_or(usize::MAX);
-    keys.drain(..popped.min(keys.len()));
-
-    if u32::try_from(keys.len()) != Ok(cursor.count()) {
-        return Err(corrupt(Kind::Account, "cursor", "has the wrong number of keys").into());
-    }
-    Ok(keys)
-}
-
-/// Compresses the ids of `pool` into inclusive ranges of consecutive ids.
-fn ranges(pool: &[OneTimePreKey]) -> Vec<(OneTimePreKeyId, OneTimePreKeyId)> {
+/// Compresses `ids` into inclusive ranges of consecutive ids.
+fn ranges(
+    ids: impl IntoIterator<Item = OneTimePreKeyId>,
+) -> Vec<(OneTimePreKeyId, OneTimePreKeyId)> {
     let mut ranges: Vec<(OneTimePreKeyId, OneTimePreKeyId)> = Vec::new();
-    for key in pool {
+    for id in ids {
         match ranges.last_mut() {
-            Some((_, last)) if last.0.checked_add(1) == Some(key.id.0) => *last = key.id,
-            _ => ranges.push((key.id, key.id)),
+            Some((_, last)) if last.0.checked_add(1) == Some(id.0) => *last = id,
+            _ => ranges.push((id, id)),
         }
     }
     ranges
@@ -476,9 +377,9 @@ mod tests {
     #[test]
     fn ids_in_the_pool_are_inclusive_ranges() {
         let id = OneTimePreKeyId;
-        let several = ranges(&OneTimePreKey::samples(1, [1, 2, 3, 7, 9, 10]));
+        let several = ranges([1, 2, 3, 7, 9, 10].map(id));
         assert_eq!(several, [(id(1), id(3)), (id(7), id(7)), (id(9), id(10))]);
-        let end = ranges(&OneTimePreKey::samples(1, [u32::MAX - 1, u32::MAX]));
+        let end = ranges([u32::MAX - 1, u32::MAX].map(id));
         assert_eq!(end, [(id(u32::MAX - 1), id(u32::MAX))]);
     }
 }

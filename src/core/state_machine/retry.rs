@@ -15,7 +15,7 @@ pub enum OneTimePreKeyResult<K = OneTimePreKey> {
     /// list, or its signed prekey has expired.
     Exhausted,
     /// No key was taken, because a rate limit is reached or the device lacks another kind of key
-    /// that the fetch requires. A retry also gets this result if the device has registered again
+    /// that the fetch requires. A retry also gets this result if the device has a new installation
     /// since the first attempt.
     Withheld,
 }

@@ -2,7 +2,7 @@
 
 use sha2::{Digest as _, Sha256};
 
-use crate::{UserId, debug_only};
+use crate::{TimestampMs, UserId, debug_only};
 
 /// A secret that a user shares with all contacts. A request about that user may carry it in place
 /// of a token.
@@ -45,8 +45,8 @@ debug_only!(AccessKeyHash {});
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HashedAccessKey {
-    /// The version of the key. It starts at 1 and rises with each rotation.
-    pub version: u64,
+    /// When the device chose to set this key, in Unix milliseconds. The latest key wins.
+    pub time: TimestampMs,
     /// The hash of the key and its user.
     pub hash: AccessKeyHash,
 }

@@ -87,7 +87,7 @@ numeric_id! {
     Epoch(u64)
 }
 numeric_id! {
-    /// Sequence number of a device's write. Each new write gets a higher one; a retry repeats it.
+    /// The position of a device list in its user's chain of lists.
     #[derive(Debug)]
     Seq(u64)
 }

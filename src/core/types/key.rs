@@ -99,11 +99,6 @@ pub struct SignedPreKey {
 }
 
 impl SignedPreKey {
-    /// The ids and public keys, which identify the prekey even if it is signed again.
-    pub fn keys(&self) -> (SignedPreKeyId, &ByteString, Option<(OneTimePreKeyId, &ByteString)>) {
-        (self.id, &self.key, self.last_resort())
-    }
-
     /// The id and the key of the last-resort KEM prekey.
     pub fn last_resort(&self) -> Option<(OneTimePreKeyId, &ByteString)> {
         self.kem.as_ref().map(|kem| (kem.id.unwrap_or(OneTimePreKeyId(self.id.0)), &kem.key))
@@ -116,9 +111,9 @@ impl SignedPreKey {
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct KemPreKey {
-    /// The id of the prekey. In an upload it defaults to the id of the signed prekey, and bundles
-    /// always have it. With libsignal, it comes from the same id space as the one-time prekeys of
-    /// the kind `ml-kem-1024`.
+    /// The id of the prekey. With libsignal, it comes from the same id space as the one-time prekeys
+    /// of the kind `ml-kem-1024`. In Oncekey's format it is `null`, because the id of the signed
+    /// prekey stands for both.
     #[cfg_attr(feature = "serde", serde(default))]
     pub id: Option<OneTimePreKeyId>,
     /// The public key, 1,568 bytes. In libsignal's format a type byte precedes them.
@@ -171,7 +166,7 @@ impl SignedPreKey {
             expires: Some(UnixSeconds(u32::MAX.into())),
             signature: vec![4; 64].into(),
             kem: Some(KemPreKey {
-                id: Some(OneTimePreKeyId(id)),
+                id: None,
                 key: [&[7; 28], &id.to_be_bytes()[..]].concat().into(),
                 signature: vec![8; 64].into(),
             }),

@@ -2,7 +2,8 @@
 //! comment names, unless the comment says otherwise.
 //!
 //! Every request and every queue of a node has a limit, either here or beside the queue. Only the
-//! number of users, the transparency log and the records of erasures and removals are unbounded.
+//! number of users, their used keys, the transparency log and the records of erasures and removals
+//! are unbounded.
 //!
 //! All replicas must agree on the limits that the state machine enforces, so changing one of those
 //! is a change of the format.
@@ -35,7 +36,7 @@ pub const IDEMPOTENCY_KEY_MAX_BYTES: usize = 64;
 /// random bytes in base64url.
 pub const ANONYMOUS_IDEMPOTENCY_KEY_MIN_BYTES: usize = 22;
 
-/// How far the time of a publish or a removal may be ahead of a node's clock. A clock that is ahead
+/// How far the time of a write may be ahead of a node's clock. A clock that is ahead
 /// by less can make other writes count as earlier for that long.
 pub const WRITE_TIME_AHEAD_MAX: Duration = Duration::from_secs(60);
 /// How far that time may be behind. It lets a backend's retry queue outlast a long outage. An
@@ -45,31 +46,22 @@ pub const WRITE_TIME_BEHIND_MAX: Duration = Duration::from_secs(7 * 24 * 60 * 60
 /// Devices of one user.
 pub const DEVICES_PER_USER_MAX: usize = 32;
 /// How many removed or replaced registrations are remembered for one user, before the oldest is
-/// dropped. Twice as many sets of used prekey ids are remembered, which allows for two kinds of
-/// prekeys per device.
+/// dropped.
 pub const REMOVED_DEVICES_MAX: usize = 128;
 /// How many identity keys and account keys are remembered for the erased users with one user hash,
-/// before the oldest is dropped. The same limit applies to their prekeys, and to their names.
+/// before the oldest is dropped. The same limit applies to their names.
 pub const ERASED_KEYS_MAX: usize = 4096;
 /// How many erasures are remembered for one user hash so that their retries are recognized, before
 /// the oldest is dropped.
 pub const ERASURES_REMEMBERED_MAX: usize = 64;
-/// How many ranges of used prekey ids are stored for each device and kind. Above this limit, the
-/// two closest ranges are joined.
-pub const ID_RANGES_MAX: usize = 64;
 /// How many positions a device list may skip, so that a single write cannot exhaust the sequence
 /// numbers.
 pub const LIST_JUMP_MAX: u64 = 1 << 28;
-/// How far the sequence number of a write may jump. The limit is high because clients may use a
-/// timestamp as their sequence number.
-pub const SEQ_JUMP_MAX: u64 = 1 << 62;
-/// How far the version of an access key may jump. The limit is low so that versions stay within the
-/// integers that JavaScript represents exactly.
-pub const ACCESS_KEY_JUMP_MAX: u64 = 1 << 16;
 /// The highest id of a prekey in Oncekey's own format, which reserves the top bit to mark one-time
 /// KEM prekeys.
 pub const PREKEY_ID_MAX: u32 = (1 << 31) - 1;
-/// One-time prekeys in one upload of our own client library. A publish may have a whole pool.
+/// One-time prekeys of one kind that our client library publishes at once. A publish may have a
+/// whole pool.
 pub const UPLOAD_MAX: usize = 200;
 /// One-time prekeys in the pool of one device.
 pub const POOL_MAX: usize = 1000;
@@ -90,7 +82,7 @@ pub const KEY_PACKAGE_MAX_BYTES: usize = 32 * 1024;
 /// holds its last-resort KeyPackages.
 pub const KEY_PACKAGES_PER_FETCH_MAX_BYTES: usize = 192 * 1024;
 /// Total length of the KeyPackages in one pool in bytes, counting each as large as the device's
-/// largest. The limit is needed because counting the unexpired KeyPackages reads the whole pool.
+/// largest. It bounds the work of replacing a pool, and of dropping its expired keys.
 pub const POOL_MAX_BYTES: usize = 4 * 1024 * 1024;
 /// Length of a signed device list in bytes.
 pub const DEVICE_LIST_MAX_BYTES: usize = 8 * 1024;
@@ -182,10 +174,8 @@ pub const ENDPOINTS_MAX: usize = 64;
 pub const IDLE_CONNECTIONS_MAX: usize = 256;
 /// Attempts of a client per call.
 pub const ATTEMPTS_MAX: usize = 64;
-/// How often a device resynchronizes with the server's state and resends a refused write.
-pub const RESYNCS_MAX: usize = 4;
-/// Ids or sequence numbers that a device skips when a server reports them as used.
-pub const RESYNC_JUMP_MAX: u64 = 1 << 20;
+/// How often a device makes a write that the servers refuse as out of date.
+pub const WRITE_ATTEMPTS_MAX: usize = 4;
 /// Secrets of one-time prekeys that a device stores. Above this limit, the oldest are deleted.
 pub const SECRETS_HELD_MAX: u32 = 16 * 1024;
 /// Tombstones of used one-time prekeys that a device stores. Above this limit, the oldest are

@@ -197,7 +197,7 @@ async fn a_node_is_asked_once_more_after_a_lost_connection() {
 async fn a_refusal_is_final() {
     for act in [
         Act::Problem(Code::UnknownUser),
-        Act::Problem(Code::StaleSeq),
+        Act::Problem(Code::StaleWrite),
         Act::Problem(Code::IdempotencyKeyReused),
         Act::Status(404),
     ] {

@@ -133,7 +133,7 @@ impl Format {
 }
 
 const IDENTITY: &[u8] = br#"{
-  "version": 7,
+  "version": 8,
   "cluster": "oncekey",
   "node": 1,
   "incarnation": 11400714819323198485,
@@ -143,7 +143,7 @@ const IDENTITY: &[u8] = br#"{
   "excluded": null,
   "initial_members": null,
   "pinned_version": 1,
-  "checksum": 3090885811
+  "checksum": 1918458128
 }"#;
 
 fn stored(record: &impl Serialize) -> Option<Vec<u8>> {
@@ -187,6 +187,7 @@ fn requests() -> Vec<Vec<u8>> {
             shard: GROUP,
             commands: vec![command, ingest()],
             traces: Vec::new(),
+            timeout: std::time::Duration::from_secs(2),
         }),
         request(ReadLeader { shard: GROUP, query: Query::Peek { user, devices: None } }),
         request(Propose(ClusterCommand::Announce { node: NodeId(1), announcement })),

@@ -8,10 +8,10 @@ use axum::{
     http::{self, request::Parts},
     routing::any,
 };
-use oncekey_api::{Problem, device, keys, path};
+use oncekey_api::{Problem, keys, path};
 use oncekey_state_machine::command;
 use oncekey_types::{DeviceId, NodeId, TimestampMs, UnixSeconds, UserId, key};
-use oncekey_x3dh::{Address, keys::AuthenticationPublic};
+use oncekey_x3dh::keys::AuthenticationPublic;
 use rustls::pki_types::CertificateDer;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -25,7 +25,7 @@ use crate::{
     },
     config::auth,
     http::{
-        extract::{self, Idempotency, Params, Removal},
+        extract::{self, Idempotency, Params},
         listener::serve_http,
         proxy_protocol,
         reply::Rejection,
@@ -73,9 +73,6 @@ fn routes() -> Router {
         path::USER,
         path::DEVICE,
         path::KEYS,
-        path::SIGNED_PREKEY,
-        path::ONE_TIME_PREKEYS,
-        path::PREKEYS,
         path::DEVICE_LIST,
         path::USER_BUNDLES,
         path::BUNDLES,
@@ -97,52 +94,17 @@ async fn target(mut head: Parts) -> Result<String, Rejection> {
     let params = Params::from_request_parts(&mut head, &()).await?;
     let user = params.get("user")?;
     let Ok(device) = params.get("device") else { return Ok(path::user(&user) + &key) };
-    Ok(match extract::removal(&head.uri)? {
-        Removal { time: Some(time), .. } => path::remove_keys(&user, device, time),
-        Removal { seq: Some(seq), .. } => path::remove_device(&user, device, seq),
-        Removal { registration: Some(other), .. } => {
-            path::remove_other_device(&user, device, other)
-        }
-        _ => path::device(&user, device),
+    Ok(match extract::removal_time(&head.uri) {
+        Ok(time) => path::remove_device(&user, device, time),
+        Err(_) => path::device(&user, device),
     })
-}
-
-/// Parses and checks the body of a registration.
-///
-/// # Errors
-///
-/// Returns the node's error for a malformed body, or for an invalid key or signature.
-pub fn register(
-    user: &UserId,
-    device: DeviceId,
-    body: &[u8],
-    now: UnixSeconds,
-) -> Result<command::Register, Problem> {
-    let body: device::Register = extract::parse_json(body)?;
-    check::register(user.clone(), device, [0; 32], body, command::Credentials::OPERATOR, now)
-}
-
-/// Parses and checks an upload of one-time prekeys.
-///
-/// # Errors
-///
-/// Fails like [`register`].
-pub fn one_time_prekeys(
-    address: &Address,
-    identity: &key::IdentityKey,
-    body: &[u8],
-) -> Result<Vec<key::OneTimePreKey>, Problem> {
-    let body: device::AddOneTimePreKeys = extract::parse_json(body)?;
-    let owner = check::Owner::registered(address.clone(), identity, check::Signatures::Verify)?;
-    check::one_time_prekeys(&owner, body.kind, &body.one_time_prekeys)?;
-    Ok(body.one_time_prekeys)
 }
 
 /// Checks a publish for a device whose identity key is `stored`.
 ///
 /// # Errors
 ///
-/// Fails like [`register`].
+/// Returns the node's error for a malformed body, or for an invalid key or signature.
 pub fn publish(
     user: &UserId,
     device: DeviceId,

@@ -29,29 +29,22 @@
 //!
 //! # A publish
 //!
-//! A backend sends `POST /v1/users/bob/devices/1/keys` for an app that uses libsignal or MLS.
-//! `handlers/keys.rs` has `keys/publish.rs` check every key, and commits them as one command. The
-//! state machine decides which of them are new, and recognizes a retry.
+//! Bob's phone, or a backend on its behalf, sends `POST /v1/users/bob/devices/1/keys` to any node.
 //!
-//! # A signed upload
-//!
-//! Bob's phone runs our client library, and sends more one-time prekeys, also to any node.
-//!
-//! 1. The request is admitted like a fetch, but the device has signed it. `auth/screening.rs`
-//!    decides who pays for checking that signature, and `auth/verifier.rs` checks it and attaches a
-//!    permission for that one device.
-//! 2. `add_one_time_prekeys` in `handlers/devices.rs` charges the signatures of the keys, and
-//!    checks every key (`keys/check.rs`, on a thread of `app/workers.rs` unless the upload is
-//!    small).
-//! 3. It hands the command to `Node::write`, which has the shard's leader commit it, and responds
-//!    with the state of the pool.
+//! 1. The request is admitted like a fetch. If the device has signed it, `auth/screening.rs`
+//!    decides who pays for checking that signature, and `auth/verifier.rs` checks it.
+//! 2. `handlers/keys.rs` checks the write's time, charges the signatures of the keys, and has
+//!    `keys/publish.rs` check every key, on a thread of `app/workers.rs` unless the request is
+//!    small.
+//! 3. It hands them to `Node::write` as one command. The state machine decides which keys are new,
+//!    and what a later write has superseded.
 //!
 //! # Design
 //!
 //! - **A request is checked once, by the node that receives it.** Nodes trust each other (ADR 27),
-//!   so a leader proposes a forwarded command as it is. The command names the registration or the
-//!   key against which it was checked. If the device has a different one by the time the command is
-//!   applied, the state machine refuses the command.
+//!   so a leader proposes a forwarded command as it is. The command names the keys against which
+//!   it was checked. If the device has different ones by the time the command is applied, the state
+//!   machine refuses the command.
 //! - **Checks run before the handlers, not in them.** The table of operations says who may call
 //!   each one, and admission enforces it, so a new handler cannot forget authentication or rate
 //!   limits.

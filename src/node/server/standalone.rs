@@ -10,11 +10,11 @@ use axum::{
     http::{header::AUTHORIZATION, request::Parts},
     response::{IntoResponse as _, Response},
 };
-use oncekey_api::{Code, Problem, bundle, device};
-use oncekey_raft::environment::Clock;
-use oncekey_state_machine::command::Credentials;
+use oncekey_api::{Code, Problem, bundle, keys};
+use oncekey_raft::environment::{Blocking, Clock};
+use oncekey_state_machine::command::{Credentials, PublishKeys, PublishMode};
 use oncekey_types::{DeviceId, UserId, key::IdentityKey, limits};
-use oncekey_x3dh::{Address, keys::AuthenticationPublic};
+use oncekey_x3dh::keys::AuthenticationPublic;
 
 use crate::{
     auth::{
@@ -25,9 +25,12 @@ use crate::{
     config::auth,
     http::{
         extract::{parse_json, single_header},
-        reply::{Rejection, internal, json_response},
+        reply::{Rejection, internal, json_response, unknown_device},
     },
-    keys::check,
+    keys::{
+        check,
+        publish::{self, Author},
+    },
     limits::rate_limit::{Budgets, RateLimit},
 };
 
@@ -43,7 +46,9 @@ impl Tokens {
     pub async fn start(settings: &auth::Tokens) -> Result<Self, KeysError> {
         let unlimited = RateLimit::every("caller", "the caller has", Duration::ZERO, 1);
         let budgets = Budgets::new(unlimited, limits::CALLERS_REMEMBERED_MAX);
-        TokenVerifier::start(settings, Clock::system(), budgets.into()).await.map(Self)
+        TokenVerifier::start(settings, Clock::system(), Blocking::Threads, budgets.into())
+            .await
+            .map(Self)
     }
 
     /// Verifies the request's bearer token, and returns its user.
@@ -63,14 +68,15 @@ impl Tokens {
 
 /// A registered device, with the keys that verify its uploads.
 pub struct RegisteredDevice {
-    address: Address,
+    user: UserId,
+    device: DeviceId,
     identity_key: IdentityKey,
     authentication_key: AuthenticationPublic,
 }
 
 impl RegisteredDevice {
-    /// Checks the signature and the keys of a first registration, and returns the device with the
-    /// parsed body.
+    /// Checks the signature and the keys of a device's first publish, and returns the device with
+    /// the command.
     ///
     /// # Errors
     ///
@@ -81,38 +87,37 @@ impl RegisteredDevice {
         device: DeviceId,
         head: &Parts,
         body: &[u8],
-    ) -> Result<(Self, device::Register), Problem> {
-        let parsed: device::Register = parse_json(body)?;
+    ) -> Result<(Self, PublishKeys), Problem> {
+        let parsed: keys::PublishKeys = parse_json(body)?;
+        let authentication_key = parsed.authentication_key.clone().unwrap_or_default();
         let registered = Self {
-            address: Address::new(user, device),
-            identity_key: parsed.identity_key.clone(),
-            authentication_key: check::authentication_key(&parsed.authentication_key)?,
+            user: user.clone(),
+            device,
+            identity_key: parsed.identity_key.clone().ok_or_else(|| unknown_device(device))?,
+            authentication_key: check::authentication_key(&authentication_key)?,
         };
-        registered.authenticate(head, body)?;
 
-        let now = Clock::system().now().to_seconds();
-        // The command is not applied, so its digest does not matter.
-        let digest = [0; 32];
-        check::register(user.clone(), device, digest, parsed.clone(), Credentials::OPERATOR, now)?;
-        Ok((registered, parsed))
+        registered.authenticate(head, body)?;
+        let command = registered.check(parsed)?;
+        Ok((registered, command))
     }
 
-    /// Checks the signature and the keys of an upload of one-time prekeys, and returns the parsed
-    /// body.
+    /// Checks the signature and the keys of a later publish, and returns the command.
     ///
     /// # Errors
     ///
     /// Fails if this device has not signed the request, if the body is malformed or has too many
     /// keys, or if one of its keys or signatures is invalid.
-    pub fn upload(&self, head: &Parts, body: &[u8]) -> Result<device::AddOneTimePreKeys, Problem> {
+    pub fn publish(&self, head: &Parts, body: &[u8]) -> Result<PublishKeys, Problem> {
         self.authenticate(head, body)?;
+        self.check(parse_json(body)?)
+    }
 
-        let parsed: device::AddOneTimePreKeys = parse_json(body)?;
-        let address = self.address.clone();
-        let owner =
-            check::Owner::registered(address, &self.identity_key, check::Signatures::Verify)?;
-        check::one_time_prekeys(&owner, parsed.kind, &parsed.one_time_prekeys)?;
-        Ok(parsed)
+    fn check(&self, body: keys::PublishKeys) -> Result<PublishKeys, Problem> {
+        let signed_by = Some(Credentials::OPERATOR);
+        let author = Author { user: self.user.clone(), device: self.device, signed_by };
+        let now = Clock::system().now().to_seconds();
+        publish::command(author, PublishMode::Register, self.identity_key.clone(), body, now)
     }
 
     /// Checks the signature of a request that has no keys.

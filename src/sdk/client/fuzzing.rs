@@ -9,7 +9,7 @@ use oncekey_trust::{
         wire,
     },
 };
-use oncekey_types::{Epoch, OneTimePreKeyId, Seq, SignedPreKeyId, TimestampMs, UserId};
+use oncekey_types::{Epoch, OneTimePreKeyId, SignedPreKeyId, TimestampMs, UserId};
 use oncekey_x3dh::Bundle;
 
 use crate::{
@@ -25,7 +25,7 @@ pub fn bundle(user: &UserId, wire: &WireBundle) -> Result<Bundle, BundleMalforme
 /// An export of `device`, which has pinned `list`.
 pub fn export_of(device: Device, list: &PinnedDeviceList) -> Export {
     Export {
-        seq: Seq(7),
+        last_write: TimestampMs(7),
         highest_signed_prekey: SignedPreKeyId(12),
         highest_one_time_prekey: OneTimePreKeyId(341),
         trust: vec![own_record(&device, list)],

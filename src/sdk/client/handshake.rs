@@ -76,9 +76,9 @@
 //! # How a publish works
 //!
 //! 1. `flows/publish/write.rs` first resends the pending write, if an earlier call got no answer to
-//!    it.
-//! 2. `protocol/device.rs` generates and signs the missing keys. The write gets the device's next
-//!    sequence number, by which the servers recognize it if it arrives twice.
+//!    it. Then `status.rs` counts the device's keys on the servers.
+//! 2. `protocol/device.rs` generates and signs the missing keys. The write gets the servers' time,
+//!    by which they order it if it arrives late or twice.
 //! 3. `keystore/device.rs` stores the write with the new secrets, so the servers never have a key
 //!    whose secret is lost.
 //! 4. `write.rs` sends it to one node, and to another only if that one fails. If the outcome is
@@ -112,7 +112,7 @@ pub use oncekey_x3dh::SessionKeys;
 pub use crate::{
     flows::{
         CheckedBundle, Client, DeviceBundle, FetchManyOptions, FetchOptions, Fetched,
-        MaintenanceResult, NewDevice, Outgoing, ReceivedHandshake, UserFetched,
+        MaintenanceResult, NewDevice, Outgoing, Pools, ReceivedHandshake, UserFetched,
     },
     keystore::{Export, Peer, Role, Session, SessionId, SqliteKeyStore},
 };

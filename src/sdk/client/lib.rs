@@ -155,7 +155,9 @@ pub mod internal {
     pub use oncekey_http::{Connector, runtime::run_blocking_work_inline};
     pub use oncekey_trust::protocol::ListChange;
 
-    pub use crate::protocol::{Device, DeviceState, PreparedWrite, Signing};
+    pub use crate::protocol::{
+        Device, DeviceState, PoolRefill, PreparedWrite, Refill, Registration, Signing,
+    };
 }
 
 /// Compiles the program in the guide.

@@ -1,31 +1,32 @@
 // Repairs a user's access key after the cluster was restored from a backup.
 //
 // A restore must not bring back an access key that was rotated out. So every device remembers the
-// key hashes that it has seen, and any device can upload the current hash again without knowing the
-// key itself.
+// hash of the latest key that it has seen, and can upload it again without knowing the key itself.
+//
+// Such an upload has a new time. If its device has missed a rotation, an old key then looks like
+// the latest one. Only the device that has made the rotation knows better, and corrects that.
 
 import type { AccessKey } from "./wire.js";
 
-/**
- * Whether the cluster's `stored` key is at least as new as the newest key that this device has
- * `seen`.
- */
-export function isNewest(seen: AccessKey[], stored?: AccessKey): stored is AccessKey {
-  return stored != null && stored.version >= (seen.at(-1)?.version ?? 0);
+/** What a device knows of its user's access keys. */
+export type AccessKeys = {
+  latest?: AccessKey;
+  /** The hashes of the keys that this device has made or rotated out, oldest first. */
+  rotations: string[];
+};
+
+/** Returns the hash to upload again, if the cluster has no key or one that was rotated out. */
+export function lostHash({ latest, rotations }: AccessKeys, stored?: AccessKey): string | undefined {
+  if (stored && stored.hash === latest?.hash) return undefined;
+  if (!stored || stored.time < (latest?.time ?? 0)) return latest?.hash;
+  return rotations.slice(0, -1).includes(stored.hash) ? rotations.at(-1) : undefined;
 }
 
 /**
- * Adds a key to those `seen`, newest last. It keeps only 32 earlier keys, because a backup is
- * unlikely to have an older one.
+ * Records that this device has rotated out the keys `replaced`, and made the one with this `hash`.
+ * It keeps only 32 hashes, because a backup or another device is unlikely to have an older key.
  */
-export function remember(seen: AccessKey[], { version, hash }: AccessKey): AccessKey[] {
-  return [...seen.filter((key) => key.hash !== hash).slice(-32), { version, hash }];
-}
-
-/**
- * Returns the key to upload again, if the cluster has no key or one that was rotated out. A key
- * that this device has never seen is left alone, because it may have been made after the restore.
- */
-export function lostKey(seen: AccessKey[], stored?: AccessKey): AccessKey | undefined {
-  return !stored || seen.slice(0, -1).some(({ hash }) => hash === stored.hash) ? seen.at(-1) : undefined;
+export function addRotation(known: AccessKeys, replaced: (AccessKey | undefined)[], hash: string): void {
+  const hashes = new Set([...known.rotations, ...replaced.flatMap((key) => key?.hash ?? []), hash]);
+  known.rotations = [...hashes].slice(-32);
 }

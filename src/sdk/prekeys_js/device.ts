@@ -150,9 +150,7 @@ export abstract class Device<Bundle, Options extends ReadOptions> {
     return this.#write(async (publisher) => {
       const key = crypto.getRandomValues(new Uint8Array(16));
       const hash = await sha256("Oncekey v1 access key", key, this.#settings.user);
-      const { access_key: stored } = await publisher.count();
-      const version = (publisher.state.accessKeys.at(-1)?.version ?? 0) + 1;
-      await publisher.putAccessKey({ version, hash }, stored);
+      await publisher.rotateAccessKey(hash);
       return encode(key);
     });
   }

@@ -7,7 +7,7 @@
 // upload whose reply was lost has arrived, and whether the cluster still has what the local storage
 // says. If the two disagree, the device replaces all its keys.
 
-import { isNewest, lostKey, remember } from "./access.js";
+import { addRotation, lostHash, type AccessKeys } from "./access.js";
 import { devicePath, type CallOptions, type Client, type Reply } from "./client.js";
 import { encode, type Bytes } from "./encoding.js";
 import { DeviceGoneError, RefusedError, UnavailableError, isOutOfSpace, isRefusal } from "./errors.js";
@@ -29,7 +29,7 @@ export interface Library {
   delete(key: Key): unknown;
 }
 
-export const FORMAT = 3;
+export const FORMAT = 4;
 
 /** What a device keeps in its storage, as JSON. */
 export class State {
@@ -57,7 +57,7 @@ export class State {
   /** A clock that only moves forward, by which retired keys are deleted. */
   elapsedMs = 0;
   loadedAt = Date.now();
-  accessKeys: wire.AccessKey[] = [];
+  accessKeys: AccessKeys = { rotations: [] };
 }
 
 export type Sign = (message: Bytes) => Uint8Array | Promise<Uint8Array>;
@@ -201,20 +201,27 @@ export class Publisher {
 
     this.state.isRegistered = true;
     const { accessKeys } = this.state;
-    if (isNewest(accessKeys, counts.access_key)) this.state.accessKeys = remember(accessKeys, counts.access_key);
+    if (!lostHash(accessKeys, counts.access_key)) accessKeys.latest = counts.access_key;
     return counts;
   }
 
-  /**
-   * Uploads the hash of an access key. The version is capped, because the cluster refuses one that
-   * is more than 2^16 above the `stored` version.
-   */
-  async putAccessKey({ version, hash }: wire.AccessKey, stored?: wire.AccessKey): Promise<void> {
-    const key = { version: Math.min(version, (stored?.version ?? 0) + 2 ** 16), hash };
+  /** Replaces the user's access key by the one with this `hash`. */
+  async rotateAccessKey(hash: string): Promise<void> {
+    const { accessKeys } = this.state;
+    const { access_key: stored } = await this.count();
+    const replaced = [stored, accessKeys.latest];
+
+    await this.#putAccessKey(hash, stored);
+    addRotation(accessKeys, replaced, hash);
+  }
+
+  /** Uploads the hash of an access key, with a later time than that of the `stored` key. */
+  async #putAccessKey(hash: string, stored?: wire.AccessKey): Promise<void> {
+    const key = { time: Math.max(this.#nextTime(), (stored?.time ?? 0) + 1), hash };
     const { client, settings } = this.context;
     const path = `${devicePath(settings.user, settings.device)}/access-key`;
     await client.call({ method: "PUT", path, body: JSON.stringify(key), expects: "no content" }, this.callOptions);
-    this.state.accessKeys = remember(this.state.accessKeys, key);
+    this.state.accessKeys.latest = key;
   }
 
   async remove(): Promise<void> {
@@ -278,8 +285,8 @@ export class Publisher {
 
     // Repair the access key before any upload. Otherwise a contact who has only the old access key
     // could take the new prekeys.
-    const lost = lostKey(state.accessKeys, access_key);
-    if (lost) await this.putAccessKey(lost, access_key);
+    const lost = lostHash(state.accessKeys, access_key);
+    if (lost) await this.#putAccessKey(lost, access_key);
   }
 
   /**

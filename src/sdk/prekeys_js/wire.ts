@@ -7,7 +7,7 @@ export type PreKey = { id: number; key: string; signature?: string };
 export type NewPreKey = Omit<PreKey, "id"> & { id?: number };
 export type PoolKeys = { kind: string; one_time_prekeys?: NewPreKey[]; last_resort?: NewPreKey; replace?: boolean };
 export type Pool = { kind: string; count: number; low_watermark: number; last_resort?: number };
-export type AccessKey = { version: number; hash: string };
+export type AccessKey = { time: number; hash: string };
 /** A part of a publish that was left out, and the time of the later write that has decided it. */
 export type Superseded = { pointer: string; time: number };
 export type Published = { added: number; skipped: number; superseded: Superseded[]; pools: Pool[] };

@@ -12,7 +12,11 @@ use hyper::{
     Method, StatusCode,
     header::{AUTHORIZATION, CONTENT_LENGTH, DATE, HeaderValue},
 };
-use oncekey_api::{Code, Problem, header, path};
+use oncekey_api::{
+    Code, Problem, header,
+    keys::{PreKey, PublishKeys},
+    path,
+};
 use oncekey_client::http::{self, HttpTransport, Token};
 use oncekey_testnet::{BUFFER_BYTES, Verdict, dial, serve_in_memory};
 use oncekey_types::key::DeviceList;
@@ -100,7 +104,7 @@ impl Link {
         let conditions = *self.conditions.lock();
         let number = self.note(&request);
         let is_lost = matches!(conditions.loss, Some(Loss::RequestsAfter(last)) if number > last);
-        let is_upload = request.uri().path().ends_with("/one-time-prekeys");
+        let is_upload = publish_in(&request).is_some_and(|publish| publish.signed_prekey.is_none());
         if is_upload && conditions.loss == Some(Loss::Uploads) {
             return None;
         }
@@ -169,9 +173,8 @@ impl Link {
         if response.status().is_success() {
             let mut recordings = self.servers.recordings.lock();
             let target = request.uri().to_string();
-            let body: Value = serde_json::from_slice(request.body()).unwrap_or_default();
-            if let Some(prekey) = body["one_time_prekeys"].as_array().and_then(|keys| keys.last()) {
-                recordings.pooled_prekeys.insert(target.clone(), prekey.clone());
+            if let Some(prekey) = last_prekey_of_registration(&request) {
+                recordings.pooled_prekeys.insert(target.clone(), json!(prekey));
             }
             recordings.responses.entry(target).or_insert_with(|| response.body().clone());
         }
@@ -239,9 +242,9 @@ impl Link {
             LieKind::PooledPrekey => edit(self.truth(request).await, |body| {
                 let recordings = self.servers.recordings.lock();
                 for bundle in elements(body, "bundles") {
-                    let device =
-                        format!("{}/{}/devices/{}", path::USERS, lie.about, bundle["device"]);
-                    if let Some(pooled) = recordings.pooled_prekeys.get(&device) {
+                    let keys =
+                        format!("{}/{}/devices/{}/keys", path::USERS, lie.about, bundle["device"]);
+                    if let Some(pooled) = recordings.pooled_prekeys.get(&keys) {
                         bundle["one_time_prekeys"][0] =
                             json!({"kind": "x25519", "status": "issued", "prekey": pooled});
                     }
@@ -272,6 +275,18 @@ fn is_read(request: &Request) -> bool {
 
 fn is_fetch(request: &Request) -> bool {
     request.uri().path().ends_with("/bundles")
+}
+
+/// The body of the request, if it is a publish.
+fn publish_in(request: &Request) -> Option<PublishKeys> {
+    serde_json::from_slice(request.body()).ok().filter(|_| request.uri().path().ends_with("/keys"))
+}
+
+/// The last one-time prekey that the request has, if it registers a device.
+fn last_prekey_of_registration(request: &Request) -> Option<PreKey> {
+    let registration =
+        publish_in(request).filter(|publish| publish.authentication_key.is_some())?;
+    registration.pools.into_iter().find_map(|mut pool| pool.one_time_prekeys.pop())
 }
 
 fn refusal(code: Code) -> Response {

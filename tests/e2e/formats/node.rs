@@ -14,7 +14,7 @@ use oncekey_api::{
     backup::Plan,
     bundle::{Bundle, Fetched},
     import::{Device, Imported},
-    keys::{PreKey, Published},
+    keys::{self, PreKey, Published},
     path,
     user::User,
 };
@@ -188,8 +188,8 @@ async fn fetch(cluster: &Cluster, device: &Device, number: usize) -> Result<Bund
     ensure!(bundle.identity_key == device.identity_key);
     if let Some(expected) = &device.signed_prekey {
         let signed = bundle.signed_prekey.clone().context("the signed prekey is missing")?;
-        let SignedPreKey { id, key, signature, kem, .. } = signed;
-        ensure!(PreKey { id: Some(id.0), key, signature } == *expected);
+        let SignedPreKey { id, key, signature, created, expires, kem } = signed;
+        ensure!(keys::SignedPreKey { id, key, signature, created, expires } == *expected);
         let KemPreKey { id, key, signature } = kem.context("the last-resort prekey is missing")?;
         let last_resort = PreKey { id: id.map(|id| id.0), key, signature };
         ensure!(Some(last_resort) == device.pools[1].last_resort);

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use ed25519_dalek::{Signer as _, SigningKey};
 use oncekey_api::{
     bundle::Bundle,
-    keys::{PoolKeys, PreKey, PublishKeys},
+    keys::{PoolKeys, PreKey, PublishKeys, SignedPreKey},
 };
 use oncekey_types::{
-    ByteString, PreKeyKind, TimestampMs,
+    ByteString, PreKeyKind, SignedPreKeyId, TimestampMs,
     key::{IdentityKey, IdentityKind},
 };
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
@@ -95,6 +95,16 @@ impl App {
         keys
     }
 
+    /// An upload with the first one-time prekeys of this installation.
+    pub(super) fn first_keys(&self) -> PublishKeys {
+        let pool = |&kind| {
+            let all = self.prekeys.get(&(kind, Role::OneTime)).into_iter().flatten();
+            let one_time_prekeys = all.take(OVERLAP_MAX).cloned().collect();
+            PoolKeys { kind, one_time_prekeys, ..PoolKeys::default() }
+        };
+        PublishKeys { pools: self.kinds().iter().map(pool).collect(), ..PublishKeys::default() }
+    }
+
     /// Whether this installation has made every key of `bundle`, under the id that it has there.
     pub(super) fn has_made(&self, bundle: &Bundle) -> bool {
         let is_own = |id, key: &ByteString| {
@@ -116,7 +126,7 @@ impl App {
             let one_time_prekeys = self.latest(kind, Role::OneTime, count);
             let mut pool = PoolKeys { kind, one_time_prekeys, ..PoolKeys::default() };
             match kind {
-                PreKeyKind::X25519 => keys.signed_prekey = reusable(self, kind),
+                PreKeyKind::X25519 => keys.signed_prekey = reusable(self, kind).map(signed_prekey),
                 _ => pool.last_resort = reusable(self, kind),
             }
             keys.pools.push(pool);
@@ -191,6 +201,11 @@ impl App {
         let signed = [vector(format!("MLS 1.0 {name}TBS").as_bytes()), vector(content)].concat();
         [content, &vector(&self.identity.sign(&signed).to_bytes())].concat()
     }
+}
+
+fn signed_prekey(PreKey { id, key, signature }: PreKey) -> SignedPreKey {
+    let id = SignedPreKeyId(id.unwrap_or(0));
+    SignedPreKey { id, key, signature, created: None, expires: None }
 }
 
 /// A vector of fewer than 2^14 bytes (RFC 9420, section 2.1.2).

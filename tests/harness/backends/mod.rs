@@ -6,7 +6,7 @@
 //! time, and must change nothing either.
 //!
 //! Now and then a write waits in a retry queue for some steps, so its first attempt arrives after
-//! later writes.
+//! later writes. An app also sends its very first keys again, even after thousands of others.
 
 mod app;
 mod model;
@@ -22,16 +22,18 @@ use oncekey_api::{
     path,
 };
 use oncekey_client::internal::{Call, Credentials, Method};
-use oncekey_types::{CallerId, DeviceId, TimestampMs, UserId};
+use oncekey_types::{CallerId, DeviceId, PreKeyKind, TimestampMs, UserId};
 use parking_lot::Mutex;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde_json::{Value, from_value};
 use tokio::time::{sleep, timeout};
 
 use crate::{
+    accounts::Bearer,
     conversations::Violation,
     history::{Recorder, record::BACKEND_STEP},
     large::{Clock, Connect},
+    workload::{RetryWindow, final_refusal},
 };
 pub use app::{App, Protocol};
 use model::{Checker, Reply, Request};
@@ -43,6 +45,12 @@ const PAUSE_MAX_MS: u64 = 300;
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// A late retry repeats one of so many latest writes.
 const WRITES_KEPT: usize = 16;
+/// A flood sends so many publishes that each replace the pool.
+const FLOOD_PUBLISHES: usize = 4;
+/// Each of them has this many times the keys of the largest other publish.
+const FLOOD_FACTOR: usize = 8;
+/// One in so many steps begins with a flood, if the app has only small keys.
+const FLOOD_EVERY: u32 = 25;
 /// What a request can get if its device is gone, or is no longer the installation that made it. The
 /// model says whether it must be refused.
 const REFUSALS: [Code; 4] =
@@ -52,6 +60,7 @@ pub struct Backends {
     pub connect: Arc<Connect>,
     pub clock: Clock,
     pub recorder: Recorder,
+    pub retry_window: RetryWindow,
     /// The number of new one-time prekeys of each kind in the largest publishes.
     pub keys_max: usize,
     pub seed: u64,
@@ -70,6 +79,7 @@ impl Backends {
                 checker: Checker::new(),
                 writes: VecDeque::new(),
                 queued: None,
+                was_removed_late: false,
                 last_time: TimestampMs(0),
                 rng: StdRng::from_rng(&mut rng),
                 network_rng: Mutex::new(StdRng::from_rng(&mut rng)),
@@ -89,6 +99,8 @@ struct Backend<'a> {
     writes: VecDeque<Request>,
     /// A write that has its time, and has not been sent yet.
     queued: Option<Request>,
+    /// Whether a removal from the queue has dropped the keys of later publishes.
+    was_removed_late: bool,
     last_time: TimestampMs,
     rng: StdRng,
     /// Concurrent requests draw their nodes and pauses from it.
@@ -107,7 +119,15 @@ impl Backend<'_> {
     }
 
     async fn step(&mut self) -> Result<()> {
+        let has_small_keys = self.app.kinds() == [PreKeyKind::X25519];
+        if has_small_keys && self.checker.has_device() && self.rng.random_ratio(1, FLOOD_EVERY) {
+            self.flood().await.context("in a flood")?;
+        }
+
         let mut requests = self.choose_requests();
+        if self.setup.retry_window == RetryWindow::Short {
+            requests.retain(|request| !matches!(request, Request::Fetch));
+        }
         requests.push(Request::Count);
         self.send_and_check(requests).await?;
         self.use_queue().await.context("with a late first attempt")?;
@@ -121,6 +141,19 @@ impl Backend<'_> {
         Ok(())
     }
 
+    /// Passes many keys through the pool, and then publishes the app's first ones again.
+    async fn flood(&mut self) -> Result<()> {
+        for _ in 0..FLOOD_PUBLISHES {
+            let keys = self.app.registration(FLOOD_FACTOR * self.setup.keys_max);
+            let request = self.publish(replacing(keys));
+            self.send_and_check(vec![request]).await?;
+        }
+
+        let keys = self.app.first_keys();
+        let request = self.publish(replacing(keys));
+        self.send_and_check(vec![request]).await.map(drop)
+    }
+
     /// Chooses requests that succeed in any order.
     fn choose_requests(&mut self) -> Vec<Request> {
         match self.rng.random_range(0..20) {
@@ -130,22 +163,35 @@ impl Backend<'_> {
                 let keys = PublishKeys { replace_identity_key: true, ..self.app.registration(3) };
                 vec![self.publish(keys)]
             }
-            _ if !self.checker.has_device() => [1, 2]
-                .map(|count| self.app.registration(count))
-                .map(|keys| self.publish(keys))
-                .into(),
+            _ if !self.checker.has_device() => self.registrations(),
             4 => {
-                let mut keys = self.app.registration(self.setup.keys_max);
-                keys.pools.iter_mut().for_each(|pool| pool.replace = true);
-                vec![self.publish(keys), Request::Fetch]
+                let keys = self.app.registration(self.setup.keys_max);
+                vec![self.publish(replacing(keys)), Request::Fetch]
             }
             5..8 => {
                 let refill = self.refill();
                 vec![refill.clone(), refill, Request::Fetch]
             }
             8..14 => vec![self.refill(), Request::Fetch],
+            14 => {
+                let keys = self.app.first_keys();
+                vec![self.publish(keys), Request::Fetch]
+            }
             _ => vec![Request::Fetch; 3],
         }
+    }
+
+    /// Two publishes that cross, each of which can register the device.
+    ///
+    /// After a late removal they replace the pools. The publishes that the removal has undone have
+    /// later times than it, so an attempt that had timed out could otherwise add their keys unseen.
+    fn registrations(&mut self) -> Vec<Request> {
+        let must_replace = std::mem::take(&mut self.was_removed_late);
+        let registration = |count| {
+            let keys = self.app.registration(count);
+            self.publish(if must_replace { replacing(keys) } else { keys })
+        };
+        [1, 2].map(registration).into()
     }
 
     /// Queues a write, or perhaps sends the one that is queued.
@@ -158,6 +204,7 @@ impl Backend<'_> {
             let write = if is_removal { Request::Remove(self.next_time()) } else { self.refill() };
             self.queued = Some(write);
         } else if let Some(write) = self.queued.take_if(|_| self.rng.random()) {
+            self.was_removed_late |= matches!(write, Request::Remove(_));
             self.send_and_check(vec![write]).await?;
         }
         Ok(())
@@ -200,15 +247,13 @@ impl Backend<'_> {
         let caller = CallerId::new(self.user.as_str())?;
 
         loop {
-            let nodes = (self.setup.connect)(&caller, &self.user, &mut rng)?.unrecorded();
+            let nodes = (self.setup.connect)(&caller, Bearer::Backend, &mut rng)?.unrecorded();
             match timeout(CALL_TIMEOUT, nodes.call::<Value>(&call)).await {
                 Ok(Ok(answer)) if answer.reply["as_of"].is_null() => {
                     return self.parse(request, answer.reply);
                 }
-                // While most nodes have wrong clocks, they refuse our times.
                 Ok(Err(error)) => {
-                    let refusal = error.refusal().filter(|problem| problem.code != Code::ClockSkew);
-                    if let Some(problem) = refusal {
+                    if let Some(problem) = final_refusal(&error) {
                         ensure!(REFUSALS.contains(&problem.code), "{}: {problem}", call.path);
                         return Ok(Reply::Refused);
                     }
@@ -229,7 +274,7 @@ impl Backend<'_> {
                 (Method::Post, path::user_bundles(&self.user), serde_json::to_vec(&fetch)?)
             }
             Request::Remove(time) => {
-                (Method::Delete, path::remove_keys(&self.user, DEVICE, *time), Vec::new())
+                (Method::Delete, path::remove_device(&self.user, DEVICE, *time), Vec::new())
             }
         };
         Ok(Call::new(method, path, body.into(), Credentials::Token))
@@ -249,6 +294,11 @@ impl Backend<'_> {
             }
         })
     }
+}
+
+fn replacing(mut keys: PublishKeys) -> PublishKeys {
+    keys.pools.iter_mut().for_each(|pool| pool.replace = true);
+    keys
 }
 
 async fn pause(rng: &mut StdRng) {

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, ensure};
-use oncekey_api::keys::{KeyCounts, PoolCount, PoolKeys, PreKey, PublishKeys, Published};
+use oncekey_api::keys::{KeyCounts, PoolCount, PoolKeys, PublishKeys, Published};
 use oncekey_types::{PreKeyKind, TimestampMs, key::IdentityKey};
 
 #[derive(Clone)]
@@ -103,8 +103,8 @@ impl Checker {
 #[derive(Clone, PartialEq, Default)]
 struct State {
     device: Device,
-    /// All keys that were ever published.
-    known: BTreeSet<u32>,
+    /// All keys that were ever handed out.
+    used: BTreeSet<u32>,
     /// Writes from before this time are those of a removed device. It is zero without one.
     ended: TimestampMs,
 }
@@ -123,7 +123,7 @@ struct Device {
 
 #[derive(Clone, PartialEq, Default)]
 struct Pool {
-    /// Each key has the time of its publish. A late replacement may change their order.
+    /// Each key has the time of its latest publish. A late replacement may change their order.
     waiting: BTreeMap<u32, TimestampMs>,
     last_resort: Reusable,
     replaced: TimestampMs,
@@ -167,7 +167,9 @@ impl State {
             },
             Request::Fetch => {
                 let pools = device.pools.values_mut();
-                Reply::Fetched(pools.filter_map(|pool| pool.take(preferred)).collect())
+                let taken: Vec<_> = pools.filter_map(|pool| pool.take(preferred)).collect();
+                self.used.extend(&taken);
+                Reply::Fetched(taken)
             }
         }
     }
@@ -183,7 +185,7 @@ impl State {
     }
 
     fn publish(&mut self, keys: &PublishKeys, author: &IdentityKey) -> Reply {
-        let Self { device, known, ended } = self;
+        let Self { device, used, ended } = self;
         let time = keys.time;
         let has_key_package = keys.pools.iter().any(|pool| {
             let has_keys = pool.last_resort.is_some() || !pool.one_time_prekeys.is_empty();
@@ -212,12 +214,13 @@ impl State {
             device.registered = device.registered.max(time);
         }
 
-        let mut has_superseded_part =
-            !device.signed_prekey.rotate(keys.signed_prekey.as_ref(), time);
+        let signed_prekey = keys.signed_prekey.as_ref().map(|prekey| prekey.id.0);
+        let mut has_superseded_part = !device.signed_prekey.rotate(signed_prekey, time);
         for upload in &keys.pools {
             let pool = device.pools.entry(upload.kind).or_default();
-            has_superseded_part |= !pool.last_resort.rotate(upload.last_resort.as_ref(), time);
-            has_superseded_part |= !pool.upload(upload, time, known);
+            let last_resort = upload.last_resort.as_ref().and_then(|prekey| prekey.id);
+            has_superseded_part |= !pool.last_resort.rotate(last_resort, time);
+            has_superseded_part |= !pool.upload(upload, time, used);
         }
         Reply::Published { has_superseded_part }
     }
@@ -233,7 +236,7 @@ impl Device {
 
 impl Pool {
     /// Returns `false` if a later publish has replaced the pool.
-    fn upload(&mut self, upload: &PoolKeys, time: TimestampMs, known: &mut BTreeSet<u32>) -> bool {
+    fn upload(&mut self, upload: &PoolKeys, time: TimestampMs, used: &BTreeSet<u32>) -> bool {
         let ids: Vec<_> = upload.one_time_prekeys.iter().filter_map(|prekey| prekey.id).collect();
         if time < self.replaced {
             return !upload.replace && ids.is_empty();
@@ -241,11 +244,12 @@ impl Pool {
 
         if upload.replace {
             self.replaced = time;
-            self.waiting.retain(|id, added| *added >= time || ids.contains(id));
-            self.waiting.values_mut().for_each(|added| *added = time.max(*added));
+            self.waiting.retain(|_, added| *added >= time);
         }
-        let new = ids.into_iter().filter(|id| known.insert(*id));
-        self.waiting.extend(new.map(|id| (id, time)));
+        for id in ids.into_iter().filter(|id| !used.contains(id)) {
+            let added = self.waiting.entry(id).or_default();
+            *added = time.max(*added);
+        }
         true
     }
 
@@ -259,12 +263,12 @@ impl Pool {
 
 impl Reusable {
     /// The latest publish decides. Returns `false` if that has left out the `sent` key.
-    fn rotate(&mut self, sent: Option<&PreKey>, time: TimestampMs) -> bool {
+    fn rotate(&mut self, sent: Option<u32>, time: TimestampMs) -> bool {
         let Some(sent) = sent else { return true };
         if time >= self.time {
-            *self = Self { id: sent.id, time };
+            *self = Self { id: Some(sent), time };
         }
-        self.id == sent.id
+        self.id == Some(sent)
     }
 }
 

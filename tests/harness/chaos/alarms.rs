@@ -26,19 +26,27 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// Returns when each running node has served a read of `user`, has listed an alarm, or has not
 /// said.
 pub(super) async fn check(cluster: &Cluster, user: &UserId) -> Result<()> {
+    let key = cluster.backend_key().map(|key| format!("Bearer {key}").parse()).transpose()?;
+    let reader = Http::with_timeout(READ_LIMIT).authorized(key);
+
     let mut nodes = JoinSet::new();
     for node in cluster.running() {
-        let read = format!("{}{}", cluster.endpoint(node), path::prekeys(user, DeviceId(1)));
+        let read = format!("{}{}", cluster.endpoint(node), path::keys(user, DeviceId(1)));
         let status = format!("{}{}", cluster.admin(node), path::CLUSTER);
-        nodes.spawn(check_node(node, read, status));
+        nodes.spawn(check_node(node, reader.clone(), read, status));
     }
     nodes.join_all().await.into_iter().collect()
 }
 
-async fn check_node(node: NodeId, read_url: String, status_url: String) -> Result<()> {
+async fn check_node(
+    node: NodeId,
+    reader: Http,
+    read_url: String,
+    status_url: String,
+) -> Result<()> {
     let began = Instant::now();
     loop {
-        let failure = match Http::with_timeout(READ_LIMIT).request(Method::GET, &read_url).await {
+        let failure = match reader.request(Method::GET, &read_url).await {
             Ok(reply) if reply.status.is_server_error() => reply.text(),
             // Any other refusal means that the read is wrong, and would never show anything.
             Ok(reply) => return reply.expect_success(),

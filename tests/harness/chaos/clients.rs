@@ -23,12 +23,13 @@ use tokio::task::JoinSet;
 
 use crate::{
     Cluster,
+    accounts::{Accounts, Bearer, authorize},
     backends::Backends,
     bob::{self, Bob},
     conversations::{Conversations, Environment},
     large::{Connect, LargeUser},
     leaving,
-    workload::{self, Fetcher, Load, Workload},
+    workload::{self, Fetcher, Load, RetryWindow, Workload},
 };
 
 /// Keys that a device keeps in its pool.
@@ -58,7 +59,12 @@ pub(super) struct Clients {
 }
 
 impl Clients {
-    pub(super) async fn start(cluster: &Cluster, users: usize, seed: u64) -> Result<Self> {
+    pub(super) async fn start(
+        cluster: &Cluster,
+        users: usize,
+        retry_window: RetryWindow,
+        seed: u64,
+    ) -> Result<Self> {
         let mut rng = StdRng::seed_from_u64(seed);
         let device = |name: &str| -> Result<_> {
             let new = NewDevice::new(name.parse()?, 1).with_new_account();
@@ -113,6 +119,7 @@ impl Clients {
             connect: connect(cluster),
             clock,
             recorder: cluster.recorder().clone(),
+            retry_window,
             keys_max: POOL,
             seed: rng.random(),
         };
@@ -120,6 +127,8 @@ impl Clients {
         clients.writers.spawn(leaving::come_and_go(
             connect(cluster),
             clock,
+            retry_window,
+            cluster.issuer().is_some(),
             rng.random(),
             is_stopped,
         ));
@@ -166,6 +175,7 @@ impl Clients {
 
 struct Messengers {
     endpoints: Vec<Endpoint>,
+    accounts: Option<Accounts>,
     tlog_policy: Option<TlogPolicy>,
     /// A round stops its clients only after it has repaired all faults.
     is_stopped: Arc<AtomicBool>,
@@ -175,7 +185,8 @@ impl Messengers {
     fn new(cluster: &Cluster, is_stopped: Arc<AtomicBool>) -> Result<Self> {
         let endpoints = cluster.endpoints().into_iter().map(|endpoint| endpoint.parse());
         let endpoints = endpoints.collect::<Result<_, _>>()?;
-        Ok(Self { endpoints, tlog_policy: cluster.tlog_policy()?, is_stopped })
+        let accounts = Accounts::of(cluster);
+        Ok(Self { endpoints, accounts, tlog_policy: cluster.tlog_policy()?, is_stopped })
     }
 }
 
@@ -183,7 +194,8 @@ impl Environment for Messengers {
     fn nodes(&self, user: &str, rng: &mut StdRng) -> Result<HttpTransport> {
         let mut endpoints = self.endpoints.clone();
         endpoints.shuffle(rng);
-        Ok(HttpTransport::new(http::HttpConfig::new(endpoints, user.parse()?)?))
+        let config = http::HttpConfig::new(endpoints, user.parse()?)?;
+        Ok(HttpTransport::new(authorize(config, self.accounts.as_ref(), Bearer::User(user))))
     }
 
     fn config(&self) -> Config {
@@ -201,11 +213,12 @@ impl Environment for Messengers {
 
 fn connect(cluster: &Cluster) -> Arc<Connect> {
     let (endpoints, recorder) = (cluster.endpoints(), cluster.recorder().clone());
-    let issuer = cluster.issuer().cloned();
-    Arc::new(move |caller: &CallerId, user: &UserId, rng: &mut StdRng| {
+    let accounts = Accounts::of(cluster);
+    Arc::new(move |caller: &CallerId, bearer: Bearer<'_>, rng: &mut StdRng| {
         let mut endpoints = endpoints.clone();
         endpoints.shuffle(rng);
-        bob::of_user(&endpoints, caller.as_str(), user, &recorder, issuer.as_ref())
+        let configure = |config| authorize(config, accounts.as_ref(), bearer);
+        bob::recorded(&endpoints, caller.as_str(), &recorder, configure)
     })
 }
 

@@ -28,7 +28,7 @@ use super::{
     round::{LOG_ENTRIES_MAX, READY_LIMIT, Round},
     tools,
 };
-use crate::damage::Damage;
+use crate::{damage::Damage, workload::RetryWindow};
 
 /// Time for a node to reach a failpoint.
 const FAILPOINT_LIMIT: Duration = Duration::from_secs(3);
@@ -107,6 +107,9 @@ impl Round<'_> {
             self.request_split(node).await?;
             self.pause(0, 600).await;
         }
+        if self.retry_window == RetryWindow::Short && self.rng.random() {
+            self.inject(Fault::Pause).await.context("during a long pause")?;
+        }
         let fault = queue.next(&mut self.rng, |_| true).context("no faults to choose from")?;
         self.inject(fault).await.with_context(|| format!("during {fault}"))?;
         if fault.lasts() {
@@ -156,7 +159,11 @@ impl Round<'_> {
             Fault::Pause => {
                 let node = self.any_node_or_leader().await?;
                 self.cluster.pause(node)?;
-                self.pause(200, 3000).await;
+                let (shortest_ms, longest_ms) = match self.retry_window {
+                    RetryWindow::Long => (200, 3000),
+                    RetryWindow::Short => RetryWindow::FREEZE_MS.into_inner(),
+                };
+                self.pause(shortest_ms, longest_ms).await;
                 self.cluster.resume(node)?;
             }
             Fault::Partition => self.partition()?,
@@ -412,6 +419,11 @@ impl Round<'_> {
 
     fn move_clocks(&mut self) -> Result<bool> {
         let Some(clocks) = &self.hosts.clocks else { return Ok(false) };
+        // Nodes that verify signatures would refuse them as expired, which clients take as final.
+        if self.cluster.issuer().is_some() {
+            return Ok(false);
+        }
+
         let mut notes = Vec::new();
         for host in self.hosts.network.hosts() {
             let setting = match self.rng.random_range(0..5) {

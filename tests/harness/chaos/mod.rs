@@ -35,9 +35,14 @@ use anyhow::{Context, Result};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use tempfile::TempDir;
 
-use crate::report::print;
+use crate::{report::print, workload::RetryWindow};
 pub use options::Options;
 use report::{Report, with_violations};
+
+/// One in so many rounds with mixed faults has a short retry window, beginning with the second.
+const SHORT_WINDOW_EVERY: usize = 5;
+/// One in so many rounds has nodes with authentication, beginning with the first.
+const AUTHENTICATED_EVERY: usize = 3;
 
 /// The command `chaos`: prepares everything, then runs itself again in a [`sandbox`].
 pub fn run(options: &Options) -> Result<ExitCode> {
@@ -62,7 +67,16 @@ async fn run_rounds(options: &Options) -> Result<ExitCode> {
         let dir = report.folder.join(format!("round-{number:03}"));
         let left = report.time_left();
         let round = left.min(Duration::from_secs(options.round_seconds));
-        let result = match round::Round::start(options, &mut hosts, &dir, rng.random()).await {
+        let can_freeze = !left.is_zero() && report.faults.contains(&fault::Fault::Pause);
+        let is_short = can_freeze && number % SHORT_WINDOW_EVERY == 2;
+        let window = if is_short { RetryWindow::Short } else { RetryWindow::Long };
+        // Such a round moves no clock, so it would be idle in a run without other faults.
+        let is_authenticated =
+            number % AUTHENTICATED_EVERY == 1 && report.faults != [fault::Fault::Clock];
+        let started =
+            round::Round::start(options, &mut hosts, &dir, window, is_authenticated, rng.random())
+                .await;
+        let result = match started {
             Ok(cluster) if left.is_zero() => cluster.power_cuts(report.power_cuts_left()).await,
             Ok(cluster) => cluster.chaos(round, &mut faults).await,
             Err(error) => Err(error),

@@ -18,7 +18,8 @@ use super::{Options, clients::Clients, clock, disk, hosts::Hosts, network, repor
 use crate::{
     Cluster,
     check::{self, Invariant},
-    history::record::{At, Replica},
+    history::record::{AUTHENTICATED, At, Replica, SHORT_RETRY_WINDOW},
+    workload::RetryWindow,
 };
 
 /// Time for the cluster to work again. Long, like all limits here: a virtual machine may stand
@@ -34,8 +35,8 @@ const WITNESS_PORT: u16 = 7380;
 const SEGMENT_BYTES: u32 = 16 * 1024;
 /// Few, so that logs are purged all the time.
 pub(super) const LOG_ENTRIES_MAX: u32 = 150;
-/// For how long answers are kept: longer than a round takes.
-const RETRY_WINDOW_MS: i64 = 60 * 60 * 1000;
+/// Longer than a round takes.
+const LONG_RETRY_WINDOW_MS: i64 = 60 * 60 * 1000;
 
 pub(super) struct Round<'a> {
     pub(super) cluster: Cluster,
@@ -46,6 +47,7 @@ pub(super) struct Round<'a> {
     pub(super) shards: u16,
     pub(super) rng: StdRng,
     pub(super) has_failpoints: bool,
+    pub(super) retry_window: RetryWindow,
 }
 
 impl<'a> Round<'a> {
@@ -54,11 +56,17 @@ impl<'a> Round<'a> {
         options: &Options,
         hosts: &'a mut Hosts,
         dir: &Path,
+        retry_window: RetryWindow,
+        is_authenticated: bool,
         seed: u64,
     ) -> Result<Self> {
         let mut rng = StdRng::seed_from_u64(seed);
         hosts.renew(disk::JOURNALS[rng.random_range(0..disk::JOURNALS.len())])?;
         let shards = rng.random_range(1..=SHARDS_FIRST_MAX);
+        let retry_window_ms = match retry_window {
+            RetryWindow::Long => LONG_RETRY_WINDOW_MS,
+            RetryWindow::Short => RetryWindow::SHORT_MS.into(),
+        };
         let mut builder = crate::builder()
             .dir(dir)
             .nodes(options.nodes)
@@ -71,10 +79,13 @@ impl<'a> Round<'a> {
             .set("http.address_units_per_s", 0)
             .set("http.caller_units_per_s", 0)
             .set("policy.per_target_capacity", 0)
-            .set("policy.retry_window_ms", RETRY_WINDOW_MS)
+            .set("policy.retry_window_ms", retry_window_ms)
             .set("storage.wal_segment_bytes", SEGMENT_BYTES)
             .set("storage.cache_bytes", 8 * 1024 * 1024)
             .set("raft.log_entries_max", LOG_ENTRIES_MAX);
+        if is_authenticated {
+            builder = builder.authenticated();
+        }
         let raises_replicas = !options.nodes.is_multiple_of(2) && rng.random();
         if raises_replicas {
             builder = builder.replicas(options.nodes - 2);
@@ -83,12 +94,26 @@ impl<'a> Round<'a> {
             builder = builder.host(node, host);
         }
         let cluster = builder.start().await.context("the cluster does not start")?;
-        let clients = Clients::start(&cluster, USERS, rng.next_u64()).await?;
+        if retry_window == RetryWindow::Short {
+            cluster.recorder().event(SHORT_RETRY_WINDOW, None, "");
+        }
+        if is_authenticated {
+            cluster.recorder().event(AUTHENTICATED, None, "");
+        }
+        let clients = Clients::start(&cluster, USERS, retry_window, rng.next_u64()).await?;
         clients.progress(PROGRESS, READY_LIMIT).await?;
         let url = format!("{}{}", cluster.admin(NodeId(1)), path::FAILPOINTS);
         let has_failpoints = Http::default().request(Method::GET, &url).await?.status.is_success();
-        let mut round =
-            Self { cluster, hosts, clients, faults: Vec::new(), shards, rng, has_failpoints };
+        let mut round = Self {
+            cluster,
+            hosts,
+            clients,
+            faults: Vec::new(),
+            shards,
+            rng,
+            has_failpoints,
+            retry_window,
+        };
         if raises_replicas {
             round.raise_replicas(options.nodes).await.context("while replicas are added")?;
         }
@@ -143,7 +168,11 @@ impl<'a> Round<'a> {
         ensure!(refusals.is_empty(), "the witness refused:\n{refusals}");
         record_replicas(&self.cluster).await?;
         let history = self.cluster.recorder().history()?;
-        let report = check::check(&history).require(Invariant::value_variants())?;
+        let required = match self.retry_window {
+            RetryWindow::Long => Invariant::value_variants(),
+            RetryWindow::Short => &[Invariant::Unique, Invariant::Replicas],
+        };
+        let report = check::check(&history).require(required)?;
         self.cluster.finish().await?;
         Ok(report::Round { chaos, faults: self.faults, summary: report.summary })
     }

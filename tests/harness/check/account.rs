@@ -1,37 +1,55 @@
 //! One account as a correct cluster keeps it.
 //!
-//! Pools are first in, first out; a registration replaces the keys before it. The devices of these
-//! histories count their ids up, so an upload with a lower id is one that came twice. A one-time
-//! prekey may be withheld at any time, because limits on callers are not modelled.
+//! Pools are first in, first out. A publish takes effect once, and undoes no write with a later
+//! time. A one-time prekey may be withheld at any time, because limits on callers are not modelled.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    rc::Rc,
+};
 
-use oncekey_types::{DeviceId, OneTimePreKeyId, PreKeyKind, RegistrationId};
+use oncekey_types::{DeviceId, PreKeyKind, RegistrationId, TimestampMs};
 
-use crate::history::record::{Bundle, Call, Digest, Issue, Opk, Outcome, Pool, Spk};
+use crate::history::record::{
+    Bundle, Call, Counts, Digest, Issue, Opk, Outcome, Publish, Spk, Upload,
+};
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Account<'a> {
     /// If set, the bundles of all other devices are ignored.
     only: Option<DeviceId>,
     devices: BTreeMap<DeviceId, Device<'a>>,
-    /// Highest id that a replaced or removed device uploaded.
-    highest: Option<OneTimePreKeyId>,
-    last_registration: Option<RegistrationId>,
+    /// The last registration that a bundle has shown of each device that was removed or replaced.
+    former: BTreeMap<DeviceId, RegistrationId>,
+    /// The time of the latest removal of each device.
+    removed: BTreeMap<DeviceId, TimestampMs>,
     /// The devices that are removed at some time. The answer to a retry may lack them.
     removals: BTreeSet<DeviceId>,
 }
 
 #[derive(Clone, Debug)]
 struct Device<'a> {
+    /// Unknown until a bundle shows it.
     registration: Option<RegistrationId>,
     identity: Digest,
+    /// The time of the publish that has registered it.
+    installed: TimestampMs,
     spk: Spk,
-    highest: Option<OneTimePreKeyId>,
-    /// The highest id of each kind in this registration.
-    highest_of_kind: BTreeMap<PreKeyKind, OneTimePreKeyId>,
+    /// The time of the publish that has brought `spk`.
+    rotated: TimestampMs,
+    /// The time of the latest replacement of each pool.
+    replaced: BTreeMap<PreKeyKind, TimestampMs>,
+    /// The times of all its publishes. The search copies accounts often, so they share this set.
+    published: Rc<BTreeSet<TimestampMs>>,
     /// What is left of each upload, by kind. None if a fetch took something unknown.
-    pools: Option<BTreeMap<PreKeyKind, VecDeque<&'a [Opk]>>>,
+    pools: Option<BTreeMap<PreKeyKind, VecDeque<Waiting<'a>>>>,
+}
+
+/// The keys of one publish that still wait in a pool.
+#[derive(Clone, Debug)]
+struct Waiting<'a> {
+    time: TimestampMs,
+    opks: &'a [Opk],
 }
 
 impl<'a> Account<'a> {
@@ -41,10 +59,14 @@ impl<'a> Account<'a> {
     }
 
     /// Carries out `call`, and says whether that changed anything. Fails when a correct cluster
-    /// does not give this answer now.
-    pub(super) fn apply(&mut self, call: &'a Call, answer: &Outcome) -> Result<bool, String> {
+    /// does not give this `answer` now. Only a write may come without one.
+    pub(super) fn apply(
+        &mut self,
+        call: &'a Call,
+        answer: Option<&Outcome>,
+    ) -> Result<bool, String> {
         match (call, answer) {
-            (Call::Fetch { devices, kinds, .. }, Outcome::Fetched { bundles, .. }) => {
+            (Call::Fetch { devices, kinds, .. }, Some(Outcome::Fetched { bundles, .. })) => {
                 let only = self.only;
                 let counts = |device: &DeviceId| only.is_none_or(|only| only == *device);
                 let is_gone = |device: &DeviceId| {
@@ -70,81 +92,100 @@ impl<'a> Account<'a> {
                     self.device(device)?.pools = None;
                 }
                 for bundle in bundles {
-                    is_changed |= self.device(bundle.device)?.take(bundle)?;
+                    is_changed |= self.hand_out(bundle)?;
                 }
                 Ok(is_changed)
             }
             (
-                Call::Status { device, kind, .. },
-                Outcome::Status { registration, pool, ids, .. },
+                Call::Count { device, .. },
+                Some(Outcome::Counted { identity, spk, last_write, counts, ids, .. }),
             ) => {
                 let device = self.device(*device)?;
-                expect("registration", &device.registration, &Some(*registration))?;
-                let ids = ids.iter().flat_map(|(first, last)| first.0..=last.0);
-                let keys = device.keys(*kind).filter(|_| *kind == PreKeyKind::X25519);
-                if keys.is_some_and(|keys| !ids.eq(keys.map(|opk| opk.0.0))) {
-                    return Err("it found other ids in the pool".to_owned());
+                expect("identity key", &device.identity, identity)?;
+                expect("signed prekey", &device.spk.0, spk)?;
+                expect("last write", &device.published.last(), &Some(last_write))?;
+                for (kind, ids) in ids {
+                    let ids = ids.iter().flat_map(|(first, last)| first.0..=last.0);
+                    if device.keys(*kind).is_some_and(|keys| !ids.eq(keys.map(|opk| opk.0.0))) {
+                        return Err("it found other ids in the pool".to_owned());
+                    }
                 }
-                device.expect_pool(*kind, pool)?;
+                device.expect_counts(counts)?;
                 Ok(false)
             }
-            (Call::Remove { device, .. }, Outcome::Removed { .. }) => {
-                self.device(*device)?;
-                self.discard(*device);
-                Ok(true)
-            }
-            (_, Outcome::Written { registration, pool, .. }) => {
-                let kind =
-                    if let Call::Upload { kind, .. } = call { *kind } else { PreKeyKind::X25519 };
-                self.write(call, *registration)?.expect_pool(kind, pool)?;
-                Ok(true)
+            (Call::Remove { device, time, .. }, _) => self.remove(*device, *time),
+            (Call::Publish(publish), None) => Ok(self.publish(publish)?.is_some()),
+            (Call::Publish(publish), Some(Outcome::Published { added, counts, .. })) => {
+                let new = self.publish(publish)?;
+                expect("number of added keys", &new.unwrap_or(0), &(*added as usize))?;
+                self.device(publish.device)?.expect_counts(counts)?;
+                Ok(new.is_some())
             }
             _ => Err(format!("{answer:?} is no answer")),
         }
     }
 
-    fn write(
-        &mut self,
-        call: &'a Call,
-        registration: Option<RegistrationId>,
-    ) -> Result<&Device<'a>, String> {
-        match call {
-            Call::Register { device: id, identity, spk, opks, .. } => {
-                if registration <= self.last_registration {
-                    return Err("the number of the registration does not grow".to_owned());
-                }
-                self.last_registration = registration;
-                self.discard(*id);
-                let (identity, spk, highest) = (*identity, *spk, self.highest);
-                let pools = Some(BTreeMap::new());
-                let highest_of_kind = BTreeMap::new();
-                let device =
-                    Device { registration, identity, spk, highest, highest_of_kind, pools };
-                self.devices.insert(*id, device);
-                self.device(*id)?.upload(PreKeyKind::X25519, opks)
-            }
-            Call::Upload { device, kind, replace, opks, .. } => {
-                let device = self.device(*device)?;
-                if let Some(pools) = device.pools.as_mut().filter(|_| *replace) {
-                    pools.remove(kind);
-                }
-                device.upload(*kind, opks)
-            }
-            Call::Rotate { device, spk, .. } => {
-                let device = self.device(*device)?;
-                if spk.0 <= device.spk.0 {
-                    return Err(format!("signed prekey {} was accepted before", device.spk.0));
-                }
-                device.spk = *spk;
-                Ok(device)
-            }
-            _ => Err("it does not write".to_owned()),
+    /// Returns the number of keys that `publish` adds, or `None` if it is a retry.
+    fn publish(&mut self, publish: &'a Publish) -> Result<Option<usize>, String> {
+        let Publish { device: id, time, identity, spk, .. } = *publish;
+        if self.removed.get(&id).is_some_and(|removed| time <= *removed) {
+            return Err("it undoes a later removal".to_owned());
         }
+
+        let stored = self.devices.get(&id);
+        if stored.is_none_or(|stored| stored.identity != identity) {
+            if stored.is_some_and(|stored| time <= stored.installed) {
+                return Err("it undoes a later installation".to_owned());
+            }
+            let spk = spk.ok_or_else(|| format!("device {id} is not registered"))?;
+            self.discard(id);
+            self.devices.insert(id, Device::new(identity, spk, time));
+        }
+        Ok(self.device(id)?.publish(publish))
     }
 
-    fn discard(&mut self, device: DeviceId) {
-        let highest = self.devices.remove(&device).and_then(|device| device.highest);
-        self.highest = self.highest.max(highest);
+    fn remove(&mut self, id: DeviceId, time: TimestampMs) -> Result<bool, String> {
+        let stored = self.devices.get(&id);
+        if stored.is_some_and(|stored| time < stored.installed) {
+            return Err("it undoes a later installation".to_owned());
+        }
+
+        let removed = self.removed.entry(id).or_default();
+        let is_changed = stored.is_some() || *removed < time;
+        *removed = time.max(*removed);
+        self.discard(id);
+        Ok(is_changed)
+    }
+
+    /// Hands out `bundle`, and says whether that changed anything.
+    fn hand_out(&mut self, bundle: &Bundle) -> Result<bool, String> {
+        let former = self.former.get(&bundle.device).copied();
+        let is_ever_removed = self.removals.contains(&bundle.device);
+        let device = self.device(bundle.device)?;
+
+        let may_be_later = match device.registration {
+            Some(registration) => registration < bundle.registration,
+            None => device.identity != bundle.identity || is_ever_removed,
+        };
+        if may_be_later && bundle.opk == Issue::Withheld {
+            // The answer to a retry after the device registered again. What the first attempt took
+            // is unknown.
+            device.pools = None;
+            return Ok(true);
+        }
+
+        let is_first_bundle = device.registration.is_none();
+        let registration = *device.registration.get_or_insert(bundle.registration);
+        expect("registration", &registration, &bundle.registration)?;
+        if Some(registration) <= former {
+            return Err("the number of the registration does not grow".to_owned());
+        }
+        Ok(device.take(bundle)? || is_first_bundle)
+    }
+
+    fn discard(&mut self, id: DeviceId) {
+        let registration = self.devices.remove(&id).and_then(|device| device.registration);
+        self.former.extend(registration.map(|registration| (id, registration)));
     }
 
     fn device(&mut self, id: DeviceId) -> Result<&mut Device<'a>, String> {
@@ -153,43 +194,71 @@ impl<'a> Account<'a> {
 }
 
 impl<'a> Device<'a> {
+    fn new(identity: Digest, spk: Spk, time: TimestampMs) -> Self {
+        Self {
+            registration: None,
+            identity,
+            installed: time,
+            spk,
+            rotated: time,
+            replaced: BTreeMap::new(),
+            published: Rc::default(),
+            pools: Some(BTreeMap::new()),
+        }
+    }
+
     /// The keys in a pool, oldest first; none if they are unknown.
     fn keys(&self, kind: PreKeyKind) -> Option<impl Iterator<Item = &Opk>> {
-        Some(self.pools.as_ref()?.get(&kind).into_iter().flatten().copied().flatten())
+        let uploads = self.pools.as_ref()?.get(&kind).into_iter().flatten();
+        Some(uploads.flat_map(|upload| upload.opks))
     }
 
-    fn expect_pool(&self, kind: PreKeyKind, got: &Pool) -> Result<(), String> {
-        let Some(keys) = self.keys(kind) else { return Ok(()) };
-        let count = u32::try_from(keys.count()).unwrap_or(u32::MAX);
-        expect(
-            "pool",
-            &Pool { count, spk: self.spk.0, highest: self.highest_of_kind.get(&kind).copied() },
-            got,
-        )
+    fn expect_counts(&self, got: &Counts) -> Result<(), String> {
+        let Some(pools) = &self.pools else { return Ok(()) };
+        let count = |uploads: &VecDeque<Waiting<'_>>| {
+            let count: usize = uploads.iter().map(|upload| upload.opks.len()).sum();
+            u32::try_from(count).unwrap_or(u32::MAX)
+        };
+        let filled = pools.iter().filter(|(_, uploads)| !uploads.is_empty());
+        expect("count", &filled.map(|(kind, uploads)| (*kind, count(uploads))).collect(), got)
     }
 
-    fn upload(&mut self, kind: PreKeyKind, opks: &'a [Opk]) -> Result<&Self, String> {
-        if let (Some(first), Some(last)) = (opks.first(), opks.last()) {
-            if Some(first.0) <= self.highest {
-                return Err(format!("key {} was uploaded before", first.0));
-            }
-            self.highest = Some(last.0);
-            self.pools.iter_mut().for_each(|pools| pools.entry(kind).or_default().push_back(opks));
+    /// Returns the number of keys that `publish` adds, or `None` if it is a retry.
+    fn publish(&mut self, publish: &'a Publish) -> Option<usize> {
+        let time = publish.time;
+        if self.published.contains(&time) {
+            return None;
         }
-        self.highest_of_kind.extend(opks.last().map(|opk| (kind, opk.0)));
-        Ok(self)
+        Rc::make_mut(&mut self.published).insert(time);
+
+        if let Some(spk) = publish.spk.filter(|_| time > self.rotated) {
+            self.spk = spk;
+            self.rotated = time;
+        }
+        Some(publish.pools.iter().map(|upload| self.upload(upload, time)).sum())
     }
 
-    /// Hands out `bundle`, and says whether the pool has changed.
+    /// Returns the number of keys that `upload` adds.
+    fn upload(&mut self, upload: &'a Upload, time: TimestampMs) -> usize {
+        let Upload { kind, replace, ref opks } = *upload;
+        let replaced = self.replaced.entry(kind).or_default();
+        if time < *replaced {
+            return 0;
+        }
+        if replace {
+            *replaced = time;
+        }
+
+        if let Some(pools) = &mut self.pools {
+            let uploads = pools.entry(kind).or_default();
+            uploads.retain(|other| !replace || other.time > time);
+            uploads.extend((!opks.is_empty()).then_some(Waiting { time, opks }));
+        }
+        opks.len()
+    }
+
+    /// Takes the key of `bundle`, and says whether the pool has changed.
     fn take(&mut self, bundle: &Bundle) -> Result<bool, String> {
-        let is_later = self.registration < Some(bundle.registration);
-        if is_later && bundle.opk == Issue::Withheld {
-            // The answer to a retry after the device registered again. What the first attempt took
-            // is unknown.
-            self.pools = None;
-            return Ok(true);
-        }
-        expect("registration", &self.registration, &Some(bundle.registration))?;
         expect("identity key", &self.identity, &bundle.identity)?;
         // A repeated answer has the signed prekey of its own time.
         if bundle.spk.0 <= self.spk.0 {
@@ -200,15 +269,15 @@ impl<'a> Device<'a> {
         }
         let Some(pools) = &mut self.pools else { return Ok(true) };
         let uploads = pools.entry(bundle.kind).or_default();
-        let oldest = uploads.front().and_then(|opks| opks.first());
+        let oldest = uploads.front().and_then(|upload| upload.opks.first());
         expect(
             "one-time prekey",
             &oldest.map_or(Issue::Exhausted, |opk| Issue::Issued(*opk)),
             &bundle.opk,
         )?;
-        let Some(opks) = uploads.front_mut() else { return Ok(false) };
-        *opks = &opks[1..];
-        if opks.is_empty() {
+        let Some(upload) = uploads.front_mut() else { return Ok(false) };
+        upload.opks = &upload.opks[1..];
+        if upload.opks.is_empty() {
             uploads.pop_front();
         }
         Ok(true)

@@ -1,9 +1,9 @@
-//! A retry gets the same answer.
+//! A repeated fetch gets the same answer, and a repeated publish adds no key.
 //!
-//! Only the log index of a repeated write and the signed prekeys of a repeated fetch may be later
-//! ones. A device that has registered again since then has other keys, and withholds one-time
-//! prekeys. A device that was removed is missing. A retry after the servers have forgotten the
-//! answer is a new request; record it under another idempotency key.
+//! Only the signed prekeys of a repeated fetch may be later ones. A device that has registered
+//! again since then has other keys, and withholds one-time prekeys. A device that was removed is
+//! missing. A retry after the servers have forgotten the answer is a new request; record it under
+//! another idempotency key.
 //!
 //! After its user has moved to another shard, a fetch has the log index of the import. If it got no
 //! key before, it counts as a new request there.
@@ -39,6 +39,9 @@ pub(super) fn check(history: &History) -> Finding {
                 finding.violation(format!("{operation} got {first:?} and then {second:?}"));
             }
         }
+        if operation.answers().filter(|answer| answer.outcome.has_added_keys()).count() > 1 {
+            finding.violation(format!("{operation} has added keys twice"));
+        }
         let mut keys = BTreeMap::new();
         let bundles = operation.answers().flat_map(|answer| answer.outcome.bundles());
         for &Bundle { device, kind, opk, .. } in bundles {
@@ -70,10 +73,6 @@ fn is_same(first: &Outcome, second: &Outcome, is_removed: impl Fn(DeviceId) -> b
                 first.zip(second).map_or_else(|| is_removed(device), is_later)
             })
         }
-        (
-            Outcome::Written { registration, pool, .. },
-            Outcome::Written { registration: other_registration, pool: other_pool, .. },
-        ) => (registration, pool) == (other_registration, other_pool),
         _ => true,
     }
 }

@@ -11,9 +11,10 @@
 //!   answers about a user. A lost key contradicts the next answer about its pool, so drain and read
 //!   every pool at the end of a run.
 //!
-//! Operations of one entry may come in any order. The position of a repeated write is too late, and
-//! so is that of a fetch that has moved with its user: it names the import. [`explain`] tries what
-//! is left, depth first (Wing and Gong, *Testing and verifying concurrent objects*, 1993).
+//! Operations of one entry may come in any order. Each answer to a write has its own position, but
+//! an attempt whose answer was lost may have come earlier. The position of a fetch that has moved
+//! with its user is too late: it names the import. [`explain`] tries what is left, depth first
+//! (Wing and Gong, *Testing and verifying concurrent objects*, 1993).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -39,7 +40,7 @@ type Position = (Option<ShardId>, LogIndex);
 /// later one.
 type Early = BTreeMap<Position, BTreeSet<usize>>;
 
-/// An operation that was carried out, with its first answer.
+/// An attempt that was carried out, with its answer. A fetch has one entry for all its retries.
 #[derive(Clone, Copy)]
 struct Entry<'a> {
     operation: &'a Operation,
@@ -47,6 +48,8 @@ struct Entry<'a> {
     position: Position,
     /// Whether it may have been committed before that position.
     may_be_early: bool,
+    /// Whether it stands for an earlier attempt of a write than the one that got `answer`.
+    is_lost_attempt: bool,
 }
 
 /// The highest value that answers have named, as time goes by.
@@ -83,25 +86,14 @@ pub(super) fn check(history: &History) -> Finding {
     let mut accounts: BTreeMap<&UserId, Vec<Entry<'_>>> = BTreeMap::new();
     for operation in &history.operations {
         let user = operation.call.user();
-        for answers in operation.executions() {
-            let Some(answer) = answers.into_iter().min_by_key(|answer| answer.returned) else {
-                continue;
-            };
-            let Some(index) = answer.outcome.place().and_then(|place| place.index) else {
-                without_index.insert(user);
-                continue;
-            };
-            let may_be_early = match operation.is_fetch() {
-                true => arrivals.may_be_import(user, answer) && may_have_key(history, user, answer),
-                false => !operation.is_read(),
-            };
-            let entry =
-                Entry { operation, answer, position: (answer.shard(), index), may_be_early };
-            accounts.entry(user).or_default().push(entry);
+        match Entry::all_of(operation, history, &arrivals) {
+            Some(entries) if entries.is_empty() => {}
+            Some(entries) => accounts.entry(user).or_default().extend(entries),
+            None => _ = without_index.insert(user),
         }
     }
     let floors = Floors::of(&accounts);
-    for entry in accounts.values().flatten() {
+    for entry in accounts.values().flatten().filter(|entry| !entry.is_lost_attempt) {
         floors.check(entry, &mut finding);
     }
     for (users, why) in [
@@ -120,6 +112,39 @@ pub(super) fn check(history: &History) -> Finding {
         }
     }
     finding
+}
+
+impl<'a> Entry<'a> {
+    /// The entries of `operation`, or `None` if an answer has no log index.
+    fn all_of(
+        operation: &'a Operation,
+        history: &History,
+        arrivals: &Arrivals<'_>,
+    ) -> Option<Vec<Self>> {
+        let user = operation.call.user();
+        let entry = |answer: &'a Try| {
+            let position = (answer.shard(), answer.outcome.place()?.index?);
+            let may_be_early = operation.is_fetch()
+                && arrivals.may_be_import(user, answer)
+                && may_have_key(history, user, answer);
+            Some(Self { operation, answer, position, may_be_early, is_lost_attempt: false })
+        };
+
+        if operation.is_fetch() {
+            let first = |answers: Vec<&'a Try>| answers.into_iter().min_by_key(|one| one.returned);
+            return operation.executions().into_iter().filter_map(first).map(entry).collect();
+        }
+
+        // An answer that has added keys is that of the first attempt to arrive.
+        let mut entries: Vec<_> = operation.answers().map(entry).collect::<Option<_>>()?;
+        let has_first_attempt = entries.iter().any(|entry| entry.answer.outcome.has_added_keys());
+        if !operation.is_read() && !has_first_attempt {
+            let first = entries.iter().copied().min_by_key(|entry| entry.position);
+            let lost = |first| Self { may_be_early: true, is_lost_attempt: true, ..first };
+            entries.extend(first.map(lost));
+        }
+        Some(entries)
+    }
 }
 
 /// Whether the fetch may have taken a key. A retry does not show the key of a device that has
@@ -292,10 +317,13 @@ impl<'a> Step<'a> {
         let early = early.get(&first.position).into_iter().flatten().copied();
         let mut stuck = None;
         for place in due.chain(early).filter(|place| !self.ahead.contains(place)) {
-            let Entry { operation, answer, .. } = &entries[place];
+            let Entry { operation, answer, is_lost_attempt, .. } = entries[place];
             let mut account = self.account.clone();
-            match account.apply(&operation.call, &answer.outcome) {
+            let outcome = (!is_lost_attempt).then_some(&answer.outcome);
+            match account.apply(&operation.call, outcome) {
                 Ok(true) => self.choices.push((place, account)),
+                // A lost attempt that changes nothing now could change something later.
+                Ok(false) if is_lost_attempt && entries[place].position > first.position => {}
                 // What changes nothing can come at once.
                 Ok(false) => {
                     self.choices = vec![(place, account)];

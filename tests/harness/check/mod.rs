@@ -18,7 +18,7 @@ use std::{fmt, path::PathBuf, process::ExitCode};
 use anyhow::{Result, ensure};
 
 use crate::{
-    history::{History, Summary},
+    history::{History, Summary, record::SHORT_RETRY_WINDOW},
     report::print,
 };
 use finding::KEPT_MAX;
@@ -72,17 +72,18 @@ pub fn run(options: &Options) -> Result<ExitCode> {
 }
 
 pub fn check(history: &History) -> Report {
+    let mut findings = vec![unique::check(history), replicas::check(history)];
+    if history.events.iter().all(|event| event.kind != SHORT_RETRY_WINDOW) {
+        findings.insert(1, idempotence::check(history));
+        findings.push(linearizability::check(history));
+    }
+
     Report {
         source: history.begin.source.clone(),
         seed: history.begin.seed,
         torn_bytes: history.torn_bytes,
         summary: history.summary(),
-        findings: vec![
-            unique::check(history),
-            idempotence::check(history),
-            replicas::check(history),
-            linearizability::check(history),
-        ],
+        findings,
     }
 }
 
@@ -97,13 +98,10 @@ impl Report {
         if self.violated() > 0 {
             return Err(self.into());
         }
-        for finding in &self.findings {
-            let is_required = required.contains(&finding.invariant);
-            ensure!(
-                !is_required || finding.is_complete(),
-                "{} was not checked completely\n{self}",
-                finding.invariant
-            );
+        for invariant in required {
+            let finding = self.findings.iter().find(|finding| finding.invariant == *invariant);
+            let is_complete = finding.is_some_and(Finding::is_complete);
+            ensure!(is_complete, "{invariant} was not checked completely\n{self}");
         }
         Ok(self)
     }

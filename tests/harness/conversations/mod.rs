@@ -6,6 +6,7 @@
 //! ended. A device must report what the users have done, and nothing else, since the servers are
 //! honest.
 
+mod dates;
 mod ledger;
 
 use std::{fmt::Display, path::PathBuf, time::Duration};
@@ -18,7 +19,10 @@ use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use tokio::time::{Instant, sleep};
 
 pub use self::ledger::Violation;
-use self::ledger::{Expected, Ledger, SECOND_DEVICE};
+use self::{
+    dates::DateChecked,
+    ledger::{Expected, Ledger, SECOND_DEVICE},
+};
 use crate::history::{
     Recorder,
     record::{CONVERSATION_FINISHED, MESSAGE_DEFERRED, MESSAGE_SENT, MESSAGE_SHOWN},
@@ -135,6 +139,7 @@ impl Group {
     async fn install(&mut self, user: &str, device: u32) -> Result<()> {
         let Conversations { environment, folder, .. } = &self.setup;
         let nodes = environment.nodes(user, &mut self.rng)?;
+        let nodes = DateChecked { nodes, clock: environment.config().clock };
         let config = environment.config();
         self.devices.push(App::create(folder, &self.mailboxes, user, device, nodes, config).await?);
         Ok(())
@@ -288,7 +293,8 @@ impl Group {
 fn ensure_outage(error: &Error) -> Result<()> {
     // Nodes with a wrong clock refuse a device's signatures, which counts as final although the
     // fault ends.
-    let is_outage = error.is_retryable() || matches!(error, Error::Servers { .. });
+    let is_outage =
+        error.is_retryable() || matches!(error, Error::Servers { .. } | Error::ClockSkew);
     ensure!(is_outage, Violation(format!("a messenger raises a false alarm: {error}")));
     Ok(())
 }

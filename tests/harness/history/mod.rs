@@ -19,7 +19,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
-use oncekey_types::{DeviceId, Seq, ShardId, UserId};
+use oncekey_types::{DeviceId, ShardId, UserId};
 
 pub(crate) use arrivals::Arrivals;
 use record::{
@@ -150,17 +150,8 @@ impl Reader {
         let Invoke { op: number, at_ns: invoked, client, call } = invoke;
         ensure!(self.last < Some(number), "call {number} follows a later one; numbers must grow");
         self.last = Some(number);
-        ensure!(
-            call.opks().is_sorted_by(|a, b| a.0 < b.0),
-            "the ids of the one-time prekeys in call {number} do not grow"
-        );
-        let mut content = call.clone();
-        // A device that learns its number again sends the same keys under another one.
-        if let Call::Upload { seq, .. } | Call::Rotate { seq, .. } = &mut content {
-            *seq = Seq(0);
-        }
-        let is_single = matches!(call, Call::Status { .. } | Call::Remove { seq: None, .. });
-        let key = (client.clone(), content, is_single.then_some(number));
+        let is_read = matches!(call, Call::Count { .. });
+        let key = (client.clone(), call.clone(), is_read.then_some(number));
         let Some(History { operations, .. }) = &mut self.history else { return Ok(()) };
         let place = *self.known.entry(key).or_insert_with(|| {
             operations.push(Operation { client, call, tries: Vec::new() });
@@ -181,8 +172,8 @@ impl Reader {
         };
         let Operation { call, tries, .. } = &mut history.operations[place];
         ensure!(outcome.answers(call), "the outcome of call {number} answers another kind of call");
-        if let Outcome::Status { ids, .. } = &outcome {
-            let is_range = ids.iter().all(|(first, last)| first <= last);
+        if let Outcome::Counted { ids, .. } = &outcome {
+            let is_range = ids.values().flatten().all(|(first, last)| first <= last);
             ensure!(
                 is_range,
                 "the outcome of call {number} has a range that ends before it begins"
@@ -202,7 +193,7 @@ impl Operation {
     }
 
     pub fn is_read(&self) -> bool {
-        matches!(self.call, Call::Status { .. })
+        matches!(self.call, Call::Count { .. })
     }
 
     /// The tries that were committed.
@@ -258,11 +249,9 @@ impl fmt::Display for Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.call {
             Call::Fetch { request, .. } => write!(f, "fetch {request}")?,
-            Call::Register { device, .. } => write!(f, "registration of device {device}")?,
-            Call::Upload { device, .. } => write!(f, "upload of device {device}")?,
-            Call::Rotate { device, .. } => write!(f, "rotation of device {device}")?,
+            Call::Publish(publish) => write!(f, "publish of device {}", publish.device)?,
             Call::Remove { device, .. } => write!(f, "removal of device {device}")?,
-            Call::Status { device, .. } => write!(f, "read of device {device}")?,
+            Call::Count { device, .. } => write!(f, "read of device {device}")?,
         }
         let numbers: Vec<_> = self.tries.iter().map(|call| call.number.to_string()).collect();
         write!(f, " by {} (call {})", self.client, numbers.join(", "))

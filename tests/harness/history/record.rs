@@ -1,11 +1,12 @@
 //! The lines of a history file, as `docs/internals/histories.md` describes them.
 
-use std::fmt;
+use std::{collections::BTreeMap, fmt};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use oncekey_api::keys;
 use oncekey_types::{
-    DeviceId, IdempotencyKey, LogIndex, NodeId, OneTimePreKeyId, PreKeyKind, RegistrationId, Seq,
-    ShardId, SignedPreKeyId, UserId,
+    DeviceId, IdempotencyKey, LogIndex, NodeId, OneTimePreKeyId, PreKeyKind, RegistrationId,
+    ShardId, SignedPreKeyId, TimestampMs, UserId,
     key::{IdentityKey, IdentityKind, OneTimePreKey, SignedPreKey},
 };
 use serde::{Deserialize, Serialize};
@@ -13,7 +14,7 @@ use sha2::{Digest as _, Sha256};
 
 pub const FORMAT: &str = "oncekey-history";
 /// The only version that is written and read.
-pub const VERSION: u32 = 1;
+pub const VERSION: u32 = 2;
 
 /// One line: `{"kind": {…}}`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -79,47 +80,43 @@ pub enum Call {
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         require_opk: bool,
     },
-    Register {
-        user: UserId,
-        device: DeviceId,
-        seq: Seq,
-        identity: Digest,
-        spk: Spk,
-        /// With growing ids.
-        opks: Vec<Opk>,
-    },
-    Upload {
-        user: UserId,
-        device: DeviceId,
-        seq: Seq,
-        #[serde(default, skip_serializing_if = "is_x25519")]
-        kind: PreKeyKind,
-        /// Whether the keys take the place of those in the pool.
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        replace: bool,
-        /// With growing ids.
-        opks: Vec<Opk>,
-    },
-    Rotate {
-        user: UserId,
-        device: DeviceId,
-        seq: Seq,
-        spk: Spk,
-    },
+    Publish(Publish),
     Remove {
         user: UserId,
         device: DeviceId,
-        /// When the device itself asks.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        seq: Option<Seq>,
+        time: TimestampMs,
     },
-    /// A linearizable read of a device's pool.
-    Status {
+    /// A linearizable read of a device's pools.
+    Count {
         user: UserId,
         device: DeviceId,
-        #[serde(default, skip_serializing_if = "is_x25519")]
-        kind: PreKeyKind,
     },
+}
+
+/// No two publishes of a device have the same time, or a one-time prekey in common.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Publish {
+    pub user: UserId,
+    pub device: DeviceId,
+    pub time: TimestampMs,
+    pub identity: Digest,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub spk: Option<Spk>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pools: Vec<Upload>,
+}
+
+/// The part of a publish for one pool.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Upload {
+    #[serde(default, skip_serializing_if = "is_x25519")]
+    pub kind: PreKeyKind,
+    /// Whether the keys take the place of those in the pool.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub replace: bool,
+    pub opks: Vec<Opk>,
 }
 
 fn only_x25519() -> Vec<PreKeyKind> {
@@ -160,26 +157,27 @@ pub enum Outcome {
     Unavailable {
         bundles: Vec<Bundle>,
     },
-    /// A registration, upload or rotation was committed.
-    Written {
-        /// Where, or a later position if the answer is repeated.
+    Published {
+        /// Where this attempt was committed. A retry has a place of its own.
         at: Place,
-        /// In answer to a registration.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        registration: Option<RegistrationId>,
-        /// Right after the write.
-        pool: Pool,
+        /// The number of one-time prekeys that this attempt has added.
+        added: u32,
+        /// Right after this attempt.
+        counts: Counts,
     },
     Removed {
         at: Place,
     },
-    Status {
+    Counted {
         /// The last entry that the answer reflects.
         at: Place,
-        registration: RegistrationId,
-        pool: Pool,
-        /// The ids in the pool as closed, growing ranges; only for `x25519`.
-        ids: Vec<(OneTimePreKeyId, OneTimePreKeyId)>,
+        identity: Digest,
+        spk: SignedPreKeyId,
+        last_write: TimestampMs,
+        counts: Counts,
+        /// The ids in the pools as closed ranges, oldest first, if the answer lists them.
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        ids: BTreeMap<PreKeyKind, Vec<(OneTimePreKeyId, OneTimePreKeyId)>>,
     },
     /// The call changed nothing.
     Refused {
@@ -229,15 +227,8 @@ pub enum Issue {
     Unavailable,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Pool {
-    pub count: u32,
-    pub spk: SignedPreKeyId,
-    /// The highest id of this kind in this registration.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub highest: Option<OneTimePreKeyId>,
-}
+/// The number of keys in each pool of a device that is not empty.
+pub type Counts = BTreeMap<PreKeyKind, u32>;
 
 /// A one-time prekey: `[id, digest]`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -252,7 +243,7 @@ pub struct Spk(pub SignedPreKeyId, pub Digest);
 #[serde(deny_unknown_fields)]
 pub struct Event {
     pub at_ns: At,
-    /// For the reader, apart from [`START`], [`KILL`] and [`POWER_CUT`].
+    /// For the reader, apart from [`START`], [`KILL`], [`POWER_CUT`] and [`SHORT_RETRY_WINDOW`].
     pub kind: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<NodeId>,
@@ -265,6 +256,11 @@ pub const START: &str = "start";
 /// A node was killed with SIGKILL.
 pub const KILL: &str = "kill";
 pub const POWER_CUT: &str = "power_cut";
+/// The cluster forgets fetches before they are sent again, so the checkers of idempotence and
+/// linearizability do not apply.
+pub const SHORT_RETRY_WINDOW: &str = "short_retry_window";
+/// The nodes require tokens, signatures and the backend key.
+pub const AUTHENTICATED: &str = "authenticated";
 /// A messenger has accepted a message.
 pub const MESSAGE_SENT: &str = "message_sent";
 /// It could not encrypt that message for all recipients at once.
@@ -357,6 +353,24 @@ impl From<&SignedPreKey> for Spk {
     }
 }
 
+impl From<&keys::SignedPreKey> for Spk {
+    fn from(spk: &keys::SignedPreKey) -> Self {
+        let keys::SignedPreKey { id, key, signature, created, expires } = spk.clone();
+        (&SignedPreKey { id, key, created, expires, signature, kem: None }).into()
+    }
+}
+
+impl From<&keys::PoolKeys> for Upload {
+    fn from(pool: &keys::PoolKeys) -> Self {
+        let opk = |prekey: &keys::PreKey| {
+            let keys::PreKey { id, key, signature } = prekey.clone();
+            Opk::from(&OneTimePreKey { id: OneTimePreKeyId(id.unwrap_or(0)), key, signature })
+        };
+        let opks = pool.one_time_prekeys.iter().map(opk).collect();
+        Self { kind: pool.kind, replace: pool.replace, opks }
+    }
+}
+
 impl From<&OneTimePreKey> for Opk {
     fn from(opk: &OneTimePreKey) -> Self {
         Self(opk.id, Digest::of(&[&opk.key.0, &opk.signature.0]))
@@ -367,11 +381,9 @@ impl Call {
     pub fn user(&self) -> &UserId {
         match self {
             Self::Fetch { user, .. }
-            | Self::Register { user, .. }
-            | Self::Upload { user, .. }
-            | Self::Rotate { user, .. }
+            | Self::Publish(Publish { user, .. })
             | Self::Remove { user, .. }
-            | Self::Status { user, .. } => user,
+            | Self::Count { user, .. } => user,
         }
     }
 
@@ -379,18 +391,9 @@ impl Call {
     pub fn device(&self) -> Option<DeviceId> {
         match self {
             Self::Fetch { .. } => None,
-            Self::Register { device, .. }
-            | Self::Upload { device, .. }
-            | Self::Rotate { device, .. }
+            Self::Publish(Publish { device, .. })
             | Self::Remove { device, .. }
-            | Self::Status { device, .. } => Some(*device),
-        }
-    }
-
-    pub fn opks(&self) -> &[Opk] {
-        match self {
-            Self::Register { opks, .. } | Self::Upload { opks, .. } => opks,
-            _ => &[],
+            | Self::Count { device, .. } => Some(*device),
         }
     }
 }
@@ -400,9 +403,9 @@ impl Outcome {
     pub fn place(&self) -> Option<&Place> {
         match self {
             Self::Fetched { at, .. }
-            | Self::Written { at, .. }
+            | Self::Published { at, .. }
             | Self::Removed { at }
-            | Self::Status { at, .. } => Some(at),
+            | Self::Counted { at, .. } => Some(at),
             Self::Unavailable { .. } | Self::Refused { .. } | Self::Unknown { .. } => None,
         }
     }
@@ -423,14 +426,18 @@ impl Outcome {
         })
     }
 
+    /// Whether this is the answer to an attempt that has put keys into a pool.
+    pub fn has_added_keys(&self) -> bool {
+        matches!(self, Self::Published { added: 1.., .. })
+    }
+
     /// Whether a call of this kind can have this outcome.
     pub fn answers(&self, call: &Call) -> bool {
         match self {
             Self::Fetched { .. } | Self::Unavailable { .. } => matches!(call, Call::Fetch { .. }),
-            Self::Written { registration: Some(_), .. } => matches!(call, Call::Register { .. }),
-            Self::Written { .. } => matches!(call, Call::Upload { .. } | Call::Rotate { .. }),
+            Self::Published { .. } => matches!(call, Call::Publish(_)),
             Self::Removed { .. } => matches!(call, Call::Remove { .. }),
-            Self::Status { .. } => matches!(call, Call::Status { .. }),
+            Self::Counted { .. } => matches!(call, Call::Count { .. }),
             Self::Refused { .. } | Self::Unknown { .. } => true,
         }
     }

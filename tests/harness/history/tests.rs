@@ -77,7 +77,7 @@ fn an_incomplete_last_line_is_ignored() {
 
 #[test]
 fn invalid_histories_are_refused_with_the_line_and_the_reason() {
-    let begin = r#"{"begin":{"format":"oncekey-history","version":1,"source":""}}"#;
+    let begin = r#"{"begin":{"format":"oncekey-history","version":2,"source":""}}"#;
     let invoke = |number: u64, at: u64| {
         format!(
             r#"{{"invoke":{{"op":{number},"at_ns":{at},"client":"c","call":{{"fetch":{{"user":"u","request":"r"}}}}}}}}"#
@@ -90,8 +90,8 @@ fn invalid_histories_are_refused_with_the_line_and_the_reason() {
     for (lines, why) in [
         (vec![], "the history is empty"),
         (vec![invoke(1, 1)], "line 1: the first record must be `begin`"),
-        (vec![begin.replace("oncekey", "jepsen")], "jepsen-history version 1 is not"),
-        (vec![begin.replace(":1", ":2")], "version 2 is not"),
+        (vec![begin.replace("oncekey", "jepsen")], "jepsen-history version 2 is not"),
+        (vec![begin.replace(":2", ":1")], "version 1 is not"),
         (vec![begin.into(), "{\"invoke\":{\"op\"".into(), invoke(1, 1)], "line 2: EOF"),
         (vec![begin.into(), ended(0, 1, unknown)], "line 2: call 0 ends and has not begun"),
         (vec![begin.into(), invoke(1, 1), invoke(1, 2)], "line 3: call 1 follows a later one"),

@@ -6,17 +6,17 @@
 use anyhow::{Context as _, Result};
 use ed25519_dalek::{Signer as _, SigningKey};
 use oncekey_api::{
-    device::{AddOneTimePreKeys, PutAccessKey},
+    keys::{PoolKeys, PreKey, PublishKeys},
     path,
 };
 use oncekey_client::{
     config::Lifetimes,
-    internal::{Call, Credentials, Device, DeviceState, Method, Signing},
+    internal::{Call, Credentials, Device, DeviceState, Method, Registration, Signing},
 };
 use oncekey_types::{
-    AccessKey, DeviceId, Epoch, OneTimePreKeyId, PreKeyKind, Seq, SignedPreKeyId, TimestampMs,
-    UserId,
-    key::OneTimePreKey,
+    AccessKey, DeviceId, Epoch, HashedAccessKey, OneTimePreKeyId, PreKeyKind, SignedPreKeyId,
+    TimestampMs, UserId,
+    key::{IdentityKey, IdentityKind},
     limits::{BODY_MAX_BYTES, UPLOAD_MAX},
 };
 use rand::{Rng as _, RngExt as _, rngs::StdRng};
@@ -34,7 +34,8 @@ pub type Clock = fn() -> TimestampMs;
 pub(crate) struct LargeDevice {
     device: Device,
     identity: SigningKey,
-    seq: Seq,
+    /// The time of the last write.
+    last_write: TimestampMs,
     /// The id of the last one-time prekey, of any kind.
     last_id: u32,
     clock: Clock,
@@ -48,7 +49,7 @@ impl LargeDevice {
         Ok(Self {
             device,
             identity: SigningKey::from_bytes(&seed),
-            seq: Seq(0),
+            last_write: TimestampMs(0),
             last_id: 0,
             clock,
             rng,
@@ -59,27 +60,38 @@ impl LargeDevice {
         self.device.address().device()
     }
 
-    /// The first registration, with this many one-time prekeys.
+    /// A registration with this many one-time prekeys, whose ids begin at 1.
     pub(crate) fn register(&mut self, keys: usize) -> Result<Call> {
         let state = DeviceState {
             epoch: Epoch::FIRST,
-            registration: None,
-            seq: self.seq,
+            registered: None,
+            last_write: self.last_write,
             current: None,
             highest_signed_prekey: SignedPreKeyId(0),
             highest_one_time_prekey: OneTimePreKeyId(0),
             pending: None,
         };
-        let at =
-            Signing { now: (self.clock)(), lifetimes: &Lifetimes::default(), rng: &mut self.rng };
-        let write = self.device.register(&state, None, keys, None, at)?.write;
-        (self.seq, self.last_id) = (write.seq, keys.try_into()?);
-        Ok(self.call(Method::Put, path::device(self.device.user(), self.id()), write.body))
+        let now = (self.clock)();
+        let lifetimes = &Lifetimes::default();
+        let signing = Signing { now, time: now, lifetimes, rng: &mut self.rng };
+        let registration = Registration { one_time_prekeys: keys, ..Registration::default() };
+        let write = self.device.register(&state, registration, signing)?.write;
+        self.last_write = write.time;
+        self.last_id = keys.try_into()?;
+        Ok(self.call(Method::Post, path::keys(self.device.user(), self.id()), write.body))
+    }
+
+    /// The keys of an earlier `publish` in a new write, which replaces nothing.
+    pub(crate) fn publish_again(&mut self, publish: &Call) -> Result<Call> {
+        let mut keys: PublishKeys = serde_json::from_slice(&publish.body)?;
+        keys.time = self.next_time();
+        keys.pools.iter_mut().for_each(|pool| pool.replace = false);
+        self.publish(&keys)
     }
 
     /// An upload with as many keys of `kind` as the limits allow.
-    pub(super) fn upload(&mut self, kind: PreKeyKind, replace: bool) -> Result<Call> {
-        let mut upload = AddOneTimePreKeys { replace, ..self.next_upload(kind) };
+    pub(crate) fn upload(&mut self, kind: PreKeyKind, replace: bool) -> Result<Call> {
+        let mut upload = self.next_publish(PoolKeys { kind, replace, ..PoolKeys::default() });
         let last_id = self.last_id + u32::try_from(UPLOAD_MAX)?;
         let mut bytes = serde_json::to_vec(&upload)?.len();
         for id in self.last_id + 1..=last_id {
@@ -88,40 +100,40 @@ impl LargeDevice {
             if bytes > BODY_MAX_BYTES {
                 break;
             }
-            upload.one_time_prekeys.push(key);
+            upload.pools[0].one_time_prekeys.push(key);
         }
         self.last_id = last_id;
-        let path = path::one_time_prekeys(self.device.user(), self.id());
-        Ok(self.call(Method::Post, path, serde_json::to_vec(&upload)?))
+        self.publish(&upload)
     }
 
     /// An upload of `count` KEM prekeys with batch signatures, which are cheap to make and to
     /// check.
     pub(crate) fn upload_kem_batches(&mut self, count: u32) -> Result<Call> {
-        let mut upload = self.next_upload(PreKeyKind::MlKem1024);
+        let mut pool = PoolKeys { kind: PreKeyKind::MlKem1024, ..PoolKeys::default() };
         for _ in 0..count {
             self.last_id += 1;
-            let (id, key) = (OneTimePreKeyId(self.last_id), ml_kem_key(&mut self.rng).into());
-            upload.one_time_prekeys.push(OneTimePreKey { id, key, signature: Vec::new().into() });
+            let key = ml_kem_key(&mut self.rng).into();
+            let signature = Vec::new().into();
+            pool.one_time_prekeys.push(PreKey { id: Some(self.last_id), key, signature });
         }
-        for batch in upload.one_time_prekeys.chunks_mut(BATCH_KEYS_MAX) {
+        for batch in pool.one_time_prekeys.chunks_mut(BATCH_KEYS_MAX) {
             let signature = self.identity.sign(&self.batch_root(batch)).to_bytes();
             for key in batch {
                 key.signature = [&signature[..], &key.signature.0].concat().into();
             }
         }
-        let path = path::one_time_prekeys(self.device.user(), self.id());
-        Ok(self.call(Method::Post, path, serde_json::to_vec(&upload)?))
+        let upload = self.next_publish(pool);
+        self.publish(&upload)
     }
 
     /// Returns the root of the Merkle tree of these KEM prekeys, and appends to each key's
     /// signature the hashes that lead to it.
-    fn batch_root(&self, keys: &mut [OneTimePreKey]) -> Vec<u8> {
+    fn batch_root(&self, keys: &mut [PreKey]) -> Vec<u8> {
         if let [key] = keys {
-            return self.key_message(KEM_LABEL, key.id.0 | KEM_ID_BIT, &key.key.0);
+            return self.key_message(KEM_LABEL, key.id.unwrap_or(0) | KEM_ID_BIT, &key.key.0);
         }
         let (left, right) = keys.split_at_mut(keys.len() / 2);
-        let hash = |half: &mut [OneTimePreKey]| {
+        let hash = |half: &mut [PreKey]| {
             Sha512::digest(self.batch_root(half))[..BATCH_HASH_BYTES].to_vec()
         };
         let mut hashes = [hash(left), hash(right)];
@@ -134,28 +146,37 @@ impl LargeDevice {
         self.message(b"Oncekey v1 batch", &hashes.concat())
     }
 
-    fn next_upload(&mut self, kind: PreKeyKind) -> AddOneTimePreKeys {
-        self.seq.0 += 1;
-        AddOneTimePreKeys {
-            seq: self.seq,
-            kind,
-            replace: false,
-            one_time_prekeys: Vec::new(),
-            epoch: Epoch::FIRST,
+    fn next_time(&mut self) -> TimestampMs {
+        self.last_write = self.last_write.next().max((self.clock)());
+        self.last_write
+    }
+
+    fn next_publish(&mut self, pool: PoolKeys) -> PublishKeys {
+        let key = self.identity.verifying_key().to_bytes().into();
+        PublishKeys {
+            time: self.next_time(),
+            identity_key: Some(IdentityKey { kind: IdentityKind::Ed25519, key }),
+            pools: vec![pool],
+            ..PublishKeys::default()
         }
     }
 
+    fn publish(&self, keys: &PublishKeys) -> Result<Call> {
+        let path = path::keys(self.device.user(), self.id());
+        Ok(self.call(Method::Post, path, serde_json::to_vec(keys)?))
+    }
+
     /// A write that makes `key` the access key of the user.
-    pub(crate) fn put_access_key(&self, key: &AccessKey, version: u64) -> Result<Call> {
+    pub(crate) fn put_access_key(&mut self, key: &AccessKey) -> Result<Call> {
+        let time = self.next_time();
         let user = self.device.user();
-        let put = PutAccessKey { version, hash: key.hash_for(user) };
+        let put = HashedAccessKey { time, hash: key.hash_for(user) };
         Ok(self.call(Method::Put, path::access_key(user, self.id()), serde_json::to_vec(&put)?))
     }
 
-    /// A read of the pool of `kind`.
-    pub(crate) fn status(&self, kind: PreKeyKind) -> Call {
-        let path = format!("{}?kind={kind}", path::prekeys(self.device.user(), self.id()));
-        self.call(Method::Get, path, Vec::new())
+    /// A read of the pools, with their ids.
+    pub(crate) fn count(&self) -> Call {
+        self.call(Method::Get, path::keys_with_ids(self.device.user(), self.id()), Vec::new())
     }
 
     fn call(&self, method: Method, path: String, body: Vec<u8>) -> Call {
@@ -163,20 +184,20 @@ impl LargeDevice {
         Call::new(method, path, body.into(), credentials)
     }
 
-    fn x25519(&mut self, id: u32) -> OneTimePreKey {
+    fn x25519(&mut self, id: u32) -> PreKey {
         let key = point(&mut self.rng);
         self.signed(b"Oncekey v1 OPK", id, id, key.into())
     }
 
-    fn ml_kem(&mut self, id: u32) -> OneTimePreKey {
+    fn ml_kem(&mut self, id: u32) -> PreKey {
         let key = ml_kem_key(&mut self.rng);
         self.signed(KEM_LABEL, id, id | KEM_ID_BIT, key)
     }
 
-    fn signed(&self, label: &[u8], id: u32, signed_id: u32, key: Vec<u8>) -> OneTimePreKey {
+    fn signed(&self, label: &[u8], id: u32, signed_id: u32, key: Vec<u8>) -> PreKey {
         let message = self.key_message(label, signed_id, &key);
         let signature = self.identity.sign(&message).to_bytes().into();
-        OneTimePreKey { id: OneTimePreKeyId(id), key: key.into(), signature }
+        PreKey { id: Some(id), key: key.into(), signature }
     }
 
     fn key_message(&self, label: &[u8], signed_id: u32, key: &[u8]) -> Vec<u8> {

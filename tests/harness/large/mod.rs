@@ -13,15 +13,19 @@ use std::{collections::BTreeMap, ops::RangeInclusive, sync::Arc, time::Duration}
 use anyhow::{Result, bail};
 use oncekey_api::{
     bundle::{Fetch, Fetched},
-    device::{Pool, Registered, Status},
+    keys::{KeyCounts, PoolCount, Published},
 };
-use oncekey_client::{handshake::error::CallError, internal::Call};
+use oncekey_client::internal::Call;
 use oncekey_types::{CallerId, DeviceId, PreKeyKind, UserId, limits};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde::de::DeserializeOwned;
 use tokio::{task::JoinSet, time::sleep};
 
-use crate::{Recorded, workload::fetch_call};
+use crate::{
+    Recorded,
+    accounts::Bearer,
+    workload::{fetch_call, final_refusal},
+};
 pub use device::Clock;
 use device::LargeDevice;
 
@@ -39,9 +43,9 @@ const FETCHES: usize = 8;
 /// that have timed out.
 const PAUSE_MAX_MS: RangeInclusive<u64> = 200..=20_000;
 
-/// Returns the nodes for one attempt of a caller, who has a token of this user if the cluster needs
-/// one.
-pub type Connect = dyn Fn(&CallerId, &UserId, &mut StdRng) -> Result<Recorded> + Send + Sync;
+/// Returns the nodes for one attempt of a caller, who has the bearer's token or key if the cluster
+/// needs one.
+pub type Connect = dyn Fn(&CallerId, Bearer<'_>, &mut StdRng) -> Result<Recorded> + Send + Sync;
 
 pub struct LargeUser {
     user: UserId,
@@ -73,9 +77,8 @@ impl LargeUser {
         for device in &mut devices {
             // Keys take long to make, so only one registration is full.
             let keys = if device.id() == DeviceId(1) { limits::UPLOAD_MAX } else { 1 };
-            let registering = large.send::<Registered>(device.id(), device.register(keys)?)?;
-            let Registered { pool, .. } = registering.await?;
-            large.pools.insert((device.id(), pool.kind), pool.count);
+            let registering = large.send::<Published>(device.id(), device.register(keys)?)?;
+            large.note_count(device.id(), PreKeyKind::X25519, &registering.await?);
         }
         Ok(Self { devices, ..large })
     }
@@ -95,12 +98,12 @@ impl LargeUser {
                 let device = &mut self.devices[position];
                 let (id, call) = (device.id(), device.upload(kind, false)?);
                 left = left.saturating_sub(call.body.len());
-                let upload = self.send::<Pool>(id, call)?;
+                let upload = self.send::<Published>(id, call)?;
                 uploads.spawn(async move { anyhow::Ok((id, upload.await?)) });
             }
             for uploaded in uploads.join_all().await {
-                let (device, pool) = uploaded?;
-                self.pools.insert((device, kind), pool.count);
+                let (device, published) = uploaded?;
+                self.note_count(device, kind, &published);
             }
         }
         Ok(())
@@ -120,15 +123,15 @@ impl LargeUser {
         }
         let (mut uploads, mut fetches) = (JoinSet::new(), JoinSet::new());
         for (device, call) in calls.iter().cycle().take(UPLOADS).cloned() {
-            let upload = self.send::<Pool>(device, call)?;
+            let upload = self.send::<Published>(device, call)?;
             uploads.spawn(async move { anyhow::Ok((device, upload.await?)) });
         }
         for number in 0..FETCHES {
             fetches.spawn(self.fetch(number)?);
         }
         for uploaded in uploads.join_all().await {
-            let (device, pool) = uploaded?;
-            self.pools.insert((device, kind), pool.count);
+            let (device, published) = uploaded?;
+            self.note_count(device, kind, &published);
         }
         fetches.join_all().await.into_iter().try_for_each(|fetched| fetched.map(drop))
     }
@@ -137,11 +140,13 @@ impl LargeUser {
     pub async fn settle(mut self) -> Result<()> {
         let mut reads = JoinSet::new();
         for device in std::mem::take(&mut self.devices) {
-            for kind in KINDS {
-                reads.spawn(self.send::<Status>(device.id(), device.status(kind))?);
-            }
+            reads.spawn(self.send::<KeyCounts>(device.id(), device.count())?);
         }
         reads.join_all().await.into_iter().try_for_each(|read| read.map(drop))
+    }
+
+    fn note_count(&mut self, device: DeviceId, kind: PreKeyKind, published: &Published) {
+        self.pools.insert((device, kind), PoolCount::among(&published.pools, kind).count);
     }
 
     /// The largest fetch: it names every device, and as many kinds as it may.
@@ -185,9 +190,10 @@ impl LargeUser {
         async move {
             let mut pause_max_ms = *PAUSE_MAX_MS.start();
             loop {
-                match connect(&caller, &user, &mut rng)?.call::<R>(&call).await {
+                let nodes = connect(&caller, Bearer::User(user.as_str()), &mut rng)?;
+                match nodes.call::<R>(&call).await {
                     Ok(answer) if is_decided(&answer.reply) => return Ok(answer.reply),
-                    Err(error @ CallError::Refused { .. }) => {
+                    Err(error) if final_refusal(&error).is_some() => {
                         bail!("a large request is refused: {error}")
                     }
                     Ok(_) | Err(_) => {}

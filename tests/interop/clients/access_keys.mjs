@@ -79,7 +79,11 @@ await step("after a restore, any device puts the newest key back, and none overw
   const old = await phone.open().rotateAccessKey();
   await tablet.open().maintain();
   await informed.open().rotateAccessKey();
+  const [rotating, outdated] = await pair("outdated");
   await ask("backup");
+  const rotatedOut = await rotating.open().rotateAccessKey();
+  await outdated.open().maintain();
+  const successor = await rotating.open().rotateAccessKey();
   const current = await phone.open().rotateAccessKey();
   await tablet.open().maintain();
   await informed.open().rotateAccessKey();
@@ -95,4 +99,12 @@ await step("after a restore, any device puts the newest key back, and none overw
   await informed.open().maintain();
   await reads("overtaken", newest);
   await assert.rejects(reads("overtaken", lost), INVALID);
+
+  // A device that has missed a rotation puts back the key that it knows, and is corrected for good.
+  await outdated.open().maintain();
+  await reads("outdated", rotatedOut);
+  for (const device of [rotating, outdated]) {
+    await device.open().maintain();
+    await reads("outdated", successor);
+  }
 });

@@ -12,6 +12,7 @@ examples=${1:-30} seed=${2:-1}
 
 # try SETTINGS PORT FILTER…: what schemathesis remembers goes with the folder.
 settings=$PWD/tests/interop/scripts/schemathesis
+export SCHEMATHESIS_HOOKS=$settings/hooks.py PYTHONDONTWRITEBYTECODE=1
 try() {
   cd "$folder"
   schemathesis --config-file "$settings/$1.toml" run "http://127.0.0.1:$admin/openapi.json" \

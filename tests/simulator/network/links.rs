@@ -29,14 +29,19 @@ pub(crate) enum Host {
 }
 
 impl Host {
-    /// The host with the name that it displays.
+    /// The host with the name that it displays, or with its [loopback address](Self::loopback).
     pub(super) fn named(name: &str) -> Option<Self> {
-        match name.strip_prefix("node-") {
+        match name.strip_prefix("node-").or(name.strip_prefix("127.0.0.")) {
             Some(id) => Some(Self::Node(NodeId(id.parse().ok()?))),
             None => {
                 [Self::Clients, Self::Witness].into_iter().find(|host| host.to_string() == name)
             }
         }
+    }
+
+    /// The address of a tunnel to `node`. Without a certificate, an operator must use such a name.
+    pub(crate) fn loopback(node: NodeId) -> String {
+        format!("127.0.0.{node}")
     }
 
     fn is_node(self) -> bool {

@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::{Result, anyhow, ensure};
 use oncekey_harness::{
-    history::record::{BACKEND_STEP, CONVERSATION_FINISHED},
+    history::record::{BACKEND_STEP, CONVERSATION_FINISHED, SHORT_RETRY_WINDOW},
     simulate::{PROMISE_CHECKED, REGION_LOST, Run, SPLIT},
 };
 
@@ -22,7 +22,8 @@ fn run(seed: u64, seconds: u64) -> Result<Run> {
 }
 
 /// These draw a snapshot that takes longer than the log is kept, a replaced node, and distant nodes
-/// to which one is added. All of them split shards, and the first loses a region for good.
+/// to which one is added. All of them split shards, and the first loses a region for good. The
+/// second has a short retry window.
 const SEEDS: [u64; 3] = [51, 15, 19];
 
 #[test]
@@ -36,6 +37,8 @@ fn short_runs_break_no_invariant_keep_the_promise_and_can_be_repeated() -> Resul
     assert_eq!(runs[0], finish(again)?, "the same seed gave another run");
 
     ensure!(runs[0].summary.events.contains_key(REGION_LOST), "no region is lost");
+    let is_short = |run: &&Run| run.summary.events.contains_key(SHORT_RETRY_WINDOW);
+    ensure!(runs.iter().filter(is_short).count() == 1, "not one run has a short retry window");
 
     let mut killed = 0;
     for (seed, Run { summary, .. }) in SEEDS.iter().zip(runs) {

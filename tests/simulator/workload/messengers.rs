@@ -9,13 +9,12 @@ use oncekey_client::{
     config::TlogPolicy,
     http::{Dial, Dialing, HttpTransport},
 };
-use oncekey_harness::conversations::Environment;
-use oncekey_types::TimestampMs;
+use oncekey_harness::{accounts::Bearer, conversations::Environment};
 use rand::{rngs::StdRng, seq::SliceRandom as _};
 
 use super::{Clients, Shared, Stage};
 use crate::{
-    clock::{EPOCH_MS, now},
+    clock::wall_clock,
     network::{Host, Sockets},
     node::PUBLIC,
 };
@@ -31,9 +30,9 @@ struct Messengers {
 
 impl Clients {
     pub(super) fn messengers(&self, sockets: Sockets) -> Box<dyn Environment> {
-        let endpoints = (0..self.plan.nodes).map(|place| format!("keys-{place}:{PUBLIC}"));
+        let endpoints = self.plan.stable_names(PUBLIC);
         let shared = Arc::clone(&self.shared);
-        let names = Arc::new(StableNames { endpoints: endpoints.collect(), shared, sockets });
+        let names = Arc::new(StableNames { endpoints, shared, sockets });
         Box::new(Messengers { clients: self.clone(), names })
     }
 }
@@ -44,13 +43,14 @@ impl Environment for Messengers {
         endpoints.shuffle(rng);
         let mut config = self.clients.config(&endpoints, user.parse()?)?;
         config.prefer_quorum = true;
+        let config = self.clients.authorize(config, Bearer::User(user));
         Ok(HttpTransport::with_dial(config, self.names.clone()))
     }
 
     fn config(&self) -> Config {
         Config {
             tlog_policy: Some(TlogPolicy::clone(&self.clients.policy)),
-            clock: Box::new(|| TimestampMs(EPOCH_MS).plus(now())),
+            clock: Box::new(wall_clock),
             ..Config::default()
         }
     }

@@ -1,7 +1,7 @@
 //! The clients of a run: devices that publish, callers that fetch, backends, and messengers.
 //!
-//! A call without an outcome is sent again, under the same idempotency key or number, until it has
-//! one. In the end, every pool is drained and read.
+//! A call without an outcome is sent again, under the same idempotency key or with the same time,
+//! until it has one. In the end, every pool is drained and read.
 
 mod messengers;
 mod operator;
@@ -18,47 +18,46 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use oncekey_api::{
+    Code,
     bundle::{Bundle, Fetch, Fetched},
-    device::{Pool, Registered, Status},
+    keys::KeyCounts,
     path,
-    user::{DeviceListPut, User},
+    user::User,
 };
 use oncekey_client::{
     config::TlogPolicy,
-    handshake::error::CallError,
     http::{HttpConfig, HttpTransport},
-    internal::{Call, Credentials, Method},
+    internal::{Call, Credentials, Device, Method, PoolRefill},
 };
 use oncekey_harness::{
     Recorded,
+    accounts::{self, Accounts, Bearer},
     backends::Backends,
     conversations::Conversations,
     history::{History, Recorder, record},
     large::{Connect, LargeUser},
     leaving,
-    workload::fetch_call,
+    workload::{RetryWindow, fetch_call, final_refusal},
 };
-use oncekey_types::{
-    CallerId, DeviceId, NodeId, PreKeyKind, TimestampMs, UnixSeconds, UserHash, UserId,
-};
+use oncekey_types::{CallerId, DeviceId, NodeId, PreKeyKind, UnixSeconds, UserHash, UserId};
 use parking_lot::Mutex;
 use rand::{
     RngExt as _,
     rngs::StdRng,
     seq::{IndexedRandom as _, SliceRandom as _},
 };
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::{
     task::JoinSet,
     time::{sleep, timeout},
 };
 
 use crate::{
-    clock::{EPOCH_MS, now},
+    clock::{EPOCH_MS, now, wall_clock},
     keys::Publisher,
     network::{Host, Sockets},
     node::{ADMIN, PUBLIC},
@@ -78,6 +77,8 @@ const UPLOAD_TIME: Duration = Duration::from_secs(1);
 const ATTEMPTS: u32 = 4;
 /// Longest pause before a call without an outcome is sent again.
 const PAUSE_MAX_MS: u64 = 60;
+/// The most publishes that a device holds back.
+const DELAYED_MAX: usize = 4;
 
 /// What the clients do.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
@@ -111,6 +112,8 @@ pub(crate) struct Shared {
     pub(crate) members: Mutex<Vec<NodeId>>,
     pub(crate) probed_users: Mutex<Vec<UserHash>>,
     probes: Mutex<BTreeMap<(NodeId, UserHash), Probed>>,
+    /// The registered installation of each device that publishes, which signs its reads.
+    devices: Mutex<BTreeMap<(UserId, DeviceId), Arc<Device>>>,
     /// A machine that the operator has yet to admit.
     pub(crate) newcomer: Mutex<Option<Newcomer>>,
     /// The machines that the operator has yet to drain.
@@ -161,6 +164,8 @@ struct Clients {
     /// behind uploads that hang.
     uploading: HttpTransport,
     policy: Arc<TlogPolicy>,
+    /// None if the nodes are open.
+    accounts: Option<Accounts>,
 }
 
 pub(crate) async fn run(
@@ -170,8 +175,9 @@ pub(crate) async fn run(
     shared: Arc<Shared>,
     recorder: Recorder,
     policy: TlogPolicy,
+    accounts: Option<Accounts>,
 ) -> Result<()> {
-    let first = format!("{}:{ADMIN}", Host::Node(NodeId(1)));
+    let first = format!("{}:{ADMIN}", Host::loopback(NodeId(1)));
     let config = HttpConfig::new(vec![first.parse()?], CallerId::new("clients")?)?;
     let transport = || HttpTransport::with_dial(config.clone(), Arc::new(sockets.clone()));
     let backends_link = transport();
@@ -183,6 +189,7 @@ pub(crate) async fn run(
         probing: transport(),
         uploading: transport(),
         policy: Arc::new(policy),
+        accounts,
     };
     let named = |name: &str, count| -> Result<Vec<_>, _> {
         (0..count).map(|number| UserId::new(format!("{name}-{number}"))).collect()
@@ -198,6 +205,12 @@ pub(crate) async fn run(
         seed: clients.rng("conversations").random(),
     };
 
+    if plan.retry_window == RetryWindow::Short {
+        clients.recorder.event(record::SHORT_RETRY_WINDOW, None, "");
+    }
+    if plan.is_authenticated {
+        clients.recorder.event(record::AUTHENTICATED, None, "");
+    }
     clients.form().await?;
     let (owners, probed_owners, _, large) = tokio::try_join!(
         clients.register_all(&users, plan.devices),
@@ -228,7 +241,7 @@ pub(crate) async fn run(
     while let Some(ended) = tasks.join_next().await {
         ended??;
     }
-    let read = async |user| clients.status(user, DeviceId(1), &mut clients.rng("read")).await;
+    let read = async |user| clients.count(user, DeviceId(1), &mut clients.rng("read")).await;
     tokio::try_join!(
         try_join_all(users.iter().map(|user| clients.drain(user))),
         try_join_all(probed.iter().chain(&quiet).map(read)),
@@ -257,14 +270,38 @@ impl Clients {
         Ok(config)
     }
 
-    /// Nodes in an order that changes from call to call.
+    fn authorize(&self, config: HttpConfig, bearer: Bearer<'_>) -> HttpConfig {
+        accounts::authorize(config, self.accounts.as_ref(), bearer)
+    }
+
+    /// Adds the signature of `device` to `call`, if the nodes verify signatures.
+    fn signed(&self, call: Call, device: &Device) -> Call {
+        if !self.plan.is_authenticated {
+            return call;
+        }
+        Call { credentials: Credentials::Signature(device.signer(wall_clock())), ..call }
+    }
+
+    /// The nodes for a caller who is a user, or a device with the name `user/id`.
     fn nodes(&self, caller: &CallerId, rng: &mut StdRng) -> Result<Recorded> {
+        let name = caller.as_str();
+        let user = name.split_once('/').map_or(name, |(user, _)| user);
+        self.nodes_for(caller, Bearer::User(user), rng)
+    }
+
+    /// Nodes in an order that changes from call to call.
+    fn nodes_for(
+        &self,
+        caller: &CallerId,
+        bearer: Bearer<'_>,
+        rng: &mut StdRng,
+    ) -> Result<Recorded> {
         let public = |id: &NodeId| format!("{}:{PUBLIC}", Host::Node(*id));
         let mut endpoints: Vec<_> = self.shared.members.lock().iter().map(public).collect();
         endpoints.shuffle(rng);
         let mut config = self.config(&endpoints, caller.clone())?;
         config.nearest_first = rng.random();
-        let nodes = self.nodes.with_config(config);
+        let nodes = self.nodes.with_config(self.authorize(config, bearer));
         Ok(Recorded::new(nodes, self.recorder.clone(), caller.clone()))
     }
 
@@ -279,32 +316,37 @@ impl Clients {
         loop {
             match self.nodes(caller, rng)?.call::<R>(call).await {
                 Ok(answer) if is_decided(&answer.reply) => return Ok(Some(answer.reply)),
-                Err(CallError::Refused { .. }) => return Ok(None),
+                Err(error) if final_refusal(&error).is_some() => return Ok(None),
                 Ok(_) | Err(_) => {}
             }
             sleep(Duration::from_millis(rng.random_range(1..=PAUSE_MAX_MS))).await;
         }
     }
 
-    async fn write<R: DeserializeOwned + Send>(
-        &self,
-        device: &Publisher,
-        rng: &mut StdRng,
-        method: Method,
-        path: String,
-        body: Bytes,
-    ) -> Result<R> {
-        let user = device.device.user();
-        let caller = CallerId::new(format!("{user}/{}", device.device.address().device()))?;
-        let reply = self.decide(&caller, rng, &call(method, path, body), |_| true).await?;
-        reply.with_context(|| format!("a write of {caller} was refused"))
+    async fn write(&self, device: &Publisher, rng: &mut StdRng, call: &Call) -> Result<()> {
+        let caller = caller_of(device)?;
+        let reply = self.decide::<IgnoredAny>(&caller, rng, call, |_| true).await?;
+        reply.map(drop).with_context(|| format!("a write of {caller} was refused"))
+    }
+
+    /// Sends a write of an earlier installation of `device`, which must be refused. It is not
+    /// recorded, so the checkers notice any effect.
+    async fn write_stale(&self, device: &Publisher, rng: &mut StdRng, call: &Call) -> Result<()> {
+        let caller = caller_of(device)?;
+        let result = self.nodes(&caller, rng)?.unrecorded().call::<IgnoredAny>(call).await;
+        let Err(error) = result else { bail!("a stale write of {caller} was accepted") };
+        let is_stale = final_refusal(&error).is_none_or(|problem| problem.code == Code::StaleWrite);
+        ensure!(is_stale, "a stale write of {caller} got {error}");
+        Ok(())
     }
 
     async fn register(&self, device: &mut Publisher, rng: &mut StdRng) -> Result<()> {
-        let body = device.register(rng.random_range(1..=12))?;
-        let path = path::device(device.device.user(), device.device.address().device());
-        let registered: Registered = self.write(device, rng, Method::Put, path, body).await?;
-        device.registration = Some(registered.registration);
+        let register = device.register(rng.random_range(1..=12))?;
+        self.write(device, rng, &register).await?;
+
+        let device = Arc::clone(&device.device);
+        let address = (device.user().clone(), device.address().device());
+        self.shared.devices.lock().insert(address, device);
         Ok(())
     }
 
@@ -321,31 +363,46 @@ impl Clients {
         try_join_all(all.map(start)).await
     }
 
-    /// Keeps a device's pool filled.
+    /// Keeps a device's pool filled. It holds some publishes back, so that their first attempts
+    /// arrive after later writes, and in any order.
     async fn publish(self, mut device: Publisher) -> Result<()> {
         let (user, id) = (device.device.user().clone(), device.device.address().device());
         let mut rng = self.rng(&format!("own {user} {id}"));
+        let mut delayed = Vec::new();
         while !self.is_ending() {
             sleep(Duration::from_millis(rng.random_range(100..=700))).await;
             match rng.random_range(0..40) {
-                // Ids of keys must be above those of every replaced device of the user; a device
-                // that is alone knows them.
-                0 if self.plan.devices == 1 => {
+                // Only a device that is alone has the account key, to list its new identity. And
+                // only an open node lets it change both of its keys at once.
+                0 if self.plan.devices == 1 && !self.plan.is_authenticated => {
                     device.reinstall();
                     self.register(&mut device, &mut rng).await?;
+                    for call in delayed.drain(..) {
+                        self.write_stale(&device, &mut rng, &call).await?;
+                    }
                 }
                 1..=2 => {
-                    let (body, path) = (device.rotate()?, path::signed_prekey(&user, id));
-                    self.write::<Pool>(&device, &mut rng, Method::Put, path, body).await?;
+                    let rotation = device.rotate()?;
+                    self.write(&device, &mut rng, &rotation).await?;
                 }
                 3 if device.list.is_some() => {
-                    let (body, path) = (device.change_list()?, path::device_list(&user));
-                    self.write::<DeviceListPut>(&device, &mut rng, Method::Put, path, body).await?;
+                    let put = call(Method::Put, path::device_list(&user), device.change_list()?);
+                    self.write(&device, &mut rng, &self.signed(put, &device.device)).await?;
                 }
-                _ if self.status(&user, id, &mut rng).await?.pool.count < 8 => {
-                    let body = device.replenish(rng.random_range(1..=16))?;
-                    let path = path::one_time_prekeys(&user, id);
-                    self.write::<Pool>(&device, &mut rng, Method::Post, path, body).await?;
+                4..=5 if delayed.len() < DELAYED_MAX => delayed.push(device.rotate()?),
+                6..=9 if delayed.len() < DELAYED_MAX => {
+                    let keys = rng.random_range(1..=4);
+                    delayed.push(device.replenish(PoolRefill { keys, replace: false })?);
+                }
+                10..=14 if !delayed.is_empty() => {
+                    let late = delayed.swap_remove(rng.random_range(0..delayed.len()));
+                    self.write(&device, &mut rng, &late).await?;
+                }
+                _ if self.count(&user, id, &mut rng).await? < 8 => {
+                    let keys = rng.random_range(1..=16);
+                    let replace = rng.random_ratio(1, 5);
+                    let refill = device.replenish(PoolRefill { keys, replace })?;
+                    self.write(&device, &mut rng, &refill).await?;
                 }
                 _ => {}
             }
@@ -363,11 +420,16 @@ impl Clients {
         Ok(())
     }
 
-    async fn status(&self, user: &UserId, id: DeviceId, rng: &mut StdRng) -> Result<Status> {
+    /// Reads the device's pools, and returns the number of X25519 prekeys.
+    async fn count(&self, user: &UserId, id: DeviceId, rng: &mut StdRng) -> Result<u32> {
         let caller = CallerId::new(format!("{user}/{id}"))?;
-        let call = call(Method::Get, path::prekeys(user, id), Bytes::new());
-        let status = self.decide(&caller, rng, &call, |_| true).await?;
-        status.with_context(|| format!("a read of {caller} was refused"))
+        let device = self.shared.devices.lock().get(&(user.clone(), id)).cloned();
+        let device = device.with_context(|| format!("{caller} is not registered"))?;
+        let call = call(Method::Get, path::keys_with_ids(user, id), Bytes::new());
+        let call = self.signed(call, &device);
+        let counts = self.decide::<KeyCounts>(&caller, rng, &call, |_| true).await?;
+        let counts = counts.with_context(|| format!("a read of {caller} was refused"))?;
+        Ok(counts.pool(PreKeyKind::X25519).count)
     }
 
     /// Fetches, sometimes twice under one key, sometimes without waiting for the answer; those are
@@ -418,19 +480,25 @@ impl Clients {
 
     fn connect(&self) -> Arc<Connect> {
         let clients = self.clone();
-        Arc::new(move |caller: &CallerId, _: &UserId, rng: &mut StdRng| clients.nodes(caller, rng))
+        Arc::new(move |caller: &CallerId, bearer: Bearer<'_>, rng: &mut StdRng| {
+            clients.nodes_for(caller, bearer, rng)
+        })
     }
 
     async fn erase_users(self) -> Result<()> {
-        let (clock, seed) = (|| TimestampMs(EPOCH_MS), self.rng("leaving").random());
-        leaving::come_and_go(self.connect(), clock, seed, || self.is_ending()).await
+        let seed = self.rng("leaving").random();
+        let Plan { retry_window, is_authenticated, .. } = self.plan;
+        let (connect, is_stopped) = (self.connect(), || self.is_ending());
+        leaving::come_and_go(connect, wall_clock, retry_window, is_authenticated, seed, is_stopped)
+            .await
     }
 
     async fn run_backends(self) -> Result<()> {
         let backends = Backends {
             connect: self.connect(),
-            clock: || TimestampMs(EPOCH_MS),
+            clock: wall_clock,
             recorder: self.recorder.clone(),
+            retry_window: self.plan.retry_window,
             keys_max: if self.plan.has_large_rounds() { 100 } else { 5 },
             seed: self.rng("backends").random(),
         };
@@ -442,7 +510,7 @@ impl Clients {
         let mut large = LargeUser::register(
             self.plan.large_devices,
             on_own_link.connect(),
-            || TimestampMs(EPOCH_MS),
+            wall_clock,
             self.plan.seed,
         )
         .await?;
@@ -493,7 +561,7 @@ impl Clients {
             }
         }
         for device in 1..=self.plan.devices {
-            self.status(user, DeviceId(device), &mut rng).await?;
+            self.count(user, DeviceId(device), &mut rng).await?;
         }
         Ok(())
     }
@@ -517,6 +585,11 @@ impl Drop for Flight {
     fn drop(&mut self) {
         self.0.in_flight.fetch_sub(1, Ordering::Relaxed);
     }
+}
+
+fn caller_of(publisher: &Publisher) -> Result<CallerId> {
+    let device = &publisher.device;
+    Ok(CallerId::new(format!("{}/{}", device.user(), device.address().device()))?)
 }
 
 fn is_committed(fetched: &Fetched) -> bool {

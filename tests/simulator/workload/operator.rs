@@ -152,7 +152,7 @@ impl Clients {
         patience: u32,
     ) -> Result<bool> {
         let admins: Vec<_> =
-            nodes.iter().map(|id| format!("{}:{ADMIN}", Host::Node(*id))).collect();
+            nodes.iter().map(|id| format!("{}:{ADMIN}", Host::loopback(*id))).collect();
         let mut config = self.config(&admins, CallerId::new("operator")?)?;
         config.attempt_timeout *= patience;
         let nodes = self.nodes.with_config(config);

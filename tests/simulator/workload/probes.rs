@@ -10,14 +10,13 @@ use bytes::Bytes;
 use oncekey_api::{
     bundle::Fetched,
     cluster::{Cluster, Health},
-    device::Pool,
     path,
 };
 use oncekey_client::{
     http::{Backoff, HttpTransport},
-    internal::{AttemptFailure, Call, Method},
+    internal::{AttemptFailure, Call, Method, PoolRefill},
 };
-use oncekey_harness::Recorded;
+use oncekey_harness::{Recorded, accounts::Bearer};
 use oncekey_types::{CallerId, NodeId, UserHash, UserId};
 use parking_lot::Mutex;
 use rand::RngExt as _;
@@ -61,9 +60,10 @@ impl Clients {
     async fn probe(self, node: NodeId, user: UserId) -> Result<()> {
         let (caller, hash) = (CallerId::new(format!("probe-{node}-{user}"))?, UserHash::of(&user));
         let mut rng = self.rng(caller.as_str());
-        let public = self.only(node, PUBLIC, FETCH_TIMEOUT, &caller)?;
+        let public = self.only(format!("{}:{PUBLIC}", Host::Node(node)), FETCH_TIMEOUT, &caller)?;
         let public = Recorded::new(public, self.recorder.clone(), caller.clone());
-        let admin = self.only(node, ADMIN, READY_TIMEOUT, &caller)?;
+        let admin =
+            self.only(format!("{}:{ADMIN}", Host::loopback(node)), READY_TIMEOUT, &caller)?;
         // Fetches without an outcome are sent again instead of new ones, so that few are left at
         // the end.
         let undecided = Arc::new(Mutex::new(Vec::<Call>::new()));
@@ -99,17 +99,16 @@ impl Clients {
     /// A transport that sends each call to one node, and repeats it only after a lost connection.
     fn only(
         &self,
-        node: NodeId,
-        port: u16,
+        endpoint: String,
         timeout: Duration,
         caller: &CallerId,
     ) -> Result<HttpTransport> {
-        let mut config = self.config(&[format!("{}:{port}", Host::Node(node))], caller.clone())?;
+        let mut config = self.config(&[endpoint], caller.clone())?;
         (config.attempt_timeout, config.deadline) = (timeout, timeout);
         // A call ends when its next attempt would be after the deadline.
         let never = Duration::from_secs(u32::MAX.into());
         config.backoff = Backoff { first: never, cap: never };
-        Ok(self.probing.with_config(config))
+        Ok(self.probing.with_config(self.authorize(config, Bearer::User(caller.as_str()))))
     }
 
     /// Keeps the pool filled, and reads it at the end.
@@ -117,11 +116,11 @@ impl Clients {
         let (user, id) = (owner.device.user().clone(), owner.device.address().device());
         let mut rng = self.rng(&format!("refill {user}"));
         while self.shared.stage() != Stage::Ending {
-            let count = self.status(&user, id, &mut rng).await?.pool.count;
+            let count = self.count(&user, id, &mut rng).await?;
             if count <= POOL_KEYS / 2 {
-                let body = owner.replenish((POOL_KEYS - count).try_into()?)?;
-                let path = path::one_time_prekeys(&user, id);
-                self.write::<Pool>(&owner, &mut rng, Method::Post, path, body).await?;
+                let keys = (POOL_KEYS - count).try_into()?;
+                let refill = owner.replenish(PoolRefill { keys, replace: false })?;
+                self.write(&owner, &mut rng, &refill).await?;
             }
             sleep(REFILL_EVERY).await;
         }

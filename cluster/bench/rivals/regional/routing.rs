@@ -66,8 +66,8 @@ impl<S: Connect> Store for Routing<S> {
         self.primary().store.read(device, pool).await
     }
 
-    async fn add(&self, upload: Upload) -> Result<()> {
-        self.primary().store.add(upload).await
+    async fn add(&self, uploads: Vec<Upload>) -> Result<()> {
+        self.primary().store.add(uploads).await
     }
 
     async fn take(&self, fetch: Fetch<'_>) -> Result<Taken> {

@@ -1,7 +1,7 @@
 //! Access keys, with which a user's contacts fetch bundles anonymously.
 //!
-//! The account stores the hash of the current access key, and a version that orders the writes of
-//! the user's devices. The access key of a fetch is checked when the fetch is applied. So once a
+//! The account stores the hash of the current access key, and the time of the write that has set
+//! it. The access key of a fetch is checked when the fetch is applied. So once a
 //! rotation has been applied, a caller with the old access key gets nothing, not even the response
 //! to a retry. Anonymous callers can take only half of the one-time prekeys in a pool, and the rest
 //! is reserved for identified callers (see `limit`).
@@ -13,11 +13,11 @@
 //!
 //! The hash is a part of the account record, so it moves in a split, is in a backup, and is deleted
 //! by an erasure. A restore can bring back an older access key. A device then sees the older
-//! version in its status, and uploads the current access key again.
+//! time in its count, and uploads the current access key again.
 
-use oncekey_types::limits::ACCESS_KEY_JUMP_MAX;
+use oncekey_types::HashedAccessKey;
 
-use super::{CommandError, Machine, check, write::check_registration};
+use super::{CommandError, Machine, rights::may_put_access_key};
 use crate::{
     command::{Caller, Fetch, PutAccessKey},
     outcome::{Outcome, Refusal},
@@ -32,26 +32,20 @@ impl<S: StateRead> Machine<'_, S> {
         &mut self,
         command: &PutAccessKey,
     ) -> Result<Outcome, CommandError> {
-        let PutAccessKey { ref user, device, registration, key } = *command;
+        let PutAccessKey { ref user, device, key, .. } = *command;
         let mut account = self.account(user)?;
-        let entry = account.entry(device).ok_or(Refusal::UnknownDevice { device })?;
-        check_registration(entry, registration)?;
+        let (record, entry) =
+            self.find_device(user, device)?.ok_or(Refusal::UnknownDevice { device })?;
+
+        may_put_access_key(command, &account, &record)?;
         if !entry.is_listed {
             return Err(Refusal::DeviceNotListed.into());
         }
-
-        // A retry repeats the stored key. Any other key needs a higher version.
-        if account.access_key == Some(key) {
-            return Ok(Outcome::AccessKeyPut);
-        }
-        let stored = account.access_key.map_or(0, |stored| stored.version);
-        if key.version <= stored {
-            return Err(Refusal::StaleAccessKey { given: key.version, stored }.into());
-        }
-        check::jump(key.version, stored, ACCESS_KEY_JUMP_MAX)?;
+        self.check_access_key_time(key, &account, &record)?;
 
         // From here on the command is accepted.
-        account.access_key = Some(key);
+        let time = account.access_key.map_or(key.time, |stored| stored.time.max(key.time));
+        account.access_key = Some(HashedAccessKey { time, ..key });
         self.records.write(&AccountRecordKey(user), &account);
         Ok(Outcome::AccessKeyPut)
     }

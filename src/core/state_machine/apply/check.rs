@@ -12,47 +12,21 @@ use oncekey_types::{
     limits::{
         DEVICE_LIST_MAX_BYTES, DEVICES_PER_USER_MAX, IDENTITY_KEY_MAX_BYTES, KEY_PACKAGE_MAX_BYTES,
         KEY_PACKAGES_PER_FETCH_MAX_BYTES, POOL_MAX, POOL_MAX_BYTES, PREKEY_KINDS_MAX,
-        PUBLIC_KEY_MAX_BYTES, UPLOAD_MAX,
+        PUBLIC_KEY_MAX_BYTES,
     },
 };
 
 use crate::{
-    command::{AddOneTimePreKeys, DeviceList, Fetch, PoolUpload, PublishKeys, Register},
+    command::{DeviceList, Fetch, PoolUpload, PublishKeys},
     outcome::{Malformed, Refusal},
     record::account::{Account, DeviceEntry},
     retry::Retry,
 };
 
-pub(super) fn register(command: &Register) -> Result<(), Refusal> {
-    within(&command.info.identity_key.key, IDENTITY_KEY_MAX_BYTES)?;
-    key(&command.authentication_key)?;
-    key(&command.authentication_signature)?;
-
-    if let Some(signed) = &command.info.signed_prekey {
-        signed_prekey(signed)?;
-    }
-    one_time_prekeys(PreKeyKind::X25519, &command.one_time_prekeys)?;
-
-    if let Some(list) = &command.device_list {
-        device_list(list)?;
-    }
-    Ok(())
-}
-
-pub(super) fn signed_prekey(signed: &SignedPreKey) -> Result<(), Refusal> {
+fn signed_prekey(signed: &SignedPreKey) -> Result<(), Refusal> {
     key(&signed.key)?;
     key(&signed.signature)?;
     signed.kem.iter().flat_map(|kem| [&kem.key, &kem.signature]).try_for_each(key)
-}
-
-pub(super) fn upload(command: &AddOneTimePreKeys) -> Result<(), Refusal> {
-    if command.one_time_prekeys.is_empty() && !command.replace {
-        return Err(Refusal::Malformed { what: Malformed::OneTimePreKeys });
-    }
-    if command.kind.is_key_package() {
-        return Err(Refusal::Malformed { what: Malformed::Kinds });
-    }
-    one_time_prekeys(command.kind, &command.one_time_prekeys)
 }
 
 pub(super) fn publish(command: &PublishKeys) -> Result<(), Refusal> {
@@ -62,6 +36,7 @@ pub(super) fn publish(command: &PublishKeys) -> Result<(), Refusal> {
         key(&authentication.key)?;
         key(&authentication.signature)?;
     }
+    command.device_list().into_iter().try_for_each(device_list)?;
 
     let mut kinds = BTreeSet::new();
     for pool in &command.pools {
@@ -78,13 +53,6 @@ pub(super) fn publish(command: &PublishKeys) -> Result<(), Refusal> {
     Ok(())
 }
 
-fn one_time_prekeys(kind: PreKeyKind, keys: &[OneTimePreKey]) -> Result<(), Refusal> {
-    if keys.len() > UPLOAD_MAX {
-        return Err(Refusal::Malformed { what: Malformed::OneTimePreKeys });
-    }
-    keys.iter().try_for_each(|key| one_time_prekey(kind, key))
-}
-
 /// Checks the lengths of a one-time prekey and its signature. The signature may be empty, because
 /// not every kind of key is signed.
 fn one_time_prekey(kind: PreKeyKind, one_time: &OneTimePreKey) -> Result<(), Refusal> {
@@ -98,10 +66,11 @@ fn one_time_prekey(kind: PreKeyKind, one_time: &OneTimePreKey) -> Result<(), Ref
 /// Refuses keys of the kind `new` if the device would then have too many pools.
 pub(super) fn kinds(entry: &DeviceEntry, new: PreKeyKind) -> Result<(), Refusal> {
     let kinds = entry.pools.len() + usize::from(entry.pool(new).is_none());
-    match u32::try_from(PREKEY_KINDS_MAX) {
-        Ok(limit) if kinds > PREKEY_KINDS_MAX => Err(Refusal::TooManyKinds { limit }),
-        _ => Ok(()),
+    if kinds > PREKEY_KINDS_MAX {
+        let limit = u32::try_from(PREKEY_KINDS_MAX).unwrap_or(u32::MAX);
+        return Err(Refusal::TooManyKinds { limit });
     }
+    Ok(())
 }
 
 /// Refuses an upload of KeyPackages that could make their pool, or the response to a fetch, too

@@ -1,10 +1,13 @@
-//! Erases a user, and prevents the next user with that name from reusing the erased keys.
+//! Erases a user, and prevents the next user with that name from reusing the erased identity keys.
 //!
 //! A name appears only in records whose key begins with the hash of that user, except while a split
 //! moves the user. The idempotency queue and the transparency log's queue, which all users of a
 //! shard share, store hashes instead of names. So a single log entry erases the name by deleting
 //! the user's own records. It needs neither a search nor the help of a shard that the user has left
 //! in a split. Raft logs and the engine's files keep the name until they are purged or compacted.
+//! The hashes of the user's prekeys are stored without the name, and a [sweep](crate::sweep)
+//! deletes them afterwards. It also deletes the one-time prekeys themselves, if they are too many
+//! for one entry.
 //!
 //! After an erasure, somebody else may register under the same name. We call the successive users
 //! of a name its *owners*. The registration ids of a name only grow, from one owner to the next and
@@ -16,7 +19,7 @@
 //! queue. The log gets its next entry for the name when the next owner registers, as after a reset
 //! of the account key.
 
-use oncekey_types::{ByteString, RegistrationId, UserHash, UserId};
+use oncekey_types::{ByteString, RegistrationId, UserHash, UserId, limits::POOL_MAX};
 
 use super::{CommandError, Machine, restore::first_registration, rights::check_authentication};
 use crate::{
@@ -30,7 +33,7 @@ use crate::{
         device::DeviceKey,
         erased::{Erased, ErasedKey},
         former::FormerDevicesKey,
-        published::PublishedKeysKey,
+        pool_index::PoolIndexKey,
     },
     state::StateRead,
 };
@@ -79,15 +82,11 @@ impl<S: StateRead> Machine<'_, S> {
         let account = self.records.read(&AccountRecordKey(user))?;
         self.add_erasure_tombstone(user, account.as_ref())?;
 
-        if let Some(mut account) = account {
-            // Keep short hashes (*tags*) of the user's keys, so that a replayed request cannot
-            // upload these keys again.
-            for entry in account.devices.clone() {
-                self.retire_published_keys(user, &mut account, entry.device)?;
-            }
+        if let Some(account) = account {
+            // Keep short hashes (*tags*) of the user's identity keys and account key, so that a
+            // device that has missed the erasure cannot register again.
             let keyed = |tag| digest::erased_key(user, tag);
             erased.identities.extend(self.identities(user, &account)?.into_iter().map(keyed));
-            erased.prekeys.extend(self.take_used_keys(user, &account)?.into_iter().map(keyed));
 
             // The next owner continues this owner's registration ids, and the count of account key
             // resets. Deleting the device list counts as one more reset.
@@ -96,7 +95,7 @@ impl<S: StateRead> Machine<'_, S> {
             let resets = account.resets.saturating_add(account.list.is_some().into());
             erased.resets = erased.resets.max(resets);
 
-            self.delete_account(user, account)?;
+            self.delete_account(user, &account)?;
         }
 
         self.records.write(&key, &erased);
@@ -120,7 +119,10 @@ impl<S: StateRead> Machine<'_, S> {
     /// Returns an empty account. Its registration ids start above those of the name's erased
     /// owners, and above those that the cluster used before it was restored.
     fn new_account(&mut self, user: &UserId) -> Result<Account, ApplyFault> {
-        let Erased { next_registration, resets, .. } = self.erased(user)?.unwrap_or_default();
+        // The counters hold for all names with this hash, because the record may have lost the
+        // name. A sweep would delete the used keys of an account that began at its old owner's id.
+        let erased = self.records.read(&ErasedKey(UserHash::of(user)))?;
+        let Erased { next_registration, resets, .. } = erased.unwrap_or_default();
         let first = first_registration(self.meta.origin.epoch());
         #[cfg(any(test, feature = "test-util"))]
         let first = if self.meta.version >= crate::ClusterVersion::TEST {
@@ -130,7 +132,8 @@ impl<S: StateRead> Machine<'_, S> {
         };
 
         let next_registration = next_registration.map(|next| next.max(first));
-        Ok(Account { next_registration, resets, ..Account::default() })
+        let first_registration = next_registration.unwrap_or(RegistrationId(u32::MAX));
+        Ok(Account { next_registration, first_registration, resets, ..Account::default() })
     }
 
     /// Refuses an identity key or an account key that an erased owner of the name had.
@@ -149,7 +152,8 @@ impl<S: StateRead> Machine<'_, S> {
     /// Returns the tags of the identity keys of the user's former and current devices, and of the
     /// account key.
     fn identities(&mut self, user: &UserId, account: &Account) -> Result<Vec<KeyTag>, ApplyFault> {
-        let mut tags = self.records.read(&FormerDevicesKey(user))?.unwrap_or_default().identities;
+        let former = self.records.read(&FormerDevicesKey(user))?.unwrap_or_default();
+        let mut tags: Vec<_> = former.identities().collect();
         for entry in &account.devices {
             let record = self.device_record(user, entry.device)?;
             tags.push(digest::key(&record.info.identity_key.key.0));
@@ -160,17 +164,23 @@ impl<S: StateRead> Machine<'_, S> {
         Ok(tags)
     }
 
-    /// Deletes the account and all that it refers to, except the hashes of used keys.
-    fn delete_account(&mut self, user: &UserId, mut account: Account) -> Result<(), ApplyFault> {
-        for entry in &mut account.devices {
-            self.empty_pools(user, entry);
+    /// Deletes the account and all that it refers to.
+    fn delete_account(&mut self, user: &UserId, account: &Account) -> Result<(), ApplyFault> {
+        // The pools of a large account would stall the shard, so most are left to the sweep.
+        let mut chunks_left = POOL_MAX as u64;
+        for entry in &account.devices {
+            for pool in &entry.pools {
+                let chunks = pool.chunks();
+                if let Some(left) = chunks_left.checked_sub(chunks.end - chunks.start) {
+                    chunks_left = left;
+                    self.delete_chunks(user, entry.registration, pool.kind, chunks);
+                }
+                self.records.delete(&PoolIndexKey(user, entry.device, pool.kind));
+            }
             self.records.delete(&DeviceKey(user, entry.device));
-            self.records.delete(&PublishedKeysKey(user, entry.device));
-        }
-        for device in self.records.read(&FormerDevicesKey(user))?.unwrap_or_default().devices {
-            self.records.delete(&PublishedKeysKey(user, device));
         }
 
+        self.mark_for_sweep(user, account);
         self.delete_issued_keys(user, account.last_fetch)?;
         if let Some(number) = account.tlog_number {
             self.delete_from_tlog_queue(user, number);

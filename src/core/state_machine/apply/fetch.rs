@@ -18,9 +18,13 @@
 //! returns the bundle without the one-time prekey, unless the caller requires one. A refused fetch
 //! takes no key.
 
-use oncekey_types::{PreKeyKind, TimestampMs};
+use std::collections::BTreeSet;
 
-use super::{CommandError, Machine, Observation, check, idempotency::IdempotencyTags};
+use oncekey_types::{DeviceId, PreKeyKind, TimestampMs, limits::POOL_MAX};
+
+use super::{
+    CommandError, Machine, Observation, check, idempotency::IdempotencyTags, pool::count_expired,
+};
 use crate::{
     ApplyFault,
     command::Fetch,
@@ -34,6 +38,21 @@ use crate::{
     retry::Issued,
     state::StateRead,
 };
+
+/// A fetch deletes expired keys only from pools that together have at most this many keys. All
+/// KeyPackages of an account can expire at once, and deleting them in one command would stall the
+/// shard.
+const CLEANED_KEYS_MAX: usize = 4 * POOL_MAX;
+
+/// What a fetch has done about expired keys.
+#[derive(Default)]
+struct Cleanup {
+    /// How many keys the pools had from which it has deleted any.
+    keys: usize,
+    /// The pools that still begin with an expired key. They give no key until a later fetch or
+    /// publish has cleaned them.
+    postponed: BTreeSet<(DeviceId, PreKeyKind)>,
+}
 
 impl<S: StateRead> Machine<'_, S> {
     /// Applies a fetch, which is either the first attempt of a request or a retry.
@@ -71,12 +90,13 @@ impl<S: StateRead> Machine<'_, S> {
         }
 
         // Drop the expired keys at the front of the pools, so that we hand out usable ones.
-        let has_deleted_keys = self.delete_expired(command, &mut account)?;
+        let cleanup = self.delete_expired(command, &mut account)?;
+        let has_deleted_keys = cleanup.keys > 0;
         if has_deleted_keys {
             self.records.write(&record_key, &account);
         }
 
-        match self.hand_out(command, account, tag) {
+        match self.hand_out(command, account, &cleanup, tag) {
             // The expired keys stay deleted even if the fetch is refused. A command that returns
             // `CommandError::Refused` must not have written anything, so we return the refusal as
             // an outcome instead. The caller of the fetch sees no difference.
@@ -87,26 +107,39 @@ impl<S: StateRead> Machine<'_, S> {
         }
     }
 
-    /// Deletes the expired keys at the front of the requested pools, and returns whether there were
-    /// any. If so, the caller must write `account`, whose cursors have moved.
+    /// Deletes the expired keys at the front of the requested pools, as far as
+    /// [`CLEANED_KEYS_MAX`] allows. If there were any, the caller must write `account`, whose
+    /// cursors have moved.
     fn delete_expired(
         &mut self,
         command: &Fetch,
         account: &mut Account,
-    ) -> Result<bool, ApplyFault> {
-        let mut has_deleted_keys = false;
+    ) -> Result<Cleanup, ApplyFault> {
+        let user = &command.user;
+        let mut cleanup = Cleanup::default();
         let requested = |entry: &&mut DeviceEntry| command.includes(entry.device);
 
         for entry in account.devices.iter_mut().filter(requested) {
-            let registration = entry.registration;
+            let DeviceEntry { device, registration, .. } = *entry;
             for pool in entry.pools.iter_mut().filter(|pool| command.kinds.contains(&pool.kind)) {
-                let chunks = self.skip_expired(&command.user, registration, pool)?;
-                has_deleted_keys |= !chunks.is_empty();
-                self.delete_chunks(&command.user, registration, pool.kind, chunks);
+                if !self.begins_with_expired(user, registration, pool)? {
+                    continue;
+                }
+                if cleanup.keys + pool.count() as usize > CLEANED_KEYS_MAX {
+                    cleanup.postponed.insert((device, pool.kind));
+                    continue;
+                }
+
+                // Keys that expire have a chunk each, so positions and chunk numbers are the same.
+                let waiting = self.waiting_keys(user, device, pool)?;
+                let head = pool.head + count_expired(&waiting, self.wall.to_seconds()) as u64;
+                self.delete_chunks(user, registration, pool.kind, pool.head..head);
+                pool.head = head;
+                cleanup.keys += waiting.len();
             }
         }
 
-        Ok(has_deleted_keys)
+        Ok(cleanup)
     }
 
     /// Takes the one-time prekeys, charges the rate limits, and builds the response.
@@ -117,9 +150,10 @@ impl<S: StateRead> Machine<'_, S> {
         &mut self,
         command: &Fetch,
         mut account: Account,
+        cleanup: &Cleanup,
         tag: IdempotencyTag,
     ) -> Result<Outcome, CommandError> {
-        let mut issued = self.take_keys(command, &mut account);
+        let mut issued = self.take_keys(command, &mut account, cleanup);
 
         // Only a fetch that takes a key counts against the rate limits. If such a fetch is over a
         // limit, `charge_for` returns `None`. We then put the keys back by reloading the account,
@@ -162,16 +196,17 @@ impl<S: StateRead> Machine<'_, S> {
 
     /// Takes the oldest key from every requested pool that can give one, and returns the results
     /// for each device. Changes only the cursors in `account`, and writes nothing.
-    fn take_keys(&self, command: &Fetch, account: &mut Account) -> Vec<Issued> {
+    fn take_keys(&self, command: &Fetch, account: &mut Account, cleanup: &Cleanup) -> Vec<Issued> {
         let mut issued = Vec::with_capacity(account.devices.len());
         for entry in account.devices.iter_mut().filter(|entry| self.is_wanted(command, entry)) {
             // If the device cannot give a key of every required kind, the sender will reject its
             // bundle. Any other key in that bundle would be wasted, so we take none.
             let mut required = command.kinds.iter().filter(|kind| command.requires(**kind));
             let lacks_required_key =
-                required.any(|kind| self.check_pool(command, entry, *kind).is_err());
+                required.any(|kind| self.check_pool(command, entry, *kind, cleanup).is_err());
 
-            let take_key = |&kind: &PreKeyKind| match self.check_pool(command, entry, kind) {
+            let take_key = |&kind: &PreKeyKind| match self.check_pool(command, entry, kind, cleanup)
+            {
                 Err(reason) => (kind, reason),
                 Ok(_) if lacks_required_key => (kind, OneTimePreKeyResult::Withheld),
                 Ok(full_at) => {
@@ -206,12 +241,16 @@ impl<S: StateRead> Machine<'_, S> {
         command: &Fetch,
         entry: &DeviceEntry,
         kind: PreKeyKind,
+        cleanup: &Cleanup,
     ) -> Result<TimestampMs, OneTimePreKeyResult<u64>> {
         // A pool counts as empty if no sender could use its keys.
         let is_usable = entry.serves(kind, self.wall.to_seconds());
         let pool = entry.pool(kind).filter(|pool| is_usable && pool.count() > 0);
         let pool = pool.ok_or(OneTimePreKeyResult::Exhausted)?;
 
+        if cleanup.postponed.contains(&(entry.device, kind)) {
+            return Err(OneTimePreKeyResult::Withheld);
+        }
         self.pool_full_at(pool, (&command.caller).into()).ok_or(OneTimePreKeyResult::Withheld)
     }
 }

@@ -42,6 +42,8 @@ const DELETED_PER_COMMAND: usize = 4;
 /// How many expired requests an empty batch deletes. The leader proposes empty batches for this
 /// purpose.
 const DELETED_MAX: usize = 2048;
+/// An erasure stops reading idempotency records once they had this many bundles.
+const ERASURE_BUNDLES_MAX: usize = 1024;
 
 /// The tags under which a fetch can be recorded.
 ///
@@ -140,7 +142,7 @@ impl<S: StateRead> Machine<'_, S> {
     }
 
     /// Builds the response to a retry, which is never refused. A device that was removed since the
-    /// first attempt is left out, even if no device remains. A device that has registered again
+    /// first attempt is left out, even if no device remains. A device with a new installation
     /// gets no one-time prekeys in its bundle, even if they are required, because the prekeys that
     /// the first attempt took belong to the device's old registration.
     pub(super) fn answer_retry(
@@ -298,7 +300,8 @@ impl<S: StateRead> Machine<'_, S> {
 
     /// Deletes the one-time prekeys of `user` that were handed out and are still stored only to
     /// answer retries. This is a part of erasing the user. `last_fetch` is the number of the record
-    /// with the newest fetch that took one of the user's keys.
+    /// with the newest fetch that took one of the user's keys. If there are many fetches, it leaves
+    /// the keys of the older ones to the sweep.
     pub(super) fn delete_issued_keys(
         &mut self,
         user: &UserId,
@@ -310,12 +313,16 @@ impl<S: StateRead> Machine<'_, S> {
         // Follow the links from each fetch to the previous one, until they lead to a record that
         // has left the queue.
         let mut link = last_fetch;
-        while let Some(number) = link.take().filter(|number| *number >= queue.head) {
+        let mut bundles = 0;
+        while bundles < ERASURE_BUNDLES_MAX
+            && let Some(number) = link.take().filter(|number| *number >= queue.head)
+        {
             let fetches = if number == queue.tail {
                 self.record.taken.clone()
             } else {
                 read(&mut self.records, number)?.taken
             };
+            bundles += fetches.iter().map(|taken| taken.issued.len()).sum::<usize>();
 
             // A record can have several fetches of the user, and all but the first link back to
             // this same record. Follow only a link to an older record, or the loop would never end.

@@ -15,11 +15,9 @@ use crate::{
         Inspection,
     },
     record::{
-        Kind,
         account::{Account, AccountRecordKey, DeviceEntry},
         device::Device,
-        missing,
-        pool::{Cursor, PreKeyChunk, PreKeyChunkKey},
+        pool::Cursor,
     },
     state::StateRead,
 };
@@ -55,7 +53,7 @@ impl<S: StateRead> Machine<'_, S> {
             list: ListVersion { resets: account.resets, listed },
             listed_devices: listed_devices.map(|listed| listed.device).collect(),
             account_key_reset: account.account_key_reset,
-            access_key_version: account.access_key.map(|key| key.version),
+            access_key_time: account.access_key.map(|key| key.time),
             all_callers: self.target_allowance(account),
             anonymous_callers: self.anonymous_allowance(account),
             sender,
@@ -79,7 +77,7 @@ impl<S: StateRead> Machine<'_, S> {
 
         Ok(InspectedDevice {
             device: entry.device,
-            signs: !record.authentication_key.0.is_empty(),
+            signs: record.signs(),
             is_listed: entry.is_listed,
             last_active: entry.last_active,
             signed_prekey: signed_prekey.map(|signed| InspectedSignedPreKey {
@@ -142,14 +140,9 @@ impl<S: StateRead> Machine<'_, S> {
             return Ok(0);
         }
 
-        let mut expired = 0;
-        for position in pool.head..pool.tail {
-            let chunk = PreKeyChunkKey::at(user, entry.registration, pool.kind, position);
-            let expires = self.records.read_with(&chunk, PreKeyChunk::expires_of)?;
-            let expires = expires.ok_or_else(|| missing(Kind::PreKeyChunk))?;
-            expired += u32::from(expires <= self.wall.to_seconds());
-        }
-        Ok(expired)
+        let mut keys = self.waiting_keys(user, entry.device, pool)?;
+        keys.retain(|key| key.has_expired(self.wall.to_seconds()));
+        Ok(u32::try_from(keys.len()).unwrap_or(u32::MAX))
     }
 }
 

@@ -15,10 +15,11 @@
 //! - **Cluster version.** The shard's version is the highest of any batch so far. A rule that a
 //!   version introduces applies only once the shard has reached that version.
 //! - **Ownership.** A shard refuses a command about a user whom it does not own (see `split`).
-//! - **Cost.** The work for a command is proportional to its size and to the pool that it replaces
-//!   or removes, plus a bounded number of expired records to delete. An erasure also reads the
-//!   idempotency records of the fetches that took keys of its user, and a publish reads the hashes
-//!   of the user's keys.
+//! - **Cost.** The work for a command does not grow with the age of the account. It is proportional
+//!   to the command's size, to the devices that it concerns, and to the pools that it names or
+//!   drops. No command deletes more than the pools of one device: a fetch leaves further expired
+//!   keys to the next fetch, and an erasure leaves further keys to a sweep. `tests/cost.rs` has the
+//!   figures.
 //!
 //! # Fetches
 //!
@@ -32,30 +33,12 @@
 //!
 //! # Writes
 //!
-//! Devices that use libsignal or MLS write with a *publish*. Devices that use our own client
-//! library make *native* writes: they register, replace the signed prekey, or upload one-time
-//! prekeys.
-//!
-//! - **Publishes** skip the keys that the shard already knows (see `publish`). They and their
-//!   removals are ordered by their callers' times, so neither a retry nor a late first attempt
-//!   undoes a later write (see `order`). An *import* is a publish that migrates a device from
-//!   another system. It is refused if the user has ever had a device with that id.
-//! - **Native writes** have a `seq` that grows within a registration. A retry changes nothing and
-//!   gets the first answer. A write counts as a retry if it has the same `seq` and digest as the
-//!   last one. A write that repeats the current signed prekey, or the keys of the last upload,
-//!   counts as a retry whatever its `seq` is.
-//! - **Native uploads** are refused if one of their keys was uploaded before. A recent key is
-//!   recognized by its hash (`used_keys`), and an older one by its id (`used_ids`). Hashes and ids
-//!   are remembered after the registration has ended.
-//! - **Sequence numbers** may be only a little above the last one, so that one write cannot use
-//!   them all up.
-//! - **Registrations** name the registration that they replace, and are refused if that is no
-//!   longer the current one. So a late duplicate cannot undo a newer registration. We cannot order
-//!   them by `seq`, because a device that has lost its state does not know its last `seq`. A
-//!   removed device has no current registration, so it needs a higher `seq` to register the same
-//!   keys again; otherwise a late duplicate would bring it back.
-//! - **Signed removals** name a registration. If that registration no longer exists, the removal
-//!   counts as a retry and succeeds.
+//! - A publish skips the keys that wait in a pool of its user, or may have been handed out (see
+//!   `used_keys`).
+//! - Publishes, removals and access keys are ordered by their callers' times, so neither a retry
+//!   nor a late first attempt undoes a later write (see `order`).
+//! - An *import* is a publish that migrates a device from another system. It is refused if the user
+//!   has ever had a device with that id.
 //!
 //! # Devices
 //!
@@ -73,27 +56,24 @@
 
 mod access_key;
 mod check;
+mod devices;
 pub(crate) mod dry_run;
 mod erase;
 mod fetch;
 mod idempotency;
 mod idempotency_index;
 pub(crate) mod inspect;
-mod known_keys;
 mod limit;
 mod list;
 mod order;
 mod overlay;
 mod pool;
 mod publish;
-mod register;
 mod restore;
 mod rights;
 mod split;
 pub(crate) mod tlog;
-mod used_ids;
 mod used_keys;
-mod write;
 
 use std::{collections::HashMap, time::Duration};
 
@@ -107,7 +87,7 @@ use oncekey_types::{
 use crate::{
     ApplyFault,
     command::{Batch, Command, Policy},
-    outcome::{Outcome, PoolState, PoolSummary, Refusal},
+    outcome::{Outcome, PoolSummary, Refusal},
     record::{
         CorruptRecord, Kind,
         account::{Account, AccountRecordKey, DeviceEntry},
@@ -117,7 +97,6 @@ use crate::{
         meta::{Meta, MetaKey},
         missing,
         pool::Cursor,
-        used_keys::CHUNK_TAGS_MAX,
     },
     state::{Changes, ReadFault, StateRead, StateScan},
 };
@@ -205,11 +184,6 @@ struct Bounds {
     idempotent_fetches: u64,
     callers_in_account: usize,
     callers_in_overflow: usize,
-    /// How many hashes of uploaded keys fit in one record.
-    used_keys: u64,
-    /// How many recently published keys are remembered for one device id, including its current
-    /// signed and last-resort prekeys.
-    published_keys: usize,
     /// How many device lists a user may put in a burst.
     lists: u32,
 }
@@ -223,8 +197,6 @@ impl Bounds {
         // Minimizes the bytes written per fetch when the overflow record has its maximum size.
         callers_in_account: 10,
         callers_in_overflow: OVERFLOW_CALLERS_MAX,
-        used_keys: CHUNK_TAGS_MAX as u64,
-        published_keys: 4096,
         lists: 32,
     };
 }
@@ -349,9 +321,7 @@ impl<S: StateRead> Machine<'_, S> {
         self.check_epoch(command)?;
 
         match command {
-            Command::Register(command) => self.register(command),
-            Command::ReplaceSignedPreKey(command) => self.replace_signed_prekey(command),
-            Command::AddOneTimePreKeys(command) => self.add_one_time_prekeys(command),
+            Command::PublishKeys(command) => self.publish_keys(command),
             Command::RemoveDevice(command) => self.remove_device(command),
             Command::PutDeviceList(command) => self.put_device_list(command),
             Command::Fetch(command) => self.fetch(command),
@@ -361,8 +331,7 @@ impl<S: StateRead> Machine<'_, S> {
             Command::Ingest(command) => self.ingest(command),
             Command::Erase(command) => self.erase(command),
             Command::PutAccessKey(command) => self.put_access_key(command),
-            Command::PublishKeys(command) => self.publish_keys(command),
-            Command::RemoveKeys(command) => self.remove_keys(command),
+            Command::Sweep(command) => Ok(self.sweep(command)?),
         }
     }
 
@@ -394,21 +363,7 @@ impl<S: StateRead> Machine<'_, S> {
         Ok(())
     }
 
-    /// Reads the record of a device and its entry in the account. Refuses an unknown device.
-    fn device(
-        &mut self,
-        user: &UserId,
-        device: DeviceId,
-    ) -> Result<(Device, DeviceEntry), CommandError> {
-        if let Some(found) = self.find_device(user, device)? {
-            return Ok(found);
-        }
-
-        // If the user has no device at all, report the user as unknown instead of the device.
-        self.account(user)?;
-        Err(Refusal::UnknownDevice { device }.into())
-    }
-
+    /// Reads the record of a device and its entry in the account.
     fn find_device(
         &mut self,
         user: &UserId,
@@ -456,18 +411,6 @@ impl From<ReadFault> for CommandError {
     }
 }
 
-/// Describes a device's pool of this `kind`, for the reply to a native write or a status query.
-pub(crate) fn pool_state(record: &Device, entry: &DeviceEntry, kind: PreKeyKind) -> PoolState {
-    let history = record.history(kind);
-    PoolState {
-        kind,
-        count: entry.pool(kind).map_or(0, Cursor::count),
-        signed_prekey: record.info.signed_prekey.as_ref().map(|signed| signed.id),
-        filled: history.map_or(0, |history| history.filled),
-        highest_accepted: history.and_then(|history| history.ids.highest()),
-    }
-}
-
 pub(crate) fn pool_summary(record: &Device, pool: &Cursor) -> PoolSummary {
     let history = record.history(pool.kind);
     PoolSummary {
@@ -476,6 +419,7 @@ pub(crate) fn pool_summary(record: &Device, pool: &Cursor) -> PoolSummary {
         filled: history.map_or(0, |history| history.filled),
         uploads: history.map_or(0, |history| history.uploads),
         last_resort: record.info.last_resort_id(pool.kind),
+        ids: None,
     }
 }
 

@@ -1,4 +1,4 @@
-//! Orders publishes and removals by their times, and not by their arrival (ADR 32).
+//! Orders writes by their times, and not by their arrival (ADR 32).
 //!
 //! A write can arrive late: a backend keeps it in a retry queue, or a frozen node wakes up with it.
 //! So each write has the time at which its caller took the request, and a retry has the same time
@@ -10,6 +10,7 @@
 //! | a restore | is refused | the epoch, which is the time of the restore |
 //! | a removal or an erasure | is refused | `Tombstones` |
 //! | a publish that can register the device | cannot remove or reinstall it | `WriteTimes` |
+//! | an access key | does not replace that key | `Account` |
 //! | a signed or last-resort prekey | does not replace that key | `WriteTimes`, `History` |
 //! | a replacement of a pool | adds no key to that pool | `History` |
 //! | a one-time prekey | does not drop that key | `PooledKey` |
@@ -22,16 +23,16 @@
 //! These rules also make a retry harmless, so no outcome is stored for it: if nothing has happened
 //! since its first attempt, it repeats what is already so.
 //!
-//! This module has the first three rules, which refuse a whole write. `publish` has the others. The
+//! This module has the first four rules, which refuse a whole write. `publish` has the others. The
 //! server has refused times that are far from its clock, so a wrong clock holds up other writes for
 //! at most [`WRITE_TIME_AHEAD_MAX`](oncekey_types::limits::WRITE_TIME_AHEAD_MAX).
 
-use oncekey_types::{DeviceId, TimestampMs, UserId};
+use oncekey_types::{DeviceId, HashedAccessKey, TimestampMs, UserId};
 
 use super::{CommandError, Machine};
 use crate::{
     ApplyFault,
-    command::{PublishKeys, PublishMode, RemoveKeys},
+    command::{PublishKeys, PublishMode, RemoveDevice},
     outcome::{LaterEvent, Refusal},
     record::{
         account::Account,
@@ -43,9 +44,11 @@ use crate::{
 
 impl<S: StateRead> Machine<'_, S> {
     /// Refuses a publish from before a restore, a removal, an erasure or the `stored` installation.
+    /// The `previous` device under its id is the `stored` one, unless the publish reclaims the id.
     pub(super) fn check_publish_time(
         &mut self,
         command: &PublishKeys,
+        previous: Option<&Device>,
         stored: Option<&Device>,
     ) -> Result<(), CommandError> {
         let time = command.time;
@@ -56,7 +59,15 @@ impl<S: StateRead> Machine<'_, S> {
         let tombstones = self.tombstones(&command.user)?;
         let Some(stored) = stored else {
             let removed = tombstones.earliest(command.device);
-            return Ok(check_not_before(time, removed, LaterEvent::Removal)?);
+            check_not_before(time, removed, LaterEvent::Removal)?;
+
+            // If the publish reclaims the id, the unlisted device may be its own with a later key.
+            // The times of any other device do not count, because a thief chooses them.
+            if let Some(unlisted) = previous.filter(|previous| previous.shares_a_key(command)) {
+                let installed = unlisted.times.reinstalled;
+                check_not_before(time, installed.next(), LaterEvent::Installation)?;
+            }
+            return Ok(());
         };
         check_not_before(time, tombstones.of_device(command.device), LaterEvent::Removal)?;
 
@@ -74,14 +85,37 @@ impl<S: StateRead> Machine<'_, S> {
     ///
     /// A later publish that cannot register does not protect the device. It would have failed had
     /// the removal arrived in time, and a stolen device must not escape by publishing.
+    ///
+    /// Nothing that a signing device publishes protects it from others. It chooses its own times,
+    /// so a thief could otherwise stay ahead of every removal.
     pub(super) fn check_removal_time(
         &self,
-        command: &RemoveKeys,
+        command: &RemoveDevice,
         stored: &Device,
     ) -> Result<(), Refusal> {
         let time = command.time;
         self.check_epoch_time(time)?;
-        check_not_before(time, stored.times.registered, LaterEvent::Installation)
+
+        let signer = command.by.signer.as_ref().map(|signer| signer.device);
+        let is_by_another = stored.signs() && signer != Some(command.device);
+        let registered = if is_by_another { stored.times.first } else { stored.times.registered };
+        check_not_before(time, registered, LaterEvent::Installation)
+    }
+
+    /// Refuses an access key from before a restore, the `stored` installation or another key.
+    pub(super) fn check_access_key_time(
+        &self,
+        key: HashedAccessKey,
+        account: &Account,
+        stored: &Device,
+    ) -> Result<(), Refusal> {
+        self.check_epoch_time(key.time)?;
+        check_not_before(key.time, stored.times.reinstalled, LaterEvent::Installation)?;
+
+        match account.access_key.filter(|other| other.hash != key.hash) {
+            Some(other) => check_not_before(key.time, other.time.next(), LaterEvent::AccessKey),
+            None => Ok(()),
+        }
     }
 
     /// Refuses a write from before the restore. The old cluster may have applied it, and handed out

@@ -7,7 +7,7 @@
 use std::ops::Range;
 
 use oncekey_types::{
-    PreKeyKind, RegistrationId, TimestampMs, UnixSeconds, UserId, key::OneTimePreKey,
+    DeviceId, PreKeyKind, RegistrationId, TimestampMs, UnixSeconds, UserId, key::OneTimePreKey,
 };
 
 use super::Machine;
@@ -16,10 +16,11 @@ use crate::{
     outcome::Refusal,
     record::{
         Kind,
-        account::DeviceEntry,
+        account::{Account, DeviceEntry},
         device::History,
         missing,
         pool::{Cursor, PreKeyChunk, PreKeyChunkKey, chunk_keys},
+        pool_index::{PoolIndexKey, PooledKey},
     },
     state::StateRead,
 };
@@ -56,7 +57,7 @@ impl<S: StateRead> Machine<'_, S> {
         }
 
         let registration = entry.registration;
-        let kind = history.ids.kind;
+        let kind = history.kind;
         let cursor = entry.pool_mut(kind);
 
         // Fill up the last chunk, and then start new ones. Keys that expire have a chunk each.
@@ -148,37 +149,39 @@ impl<S: StateRead> Machine<'_, S> {
         self.truncate_pool(user, registration, cursor, last)
     }
 
-    /// Advances the head of a pool past its expired keys, and returns the numbers of their chunks,
-    /// which the caller deletes. Keys that expire have a chunk each, so positions and chunk numbers
-    /// are the same.
-    pub(super) fn skip_expired(
+    /// Whether the first key of a pool is [too old](is_too_old). It reads at most two keys.
+    pub(super) fn begins_with_expired(
         &mut self,
         user: &UserId,
         registration: RegistrationId,
-        cursor: &mut Cursor,
-    ) -> Result<Range<u64>, ApplyFault> {
-        let first = cursor.head;
-        let kind = cursor.kind;
+        pool: &Cursor,
+    ) -> Result<bool, ApplyFault> {
+        if !pool.kind.has_expiry() || pool.count() == 0 {
+            return Ok(false);
+        }
+
         let now = self.wall.to_seconds();
-        let soon = UnixSeconds(now.0.saturating_add(EXPIRES_SOON_S));
         let mut expires = |position| -> Result<_, ApplyFault> {
-            let chunk = PreKeyChunkKey::at(user, registration, kind, position);
+            let chunk = PreKeyChunkKey::at(user, registration, pool.kind, position);
             let expires = self.records.read_with(&chunk, PreKeyChunk::expires_of)?;
             Ok(expires.ok_or_else(|| missing(Kind::PreKeyChunk))?)
         };
+        let oldest = expires(pool.head)?;
+        Ok(expires_soon(oldest, now) && is_too_old(oldest, expires(pool.tail - 1)?, now))
+    }
 
-        // Skip the keys that have expired, and those that expire soon. But if even the newest key
-        // expires soon, skip only the expired ones, because the pool is unlikely to have a better
-        // key.
-        while kind.has_expiry() && cursor.count() > 0 {
-            let oldest = expires(cursor.head)?;
-            if oldest > soon || (oldest > now && expires(cursor.tail - 1)? <= soon) {
-                break;
-            }
-            cursor.head += 1;
+    /// Returns the keys that wait in the `pool` of a `device`, in its order.
+    pub(super) fn waiting_keys(
+        &mut self,
+        user: &UserId,
+        device: DeviceId,
+        pool: &Cursor,
+    ) -> Result<Vec<PooledKey>, ApplyFault> {
+        if pool.count() == 0 {
+            return Ok(Vec::new());
         }
-
-        Ok(first..cursor.head)
+        let index = self.records.read(&PoolIndexKey(user, device, pool.kind))?;
+        Ok(index.unwrap_or_default().waiting(pool)?)
     }
 
     /// The key at this position of a pool, even if it has already been handed out.
@@ -195,12 +198,20 @@ impl<S: StateRead> Machine<'_, S> {
         Ok(key.ok_or_else(|| missing(Kind::PreKeyChunk))?)
     }
 
-    /// Empties all pools of a device. The caller writes the entry.
-    pub(super) fn empty_pools(&mut self, user: &UserId, entry: &mut DeviceEntry) {
-        for cursor in &mut entry.pools {
-            self.delete_chunks(user, entry.registration, cursor.kind, cursor.chunks());
-            *cursor = Cursor::empty(cursor.kind);
+    /// Deletes all pools of a device, and forgets the keys that nobody got.
+    pub(super) fn drop_pools(
+        &mut self,
+        user: &UserId,
+        account: &Account,
+        entry: &DeviceEntry,
+    ) -> Result<(), ApplyFault> {
+        for pool in &entry.pools {
+            let waiting = self.waiting_keys(user, entry.device, pool)?;
+            self.forget_keys(user, account, waiting.iter().map(|key| key.tag));
+            self.delete_chunks(user, entry.registration, pool.kind, pool.chunks());
+            self.records.delete(&PoolIndexKey(user, entry.device, pool.kind));
         }
+        Ok(())
     }
 
     pub(super) fn delete_chunks(
@@ -210,9 +221,28 @@ impl<S: StateRead> Machine<'_, S> {
         kind: PreKeyKind,
         numbers: Range<u64>,
     ) {
+        let user = digest::user(user);
         for number in numbers {
-            let user = digest::user(user);
             self.records.delete(&PreKeyChunkKey { user, registration, kind, number });
         }
     }
+}
+
+/// Returns how many of the `waiting` keys to skip at the front of their pool.
+pub(super) fn count_expired(waiting: &[PooledKey], now: UnixSeconds) -> usize {
+    let Some(newest) = waiting.last().and_then(|key| key.expires) else { return 0 };
+    let is_skipped = |expires| is_too_old(expires, newest, now);
+    waiting.iter().take_while(|key| key.expires.is_some_and(is_skipped)).count()
+}
+
+/// Whether to skip a key that `expires` then, if the `newest` key of its pool expires then.
+///
+/// We skip the keys that have expired, and those that expire soon. But if even the newest key
+/// expires soon, we skip only the expired ones, because the pool is unlikely to have a better key.
+fn is_too_old(expires: UnixSeconds, newest: UnixSeconds, now: UnixSeconds) -> bool {
+    expires <= now || (expires_soon(expires, now) && !expires_soon(newest, now))
+}
+
+fn expires_soon(expires: UnixSeconds, now: UnixSeconds) -> bool {
+    expires.0 <= now.0.saturating_add(EXPIRES_SOON_S)
 }

@@ -1,7 +1,7 @@
-//! Publishes the keys of a device that uses libsignal or MLS.
+//! Publishes the keys of a device.
 //!
 //! The caller keeps no state, so it may send any key again. We recognize such a key by its hash and
-//! skip it (see `known_keys`). Prekey ids matter for one thing only: an app that stores a new key
+//! skip it (see `used_keys`). Prekey ids matter for one thing only: an app that stores a new key
 //! under an old id has overwritten the old private key, so the old key must leave the pool.
 //!
 //! A publish also registers its device if necessary. If the device's identity key, authentication
@@ -17,33 +17,32 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use oncekey_types::{
-    OneTimePreKeyId, PreKeyKind, Seq, TimestampMs, UnixSeconds, UserId,
+    OneTimePreKeyId, PreKeyKind, TimestampMs, UnixSeconds, UserId,
     key::{KemPreKey, OneTimePreKey, SignedPreKey},
     limits::PREKEY_KINDS_MAX,
 };
 
 use super::{
     CommandError, Machine, check,
-    known_keys::KnownKeys,
+    devices::Accepted,
+    list::AccountKeyChange,
+    pool::count_expired,
     pool_summary,
-    register::Accepted,
-    used_keys::{reusable, tag},
+    used_keys::{UsedKeys, tag},
 };
 use crate::{
     ApplyFault,
     command::{
         AuthenticationKey, DeviceInfo, LastResort, ListedDevice, PoolUpload, PublishKeys,
-        PublishMode, WriteTag,
+        PublishMode,
     },
-    digest::{self, KeyTag},
+    digest::{self, PreKeyTag},
     outcome::{Malformed, Outcome, PublishPart, Published, Refusal, Superseded},
     record::{
-        Kind,
         account::{Account, AccountRecordKey, Authentication, DeviceEntry},
         device::{Device, DeviceKey, WriteTimes},
         former::FormerDevicesKey,
-        missing,
-        published::{PooledKey, PublishedKeys, PublishedKeysKey},
+        pool_index::{PoolIndex, PoolIndexKey, PooledKey},
     },
     state::StateRead,
 };
@@ -54,9 +53,21 @@ struct Draft {
     time: TimestampMs,
     record: Device,
     entry: DeviceEntry,
-    hashes: PublishedKeys,
-    known: KnownKeys,
+    used: UsedKeys,
     reply: Published,
+}
+
+/// What becomes of the keys that a publish brings for one pool.
+#[derive(Default)]
+struct Admitted {
+    /// The keys that enter the pool, with their positions in the upload.
+    keys: Vec<(usize, PooledKey)>,
+    /// Their ids, and that of a new last-resort prekey. They overwrite older keys with these ids.
+    ids: BTreeSet<OneTimePreKeyId>,
+    /// Those of the keys that were already waiting in the pool that the publish replaces.
+    put_back: BTreeSet<PreKeyTag>,
+    /// The keys that are skipped because they are known.
+    repeated: BTreeSet<PreKeyTag>,
 }
 
 /// The planned changes to the stored keys of one pool, in the order in which they are made.
@@ -67,8 +78,12 @@ struct PoolChange {
     expired: std::ops::Range<u64>,
     /// The offsets, highest first, of the keys that leave the pool.
     dropped: Vec<usize>,
+    /// Those of the dropped keys that are not appended again.
+    forgotten: Vec<PreKeyTag>,
     appended: Vec<OneTimePreKey>,
     expires: Vec<UnixSeconds>,
+    /// The index of the pool after these changes, unless the stored one is still right.
+    index: Option<PoolIndex>,
 }
 
 impl<S: StateRead> Machine<'_, S> {
@@ -78,17 +93,28 @@ impl<S: StateRead> Machine<'_, S> {
 
         let mut account = self.account_or_new(user)?;
         let previous = self.find_device(user, device)?;
-        let stored = previous.as_ref().map(|(record, _)| record);
+
+        // A listed device inherits nothing from an unlisted one that has taken its id.
+        let stored = match &previous {
+            Some((record, _)) if !self.reclaims_device_id(command, &account, record)? => {
+                Some(record)
+            }
+            Some(_) | None => None,
+        };
         self.may_publish(command, &account, stored)?;
 
+        if stored.is_none() {
+            self.check_unless_removed(command)?;
+        }
+
         // An import has no time. If it is repeated, it has the digest that registered the device.
-        if let PublishMode::Import { digest, .. } = command.mode {
-            if stored.is_some_and(|stored| stored.registration_tag.digest == digest) {
+        if let PublishMode::Import { digest } = command.mode {
+            if stored.is_some_and(|stored| stored.import == Some(digest)) {
                 return Ok(Outcome::Published(Published { repeated: true, ..Default::default() }));
             }
             self.check_import(command, &account)?;
         } else {
-            self.check_publish_time(command, stored)?;
+            self.check_publish_time(command, previous.as_ref().map(|(record, _)| record), stored)?;
         }
 
         // Continue with the stored device, or start from one without prekeys.
@@ -98,9 +124,16 @@ impl<S: StateRead> Machine<'_, S> {
             _ => self.new_installation(command, &account, stored)?,
         };
 
+        self.check_published_list(command, &account)?;
+
         // Carry out the publish in memory.
         let mut draft = self.draft(command, &account, record, entry)?;
+        let ending = previous.filter(|_| is_new);
+        if let Some((_, entry)) = &ending {
+            self.release_waiting_keys(user, entry, &mut draft.used)?;
+        }
         if let Some(signed_prekey) = &command.signed_prekey {
+            check::kinds(&draft.entry, PreKeyKind::X25519)?;
             draft.rotate_signed_prekey(signed_prekey, self.wall)?;
         }
         let mut changes = Vec::new();
@@ -114,23 +147,61 @@ impl<S: StateRead> Machine<'_, S> {
         }
 
         // From here on the command is accepted.
+        if let Some((record, entry)) = &ending {
+            self.end_registration(user, &mut account, record, entry)?;
+        }
         if is_new {
-            if let Some((old, mut old_entry)) = previous {
-                draft.record.first_registration = old.first_registration;
-                self.end_registration(user, &mut account, &old, &mut old_entry)?;
-            }
             account.authentication = Some(match command.signed {
                 Some(_) => Authentication::Signatures,
                 None => Authentication::Tokens,
             });
             self.add_device(user, &mut account, draft.entry.clone(), evicted)?;
-            self.start_tlog(user, &mut account);
         }
 
         for change in changes {
-            self.change_pool(user, &mut draft, change)?;
+            self.change_pool(user, &account, &mut draft, change)?;
         }
-        Ok(Outcome::Published(self.store(user, account, draft)))
+        let published = self.store(user, &mut account, draft);
+
+        if let Some(list) = command.device_list() {
+            self.put_list(user, &mut account, list)?;
+        }
+        if is_new {
+            self.start_tlog(user, &mut account);
+        }
+        self.records.write(&AccountRecordKey(user), &account);
+        Ok(Outcome::Published(published))
+    }
+
+    /// Checks the device list that may come with a publish. A user's first device brings the first
+    /// list in this way, so that the user is never seen without one.
+    fn check_published_list(
+        &mut self,
+        command: &PublishKeys,
+        account: &Account,
+    ) -> Result<(), CommandError> {
+        let Some(signed) = &command.signed else { return Ok(()) };
+        let Some(list) = &signed.device_list else { return Ok(()) };
+
+        if !account.devices.is_empty() {
+            self.may_put_list(&command.user, account, &signed.by)?;
+        }
+        self.check_list(&command.user, account, list, AccountKeyChange::Forbidden)
+    }
+
+    /// Lets a new installation publish the keys that still wait in the pools of the `old` one.
+    fn release_waiting_keys(
+        &mut self,
+        user: &UserId,
+        old: &DeviceEntry,
+        used: &mut UsedKeys,
+    ) -> Result<(), ApplyFault> {
+        for pool in &old.pools {
+            for key in self.waiting_keys(user, old.device, pool)? {
+                used.release(key.tag);
+            }
+        }
+        Ok(())
     }
 
     /// Refuses to import a device that the cluster has or has had. The checks compare ids and not
@@ -173,16 +244,17 @@ impl<S: StateRead> Machine<'_, S> {
             self.may_register(user, &signed.by, &new, account, stored)?;
         }
 
-        let accepted = self.find_place(user, account, &new, None)?;
+        let accepted = self.find_place(user, account, &new, command.device_list())?;
         self.check_not_erased(user, &new.identity_key.key)?;
 
         let has_tombstone = self.tombstones(user)?.earliest(device) > TimestampMs(0);
         let reinstalled = if stored.is_some() || has_tombstone { time } else { TimestampMs(0) };
         // A device can reinstall itself without a token. That must not hold up its removal.
         let registered = stored.map_or(TimestampMs(0), |stored| stored.times.registered);
-        let digest = match command.mode {
-            PublishMode::Import { digest, .. } => digest,
-            PublishMode::Update | PublishMode::Register | PublishMode::ReplaceIdentity => [0; 32],
+        let first = stored.map_or(time, |stored| stored.times.first);
+        let import = match command.mode {
+            PublishMode::Import { digest } => Some(digest),
+            PublishMode::Update | PublishMode::Register | PublishMode::ReplaceIdentity => None,
         };
 
         let info = DeviceInfo {
@@ -191,12 +263,16 @@ impl<S: StateRead> Machine<'_, S> {
             signed_prekey: None,
             last_resort: Vec::new(),
         };
-        let tag = WriteTag { seq: Seq(0), digest };
         let record = Device {
+            info,
+            first_registration: stored
+                .map_or(accepted.entry.registration, |stored| stored.first_registration),
+            histories: Vec::new(),
             authentication_key: new.authentication_key,
             authentication_signature: signature,
-            times: WriteTimes { reinstalled, registered, ..WriteTimes::default() },
-            ..Device::new(info, accepted.entry.registration, tag, self.wall)
+            signed_prekey_accepted: self.wall,
+            import,
+            times: WriteTimes { first, reinstalled, registered, ..WriteTimes::default() },
         };
         Ok((record, accepted))
     }
@@ -209,10 +285,8 @@ impl<S: StateRead> Machine<'_, S> {
         mut record: Device,
         entry: DeviceEntry,
     ) -> Result<Draft, ApplyFault> {
-        let PublishKeys { ref user, device, time, .. } = *command;
-        let mut hashes = self.records.read(&PublishedKeysKey(user, device))?.unwrap_or_default();
-        let known = self.known_keys(command, account, &hashes)?;
-        hashes.pools.retain(|kind, _| entry.pool(*kind).is_some());
+        let time = command.time;
+        let used = self.used_keys(command, account)?;
 
         record.times.latest = record.times.latest.max(time);
         if command.can_register() {
@@ -220,7 +294,7 @@ impl<S: StateRead> Machine<'_, S> {
         }
         record.info.registration_id = command.registration_id.or(record.info.registration_id);
 
-        Ok(Draft { time, record, entry, hashes, known, reply: Published::default() })
+        Ok(Draft { time, record, entry, used, reply: Published::default() })
     }
 
     /// Decides which keys enter and leave a pool, and checks the pool's limits. `pool` is the
@@ -238,93 +312,54 @@ impl<S: StateRead> Machine<'_, S> {
         let time = draft.time;
         check::kinds(&draft.entry, kind)?;
 
-        // Collect the ids of all keys that we accept, to find the old keys that they overwrite.
-        let mut new_ids = BTreeSet::new();
+        let mut admitted = Admitted::default();
         if let Some(last_resort) = &upload.last_resort
             && draft.rotate_last_resort(pool, last_resort)?
         {
-            new_ids.insert(last_resort.prekey.id);
+            admitted.ids.insert(last_resort.prekey.id);
         }
 
-        // Find the keys that still wait in the pool. `pooled` lists the pool as it was after the
-        // last upload. Keys have since left only from the front, so the waiting ones are at its
-        // end.
-        let registration = draft.entry.registration;
+        // Find the keys that still wait in the pool, and leave out the expired ones at its front.
+        let device = draft.entry.device;
         let cursor = draft.entry.pool_mut(kind);
-        let expired = self.skip_expired(user, registration, cursor)?;
-        let pooled = draft.hashes.pools.entry(kind).or_default();
-        let gone = pooled.len().checked_sub(cursor.count() as usize);
-        let mut waiting = pooled.split_off(gone.ok_or_else(|| missing(Kind::PublishedKeys))?);
-
-        // A later replacement would have dropped these keys, had they arrived before it.
-        let is_superseded = draft.order_upload(pool, upload);
-        let uploaded = if is_superseded { &[][..] } else { &upload.one_time_prekeys };
+        let mut waiting = self.waiting_keys(user, device, cursor)?;
+        let skipped = count_expired(&waiting, self.wall.to_seconds());
+        waiting.drain(..skipped);
+        let expired = cursor.head..cursor.head + skipped as u64;
+        cursor.head = expired.end;
 
         // A replacement drops only the keys of earlier publishes. Those with its own time come from
         // its first attempt, or from the other parts of an upload that a backend had to split.
-        let is_replaced = |key: &PooledKey| upload.replace && !is_superseded && key.time < time;
-        let mut replaced: BTreeSet<_> =
-            waiting.iter().filter(|key| is_replaced(key)).map(|key| key.tag).collect();
+        let is_superseded = draft.order_upload(pool, upload);
+        let is_replaced = |key: &&PooledKey| upload.replace && !is_superseded && key.time < time;
+        let replaced = waiting.iter().filter(is_replaced).map(|key| key.tag).collect();
 
-        // KeyPackages are exempt from the rules on ids, because MLS libraries find a private key by
-        // the hash of its KeyPackage.
-        let has_ids = !kind.is_key_package();
-        let later = waiting.iter().filter(|key| has_ids && key.time > time);
-        let later: BTreeMap<_, _> = later.map(|key| (key.id, *key)).collect();
-
-        // Append the new keys. If the upload replaces the pool, also put back the known keys that
-        // were still waiting, since those have never been handed out.
+        // A later replacement would have dropped the uploaded keys, had they arrived before it.
         let mut change = PoolChange { kind, expired, ..PoolChange::default() };
-        let mut appended = Vec::new();
-        for (position, key) in uploaded.iter().enumerate() {
-            let tag = tag(kind, key);
-
-            // Leave out a key whose private half the app has since overwritten.
-            let part = PublishPart::OneTimePreKey { pool, position };
-            let later_key = later.get(&key.id).filter(|other| other.tag != tag);
-            let overwritten_at = match later_key {
-                Some(other) => Some(other.time),
-                None if draft.known.contains(tag) => None,
-                None => draft.check_last_resort_id(kind, key.id, part)?,
-            };
-            if let Some(by) = overwritten_at {
-                draft.reply.superseded.push(Superseded { part, by });
-                continue;
-            }
-
-            let is_new = draft.known.admit_one_time(tag);
-            draft.reply.added += u32::from(is_new);
-            draft.reply.skipped += u32::from(!is_new);
-            if is_new || replaced.remove(&tag) {
-                new_ids.insert(key.id);
-                appended.push(PooledKey { id: key.id, tag, time });
-                change.appended.push(key.clone());
-                change.expires.extend(upload.expires.get(position));
-            }
+        if !is_superseded {
+            draft.admit_keys(pool, upload, &waiting, &replaced, &mut admitted)?;
         }
-
-        // Drop the waiting keys that are replaced, or whose ids now belong to new keys.
-        for offset in (0..waiting.len()).rev() {
-            let key = &waiting[offset];
-            if is_replaced(key) || (has_ids && new_ids.contains(&key.id)) {
-                waiting.swap_remove(offset);
-                change.dropped.push(offset);
-            }
+        draft.drop_keys(&mut waiting, &replaced, &admitted, &mut change);
+        for (position, key) in &admitted.keys {
+            change.appended.push(upload.one_time_prekeys[*position].clone());
+            change.expires.extend(key.expires);
         }
 
         let staying = u32::try_from(waiting.len()).unwrap_or(u32::MAX);
         self.check_room(staying, &change.appended)?;
         check::key_package_bytes(account, &mut draft.entry, upload, staying, &change.appended)?;
 
-        // `pooled` now has only the keys that have left the pool. The app may still hold such a key
-        // and send it again, so we keep these hashes until its next upload of one-time prekeys. If
-        // that upload repeats a key, `store` adds the key's hash to the list of recently sent keys,
-        // where it is still recognized.
-        let pooled = draft.hashes.pools.entry(kind).or_default();
-        if !uploaded.is_empty() {
-            pooled.clear();
+        // A waiting key that is sent again takes the later time. An earlier replacement could
+        // otherwise still drop it, and a retry of this publish would then add it again.
+        let mut has_changed = !change.dropped.is_empty() || !change.appended.is_empty();
+        for key in waiting.iter_mut().filter(|key| admitted.repeated.contains(&key.tag)) {
+            has_changed |= key.time < time;
+            key.time = key.time.max(time);
         }
-        pooled.extend(waiting.into_iter().chain(appended));
+
+        // Keys that leave at the front, as the expired ones do, may stay in the index.
+        waiting.extend(admitted.keys.into_iter().map(|(_, key)| key));
+        change.index = has_changed.then_some(PoolIndex(waiting));
         Ok(change)
     }
 
@@ -332,9 +367,15 @@ impl<S: StateRead> Machine<'_, S> {
     fn change_pool(
         &mut self,
         user: &UserId,
+        account: &Account,
         draft: &mut Draft,
         change: PoolChange,
     ) -> Result<(), ApplyFault> {
+        if let Some(index) = &change.index {
+            self.records.write(&PoolIndexKey(user, draft.entry.device, change.kind), index);
+        }
+        self.forget_keys(user, account, change.forgotten);
+
         let registration = draft.entry.registration;
         let cursor = draft.entry.pool_mut(change.kind);
         self.delete_chunks(user, registration, change.kind, change.expired);
@@ -348,34 +389,26 @@ impl<S: StateRead> Machine<'_, S> {
             }
         }
 
-        let history = draft.record.history_mut(change.kind, 0);
+        let history = draft.record.history_mut(change.kind);
         self.push_keys(user, &mut draft.entry, history, &change.appended, &change.expires)
     }
 
-    /// Writes the records of the draft and the account, and returns the reply.
-    fn store(&mut self, user: &UserId, mut account: Account, draft: Draft) -> Published {
-        let Draft { record, mut entry, mut hashes, known, reply, .. } = draft;
-
-        // Only the hashes of the most recently sent keys are kept. Treat the current signed and
-        // last-resort prekeys as if they had just been sent, so that their hashes are never
-        // evicted.
-        let current = reusable(&record.info).map(KeyTag::as_signed);
-        hashes.refresh(known.sent.into_iter().chain(current), self.bounds.published_keys);
+    /// Writes the records of the draft, and returns the reply. The caller writes the account.
+    fn store(&mut self, user: &UserId, account: &mut Account, draft: Draft) -> Published {
+        let Draft { record, mut entry, used, reply, .. } = draft;
+        self.remember_keys(user, account, &used);
 
         entry.last_active = self.wall.to_seconds();
         let pools = entry.pools.iter().map(|pool| pool_summary(&record, pool)).collect();
 
-        self.records.write(&PublishedKeysKey(user, entry.device), &hashes);
         self.records.write(&DeviceKey(user, entry.device), &record);
         account.set_device(entry);
-        self.records.write(&AccountRecordKey(user), &account);
         Published { pools, ..reply }
     }
 }
 
 impl Draft {
-    /// Makes `new` the signed prekey, unless a later publish had one. The last-resort KEM prekey
-    /// stays, because it is rotated separately. `now` is the leader's wall clock.
+    /// Makes `new` the signed prekey, unless a later publish had one. `now` is the leader's wall clock.
     fn rotate_signed_prekey(
         &mut self,
         new: &SignedPreKey,
@@ -390,17 +423,20 @@ impl Draft {
             self.reply.superseded.extend((!is_current).then_some(Superseded { part, by: latest }));
             return Ok(());
         }
-        if !self.known.admit_reusable(digest::prekey(&new.key.0)) {
+        if !digest::signed_prekey(new).all(|tag| self.used.admit_reusable(tag)) {
             return Err(Refusal::OneTimePreKeyReused { part });
         }
 
-        // Many backends send the current key with every refill, which must not reset its age.
         self.record.times.signed_prekey = self.time;
+        self.entry.note_signed_prekey(new);
+
+        // A KEM prekey with an id of its own is rotated separately, so it stays.
+        let separate = current.take().and_then(|old| old.kem).filter(|kem| kem.id.is_some());
+        *current = Some(SignedPreKey { kem: new.kem.clone().or(separate), ..new.clone() });
+
+        // Many backends send the current key with every refill, which must not reset its age.
         if !is_current {
-            let kem = current.take().and_then(|old| old.kem);
-            *current = Some(SignedPreKey { kem, ..new.clone() });
             self.record.signed_prekey_accepted = now;
-            self.entry.note_signed_prekey(new);
         }
         Ok(())
     }
@@ -411,13 +447,13 @@ impl Draft {
         let part = PublishPart::LastResort { pool };
         let is_current = self.record.info.has_last_resort(new);
 
-        let history = self.record.history_mut(new.kind, 0);
+        let history = self.record.history_mut(new.kind);
         let latest = history.last_resort_at;
         if self.time < latest {
             self.reply.superseded.extend((!is_current).then_some(Superseded { part, by: latest }));
             return Ok(false);
         }
-        if !self.known.admit_reusable(tag(new.kind, &new.prekey)) {
+        if !self.used.admit_reusable(tag(new.kind, &new.prekey)) {
             return Err(Refusal::OneTimePreKeyReused { part });
         }
         history.last_resort_at = self.time;
@@ -435,6 +471,82 @@ impl Draft {
         Ok(!is_current)
     }
 
+    /// Decides which one-time prekeys of `upload` enter their pool: the new ones, and those among
+    /// the `replaced` ones, which are known but have never been handed out.
+    fn admit_keys(
+        &mut self,
+        pool: usize,
+        upload: &PoolUpload,
+        waiting: &[PooledKey],
+        replaced: &BTreeSet<PreKeyTag>,
+        admitted: &mut Admitted,
+    ) -> Result<(), Refusal> {
+        let kind = upload.kind;
+        let time = self.time;
+        let later = waiting.iter().filter(|key| has_ids(kind) && key.time > time);
+        let later: BTreeMap<_, _> = later.map(|key| (key.id, key)).collect();
+
+        for (position, key) in upload.one_time_prekeys.iter().enumerate() {
+            let tag = tag(kind, key);
+
+            // Leave out a key whose private half the app has since overwritten.
+            let part = PublishPart::OneTimePreKey { pool, position };
+            let overwritten_at = match later.get(&key.id).filter(|other| other.tag != tag) {
+                Some(other) => Some(other.time),
+                None if self.used.contains(tag) && !replaced.contains(&tag) => None,
+                None => self.check_last_resort_id(kind, key.id, part)?,
+            };
+            if let Some(by) = overwritten_at {
+                self.reply.superseded.push(Superseded { part, by });
+                continue;
+            }
+
+            let is_new = self.used.admit_one_time(tag);
+            self.reply.added += u32::from(is_new);
+            self.reply.skipped += u32::from(!is_new);
+
+            let is_put_back = !is_new && replaced.contains(&tag) && admitted.put_back.insert(tag);
+            if is_new || is_put_back {
+                let expires = upload.expires.get(position).copied();
+                admitted.keys.push((position, PooledKey { id: key.id, tag, time, expires }));
+                admitted.ids.insert(key.id);
+            } else {
+                admitted.repeated.insert(tag);
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes those keys out of `waiting` that are `replaced`, or whose ids now belong to `admitted`
+    /// keys, and notes them in `change`.
+    fn drop_keys(
+        &mut self,
+        waiting: &mut Vec<PooledKey>,
+        replaced: &BTreeSet<PreKeyTag>,
+        admitted: &Admitted,
+        change: &mut PoolChange,
+    ) {
+        let history = self.record.history_mut(change.kind);
+        for offset in (0..waiting.len()).rev() {
+            let key = waiting[offset];
+            let is_overwritten = has_ids(change.kind) && admitted.ids.contains(&key.id);
+            if !replaced.contains(&key.tag) && !is_overwritten {
+                continue;
+            }
+
+            waiting.swap_remove(offset);
+            change.dropped.push(offset);
+            if !admitted.put_back.contains(&key.tag) {
+                change.forgotten.push(key.tag);
+            }
+
+            // We forget the key, so only its time can keep a retry of its publish from adding it
+            // again. The time stops at our own, so that a retry of this publish is not superseded.
+            let after_key = key.time.next().min(self.time);
+            history.replaced_at = history.replaced_at.max(after_key);
+        }
+    }
+
     /// Refuses a new one-time prekey whose `id` is that of the last-resort prekey of its `kind`. If
     /// the last-resort prekey is the later of the two, returns its time instead.
     fn check_last_resort_id(
@@ -443,8 +555,9 @@ impl Draft {
         id: OneTimePreKeyId,
         part: PublishPart,
     ) -> Result<Option<TimestampMs>, Refusal> {
-        let current = self.record.info.signed_prekey.as_ref().and_then(SignedPreKey::last_resort);
-        let has_id = current.is_some_and(|(current, _)| current == id);
+        let current =
+            self.record.info.signed_prekey.as_ref().and_then(|signed| signed.kem.as_ref());
+        let has_id = current.is_some_and(|current| current.id == Some(id));
         if !kind.has_last_resort_in_signed_prekey() || !has_id {
             return Ok(None);
         }
@@ -468,7 +581,7 @@ impl Draft {
     /// Returns whether the one-time prekeys of `upload` are superseded, because a later publish has
     /// replaced their pool. Otherwise, if `upload` replaces the pool, notes its time.
     fn order_upload(&mut self, pool: usize, upload: &PoolUpload) -> bool {
-        let history = self.record.history_mut(upload.kind, 0);
+        let history = self.record.history_mut(upload.kind);
         let is_superseded = self.time < history.replaced_at;
         let changes_pool = upload.replace || !upload.one_time_prekeys.is_empty();
 
@@ -480,6 +593,12 @@ impl Draft {
         }
         is_superseded
     }
+}
+
+/// KeyPackages are exempt from the rules on ids, because MLS libraries find a private key by the
+/// hash of its KeyPackage.
+fn has_ids(kind: PreKeyKind) -> bool {
+    !kind.is_key_package()
 }
 
 /// Returns whether `command` begins a new installation, because its device is not registered or

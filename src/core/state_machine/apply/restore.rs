@@ -5,13 +5,10 @@
 //! After the backup was taken, the old cluster may have handed out any key that was in a pool or
 //! was uploaded later. The new cluster must never hand out any of these again:
 //!
-//! - Pools start empty, while the used prekey ids and the hashes of used keys are restored.
-//!   Normally an id may be reused while we have the hashes of all keys that had it. A restored id
-//!   may never be reused: after the backup, the old cluster may have accepted another key under
-//!   that id, and we lack that key's hash.
-//! - A write in Oncekey's native protocol names the epoch that its keys were made for, and is
-//!   refused in any other. So a late retry of a write to the old cluster cannot add keys. A publish
-//!   of libsignal or MLS keys is refused if its time is before the restore (ADR 13).
+//! - Pools start empty, while the hashes of used keys are restored. These include the keys that were
+//!   waiting at the time of the backup.
+//! - A write is refused if its time is before the restore, or if it names another epoch. So a late
+//!   retry of a publish to the old cluster cannot add keys (ADR 13).
 //! - Registration ids continue far above those in the backup, and at least at the time of the
 //!   restore in seconds. So they repeat neither those of the old cluster nor those of another
 //!   restore of the same backup.
@@ -20,8 +17,9 @@
 //! The shard refuses clients until the restore is complete. Every step is idempotent, and a restore
 //! that is resumed keeps its first epoch.
 //!
-//! Users who were erased after the backup are loaded and then erased again, so that their keys stay
-//! refused. A duplicate of their records may arrive later still, and is ignored.
+//! Users who were erased after the backup are loaded and then erased again, so that their identity
+//! keys stay refused. A duplicate of their records may arrive later still, and is ignored, or is
+//! swept after the restore.
 //!
 //! A restore does not block the steps of a split, in which the source shard *releases* users (stops
 //! serving them) and the target shard then *adopts* them. A split pauses once the nodes hear of a
@@ -42,13 +40,11 @@ use crate::{
     record::{
         account::{Account, AccountRecordKey, DeviceListKey},
         backup::{self, BackupRecord},
-        device::{Device, DeviceKey},
+        device::DeviceKey,
         erased::ErasedKey,
         former::FormerDevicesKey,
         pool::Cursor,
-        published::PublishedKeysKey,
         scan::hash_in,
-        used_keys::UsedKeysKey,
     },
     state::StateRead,
 };
@@ -64,7 +60,8 @@ impl<S: StateRead> Machine<'_, S> {
             return Err(Refusal::BeingRestored);
         }
 
-        match (command.epoch(), origin.epoch()) {
+        let Command::PublishKeys(publish) = command else { return Ok(()) };
+        match (publish.epoch, origin.epoch()) {
             (Some(given), current) if given != current => {
                 Err(Refusal::EpochMismatch { given, current })
             }
@@ -179,7 +176,7 @@ impl<S: StateRead> Machine<'_, S> {
         let parsed = parsed.ok_or_else(malformed)?;
 
         // From here on the command is accepted.
-        for record in parsed {
+        for (raw, record) in records.iter().zip(parsed) {
             // A late duplicate must not bring back a user whom this restore has erased.
             if let Some(user) = record.user()
                 && self.is_erased_again(user)?
@@ -211,23 +208,10 @@ impl<S: StateRead> Machine<'_, S> {
                 }
 
                 BackupRecord::Device(user, device, record) => {
-                    // The keys of the last upload are not restored, so repeating that upload must
-                    // not succeed as a retry. Clearing `first_key` records that we may lack the
-                    // hashes of keys with the used ids, so these ids are never accepted again.
-                    let mut record = Device { upload: None, ..record };
-                    record.histories.iter_mut().for_each(|history| history.ids.first_key = None);
                     self.records.write(&DeviceKey(&user, device), &record);
                 }
-
-                BackupRecord::UsedKeys(user, number, hashes) => {
-                    self.records.write(&UsedKeysKey(&user, number), &hashes);
-                }
-                BackupRecord::PublishedKeys(user, device, hashes) => {
-                    self.records.write(&PublishedKeysKey(&user, device), &hashes);
-                }
-
-                BackupRecord::FormerDevices(user, mut former) => {
-                    former.forget_keys();
+                BackupRecord::Verbatim => self.write_foreign(&raw.key, &raw.value),
+                BackupRecord::FormerDevices(user, former) => {
                     self.records.write(&FormerDevicesKey(&user), &former);
                 }
 

@@ -22,18 +22,13 @@
 //!   that is about to make the reset, even if that device is listed too. The removal needs no
 //!   token, because an attacker who has taken over the user's login may have logged out all of the
 //!   user's own devices.
-//!
-//! Two commands carry no credentials: an upload of prekeys in Oncekey's native protocol, and a
-//! write of the access key. Each instead names the registration whose authentication key the server
-//! has used to verify the request. That is enough, because the authentication key of a registration
-//! never changes. If the user has a device list, only a listed device may put the access key.
 
-use oncekey_types::{DeviceId, Seq, UserId, limits::SEQ_JUMP_MAX};
+use oncekey_types::{DeviceId, UserId};
 
-use super::{CommandError, Machine, check};
+use super::{CommandError, Machine};
 use crate::{
     ApplyFault,
-    command::{Credentials, ListedDevice, PublishKeys, RemoveDevice, RemoveKeys, Token},
+    command::{Credentials, ListedDevice, PublishKeys, PutAccessKey, RemoveDevice, Token},
     outcome::Refusal,
     record::{
         account::{Account, Authentication, DeviceEntry},
@@ -43,15 +38,15 @@ use crate::{
 };
 
 impl<S: StateRead> Machine<'_, S> {
-    /// Refuses a registration that its credentials do not allow. If a device registers again,
-    /// `follows` is its current record. For a first registration, `follows` is `None`.
+    /// Refuses a registration that its credentials do not allow. If a registered device begins a
+    /// new installation, `stored` is its current record.
     pub(super) fn may_register(
         &mut self,
         user: &UserId,
         by: &Credentials,
         new: &ListedDevice,
         account: &Account,
-        follows: Option<&Device>,
+        stored: Option<&Device>,
     ) -> Result<(), CommandError> {
         let new_key = &new.authentication_key;
         let may_switch = by.token == Token::AccountKeyReset && account.devices.is_empty();
@@ -64,7 +59,7 @@ impl<S: StateRead> Machine<'_, S> {
         }
 
         // A new device signs with its new key, and a registered device with its current key.
-        let expected_key = follows.map_or(new_key, |device| &device.authentication_key);
+        let expected_key = stored.map_or(new_key, |device| &device.authentication_key);
         let signed_with = by.signer.as_ref().map_or(&[][..], |signer| &signer.key.0);
         if signed_with != expected_key.0 {
             return Err(Refusal::SignerMismatch.into());
@@ -74,7 +69,7 @@ impl<S: StateRead> Machine<'_, S> {
         // their signatures. If one registration could change both keys, an attacker's device could
         // switch to the copied pair without holding either private key. If the device list still
         // has that pair, the attacker's device would then count as listed.
-        let changes_both_keys = follows.is_some_and(|old| {
+        let changes_both_keys = stored.is_some_and(|old| {
             old.authentication_key != *new_key && old.info.identity_key != new.identity_key
         });
         if changes_both_keys {
@@ -109,10 +104,6 @@ impl<S: StateRead> Machine<'_, S> {
             if signed.by.token != Token::Operator && !is_signed_by_device {
                 return Err(Refusal::SignerMismatch);
             }
-
-            if stored.is_native {
-                return Err(Refusal::OtherProtocol);
-            }
         }
         Ok(())
     }
@@ -141,27 +132,53 @@ impl<S: StateRead> Machine<'_, S> {
         Ok(())
     }
 
-    /// Refuses to remove the device with this `entry`, unless the command's credentials allow it.
-    /// An operator may remove any device, and a device may remove itself. Only a device in charge
-    /// may remove another one.
+    /// Refuses the removal of the `stored` device, or of none, unless its credentials allow it. An
+    /// operator may remove any device, and a device may remove itself.
     pub(super) fn may_remove(
         &mut self,
         command: &RemoveDevice,
         account: &Account,
-        entry: &DeviceEntry,
+        stored: Option<&Device>,
     ) -> Result<(), CommandError> {
-        let RemoveDevice { user, by, .. } = command;
+        let RemoveDevice { ref user, device, ref by, .. } = *command;
         if by.token == Token::Operator {
             return Ok(());
         }
 
-        let signer = self.signer(user, by)?.ok_or(Refusal::SignerMismatch)?;
-        if signer.device == entry.device {
+        if let Some(signer) = &by.signer {
+            if signer.device != device {
+                return self.may_remove_another(command, account);
+            }
+            if stored.is_some_and(|stored| stored.authentication_key != signer.key) {
+                return Err(Refusal::SignerMismatch.into());
+            }
             return Ok(());
         }
 
+        check_authentication(account, Authentication::Tokens)?;
+        let is_allowed = match by.token {
+            Token::Missing => false,
+            Token::User | Token::AccountKeyReset | Token::Operator | Token::Backend => true,
+            Token::Device(own) if own == device => true,
+            Token::Device(own) => self.oldest_device(user, account)? == Some(own),
+        };
+
+        if is_allowed { Ok(()) } else { Err(Refusal::RemovalNotAllowed.into()) }
+    }
+
+    /// Refuses a removal that another device has signed, unless that device is in charge.
+    fn may_remove_another(
+        &mut self,
+        command: &RemoveDevice,
+        account: &Account,
+    ) -> Result<(), CommandError> {
+        let RemoveDevice { ref user, device, ref by, .. } = *command;
+        self.signer(user, by)?.ok_or(Refusal::SignerMismatch)?;
+
         let is_removable = match account.list {
-            Some(_) => !entry.is_listed || account.is_resetting_account_key(entry),
+            Some(_) => account
+                .entry(device)
+                .is_none_or(|entry| !entry.is_listed || account.is_resetting_account_key(entry)),
             // Without a list, the oldest device may remove any other if it has a token. That gives
             // it no new power: with a token it could also sign a first list that omits the other
             // device, and then remove that device as unlisted.
@@ -174,43 +191,6 @@ impl<S: StateRead> Machine<'_, S> {
             return Err(Refusal::RemovalNotAllowed.into());
         }
         Ok(())
-    }
-
-    /// Refuses the removal of the `stored` device, or of none, unless its credentials allow it.
-    pub(super) fn may_remove_keys(
-        &mut self,
-        command: &RemoveKeys,
-        account: &Account,
-        stored: Option<&Device>,
-    ) -> Result<(), CommandError> {
-        let RemoveKeys { ref user, device, ref by, .. } = *command;
-
-        // A signature lets a device remove only itself.
-        if let Some(signer) = &by.signer {
-            if signer.device != device {
-                return Err(Refusal::RemovalNotAllowed.into());
-            }
-            return match stored {
-                Some(stored) if stored.authentication_key != signer.key => {
-                    Err(Refusal::SignerMismatch.into())
-                }
-                Some(stored) if stored.is_native => Err(Refusal::OtherProtocol.into()),
-                Some(_) | None => Ok(()),
-            };
-        }
-
-        if by.token != Token::Operator {
-            check_authentication(account, Authentication::Tokens)?;
-        }
-
-        let is_allowed = match by.token {
-            Token::Missing => false,
-            Token::User | Token::AccountKeyReset | Token::Operator | Token::Backend => true,
-            Token::Device(own) if own == device => true,
-            Token::Device(own) => self.oldest_device(user, account)? == Some(own),
-        };
-
-        if is_allowed { Ok(()) } else { Err(Refusal::RemovalNotAllowed.into()) }
     }
 
     /// The device that has signed the request, if it is still registered with that key.
@@ -274,11 +254,17 @@ pub(super) fn check_authentication(
     }
 }
 
-/// Refuses a sequence number that is not above the device's last one, or is too far above it.
-pub(super) fn check_seq(device: &Device, given: Seq) -> Result<(), Refusal> {
-    let last = device.last_tag.seq;
-    if given <= last {
-        return Err(Refusal::StaleSeq { given, last });
+/// Refuses an access key unless it comes from the `stored` device, in the way that the device
+/// authenticates.
+pub(super) fn may_put_access_key(
+    command: &PutAccessKey,
+    account: &Account,
+    stored: &Device,
+) -> Result<(), Refusal> {
+    match &command.by.signer {
+        _ if command.by.token == Token::Operator => Ok(()),
+        Some(signer) if signer.key == stored.authentication_key => Ok(()),
+        Some(_) => Err(Refusal::SignerMismatch),
+        None => check_authentication(account, Authentication::Tokens),
     }
-    check::jump(given.0, last.0, SEQ_JUMP_MAX)
 }

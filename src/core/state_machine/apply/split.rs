@@ -82,7 +82,7 @@ impl<S: StateRead> Machine<'_, S> {
         // does serve. So the items for these queues are kept in a `PendingIngest` until the
         // adoption.
         for RawRecord { key, value } in &command.records {
-            self.records.write_raw(key, value);
+            self.write_foreign(key, value);
         }
         let Ingest { records, retries, queued_for_tlog, .. } = command;
         let expiring =

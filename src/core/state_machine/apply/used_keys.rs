@@ -1,219 +1,152 @@
-//! Keeps a device that uses Oncekey's native protocol from uploading a public key a second time, so
-//! that a used key cannot return to a pool.
+//! Keeps a key that was handed out from ever returning to a pool of its user (ADR 19).
 //!
-//! We store a *tag*, which is a short hash, of each of a user's most recent keys. The tags are kept
-//! in numbered records of a fixed size, the *chunks*. A key whose tag has been dropped is refused
-//! by its id (`used_ids`), and a key from before a restore by its epoch (`restore`). The tags of a
-//! libsignal or MLS device are added here only when that device is removed (`known_keys`).
+//! Each key has a *tag*, which is a short hash. A publish looks up the tags of the keys that it
+//! brings, and skips the known ones. So its cost does not depend on the age of the account, and its
+//! caller need not remember what it has sent.
+//!
+//! A tag is stored when its key enters a pool, and not when the key is handed out. That spares
+//! fetches a write, keeps one key out of two pools, and lets a backup count the waiting keys as
+//! handed out. A tag is deleted only if its key is dropped from the pool before anybody got it.
+//! Otherwise a device could fill the disks by replacing its pool again and again.
 
-use std::collections::BTreeSet;
+use ahash::HashMap;
+use oncekey_types::{PreKeyKind, UserId, key::OneTimePreKey};
 
-use oncekey_types::{
-    OneTimePreKeyId, PreKeyKind, UserId,
-    key::{OneTimePreKey, SignedPreKey},
-};
-
-use super::{CommandError, Machine};
+use super::Machine;
 use crate::{
     ApplyFault,
-    command::DeviceInfo,
-    digest::{self, KeyTag},
-    outcome::{PreKeyRef, Refusal},
+    command::{PublishKeys, Sweep},
+    digest::{self, PreKeyTag},
+    outcome::{Malformed, Outcome, Refusal},
     record::{
+        Kind,
         account::Account,
-        used_ids::UsedIds,
-        used_keys::{CHUNKS_MAX, UsedKeysKey},
+        scan::hash_in,
+        used_keys::{Role, Unswept, UnsweptKey, UsedKeyKey},
     },
     state::StateRead,
 };
 
-/// A public key in an upload or a registration.
-pub(super) struct NewKey {
-    item: PreKeyRef,
-    /// None for a signed prekey, whose id is of another type.
-    id: Option<OneTimePreKeyId>,
-    tag: KeyTag,
+/// Which keys of one publish are used, and in which role.
+pub(super) struct UsedKeys {
+    roles: HashMap<PreKeyTag, Role>,
+    /// The keys that the publish adds, in its order.
+    added: Vec<(PreKeyTag, Role)>,
 }
 
-impl NewKey {
-    /// A one-time prekey.
-    pub(super) fn of(kind: PreKeyKind, (item, key): (PreKeyRef, &OneTimePreKey)) -> Self {
-        Self { item, id: Some(key.id), tag: tag(kind, key) }
+impl UsedKeys {
+    pub(super) fn contains(&self, tag: PreKeyTag) -> bool {
+        self.roles.contains_key(&tag)
     }
 
-    /// A signed prekey and its KEM prekey.
-    pub(super) fn of_signed(signed: &SignedPreKey) -> impl Iterator<Item = Self> {
-        let kem = signed.last_resort().map(|(id, key)| (PreKeyRef::KemPreKey, Some(id), key));
-        let both = [(PreKeyRef::SignedPreKey, None, &signed.key)].into_iter().chain(kem);
-        both.map(|(item, id, key)| Self { item, id, tag: digest::prekey(&key.0) })
+    /// Treats a key as new, because the publish drops it from the pool in which it waits.
+    pub(super) fn release(&mut self, tag: PreKeyTag) {
+        self.roles.remove(&tag);
     }
 
-    /// Whether this key is the signed prekey or a last-resort prekey in `info`.
-    pub(super) fn is_reusable_in(&self, info: &DeviceInfo) -> bool {
-        reusable(info).any(|tag| tag == self.tag)
+    /// Notes a one-time prekey, and returns whether it is new.
+    pub(super) fn admit_one_time(&mut self, tag: PreKeyTag) -> bool {
+        self.admit(tag, Role::OneTime).is_none()
     }
 
-    fn is_signed(&self) -> bool {
-        matches!(self.item, PreKeyRef::SignedPreKey | PreKeyRef::KemPreKey)
+    /// Notes a signed or last-resort prekey, and returns whether it may be one. It may not if it
+    /// was published as a one-time prekey, which a sender may already have got.
+    pub(super) fn admit_reusable(&mut self, tag: PreKeyTag) -> bool {
+        self.admit(tag, Role::Reusable) != Some(Role::OneTime)
+    }
+
+    /// Gives a new key this `role`. If the key is not new, returns the role that it has.
+    fn admit(&mut self, tag: PreKeyTag, role: Role) -> Option<Role> {
+        let known = self.roles.get(&tag).copied();
+        if known.is_none() {
+            self.roles.insert(tag, role);
+            self.added.push((tag, role));
+        }
+        known
     }
 }
 
 impl<S: StateRead> Machine<'_, S> {
-    /// Refuses public keys that a device of the user has uploaded before, under whatever id. That
-    /// includes the keys of an erased account with the same user name.
-    ///
-    /// `current` has the device's current signed and last-resort prekeys. It is `None` if the write
-    /// is a registration, which relaxes one rule: a registration may repeat an earlier signed
-    /// prekey, since such a key is meant to be used many times. An upload that rotates the signed
-    /// prekey may not go back to an earlier one.
-    pub(super) fn check_unused(
-        &mut self,
-        user: &UserId,
-        account: &Account,
-        current: Option<&DeviceInfo>,
-        keys: &[NewKey],
-    ) -> Result<(), CommandError> {
-        if keys.is_empty() {
-            return Ok(());
-        }
-
-        // List the tags to look for, each with the position of its key. A key may have been
-        // uploaded in either role, as a one-time prekey or as a signed one.
-        let mut sought = Vec::with_capacity(2 * keys.len());
-        for (position, key) in keys.iter().enumerate() {
-            sought.push((key.tag, position));
-            if current.is_some() || !key.is_signed() {
-                sought.push((key.tag.as_signed(), position));
-            }
-        }
-        sought.sort_unstable();
-
-        // Collect the positions of reused keys, starting with those that occur twice in this write.
-        let repeated = sought.windows(2).filter(|pair| pair[0].0 == pair[1].0);
-        let mut found: Vec<_> = repeated.map(|pair| pair[1].1).collect();
-        let find = |tag: KeyTag| {
-            let first = sought.partition_point(|(other, _)| *other < tag);
-            sought.get(first).filter(|(other, _)| *other == tag).map(|(_, position)| *position)
-        };
-
-        // The device's current signed and last-resort prekeys are compared directly, because their
-        // stored tags may have been dropped.
-        found.extend(current.into_iter().flat_map(reusable).filter_map(find));
-        found.extend(self.used_keys(user, account)?.into_iter().filter_map(find));
-
-        // The keys of an erased account are refused in any role, even in a registration.
-        let both_roles = keys.iter().flat_map(|key| [key.tag, key.tag.as_signed()]);
-        let erased = self.erased_among(user, both_roles)?;
-        found.extend(erased.into_iter().filter_map(|tag| find(tag).or(find(tag.as_signed()))));
-
-        found.sort_unstable();
-        found.dedup();
-        let Some(&first) = found.first() else { return Ok(()) };
-        let ids = found.iter().filter_map(|position| keys[*position].id).collect();
-        Err(Refusal::KeysReused { item: keys[first].item, ids }.into())
-    }
-
-    /// Returns the tags of the user's most recent keys.
+    /// Looks up the keys of `command`.
     pub(super) fn used_keys(
         &mut self,
+        command: &PublishKeys,
+        account: &Account,
+    ) -> Result<UsedKeys, ApplyFault> {
+        let signed = command.signed_prekey.iter().flat_map(digest::signed_prekey);
+        let pools = command.pools.iter();
+        let pooled = pools.flat_map(|pool| pool.prekeys().map(|key| tag(pool.kind, key)));
+
+        let owner = account.tag(&command.user);
+        let mut roles = HashMap::default();
+        for tag in signed.chain(pooled) {
+            let role = self.records.read(&UsedKeyKey(owner, tag))?;
+            roles.extend(role.map(|role| (tag, role)));
+        }
+        Ok(UsedKeys { roles, added: Vec::new() })
+    }
+
+    /// Stores the keys that a publish has added.
+    pub(super) fn remember_keys(&mut self, user: &UserId, account: &Account, keys: &UsedKeys) {
+        let owner = account.tag(user);
+        for (tag, role) in &keys.added {
+            self.records.write(&UsedKeyKey(owner, *tag), role);
+        }
+    }
+
+    /// Forgets keys that leave their pool without having been handed out.
+    pub(super) fn forget_keys(
+        &mut self,
         user: &UserId,
         account: &Account,
-    ) -> Result<Vec<KeyTag>, ApplyFault> {
-        let mut tags = Vec::new();
-        for number in self.first_chunk(account)..=account.keys_uploaded / self.bounds.used_keys {
-            tags.extend(self.records.read(&UsedKeysKey(user, number))?.unwrap_or_default().0);
+        tags: impl IntoIterator<Item = PreKeyTag>,
+    ) {
+        let owner = account.tag(user);
+        for tag in tags {
+            self.records.delete(&UsedKeyKey(owner, tag));
         }
-        Ok(tags)
     }
 
-    /// Returns the `tags` of those keys that an erased account with this user name had uploaded.
-    pub(super) fn erased_among(
-        &mut self,
-        user: &UserId,
-        tags: impl Iterator<Item = KeyTag>,
-    ) -> Result<Vec<KeyTag>, ApplyFault> {
-        let Some(erased) = self.erased(user)? else { return Ok(Vec::new()) };
-        let erased: BTreeSet<_> = erased.prekeys.iter().collect();
-        Ok(tags.filter(|tag| erased.contains(&digest::erased_key(user, *tag))).collect())
+    /// Leaves the used keys and chunks of an erased `account` to the next [sweep](crate::sweep).
+    pub(super) fn mark_for_sweep(&mut self, user: &UserId, account: &Account) {
+        let mark =
+            Unswept { user: digest::user(user), last_registration: account.last_registration() };
+        self.records.write(&UnsweptKey(account.tag(user)), &mark);
+        self.meta.sweeps.marked += 1;
     }
 
-    /// Deletes the tags of the user's keys, and returns them, oldest first.
-    pub(super) fn take_used_keys(
-        &mut self,
-        user: &UserId,
-        account: &Account,
-    ) -> Result<Vec<KeyTag>, ApplyFault> {
-        // The oldest stored chunk can be one before `first_chunk`, because it is deleted only when
-        // the chunk that replaces it gets its first key.
-        let end = account.keys_uploaded.div_ceil(self.bounds.used_keys);
-        let mut tags = Vec::new();
-        for number in end.saturating_sub(CHUNKS_MAX)..end {
-            tags.extend(self.records.read(&UsedKeysKey(user, number))?.unwrap_or_default().0);
-            self.records.delete(&UsedKeysKey(user, number));
+    /// Writes a record from a backup or from another shard, which must have been checked.
+    pub(super) fn write_foreign(&mut self, key: &[u8], value: &[u8]) {
+        self.records.write_raw(key, value);
+        if Kind::of(key) == Some(Kind::Unswept) {
+            self.meta.sweeps.marked += 1;
         }
-        Ok(tags)
     }
 
-    /// Whether [`check_unused`](Self::check_unused) recognizes every key that had one of these
-    /// `ids`.
-    pub(super) fn has_hashes_of(&self, account: &Account, ids: &UsedIds) -> bool {
-        let chunk = ids.first_key.map(|first| first / self.bounds.used_keys);
-        chunk.is_some_and(|chunk| chunk >= self.first_chunk(account))
-    }
-
-    /// Returns the number of the oldest chunk of tags that lookups read.
-    fn first_chunk(&self, account: &Account) -> u64 {
-        (account.keys_uploaded / self.bounds.used_keys).saturating_sub(CHUNKS_MAX - 1)
-    }
-
-    /// Remembers accepted keys. The account is left for the caller to write.
-    pub(super) fn remember_keys(
-        &mut self,
-        user: &UserId,
-        account: &mut Account,
-        keys: &[NewKey],
-    ) -> Result<(), ApplyFault> {
-        let tag = |key: &NewKey| if key.is_signed() { key.tag.as_signed() } else { key.tag };
-        self.remember_tags(user, account, &keys.iter().map(tag).collect::<Vec<_>>())
-    }
-
-    /// Appends `tags` to the user's stored tags. When a new chunk begins, the oldest chunk is
-    /// deleted if there would be too many. The caller must write the account.
-    pub(super) fn remember_tags(
-        &mut self,
-        user: &UserId,
-        account: &mut Account,
-        mut tags: &[KeyTag],
-    ) -> Result<(), ApplyFault> {
-        while !tags.is_empty() {
-            let number = account.keys_uploaded / self.bounds.used_keys;
-            let filled = account.keys_uploaded % self.bounds.used_keys;
-            if filled == 0 && number >= CHUNKS_MAX {
-                self.records.delete(&UsedKeysKey(user, number - CHUNKS_MAX));
-            }
-
-            let mut chunk = self.records.read(&UsedKeysKey(user, number))?.unwrap_or_default();
-            let room = usize::try_from(self.bounds.used_keys - filled).unwrap_or(usize::MAX);
-            let (added, later) = tags.split_at(room.min(tags.len()));
-            chunk.0.extend(added);
-            self.records.write(&UsedKeysKey(user, number), &chunk);
-
-            account.keys_uploaded += added.len() as u64;
-            tags = later;
+    /// Deletes used keys and chunks of erased accounts, and the marks of those that have none left.
+    pub(super) fn sweep(&mut self, command: &Sweep) -> Result<Outcome, Refusal> {
+        let is_swept = |key: &[u8]| {
+            matches!(Kind::of(key), Some(Kind::UsedKey | Kind::PreKeyChunk | Kind::Unswept))
+        };
+        if !command.keys.iter().all(|key| is_swept(&key.0)) {
+            return Err(Refusal::Malformed { what: Malformed::Records });
         }
-        Ok(())
+
+        // The records of released users must not change. Their next shard will sweep them.
+        let owned = self.meta.ownership.owned;
+        let is_owned = |key: &[u8]| hash_in(key).is_some_and(|user| owned.contains(user));
+        for key in command.keys.iter().filter(|key| is_owned(&key.0)) {
+            self.records.delete_raw(key.0.clone());
+        }
+
+        let sweeps = &mut self.meta.sweeps;
+        sweeps.swept = sweeps.swept.max(command.completes);
+        Ok(Outcome::Swept)
     }
 }
 
-/// Returns the tags of a device's reusable keys: its signed prekey and its last-resort prekeys.
-pub(super) fn reusable(info: &DeviceInfo) -> impl Iterator<Item = KeyTag> {
-    let signed = info.signed_prekey.iter().flat_map(NewKey::of_signed).map(|key| key.tag);
-    let last_resort = info.last_resort.iter().map(|key| tag(key.kind, &key.prekey));
-    signed.chain(last_resort)
-}
-
-/// Returns the tag by which a prekey is recognized when it is uploaded again.
-pub(super) fn tag(kind: PreKeyKind, key: &OneTimePreKey) -> KeyTag {
+/// Returns the tag by which a prekey is recognized when it is published again.
+pub(super) fn tag(kind: PreKeyKind, key: &OneTimePreKey) -> PreKeyTag {
     match kind {
         PreKeyKind::KeyPackage(_) => digest::prekey(init_key(&key.key.0)),
         PreKeyKind::X25519 | PreKeyKind::MlKem1024 => digest::prekey(&key.key.0),

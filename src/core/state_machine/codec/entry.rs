@@ -117,7 +117,7 @@ mod tests {
     use oncekey_types::{BackupId, DeviceId, Epoch, UserId};
 
     use super::*;
-    use crate::command::{BucketPolicy, RawRecord, Register, Restore, RestoreStep};
+    use crate::command::{BucketPolicy, PublishKeys, RawRecord, Restore, RestoreStep};
 
     /// With the longest head that an entry can have.
     fn encode(commands: Commands) -> (Batch, Vec<u8>) {
@@ -172,8 +172,8 @@ mod tests {
 
     #[test]
     fn a_truncated_or_extended_batch_is_refused() {
-        let register = Register::sample(UserId::new("bob").unwrap(), DeviceId(1), 1..3);
-        let (_, bytes) = encode(Commands::new(vec![Command::Register(register.into())]).unwrap());
+        let publish = PublishKeys::sample(UserId::new("bob").unwrap(), DeviceId(1), 1..3);
+        let (_, bytes) = encode(Commands::new(vec![publish.into()]).unwrap());
         for len in 0..bytes.len() {
             assert!(decode(&bytes[..len]).is_err(), "{len} bytes");
         }

@@ -14,7 +14,9 @@ use oncekey_types::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{BincodeValue, Key, KeyWriter, Kind, callers::CallerBuckets, pool::Cursor};
+use super::{
+    BincodeValue, Key, KeyWriter, Kind, callers::CallerBuckets, pool::Cursor, used_keys::AccountTag,
+};
 use crate::{command::DeviceList, outcome::AccountKeyReset};
 
 /// The storage key of a user's account.
@@ -28,9 +30,9 @@ pub(crate) struct Account {
     pub(crate) authentication: Option<Authentication>,
     /// Id of the next registration; `None` when all ids are used up.
     pub(crate) next_registration: Option<RegistrationId>,
-    /// How many prekey hashes have ever been stored for this user (see `used_keys`), including
-    /// those that were dropped since.
-    pub(crate) keys_uploaded: u64,
+    /// Id of the first registration, which tells this account from those of the name's other
+    /// owners.
+    pub(crate) first_registration: RegistrationId,
     /// The sequence number of the user's device list. `None` if the user has no list, and so no
     /// account key.
     pub(crate) list: Option<Seq>,
@@ -126,14 +128,23 @@ impl DeviceEntry {
 }
 
 impl Account {
+    /// The tag under which the used keys of this account of `user` are stored.
+    pub(crate) fn tag(&self, user: &UserId) -> AccountTag {
+        AccountTag::of(user, self.first_registration)
+    }
+
     /// Returns the lowest registration id among the user's devices, or the last id that was
     /// assigned if there are none. After an erasure, somebody else can register under the same
     /// name, and gets higher ids. So this id distinguishes the current user from earlier and later
     /// users of the name.
     pub(crate) fn oldest_registration(&self) -> RegistrationId {
-        let last = self.next_registration.map_or(u32::MAX, |next| next.0).saturating_sub(1);
         let oldest = self.devices.iter().map(|entry| entry.registration).min();
-        oldest.unwrap_or(RegistrationId(last))
+        oldest.unwrap_or(self.last_registration())
+    }
+
+    /// Returns the last registration id that was assigned.
+    pub(crate) fn last_registration(&self) -> RegistrationId {
+        RegistrationId(self.next_registration.map_or(u32::MAX, |next| next.0).saturating_sub(1))
     }
 
     /// Whether the user has a device or a device list. Otherwise a read reports the user as
@@ -164,11 +175,6 @@ impl Account {
         self.account_key_reset.is_some_and(|reset| reset.registration == entry.registration)
     }
 
-    /// Whether any device of the user ever had this registration.
-    pub(crate) fn had(&self, registration: RegistrationId) -> bool {
-        registration.0 > 0 && self.next_registration.is_none_or(|next| registration < next)
-    }
-
     /// Inserts a device or replaces its entry.
     pub(crate) fn set_device(&mut self, entry: DeviceEntry) {
         match self.position(entry.device) {
@@ -184,7 +190,7 @@ impl Default for Account {
             devices: Vec::new(),
             authentication: None,
             next_registration: Some(RegistrationId(1)),
-            keys_uploaded: 0,
+            first_registration: RegistrationId(1),
             list: None,
             resets: 0,
             tlog_number: None,

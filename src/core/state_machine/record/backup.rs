@@ -1,5 +1,5 @@
 //! The records in a backup: meta, accounts, device lists, devices, hashes of used keys, former
-//! devices and erased users.
+//! devices, erased users, and the marks of accounts that are still to be swept.
 //!
 //! One-time prekeys and idempotency records are left out. The old cluster may have handed out any
 //! of these keys after the backup was taken, so a restored cluster must not serve them.
@@ -9,8 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     CorruptRecord, KeyReader, Kind, Value, account::Account, callers::CallerBuckets,
-    device::Device, erased::Erased, former::FormerDevices, meta::Meta, published::PublishedKeys,
-    used_keys::UsedKeys,
+    device::Device, erased::Erased, former::FormerDevices, meta::Meta,
 };
 use crate::command::DeviceList;
 
@@ -20,22 +19,21 @@ pub(crate) const BACKUP_KINDS: [Kind; 8] = [
     Kind::Account,
     Kind::DeviceList,
     Kind::Device,
-    Kind::UsedKeys,
+    Kind::UsedKey,
     Kind::FormerDevices,
     Kind::Erased,
-    Kind::PublishedKeys,
+    Kind::Unswept,
 ];
 
-#[expect(clippy::large_enum_variant, reason = "short-lived, one at a time")]
 pub(crate) enum BackupRecord {
     Meta(Meta),
     Account(UserId, Account),
     DeviceList(UserId, DeviceList),
     Device(UserId, DeviceId, Device),
-    UsedKeys(UserId, u64, UsedKeys),
     FormerDevices(UserId, FormerDevices),
     Erased(UserHash, Erased),
-    PublishedKeys(UserId, DeviceId, PublishedKeys),
+    /// A used key or the mark of an erased account, which is restored as it is.
+    Verbatim,
 }
 
 impl BackupRecord {
@@ -45,10 +43,8 @@ impl BackupRecord {
             Self::Account(user, _)
             | Self::DeviceList(user, _)
             | Self::Device(user, ..)
-            | Self::UsedKeys(user, ..)
-            | Self::PublishedKeys(user, ..)
             | Self::FormerDevices(user, _) => Some(user),
-            Self::Meta(_) | Self::Erased(..) => None,
+            Self::Meta(_) | Self::Erased(..) | Self::Verbatim => None,
         }
     }
 }
@@ -82,16 +78,7 @@ pub(crate) fn parse(key: &[u8], value: &[u8]) -> Option<BackupRecord> {
             parts.device()?,
             Device::from_bytes(value).ok()?,
         )),
-        Kind::UsedKeys => Some(BackupRecord::UsedKeys(
-            parts.user()?,
-            parts.number()?,
-            UsedKeys::from_bytes(value).ok()?,
-        )),
-        Kind::PublishedKeys => Some(BackupRecord::PublishedKeys(
-            parts.user()?,
-            parts.device()?,
-            PublishedKeys::from_bytes(value).ok()?,
-        )),
+        Kind::UsedKey | Kind::Unswept => Some(BackupRecord::Verbatim),
         Kind::FormerDevices => {
             Some(BackupRecord::FormerDevices(parts.user()?, FormerDevices::from_bytes(value).ok()?))
         }
@@ -151,8 +138,7 @@ impl BackupTotals {
             Some(
                 BackupRecord::Meta(_)
                 | BackupRecord::DeviceList(..)
-                | BackupRecord::UsedKeys(..)
-                | BackupRecord::PublishedKeys(..)
+                | BackupRecord::Verbatim
                 | BackupRecord::FormerDevices(..)
                 | BackupRecord::Erased(..),
             )

@@ -1,5 +1,4 @@
-//! What remains of erased users, so that a replayed request cannot bring back such a user or any of
-//! the user's keys.
+//! What remains of erased users, so that a replayed request cannot bring back such a user.
 //!
 //! A *tag* is a short keyed hash. The *next owner* of a name is whoever registers under it after
 //! the erasure.
@@ -31,11 +30,7 @@ pub(crate) struct Erased {
     pub(crate) erasures: Newest<ErasedTag, ERASURES_REMEMBERED_MAX>,
     /// The tags of the erased users' identity keys and account keys.
     pub(crate) identities: Newest<ErasedTag, ERASED_KEYS_MAX>,
-    /// The tags of their most recent prekeys.
-    pub(crate) prekeys: Newest<ErasedTag, ERASED_KEYS_MAX>,
-    /// The first registration id of the name's next owner. Writes name their registration, so a
-    /// late write of the erased user cannot match a device of the next owner. `None` when all ids
-    /// are used up.
+    /// The first registration id of the name's next owner. `None` when all ids are used up.
     pub(crate) next_registration: Option<RegistrationId>,
     /// The value at which the next owner's [`resets`](super::account::Account::resets) start. It is
     /// higher than the value that any device list of the erased user had. So the transparency log's
@@ -43,9 +38,9 @@ pub(crate) struct Erased {
     pub(crate) resets: u32,
 }
 
-// The factor 4 counts two tags for each name, one for each identity and one for each prekey.
+// The factor 3 counts two tags for each name, and one for each identity.
 const _: () = assert!(
-    (4 * ERASED_KEYS_MAX + ERASURES_REMEMBERED_MAX) * size_of::<ErasedTag>()
+    (3 * ERASED_KEYS_MAX + ERASURES_REMEMBERED_MAX) * size_of::<ErasedTag>()
         < RESTORE_PUT_MAX_BYTES / 2,
     "a restore must take the largest record"
 );
@@ -72,7 +67,6 @@ impl Default for Erased {
             names: Newest::default(),
             erasures: Newest::default(),
             identities: Newest::default(),
-            prekeys: Newest::default(),
             next_registration: Some(RegistrationId(1)),
             resets: 0,
         }

@@ -15,8 +15,8 @@ pub enum Kind {
     /// Some one-time prekeys of one of a device's pools.
     PreKeyChunk = 0x05,
     Idempotency = 0x06,
-    /// Hashes of the prekeys that a user has uploaded most recently.
-    UsedKeys = 0x07,
+    /// The hash of a prekey that waits in a pool or may have been handed out.
+    UsedKey = 0x07,
     TlogQueue = 0x08,
     Tlog = 0x09,
     TlogEntry = 0x0a,
@@ -37,21 +37,23 @@ pub enum Kind {
     NetCount = 0x13,
     /// The device lists whose entries in the transparency log wait for witnesses.
     TlogUnpublished = 0x14,
-    /// Hashes of the prekeys that were published under one device id.
-    PublishedKeys = 0x15,
+    /// The ids and hashes of the keys in one pool.
+    PoolIndex = 0x15,
     /// The times of a user's removals and erasure.
     Tombstones = 0x16,
+    /// The mark of an erased account whose used keys have yet to be deleted.
+    Unswept = 0x17,
 }
 
 impl Kind {
-    pub(crate) const ALL: [Self; 22] = [
+    pub(crate) const ALL: [Self; 23] = [
         Self::Meta,
         Self::Account,
         Self::DeviceList,
         Self::Device,
         Self::PreKeyChunk,
         Self::Idempotency,
-        Self::UsedKeys,
+        Self::UsedKey,
         Self::TlogQueue,
         Self::Tlog,
         Self::TlogEntry,
@@ -65,8 +67,9 @@ impl Kind {
         Self::Erased,
         Self::NetCount,
         Self::TlogUnpublished,
-        Self::PublishedKeys,
+        Self::PoolIndex,
         Self::Tombstones,
+        Self::Unswept,
     ];
 
     /// Whether the keys of this kind begin with a user's hash, so that the records move with that
@@ -77,13 +80,14 @@ impl Kind {
             | Self::DeviceList
             | Self::Device
             | Self::PreKeyChunk
-            | Self::UsedKeys
+            | Self::UsedKey
             | Self::CallerOverflow
             | Self::FormerDevices
             | Self::QueuedName
             | Self::Erased
-            | Self::PublishedKeys
-            | Self::Tombstones => true,
+            | Self::PoolIndex
+            | Self::Tombstones
+            | Self::Unswept => true,
             Self::Meta
             | Self::Idempotency
             | Self::TlogQueue
@@ -114,7 +118,7 @@ impl fmt::Display for Kind {
             Self::Device => "device",
             Self::PreKeyChunk => "prekey chunk",
             Self::Idempotency => "idempotency",
-            Self::UsedKeys => "used keys",
+            Self::UsedKey => "used key",
             Self::TlogQueue => "tlog queue",
             Self::Tlog => "tlog",
             Self::TlogEntry => "tlog entry",
@@ -128,8 +132,9 @@ impl fmt::Display for Kind {
             Self::Erased => "erased users",
             Self::NetCount => "net count",
             Self::TlogUnpublished => "tlog unpublished",
-            Self::PublishedKeys => "published keys",
+            Self::PoolIndex => "pool index",
             Self::Tombstones => "tombstones",
+            Self::Unswept => "unswept",
         })
     }
 }

@@ -28,6 +28,17 @@ pub(crate) struct Meta {
     /// Whether this shard, or one that it was split from, has ever had a registration, an erasure
     /// or an entry for the transparency log. A backup can be restored only into an unused shard.
     pub(crate) is_used: bool,
+    pub(crate) sweeps: Sweeps,
+}
+
+/// Counts erased accounts, so that a leader knows without a scan whether a [sweep](crate::sweep) is
+/// due.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Sweeps {
+    /// How many accounts have ever been marked in this shard, or have arrived with a mark.
+    pub(crate) marked: u64,
+    /// The value of `marked` at the start of the last complete sweep.
+    pub(crate) swept: u64,
 }
 
 impl BincodeValue for Meta {

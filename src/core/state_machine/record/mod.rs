@@ -13,10 +13,10 @@
 //! | 0x01 | meta | – | log time, cluster version, queue of idempotency records, origin, the hashes that the shard owns |
 //! | 0x02 | account | user | devices with the cursors of their pools, next registration id, position of the device list, hash of the access key, rate limits |
 //! | 0x03 | device list | user | the signed device list |
-//! | 0x04 | device | user, device | registration, keys, last writes, used prekey ids |
+//! | 0x04 | device | user, device | identity key, signed and last-resort prekeys, the times of its writes |
 //! | 0x05 | prekey chunk | tag of the user, registration, kind, number | up to eight one-time prekeys of the pool |
 //! | 0x06 | idempotency | number | which one-time prekeys the fetches of a batch took |
-//! | 0x07 | used keys | user, number | hashes of uploaded prekeys |
+//! | 0x07 | used key | tag of the account, tag of the prekey | whether it is a one-time prekey |
 //! | 0x08 | tlog queue | number | the hash of a user whose device list the transparency log may lack |
 //! | 0x09 | tlog | – | its step counter, size, number of unpublished entries, and checkpoint |
 //! | 0x0a | tlog entry | index | an entry |
@@ -25,13 +25,14 @@
 //! | 0x0d | tlog listed | label | what the map commits to, and after how many resets |
 //! | 0x0e | caller overflow | user | the callers' token buckets that do not fit in the account |
 //! | 0x0f | pending ingest | part | retries and queued users that wait for the last part of an ingest, and the keys of its chunks |
-//! | 0x10 | former devices | user | the device ids, the last `seq`, the used prekey ids and the hashes of the identity keys of registrations that have ended |
+//! | 0x10 | former devices | user | the device ids, the hashes of the keys and the last write times of registrations that have ended |
 //! | 0x11 | queued name | hash, number | the name of the user with this number in the tlog queue |
-//! | 0x12 | erased users | hash | keyed hashes of their keys, and the numbers at which the next owner of a name begins |
+//! | 0x12 | erased users | hash | keyed hashes of their identity keys, and the numbers at which the next owner of a name begins |
 //! | 0x13 | net count | – | users and devices that were added here, minus those that were removed here |
 //! | 0x14 | tlog unpublished | – | the device lists whose entries wait for witnesses |
-//! | 0x15 | published keys | user, device | hashes of the waiting and the last prekeys of a libsignal or MLS device |
+//! | 0x15 | pool index | user, device, kind | the id, tag, time and expiry of each key in the pool |
 //! | 0x16 | tombstones | tag of the user | the times before which writes are refused, after removals or an erasure |
+//! | 0x17 | unswept | tag of the account | the tag of the user and the last registration of an erased account, whose used keys and chunks must be deleted |
 
 pub(crate) mod account;
 pub(crate) mod backup;
@@ -46,11 +47,10 @@ pub(crate) mod ingest;
 mod kind;
 pub(crate) mod meta;
 pub(crate) mod pool;
-pub(crate) mod published;
+pub(crate) mod pool_index;
 pub(crate) mod scan;
 pub(crate) mod tlog;
 pub(crate) mod tombstones;
-pub(crate) mod used_ids;
 pub(crate) mod used_keys;
 
 use oncekey_tlog::{Entry, Hash, map::Branch};
@@ -74,7 +74,7 @@ impl Kind {
             Self::Idempotency => {
                 check::<idempotency::IdempotencyRecord>(key, value, |key| key.number().map(drop))
             }
-            Self::UsedKeys => check::<used_keys::UsedKeys>(key, value, used_keys::read_key),
+            Self::UsedKey => check::<used_keys::Role>(key, value, used_keys::read_key),
             Self::TlogQueue => check::<tlog::QueuedHash>(key, value, |key| key.number().map(drop)),
             Self::Tlog => check::<tlog::Tlog>(key, value, |_| Some(())),
             Self::TlogEntry => check::<Entry>(key, value, |key| key.number().map(drop)),
@@ -94,7 +94,8 @@ impl Kind {
                 check::<UserId>(key, value, |key| key.hash().and(key.number().map(drop)))
             }
             Self::Erased => check::<erased::Erased>(key, value, |key| key.hash().map(drop)),
-            Self::PublishedKeys => check::<published::PublishedKeys>(key, value, device::read_key),
+            Self::PoolIndex => check::<pool_index::PoolIndex>(key, value, pool_index::read_key),
+            Self::Unswept => check::<used_keys::Unswept>(key, value, used_keys::read_account),
             Self::Tombstones => check::<tombstones::Tombstones>(key, value, tombstones::read_key),
             Self::NetCount => check::<count::NetCount>(key, value, |_| Some(())),
             Self::TlogUnpublished => check::<tlog::UnpublishedLists>(key, value, |_| Some(())),

@@ -20,6 +20,7 @@ use super::{CorruptRecord, Key, KeyReader, KeyWriter, Kind, Value, corrupt, firs
 use crate::{
     codec::value,
     digest::{self, UserTag},
+    state::KeyRange,
 };
 
 const CHUNK_KEYS_MAX: usize = 8;
@@ -88,6 +89,13 @@ impl PreKeyChunkKey {
         position: u64,
     ) -> Self {
         Self { user: digest::user(user), registration, kind, number: position / chunk_keys(kind) }
+    }
+
+    /// The keys of all chunks of a `user` whose registration is at most `last`.
+    pub(crate) fn up_to(user: UserTag, last: RegistrationId) -> KeyRange {
+        let start = [&[Kind::PreKeyChunk as u8][..], &user.0].concat();
+        let end = [&start[..], &last.0.saturating_add(1).to_be_bytes()].concat();
+        start..end
     }
 }
 

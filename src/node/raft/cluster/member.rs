@@ -95,7 +95,7 @@ impl Protocols {
 
 impl Default for Protocols {
     fn default() -> Self {
-        Self { newest: 8, oldest: 8 }
+        Self { newest: 9, oldest: 9 }
     }
 }
 

@@ -17,7 +17,8 @@
 //! in flight as the shard has recently committed in one second.
 //!
 //! Applying must be deterministic, so the leader puts the time, its limits and the cluster version
-//! into each entry. A command may still be applied after its caller has stopped waiting.
+//! into each entry. A command is not proposed once its caller has stopped waiting, but one that
+//! was proposed before may still be applied.
 
 use std::{panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
@@ -53,7 +54,7 @@ use crate::{
     },
     group::{
         liveness::Liveness,
-        queue::{self, Gathered, Receiver, Sender},
+        queue::{self, Gathered, Lane, Receiver, Sender},
         read_ahead::ReadAhead,
     },
     replication::{
@@ -159,8 +160,9 @@ impl Batcher {
         commands: Vec<Command>,
         traces: Vec<TraceContext>,
     ) -> BatchResult {
+        let lane = Lane::of(&commands);
         let commands = Commands::new(commands)?;
-        let reply = self.queue.push(commands, traces).ok_or(LeaderError::Overloaded)?;
+        let reply = self.queue.push(commands, lane, traces).ok_or(LeaderError::Overloaded)?;
         reply.await.unwrap_or(Err(LeaderError::Unknown))
     }
 }
@@ -290,6 +292,12 @@ impl Proposer {
             if in_flight.entries.is_empty() && expected >= GATHER_MIN {
                 let end = sleep((in_flight.took / 2).min(GATHER_MAX));
                 queue.gather_until(&mut gathered, in_flight.upload_room(), expected, end).await;
+            }
+
+            // The earlier entry may have taken longer than some callers have waited.
+            gathered.drop_abandoned();
+            if gathered.replies.is_empty() {
+                continue;
             }
 
             in_flight.propose(&proposer, gathered);

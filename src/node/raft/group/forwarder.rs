@@ -52,6 +52,8 @@ pub(crate) struct ForwardCommands {
     pub(crate) commands: Vec<Command>,
     /// The trace contexts of the commands that are traced.
     pub(crate) traces: Vec<TraceContext>,
+    /// How long the most patient caller waits. The leader does not propose the commands later.
+    pub(crate) timeout: Duration,
 }
 
 /// The reply to [`ForwardCommands`].
@@ -176,7 +178,8 @@ impl Drop for PendingGuard<'_> {
     }
 }
 
-/// Packs the `waiting` commands into frames, and sends each frame in a task of its own.
+/// Packs the `waiting` commands into frames, and sends each frame in a task of its own. Leaves out
+/// the commands whose callers have stopped waiting.
 async fn run(
     shard: ShardId,
     pool: Arc<PeerPool>,
@@ -192,6 +195,9 @@ async fn run(
             tokio::task::yield_now().await;
         }
         let Some(mut first) = carried.take() else { return };
+        if first.reply.is_closed() {
+            continue;
+        }
 
         // Add waiting commands until the frame is full. A command that does not fit, or that goes
         // to another leader, is carried over to the next frame.
@@ -200,6 +206,9 @@ async fn run(
         let mut queued = vec![first];
         while queued.len() < COMMANDS_MAX {
             let Ok(mut next) = waiting.try_recv() else { break };
+            if next.reply.is_closed() {
+                continue;
+            }
             if next.leader != leader || commands.append(&mut next.command).is_err() {
                 carried = Some(next);
                 break;
@@ -208,7 +217,8 @@ async fn run(
         }
 
         let traces = queued.iter().filter_map(|waiting| waiting.trace).collect();
-        let request = ForwardCommands { shard, commands: commands.into_vec(), traces };
+        let timeout = queued.iter().map(|waiting| waiting.timeout).max().unwrap_or_default();
+        let request = ForwardCommands { shard, commands: commands.into_vec(), traces, timeout };
         tokio::spawn(forward(request, leader, Arc::clone(&pool), blocking.clone(), queued));
     }
 }
@@ -221,7 +231,7 @@ async fn forward(
     blocking: Blocking,
     queued: Vec<QueuedCommand>,
 ) {
-    let timeout = queued.iter().map(|waiting| waiting.timeout).max().unwrap_or_default();
+    let timeout = request.timeout;
     let callers: Vec<_> = queued.into_iter().map(|waiting| waiting.reply).collect();
 
     let reply = pool.call(leader, request, timeout).await.unwrap_or_else(|error| Err(error.into()));
@@ -246,19 +256,17 @@ async fn forward(
 
 #[cfg(test)]
 mod tests {
-    use oncekey_state_machine::outcome::Refusal;
-    use oncekey_types::OneTimePreKeyId;
+    use oncekey_state_machine::outcome::{PublishPart, Published, Superseded};
+    use oncekey_types::TimestampMs;
 
     use super::*;
 
     #[tokio::test]
     async fn a_reply_has_the_outcomes_that_fit_into_a_message() {
-        // Each id takes five bytes.
-        let ids = vec![OneTimePreKeyId(u32::MAX); limits::MESSAGE_MAX_BYTES / 5 * 2 / 5];
-        let large = Outcome::Refused(Refusal::KeysReused {
-            item: oncekey_state_machine::outcome::PreKeyRef::SignedPreKey,
-            ids,
-        });
+        let part = PublishPart::OneTimePreKey { pool: usize::MAX, position: usize::MAX };
+        let part = Superseded { part, by: TimestampMs(u64::MAX) };
+        let superseded = vec![part; limits::MESSAGE_MAX_BYTES * 2 / 5 / codec::size(&part)];
+        let large = Outcome::Published(Published { superseded, ..Published::default() });
         let outcomes = vec![large.clone(), large.clone(), large, Outcome::DeviceRemoved];
         let reply = Outcomes::new(&outcomes, LogIndex(u64::MAX));
         assert!(wire::encode(&Ok::<_, String>(Ok::<_, LeaderError>(&reply))).is_ok());

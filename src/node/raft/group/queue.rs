@@ -3,10 +3,12 @@
 //! Uploads wait separately from small commands such as fetches, which may overtake them. That is
 //! harmless: a caller who needs two commands in order waits for the outcome of the first before it
 //! sends the second. The whole queue is bounded, both in commands and in encoded bytes.
+//!
+//! A command whose caller has stopped waiting leaves the queue, and is never proposed.
 
-use std::{collections::VecDeque, pin::pin, sync::Arc};
+use std::{collections::VecDeque, mem, pin::pin, sync::Arc};
 
-use oncekey_state_machine::codec::entry::Commands;
+use oncekey_state_machine::{codec::entry::Commands, command::Command};
 use oncekey_types::limits;
 use parking_lot::Mutex;
 use tokio::{
@@ -18,6 +20,23 @@ use crate::environment::trace::TraceContext;
 
 /// A command with more encoded bytes than this counts as an upload. Every fetch is smaller.
 const SMALL_MAX_BYTES: usize = 2048;
+
+/// Decides with which others some commands wait.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Lane {
+    /// They wait with the uploads if they are large.
+    BySize,
+    Uploads,
+}
+
+impl Lane {
+    /// The parts of a split are sent several at a time, and the last one is usually small. If it
+    /// overtook the others, it would be refused, and its users would wait until it is sent again.
+    pub(super) fn of(commands: &[Command]) -> Self {
+        let is_part_of_split = matches!(commands, [Command::Ingest(_), ..]);
+        if is_part_of_split { Self::Uploads } else { Self::BySize }
+    }
+}
 
 /// Creates a queue. `R` is the reply that a caller gets for its commands.
 pub(super) fn new<R>() -> (Sender<R>, Receiver<R>) {
@@ -88,9 +107,11 @@ impl<R> Sender<R> {
     pub(super) fn push(
         &self,
         commands: Commands,
+        lane: Lane,
         traces: Vec<TraceContext>,
     ) -> Option<oneshot::Receiver<R>> {
-        let is_upload = commands.bytes() > SMALL_MAX_BYTES * commands.count();
+        let is_large = commands.bytes() > SMALL_MAX_BYTES * commands.count();
+        let is_upload = is_large || lane == Lane::Uploads;
 
         {
             let mut queued = self.queued.lock();
@@ -137,13 +158,7 @@ impl<R> Receiver<R> {
             self.enqueue(next);
         }
 
-        // Drop uploads whose callers have stopped waiting. Their clients will retry, and on a slow
-        // link the abandoned attempts would crowd out the uploads that somebody waits for.
-        while self.uploads.front().is_some_and(|upload| upload.reply.is_closed())
-            && let Some(Waiting { commands, .. }) = self.uploads.pop_front()
-        {
-            self.release(commands.count(), commands.bytes());
-        }
+        self.drop_abandoned();
 
         let count = gathered.commands.count();
         let bytes = gathered.commands.bytes();
@@ -154,6 +169,23 @@ impl<R> Receiver<R> {
         while gathered.upload_bytes < room && gathered.take(&mut self.uploads) {}
 
         self.release(gathered.commands.count() - count, gathered.commands.bytes() - bytes);
+    }
+
+    /// Drops the commands whose callers have stopped waiting. Their clients will retry, and the
+    /// abandoned attempts would crowd out those that somebody waits for.
+    fn drop_abandoned(&mut self) {
+        let mut dropped = Queued::default();
+        for queue in [&mut self.small, &mut self.uploads] {
+            queue.retain(|Waiting { commands, reply, .. }| {
+                let is_abandoned = reply.is_closed();
+                if is_abandoned {
+                    dropped.commands += commands.count();
+                    dropped.bytes += commands.bytes();
+                }
+                !is_abandoned
+            });
+        }
+        self.release(dropped.commands, dropped.bytes);
     }
 
     /// Frees the capacity of commands that have left the queue.
@@ -186,6 +218,20 @@ impl<R> Receiver<R> {
 }
 
 impl<R> Gathered<R> {
+    /// Drops the commands whose callers have stopped waiting since they were gathered.
+    pub(super) fn drop_abandoned(&mut self) {
+        if !self.replies.iter().any(|(_, reply)| reply.is_closed()) {
+            return;
+        }
+
+        let mut commands = mem::take(&mut self.commands).into_vec().into_iter();
+        self.replies.retain(|(count, reply)| {
+            let own = Commands::new(commands.by_ref().take(*count).collect());
+            // They fit, because they did before.
+            !reply.is_closed() && own.and_then(|mut own| self.commands.append(&mut own)).is_ok()
+        });
+    }
+
     /// Moves the commands of the first caller in `queue` into this entry. Returns false if `queue`
     /// is empty or the commands do not fit.
     fn take(&mut self, queue: &mut VecDeque<Waiting<R>>) -> bool {
@@ -209,16 +255,16 @@ impl<R> Gathered<R> {
 
 #[cfg(test)]
 mod tests {
-    use oncekey_state_machine::command::{Command, Register};
+    use oncekey_state_machine::command::PublishKeys;
     use oncekey_types::{DeviceId, UserId};
 
     use super::*;
 
     /// Queues a registration with so many `keys`.
     fn push(queue: &Sender<()>, keys: u32) -> Option<oneshot::Receiver<()>> {
-        let register = Register::sample(UserId::new("bob").unwrap(), DeviceId(1), 1..=keys);
-        let commands = Commands::new(vec![Command::Register(register.into())]).unwrap();
-        queue.push(commands, Vec::new())
+        let register = PublishKeys::sample(UserId::new("bob").unwrap(), DeviceId(1), 1..=keys);
+        let commands = Commands::new(vec![register.into()]).unwrap();
+        queue.push(commands, Lane::BySize, Vec::new())
     }
 
     #[test]
@@ -226,7 +272,8 @@ mod tests {
         let (sender, mut receiver) = new();
         let callers: Vec<_> = std::iter::from_fn(|| push(&sender, 500)).collect();
         let uploads = sender.commands();
-        assert!((0..2 * limits::BATCH_COMMANDS_MAX).all(|_| push(&sender, 1).is_some()));
+        let small = (0..2 * limits::BATCH_COMMANDS_MAX).map(|_| push(&sender, 1).unwrap());
+        let _small: Vec<_> = small.collect();
         let mut next = |room| {
             let mut gathered = Gathered::default();
             receiver.gather(&mut gathered, room);
@@ -240,5 +287,30 @@ mod tests {
         assert_eq!(sender.commands(), uploads - 3);
         drop(callers);
         assert_eq!((next(usize::MAX), sender.commands()), ((0, 0), 0), "nobody waits for them");
+    }
+
+    #[test]
+    fn only_commands_that_somebody_waits_for_are_in_an_entry() {
+        let (sender, mut receiver) = new();
+        let mut callers = [1, 2, 3, 500, 501, 502].map(|keys| push(&sender, keys));
+        let keys = |gathered: &Gathered<()>| {
+            let commands = gathered.commands.clone().into_vec();
+            assert_eq!(gathered.replies.len(), commands.len());
+            Vec::from_iter(commands.iter().map(|command| match command {
+                Command::PublishKeys(publish) => publish.pools[0].one_time_prekeys.len(),
+                _ => 0,
+            }))
+        };
+
+        callers[1] = None;
+        callers[4] = None;
+        let mut gathered = Gathered::default();
+        receiver.gather(&mut gathered, usize::MAX);
+        assert_eq!(keys(&gathered), [500, 1, 3, 502]);
+        assert_eq!(sender.commands(), 0);
+
+        callers[0] = None;
+        gathered.drop_abandoned();
+        assert_eq!(keys(&gathered), [500, 3, 502]);
     }
 }

@@ -112,7 +112,7 @@ impl ReadAhead {
 mod tests {
     use oncekey_state_machine::{
         IdempotencyIndex,
-        command::{Caller, Fetch, Policy, Register},
+        command::{Caller, Fetch, Policy, PublishKeys},
         outcome::Outcome,
     };
     use oncekey_storage::state::{MemoryState, StateEngine};
@@ -151,8 +151,7 @@ mod tests {
     async fn after_a_slow_entry_the_next_one_finds_its_records_in_memory() {
         let engine = StateEngine::in_memory(&MemoryState::new(), 1 << 20);
         let store = engine.shard(ShardId(0)).unwrap();
-        let registers =
-            batch(|user| Command::Register(Register::sample(user, DeviceId(1), 1..3).into()));
+        let registers = batch(|user| PublishKeys::sample(user, DeviceId(1), 1..3).into());
         let applied =
             oncekey_state_machine::apply(&Records(&store.view().unwrap()), LogIndex(1), &registers);
         store.commit(&applied.unwrap().changes.0, b"header").unwrap();

@@ -5,6 +5,7 @@ use std::sync::{Arc, atomic::AtomicU64};
 use oncekey_state_machine::{
     query::{self, Query, QueryResult},
     snapshot::state_digest,
+    sweep,
 };
 use oncekey_storage::state::ShardReader;
 use oncekey_types::{LogIndex, ShardId, TimestampMs};
@@ -94,6 +95,12 @@ impl Shard {
     pub(crate) async fn has_expired(&self) -> bool {
         let due = self.read(|reader| Ok(query::log_time(&Records(reader))?.1)).await;
         matches!(due, Ok(Some(Some(due))) if due <= self.group.log_clock.now())
+    }
+
+    /// Whether there are erased accounts whose used keys must be deleted.
+    pub(crate) async fn is_sweep_due(&self) -> bool {
+        let due = self.read(|reader| Ok(sweep::is_due(&Records(reader))?)).await;
+        matches!(due, Ok(Some(true)))
     }
 
     /// Runs `read` on this replica's state. Returns `None` if the replica is damaged.

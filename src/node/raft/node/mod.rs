@@ -27,3 +27,4 @@ pub(crate) mod service;
 mod split;
 pub(crate) mod start;
 pub(crate) mod status;
+mod sweep;

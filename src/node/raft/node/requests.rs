@@ -66,6 +66,8 @@ pub(crate) struct ForwardWrite {
     /// least this version, even if it has not yet heard of the upgrade.
     pub(crate) version: ClusterVersion,
     pub(crate) trace: Option<TraceContext>,
+    /// How long the caller waits. The leader does not propose the write later.
+    pub(crate) timeout: Duration,
 }
 
 impl Node {
@@ -222,6 +224,10 @@ impl Node {
         quota::check(&self.inner.groups, shard.id(), command)?;
 
         let attempt = move |leader: NodeId, timeout: Duration| async move {
+            // Nobody would wait for the outcome.
+            if timeout.is_zero() {
+                return Err(LeaderError::Unknown);
+            }
             if leader == self.inner.groups.me {
                 return shard.batcher.submit(command.clone(), trace::current()).await;
             }
@@ -252,7 +258,7 @@ impl Node {
             entry::check_size(&command)?;
 
             let version = self.inner.groups.membership.state().version.active;
-            let write = ForwardWrite { shard: shard.id(), command, version, trace };
+            let write = ForwardWrite { shard: shard.id(), command, version, trace, timeout };
             // Boxed to keep the future of a fetch small.
             Box::pin(self.inner.groups.pool.call(leader, write, timeout)).await?
         };

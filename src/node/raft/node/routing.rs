@@ -88,8 +88,7 @@ pub(crate) fn shards_for<'a>(
         Query::Tlog(id, _) | Query::Meta(id) => {
             return Ok((groups.shards.get(*id).ok_or(*id)?, None));
         }
-        Query::Status { user, .. }
-        | Query::User { user }
+        Query::User { user }
         | Query::AccessKey { user }
         | Query::Peek { user, .. }
         | Query::Summary { user, .. } => user,

@@ -11,7 +11,7 @@ use std::sync::{Arc, OnceLock};
 use futures_util::future::ready;
 use oncekey_storage::state::StateEngine;
 use oncekey_types::{NodeId, ShardId, limits};
-use tokio::sync::Semaphore;
+use tokio::{sync::Semaphore, time};
 
 use crate::{
     cluster::{identity::Identity, state::MEMBERSHIP_GROUP},
@@ -219,11 +219,12 @@ impl Started {
             // Commands and reads of clients, which the sender passes on.
             ForwardCommands::KIND => request.answer(|request| self.submit(request)),
             ForwardWrite::KIND => request.answer(|request: ForwardWrite| async move {
-                let ForwardWrite { shard, command, version, trace } = request;
+                let ForwardWrite { shard, command, version, trace, timeout } = request;
                 let batcher = &self.shard(shard)?.batcher;
                 // The command may need a cluster version that this node has not seen yet.
                 batcher.raise_version(version);
-                Ok(batcher.submit(*command, trace).await)
+                let reply = time::timeout(timeout, batcher.submit(*command, trace)).await;
+                Ok(reply.unwrap_or(Err(LeaderError::Unknown)))
             }),
             ReadLeader::KIND => request.answer(|ReadLeader { shard, query }| async move {
                 Ok(self.shard(shard)?.query_as_leader(&query).await)
@@ -299,11 +300,11 @@ impl Started {
     /// not lead, it does not forward them again: the sender retries.
     async fn submit(
         self: Arc<Self>,
-        ForwardCommands { shard, commands, traces }: ForwardCommands,
+        ForwardCommands { shard, commands, traces, timeout }: ForwardCommands,
     ) -> Result<Result<Outcomes, LeaderError>, String> {
         let shard = self.shard(shard)?;
-        let reply = shard.batcher.submit_all(commands, traces).await;
-        Ok(match reply {
+        let reply = time::timeout(timeout, shard.batcher.submit_all(commands, traces)).await;
+        Ok(match reply.unwrap_or(Err(LeaderError::Unknown)) {
             Ok((outcomes, index)) => {
                 Outcomes::encode(outcomes, index, &self.blocking).await.ok_or(LeaderError::Unknown)
             }

@@ -266,5 +266,6 @@ fn spawn_tasks(
     let blocking = config.environment.blocking.clone();
     tasks.spawn(Arc::clone(&node.scrubber).run().boxed());
     tasks.spawn(maintenance::save_progress(pool(), blocking.clone()).boxed());
+    tasks.spawn(super::sweep::run(Arc::clone(&groups)).boxed());
     tasks.spawn(maintenance::run(purger, groups, transfers, faults, blocking).boxed());
 }

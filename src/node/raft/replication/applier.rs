@@ -434,11 +434,7 @@ impl Applier {
         let changes_count = |command: &Command| {
             matches!(
                 command,
-                Command::Register(_)
-                    | Command::RemoveDevice(_)
-                    | Command::PublishKeys(_)
-                    | Command::RemoveKeys(_)
-                    | Command::Erase(_)
+                Command::PublishKeys(_) | Command::RemoveDevice(_) | Command::Erase(_)
             )
         };
         if !self.is_meta_noted

@@ -70,8 +70,19 @@ impl Window {
     /// The length of the next piece to ask for, if there is room for one beside the bytes
     /// `in_flight`.
     pub(crate) fn next_piece(&self, in_flight: usize) -> Option<usize> {
-        let length = (self.bytes / PIECES).clamp(self.min_bytes / 2, PIECE_MAX_BYTES);
-        (in_flight + length <= self.bytes).then_some(length)
+        let length = self.piece_bytes();
+        self.has_room(in_flight, length).then_some(length)
+    }
+
+    /// The length that a piece should have.
+    pub(crate) fn piece_bytes(&self) -> usize {
+        (self.bytes / PIECES).clamp(self.min_bytes / 2, PIECE_MAX_BYTES)
+    }
+
+    /// Whether a piece of this `length` may join the bytes `in_flight`. One that is longer than it
+    /// should be needs no more room than the others, so that it is sent eventually.
+    pub(crate) fn has_room(&self, in_flight: usize, length: usize) -> bool {
+        in_flight + length.min(self.piece_bytes()) <= self.bytes
     }
 
     /// Adjusts the window after a piece of `length` bytes has arrived. `took` is the time since it

@@ -67,6 +67,7 @@ kinds! {
     FrequentElections = "frequent_elections", Ticket;
     RequestsSlow = "requests_slow", Ticket;
     RequestsRefused = "requests_refused", Ticket;
+    StaleWrites = "stale_writes", Ticket;
     DiskSlow = "disk_slow", Ticket;
     PoolsExhausted = "pools_exhausted", Ticket;
     PrekeyDepletion = "prekey_depletion", Ticket;

@@ -11,7 +11,7 @@ use oncekey_raft::metrics::Histogram;
 use tokio::time::Instant;
 
 use super::kind::AlarmKind;
-use crate::app::App;
+use crate::{app::App, telemetry::counters::Metrics};
 
 const SAMPLE_EVERY: Duration = Duration::from_secs(60);
 const SAMPLES_MAX: usize = 16;
@@ -48,6 +48,8 @@ struct Sample {
     slow_requests: Ratio,
     /// The requests that were refused for their credentials or by a rate limit.
     refused_requests: Ratio,
+    /// The writes that were refused for their time, or of which a part was superseded.
+    stale_writes: Ratio,
     elections_won: u64,
     replicas: u64,
 }
@@ -110,20 +112,17 @@ fn sample(app: &App) -> Sample {
     let elections_won = app.node.shard_metrics().map(|(_, shard)| shard.leader_changes.total());
 
     let mut slow_requests = Ratio::default();
-    let mut refused = 0;
     for operation in &app.metrics.operations {
         let slow = Ratio::above(&operation.duration, SLOW_REQUEST_US);
         slow_requests.part += slow.part;
-
         slow_requests.whole += slow.whole;
-        let problems = Code::ALL.iter().zip(&operation.problems);
-        let refusals = problems.filter(|(code, _)| matches!(code.status(), 401 | 429));
-        refused += refusals.map(|(_, count)| count.total()).sum::<u64>();
     }
+    let refused = app.metrics.problems(|code| matches!(code.status(), 401 | 429));
 
     Sample {
         slow_requests,
         refused_requests: Ratio { part: refused, whole: slow_requests.whole },
+        stale_writes: stale_writes(&app.metrics),
         exhausted: Ratio { part: totals.exhausted, whole: requested },
         withheld: Ratio { part: totals.withheld, whole: requested },
         old_signed_prekeys: Ratio::above(
@@ -134,6 +133,12 @@ fn sample(app: &App) -> Sample {
         elections_won: elections_won.sum(),
         replicas: u64::try_from(report.shards.len()).unwrap_or(u64::MAX),
     }
+}
+
+fn stale_writes(metrics: &Metrics) -> Ratio {
+    let refused = metrics.problems(|code| matches!(code, Code::ClockSkew | Code::StaleWrite));
+    let superseded = metrics.superseded_publishes.total();
+    Ratio { part: refused + superseded, whole: metrics.timed_writes.total() }
 }
 
 /// Returns the alarms for what has happened between two samples.
@@ -167,6 +172,15 @@ fn between(first: &Sample, last: &Sample) -> Vec<Alarm> {
         let detail =
             format!("{percent} % of its requests have no valid credentials or exceed a rate limit");
         alarms.push(AlarmKind::RequestsRefused.alarm("refuses many requests", detail));
+    }
+    if let Some(percent) = last.stale_writes.percent_since(first.stale_writes, 5) {
+        let detail = format!(
+            "{percent} % of its writes are refused or left out in part because of their time. A backend may have a \
+             wrong clock, or send old requests"
+        );
+        alarms.push(
+            AlarmKind::StaleWrites.alarm("gets many writes with a wrong or old time", detail),
+        );
     }
     if let Some(percent) = last.slow_syncs.percent_since(first.slow_syncs, 1) {
         let detail = format!("{percent} % of its syncs take more than {} ms", SLOW_SYNC_US / 1000);
@@ -204,6 +218,7 @@ mod tests {
             slow_syncs: share,
             slow_requests: share,
             refused_requests: share,
+            stale_writes: share,
             elections_won: share.part / 100,
             replicas: 1,
         }
@@ -216,7 +231,7 @@ mod tests {
             assert_eq!(names(&trends), [""; 0]);
             trends.add(after(minute, 100, 400));
         }
-        let all = "pools_exhausted prekey_depletion signed_prekeys_overdue requests_slow requests_refused disk_slow frequent_elections";
+        let all = "pools_exhausted prekey_depletion signed_prekeys_overdue requests_slow requests_refused stale_writes disk_slow frequent_elections";
         assert_eq!(names(&trends).join(" "), all);
         for _ in 0..15 {
             assert_ne!(names(&trends), [""; 0]);
@@ -232,6 +247,19 @@ mod tests {
             (0..=15).for_each(|minute| trends.add(after(minute, part, whole)));
             assert_eq!(names(&trends), [""; 0], "{part} of {whole}");
         }
+    }
+
+    #[test]
+    fn a_write_is_stale_if_it_is_refused_for_its_time_or_superseded() {
+        let metrics = Metrics::new(["publish_keys"].into_iter(), Vec::new());
+        metrics.timed_writes.add(10);
+        metrics.superseded_publishes.increment();
+        for code in [Code::ClockSkew, Code::StaleWrite, Code::PoolFull] {
+            metrics.replied(Some(0), Some(code), Duration::ZERO);
+        }
+
+        let Ratio { part, whole } = stale_writes(&metrics);
+        assert_eq!((part, whole), (3, 10));
     }
 
     #[test]

@@ -207,8 +207,10 @@ impl App {
         Err(Problem::new(Code::NotReady, why))
     }
 
-    /// Refuses the `time` of a publish or a removal if it cannot be that of a right clock.
+    /// Counts a write, and refuses its `time` if it cannot be that of a right clock.
     pub(crate) fn check_write_time(&self, time: TimestampMs) -> Result<(), Problem> {
+        self.metrics.timed_writes.increment();
+
         let now = self.now();
         let (distance, direction) = if time.since(now) > limits::WRITE_TIME_AHEAD_MAX {
             (time.since(now), "ahead of")

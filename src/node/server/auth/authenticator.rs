@@ -5,17 +5,16 @@ use std::sync::Arc;
 
 use axum::http::request::Parts;
 use futures_util::future::{BoxFuture, FutureExt as _, ready};
-use oncekey_api::{Code, Problem, device, header, keys::PublishKeys};
+use oncekey_api::{Code, Problem, header, keys::PublishKeys};
 use oncekey_raft::Node;
-use oncekey_state_machine::command::{Caller, Credentials, Token, WriteTag};
-use oncekey_types::{CallerId, UserId, limits};
+use oncekey_state_machine::command::{Caller, Credentials, Signer, Token};
+use oncekey_types::{ByteString, CallerId, UserId, limits};
 
 use super::{
     backends::{Backends, has_backend_key},
     permission::{
         AccountPermission, Action, Authenticated, DevicePermission, DiagnosePermission,
-        ErasePermission, KeysPermission, RegisterPermission, RegistrationProof, RemovePermission,
-        ReportPermission,
+        ErasePermission, KeysPermission, RemovePermission, ReportPermission,
     },
     tokens::{KeysError, KeysFailure},
     verifier::Verifier,
@@ -146,25 +145,9 @@ impl Authenticator {
         }
     }
 
-    /// Finishes the authentication of a registration, and returns what the request has proven.
-    /// [`authenticate`](Self::authenticate) cannot do this, because it sees only the headers, and a
-    /// first registration is signed with a key that is in the `body`.
-    pub(crate) async fn registration(
-        &self,
-        registrant: RegisterPermission,
-        body: &device::Register,
-        tag: WriteTag,
-    ) -> Result<Credentials, Problem> {
-        match self {
-            Self::Open => Ok(Credentials::OPERATOR),
-            Self::Required { .. } => {
-                self.verifier().ok_or_else(internal)?.registration(registrant, body, tag).await
-            }
-        }
-    }
-
-    /// Finishes the authentication of a publish, whose signing key may also be in its `body`.
-    /// Returns `None` if the request is not signed.
+    /// Finishes the authentication of a publish, and returns what it has proven, or `None` if it is
+    /// not signed. [`authenticate`](Self::authenticate) sees only the headers, but a new device
+    /// signs with a key that is in the `body`.
     pub(crate) async fn publisher(
         &self,
         permission: KeysPermission,
@@ -177,9 +160,10 @@ impl Authenticator {
             return Ok(is_signed.then_some(Credentials::OPERATOR));
         }
 
-        let Some(signed) = permission.signed else { return Ok(None) };
+        let KeysPermission { user, device, signed, .. } = permission;
+        let Some(proof) = signed else { return Ok(None) };
         let verifier = self.verifier().ok_or_else(internal)?;
-        verifier.publisher(signed, body.authentication_key.as_ref()).await.map(Some)
+        verifier.publisher(&user, device, proof, body.authentication_key.as_ref()).await.map(Some)
     }
 
     /// Fails unless the request's connection has an operator's certificate.
@@ -235,23 +219,25 @@ pub(crate) fn grant(head: &mut Parts, action: Action) -> Result<(), Problem> {
             head.extensions.insert(AccountPermission { user, by: Credentials::OPERATOR });
         }
         Action::Keys(user, device) => {
-            head.extensions.insert(KeysPermission { user, device, signed: None });
+            head.extensions.insert(KeysPermission {
+                user,
+                device,
+                is_by_device: true,
+                signed: None,
+            });
         }
-        Action::WriteDevice(user, device)
-        | Action::UseDevice(user, device)
-        | Action::ReadDevice(user, device) => {
+        Action::UseDevice(user, device) => {
             let registered = None;
             let token_expires = None;
             head.extensions.insert(DevicePermission { user, device, registered, token_expires });
         }
-        Action::Register(user, device) => {
-            let proof = RegistrationProof::Open;
-            let token = Token::Operator;
-            head.extensions.insert(RegisterPermission { user, device, proof, token });
-        }
         Action::Remove(user, device) => {
-            let by = Credentials::OPERATOR;
-            head.extensions.insert(RemovePermission { user, device, by, own: None });
+            // An open node takes any signature for that of the device, which must not reset its
+            // account as an operator would.
+            let is_signed = head.headers.contains_key(header::SIGNATURE_INPUT);
+            let signer = is_signed.then(|| Signer { device, key: ByteString::default() });
+            let by = Credentials { signer, token: Token::Operator };
+            head.extensions.insert(RemovePermission { user, device, by });
         }
         Action::Diagnose(user) => {
             head.extensions.insert(DiagnosePermission(user));

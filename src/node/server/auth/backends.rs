@@ -56,11 +56,11 @@ impl Backends {
                 budget = user.map(|user| self.budgets.of(&BudgetOwner::User(user)));
             }
             Action::Keys(user, device) => {
-                head.extensions.insert(KeysPermission { user, device, signed: None });
+                head.extensions.insert(KeysPermission::unsigned(user, device));
             }
             Action::Remove(user, device) => {
                 let by = Credentials { signer: None, token };
-                head.extensions.insert(RemovePermission { user, device, by, own: None });
+                head.extensions.insert(RemovePermission { user, device, by });
             }
             Action::Erase(user) => {
                 head.extensions.insert(ErasePermission { user, token });

@@ -1,7 +1,7 @@
 //! Authenticates and authorizes requests, as `docs/reference/authentication.md` describes.
 //!
 //! A client's request is authenticated from its headers, before its body is read. The result is a
-//! permission, such as a `DevicePermission` for the keys of one device. It is stored in the
+//! permission, such as a `KeysPermission` for the keys of one device. It is stored in the
 //! request's extensions, from where the handler extracts it. Only this module creates permissions,
 //! so a handler cannot act for a caller who was not checked.
 //!
@@ -31,8 +31,7 @@ pub(crate) use self::{
     authenticator::{Authenticator, RequiredAuth, grant},
     permission::{
         Access, AccountPermission, Action, Authenticated, DevicePermission, DiagnosePermission,
-        ErasePermission, KeysPermission, RegisterPermission, RemovePermission, ReportPermission,
-        StoredRegistration,
+        ErasePermission, KeysPermission, RemovePermission, ReportPermission, StoredRegistration,
     },
     screening::Screened,
 };

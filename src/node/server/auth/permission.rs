@@ -12,19 +12,19 @@ use axum::{extract::FromRequestParts as _, http::request::Parts};
 use oncekey_api::{Code, Problem, path};
 use oncekey_raft::Node;
 use oncekey_state_machine::{
-    command::{Caller, Credentials, Signer, Token, WriteTag},
+    command::{Caller, Credentials, Signer, Token},
     outcome::DeviceView,
     query::{Query, QueryResult},
 };
-use oncekey_types::{CallerId, DeviceId, RegistrationId, Seq, UnixSeconds, UserId, key};
+use oncekey_types::{CallerId, DeviceId, RegistrationId, UnixSeconds, UserId, key};
 use oncekey_x3dh::keys::{AuthenticationPublic, KeyError};
 use tokio::time::Instant;
 
-use super::signature::{SignedRequest, check_body, wrong_key};
+use super::signature::{SignedRequest, check_body};
 use crate::{
     http::{
         extract::Params,
-        reply::{Rejection, internal, unanswered, unknown_device},
+        reply::{Rejection, internal, unanswered},
     },
     limits::rate_limit::Budget,
 };
@@ -50,18 +50,10 @@ pub(crate) enum Access {
     DeviceList,
     /// A backend, or the device in the path with its token or its signature.
     Keys,
-    /// The device in the path, with its signature.
-    Device,
     /// The device in the path, with its signature or, if it does not sign, its token.
-    AnyDevice,
-    /// Support, an operator, or the device in the path with its signature. The operation must be
-    /// read-only.
-    DeviceOrSupport,
-    /// Like `AnyDevice`, but the device is named in the query.
+    Device,
+    /// Like `Device`, but the device is named in the query.
     Events,
-    /// The device in the path, with its signature. A first registration also needs the user's
-    /// token.
-    Register,
     /// The device in the path, another device of the user, a backend, an operator, or a token with
     /// the erase scope.
     Remove,
@@ -79,15 +71,10 @@ pub(crate) enum Action {
     /// Fetch bundles, or look at a user.
     Read,
     PutDeviceList(UserId),
-    /// Publish or count the keys of a device of libsignal or MLS.
+    /// Publish or count the keys of a device.
     Keys(UserId, DeviceId),
-    /// Write the keys of a device that signs.
-    WriteDevice(UserId, DeviceId),
     /// Act as a device, whether or not it signs.
     UseDevice(UserId, DeviceId),
-    /// Read what belongs to a device.
-    ReadDevice(UserId, DeviceId),
-    Register(UserId, DeviceId),
     Remove(UserId, DeviceId),
     Diagnose(UserId),
     Erase(UserId),
@@ -119,10 +106,7 @@ impl Action {
             Access::DeviceList
             | Access::Keys
             | Access::Device
-            | Access::AnyDevice
-            | Access::DeviceOrSupport
             | Access::Support
-            | Access::Register
             | Access::Remove
             | Access::Erase => {}
         }
@@ -139,9 +123,6 @@ impl Action {
         let device = params.get("device")?;
         Ok(Some(match access {
             Access::Keys => Self::Keys(user, device),
-            Access::Device => Self::WriteDevice(user, device),
-            Access::DeviceOrSupport => Self::ReadDevice(user, device),
-            Access::Register => Self::Register(user, device),
             Access::Remove => Self::Remove(user, device),
             _ => Self::UseDevice(user, device),
         }))
@@ -191,9 +172,27 @@ pub(super) fn caller_of(user: &UserId) -> Result<Caller, Problem> {
 pub(crate) struct KeysPermission {
     pub(crate) user: UserId,
     pub(crate) device: DeviceId,
-    /// Set for a signed publish, which may register its device and so is authenticated like a
-    /// registration.
-    pub(super) signed: Option<RegisterPermission>,
+    /// Whether the device has signed the request, or the node requires no authentication.
+    pub(crate) is_by_device: bool,
+    /// What the headers of a signed publish prove.
+    pub(super) signed: Option<PublishProof>,
+}
+
+impl KeysPermission {
+    /// The permission of a caller who has a token or a backend key, and no signature.
+    pub(super) fn unsigned(user: UserId, device: DeviceId) -> Self {
+        Self { user, device, is_by_device: false, signed: None }
+    }
+}
+
+/// What the headers of a signed publish prove, before its body is read.
+#[derive(Clone)]
+pub(super) enum PublishProof {
+    /// The request has no token, and the device has signed it with its current key.
+    Registered(Signer),
+    /// The request has the user's token. Its signature is not verified yet, because the body
+    /// determines which key must have made it.
+    Token(Token, SignedRequest),
 }
 
 /// Allows a request to write the device list of a user.
@@ -203,54 +202,25 @@ pub(crate) struct AccountPermission {
     pub(crate) by: Credentials,
 }
 
-/// Allows a request to read and write the keys of one device.
+/// Allows a request to act as one device.
 #[derive(Clone)]
 pub(crate) struct DevicePermission {
     pub(crate) user: UserId,
     pub(crate) device: DeviceId,
     /// The registration against which the request was authenticated. For a write, it may come from
-    /// a stale replica. It is `None` for support, for operators, and on a node without
-    /// authentication.
+    /// a stale replica. It is `None` on a node without authentication.
     pub(crate) registered: Option<StoredRegistration>,
     /// When the request's token expires, if it has a valid one.
     pub(crate) token_expires: Option<UnixSeconds>,
 }
 
 impl DevicePermission {
-    /// Returns the device's registration, which may be stale. It reads linearizably only if neither
-    /// the permission nor this node's replica has one.
-    pub(crate) async fn possibly_stale(
-        &self,
-        node: &Node,
-        deadline: Instant,
-    ) -> Result<StoredRegistration, Problem> {
-        if let Some(registered) = &self.registered {
-            return Ok(registered.clone());
-        }
-        match StoredRegistration::read_local(node, &self.user, self.device).await {
-            Some(local) => Ok(local),
-            None => self.current(node, deadline).await,
-        }
-    }
-
-    /// Reads the device's registration linearizably. Fails if the request's credentials are not
-    /// valid for it.
-    pub(crate) async fn current(
-        &self,
-        node: &Node,
-        deadline: Instant,
-    ) -> Result<StoredRegistration, Problem> {
-        let latest = StoredRegistration::read(node, &self.user, self.device, deadline).await?;
-        match (latest, &self.registered) {
-            (Some(latest), Some(verified)) if latest.authentication != verified.authentication => {
-                Err(wrong_key())
-            }
-            (Some(latest), _) => Ok(latest),
-            // The device was removed after the request was authenticated. No `token_expires` means
-            // that the caller has no valid token. Such a caller must not learn whether the device
-            // is registered, so it gets the same error as for a wrong signature.
-            (None, Some(_)) if self.token_expires.is_none() => Err(wrong_key()),
-            (None, _) => Err(unknown_device(self.device)),
+    /// What the request has proven, for the state machine.
+    pub(crate) fn credentials(&self) -> Credentials {
+        let Some(registered) = &self.registered else { return Credentials::OPERATOR };
+        match registered.signer(self.device) {
+            Some(signer) => Credentials { signer: Some(signer), token: Token::Missing },
+            None => Credentials { signer: None, token: Token::Device(self.device) },
         }
     }
 }
@@ -262,10 +232,6 @@ pub(crate) struct StoredRegistration {
     pub(crate) identity: key::IdentityKey,
     /// None if only tokens authenticate the device.
     authentication: Option<AuthenticationPublic>,
-    /// The sequence number and digest of the device's last write, by which a retry is recognized.
-    pub(crate) last_write: WriteTag,
-    /// The sequence number and digest of the request that created this registration.
-    pub(crate) registered_with: WriteTag,
 }
 
 impl StoredRegistration {
@@ -307,17 +273,11 @@ impl StoredRegistration {
                 [] => None,
                 key => Some(AuthenticationPublic::from_stored_bytes(key)?),
             },
-            last_write: stored.last_write,
-            registered_with: stored.registered_with,
         })
     }
 
     pub(super) fn has_signed(&self, request: &SignedRequest) -> bool {
         self.authentication.as_ref().is_some_and(|key| request.verify(key))
-    }
-
-    pub(crate) fn has_used(&self, seq: Seq) -> bool {
-        seq <= self.last_write.seq
     }
 
     /// Whether the device has no authentication key, so that a token is enough.
@@ -332,28 +292,6 @@ impl StoredRegistration {
     }
 }
 
-/// Allows a request to register a device, if its body passes
-/// [`Authenticator::registration`](super::Authenticator::registration), too.
-#[derive(Clone)]
-pub(crate) struct RegisterPermission {
-    pub(crate) user: UserId,
-    pub(crate) device: DeviceId,
-    pub(super) proof: RegistrationProof,
-    pub(super) token: Token,
-}
-
-/// What the headers of a registration request prove, before its body is read.
-#[derive(Clone)]
-pub(super) enum RegistrationProof {
-    /// The device has signed the request with its current key.
-    Registered(Box<StoredRegistration>),
-    /// The request has the user's token. Its signature is not verified yet, because the body
-    /// determines which key must have made it.
-    Token(SignedRequest),
-    /// The node requires no authentication.
-    Open,
-}
-
 /// Allows a request to ask for the removal of a device. The state machine decides whether `by` is
 /// enough.
 #[derive(Clone)]
@@ -361,8 +299,6 @@ pub(crate) struct RemovePermission {
     pub(crate) user: UserId,
     pub(crate) device: DeviceId,
     pub(crate) by: Credentials,
-    /// The registration that has signed the request, if the device removes itself.
-    pub(crate) own: Option<RegistrationId>,
 }
 
 /// Allows a request to read the diagnosis of this user.

@@ -4,9 +4,9 @@
 //! body, in this order. It is bound to this service, and valid for a minute by the device's clock,
 //! which may be off by [`SKEW`].
 //!
-//! Replays in that time are harmless. A write has a sequence number (`seq`) that can be used only
-//! once, a removal names the registration that it removes, and a read changes nothing. Replays do
-//! not use up the device's own rate limit either; see [`screening`](super::screening).
+//! Replays in that time are harmless. A write has a time, so it counts as a retry, and a read
+//! changes nothing. Replays do not use up the device's own rate limit either; see
+//! [`screening`](super::screening).
 
 use std::{
     sync::{Arc, OnceLock},
@@ -164,7 +164,7 @@ fn missing() -> Problem {
     Problem::new(
         Code::SignatureMissing,
         "the headers signature-input and signature are required (RFC 9421); a device that does \
-         not sign needs its token or a backend key, and publishes with POST …/keys",
+         not sign needs its token or a backend key",
     )
 }
 
@@ -272,7 +272,7 @@ fn authority<'a>(head: &'a Parts, expected: Expected<'_>) -> Result<&'a str, Pro
 
 /// Extracts the signature with `label` from the value of the header `Signature`.
 fn signature_under(signatures: &str, label: &str) -> Result<Signature, Problem> {
-    let malformed = || invalid("the header signature is malformed");
+    let malformed = || invalid("the header signature must have 64 bytes in standard base64");
     let fields: Dictionary = Parser::new(signatures).parse().map_err(|_| malformed())?;
     let Some(ListEntry::Item(item)) = fields.get(label) else {
         return Err(invalid("the header signature lacks the label of signature-input"));

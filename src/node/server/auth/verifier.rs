@@ -12,12 +12,10 @@ use std::{sync::Arc, time::Duration};
 
 use axum::http::{Method, header::AUTHORIZATION, request::Parts};
 use futures_util::future::{BoxFuture, FutureExt as _};
-use oncekey_api::{
-    Code, Problem, device, header, path, problem::Extensions, signature::without_default_port,
-};
+use oncekey_api::{Code, Problem, header, path, signature::without_default_port};
 use oncekey_raft::Node;
 use oncekey_state_machine::{
-    command::{Credentials, Signer, Token, WriteTag},
+    command::{Credentials, Signer, Token},
     outcome::Refusal,
 };
 use oncekey_types::{ByteString, DeviceId, NodeId, UserId};
@@ -26,8 +24,8 @@ use tokio::time::Instant;
 use super::{
     permission::{
         AccountPermission, Action, Authenticated, DevicePermission, DiagnosePermission,
-        ErasePermission, KeysPermission, RegisterPermission, RegistrationProof, RemovePermission,
-        ReportPermission, StoredRegistration, caller_of,
+        ErasePermission, KeysPermission, PublishProof, RemovePermission, ReportPermission,
+        StoredRegistration, caller_of,
     },
     screening::{Screened, Screening, delay_refusal},
     signature::{Expected, SignedRequest, wrong_key},
@@ -42,7 +40,7 @@ use crate::{
         auth::{self, DeviceAuth},
         host,
     },
-    http::reply::{internal, unknown_device},
+    http::reply::unknown_device,
     keys::check::authentication_key,
     limits::{
         addresses::ClientAddress,
@@ -73,9 +71,10 @@ impl Verifier {
         let (screening, [replays, address_replays, unknown_signatures]) =
             Screening::new(node.clone(), &http, Arc::clone(&budgets));
         let clock = node.environment().clock.clone();
+        let blocking = node.environment().blocking.clone();
 
         Ok(Self {
-            tokens: TokenVerifier::start(&settings, clock, Arc::clone(&budgets)).await?,
+            tokens: TokenVerifier::start(&settings, clock, blocking, Arc::clone(&budgets)).await?,
             budgets,
             screening,
             limits: [callers, replays, address_replays, unknown_signatures],
@@ -146,16 +145,10 @@ impl Verifier {
             Action::UseDevice(user, device) if self.relies_on_token(head) => {
                 self.authorize_by_token(head, user, device).boxed()
             }
-            Action::UseDevice(user, device) | Action::WriteDevice(user, device) => {
+            Action::UseDevice(user, device) => {
                 self.authorize_by_signature(head, user, device).boxed()
             }
-            Action::Register(user, device) => {
-                self.authorize_registration(head, user, device).boxed()
-            }
             Action::Remove(user, device) => self.authorize_removal(head, user, device).boxed(),
-            Action::ReadDevice(user, device) => {
-                self.authorize_device_read(head, user, device).boxed()
-            }
             Action::Diagnose(user) => self.authorize_diagnosis(head, user).boxed(),
             Action::Erase(user) => self.authorize_erasure(head, user).boxed(),
             Action::Report => self.authorize_report(head).boxed(),
@@ -224,18 +217,20 @@ impl Verifier {
         user: UserId,
         device: DeviceId,
     ) -> Result<Authenticated, Problem> {
-        let authenticated = if !head.headers.contains_key(header::SIGNATURE_INPUT) {
+        let mut permission = KeysPermission::unsigned(user.clone(), device);
+        permission.is_by_device = head.headers.contains_key(header::SIGNATURE_INPUT);
+
+        let authenticated = if !permission.is_by_device {
             Authenticated::charged_to(self.device_bearer(head, &user, device).await?.budget)
         } else if head.method == Method::POST {
-            self.authorize_registration(head, user.clone(), device).await?
+            let (proof, authenticated) = self.authorize_signed_publish(head, &user, device).await?;
+            permission.signed = Some(proof);
+            authenticated
         } else {
-            self.authorize_by_signature(head, user.clone(), device).await?
+            self.authorize_by_signature(head, user, device).await?
         };
 
-        // For a signed publish, `authorize_registration` has added this permission. The handler
-        // needs it to finish the authentication once it has the body.
-        let signed = head.extensions.remove::<RegisterPermission>();
-        head.extensions.insert(KeysPermission { user, device, signed });
+        head.extensions.insert(permission);
         Ok(authenticated)
     }
 
@@ -243,26 +238,33 @@ impl Verifier {
     /// key. The state machine decides whether that key may publish.
     pub(super) async fn publisher(
         &self,
-        RegisterPermission { user, device, proof, token }: RegisterPermission,
+        user: &UserId,
+        device: DeviceId,
+        proof: PublishProof,
         new_key: Option<&ByteString>,
     ) -> Result<Credentials, Problem> {
-        let signer = match (proof, new_key) {
-            (RegistrationProof::Registered(stored), _) => stored.signer(device),
-            (RegistrationProof::Token(signed), Some(key))
-                if signed.verify(&authentication_key(key)?) =>
-            {
-                Some(Signer { device, key: key.clone() })
+        let (token, signed) = match proof {
+            PublishProof::Token(token, signed) => (token, signed),
+            PublishProof::Registered(signer) => {
+                return Ok(Credentials { signer: Some(signer), token: Token::Missing });
             }
-            (RegistrationProof::Token(signed), _) => {
-                match self.read_registration(&user, device).await? {
-                    Some(stored) if stored.has_signed(&signed) => stored.signer(device),
-                    None if new_key.is_none() => return Err(unknown_device(device)),
-                    _ => return Err(wrong_key()),
-                }
-            }
-            (RegistrationProof::Open, _) => return Err(internal()),
         };
-        Ok(Credentials { signer, token })
+
+        if let Some(key) = new_key
+            && signed.verify(&authentication_key(key)?)
+        {
+            return Ok(Credentials { signer: Some(Signer { device, key: key.clone() }), token });
+        }
+
+        let stored = match self.local_signer(&signed, user, device).await {
+            Some(stored) => stored,
+            None => match self.read_registration(user, device).await? {
+                Some(stored) if stored.has_signed(&signed) => stored,
+                None if new_key.is_none() => return Err(unknown_device(device)),
+                Some(_) | None => return Err(wrong_key()),
+            },
+        };
+        Ok(Credentials { signer: stored.signer(device), token })
     }
 
     /// Authenticates a registered device by its token. Fails if the device has an authentication
@@ -299,20 +301,7 @@ impl Verifier {
     ) -> Result<Authenticated, Problem> {
         let signed = self.parse_signature_of(head, &user, device)?;
 
-        // For a write, it is enough to verify the signature against this node's replica, even if
-        // that is stale. The command names the registration whose key we used, and the state
-        // machine refuses the command if that registration has been replaced.
-        //
-        // A GET has no such second check, so it reads the registration linearizably. We also read
-        // linearizably before we refuse a write, because the replica may lack the device's new key.
-        let local = match head.method {
-            Method::GET | Method::HEAD => None,
-            _ => StoredRegistration::read_local(&self.node, &user, device).await,
-        };
-        let stored = match local.filter(|local| local.has_signed(&signed)) {
-            Some(stored) => stored,
-            None => self.verify_signer(head, &signed, &user, device).await?,
-        };
+        let stored = self.verify_device(head, &signed, &user, device).await?;
 
         let authenticated = self.by_device(&user, device, signed);
         let token_expires = self.bearer(head).await.ok().map(|bearer| bearer.identity.valid_until);
@@ -321,23 +310,20 @@ impl Verifier {
         Ok(authenticated)
     }
 
-    /// Authenticates a registration as far as its headers allow. If the request has the user's
-    /// token, [`registration`](Self::registration) verifies the signature later, because the body
+    /// Authenticates a signed publish as far as its headers allow. If the request has the user's
+    /// token, [`publisher`](Self::publisher) verifies the signature later, because the body
     /// determines which key must have signed. Without a token, the request must be signed by a
     /// device that is already registered.
-    async fn authorize_registration(
+    async fn authorize_signed_publish(
         &self,
-        head: &mut Parts,
-        user: UserId,
+        head: &Parts,
+        user: &UserId,
         device: DeviceId,
-    ) -> Result<Authenticated, Problem> {
-        let signed = self.parse_signature_of(head, &user, device);
-        let bearer = self.bearer_of(head, &user).await;
-        let token = bearer.as_ref().map_or(Token::Missing, |bearer| token_of(&bearer.identity));
+    ) -> Result<(PublishProof, Authenticated), Problem> {
+        let signed = self.parse_signature_of(head, user, device)?;
 
-        let (proof, authenticated) = match bearer {
-            Ok(Bearer { mut budget, .. }) => {
-                let signed = signed?;
+        let no_token = match self.bearer_of(head, user).await {
+            Ok(Bearer { mut budget, identity }) => {
                 // If the device's current key has signed, the device pays instead of the user. This
                 // grants nothing, so the nearest replica is good enough.
                 if self.screening.signer(&signed).await.is_some() {
@@ -345,24 +331,20 @@ impl Verifier {
                 }
                 let digest = Some(signed.digest.clone());
                 let authenticated = Authenticated { digest, ..Authenticated::charged_to(budget) };
-                (RegistrationProof::Token(signed), authenticated)
+                return Ok((PublishProof::Token(token_of(&identity), signed), authenticated));
             }
-            Err(no_token) => {
-                let Ok(signed) = signed else { return Err(no_token) };
-                match self.verify_signer(head, &signed, &user, device).await {
-                    Ok(stored) => (
-                        RegistrationProof::Registered(stored.into()),
-                        self.by_device(&user, device, signed),
-                    ),
-                    Err(problem) if problem.code.is_retryable() => return Err(problem),
-                    // The refusal must not show whether the device is registered.
-                    Err(_) => return Err(no_token),
-                }
-            }
+            Err(no_token) => no_token,
         };
 
-        head.extensions.insert(RegisterPermission { user, device, proof, token });
-        Ok(authenticated)
+        match self.verify_device(head, &signed, user, device).await {
+            Ok(stored) => {
+                let signer = stored.signer(device).ok_or_else(wrong_key)?;
+                Ok((PublishProof::Registered(signer), self.by_device(user, device, signed)))
+            }
+            Err(problem) if problem.code.is_retryable() => Err(problem),
+            // The refusal must not show whether the device is registered.
+            Err(_) => Err(no_token),
+        }
     }
 
     /// Authenticates the removal of `device`. The request needs a token with the erase scope, or
@@ -388,7 +370,7 @@ impl Verifier {
             };
 
             let by = Credentials { signer: None, token };
-            head.extensions.insert(RemovePermission { user, device, by, own: None });
+            head.extensions.insert(RemovePermission { user, device, by });
             return Ok(Authenticated::charged_to(bearer.budget));
         }
 
@@ -402,9 +384,8 @@ impl Verifier {
         let bearer = self.bearer_of(head, &user).await;
         let token = bearer.map_or(Token::Missing, |bearer| token_of(&bearer.identity));
         let by = Credentials { signer: stored.signer(signer), token };
-        let own = (signer == device).then_some(stored.registration);
         let authenticated = self.by_device(&user, signer, signed);
-        head.extensions.insert(RemovePermission { user, device, by, own });
+        head.extensions.insert(RemovePermission { user, device, by });
         Ok(authenticated)
     }
 
@@ -455,96 +436,6 @@ impl Verifier {
 
         head.extensions.insert(DiagnosePermission(user));
         Ok(Authenticated::charged_to(bearer.budget))
-    }
-
-    /// Authenticates a read of the status of a device: by support, or by the device itself.
-    async fn authorize_device_read(
-        &self,
-        head: &mut Parts,
-        user: UserId,
-        device: DeviceId,
-    ) -> Result<Authenticated, Problem> {
-        let is_signed = head.headers.contains_key(header::SIGNATURE_INPUT);
-        let is_token_only = !is_signed && head.headers.contains_key(AUTHORIZATION);
-
-        // An invalid token is not an error yet. Any request without a valid support token goes on
-        // to the check of the device's signature below.
-        let bearer = if is_token_only { self.any_bearer(head).await.ok() } else { None };
-        let support_token = bearer.filter(|bearer| bearer.identity.may_diagnose);
-        if let Some(bearer) = support_token {
-            let permission =
-                DevicePermission { user, device, registered: None, token_expires: None };
-            head.extensions.insert(permission);
-            return Ok(Authenticated::charged_to(bearer.budget));
-        }
-
-        self.authorize_by_signature(head, user, device).await
-    }
-
-    /// Checks that the right key has signed a registration, and that the registration to be
-    /// replaced, if any, is the device's current registration.
-    ///
-    /// A first registration is signed with the new key in its body, and needs the user's token. A
-    /// later registration names its predecessor in `follows`, and is signed with the predecessor's
-    /// key. So a stolen token cannot take over a device that signs.
-    pub(super) async fn registration(
-        &self,
-        registrant: RegisterPermission,
-        body: &device::Register,
-        tag: WriteTag,
-    ) -> Result<Credentials, Problem> {
-        let RegisterPermission { user, device, proof, token } = registrant;
-        let new_key = authentication_key(&body.authentication_key)?;
-
-        let signed_by = |stored: StoredRegistration| (stored.signer(device), Some(stored));
-        let (signer, registered) = match (proof, body.follows) {
-            // This is a first registration. The state machine refuses it if the device is already
-            // registered.
-            (RegistrationProof::Token(signed), None) => {
-                if !signed.verify(&new_key) {
-                    return Err(wrong_key());
-                }
-                (Some(Signer { device, key: body.authentication_key.clone() }), None)
-            }
-            (RegistrationProof::Token(signed), Some(_)) => {
-                match self.read_registration(&user, device).await? {
-                    // This is a retry of the request that created the current registration. We
-                    // cannot verify its signature, because we no longer have the previous key.
-                    // Letting it pass is safe, because a retry changes nothing.
-                    Some(stored) if stored.registered_with == tag => (None, Some(stored)),
-                    Some(stored) if stored.has_signed(&signed) => signed_by(stored),
-                    Some(_) => return Err(wrong_key()),
-                    None => return Err(unknown_device(device)),
-                }
-            }
-            (RegistrationProof::Registered(_), None) => {
-                let detail = "a first registration needs a token of the user";
-                return Err(Problem::new(Code::TokenMissing, detail));
-            }
-            (RegistrationProof::Registered(registered), Some(_)) => signed_by(*registered),
-            (RegistrationProof::Open, _) => return Err(internal()),
-        };
-
-        let current = registered.as_ref().map(|registered| registered.registration);
-        // In a retry, `follows` still names the registration that the first attempt replaced.
-        let is_repeated =
-            registered.as_ref().is_some_and(|registered| registered.registered_with == tag);
-        if current != body.follows && !is_repeated {
-            // We cannot leave this check to the state machine, which compares `follows` with the
-            // registration at the time when it applies the command. If `follows` named a future
-            // registration, the command could succeed once the device has that registration,
-            // although we verified the signature with the key of an earlier one.
-            let extensions = Extensions { registration: current, ..Extensions::default() };
-            let detail = match current {
-                Some(current) => format!(
-                    "the device is registered already; to replace that registration, set `follows` to {current}"
-                ),
-                None => "the device is not registered; omit `follows`".to_owned(),
-            };
-            return Err(Problem::with(Code::RegistrationChanged, detail, extensions));
-        }
-
-        Ok(Credentials { signer, token })
     }
 
     /// Verifies the user's token, and checks that `auth.devices` lets it act for `device`.
@@ -672,6 +563,37 @@ impl Verifier {
             "the request was sent to {host:?}, which is not a name of this cluster ({names}); if \
              clients use another name, such as a proxy's, add it to auth.allowed_hosts"
         ))
+    }
+
+    /// Like [`verify_signer`](Self::verify_signer), but saves a write the round trip.
+    ///
+    /// The command of a write names the key that has signed it, and the state machine refuses a key
+    /// that was replaced. So this node's replica is good enough, even if it is stale. A GET has no
+    /// such second check. We also read linearizably before we refuse a write, because the replica
+    /// may lack the device's new key.
+    async fn verify_device(
+        &self,
+        head: &Parts,
+        signed: &SignedRequest,
+        user: &UserId,
+        device: DeviceId,
+    ) -> Result<StoredRegistration, Problem> {
+        let is_write = !matches!(head.method, Method::GET | Method::HEAD);
+        if is_write && let Some(stored) = self.local_signer(signed, user, device).await {
+            return Ok(stored);
+        }
+        self.verify_signer(head, signed, user, device).await
+    }
+
+    /// Returns the registration of `device` in this node's replica, if it has signed the request.
+    async fn local_signer(
+        &self,
+        signed: &SignedRequest,
+        user: &UserId,
+        device: DeviceId,
+    ) -> Option<StoredRegistration> {
+        let local = StoredRegistration::read_local(&self.node, user, device).await;
+        local.filter(|local| local.has_signed(signed))
     }
 
     /// Verifies that `device` has signed the request, against a linearizable read, and returns its

@@ -23,7 +23,7 @@ use futures_util::stream;
 use oncekey_api::event::{EVENT_STREAM, Event, KEEP_ALIVE};
 use oncekey_raft::Watch;
 use oncekey_state_machine::{
-    outcome::{self, DeviceSummary, PoolSummary, Refusal},
+    outcome::{self, DeviceSummary, PoolSummary},
     query::{Query, QueryResult},
 };
 use oncekey_types::{PreKeyKind, RegistrationId, Seq, SignedPreKeyId, TimestampMs};
@@ -58,19 +58,19 @@ pub(crate) async fn events(
         .unwrap_or(STREAM_LIFETIME_MAX);
     let ends = Instant::now() + token_lifetime.min(STREAM_LIFETIME_MAX);
 
-    // Check that the registration is current. The read is linearizable, because this node's replica
+    // Check that the device is registered. The read is linearizable, because this node's replica
     // may not know a device that has just registered.
-    let query = Query::Summary { user: user.clone(), device, now: app.now().to_seconds() };
+    let query =
+        Query::Summary { user: user.clone(), device, now: app.now().to_seconds(), with_ids: false };
     let read = app.node.query(&query, app.write_deadline()).await?;
     let current = match read.answer {
         QueryResult::Summary(Some(summary)) => summary.registration,
         QueryResult::Summary(None) => return Err(unknown_device(device).into()),
         _ => return Err(internal().into()),
     };
+
+    // If another installation has replaced the one that was authenticated, the stream ends at once.
     let registration = registered.map_or(current, |registered| registered.registration);
-    if registration != current {
-        return Err(Refusal::RegistrationChanged { current: Some(current) }.into());
-    }
 
     let screened = screened.map(|Extension(screened)| screened);
     let OpenedStream { permit, closed_another } =
@@ -247,11 +247,14 @@ mod tests {
     use super::*;
 
     fn pool(kind: PreKeyKind, count: u32) -> PoolSummary {
-        PoolSummary { kind, count, filled: 30, uploads: 1, last_resort: None }
+        PoolSummary { kind, count, filled: 30, uploads: 1, last_resort: None, ids: None }
     }
 
     fn summary(pools: Vec<PoolSummary>) -> DeviceSummary {
         DeviceSummary {
+            last_write: TimestampMs(0),
+            signs: true,
+            account_key_reset: None,
             registration: RegistrationId(1),
             identity_key: IdentityKey { kind: IdentityKind::Ed25519, key: [1; 32].into() },
             registration_id: None,

@@ -76,7 +76,8 @@ async fn check(app: &App, given: import::Device) -> Result<PublishKeys, Problem>
     let now = app.now().to_seconds();
     let check = move || {
         let author = Author { user, device, signed_by: None };
-        let mode = PublishMode::Import { epoch, digest: digest(&body)? };
+        let mode = PublishMode::Import { digest: digest(&body)? };
+        let body = keys::PublishKeys { epoch: Some(epoch), ..body };
         publish::command(author, mode, identity_key, body, now)
     };
     app.imports.run(check).await

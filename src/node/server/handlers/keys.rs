@@ -1,10 +1,11 @@
-//! Publishes and counts the keys of a device that uses libsignal or MLS.
+//! Publishes and counts the keys of a device.
 
 use std::sync::Arc;
 
 use axum::{
     Extension,
     extract::{Request, State},
+    http::Uri,
 };
 use oncekey_api::{Code, Problem, convert, keys};
 use oncekey_state_machine::{
@@ -54,6 +55,10 @@ pub(crate) async fn publish(
     let attempt = async { commit(&app, check(&app, &budgets, author, body, bytes).await?).await };
     let Routed(route, outcome) = attempt.await.map_err(explain)?;
     let Outcome::Published(published) = outcome else { return Err(internal().into()) };
+
+    if !published.superseded.is_empty() {
+        app.metrics.superseded_publishes.increment();
+    }
     Ok(Routed(route, convert::published(&published, app.low_watermark)))
 }
 
@@ -74,6 +79,8 @@ async fn check(
             let deadline = app.write_deadline();
             let read = StoredRegistration::read(&app.node, &author.user, author.device, deadline);
             let stored = read.await?.ok_or_else(|| unknown_device(author.device))?;
+
+            // The state machine refuses this too, but the keys must not be checked first.
             if author.signed_by.is_none() && !stored.uses_tokens() {
                 return Err(Refusal::AccountSigns.into());
             }
@@ -99,7 +106,7 @@ async fn check(
 ///
 /// While a disk is full, the quota refuses every command that might register a device. But a
 /// registered device must still be able to rotate its signed and last-resort prekeys, which takes
-/// no more space. So if a publish without one-time prekeys is refused for that reason, we try it
+/// hardly any space. So if a publish without one-time prekeys is refused for that reason, we try it
 /// again in the mode `Update`, which cannot register a device.
 async fn commit(app: &App, publish: PublishKeys) -> Result<Routed<Outcome>, Problem> {
     if publish.pools.iter().any(|pool| !pool.one_time_prekeys.is_empty()) {
@@ -126,7 +133,7 @@ fn is_refusal(code: Code) -> bool {
 
 /// Adds the advice that only a publish can follow.
 fn explain(mut problem: Problem) -> Problem {
-    if problem.code == Code::UnknownDevice {
+    if problem.code == Code::UnknownDevice && problem.extensions.last_write.is_none() {
         problem.detail = "the device is not registered; to register it, publish its identity_key \
                           together with a signed prekey or a KeyPackage"
             .to_owned();
@@ -137,13 +144,22 @@ fn explain(mut problem: Problem) -> Problem {
 /// Returns how many one-time prekeys a device has left, from a linearizable read.
 pub(crate) async fn count(
     State(app): Shared,
-    Extension(KeysPermission { user, device, .. }): Extension<KeysPermission>,
+    Extension(KeysPermission { user, device, is_by_device, .. }): Extension<KeysPermission>,
+    uri: Uri,
 ) -> Result<Routed<keys::KeyCounts>, Rejection> {
     let now = app.now();
-    let query = Query::Summary { user, device, now: now.to_seconds() };
+    let with_ids = uri.query() == Some(keys::WITH_IDS);
+    let query = Query::Summary { user, device, now: now.to_seconds(), with_ids };
     let Routed(route, answer) = app.read(&query).await?;
 
     let QueryResult::Summary(summary) = answer else { return Err(internal().into()) };
-    let summary = summary.ok_or_else(|| unknown_device(device))?;
+    let mut summary = summary.ok_or_else(|| unknown_device(device))?;
+
+    // If the device signs, a token or a backend key shows neither the ids of its keys nor a pending
+    // reset of the account key.
+    if summary.signs && !is_by_device {
+        summary.account_key_reset = None;
+        summary.pools.iter_mut().for_each(|pool| pool.ids = None);
+    }
     Ok(Routed(route, convert::key_counts(summary, app.low_watermark, now)))
 }

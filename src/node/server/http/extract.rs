@@ -8,10 +8,8 @@ use axum::{
     http::{HeaderMap, HeaderName, Uri, header, request::Parts},
 };
 use http_body_util::BodyExt as _;
-use oncekey_api::{Code, Problem, header as names, path, user::REFUSE_UNKNOWN};
-use oncekey_types::{
-    IdempotencyKey, PreKeyKind, RegistrationId, Seq, TimestampMs, UnknownPreKeyKind, UserId,
-};
+use oncekey_api::{Code, Problem, header as names, keys::WITH_IDS, path, user::REFUSE_UNKNOWN};
+use oncekey_types::{IdempotencyKey, TimestampMs, UserId};
 use serde::de::DeserializeOwned;
 use serde_path_to_error::Segment;
 use tokio::time::{Instant, timeout_at};
@@ -79,12 +77,12 @@ fn is_percent_encoded(path: &str) -> bool {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum QueryParams {
     None,
-    /// Those of a [`Removal`].
-    Removal,
+    /// `time`, of a removal.
+    Time,
     /// `user` and `device`.
     Device,
-    /// `kind`, of one-time prekeys.
-    PreKeyKind,
+    /// `list=ids`.
+    Count,
     /// `sender`, a user.
     Sender,
     /// `unknown=refuse`.
@@ -103,16 +101,21 @@ impl QueryParams {
             Self::None if uri.query().is_some_and(|query| !query.is_empty()) => {
                 Err(Problem::new(Code::MalformedQuery, "this path takes no query parameters"))
             }
-            Self::Removal => removal(uri).map(drop),
-            Self::PreKeyKind => prekey_kind(uri).map(drop),
+            Self::Time => removal_time(uri).map(drop),
             Self::Sender => sender(uri).map(drop),
-            Self::Erasure if !matches!(uri.query(), None | Some("" | REFUSE_UNKNOWN)) => {
-                let detail = format!("the only supported query is {REFUSE_UNKNOWN}");
-                Err(Problem::new(Code::MalformedQuery, detail))
-            }
+            Self::Count => check_optional(uri, WITH_IDS),
+            Self::Erasure => check_optional(uri, REFUSE_UNKNOWN),
             _ => Ok(()),
         }
     }
+}
+
+/// Fails unless the query of `uri` is empty or is the `supported` one.
+fn check_optional(uri: &Uri, supported: &str) -> Result<(), Problem> {
+    if uri.query().is_none_or(|query| query.is_empty() || query == supported) {
+        return Ok(());
+    }
+    Err(Problem::new(Code::MalformedQuery, format!("the only supported query is {supported}")))
 }
 
 /// The user whom the query names, as `sender=…`.
@@ -131,51 +134,14 @@ pub(crate) fn sender(uri: &Uri) -> Result<Option<UserId>, Problem> {
     Ok(Some(sender))
 }
 
-/// The kind of one-time prekeys that the query names, as `kind=…`.
-pub(crate) fn prekey_kind(uri: &Uri) -> Result<PreKeyKind, Problem> {
-    let Some(query) = uri.query().filter(|query| !query.is_empty()) else {
-        return Ok(PreKeyKind::default());
-    };
-    let named = query.strip_prefix("kind=").unwrap_or_default().parse();
-    named.map_err(|error: UnknownPreKeyKind| {
-        Problem::new(Code::MalformedQuery, format!("expected at most ?kind=…; {error}"))
-    })
-}
-
-/// The query of a removal.
-#[derive(Default)]
-pub(crate) struct Removal {
-    /// When the caller took the request. It excludes the other two.
-    pub(crate) time: Option<TimestampMs>,
-    /// The sequence number, if a device with keys in Oncekey's format removes itself.
-    pub(crate) seq: Option<Seq>,
-    pub(crate) registration: Option<RegistrationId>,
-}
-
-pub(crate) fn removal(uri: &Uri) -> Result<Removal, Problem> {
-    let malformed = || {
-        let detail = "expected ?time=… in Unix milliseconds, or the numbers seq and registration";
+/// The time of a removal, which its query has as `time=…`.
+pub(crate) fn removal_time(uri: &Uri) -> Result<TimestampMs, Problem> {
+    let time = uri.query().and_then(|query| query.strip_prefix("time=")).and_then(canonical);
+    time.map(TimestampMs).ok_or_else(|| {
+        let detail = "a removal needs ?time=…, the Unix time in milliseconds at which you took the \
+                      request, and nothing else";
         Problem::new(Code::MalformedQuery, detail)
-    };
-
-    let mut removal = Removal::default();
-    let query = uri.query().filter(|query| !query.is_empty());
-    for parameter in query.into_iter().flat_map(|query| query.split('&')) {
-        match parameter.split_once('=') {
-            Some(("time", text)) if query == Some(parameter) => {
-                removal.time = Some(TimestampMs(canonical(text).ok_or_else(malformed)?));
-            }
-            Some(("seq", text)) if removal.seq.is_none() => {
-                removal.seq = Some(canonical(text).ok_or_else(malformed)?);
-            }
-            Some(("registration", text)) if removal.registration.is_none() => {
-                removal.registration = Some(canonical(text).ok_or_else(malformed)?);
-            }
-            _ => return Err(malformed()),
-        }
-    }
-
-    Ok(removal)
+    })
 }
 
 /// Parses `text` only if it is in canonical form. For example, `007` is refused.
@@ -325,8 +291,8 @@ pub(crate) fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Problem
     }
 
     // Watch for unknown fields. The key types ignore them, because clients must be able to read the
-    // responses of later versions. But in a request, an unknown field may be a misspelled `kem`,
-    // and ignoring it would silently drop the post-quantum prekey.
+    // responses of later versions. But in a request, an unknown field may be a misspelled one,
+    // and ignoring it would silently drop what the caller meant to send.
     let mut json = serde_json::Deserializer::from_slice(bytes);
     let mut unknown = None;
     let parsed = serde_ignored::deserialize(&mut json, |field| {
@@ -336,7 +302,7 @@ pub(crate) fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Problem
 
     let value = parsed.and_then(|value| json.end().map(|()| value)).map_err(|error| {
         if error.is_data() {
-            Problem::with(Code::InvalidBody, error.to_string(), at(error_pointer::<T>(bytes)))
+            invalid_body::<T>(&error, bytes)
         } else if bytes.is_empty() {
             Problem::new(Code::MalformedJson, "the body is empty; send `{}` for the defaults")
         } else {
@@ -348,6 +314,17 @@ pub(crate) fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Problem
         Some(field) => Err(Problem::new(Code::InvalidBody, format!("unknown field `{field}`"))),
         None => Ok(value),
     }
+}
+
+/// Describes the `error` in a body that is valid JSON, but not a `T`.
+fn invalid_body<T: DeserializeOwned>(error: &serde_json::Error, bytes: &[u8]) -> Problem {
+    let detail = error.to_string();
+    if detail.starts_with("missing field `time`") {
+        let detail = "the write needs `time`: the Unix time in milliseconds at which you took the \
+                      request, and the same in every retry";
+        return Problem::with(Code::InvalidBody, detail, at("/time"));
+    }
+    Problem::with(Code::InvalidBody, detail, at(error_pointer::<T>(bytes)))
 }
 
 /// Finds the field at which parsing fails. Tracking the path would slow down every valid request,
@@ -368,8 +345,7 @@ fn error_pointer<T: DeserializeOwned>(bytes: &[u8]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use oncekey_api::device::Register;
-    use oncekey_types::key::SignedPreKey;
+    use oncekey_api::keys::PublishKeys;
     use serde_json::{Value, json};
 
     use super::*;
@@ -391,15 +367,11 @@ mod tests {
 
     #[test]
     fn what_a_client_ignores_in_a_key_is_refused_in_a_request() {
-        let parse = |body: &Value| parse_json::<Register>(body.to_string().as_bytes());
-        let identity = json!({ "kind": "ed25519", "key": "" });
-        let mut body = json!({
-            "seq": 1, "identity_key": identity, "signed_prekey": SignedPreKey::sample(1),
-            "authentication_key": "", "authentication_signature": "",
-        });
+        let parse = |body: &Value| parse_json::<PublishKeys>(body.to_string().as_bytes());
+        let mut body = json!({ "time": 1, "identity_key": { "kind": "ed25519", "key": "" } });
         parse(&body).unwrap();
-        body["signed_prekey"]["kem"]["later"] = 1.into();
-        assert_eq!(parse(&body).unwrap_err().detail, "unknown field `signed_prekey.kem.later`");
+        body["identity_key"]["later"] = 1.into();
+        assert_eq!(parse(&body).unwrap_err().detail, "unknown field `identity_key.later`");
         body["identity_key"]["kind"] = "other".into();
         assert!(parse(&body).unwrap_err().detail.starts_with("unknown variant `other`"));
     }

@@ -3,7 +3,7 @@
 
 use curve25519_dalek::{EdwardsPoint, Scalar, constants::EIGHT_TORSION};
 use oncekey_api::keys::{PoolKeys, PreKey};
-use oncekey_types::{DeviceId, OneTimePreKeyId, PreKeyKind, UserId, key};
+use oncekey_types::{DeviceId, OneTimePreKeyId, PreKeyKind, UserId};
 use oncekey_x3dh::{
     Address,
     keys::{IdentityKind, IdentityPublic, OneTimePreKeyPublic, Signature},
@@ -11,10 +11,7 @@ use oncekey_x3dh::{
 };
 use sha2::{Digest as _, Sha512};
 
-use super::{
-    check::{self, Owner, Signatures},
-    libsignal,
-};
+use super::{libsignal, native};
 
 /// The signatures that the owner of a key can make.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -84,15 +81,13 @@ fn the_server_accepts_exactly_the_native_prekeys_that_a_client_accepts() {
         prekey.signature = sign(secret, IdentityKind::Ed25519, &message, case).into();
         let by_client = prekey.verify(&identity, &address);
 
-        let identity_key =
-            key::IdentityKey { kind: key::IdentityKind::Ed25519, key: public.into() };
-        let owner = Owner::registered(address, &identity_key, Signatures::Verify).unwrap();
-        let uploaded = key::OneTimePreKey {
-            id: prekey.id,
+        let uploaded = PreKey {
+            id: Some(prekey.id.0),
             key: (*prekey.key.as_bytes()).into(),
             signature: prekey.signature.to_bytes().into(),
         };
-        let by_server = check::one_time_prekeys(&owner, PreKeyKind::X25519, &[uploaded]);
+        let pool = PoolKeys { one_time_prekeys: vec![uploaded], ..PoolKeys::default() };
+        let by_server = native::pool(&native::Owner { address, identity }, pool);
 
         assert_eq!(by_client.is_ok(), case == Case::Valid, "{case:?}");
         assert_eq!(by_server.is_ok(), by_client.is_ok(), "{case:?}");

@@ -7,21 +7,17 @@
 //! The JSON pointer in an error is relative to the value that the function checks. The caller adds
 //! the path to that value.
 
-use std::collections::BTreeMap;
-
 use oncekey_api::{
     Code, Problem,
-    keys::{PoolKeys, PreKey},
+    keys::{PoolKeys, PreKey, SignedPreKey},
 };
 use oncekey_state_machine::command::{LastResort, PoolUpload};
-use oncekey_types::{
-    ByteString, OneTimePreKeyId, PreKeyKind, SignedPreKeyId, UnixSeconds, key, plural,
-};
+use oncekey_types::{ByteString, PreKeyKind, UnixSeconds, key, plural};
 use oncekey_x3dh::keys::{
     IdentityKind, IdentityPublic, KemPreKeyPublic, OneTimePreKeyPublic, SignedPreKeyPublic,
 };
 
-use super::parse::{invalid_key, prekey_pointer, signature, valid_key, within};
+use super::parse::{check_ids, invalid_key, prekey_pointer, signature, valid_key, with_id, within};
 use crate::http::reply::{at, internal};
 
 /// How libsignal serializes one type of key.
@@ -50,13 +46,16 @@ pub(super) fn identity_key(bare: &[u8]) -> key::IdentityKey {
 
 pub(super) fn signed_prekey(
     identity: &IdentityPublic,
-    given: PreKey,
+    given: SignedPreKey,
 ) -> Result<key::SignedPreKey, Problem> {
+    if given.created.is_some() || given.expires.is_some() {
+        let detail = "libsignal's signed prekeys have no dates; leave out `created` and `expires`";
+        return Err(Problem::new(Code::InvalidBody, detail));
+    }
     valid_key("/key", SignedPreKeyPublic::from_bytes(bare("/key", &given.key, CURVE25519)?))?;
     check_signature(identity, &given.key, &given.signature)?;
 
-    let key::OneTimePreKey { id, key, signature } = with_id(given)?;
-    let id = SignedPreKeyId(id.0);
+    let SignedPreKey { id, key, signature, .. } = given;
     Ok(key::SignedPreKey { id, key, signature, created: None, expires: None, kem: None })
 }
 
@@ -90,33 +89,6 @@ pub(super) fn pool(identity: &IdentityPublic, given: PoolKeys) -> Result<PoolUpl
         expires: Vec::new(),
         last_resort,
     })
-}
-
-/// Refuses two different keys with the same id. A device stores only one private key for each id
-/// and kind, so it could not decrypt messages that use the other key.
-fn check_ids(pool: &PoolKeys) -> Result<(), Problem> {
-    let mut keys: BTreeMap<_, _> =
-        pool.last_resort.iter().map(|prekey| (prekey.id, &prekey.key)).collect();
-    for (position, prekey) in pool.one_time_prekeys.iter().enumerate() {
-        let earlier = keys.insert(prekey.id, &prekey.key);
-        if let Some(id) = prekey.id
-            && earlier.is_some_and(|earlier| *earlier != prekey.key)
-        {
-            let detail = format!(
-                "two keys of this pool have the id {id}; send only the one that the device still has"
-            );
-            return within(prekey_pointer(position), Err(invalid_key("/id", detail)));
-        }
-    }
-    Ok(())
-}
-
-fn with_id(PreKey { id, key, signature }: PreKey) -> Result<key::OneTimePreKey, Problem> {
-    let Some(id) = id else {
-        let detail = "the prekey has no id; send the one under which the device stores it";
-        return Err(Problem::with(Code::InvalidBody, detail, at("/id")));
-    };
-    Ok(key::OneTimePreKey { id: OneTimePreKeyId(id), key, signature })
 }
 
 fn last_resort(

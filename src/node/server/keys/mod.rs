@@ -1,7 +1,7 @@
 //! Checks the keys that devices upload, which the state machine stores as opaque bytes.
 //!
-//! There are two entry points. [`publish`] takes keys in the formats of [`libsignal`] and [`mls`].
-//! [`check`] takes the writes of our own client library, whose keys are [`native`].
+//! [`publish`] checks a whole request. Its keys are in the format of [`libsignal`], of [`mls`], or
+//! of our own client library, which is [`native`].
 //!
 //! All functions here are pure, so they can run on any thread. A check that depends on what is
 //! stored belongs in the state machine. A problem names the invalid part as a JSON pointer.

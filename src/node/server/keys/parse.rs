@@ -1,10 +1,12 @@
-//! Turns the failures of parsing and verifying into problems that point to the invalid part of the
-//! body.
+//! What the checks of all formats share. Their problems point to the invalid part of the body.
 
-use std::fmt::Display;
+use std::{collections::BTreeMap, fmt::Display};
 
-use oncekey_api::{Code, Problem};
-use oncekey_types::plural;
+use oncekey_api::{
+    Code, Problem,
+    keys::{PoolKeys, PreKey},
+};
+use oncekey_types::{OneTimePreKeyId, key, plural};
 use oncekey_x3dh::keys::{KeyError, Signature};
 
 use crate::http::reply::at;
@@ -41,4 +43,33 @@ pub(super) fn verify<T, E>(pointer: &str, verified: Result<T, E>) -> Result<T, P
     let detail =
         "the signature does not verify; docs/reference/signatures.md lists what must be signed";
     verified.map_err(|_| Problem::with(Code::InvalidSignature, detail, at(pointer)))
+}
+
+/// Refuses two different keys with the same id. A device stores only one private key for each id
+/// and kind, so it could not decrypt messages that use the other key.
+pub(super) fn check_ids(pool: &PoolKeys) -> Result<(), Problem> {
+    let mut keys: BTreeMap<_, _> =
+        pool.last_resort.iter().map(|prekey| (prekey.id, &prekey.key)).collect();
+    for (position, prekey) in pool.one_time_prekeys.iter().enumerate() {
+        let earlier = keys.insert(prekey.id, &prekey.key);
+        if let Some(id) = prekey.id
+            && earlier.is_some_and(|earlier| *earlier != prekey.key)
+        {
+            let detail = format!(
+                "two keys of this pool have the id {id}; send only the one that the device still has"
+            );
+            return within(prekey_pointer(position), Err(invalid_key("/id", detail)));
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn with_id(
+    PreKey { id, key, signature }: PreKey,
+) -> Result<key::OneTimePreKey, Problem> {
+    let Some(id) = id else {
+        let detail = "the prekey has no id; send the one under which the device stores it";
+        return Err(Problem::with(Code::InvalidBody, detail, at("/id")));
+    };
+    Ok(key::OneTimePreKey { id: OneTimePreKeyId(id), key, signature })
 }

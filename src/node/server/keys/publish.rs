@@ -1,6 +1,7 @@
 //! Checks the keys of a publish or an import, and makes its command.
 //!
-//! The kind of the identity key says whether the device uses libsignal or MLS.
+//! The identity key says which format the keys have. A `curve25519` key has libsignal's. Any other
+//! key has KeyPackages, except that an `ed25519` key may have prekeys in Oncekey's format instead.
 
 use std::collections::BTreeSet;
 
@@ -10,14 +11,14 @@ use oncekey_state_machine::command::{
 };
 use oncekey_types::{
     DeviceId, PreKeyKind, UnixSeconds, UserId,
-    key::{IdentityKey, IdentityKind},
+    key::{IdentityKey, IdentityKind, SignedPreKey},
     limits,
 };
 use oncekey_x3dh::{Address, keys::IdentityPublic};
 
 use super::{
-    check::verify_authentication_key,
-    key_package, libsignal, mls,
+    check::{device_list, verify_authentication_key},
+    key_package, libsignal, mls, native,
     parse::{invalid_key, valid_key, within},
     signature_key::SignatureKey,
 };
@@ -41,13 +42,16 @@ pub(crate) struct Work {
 impl Work {
     pub(crate) fn of(body: &keys::PublishKeys) -> Self {
         let signatures = usize::from(body.signed_prekey.is_some())
-            + usize::from(body.authentication_key.is_some());
+            + usize::from(body.authentication_key.is_some())
+            + usize::from(body.device_list.is_some());
         let mut work = Self { signatures, cost: signatures };
 
         for pool in &body.pools {
             let keys = pool.one_time_prekeys.len() + usize::from(pool.last_resort.is_some());
             let signatures = match pool.kind {
-                PreKeyKind::X25519 => 0,
+                PreKeyKind::X25519 => {
+                    pool.one_time_prekeys.iter().filter(|key| !key.signature.0.is_empty()).count()
+                }
                 PreKeyKind::MlKem1024 => keys,
                 PreKeyKind::KeyPackage(_) => 2 * keys,
             };
@@ -68,34 +72,16 @@ pub(crate) fn command(
 ) -> Result<PublishKeys, Problem> {
     check_limits(&body.pools)?;
 
-    let authentication = authentication(&author, &identity_key, &body)?;
-    let Author { user, device, signed_by } = author;
-    if signed_by.is_none() && authentication.is_some() {
-        let detail = "only a signed publish has authentication_key; sign it, or leave the key out";
-        return Err(Problem::new(Code::SignatureMissing, detail));
-    }
-    let signed = signed_by.map(|by| SignedPublish { by, authentication });
+    let address = Address::new(&author.user, author.device);
+    let signed = signed_parts(&author, &identity_key, &body)?;
 
-    let (signed_prekey, pools) = if identity_key.kind.is_libsignal() {
-        let identity = libsignal::identity(&identity_key.key)?;
-        let prekey = body.signed_prekey.map(|given| libsignal::signed_prekey(&identity, given));
-        let prekey = within("/signed_prekey", prekey.transpose())?;
-        (prekey, check_pools(body.pools, |pool| libsignal::pool(&identity, pool))?)
-    } else {
-        let parsed = SignatureKey::parse(identity_key.kind, &identity_key.key.0);
-        let signature_key = valid_key("/identity_key/key", parsed)?;
-        if body.signed_prekey.is_some() {
-            return Err(invalid_key("/signed_prekey", mls::ONLY_KEY_PACKAGES));
-        }
-        let expected = mls::Expected { identity_key: &identity_key, signature_key, now };
-        (None, check_pools(body.pools, |pool| expected.pool(pool))?)
-    };
-
-    let keys::PublishKeys { time, registration_id, .. } = body;
+    let keys::PublishKeys { time, epoch, registration_id, signed_prekey, pools, .. } = body;
+    let (signed_prekey, pools) = prekeys(address, &identity_key, signed_prekey, pools, now)?;
     Ok(PublishKeys {
-        user,
-        device,
+        user: author.user,
+        device: author.device,
         time,
+        epoch,
         mode,
         identity_key,
         registration_id,
@@ -103,6 +89,64 @@ pub(crate) fn command(
         pools,
         signed,
     })
+}
+
+/// Checks the prekeys of the device at `address`, by the rules of their format.
+fn prekeys(
+    address: Address,
+    identity_key: &IdentityKey,
+    signed_prekey: Option<keys::SignedPreKey>,
+    mut pools: Vec<keys::PoolKeys>,
+    now: UnixSeconds,
+) -> Result<(Option<SignedPreKey>, Vec<PoolUpload>), Problem> {
+    if identity_key.kind.is_libsignal() {
+        let identity = libsignal::identity(&identity_key.key)?;
+        let prekey = signed_prekey.map(|given| libsignal::signed_prekey(&identity, given));
+        let prekey = within("/signed_prekey", prekey.transpose())?;
+        return Ok((prekey, check_pools(pools, |pool| libsignal::pool(&identity, pool))?));
+    }
+
+    let has_prekeys =
+        signed_prekey.is_some() || pools.iter().any(|pool| !pool.kind.is_key_package());
+    if identity_key.kind == IdentityKind::Ed25519 && has_prekeys {
+        let identity = IdentityPublic::from_ed25519(&identity_key.key.0);
+        let owner = native::Owner { address, identity: valid_key("/identity_key/key", identity)? };
+        let prekey =
+            signed_prekey.map(|given| native::signed_prekey(&owner, given, &mut pools, now));
+        let prekey = prekey.transpose()?;
+        return Ok((prekey, check_pools(pools, |pool| native::pool(&owner, pool))?));
+    }
+
+    let parsed = SignatureKey::parse(identity_key.kind, &identity_key.key.0);
+    let signature_key = valid_key("/identity_key/key", parsed)?;
+    if signed_prekey.is_some() {
+        return Err(invalid_key("/signed_prekey", mls::ONLY_KEY_PACKAGES));
+    }
+    let expected = mls::Expected { identity_key, signature_key, now };
+    Ok((None, check_pools(pools, |pool| expected.pool(pool))?))
+}
+
+/// Checks the parts of `body` that only a signed publish may have. Returns `None` if the publish is
+/// not signed.
+fn signed_parts(
+    author: &Author,
+    identity_key: &IdentityKey,
+    body: &keys::PublishKeys,
+) -> Result<Option<SignedPublish>, Problem> {
+    let authentication = authentication(author, identity_key, body)?;
+    let list = body.device_list.clone().map(|list| device_list(&author.user, list, "/device_list"));
+    let device_list = list.transpose()?;
+    let unless_removed = body.unless_removed;
+
+    match author.signed_by.clone() {
+        Some(by) => Ok(Some(SignedPublish { by, authentication, device_list, unless_removed })),
+        None if authentication.is_some() || device_list.is_some() || unless_removed => {
+            let detail = "only a signed publish has authentication_key, device_list or \
+                          unless_removed; sign it, or leave them out";
+            Err(Problem::new(Code::SignatureMissing, detail))
+        }
+        None => Ok(None),
+    }
 }
 
 /// Returns the authentication key in `body`, if there is one, after checking that the identity key

@@ -13,8 +13,7 @@ use oncekey_api::{
     header, path, user,
 };
 use oncekey_types::{
-    BackupId, DeviceId, Epoch, HashRange, IdempotencyKey, LogIndex, PreKeyKind, RegistrationId,
-    Seq, ShardId, TimestampMs, UserId,
+    BackupId, DeviceId, Epoch, HashRange, IdempotencyKey, LogIndex, ShardId, TimestampMs, UserId,
 };
 use serde_json::{Value, json};
 use utoipa::{
@@ -239,19 +238,11 @@ fn authentication(access: Access) -> (Vec<SecurityRequirement>, Vec<Code>) {
             vec![backend(), token(none()), signed(none()), signed(token(none()))],
             [token_codes, SIGNATURE_CODES, &[UserMismatch]].concat(),
         ),
-        Access::Device => (vec![signed(none())], [token_codes, SIGNATURE_CODES].concat()),
         Access::DeviceList => {
             (vec![token(none())], [token_codes, SIGNATURE_CODES, &[UserMismatch]].concat())
         }
-        Access::AnyDevice | Access::Events | Access::Report => (
+        Access::Device | Access::Events | Access::Report => (
             vec![signed(none()), token(none())],
-            [token_codes, SIGNATURE_CODES, &[UserMismatch]].concat(),
-        ),
-        Access::DeviceOrSupport => {
-            (vec![signed(none()), support(), operator()], [token_codes, SIGNATURE_CODES].concat())
-        }
-        Access::Register => (
-            vec![signed(token(none())), signed(none())],
             [token_codes, SIGNATURE_CODES, &[UserMismatch]].concat(),
         ),
         Access::Remove => (
@@ -314,15 +305,8 @@ fn parameters(operation: &Operation) -> Vec<Parameter> {
         QueryParams::Device => {
             (Required::True, vec![("user", UserId::schema()), ("device", DeviceId::schema())])
         }
-        QueryParams::Removal => (
-            Required::False,
-            vec![
-                ("time", TimestampMs::schema()),
-                ("seq", Seq::schema()),
-                ("registration", RegistrationId::schema()),
-            ],
-        ),
-        QueryParams::PreKeyKind => (Required::False, vec![("kind", PreKeyKind::schema())]),
+        QueryParams::Time => (Required::True, vec![("time", TimestampMs::schema())]),
+        QueryParams::Count => (Required::False, vec![fixed_parameter(oncekey_api::keys::WITH_IDS)]),
         QueryParams::State => (Required::False, vec![fixed_parameter(cluster::WITH_STATE)]),
         QueryParams::Erasure => (Required::False, vec![fixed_parameter(user::REFUSE_UNKNOWN)]),
         QueryParams::Sender => (Required::False, vec![("sender", UserId::schema())]),

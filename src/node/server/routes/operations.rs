@@ -11,12 +11,12 @@ use axum::{extract::Request, response::Response, routing::MethodFilter};
 use futures_util::future::BoxFuture;
 use oncekey_api::{
     Code::{self, *},
-    backup as backup_types, bundle, check as check_types, cluster as cluster_types, device,
+    backup as backup_types, bundle, check as check_types, cluster as cluster_types,
     diagnosis as diagnosis_types,
     event::EVENT_STREAM,
     import as import_types, keys as key_types, path, report, user,
 };
-use oncekey_types::{key, limits};
+use oncekey_types::{HashedAccessKey, key, limits};
 use utoipa::{
     ToSchema,
     openapi::{
@@ -136,10 +136,7 @@ impl Operation {
     /// only the admin listener, while support tools and the account system can reach only the
     /// public one.
     pub(crate) fn is_on_both_listeners(&self) -> bool {
-        matches!(
-            self.access,
-            Access::Support | Access::Erase | Access::Remove | Access::DeviceOrSupport
-        )
+        matches!(self.access, Access::Support | Access::Erase | Access::Remove)
     }
 
     /// Says who may call the operation.
@@ -178,9 +175,6 @@ impl Operation {
     }
 }
 
-const ONE_TIME_PREKEYS: &[Code] =
-    &[PreKeyIdUsed, PoolFull, LimitExceeded, InvalidKey, InvalidSignature, InsufficientStorage];
-const SIGNED_PREKEY: &[Code] = &[InvalidKey, InvalidSignature, InvalidValidity];
 const PUBLISH: &[Code] = &[
     UserErased,
     TooManyDevices,
@@ -189,7 +183,7 @@ const PUBLISH: &[Code] = &[
     InvalidKey,
     InvalidSignature,
     InvalidValidity,
-    Code::InsufficientStorage,
+    InsufficientStorage,
 ];
 const IMPORT: &[Code] = &[ImportConflict, EpochChanged, NotReady, NoQuorum, Overloaded];
 const TIMED_WRITE: &[Code] = &[ClockSkew, StaleWrite, SignatureMissing];
@@ -206,15 +200,16 @@ const DEVICE_LIST: &[Code] = &[
 
 pub(crate) static OPERATIONS: &[Operation] = &[
     operation(Post, path::KEYS, "publish_keys", handler!(keys::publish))
-        .summary("Publish the keys of a device that uses libsignal or MLS. Registers a new device, and skips known keys.")
+        .summary("Publish the keys of a device. Registers a new device, and skips used keys.")
         .access(Access::Keys)
         .body(json::<key_types::PublishKeys>)
         .body_max_bytes(limits::PUBLISH_MAX_BYTES)
         .replies(Routed(json::<key_types::Published>))
-        .problems(&[&[UnknownDevice, IdentityKeyChanged, AccountUsesTokens, PreKeyIdUsed], TIMED_WRITE, PUBLISH]),
+        .problems(&[&[UnknownDevice, IdentityKeyChanged, PreKeyIdUsed, EpochChanged], TIMED_WRITE, PUBLISH, DEVICE_LIST]),
     operation(Get, path::KEYS, "count_keys", handler!(keys::count))
         .summary("Count the one-time prekeys of a device.")
         .access(Access::Keys)
+        .query(QueryParams::Count)
         .replies(Routed(json::<key_types::KeyCounts>))
         .problems(&[&[UnknownDevice]]),
     operation(Get, path::USER, "user", handler!(users::user))
@@ -243,61 +238,19 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .body(json::<user::ReadUsers>)
         .replies(Json(json::<user::Users>))
         .problems(&[&[LimitExceeded, ReplyTooLarge]]),
-    operation(Put, path::DEVICE, "register", handler!(devices::register))
-        .summary("Register a device with keys in Oncekey's format, or replace its registration.")
-        .access(Access::Register)
-        .body(json::<device::Register>)
-        .replies(Routed(json::<device::Registered>))
-        .problems(&[
-            &[RegistrationChanged, UnknownDevice, EpochChanged, TooManyDevices, UserErased],
-            DEVICE_LIST,
-            ONE_TIME_PREKEYS,
-            SIGNED_PREKEY,
-        ]),
     operation(Delete, path::DEVICE, "remove", handler!(devices::remove))
         .summary("Remove a device and all its keys. Send `time`, the Unix time in milliseconds at which you took the request, \
-               and the same in every retry. Only devices that sign send `seq` or `registration` instead.")
+               and the same in every retry.")
         .access(Access::Remove)
-        .query(QueryParams::Removal)
+        .query(QueryParams::Time)
         .replies(RoutedEmpty)
-        .problems(&[&[UnknownUser, UnknownDevice, StaleSeq, RegistrationChanged], &[RemovalNotAllowed, InvalidBody], TIMED_WRITE]),
-    operation(Put, path::SIGNED_PREKEY, "replace_signed_prekey", handler!(devices::replace_signed_prekey))
-        .summary("Replace the signed prekey of a device with keys in Oncekey's format.")
-        .access(Access::Device)
-        .body(json::<device::ReplaceSignedPreKey>)
-        .replies(Routed(json::<device::Pool>))
-        .problems(&[
-            &[
-                UnknownUser,
-                UnknownDevice,
-                StaleSeq,
-                EpochChanged,
-                RegistrationChanged,
-                PreKeyIdUsed, LimitExceeded,
-            ],
-            SIGNED_PREKEY,
-        ]),
-    operation(Post, path::ONE_TIME_PREKEYS, "add_one_time_prekeys", handler!(devices::add_one_time_prekeys))
-        .summary("Add one-time prekeys to a pool of a device with keys in Oncekey's format, or replace that pool.")
-        .access(Access::Device)
-        .body(json::<device::AddOneTimePreKeys>)
-        .replies(Routed(json::<device::Pool>))
-        .problems(&[
-            &[UnknownUser, UnknownDevice, StaleSeq, EpochChanged, RegistrationChanged],
-            ONE_TIME_PREKEYS,
-        ]),
-    operation(Get, path::PREKEYS, "status", handler!(devices::status))
-        .summary("Get the status of the prekeys that the server holds for a device.")
-        .access(Access::DeviceOrSupport)
-        .query(QueryParams::PreKeyKind)
-        .replies(Routed(json::<device::Status>))
-        .problems(&[&[UnknownUser, UnknownDevice]]),
+        .problems(&[&[UnknownDevice, RemovalNotAllowed], TIMED_WRITE]),
     operation(Put, path::ACCESS_KEY, "put_access_key", handler!(devices::put_access_key))
         .summary("Set or rotate the access key of the device's user, with which contacts make anonymous requests.")
-        .access(Access::AnyDevice)
-        .body(json::<device::PutAccessKey>)
+        .access(Access::Device)
+        .body(json::<HashedAccessKey>)
         .replies(RoutedEmpty)
-        .problems(&[&[UnknownUser, UnknownDevice, RegistrationChanged, DeviceNotListed, StaleAccessKey, LimitExceeded]]),
+        .problems(&[&[UnknownUser, UnknownDevice, DeviceNotListed], TIMED_WRITE]),
     operation(Put, path::DEVICE_LIST, "put_device_list", handler!(users::put_device_list))
         .summary("Store the next signed device list of a user.")
         .access(Access::DeviceList)
@@ -330,7 +283,7 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .access(Access::Events)
         .query(QueryParams::Device)
         .replies(Other(EVENT_STREAM))
-        .problems(&[&[UnknownUser, UnknownDevice, RegistrationChanged, NoQuorum]]),
+        .problems(&[&[UnknownUser, UnknownDevice, NoQuorum]]),
     operation(Post, path::REPORTS, "report", handler!(reports::report))
         .summary("Report the number of failed handshakes, by reason.")
         .access(Access::Report)

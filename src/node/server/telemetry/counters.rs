@@ -33,6 +33,10 @@ pub(crate) struct Metrics {
     pub(crate) bundles_unavailable: Counter,
     /// Signatures of uploads that were checked.
     pub(crate) signatures: Counter,
+    /// Authenticated writes that have a time: publishes, removals and access keys.
+    pub(crate) timed_writes: Counter,
+    /// Publishes of which a later write had superseded a part.
+    pub(crate) superseded_publishes: Counter,
     /// What devices report, in the order of [`Reason::ALL`].
     reported: [Counter; Reason::ALL.len()],
     /// When this node last logged that a device reports a rollback.
@@ -100,6 +104,8 @@ impl Metrics {
             fetches: Fetches::default(),
             bundles_unavailable: Counter::default(),
             signatures: Counter::default(),
+            timed_writes: Counter::default(),
+            superseded_publishes: Counter::default(),
             reported: Default::default(),
             rollback_logged: Mutex::default(),
             events: Default::default(),
@@ -122,6 +128,13 @@ impl Metrics {
         let problem = code.and_then(|code| operation.problems.get(position(code)?));
         problem.unwrap_or(&operation.ok).increment();
         operation.duration.record_duration(took);
+    }
+
+    /// Returns how many responses of all operations had an error code that `is_counted`.
+    pub(crate) fn problems(&self, is_counted: impl Fn(Code) -> bool) -> u64 {
+        let operations = self.operations.iter();
+        let all = operations.flat_map(|operation| Code::ALL.iter().zip(&operation.problems));
+        all.filter(|(code, _)| is_counted(**code)).map(|(_, count)| count.total()).sum()
     }
 
     /// Returns the failed requests and the bundles served without a quorum since the previous call,

@@ -1,6 +1,6 @@
 //! Sets and checks access keys, and erases users.
 
-use oncekey_api::{Problem, device};
+use oncekey_api::Problem;
 use oncekey_http::{Call, Credentials};
 use oncekey_state_machine::{
     command::{Caller, Command, Erase, PutAccessKey, Token},
@@ -28,12 +28,11 @@ impl FakeServer {
 }
 
 impl Inner {
-    pub(super) fn put_access_key(&mut self, owner: Owner, call: &Call) -> Body {
-        let registration = self.status(&owner)?.registration;
-        let (user, device) = owner;
-        let device::PutAccessKey { version, hash } = parse(call);
-        let put =
-            PutAccessKey { user, device, registration, key: HashedAccessKey { version, hash } };
+    pub(super) fn put_access_key(&mut self, (user, device): Owner, call: &Call) -> Body {
+        let key: HashedAccessKey = parse(call);
+        self.check_write_time(key.time)?;
+
+        let put = PutAccessKey { user, device, key, by: self.credentials(call) };
         self.commit(Command::PutAccessKey(put)).map(|_| Vec::new())
     }
 

@@ -43,7 +43,7 @@ pub(crate) async fn answer(
     };
 
     let as_of = serde_json::from_slice(&body).ok().and_then(|body: Value| body["as_of"].as_u64());
-    let now = Duration::from_millis(server.0.lock().now().0);
+    let now = Duration::from_millis(server.0.lock().date().0);
     let response = Response::builder()
         .status(status)
         .header(header::EPOCH, epoch.0)

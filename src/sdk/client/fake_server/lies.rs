@@ -3,7 +3,7 @@
 use oncekey_api::{
     Problem,
     bundle::{Fetched, FetchedMany, UserOutcome},
-    device::Status,
+    keys::KeyCounts,
     path,
     user::User,
 };
@@ -11,7 +11,7 @@ use oncekey_http::{Call, Method};
 use oncekey_types::{Epoch, key::DeviceList};
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::{FakeServer, linked, user_id};
+use super::{FakeServer, is_count, linked, user_id};
 
 /// A reply on its way out.
 pub(crate) struct Reply {
@@ -76,10 +76,10 @@ pub(crate) fn shown(mut lie: impl FnMut(&mut User) + Send + 'static) -> Lie {
     })
 }
 
-/// Changes the status that devices read.
-pub(crate) fn status(mut lie: impl FnMut(&mut Status) + Send + 'static) -> Lie {
+/// Changes the counts that devices read.
+pub(crate) fn counted(mut lie: impl FnMut(&mut KeyCounts) + Send + 'static) -> Lie {
     Box::new(move |call, reply| {
-        if call.method == Method::Get && call.path.ends_with("/prekeys") {
+        if is_count(call) {
             reply.change(&mut lie);
         }
     })

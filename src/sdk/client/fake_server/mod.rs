@@ -3,12 +3,13 @@
 //!
 //! It applies commands to a real state machine, and answers as a real server does. But it has no
 //! rate limits, and the only signature that it verifies is the one over a device's authentication
-//! key. It lets anybody register, and treats every signed call as if it had the user's token.
+//! key. It lets anybody publish, and treats every signed call as if it had the user's token.
 
 mod access_key;
 mod balancer;
 mod events;
 mod http;
+mod keys;
 mod lies;
 mod link;
 mod regions;
@@ -23,15 +24,17 @@ use std::sync::{
 use access_key::anyone;
 pub(crate) use balancer::{Balancer, ConnectionFault};
 pub(crate) use http::answer;
-pub(crate) use lies::{Lie, Reply, another_world, fetched, shown, status};
+pub(crate) use keys::{is_count, is_publish, is_refill, is_registration, is_rotation};
+pub(crate) use lies::{Lie, Reply, another_world, counted, fetched, shown};
 pub(crate) use link::{Link, Queues, Shape};
 use oncekey_api::{
-    Problem,
+    Code, Problem,
     bundle::{
         Bundle, Fetch, FetchMany, Fetched, FetchedMany, Route as BundleRoute, UserFetch,
         UserOutcome, UserResult,
     },
-    convert, device, path,
+    convert, path,
+    problem::Extensions,
     report::Report,
     user::{Device, DeviceListPut, User},
 };
@@ -39,29 +42,22 @@ use oncekey_http::{Call, Credentials, Method};
 use oncekey_state_machine::{
     Kind,
     command::{
-        self, AddOneTimePreKeys, Batch, BucketPolicy, Caller, Command, DeviceInfo, Policy,
-        PutDeviceList, RawRecord, RemoveDevice, ReplaceSignedPreKey, Restore, RestoreStep, Token,
-        WriteTag,
+        self, Batch, BucketPolicy, Caller, Command, Policy, PutDeviceList, RawRecord, RemoveDevice,
+        Restore, RestoreStep, Token,
     },
-    outcome::{DeviceStatus, Outcome, Refusal, Registered},
+    outcome::{Outcome, Refusal},
     query::{self, Query, QueryResult},
     state::MemoryState,
 };
 use oncekey_trust::protocol::wire;
 use oncekey_types::{
-    BackupId, DeviceId, Epoch, IdempotencyKey, LogIndex, PreKeyKind, RegistrationId, Seq, ShardId,
-    TimestampMs, UserId,
-    key::{DeviceList, OneTimePreKey, SignedPreKey},
+    BackupId, DeviceId, Epoch, IdempotencyKey, LogIndex, ShardId, TimestampMs, UserId,
+    key::DeviceList, limits,
 };
-use oncekey_x3dh::{
-    Address,
-    device_list::DeviceList as Parsed,
-    keys::{AuthenticationPublic, IdentityPublic},
-};
+use oncekey_x3dh::device_list::DeviceList as Parsed;
 use parking_lot::Mutex;
 pub(crate) use regions::{Region, Regions};
 use serde::{Serialize, de::DeserializeOwned};
-use sha2::{Digest as _, Sha256};
 
 /// What happens to the next call.
 #[derive(Clone, Debug)]
@@ -100,6 +96,8 @@ struct Inner {
     log: tlog::Keys,
     /// Milliseconds since 1970.
     clock: Arc<AtomicU64>,
+    /// The date that replies have instead of the time on the clock.
+    false_date: Option<TimestampMs>,
 }
 
 type Body = Result<Vec<u8>, Problem>;
@@ -114,6 +112,12 @@ impl FakeServer {
     pub(crate) fn with_clock(self, clock: &Arc<AtomicU64>) -> Self {
         self.0.lock().clock = Arc::clone(clock);
         self
+    }
+
+    /// Puts this date into all replies, as a lying server or a proxy with a wrong clock does. The
+    /// rules still follow the clock. `None` restores the true date.
+    pub(crate) fn show_date(&self, date: Option<TimestampMs>) {
+        self.0.lock().false_date = date;
     }
 
     /// Injects `fault` after this many `calls` have succeeded.
@@ -156,45 +160,6 @@ impl FakeServer {
         self.0.lock().calls.clone()
     }
 
-    /// Ids in the pool of a device.
-    pub(crate) fn pool(&self, user: &str, device: u32) -> Vec<u32> {
-        let status = self.0.lock().status(&owner(user, device)).unwrap();
-        status.ids.into_iter().flat_map(|(first, last)| first.0..=last.0).collect()
-    }
-
-    /// Simulates another copy of the device that has kept running. That copy rotates the signed
-    /// prekey and uploads a one-time prekey, with ids and sequence numbers this far `ahead`. Then
-    /// senders take all one-time prekeys.
-    pub(crate) fn move_on(&self, user: &str, device: u32, ahead: u32) {
-        let mut inner = self.0.lock();
-        let owner = owner(user, device);
-        let Ok(DeviceStatus { seq, epoch, pool, .. }) = inner.status(&owner) else { return };
-
-        let signed_prekey = SignedPreKey::sample(pool.signed_prekey.unwrap().0 + ahead);
-        let highest = pool.highest_accepted.map_or(0, |id| id.0) + ahead;
-        let one_time_prekeys = OneTimePreKey::samples(device, [highest]);
-        let seq = Seq(seq.0 + u64::from(ahead));
-        let rotate = device::ReplaceSignedPreKey { seq, signed_prekey, epoch };
-        inner.rotate(owner.clone(), rotate).unwrap();
-
-        let seq = Seq(seq.0 + 1);
-        let replenish = device::AddOneTimePreKeys {
-            replace: false,
-            seq,
-            kind: PreKeyKind::X25519,
-            one_time_prekeys,
-            epoch,
-        };
-        inner.replenish(owner.clone(), replenish).unwrap();
-
-        for _ in 0..=pool.count {
-            let request = IdempotencyKey::new(format!("{}", inner.index)).unwrap();
-            let devices = Some(vec![owner.1]);
-            let fetch = Fetch { devices, require_opk: true, ..Fetch::default() };
-            inner.fetch(&owner.0, anyone(), request, fetch).unwrap();
-        }
-    }
-
     pub(crate) fn clear_faults(&self) {
         let mut inner = self.0.lock();
         inner.faults.clear();
@@ -232,7 +197,14 @@ impl FakeServer {
     /// Becomes a new cluster in `epoch`, restored from the backup.
     pub(crate) fn restore(&self, epoch: Epoch) {
         let mut inner = self.0.lock();
-        let kinds = [Kind::Meta, Kind::Account, Kind::DeviceList, Kind::Device];
+        let kinds = [
+            Kind::Meta,
+            Kind::Account,
+            Kind::DeviceList,
+            Kind::Device,
+            Kind::UsedKey,
+            Kind::FormerDevices,
+        ];
         let records = inner.backup.records();
         let records = records
             .filter(|(key, _)| Kind::of(key).is_some_and(|kind| kinds.contains(&kind)))
@@ -254,9 +226,9 @@ impl FakeServer {
         let signer = shown
             .map(|shown| command::Signer { device: shown.device, key: shown.authentication_key })
             .find(|signer| signer.device == owner.1);
-        inner
-            .remove(owner, None, None, command::Credentials { signer, token: Token::User })
-            .unwrap();
+        // A later time would be a write that the device's key store does not know.
+        let time = inner.summary(&owner, false).unwrap().last_write;
+        inner.remove(owner, time, command::Credentials { signer, token: Token::User }).unwrap();
     }
 
     /// Removes a user, as an operator does.
@@ -264,9 +236,9 @@ impl FakeServer {
         let mut inner = self.0.lock();
         let user = user_id(user);
         for Device { device, .. } in inner.user(&user).unwrap().devices {
-            inner
-                .remove((user.clone(), device), None, None, command::Credentials::OPERATOR)
-                .unwrap();
+            let owner = (user.clone(), device);
+            let time = inner.now().max(inner.summary(&owner, false).unwrap().last_write);
+            inner.remove(owner, time, command::Credentials::OPERATOR).unwrap();
         }
     }
 
@@ -333,102 +305,48 @@ impl Inner {
                 self.put_access_key(owner(), call)
             }
             (Method::Put, ["users", _, "device-list"]) => self.put_device_list(user(), call),
-            (Method::Put, ["users", _, "devices", _]) => self.register(owner(), parse(call)),
-            (Method::Put, ["users", _, "devices", _, "signed-prekey"]) => {
-                self.rotate(owner(), parse(call))
-            }
-            (Method::Post, ["users", _, "devices", _, "one-time-prekeys"]) => {
-                self.replenish(owner(), parse(call))
-            }
-            (Method::Get, ["users", _, "devices", _, "prekeys"]) => {
-                let kind = query.strip_prefix("kind=").map(|kind| kind.parse().unwrap());
-                let status = self.status_of(&owner(), kind.unwrap_or_default())?;
-                Ok(json(&convert::status(status, self.low_watermark, self.now())))
-            }
+            (Method::Post, ["users", _, "devices", _, "keys"]) => self.publish_keys(owner(), call),
+            (Method::Get, ["users", _, "devices", _, "keys"]) => self.count(&owner(), query),
             (Method::Delete, ["users", _, "devices", _]) => {
-                let (name, value) = query.split_once('=').unwrap();
-                let (seq, named) = match name {
-                    "seq" => (value.parse().ok(), None),
-                    _ => (None, value.parse().ok()),
-                };
-                self.remove(owner(), seq, named, self.credentials(call))
+                let time = TimestampMs(query.strip_prefix("time=").unwrap().parse().unwrap());
+                self.check_write_time(time)?;
+                self.remove(owner(), time, self.credentials(call))
             }
             other => panic!("no route for {other:?}"),
         }
     }
 
-    fn register(&mut self, (user, device): Owner, write: device::Register) -> Body {
-        let identity = IdentityPublic::from_ed25519(&write.identity_key.key.0).unwrap();
-        let key = AuthenticationPublic::from_bytes(&write.authentication_key.0).unwrap();
-        let signature = wire::signature(&write.authentication_signature).unwrap();
-        let owner = Address::new(&user, device);
-        identity.verify_authentication_key(&owner, &key, &signature).unwrap();
-
-        self.write(Command::Register(Box::new(command::Register {
-            user,
-            device,
-            tag: tag(write.seq, &write),
-            follows: write.follows,
-            info: DeviceInfo {
-                registration_id: None,
-                identity_key: write.identity_key,
-                signed_prekey: Some(write.signed_prekey),
-                last_resort: Vec::new(),
-            },
-            authentication_key: write.authentication_key,
-            authentication_signature: write.authentication_signature,
-            one_time_prekeys: write.one_time_prekeys,
-            device_list: write.device_list.map(linked),
-            epoch: write.epoch,
-            by: command::Credentials::OPERATOR,
-        })))
-    }
-
-    fn rotate(&mut self, (user, device): Owner, write: device::ReplaceSignedPreKey) -> Body {
-        self.write(Command::ReplaceSignedPreKey(ReplaceSignedPreKey {
-            registration: self.status(&(user.clone(), device))?.registration,
-            user,
-            device,
-            tag: tag(write.seq, &write),
-            signed_prekey: write.signed_prekey,
-            epoch: write.epoch,
-        }))
-    }
-
-    fn replenish(&mut self, (user, device): Owner, write: device::AddOneTimePreKeys) -> Body {
-        self.write(Command::AddOneTimePreKeys(AddOneTimePreKeys {
-            registration: self.status(&(user.clone(), device))?.registration,
-            user,
-            device,
-            tag: tag(write.seq, &write),
-            kind: write.kind,
-            replace: write.replace,
-            one_time_prekeys: write.one_time_prekeys,
-            epoch: write.epoch,
-        }))
-    }
-
-    /// Removes the `named` registration, or the current one.
     fn remove(
         &mut self,
-        owner: Owner,
-        seq: Option<Seq>,
-        named: Option<RegistrationId>,
+        (user, device): Owner,
+        time: TimestampMs,
         by: command::Credentials,
     ) -> Body {
-        let registration = match named {
-            Some(registration) => registration,
-            None => self.status(&owner)?.registration,
-        };
-        let (user, device) = owner;
-        let remove = RemoveDevice { user, device, seq, registration, by };
-        self.write(Command::RemoveDevice(remove))
+        let remove = RemoveDevice { user, device, time, by };
+        self.commit(Command::RemoveDevice(remove)).map(|_| Vec::new())
     }
 
     fn put_device_list(&mut self, user: UserId, call: &Call) -> Body {
         let list = linked(parse(call));
         let by = self.credentials(call);
-        self.write(Command::PutDeviceList(PutDeviceList { user, list, by }))
+        match self.commit(Command::PutDeviceList(PutDeviceList { user, list, by }))? {
+            Outcome::DeviceListPut { seq, valid_from } => {
+                Ok(json(&DeviceListPut { seq, valid_from }))
+            }
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn check_write_time(&self, time: TimestampMs) -> Result<(), Problem> {
+        let now = self.now();
+        let is_ahead = time.since(now) > limits::WRITE_TIME_AHEAD_MAX;
+        let is_behind = now.since(time) > limits::WRITE_TIME_BEHIND_MAX;
+        if !is_ahead && !is_behind {
+            return Ok(());
+        }
+
+        let extensions = Extensions { time: Some(now), ..Extensions::default() };
+        Err(Problem::with(Code::ClockSkew, "check your clock", extensions))
     }
 
     fn credentials(&self, call: &Call) -> command::Credentials {
@@ -442,23 +360,6 @@ impl Inner {
         });
         let token = if self.is_approved { Token::AccountKeyReset } else { Token::User };
         command::Credentials { signer, token }
-    }
-
-    /// Commits a device's write, and encodes the outcome as the HTTP API does.
-    fn write(&mut self, command: Command) -> Body {
-        let low_watermark = self.low_watermark;
-        Ok(match self.commit(command)? {
-            Outcome::Registered(Registered { registration, pool }) => {
-                let pool = convert::pool(pool, low_watermark);
-                json(&device::Registered { registration, pool })
-            }
-            Outcome::SignedPreKeyReplaced(pool) | Outcome::OneTimePreKeysAdded(pool) => {
-                json(&convert::pool(pool, low_watermark))
-            }
-            Outcome::DeviceListPut { seq, valid_from } => json(&DeviceListPut { seq, valid_from }),
-            Outcome::DeviceRemoved => Vec::new(),
-            other => panic!("{other:?}"),
-        })
     }
 
     /// Applies `command` to the state machine as a log entry of its own, without rate limits.
@@ -540,18 +441,6 @@ impl Inner {
         Ok(convert::user(view, self.as_of, self.proof(user), &Policy::default()))
     }
 
-    fn status(&self, owner: &Owner) -> Result<DeviceStatus, Problem> {
-        self.status_of(owner, PreKeyKind::X25519)
-    }
-
-    fn status_of(&self, (user, device): &Owner, kind: PreKeyKind) -> Result<DeviceStatus, Problem> {
-        let now = self.now().to_seconds();
-        match self.ask(&Query::Status { user: user.clone(), device: *device, kind, now }) {
-            QueryResult::Status(Some(status)) => Ok(status),
-            _ => Err(Refusal::UnknownDevice { device: *device }.into()),
-        }
-    }
-
     fn ask(&self, query: &Query) -> QueryResult {
         query::answer(&self.state, query).unwrap()
     }
@@ -563,10 +452,11 @@ impl Inner {
     fn now(&self) -> TimestampMs {
         TimestampMs(self.clock.load(Ordering::Relaxed))
     }
-}
 
-fn tag(seq: Seq, write: &impl Serialize) -> WriteTag {
-    WriteTag { seq, digest: Sha256::digest(json(write)).into() }
+    /// The date in replies.
+    fn date(&self) -> TimestampMs {
+        self.false_date.unwrap_or_else(|| self.now())
+    }
 }
 
 /// Parses a signed device list into the form that commands have, with its hash chain and devices.

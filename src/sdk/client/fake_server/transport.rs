@@ -58,6 +58,6 @@ impl Transport for FakeServer {
 
     fn backend(&self) -> Backend<'_> {
         let inner = self.0.lock();
-        Backend::InProcess(inner.epoch(), inner.now())
+        Backend::InProcess(inner.epoch(), inner.date())
     }
 }

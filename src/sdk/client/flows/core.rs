@@ -83,6 +83,12 @@ impl Core {
         self.store.read_clock(&self.config.clock, self.transport.server_time()).now
     }
 
+    /// The time for a write. The servers compare it with their own clocks and with the times of
+    /// other writers, so it is theirs if they have ever replied.
+    pub(crate) fn servers_time(&self) -> TimestampMs {
+        self.transport.server_time().unwrap_or_else(|| self.now())
+    }
+
     /// A request that this device signs.
     pub(super) fn signed_call(&self, method: Method, path: String, body: Bytes) -> Call {
         // Sign with the device's raw clock, and not with `now`, which compensates for a clock that

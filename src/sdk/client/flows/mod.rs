@@ -26,7 +26,7 @@ pub use config::{Config, Reports};
 pub(crate) use contacts::{Comparison, Directory, trust_events};
 pub use contacts::{ListError, SafetyNumberError, SafetyNumbers};
 pub use preset::Preset;
-pub use publish::{MaintenanceResult, WriteError};
+pub use publish::{MaintenanceResult, Pools, WriteError};
 pub(crate) use publish::{PollOutcome, Publisher, Refiller, Rotation, own_list};
 pub use sessions::{
     BundleRefused, CheckedBundle, DeviceBundle, FetchError, FetchManyOptions, FetchOptions,

@@ -6,8 +6,9 @@
 //! `spk` stands for signed prekey and `opk` for one-time prekey.
 
 use oncekey_http::SignedEpoch;
+use oncekey_trust::protocol::CLOCK_TOLERANCE;
 use oncekey_types::{
-    DeviceId, Epoch, OneTimePreKeyId, RegistrationId, Seq, SignedPreKeyId, TimestampMs,
+    DeviceId, Epoch, OneTimePreKeyId, PreKeyKind, SignedPreKeyId, TimestampMs, limits,
 };
 use oncekey_x3dh::{
     Address,
@@ -23,12 +24,16 @@ use super::{
     seal::Record,
 };
 use crate::protocol::{
-    Device, DeviceState, HeldSignedPreKey, PendingWrite, PreparedWrite, Progress, Resync,
-    WriteKind, WriteOutcome,
+    Device, DeviceState, HeldSignedPreKey, PendingWrite, PreparedWrite, Progress, WriteKind,
+    WriteOutcome,
 };
 
 const DEVICE: &str = "device";
 const PENDING: &str = "pending write";
+
+/// How many prekey ids a restored store skips at least, which is more than a phone uses in its
+/// life.
+const SKIPPED_IDS_MIN: u32 = 1 << 16;
 
 fn signed_epoch(db: Db<'_>) -> Result<Option<SignedEpoch>, KeyStoreError> {
     let sql = "SELECT epoch_signature FROM device WHERE epoch_signature IS NOT NULL";
@@ -55,30 +60,25 @@ impl SqliteKeyStore {
         self.read(state)
     }
 
-    /// The sequence number of the last write that any process has staged in this store. Unlike
-    /// [`DeviceState::seq`], a server's reply cannot raise it.
-    pub(crate) fn written(&self) -> Result<Seq, KeyStoreError> {
-        let sql = "SELECT written_seq FROM device";
-        self.read(|db| number(DEVICE, db.query_row(sql, [], |row| row.get(0))?).map(Seq))
-    }
-
     /// What this store knows about the device's state on the servers. A prekey that was used in a
     /// handshake counts as *issued* (handed out), even if the servers have not reported that.
     pub(crate) fn progress(&self) -> Result<Progress, KeyStoreError> {
-        let sql = "SELECT epoch, acknowledged_seq,
+        let sql = "SELECT epoch, acknowledged_ms,
                  max(issued_opk, (SELECT coalesce(max(id), 0) FROM one_time_prekey WHERE sealed IS NULL)),
                  (SELECT coalesce(max(id), 0) FROM one_time_kem_prekey WHERE sealed IS NULL),
-                 expired_opk
+                 expired_opk,
+                 iif(EXISTS (SELECT 1 FROM pending_write), 0, highest_opk)
              FROM device";
 
         let progress = self.read(|db| {
             db.row(sql, [], |row| {
                 Ok(Progress {
                     epoch: Epoch(number(DEVICE, row.get(0)?)?),
-                    acknowledged: Seq(number(DEVICE, row.get(1)?)?),
+                    acknowledged: TimestampMs(number(DEVICE, row.get(1)?)?),
                     issued: OneTimePreKeyId(row.get(2)?),
                     issued_kem: OneTimePreKeyId(row.get(3)?),
                     expired: OneTimePreKeyId(row.get(4)?),
+                    published: OneTimePreKeyId(row.get(5)?),
                 })
             })
         })?;
@@ -93,11 +93,11 @@ impl SqliteKeyStore {
         self.write(|db| Ok(db.execute(sql, [id.0])?)).map(drop)
     }
 
-    /// Stores that the servers have removed this `registration`, unless the device has another one
-    /// by now.
-    pub(crate) fn note_removed(&self, registration: RegistrationId) -> Result<(), KeyStoreError> {
-        let sql = "UPDATE device SET registration = NULL WHERE registration = ?1";
-        self.write(|db| Ok(db.execute(sql, [registration.0])?)).map(drop)
+    /// Stores that the servers have removed the device that was `registered` at this time, unless
+    /// it has registered again by now.
+    pub(crate) fn note_removed(&self, registered: TimestampMs) -> Result<(), KeyStoreError> {
+        let sql = "UPDATE device SET registered_ms = NULL WHERE registered_ms = ?1";
+        self.write(|db| Ok(db.execute(sql, [int(registered.0)])?)).map(drop)
     }
 
     /// Stores a write and its new secrets before the write is sent. Fails with
@@ -108,22 +108,16 @@ impl SqliteKeyStore {
         let last_kem = staged.one_time_kem_prekeys.last().map_or(0, |(id, _)| id.0);
 
         self.write(|db| {
-            // Advance the counters, as a compare-and-swap on `seq`.
-            let updated = db.execute(
-                "UPDATE device
-                 SET seq = max(seq, ?2), written_seq = max(written_seq, ?2),
-                     highest_spk = max(highest_spk, ?3), highest_opk = max(highest_opk, ?4)
-                 WHERE seq = ?1 AND NOT EXISTS (SELECT 1 FROM pending_write)",
-                params![
-                    int(staged.after.0),
-                    int(write.seq.0),
-                    write.signed_prekey.map_or(0, |id| id.0),
-                    last_opk.max(last_kem)
-                ],
-            )?;
-            if updated == 0 {
+            let current = state(db)?;
+            if current != staged.after || current.pending.is_some() {
                 return Err(KeyStoreError::Stale);
             }
+
+            db.execute(
+                "UPDATE device
+                 SET highest_spk = max(highest_spk, ?1), highest_opk = max(highest_opk, ?2)",
+                [write.signed_prekey.map_or(0, |id| id.0), last_opk.max(last_kem)],
+            )?;
 
             let spk = write.signed_prekey.map(|id| id.0);
             insert_pending_write(db, write)?;
@@ -163,35 +157,23 @@ impl SqliteKeyStore {
         now: TimestampMs,
     ) -> Result<(), KeyStoreError> {
         self.write(|db| {
-            let sql = "DELETE FROM pending_write WHERE seq = ?1";
-            let deleted = db.execute(sql, [int(write.seq.0)])?;
+            let sql = "DELETE FROM pending_write WHERE time_ms = ?1";
+            let deleted = db.execute(sql, [int(write.time.0)])?;
             if deleted == 0 {
                 return Ok(());
             }
 
-            match outcome {
-                WriteOutcome::Registered(registration) => {
-                    db.execute("UPDATE device SET registration = ?1", [registration.0])?;
-                    acknowledge(db, write, now)
-                }
+            match *outcome {
                 WriteOutcome::Accepted => acknowledge(db, write, now),
-                WriteOutcome::Unregistered => {
-                    db.execute("UPDATE device SET registration = NULL", [])?;
-                    Ok(())
-                }
-                WriteOutcome::Refused(used) => resync(db, used),
+                WriteOutcome::Refused => note_write(db, write, now),
+                WriteOutcome::StaysRemoved => Ok(()),
             }
         })
     }
 
-    /// Raises the counters to the values that a server reports as used.
-    pub(crate) fn resync(&self, used: &Resync) -> Result<(), KeyStoreError> {
-        self.write(|db| resync(db, used))
-    }
-
     /// Sets the epoch of the cluster for which new keys are made.
     pub(crate) fn enter_epoch(&self, epoch: Epoch) -> Result<(), KeyStoreError> {
-        let sql = "UPDATE device SET epoch = ?1, acknowledged_seq = 0";
+        let sql = "UPDATE device SET epoch = ?1, acknowledged_ms = 0";
         self.write(|db| Ok(db.execute(sql, [int(epoch.0)])?)).map(drop)
     }
 
@@ -220,8 +202,7 @@ impl SqliteKeyStore {
     }
 
     /// Deletes every prekey, the records that detect replayed handshakes, the keys and ratchets of
-    /// sessions, the pending write and the registration. The counters for prekey ids and the pinned
-    /// keys of contacts are kept.
+    /// sessions, the pending write and the registration. The pinned keys of contacts are kept.
     ///
     /// Use this if the store is an old copy. Such a copy has forgotten which keys were used, so
     /// none of them may be used again to decrypt or to send.
@@ -236,11 +217,13 @@ impl SqliteKeyStore {
     /// it between the servers' reply and this check.
     pub(crate) fn missing_secrets(
         &self,
+        kind: PreKeyKind,
         ranges: &[(OneTimePreKeyId, OneTimePreKeyId)],
     ) -> Result<u64, KeyStoreError> {
         self.read(|db| {
-            let sql = "SELECT count(*) FROM one_time_prekey WHERE id BETWEEN ?1 AND ?2";
-            let mut count = db.prepare_cached(sql)?;
+            let table = if kind.is_kem() { "one_time_kem_prekey" } else { "one_time_prekey" };
+            let sql = format!("SELECT count(*) FROM {table} WHERE id BETWEEN ?1 AND ?2");
+            let mut count = db.prepare_cached(&sql)?;
             let mut missing = 0u64;
             for (first, last) in ranges {
                 let known: i64 = count.query_row(params![first.0, last.0], |row| row.get(0))?;
@@ -303,11 +286,13 @@ pub(super) fn device(db: Db<'_>) -> Result<Device, KeyStoreError> {
 }
 
 pub(super) fn state(db: Db<'_>) -> Result<DeviceState, KeyStoreError> {
-    let sql = "SELECT registration, seq, current_spk, highest_spk, highest_opk, epoch FROM device";
+    let sql = "SELECT registered_ms, last_write_ms, current_spk, highest_spk, highest_opk, epoch FROM device";
     let state = db.row(sql, [], |row| {
+        let registered: Option<i64> = row.get(0)?;
+        let registered = registered.map(|time| number(DEVICE, time)).transpose()?;
         Ok(DeviceState {
-            registration: row.get::<_, Option<u32>>(0)?.map(RegistrationId),
-            seq: Seq(number(DEVICE, row.get(1)?)?),
+            registered: registered.map(TimestampMs),
+            last_write: TimestampMs(number(DEVICE, row.get(1)?)?),
             current: row.get::<_, Option<u32>>(2)?.map(SignedPreKeyId),
             highest_signed_prekey: SignedPreKeyId(row.get(3)?),
             highest_one_time_prekey: OneTimePreKeyId(row.get(4)?),
@@ -323,23 +308,23 @@ pub(super) fn state(db: Db<'_>) -> Result<DeviceState, KeyStoreError> {
 fn insert_pending_write(db: Db<'_>, write: &PendingWrite) -> Result<(), KeyStoreError> {
     let signed_prekey = write.signed_prekey.map_or(0, |id| id.0);
     let contents = [&[write.kind as u8][..], &signed_prekey.to_be_bytes(), &write.body].concat();
-    let sealed = db.sealer.seal(Record::PendingWrite(write.seq), &contents)?;
-    let sql = "INSERT INTO pending_write (only, seq, sealed) VALUES (1, ?1, ?2)";
-    db.execute(sql, params![int(write.seq.0), sealed])?;
+    let sealed = db.sealer.seal(Record::PendingWrite(write.time), &contents)?;
+    let sql = "INSERT INTO pending_write (only, time_ms, sealed) VALUES (1, ?1, ?2)";
+    db.execute(sql, params![int(write.time.0), sealed])?;
     Ok(())
 }
 
 fn pending_write(db: Db<'_>) -> Result<Option<PendingWrite>, KeyStoreError> {
-    db.row("SELECT seq, sealed FROM pending_write", [], |row| {
+    db.row("SELECT time_ms, sealed FROM pending_write", [], |row| {
         let damaged = || KeyStoreError::Damaged { record: PENDING };
-        let seq = Seq(number(PENDING, row.get(0)?)?);
-        let contents = db.sealer.open(Record::PendingWrite(seq), blob(row, 1, PENDING)?)?;
+        let time = TimestampMs(number(PENDING, row.get(0)?)?);
+        let contents = db.sealer.open(Record::PendingWrite(time), blob(row, 1, PENDING)?)?;
 
         let (kind, rest) = contents.split_first().ok_or_else(damaged)?;
         let (signed_prekey, body) = rest.split_first_chunk().ok_or_else(damaged)?;
         let signed_prekey = u32::from_be_bytes(*signed_prekey);
         Ok(PendingWrite {
-            seq,
+            time,
             kind: WriteKind::from_number(*kind).ok_or_else(damaged)?,
             signed_prekey: (signed_prekey > 0).then_some(SignedPreKeyId(signed_prekey)),
             body: body.to_vec(),
@@ -347,10 +332,35 @@ fn pending_write(db: Db<'_>) -> Result<Option<PendingWrite>, KeyStoreError> {
     })
 }
 
+/// Stores that the servers may have applied `write`.
+///
+/// The stored time does not go back, or the key store would take its own earlier write for that of
+/// another copy. The exception is a time that is far ahead of `now`, which would hide the writes of
+/// other copies for that long.
+fn note_write(db: Db<'_>, write: &PendingWrite, now: TimestampMs) -> Result<(), KeyStoreError> {
+    db.execute(
+        "UPDATE device SET last_write_ms = ?1 WHERE last_write_ms > ?2",
+        [int(now.0), int(now.plus(CLOCK_TOLERANCE).0)],
+    )?;
+    db.execute("UPDATE device SET last_write_ms = max(last_write_ms, ?1)", [int(write.time.0)])?;
+    Ok(())
+}
+
 /// Stores that the servers have accepted `write`. Its signed prekey is current now, and those
 /// before it are replaced.
 fn acknowledge(db: Db<'_>, write: &PendingWrite, now: TimestampMs) -> Result<(), KeyStoreError> {
-    db.execute("UPDATE device SET acknowledged_seq = ?1", [int(write.seq.0)])?;
+    note_write(db, write, now)?;
+    let time = [int(write.time.0)];
+    match write.kind {
+        WriteKind::Register => {
+            db.execute("UPDATE device SET acknowledged_ms = ?1, registered_ms = ?1", time)?
+        }
+        WriteKind::Rotate | WriteKind::Replenish => {
+            db.execute("UPDATE device SET acknowledged_ms = ?1", time)?
+        }
+        WriteKind::Remove => db.execute("UPDATE device SET registered_ms = NULL", [])?,
+    };
+
     if let Some(id) = write.signed_prekey {
         db.execute("UPDATE device SET current_spk = ?1", [id.0])?;
         db.execute(
@@ -358,20 +368,6 @@ fn acknowledge(db: Db<'_>, write: &PendingWrite, now: TimestampMs) -> Result<(),
             params![id.0, int(now.0)],
         )?;
     }
-    Ok(())
-}
-
-fn resync(db: Db<'_>, used: &Resync) -> Result<(), KeyStoreError> {
-    db.execute(
-        "UPDATE device
-         SET seq = max(seq, ?1), highest_spk = max(highest_spk, ?2),
-             highest_opk = max(highest_opk, ?3)",
-        params![
-            used.seq.map_or(0, |seq| int(seq.0)),
-            used.signed_prekey.map_or(0, |id| id.0),
-            used.one_time_prekey.map_or(0, |id| id.0)
-        ],
-    )?;
     Ok(())
 }
 
@@ -385,9 +381,19 @@ pub(super) fn discard_prekeys(db: Db<'_>) -> Result<(), KeyStoreError> {
          UPDATE session SET peer_confirmed = 0, ended = 1, sealed = NULL, ratchet_sealed = NULL;",
     )?;
 
+    // Another copy of this store has gone on to make keys. Skip their ids, so that a message for
+    // such a key is not taken for one to a new key. The gap is random, because the same copy may be
+    // restored twice. It stops before servers that keep claiming an old copy can use up the ids.
+    for column in ["highest_spk", "highest_opk"] {
+        let sql = format!(
+            "UPDATE device SET {column} = {column} + ?1 + abs(random() % ?1) WHERE {column} < ?2"
+        );
+        db.execute(&sql, [SKIPPED_IDS_MIN, limits::PREKEY_ID_MAX / 2])?;
+    }
+
     let updated = db.execute(
         "UPDATE device
-         SET registration = NULL, current_spk = NULL,
+         SET registered_ms = NULL, current_spk = NULL,
              discarded_spk = highest_spk, discarded_opk = highest_opk",
         [],
     )?;

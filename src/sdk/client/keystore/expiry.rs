@@ -17,7 +17,7 @@
 use std::time::Duration;
 
 use oncekey_trust::protocol::{ConfirmedTime, Reason, Time, encoding::encode};
-use oncekey_types::{OneTimePreKeyId, TimestampMs, limits};
+use oncekey_types::{TimestampMs, limits};
 
 use super::{
     KeyStoreError, SqliteKeyStore, clock,
@@ -58,12 +58,6 @@ impl SqliteKeyStore {
         let now = self.time().confirmed;
         let cutoff = self.read(|db| retention_cutoff(db, lifetimes, now))?;
         Ok(!cutoff.has_reached(replaced))
-    }
-
-    /// How many one-time KEM prekeys up to the id `newest` are unused and have not expired.
-    pub(crate) fn usable_kem_prekeys(&self, newest: OneTimePreKeyId) -> Result<u32, KeyStoreError> {
-        let sql = "SELECT count(sealed) FROM one_time_kem_prekey, device WHERE id > expired_opk AND id <= ?1";
-        self.read(|db| Ok(db.query_row(sql, [newest.0], |row| row.get(0))?))
     }
 }
 
@@ -108,8 +102,8 @@ fn retire(db: Db<'_>, time: Time, lifetimes: &Lifetimes) -> Result<(), KeyStoreE
     }
 
     // For each one-time prekey that was handed out or has expired, record the last signed prekey
-    // that can share a bundle with it. KEM prekeys retire only by expiry, because the servers do
-    // not say which of them they have handed out.
+    // that can share a bundle with it. KEM prekeys retire only by expiry, because the key store
+    // does not track which of them were handed out.
     for (table, newest) in [
         ("one_time_prekey", "max(issued_opk, expired_opk)"),
         ("one_time_kem_prekey", "expired_opk"),

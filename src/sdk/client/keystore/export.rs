@@ -8,9 +8,7 @@
 //! key.
 
 use oncekey_trust::TrustRecord;
-use oncekey_types::{
-    DeviceId, OneTimePreKeyId, Seq, SignedPreKeyId, TimestampMs, UserId, debug_only,
-};
+use oncekey_types::{DeviceId, OneTimePreKeyId, SignedPreKeyId, TimestampMs, UserId, debug_only};
 use oncekey_x3dh::keys::{AccountKeyPair, AuthenticationKeyPair, IdentityKeyPair};
 use rusqlite::params;
 use serde::{Deserialize, Serialize};
@@ -53,11 +51,11 @@ pub struct Export {
     /// The device with its long-term secret keys.
     #[doc(hidden)]
     pub device: Device,
-    /// The sequence number of the last write.
-    pub(crate) seq: Seq,
-    /// Highest signed prekey id that the device has created, or that a server has reported.
+    /// The time of the last write.
+    pub(crate) last_write: TimestampMs,
+    /// Highest signed prekey id that the device has created or skipped.
     pub(crate) highest_signed_prekey: SignedPreKeyId,
-    /// Highest one-time prekey id that the device has created, or that a server has reported.
+    /// Highest one-time prekey id that the device has created or skipped.
     pub(crate) highest_one_time_prekey: OneTimePreKeyId,
     pub(crate) trust: Vec<TrustRecord>,
     pub(crate) own: OwnState,
@@ -96,7 +94,7 @@ impl Export {
         let contents = serde_json::to_vec(&Contents {
             user: device.user().clone(),
             device: device.address().device(),
-            seq: self.seq,
+            last_write: self.last_write,
             highest_signed_prekey: self.highest_signed_prekey,
             highest_one_time_prekey: self.highest_one_time_prekey,
             trust: self.trust.clone(),
@@ -125,7 +123,7 @@ impl Export {
 struct Contents {
     user: UserId,
     device: DeviceId,
-    seq: Seq,
+    last_write: TimestampMs,
     highest_signed_prekey: SignedPreKeyId,
     highest_one_time_prekey: OneTimePreKeyId,
     trust: Vec<TrustRecord>,
@@ -159,7 +157,7 @@ fn parse(secret: &[u8]) -> Option<Export> {
             AuthenticationKeyPair::from_seed(authentication),
             account,
         ),
-        seq: contents.seq,
+        last_write: contents.last_write,
         highest_signed_prekey: contents.highest_signed_prekey,
         highest_one_time_prekey: contents.highest_one_time_prekey,
         trust: contents.trust,
@@ -184,9 +182,9 @@ impl SqliteKeyStore {
         self.write(|db| {
             device::create(db, &export.device)?;
             db.execute(
-                "UPDATE device SET seq = ?1, highest_spk = ?2, highest_opk = ?3",
+                "UPDATE device SET last_write_ms = ?1, highest_spk = ?2, highest_opk = ?3",
                 params![
-                    int(export.seq.0),
+                    int(export.last_write.0),
                     export.highest_signed_prekey.0,
                     export.highest_one_time_prekey.0
                 ],
@@ -214,7 +212,7 @@ fn read(db: Db<'_>) -> Result<Export, KeyStoreError> {
     let state = device::state(db)?;
     Ok(Export {
         device: device::device(db)?,
-        seq: state.seq,
+        last_write: state.written(),
         highest_signed_prekey: state.highest_signed_prekey,
         highest_one_time_prekey: state.highest_one_time_prekey,
         trust: Tx(db).known_users()?,

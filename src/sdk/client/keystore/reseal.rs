@@ -1,7 +1,7 @@
 //! Decrypts the stored secrets and *seals* (encrypts) them again. That happens when the store's
 //! data key changes, and when a migration converts their contents.
 
-use oncekey_types::{OneTimePreKeyId, Seq, SignedPreKeyId};
+use oncekey_types::{OneTimePreKeyId, SignedPreKeyId, TimestampMs};
 use oncekey_x3dh::Address;
 use rusqlite::{Row, params_from_iter, types::Value};
 
@@ -25,7 +25,7 @@ pub(super) const SEALED_COLUMNS: &[SealedColumn] = &[
     column("device", "account_sealed", |row, reseal| reseal(Record::Account(&address(row)?))),
     column("device", "next_account_sealed", |_, reseal| reseal(Record::NextAccount)),
     column("pending_write", "sealed", |row, reseal| {
-        reseal(Record::PendingWrite(Seq(number(KEY, row.get("seq")?)?)))
+        reseal(Record::PendingWrite(TimestampMs(number(KEY, row.get("time_ms")?)?)))
     }),
     column("signed_prekey", "sealed", |row, reseal| {
         reseal(Record::SignedPreKey(SignedPreKeyId(row.get("id")?)))

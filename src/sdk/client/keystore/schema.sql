@@ -18,12 +18,13 @@ CREATE TABLE device (
     next_account_sealed BLOB,
     -- When a reset took effect whose caller has not been told so.
     reset_ms        INTEGER,
-    registration    INTEGER,
-    seq             INTEGER NOT NULL DEFAULT 0,
-    -- The last write that was made here; a server may have raised seq above it.
-    written_seq     INTEGER NOT NULL DEFAULT 0,
+    -- The times of writes are by the servers' clocks, so clock.rs does not correct them.
+    -- The write that has registered the device.
+    registered_ms   INTEGER,
+    -- The last write that the servers may have applied, apart from the pending one.
+    last_write_ms   INTEGER NOT NULL DEFAULT 0,
     -- The last write that the servers have acknowledged in this epoch.
-    acknowledged_seq INTEGER NOT NULL DEFAULT 0,
+    acknowledged_ms INTEGER NOT NULL DEFAULT 0,
     -- The servers have shown that the one-time prekeys up to this id have left the pool.
     issued_opk      INTEGER NOT NULL DEFAULT 0,
     -- The one-time prekeys up to this id are erased or will be, so they must leave the pools.
@@ -48,10 +49,10 @@ CREATE TABLE clock (
 
 -- The write whose answer is not known.
 CREATE TABLE pending_write (
-    only   INTEGER PRIMARY KEY CHECK (only = 1),
-    seq    INTEGER NOT NULL,
+    only    INTEGER PRIMARY KEY CHECK (only = 1),
+    time_ms INTEGER NOT NULL,
     -- The kind as one byte, the id of the signed prekey or 0 as four big-endian bytes, and the body.
-    sealed BLOB    NOT NULL
+    sealed  BLOB    NOT NULL
 ) STRICT;
 
 -- A row without a secret is the tombstone of a deleted key.

@@ -8,7 +8,7 @@
 //! A blob opens only as the record that it was sealed as, so one key cannot be put in the place of
 //! another. Nonces are random. With 24 bytes, the chance of a collision is negligible.
 
-use oncekey_types::{DeviceId, OneTimePreKeyId, Seq, SignedPreKeyId};
+use oncekey_types::{DeviceId, OneTimePreKeyId, SignedPreKeyId, TimestampMs};
 use oncekey_x3dh::Address;
 use zeroize::Zeroizing;
 
@@ -30,7 +30,7 @@ pub(super) enum Record<'a> {
     Authentication(&'a Address),
     Account(&'a Address),
     NextAccount,
-    PendingWrite(Seq),
+    PendingWrite(TimestampMs),
     SignedPreKey(SignedPreKeyId),
     OneTimePreKey(OneTimePreKeyId),
     OneTimeKemPreKey(OneTimePreKeyId),
@@ -87,7 +87,7 @@ impl Record<'_> {
             }
             Self::SignedPreKey(id) => aad.extend_from_slice(&id.0.to_be_bytes()),
             Self::NextAccount | Self::OwnState => {}
-            Self::PendingWrite(seq) => aad.extend_from_slice(&seq.0.to_be_bytes()),
+            Self::PendingWrite(time) => aad.extend_from_slice(&time.0.to_be_bytes()),
             Self::OneTimePreKey(id) | Self::OneTimeKemPreKey(id) => {
                 aad.extend_from_slice(&id.0.to_be_bytes());
             }

@@ -1,15 +1,15 @@
 //! A device's long-term keys, and the *writes* that it builds with them. A write is a request that
-//! changes the device's keys on the servers: a registration, a rotation, an upload or a removal.
+//! changes the device's keys on the servers: a registration, a rotation, a refill or a removal.
+//! All but the last are publishes.
 //!
-//! Each write gets the next sequence number. Its keys get ids above every id that this device has
-//! generated, or that the servers have reported as used. A [`PreparedWrite`] has the secrets of the
-//! keys that the write publishes, so that the [`Client`](crate::handshake::Client) can store them
-//! before it sends the write.
+//! The keys of a write get ids above every id that this device has generated. A [`PreparedWrite`]
+//! has their secrets, so that the [`Client`](crate::handshake::Client) can store them before it
+//! sends the write.
 
 use std::{sync::Arc, time::Duration};
 
 use oncekey_api::{
-    device::{AddOneTimePreKeys, Register, ReplaceSignedPreKey},
+    keys::{PoolKeys, PublishKeys},
     path,
 };
 use oncekey_http::Signer;
@@ -18,10 +18,8 @@ use oncekey_trust::{
     protocol::{CLOCK_TOLERANCE, DeviceListRefused, ListChange, PinnedDeviceList, wire},
 };
 use oncekey_types::{
-    DeviceId, OneTimePreKeyId, PreKeyKind, RegistrationId, Seq, SignedPreKeyId, TimestampMs,
-    UnixSeconds, UserId, debug_only,
-    key::{DeviceList, OneTimePreKey, SignedPreKey},
-    limits,
+    DeviceId, OneTimePreKeyId, PreKeyKind, SignedPreKeyId, TimestampMs, UnixSeconds, UserId,
+    debug_only, key::DeviceList, limits,
 };
 use oncekey_x3dh::{
     Address, LocalDevice, Suite,
@@ -76,14 +74,14 @@ impl Lifetimes {
 #[non_exhaustive]
 pub enum PrepareError {
     /// One write cannot carry this many one-time prekeys.
-    #[error("an upload must have 1 to {limit} one-time prekeys, not {count}")]
+    #[error("a write can have up to {limit} one-time prekeys of a kind, not {count}")]
     UploadSize {
         /// How many were asked for.
         count: usize,
         /// The most that one write may carry: [`UPLOAD_MAX`](limits::UPLOAD_MAX).
         limit: usize,
     },
-    /// Key ids and sequence numbers only increase, and one of them has reached its highest value.
+    /// Key ids only increase, and have reached their highest value.
     #[error("the ids of this device are used up; register another device")]
     IdsExhausted,
     /// The body could not be written as JSON, which is a bug.
@@ -207,175 +205,122 @@ impl Device {
         LocalDevice { address: &self.address, identity: &self.identity }
     }
 
-    /// Builds the write that registers the device, with a new signed prekey and up to
-    /// [`UPLOAD_MAX`](limits::UPLOAD_MAX) one-time prekeys. If `follows` is set, the write replaces
-    /// the registration with that id.
+    /// Builds the write that registers the device, with a new signed prekey. If the device is
+    /// registered, the write replaces all its prekeys.
     pub fn register(
         &self,
         state: &DeviceState,
-        follows: Option<RegistrationId>,
-        one_time_prekeys: usize,
-        device_list: Option<DeviceList>,
+        registration: Registration,
         mut signing: Signing<'_>,
     ) -> Result<PreparedWrite, PrepareError> {
-        let seq = next_seq(state)?;
+        let mut draft = Draft::new(self, state, signing.time);
+        draft.add_signed_prekey(&mut signing)?;
+        draft.pool(PreKeyKind::MlKem1024).replace = true;
 
-        let pairs = new_one_time_prekeys(state, one_time_prekeys, signing.rng)?;
         // Each key is signed separately. Batch signatures would make the request larger, and nobody
         // can send to the device until this upload has finished.
+        let pairs = draft.next_ids(registration.one_time_prekeys)?;
+        let pairs: Vec<_> = pairs.map(|id| OneTimePreKeyPair::generate(id, signing.rng)).collect();
         let signed = pairs.iter().map(|pair| pair.sign(&self.identity, &self.address, signing.rng));
-        let one_time_prekeys = signed.map(|prekey| wire::one_time_prekey(&prekey)).collect();
-        let (spk, signed_prekey) = self.signed_prekey(state, &mut signing)?;
+        let pool = draft.pool(PreKeyKind::X25519);
+        pool.one_time_prekeys = signed.map(|prekey| wire::one_time_prekey(&prekey)).collect();
+        pool.replace = true;
+        draft.one_time_prekeys = pairs;
 
-        let identity = &self.identity;
         let authentication = self.authentication.public();
         let signature =
-            identity.sign_authentication_key(&self.address, authentication, signing.rng);
-
-        let body = serde_json::to_vec(&Register {
-            seq,
-            follows,
-            identity_key: wire::identity(identity.public()),
-            authentication_key: (*authentication.as_bytes()).into(),
-            authentication_signature: (*signature.as_bytes()).into(),
-            signed_prekey,
-            one_time_prekeys,
-            device_list,
-            epoch: state.epoch,
-        });
-        prepared(state, WriteKind::Register, seq, body, Some(spk), pairs)
+            self.identity.sign_authentication_key(&self.address, authentication, signing.rng);
+        draft.body.authentication_key = Some((*authentication.as_bytes()).into());
+        draft.body.authentication_signature = Some((*signature.as_bytes()).into());
+        draft.body.device_list = registration.device_list;
+        draft.body.unless_removed = registration.unless_removed;
+        draft.finish(WriteKind::Register)
     }
 
-    /// Makes the write that replaces the signed prekey and the last-resort KEM prekey with new
+    /// Builds the write that replaces the signed prekey and the last-resort KEM prekey with new
     /// ones.
     pub fn rotate(
         &self,
         state: &DeviceState,
         mut signing: Signing<'_>,
     ) -> Result<PreparedWrite, PrepareError> {
-        let seq = next_seq(state)?;
-        let (spk, signed_prekey) = self.signed_prekey(state, &mut signing)?;
-        let epoch = state.epoch;
-        let body = serde_json::to_vec(&ReplaceSignedPreKey { seq, signed_prekey, epoch });
-        prepared(state, WriteKind::Rotate, seq, body, Some(spk), Vec::new())
+        let mut draft = Draft::new(self, state, signing.time);
+        draft.add_signed_prekey(&mut signing)?;
+        draft.finish(WriteKind::Rotate)
     }
 
-    /// Makes the write that adds 1 to [`UPLOAD_MAX`](limits::UPLOAD_MAX) one-time prekeys.
+    /// Builds the write that adds one-time prekeys to the pools.
     pub fn replenish(
         &self,
         state: &DeviceState,
-        one_time_prekeys: usize,
-        rng: &mut dyn CryptoRng,
+        refill: Refill,
+        Signing { time, rng, .. }: Signing<'_>,
     ) -> Result<PreparedWrite, PrepareError> {
-        self.upload(state, Upload::Add(one_time_prekeys), rng)
-    }
-
-    /// Makes the write that uploads one-time X25519 prekeys.
-    pub(crate) fn upload(
-        &self,
-        state: &DeviceState,
-        upload: Upload,
-        rng: &mut dyn CryptoRng,
-    ) -> Result<PreparedWrite, PrepareError> {
-        if upload.count() == 0 {
-            return Err(PrepareError::UploadSize { count: 0, limit: limits::UPLOAD_MAX });
+        let mut draft = Draft::new(self, state, time);
+        if !refill.x25519.is_empty() {
+            draft.add_one_time_prekeys(refill.x25519, rng)?;
         }
-
-        let pairs = new_one_time_prekeys(state, upload.count(), rng)?;
-        let keys = pairs.iter().map(|pair| (pair.id(), *pair.public())).collect();
-        let signed = self.identity.sign_one_time_prekeys(&self.address, keys, rng);
-        let signed = signed.iter().map(wire::one_time_prekey).collect();
-        Ok(PreparedWrite {
-            one_time_prekeys: pairs,
-            ..upload_write(state, upload, PreKeyKind::X25519, signed)?
-        })
-    }
-
-    /// Makes the write that uploads one-time KEM prekeys, which must fit into one request.
-    pub(crate) fn upload_kem(
-        &self,
-        state: &DeviceState,
-        upload: Upload,
-        rng: &mut dyn CryptoRng,
-    ) -> Result<PreparedWrite, PrepareError> {
-        let mut id = state.highest_one_time_prekey;
-        let mut pairs = Vec::with_capacity(upload.count());
-        for _ in 0..upload.count() {
-            id = OneTimePreKeyId(next_id(id.0)?);
-            let pair =
-                KemPreKeyPair::generate(KemPreKeyId::one_time(id), KemPreKeyKind::OneTime, rng);
-            pairs.push((id, pair));
+        if !refill.kem.is_empty() {
+            draft.add_one_time_kem_prekeys(refill.kem, rng)?;
         }
-
-        let keys = pairs.iter().map(|(_, pair)| (pair.id(), pair.public().clone())).collect();
-        let signed = self.identity.sign_one_time_kem_prekeys(&self.address, keys, rng);
-        let signed =
-            pairs.iter().zip(&signed).map(|((id, _), kem)| wire::one_time_kem_prekey(*id, kem));
-        let write = upload_write(state, upload, PreKeyKind::MlKem1024, signed.collect())?;
-        Ok(PreparedWrite { one_time_kem_prekeys: pairs, ..write })
+        draft.finish(WriteKind::Replenish)
     }
 
-    /// Makes the write that removes the device from the servers.
-    pub fn remove(&self, state: &DeviceState) -> Result<PreparedWrite, PrepareError> {
-        let seq = next_seq(state)?;
-        prepared(state, WriteKind::Remove, seq, Ok(Vec::new()), None, Vec::new())
-    }
-
-    /// Generates a signed prekey, and returns it with its secrets and in its form for an upload.
-    fn signed_prekey(
-        &self,
-        state: &DeviceState,
-        Signing { now, lifetimes, rng }: &mut Signing<'_>,
-    ) -> Result<(HeldSignedPreKey, SignedPreKey), PrepareError> {
-        let id = next_id(state.highest_signed_prekey.0)?;
-        let pair = SignedPreKeyPair::generate(SignedPreKeyId(id), Suite::Pqxdh, *rng);
-        let kem = KemPreKeyPair::generate(KemPreKeyId(id), KemPreKeyKind::LastResort, *rng);
-
-        let created = now.to_seconds();
-        let expires = UnixSeconds(created.0.saturating_add(lifetimes.valid_for_s));
-        let signed = pair.sign(&self.identity, &self.address, created, expires, *rng);
-        let signed = wire::signed_prekey(&signed, &kem.sign(&self.identity, &self.address, *rng));
-        Ok((HeldSignedPreKey { pair, kem, created, expires, replaced: None }, signed))
+    /// Builds the write that removes the device from the servers. `time` is as in [`Signing`].
+    pub fn remove(&self, state: &DeviceState, time: TimestampMs) -> PreparedWrite {
+        let time = state.next_time(time);
+        let kind = WriteKind::Remove;
+        PreparedWrite {
+            after: state.clone(),
+            write: PendingWrite { time, kind, signed_prekey: None, body: Vec::new() },
+            signed_prekey: None,
+            one_time_prekeys: Vec::new(),
+            one_time_kem_prekeys: Vec::new(),
+        }
     }
 }
 
 debug_only!(Device { address });
 
-/// Generates `count` one-time prekeys for one upload, with the next ids.
-fn new_one_time_prekeys(
-    state: &DeviceState,
-    count: usize,
-    rng: &mut dyn CryptoRng,
-) -> Result<Vec<OneTimePreKeyPair>, PrepareError> {
-    if count > limits::UPLOAD_MAX {
-        return Err(PrepareError::UploadSize { count, limit: limits::UPLOAD_MAX });
-    }
-
-    let mut id = state.highest_one_time_prekey;
-    let mut pairs = Vec::with_capacity(count);
-    for _ in 0..count {
-        id = OneTimePreKeyId(next_id(id.0)?);
-        pairs.push(OneTimePreKeyPair::generate(id, rng));
-    }
-    Ok(pairs)
+/// What a registration brings besides the device's own keys.
+#[derive(Clone, Debug, Default)]
+pub struct Registration {
+    /// The number of one-time X25519 prekeys, up to [`UPLOAD_MAX`](limits::UPLOAD_MAX).
+    pub one_time_prekeys: usize,
+    /// The user's next device list.
+    pub device_list: Option<DeviceList>,
+    /// Whether the servers should refuse the write if they have removed this device before.
+    pub unless_removed: bool,
 }
 
-/// What an upload does to a pool of one-time prekeys.
-#[derive(Clone, Copy)]
-pub(crate) enum Upload {
-    /// It adds this many keys.
-    Add(usize),
-    /// It replaces all keys with one new key. An upload without any key would clear the pool too,
-    /// but the servers would mistake a second such upload for a retry of the first.
-    Replace,
+/// What a write does to the two pools of one-time prekeys.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Refill {
+    /// The pool of X25519 prekeys.
+    pub x25519: PoolRefill,
+    /// The pool of KEM prekeys.
+    pub kem: PoolRefill,
 }
 
-impl Upload {
-    fn count(self) -> usize {
-        match self {
-            Self::Add(count) => count,
-            Self::Replace => 1,
-        }
+impl Refill {
+    /// Adds this number of `keys` to the X25519 pool.
+    pub fn x25519(keys: usize) -> Self {
+        Self { x25519: PoolRefill { keys, replace: false }, ..Self::default() }
+    }
+}
+
+/// What a write does to one pool. The default leaves it as it is.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct PoolRefill {
+    /// The number of new keys, up to [`UPLOAD_MAX`](limits::UPLOAD_MAX).
+    pub keys: usize,
+    /// Whether they replace those in the pool.
+    pub replace: bool,
+}
+
+impl PoolRefill {
+    pub(crate) fn is_empty(self) -> bool {
+        self.keys == 0 && !self.replace
     }
 }
 
@@ -383,64 +328,152 @@ impl Upload {
 pub struct Signing<'a> {
     /// The time at which a new signed prekey becomes valid.
     pub now: TimestampMs,
-    /// Determines when that key expires.
+    /// The time on the servers' clocks. The write gets a later one if the last write has that.
+    pub time: TimestampMs,
+    /// Determines when a new signed prekey expires.
     pub lifetimes: &'a Lifetimes,
     /// The source of the new secrets.
     pub rng: &'a mut dyn CryptoRng,
 }
 
-fn next_seq(state: &DeviceState) -> Result<Seq, PrepareError> {
-    // SQLite and clients in other languages have only signed 64-bit integers.
-    match state.seq.0.checked_add(1) {
-        Some(next) if next < i64::MAX.unsigned_abs() => Ok(Seq(next)),
-        _ => Err(PrepareError::IdsExhausted),
+/// A publish that is being built, with the secrets of its keys.
+struct Draft<'a> {
+    device: &'a Device,
+    state: &'a DeviceState,
+    body: PublishKeys,
+    highest_one_time_prekey: OneTimePreKeyId,
+    signed_prekey: Option<HeldSignedPreKey>,
+    one_time_prekeys: Vec<OneTimePreKeyPair>,
+    one_time_kem_prekeys: Vec<(OneTimePreKeyId, KemPreKeyPair)>,
+}
+
+impl<'a> Draft<'a> {
+    fn new(device: &'a Device, state: &'a DeviceState, time: TimestampMs) -> Self {
+        // With the identity key in the request, a node need not look it up before it checks the
+        // prekeys.
+        let body = PublishKeys {
+            time: state.next_time(time),
+            epoch: Some(state.epoch),
+            identity_key: Some(wire::identity(device.identity.public())),
+            ..PublishKeys::default()
+        };
+        Self {
+            device,
+            state,
+            body,
+            highest_one_time_prekey: state.highest_one_time_prekey,
+            signed_prekey: None,
+            one_time_prekeys: Vec::new(),
+            one_time_kem_prekeys: Vec::new(),
+        }
+    }
+
+    /// The request's part for the pool of this `kind`, which is added if there is none.
+    fn pool(&mut self, kind: PreKeyKind) -> &mut PoolKeys {
+        let pools = &mut self.body.pools;
+        let position = pools.iter().position(|pool| pool.kind == kind).unwrap_or_else(|| {
+            pools.push(PoolKeys { kind, ..PoolKeys::default() });
+            pools.len() - 1
+        });
+        &mut pools[position]
+    }
+
+    /// Takes the ids for `count` one-time prekeys of one kind.
+    fn next_ids(
+        &mut self,
+        count: usize,
+    ) -> Result<impl Iterator<Item = OneTimePreKeyId> + use<>, PrepareError> {
+        let limit = limits::UPLOAD_MAX;
+        let steps = u32::try_from(count).ok().filter(|_| count <= limit);
+        let steps = steps.ok_or(PrepareError::UploadSize { count, limit })?;
+
+        let before = self.highest_one_time_prekey.0;
+        let last = id_after(before, steps)?;
+        self.highest_one_time_prekey = OneTimePreKeyId(last);
+        Ok((before..last).map(|id| OneTimePreKeyId(id + 1)))
+    }
+
+    /// Generates a signed prekey, and the last-resort KEM prekey that belongs to it.
+    fn add_signed_prekey(
+        &mut self,
+        Signing { now, lifetimes, rng, .. }: &mut Signing<'_>,
+    ) -> Result<(), PrepareError> {
+        let Device { identity, address, .. } = self.device;
+        let id = id_after(self.state.highest_signed_prekey.0, 1)?;
+        let pair = SignedPreKeyPair::generate(SignedPreKeyId(id), Suite::Pqxdh, *rng);
+        let kem = KemPreKeyPair::generate(KemPreKeyId(id), KemPreKeyKind::LastResort, *rng);
+
+        let created = now.to_seconds();
+        let expires = UnixSeconds(created.0.saturating_add(lifetimes.valid_for_s));
+        let signed = pair.sign(identity, address, created, expires, *rng);
+        self.body.signed_prekey = Some(wire::signed_prekey(&signed));
+
+        let last_resort = wire::kem_prekey(None, &kem.sign(identity, address, *rng));
+        self.pool(PreKeyKind::MlKem1024).last_resort = Some(last_resort);
+        self.signed_prekey = Some(HeldSignedPreKey { pair, kem, created, expires, replaced: None });
+        Ok(())
+    }
+
+    fn add_one_time_prekeys(
+        &mut self,
+        refill: PoolRefill,
+        rng: &mut dyn CryptoRng,
+    ) -> Result<(), PrepareError> {
+        let Device { identity, address, .. } = self.device;
+        let ids = self.next_ids(refill.keys)?;
+        let pairs: Vec<_> = ids.map(|id| OneTimePreKeyPair::generate(id, rng)).collect();
+
+        let keys = pairs.iter().map(|pair| (pair.id(), *pair.public())).collect();
+        let signed = identity.sign_one_time_prekeys(address, keys, rng);
+        let pool = self.pool(PreKeyKind::X25519);
+        pool.one_time_prekeys = signed.iter().map(wire::one_time_prekey).collect();
+        pool.replace = refill.replace;
+
+        self.one_time_prekeys = pairs;
+        Ok(())
+    }
+
+    fn add_one_time_kem_prekeys(
+        &mut self,
+        refill: PoolRefill,
+        rng: &mut dyn CryptoRng,
+    ) -> Result<(), PrepareError> {
+        let Device { identity, address, .. } = self.device;
+        let generate = |id| {
+            (id, KemPreKeyPair::generate(KemPreKeyId::one_time(id), KemPreKeyKind::OneTime, rng))
+        };
+        let pairs: Vec<_> = self.next_ids(refill.keys)?.map(generate).collect();
+
+        let keys = pairs.iter().map(|(_, pair)| (pair.id(), pair.public().clone())).collect();
+        let signed = identity.sign_one_time_kem_prekeys(address, keys, rng);
+        let signed = pairs.iter().zip(&signed);
+        let pool = self.pool(PreKeyKind::MlKem1024);
+        pool.one_time_prekeys =
+            signed.map(|((id, _), kem)| wire::kem_prekey(Some(*id), kem)).collect();
+        pool.replace = refill.replace;
+
+        self.one_time_kem_prekeys = pairs;
+        Ok(())
+    }
+
+    fn finish(self, kind: WriteKind) -> Result<PreparedWrite, PrepareError> {
+        let Self { state, body, signed_prekey, one_time_prekeys, one_time_kem_prekeys, .. } = self;
+        let write = PendingWrite {
+            time: body.time,
+            kind,
+            signed_prekey: signed_prekey.as_ref().map(|held| held.pair.id()),
+            body: serde_json::to_vec(&body).map_err(|_| PrepareError::Encoding)?,
+        };
+        let after = state.clone();
+        Ok(PreparedWrite { after, write, signed_prekey, one_time_prekeys, one_time_kem_prekeys })
     }
 }
 
-/// Returns the prekey id after `id`. Ids stay below 2^31, because a first message uses the top bit
-/// to mark a KEM prekey as one-time.
-fn next_id(id: u32) -> Result<u32, PrepareError> {
-    if id < limits::PREKEY_ID_MAX { Ok(id + 1) } else { Err(PrepareError::IdsExhausted) }
-}
-
-/// The write that adds prekeys to the pool of their `kind`. The caller adds their secrets.
-fn upload_write(
-    state: &DeviceState,
-    upload: Upload,
-    kind: PreKeyKind,
-    one_time_prekeys: Vec<OneTimePreKey>,
-) -> Result<PreparedWrite, PrepareError> {
-    let seq = next_seq(state)?;
-    let body = serde_json::to_vec(&AddOneTimePreKeys {
-        seq,
-        kind,
-        replace: matches!(upload, Upload::Replace),
-        one_time_prekeys,
-        epoch: state.epoch,
-    });
-    prepared(state, WriteKind::Replenish, seq, body, None, Vec::new())
-}
-
-fn prepared(
-    state: &DeviceState,
-    kind: WriteKind,
-    seq: Seq,
-    body: serde_json::Result<Vec<u8>>,
-    signed_prekey: Option<HeldSignedPreKey>,
-    one_time_prekeys: Vec<OneTimePreKeyPair>,
-) -> Result<PreparedWrite, PrepareError> {
-    Ok(PreparedWrite {
-        after: state.seq,
-        write: PendingWrite {
-            seq,
-            kind,
-            signed_prekey: signed_prekey.as_ref().map(|spk| spk.pair.id()),
-            body: body.map_err(|_| PrepareError::Encoding)?,
-        },
-        signed_prekey,
-        one_time_prekeys,
-        one_time_kem_prekeys: Vec::new(),
-    })
+/// Returns the prekey id that is `steps` after `id`. Ids stay below 2^31, because a first message
+/// uses the top bit to mark a KEM prekey as one-time.
+fn id_after(id: u32, steps: u32) -> Result<u32, PrepareError> {
+    let next = id.checked_add(steps).filter(|next| *next <= limits::PREKEY_ID_MAX);
+    next.ok_or(PrepareError::IdsExhausted)
 }
 
 #[cfg(test)]

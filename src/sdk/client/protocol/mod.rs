@@ -1,7 +1,7 @@
 //! The rules that a device follows, without I/O: time and random numbers are arguments.
 //!
-//! * `device` builds the requests that change a device's keys on the servers, and `write` says how
-//!   to continue when one is refused.
+//! * `device` builds the requests that change a device's keys on the servers, and `write` has what
+//!   the device stores of them.
 //! * `pool_plan` says how many one-time prekeys to keep on the servers.
 //! * `progress` detects a rollback of the servers.
 //! * `packet` has the formats that messengers exchange.
@@ -19,10 +19,10 @@ mod progress;
 pub mod qr;
 mod write;
 
-pub use device::{Device, Lifetimes, Signing};
-pub(crate) use device::{PrepareError, Upload};
+pub(crate) use device::PrepareError;
+pub use device::{Device, Lifetimes, PoolRefill, Refill, Registration, Signing};
 pub use pairing::{PairingCode, PairingCodeError};
 pub use pool_plan::{Demand, PoolPlan};
-pub(crate) use progress::{Progress, issued_up_to};
+pub(crate) use progress::{Progress, has_id_up_to};
 pub use write::{DeviceState, PreparedWrite};
-pub(crate) use write::{HeldSignedPreKey, PendingWrite, Resync, WriteKind, WriteOutcome, refused};
+pub(crate) use write::{HeldSignedPreKey, PendingWrite, WriteKind, WriteOutcome};

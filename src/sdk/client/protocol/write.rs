@@ -1,38 +1,29 @@
-//! The requests that change a device's keys on the servers (*writes*), and how the device continues
-//! when one is refused.
+//! The requests that change a device's keys on the servers (*writes*).
 //!
-//! A refused write is never resent. If it was refused because its sequence number or key ids are
-//! already used, the device builds a new write with numbers above those that the server reports.
-//! This is a *resync*.
-//!
-//! A lying server could report huge numbers in order to use up the device's ids. So one resync
-//! skips at most [`RESYNC_JUMP_MAX`](limits::RESYNC_JUMP_MAX) ids. A few thousand lies would still
-//! use up all ids, so once half of them are gone, a resync skips at most the size of one upload.
+//! Each write has a later time than the one before it. The servers order writes by these times, and
+//! the device compares them to notice that it or the servers have gone back to an earlier state.
 
-use oncekey_api::{
-    Code, Problem,
-    device::{Pool, Status},
-};
 use oncekey_types::{
-    Epoch, OneTimePreKeyId, RegistrationId, Seq, SignedPreKeyId, TimestampMs, UnixSeconds,
-    debug_only, limits,
+    Epoch, OneTimePreKeyId, SignedPreKeyId, TimestampMs, UnixSeconds, debug_only, limits,
 };
 use oncekey_x3dh::keys::{KemPreKeyPair, OneTimePreKeyPair, SignedPreKeyPair};
+
+/// The latest time that the key store can hold.
+const TIME_MAX: TimestampMs = TimestampMs(u64::MAX >> 1);
 
 /// Counters of a device, and the write whose outcome it does not know.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DeviceState {
-    /// The id that the servers gave this device when it registered; none while it is not
-    /// registered.
-    pub registration: Option<RegistrationId>,
-    /// The cluster's epoch, which rises with each restore from a backup. Every upload names it.
+    /// The time of the write that has registered the device; none while it is not registered.
+    pub registered: Option<TimestampMs>,
+    /// The cluster's epoch, which rises with each restore from a backup. Every publish names it.
     pub epoch: Epoch,
-    /// Number of the last write; 0 before the first.
-    pub seq: Seq,
+    /// The latest time of a write that the servers may have applied, apart from the pending one; 0
+    /// before the first.
+    pub last_write: TimestampMs,
     /// The signed prekey that a server last accepted.
     pub current: Option<SignedPreKeyId>,
-    /// The highest signed prekey id that was generated here or reported as used; 0 before the
-    /// first.
+    /// The highest signed prekey id that was generated or skipped here; 0 before the first.
     pub highest_signed_prekey: SignedPreKeyId,
     /// The same for one-time prekeys. X25519 and KEM prekeys share this counter.
     pub highest_one_time_prekey: OneTimePreKeyId,
@@ -40,15 +31,34 @@ pub struct DeviceState {
     pub pending: Option<PendingWrite>,
 }
 
+impl DeviceState {
+    /// The latest time of a write that was made from this key store, even if it is still pending.
+    pub(crate) fn written(&self) -> TimestampMs {
+        let pending = self.pending.as_ref().map(|pending| pending.time);
+        self.last_write.max(pending.unwrap_or_default())
+    }
+
+    /// The time for the next write, if the servers' clocks show `now`. It is later than the last
+    /// write, unless the servers would refuse such a time. Otherwise one wrong date, from a lying
+    /// server or a wrong clock, would hold up all later writes.
+    pub(crate) fn next_time(&self, now: TimestampMs) -> TimestampMs {
+        let after_last = self.last_write.next();
+        let is_acceptable = after_last.since(now) <= limits::WRITE_TIME_AHEAD_MAX;
+        let time = if is_acceptable { now.max(after_last) } else { now };
+        time.min(TIME_MAX)
+    }
+}
+
 /// What a write does. The numbers are stored, so never change or reuse one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum WriteKind {
-    /// Publishes the identity key, a signed prekey and the first one-time prekeys.
+    /// Publishes the identity key, a signed prekey and the first one-time prekeys, in place of all
+    /// prekeys that the servers may have of the device.
     Register = 1,
     /// Replaces the signed prekey.
     Rotate = 2,
-    /// Adds one-time prekeys to the pool of their kind.
+    /// Adds one-time prekeys to the pools.
     Replenish = 3,
     /// Removes the device and its keys from the servers.
     Remove = 4,
@@ -64,9 +74,8 @@ impl WriteKind {
 /// A write as it is sent, and sent again byte for byte until it is answered.
 #[derive(Clone, PartialEq, Eq)]
 pub struct PendingWrite {
-    /// The number of the write among those of its device. By it, the servers recognize a write that
-    /// arrives twice.
-    pub seq: Seq,
+    /// The time by which the servers order the write.
+    pub time: TimestampMs,
     /// Decides the method and the path of the request.
     pub kind: WriteKind,
     /// The signed prekey that it publishes, if any.
@@ -75,13 +84,13 @@ pub struct PendingWrite {
     pub body: Vec<u8>,
 }
 
-debug_only!(PendingWrite { seq, kind });
+debug_only!(PendingWrite { time, kind });
 
 /// A write together with the secrets of the keys that it publishes.
 pub struct PreparedWrite {
-    /// The `seq` of the state from which this write was built. The key store refuses to store the
-    /// write if its `seq` has changed since.
-    pub after: Seq,
+    /// The state from which this write was built. The key store refuses to store the write if its
+    /// state has changed since.
+    pub after: DeviceState,
     /// What is sent. Store the secrets below before sending it.
     pub write: PendingWrite,
     /// The new signed prekey of a registration or a rotation.
@@ -111,79 +120,12 @@ pub struct HeldSignedPreKey {
 
 debug_only!(HeldSignedPreKey { created, replaced });
 
+/// What became of a write. One that was refused is never sent again, but its secrets are kept.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum WriteOutcome {
-    Registered(RegistrationId),
     Accepted,
-    Unregistered,
-    /// A server refused the write; it will not be sent again. Its secrets are kept: an attempt
-    /// that is still on its way may yet be accepted.
-    Refused(Resync),
-}
-
-/// The numbers that a server says are used already, above which the device continues.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Resync {
-    /// Number of the last write accepted.
-    pub(crate) seq: Option<Seq>,
-    /// The current signed prekey.
-    pub(crate) signed_prekey: Option<SignedPreKeyId>,
-    /// The one-time prekey id after which ids are free.
-    pub(crate) one_time_prekey: Option<OneTimePreKeyId>,
-}
-
-/// Returns the outcome of a refused write that was built from `state`, and whether to rebuild and
-/// retry it.
-pub(crate) fn refused(state: &DeviceState, problem: &Problem) -> (WriteOutcome, bool) {
-    let used = Resync {
-        seq: problem.extensions.seq,
-        signed_prekey: problem.extensions.signed_prekey,
-        one_time_prekey: problem.extensions.highest,
-    };
-    let refused = WriteOutcome::Refused(used.bounded(state));
-
-    match problem.code {
-        Code::StaleSeq
-        | Code::RegistrationChanged
-        | Code::PreKeyIdUsed
-        | Code::DeviceListOutOfOrder => (refused, true),
-        // The cluster was restored from a backup. Retry, but skip no numbers, because those of
-        // different epochs are not comparable.
-        Code::EpochChanged => (WriteOutcome::Refused(Resync::default()), true),
-        _ => (refused, false),
-    }
-}
-
-impl Resync {
-    /// What a status and the pool of KEM prekeys say is used.
-    pub(crate) fn of_status(status: &Status, kem_pool: Option<Pool>) -> Self {
-        let highest_kem = kem_pool.and_then(|pool| pool.highest_accepted);
-        Self {
-            seq: Some(status.seq),
-            signed_prekey: status.pool.signed_prekey,
-            one_time_prekey: status.pool.highest_accepted.max(highest_kem),
-        }
-    }
-
-    /// Lowers each number so that the device skips no more than the limit.
-    pub(crate) fn bounded(self, state: &DeviceState) -> Self {
-        let max_seq = |from: u64| from.saturating_add(limits::RESYNC_JUMP_MAX);
-        let max_id = |from: u32| {
-            let are_ids_scarce = from > limits::PREKEY_ID_MAX / 2;
-            let jump = if are_ids_scarce {
-                u32::try_from(limits::UPLOAD_MAX)
-            } else {
-                u32::try_from(limits::RESYNC_JUMP_MAX)
-            };
-            from.saturating_add(jump.unwrap_or_default())
-        };
-
-        let spk = state.highest_signed_prekey.0;
-        let opk = state.highest_one_time_prekey.0;
-        Self {
-            seq: self.seq.map(|seq| Seq(seq.0.min(max_seq(state.seq.0)))),
-            signed_prekey: self.signed_prekey.map(|id| SignedPreKeyId(id.0.min(max_id(spk)))),
-            one_time_prekey: self.one_time_prekey.map(|id| OneTimePreKeyId(id.0.min(max_id(opk)))),
-        }
-    }
+    /// An earlier attempt may have been applied all the same, or may still be on its way.
+    Refused,
+    /// The device was removed, and the write had asked not to bring it back.
+    StaysRemoved,
 }

@@ -1,7 +1,10 @@
 //! Converts keys between the types of `oncekey-x3dh` and those of the HTTP API. Parsing validates
 //! lengths and curve points; [`Bundle::verify`] checks the signatures later.
 
-use oncekey_api::bundle::{Bundle as WireBundle, BundledPreKey, OneTimePreKeyStatus};
+use oncekey_api::{
+    bundle::{Bundle as WireBundle, BundledPreKey, OneTimePreKeyStatus},
+    keys,
+};
 use oncekey_types::{ByteString, OneTimePreKeyId, PreKeyKind, UserId, key, limits};
 use oncekey_x3dh::{
     Address, Bundle, Suite,
@@ -54,32 +57,28 @@ fn parse_identity(wire: &key::IdentityKey) -> Result<IdentityPublic, BundleMalfo
     }
 }
 
-pub fn signed_prekey(spk: &SignedPreKey, kem: &KemPreKey) -> key::SignedPreKey {
-    key::SignedPreKey {
+pub fn signed_prekey(spk: &SignedPreKey) -> keys::SignedPreKey {
+    keys::SignedPreKey {
         id: spk.id,
         key: (*spk.key.as_bytes()).into(),
         created: Some(spk.created),
         expires: Some(spk.expires),
         signature: (*spk.signature.as_bytes()).into(),
-        kem: Some(key::KemPreKey {
-            id: None,
-            key: kem.key.to_bytes().into(),
-            signature: kem.signature.to_bytes().into(),
-        }),
     }
 }
 
-pub fn one_time_prekey(opk: &OneTimePreKey) -> key::OneTimePreKey {
-    key::OneTimePreKey {
-        id: opk.id,
+pub fn one_time_prekey(opk: &OneTimePreKey) -> keys::PreKey {
+    keys::PreKey {
+        id: Some(opk.id.0),
         key: (*opk.key.as_bytes()).into(),
         signature: opk.signature.to_bytes().into(),
     }
 }
 
-pub fn one_time_kem_prekey(id: OneTimePreKeyId, kem: &KemPreKey) -> key::OneTimePreKey {
-    key::OneTimePreKey {
-        id,
+/// A one-time KEM prekey has an `id`, and a last-resort one has none.
+pub fn kem_prekey(id: Option<OneTimePreKeyId>, kem: &KemPreKey) -> keys::PreKey {
+    keys::PreKey {
+        id: id.map(|id| id.0),
         key: kem.key.to_bytes().into(),
         signature: kem.signature.to_bytes().into(),
     }

@@ -188,7 +188,7 @@ impl Shared {
         }
 
         for user in users {
-            self.send(&user.name, &user.device.status(KIND)).await?;
+            self.send(&user.name, &user.device.count()).await?;
         }
         Ok(())
     }

@@ -3,8 +3,8 @@
 mod splits;
 
 use oncekey_types::{
-    DeviceId, LogIndex, NodeId, OneTimePreKeyId, PreKeyKind, RegistrationId, Seq, ShardId,
-    SignedPreKeyId,
+    DeviceId, LogIndex, NodeId, OneTimePreKeyId, PreKeyKind, RegistrationId, ShardId,
+    SignedPreKeyId, TimestampMs,
 };
 
 use super::{
@@ -12,8 +12,8 @@ use super::{
     *,
 };
 use crate::history::record::{
-    At, Begin, Bundle, Call, CallNumber, Digest, FORMAT, Invoke, Issue, Opk, Outcome, Place, Pool,
-    Record, Replica, Return, Spk, VERSION,
+    At, Begin, Bundle, Call, CallNumber, Counts, Digest, Event, FORMAT, Invoke, Issue, Opk,
+    Outcome, Place, Publish, Record, Replica, Return, Spk, Upload, VERSION,
 };
 
 /// When a call was sent and answered; 0 when it was not answered.
@@ -30,7 +30,11 @@ struct Story {
     user: &'static str,
     /// Of device 1 in the next answers.
     registration: u32,
+    /// Of the next registrations and answers.
+    identity: u8,
     spk: u32,
+    /// Of the last write.
+    time: u64,
     /// Of the next uploads, fetches and reads.
     kind: PreKeyKind,
 }
@@ -47,7 +51,9 @@ impl Story {
             index: 0,
             user: "bob",
             registration: 1,
+            identity: 1,
             spk: 1,
+            time: 0,
             kind: PreKeyKind::X25519,
         };
         story.register((0, 1), 1, ids);
@@ -72,40 +78,61 @@ impl Story {
         }
     }
 
+    /// The next publish of `device`, with the keys `ids`.
+    fn next_publish(&mut self, device: u32, ids: &[u32]) -> Publish {
+        self.time += 1;
+        Publish {
+            user: self.user.parse().unwrap(),
+            device: DeviceId(device),
+            time: TimestampMs(self.time),
+            identity: Digest([self.identity; 16]),
+            spk: None,
+            pools: vec![Upload { kind: self.kind, replace: false, opks: opks(ids) }],
+        }
+    }
+
+    /// An attempt of `publish` has `added` so many keys, and the pool has `count` afterwards.
+    fn publish(&mut self, span: Span, publish: &Publish, added: usize, count: usize) {
+        self.index += 1;
+        let (added, counts) = (added.try_into().unwrap(), self.counts(count));
+        let answer = |at| Outcome::Published { at, added, counts };
+        self.call(span, "device", Call::Publish(publish.clone()), answer);
+    }
+
+    fn counts(&self, count: usize) -> Counts {
+        (count > 0).then(|| (self.kind, count.try_into().unwrap())).into_iter().collect()
+    }
+
     fn register(&mut self, span: Span, device: u32, ids: &[u32]) {
-        self.index += 1;
-        let (user, seq, opks) = (self.user.parse().unwrap(), Seq(self.next), opks(ids));
-        let (device, identity) = (DeviceId(device), Digest([1; 16]));
-        let call = Call::Register { user, device, seq, identity, spk: spk(self.spk), opks };
-        let registration = Some(RegistrationId(self.registration));
-        let pool = pool(ids.len(), self.spk, ids.last().copied());
-        self.call(span, "device", call, |at| Outcome::Written { at, registration, pool });
+        let publish = Publish { spk: Some(spk(self.spk)), ..self.next_publish(device, ids) };
+        self.publish(span, &publish, ids.len(), ids.len());
     }
 
-    /// Uploads keys; the pool has `count` afterwards.
-    fn upload(&mut self, span: Span, ids: &[u32], count: usize) {
-        self.index += 1;
-        let (user, device) = (self.user.parse().unwrap(), DeviceId(1));
-        let kind = self.kind;
-        let call =
-            Call::Upload { user, device, seq: Seq(1), kind, replace: false, opks: opks(ids) };
-        let pool = pool(count, self.spk, ids.last().copied());
-        self.call(span, "device", call, |at| Outcome::Written { at, registration: None, pool });
+    /// Device 1 registers with another identity key.
+    fn reinstall(&mut self, span: Span, ids: &[u32]) {
+        self.registration += 1;
+        self.identity += 1;
+        self.register(span, 1, ids);
     }
 
-    /// Replaces the signed prekey, while the pool has `count` keys up to `highest`.
-    fn rotate(&mut self, span: Span, device: u32, id: u32, (count, highest): (usize, u32)) {
-        self.index += 1;
-        let (user, device) = (self.user.parse().unwrap(), DeviceId(device));
-        let call = Call::Rotate { user, device, seq: Seq(1), spk: spk(id) };
-        let pool = pool(count, id, Some(highest));
-        self.call(span, "device", call, |at| Outcome::Written { at, registration: None, pool });
+    /// Uploads new keys; the pool has `count` afterwards.
+    fn upload(&mut self, span: Span, ids: &[u32], count: usize) -> Publish {
+        let publish = self.next_publish(1, ids);
+        self.publish(span, &publish, ids.len(), count);
+        publish
+    }
+
+    /// Replaces the signed prekey, while the pool is empty.
+    fn rotate(&mut self, span: Span, device: u32, id: u32) {
+        let publish = Publish { spk: Some(spk(id)), ..self.next_publish(device, &[]) };
+        self.publish(span, &publish, 0, 0);
     }
 
     fn remove(&mut self, span: Span) {
         self.index += 1;
-        let (user, device) = (self.user.parse().unwrap(), DeviceId(1));
-        let call = Call::Remove { user, device, seq: Some(Seq(self.next)) };
+        self.time += 1;
+        let (user, time) = (self.user.parse().unwrap(), TimestampMs(self.time));
+        let call = Call::Remove { user, device: DeviceId(1), time };
         self.call(span, "device", call, |at| Outcome::Removed { at });
     }
 
@@ -137,7 +164,7 @@ impl Story {
         let bundles = (0..).zip(keys).map(|(number, key)| Bundle {
             device: DeviceId(1 + number),
             registration: RegistrationId(self.registration + number),
-            identity: Digest([1; 16]),
+            identity: Digest([self.identity; 16]),
             spk: spk(self.spk),
             opk: key.map_or(Issue::Exhausted, |id| Issue::Issued(opks(&[id])[0])),
             kind: self.kind,
@@ -158,11 +185,12 @@ impl Story {
     /// A read finds the keys `first` to `last` in the pool.
     fn read(&mut self, span: Span, (first, last): (u32, u32)) {
         let (user, device) = (self.user.parse().unwrap(), DeviceId(1));
-        let registration = RegistrationId(self.registration);
-        let pool = pool((last + 1 - first) as usize, self.spk, Some(last));
-        let ids = vec![(OneTimePreKeyId(first), OneTimePreKeyId(last))];
-        let answer = |at| Outcome::Status { at, registration, pool, ids };
-        self.call(span, "device", Call::Status { user, device, kind: self.kind }, answer);
+        let identity = Digest([self.identity; 16]);
+        let (spk, last_write) = (SignedPreKeyId(self.spk), TimestampMs(self.time));
+        let counts = self.counts((last + 1 - first) as usize);
+        let ids = [(self.kind, vec![(OneTimePreKeyId(first), OneTimePreKeyId(last))])].into();
+        let answer = |at| Outcome::Counted { at, identity, spk, last_write, counts, ids };
+        self.call(span, "device", Call::Count { user, device }, answer);
     }
 
     fn replica(&mut self, node: u64, applied: u64, state: &str) {
@@ -199,11 +227,6 @@ fn spk(id: u32) -> Spk {
     Spk(SignedPreKeyId(id), Digest::of(&[b"signed", &id.to_be_bytes()]))
 }
 
-fn pool(count: usize, spk: u32, highest: Option<u32>) -> Pool {
-    let count = u32::try_from(count).unwrap();
-    Pool { count, spk: SignedPreKeyId(spk), highest: highest.map(OneTimePreKeyId) }
-}
-
 #[test]
 fn a_key_in_any_answer_counts_as_handed_out() {
     let mut story = Story::new(&[1, 2]);
@@ -219,15 +242,15 @@ fn a_retry_with_another_answer_is_found() {
     story.fetch("a", (2, 3), &[Some(1)]);
     story.index -= 1;
     story.fetch("a", (4, 5), &[Some(1)]);
-    story.upload((6, 7), &[2], 1);
-    story.upload((8, 9), &[2], 1);
+    let upload = story.upload((6, 7), &[2], 1);
+    story.publish((8, 9), &upload, 0, 1);
     story.holds();
     assert_eq!(story.check(Idempotence).checked, 2);
     let mut pops_again = story;
     pops_again.fetch("a", (10, 11), &[Some(1)]);
     pops_again.breaks(Idempotence, "fetch a by alice (call 1, 2, 5)");
-    pops_again.upload((12, 13), &[2], 2);
-    pops_again.breaks(Idempotence, "upload of device 1 by device (call 3, 4, 6)");
+    pops_again.publish((12, 13), &upload, 1, 2);
+    pops_again.breaks(Idempotence, "publish of device 1 by device (call 3, 4, 6)");
 }
 
 #[test]
@@ -251,8 +274,7 @@ fn a_lost_or_returned_key_is_found_by_the_next_look_at_its_pool() {
 #[test]
 fn keys_that_a_registration_has_discarded_are_not_missed() {
     let mut story = Story::new(&[1, 2]);
-    story.registration = 2;
-    story.register((2, 3), 1, &[3]);
+    story.reinstall((2, 3), &[3]);
     story.fetch("a", (4, 5), &[Some(3)]);
     story.fetch("b", (6, 7), &[None]);
     story.holds();
@@ -263,8 +285,7 @@ fn a_retry_after_a_new_registration_gets_the_new_keys() {
     let mut story = Story::new(&[1, 2]);
     story.fetch("a", (2, 0), &[None]);
     story.read((3, 4), (2, 2));
-    story.registration = 2;
-    story.register((5, 6), 1, &[3]);
+    story.reinstall((5, 6), &[3]);
     let last = std::mem::replace(&mut story.index, 1);
     story.fetch("a", (7, 8), &[None]);
     story.last_bundles()[0].opk = Issue::Withheld;
@@ -319,7 +340,7 @@ fn an_answer_from_the_past_is_found() {
     story.register((3, 4), 1, &[1]);
     (story.user, story.index) = ("bob", story.index - 1);
     story.fetch("a", (5, 6), &[Some(2)]);
-    story.breaks(Linearizability, "fetch a by alice (call 3) has log index 3, and registration");
+    story.breaks(Linearizability, "fetch a by alice (call 3) has log index 3, and publish");
 }
 
 #[test]
@@ -333,15 +354,16 @@ fn an_answer_that_the_pool_cannot_give_is_found() {
         |bundle| bundle.opk = Issue::Issued(Opk(OneTimePreKeyId(1), Digest([2; 16]))),
     ];
     for mistake in mistakes {
-        let mut story = Story::new(&[1, 2]);
-        story.fetch("a", (2, 3), &[Some(1)]);
+        let mut story = Story::new(&[0, 1, 2]);
+        story.fetch("first", (2, 3), &[Some(0)]);
+        story.fetch("a", (4, 5), &[Some(1)]);
         story.holds();
         mistake(&mut story.last_bundles()[0]);
         story.breaks(Linearizability, "it got");
     }
     let mut story = Story::new(&[1]);
     story.upload((2, 3), &[2], 3);
-    story.breaks(Linearizability, "the pool is");
+    story.breaks(Linearizability, "the count is");
 }
 
 #[test]
@@ -391,7 +413,7 @@ fn an_order_is_searched_where_the_first_attempt_fails() {
         // In one entry: the upload, c, the rotation, b.
         story.fetch("c", (6, 20), &[keys[0], None]);
         story.index -= 1;
-        story.rotate((7, 20), 2, 2, (0, 1));
+        story.rotate((7, 20), 2, 2);
         story.index -= 1;
         story.fetch("b", (8, 20), &[keys[1], None]);
         story.last_bundles()[1].spk = spk(2);
@@ -404,10 +426,11 @@ fn an_order_is_searched_where_the_first_attempt_fails() {
 }
 
 #[test]
-fn a_repeated_write_may_name_a_later_index() {
+fn a_retry_of_a_write_may_follow_an_attempt_whose_answer_was_lost() {
     let mut story = Story::new(&[]);
     story.index = 6;
-    story.upload((2, 20), &[1], 1);
+    let upload = story.next_publish(1, &[1]);
+    story.publish((2, 20), &upload, 0, 1);
     story.index = 2;
     story.fetch("a", (3, 4), &[Some(1)]);
     story.index = 4;
@@ -419,27 +442,68 @@ fn a_repeated_write_may_name_a_later_index() {
     story.fetch("a", (2, 20), &[Some(1)]);
     story.index -= 1;
     story.fetch("b", (3, 4), &[None]);
-    story.upload((5, 6), &[1], 1);
+    story.publish((5, 6), &upload, 0, 0);
     story.breaks(Linearizability, "fetch a");
 }
 
 #[test]
-fn ids_that_are_accepted_again_are_found() {
-    let mut replaced = Story::new(&[1]);
-    replaced.registration = 2;
-    replaced.register((2, 3), 1, &[1]);
-    replaced.breaks(Linearizability, "key 1 was uploaded before");
-    let mut removed = Story::new(&[1]);
+fn a_registration_that_comes_twice_is_found() {
+    let mut story = Story::new(&[1]);
+    story.fetch("a", (2, 3), &[Some(1)]);
+    story.reinstall((4, 5), &[2]);
+    story.registration = 1;
+    story.fetch("b", (6, 7), &[Some(2)]);
+    story.breaks(Linearizability, "the number of the registration does not grow");
+}
+
+#[test]
+fn a_late_publish_that_undoes_a_later_write_is_found() {
+    let mut story = Story::new(&[]);
+    let late = Publish { spk: Some(spk(2)), ..story.next_publish(1, &[1]) };
+
+    let mut removed = story.clone();
     removed.remove((2, 3));
-    removed.registration = 2;
-    removed.register((4, 5), 2, &[1]);
-    removed.breaks(Linearizability, "key 1 was uploaded before");
-    let mut twice = Story::new(&[1]);
-    twice.register((2, 3), 2, &[1]);
-    twice.breaks(Linearizability, "the number of the registration does not grow");
-    let mut rotated = Story::new(&[1]);
-    rotated.rotate((2, 3), 1, 1, (1, 1));
-    rotated.breaks(Linearizability, "signed prekey 1 was accepted before");
+    removed.publish((4, 5), &late, 1, 1);
+    removed.breaks(Linearizability, "it undoes a later removal");
+
+    let mut reinstalled = story.clone();
+    reinstalled.reinstall((2, 3), &[]);
+    reinstalled.publish((4, 5), &late, 1, 1);
+    reinstalled.breaks(Linearizability, "it undoes a later installation");
+
+    let mut rotated = story.clone();
+    rotated.rotate((2, 3), 1, 3);
+    rotated.publish((4, 5), &late, 1, 1);
+    rotated.spk = 3;
+    rotated.fetch("a", (6, 7), &[Some(1)]);
+    rotated.holds();
+    rotated.last_bundles()[0].spk = spk(2);
+    rotated.breaks(Linearizability, "the signed prekey is");
+
+    let mut replacement = story.next_publish(1, &[2]);
+    replacement.pools[0].replace = true;
+    story.publish((2, 3), &replacement, 1, 1);
+    story.publish((4, 5), &late, 0, 1);
+    story.holds();
+    story.publish((6, 7), &late, 1, 2);
+    story.breaks(Linearizability, "the number of added keys is 0");
+}
+
+#[test]
+fn with_a_short_retry_window_a_retry_may_get_another_key_but_none_twice() {
+    let mut story = Story::new(&[1, 2]);
+    let kind = SHORT_RETRY_WINDOW.to_owned();
+    story.records.push(Record::Event(Event {
+        at_ns: At(1),
+        kind,
+        node: None,
+        note: String::new(),
+    }));
+    story.fetch("a", (2, 3), &[Some(1)]);
+    story.fetch("a", (4, 5), &[Some(2)]);
+    story.holds();
+    story.fetch("b", (6, 7), &[Some(1)]);
+    story.breaks(Unique, "key 1 of device 1");
 }
 
 #[test]
@@ -466,7 +530,10 @@ fn each_kind_has_its_own_pool() {
     let story = |first| {
         let mut story = Story::new(&[1]);
         story.kind = PreKeyKind::MlKem1024;
-        story.upload((2, 3), &[2], 1);
+        let upload = Call::Publish(story.next_publish(1, &[2]));
+        let counts = [(PreKeyKind::X25519, 1), (story.kind, 1)].into();
+        story.index += 1;
+        story.call((2, 3), "device", upload, |at| Outcome::Published { at, added: 1, counts });
         story.fetch("a", (4, 5), &[Some(first)]);
         story.fetch("b", (6, 7), &[None]);
         story

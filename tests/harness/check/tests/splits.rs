@@ -75,8 +75,7 @@ fn a_moved_retry_hides_the_key_of_a_device_that_has_registered_again() {
     let mut story = Story::new(&[1, 2]);
     story.fetch("a", (2, 0), &[]);
     story.fetch("b", (3, 4), &[Some(2)]);
-    story.registration = 2;
-    story.register((5, 6), 1, &[3]);
+    story.reinstall((5, 6), &[3]);
     story.move_to(1);
     story.fetch("a", (7, 8), &[None]);
     story.last_bundles()[0].opk = Issue::Withheld;
@@ -86,11 +85,11 @@ fn a_moved_retry_hides_the_key_of_a_device_that_has_registered_again() {
 #[test]
 fn a_write_may_be_repeated_by_the_next_shard() {
     let mut story = Story::new(&[]);
-    story.upload((2, 0), &[1], 1);
+    let upload = story.upload((2, 0), &[1], 1);
     story.fetch("a", (3, 4), &[Some(1)]);
     story.move_to(1);
     story.fetch("b", (5, 6), &[None]);
-    story.upload((7, 8), &[1], 1);
+    story.publish((7, 8), &upload, 0, 0);
     story.holds();
 }
 

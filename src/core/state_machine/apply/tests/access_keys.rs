@@ -1,26 +1,28 @@
 //! Access keys: retries across a replacement, the share of anonymous callers, and how long a key
 //! lasts.
 
-use oncekey_types::{
-    AccessKey, DeviceId, HashedAccessKey, RegistrationId, Seq, limits::ACCESS_KEY_JUMP_MAX,
-};
+use oncekey_types::{AccessKey, DeviceId, HashedAccessKey, TimestampMs};
 
 use super::shard::*;
 use crate::{
     command::*,
-    outcome::{Outcome, Refusal, low_watermark},
+    outcome::{LaterEvent, Outcome, Refusal, low_watermark},
 };
 
 const WRONG: Outcome = Outcome::Refused(Refusal::WrongAccessKey);
 
-/// The key with this `number`, put by a device whose registration has the number of the device.
-fn put_key(device: u32, number: u8, version: u64) -> Command {
+/// A `device` signs a write of the key with this `number`.
+fn put_key(device: u32, number: u8) -> Command {
+    put_key_at(device, number, next_time())
+}
+
+fn put_key_at(device: u32, number: u8, time: TimestampMs) -> Command {
     let hash = AccessKey::from_bytes([number; 16]).hash_for(&user());
     Command::PutAccessKey(PutAccessKey {
         user: user(),
         device: DeviceId(device),
-        registration: RegistrationId(device),
-        key: HashedAccessKey { version, hash },
+        key: HashedAccessKey { time, hash },
+        by: signed_by(&listed(device), Token::Missing),
     })
 }
 
@@ -33,11 +35,8 @@ fn anonymous(number: u8, idempotency_key: &str) -> Command {
 /// A shard with the default limits, whose user has the key 1 and a pool of this size.
 fn shard_with(pool: u32) -> Shard {
     let mut shard = Shard { policy: Policy::default(), ..Shard::new() };
-    shard.register(1, 1, &[]);
-    for (seq, ids) in (2..).zip(Vec::from_iter(1..=pool).chunks(200)) {
-        shard.apply(add(1, seq, seq as u8, ids));
-    }
-    assert_eq!(shard.apply(put_key(1, 1, 1)), Outcome::AccessKeyPut);
+    shard.register(1, &Vec::from_iter(1..=pool));
+    assert_eq!(shard.apply(put_key(1, 1)), Outcome::AccessKeyPut);
     shard
 }
 
@@ -52,7 +51,7 @@ fn a_retry_is_refused_under_a_replaced_key_and_gets_the_same_prekey_under_the_ne
     let mut shard = shard_with(20);
     assert_eq!(issued(&shard.apply(anonymous(1, "a"))), [1]);
     assert_eq!(issued(&shard.apply(anonymous(1, "a"))), [1]);
-    shard.apply(put_key(1, 2, 2));
+    shard.apply(put_key(1, 2));
     assert_eq!(shard.batch(vec![anonymous(1, "a"), anonymous(1, "b")]), [WRONG, WRONG]);
     assert_eq!(issued(&shard.apply(anonymous(2, "a"))), [1]);
     assert_eq!(issued(&shard.apply(anonymous(2, "b"))), [2], "a refusal has taken a key");
@@ -81,7 +80,7 @@ fn anonymous_callers_take_a_pool_down_to_its_low_watermark_and_no_further_howeve
 fn anonymous_callers_leave_half_of_the_burst_and_of_the_rate_even_with_a_new_key() {
     let mut shard = shard_with(1000);
     assert_eq!(taken(&mut shard, |text| anonymous(1, text)), 100);
-    shard.apply(put_key(1, 2, 2));
+    shard.apply(put_key(1, 2));
     assert_eq!(taken(&mut shard, |text| anonymous(2, text)), 0);
     assert_eq!(taken(&mut shard, |text| fetch(text, text)), 100);
     shard.time += 20 * shard.policy.per_target.refill_ms;
@@ -90,38 +89,35 @@ fn anonymous_callers_leave_half_of_the_burst_and_of_the_rate_even_with_a_new_key
 }
 
 #[test]
-fn a_thief_cannot_make_the_key_unreplaceable_and_loses_the_right_with_the_next_list() {
+fn the_latest_key_wins_and_a_thief_loses_the_right_with_the_next_list() {
     let mut shard = shard_with(20);
-    shard.register(2, 1, &[]);
-    let highest = 1 + ACCESS_KEY_JUMP_MAX;
-    let too_high = Refusal::NumberTooHigh { given: u64::MAX, highest };
-    assert_eq!(shard.apply(put_key(2, 9, u64::MAX)), Outcome::Refused(too_high));
-    assert_eq!(shard.apply(put_key(2, 9, highest)), Outcome::AccessKeyPut);
+    shard.register(2, &[]);
+    let time = next_time();
+    let earliest = time.next();
+    assert_eq!(shard.apply(put_key_at(2, 9, time)), Outcome::AccessKeyPut);
     shard.apply(put_list(1, &[1]));
-    let stale = Refusal::StaleAccessKey { given: highest, stored: highest };
-    assert_eq!(shard.apply(put_key(1, 2, highest)), Outcome::Refused(stale));
-    assert_eq!(shard.apply(put_key(1, 2, highest + 1)), Outcome::AccessKeyPut);
-    assert_eq!(shard.apply(put_key(2, 9, highest + 2)), Outcome::Refused(Refusal::DeviceNotListed));
+
+    let stale = Refusal::StaleWrite { time, earliest, event: LaterEvent::AccessKey };
+    assert_eq!(shard.apply(put_key_at(1, 2, time)), Outcome::Refused(stale));
+    assert_eq!(shard.apply(put_key_at(1, 2, earliest)), Outcome::AccessKeyPut);
+    assert_eq!(shard.apply(put_key(2, 9)), Outcome::Refused(Refusal::DeviceNotListed));
 }
 
 #[test]
 fn the_key_lasts_while_contacts_have_something_to_read_and_the_next_owner_does_not_inherit_it() {
     let mut shard = shard_with(20);
     shard.apply(put_list(1, &[1]));
-    shard.apply(remove(1, RegistrationId(1), Some(Seq(9))));
+    shard.apply(remove_itself(1));
     assert_eq!(shard.apply(anonymous(1, "a")), Outcome::Refused(Refusal::UnknownUser));
     assert!(shard.view().unwrap().access_key.is_some());
 
-    for end in [remove(1, RegistrationId(1), None), erase("a")] {
+    for end in [|| remove_with(1, Token::Operator), || erase("a")] {
         let mut shard = shard_with(20);
         shard.apply(put_list(1, &[1]));
-        shard.apply(end);
+        shard.apply(end());
         assert_eq!(shard.apply(anonymous(1, "a")), WRONG);
-        let mut next = Register::sample(user(), DeviceId(2), []);
-        // The prekeys of an erased user are refused.
-        next.info.signed_prekey = None;
-        shard.apply(Command::Register(next.into()));
+        shard.register(2, &[]);
         assert_eq!(shard.apply(anonymous(1, "a")), WRONG);
-        assert_eq!(shard.apply(put_key(2, 2, 1)), Outcome::AccessKeyPut);
+        assert_eq!(shard.apply(put_key(2, 2)), Outcome::AccessKeyPut);
     }
 }

@@ -1,9 +1,7 @@
 //! Erasure. `sequence` has erasures in random histories with splits and restores, and `tlog` their
 //! effect on the log.
 
-use oncekey_types::{
-    ByteString, CallerId, DeviceId, HashRange, RegistrationId, UserHash, UserId, key::OneTimePreKey,
-};
+use oncekey_types::{CallerId, DeviceId, HashRange, RegistrationId, UserHash, UserId};
 
 use super::{
     invariants::{name_is_in_no_record, records_in},
@@ -11,7 +9,7 @@ use super::{
 };
 use crate::{
     Kind,
-    command::{AddOneTimePreKeys, Command, Credentials, Policy, Register},
+    command::{Command, ListedDevice, Policy, PublishKeys, Token},
     digest,
     outcome::{Outcome, Refusal},
     snapshot::{Content, Writer},
@@ -23,8 +21,8 @@ const OF_ERASED_USER: Outcome = Outcome::Refused(Refusal::KeyOfErasedUser);
 fn used_shard() -> Shard {
     let mut shard = Shard::new();
     shard.policy = Policy::default();
-    shard.register(2, 1, &[1]);
-    shard.register(1, 1, &Vec::from_iter(1..=30));
+    shard.register(2, &[1]);
+    shard.register(1, &Vec::from_iter(1..=30));
     shard.remove(2);
     shard.apply(put_list(1, &[1]));
     for id in 1..=4 {
@@ -64,35 +62,36 @@ fn an_erased_user_is_unknown_and_leaves_only_records_without_the_name() {
     let outcomes = shard.batch(last.into_iter().chain([erase("first")]).collect());
     assert_eq!((issued(&outcomes[1]), &outcomes[3]), (vec![18], &erased_below(3)));
 
+    name_is_in_no_record(&shard.state, &user());
+    shard.sweep();
     let left = [Kind::Meta, Kind::Idempotency, Kind::Erased, Kind::NetCount, Kind::Tombstones];
     assert_eq!(kinds(&shard), left);
-    name_is_in_no_record(&shard.state, &user());
     assert_eq!(shard.view(), None);
     assert_eq!(shard.apply(fetch("alice", "new")), Outcome::Refused(Refusal::UnknownUser));
     assert_eq!(shard.fetch("carol", "b"), [0; 0], "a retry gets no bundle");
 }
 
 #[test]
-fn no_identity_key_of_an_erased_user_registers_again_under_any_number_or_seq() {
+fn no_identity_key_of_an_erased_user_registers_again_under_any_number() {
     let mut shard = erased_shard();
     for (former_device, number) in [(1, 1), (2, 2), (1, 7)] {
-        let old = Register::sample(user(), DeviceId(former_device), [100]);
-        let again = Register { device: DeviceId(number), tag: tag(99, 99), ..old };
-        assert_eq!(again.by, Credentials::OPERATOR);
-        assert_eq!(shard.apply(Command::Register(again.into())), OF_ERASED_USER);
+        let again = PublishKeys { device: DeviceId(number), ..registration(former_device, &[100]) };
+        assert_eq!(shard.apply(again.into()), OF_ERASED_USER);
     }
     name_is_in_no_record(&shard.state, &user());
 }
 
 #[test]
 fn the_next_owner_starts_anew_and_no_old_write_or_retry_reaches_it() {
+    let late_removal = remove_with(1, Token::Operator);
     let mut shard = erased_shard();
-    let Outcome::Registered(registered) = shard.apply(next_owner(&[1, 2])) else { panic!() };
-    assert_eq!(registered.registration, RegistrationId(3));
-    let changed = Outcome::Refused(Refusal::RegistrationChanged { current: shard.registration(1) });
-    assert_eq!(shard.apply(add(2, 9, 9, &[31])), changed);
-    assert_eq!(shard.apply(remove(1, RegistrationId(2), None)), changed);
-    assert_eq!(shard.apply(register(2, 1, &[1])), OF_ERASED_USER);
+    shard.apply(next_owner(&[1, 2]));
+    assert_eq!(shard.registration(1), Some(RegistrationId(3)));
+
+    let of_old_device = registration_of(&listed(1), &[31]);
+    assert_eq!(shard.apply(of_old_device.into()), Outcome::Refused(Refusal::SignerMismatch));
+    assert!(matches!(shard.apply(late_removal), Outcome::Refused(Refusal::StaleWrite { .. })));
+    assert_eq!(shard.apply(register(2, &[1])), OF_ERASED_USER);
     assert_eq!(shard.apply(put_list(1, &[1])), OF_ERASED_USER);
     assert_eq!(shard.apply(erase("first")), erased_below(3));
     assert_eq!(shard.fetch("alice", "4"), [0], "a retry takes no key of the next owner");
@@ -102,19 +101,7 @@ fn the_next_owner_starts_anew_and_no_old_write_or_retry_reaches_it() {
     assert!(matches!(shard.apply(first_list), Outcome::DeviceListPut { .. }));
     assert_eq!(shard.apply(erase("second")), erased_below(4));
     assert_eq!(shard.view(), None);
-    assert_eq!(shard.apply(register(1, 1, &[])), OF_ERASED_USER, "the first owner stays erased");
-}
-
-#[test]
-fn no_prekey_of_an_erased_user_enters_a_pool_of_the_next_owner() {
-    let mut shard = erased_shard();
-    shard.apply(next_owner(&[]));
-    // An old device may learn the new registration from a refusal, and its token may still be
-    // valid.
-    let Command::AddOneTimePreKeys(upload) = add(3, 9, 9, &[]) else { unreachable!() };
-    let one_time_prekeys = OneTimePreKey::samples(1, [4, 30, 31]);
-    let upload = Command::AddOneTimePreKeys(AddOneTimePreKeys { one_time_prekeys, ..upload });
-    assert_eq!(reused(shard.apply(upload)), [4, 30]);
+    assert_eq!(shard.apply(register(1, &[])), OF_ERASED_USER, "the first owner stays erased");
 }
 
 #[test]
@@ -131,7 +118,7 @@ fn no_device_of_an_erased_name_is_imported_even_if_the_erasure_came_first() {
 fn a_retry_of_an_erasure_that_found_nobody_spares_the_first_owner() {
     let mut shard = Shard::new();
     assert_eq!(shard.apply(erase("early")), erased_below(1));
-    shard.register(1, 1, &[1]);
+    shard.register(1, &[1]);
     assert_eq!(shard.apply(erase("early")), erased_below(1));
     assert_eq!(shard.fetch("alice", "a"), [1]);
 }
@@ -140,12 +127,14 @@ fn a_retry_of_an_erasure_that_found_nobody_spares_the_first_owner() {
 fn another_name_with_the_same_hash_is_not_affected() {
     let [erased, other] = ["user-20491", "user-32057"].map(|name| UserId::new(name).unwrap());
     assert_eq!(UserHash::of(&erased), UserHash::of(&other));
-    let register = |user| Command::Register(Register::sample(user, DeviceId(1), [1]).into());
+    let register = |user| Command::from(PublishKeys { user, ..registration(1, &[1]) });
     let mut shard = Shard::new();
     let first = shard.apply(register(erased.clone()));
     shard.apply(erase_user(erased.clone(), "a"));
     assert_eq!(shard.apply(register(other.clone())), first);
-    shard.apply(erase_user(other.clone(), "a"));
+
+    // Only the registration ids are shared, so that they rise even if a name is forgotten.
+    assert_eq!(shard.apply(erase_user(other.clone(), "a")), erased_below(3));
     for user in [erased, other] {
         name_is_in_no_record(&shard.state, &user);
         assert_eq!(shard.apply(register(user)), OF_ERASED_USER);
@@ -168,9 +157,5 @@ fn a_backup_has_no_hash_of_a_caller() {
 
 /// The first registration of device 1 with keys that bob never had, and with these ids.
 pub(super) fn next_owner(ids: &[u32]) -> Command {
-    let mut register = Register::sample(user(), DeviceId(9), ids.iter().copied());
-    let signed = register.info.signed_prekey.as_mut().unwrap();
-    signed.key = ByteString(vec![9; 32]);
-    signed.kem = None;
-    Command::Register(Register { device: DeviceId(1), ..register }.into())
+    registration_of(&ListedDevice { device: DeviceId(1), ..listed(9) }, ids).into()
 }

@@ -1,10 +1,10 @@
 //! Number of records that a pop reads and writes, and expiry of idempotency records.
 
-use oncekey_types::{LogIndex, RegistrationId, TimestampMs, UserId};
+use oncekey_types::{LogIndex, TimestampMs, UserId};
 
 use super::{
     invariants,
-    shard::{Counted, Shard, fetch, register, remove},
+    shard::{Counted, Shard, fetch, register, remove_itself},
 };
 use crate::{
     ApplyFault, BundleMode, IdempotencyIndex, apply_next,
@@ -23,7 +23,7 @@ const MINUTE_MS: u64 = 60 * 1_000;
 fn of_user(number: u32, mut command: Command) -> Command {
     let user = UserId::new(format!("user-{number}")).unwrap();
     match &mut command {
-        Command::Register(command) => command.user = user,
+        Command::PublishKeys(command) => command.user = user,
         Command::Fetch(command) => command.user = user,
         _ => unreachable!(),
     }
@@ -35,7 +35,7 @@ fn shard(users: u32) -> Shard {
     let mut shard = Shard::new();
     shard.policy = Policy::default();
     let keys: Vec<u32> = (1..=20).collect();
-    shard.batch((0..users).map(|user| of_user(user, register(1, 1, &keys))).collect());
+    shard.batch((0..users).map(|user| of_user(user, register(1, &keys))).collect());
     shard
 }
 
@@ -106,8 +106,8 @@ fn each_batch_processes_a_bounded_number_of_expired_entries() {
     assert_eq!(queue(&shard).requests, 10, "nothing is due");
     shard.time += 1;
     for left in [6, 2, 0] {
-        // It changes nothing else.
-        shard.batch(vec![remove(9, RegistrationId(9), None)]);
+        // The batch has one command, which concerns none of these users.
+        shard.apply(remove_itself(9));
         assert_eq!(queue(&shard).requests, left);
     }
     shard.batch(pops(10, "b"));

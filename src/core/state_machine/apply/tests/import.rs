@@ -1,6 +1,6 @@
 //! Devices that an operator imports, and dry runs of their writes.
 
-use oncekey_types::{Epoch, TimestampMs, limits::REMOVED_DEVICES_MAX};
+use oncekey_types::{TimestampMs, limits::REMOVED_DEVICES_MAX};
 
 use super::shard::*;
 use crate::{
@@ -26,7 +26,7 @@ fn no_export_brings_back_a_removed_device_however_many_were_removed_since() {
 fn a_dry_run_finds_the_refusal_that_its_writes_would_get() {
     let mut shard = Shard::new();
     let mut other_export = import(1);
-    other_export.mode = PublishMode::Import { epoch: Epoch::FIRST, digest: [2; 32] };
+    other_export.mode = PublishMode::Import { digest: [2; 32] };
     let outcomes = [import(1), import(1), other_export].map(|publish| {
         let wall = TimestampMs(WALL_AHEAD);
         let dry_run = DryRun { wall, policy: shard.policy, publish: publish.clone() };

@@ -1,11 +1,11 @@
 //! An inspection predicts what the fetches after it get.
 
-use oncekey_types::{AccessKey, CallerId, DeviceId, HashedAccessKey, RegistrationId, TimestampMs};
+use oncekey_types::{AccessKey, CallerId, DeviceId, HashedAccessKey, TimestampMs};
 use proptest::{collection::vec, prelude::*};
 
 use super::shard::*;
 use crate::{
-    command::{BucketPolicy, Caller, Command, Fetch, PutAccessKey},
+    command::{BucketPolicy, Caller, Command, Credentials, Fetch, PutAccessKey},
     inspection::{Inspect, InspectedAccount},
     query::{self, Query, QueryResult},
 };
@@ -13,7 +13,7 @@ use crate::{
 const SENDERS: [Option<&str>; 3] = [Some("alice"), Some("carol"), None];
 
 fn access_key() -> HashedAccessKey {
-    HashedAccessKey { version: 1, hash: AccessKey::from_bytes([7; 16]).hash_for(&user()) }
+    HashedAccessKey { time: next_time(), hash: AccessKey::from_bytes([7; 16]).hash_for(&user()) }
 }
 
 fn inspect(shard: &Shard, sender: Option<&str>) -> InspectedAccount {
@@ -56,12 +56,12 @@ proptest! {
         let mut shard = Shard::new();
         shard.policy.per_caller = BucketPolicy { capacity: per_caller, refill_ms: 700 };
         shard.policy.per_target = BucketPolicy { capacity: per_target, refill_ms: 300 };
-        shard.register(1, 1, &Vec::from_iter(1..=keys));
+        shard.register(1, &Vec::from_iter(1..=keys));
         shard.apply(Command::PutAccessKey(PutAccessKey {
             user: user(),
             device: DeviceId(1),
-            registration: RegistrationId(1),
             key: access_key(),
+            by: Credentials::OPERATOR,
         }));
         for (sender, idle_ms) in rounds {
             shard.time += idle_ms;
@@ -88,7 +88,7 @@ proptest! {
 fn a_limit_allows_the_next_fetch_exactly_when_an_inspection_says() {
     let mut shard = Shard::new();
     shard.policy.per_caller = BucketPolicy { capacity: 1, refill_ms: 700 };
-    shard.register(1, 1, &[1, 2]);
+    shard.register(1, &[1, 2]);
     assert!(gets_key(&mut shard, Some("alice")));
     shard.time += 100;
     shard.time += inspect(&shard, Some("alice")).sender.unwrap().wait_ms - 1;

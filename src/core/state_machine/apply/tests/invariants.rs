@@ -2,12 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use oncekey_types::{
-    DeviceId, HashRange, PreKeyKind, TimestampMs, UserHash, UserId, key::OneTimePreKey,
-};
+use oncekey_types::{ByteString, HashRange, IdempotencyKey, TimestampMs, UserHash, UserId};
 
 use crate::{
-    apply::Bounds,
+    apply::{Bounds, used_keys::tag},
     command::Command,
     digest,
     fuzzing::record_again,
@@ -21,52 +19,66 @@ use crate::{
         ingest::PendingIngestKey,
         meta::{Meta, MetaKey},
         pool::{PreKeyChunkKey, chunk_keys},
+        pool_index::PoolIndexKey,
         scan::{self, user_in},
         tlog::QueuedNameKey,
-        used_keys::{CHUNKS_MAX, UsedKeysKey},
+        used_keys::{AccountTag, Role, UnsweptKey, UsedKeyKey},
     },
     retry::Issued,
     snapshot::{Content, Reader, Writer},
     state::{MemoryState, Record, StateRead, StateScan},
+    sweep,
 };
 
-type Owner = (UserId, DeviceId, PreKeyKind);
-
-/// The one-time prekeys that were issued, in their order, and the last log time.
-#[derive(Debug, Default)]
+/// What a cluster has done so far. A restore takes it back to the time of the backup.
+#[derive(Clone, Debug, Default)]
 pub(super) struct History {
-    issued: BTreeMap<Owner, Vec<OneTimePreKey>>,
+    /// The one-time prekeys that were handed out for the current owner of each name.
+    issued: BTreeMap<UserId, BTreeSet<ByteString>>,
+    erasures: Vec<(UserId, IdempotencyKey)>,
     time: TimestampMs,
 }
 
 impl History {
+    /// Checks that no key is handed out twice for a user, by whatever device, kind or id.
     pub(super) fn record(&mut self, command: &Command, outcome: &Outcome) {
-        let Command::Fetch(command) = command else { return };
-        let Outcome::Fetched(fetched) = outcome else { return };
-        for bundle in fetched.bundles.iter().filter(|_| !fetched.repeated) {
-            for (kind, one_time) in &bundle.one_time_prekeys {
-                if let OneTimePreKeyResult::Issued(key) = one_time {
-                    let owner = (command.user.clone(), bundle.device, *kind);
-                    self.issued.entry(owner).or_default().push(key.clone());
+        match (command, outcome) {
+            (Command::Fetch(fetch), Outcome::Fetched(fetched)) if !fetched.repeated => {
+                let issued = self.issued.entry(fetch.user.clone()).or_default();
+                let results = fetched.bundles.iter().flat_map(|bundle| &bundle.one_time_prekeys);
+                for (_, result) in results {
+                    if let OneTimePreKeyResult::Issued(prekey) = result {
+                        assert!(issued.insert(prekey.key.clone()), "{prekey:?} was issued twice");
+                    }
                 }
             }
+            (Command::Erase(erase), Outcome::Erased { .. }) => {
+                let erasure = (erase.user.clone(), erase.idempotency_key.clone());
+                if !self.erasures.contains(&erasure) {
+                    self.erasures.push(erasure);
+                    self.issued.remove(&erase.user);
+                }
+            }
+            _ => {}
         }
     }
 
-    /// A new cluster begins with the log time of the backup.
-    pub(super) fn restored(&mut self) {
-        self.time = TimestampMs(0);
+    pub(super) fn restored(&self) -> Self {
+        Self { time: TimestampMs(0), ..self.clone() }
     }
-}
 
-pub(super) fn check_history(history: &mut History, first_shard: &MemoryState) {
-    no_key_is_issued_twice(history);
-    time_never_falls(history, first_shard);
+    pub(super) fn time_never_falls(&mut self, first_shard: &MemoryState) {
+        let time = meta(first_shard).time;
+        assert!(time >= self.time, "log time fell from {} to {time}", self.time);
+        self.time = time;
+    }
 }
 
 /// `state` must not contain records of users who have moved to another shard.
 pub(super) fn check_records(state: &MemoryState, bounds: &Bounds) {
-    every_record_belongs_to_an_account(state, bounds);
+    every_record_belongs_to_an_account(state);
+    each_waiting_key_is_in_its_index_and_is_used(state);
+    each_used_key_has_an_account_or_will_be_swept(state);
     entries_agree_with_their_devices_and_the_list(state);
     the_idempotency_records_form_a_queue(state, bounds);
     the_buckets_in_a_record_are_unique_and_bounded(state, bounds);
@@ -96,26 +108,66 @@ pub(super) fn name_is_in_no_record(state: &MemoryState, user: &UserId) {
     }
 }
 
-/// Under another id, a key is recognized only for a while, as the model says.
-fn no_key_is_issued_twice(history: &History) {
-    for (owner, issued) in &history.issued {
-        let distinct: BTreeSet<_> = issued.iter().map(|key| (key.id, &key.key)).collect();
-        assert_eq!(distinct.len(), issued.len(), "a key of {owner:?} was issued twice");
+/// The used keys of the current owner of a name.
+pub(super) fn used_keys(state: &MemoryState, user: &UserId) -> BTreeMap<digest::PreKeyTag, Role> {
+    let Some(account) = read(state, &AccountRecordKey(user)) else { return BTreeMap::new() };
+    let tags = of_kind(state, Kind::UsedKey).into_iter();
+    let tags = tags.map(|key| digest::PreKeyTag(*key.last_chunk().unwrap()));
+    tags.filter_map(|tag| Some((tag, read(state, &UsedKeyKey(account.tag(user), tag))?))).collect()
+}
+
+fn each_waiting_key_is_in_its_index_and_is_used(state: &MemoryState) {
+    for (user, account) in accounts(state) {
+        let mut tags = BTreeSet::new();
+        for DeviceEntry { device, registration, pools, .. } in &account.devices {
+            for pool in pools {
+                let index = read(state, &PoolIndexKey(&user, *device, pool.kind));
+                let waiting = index.unwrap_or_default().waiting(pool).expect("enough keys");
+
+                for (position, indexed) in (pool.head..).zip(waiting) {
+                    let chunk = PreKeyChunkKey::at(&user, *registration, pool.kind, position);
+                    let chunk = read(state, &chunk).expect("a chunk");
+                    let prekey = &chunk.keys[(position % chunk_keys(pool.kind)) as usize];
+                    let stored = (prekey.id, tag(pool.kind, prekey), chunk.expires);
+                    assert_eq!((indexed.id, indexed.tag, indexed.expires), stored);
+
+                    let role = read(state, &UsedKeyKey(account.tag(&user), indexed.tag));
+                    assert_eq!(role, Some(Role::OneTime), "{prekey:?} waits");
+                    assert!(tags.insert(indexed.tag), "{prekey:?} waits twice");
+                }
+            }
+        }
     }
 }
 
-fn time_never_falls(history: &mut History, state: &MemoryState) {
-    let time = meta(state).time;
-    assert!(time >= history.time, "log time fell from {} to {time}", history.time);
-    history.time = time;
+/// So once no sweep is due, nothing is left of the used keys of erased accounts.
+fn each_used_key_has_an_account_or_will_be_swept(state: &MemoryState) {
+    let mark_of = |key: &[u8]| UnsweptKey(AccountTag::in_key(key).unwrap()).to_bytes();
+    let marks = of_kind(state, Kind::Unswept);
+    let live = accounts(state).into_iter();
+    let live =
+        Vec::from_iter(live.map(|(user, account)| UnsweptKey(account.tag(&user)).to_bytes()));
+
+    assert!(live.iter().all(|mark| !marks.contains(mark)), "a live account would be swept");
+    for mark in of_kind(state, Kind::UsedKey).iter().map(|key| mark_of(key)) {
+        assert!(live.contains(&mark) || marks.contains(&mark), "a used key would stay for ever");
+    }
+
+    let Meta { ownership, ingest, origin, .. } = meta(state);
+    let is_owned = |mark: &Vec<u8>| ownership.owned.contains(scan::hash_in(mark).unwrap());
+    if marks.iter().any(is_owned) && ingest.is_none() && !origin.is_being_restored() {
+        assert!(sweep::is_due(state).unwrap(), "an erased account would never be swept");
+    }
 }
 
-fn every_record_belongs_to_an_account(state: &MemoryState, bounds: &Bounds) {
+fn every_record_belongs_to_an_account(state: &MemoryState) {
+    let mut indexes = BTreeSet::new();
     let mut owned: BTreeSet<Vec<u8>> = BTreeSet::new();
     for (user, account) in accounts(state) {
         for &DeviceEntry { device, registration, ref pools, .. } in &account.devices {
             owned.insert(DeviceKey(&user, device).to_bytes());
             for pool in pools {
+                indexes.insert(PoolIndexKey(&user, device, pool.kind).to_bytes());
                 let user = digest::user(&user);
                 let kind = pool.kind;
                 owned.extend(
@@ -133,12 +185,10 @@ fn every_record_belongs_to_an_account(state: &MemoryState, bounds: &Bounds) {
         if account.overflow_full_at.is_some() {
             owned.insert(CallerOverflowKey(&user).to_bytes());
         }
-        if let Some(before_last) = account.keys_uploaded.checked_sub(1) {
-            let last = before_last / bounds.used_keys;
-            let first = last.saturating_sub(CHUNKS_MAX - 1);
-            owned.extend((first..=last).map(|number| UsedKeysKey(&user, number).to_bytes()));
-        }
     }
+    let has_pool = |index| indexes.contains(index);
+    assert!(of_kind(state, Kind::PoolIndex).iter().all(has_pool), "an index without a pool");
+
     // Those whose last key was taken are deleted with the idempotency record.
     let records = idempotency_records(state);
     let kept = meta(state).ownership.kept();
@@ -173,14 +223,8 @@ fn every_record_belongs_to_an_account(state: &MemoryState, bounds: &Bounds) {
     for key in of_kind(state, Kind::FormerDevices) {
         assert!(read(state, &AccountRecordKey(&user_in(&key).expect("a user"))).is_some());
     }
-    let kinds = [
-        Kind::DeviceList,
-        Kind::Device,
-        Kind::PreKeyChunk,
-        Kind::UsedKeys,
-        Kind::CallerOverflow,
-        Kind::QueuedName,
-    ];
+    let kinds =
+        [Kind::DeviceList, Kind::Device, Kind::PreKeyChunk, Kind::CallerOverflow, Kind::QueuedName];
     let found: BTreeSet<Vec<u8>> =
         kinds.into_iter().flat_map(|kind| of_kind(state, kind)).collect();
     assert_eq!(found, owned, "records without an account, or missing records");

@@ -6,22 +6,12 @@ use super::shard::*;
 use crate::{
     command::{Command, LastResort, PoolUpload},
     outcome::{Outcome, Refusal},
-    query::{self, Query, QueryResult},
     split::PART_BYTES,
 };
 
-/// KeyPackages of device 1 that have not expired, by its status and its summary.
+/// The number of KeyPackages of device 1 that have not expired.
 fn count(shard: &Shard) -> u32 {
-    let device = DeviceId(1);
-    let now = UnixSeconds((shard.time + WALL_AHEAD) / 1000);
-    let status = Query::Status { user: user(), device, kind: MLS, now };
-    let summary = Query::Summary { user: user(), device, now };
-    let answers = [status, summary].map(|query| query::answer(&shard.state, &query).unwrap());
-    let [QueryResult::Status(Some(status)), QueryResult::Summary(Some(summary))] = answers else {
-        panic!("no device")
-    };
-    assert_eq!((summary.pools[1].kind, summary.pools[1].count), (MLS, status.pool.count));
-    status.pool.count
+    shard.summary(1).unwrap().pools.iter().find(|pool| pool.kind == MLS).unwrap().count
 }
 
 fn upload(kind: PreKeyKind, ids: &[u32]) -> Command {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use oncekey_tlog::vrf;
 use oncekey_types::{
     AccessKeyHash, ByteString, CallerId, DeviceId, HashRange, HashedAccessKey, IdempotencyKey,
-    LogIndex, OneTimePreKeyId, PreKeyKind, RegistrationId, TimestampMs, UnixSeconds, UserId,
+    LogIndex, OneTimePreKeyId, PreKeyKind, TimestampMs, UnixSeconds, UserId,
     key::{KemPreKey, OneTimePreKey, SignedPreKey},
     limits::*,
 };
@@ -28,7 +28,7 @@ const DEVICES: u32 = DEVICES_PER_USER_MAX as u32;
 /// Makes the largest commands, and passes them to a shard as a log would.
 struct Largest {
     shard: Shard,
-    /// Makes each key, id and `seq` a new one.
+    /// Makes each key and id a new one.
     counter: u32,
 }
 
@@ -36,7 +36,7 @@ fn longest_user() -> UserId {
     UserId::new("u".repeat(USER_ID_MAX_BYTES)).unwrap()
 }
 
-/// Native devices cannot have all kinds of keys, so this user publishes them.
+/// The devices of this user do not sign, and have all kinds of keys.
 fn token_user() -> UserId {
     UserId::new("t".repeat(USER_ID_MAX_BYTES)).unwrap()
 }
@@ -99,32 +99,19 @@ impl Largest {
         SignedPreKey { key: self.key(), signature: self.key(), kem, ..sample }
     }
 
-    fn register(&mut self, device: u32, keys: usize) -> Register {
-        let mut register = Register::sample(longest_user(), DeviceId(device), []);
-        register.info.identity_key.key = self.key();
-        register.info.signed_prekey = Some(self.signed_prekey());
-        register.authentication_key = self.key();
-        register.authentication_signature = self.key();
-        register.one_time_prekeys = (0..keys).map(|_| self.prekey(PreKeyKind::X25519)).collect();
-        register
+    fn register(&mut self, device: u32, keys: usize) -> PublishKeys {
+        let mut publish = PublishKeys { user: longest_user(), ..registration(device, &[]) };
+        publish.identity_key.key = self.key();
+        publish.signed_prekey = Some(self.signed_prekey());
+        publish.pools[0].one_time_prekeys =
+            (0..keys).map(|_| self.prekey(PreKeyKind::X25519)).collect();
+
+        let authentication = AuthenticationKey { key: self.key(), signature: self.key() };
+        publish.signed.as_mut().unwrap().authentication = Some(authentication);
+        publish
     }
 
-    fn upload(&mut self, device: u32, registration: RegistrationId, kind: PreKeyKind, keys: usize) {
-        let Command::AddOneTimePreKeys(sample) = add(registration.0, self.next().into(), 0, &[])
-        else {
-            unreachable!()
-        };
-        let upload = AddOneTimePreKeys {
-            user: longest_user(),
-            device: DeviceId(device),
-            kind,
-            one_time_prekeys: (0..keys).map(|_| self.prekey(kind)).collect(),
-            ..sample
-        };
-        self.apply_one(Command::AddOneTimePreKeys(upload));
-    }
-
-    fn list(&mut self, seq: u8, devices: &[Register]) -> DeviceList {
+    fn list(&mut self, seq: u8, devices: &[PublishKeys]) -> DeviceList {
         let mut list = device_list(seq, &[]);
         list.signed.account_key = vec![1; PUBLIC_KEY_MAX_BYTES].into();
         list.signed.signature = self.key();
@@ -178,39 +165,28 @@ impl Largest {
     /// A user with all devices, which sign. Device 1 sends the largest commands.
     fn register_all(&mut self) {
         let keys = |device| if device == 1 { UPLOAD_MAX } else { 1 };
-        let devices: Vec<_> =
+        let mut devices: Vec<_> =
             (1..=DEVICES).map(|device| self.register(device, keys(device))).collect();
-        for (device, register) in (1..).zip(&devices) {
-            let device_list = (device == 1).then(|| self.list(1, &devices));
-            let register = Register { device_list, ..register.clone() };
-            let outcome = self.apply_one(Command::Register(register.into()));
-            let Outcome::Registered(Registered { registration, .. }) = outcome else { panic!() };
-            for kind in [PreKeyKind::X25519, PreKeyKind::MlKem1024] {
-                self.upload(device, registration, kind, keys(device));
-            }
+        let list = self.list(1, &devices);
+        devices[0].signed.as_mut().unwrap().device_list = Some(list);
+        for publish in &devices {
+            self.apply_one(publish.clone().into());
         }
-        let Command::ReplaceSignedPreKey(sample) = replace(self.next().into(), 0, 0) else {
-            unreachable!()
-        };
-        let signed_prekey = self.signed_prekey();
-        let rotate = ReplaceSignedPreKey { user: longest_user(), signed_prekey, ..sample };
-        self.apply_one(Command::ReplaceSignedPreKey(rotate));
+
         let Command::PutDeviceList(sample) = put(self.list(2, &devices)) else { unreachable!() };
         self.apply_one(Command::PutDeviceList(PutDeviceList { user: longest_user(), ..sample }));
-        let user = longest_user();
-        let device = DeviceId(1);
-        let registration = RegistrationId(1);
-        let key = HashedAccessKey { version: ACCESS_KEY_JUMP_MAX, hash: AccessKeyHash([1; 32]) };
-        self.apply_one(Command::PutAccessKey(PutAccessKey { user, device, registration, key }));
+
+        let key = HashedAccessKey { time: TimestampMs(u64::MAX), hash: AccessKeyHash([1; 32]) };
+        let by = Credentials::OPERATOR;
+        let put = PutAccessKey { user: longest_user(), device: DeviceId(1), key, by };
+        self.apply_one(Command::PutAccessKey(put));
     }
 
-    /// Another user has had more devices than are remembered, each with more ranges of ids than are
-    /// stored.
+    /// Another user has had more devices than are remembered.
     fn come_and_go(&mut self) {
-        let ids = || (1..=ID_RANGES_MAX as u32 + 1).map(|step| PREKEY_ID_MAX - 2 * step);
         for device in 1..=2 * REMOVED_DEVICES_MAX as u32 + 1 {
-            self.apply_one(register(device, 1, &Vec::from_iter(ids())));
-            self.apply_one(remove(device, RegistrationId(device), None));
+            self.apply_one(register(device, &[]));
+            self.apply_one(remove_itself(device));
         }
         let is_former = |(key, _): &(&[u8], _)| Kind::of(key) == Some(Kind::FormerDevices);
         let (key, value) = self.shard.state.records().find(is_former).unwrap();
@@ -223,9 +199,10 @@ impl Largest {
         self.apply_one(Command::Tlog(TlogStep::Dequeue { end: 1 }));
         for number in 1..TLOG_BATCH_MAX {
             let user = UserId::new(format!("{number:0>USER_ID_MAX_BYTES$}")).unwrap();
-            let mut register = Register::sample(user, DeviceId(1), []);
-            register.device_list = Some(self.list(1, std::slice::from_ref(&register)));
-            self.apply_one(Command::Register(register.into()));
+            let mut publish = PublishKeys::sample(user, DeviceId(1), []);
+            let list = self.list(1, std::slice::from_ref(&publish));
+            publish.signed.as_mut().unwrap().device_list = Some(list);
+            self.apply_one(publish.into());
         }
         let queue = self.answer(&Query::tlog(TlogQuery::Queue { limit: usize::MAX }));
         let QueryResult::TlogQueue(TlogQueued { lists, .. }) = queue else { panic!() };
@@ -291,8 +268,7 @@ fn the_largest_commands_outcomes_and_records_fit_their_formats() {
     for user in [longest_user(), token_user()] {
         largest.answer(&Query::User { user: user.clone() });
         largest.answer(&Query::Peek { user: user.clone(), devices: None });
-        largest.answer(&Query::Summary { user: user.clone(), device, now });
-        largest.answer(&Query::status(user, device));
+        largest.answer(&Query::Summary { user, device, now, with_ids: true });
     }
 
     largest.come_and_go();

@@ -2,11 +2,10 @@
 #![expect(clippy::cast_possible_truncation, reason = "test values are small")]
 
 mod access_keys;
-mod counters;
+mod cost;
 mod erase;
 mod exhaustive;
 mod expiry;
-mod ids;
 mod import;
 mod inspection;
 mod invariants;
@@ -24,5 +23,6 @@ mod rules;
 mod sequence;
 mod shard;
 mod split;
+mod sweep;
 mod thief;
 mod tlog;

@@ -1,33 +1,33 @@
 //! A reference model: the same behaviour as the state machine, with plain vectors and maps.
-//! Devices that use libsignal or MLS have a model of their own, in `publish`.
+//!
+//! It has no hashes and no record of used keys: a key is known if it waits in a pool, was handed
+//! out, or was a reusable one. Nor does it keep most of the times that order writes: it finds them
+//! in the list of accepted publishes.
 
-mod erase;
+mod devices;
 mod fetch;
-pub(super) mod publish;
+mod prekeys;
 mod rights;
-mod used;
-mod write;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
 use oncekey_types::{
-    ByteString, CallerId, DeviceId, Epoch, HashedAccessKey, LogIndex, OneTimePreKeyId, PreKeyKind,
-    RegistrationId, Seq, TimestampMs, UnixSeconds, UserId,
-    key::{OneTimePreKey, SignedPreKey},
-    limits::{ACCESS_KEY_JUMP_MAX, RESTORE_REGISTRATIONS_SKIPPED},
+    ByteString, CallerId, DeviceId, Epoch, HashedAccessKey, IdempotencyKey, LogIndex,
+    OneTimePreKeyId, PreKeyKind, RegistrationId, Seq, TimestampMs, UnixSeconds, UserId,
+    key::OneTimePreKey, limits::RESTORE_REGISTRATIONS_SKIPPED,
 };
 
-use self::{
-    erase::Erased,
-    used::{Key, Uploads},
-};
 use super::shard::{as_listed, is_same_caller};
 use crate::{
     apply::Bounds,
     command::*,
     outcome::*,
-    query::{Query, QueryResult, pool_digest},
+    query::{Query, QueryResult},
 };
+
+/// The event of a publish that skips a key because it waits in a pool, and also drops it from that
+/// pool. Only the retry of such a publish can have an effect: it adds the key, which nobody has got.
+pub(super) const DROPS_OWN_KEY: &str = "a publish drops a key that it brings";
 
 #[derive(Clone, Debug)]
 pub(super) struct Model {
@@ -35,12 +35,9 @@ pub(super) struct Model {
     wall: TimestampMs,
     pub(super) epoch: Epoch,
     pub(super) users: BTreeMap<UserId, User>,
-    pub(super) erased: BTreeMap<UserId, Erased>,
     answers: Vec<Answered>,
     /// Missing tokens of a bucket, in milliseconds of refill, and the time of the last change.
     deficits: BTreeMap<(UserId, Payer), (u64, u64)>,
-    /// The device that the last registration has displaced.
-    pub(super) displaced: Option<(UserId, DeviceId)>,
     bounds: Bounds,
 }
 
@@ -52,43 +49,77 @@ enum Payer {
     Identified(CallerId),
 }
 
+/// What a write depends on, besides its user.
+#[derive(Clone, Copy)]
+struct Context {
+    now: TimestampMs,
+    wall: TimestampMs,
+    epoch: Epoch,
+    policy: Policy,
+    bounds: Bounds,
+}
+
+/// The current owner of a name, and what is left of the earlier ones.
 #[derive(Clone, Debug, Default)]
 pub(super) struct User {
     pub(super) devices: BTreeMap<DeviceId, Device>,
-    registrations: u32,
-    /// The last `seq` of each installation that has ended.
-    former_seqs: BTreeMap<Vec<u8>, Seq>,
-    /// What ended registrations have uploaded, by their number and identity key.
-    former_ids: BTreeMap<(Vec<u8>, PreKeyKind), Uploads>,
-    /// The identity keys of all registrations.
-    identities: BTreeSet<Vec<u8>>,
-    /// The last prekeys of erased owners of the name.
-    erased_prekeys: Vec<ByteString>,
-    /// The public keys of all uploads.
-    uploaded: Vec<Key>,
+    pub(super) signs: Option<bool>,
     pub(super) lists: Vec<DeviceList>,
-    resets: u32,
     account_key_reset: Option<AccountKeyReset>,
     access_key: Option<HashedAccessKey>,
+    /// The installations that have ended, each with the time of its last write.
+    former: Vec<(ListedDevice, TimestampMs)>,
+    pub(super) handed_out: BTreeSet<ByteString>,
+    /// The keys that were signed or last-resort prekeys.
+    pub(super) reusable: BTreeSet<ByteString>,
+    /// The last registration id.
+    registrations: u32,
+    resets: u32,
+    /// When devices were removed, each with its id. An erasure has none.
+    endings: Vec<(Option<DeviceId>, TimestampMs)>,
+    pub(super) erased: Erased,
+    /// The rare things that writes have done, which no outcome shows.
+    pub(super) events: Vec<&'static str>,
 }
 
-/// The kind and the keys of an upload, and whether they replace the pool.
-type Upload = (PreKeyKind, Vec<OneTimePreKey>, bool);
+#[derive(Clone, Debug, Default)]
+pub(super) struct Erased {
+    pub(super) erasures: Vec<IdempotencyKey>,
+    /// The identity keys and account keys of the erased owners.
+    keys: BTreeSet<ByteString>,
+    /// Their last registration id.
+    registrations: u32,
+}
 
+/// An installation of a device.
 #[derive(Clone, Debug)]
 pub(super) struct Device {
-    pub(super) register: Register,
-    registered: Registered,
-    first: RegistrationId,
-    signed: SignedPreKey,
+    pub(super) keys: ListedDevice,
+    info: DeviceInfo,
+    registration: RegistrationId,
+    /// The id and the time of the device's first registration since it was last removed.
+    first: (RegistrationId, TimestampMs),
+    /// When it began, or zero if no earlier installation can have had its device id.
+    reinstalled: TimestampMs,
+    /// When the installation that it has replaced had last registered.
+    inherited: TimestampMs,
+    /// The publishes that it has accepted, in the order of their arrival.
+    writes: Vec<PublishKeys>,
+    /// In the order of their creation.
+    pools: Vec<Pool>,
     signed_at: TimestampMs,
-    signed_answer: PoolState,
-    last: (WriteTag, Outcome),
-    /// The kind and the keys of the last upload, whether it has replaced the pool, and its answer.
-    upload: Option<(Upload, PoolState)>,
-    pools: BTreeMap<PreKeyKind, VecDeque<OneTimePreKey>>,
-    uploads: BTreeMap<PreKeyKind, Uploads>,
     active: UnixSeconds,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Pool {
+    kind: PreKeyKind,
+    /// Each key has the time of the latest publish that had it.
+    keys: Vec<(OneTimePreKey, TimestampMs)>,
+    filled: u32,
+    uploads: u32,
+    /// Publishes from before this time may have keys whose ids the app has overwritten.
+    overwritten: TimestampMs,
 }
 
 #[derive(Clone, Debug)]
@@ -108,9 +139,28 @@ impl Answered {
 }
 
 impl User {
-    fn remove(&mut self, device: DeviceId) {
-        let gone = self.devices.remove(&device).expect("is registered");
-        self.remember(&gone);
+    /// Whether the current owner has ever registered a device.
+    pub(super) fn has_account(&self) -> bool {
+        !self.devices.is_empty() || !self.former.is_empty()
+    }
+
+    /// The keys in all pools.
+    pub(super) fn waiting(&self) -> BTreeSet<ByteString> {
+        let pools = self.devices.values().flat_map(|device| &device.pools);
+        pools.flat_map(|pool| &pool.keys).map(|(prekey, _)| prekey.key.clone()).collect()
+    }
+
+    /// Whether the keys of `device` are handed out.
+    fn serves(&self, device: DeviceId) -> bool {
+        self.lists.last().is_none_or(|list| list.devices.contains(&self.devices[&device].keys))
+    }
+
+    fn check_known(&self) -> Result<(), Refusal> {
+        if self.devices.is_empty() { Err(Refusal::UnknownUser) } else { Ok(()) }
+    }
+
+    fn check_not_erased(&self, key: &ByteString) -> Result<(), Refusal> {
+        if self.erased.keys.contains(key) { Err(Refusal::KeyOfErasedUser) } else { Ok(()) }
     }
 
     fn put(&mut self, list: &DeviceList) {
@@ -126,35 +176,108 @@ impl User {
         self.resets += u32::from(!std::mem::take(&mut self.lists).is_empty());
     }
 
-    /// Whether the keys of `device` are handed out.
-    fn serves(&self, device: DeviceId) -> bool {
-        self.lists.last().is_none_or(|list| is_on(list, &self.devices[&device].register))
+    fn put_list(&mut self, command: &PutDeviceList, context: &Context) -> Result<Outcome, Refusal> {
+        self.check_known()?;
+        self.may_put_list(&command.by)?;
+        let reset = self.account_key_reset_by(command, context)?;
+        self.check_not_erased(&command.list.signed.account_key)?;
+        chained(&self.lists, &command.list, reset)?;
+
+        let waits =
+            reset.filter(|reset| context.now < reset.at && self.can_object_to(reset.device));
+        match waits {
+            Some(_) => self.account_key_reset = waits,
+            None => self.put(&command.list),
+        }
+        let valid_from = waits.map(|reset| reset.date);
+        Ok(Outcome::DeviceListPut { seq: command.list.seq, valid_from })
+    }
+
+    fn put_access_key(&mut self, command: &PutAccessKey, epoch: Epoch) -> Result<Outcome, Refusal> {
+        let PutAccessKey { device, key, .. } = *command;
+        self.check_known()?;
+        let stored = self.devices.get(&device).ok_or(Refusal::UnknownDevice { device })?;
+        self.may_put_access_key(&command.by, stored)?;
+
+        not_before(key.time, TimestampMs(epoch.0), LaterEvent::Restore)?;
+        not_before(key.time, stored.reinstalled, LaterEvent::Installation)?;
+        match self.access_key {
+            Some(other) if other.time < key.time => self.access_key = Some(key),
+            Some(other) if other.hash == key.hash => {}
+            Some(other) => not_before(key.time, other.time.next(), LaterEvent::AccessKey)?,
+            None => self.access_key = Some(key),
+        }
+        Ok(Outcome::AccessKeyPut)
+    }
+
+    fn erase(&mut self, key: &IdempotencyKey, wall: TimestampMs) {
+        let mut erased = self.erased.clone();
+        erased.erasures.push(key.clone());
+        erased.registrations = self.registrations;
+
+        let former = self.former.iter().map(|(keys, _)| keys);
+        let installations = former.chain(self.devices.values().map(|device| &device.keys));
+        erased.keys.extend(installations.map(|keys| keys.identity_key.key.clone()));
+        erased.keys.extend(self.lists.last().map(|list| list.signed.account_key.clone()));
+
+        let ends = self.devices.values().map(|device| device.last_write().next());
+        let earlier = self.endings.iter().map(|(_, time)| *time);
+        let endings = vec![(None, ends.chain(earlier).fold(wall.next(), TimestampMs::max))];
+
+        self.delete_lists();
+        let Self { registrations, resets, .. } = *self;
+        let events = self.events.clone();
+        *self = Self { registrations, resets, endings, erased, events, ..Self::default() };
+    }
+
+    fn restore(&mut self) {
+        self.handed_out.extend(self.waiting());
+        for pool in self.devices.values_mut().flat_map(|device| &mut device.pools) {
+            pool.keys.clear();
+        }
+
+        self.endings.clear();
+        self.account_key_reset = None;
+        self.resets = 0;
+        if self.has_account() || !self.erased.erasures.is_empty() {
+            self.registrations += RESTORE_REGISTRATIONS_SKIPPED;
+        }
+        if !self.erased.erasures.is_empty() {
+            self.erased.registrations += RESTORE_REGISTRATIONS_SKIPPED;
+        }
     }
 }
 
 impl Device {
-    fn pool(&self, kind: PreKeyKind) -> Vec<OneTimePreKey> {
-        self.pools.get(&kind).into_iter().flatten().cloned().collect()
+    fn pool(&self, kind: PreKeyKind) -> Option<&Pool> {
+        self.pools.iter().find(|pool| pool.kind == kind)
     }
 
-    fn state(&self, kind: PreKeyKind) -> PoolState {
-        PoolState {
-            kind,
-            count: self.pool(kind).len() as u32,
-            filled: self.summary(kind).filled,
-            signed_prekey: Some(self.signed.id),
-            highest_accepted: self
-                .uploads
-                .get(&kind)
-                .and_then(|uploads| uploads.ids.last().copied()),
+    fn pool_mut(&mut self, kind: PreKeyKind) -> &mut Pool {
+        if self.pool(kind).is_none() {
+            self.pools.push(Pool { kind, ..Pool::default() });
         }
+        self.pools.iter_mut().find(|pool| pool.kind == kind).expect("was added")
     }
 
-    fn summary(&self, kind: PreKeyKind) -> PoolSummary {
-        let filled = self.uploads.get(&kind).map_or(0, |uploads| uploads.filled);
-        let uploads = self.uploads.get(&kind).map_or(0, |uploads| uploads.count);
-        let last_resort = self.signed.kem.as_ref().filter(|_| kind.is_kem()).and_then(|kem| kem.id);
-        PoolSummary { kind, count: self.pool(kind).len() as u32, filled, uploads, last_resort }
+    fn summaries(&self, with_ids: bool) -> Vec<PoolSummary> {
+        let summary = |pool: &Pool| PoolSummary {
+            kind: pool.kind,
+            count: pool.keys.len() as u32,
+            filled: pool.filled,
+            uploads: pool.uploads,
+            last_resort: self.last_resort_id(pool.kind),
+            ids: with_ids.then(|| ranges(pool)),
+        };
+        self.pools.iter().map(summary).collect()
+    }
+
+    fn last_resort_id(&self, kind: PreKeyKind) -> Option<OneTimePreKeyId> {
+        match kind {
+            PreKeyKind::X25519 => None,
+            PreKeyKind::MlKem1024 => Some(self.info.signed_prekey.as_ref()?.last_resort()?.0),
+            PreKeyKind::KeyPackage(_) => Some(self.info.last_resort.first()?.prekey.id),
+        }
     }
 
     fn has_expired(&self, policy: &Policy, wall: TimestampMs) -> bool {
@@ -162,67 +285,38 @@ impl Device {
         expiry_s > 0 && wall.to_seconds().0 >= self.active.0 + expiry_s
     }
 
-    fn has_keys_of(&self, command: &Register) -> bool {
-        let keys = Some(command.one_time_prekeys.clone()).filter(|keys| !keys.is_empty());
-        let upload = keys.map(|keys| (PreKeyKind::X25519, keys, false));
-        command.authentication_key == self.register.authentication_key
-            && command.info.identity_key == self.register.info.identity_key
-            && command.info.signed_prekey.as_ref() == Some(&self.signed)
-            && upload.as_ref() == self.upload.as_ref().map(|(upload, _)| upload)
+    /// The time of the latest publish that `matches`, or zero.
+    fn latest(&self, matches: impl Fn(&PublishKeys) -> bool) -> TimestampMs {
+        let writes = self.writes.iter().filter(|write| matches(write));
+        writes.map(|write| write.time).max().unwrap_or_default()
     }
 
-    pub(super) fn seq(&self) -> u64 {
-        self.last.0.seq.0
-    }
-
-    pub(super) fn registration(&self) -> RegistrationId {
-        self.registered.registration
-    }
-
-    pub(super) fn signed_id(&self) -> u32 {
-        self.signed.id.0
-    }
-
-    fn info(&self) -> DeviceInfo {
-        DeviceInfo {
-            identity_key: self.register.info.identity_key.clone(),
-            registration_id: self.register.info.registration_id,
-            signed_prekey: Some(self.signed.clone()),
-            last_resort: Vec::new(),
-        }
+    fn last_write(&self) -> TimestampMs {
+        self.latest(|_| true)
     }
 
     fn view(&self) -> DeviceView {
+        let authentication = self.writes[0].authentication().cloned().unwrap_or_default();
         DeviceView {
-            device: self.register.device,
-            registration: self.registered.registration,
-            info: self.info(),
-            authentication_key: self.register.authentication_key.clone(),
-            authentication_signature: self.register.authentication_signature.clone(),
-            last_write: self.last.0,
+            device: self.keys.device,
+            registration: self.registration,
+            info: self.info.clone(),
+            authentication_key: authentication.key,
+            authentication_signature: authentication.signature,
             last_active: self.active,
-            registered_with: self.register.tag,
         }
     }
 }
 
 impl Model {
-    pub(super) fn new(bounds: Bounds) -> Self {
-        let users = BTreeMap::new();
-        let deficits = BTreeMap::new();
-        let answers = Vec::new();
-        let displaced = None;
-        let epoch = Epoch::FIRST;
-        let wall = TimestampMs(0);
+    pub(super) fn new(names: impl IntoIterator<Item = UserId>, bounds: Bounds) -> Self {
         Self {
             time: 0,
-            wall,
-            epoch,
-            users,
-            erased: BTreeMap::new(),
-            answers,
-            deficits,
-            displaced,
+            wall: TimestampMs(0),
+            epoch: Epoch::FIRST,
+            users: names.into_iter().map(|name| (name, User::default())).collect(),
+            answers: Vec::new(),
+            deficits: BTreeMap::new(),
             bounds,
         }
     }
@@ -242,133 +336,59 @@ impl Model {
     pub(super) fn restored(&self, epoch: Epoch) -> Self {
         let mut new = Self { epoch, answers: Vec::new(), ..self.clone() };
         new.deficits.retain(|(_, payer), _| !matches!(payer, Payer::Identified(_)));
-        let skip =
-            |last: u32| (last + RESTORE_REGISTRATIONS_SKIPPED).max((epoch.0 / 1000) as u32 - 1);
-        for erased in new.erased.values_mut() {
-            erased.registrations = skip(erased.registrations);
-            erased.resets = 0;
-        }
-        for user in new.users.values_mut() {
-            user.former_ids.values_mut().for_each(|uploads| uploads.since = None);
-            user.account_key_reset = None;
-            user.resets = 0;
-            user.registrations = skip(user.registrations);
-            for device in user.devices.values_mut() {
-                device.pools.values_mut().for_each(VecDeque::clear);
-                device.upload = None;
-                device.uploads.values_mut().for_each(|uploads| uploads.since = None);
-            }
-        }
+        new.users.values_mut().for_each(User::restore);
         new
     }
 
     pub(super) fn apply(&mut self, index: LogIndex, policy: &Policy, command: &Command) -> Outcome {
-        if let Some(given) = command.epoch().filter(|given| *given != self.epoch) {
-            return Outcome::Refused(Refusal::EpochMismatch { given, current: self.epoch });
-        }
+        let Self { wall, epoch, bounds, .. } = *self;
+        let context = Context { now: TimestampMs(self.time), wall, epoch, policy: *policy, bounds };
+
+        // A write changes a copy, which a refusal discards.
+        let name = command.user().expect("the tests themselves send the other commands");
+        let mut user = self.users[name].clone();
         let result = match command {
-            Command::Restore(_) | Command::Tlog(_) | Command::Release(_) | Command::Ingest(_) => {
-                unreachable!("these are the tests' own")
+            Command::Fetch(fetch) => {
+                return self.fetch(index, policy, fetch).unwrap_or_else(Outcome::Refused);
             }
-            Command::PublishKeys(_) | Command::RemoveKeys(_) => {
-                unreachable!("these devices are native")
-            }
-            Command::Register(command) => self.register(policy, command),
-            Command::ReplaceSignedPreKey(command) => self.replace(command),
-            Command::AddOneTimePreKeys(command) => self.add(command),
-            Command::RemoveDevice(command) => self.remove(command),
-            Command::PutDeviceList(command) => self.put_list(policy, command),
-            Command::Erase(command) => Ok(self.erase(command)),
-            Command::PutAccessKey(command) => self.put_access_key(command),
-            Command::Fetch(command) => self.fetch(index, policy, command),
+            Command::Erase(erase) => return self.erase(erase),
+            Command::PublishKeys(publish) => user.publish(publish, &context),
+            Command::RemoveDevice(removal) => user.remove(removal, epoch),
+            Command::PutDeviceList(put) => user.put_list(put, &context),
+            Command::PutAccessKey(put) => user.put_access_key(put, epoch),
+            _ => unreachable!("it has no user"),
         };
+
+        if result.is_ok() {
+            self.users.insert(name.clone(), user);
+        }
         result.unwrap_or_else(Outcome::Refused)
     }
 
-    fn remove(&mut self, command: &RemoveDevice) -> Result<Outcome, Refusal> {
-        let user = self.users.get(&command.user);
-        if user.is_some_and(|user| {
-            let had = (1..=user.registrations).contains(&command.registration.0);
-            had && !user.devices.contains_key(&command.device)
-        }) {
-            return Ok(Outcome::DeviceRemoved);
-        }
-        self.device(&command.user, command.device)?;
-        let user = self.user(&command.user)?;
-        user.may_remove(command)?;
-        let device = user.devices.get_mut(&command.device).expect("was found");
-        let is_by_another =
-            command.by.signer.as_ref().is_some_and(|signer| signer.device != command.device);
-        if !(is_by_another && (device.first..device.registration()).contains(&command.registration))
-        {
-            signed_for(device, command.registration)?;
-        }
-        if let Some(seq) = command.seq {
-            fresh(device, seq)?;
-            device.last.0.seq = seq;
-        }
-        user.remove(command.device);
-        if command.by.token == Token::Operator && command.seq.is_none() && user.devices.is_empty() {
-            user.delete_lists();
-        }
-        if user.devices.is_empty() && user.lists.is_empty() {
-            user.access_key = None;
-        }
-        Ok(Outcome::DeviceRemoved)
-    }
+    fn erase(&mut self, Erase { user: name, idempotency_key, by }: &Erase) -> Outcome {
+        let user = self.users.get_mut(name).expect("has every name");
+        if !user.erased.erasures.contains(idempotency_key) {
+            if *by != Token::Operator && user.signs == Some(true) {
+                return Outcome::Refused(Refusal::AccountSigns);
+            }
 
-    fn put_access_key(&mut self, command: &PutAccessKey) -> Result<Outcome, Refusal> {
-        signed_for(self.device(&command.user, command.device)?, command.registration)?;
-        let user = self.user(&command.user)?;
-        let given = command.key.version;
-        let stored = user.access_key.map_or(0, |key| key.version);
-        let highest = stored + ACCESS_KEY_JUMP_MAX;
-        if !user.serves(command.device) {
-            return Err(Refusal::DeviceNotListed);
+            user.erase(idempotency_key, self.wall);
+            self.deficits.retain(|(other, _), _| other != name);
+            for answer in &mut self.answers {
+                answer.is_of_erased |= answer.fetch.user == *name;
+            }
         }
-        if given <= stored && user.access_key != Some(command.key) {
-            return Err(Refusal::StaleAccessKey { given, stored });
+
+        let mut next = registration_after(user.erased.registrations, self.epoch);
+        if user.has_account() {
+            let oldest = user.devices.values().map(|device| device.registration).min();
+            next = next.min(oldest.unwrap_or(RegistrationId(user.registrations)));
         }
-        if given > highest {
-            return Err(Refusal::NumberTooHigh { given, highest });
-        }
-        user.access_key = Some(command.key);
-        Ok(Outcome::AccessKeyPut)
+        Outcome::Erased { next_registration: next }
     }
 
     pub(super) fn access_key(&self, user: &UserId) -> Option<HashedAccessKey> {
-        self.users.get(user)?.access_key
-    }
-
-    fn put_list(&mut self, policy: &Policy, command: &PutDeviceList) -> Result<Outcome, Refusal> {
-        let now = TimestampMs(self.time);
-        let wall = self.wall;
-        let is_new_key = self.check_not_erased(&command.user, &command.list.signed.account_key);
-        let user = self.user(&command.user)?;
-        user.may_put_list(&command.by)?;
-        let account_key_reset = user.account_key_reset_by(command, now, wall, policy)?;
-        is_new_key?;
-        chained(&user.lists, &command.list, account_key_reset)?;
-        let waits =
-            account_key_reset.filter(|reset| now < reset.at && user.can_object_to(reset.device));
-        match waits {
-            Some(_) => user.account_key_reset = waits,
-            None => user.put(&command.list),
-        }
-        Ok(Outcome::DeviceListPut {
-            seq: command.list.seq,
-            valid_from: waits.map(|reset| reset.date),
-        })
-    }
-
-    fn user(&mut self, user: &UserId) -> Result<&mut User, Refusal> {
-        let user = self.users.get_mut(user).filter(|user| !user.devices.is_empty());
-        user.ok_or(Refusal::UnknownUser)
-    }
-
-    fn device(&mut self, user: &UserId, device: DeviceId) -> Result<&mut Device, Refusal> {
-        let found = self.user(user)?.devices.get_mut(&device);
-        found.ok_or(Refusal::UnknownDevice { device })
+        self.users[user].access_key
     }
 
     pub(super) fn answer(&self, query: &Query) -> QueryResult {
@@ -379,46 +399,27 @@ impl Model {
                 unreachable!("an inspection is compared with the fetches after it")
             }
             Query::Meta(_) => unreachable!("the model has only one shard"),
-            Query::Status { user, device, kind, .. } => {
-                let device = known(user).and_then(|user| user.devices.get(device));
-                let shown = |device: &Device| match kind {
-                    PreKeyKind::X25519 => device.pool(*kind),
-                    PreKeyKind::MlKem1024 | PreKeyKind::KeyPackage(_) => Vec::new(),
-                };
-                QueryResult::Status(device.map(|device| DeviceStatus {
-                    account_key_reset: self.users[user].account_key_reset,
-                    device_list_seq: match self.users[user].lists.last() {
-                        Some(list) => Some(list.seq),
-                        None => (self.users[user].resets == 0).then_some(Seq(0)),
-                    },
-                    access_key: self.access_key(user),
-                    registration: device.registered.registration,
-                    seq: Seq(device.seq()),
-                    epoch: self.epoch,
-                    pool: device.state(*kind),
-                    signed_prekey_accepted: device.signed_at,
-                    ids: ranges(&shown(device)),
-                    digest: pool_digest(Some(&device.signed), &shown(device)),
-                }))
-            }
             Query::AccessKey { user } => {
                 QueryResult::AccessKey(self.access_key(user).map(|key| key.hash))
             }
             Query::Tlog(..) => unreachable!("the tests of the log ask"),
-            Query::Summary { user, device, .. } => {
-                let found = known(user).and_then(|user| {
-                    let list = user.lists.last().map(|list| list.seq);
-                    user.devices.get(device).map(|device| (device, list))
-                });
-                QueryResult::Summary(found.map(|(device, device_list_seq)| DeviceSummary {
-                    registration: device.registered.registration,
-                    identity_key: device.info().identity_key,
-                    registration_id: None,
-                    access_key: self.access_key(user),
-                    pools: device.pools.keys().map(|kind| device.summary(*kind)).collect(),
-                    signed_prekey: Some(device.signed.id),
+            Query::Summary { user, device, with_ids, .. } => {
+                let user = &self.users[user];
+                QueryResult::Summary(user.devices.get(device).map(|device| DeviceSummary {
+                    registration: device.registration,
+                    identity_key: device.info.identity_key.clone(),
+                    registration_id: device.info.registration_id,
+                    access_key: user.access_key,
+                    pools: device.summaries(*with_ids),
+                    signed_prekey: device.info.signed_prekey.as_ref().map(|signed| signed.id),
                     signed_prekey_accepted: device.signed_at,
-                    device_list_seq,
+                    last_write: device.last_write(),
+                    signs: user.signs == Some(true),
+                    device_list_seq: match user.lists.last() {
+                        Some(list) => Some(list.seq),
+                        None => (user.resets == 0).then_some(Seq(0)),
+                    },
+                    account_key_reset: user.account_key_reset,
                 }))
             }
             Query::User { user: id } => {
@@ -446,19 +447,13 @@ impl Model {
     }
 }
 
-fn fresh(device: &Device, given: Seq) -> Result<(), Refusal> {
-    let last = device.last.0.seq;
-    if given > last { Ok(()) } else { Err(Refusal::StaleSeq { given, last }) }
+/// The registration id that follows the `last` one of a name.
+fn registration_after(last: u32, epoch: Epoch) -> RegistrationId {
+    RegistrationId((last + 1).max((epoch.0 / 1000) as u32))
 }
 
-fn signed_for(device: &Device, registration: RegistrationId) -> Result<(), Refusal> {
-    let current = Some(device.registration());
-    let changed = Refusal::RegistrationChanged { current };
-    if current == Some(registration) { Ok(()) } else { Err(changed) }
-}
-
-fn is_on(list: &DeviceList, register: &Register) -> bool {
-    list.devices.contains(&as_listed(register))
+fn not_before(time: TimestampMs, earliest: TimestampMs, event: LaterEvent) -> Result<(), Refusal> {
+    if time >= earliest { Ok(()) } else { Err(Refusal::StaleWrite { time, earliest, event }) }
 }
 
 fn chained(
@@ -489,7 +484,8 @@ fn chained(
     Ok(())
 }
 
-fn ranges(pool: &[OneTimePreKey]) -> Vec<(OneTimePreKeyId, OneTimePreKeyId)> {
-    let runs = pool.chunk_by(|one, next| one.id.0 + 1 == next.id.0);
-    runs.map(|run| (run[0].id, run[run.len() - 1].id)).collect()
+fn ranges(pool: &Pool) -> Vec<(OneTimePreKeyId, OneTimePreKeyId)> {
+    let ids = Vec::from_iter(pool.keys.iter().map(|(prekey, _)| prekey.id));
+    let runs = ids.chunk_by(|one, next| one.0 + 1 == next.0);
+    runs.map(|run| (run[0], run[run.len() - 1])).collect()
 }

@@ -1,4 +1,4 @@
-//! Writes that arrive late or cross. `sequence/publish.rs` has them in random histories.
+//! Writes that arrive late or cross. `sequence` has them in random histories.
 
 use oncekey_types::{
     BackupId, DeviceId, Epoch, OneTimePreKeyId, PreKeyKind, SignalRegistrationId, TimestampMs,
@@ -51,12 +51,7 @@ fn installation_at(offset: u64, registration_id: u32, pools: Vec<PoolUpload>) ->
 
 fn removal_at(offset: u64, device: u32) -> Command {
     let by = Credentials { signer: None, token: Token::Backend };
-    Command::RemoveKeys(RemoveKeys {
-        user: user(),
-        device: DeviceId(device),
-        time: time(offset),
-        by,
-    })
+    RemoveDevice { time: time(offset), ..removal(device, by) }.into()
 }
 
 impl Shard {
@@ -201,6 +196,16 @@ fn a_replacement_drops_the_earlier_keys_and_no_later_ones_in_any_order_of_arriva
 }
 
 #[test]
+fn a_late_replacement_spares_a_waiting_key_that_a_later_publish_has_sent_again() {
+    let mut shard = Shard::new();
+    shard.publish(at(1, vec![pool(EC, [1, 2])]));
+    shard.publish(refill_at(30, [1]));
+    shard.publish(replacement_at(20, pool(EC, [3])));
+
+    assert_eq!(shard.drain(EC), [1, 3]);
+}
+
+#[test]
 fn a_retried_replacement_leaves_the_order_of_the_pool_as_it_is() {
     let mut shard = Shard::new();
     let replacement = replacement_at(10, pool(EC, [1, 2]));
@@ -293,6 +298,12 @@ fn a_one_time_prekey_with_the_id_of_the_last_resort_prekey_is_refused_or_superse
 
     let late = shard.publish(at(9, vec![upload]));
     assert_eq!(late.superseded, [Superseded { part, by: time(10) }]);
+
+    // A replacement cannot give that id to a waiting key either.
+    let mut upload = pool(KEM, [2, 1]);
+    upload.one_time_prekeys[1].id = id;
+    let outcome = shard.apply(replacement_at(12, upload).into());
+    assert_eq!(outcome, Outcome::Refused(Refusal::IdOfLastResort { part, id }));
     assert_eq!(shard.drain(KEM), [1]);
 }
 
@@ -324,25 +335,66 @@ fn many_removals_neither_erase_a_tombstone_nor_hold_up_a_registered_device() {
 }
 
 #[test]
-fn a_late_removal_spares_a_device_with_native_prekeys_that_has_registered_since() {
+fn only_its_first_registration_protects_a_signing_device_from_others() {
+    let registration = |offset| PublishKeys { time: time(offset), ..registration(1, &[]) };
+    let removal = |offset, by| RemoveDevice { time: time(offset), ..removal(1, by) };
     let mut shard = Shard::new();
-    shard.time += 10;
-    shard.register(1, 1, &[1]);
+    shard.publish(registration(10));
+    shard.publish(registration(30));
 
-    let by = Credentials::OPERATOR;
-    let removal = RemoveKeys { user: user(), device: DeviceId(1), time: time(9), by };
-    assert_eq!(shard.too_late(Command::RemoveKeys(removal)), LaterEvent::Installation);
+    let by_itself = signed_by(&listed(1), Token::Missing);
+    assert_eq!(shard.too_late(removal(20, by_itself)), LaterEvent::Installation);
+    assert_eq!(shard.too_late(removal(9, Credentials::OPERATOR)), LaterEvent::Installation);
+    assert_eq!(shard.apply(removal(20, Credentials::OPERATOR).into()), Outcome::DeviceRemoved);
+    assert_eq!(shard.too_late(registration(30)), LaterEvent::Removal);
 }
 
 #[test]
-fn a_replay_of_a_signed_publish_does_not_bring_back_a_device_that_was_removed_without_a_time() {
-    let registration = PublishKeys { signed: Some(signed(&listed(1))), ..at(5, Vec::new()) };
+fn a_late_registration_does_not_reclaim_the_id_from_the_same_device_with_a_later_key() {
+    let first = PublishKeys { time: time(1), ..registration_of(&listed(1), &[]) };
     let mut shard = Shard::new();
-    shard.publish(registration.clone());
-    shard.remove(1);
+    shard.publish(first.clone());
+    shard.apply(put_list(1, &[1]));
 
-    assert_eq!(shard.too_late(registration.clone()), LaterEvent::Removal);
-    shard.publish(PublishKeys { time: time(6), ..registration });
+    let mut rotation = PublishKeys { time: time(10), ..first.clone() };
+    rotation.signed.as_mut().unwrap().authentication.as_mut().unwrap().key = [9].into();
+    shard.publish(rotation);
+
+    assert_eq!(shard.too_late(first), LaterEvent::Installation);
+}
+
+#[test]
+fn a_thief_cannot_keep_the_id_of_a_listed_device_with_times_in_the_future() {
+    let with_keys_of = |owner, offset| {
+        let keys = ListedDevice { device: DeviceId(2), ..listed(owner) };
+        PublishKeys { time: time(offset), ..registration_of(&keys, &[]) }
+    };
+    let mut shard = Shard::new();
+    shard.register(1, &[1]);
+    shard.apply(put_list(1, &[1, 2]));
+
+    shard.publish(PublishKeys {
+        registration_id: Some(SignalRegistrationId(1)),
+        ..with_keys_of(7, 1)
+    });
+    shard.publish(PublishKeys {
+        registration_id: Some(SignalRegistrationId(2)),
+        ..with_keys_of(7, 50_000)
+    });
+    shard.publish(with_keys_of(2, 2));
+}
+
+#[test]
+fn a_retry_does_not_bring_back_a_key_whose_id_was_overwritten() {
+    let first = at(10, vec![pool(EC, [1])]);
+    let mut second = refill_at(20, [2]);
+    second.pools[0].one_time_prekeys[0].id.0 = 1;
+    let mut shard = Shard::new();
+    shard.publish(first.clone());
+    shard.publish(second);
+    assert_eq!(shard.drain(EC), [1]);
+
+    assert_eq!(shard.publish(first).added, 0);
 }
 
 #[test]
@@ -356,7 +408,6 @@ fn a_stolen_device_that_signs_cannot_escape_its_removal_with_times_in_the_future
     theft.signed.as_mut().unwrap().by.token = Token::Missing;
     shard.publish(theft);
 
-    let by = Credentials::OPERATOR;
-    let removal = RemoveKeys { user: user(), device: DeviceId(1), time: time(10), by };
-    assert_eq!(shard.apply(Command::RemoveKeys(removal)), Outcome::DeviceRemoved);
+    let removal = RemoveDevice { time: time(10), ..removal(1, Credentials::OPERATOR) };
+    assert_eq!(shard.apply(removal.into()), Outcome::DeviceRemoved);
 }

@@ -1,20 +1,15 @@
 //! A pool's whole life: refills, replacements, and devices that fall silent.
 
 use oncekey_types::{
-    DeviceId, UnixSeconds,
+    UnixSeconds,
     limits::{DEVICES_PER_USER_MAX, POOL_MAX, UPLOAD_MAX},
 };
 
 use super::shard::*;
 use crate::{
-    command::{Command, Policy, Register},
-    outcome::{Outcome, PoolState, Refusal, low_watermark},
+    command::{Command, Policy},
+    outcome::{Outcome, Refusal, low_watermark},
 };
-
-fn pool(outcome: &Outcome) -> PoolState {
-    let Outcome::OneTimePreKeysAdded(pool) = outcome else { panic!("{outcome:?}") };
-    *pool
-}
 
 fn now(shard: &Shard) -> UnixSeconds {
     UnixSeconds((shard.time + WALL_AHEAD) / 1000)
@@ -25,14 +20,9 @@ fn a_device_is_asked_to_refill_before_a_key_is_withheld_at_every_pool_size() {
     for size in (1..=50).chain((51..POOL_MAX as u32).step_by(29)).chain([POOL_MAX as u32]) {
         let mut shard = Shard::new();
         shard.policy = Policy::default();
-        shard.register(1, 1, &[]);
-        let ids = Vec::from_iter(1..=size);
-        let uploads = (2..).zip(ids.chunks(UPLOAD_MAX));
-        let full = uploads
-            .map(|(seq, ids)| pool(&shard.apply(add(1, seq, 0, ids))))
-            .reduce(|_, last| last);
+        let filled = shard.publish(registration(1, &Vec::from_iter(1..=size))).pools[0].filled;
         // The lowest watermark that an operator can configure.
-        let watermark = low_watermark(full.unwrap().filled, 0);
+        let watermark = low_watermark(filled, 0);
         assert!(watermark < size && watermark as usize + UPLOAD_MAX <= POOL_MAX, "{size}");
         let fetches = (watermark..size).map(|sender| fetch(&sender.to_string(), "a")).collect();
         let issued: Vec<_> = shard.batch(fetches).iter().flat_map(issued).collect();
@@ -44,16 +34,17 @@ fn a_device_is_asked_to_refill_before_a_key_is_withheld_at_every_pool_size() {
 fn one_write_replaces_a_pool_and_retries_keep_their_keys() {
     for taken in 0..=7 {
         let mut shard = Shard::new();
-        shard.register(1, 1, &[1, 2, 3, 4, 5, 6, 7]);
+        shard.register(1, &[1, 2, 3, 4, 5, 6, 7]);
         let take = |shard: &mut Shard, caller, count: u32| -> Vec<u32> {
             (0..count).flat_map(|number| shard.fetch(caller, &number.to_string())).collect()
         };
         let before = take(&mut shard, "alice", taken);
-        assert_eq!(pool(&shard.apply(replace_pool(2, &[11, 12, 13, 14]))).count, 4);
+        assert_eq!(shard.publish(replacement(&[11, 12, 13, 14])).pools[0].count, 4);
         assert_eq!(take(&mut shard, "carol", 2), [11, 12]);
-        shard.apply(replace_pool(3, &[11, 12, 13, 14]));
+        shard.publish(replacement(&[11, 12, 13, 14]));
         assert_eq!(take(&mut shard, "dave", 1), [13], "the same keys again change nothing");
-        assert_eq!(pool(&shard.apply(replace_pool(4, &[]))).count, 0);
+        assert_eq!(shard.publish(refill(&[13])).added, 0, "a key that was kept stays used");
+        assert_eq!(shard.publish(replacement(&[])).pools[0].count, 0);
         assert_eq!(take(&mut shard, "erin", 1), [0]);
         assert_eq!(take(&mut shard, "alice", taken), before);
         assert_eq!(take(&mut shard, "carol", 2), [11, 12]);
@@ -63,17 +54,17 @@ fn one_write_replaces_a_pool_and_retries_keep_their_keys() {
 #[test]
 fn no_key_goes_with_an_expired_signed_prekey_and_the_other_devices_are_served() {
     let mut shard = Shard::new();
-    let mut tablet = Register::sample(user(), DeviceId(1), [1, 2]);
-    tablet.info.signed_prekey.as_mut().unwrap().expires = Some(UnixSeconds(now(&shard).0 + 1));
-    shard.apply(Command::Register(tablet.into()));
-    shard.register(2, 1, &[11, 12, 13, 14]);
+    let mut tablet = registration(1, &[1, 2]);
+    tablet.signed_prekey.as_mut().unwrap().expires = Some(UnixSeconds(now(&shard).0 + 1));
+    shard.publish(tablet);
+    shard.register(2, &[11, 12, 13, 14]);
     assert_eq!(shard.fetch("alice", "a"), [1, 11]);
     shard.time += 1000;
     assert_eq!(shard.fetch("alice", "b"), [0, 12]);
     let Command::Fetch(mut required) = fetch("alice", "c") else { unreachable!() };
     required.require_one_time_prekey = true;
     assert_eq!(issued(&shard.apply(Command::Fetch(required))), [0, 13]);
-    shard.apply(replace(2, 2, 2));
+    shard.publish(rotation(2));
     assert_eq!(shard.fetch("alice", "d"), [2, 14]);
 }
 
@@ -81,17 +72,17 @@ fn no_key_goes_with_an_expired_signed_prekey_and_the_other_devices_are_served() 
 fn a_silent_device_expires_and_its_next_write_brings_it_back() {
     let mut shard = Shard::new();
     shard.policy.device_expiry_ms = 60_000;
-    shard.register(1, 1, &[1, 2]);
+    shard.register(1, &[1, 2]);
     let registered = now(&shard);
     shard.time += 59_000;
-    shard.register(2, 1, &[11, 12, 13]);
+    shard.register(2, &[11, 12, 13]);
     assert_eq!(shard.fetch("alice", "a"), [1, 11]);
     shard.time += 1000;
     assert_eq!(shard.fetch("alice", "b"), [12]);
     assert_eq!(shard.view().unwrap().devices[0].last_active, registered);
     shard.time += 60_000;
     assert_eq!(shard.apply(fetch("alice", "c")), Outcome::Refused(Refusal::DevicesExpired));
-    shard.apply(replace(2, 2, 2));
+    shard.publish(rotation(2));
     assert_eq!(shard.fetch("alice", "d"), [2]);
 }
 
@@ -100,11 +91,11 @@ fn the_device_that_has_been_silent_longest_makes_room_once_it_has_expired() {
     let mut shard = Shard::new();
     let limit = DEVICES_PER_USER_MAX as u32;
     for device in (1..=limit).rev() {
-        shard.register(device, 1, &[]);
+        shard.register(device, &[]);
         shard.time += 1000;
     }
-    assert_eq!(shard.register(99, 1, &[]), Outcome::Refused(Refusal::TooManyDevices { limit }));
+    assert_eq!(shard.register(99, &[]), Outcome::Refused(Refusal::TooManyDevices { limit }));
     shard.policy.device_expiry_ms = 5000;
-    assert!(matches!(shard.register(99, 1, &[]), Outcome::Registered(_)));
+    assert!(matches!(shard.register(99, &[]), Outcome::Published(_)));
     assert!(shard.registration(limit).is_none() && shard.registration(limit - 1).is_some());
 }

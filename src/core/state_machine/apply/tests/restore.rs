@@ -1,15 +1,14 @@
 //! The steps of a restore. `sequence` has restores in random histories.
 
 use oncekey_types::{
-    BackupId, DeviceId, Epoch, HashRange, LogIndex, RegistrationId, UserHash,
-    key::{OneTimePreKey, SignedPreKey},
+    BackupId, Epoch, HashRange, LogIndex, RegistrationId, UserHash,
     limits::{EPOCH_MAX, RESTORE_PUT_MAX_BYTES},
 };
 
-use super::shard::{Shard, fetch, register, user};
+use super::shard::{Shard, added, fetch, register, registration, user};
 use crate::{
     command::{
-        Command, ListVersion, RawRecord, Register, Release, Restore, RestoreStep, TlogList,
+        Command, ListVersion, PublishKeys, RawRecord, Release, Restore, RestoreStep, TlogList,
         TlogStep,
     },
     origin::EpochSignature,
@@ -25,7 +24,7 @@ fn signature() -> Option<EpochSignature> {
     Some([5; 64].into())
 }
 
-fn step(step: RestoreStep) -> Command {
+pub(super) fn step(step: RestoreStep) -> Command {
     Command::Restore(Restore { backup: BACKUP, epoch: EPOCH, step })
 }
 
@@ -42,7 +41,7 @@ fn refused(refusal: Refusal) -> Outcome {
 }
 
 /// The records of a backup of `shard`.
-fn backup(shard: &Shard) -> Vec<RawRecord> {
+pub(super) fn backup(shard: &Shard) -> Vec<RawRecord> {
     let mut writer =
         Writer::backup(oncekey_types::HashRange::ALL, crate::Checksum::of(&shard.state).unwrap());
     let mut reader = Reader::of(Content::Backup);
@@ -54,18 +53,10 @@ fn backup(shard: &Shard) -> Vec<RawRecord> {
     records
 }
 
-/// Makes `command` a new registration of a device that is in the backup.
-fn again(mut command: Command) -> Command {
-    let Command::Register(register) = &mut command else { panic!("{command:?}") };
-    register.epoch = EPOCH;
-    register.follows = Some(RegistrationId(1));
-    command
-}
-
 #[test]
 fn a_restored_shard_has_the_devices_and_none_of_their_one_time_prekeys() {
     let mut old = Shard::new();
-    old.apply(register(1, 1, &[1, 2, 3]));
+    old.apply(register(1, &[1, 2, 3]));
     assert_eq!(old.fetch("alice", "a"), [1]);
     let mut new = Shard::new();
     assert_eq!(new.apply(step(RestoreStep::Begin(signature()))), in_progress(EPOCH));
@@ -73,45 +64,37 @@ fn a_restored_shard_has_the_devices_and_none_of_their_one_time_prekeys() {
     assert_eq!(new.apply(step(RestoreStep::End)), done(EPOCH));
 
     assert_eq!(new.fetch("alice", "a"), [0], "idempotency records are not restored either");
-    let late = register(1, 2, &[4, 5]);
+    let late = PublishKeys { epoch: Some(Epoch::FIRST), ..registration(1, &[4, 5]) };
     let other = Refusal::EpochMismatch { given: Epoch::FIRST, current: EPOCH };
-    assert_eq!(new.apply(late), refused(other), "the old cluster may have issued them");
-    let Outcome::Registered(registered) = new.apply(again(register(1, 3, &[6]))) else {
-        panic!("not registered")
-    };
-    assert_eq!(registered.registration, RegistrationId(1_790_000_000));
-    assert_eq!(new.fetch("alice", "b"), [6]);
+    assert_eq!(new.apply(late.into()), refused(other), "the old cluster may have issued them");
+
+    assert_eq!(added(&new.register(2, &[6])), 1);
+    assert_eq!(new.registration(2), Some(RegistrationId(1_790_000_000)));
+    assert_eq!(new.fetch("alice", "b"), [0, 6]);
 }
 
 #[test]
-fn a_key_from_before_the_backup_is_refused_under_a_new_id_also_after_an_erasure() {
+fn the_keys_that_were_waiting_in_a_backup_count_as_handed_out_even_after_a_removal() {
     let mut old = Shard::new();
-    old.apply(register(1, 1, &[1]));
-    let before_erasure = backup(&old);
-    old.apply(super::shard::erase("a"));
-    let mut reuse = Register { epoch: EPOCH, ..Register::sample(user(), DeviceId(2), [7]) };
-    reuse.one_time_prekeys[0].key = OneTimePreKey::samples(1, [1]).remove(0).key;
-    reuse.info.signed_prekey = Some(SignedPreKey::sample(2));
-    for records in [before_erasure, backup(&old)] {
-        let mut new = Shard::new();
-        new.batch(
-            [RestoreStep::Begin(None), RestoreStep::Put(records), RestoreStep::End]
-                .map(step)
-                .into(),
-        );
-        let outcome = new.apply(Command::Register(reuse.clone().into()));
-        assert!(matches!(outcome, Outcome::Refused(Refusal::KeysReused { .. })), "{outcome:?}");
-    }
+    old.register(1, &[1, 2]);
+    old.fetch("alice", "a");
+    let mut new = Shard::new();
+    let steps = [RestoreStep::Begin(None), RestoreStep::Put(backup(&old)), RestoreStep::End];
+    new.batch(steps.map(step).into());
+
+    assert_eq!(added(&new.register(1, &[1, 2, 3])), 1);
+    new.remove(1);
+    assert_eq!(added(&new.register(1, &[1, 2])), 0);
 }
 
 #[test]
 fn only_an_unused_shard_can_be_restored() {
     let mut used = Shard::new();
-    used.register(1, 1, &[]);
+    used.register(1, &[]);
     used.remove(1);
     assert_eq!(used.apply(step(RestoreStep::Begin(signature()))), refused(Refusal::NotNew));
     let outcomes =
-        Shard::new().batch(vec![register(1, 1, &[1]), step(RestoreStep::Begin(signature()))]);
+        Shard::new().batch(vec![register(1, &[1]), step(RestoreStep::Begin(signature()))]);
     assert_eq!(outcomes[1], refused(Refusal::NotNew), "not after another command of the batch");
     for early in [RestoreStep::Put(Vec::new()), RestoreStep::End] {
         assert_eq!(Shard::new().apply(step(early)), refused(Refusal::NoRestore));
@@ -133,7 +116,7 @@ fn an_epoch_far_in_the_future_uses_up_no_registration_ids() {
 fn a_shard_refuses_other_commands_during_a_restore() {
     let mut shard = Shard::new();
     shard.apply(step(RestoreStep::Begin(signature())));
-    for command in [register(1, 1, &[1]), fetch("alice", "a")] {
+    for command in [register(1, &[1]), fetch("alice", "a")] {
         assert_eq!(shard.apply(command), refused(Refusal::BeingRestored));
     }
     shard.apply(step(RestoreStep::End));
@@ -161,7 +144,7 @@ fn a_restore_that_is_started_again_keeps_its_first_epoch() {
 #[test]
 fn records_after_the_end_of_a_restore_change_nothing() {
     let mut old = Shard::new();
-    old.apply(register(1, 1, &[1]));
+    old.apply(register(1, &[1]));
     let mut shard = Shard::new();
     shard.apply(step(RestoreStep::Begin(signature())));
     shard.apply(step(RestoreStep::End));
@@ -190,7 +173,7 @@ fn another_backup_is_refused_during_and_after_a_restore() {
 #[test]
 fn records_that_do_not_belong_in_a_backup_and_too_many_at_once_are_malformed() {
     let mut old = Shard::new();
-    old.apply(register(1, 1, &[1]));
+    old.apply(register(1, &[1]));
     let chunk = old.state.records().find(|(key, _)| key[0] == 0x05).unwrap();
     let chunk = RawRecord { key: chunk.0.to_vec(), value: chunk.1.to_vec() };
     let damaged = RawRecord { value: vec![9], ..backup(&old).remove(1) };
@@ -215,7 +198,7 @@ fn a_shard_with_the_transparency_log_of_other_shards_is_not_new() {
 #[test]
 fn a_split_goes_on_during_a_restore_and_moves_what_is_restored() {
     let mut old = Shard::new();
-    old.apply(register(1, 1, &[1]));
+    old.apply(register(1, &[1]));
     let mut source = Shard::new();
     let mut target = Shard::new();
     target.state.commit(split::new_target(HashRange::ALL));
@@ -238,7 +221,7 @@ fn a_split_goes_on_during_a_restore_and_moves_what_is_restored() {
     assert_eq!(queued.lists.len(), 1, "the duplicate has hidden bob from the transparency log");
 }
 
-fn erase_step(next: u32) -> Command {
+pub(super) fn erase_step(next: u32) -> Command {
     step(RestoreStep::Erase { user: user(), next_registration: RegistrationId(next) })
 }
 
@@ -247,7 +230,7 @@ fn no_duplicate_of_its_records_brings_back_a_user_whom_the_restore_has_erased() 
     let mut old = Shard::new();
     // The backup also has the record of an earlier erasure.
     old.apply(super::shard::erase("a"));
-    old.register(1, 1, &[1]);
+    old.register(1, &[1]);
     let put = step(RestoreStep::Put(backup(&old)));
     let mut new = Shard::new();
     new.apply(step(RestoreStep::Begin(signature())));
@@ -257,16 +240,9 @@ fn no_duplicate_of_its_records_brings_back_a_user_whom_the_restore_has_erased() 
     }
     new.apply(step(RestoreStep::End));
     assert_eq!(new.view(), None);
-    let register = |device| {
-        let register = Register { epoch: EPOCH, ..Register::sample(user(), DeviceId(device), []) };
-        Command::Register(register.into())
-    };
-    assert_eq!(new.apply(register(1)), refused(Refusal::KeyOfErasedUser));
+    assert_eq!(new.register(1, &[]), refused(Refusal::KeyOfErasedUser));
 
-    let Command::Register(mut next_owner) = register(2) else { unreachable!() };
-    next_owner.info.signed_prekey = Some(SignedPreKey { kem: None, ..SignedPreKey::sample(2) });
-    let outcome = new.apply(Command::Register(next_owner));
-    assert!(matches!(outcome, Outcome::Registered(_)), "{outcome:?}");
+    assert_eq!(added(&new.register(2, &[1])), 1);
     assert_eq!(new.apply(erase_step(next)), done(EPOCH));
     assert_eq!(new.registration(2), Some(RegistrationId(next)));
 }
@@ -274,7 +250,7 @@ fn no_duplicate_of_its_records_brings_back_a_user_whom_the_restore_has_erased() 
 #[test]
 fn a_restore_that_has_ended_erases_nobody() {
     let mut old = Shard::new();
-    old.register(1, 1, &[1]);
+    old.register(1, &[1]);
     let mut new = Shard::new();
     let steps = [RestoreStep::Begin(None), RestoreStep::Put(backup(&old)), RestoreStep::End];
     new.batch(steps.map(step).into());

@@ -7,7 +7,7 @@ use oncekey_types::{DeviceId, LogIndex, TimestampMs, UserId};
 
 use super::shard::*;
 use crate::{
-    command::{Command, Fetch, Policy},
+    command::{Command, Fetch, Policy, PublishKeys},
     outcome::{Fetched, OneTimePreKeyResult, Outcome, Refusal},
 };
 
@@ -103,7 +103,7 @@ fn change(shard: &mut Shard, change: Change, step: u8) {
         Change::Remove(device) => drop(shard.remove(device)),
         Change::Register(device) => {
             let id = 10 * u32::from(step);
-            shard.register(device, id.into(), &[id, id + 1]);
+            shard.reinstall(device, &[id, id + 1]);
         }
         Change::List(device) => {
             (1..=step).for_each(|seq| drop(shard.apply(put_list(seq, &[device]))))
@@ -126,8 +126,8 @@ fn requests() -> [Fetch; 4] {
 
 fn shard_with_two_devices() -> Shard {
     let mut shard = Shard::new();
-    shard.register(1, 1, &[1, 2]);
-    shard.register(2, 1, &[1, 2]);
+    shard.reinstall(1, &[1, 2]);
+    shard.reinstall(2, &[1, 2]);
     shard
 }
 
@@ -167,9 +167,7 @@ fn after_any_three_changes_a_retry_gets_what_is_left_of_its_first_answer() {
 fn only_a_fetch_for_several_users_shares_its_idempotency_key_with_other_users() {
     let mut shard = shard_with_two_devices();
     let carol = UserId::new("carol").unwrap();
-    let Command::Register(mut of_carol) = register(1, 1, &[7, 8]) else { unreachable!() };
-    of_carol.user = carol.clone();
-    shard.apply(Command::Register(of_carol));
+    shard.publish(PublishKeys { user: carol.clone(), ..registration(1, &[7, 8]) });
     let [.., of_bob, _] = requests();
     let alone = Command::Fetch(Fetch { user: carol.clone(), ..of_bob.clone() });
     let one_of_many = Command::Fetch(Fetch { user: carol, is_one_of_many: true, ..of_bob });

@@ -1,13 +1,9 @@
 //! Single rules about who may do what. `thief` has generated histories.
 
-use oncekey_types::{ByteString, DeviceId, RegistrationId, Seq, TimestampMs};
+use oncekey_types::{DeviceId, Seq, TimestampMs};
 
 use super::shard::*;
-use crate::{
-    command::*,
-    outcome::*,
-    query::{self, Query, QueryResult},
-};
+use crate::{command::*, outcome::*};
 
 /// `device` signs a request with this `list`.
 fn put_by(device: u32, token: Token, list: DeviceList) -> Command {
@@ -23,12 +19,6 @@ fn account_key_reset(shard: &mut Shard, device: u32, seq: u8, token: Token) -> O
     shard.apply(put_by(device, token, of_other_account(device_list(seq, &[3]))))
 }
 
-fn removal(shard: &Shard, device: u32, by: Credentials) -> Command {
-    let registration = shard.registration(device).unwrap();
-    let device = DeviceId(device);
-    Command::RemoveDevice(RemoveDevice { user: user(), device, seq: None, registration, by })
-}
-
 /// The server has read both devices before the list changed.
 #[test]
 fn a_removal_is_judged_by_the_device_list_at_its_place_in_the_log() {
@@ -37,10 +27,10 @@ fn a_removal_is_judged_by_the_device_list_at_its_place_in_the_log() {
         [(&[1, 2][..], &refused), (&[3], &refused), (&[1, 3], &Outcome::DeviceRemoved)]
     {
         let mut shard = Shard::new();
-        shard.register(1, 1, &[]);
-        shard.register(2, 1, &[]);
+        shard.register(1, &[]);
+        shard.register(2, &[]);
         shard.apply(put_list(1, &[1]));
-        let removal = removal(&shard, 2, signed_by(&listed(1), Token::Missing));
+        let removal = removal(2, signed_by(&listed(1), Token::Missing)).into();
         assert_eq!(shard.batch(vec![put_list(2, next), removal])[1], *expected, "{next:?}");
     }
 }
@@ -48,27 +38,27 @@ fn a_removal_is_judged_by_the_device_list_at_its_place_in_the_log() {
 #[test]
 fn a_device_that_is_taken_off_the_list_has_no_prekeys_handed_out() {
     let mut shard = Shard::new();
-    shard.register(1, 1, &[1, 2, 3]);
-    shard.register(2, 1, &[1, 2, 3]);
+    shard.register(1, &[1, 2, 3]);
+    shard.register(2, &[1, 2, 3]);
     shard.apply(put_list(1, &[1]));
     assert_eq!(shard.fetch("alice", "a"), [1, 0], "it was there before the first list");
     shard.apply(put_list(2, &[2]));
     assert_eq!(shard.fetch("alice", "b"), [0, 1]);
     shard.remove(1);
-    assert_eq!(reused(shard.register(1, 2, &[1])), [1], "its keys stay used");
+    assert_eq!(added(&shard.register(1, &[1])), 0, "its keys stay used");
 }
 
 #[test]
 fn a_device_that_registers_again_stays_the_oldest() {
     let mut shard = Shard::new();
-    for (device, seq) in [(1, 1), (2, 1), (1, 2)] {
-        shard.register(device, seq, &[]);
+    for device in [1, 2, 1] {
+        shard.reinstall(device, &[]);
     }
     let first_list = |device| put_by(device, Token::User, device_list(1, &[1, 2]));
     let refused = Outcome::Refused(Refusal::FirstListByNewerDevice);
     assert_eq!(shard.apply(first_list(2)), refused);
     shard.remove(1);
-    shard.register(1, 3, &[]);
+    shard.register(1, &[]);
     assert_eq!(shard.apply(first_list(1)), refused, "it was removed in between");
     assert!(matches!(shard.apply(first_list(2)), Outcome::DeviceListPut { .. }));
 }
@@ -76,12 +66,13 @@ fn a_device_that_registers_again_stays_the_oldest() {
 #[test]
 fn an_account_changes_from_signatures_to_tokens_only_with_an_operator() {
     let mut shard = Shard::new();
-    shard.register(1, 1, &[]);
+    shard.register(1, &[]);
     shard.apply(put_list(1, &[1]));
-    shard.apply(removal(&shard, 1, signed_by(&listed(1), Token::Missing)));
+    shard.apply(remove_itself(1));
     assert_eq!(shard.apply(publish(2, Vec::new()).into()), Outcome::Refused(Refusal::AccountSigns));
 
-    shard.register(1, 2, &[1]);
+    shard.register(1, &[1]);
+    assert_eq!(shard.fetch("alice", "a"), [1]);
     shard.remove(1);
     let published = shard.publish(publish(2, vec![pool(Default::default(), [1, 2])]));
     assert_eq!(published.added, 1, "the keys of signed uploads stay known");
@@ -91,18 +82,19 @@ fn an_account_changes_from_signatures_to_tokens_only_with_an_operator() {
 #[test]
 fn an_account_changes_from_tokens_to_signatures_only_without_devices_and_with_an_approval() {
     let register = |token, id| {
-        let by = signed_by(&listed(1), token);
-        Command::Register(Register { by, ..Register::sample(user(), DeviceId(1), [id]) }.into())
+        let mut publish = registration_of(&listed(1), &[id]);
+        publish.signed.as_mut().unwrap().by.token = token;
+        Command::from(publish)
     };
     let refused = Outcome::Refused(Refusal::AccountUsesTokens);
     let mut shard = Shard::new();
     shard.publish(publish(2, vec![pool(Default::default(), [1])]));
     assert_eq!(shard.apply(register(Token::AccountKeyReset, 2)), refused);
 
-    shard.apply(remove_keys(2, Token::User));
+    assert_eq!(shard.fetch("alice", "a"), [1]);
+    shard.apply(remove_with(2, Token::User));
     assert_eq!(shard.apply(register(Token::User, 2)), refused);
-    assert_eq!(reused(shard.apply(register(Token::AccountKeyReset, 1))), [1]);
-    assert!(matches!(shard.apply(register(Token::AccountKeyReset, 2)), Outcome::Registered(_)));
+    assert_eq!(added(&shard.apply(register(Token::AccountKeyReset, 1))), 0, "the key stays used");
 }
 
 #[test]
@@ -110,16 +102,16 @@ fn a_user_resets_the_account_key_when_an_operator_has_removed_all_devices() {
     let mut shard = Shard::new();
     let other_account =
         |shard: &mut Shard| shard.apply(put(of_other_account(device_list(1, &[1]))));
-    shard.register(1, 1, &[]);
-    shard.register(2, 1, &[]);
+    shard.register(1, &[]);
+    shard.register(2, &[]);
     shard.apply(put_list(1, &[1, 2]));
     shard.remove(2);
     assert_eq!(other_account(&mut shard), Outcome::Refused(Refusal::AccountKeyMismatch));
-    shard.apply(remove(1, RegistrationId(1), Some(Seq(2))));
-    shard.register(1, 3, &[]);
+    shard.apply(remove_itself(1));
+    shard.register(1, &[]);
     assert_eq!(other_account(&mut shard), Outcome::Refused(Refusal::AccountKeyMismatch));
     shard.remove(1);
-    shard.register(1, 4, &[]);
+    shard.register(1, &[]);
     assert!(matches!(other_account(&mut shard), Outcome::DeviceListPut { valid_from: None, .. }));
 }
 
@@ -139,17 +131,13 @@ fn a_new_account_key_waits_for_objections_of_the_other_devices() {
     let waits =
         |at| Outcome::DeviceListPut { seq: Seq(2), valid_from: Some(TimestampMs(at + WALL_AHEAD)) };
     for device in 1..=4 {
-        shard.register(device, 1, &[]);
+        shard.register(device, &[]);
     }
     shard.apply(put_list(1, &[1, 2]));
 
     assert_eq!(account_key_reset(&mut shard, 3, false), refused, "a token alone is not enough");
     assert_eq!(account_key_reset(&mut shard, 3, true), waits(1_000 + wait));
-    let QueryResult::Status(Some(status)) =
-        query::answer(&shard.state, &Query::status(user(), DeviceId(2))).unwrap()
-    else {
-        panic!("no status")
-    };
+    let status = shard.summary(2).unwrap();
     assert_eq!(
         status.account_key_reset.map(|reset| reset.device),
         Some(DeviceId(3)),
@@ -165,7 +153,7 @@ fn a_new_account_key_waits_for_objections_of_the_other_devices() {
 
     // Another device objects.
     shard.remove(3);
-    shard.register(3, 2, &[]);
+    shard.register(3, &[]);
     shard.time += 1;
     assert_eq!(account_key_reset(&mut shard, 3, false), refused);
     assert_eq!(account_key_reset(&mut shard, 3, true), waits(shard.time + wait));
@@ -179,7 +167,7 @@ fn a_new_account_key_waits_for_objections_of_the_other_devices() {
 fn nobody_waits_for_objections_when_no_other_listed_device_is_left() {
     let mut shard = Shard::new();
     for device in 1..=3 {
-        shard.register(device, 1, &[]);
+        shard.register(device, &[]);
     }
     shard.apply(put_list(1, &[1]));
     shard.remove(1);
@@ -191,7 +179,7 @@ fn nobody_waits_for_objections_when_no_other_listed_device_is_left() {
 fn the_next_list_of_the_account_key_ends_an_approval_to_reset_it() {
     let mut shard = Shard::new();
     for device in 1..=3 {
-        shard.register(device, 1, &[]);
+        shard.register(device, &[]);
     }
     shard.apply(put_list(1, &[1, 2]));
     let approved = account_key_reset(&mut shard, 3, 2, Token::AccountKeyReset);
@@ -203,22 +191,45 @@ fn the_next_list_of_the_account_key_ends_an_approval_to_reset_it() {
 }
 
 #[test]
-fn a_listed_device_gets_its_number_back() {
+fn a_listed_device_reclaims_its_id_and_an_unlisted_one_does_not() {
     let mut shard = Shard::new();
-    shard.register(1, 1, &[1]);
+    shard.register(1, &[1]);
     shard.apply(put_list(1, &[1]));
-    shard.apply(remove(1, RegistrationId(1), Some(Seq(2))));
-    let registration = |authentication: u8, seq| {
-        let Command::Register(mut command) = register(1, seq, &[9]) else { unreachable!() };
-        command.authentication_key = authentication_key(authentication);
-        command.info.identity_key.key = ByteString(vec![authentication; 32]);
-        command.one_time_prekeys[0].key = ByteString(vec![authentication; 32]);
-        Command::Register(command)
+    shard.apply(remove_itself(1));
+    let with_keys_of = |other, id| {
+        let keys = ListedDevice { device: DeviceId(1), ..listed(other) };
+        Command::from(registration_of(&keys, &[id]))
     };
+    let refused = Outcome::Refused(Refusal::SignerMismatch);
+
     // Somebody with a stolen token, twice.
-    assert!(matches!(shard.apply(registration(7, 1)), Outcome::Registered(_)));
-    assert!(matches!(shard.apply(registration(8, 2)), Outcome::Refused(_)));
-    assert!(matches!(shard.apply(register(1, 3, &[2])), Outcome::Registered(_)));
+    assert_eq!(added(&shard.apply(with_keys_of(7, 7))), 1);
+    assert_eq!(shard.apply(with_keys_of(8, 8)), refused);
+
+    assert_eq!(added(&shard.apply(with_keys_of(1, 2))), 1);
     assert_eq!(shard.fetch("alice", "a"), [2]);
-    assert!(matches!(shard.apply(registration(7, 9)), Outcome::Refused(_)));
+    assert_eq!(shard.apply(with_keys_of(7, 9)), refused);
+}
+
+#[test]
+fn only_the_removed_installation_learns_of_its_removal_and_its_last_write() {
+    let unless_removed = |keys: &ListedDevice| {
+        let mut publish = registration_of(keys, &[]);
+        publish.signed.as_mut().unwrap().unless_removed = true;
+        publish
+    };
+    let mut shard = Shard::new();
+    let first = unless_removed(&listed(1));
+    let last_write = first.time;
+    shard.publish(first);
+    shard.remove(1);
+
+    let removed = Outcome::Refused(Refusal::DeviceWasRemoved { last_write });
+    assert_eq!(shard.apply(unless_removed(&listed(1)).into()), removed);
+
+    let mut by_another = unless_removed(&listed(1));
+    by_another.signed.as_mut().unwrap().by = signed_by(&listed(2), Token::User);
+    assert_eq!(shard.apply(by_another.into()), Outcome::Refused(Refusal::SignerMismatch));
+
+    shard.publish(unless_removed(&ListedDevice { device: DeviceId(1), ..listed(2) }));
 }

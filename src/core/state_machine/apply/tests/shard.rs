@@ -6,14 +6,13 @@ use std::{
 };
 
 use oncekey_types::{
-    ByteString, CallerId, DeviceId, Epoch, IdempotencyKey, LogIndex, PreKeyKind, RegistrationId,
-    Seq, TimestampMs, UnixSeconds, UserHash, UserId,
+    CallerId, DeviceId, IdempotencyKey, LogIndex, PreKeyKind, RegistrationId, Seq,
+    SignalRegistrationId, TimestampMs, UnixSeconds, UserHash, UserId,
     key::{self, OneTimePreKey, SignedPreKey},
-    limits::PREKEY_ID_MAX,
 };
 
 use crate::{
-    BundleMode, ClusterVersion, IdempotencyIndex, apply_next,
+    BundleMode, ClusterVersion, IdempotencyIndex, Kind, apply_next,
     command::*,
     outcome::*,
     query::{self, Query, QueryResult},
@@ -88,13 +87,15 @@ impl Shard {
         applied.outcomes
     }
 
-    /// Registers a device, replacing its current registration if there is one.
-    pub(super) fn register(&mut self, device: u32, seq: u64, ids: &[u32]) -> Outcome {
-        let mut command = register(device, seq, ids);
-        if let Command::Register(command) = &mut command {
-            command.follows = self.registration(device);
-        }
-        self.apply(command)
+    pub(super) fn register(&mut self, device: u32, ids: &[u32]) -> Outcome {
+        self.apply(register(device, ids))
+    }
+
+    /// Registers a device with a new Signal registration id. That begins a new installation if the
+    /// device has had another one.
+    pub(super) fn reinstall(&mut self, device: u32, ids: &[u32]) -> Outcome {
+        let registration_id = Some(SignalRegistrationId(self.index as u32));
+        self.apply(PublishKeys { registration_id, ..registration(device, ids) }.into())
     }
 
     #[track_caller]
@@ -107,16 +108,25 @@ impl Shard {
 
     /// An operator removes a device.
     pub(super) fn remove(&mut self, device: u32) -> Outcome {
-        let registration = self.registration(device).unwrap_or(RegistrationId(0));
-        self.apply(remove(device, registration, None))
+        self.apply(removal(device, Credentials::OPERATOR).into())
+    }
+
+    pub(super) fn summary(&self, device: u32) -> Option<DeviceSummary> {
+        let now = TimestampMs(self.time + WALL_AHEAD).to_seconds();
+        let query = Query::Summary { user: user(), device: DeviceId(device), now, with_ids: false };
+        match query::answer(&self.state, &query).unwrap() {
+            QueryResult::Summary(summary) => summary,
+            other => panic!("not a summary: {other:?}"),
+        }
     }
 
     pub(super) fn registration(&self, device: u32) -> Option<RegistrationId> {
-        let query = Query::status(user(), DeviceId(device));
-        match query::answer(&self.state, &query).unwrap() {
-            QueryResult::Status(status) => status.map(|status| status.registration),
-            other => panic!("not a status: {other:?}"),
-        }
+        self.summary(device).map(|summary| summary.registration)
+    }
+
+    /// The number of records of this `kind`.
+    pub(super) fn count(&self, kind: Kind) -> usize {
+        self.state.records().filter(|(key, _)| Kind::of(key) == Some(kind)).count()
     }
 
     /// The devices that are registered, with their keys.
@@ -134,7 +144,6 @@ impl Shard {
 }
 
 pub(super) const MLS: PreKeyKind = PreKeyKind::KeyPackage(1);
-pub(super) const VERY_HIGH: u32 = PREKEY_ID_MAX;
 
 pub(super) fn user() -> UserId {
     UserId::new("bob").unwrap()
@@ -148,70 +157,62 @@ pub(super) fn users_by_hash(count: usize) -> Vec<UserId> {
     users
 }
 
-pub(super) fn tag(seq: u64, digest: u8) -> WriteTag {
-    WriteTag { seq: Seq(seq), digest: [digest; 32] }
+/// The signed publish with which a device registers, in Oncekey's format. It always has the same
+/// keys, and its one-time prekeys are the same for the same `ids`.
+pub(super) fn registration(device: u32, ids: &[u32]) -> PublishKeys {
+    let sample = PublishKeys::sample(user(), DeviceId(device), ids.iter().copied());
+    PublishKeys { time: next_time(), ..sample }
 }
 
-pub(super) fn register(device: u32, seq: u64, ids: &[u32]) -> Command {
-    let device = DeviceId(device);
-    let first = Register::sample(user(), device, ids.iter().copied());
-    Command::Register(Register { tag: tag(seq, seq as u8), ..first }.into())
+pub(super) fn register(device: u32, ids: &[u32]) -> Command {
+    registration(device, ids).into()
 }
 
-pub(super) fn add(registration: u32, seq: u64, digest: u8, ids: &[u32]) -> Command {
-    Command::AddOneTimePreKeys(AddOneTimePreKeys {
-        user: user(),
-        device: DeviceId(1),
-        tag: tag(seq, digest),
-        registration: RegistrationId(registration),
-        kind: PreKeyKind::X25519,
-        replace: false,
-        one_time_prekeys: OneTimePreKey::samples(1, ids.iter().copied()),
-        epoch: Epoch::FIRST,
-    })
+/// A signed publish of device 1 with nothing but one-time prekeys.
+pub(super) fn refill(ids: &[u32]) -> PublishKeys {
+    PublishKeys { mode: PublishMode::Update, signed_prekey: None, ..registration(1, ids) }
 }
 
-/// Replaces the pool of device 1, which has the registration 1.
-pub(super) fn replace_pool(seq: u64, ids: &[u32]) -> Command {
-    let Command::AddOneTimePreKeys(upload) = add(1, seq, seq as u8, ids) else { unreachable!() };
-    Command::AddOneTimePreKeys(AddOneTimePreKeys { replace: true, ..upload })
+/// Like [`refill`], but the keys replace the pool.
+pub(super) fn replacement(ids: &[u32]) -> PublishKeys {
+    let mut publish = refill(ids);
+    publish.pools[0].replace = true;
+    publish
 }
 
-pub(super) fn replace(seq: u64, digest: u8, id: u32) -> Command {
-    Command::ReplaceSignedPreKey(ReplaceSignedPreKey {
-        user: user(),
-        device: DeviceId(1),
-        tag: tag(seq, digest),
-        registration: RegistrationId(1),
-        signed_prekey: SignedPreKey::sample(id),
-        epoch: Epoch::FIRST,
-    })
+/// Device 1 rotates its signed prekey.
+pub(super) fn rotation(id: u32) -> PublishKeys {
+    PublishKeys { signed_prekey: Some(SignedPreKey::sample(id)), ..refill(&[]) }
 }
 
-/// A removal by the device itself, if it has a `seq`, or by an operator.
-pub(super) fn remove(device: u32, registration: RegistrationId, seq: Option<Seq>) -> Command {
-    Command::RemoveDevice(RemoveDevice {
-        user: user(),
-        device: DeviceId(device),
-        seq,
-        registration,
-        by: Credentials::OPERATOR,
-    })
+pub(super) fn removal(device: u32, by: Credentials) -> RemoveDevice {
+    RemoveDevice { user: user(), device: DeviceId(device), time: next_time(), by }
+}
+
+pub(super) fn remove_itself(device: u32) -> Command {
+    removal(device, signed_by(&listed(device), Token::Missing)).into()
+}
+
+impl From<RemoveDevice> for Command {
+    fn from(removal: RemoveDevice) -> Self {
+        Self::RemoveDevice(removal)
+    }
 }
 
 /// The time of a new write, which is later than all before it and than any shard's wall clock.
-fn next_time() -> TimestampMs {
+pub(super) fn next_time() -> TimestampMs {
     static NEXT: AtomicU64 = AtomicU64::new(2 * WALL_AHEAD);
     TimestampMs(NEXT.fetch_add(10, Ordering::Relaxed))
 }
 
-/// A publish that registers its device if necessary. It always has the same identity key and signed
-/// prekey.
+/// A publish without a signature, which registers its device if necessary. It always has the same
+/// identity key and signed prekey.
 pub(super) fn publish(device: u32, pools: Vec<PoolUpload>) -> PublishKeys {
     PublishKeys {
         user: user(),
         device: DeviceId(device),
         time: next_time(),
+        epoch: None,
         mode: PublishMode::Register,
         identity_key: listed(1).identity_key,
         registration_id: None,
@@ -225,17 +226,21 @@ pub(super) fn publish(device: u32, pools: Vec<PoolUpload>) -> PublishKeys {
 pub(super) fn signed(device: &ListedDevice) -> SignedPublish {
     let key = device.authentication_key.clone();
     let authentication = Some(AuthenticationKey { key, signature: [2; 64].into() });
-    SignedPublish { by: signed_by(device, Token::User), authentication }
+    let by = signed_by(device, Token::User);
+    SignedPublish { by, authentication, device_list: None, unless_removed: false }
 }
 
-impl From<PublishKeys> for Command {
-    fn from(publish: PublishKeys) -> Self {
-        Self::PublishKeys(publish.into())
+/// The registration of a device with these `keys`, which it signs and sends with the user's token.
+pub(super) fn registration_of(keys: &ListedDevice, ids: &[u32]) -> PublishKeys {
+    PublishKeys {
+        identity_key: keys.identity_key.clone(),
+        signed: Some(signed(keys)),
+        ..registration(keys.device.0, ids)
     }
 }
 
 pub(super) fn import(device: u32) -> PublishKeys {
-    let mode = PublishMode::Import { epoch: Epoch::FIRST, digest: [1; 32] };
+    let mode = PublishMode::Import { digest: [1; 32] };
     PublishKeys { mode, time: TimestampMs(0), ..publish(device, Vec::new()) }
 }
 
@@ -256,10 +261,9 @@ pub(super) fn last_resort(kind: PreKeyKind, id: u32) -> LastResort {
     LastResort { kind, prekey: prekeys([id]).remove(0), expires: UnixSeconds(u64::MAX) }
 }
 
-pub(super) fn remove_keys(device: u32, token: Token) -> Command {
-    let by = Credentials { signer: None, token };
-    let device = DeviceId(device);
-    Command::RemoveKeys(RemoveKeys { user: user(), device, time: next_time(), by })
+/// A removal without a signature.
+pub(super) fn remove_with(device: u32, token: Token) -> Command {
+    removal(device, Credentials { signer: None, token }).into()
 }
 
 pub(super) fn erase(idempotency_key: &str) -> Command {
@@ -274,20 +278,16 @@ pub(super) fn erase_user(user: UserId, idempotency_key: &str) -> Command {
     })
 }
 
-pub(super) fn authentication_key(device: u8) -> ByteString {
-    Register::sample(user(), DeviceId(device.into()), []).authentication_key
-}
-
 /// The device that [`register`] registers, as a device list has it.
 pub(super) fn listed(device: u32) -> ListedDevice {
-    as_listed(&Register::sample(user(), DeviceId(device), []))
+    as_listed(&PublishKeys::sample(user(), DeviceId(device), []))
 }
 
-pub(super) fn as_listed(register: &Register) -> ListedDevice {
+pub(super) fn as_listed(publish: &PublishKeys) -> ListedDevice {
     ListedDevice {
-        device: register.device,
-        identity_key: register.info.identity_key.clone(),
-        authentication_key: register.authentication_key.clone(),
+        device: publish.device,
+        identity_key: publish.identity_key.clone(),
+        authentication_key: publish.authentication().cloned().unwrap_or_default().key,
     }
 }
 
@@ -360,16 +360,9 @@ pub(super) fn issued(outcome: &Outcome) -> Vec<u32> {
     ids.collect()
 }
 
-/// The ids of the prekeys whose public keys are refused as used.
-pub(super) fn reused(outcome: Outcome) -> Vec<u32> {
-    let Outcome::Refused(Refusal::KeysReused { ids, .. }) = outcome else { panic!("{outcome:?}") };
-    ids.iter().map(|id| id.0).collect()
-}
-
-/// Why ids are refused, which ones, and the id after which others are free.
-pub(super) fn clash(outcome: Outcome) -> (IdConflict, Vec<u32>, u32) {
-    let Outcome::Refused(Refusal::PreKeyIdsUsed { clash, conflicts, highest, .. }) = outcome else {
-        panic!("{outcome:?}")
-    };
-    (clash, conflicts.iter().map(|id| id.0).collect(), highest.0)
+/// How many one-time prekeys of a publish were new.
+#[track_caller]
+pub(super) fn added(outcome: &Outcome) -> u32 {
+    let Outcome::Published(published) = outcome else { panic!("not published: {outcome:?}") };
+    published.added
 }

@@ -27,14 +27,14 @@ fn hash(user: &UserId) -> u64 {
     UserHash::of(user).0.into()
 }
 
-fn new_target() -> Shard {
+pub(super) fn new_target() -> Shard {
     let mut target = Shard::new();
     target.state.commit(split::new_target(HashRange::ALL));
     target
 }
 
 /// Releases the hashes below `to`, and exports them.
-fn export(source: &mut Shard, to: u64) -> Vec<Ingest> {
+pub(super) fn export(source: &mut Shard, to: u64) -> Vec<Ingest> {
     source.apply(Command::Release(Release { adopted: 0, to }));
     parts_of(source, PART_BYTES)
 }
@@ -58,7 +58,7 @@ fn moved(mut source: Shard, to: u64) -> Shard {
 /// The only part that moves bob, who has a retry and a device list.
 fn ingest_of_bob() -> Ingest {
     let mut source = Shard::new();
-    source.register(1, 1, &[1, 2]);
+    source.register(1, &[1, 2]);
     source.apply(put_list(1, &[1]));
     source.fetch("alice", "a");
     export(&mut source, hash(&user()) + 1).remove(0)
@@ -71,7 +71,7 @@ fn a_later_rule_stays_in_effect_under_a_leader_that_knows_less_and_after_a_split
     source.batch(Vec::new());
     source.version = ClusterVersion::FIRST;
     let mut target = moved(source, hash(&user()) + 1);
-    target.register(1, 1, &[]);
+    target.register(1, &[]);
     assert_eq!(target.registration(1), Some(oncekey_types::RegistrationId(1000)));
 }
 
@@ -84,7 +84,7 @@ fn a_rate_limit_stays_used_up_after_its_user_has_moved() {
     for policy in [per_caller, per_target] {
         let mut source = Shard::new();
         source.policy = policy;
-        source.register(1, 1, &[1, 2]);
+        source.register(1, &[1, 2]);
         assert_eq!(source.fetch("alice", "a"), [1]);
 
         let mut target = moved(source, hash(&user()) + 1);
@@ -97,10 +97,7 @@ fn a_rate_limit_stays_used_up_after_its_user_has_moved() {
 fn more_retries_than_fit_in_a_record_move_twice() {
     let mut source = Shard::new();
     let ids = Vec::from_iter(1..=BATCH_COMMANDS_MAX as u32 + 2);
-    source.register(1, 1, &[]);
-    for (seq, ids) in (2..).zip(ids.chunks(100)) {
-        source.apply(add(1, seq, seq as u8, ids));
-    }
+    source.register(1, &ids);
     let fetches: Vec<_> = ids.iter().map(|id| fetch("alice", &id.to_string())).collect();
     fetches.chunks(100).for_each(|batch| drop(source.batch(batch.into())));
     let mut target = moved(moved(source, hash(&user()) + 2), hash(&user()) + 1);
@@ -113,7 +110,7 @@ fn more_retries_than_fit_in_a_record_move_twice() {
 fn a_target_refuses_the_users_of_another_split() {
     let border = hash(&user());
     let mut source = Shard::new();
-    source.register(1, 1, &[1]);
+    source.register(1, &[1]);
     let own = export(&mut source, border).remove(0);
     source.apply(Command::Release(Release { adopted: border, to: border + 1 }));
     let of_next_split = Command::Ingest(parts_of(&source, PART_BYTES).remove(0).into());
@@ -128,7 +125,7 @@ fn a_target_refuses_the_users_of_another_split() {
 #[test]
 fn two_exports_of_one_state_lose_nothing_although_their_parts_differ_in_size() {
     let mut source = Shard::new();
-    source.register(1, 1, &[1, 2, 3, 4]);
+    source.register(1, &[1, 2, 3, 4]);
     let fetch_all = |shard: &mut Shard| ["a", "b", "c"].map(|key| shard.fetch("alice", key));
     let fetched = fetch_all(&mut source);
     export(&mut source, hash(&user()) + 1);
@@ -168,7 +165,7 @@ fn a_round_ends_after_so_many_users_or_at_the_end_of_the_range() {
     let users = users_by_hash(5);
     let mut shard = Shard::new();
     for user in &users {
-        shard.apply(Command::Register(Register::sample(user.clone(), DeviceId(1), []).into()));
+        shard.apply(Command::from(PublishKeys::sample(user.clone(), DeviceId(1), [])));
     }
     let range = HashRange { start: hash(&users[1]), end: hash(&users[4]) };
     let ends = [1, 2, 3, 4]
@@ -182,7 +179,7 @@ fn a_large_user_moves_alone() {
     let mut shard = Shard::new();
     for (place, user) in users.iter().enumerate() {
         let ids = if place == 2 { 1..101 } else { 1..2 };
-        shard.apply(Command::Register(Register::sample(user.clone(), DeviceId(1), ids).into()));
+        shard.apply(Command::from(PublishKeys::sample(user.clone(), DeviceId(1), ids)));
     }
     let end_from = |start| {
         split::end_of_round(&shard.state, HashRange { start, ..HashRange::ALL }, 5, 2000).unwrap()
@@ -200,7 +197,7 @@ fn retries_stay_apart_if_one_idempotency_key_was_used_in_both_shards() {
     };
     let mut source = Shard::new();
     for (user, ids) in users.iter().zip([1..3, 11..13]) {
-        source.apply(Command::Register(Register::sample(user.clone(), DeviceId(1), ids).into()));
+        source.apply(Command::from(PublishKeys::sample(user.clone(), DeviceId(1), ids)));
     }
     let border = hash(&users[1]);
     let mut target = new_target();
@@ -223,7 +220,7 @@ fn a_target_can_be_restored_only_if_its_source_could() {
     assert_eq!(new_target().apply(begin.clone()), refused);
     assert!(matches!(moved(Shard::new(), 10).apply(begin.clone()), Outcome::Restored(_)));
     let mut used = Shard::new();
-    used.register(1, 1, &[]);
+    used.register(1, &[]);
     assert_eq!(moved(used, 10).apply(begin), Outcome::Refused(Refusal::NotNew));
 }
 
@@ -295,7 +292,12 @@ proptest! {
             let offset = part.saturating_mul(sample.end_offset());
             let mut ingest = Ingest { index: LogIndex(index), offset, adopt, ..sample.clone() };
             if let Some((record, byte, bits)) = damage {
-                *byte.get_mut(&mut record.get_mut(&mut ingest.records).value) ^= bits;
+                let value = &mut record.get_mut(&mut ingest.records).value;
+                // The value of a used key is usually empty.
+                if value.is_empty() {
+                    value.push(0);
+                }
+                *byte.get_mut(value) ^= bits;
             }
             let owned = query::meta(&target.state).unwrap().ownership.owned;
             let outcome = target.apply(Command::Ingest(ingest.into()));

@@ -1,13 +1,15 @@
 //! Generated histories of a thief who has tokens of the user, but none of the user's secret keys.
 //!
 //! The thief sends whatever the server would pass on: he signs only with his own keys, and names
-//! any public key as his. These tests do not use the model. They check what the user can still do
-//! afterwards.
+//! any public key as his. His times are as far ahead as he likes, up to the server's limit. These
+//! tests do not use the model. They check what the user can still do afterwards.
+
+use std::time::Duration;
 
 use oncekey_types::{
-    ByteString, DeviceId, Epoch, OneTimePreKeyId, PreKeyKind, RegistrationId, Seq,
+    ByteString, DeviceId, OneTimePreKeyId, PreKeyKind, Seq, SignalRegistrationId, TimestampMs,
     key::OneTimePreKey,
-    limits::{DEVICES_PER_USER_MAX, PREKEY_ID_MAX, SEQ_JUMP_MAX},
+    limits::{DEVICES_PER_USER_MAX, POOL_MAX, WRITE_TIME_AHEAD_MAX},
 };
 use proptest::{collection::vec, option, prelude::*};
 
@@ -31,22 +33,22 @@ enum Move {
         identity: Key,
         authentication: Key,
         has_list: bool,
-        jump: Jump,
+        ahead: Ahead,
     },
     /// Registers devices until no more fit.
     Fill,
     Upload {
         device: u32,
-        jump: Jump,
+        ahead: Ahead,
     },
-    /// Uploads until the ids and the sequence numbers are used up.
+    /// Fills the pool, with the latest time that the server accepts.
     UseUp {
         device: u32,
     },
     Remove {
         device: u32,
         signer: Option<u32>,
-        seq: Option<Jump>,
+        ahead: Ahead,
     },
     /// Publishes and removes keys with the token alone.
     Unsigned {
@@ -68,32 +70,25 @@ enum Key {
     Users,
 }
 
-/// How far numbers go up: `2^n`, as far as that is allowed.
-#[derive(Clone, Copy, Debug)]
-struct Jump(u32);
-
-impl Jump {
-    fn of(self, last: u64, max: u64) -> u64 {
-        last.saturating_add((1 << self.0).min(max))
-    }
-}
+/// How far the time of a write is ahead of the server's clock.
+type Ahead = Duration;
 
 fn moves() -> impl Strategy<Value = Vec<Move>> {
     let device = || 1..=4u32;
-    let jump = || prop_oneof![Just(0), 0..64u32].prop_map(Jump);
+    let ahead = || prop_oneof![Just(Duration::ZERO), Just(WRITE_TIME_AHEAD_MAX)];
     let key = || prop_oneof![Just(Key::New), Just(Key::Same), Just(Key::Users)];
     let one = prop_oneof![
-        16 => (device(), key(), key(), prop::bool::weighted(0.2), jump()).prop_map(
-            |(device, identity, authentication, has_list, jump)| {
-                Move::Register { device, identity, authentication, has_list, jump }
+        16 => (device(), key(), key(), prop::bool::weighted(0.2), ahead()).prop_map(
+            |(device, identity, authentication, has_list, ahead)| {
+                Move::Register { device, identity, authentication, has_list, ahead }
             },
         ),
         1 => Just(Move::Fill),
-        3 => (device(), jump())
-            .prop_map(|(device, jump)| Move::Upload { device, jump }),
+        3 => (device(), ahead())
+            .prop_map(|(device, ahead)| Move::Upload { device, ahead }),
         2 => device().prop_map(|device| Move::UseUp { device }),
-        6 => (device(), option::of(device()), option::of(jump()))
-            .prop_map(|(device, signer, seq)| Move::Remove { device, signer, seq }),
+        6 => (device(), option::of(device()), ahead())
+            .prop_map(|(device, signer, ahead)| Move::Remove { device, signer, ahead }),
         8 => device().prop_map(|signer| Move::PutList { signer }),
         2 => device().prop_map(|device| Move::Unsigned { device }),
         3 => (0..60u64).prop_map(Move::Wait),
@@ -117,30 +112,23 @@ impl Theft {
 
     fn play(&mut self, next: &Move) {
         match *next {
-            Move::Register { device, identity, authentication, has_list, jump } => {
-                self.register(device, identity, authentication, has_list, jump);
+            Move::Register { device, identity, authentication, has_list, ahead } => {
+                self.register(device, identity, authentication, has_list, ahead);
             }
             Move::Fill => {
                 for device in (100..).take(DEVICES_PER_USER_MAX) {
-                    self.register(device, Key::New, Key::New, false, Jump(0));
+                    self.register(device, Key::New, Key::New, false, Duration::ZERO);
                 }
             }
-            Move::Upload { device, jump } => self.upload(device, jump),
-            Move::UseUp { device } => {
-                (0..16).for_each(|round| self.upload(device, Jump(63 - u32::from(round < 13) * 5)));
-            }
-            Move::Remove { device, signer, seq } => {
+            Move::Upload { device, ahead } => self.upload(device, ahead, 1),
+            Move::UseUp { device } => self.upload(device, WRITE_TIME_AHEAD_MAX, POOL_MAX),
+            Move::Remove { device, signer, ahead } => {
                 let by = match signer {
                     Some(signer) => self.credentials(signer),
                     None => self.token_alone(),
                 };
-                if let Some(by) = by
-                    && let Some(view) = self.device(device)
-                {
-                    let seq = seq.map(|jump| Seq(jump.of(view.last_write.seq.0, SEQ_JUMP_MAX)));
-                    let DeviceView { device, registration, .. } = view;
-                    let command = RemoveDevice { user: user(), device, seq, registration, by };
-                    self.shard.apply(Command::RemoveDevice(command));
+                if let Some(by) = by {
+                    self.remove(device, by, ahead);
                 }
             }
             Move::PutList { signer } => {
@@ -157,8 +145,13 @@ impl Theft {
             }
             Move::Unsigned { device } => {
                 let mode = PublishMode::ReplaceIdentity;
-                self.shard.apply(PublishKeys { mode, ..publish(device, Vec::new()) }.into());
-                self.shard.apply(remove_keys(device, self.token));
+                let time = self.time(Duration::ZERO);
+                self.shard.apply(PublishKeys { mode, time, ..publish(device, Vec::new()) }.into());
+                self.remove(
+                    device,
+                    Credentials { signer: None, token: self.token },
+                    Duration::ZERO,
+                );
             }
             Move::Wait(percent) => {
                 self.shard.time += self.shard.policy.account_key_reset_wait_ms * percent / 100;
@@ -172,11 +165,10 @@ impl Theft {
         identity: Key,
         authentication: Key,
         has_list: bool,
-        jump: Jump,
+        ahead: Ahead,
     ) {
         let old = self.device(device);
         let users = listed(device);
-        let mut register = self.registration(device, jump.of(0, SEQ_JUMP_MAX), &[]);
         let mut choose = |key, same: Option<&ByteString>, users: &ByteString| match (key, same) {
             (Key::Same, Some(same)) => same.clone(),
             (Key::Users, _) => users.clone(),
@@ -191,47 +183,65 @@ impl Theft {
         let identity = choose(identity, same_identity, &users.identity_key.key);
         let same_key = same.as_ref().map(|keys| &keys.authentication_key);
         let key = choose(authentication, same_key, &users.authentication_key);
-        register.info.identity_key.key = identity;
-        register.authentication_key = key;
-        let new = as_listed(&register);
-        register.device_list = has_list.then(|| self.list(Some(new.clone())));
-        let by = if self.secrets.contains(&new.identity_key.key) || new == users {
-            // The identity key must have signed the authentication key. The user's signature is
-            // public.
-            let is_own = self.secrets.contains(&new.authentication_key);
-            self.credentials(device).or_else(|| {
-                register.follows = None;
-                is_own.then(|| signed_by(&new, self.token))
-            })
-        } else {
-            None
-        };
-        if let Some(by) = by {
-            self.shard.apply(Command::Register(Register { by, ..register }.into()));
+        let mut new = ListedDevice { authentication_key: key, ..users.clone() };
+        new.identity_key.key = identity;
+
+        // The identity key must have signed the authentication key. The user's signature is public.
+        if !self.secrets.contains(&new.identity_key.key) && new != users {
+            return;
         }
+        let is_own = self.secrets.contains(&new.authentication_key);
+        let by_new_key = is_own.then(|| signed_by(&new, self.token));
+        let Some(by) = self.credentials(device).or(by_new_key) else { return };
+
+        // A new registration id makes it a new installation even with the same keys.
+        let device_list = has_list.then(|| self.list(Some(new.clone())));
+        let publish = PublishKeys {
+            mode: PublishMode::ReplaceIdentity,
+            registration_id: Some(SignalRegistrationId(self.shard.index as u32)),
+            signed: Some(SignedPublish { by, device_list, ..signed(&new) }),
+            ..self.publish(&new, ahead, 0)
+        };
+        self.shard.apply(publish.into());
     }
 
-    fn upload(&mut self, device: u32, jump: Jump) {
-        if self.credentials(device).is_some() {
-            let status = self.status(device);
-            let highest = status.pool.highest_accepted.map_or(0, |id| id.0.into());
-            let id = jump.of(highest, PREKEY_ID_MAX.into()).min(PREKEY_ID_MAX.into()) as u32;
-            self.add(device, jump.of(status.seq.0, SEQ_JUMP_MAX), id);
-        }
+    fn upload(&mut self, device: u32, ahead: Ahead, count: usize) {
+        let Some(by) = self.credentials(device) else { return };
+        let keys = keys_of(&self.device(device).unwrap());
+        let signed = Some(SignedPublish { by, ..signed(&keys) });
+        let publish = PublishKeys { signed, ..self.publish(&keys, ahead, count) };
+        self.shard.apply(publish.into());
     }
 
-    fn add(&mut self, device: u32, seq: u64, id: u32) -> Outcome {
-        let command = AddOneTimePreKeys {
-            user: user(),
-            device: DeviceId(device),
-            tag: WriteTag { seq: Seq(seq), digest: self.fresh() },
-            registration: self.status(device).registration,
-            kind: PreKeyKind::X25519,
-            replace: false,
-            one_time_prekeys: vec![self.prekey(id)],
-            epoch: Epoch::FIRST,
-        };
-        self.shard.apply(Command::AddOneTimePreKeys(command))
+    /// A publish of the device with these `keys`, with so many new one-time prekeys.
+    fn publish(&mut self, keys: &ListedDevice, ahead: Ahead, count: usize) -> PublishKeys {
+        let mut publish = PublishKeys { time: self.time(ahead), ..registration_of(keys, &[]) };
+        publish.pools[0].one_time_prekeys = (0..count).map(|_| self.prekey()).collect();
+        publish
+    }
+
+    fn remove(&mut self, device: u32, by: Credentials, ahead: Ahead) -> Outcome {
+        let removal = RemoveDevice { time: self.time(ahead), ..removal(device, by) };
+        self.shard.apply(removal.into())
+    }
+
+    /// Lets a millisecond pass, and returns the time of a write.
+    fn time(&mut self, ahead: Ahead) -> TimestampMs {
+        self.shard.time += 1;
+        TimestampMs(self.shard.time + WALL_AHEAD).plus(ahead)
+    }
+
+    /// Lets so much time pass that no earlier write is still ahead of the clock.
+    fn outwait_clocks(&mut self) {
+        self.shard.time += WRITE_TIME_AHEAD_MAX.as_millis() as u64;
+    }
+
+    /// The user's `device` registers with a fresh token, and has so many one-time prekeys.
+    fn register_user(&mut self, device: u32, count: usize) -> Vec<OneTimePreKey> {
+        let publish = self.publish(&listed(device), Duration::ZERO, count);
+        let prekeys = publish.pools[0].one_time_prekeys.clone();
+        self.shard.publish(publish);
+        prekeys
     }
 
     /// The next device list, signed by an account key of the thief.
@@ -243,16 +253,6 @@ impl Theft {
             hash: self.fresh(),
             devices: device.into_iter().collect(),
             ..of_other_account(device_list(1, &[]))
-        }
-    }
-
-    /// A registration with the keys of the user's `device`, which follows the one under its number.
-    fn registration(&mut self, device: u32, seq: u64, ids: &[u32]) -> Register {
-        Register {
-            tag: WriteTag { seq: Seq(seq), digest: self.fresh() },
-            follows: self.shard.registration(device),
-            one_time_prekeys: ids.iter().map(|id| self.prekey(*id)).collect(),
-            ..Register::sample(user(), DeviceId(device), [])
         }
     }
 
@@ -278,17 +278,10 @@ impl Theft {
         peeked?.devices.pop()
     }
 
-    fn status(&self, device: u32) -> DeviceStatus {
-        match query::answer(&self.shard.state, &Query::status(user(), DeviceId(device))) {
-            Ok(QueryResult::Status(Some(status))) => status,
-            other => panic!("device {device} is gone: {other:?}"),
-        }
-    }
-
-    fn prekey(&mut self, id: u32) -> OneTimePreKey {
+    fn prekey(&mut self) -> OneTimePreKey {
         let key = self.fresh().into();
         let signature = ByteString::default();
-        OneTimePreKey { id: OneTimePreKeyId(id), key, signature }
+        OneTimePreKey { id: OneTimePreKeyId(self.fresh as u32), key, signature }
     }
 
     fn fresh(&mut self) -> [u8; 32] {
@@ -298,26 +291,26 @@ impl Theft {
         bytes
     }
 
-    /// The device that is left removes all others, each under the registration that it has seen
-    /// before the thief registers again.
+    /// The device that is left removes all others. Just before each removal, the thief begins a new
+    /// installation and publishes, with the latest time that the server accepts.
     fn clean_up(&mut self, token: Token) {
+        self.outwait_clocks();
         let is_users = |view: &DeviceView| keys_of(view) == listed(view.device.0);
         let others = self.devices().into_iter().filter(|view| !is_users(view));
-        for DeviceView { device, registration, .. } in others.collect::<Vec<_>>() {
-            self.register(device.0, Key::Same, Key::Same, false, Jump(0));
-            let command = removal(device.0, registration, signed_by(&listed(LEFT), token));
-            assert_eq!(self.shard.apply(command), Outcome::DeviceRemoved, "device {device}");
+        for DeviceView { device, .. } in others.collect::<Vec<_>>() {
+            self.register(device.0, Key::Same, Key::Same, false, WRITE_TIME_AHEAD_MAX);
+            self.upload(device.0, WRITE_TIME_AHEAD_MAX, 1);
+
+            let outcome = self.remove(device.0, signed_by(&listed(LEFT), token), Duration::ZERO);
+            assert_eq!(outcome, Outcome::DeviceRemoved, "device {device}");
         }
     }
 
-    /// The user's `device` registers with a fresh token and the numbers that it has, and is
-    /// reachable.
+    /// The user's `device` registers with a fresh token, and is reachable.
     fn comes_back(&mut self, device: u32) {
-        let by = signed_by(&listed(device), Token::User);
-        let register = Register { follows: None, by, ..self.registration(device, 9, &[9]) };
-        let outcome = self.shard.apply(Command::Register(register.into()));
-        assert!(matches!(outcome, Outcome::Registered(_)), "device {device}: {outcome:?}");
-        assert!(self.shard.fetch("alice", &device.to_string()).contains(&9));
+        self.outwait_clocks();
+        let prekeys = self.register_user(device, 1);
+        assert!(self.shard.fetch("alice", &device.to_string()).contains(&prekeys[0].id.0));
     }
 }
 
@@ -327,11 +320,6 @@ fn keys_of(view: &DeviceView) -> ListedDevice {
         identity_key: view.info.identity_key.clone(),
         authentication_key: view.authentication_key.clone(),
     }
-}
-
-fn removal(device: u32, registration: RegistrationId, by: Credentials) -> Command {
-    let device = DeviceId(device);
-    Command::RemoveDevice(RemoveDevice { user: user(), device, seq: None, registration, by })
 }
 
 proptest! {
@@ -344,10 +332,10 @@ proptest! {
     fn prop_a_device_that_is_left_can_always_object(moves in moves(), has_a_device: bool) {
         let mut theft = Theft::new(Token::AccountKeyReset);
         for device in [LOST, LEFT, STOLEN] {
-            theft.shard.register(device, 1, &[]);
+            theft.register_user(device, 0);
         }
         theft.shard.apply(put_list(1, &[1, 2, 3]));
-        theft.shard.remove(LOST);
+        theft.remove(LOST, Credentials::OPERATOR, Duration::ZERO);
         if has_a_device { theft.secrets.extend([listed(STOLEN).authentication_key]); }
         let left = theft.device(LEFT);
         let mut looked = theft.shard.time;
@@ -355,11 +343,14 @@ proptest! {
             theft.play(next);
             if theft.shard.time - looked >= theft.shard.policy.account_key_reset_wait_ms * 4 / 10 {
                 looked = theft.shard.time;
-                if let Some(AccountKeyReset { device, registration, .. }) = theft.status(LEFT).account_key_reset {
+                if let Some(AccountKeyReset { device, .. }) = theft.shard.summary(LEFT).unwrap().account_key_reset {
                     let by = signed_by(&listed(LEFT), Token::Missing);
-                    let outcome = theft.shard.apply(removal(device.0, registration, by));
+                    // The device may have just registered, with a time that is ahead.
+                    theft.outwait_clocks();
+                    theft.upload(device.0, WRITE_TIME_AHEAD_MAX, 1);
+                    let outcome = theft.remove(device.0, by, Duration::ZERO);
                     prop_assert_eq!(outcome, Outcome::DeviceRemoved);
-                    prop_assert_eq!(theft.status(LEFT).account_key_reset, None);
+                    prop_assert_eq!(theft.shard.summary(LEFT).unwrap().account_key_reset, None);
                 }
             }
             prop_assert_eq!(&theft.device(LEFT), &left);
@@ -378,11 +369,11 @@ proptest! {
     ) {
         let mut theft = Theft::new(Token::User);
         for device in [LOST, LEFT] {
-            theft.shard.register(device, 1, &[1]);
+            theft.register_user(device, 1);
         }
         let list = has_list.then(|| device_list(1, &[1, 2, 4]));
         list.clone().map(|list| theft.shard.apply(put(list)));
-        theft.shard.remove(LOST);
+        theft.remove(LOST, Credentials::OPERATOR, Duration::ZERO);
         let left = theft.device(LEFT);
         for next in &with_token {
             theft.play(next);

@@ -38,7 +38,7 @@ impl Leader {
     /// Device 1 of bob is registered.
     fn new() -> Self {
         let mut shard = Shard::new();
-        shard.register(1, 1, &[]);
+        shard.register(1, &[]);
         Self {
             first: Shard::new(),
             shard,
@@ -127,9 +127,9 @@ impl Leader {
     }
 
     /// An operator removes bob's device, and a new one registers.
-    fn reset(&mut self, seq: u64) {
+    fn reset(&mut self) {
         self.shard.remove(1);
-        self.shard.register(1, seq, &[]);
+        self.shard.register(1, &[]);
     }
 
     /// What the log proves about bob.
@@ -185,7 +185,7 @@ fn a_stalled_leader_is_refused_after_a_step_that_added_no_entry() {
     leader.advance();
     leader.shard.apply(put_list(1, &[1]));
     let stalled = leader.read();
-    leader.reset(9);
+    leader.reset();
     leader.advance();
     assert_eq!(leader.sequence(stalled), Outcome::Refused(Refusal::TlogMoved));
     assert_eq!(leader.proven_seq(), (None, 1));
@@ -199,7 +199,7 @@ fn of_two_lists_of_a_user_in_one_step_the_log_takes_the_newer() {
         leader.shard.apply(put_list(1, &[1]));
         leader.shard.apply(put_list(2, &[1]));
         let older = leader.read();
-        leader.reset(9);
+        leader.reset();
         leader.shard.apply(put_list(1, &[1]));
         let mut both = leader.read();
         both.lists.extend(older.lists);
@@ -217,7 +217,7 @@ fn a_list_that_an_operator_removes_is_gone_from_the_log() {
     let mut leader = Leader::new();
     leader.shard.apply(put_list(1, &[1]));
     leader.advance();
-    leader.reset(9);
+    leader.reset();
     leader.advance();
     assert_eq!(leader.proven_seq(), (None, 2));
     leader.shard.apply(put_list(1, &[1]));
@@ -233,7 +233,7 @@ fn no_proof_is_sent_while_a_list_from_before_a_reset_can_still_enter_the_log() {
     assert!(leader.sends_proof());
     let late = leader.read();
     let earlier_proof = leader.proof();
-    leader.reset(9);
+    leader.reset();
     assert!(!leader.sends_proof(), "the log agrees that bob has no list, but it will get one");
     leader.sequence(late);
     leader.publish();
@@ -271,7 +271,7 @@ fn no_proof_is_sent_with_a_list_that_is_older() {
     leader.shard.apply(put_list(2, &[1]));
     leader.advance();
     assert_eq!(leader.proof().for_user(&earlier), None);
-    leader.reset(9);
+    leader.reset();
     leader.advance();
     assert_eq!(leader.proof().for_user(&earlier), None);
 }
@@ -370,7 +370,7 @@ fn a_logged_list_takes_a_few_hundred_bytes_of_state() {
 #[test]
 fn a_user_cannot_fill_the_log() {
     let mut shard = Shard::new();
-    shard.register(1, 1, &[]);
+    shard.register(1, &[]);
     for seq in 1..=32 {
         assert!(matches!(shard.apply(put_list(seq, &[1])), Outcome::DeviceListPut { .. }));
     }

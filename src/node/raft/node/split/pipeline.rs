@@ -1,9 +1,8 @@
 //! Sends the parts of a round in order, several at a time.
 //!
-//! The parts may arrive out of order: a part may be retried, and a small one may pass large ones in
-//! the queue of the target's leader. The target refuses a part that comes too early, and we then
-//! resend all uncommitted parts (go-back-N). The first of those has no earlier part to overtake, so
-//! each attempt makes progress.
+//! The parts may arrive out of order: a part may be retried, or share a frame with fetches. The
+//! target refuses a part that comes too early, and we then resend all uncommitted parts
+//! (go-back-N). The first of those has no earlier part to overtake, so each attempt makes progress.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -39,7 +38,7 @@ where
     Reply: Future<Output = Result<Outcome, BoxError>>,
 {
     // The parts that are read but not yet committed. The first `replies.len()` of them are in
-    // flight, and the rest wait to be resent.
+    // flight, and the rest wait to be sent.
     let mut parts = VecDeque::<Arc<Ingest>>::new();
     let mut replies = FuturesOrdered::new();
     let mut bytes_in_flight = 0;
@@ -48,26 +47,29 @@ where
     loop {
         // Only the last part of a round tells the target to adopt the users.
         let is_all_sent = parts.iter().take(replies.len()).any(|part| part.adopt.is_some());
-        let next_bytes = window.next_piece(bytes_in_flight).filter(|_| !is_all_sent);
+        if !is_all_sent && parts.len() == replies.len() {
+            parts.push_back(Arc::new(read(window.piece_bytes()).await?));
+        }
+
+        // The last part is usually small. It need not wait until there is room for a whole piece,
+        // which would make the users of the round wait for one more round trip.
+        let next = parts.get(replies.len()).map(|part| (Arc::clone(part), codec::size(&**part)));
+        let next = next.filter(|(_, bytes)| window.has_room(bytes_in_flight, *bytes));
         let next_due = async move {
             // A timer would round a pause of zero up to a millisecond.
             if next_at > Instant::now() {
                 sleep_until(next_at).await;
             }
-            next_bytes
+            next
         };
 
         // Take the next reply, or send another part when the window allows it.
         let (outcome, sent): (Outcome, Sent) = tokio::select! {
             biased;
             Some(reply) = replies.next() => reply?,
-            Some(next_bytes) = next_due => {
+            Some((part, bytes)) = next_due => {
                 let at = Instant::now();
-                if parts.len() == replies.len() {
-                    parts.push_back(Arc::new(read(next_bytes).await?));
-                }
-                let part = Arc::clone(&parts[replies.len()]);
-                let sent = Sent { at, bytes: codec::size(&*part), may_overtake: !replies.is_empty() };
+                let sent = Sent { at, bytes, may_overtake: !replies.is_empty() };
                 bytes_in_flight += sent.bytes;
                 next_at = at + window.pause_after(sent.bytes);
                 replies.push_back(ingest(part).map_ok(|outcome| (outcome, sent)));

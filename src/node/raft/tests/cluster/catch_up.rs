@@ -140,7 +140,7 @@ async fn a_shard_without_a_quorum_keeps_no_segments_of_another() {
         .await
         .unwrap_err();
     for _ in 0..40 {
-        submit(&node, register_large(1, 0)).await;
+        submit(&node, register_large(1, 0).into()).await;
     }
 
     cluster.wait("the logs are short", |node| node.status().wal.segments <= 5).await;
@@ -195,7 +195,7 @@ async fn a_follower_gets_entries_only_as_fast_as_it_applies_them() {
 
     // 16 MiB and the appends on their way are about 75 of these entries.
     hang.send_replace(true);
-    let command = register_large(1, KEYS);
+    let command = Command::from(register_large(1, KEYS));
     for _ in 0..120 {
         submit(&cluster.nodes[&LEADER], command.clone()).await;
     }

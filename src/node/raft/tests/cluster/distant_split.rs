@@ -107,9 +107,7 @@ impl Scene {
 
 /// About as many bytes as a device with post-quantum keys has.
 fn registration(user: &UserId) -> Command {
-    let Command::Register(mut register) = register_large(1, 16) else { unreachable!() };
-    register.user = user.clone();
-    Command::Register(register)
+    PublishKeys { user: user.clone(), ..register_large(1, 16) }.into()
 }
 
 #[tokio::test(start_paused = true)]

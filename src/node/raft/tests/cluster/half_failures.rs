@@ -6,7 +6,6 @@ use oncekey_raft::{
     GroupAlarm,
     environment::{Blocking, Disks, Resource},
 };
-use oncekey_state_machine::command::{Credentials, RemoveDevice};
 use oncekey_storage::SimDisks;
 use tokio::sync::watch;
 
@@ -120,7 +119,7 @@ async fn a_leader_whose_entries_never_arrive_gives_up_although_its_pings_do() {
     let mut users = (0..).map(|number| UserId::new(format!("user {number}")).unwrap());
     let leader = &linked.cluster.nodes[&LEADER];
     let user = users.find(|user| leader.shard_of(user) == linked.shard).unwrap();
-    let large = Command::Register(Register::sample(user, DeviceId(1), 1..=KEYS).into());
+    let large = PublishKeys::sample(user, DeviceId(1), 1..=KEYS).into();
     let logged = shard(leader, linked.shard).last_log;
     let fetch = async {
         linked
@@ -229,8 +228,8 @@ async fn a_node_that_is_behind_in_one_shard_hands_over_the_others() {
         let link = linked.links[&from].to(&linked.cluster.members[&slow]);
         link.packet_max_bytes.store(1000, Ordering::Relaxed);
     }
-    let large = Register::sample(bob(), DeviceId(2), 1..=KEYS);
-    submit(leader, Command::Register(large.into())).await;
+    let large = PublishKeys::sample(bob(), DeviceId(2), 1..=KEYS);
+    submit(leader, large.into()).await;
     let is_behind = |_: &Node| {
         let alarms = linked.cluster.nodes[&slow].status().group_alarms;
         alarms.iter().any(|report| report.alarm == GroupAlarm::Behind)
@@ -251,7 +250,7 @@ async fn a_fetch_does_not_wait_behind_an_upload_on_its_way_to_the_leader() {
     assert_eq!(issued(&submit(follower, fetch_command(1)).await), 1);
     let link = links[&OTHERS[0]].to(&cluster.members[&LEADER]);
     link.packet_max_bytes.store(2000, Ordering::Relaxed);
-    let upload = Command::Register(Register::sample(bob(), DeviceId(2), 1..=KEYS).into());
+    let upload = PublishKeys::sample(bob(), DeviceId(2), 1..=KEYS).into();
     tokio::select! {
         biased;
         outcome = try_submit(follower, upload) => panic!("the upload has ended: {outcome:?}"),
@@ -268,21 +267,18 @@ async fn a_write_whose_reply_is_lost_is_not_reported_as_refused() {
     let id = led_by(&cluster, LEADER).await;
     let follower = &cluster.nodes[&OTHERS[0]];
     let device = DeviceId(2);
-    let write = Command::Register(Register::sample(bob(), device, []).into());
+    let write = Command::from(PublishKeys::sample(bob(), device, []));
     // This write opens the connections that the next one uses.
     submit(follower, register()).await;
     links[&OTHERS[0]].to(&cluster.members[&LEADER]).inbound.send_replace(false);
 
-    let registration = || match read_replica(leader, &Query::status(bob(), device))?.answer {
-        QueryResult::Status(Some(status)) => Some(status.registration),
-        _ => None,
+    let is_registered = |_: &Node| {
+        let read = read_replica(leader, &summary(bob(), device));
+        read.is_some_and(|read| matches!(read.answer, QueryResult::Summary(Some(_))))
     };
     let remove_and_change_leader = async {
-        cluster.wait("the write is applied", |_| registration().is_some()).await;
-        let registration = registration().unwrap();
-        let by = Credentials::OPERATOR;
-        let removal = RemoveDevice { user: bob(), device, seq: None, registration, by };
-        assert_eq!(submit(leader, Command::RemoveDevice(removal)).await, Outcome::DeviceRemoved);
+        cluster.wait("the write is applied", is_registered).await;
+        assert_eq!(submit(leader, removal(device)).await, Outcome::DeviceRemoved);
         let deadline = Instant::now() + DEADLINE;
         while let Err(error) = leader.transfer_leader(id, OTHERS[1], deadline).await {
             assert!(Instant::now() < deadline, "{error}");

@@ -245,7 +245,7 @@ async fn a_restart_does_not_make_a_damaged_replica_serve_again() {
     cluster.wait("the scrub finds the damage", is_damaged).await;
     cluster.stop(WRONG).await;
     cluster.start_node(WRONG).await;
-    assert_eq!(read_replica(&cluster.nodes[&WRONG], &Query::status(bob(), DeviceId(1))), None);
+    assert_eq!(read_replica(&cluster.nodes[&WRONG], &summary(bob(), DeviceId(1))), None);
     cluster.start_node(RIGHT).await;
     expect_repair(&cluster).await;
 }

@@ -12,20 +12,20 @@ use super::*;
 const LEADER: NodeId = NodeId(1);
 const DEVICES: u32 = 32;
 
-/// A registration of a device of Bob with so many `keys`, and all keys of the largest size.
-pub(crate) fn register_large(device: u32, keys: u32) -> Command {
+/// The registration of a device of Bob with so many `keys`, and all keys of the largest size.
+pub(crate) fn register_large(device: u32, keys: u32) -> PublishKeys {
     let key = |number: u32| -> ByteString {
         (device << 16 | number).to_be_bytes().repeat(limits::PUBLIC_KEY_MAX_BYTES / 4).into()
     };
     let prekey = |id| OneTimePreKey { id: OneTimePreKeyId(id), key: key(id), signature: key(0) };
-    let mut register = Register::sample(bob(), DeviceId(device), []);
-    register.one_time_prekeys = (1..=keys).map(prekey).collect();
-    register.info.identity_key.key = key(0);
-    if let Some(signed) = &mut register.info.signed_prekey {
+    let mut register = PublishKeys::sample(bob(), DeviceId(device), []);
+    register.pools[0].one_time_prekeys = (1..=keys).map(prekey).collect();
+    register.identity_key.key = key(0);
+    if let Some(signed) = &mut register.signed_prekey {
         signed.key = key(0);
         signed.signature = key(0);
     }
-    Command::Register(register.into())
+    register
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -35,9 +35,10 @@ async fn more_than_an_entry_or_a_frame_holds_gets_through_any_node() {
     led_by(&cluster, LEADER).await;
     let nodes: Vec<_> = cluster.nodes.values().collect();
     // 8 MiB of commands.
-    let register = |device| submit(nodes[device as usize % 3], register_large(device, FETCHES));
+    let register =
+        |device| submit(nodes[device as usize % 3], register_large(device, FETCHES).into());
     for outcome in join_all((1..=DEVICES).map(register)).await {
-        assert!(matches!(outcome, Outcome::Registered(_)), "{outcome:?}");
+        assert!(matches!(outcome, Outcome::Published(_)), "{outcome:?}");
     }
     // One task sends them, so that they are forwarded together. They have 20 MiB of outcomes.
     let follower = cluster.nodes[&NodeId(2)].clone();
@@ -55,7 +56,7 @@ async fn a_command_that_no_entry_holds_is_refused_and_stops_nobody() {
     for node in cluster.nodes.values() {
         // The larger command does not even fit into a frame to the leader.
         for keys in [300, 3000] {
-            let refused = try_submit(node, register_large(1, keys)).await;
+            let refused = try_submit(node, register_large(1, keys).into()).await;
             assert!(matches!(refused, Err(SubmitError::TooLarge)), "{refused:?}");
         }
     }
@@ -109,6 +110,6 @@ async fn heartbeats_pass_entries_that_wait_for_the_network() {
         assert_eq!((read.answer, read.leader), (QueryResult::User(None), LEADER));
         is_congested.store(false, Ordering::Relaxed);
     };
-    let (outcome, ()) = tokio::join!(submit(leader, register_large(1, 100)), read_meanwhile);
-    assert!(matches!(outcome, Outcome::Registered(_)), "{outcome:?}");
+    let (outcome, ()) = tokio::join!(submit(leader, register_large(1, 100).into()), read_meanwhile);
+    assert!(matches!(outcome, Outcome::Published(_)), "{outcome:?}");
 }

@@ -6,8 +6,6 @@ use std::sync::{
 };
 
 use oncekey_raft::environment::Blocking;
-use oncekey_state_machine::command::{Credentials, RemoveDevice};
-use oncekey_types::{RegistrationId, UnixSeconds};
 
 use super::{
     links::{Links, linked},
@@ -65,7 +63,7 @@ async fn another_node_leads_when_the_target_of_a_transfer_does_not() {
     // Reads ask the voters whether they still follow. This must not keep them from electing another
     // leader.
     let reads = async {
-        let query = Query::status(bob(), DeviceId(1));
+        let query = summary(bob(), DeviceId(1));
         loop {
             let _ = leader.query(&query, Instant::now() + Duration::from_millis(50)).await;
         }
@@ -131,23 +129,19 @@ async fn a_removal_whose_answer_is_lost_with_its_leader_is_answered_by_the_next(
     let asked = NodeId(2);
     submit(&cluster.nodes[&LEADER], register()).await;
     let id = led_by(&cluster, LEADER).await;
-    let registration = RegistrationId(1);
     let device = DeviceId(1);
-    let by = Credentials::OPERATOR;
-    let removal = RemoveDevice { user: bob(), device, seq: None, registration, by };
 
     let answers = &links[&asked].to(&cluster.members[&LEADER]).inbound;
     answers.send_replace(false);
     let change_leader = async {
         let is_removed = |node: &Node| {
-            let read =
-                read_replica(node, &Query::Summary { user: bob(), device, now: UnixSeconds(0) });
+            let read = read_replica(node, &summary(bob(), device));
             read.is_some_and(|read| read.answer == QueryResult::Summary(None))
         };
         cluster.wait("the device is removed", is_removed).await;
         while transfer(&cluster, id).await.is_some() {}
     };
-    let removal = submit(&cluster.nodes[&asked], Command::RemoveDevice(removal));
+    let removal = submit(&cluster.nodes[&asked], removal(device));
     let (outcome, ()) = tokio::join!(removal, change_leader);
     assert_eq!(outcome, Outcome::DeviceRemoved);
 }
@@ -166,8 +160,8 @@ async fn a_paused_leader_does_not_transfer_to_a_voter_that_is_being_removed() {
         let node = &cluster.nodes[&LEADER];
         let mut users = (0..).map(|number| UserId::new(format!("user {number}")).unwrap());
         let user = users.find(|user| node.shard_of(user) == id).unwrap();
-        let registration = Register::sample(user.clone(), DeviceId(1), 1..=KEYS);
-        submit(node, Command::Register(registration.into())).await;
+        let registration = PublishKeys::sample(user.clone(), DeviceId(1), 1..=KEYS);
+        submit(node, registration.into()).await;
         purge_logs(&cluster, LEADER, &user).await;
     }
 

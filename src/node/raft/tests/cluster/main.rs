@@ -6,6 +6,7 @@
     reason = "helpers of tests fail by panicking, as tests do"
 )]
 
+mod abandoned;
 mod catch_up;
 mod cost;
 mod distance;
@@ -27,6 +28,7 @@ mod regions;
 mod replicas;
 mod snapshots;
 mod split;
+mod sweep;
 mod time;
 
 use std::{
@@ -43,12 +45,17 @@ use oncekey_raft::{
     environment::Network,
 };
 use oncekey_state_machine::{
-    command::{BucketPolicy, Caller, Command, Fetch, Policy, Register},
+    command::{
+        BucketPolicy, Caller, Command, Credentials, Fetch, Policy, PublishKeys, RemoveDevice,
+    },
     outcome::{OneTimePreKeyResult, Outcome},
     query::{Query, QueryResult},
 };
 use oncekey_testnet::{TestNetwork, Verdict};
-use oncekey_types::{CallerId, DeviceId, IdempotencyKey, NodeId, PreKeyKind, ShardId, UserId};
+use oncekey_types::{
+    CallerId, DeviceId, IdempotencyKey, NodeId, PreKeyKind, ShardId, TimestampMs, UnixSeconds,
+    UserId,
+};
 use tempfile::TempDir;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -240,7 +247,17 @@ fn bob() -> UserId {
 }
 
 fn register() -> Command {
-    Command::Register(Register::sample(bob(), DeviceId(1), 1..=KEYS).into())
+    PublishKeys::sample(bob(), DeviceId(1), 1..=KEYS).into()
+}
+
+/// Removes a device of Bob that was registered with a [sample](PublishKeys::sample).
+fn removal(device: DeviceId) -> Command {
+    let by = Credentials::OPERATOR;
+    Command::RemoveDevice(RemoveDevice { user: bob(), device, time: TimestampMs(2), by })
+}
+
+fn summary(user: UserId, device: DeviceId) -> Query {
+    Query::Summary { user, device, now: UnixSeconds(0), with_ids: false }
 }
 
 fn fetch(request: u32) -> Fetch {
@@ -336,10 +353,10 @@ async fn any_node_pops_each_key_once_and_repeats_its_answers() {
         let is_repeated = matches!(&again, Outcome::Fetched(fetched) if fetched.repeated);
         assert!(is_repeated, "{again:?}");
     }
-    let query = Query::status(bob(), DeviceId(1));
+    let query = summary(bob(), DeviceId(1));
     let read = nodes[2].query(&query, Instant::now() + DEADLINE).await.unwrap();
-    let QueryResult::Status(Some(status)) = read.answer else { panic!("{read:?}") };
-    assert_eq!(status.pool.count, KEYS - 33);
+    let QueryResult::Summary(Some(status)) = read.answer else { panic!("{read:?}") };
+    assert_eq!(status.pools[0].count, KEYS - 33);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -55,8 +55,7 @@ async fn a_node_without_a_replica_is_notified_when_records_change() {
     cluster.form(Some(3)).await;
     cluster.wait("all are members", |node| node.status().members.len() == 4).await;
     submit(&cluster.nodes[&NodeId(2)], register()).await;
-    let query =
-        Query::Summary { user: bob(), device: DeviceId(1), now: oncekey_types::UnixSeconds(0) };
+    let query = summary(bob(), DeviceId(1));
     let replicas = holders(&cluster.nodes[&NodeId(2)].status()).remove(0);
     let holds = |node: &&Node| replicas.contains(&node.status().node.0);
     let without = cluster.nodes.values().find(|node| !holds(node)).unwrap();

@@ -131,7 +131,7 @@ async fn a_node_on_a_disk_of_an_earlier_cluster_serves_nobody_and_stops_nobody()
     let old = cluster.try_start(on_old_disk).await.unwrap();
     let is_refused = |_: &Node| matches!(old.status().not_a_member, Some(NotAMember::Refused(..)));
     cluster.wait("the old node is refused", is_refused).await;
-    assert_eq!(read_replica(&old, &Query::status(bob(), DeviceId(1))), None);
+    assert_eq!(read_replica(&old, &summary(bob(), DeviceId(1))), None);
 
     // A check calls every member, so it shows when a node has been refused by the old one.
     let deadline = Instant::now() + DEADLINE;

@@ -65,10 +65,10 @@ async fn a_leader_that_wakes_up_is_not_confirmed_by_replies_from_before_its_paus
 
 /// The size of the pool according to `node`, which is asked again while it finds no quorum.
 async fn keys_left(node: &Node, deadline: Instant) -> u32 {
-    let query = Query::status(bob(), DeviceId(1));
+    let query = summary(bob(), DeviceId(1));
     loop {
         match node.query(&query, deadline).await.map(|read| read.answer) {
-            Ok(QueryResult::Status(Some(status))) => return status.pool.count,
+            Ok(QueryResult::Summary(Some(status))) => return status.pools[0].count,
             Ok(answer) => panic!("no device: {answer:?}"),
             Err(error) => assert!(Instant::now() < deadline, "{error}"),
         }

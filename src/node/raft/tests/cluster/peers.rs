@@ -4,7 +4,6 @@
 
 use std::io;
 
-use oncekey_types::RegistrationId;
 use serde::Serialize;
 use tokio::net::TcpStream;
 
@@ -147,19 +146,9 @@ fn assert_begins(reply: Option<&Vec<u8>>, with: &[u8], what: &str) {
     assert!(reply.is_some_and(|reply| reply.starts_with(with)), "{what}: {reply:?}");
 }
 
-fn removal() -> Command {
-    Command::RemoveDevice(oncekey_state_machine::command::RemoveDevice {
-        user: bob(),
-        device: DeviceId(1),
-        seq: None,
-        registration: RegistrationId(1),
-        by: oncekey_state_machine::command::Credentials::OPERATOR,
-    })
-}
-
 /// A request to propose `command` in `shard`.
 fn submit_bare(shard: ShardId, command: &Command) -> impl Serialize + use<> {
-    (shard.0, vec![command.clone()], Vec::<u8>::new())
+    (shard.0, vec![command.clone()], Vec::<u8>::new(), DEADLINE)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -177,7 +166,7 @@ async fn a_node_that_is_not_a_member_is_not_served() {
     {
         let (answer, mut stream) = speaker.greet(&address, (purpose::SERVE, 1u64, DATA)).await;
         assert_eq!(answer[0], expected, "{speaker:?}: {answer:?}");
-        let removal = || submit_bare(shard, &removal());
+        let removal = || submit_bare(shard, &removal(DeviceId(1)));
         assert_eq!(ask(&mut stream, kind::SUBMIT, removal()).await, None, "{speaker:?}");
         let (reply, _) = speaker.ask(&address, kind::SUBMIT, removal()).await;
         assert_begins(reply.as_ref(), reply::REFUSED, "a request that only members may send");

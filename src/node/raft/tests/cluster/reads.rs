@@ -5,7 +5,7 @@
 use std::io;
 
 use futures_util::future::try_join;
-use oncekey_state_machine::outcome::DeviceStatus;
+use oncekey_state_machine::outcome::DeviceSummary;
 use oncekey_testnet::Pipe;
 use parking_lot::Mutex;
 
@@ -104,7 +104,7 @@ impl Scene {
         let voters = first.status().placement[0].replicas.clone();
         let has_bob = |node: &Node| {
             let answer = read_replica(node, &query()).map(|read| read.answer);
-            matches!(answer, Some(QueryResult::Status(Some(_))))
+            matches!(answer, Some(QueryResult::Summary(Some(_))))
                 || !voters.contains(&node.status().node)
         };
         cluster.wait("all replicas have bob", has_bob).await;
@@ -118,17 +118,17 @@ impl Scene {
         std::mem::take(&mut self.proxy.reads.lock())
     }
 
-    async fn status_at(&self, node: NodeId) -> DeviceStatus {
+    async fn status_at(&self, node: NodeId) -> DeviceSummary {
         let read = self.cluster.nodes[&node].query(&query(), Instant::now() + DEADLINE).await;
         match read.unwrap().answer {
-            QueryResult::Status(Some(status)) => status,
+            QueryResult::Summary(Some(status)) => status,
             answer => panic!("node {node} answers {answer:?}"),
         }
     }
 }
 
 fn query() -> Query {
-    Query::status(bob(), DeviceId(1))
+    summary(bob(), DeviceId(1))
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -154,7 +154,7 @@ async fn a_read_asks_one_other_node() {
     scene.cluster.wait("the followers are lost", are_lost).await;
     let node = &scene.cluster.nodes[&scene.without_replica];
     let stale = node.query_any_replica(&query(), Instant::now() + DEADLINE).await.unwrap();
-    assert!(matches!(stale.unwrap().answer, QueryResult::Status(Some(_))));
+    assert!(matches!(stale.unwrap().answer, QueryResult::Summary(Some(_))));
     assert_eq!(scene.take_reads(), [READ_REPLICA]);
 }
 
@@ -165,6 +165,6 @@ async fn a_replica_that_lags_makes_no_read_stale() {
     *scene.proxy.lagging.lock() = Some(address);
     submit(&scene.cluster.nodes[&scene.leader], fetch_command(1)).await;
     for node in scene.cluster.nodes.keys() {
-        assert_eq!(scene.status_at(*node).await.pool.count, KEYS - 1, "node {node}");
+        assert_eq!(scene.status_at(*node).await.pools[0].count, KEYS - 1, "node {node}");
     }
 }

@@ -88,7 +88,7 @@ async fn leaders_return_to_the_first_region_and_a_learner_serves_alone() {
     for node in [2, 4].map(NodeId) {
         cluster.stop(node).await;
     }
-    let query = Query::status(bob(), DeviceId(1));
+    let query = summary(bob(), DeviceId(1));
     let soon = || Instant::now() + Duration::from_secs(1);
     let (read, fetched) = tokio::join!(
         cluster.nodes[&first].query(&query, soon()),
@@ -97,7 +97,7 @@ async fn leaders_return_to_the_first_region_and_a_learner_serves_alone() {
     assert!(read.is_err() && fetched.is_err(), "learners are no quorum: {read:?} {fetched:?}");
     cluster.stop(first).await;
     let read = cluster.nodes[&learner].query_local(&query).await.unwrap().unwrap();
-    assert!(matches!(read.answer, QueryResult::Status(Some(_))), "{read:?}");
+    assert!(matches!(read.answer, QueryResult::Summary(Some(_))), "{read:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -107,10 +107,14 @@ async fn a_lost_learner_blocks_nothing_and_a_new_region_of_a_node_costs_no_vote(
     vote_in(&cluster.nodes[&NodeId(1)], &["eu", "west", "asia"]).await.unwrap();
     placed(&cluster, [1, 2, 3], &[4, 5]).await;
     start_in(&mut cluster, NodeId(5), "east").await;
-    let query = Query::status(bob(), DeviceId(1));
+    let query = summary(bob(), DeviceId(1));
     let knows_bob = |node: &Node| {
         let read = read_replica(node, &query).map(|read| read.answer);
-        assert_ne!(read, Some(QueryResult::Status(None)), "a replica serves before it is complete");
+        assert_ne!(
+            read,
+            Some(QueryResult::Summary(None)),
+            "a replica serves before it is complete"
+        );
         read.is_some()
     };
     cluster.wait("the learner has caught up", knows_bob).await;

@@ -97,7 +97,7 @@ impl Joining {
         let leader = cluster.nodes[&LEADER].clone();
         let id = leader.shard_of(&bob());
         for device in 1..=DEVICES {
-            submit(&leader, register_large(device, KEYS)).await;
+            submit(&leader, register_large(device, KEYS).into()).await;
         }
         write(&leader, 30).await;
         cluster.wait("the log is purged", |_| shard(&leader, id).purged > LogIndex(0)).await;
@@ -165,7 +165,7 @@ async fn the_log_is_kept_for_a_snapshot_only_up_to_its_limit() {
     let fill = async {
         // Each of these entries fills a segment.
         for _ in 0..140 {
-            submit(joining.leader(), register_large(DEVICES + 1, 0)).await;
+            submit(joining.leader(), register_large(DEVICES + 1, 0).into()).await;
         }
         let is_given_up = |_: &Node| joining.purged().0 > joining.before.0 + 5;
         joining.cluster.wait("entries after the snapshot are purged", is_given_up).await;
@@ -184,7 +184,7 @@ async fn a_replica_that_moves_away_is_discarded_and_can_come_back() {
     let first = cluster.nodes[&NodeId(1)].clone();
     let id = first.shard_of(&bob());
     submit(&first, register()).await;
-    submit(&first, register_large(2, 20)).await;
+    submit(&first, register_large(2, 20).into()).await;
     assert_eq!(issued(&submit(&first, fetch_command(1)).await), 1);
     wait_until_equal(&cluster, id, 3).await;
     join(&mut cluster, new).await;

@@ -71,11 +71,9 @@ impl Scene {
 
     async fn add_devices(&self, device: u32, keys: u32) {
         for user in 0..24 {
-            let Command::Register(mut register) = register_large(device, keys) else {
-                unreachable!()
-            };
-            register.user = UserId::new(format!("user-{device}-{user}")).unwrap();
-            submit(self.node(LEADER), Command::Register(register)).await;
+            let user = UserId::new(format!("user-{device}-{user}")).unwrap();
+            let register = PublishKeys { user, ..register_large(device, keys) };
+            submit(self.node(LEADER), register.into()).await;
         }
         sleep(Duration::from_secs(3)).await;
         // This flushes the states, so that they count as used space.
@@ -186,10 +184,7 @@ async fn a_node_without_its_old_state_survives_a_power_cut() {
     scene.cluster.stop(LATE).await;
 
     scene.start(LATE).await;
-    assert_eq!(
-        scene.node(LATE).query_local(&Query::status(bob(), DeviceId(1))).await.unwrap(),
-        None
-    );
+    assert_eq!(scene.node(LATE).query_local(&summary(bob(), DeviceId(1))).await.unwrap(), None);
     scene.expect_recovery().await;
     assert_eq!(scene.node(LATE).report().repairs, []);
 }

@@ -9,8 +9,8 @@ use futures_util::future::join_all;
 use oncekey_raft::{BackupError, ChangeError, ClusterRefusal, MembershipChange, Node};
 use oncekey_state_machine::{
     BackupTotals,
-    command::{Command, Fetch, Register},
-    query::{Query, QueryResult},
+    command::{Command, Fetch, PublishKeys},
+    query::QueryResult,
     snapshot::records_of,
 };
 use oncekey_types::{DeviceId, NodeId, ShardId, ShardMap, UserHash, UserId};
@@ -21,7 +21,7 @@ use tokio::{
 
 use super::{
     Cluster, DEADLINE, KEYS, SHARDS, change_membership, distance::Continents, fetch, issued,
-    links::linked, membership::join, submit,
+    links::linked, membership::join, submit, summary,
 };
 
 const USERS: u32 = 120;
@@ -31,9 +31,8 @@ fn user(number: u32) -> UserId {
 }
 
 async fn register_all(node: &Node) {
-    let register = |number| Register::sample(user(number), DeviceId(1), 1..=KEYS);
-    join_all((0..USERS).map(|number| submit(node, Command::Register(register(number).into()))))
-        .await;
+    let register = |number| PublishKeys::sample(user(number), DeviceId(1), 1..=KEYS);
+    join_all((0..USERS).map(|number| submit(node, register(number).into()))).await;
 }
 
 /// The id of the key that `request` gets. Requests go to the users in turn.
@@ -89,10 +88,10 @@ async fn keys_counts_and_retries_follow_their_users_to_new_shards() {
         assert_eq!(keys, [round + 1; USERS as usize], "round {round} of {rounds}");
     }
     for user in (0..USERS).map(user) {
-        let query = Query::status(user.clone(), DeviceId(1));
+        let query = summary(user.clone(), DeviceId(1));
         let read = node.query(&query, Instant::now() + DEADLINE).await.unwrap();
-        let QueryResult::Status(Some(status)) = read.answer else { panic!("{read:?}") };
-        assert_eq!((status.pool.count, read.shard), (KEYS - rounds - 1, map.shard_of(&user)));
+        let QueryResult::Summary(Some(status)) = read.answer else { panic!("{read:?}") };
+        assert_eq!((status.pools[0].count, read.shard), (KEYS - rounds - 1, map.shard_of(&user)));
     }
 }
 
@@ -127,9 +126,8 @@ async fn every_backup_during_splits_has_every_user_once() {
             assert_eq!(users_in_backup(node).await, u64::from(users));
             let names =
                 (users..users + 8).map(|number| UserId::new(format!("new-{number}")).unwrap());
-            let registers = names.map(|name| Register::sample(name, DeviceId(1), []));
-            join_all(registers.map(|register| submit(node, Command::Register(register.into()))))
-                .await;
+            let registers = names.map(|name| PublishKeys::sample(name, DeviceId(1), []));
+            join_all(registers.map(|register| submit(node, register.into()))).await;
         }
     };
     tokio::select! {

@@ -83,10 +83,10 @@ async fn a_replica_that_lags_does_not_claim_to_be_current() {
     submit(leader, register()).await;
     let id = led_by(&cluster, LEADER).await;
     let read = || {
-        let query = Query::status(bob(), DeviceId(1));
+        let query = summary(bob(), DeviceId(1));
         let read = read_replica(late, &query).unwrap();
-        let QueryResult::Status(status) = read.answer else { panic!("no status") };
-        (status.map(|status| status.pool.count), read.as_of)
+        let QueryResult::Summary(status) = read.answer else { panic!("no status") };
+        (status.map(|status| status.pools[0].count), read.as_of)
     };
     cluster.wait("it has the keys", |_| read().0 == Some(KEYS)).await;
 

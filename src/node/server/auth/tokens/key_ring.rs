@@ -20,12 +20,12 @@ use std::{
 
 use axum::body::Bytes;
 use oncekey_api::{Code, Problem};
-use oncekey_raft::environment::throttle::Throttle;
+use oncekey_raft::environment::{Blocking, throttle::Throttle};
 use parking_lot::RwLock;
 use serde_json::{Map, Value};
 use tokio::{
     sync::Mutex,
-    task::{JoinHandle, spawn_blocking},
+    task::JoinHandle,
     time::{Instant, sleep, timeout},
 };
 
@@ -73,7 +73,7 @@ impl fmt::Display for KeysFailure {
 }
 
 enum Source {
-    File(PathBuf),
+    File(PathBuf, Blocking),
     Url {
         url: KeysUrl,
         issuer: String,
@@ -110,9 +110,9 @@ struct LastLoad {
 impl KeyRing {
     /// Loads the keys, and starts a task that reloads them. An unusable file is an error, but a
     /// failed download is only retried.
-    pub(super) async fn start(settings: &Tokens) -> Result<Self, KeysError> {
+    pub(super) async fn start(settings: &Tokens, blocking: Blocking) -> Result<Self, KeysError> {
         let (source, every) = match &settings.keys {
-            KeySource::File(path) => (Source::File(path.clone()), FILE_EVERY),
+            KeySource::File(path) => (Source::File(path.clone(), blocking), FILE_EVERY),
             KeySource::Url { url, authorities } => {
                 let client = client::new(network::system(), authorities.as_deref());
                 let client = client.map_err(|error| KeysError(error.to_string()))?;
@@ -128,7 +128,7 @@ impl KeyRing {
             (Ok(()), _) => {}
             // The issuer may be starting at the same time.
             (Err(error), Source::Url { .. }) => inner.note(Err(error)),
-            (Err(error), Source::File(_)) => return Err(KeysError(error)),
+            (Err(error), Source::File(..)) => return Err(KeysError(error)),
         }
 
         // Wake up often enough to retry a failed load soon. While loads succeed, `reload` does
@@ -276,9 +276,9 @@ impl Inner {
 impl Source {
     async fn read(&self) -> Result<Bytes, String> {
         match self {
-            Self::File(path) => {
+            Self::File(path, blocking) => {
                 let file = path.clone();
-                let read = spawn_blocking(move || std::fs::read(file)).await;
+                let read = blocking.run(move || std::fs::read(file)).await;
                 let read = read.map_err(io::Error::other).flatten();
                 read.map(Bytes::from).map_err(|error| format!("{}: {error}", path.display()))
             }
@@ -296,6 +296,7 @@ impl Source {
 mod tests {
     use futures_util::FutureExt as _;
     use serde_json::json;
+    use tokio::task::spawn_blocking;
 
     use super::*;
 
@@ -305,7 +306,7 @@ mod tests {
         let file = folder.path().join("jwks.json");
         let key = json!({"kty": "OKP", "crv": "Ed25519", "x": "A".repeat(43)});
         std::fs::write(&file, json!({ "keys": [key] }).to_string()).unwrap();
-        let inner = Inner::new(Source::File(file), None);
+        let inner = Inner::new(Source::File(file, Blocking::Threads), None);
         let runtime =
             tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build().unwrap();
         runtime.block_on(async {

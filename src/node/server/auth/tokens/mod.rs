@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use axum::http::request::Parts;
 use oncekey_api::{Code, Problem};
-use oncekey_raft::environment::{Clock, throttle::Throttle};
+use oncekey_raft::environment::{Blocking, Clock, throttle::Throttle};
 use oncekey_types::{DeviceId, UserId, limits};
 use quick_cache::sync::Cache;
 use sha2::{Digest as _, Sha256};
@@ -75,11 +75,12 @@ impl TokenVerifier {
     pub(crate) async fn start(
         settings: &auth::Tokens,
         clock: Clock,
+        blocking: Blocking,
         budgets: Arc<Budgets<BudgetOwner>>,
     ) -> Result<Self, KeysError> {
         Ok(Self {
             settings: settings.clone(),
-            keys: KeyRing::start(settings).await?,
+            keys: KeyRing::start(settings, blocking).await?,
             verified: Cache::new(limits::TOKENS_REMEMBERED_MAX),
             budgets,
             clock,
@@ -140,7 +141,7 @@ pub(crate) fn bearer_token(head: &Parts) -> Result<&str, Problem> {
 /// Loads the keys for tokens once, as a node with these `settings` would, and returns the algorithm
 /// of each.
 pub(crate) async fn check_keys(settings: &auth::Tokens) -> Result<Vec<&'static str>, KeysError> {
-    Ok(KeyRing::start(settings).await?.current()?.algorithms().collect())
+    Ok(KeyRing::start(settings, Blocking::Threads).await?.current()?.algorithms().collect())
 }
 
 #[cfg(test)]

@@ -164,7 +164,7 @@ impl FindingsBuilder<'_> {
 
     /// Adds findings about the device list, the access key and the account key.
     fn account(&mut self) {
-        let Diagnosis { devices, device_list_seq, access_key_version, .. } = self.diagnosis;
+        let Diagnosis { devices, device_list_seq, access_key_time, .. } = self.diagnosis;
         if devices.is_empty() {
             let detail = "all devices were removed; the user must register one";
             self.add(Error, NO_DEVICES, detail);
@@ -176,7 +176,7 @@ impl FindingsBuilder<'_> {
             self.add(Warning, NO_DEVICE_LIST, detail);
         }
 
-        if device_list_seq.is_some() && access_key_version.is_none() {
+        if device_list_seq.is_some() && access_key_time.is_none() {
             let detail = "there is no access key, so senders who use a contact code or an earlier key are refused \
                           until a device of the user syncs";
             self.add(Warning, "no_access_key", detail);
@@ -346,7 +346,7 @@ impl FindingsBuilder<'_> {
                 "its {kind} pool was drained so fast that the rest is rationed, so {effect}; open the app on it"
             );
             self.add(severity, "pool_limit_reached", detail);
-        } else if pool.available_anonymously == 0 && self.diagnosis.access_key_version.is_some() {
+        } else if pool.available_anonymously == 0 && self.diagnosis.access_key_time.is_some() {
             let detail = format!(
                 "the rest of its {kind} pool is reserved for senders with a token, so holders of the access key \
                  get none; open the app on it"

@@ -88,7 +88,7 @@ async fn diagnose(app: &App, user: &UserId, sender: Option<&UserId>) -> Result<D
         findings: Vec::new(),
         devices: account.devices.iter().map(|inspected| device(app, inspected)).collect(),
         device_list_seq: account.list.listed.as_list().map(|list| list.seq),
-        access_key_version: account.access_key_version,
+        access_key_time: account.access_key_time,
         limits: limits(account),
         // A replica without a quorum may be older than the log, so a mismatch proves nothing.
         tlog: if as_of.is_some() && tlog == LogState::Contradicted {

@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use oncekey_api::diagnosis::FindingSeverity::{self, Error, Note, Warning};
 use oncekey_state_machine::outcome::AccountKeyReset;
-use oncekey_types::{DeviceId, PreKeyKind, RegistrationId, Seq, UnixSeconds};
+use oncekey_types::{DeviceId, PreKeyKind, RegistrationId, Seq, TimestampMs, UnixSeconds};
 
 use super::*;
 
@@ -47,7 +47,7 @@ impl Case {
             findings: Vec::new(),
             devices: vec![device],
             device_list_seq: Some(Seq(1)),
-            access_key_version: Some(1),
+            access_key_time: Some(TimestampMs(1)),
             limits: UserLimits {
                 all_senders: Some(FULL),
                 anonymous_senders: Some(FULL),
@@ -100,7 +100,7 @@ const CAUSES: &[Cause] = &[
     (Warning, "log_contradicted", |case| case.diagnosis.tlog = LogState::Contradicted),
     (Error, "no_devices", |case| case.diagnosis.devices.clear()),
     (Warning, "no_device_list", |case| case.diagnosis.device_list_seq = None),
-    (Warning, "no_access_key", |case| case.diagnosis.access_key_version = None),
+    (Warning, "no_access_key", |case| case.diagnosis.access_key_time = None),
     (Warning, "account_reset_pending", |case| {
         case.context.account_key_reset = Some(ACCOUNT_KEY_RESET)
     }),

@@ -138,6 +138,13 @@ const BUNDLES_AND_DEVICES: &[Metric] = &[
         "Signatures of uploaded keys that were verified. Each key of a batch counts as one.",
         |scrape, out| out.value(scrape.app.metrics.signatures.total()),
     ),
+    counter(
+        "oncekey_publishes_superseded_total",
+        &[],
+        "Publishes of which a part was left out, because a later write had decided it.",
+        |scrape, out| out.value(scrape.app.metrics.superseded_publishes.total()),
+    )
+    .advice("A few are late retries. For many, see the [runbook](../operate/runbook.md#stale-writes)."),
     counter("oncekey_events_total", &["event"], "Events sent to devices.", |scrape, out| {
         out.counters(Event::NAMES.into_iter().zip(&scrape.app.metrics.events))
     }),

@@ -13,7 +13,7 @@ use tokio::{
 
 use crate::{
     outage::three_nodes,
-    support::{Device, Fixture, Request, World, case, http, until},
+    support::{Device, Fixture, Request, World, case, http, libsignal::now_ms, until},
 };
 
 const HEADER: &str = "Oncekey-Access-Key";
@@ -22,8 +22,8 @@ fn key(number: u8) -> AccessKey {
     AccessKey::from_bytes([number; 16])
 }
 
-fn put(device: &Device, number: u8, version: u64) -> Request {
-    device.put_access_key(&key(number), version)
+fn put(device: &Device, number: u8) -> Request {
+    device.put_access_key(&key(number))
 }
 
 fn read(user: &str, number: u8) -> Request {
@@ -37,40 +37,43 @@ fn fetch(user: &str, number: u8, name: &str) -> Request {
 }
 
 #[tokio::test]
-async fn only_a_listed_device_sets_the_key_and_only_with_a_higher_version() {
+async fn only_a_listed_device_sets_the_key_and_only_with_a_later_time() {
     let world = World::new().await;
     let bob = &world.bob;
     let mut thief = Device::new("bob", 2);
     let token = world.issuer.token("bob");
     world.node.ok(bob.put_first_device_list().signed(bob).bearer(&token)).await;
     world.node.ok(thief.register(1).signed(&thief).bearer(&token)).await;
+    let time = now_ms();
+    let at =
+        |time: u64, number| put(bob, number).edit(|body| body["time"] = time.into()).signed(bob);
     for _ in 0..2 {
-        world.node.ok(put(bob, 1, 7).signed(bob)).await;
+        world.node.ok(at(time, 1)).await;
     }
-    let [user, status] = world.look().await;
+    let [user, counts] = world.look().await;
     let hash = json!(key(1).hash_for(&bob.user));
-    assert_eq!(status["access_key"], json!({"version": 7, "hash": hash}));
+    assert_eq!(counts["access_key"], json!({"time": time, "hash": hash}));
     assert!(!user.to_string().contains(hash.as_str().unwrap()), "{user}");
 
-    let short = put(bob, 2, 8).edit(|body| body["hash"] = key(2).to_text().into());
+    let short = put(bob, 2).edit(|body| body["hash"] = key(2).to_text().into());
     let device_token = world.issuer.device_token("bob", 1);
     let cases = vec![
-        case("a token", put(bob, 2, 8).bearer(&device_token), "signature_missing"),
-        case("a holder", put(bob, 2, 8).header(HEADER, &key(1).to_text()), "malformed_header"),
-        case("another device", put(bob, 2, 8).signed(&thief), "request_signature_invalid"),
-        case("an unlisted device", put(&thief, 2, 8).signed(&thief), "device_not_listed"),
-        case("the same version", put(bob, 2, 7).signed(bob), "stale_access_key"),
-        case("the last version", put(bob, 2, u64::MAX).signed(bob), "limit_exceeded"),
+        case("a token", put(bob, 2).bearer(&device_token), "signature_missing"),
+        case("a holder", put(bob, 2).header(HEADER, &key(1).to_text()), "malformed_header"),
+        case("another device", put(bob, 2).signed(&thief), "request_signature_invalid"),
+        case("an unlisted device", put(&thief, 2).signed(&thief), "device_not_listed"),
+        case("the same time", at(time, 2), "stale_write"),
+        case("the end of time", at(u64::MAX, 2), "clock_skew"),
         case("the key for its hash", short.signed(bob), "invalid_body"),
     ];
     world.refuse_all(cases).await;
-    assert_eq!(world.node.send(put(bob, 2, 1).signed(bob)).await.json()["access_key_version"], 7);
+    assert_eq!(world.node.send(at(time - 1, 2)).await.json()["time"], time + 1);
 }
 
 #[tokio::test]
 async fn an_anonymous_fetch_with_a_short_idempotency_key_is_refused() {
     let world = World::with(9, |_| {}).await;
-    world.node.ok(put(&world.bob, 1, 1).signed(&world.bob)).await;
+    world.node.ok(put(&world.bob, 1).signed(&world.bob)).await;
     let with_length = |length| fetch("bob", 1, "").header("Idempotency-Key", &"1".repeat(length));
     let cases =
         [1, 21].map(|length| case("a short key", with_length(length), "idempotency_key_too_short"));
@@ -84,9 +87,9 @@ async fn a_device_with_a_token_sets_a_key_that_ends_with_the_last_device() {
     let mut carol = Device::new("carol", 1);
     let token = world.issuer.device_token("carol", 1);
     world.node.ok(carol.publish(1).bearer(&token)).await;
-    world.node.ok(put(&carol, 1, 1).bearer(&token)).await;
+    world.node.ok(put(&carol, 1).bearer(&token)).await;
     let counts = world.node.ok(carol.count().bearer(&token)).await.json();
-    assert_eq!(counts["access_key"]["version"], 1);
+    assert_eq!(counts["access_key"]["hash"], json!(key(1).hash_for(&carol.user)));
     world.node.ok(read("carol", 1)).await;
 
     world.node.ok(carol.unlink().bearer(&world.issuer.erase_token())).await;
@@ -98,7 +101,7 @@ async fn a_device_with_a_token_sets_a_key_that_ends_with_the_last_device() {
 async fn a_key_opens_only_the_read_and_the_fetch_of_its_user_and_never_comes_with_other_credentials()
  {
     let world = World::with(9, |config| config.allowed_origins = vec!["*".to_owned()]).await;
-    world.node.ok(put(&world.bob, 1, 1).signed(&world.bob)).await;
+    world.node.ok(put(&world.bob, 1).signed(&world.bob)).await;
     assert_eq!(world.node.ok(read("bob", 1)).await.json(), world.look().await[0]);
     let fetched = world.node.ok(fetch("bob", 1, "a").header("Origin", "https://app.example")).await;
     assert_eq!(fetched.json()["bundles"][0]["one_time_prekeys"][0]["status"], "issued");
@@ -110,7 +113,7 @@ async fn a_key_opens_only_the_read_and_the_fetch_of_its_user_and_never_comes_wit
     let malformed = [
         many.header(HEADER, &text),
         Request::json("POST", "/v1/users", &json!({"users": ["bob"]})).header(HEADER, &text),
-        Request::get(world.bob.path("/prekeys")).header(HEADER, &text),
+        world.bob.count_with_ids().header(HEADER, &text),
         Request::new("DELETE", world.bob.user_path()).header(HEADER, &text),
         fetch("bob", 1, "b").bearer(&token),
         fetch("bob", 1, "b").signed(&world.bob),
@@ -130,7 +133,7 @@ async fn every_invalid_key_gets_the_same_delayed_answer_and_writes_nothing_even_
     for device in [&mut bob, &mut carol, &mut dave] {
         node.register(device, 3).await;
     }
-    for request in [put(&bob, 1, 1), put(&bob, 2, 2), put(&carol, 3, 1)] {
+    for request in [put(&bob, 1), put(&bob, 2), put(&carol, 3)] {
         node.ok(request).await;
     }
     let index = async || node.ok(read("bob", 2)).await.headers["oncekey-index"].clone();
@@ -158,7 +161,7 @@ async fn guessers_holders_and_identified_callers_at_one_address_do_not_spend_eac
     })
     .await;
     let node = &world.node;
-    node.ok(put(&world.bob, 1, 1).signed(&world.bob)).await;
+    node.ok(put(&world.bob, 1).signed(&world.bob)).await;
     let refused = |limit| format!("oncekey_http_rate_limited_total{{limit=\"{limit}\"}}");
     until(async || node.send(read("bob", 9)).await.status == 429).await;
     assert_eq!(node.metric(&refused("unauthenticated")).await, 1.0);
@@ -172,9 +175,9 @@ async fn guessers_holders_and_identified_callers_at_one_address_do_not_spend_eac
 async fn the_holders_of_a_key_share_a_budget_and_the_next_key_has_a_full_one() {
     let world =
         World::with(3, |config| config.http.caller_units = UnitRate { per_s: 1, burst: 30 }).await;
-    world.node.ok(put(&world.bob, 1, 1).signed(&world.bob)).await;
+    world.node.ok(put(&world.bob, 1).signed(&world.bob)).await;
     until(async || world.node.send(read("bob", 1)).await.status == 429).await;
-    world.node.ok(put(&world.bob, 2, 2).signed(&world.bob)).await;
+    world.node.ok(put(&world.bob, 2).signed(&world.bob)).await;
     world.node.ok(read("bob", 2)).await;
 }
 
@@ -183,7 +186,7 @@ async fn the_holders_of_a_key_share_a_budget_and_the_next_key_has_a_full_one() {
 async fn without_a_quorum_a_replica_serves_the_key_that_it_has_and_judges_no_other() {
     let (mut nodes, _held) = three_nodes(|_| {}).await;
     let mut bob = Device::new("bob", 1);
-    for request in [bob.register(3), put(&bob, 1, 1)] {
+    for request in [bob.register(3).signed(&bob), put(&bob, 1)] {
         until(async || nodes[0].send(request.clone()).await.status < 300).await;
     }
     while nodes.len() > 1 {
@@ -202,7 +205,7 @@ async fn without_a_quorum_a_key_that_was_rotated_after_admission_gets_no_bundle(
     const CONTINUE: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
     let (mut nodes, _held) = three_nodes(|_| {}).await;
     let mut bob = Device::new("bob", 1);
-    for request in [bob.register(3), put(&bob, 1, 1), read("bob", 1)] {
+    for request in [bob.register(3).signed(&bob), put(&bob, 1), read("bob", 1)] {
         until(async || nodes[0].send(request.clone()).await.status < 300).await;
     }
     // The node asks for the body once it has admitted the request.
@@ -213,7 +216,7 @@ async fn without_a_quorum_a_key_that_was_rotated_after_admission_gets_no_bundle(
     stream.read_exact(&mut interim).await.unwrap();
     assert_eq!(interim, CONTINUE);
 
-    for request in [put(&bob, 2, 2), read("bob", 2)] {
+    for request in [put(&bob, 2), read("bob", 2)] {
         until(async || nodes[0].send(request.clone()).await.status < 300).await;
     }
     while nodes.len() > 1 {

@@ -91,7 +91,7 @@ fn bare(method: &'static str, target: &str) -> Request {
         .replace("{epoch}", "2")
         .replace("{backup}", &"0".repeat(32));
     match (method, target) {
-        ("PUT", path::DEVICE) => Device::new("bob", 1).register(1),
+        ("DELETE", path::DEVICE) => Device::new("bob", 1).unlink(),
         ("GET", path::EVENTS) => Request::get(format!("{target_path}?user=bob&device=1")),
         ("GET" | "DELETE", _) => Request::new(method, target_path),
         _ => Request { method, ..Request::fetch(target_path, "k", &json!({})) },
@@ -100,7 +100,7 @@ fn bare(method: &'static str, target: &str) -> Request {
 
 #[tokio::test]
 async fn the_description_says_which_operations_need_credentials() {
-    let clients = 17;
+    let clients = 13;
     let operators = 22;
     for (beyond_loopback, tokens, expected) in
         [(true, true, clients + operators), (false, true, clients), (false, false, 0)]

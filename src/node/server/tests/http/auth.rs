@@ -2,7 +2,7 @@
 
 use oncekey_api::path;
 use oncekey_server::config::Auth;
-use oncekey_types::{BackupId, DeviceId, Epoch, RegistrationId};
+use oncekey_types::{AccessKey, BackupId, Epoch};
 use serde_json::json;
 
 use crate::support::{
@@ -10,7 +10,6 @@ use crate::support::{
     credentials::{Issuer, Signing, params},
     device::now,
     libsignal::now_ms,
-    registration,
 };
 
 /// What a request that needs a token gets without a good one.
@@ -63,7 +62,11 @@ async fn a_first_registration_needs_the_users_token_and_a_signature_of_the_key_i
     let cases = vec![
         case("of another user", good.clone().bearer(&mallory), "user_mismatch"),
         case("a token for erasing", erasing, "scope_missing"),
-        case("not signed", unsigned.bearer(&carol), "signature_missing"),
+        case(
+            "not signed",
+            unsigned.bearer(&world.issuer.device_token("carol", 1)),
+            "signature_missing",
+        ),
         case("another key", by_other, "request_signature_invalid"),
     ];
     world.refuse_all(cases).await;
@@ -91,8 +94,7 @@ async fn a_token_that_names_a_device_is_enough_for_that_device_only() {
     }
 
     let cases = vec![
-        case("by an unknown key", phone.add(1).signed(&phone), "request_signature_invalid"),
-        case("an upload", phone.add(1).bearer(&token("carol", 1)), "signature_missing"),
+        case("by an unknown key", phone.publish(1).signed(&phone), "token_missing"),
         case("a registration", phone.register(1).bearer(&token("carol", 1)), "signature_missing"),
     ];
     world.refuse_all(cases).await;
@@ -165,56 +167,45 @@ async fn a_registered_device_is_replaced_by_its_own_key_only() {
     // Has Bob's token, but not the key of his device.
     let mut thief = Device::new("bob", 1);
     thief.authentication = Device::new("bob", 7).authentication;
-    thief.next_prekey = 50;
-    let first = thief.register(1).signed(&thief).bearer(&bobs);
-    thief.registration = world.bob.registration;
-    let next = thief.register(1).signed(&thief).bearer(&bobs);
-    let mut ahead = Device::new("bob", 1);
-    ahead.registration = Some(RegistrationId(9));
-    ahead.next_prekey = 70;
-    let ahead = ahead.register(1).signed(&world.bob);
+    let same_identity = thief.register(1).signed(&thief);
+    let other_identity = thief.reinstall().signed(&thief);
     let cases = vec![
-        case("as if it were new", first, "registration_changed"),
-        case("by another key", next, "request_signature_invalid"),
-        case("of a future number", ahead, "registration_changed"),
+        case("without a token", same_identity.clone(), "token_missing"),
+        case("the same identity", same_identity.bearer(&bobs), "request_signature_invalid"),
+        case("another identity", other_identity.bearer(&bobs), "request_signature_invalid"),
     ];
     world.refuse_all(cases).await;
-    world.bob.next_prekey = 60;
-    let again = world.bob.register(1).signed(&world.bob);
-    let reply = world.node.ok(again.clone()).await;
-    let repeated = world.node.send(again).await;
-    assert_eq!((repeated.status, repeated.json()), (200, reply.json()));
-    assert_ne!(Some(registration(&reply)), world.bob.registration);
+
+    let registration =
+        async |world: &World| world.look().await[0]["devices"][0]["registration"].take();
+    let first = registration(&world).await;
+    world.node.ok(world.bob.register(1).signed(&world.bob)).await;
+    assert_eq!(registration(&world).await, first, "the same keys are the same installation");
+    world.node.ok(world.bob.reinstall().signed(&world.bob)).await;
+    assert_ne!(registration(&world).await, first);
 }
 
 #[tokio::test]
-async fn a_registration_that_is_sent_again_gets_the_first_answer() {
+async fn a_change_of_the_authentication_key_is_signed_by_the_old_key_and_its_retry_by_the_new() {
     let mut world = World::new().await;
-    let bobs = world.issuer.token("bob");
-    // It changes the key that signs requests, so the old one signs it.
-    let old = std::mem::replace(&mut world.bob.authentication, Device::new("x", 9).authentication);
-    let second = world.bob.register(2);
-    let send = || {
-        second.clone().signed_with(&world.bob, |signature| signature.sign_by(&old)).bearer(&bobs)
-    };
-    let answer = world.node.ok(send()).await;
-    let repeated = world.node.send(send()).await;
-    assert_eq!((repeated.status, repeated.json()), (200, answer.json()));
-    let without_token = second.clone().signed(&world.bob);
-    assert_eq!(world.node.send(without_token).await.json(), answer.json());
+    let old = Device::new("bob", 1);
+    world.bob.authentication = Device::new("bob", 9).authentication;
+    let change = world.bob.register(2).bearer(&world.issuer.token("bob"));
+    world.node.ok(change.clone().signed(&old)).await;
 
-    let add = world.bob.add(1).signed(&world.bob);
-    world.node.ok(add).await;
-    let send = second.signed_with(&world.bob, |signature| signature.sign_by(&old)).bearer(&bobs);
-    assert_eq!(world.node.send(send).await.json(), answer.json(), "after another write");
+    let by_old_key = change.clone().signed(&old);
+    world.refuse_all(vec![case("the old key", by_old_key, "request_signature_invalid")]).await;
+    let [_, counts] = world.look().await;
+    world.node.ok(change.signed(&world.bob)).await;
+    assert_eq!(world.look().await[1], counts);
 }
 
 #[tokio::test]
 async fn a_device_whose_clock_is_minutes_off_is_served_and_one_further_off_learns_by_how_much() {
     let world = World::new().await;
     let at = |created| {
-        let status = Request::get(world.bob.path("/prekeys"));
-        status.signed_with(&world.bob, |signature| signature.params = params("bob/1", created, 60))
+        let count = world.bob.count();
+        count.signed_with(&world.bob, |signature| signature.params = params("bob/1", created, 60))
     };
     let now = now().0;
     for created in [now - 9 * 60, now + 9 * 60] {
@@ -246,7 +237,7 @@ fn bad_signatures(request: &Request, bob: &Device) -> Vec<Case> {
         ("@method", "PATCH"),
         ("@authority", "elsewhere"),
         ("@path", "/v1/users/bob/devices/2"),
-        ("@query", "?seq=99"),
+        ("@query", "?time=99"),
         ("content-digest", "sha-256=:AAAA:"),
     ] {
         add(format!("over another {name}"), invalid, &|signature| signature.set(name, value));
@@ -321,16 +312,17 @@ async fn a_proxy_may_decode_the_path_of_a_signed_request() {
 #[tokio::test]
 async fn what_a_device_writes_or_reads_needs_its_signature() {
     let mut world = World::new().await;
-    let rotate = world.bob.rotate();
+    let token = world.issuer.device_token("bob", 1);
+    let rotate = world.bob.rotate().bearer(&token);
     world.refuse_all(bad_signatures(&rotate, &world.bob)).await;
-    let remove = Request::new("DELETE", format!("{}?seq=50", world.bob.path("")));
-    let bobs = remove.clone().bearer(&world.issuer.token("bob"));
+    let bobs = world.bob.unlink().bearer(&world.issuer.token("bob"));
     world.refuse_all(vec![case("removal by token", bobs, "scope_missing")]).await;
-    let add = world.bob.add(2);
+    let count = world.bob.count().signed(&world.bob);
+    let count = Request { target: world.bob.count_with_ids().target, ..count };
+    world.refuse_all(vec![case("an added query", count, "request_signature_invalid")]).await;
     for (of, request) in [
-        ("upload", add),
-        ("removal", remove),
-        ("status", Request::get(world.bob.path("/prekeys"))),
+        ("removal", world.bob.unlink()),
+        ("access key", world.bob.put_access_key(&AccessKey::from_bytes([1; 16]))),
         ("report", Request::json("POST", path::REPORTS, &json!({"replay": 1}))),
         ("events", Request::get(path::events(&world.bob.user, world.bob.device))),
     ] {
@@ -348,46 +340,47 @@ async fn what_a_device_writes_or_reads_needs_its_signature() {
 async fn a_body_that_was_changed_on_the_way_is_refused() {
     let mut world = World::new().await;
     let signed = world.bob.add(1).signed(&world.bob);
-    let changed = signed.clone().edit(|body| body["seq"] = 99.into());
+    let changed = signed.clone().edit(|body| body["time"] = now_ms().into());
     // The digest fits the new body, but the signature does not cover it.
     let fitting = changed.clone().signed(&world.bob);
     let (_, digest) = fitting.headers.iter().find(|(name, _)| name == "Content-Digest").unwrap();
     let with_digest = changed.clone().header("Content-Digest", digest);
     let cases = vec![
         case("another body", changed, "request_signature_invalid"),
-        case("another body and digest", with_digest, "request_signature_invalid"),
+        case("another body and digest", with_digest.clone(), "token_missing"),
+        case(
+            "with a token",
+            with_digest.bearer(&world.issuer.token("bob")),
+            "request_signature_invalid",
+        ),
     ];
     world.refuse_all(cases).await;
     world.node.ok(signed).await;
 }
 
 #[tokio::test]
-async fn a_write_that_is_replayed_is_answered_as_before_or_refused_for_its_number() {
+async fn a_publish_that_is_replayed_changes_no_key() {
     let mut world = World::new().await;
-    let first = world.bob.rotate().signed(&world.bob);
-    let second = world.bob.add(2).signed(&world.bob);
-    let answer = world.node.ok(first.clone()).await;
-    let again = world.node.send(first).await;
-    assert_eq!((again.status, again.json()), (200, answer.json()));
-    world.node.ok(second.clone()).await;
-    let mut old = Device::new("bob", 1);
-    old.next_signed_prekey = 50;
-    old.next_seq = 1;
-    let stale = old.rotate().signed(&world.bob);
-    world.refuse_all(vec![case("a lower seq", stale, "stale_seq")]).await;
-    let before = world.look().await;
-    let upload = world.node.send(second).await;
-    assert_eq!(upload.status, 200);
-    assert_eq!(world.look().await, before, "the same upload adds nothing");
+    let writes = [world.bob.add(2), world.bob.register(2), world.bob.add(2), world.bob.rotate()];
+    let writes = writes.map(|write| write.signed(&world.bob));
+    for write in &writes {
+        world.node.ok(write.clone()).await;
+    }
+    let fetch = Request::fetch(world.bob.bundles_path(), "k", &json!({}));
+    world.node.ok(fetch.bearer(&world.issuer.token("alice"))).await;
+
+    let [_, counts] = world.look().await;
+    for write in writes {
+        world.node.ok(write).await;
+        assert_eq!(world.look().await[1], counts);
+    }
 }
 
 #[tokio::test]
 async fn a_device_is_removed_by_itself_by_an_operator_or_by_a_listed_device_when_it_is_not_listed()
 {
     let mut world = World::new().await;
-    let target = world.bob.path("");
-    let numbered = |seq: u64| Request::new("DELETE", format!("{target}?seq={seq}"));
-    let plain = Request::new("DELETE", target.clone());
+    let plain = world.bob.unlink();
     let bobs = world.issuer.token("bob");
     let eve = world.issuer.token("eve");
     // The thief was registered with Bob's stolen token.
@@ -396,18 +389,18 @@ async fn a_device_is_removed_by_itself_by_an_operator_or_by_a_listed_device_when
     for device in [&mut laptop, &mut thief] {
         world.node.ok(device.register(0).signed(device).bearer(&bobs)).await;
     }
-    let named = |device: &Device, registration| {
-        Request::new("DELETE", device.path(&format!("?registration={registration}")))
-    };
-    let by = |device: &Device| named(&world.bob, 1).signed(device).bearer(&bobs);
+    let by = |device: &Device| world.bob.unlink().signed(device).bearer(&bobs);
     let put = Device::put_first_device_list;
     let mut another = Device::new("bob", 8);
     let with_list =
         another.register(0).edit(|body| body["device_list"] = another.first_device_list().0);
     let cases = vec![
         case("nobody", plain.clone(), "signature_missing"),
-        case("no number", plain.clone().signed(&world.bob), "malformed_query"),
-        case("a number used", numbered(1).signed(&world.bob), "stale_seq"),
+        case(
+            "from before",
+            world.bob.unlink_at(now_ms() - 60_000).signed(&world.bob),
+            "stale_write",
+        ),
         case("its user alone", plain.clone().bearer(&bobs), "scope_missing"),
         case("another user", plain.clone().bearer(&eve), "user_mismatch"),
         case("another device of its user", by(&thief), "removal_not_allowed"),
@@ -421,32 +414,24 @@ async fn a_device_is_removed_by_itself_by_an_operator_or_by_a_listed_device_when
 
     // A list that names the laptop alone.
     world.node.ok(put(&laptop).signed(&world.bob).bearer(&bobs)).await;
-    let listed = named(&laptop, 2).signed(&world.bob).bearer(&bobs);
+    let listed = laptop.unlink().signed(&world.bob).bearer(&bobs);
     let cases = vec![
         case("an unlisted device, by token", plain.clone().bearer(&bobs), "scope_missing"),
         case("an unlisted device, by another", by(&thief), "removal_not_allowed"),
         case("a listed device", listed, "removal_not_allowed"),
     ];
     world.refuse_all(cases).await;
-    let removal = path::remove_other_device(
-        &world.bob.user,
-        world.bob.device,
-        world.bob.registration.unwrap(),
-    );
-    let removal = Request::new("DELETE", removal).signed(&laptop);
-    world.node.ok(removal).await;
+    world.node.ok(world.bob.unlink().signed(&laptop)).await;
     // Only callers with a token learn that the device is gone.
-    let status = Request::get(world.bob.path("/prekeys")).signed(&world.bob);
-    let reply = world.node.send(status.clone()).await;
+    let count = world.bob.count().signed(&world.bob);
+    let reply = world.node.send(count.clone()).await;
     assert_eq!(reply.problem_code(), "request_signature_invalid", "{reply:?}");
-    assert_eq!(world.node.send(status.bearer(&bobs)).await.problem_code(), "unknown_device");
+    assert_eq!(world.node.send(count.bearer(&bobs)).await.problem_code(), "unknown_device");
 
-    world.bob.registration = None;
-    world.bob.next_prekey = 90;
     world.node.ok(world.bob.register(1).signed(&world.bob).bearer(&bobs)).await;
     world.node.ok(world.bob.unlink().bearer(&world.issuer.erase_token())).await;
     world.node.ok(world.bob.register(1).signed(&world.bob).bearer(&bobs)).await;
-    world.node.ok(numbered(500).signed(&world.bob)).await;
+    world.node.ok(world.bob.unlink().signed(&world.bob)).await;
 }
 
 /// Anyone who saw the request can send it again while its signature is valid.
@@ -456,24 +441,14 @@ async fn a_removal_that_is_replayed_does_not_remove_the_next_installation() {
     let bobs = issuer.token("bob");
     node.ok(bob.put_first_device_list().signed(&bob).bearer(&bobs)).await;
     let mut phone = Device::new("bob", 2);
-    let mut install = async || {
-        let reply = node.ok(phone.register(1).signed(&phone).bearer(&bobs)).await;
-        registration(&reply)
-    };
-    let user = &bob.user;
-    let device = DeviceId(2);
-    let target = path::remove_other_device(user, device, install().await);
-    let removal = Request::new("DELETE", target).signed(&bob);
+    node.ok(phone.register(1).signed(&phone).bearer(&bobs)).await;
+    let removal = phone.unlink().signed(&bob);
     for _ in 0..2 {
         node.ok(removal.clone()).await;
     }
-    install().await;
-    let of_any = Request::new("DELETE", path::device(user, device)).signed(&bob);
-    let cases = vec![
-        case("the same again", removal, "registration_changed"),
-        case("of any registration", of_any, "malformed_query"),
-    ];
-    let shown = Request::get(path::user(user)).bearer(&bobs);
+    node.ok(phone.register(1).signed(&phone).bearer(&bobs)).await;
+    let cases = vec![case("the same again", removal, "stale_write")];
+    let shown = Request::get(bob.user_path()).bearer(&bobs);
     node.refuse_all(cases, async || node.send(shown.clone()).await.json()).await;
 }
 
@@ -534,17 +509,14 @@ async fn a_token_stolen_once_does_not_take_over_an_account() {
     let mut world = World::new().await;
     let bobs = world.issuer.token("bob");
     let mut thief = Device::new("bob", 7);
-    let reply = world.node.ok(thief.register(0).signed(&thief).bearer(&bobs)).await;
-    thief.registration = Some(registration(&reply));
+    world.node.ok(thief.register(0).signed(&thief).bearer(&bobs)).await;
     let list = |thief: &mut Device| {
         let (list, _) = thief.first_device_list();
         thief.register(0).edit(|body| body["device_list"] = list).signed(thief)
     };
 
-    // Bob's device stays the older one when it registers again.
-    let again = world.bob.register(1).signed(&world.bob);
-    let reply = world.node.ok(again).await;
-    world.bob.registration = Some(registration(&reply));
+    // Bob's device stays the older one when it is installed again.
+    world.node.ok(world.bob.reinstall().signed(&world.bob)).await;
     let cases = vec![
         case("without a token", list(&mut thief), "token_missing"),
         case("with one", list(&mut thief).bearer(&bobs), "signature_missing"),
@@ -554,8 +526,7 @@ async fn a_token_stolen_once_does_not_take_over_an_account() {
     // When Bob replaces his device, the thief's is the oldest, and the token has expired.
     let mut new = Device::new("bob", 2);
     world.node.ok(new.register(0).signed(&new).bearer(&bobs)).await;
-    let remove = Request::new("DELETE", world.bob.path("?seq=900")).signed(&world.bob);
-    world.node.ok(remove).await;
+    world.node.ok(world.bob.unlink().signed(&world.bob)).await;
     let reply = world.node.send(list(&mut thief)).await;
     assert_eq!((reply.status, reply.problem_code().as_str()), (401, "token_missing"), "{reply:?}");
 

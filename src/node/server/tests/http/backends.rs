@@ -2,6 +2,7 @@
 
 use oncekey_api::path;
 use oncekey_server::config::{Auth, UnitRate, auth::DeviceAuth};
+use oncekey_types::AccessKey;
 use serde_json::json;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -154,6 +155,9 @@ async fn a_backend_changes_nothing_of_a_user_whose_devices_sign() {
     let requests = [
         ("a new identity", replacing),
         ("a refill", world.bob.publish_body(&json!({}))),
+        ("its own refill", world.bob.add(1)),
+        ("its own rotation", world.bob.rotate()),
+        ("its own registration", world.bob.register(1)),
         ("a new device", Device::new("bob", 2).publish(1)),
         ("a removal", world.bob.unlink()),
         ("an erasure", Request::new("DELETE", world.bob.user_path())),
@@ -161,6 +165,30 @@ async fn a_backend_changes_nothing_of_a_user_whose_devices_sign() {
     let cases = requests
         .map(|(name, request)| case(name, request.bearer(BACKEND_KEY), "signature_missing"));
     world.refuse_all(cases.into()).await;
+
+    let access_key = world.bob.put_access_key(&AccessKey::from_bytes([1; 16])).bearer(BACKEND_KEY);
+    world.refuse_all(vec![case("an access key", access_key, "scope_missing")]).await;
+}
+
+#[tokio::test]
+async fn a_backend_publishes_keys_in_oncekeys_format_for_a_user_whose_devices_do_not_sign() {
+    let World { node, .. } = World::new().await;
+    let send = async |request: Request| node.ok(request.bearer(BACKEND_KEY)).await.json();
+    let mut carol = Device::new("carol", 1);
+    let keys = carol.native_keys(2);
+    send(carol.publish_body(&keys)).await;
+    send(carol.add_kem_prekey().edit(|body| body["identity_key"] = json!(null))).await;
+
+    let pools = send(carol.count_with_ids()).await["pools"].take();
+    assert_eq!([&pools[0]["ids"], &pools[1]["ids"]], [&json!([[1, 2]]), &json!([[3, 3]])]);
+
+    let fetched = send(Request::fetch(carol.bundles_path(), "k", &json!({}))).await;
+    let bundle = &fetched["bundles"][0];
+    let mut signed_prekey = keys["signed_prekey"].clone();
+    signed_prekey["kem"] = keys["pools"][1]["last_resort"].clone();
+    signed_prekey["kem"]["id"] = json!(null);
+    assert_eq!(bundle["signed_prekey"], signed_prekey);
+    assert_eq!(bundle["one_time_prekeys"][0]["prekey"], keys["pools"][0]["one_time_prekeys"][0]);
 }
 
 #[tokio::test]
@@ -180,6 +208,12 @@ async fn with_user_tokens_a_token_is_enough_for_every_device_of_its_user_that_do
 
     let cases = vec![
         case("a device that signs", world.bob.unlink().bearer(&bob), "signature_missing"),
+        case("its keys", world.bob.publish_body(&json!({})).bearer(&bob), "signature_missing"),
+        case(
+            "its access key",
+            world.bob.put_access_key(&AccessKey::from_bytes([1; 16])).bearer(&bob),
+            "signature_missing",
+        ),
         case("beside it", Device::new("bob", 2).publish(1).bearer(&bob), "signature_missing"),
     ];
     world.refuse_all(cases).await;

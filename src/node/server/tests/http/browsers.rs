@@ -59,7 +59,7 @@ async fn a_page_reads_every_header_of_every_response_and_unauthenticated_request
         reply.status == status
     };
     assert!(check(fetch.clone().bearer(&world.issuer.token("alice")), 200).await);
-    assert!(check(Request::get(world.bob.path("/prekeys")), 401).await);
+    assert!(check(world.bob.count_with_ids(), 401).await);
     assert!(check(Request::get("/nothing"), 404).await);
     assert!(check(Request::get("/v1/bundles"), 405).await);
     until(async || check(fetch.clone(), 429).await).await;

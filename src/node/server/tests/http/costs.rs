@@ -20,7 +20,7 @@ use crate::{
         Device, Fixture, LONG, Reply, Request, World,
         credentials::{Issuer, params},
         device::now,
-        registration, until,
+        until,
     },
     tlog::with_log,
 };
@@ -79,17 +79,11 @@ impl Route {
             "diagnosis" => Request::get(format!("{}/diagnosis", device.user_path())),
             "users" => Request::json("POST", path::USERS, &json!({"users": [device.user]})),
             "erase" => Request::new("DELETE", "/v1/users/nobody"),
-            "publish_keys" => device.publish(1),
+            "publish_keys" => device.register(1),
             "count_keys" => device.count(),
-            "register" => device.register(1),
-            "remove" => {
-                Request::new("DELETE", format!("{}/devices/9?registration=9", device.user_path()))
-            }
-            "replace_signed_prekey" => device.rotate(),
-            "add_one_time_prekeys" => device.add(1),
-            "status" => Request::get(device.path("/prekeys")),
+            "remove" => Device::new(device.user.as_str(), 9).unlink(),
             "put_device_list" => device.put_first_device_list(),
-            "put_access_key" => device.put_access_key(&AccessKey::from_bytes([1; 16]), 1),
+            "put_access_key" => device.put_access_key(&AccessKey::from_bytes([1; 16])),
             "fetch" => Request::fetch(device.bundles_path(), "one", &json!({})),
             "fetch_many" => {
                 Request::fetch(path::BUNDLES, "many", &json!({"users": [{"user": device.user}]}))
@@ -129,7 +123,7 @@ async fn flood(node: &Fixture, request: impl Fn(usize) -> Request) -> usize {
 async fn new_device(world: &World, user: &str) -> Device {
     let mut device = Device::new(user, 1);
     let register = device.register(1).signed(&device).bearer(&world.issuer.token(user));
-    device.registration = Some(registration(&world.node.ok(register).await));
+    world.node.ok(register).await;
     device
 }
 
@@ -142,9 +136,11 @@ fn signed_again(request: &Request, device: &Device) -> Request {
 /// The device, with and without a token, and its user with a token are served at `address`.
 async fn expect_served(world: &World, device: &Device, address: &str, after: &str) {
     let token = world.issuer.token(device.user.as_str());
-    let status = |kind| Request::get(device.path(&format!("/prekeys?kind={kind}"))).signed(device);
+    // The node would take a signature that it has seen for a replay.
+    let count = device.count_with_ids().signed(device);
+    let with_token = signed_again(&device.count_with_ids(), device).bearer(&token);
     let user = Request::get(device.user_path()).bearer(&token);
-    for request in [status("x25519"), status("ml-kem-1024").bearer(&token), user] {
+    for request in [count, with_token, user] {
         let reply = world.node.send(from(address, &request)).await;
         assert_eq!(reply.status, 200, "after {after}: {request:?} got {reply:?}");
     }
@@ -276,7 +272,7 @@ async fn replies_cost_their_bytes_on_every_route() {
     }
     let mut bob = Device::new("bob", 1);
     // No other user may make these requests about Bob.
-    let private = ["erase", "diagnosis", "publish_keys", "count_keys"];
+    let private = ["erase", "diagnosis"];
     let is_read =
         |route: &&Route| !route.is_signed && !route.is_public && !private.contains(&&*route.name);
     for route in routes(&world.node).await.iter().filter(is_read) {
@@ -379,7 +375,7 @@ async fn the_files_of_a_log_and_requests_over_a_budget_need_no_round_of_raft() {
 
     let mut attacker = Device::new("bob", 1);
     attacker.authentication = Device::new("bob", 7).authentication;
-    let forged = from(SHARED, &Request::get(attacker.path("/prekeys")).signed(&attacker));
+    let forged = from(SHARED, &attacker.count_with_ids().signed(&attacker));
     let replies = join_all((0..20).map(|_| node.send(forged.clone()))).await;
     let refused = replies.iter().filter(|reply| reply.status == 429).count();
     assert!(refused >= 10, "{replies:?}");

@@ -3,22 +3,26 @@
 use oncekey_api::path;
 use serde_json::{Value, json};
 
-use crate::support::{Device, Fixture, Reply, Request, device::now, eventually, until};
+use crate::support::{
+    Device, Fixture, Reply, Request, device::now, eventually, libsignal::now_ms, until,
+};
 
 #[tokio::test]
 async fn a_device_registers_and_sees_its_pool() {
     let node = Fixture::start().await;
     let mut bob = Device::new("bob", 1);
-    let body = node.send(bob.register(3)).await.json();
-    let pool = json!({
-        "kind": "x25519", "count": 3, "low_watermark": 20, "signed_prekey": 1, "highest_accepted": 3,
-    });
-    assert_eq!(body["pool"], pool);
-    let status = node.send(Request::get(bob.path("/prekeys"))).await.json();
-    assert_eq!(status["pool"], pool);
-    assert_eq!(status["registration"], body["registration"]);
-    assert_eq!((&status["seq"], &status["ids"]), (&json!(1), &json!([[1, 3]])));
-    assert!(status["signed_prekey_age_ms"].as_u64().unwrap() < 60_000, "{status}");
+    let time = now_ms();
+    let register = bob.register(3).edit(|body| body["time"] = time.into());
+    let published = node.ok(register.signed(&bob)).await.json();
+    let mut pools = json!([{"kind": "x25519", "count": 3, "low_watermark": 20}]);
+    assert_eq!(published["pools"], pools);
+    assert_eq!(node.ok(bob.count()).await.json()["pools"], pools);
+
+    let counts = node.ok(bob.count_with_ids()).await.json();
+    pools[0]["ids"] = json!([[1, 3]]);
+    assert_eq!(counts["pools"], pools);
+    assert_eq!([&counts["last_write"], &counts["signed_prekey"]], [time, 1]);
+    assert!(counts["signed_prekey_age_ms"].as_u64().unwrap() < 60_000, "{counts}");
 }
 
 #[tokio::test]
@@ -129,13 +133,13 @@ async fn a_retry_is_answered_when_its_devices_are_gone_and_takes_no_key_of_a_new
         [named.json()["bundles"].clone(), many.json()["results"][0]["fetched"]["bundles"].clone()]
     };
     let first = bundles().await;
-    node.ok(two.remove()).await;
+    node.ok(two.unlink().signed(&two)).await;
     assert_eq!(bundles().await, first.map(|bundles| json!([bundles[0]])));
-    node.ok(one.remove()).await;
+    node.ok(one.unlink().signed(&one)).await;
     assert_eq!(bundles().await, [json!([]), json!([])]);
     node.register(&mut three, 2).await;
     assert_eq!(bundles().await, [json!([]), json!([])]);
-    assert_eq!(node.ok(Request::get(three.path("/prekeys"))).await.json()["pool"]["count"], 2);
+    assert_eq!(node.ok(three.count_with_ids()).await.json()["pools"][0]["count"], 2);
 }
 
 #[tokio::test]
@@ -167,7 +171,7 @@ async fn many_users_are_read_in_one_request_that_takes_no_prekey() {
     for (position, device) in [(0, &carol), (2, &bob)] {
         let alone = node.ok(Request::get(device.user_path())).await.json();
         assert_eq!(results[position], json!({"user": device.user, "found": alone}));
-        assert_eq!(node.ok(Request::get(device.path("/prekeys"))).await.json()["pool"]["count"], 1);
+        assert_eq!(node.ok(device.count_with_ids()).await.json()["pools"][0]["count"], 1);
     }
     assert_eq!(results[1]["problem"]["code"], "unknown_user");
     let too_many = Vec::from_iter((0..65).map(|user| user.to_string()));
@@ -180,13 +184,11 @@ async fn many_users_are_read_in_one_request_that_takes_no_prekey() {
 async fn one_write_replaces_a_pool() {
     let node = Fixture::start().await;
     let mut bob = Device::new("bob", 1);
-    assert_eq!(node.ok(bob.register(100)).await.json()["pool"]["low_watermark"], 50);
-    let pool = node.ok(bob.add(2).edit(|body| body["replace"] = true.into())).await.json();
+    assert_eq!(node.register(&mut bob, 100).await.json()["pools"][0]["low_watermark"], 50);
+    let replace = bob.add(2).edit(|body| body["pools"][0]["replace"] = true.into());
+    let pool = node.ok(replace.signed(&bob)).await.json()["pools"][0].take();
     assert_eq!((&pool["count"], &pool["low_watermark"]), (&json!(2), &json!(20)));
-    assert_eq!(
-        node.ok(Request::get(bob.path("/prekeys"))).await.json()["ids"],
-        json!([[101, 102]])
-    );
+    assert_eq!(node.ok(bob.count_with_ids()).await.json()["pools"][0]["ids"], json!([[101, 102]]));
 }
 
 #[tokio::test]

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use crate::support::{Device, Request, World, case, registration};
+use crate::support::{Device, Request, World, case};
 
 fn erasure(world: &World) -> Request {
     Request::new("DELETE", world.bob.user_path())
@@ -42,16 +42,19 @@ async fn no_old_request_brings_back_an_erased_user_or_harms_the_next_owner() {
     let upload = world.bob.add(2).signed(&world.bob);
     let fetch = |key| Request::fetch(world.bob.bundles_path(), key, &json!({})).bearer(&token);
     let erase = erasure(&world).bearer(&erasing).header("Idempotency-Key", "job-1");
+    let registration = world.look().await[0]["devices"][0]["registration"].as_u64();
     for request in [&register, &list, &upload, &fetch("old"), &erase] {
         world.node.ok(request.clone()).await;
     }
 
     let read = Request::get(world.bob.user_path()).bearer(&token);
     let look = async || world.node.send(read.clone()).await.json()["devices"].clone();
+    let old_keys = tablet.register(1).signed(&tablet).bearer(&token);
     let old = |list_code| {
         vec![
-            case("registration", register.clone(), "user_erased"),
-            case("upload", upload.clone(), "request_signature_invalid"),
+            case("registration", register.clone(), "stale_write"),
+            case("its keys with a new time", old_keys.clone(), "user_erased"),
+            case("upload", upload.clone(), "token_missing"),
             case("list", list.clone(), list_code),
         ]
     };
@@ -61,8 +64,8 @@ async fn no_old_request_brings_back_an_erased_user_or_harms_the_next_owner() {
     assert_eq!(world.node.ok(fetch("old")).await.json()["bundles"], json!([]));
 
     let mut next = next_owner(&world);
-    let reply = world.node.ok(next.register(1).signed(&next).bearer(&token)).await;
-    assert!(Some(registration(&reply)) > world.bob.registration);
+    world.node.ok(next.register(1).signed(&next).bearer(&token)).await;
+    assert!(look().await[0]["registration"].as_u64() > registration);
     world.node.ok(erase).await;
     world.node.refuse_all(old("request_signature_invalid"), look).await;
     world.node.ok(next.put_first_device_list().signed(&next).bearer(&token)).await;

@@ -86,7 +86,7 @@ async fn a_stream_says_when_the_signed_prekey_is_due() {
     node.register(&mut bob, 50).await;
     let mut stream = Stream::open(&node, &bob).await;
     stream.until("event: signed_prekey_due\ndata: {\"signed_prekey\":1}\n\n").await;
-    node.send(bob.rotate()).await;
+    node.ok(bob.rotate().signed(&bob)).await;
     stream.until("event: signed_prekey_due\ndata: {\"signed_prekey\":2}\n\n").await;
 }
 
@@ -151,7 +151,7 @@ async fn a_stream_ends_when_its_device_is_removed_or_the_node_stops() {
     let mut kept = Stream::open(&node, &other).await;
     stream.until("pool_low").await;
     kept.until("pool_low").await;
-    node.ok(bob.remove()).await;
+    node.ok(bob.unlink()).await;
     stream.end().await;
     let gone = node.send(Request::get(path::events(&bob.user, bob.device))).await;
     assert_eq!(gone.problem_code(), "unknown_device");

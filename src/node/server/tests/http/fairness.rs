@@ -56,9 +56,8 @@ async fn heads_without_a_body_and_without_credentials_take_no_permits() {
         Request::new("POST", path::REPORTS),
         fetch.clone(),
         fetch.bearer("a.b.c"),
-        Request::new("PUT", "/v1/users/bob/devices/1"),
-        Request::new("POST", "/v1/users/bob/devices/1/one-time-prekeys")
-            .signed(&Device::new("eve", 1)),
+        Request::new("POST", "/v1/users/bob/devices/1/keys"),
+        Request::new("POST", "/v1/users/bob/devices/1/keys").signed(&Device::new("eve", 1)),
         Request::new("PUT", "/v1/users/bob/device-list"),
     ];
     let mut silent = Vec::new();

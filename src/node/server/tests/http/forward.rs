@@ -2,6 +2,7 @@
 //! leader commits the command as it is.
 
 use futures_util::future::join_all;
+use oncekey_state_machine::query::{Query, QueryResult};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
@@ -10,7 +11,7 @@ use tokio::{
 use crate::{
     outage::three_nodes,
     support::{
-        Device, Fixture, LONG, Reply, Request, World, credentials::Issuer, http::read_reply,
+        Device, Fixture, LONG, Reply, Request, World, credentials::Issuer, http::read_reply, until,
     },
 };
 
@@ -40,6 +41,40 @@ async fn an_upload_is_verified_once_by_the_node_that_receives_it() {
     }
 }
 
+/// Without a quorum, a linearizable read fails. So a node that still finds the flaw in the last
+/// signature of a publish has needed none to get there.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_follower_checks_a_signed_publish_without_a_linearizable_read() {
+    let issuer = Issuer::new();
+    let (mut nodes, _held) = three_nodes(|config| config.auth = issuer.auth()).await;
+    let token = issuer.token("bob");
+    let mut bob = Device::new("bob", 1);
+    let register = bob.register(0).signed(&bob).bearer(&token);
+    until(async || nodes[0].send(register.clone()).await.status == 200).await;
+
+    let is_follower = |node: &Fixture| {
+        let status = node.raft.status();
+        status.shards.first().is_some_and(|shard| shard.leader != Some(status.node))
+    };
+    until(async || nodes.iter().any(is_follower)).await;
+    let follower = nodes.remove(nodes.iter().position(is_follower).unwrap());
+    let query = Query::User { user: bob.user.clone() };
+    until(async || {
+        let read = follower.raft.query_local(&query).await.unwrap();
+        read.is_some_and(|read| matches!(read.answer, QueryResult::User(Some(_))))
+    })
+    .await;
+    for node in nodes {
+        node.ended().await.unwrap();
+    }
+
+    let flawed = bob.add(1).edit(|body| body["pools"][0]["one_time_prekeys"][0]["id"] = 9.into());
+    let flawed = flawed.signed(&bob);
+    for request in [flawed.clone(), flawed.bearer(&token)] {
+        assert_eq!(follower.send(request).await.problem_code(), "invalid_signature");
+    }
+}
+
 /// Sends `change` after the node has authenticated the head of `write`, and before it gets the
 /// body. So the node knows an old registration, as if its replica lagged.
 async fn overtaken(node: &Fixture, write: Request, change: Request) -> Reply {
@@ -59,10 +94,10 @@ async fn overtaken(node: &Fixture, write: Request, change: Request) -> Reply {
 #[tokio::test]
 async fn a_stale_registration_does_not_refuse_a_write_for_the_new_one() {
     let World { node, mut bob, .. } = World::new().await;
-    let register = bob.register(0).signed(&bob);
+    let reinstall = bob.reinstall().signed(&bob);
 
-    let reply = overtaken(&node, bob.add(2).signed(&bob), register).await;
-    assert_eq!(reply.json()["count"], 2, "{reply:?}");
+    let reply = overtaken(&node, bob.add(2).signed(&bob), reinstall).await;
+    assert_eq!(reply.json()["added"], 2, "{reply:?}");
 }
 
 #[tokio::test]
@@ -75,15 +110,19 @@ async fn a_stale_registration_does_not_let_a_replaced_key_write() {
 
     let reply = overtaken(&node, bob.add(2).signed(&old), register).await;
     assert_eq!(reply.problem_code(), "request_signature_invalid");
-    let status = node.ok(Request::get(bob.path("/prekeys")).signed(&bob)).await;
-    assert_eq!(status.json()["pool"]["count"], 0);
+    let counts = node.ok(bob.count().signed(&bob)).await;
+    assert_eq!(counts.json()["pools"][0]["count"], 0);
 }
 
 #[tokio::test]
-async fn a_stale_registration_does_not_let_a_removed_device_write() {
-    let World { node, mut bob, .. } = World::new().await;
-    let removal = bob.remove().signed(&bob);
-
+async fn a_stale_registration_does_not_let_a_removed_device_write_or_come_back() {
+    let World { node, issuer, mut bob } = World::new().await;
+    let removal = bob.unlink().signed(&bob);
     let reply = overtaken(&node, bob.add(2).signed(&bob), removal).await;
-    assert_eq!(reply.problem_code(), "request_signature_invalid");
+    assert_eq!(reply.problem_code(), "unknown_device");
+
+    node.ok(bob.register(0).signed(&bob).bearer(&issuer.token("bob"))).await;
+    let removal = bob.unlink().signed(&bob);
+    let reply = overtaken(&node, bob.register(2).signed(&bob), removal).await;
+    assert_eq!(reply.problem_code(), "token_missing");
 }

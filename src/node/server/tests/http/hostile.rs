@@ -17,8 +17,8 @@ async fn node_with_bob() -> (Fixture, Device) {
 
 async fn refuse_all(node: &Fixture, bob: &Device, cases: Vec<Case>) {
     let user = Request::get(bob.user_path());
-    let status = Request::get(bob.path("/prekeys"));
-    node.refuse_all(cases, async || look(node, user.clone(), status.clone()).await).await;
+    let count = bob.count_with_ids();
+    node.refuse_all(cases, async || look(node, user.clone(), count.clone()).await).await;
 }
 
 /// Invalid variants of any request with a JSON body; `good` is valid.
@@ -27,6 +27,8 @@ fn bad_bodies(good: &Request) -> Vec<Case> {
     let with_type = |media_type: &str| good.clone().header("Content-Type", media_type);
     let with_query = Request { target: format!("{}?admin=1", good.target), ..good.clone() };
     let unknown = good.clone().edit(|body| body["admin"] = json!(true));
+    let is_publish = good.target.ends_with("/keys");
+    let limit = if is_publish { limits::PUBLISH_MAX_BYTES } else { limits::BODY_MAX_BYTES };
     vec![
         case("empty", with_body(" "), "malformed_json"),
         case("cut off", with_body("{"), "malformed_json"),
@@ -38,7 +40,7 @@ fn bad_bodies(good: &Request) -> Vec<Case> {
         case("an unknown field", unknown, "invalid_body"),
         case("another type", with_type("application/jsonp"), "unsupported_media_type"),
         case("no type", good.clone().without("Content-Type"), "unsupported_media_type"),
-        case("too long", with_body(&" ".repeat(limits::BODY_MAX_BYTES + 1)), "body_too_large"),
+        case("too long", with_body(&" ".repeat(limit + 1)), "body_too_large"),
         case("a parameter", with_query, "malformed_query"),
         case("another method", Request { method: "PATCH", ..good.clone() }, "method_not_allowed"),
     ]
@@ -90,11 +92,12 @@ fn with(request: &Request, pointer: &str, value: Value) -> Request {
 #[tokio::test]
 async fn a_bad_registration_changes_nothing() {
     let (node, bob) = node_with_bob().await;
-    let good = Device::new("bob", 2).register(2);
+    let mut tablet = Device::new("bob", 2);
+    let good = tablet.register(2).signed(&tablet);
     let mut cases = bad_bodies(&good);
     for (keys, pointers) in [
         (bad_ed25519_keys(), ["/identity_key/key", "/authentication_key"]),
-        (bad_x25519_keys(), ["/signed_prekey/key", "/one_time_prekeys/1/key"]),
+        (bad_x25519_keys(), ["/signed_prekey/key", "/pools/0/one_time_prekeys/1/key"]),
     ] {
         for (name, key) in keys {
             let bad = pointers
@@ -102,18 +105,18 @@ async fn a_bad_registration_changes_nothing() {
             cases.extend(bad);
         }
     }
-    for pointer in
-        ["/authentication_signature", "/signed_prekey/signature", "/one_time_prekeys/1/signature"]
-    {
+    for pointer in [
+        "/authentication_signature",
+        "/signed_prekey/signature",
+        "/pools/0/one_time_prekeys/1/signature",
+    ] {
         for bytes in [&[0; 64][..], &[1; 63]] {
             cases.push(case(pointer, with(&good, pointer, base64(bytes)), "invalid_signature"));
         }
     }
-    let twice = good.clone().edit(|body| {
-        body["one_time_prekeys"][1]["key"] = body["one_time_prekeys"][0]["key"].clone();
-    });
-    let for_bob = Request { target: bob.path(""), ..good.clone() };
-    cases.push(case("a key twice", twice, "invalid_key"));
+    let with_id = good.clone().edit(|body| body["pools"][1]["last_resort"]["id"] = 1.into());
+    let for_bob = Request { target: bob.path("/keys"), ..good.clone() };
+    cases.push(case("a last-resort prekey with an id", with_id, "invalid_key"));
     cases.push(case("for another device", for_bob, "invalid_signature"));
     for (pointer, value, code) in [
         ("/authentication_key", json!("AA="), "invalid_body"),
@@ -121,13 +124,13 @@ async fn a_bad_registration_changes_nothing() {
         ("/authentication_key", json!(""), "invalid_key"),
         ("/signed_prekey/expires", json!(null), "invalid_body"),
         ("/signed_prekey/id", json!(1u64 << 32), "invalid_body"),
-        ("/seq", json!(-1), "invalid_body"),
+        ("/time", json!(-1), "invalid_body"),
         ("/identity_key/kind", json!("rsa"), "invalid_body"),
         ("/identity_key/kind", json!("curve25519"), "invalid_key"),
         ("/signed_prekey/id", json!(9), "invalid_signature"),
         ("/signed_prekey/id", json!(1u32 << 31), "limit_exceeded"),
-        ("/signed_prekey/kem/id", json!(9), "invalid_key"),
-        ("/one_time_prekeys/1/id", json!(1u32 << 31), "limit_exceeded"),
+        ("/pools/0/kind", json!("mls-1"), "invalid_key"),
+        ("/pools/0/one_time_prekeys/1/id", json!(1u32 << 31), "limit_exceeded"),
     ] {
         cases.push(case(format!("{pointer} {value}"), with(&good, pointer, value), code));
     }
@@ -139,39 +142,46 @@ async fn a_bad_registration_changes_nothing() {
 async fn a_bad_signed_prekey_changes_nothing() {
     let (node, mut bob) = node_with_bob().await;
     let time = now().0;
-    let good = bob.rotate();
+    let good = bob.rotate().signed(&bob);
     let mut cases = bad_bodies(&good);
-    for (name, created, expires) in [("expired", 1, time - 1), ("backwards", time + 99, time + 98)]
-    {
-        let prekey = bob.signed_prekey_valid(UnixSeconds(created), UnixSeconds(expires));
-        let prekey = serde_json::to_value(prekey).unwrap();
-        cases.push(case(name, with(&good, "/signed_prekey", prekey), "invalid_validity"));
+    for (name, created, expires) in [
+        ("expired", 1, time - 1),
+        ("backwards", time + 99, time + 98),
+        ("in milliseconds", time * 1000, time * 1000 + 99),
+    ] {
+        let rotation = bob.rotation(UnixSeconds(created), UnixSeconds(expires));
+        cases.push(case(name, bob.publish_body(&rotation).signed(&bob), "invalid_validity"));
     }
     for (name, key) in bad_x25519_keys() {
         cases.push(case(name, with(&good, "/signed_prekey/key", key), "invalid_key"));
     }
     for (name, key) in [("short", &[1; 1567][..]), ("not canonical", &[0xff; 1568])] {
-        let bad = with(&good, "/signed_prekey/kem/key", base64(key));
+        let bad = with(&good, "/pools/0/last_resort/key", base64(key));
         cases.push(case(format!("a KEM key that is {name}"), bad, "invalid_key"));
     }
-    let other = serde_json::to_value(bob.signed_prekey().kem).unwrap();
+    let other = bob.native_keys(0)["pools"][1]["last_resort"].take();
     for (name, kem) in [("another KEM prekey", other), ("no KEM prekey", json!(null))] {
-        cases.push(case(name, with(&good, "/signed_prekey/kem", kem), "invalid_signature"));
+        cases.push(case(name, with(&good, "/pools/0/last_resort", kem), "invalid_signature"));
     }
+    cases.push(case(
+        "a KEM prekey alone",
+        with(&good, "/signed_prekey", json!(null)),
+        "invalid_key",
+    ));
     for pointer in ["/signed_prekey/created", "/signed_prekey/expires"] {
         cases.push(case(pointer, with(&good, pointer, json!(time + 7)), "invalid_signature"));
     }
     let mut eve = Device::new("bob", 1);
     eve.identity = oncekey_x3dh::keys::IdentityKeyPair::from_seed(&[3; 32]);
-    eve.next_seq = 50;
-    eve.next_signed_prekey = 50;
-    cases.push(case("signed by another", eve.rotate(), "invalid_signature"));
-    bob.next_signed_prekey = 1;
-    cases.push(case("an id again", bob.rotate(), "prekey_id_used"));
-    bob.next_seq = 1;
-    bob.next_signed_prekey = 70;
-    cases.push(case("a seq again", bob.rotate(), "stale_seq"));
-    cases.push(case("an unknown device", Device::new("bob", 9).rotate(), "unknown_device"));
+    let by_eve = eve.rotate().signed(&bob);
+    cases.push(case(
+        "signed by another",
+        with(&by_eve, "/identity_key", json!(null)),
+        "invalid_signature",
+    ));
+    cases.push(case("with another identity", by_eve, "identity_key_changed"));
+    let unknown = Device::new("bob", 9).rotate().signed(&bob);
+    cases.push(case("an unknown device", unknown, "unknown_device"));
     refuse_all(&node, &bob, cases).await;
     node.ok(good).await;
 }
@@ -179,33 +189,24 @@ async fn a_bad_signed_prekey_changes_nothing() {
 #[tokio::test]
 async fn bad_one_time_prekeys_change_nothing() {
     let (node, mut bob) = node_with_bob().await;
-    let good = bob.add(2);
+    let good = bob.add(2).signed(&bob);
     let mut cases = bad_bodies(&good);
     for (name, key) in bad_x25519_keys() {
-        cases.push(case(name, with(&good, "/one_time_prekeys/0/key", key), "invalid_key"));
+        cases.push(case(name, with(&good, "/pools/0/one_time_prekeys/0/key", key), "invalid_key"));
     }
     bob.next_prekey -= 2;
-    let same_id =
-        serde_json::from_slice::<Value>(&bob.add(1).body).unwrap()["one_time_prekeys"][0].take();
-    let other_id = with(&good, "/one_time_prekeys/1/id", json!(77));
-    cases.push(case("one id twice", with(&good, "/one_time_prekeys/1", same_id), "prekey_id_used"));
-    cases.push(case("none", with(&good, "/one_time_prekeys", json!([])), "limit_exceeded"));
+    let mut again: Value = serde_json::from_slice(&bob.add(1).body).unwrap();
+    let same_id = again["pools"][0]["one_time_prekeys"][0].take();
+    let other_id = with(&good, "/pools/0/one_time_prekeys/1/id", json!(77));
     let pointer = node.send(other_id.clone()).await.json()["pointer"].clone();
-    assert_eq!(pointer, "/one_time_prekeys/1/signature");
-    cases.push(case("signed for another id", other_id, "invalid_signature"));
-    bob.next_seq = 20;
-    bob.next_prekey = 100;
-    cases.push(case("too many", bob.add(201), "limit_exceeded"));
-    bob.next_prekey = 2;
-    let again = bob.add(4);
-    cases.push(case("ids again", again.clone(), "prekey_id_used"));
-    bob.next_seq = 1;
-    bob.next_prekey = 200;
-    cases.push(case("a seq again", bob.add(1), "stale_seq"));
-    cases.push(case("an unknown user", Device::new("carol", 1).add(1), "unknown_device"));
+    assert_eq!(pointer, "/pools/0/one_time_prekeys/1/signature");
+    cases.extend([
+        case("one id twice", with(&good, "/pools/0/one_time_prekeys/1", same_id), "invalid_key"),
+        case("signed for another id", other_id, "invalid_signature"),
+        case("no id", with(&good, "/pools/0/one_time_prekeys/1/id", json!(null)), "invalid_body"),
+        case("an unknown user", Device::new("carol", 1).add(1).signed(&bob), "unknown_device"),
+    ]);
     refuse_all(&node, &bob, cases).await;
-    let reply = node.send(again).await.json();
-    assert_eq!((&reply["conflicts"], &reply["highest"]), (&json!([2, 3]), &json!(5)));
     node.ok(good).await;
 }
 
@@ -213,9 +214,9 @@ async fn bad_one_time_prekeys_change_nothing() {
 async fn a_pool_has_its_limit() {
     let (node, mut bob) = node_with_bob().await;
     for _ in 0..4 {
-        node.ok(bob.add(200)).await;
+        node.ok(bob.add(200).signed(&bob)).await;
     }
-    let over = bob.add(198);
+    let over = bob.add(198).signed(&bob);
     refuse_all(&node, &bob, vec![case("over the limit", over, "pool_full")]).await;
 }
 
@@ -304,9 +305,9 @@ async fn a_bad_fetch_pops_nothing() {
 #[tokio::test]
 async fn a_bad_one_time_kem_prekey_is_refused() {
     let (node, mut bob) = node_with_bob().await;
-    let good = bob.add_kem_prekey();
+    let good = bob.add_kem_prekey().signed(&bob);
     let with = |field: &str, value: Value| {
-        good.clone().edit(|body| body["one_time_prekeys"][0][field] = value.clone())
+        good.clone().edit(|body| body["pools"][0]["one_time_prekeys"][0][field] = value.clone())
     };
     let marked = json!(limits::PREKEY_ID_MAX + 1 + 4);
     let cases = vec![
@@ -356,45 +357,36 @@ async fn a_bad_path_leads_nowhere() {
         ("/v1/users/bob/", "not_found"),
         ("/livez", "not_found"),
         ("/v1/cluster", "not_found"),
-        ("/v1/users//devices/1/prekeys", "malformed_path"),
+        ("/v1/users//devices/1/keys", "malformed_path"),
         ("/v1/users/bo%b", "malformed_path"),
         ("/v1/users/b%zzb", "malformed_path"),
         ("/v1/users/bob%4", "malformed_path"),
         ("/v1/users/%ff%fe", "malformed_path"),
         (&long, "malformed_path"),
         ("/v1/users/nobody", "unknown_user"),
-        ("/v1/users/bob/devices/2/prekeys", "unknown_device"),
+        ("/v1/users/bob/devices/2/keys", "unknown_device"),
         ("/v1/users/bob?x=1", "malformed_query"),
+        ("/v1/users/bob/devices/1/keys?list=all", "malformed_query"),
     ] {
         cases.push(case(target, Request::get(target), code));
     }
     for device in ["x", "-1", "4294967296", "01", "+1", "1.0", "%20", "%31%00"] {
         let target = format!("/v1/users/bob/devices/{device}");
-        let status = Request::get(format!("{target}/prekeys"));
-        cases.push(case(&target, status, "malformed_path"));
-        cases.push(case(&target, Request::new("DELETE", &target), "malformed_path"));
+        cases.push(case(&target, Request::get(format!("{target}/keys")), "malformed_path"));
+        let removal = Request::new("DELETE", format!("{target}?time=1"));
+        cases.push(case(&target, removal, "malformed_path"));
     }
     let remove = |query: &str| Request::new("DELETE", bob.path(query));
-    for query in [
-        "?x=1",
-        "?seq=",
-        "?seq=01",
-        "?seq=1&seq=2",
-        "?seq=18446744073709551616",
-        "?seq=1&registration=1&seq=2",
-        "?registration=01",
-    ] {
+    for query in ["", "?x=1", "?time=", "?time=01", "?time=1&time=2", "?time=18446744073709551616"]
+    {
         cases.push(case(query, remove(query), "malformed_query"));
     }
-    cases.push(case("removing with a seq again", remove("?seq=1"), "stale_seq"));
-    let unknown = Request::new("DELETE", "/v1/users/bob/devices/2?seq=1");
-    cases.push(case("removing an unknown device", unknown, "unknown_device"));
     for method in ["TRACE", "BREW"] {
         cases.push(case(method, Request::new(method, "/v1/users/bob"), "method_not_allowed"));
     }
     refuse_all(&node, &bob, cases).await;
     let reply = node.send(Request::new("POST", bob.path(""))).await;
-    assert_eq!(reply.header("allow"), Some("PUT,DELETE"), "{reply:?}");
+    assert_eq!(reply.header("allow"), Some("DELETE"), "{reply:?}");
 }
 
 #[tokio::test]

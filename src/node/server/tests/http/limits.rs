@@ -5,6 +5,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use oncekey_api::path;
 use oncekey_server::{Config, config::UnitRate};
+use oncekey_types::AccessKey;
 use serde_json::{Value, json};
 
 use crate::support::{Device, Reply, Request, World, eventually};
@@ -63,12 +64,15 @@ async fn a_fetch_for_64_users_takes_64_of_its_callers_permits() {
 #[tokio::test]
 async fn uploaded_keys_cost_a_unit_each_and_a_users_token_does_not_pay_for_devices() {
     let mut world = world(100).await;
-    let upload = world.bob.add(60).signed(&world.bob);
+    // This upload takes the device into debt.
+    let upload = world.bob.add(150).signed(&world.bob);
+    let next = world.bob.add(1).signed(&world.bob);
     world.node.ok(upload).await;
-    let upload = world.bob.add(60).signed(&world.bob);
-    assert_over_limit(&world.node.send(upload).await);
-    assert_eq!(world.look().await[1]["pool"]["count"], 61, "what is refused adds nothing");
-    let token = world.issuer.token("bob");
+    assert_over_limit(&world.node.send(next).await);
+
+    let token = world.issuer.device_token("bob", 1);
+    let counts = world.node.ok(world.bob.count().bearer(&token)).await.json();
+    assert_eq!(counts["pools"][0]["count"], 151, "what is refused adds nothing");
     world.node.ok(fetch(64, "a", &token)).await;
 }
 
@@ -79,7 +83,7 @@ async fn what_a_device_signs_is_charged_to_the_device_whatever_a_stolen_token_sp
     let token = world.issuer.token("bob");
     let user = Request::get(world.bob.user_path()).bearer(&token);
     // With a token that names the device, which signs.
-    let removal = Request::new("DELETE", world.bob.path("?registration=1"));
+    let removal = world.bob.unlink();
     for request in [user, removal.bearer(&world.issuer.device_token("bob", 1))] {
         let refused = eventually(async || {
             let reply = world.node.send(request.clone()).await;
@@ -88,8 +92,8 @@ async fn what_a_device_signs_is_charged_to_the_device_whatever_a_stolen_token_sp
         assert_over_limit(&refused.await);
     }
     let list = world.bob.put_first_device_list();
-    let status = Request::get(world.bob.path("/prekeys"));
-    for request in [status, world.bob.rotate(), world.bob.register(5), list] {
+    let count = world.bob.count();
+    for request in [count, world.bob.rotate(), world.bob.register(5), list] {
         world.node.ok(request.clone().signed(&world.bob).bearer(&token)).await;
     }
 }
@@ -104,17 +108,17 @@ async fn a_body_costs_a_unit_for_each_kib() {
 
 /// The signatures would be invalid, and cost a unit each.
 #[tokio::test]
-async fn old_numbers_are_seen_before_signatures_are_checked() {
+async fn a_wrong_time_is_seen_before_signatures_are_checked() {
     let mut world = world(1000).await;
-    world.bob.next_seq = 1;
     let stale = world.bob.add(100).edit(|body| {
-        for prekey in body["one_time_prekeys"].as_array_mut().unwrap() {
+        body["time"] = 1.into();
+        for prekey in body["pools"][0]["one_time_prekeys"].as_array_mut().unwrap() {
             prekey["signature"] = Value::from("A".repeat(86));
         }
     });
     let before = world.node.metric("oncekey_signatures_checked_total").await;
     let reply = world.node.send(stale.signed(&world.bob)).await;
-    assert_eq!(reply.problem_code(), "stale_seq", "{reply:?}");
+    assert_eq!(reply.problem_code(), "clock_skew", "{reply:?}");
     assert_eq!(world.node.metric("oncekey_signatures_checked_total").await, before);
 }
 
@@ -143,7 +147,7 @@ async fn a_bad_signature_beside_a_stolen_token_is_not_charged_to_the_device() {
     let mut thief = Device::new("bob", 1);
     thief.authentication = Device::new("bob", 7).authentication;
     let status = |by: &Device, address: &str| {
-        let status = Request::get(by.path("/prekeys")).signed(by).bearer(&token);
+        let status = by.count_with_ids().signed(by).bearer(&token);
         node.send(status.header("X-Forwarded-For", address))
     };
     let flood = async {
@@ -167,18 +171,15 @@ async fn a_bad_signature_beside_a_stolen_token_is_not_charged_to_the_device() {
 fn guesses(user: &str) -> Vec<Request> {
     let mut guess = Device::new(user, 1);
     guess.authentication = Device::new(user, 7).authentication;
-    let removal = format!("{}?seq=50", guess.path(""));
-    let first = guess.register(1);
-    guess.registration = Some(oncekey_types::RegistrationId(1));
     let all = [
-        Request::get(guess.path("/prekeys")),
+        guess.count_with_ids(),
         guess.rotate(),
         guess.add(1),
         Request::get(path::events(&guess.user, guess.device)),
         Request::json("POST", path::REPORTS, &json!({"replay": 1})),
-        Request::new("DELETE", removal),
-        Request::new("DELETE", format!("{}/devices/2", guess.user_path())),
-        first,
+        guess.put_access_key(&AccessKey::from_bytes([1; 16])),
+        guess.unlink(),
+        Device::new(user, 2).unlink(),
         guess.register(1),
     ];
     all.into_iter().map(|request| request.signed(&guess)).collect()

@@ -73,7 +73,7 @@ async fn every_metric_is_documented_and_counts() {
 
     for line in [
         "# HELP oncekey_event_streams Open event streams.",
-        "oncekey_http_requests_total{endpoint=\"register\",code=\"ok\"} 1",
+        "oncekey_http_requests_total{endpoint=\"publish_keys\",code=\"ok\"} 1",
         // The one that asks.
         "oncekey_http_requests_in_flight 1",
         "oncekey_fetches_total{outcome=\"fresh\"} 3",

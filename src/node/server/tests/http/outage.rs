@@ -44,17 +44,17 @@ pub(crate) async fn three_nodes(change: impl Fn(&mut Config)) -> (Vec<Fixture>, 
 async fn without_a_quorum_a_node_answers_from_its_replica_and_pops_nothing() {
     let (mut nodes, _held) = three_nodes(|_| {}).await;
     let mut bob = Device::new("bob", 1);
-    let register = bob.register(3);
+    let register = bob.register(3).signed(&bob);
     until(async || nodes[0].send(register.clone()).await.status == 200).await;
     // If the node has only forwarded the registration, its own replica may lag.
-    let query = Query::status(bob.user.clone(), bob.device);
+    let query = Query::User { user: bob.user.clone() };
     until(async || {
         let read = nodes[0].raft.query_local(&query).await.unwrap();
         let dated_read = read.filter(|read| read.as_of.is_some());
-        dated_read.is_some_and(|read| matches!(read.answer, QueryResult::Status(Some(_))))
+        dated_read.is_some_and(|read| matches!(read.answer, QueryResult::User(Some(_))))
     })
     .await;
-    let rotate = bob.rotate();
+    let rotate = bob.rotate().signed(&bob);
     while nodes.len() > 1 {
         nodes.pop().unwrap().ended().await.unwrap();
     }
@@ -83,7 +83,7 @@ async fn without_a_quorum_a_node_answers_from_its_replica_and_pops_nothing() {
     for request in [
         fetch(&json!({"require_opk": true})),
         rotate,
-        Request::get(bob.path("/prekeys")),
+        bob.count_with_ids(),
         // Users that the replica may not know yet.
         Request::get("/v1/users/carol"),
         Request::fetch("/v1/users/carol/bundles", "key", &json!({})),

@@ -33,7 +33,7 @@ async fn a_node_accepts_the_example_of_the_protocol_page() {
     let (head, body) = block("http").split_once("\n\n").unwrap();
     let (line, headers) = head.split_once('\n').unwrap();
     let target = line.split(' ').nth(1).unwrap();
-    let mut request = Request::new("PUT", target).body(body);
+    let mut request = Request::new("POST", target).body(body);
     for (name, value) in headers.lines().map(|line| line.split_once(": ").unwrap()) {
         request = request.header(name, value);
     }
@@ -52,6 +52,6 @@ async fn a_node_accepts_the_example_of_the_protocol_page() {
     let byte = |pair: &[u8; 2]| u8::from_str_radix(str::from_utf8(pair).unwrap(), 16).unwrap();
     let signed: Vec<u8> = pairs.iter().map(byte).collect();
     UnparsedPublicKey::new(&ED25519, field("/identity_key/key"))
-        .verify(&signed, &field("/one_time_prekeys/0/signature"))
+        .verify(&signed, &field("/pools/0/one_time_prekeys/0/signature"))
         .unwrap();
 }

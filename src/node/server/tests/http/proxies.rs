@@ -79,7 +79,9 @@ async fn the_default_port_may_be_in_the_settings_the_host_and_the_signature_or_n
         let name = configured.trim_end_matches(":443");
         let ports = ["", ":443", ":80", ":4430"];
         for (sent, signed) in ports.iter().flat_map(|sent| ports.map(|signed| (*sent, signed))) {
-            let request = Request::get(world.bob.path("/prekeys"))
+            let request = world
+                .bob
+                .count_with_ids()
                 .signed_with(&world.bob, |signature| {
                     signature.set("@authority", &format!("{name}{signed}"))
                 })
@@ -95,7 +97,7 @@ async fn the_longest_token_leaves_room_for_a_signature_and_the_headers_of_proxie
     let world = World::new().await;
     let roles = "x".repeat(limits::TOKEN_MAX_BYTES * 3 / 4 - 250);
     let token = world.issuer.token_with("bob", |_, claims| claims["roles"] = roles.into());
-    for request in [Request::get(world.bob.user_path()), Request::get(world.bob.path("/prekeys"))] {
+    for request in [Request::get(world.bob.user_path()), world.bob.count_with_ids()] {
         world
             .node
             .ok(request.signed(&world.bob).bearer(&token).header("X", &"x".repeat(3000)))

@@ -124,6 +124,28 @@ async fn an_overlapping_refill_adds_only_the_new_keys() {
 }
 
 #[tokio::test]
+async fn a_key_that_was_handed_out_is_skipped_after_thousands_of_later_keys() {
+    let World { node, .. } = World::new().await;
+    let send = async |request: Request| node.ok(request.bearer(BACKEND_KEY)).await.json();
+    let mut carol = Device::new("carol", 1);
+    let first = carol.signal_keys(1, 0);
+    send(carol.publish_body(&first)).await;
+    let fetched = send(Request::fetch(carol.bundles_path(), "k", &json!({}))).await;
+    assert_eq!(fetched["bundles"][0]["one_time_prekeys"][0]["status"], "issued");
+
+    // The later keys all stay in pools, so the cluster must remember each of them.
+    for device in 2..=6 {
+        assert_eq!(send(Device::new("carol", device).publish(820)).await["added"], 820);
+    }
+
+    let again = send(carol.publish_body(&first)).await;
+    assert_eq!([&again["added"], &again["skipped"], &again["pools"][0]["count"]], [0, 1, 0]);
+    send(carol.unlink()).await;
+    let elsewhere = send(Device::new("carol", 7).publish_body(&first)).await;
+    assert_eq!([&elsewhere["added"], &elsewhere["skipped"]], [0, 1]);
+}
+
+#[tokio::test]
 async fn a_request_may_be_encoded_as_go_does_it() {
     let node = Fixture::start().await;
     let request = Device::new("bob", 1).publish(1).edit(|body| {
@@ -182,6 +204,8 @@ async fn a_late_publish_says_what_a_later_one_has_superseded_and_adds_the_rest()
     assert_eq!(reply["superseded"], json!(pointers.map(|at| json!({"pointer": at, "time": now}))));
     assert_eq!(reply["added"], 1);
 
+    assert_eq!(node.metric("oncekey_publishes_superseded_total").await, 1.0);
+
     // A restored phone has the early keys again.
     node.ok(at(now + 1, bob.publish_body(&early))).await;
     assert_eq!(count(&node, &bob).await["signed_prekey"], early["signed_prekey"]["id"]);
@@ -208,7 +232,8 @@ async fn a_wrong_clock_or_unit_is_named_and_holds_up_no_later_write() {
 
     let without_time =
         bob.publish(1).edit(|body| drop(body.as_object_mut().unwrap().remove("time")));
-    assert_eq!(node.send(without_time).await.problem_code(), "invalid_body");
+    assert_eq!(refusal(&node, without_time.clone()).await, "invalid_body /time");
+    assert!(node.send(without_time).await.body.contains("Unix time in milliseconds"));
     assert_eq!(refusal(&node, Request::new("DELETE", bob.path(""))).await, "malformed_query -");
     assert_eq!(added_and_skipped(&node, bob.publish(1)).await, [1, 0]);
 }
@@ -313,7 +338,6 @@ async fn only_its_own_signature_writes_for_a_device_that_has_signed_its_first_pu
     }
     let signed = thief.publish_body(&takeover).signed(&thief).bearer(&token);
     let cases = vec![
-        case("a seq", Request::new("DELETE", carol.path("?seq=3")).signed(&carol), "invalid_body"),
         case("a token", unsigned.clone().bearer(&token), "signature_missing"),
         case("a backend", unsigned.bearer(BACKEND_KEY), "signature_missing"),
         case("a removal", carol.unlink().bearer(BACKEND_KEY), "signature_missing"),

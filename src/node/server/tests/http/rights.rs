@@ -1,16 +1,11 @@
 //! What a thief with a token can and cannot leave behind, through real tokens and signatures.
 
 use oncekey_api::path;
-use oncekey_types::{DeviceId, Seq};
+use oncekey_types::{AccessKey, DeviceId, Seq};
 use oncekey_x3dh::device_list::FIRST_PREV_HASH;
 use serde_json::json;
 
-use crate::support::{Device, Request, World, case, registration};
-
-fn removal(device: &Device) -> Request {
-    let registration = device.registration.unwrap();
-    Request::new("DELETE", path::remove_other_device(&device.user, device.device, registration))
-}
+use crate::support::{Device, Request, World, case, credentials::BACKEND_KEY};
 
 /// A device of `user` with this `id`, and with other keys than [`Device::new`] gives it.
 fn impostor(user: &str, id: u32) -> Device {
@@ -21,8 +16,7 @@ fn impostor(user: &str, id: u32) -> Device {
 
 async fn register(world: &World, device: &mut Device) {
     let token = world.issuer.token(device.user.as_str());
-    let reply = world.node.ok(device.register(0).signed(device).bearer(&token)).await;
-    device.registration = Some(registration(&reply));
+    world.node.ok(device.register(0).signed(device).bearer(&token)).await;
 }
 
 #[tokio::test]
@@ -40,29 +34,27 @@ async fn a_listed_device_objects_to_a_thief_who_has_taken_the_id_of_a_lost_one()
     register(&world, &mut left).await;
     let (first, hash) = lost.device_list_of(&[lost, &left], Seq(1), FIRST_PREV_HASH);
     node.ok(put(first).signed(lost).bearer(&bobs)).await;
-    node.ok(removal(lost).bearer(&world.issuer.erase_token())).await;
+    node.ok(lost.unlink().bearer(&world.issuer.erase_token())).await;
     register(&world, &mut thief).await;
 
     // He cannot become listed by naming the public keys of the lost device as his.
-    let mut copy = Device::new("bob", 1);
-    copy.registration = thief.registration;
-    copy.next_prekey = 50;
-    let reply = node.send(copy.register(0).signed(&thief).bearer(&bobs)).await;
+    let copy = Device::new("bob", 1).register(0);
+    let copy = copy.edit(|body| body["replace_identity_key"] = true.into());
+    let reply = node.send(copy.signed(&thief).bearer(&bobs)).await;
     assert_eq!(reply.problem_code(), "invalid_key", "{reply:?}");
 
     let account_key_reset = put(thief.device_list(Seq(2), hash).0).signed(&thief);
     let waits = node.ok(account_key_reset.clone().bearer(&approved)).await.json();
     assert!(waits["valid_from"].is_number(), "{waits}");
-    let status = async || node.ok(Request::get(left.path("/prekeys")).signed(&left)).await.json();
-    assert_eq!(status().await["account_key_reset"]["registration"], json!(thief.registration));
+    let counts = async || node.ok(left.count_with_ids().signed(&left)).await.json();
+    assert_eq!(counts().await["account_key_reset"]["device"], 1);
 
-    // Nor does he escape by registering again between the status and the objection.
-    let objection = removal(&thief).signed(&left);
+    // Nor does he escape by registering again between the count and the objection.
+    let objection = thief.unlink().signed(&left);
     register(&world, &mut thief).await;
     node.ok(account_key_reset.clone().bearer(&approved)).await;
     node.ok(objection).await;
-    assert!(status().await["account_key_reset"].is_null());
-    thief.registration = None;
+    assert!(counts().await["account_key_reset"].is_null());
     register(&world, &mut thief).await;
     assert_eq!(
         node.send(account_key_reset.bearer(&bobs)).await.problem_code(),
@@ -85,15 +77,51 @@ async fn a_token_alone_does_nothing_to_a_user_whose_devices_sign() {
         ("upload", world.bob.add(1).bearer(&first)),
         ("rotate", world.bob.rotate().bearer(&first)),
         ("remove", thief.unlink().bearer(&first)),
-        ("status", Request::get(thief.path("/prekeys")).bearer(&first)),
+        ("register", world.bob.register(1).bearer(&first)),
+        ("access key", thief.put_access_key(&AccessKey::from_bytes([1; 16])).bearer(&first)),
         ("events", Request::get(path::events(&thief.user, thief.device)).bearer(&first)),
     ];
     let cases = requests.map(|(name, request)| case(name, request, "signature_missing"));
     world.refuse_all(cases.into()).await;
 
-    world.node.ok(world.bob.remove().signed(&world.bob)).await;
+    world.node.ok(world.bob.unlink().signed(&world.bob)).await;
     let reply = world.node.send(impostor("bob", 1).publish(1).bearer(&first)).await;
     assert_eq!(reply.problem_code(), "signature_missing", "not without devices either");
+}
+
+#[tokio::test]
+async fn only_a_signing_device_itself_sees_its_ids_and_a_pending_reset() {
+    let world = World::new().await;
+    let World { node, issuer, bob } = &world;
+    let (list, hash) = bob.first_device_list();
+    let put = |list| Request::json("PUT", path::device_list(&bob.user), &list);
+    node.ok(put(list).signed(bob).bearer(&issuer.token("bob"))).await;
+
+    let mut thief = impostor("bob", 2);
+    register(&world, &mut thief).await;
+    let approved =
+        issuer.token_with("bob", |_, claims| claims["scope"] = "oncekey:reset-account-key".into());
+    node.ok(put(thief.device_list(Seq(2), hash).0).signed(&thief).bearer(&approved)).await;
+
+    let own = node.ok(bob.count_with_ids().signed(bob)).await.json();
+    assert_eq!(own["pools"][0]["ids"], json!([[1, 3]]));
+    assert_eq!(own["account_key_reset"]["device"], 2);
+
+    let token = issuer.device_token("bob", 1);
+    for credential in [token.as_str(), BACKEND_KEY] {
+        let counts = node.ok(bob.count_with_ids().bearer(credential)).await.json();
+        assert_eq!(counts["pools"], json!([{"kind": "x25519", "count": 3, "low_watermark": 20}]));
+        assert!(counts["account_key_reset"].is_null(), "{counts}");
+    }
+
+    let forged = bob.count_with_ids().signed(&thief);
+    let cases = vec![
+        case("another device", forged.clone().bearer(&token), "request_signature_invalid"),
+        case("no signature", bob.count_with_ids(), "token_missing"),
+    ];
+    world.refuse_all(cases).await;
+    let by_backend = node.send(forged.bearer(BACKEND_KEY)).await;
+    assert!(!by_backend.body.contains("\"ids\""), "{by_backend:?}");
 }
 
 #[tokio::test]
@@ -132,25 +160,14 @@ async fn without_a_device_list_the_oldest_device_removes_a_thiefs_with_a_token()
     let mut thief = impostor("bob", 2);
     register(&world, &mut thief).await;
     let cases = vec![
-        case(
-            "he registers again without a token",
-            thief.register(0).signed(&thief),
-            "token_missing",
-        ),
+        case("he reinstalls without a token", thief.reinstall().signed(&thief), "token_missing"),
         case(
             "he removes the oldest",
-            removal(&world.bob).signed(&thief).bearer(&bobs),
+            world.bob.unlink().signed(&thief).bearer(&bobs),
             "removal_not_allowed",
         ),
-        case(
-            "the oldest uses up his numbers",
-            Request::new("DELETE", thief.path("?seq=99&registration=2"))
-                .signed(&world.bob)
-                .bearer(&bobs),
-            "malformed_query",
-        ),
-        case("the oldest has no token", removal(&thief).signed(&world.bob), "removal_not_allowed"),
+        case("the oldest has no token", thief.unlink().signed(&world.bob), "removal_not_allowed"),
     ];
     world.refuse_all(cases).await;
-    world.node.ok(removal(&thief).signed(&world.bob).bearer(&bobs)).await;
+    world.node.ok(thief.unlink().signed(&world.bob).bearer(&bobs)).await;
 }

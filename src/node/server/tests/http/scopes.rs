@@ -70,6 +70,9 @@ fn request(method: &str, path: &str) -> Request {
     if path == path::EVENTS {
         target += "?user=bob&device=1";
     }
+    if path == path::DEVICE {
+        target += "?time=1";
+    }
     let request = match method {
         "get" => Request::get(target),
         "delete" => Request::new("DELETE", target),
@@ -82,7 +85,7 @@ fn request(method: &str, path: &str) -> Request {
 
 #[tokio::test]
 async fn the_scope_of_support_allows_only_reading_a_user() {
-    assert_eq!(allowed_with(&token_with("oncekey:support")).await, ["diagnosis", "status"]);
+    assert_eq!(allowed_with(&token_with("oncekey:support")).await, ["diagnosis"]);
 }
 
 #[tokio::test]

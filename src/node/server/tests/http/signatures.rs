@@ -173,20 +173,18 @@ impl Device {
     fn register(&mut self) -> Request {
         let authentication = self.authentication.bare();
         let message = [self.owner("AK"), lp(&authentication)].concat();
-        let body = json!({
-            "seq": 1,
-            "identity_key": self.identity_key(),
-            "authentication_key": ByteString::from(authentication),
-            "authentication_signature": ByteString(self.sign(self.identity, &message)),
-            "signed_prekey": self.signed_prekey(1),
-            "one_time_prekeys": [self.one_time_prekey(11), self.one_time_prekey(12)],
-        });
-        self.request("PUT", "devices/1", &body)
+        let signature = self.sign(self.identity, &message);
+        let one_time = [self.one_time_prekey(11), self.one_time_prekey(12)];
+        self.publish_signed_prekey(1).edit(|body| {
+            body["authentication_key"] = json!(ByteString::from(authentication));
+            body["authentication_signature"] = json!(ByteString(signature));
+            let pool = json!({"kind": "x25519", "one_time_prekeys": one_time});
+            body["pools"].as_array_mut().unwrap().push(pool);
+        })
     }
 
     fn rotate(&mut self) -> Request {
-        let body = json!({"seq": 2, "signed_prekey": self.signed_prekey(2)});
-        self.request("PUT", "devices/1/signed-prekey", &body)
+        self.publish_signed_prekey(2)
     }
 
     fn add_kem_prekeys(&mut self) -> Request {
@@ -195,13 +193,13 @@ impl Device {
             key["id"] = id.into();
             key
         });
-        self.upload(&json!({"seq": 3, "kind": "ml-kem-1024", "one_time_prekeys": keys}))
+        self.upload(&json!({"kind": "ml-kem-1024", "one_time_prekeys": keys}))
     }
 
     /// So many that they are verified on another thread.
     fn add_prekeys(&mut self) -> Request {
         let keys: Vec<_> = (31..36).map(|id| self.one_time_prekey(id)).collect();
-        self.upload(&json!({"seq": 4, "one_time_prekeys": keys}))
+        self.upload(&json!({"kind": "x25519", "one_time_prekeys": keys}))
     }
 
     fn publish_key_packages(&mut self) -> Request {
@@ -227,7 +225,7 @@ impl Device {
         self.request("PUT", "device-list", &body)
     }
 
-    fn signed_prekey(&mut self, id: u8) -> Value {
+    fn publish_signed_prekey(&mut self, id: u8) -> Request {
         let created = now().0;
         let expires = now().0 + 86_400;
         let fields = [&[0, 0, 0, id][..], &created.to_be_bytes(), &expires.to_be_bytes(), &[0, 2]];
@@ -235,8 +233,9 @@ impl Device {
         key["id"] = id.into();
         key["created"] = created.into();
         key["expires"] = expires.into();
-        key["kem"] = self.prekey("PQSPK", &[0, 0, 0, id], &kem_key(id));
-        key
+        let last_resort = self.prekey("PQSPK", &[0, 0, 0, id], &kem_key(id));
+        let pool = json!({"kind": "ml-kem-1024", "last_resort": last_resort});
+        self.upload(&pool).edit(|body| body["signed_prekey"] = key)
     }
 
     fn one_time_prekey(&mut self, id: u8) -> Value {
@@ -287,8 +286,9 @@ impl Device {
         key.sign(message, flaw.map(|(_, flaw)| flaw))
     }
 
-    fn upload(&self, body: &Value) -> Request {
-        self.request("POST", "devices/1/one-time-prekeys", body)
+    /// A signed publish, for a node that takes any signature of a request as valid.
+    fn upload(&self, pool: &Value) -> Request {
+        self.publish_pool(pool).header("Signature-Input", "any")
     }
 
     fn request(&self, method: &'static str, below: &str, body: &Value) -> Request {
@@ -349,7 +349,7 @@ async fn a_request_with_such_a_signature_is_refused() {
     let world = World::new().await;
     let key = Key::new(IdentityKind::Ed25519, &world.bob.authentication.to_seed());
     let signed = |flaw| {
-        Request::get(world.bob.path("/prekeys")).signed_with(&world.bob, |signing| {
+        world.bob.count_with_ids().signed_with(&world.bob, |signing| {
             signing.signature = Some(key.sign(signing.base().as_bytes(), flaw));
         })
     };

@@ -50,7 +50,7 @@ async fn after_a_restore_the_new_log_is_served_only_under_the_urls_of_its_epoch(
         let reply = node.ask_admin(request).await;
         assert_eq!(reply.status, 200, "{reply:?}");
     }
-    node.ok(Device::new("bob", 1).register(0).edit(|body| body["epoch"] = json!(epoch))).await;
+    node.register(&mut Device::new("bob", 1), 0).await;
     until(async || file(epoch, tile).await.status == 200).await;
     for other in [Epoch::FIRST, Epoch(epoch.0 + 1)] {
         assert_eq!(file(other, tile).await.status, 404);

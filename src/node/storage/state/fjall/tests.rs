@@ -100,6 +100,25 @@ fn compactions_and_collections_do_not_copy_large_values_that_stay() {
     assert_eq!(values_on_disk(dir.path()), 30, "the tables have none of them");
 }
 
+/// The state machine keeps such a record for ever, for each prekey that it has handed out.
+#[test]
+fn a_used_key_takes_at_most_16_bytes_even_before_it_is_compressed() {
+    const ACCOUNTS: u64 = 40;
+    const KEYS: u64 = 300;
+    // The sequence number of a record has one byte here, and three in a tree that is years old.
+    const BYTES_MAX: u64 = 16 - 2;
+
+    let dir = tempfile::tempdir().unwrap();
+    let tree = open(dir.path()).unwrap();
+    let hash = |number: u64| xxhash_rust::xxh3::xxh3_128(&number.to_be_bytes()).to_be_bytes();
+    let key = |number| [&[1, 7], &hash(number / KEYS)[..], &hash(number)[..6]].concat();
+    tree.apply(&mut (0..ACCOUNTS * KEYS).map(|number| (key(number), Some(&[][..])))).unwrap();
+    tree.checkpoint().unwrap();
+
+    let bytes = tree.live_bytes();
+    assert!((1..=BYTES_MAX * ACCOUNTS * KEYS).contains(&bytes), "{bytes}");
+}
+
 #[test]
 fn a_value_file_that_is_missing_or_truncated_is_noticed_when_the_tree_is_opened() {
     let dir = tempfile::tempdir().unwrap();

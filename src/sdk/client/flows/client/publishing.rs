@@ -1,14 +1,13 @@
 //! The methods of a client that change its keys or its user's devices.
 
-use oncekey_api::device::{Pool, Registered};
 use oncekey_trust::protocol::{ListChange, PairingSecret, PinnedDeviceList};
-use oncekey_types::{DeviceId, TimestampMs};
+use oncekey_types::{DeviceId, SignedPreKeyId, TimestampMs};
 use oncekey_x3dh::device_list::ListedDevice;
 
 use super::Client;
 use crate::{
     flows::{
-        MaintenanceResult, WriteError, os_random,
+        MaintenanceResult, Pools, WriteError, os_random,
         publish::status::{self, StatusReport},
     },
     keystore::KeyStoreError,
@@ -27,7 +26,8 @@ impl Client {
     ///   stays stored, and the next call resends it.
     /// * [`WriteError::DeviceList`] if this user's device list cannot be read or extended.
     /// * [`WriteError::Replaced`] if another installation is registered under this device id.
-    pub async fn publish(&self, one_time_prekeys: usize) -> Result<Registered, WriteError> {
+    /// * [`WriteError::KeyStoreRolledBack`] if the key store is an old copy.
+    pub async fn publish(&self, one_time_prekeys: usize) -> Result<Pools, WriteError> {
         self.publisher.publish(one_time_prekeys).await
     }
 
@@ -79,19 +79,21 @@ impl Client {
     /// Rotates the signed prekey and the last-resort KEM prekey now, as
     /// [`maintain`](Self::maintain) does when they are due. Their secrets are [kept for a
     /// while](crate::config::Lifetimes::retain_for_s), for messages that are on their way.
+    /// Returns the id of the new signed prekey.
     ///
     /// # Errors
     ///
     /// [`WriteError::Call`] if the servers refuse the write or do not answer. An unanswered
-    /// rotation stays stored, and is resent before the next write.
-    pub async fn rotate(&self) -> Result<Pool, WriteError> {
+    /// rotation stays stored, and is resent before the next write. [`WriteError::Replaced`] and
+    /// [`WriteError::KeyStoreRolledBack`] are as for [`publish`](Self::publish).
+    pub async fn rotate(&self) -> Result<SignedPreKeyId, WriteError> {
         self.publisher.rotate().await
     }
 
     /// Fills the pools up to `target` one-time prekeys, within the same limits as
     /// [`publish`](Self::publish).
     #[doc(hidden)]
-    pub async fn replenish(&self, target: usize) -> Result<Pool, WriteError> {
+    pub async fn replenish(&self, target: usize) -> Result<Pools, WriteError> {
         self.publisher.replenish(target).await
     }
 

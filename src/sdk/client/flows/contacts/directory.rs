@@ -10,7 +10,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use oncekey_api::{Code, device::AccountKeyReset, path, user::User};
+use oncekey_api::{Code, keys::AccountKeyReset, path, user::User};
 use oncekey_http::{Call, Credentials, Method, Response};
 use oncekey_tlog::TlogPolicy;
 use oncekey_trust::{

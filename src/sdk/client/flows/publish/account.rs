@@ -8,7 +8,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use oncekey_api::{Code, device::PutAccessKey, path};
+use oncekey_api::{Code, path};
 use oncekey_http::{CallError, Method};
 use oncekey_trust::protocol::{DeviceListRefused, ListChange, PinnedDeviceList};
 use oncekey_types::{AccessKey, DeviceId, HashedAccessKey, TimestampMs, limits};
@@ -77,8 +77,8 @@ impl Publisher {
             let list = self.change_devices(&change).await?;
             // If another installation has taken over our device id, the registration is not ours to
             // remove. Only another listed device can remove it.
-            if let Err(replaced @ WriteError::Replaced) = status::own_registration(core).await {
-                return Err(replaced);
+            if let Ok(true) = status::is_replaced(core).await {
+                return Err(WriteError::Replaced);
             }
             self.remove().await?;
             return Ok(Some(list));
@@ -125,12 +125,13 @@ impl Publisher {
     /// This device signs both requests. So the objection works without a token, and even while a
     /// thief uses up the rate limit of the user's tokens.
     async fn object_to(&self, device: DeviceId) -> Result<bool, KeyStoreError> {
-        let pending =
-            status::read(&self.core).await.ok().and_then(|status| status.account_key_reset);
-        let Some(reset) = pending.filter(|reset| reset.device == device) else { return Ok(false) };
+        let counted = status::count(&self.core).await.ok();
+        let pending = counted.and_then(|(counts, _)| counts.account_key_reset);
+        if pending.is_none_or(|reset| reset.device != device) {
+            return Ok(false);
+        }
 
-        let is_removed =
-            own_list::remove_registration(&self.core, device, reset.registration).await.is_ok();
+        let is_removed = own_list::remove_registration(&self.core, device).await.is_ok();
         if is_removed {
             Directory::new(&self.core).report_pending_reset(None).await?;
         }
@@ -140,9 +141,8 @@ impl Publisher {
     /// Removes the registration of another `device` from the servers, unless the registered
     /// identity key is the one on `list`.
     ///
-    /// The listed installation may register at any moment, and must not be removed by mistake. So
-    /// the removal names the registration id from the same reply whose identity key we have
-    /// checked.
+    /// The listed installation may register at any moment, but the servers let no device remove a
+    /// listed one.
     pub(crate) async fn remove_unlisted(
         &self,
         device: DeviceId,
@@ -155,7 +155,7 @@ impl Publisher {
 
         let is_listed = list.is_some_and(|list| list.has_on_wire(device, &shown.identity_key));
         if !is_listed {
-            own_list::remove_registration(&self.core, device, shown.registration).await?;
+            own_list::remove_registration(&self.core, device).await?;
         }
         Ok(())
     }
@@ -172,7 +172,7 @@ impl Publisher {
         // account key could be pinned after the reset.
         let _writer = self.writer().await?;
 
-        for _ in 0..limits::RESYNCS_MAX {
+        for _ in 0..limits::WRITE_ATTEMPTS_MAX {
             let current = match own_list::newest(core).await? {
                 Some(current) if change.is_done(&current) => {
                     own_list::ensure_on_servers(core, &current).await?;
@@ -201,7 +201,7 @@ impl Publisher {
                 Err(error) => return Err(error.into()),
             }
         }
-        Err(WriteError::OutOfDate { attempts: limits::RESYNCS_MAX })
+        Err(WriteError::OutOfDate { attempts: limits::WRITE_ATTEMPTS_MAX })
     }
 
     /// Whether this device's user has a device with this id, either listed or registered.
@@ -222,33 +222,40 @@ impl Publisher {
             .collect())
     }
 
-    /// Returns the hash and the version of the access key that the servers have. Fails if another
+    /// Returns the hash and the time of the access key that the servers have. Fails if another
     /// installation is registered under this device id.
     pub(crate) async fn access_key_on_servers(
         &self,
     ) -> Result<Option<HashedAccessKey>, WriteError> {
-        let status = match status::read(&self.core).await {
-            Ok(status) => status,
+        let counts = match status::count(&self.core).await {
+            Ok((counts, _)) => counts,
             Err(error) => return Err(status::explain_error(&self.core, error).await),
         };
-        status::ensure_not_replaced(&self.core, &status).await?;
-        Ok(status.access_key)
+        status::check_not_replaced(&self.core, &counts)?;
+        Ok(counts.access_key)
     }
 
-    /// Makes `key` the user's access key. The servers get only its hash. Repeating the call with
-    /// the same key and `version` is harmless.
+    /// Makes `key` the user's access key, in place of the one that the servers have `shown`. They
+    /// get only its hash. Returns the time of the write.
     ///
-    /// The servers refuse it with `stale_access_key` if they have a higher version, or another key
-    /// under the same version.
+    /// The servers refuse it with `stale_write` if another device has set a later key meanwhile.
     pub(crate) async fn put_access_key(
         &self,
         key: &AccessKey,
-        version: u64,
-    ) -> Result<(), CallError> {
+        shown: Option<HashedAccessKey>,
+    ) -> Result<TimestampMs, WriteError> {
         let core = &self.core;
-        let body = json(&PutAccessKey { version, hash: key.hash_for(core.user()) });
-        let path = path::access_key(core.user(), core.address().device());
-        let call = core.signed_call(Method::Put, path, body);
-        core.transport.call::<()>(&call).await.map(drop)
+        let after_shown = shown.map_or(TimestampMs(0), |shown| shown.time.next());
+        let time = core.state().await?.next_time(core.servers_time()).max(after_shown);
+
+        let put = |time| {
+            let body = json(&HashedAccessKey { time, hash: key.hash_for(core.user()) });
+            let path = path::access_key(core.user(), core.address().device());
+            core.signed_call(Method::Put, path, body)
+        };
+        match own_list::call_with_time(core, time, &[Code::ClockSkew], put).await {
+            Ok(time) => Ok(time),
+            Err(error) => Err(status::explain_error(core, error.into()).await),
+        }
     }
 }

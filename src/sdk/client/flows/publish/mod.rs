@@ -25,6 +25,7 @@ pub(super) mod status;
 mod write;
 
 pub use error::WriteError;
+pub use pools::Pools;
 pub use publisher::MaintenanceResult;
 pub(crate) use publisher::{PollOutcome, Publisher, Rotation};
 pub(crate) use refill::Refiller;

@@ -12,9 +12,9 @@ use oncekey_api::{
     Code, path,
     user::{DeviceListPut, User},
 };
-use oncekey_http::{CallError, Method};
+use oncekey_http::{Call, CallError, Method};
 use oncekey_trust::protocol::{DeviceListRefused, PinnedDeviceList};
-use oncekey_types::{DeviceId, Epoch, RegistrationId, Seq, TimestampMs};
+use oncekey_types::{DeviceId, Epoch, Seq, TimestampMs};
 
 use super::{WriteError, status};
 use crate::{
@@ -174,17 +174,35 @@ pub(super) async fn send(
 }
 
 /// Removes another device of the user from the servers.
-pub(super) async fn remove_registration(
-    core: &Core,
-    device: DeviceId,
-    registration: RegistrationId,
-) -> Result<(), CallError> {
-    let path = path::remove_other_device(core.user(), device, registration);
-    let call = core.signed_call(Method::Delete, path, Bytes::new());
-    match core.transport.call::<()>(&call).await {
+pub(super) async fn remove_registration(core: &Core, device: DeviceId) -> Result<(), CallError> {
+    let remove = |time| {
+        let path = path::remove_device(core.user(), device, time);
+        core.signed_call(Method::Delete, path, Bytes::new())
+    };
+
+    // The removal is stale if the device has registered a moment ago, or with a clock that is ahead
+    // of ours.
+    let corrected = [Code::ClockSkew, Code::StaleWrite];
+    match call_with_time(core, core.servers_time(), &corrected, remove).await {
         Err(error) if !is_unregistered(&error) => Err(error),
         Ok(_) | Err(_) => Ok(()),
     }
+}
+
+/// Sends the `call` for a write at this `time`. If the servers refuse it with one of the codes in
+/// `corrected`, sends it once more with the time that they name. Returns the time of the write.
+pub(super) async fn call_with_time(
+    core: &Core,
+    time: TimestampMs,
+    corrected: &[Code],
+    call: impl Fn(TimestampMs) -> Call,
+) -> Result<TimestampMs, CallError> {
+    let Err(error) = core.transport.call::<()>(&call(time)).await else { return Ok(time) };
+
+    let problem = error.refusal().filter(|problem| corrected.contains(&problem.code));
+    let Some(time) = problem.and_then(|problem| problem.extensions.time) else { return Err(error) };
+    core.transport.call::<()>(&call(time)).await?;
+    Ok(time)
 }
 
 pub(super) fn is_out_of_date(error: &CallError) -> bool {

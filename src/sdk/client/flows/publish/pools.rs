@@ -2,8 +2,8 @@
 //! because each key has 1,568 bytes instead of 32, and because senders can use the last-resort KEM
 //! prekey when the pool is empty.
 
-use oncekey_api::{Code, device::Pool};
-use oncekey_types::{OneTimePreKeyId, limits};
+use oncekey_api::{Code, keys::PoolCount};
+use oncekey_types::{OneTimePreKeyId, PreKeyKind, limits};
 
 use super::{
     WriteError, status,
@@ -11,91 +11,138 @@ use super::{
 };
 use crate::{
     flows::{Core, calls::is_refused_with},
-    protocol::{PoolPlan, Upload},
+    keystore::KeyStoreError,
+    protocol::{PoolPlan, PoolRefill, Refill, has_id_up_to},
 };
 
-/// The maximum number of KEM prekeys in one upload. They take 47 kB of the
-/// [64 KiB](limits::BODY_MAX_BYTES) that a request may have.
-const KEM_UPLOAD_MAX: usize = 20;
+/// The maximum number of KEM prekeys in one publish. With a full batch of X25519 prekeys, the
+/// request then has about 200 kB, which the slowest link carries before the transport gives up.
+const KEM_UPLOAD_MAX: usize = 60;
 
-pub(super) async fn fill_if_low(writer: &Writer<'_>, pool: &mut Pool) -> Result<(), WriteError> {
-    let plan = effective_plan(writer.core, pool);
-    if plan.missing(pool.count) == 0 {
-        return Ok(());
+/// A device's two pools on the servers.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Pools {
+    /// The one-time X25519 prekeys.
+    pub x25519: PoolCount,
+    /// The one-time KEM prekeys.
+    pub kem: PoolCount,
+}
+
+impl Pools {
+    pub(super) fn among(pools: &[PoolCount]) -> Self {
+        Self {
+            x25519: PoolCount::among(pools, PreKeyKind::X25519),
+            kem: PoolCount::among(pools, PreKeyKind::MlKem1024),
+        }
     }
-    let target = usize::try_from(plan.target).unwrap_or(limits::POOL_MAX);
-    fill(writer, target, pool).await
+}
+
+/// Refills the pools that are low, and replaces those that offer keys up to the id `expired`, whose
+/// secrets may be erased. Returns the pools as they are afterwards.
+pub(super) async fn maintain(
+    writer: &Writer<'_>,
+    pools: Pools,
+    expired: OneTimePreKeyId,
+) -> Result<Pools, WriteError> {
+    let core = writer.core;
+    let plan = effective_plan(core, &pools.x25519);
+    let is_kem_low = pools.kem.count <= pools.kem.low_watermark.max(kem_watermark(core));
+
+    let goal = |pool: &PoolCount, is_low: bool, target: u32| {
+        let replace = has_id_up_to(pool, expired);
+        Goal { count: if is_low || replace { size(target) } else { 0 }, replace }
+    };
+    let x25519 = goal(&pools.x25519, plan.missing(pools.x25519.count) > 0, plan.target);
+    let kem = goal(&pools.kem, is_kem_low, core.config.one_time_kem_prekeys);
+    reach(writer, pools, x25519, kem).await
+}
+
+/// Fills the X25519 pool up to `target` keys, and the KEM pool up to that or the configured number,
+/// whichever is lower. Returns the pools as they are afterwards.
+pub(super) async fn fill(
+    writer: &Writer<'_>,
+    pools: Pools,
+    target: usize,
+) -> Result<Pools, WriteError> {
+    let kem = target.min(size(writer.core.config.one_time_kem_prekeys));
+    let goal = |count| Goal { count, replace: false };
+    reach(writer, pools, goal(target), goal(kem)).await
+}
+
+/// The count at which the KEM pool is refilled. It is three quarters of the pool, because anonymous
+/// fetches get keys only while the pool is more than half full.
+pub(super) fn kem_watermark(core: &Core) -> u32 {
+    core.config.one_time_kem_prekeys.saturating_mul(3) / 4
 }
 
 /// The configured sizes of the X25519 pool. The watermark, at which the pool is refilled, is raised
 /// to the servers' if theirs is higher.
-fn effective_plan(core: &Core, pool: &Pool) -> PoolPlan {
+fn effective_plan(core: &Core, pool: &PoolCount) -> PoolPlan {
     let own = core.config.pool;
     let most = u32::try_from(limits::POOL_MAX).unwrap_or(u32::MAX);
     let watermark = own.watermark.max(pool.low_watermark).min(most.saturating_sub(own.batch));
     PoolPlan { watermark, target: watermark.saturating_add(own.batch), ..own }
 }
 
-/// Uploads one-time prekeys until the pool has `target` keys, and keeps `pool` up to date. The
-/// number of uploads is bounded, so this also ends if senders take the keys as fast as they arrive.
-pub(super) async fn fill(
+/// How many keys a pool should have at least, and whether those that it has must go.
+#[derive(Clone, Copy)]
+struct Goal {
+    count: usize,
+    replace: bool,
+}
+
+impl Goal {
+    /// The number of keys that `pool` lacks.
+    fn missing(self, pool: &PoolCount) -> usize {
+        let staying = if self.replace { 0 } else { size(pool.count) };
+        self.count.min(limits::POOL_MAX).saturating_sub(staying)
+    }
+
+    /// The next upload to `pool`, of at most `limit` keys.
+    fn refill(self, pool: &PoolCount, limit: usize) -> PoolRefill {
+        PoolRefill { keys: self.missing(pool).min(limit), replace: self.replace }
+    }
+}
+
+/// Publishes until the pools have reached their goals, which usually takes one request. The number
+/// of requests is bounded, so this also ends if senders take the keys as fast as they arrive.
+async fn reach(
     writer: &Writer<'_>,
-    target: usize,
-    pool: &mut Pool,
-) -> Result<(), WriteError> {
-    for _ in 0..=limits::POOL_MAX / limits::UPLOAD_MAX {
-        let count = usize::try_from(pool.count).unwrap_or(usize::MAX);
-        let missing = target.saturating_sub(count);
-        if missing == 0 {
+    mut pools: Pools,
+    mut x25519: Goal,
+    mut kem: Goal,
+) -> Result<Pools, WriteError> {
+    for _ in 0..=limits::POOL_MAX.div_ceil(KEM_UPLOAD_MAX) {
+        let refill = Refill {
+            x25519: x25519.refill(&pools.x25519, limits::UPLOAD_MAX),
+            kem: kem.refill(&pools.kem, KEM_UPLOAD_MAX),
+        };
+        if refill.x25519.is_empty() && refill.kem.is_empty() {
             break;
         }
+        let is_last = refill.x25519.keys == x25519.missing(&pools.x25519)
+            && refill.kem.keys == kem.missing(&pools.kem);
 
-        let upload = Intent::Replenish(Upload::Add(missing.min(limits::UPLOAD_MAX)));
-        *pool = match writer.write_pool(upload).await {
-            // The pool has more keys than its last count said.
-            Err(WriteError::Call(error)) if is_refused_with(&error, &[Code::PoolFull]) => break,
-            written => written?,
-        };
-    }
-    Ok(())
-}
-
-/// Maintains the KEM pool. If the servers have more keys than we have usable secrets for, some of
-/// their keys are expired or used, and the whole pool is replaced. Otherwise it is refilled if it
-/// is low.
-pub(super) async fn maintain_kem(writer: &Writer<'_>, pool: Pool) -> Result<(), WriteError> {
-    let newest = pool.highest_accepted.unwrap_or(OneTimePreKeyId(0));
-    let usable = writer.core.run_on_store(move |store| store.usable_kem_prekeys(newest)).await?;
-
-    if pool.count > usable {
-        let replaced = writer.write_pool(Intent::ReplenishKem(Upload::Replace)).await?;
-        fill_kem(writer, replaced.count, limits::POOL_MAX).await?;
-    } else if status::is_kem_pool_low(writer.core, &pool) {
-        fill_kem(writer, pool.count, limits::POOL_MAX).await?;
-    }
-    Ok(())
-}
-
-/// Adds keys to a KEM pool that has `count` keys, up to the configured number but not above `most`.
-/// Keys that senders take meanwhile are not replaced.
-pub(super) async fn fill_kem(
-    writer: &Writer<'_>,
-    count: u32,
-    most: usize,
-) -> Result<(), WriteError> {
-    let size = |count: u32| usize::try_from(count).unwrap_or(usize::MAX);
-    let target = size(writer.core.config.one_time_kem_prekeys).min(most).min(limits::POOL_MAX);
-
-    let mut count = size(count);
-    while count < target {
-        let upload = (target - count).min(KEM_UPLOAD_MAX);
-        count = match writer.write_pool(Intent::ReplenishKem(Upload::Add(upload))).await {
-            // Another process may have added keys, too.
-            Ok(pool) => size(pool.count).max(count + upload),
-            // The pool has more keys than its last count said.
+        match writer.write(Intent::Replenish(refill)).await {
+            Ok(published) if is_last => return Ok(Pools::among(&published)),
+            Ok(published) => {
+                pools = Pools::among(&published);
+                x25519.replace = false;
+                kem.replace = false;
+            }
+            // Another process has written meanwhile, and may have filled the pools.
+            Err(WriteError::Store(KeyStoreError::Stale)) => {
+                let shown = status::of_this_installation(writer.core).await?;
+                pools = Pools::among(&shown.server.pools);
+            }
+            // A pool has more keys than its last count said.
             Err(WriteError::Call(error)) if is_refused_with(&error, &[Code::PoolFull]) => break,
             Err(error) => return Err(error),
-        };
+        }
     }
-    Ok(())
+    Ok(pools)
+}
+
+fn size(count: u32) -> usize {
+    usize::try_from(count).unwrap_or(usize::MAX)
 }

@@ -6,28 +6,27 @@
 
 use std::{ops::Range, time::Duration};
 
-use oncekey_api::{
-    device::{Pool, Registered, Status},
-    event::Event,
-};
+use oncekey_api::{event::Event, keys::KeyCounts};
 use oncekey_http::{
     Backoff,
     runtime::{Instant, sleep, sleep_until},
 };
 use oncekey_trust::is_day_over;
-use oncekey_types::{Epoch, PreKeyKind, Seq, SignedPreKeyId, TimestampMs, limits};
+use oncekey_types::{Epoch, OneTimePreKeyId, SignedPreKeyId, TimestampMs};
 use parking_lot::Mutex;
 
 use super::{
     WriteError,
     events::{self, Events, Wakeups},
-    own_list, pools, registration, report, reset, status,
+    own_list,
+    pools::{self, Pools},
+    registration, report, reset,
+    status::{self, StatusReport},
     write::{Intent, Listing, Writer},
 };
 use crate::{
     flows::{Core, Directory, Flow},
     keystore::{KeyStoreError, SignedPreKeyRecord},
-    protocol::Upload,
 };
 
 /// How many one-time prekeys a messenger uploads with its registration. The request then has 6 kB,
@@ -64,20 +63,20 @@ pub struct MaintenanceResult {
     /// The servers' new epoch, when they were restored from a backup since the last maintenance.
     /// The device has published again what they had lost.
     pub restored: Option<Epoch>,
-    /// The device's pool on the servers after the run.
-    pub pool: Pool,
+    /// The device's pools on the servers after the run.
+    pub pools: Pools,
     /// Time until the signed prekey is due, and at most six hours.
     pub next_run_after: Duration,
-    /// The status on which this run has acted.
-    pub(crate) status: Status,
+    /// The count on which this run has acted.
+    pub(crate) counts: KeyCounts,
 }
 
 /// What a sync has left to do after a poll.
 pub(crate) enum PollOutcome {
     /// There is nothing to do until the signed prekey is due.
     Unchanged { due_in: Duration },
-    /// The keys need a maintenance, but the user's account is unchanged.
-    PoolChanged,
+    /// The user's account is unchanged, and the keys have got the maintenance that they needed.
+    Maintained(Result<Duration, WriteError>),
     /// Both the keys and the account must be checked.
     Inconclusive,
 }
@@ -104,69 +103,64 @@ impl Publisher {
         Ok(Writer { core: &self.core, _lock: self.write_lock.lock().await })
     }
 
-    pub(crate) async fn publish(&self, one_time_prekeys: usize) -> Result<Registered, WriteError> {
+    pub(crate) async fn publish(&self, one_time_prekeys: usize) -> Result<Pools, WriteError> {
         let writer = self.writer().await?;
-        let registered =
-            registration::publish(&writer, one_time_prekeys, Listing::AddToNewest).await?;
+        let pools = registration::publish(&writer, one_time_prekeys, Listing::AddToNewest).await?;
 
         // Fetch a first proof from the transparency log now. Later proofs are compared with it, so
         // from here on the device notices if a forged list of its user is logged.
         Directory::new(&self.core).check_lists().await?;
-        Ok(registered)
+        Ok(pools)
     }
 
     /// Registers the device with a few one-time prekeys, unless it is registered. The caller must
-    /// just have read this user's device list, and fills the pools next. Returns the pool if this
-    /// was the device's first write.
-    pub(crate) async fn register(&self) -> Result<Option<Pool>, WriteError> {
+    /// just have read this user's device list, and fills the pools next. Returns the pools if the
+    /// device had never generated a signed prekey before.
+    pub(crate) async fn register(&self) -> Result<Option<Pools>, WriteError> {
         let writer = self.writer().await?;
-        let is_new = self.core.state().await?.seq == Seq(0);
+        let is_new = self.core.state().await?.highest_signed_prekey == SignedPreKeyId(0);
 
         let one_time_prekeys = self.core.pool_target().min(FIRST_PREKEYS);
-        let (registered, _) =
-            registration::ensure(&writer, one_time_prekeys, Listing::AddToPinned).await?;
-        Ok(is_new.then_some(registered.pool))
+        let pools = registration::ensure(&writer, one_time_prekeys, Listing::AddToPinned).await?;
+        Ok(is_new.then_some(pools))
     }
 
     /// Fills the pools of a device that has just registered, and returns the time until the signed
     /// prekey is due for rotation. This saves reading the status: the registration has returned the
-    /// X25519 `pool`, and the KEM pool is still empty.
+    /// `pools`.
     ///
     /// Returns `None` if the device has made further writes since. It then needs a full
     /// maintenance.
     pub(crate) async fn fill_new_pools(
         &self,
-        mut pool: Pool,
+        pools: Pools,
     ) -> Result<Option<Duration>, WriteError> {
         let writer = self.writer().await?;
         let state = self.core.state().await?;
-        if state.seq != Seq(1) {
+        if state.registered != Some(state.written()) {
             return Ok(None);
         }
 
         own_list::restore(&self.core, state.epoch).await?;
-        pools::fill_if_low(&writer, &mut pool).await?;
-        pools::fill_kem(&writer, 0, limits::POOL_MAX).await?;
-        Ok(Some(self.due_in(pool.signed_prekey).await?))
+        pools::maintain(&writer, pools, OneTimePreKeyId(0)).await?;
+        Ok(Some(self.due_in(state.current).await?))
     }
 
-    pub(crate) async fn rotate(&self) -> Result<Pool, WriteError> {
+    pub(crate) async fn rotate(&self) -> Result<SignedPreKeyId, WriteError> {
         let writer = self.writer().await?;
         writer.resend_or_drop_pending().await?;
-        let pool = writer.write_pool(Intent::Rotate).await?;
+        registration::status_before_write(&self.core).await?;
+
+        writer.write(Intent::Rotate).await?;
         self.core.drop_expired_secrets().await?;
-        Ok(pool)
+        Ok(self.core.state().await?.current.ok_or(KeyStoreError::Stale)?)
     }
 
-    pub(crate) async fn replenish(&self, target: usize) -> Result<Pool, WriteError> {
+    pub(crate) async fn replenish(&self, target: usize) -> Result<Pools, WriteError> {
         let writer = self.writer().await?;
         writer.resend_pending().await?;
-        let shown = status::of_this_installation(&self.core).await?;
-
-        let mut pool = shown.server.pool;
-        pools::fill(&writer, target.min(limits::POOL_MAX), &mut pool).await?;
-        pools::fill_kem(&writer, shown.kem_count(), target).await?;
-        Ok(pool)
+        let shown = registration::status_before_write(&self.core).await?;
+        pools::fill(&writer, Pools::among(&shown.server.pools), target).await
     }
 
     pub(crate) async fn discard_prekeys(&self) -> Result<(), KeyStoreError> {
@@ -217,8 +211,12 @@ impl Publisher {
             // the servers have no space, it would block all later writes, so drop it if a rotation
             // is due.
             let before = core.state().await?;
-            if before.pending.is_some() && before.registration.is_some() {
-                Box::pin(registration::note_rollback_before_write(core)).await?;
+            if before.pending.is_some() && before.registered.is_some() {
+                // Other errors can be ignored, because the requests below run into them, too.
+                let shown = Box::pin(registration::status_before_write(core)).await;
+                if let Err(error @ WriteError::Store(_)) = shown {
+                    return Err(error);
+                }
             }
             if rotation == Rotation::Now || self.due_in(before.current).await?.is_zero() {
                 writer.resend_or_drop_pending().await?;
@@ -228,50 +226,54 @@ impl Publisher {
 
             // Read the status, and repair the effects of a restore or a rollback of the cluster, or
             // of an interrupted reset of the account key.
-            let Some((status, kem_pool)) = registration::checked_status(&writer, &before).await?
-            else {
+            let Some(shown) = registration::repaired_status(&writer, before.epoch).await? else {
                 return Ok(None);
             };
-            Box::pin(reset::finish_interrupted(core, &status)).await?;
-            let restored = (status.epoch != before.epoch).then_some(status.epoch);
-            own_list::restore(core, status.epoch).await?;
+            let restored = (shown.epoch != before.epoch).then_some(shown.epoch);
+            let result = Box::pin(self.act_on(&writer, shown, rotation)).await?;
+            Ok(Some(MaintenanceResult { restored, ..result }))
+        })
+    }
 
-            // Rotate the signed prekey if it is due, or if the servers have lost the current one.
-            let mut pool = status.pool;
-            let mut rotated = None;
-            let is_lost = pool.signed_prekey < core.state().await?.current;
-            if rotation == Rotation::Now
-                || is_lost
-                || self.due_in(pool.signed_prekey).await?.is_zero()
-            {
-                pool = writer.write_pool(Intent::Rotate).await?;
-                rotated = pool.signed_prekey;
-            }
+    /// Rotates and refills what the status that the servers have `shown` calls for.
+    async fn act_on(
+        &self,
+        writer: &Writer<'_>,
+        shown: StatusReport,
+        rotation: Rotation,
+    ) -> Result<MaintenanceResult, WriteError> {
+        let core = &self.core;
+        let StatusReport { server: counts, epoch, .. } = registration::accept(core, shown).await?;
+        Box::pin(reset::finish_interrupted(core, &counts)).await?;
+        own_list::restore(core, epoch).await?;
 
-            // Erase expired secrets again, and replace the pool if it still offers their keys.
-            // Erasing needs a second source for the time, which a newly started process only has
-            // now that the servers have replied. So this can erase more than the call above.
-            core.drop_expired_secrets().await?;
-            let expired = core.run_on_store(|store| store.progress()).await?.expired;
-            if status.ids.iter().any(|(first, _)| *first <= expired) {
-                pool = writer.write_pool(Intent::Replenish(Upload::Replace)).await?;
-            }
+        // Rotate the signed prekey if it is due, or if the servers have lost the current one. That
+        // is a request of its own, because servers with a full disk refuse one-time prekeys.
+        let mut rotated = None;
+        let is_lost = counts.signed_prekey < core.state().await?.current;
+        let is_due = self.due_in(counts.signed_prekey).await?.is_zero();
+        if rotation == Rotation::Now || is_lost || is_due {
+            writer.write(Intent::Rotate).await?;
+            rotated = core.state().await?.current;
+        }
 
-            let count = pool.count;
-            pools::fill_if_low(&writer, &mut pool).await?;
-            if let Some(kem_pool) = kem_pool {
-                Box::pin(pools::maintain_kem(&writer, kem_pool)).await?;
-            }
+        // Erase expired secrets, and replace the pools that still offer their keys. Erasing needs a
+        // second source for the time, which a newly started process only has now that the servers
+        // have replied.
+        core.drop_expired_secrets().await?;
+        let expired = core.run_on_store(|store| store.progress()).await?.expired;
+        let before = Pools::among(&counts.pools);
+        let count = before.x25519.count;
+        let pools = pools::maintain(writer, before, expired).await?;
 
-            let due = self.due_in(pool.signed_prekey).await?;
-            Ok(Some(MaintenanceResult {
-                rotated,
-                added: pool.count.saturating_sub(count),
-                restored,
-                pool,
-                next_run_after: due.min(POLL_EVERY),
-                status,
-            }))
+        let due = self.due_in(rotated.or(counts.signed_prekey)).await?;
+        Ok(MaintenanceResult {
+            rotated,
+            added: pools.x25519.count.saturating_sub(count),
+            restored: None,
+            pools,
+            next_run_after: due.min(POLL_EVERY),
+            counts,
         })
     }
 
@@ -339,15 +341,16 @@ impl Publisher {
         self.wakeups.lock().count();
     }
 
-    /// Remembers the `status` on which a maintenance has just acted, so that later calls of
+    /// Remembers the `counts` on which a maintenance has just acted, so that later calls of
     /// [`poll`](Self::poll) can compare with it.
-    pub(crate) fn begin_polling(&self, status: Status) {
+    pub(crate) fn begin_polling(&self, counts: KeyCounts) {
         let now = self.core.now();
-        *self.idle.lock() = Some(Idle { status, since: now, last_poll: now });
+        *self.idle.lock() = Some(Idle { counts, since: now, last_poll: now });
     }
 
     /// Checks with a single request whether an idle device can skip its hourly maintenance. That is
-    /// so if the device's status has not changed since the last maintenance.
+    /// so if the device's status has not changed since the last maintenance. If only its pools have
+    /// changed, they are maintained without another count.
     ///
     /// Makes no request if the device already knows that it needs a maintenance.
     pub(crate) async fn poll(&self) -> Result<PollOutcome, KeyStoreError> {
@@ -358,34 +361,42 @@ impl Publisher {
             return Ok(PollOutcome::Inconclusive);
         };
 
+        let writer = self.writer().await?;
         core.drop_expired_secrets().await?;
         let state = core.state().await?;
         let due_in = self.due_in(state.current).await?;
-        if due_in.is_zero() || state.pending.is_some() || state.seq != idle.status.seq {
+        if due_in.is_zero() || state.pending.is_some() || state.last_write != idle.counts.last_write
+        {
             return Ok(PollOutcome::Inconclusive);
         }
 
         // An error is ignored here, because the full maintenance will run into it and report it.
-        let Ok(shown) = status::get(core, PreKeyKind::X25519).await else {
+        let Ok(shown) = status::compare(core).await else {
             return Ok(PollOutcome::Inconclusive);
         };
-        if !idle.is_same_apart_from_pool(&shown) {
+        let is_sound = shown.epoch == state.epoch && !shown.is_cluster_rolled_back;
+        if !is_sound || !idle.is_same_apart_from_pools(&shown.server) {
             return Ok(PollOutcome::Inconclusive);
         }
-        if !idle.has_same_pool(&shown) {
-            return Ok(PollOutcome::PoolChanged);
-        }
 
-        *self.idle.lock() = Some(Idle { last_poll: now, ..idle });
+        let outcome = if shown.server.pools == idle.counts.pools {
+            *self.idle.lock() = Some(Idle { last_poll: now, ..idle });
+            PollOutcome::Unchanged { due_in }
+        } else {
+            let maintained = Box::pin(self.act_on(&writer, shown, Rotation::WhenDue)).await;
+            PollOutcome::Maintained(maintained.map(|result| result.next_run_after))
+        };
+        drop(writer);
+
         Directory::new(core).check_lists().await?;
         report::send_if_due(core).await;
-        Ok(PollOutcome::Unchanged { due_in })
+        Ok(outcome)
     }
 }
 
 /// A period without changes, which began with the last full maintenance.
 struct Idle {
-    status: Status,
+    counts: KeyCounts,
     since: TimestampMs,
     last_poll: TimestampMs,
 }
@@ -395,13 +406,8 @@ impl Idle {
         ROUTINE_PAUSE.contains(&now.since(self.last_poll)) && !is_day_over(self.since, now)
     }
 
-    fn has_same_pool(&self, shown: &Status) -> bool {
-        let Status { pool, ids, digest, .. } = &self.status;
-        shown.pool == *pool && shown.ids == *ids && shown.digest == *digest
-    }
-
-    fn is_same_apart_from_pool(&self, shown: &Status) -> bool {
-        let Status { pool, ids, digest, signed_prekey_age_ms, .. } = self.status.clone();
-        Status { pool, ids, digest, signed_prekey_age_ms, ..*shown } == self.status
+    fn is_same_apart_from_pools(&self, shown: &KeyCounts) -> bool {
+        let KeyCounts { pools, signed_prekey_age_ms, .. } = self.counts.clone();
+        KeyCounts { pools, signed_prekey_age_ms, ..shown.clone() } == self.counts
     }
 }

@@ -16,7 +16,7 @@ use oncekey_http::{
 };
 use tokio::sync::watch;
 
-use super::{Publisher, Rotation, WriteError, publisher::AFTER_FAILURE, status};
+use super::{Publisher, Rotation, WriteError, pools, publisher::AFTER_FAILURE};
 use crate::{flows::ListError, keystore::PreKeysLeft};
 
 const DELAY_MIN: Duration = Duration::from_secs(5);
@@ -44,7 +44,7 @@ impl Refiller {
 
         let config = &publisher.core.config;
         if is_low(left.x25519, config.pool.watermark, config.pool.target)
-            || is_low(left.kem, status::kem_watermark(&publisher.core), config.one_time_kem_prekeys)
+            || is_low(left.kem, pools::kem_watermark(&publisher.core), config.one_time_kem_prekeys)
         {
             self.request(publisher);
         }

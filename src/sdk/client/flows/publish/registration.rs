@@ -4,31 +4,26 @@
 //! A restore from a backup announces itself with a new epoch. A rollback keeps the epoch, and
 //! brings back one-time prekeys that were already handed out. No node can notice that, so the
 //! devices have to. A device that does uploads its user's device list again, replaces all its
-//! prekeys by registering again, and reports the rollback to the servers.
+//! prekeys, and reports the rollback to the servers.
 //!
 //! Servers gain nothing by faking a rollback: they get only new public keys, and a list that they
 //! have seen before. The device keeps its pinned keys, its secrets and its sessions, and adds no
 //! device to its user's list.
 
-use oncekey_api::{
-    Code,
-    device::{Pool, Registered, Status},
-};
+use oncekey_api::Code;
 use oncekey_trust::protocol::PinnedDeviceList;
-use oncekey_types::{Epoch, RegistrationId, limits};
+use oncekey_types::{Epoch, PreKeyKind, limits};
 
 use super::{
-    WriteError, own_list, pools, report,
+    WriteError, own_list,
+    pools::{self, Pools},
+    report,
     status::{self, StatusReport},
     write::{Intent, Listing, Registration, Writer},
 };
-use crate::{
-    flows::{
-        Core, Directory, Flow,
-        calls::{is_key_mismatch, is_refused_with, is_unregistered},
-    },
-    keystore::KeyStoreError,
-    protocol::{DeviceState, issued_up_to},
+use crate::flows::{
+    Core, Directory, Flow,
+    calls::{is_key_mismatch, is_refused_with, is_unregistered},
 };
 
 /// Registers the device unless it is registered, and fills its pools.
@@ -36,38 +31,41 @@ pub(super) fn publish<'a>(
     writer: &'a Writer<'_>,
     one_time_prekeys: usize,
     listing: Listing,
-) -> Flow<'a, Registered, WriteError> {
+) -> Flow<'a, Pools, WriteError> {
     Box::pin(async move {
         let target = one_time_prekeys.min(limits::POOL_MAX);
-        let (mut registered, kem_count) =
-            ensure(writer, target.min(limits::UPLOAD_MAX), listing).await?;
+        let pools = ensure(writer, target.min(limits::UPLOAD_MAX), listing).await?;
 
-        pools::fill(writer, target, &mut registered.pool).await?;
-        pools::fill_kem(writer, kem_count, target).await?;
+        let pools = pools::fill(writer, pools, target).await?;
         writer.core.drop_expired_secrets().await?;
-        Ok(registered)
+        Ok(pools)
     })
 }
 
 /// Registers the device with `one_time_prekeys` keys, unless the servers already have it. Returns
-/// the registration, and how many one-time KEM prekeys it has.
+/// its pools.
 pub(super) async fn ensure(
     writer: &Writer<'_>,
     one_time_prekeys: usize,
     listing: Listing,
-) -> Result<(Registered, u32), WriteError> {
+) -> Result<Pools, WriteError> {
     let core = writer.core;
     let before = core.state().await?;
     writer.resend_pending().await?;
 
-    let known = core.state().await?.registration;
+    let known = core.state().await?.registered;
     match check_and_repair(writer, before.epoch).await {
-        Ok(Some(shown)) => {
-            let Status { registration, pool, .. } = shown.server;
-            return Ok((Registered { registration, pool }, shown.kem_count()));
-        }
+        Ok(Some(shown)) => return Ok(Pools::among(&shown.server.pools)),
         Ok(None) | Err(WriteError::Forgotten) => {}
         Err(error) => return Err(error),
+    }
+
+    // If this key store was restored, the servers may have the keys of another copy. Only a later
+    // write replaces them all.
+    let mut time = None;
+    let is_restored = known.is_none() && before.highest_signed_prekey.0 > 0;
+    if is_restored && let Ok((counts, _)) = status::count(core).await {
+        time = Some(core.servers_time().max(counts.last_write.next()));
     }
 
     // A registration must name the cluster's epoch, and a new device starts with the first one.
@@ -79,81 +77,78 @@ pub(super) async fn ensure(
         status::enter_epoch(core, epoch).await?;
     }
 
-    let register = Registration { one_time_prekeys, known, follows: None, listing };
-    let pool = writer.write_pool(Intent::Register(register)).await?;
-    let registration = core.state().await?.registration.ok_or(KeyStoreError::Stale)?;
-    Ok((Registered { registration, pool }, 0))
+    let register = Registration { one_time_prekeys, known, unless_removed: false, listing };
+    match writer.write_at(Intent::Register(register), time).await {
+        Ok(pools) => Ok(Pools::among(&pools)),
+        Err(error) => Err(status::explain_error(core, error).await),
+    }
 }
 
 /// Whether the servers have a registration that belongs to this key store.
 pub(super) async fn exists(core: &Core) -> Result<bool, WriteError> {
-    if core.state().await?.registration.is_none() {
+    if core.state().await?.registered.is_none() {
         return Ok(false);
     }
 
-    let shown = match status::of_this_installation(core).await {
-        Err(WriteError::Replaced) => return Ok(false),
+    match status::of_this_installation(core).await {
+        Ok(_) => Ok(true),
+        // If the servers have later writes, a copy of this key store is in use, for example on the
+        // user's new phone. That copy must stay registered.
+        Err(WriteError::Replaced | WriteError::KeyStoreRolledBack) => Ok(false),
         Err(WriteError::Call(error)) if is_unregistered(&error) || is_key_mismatch(&error) => {
-            return Ok(false);
+            Ok(false)
         }
-        shown => shown?,
-    };
-
-    // If the servers have later writes, a copy of this key store is in use, for example on the
-    // user's new phone. That copy must stay registered.
-    let is_copy_in_use = shown.server.seq > core.run_on_store(|store| store.written()).await?;
-    Ok(!is_copy_in_use)
+        Err(error) => Err(error),
+    }
 }
 
-/// Returns the device's status and its pool of KEM prekeys, or `None` if the device is not
-/// registered. Registers the device again if the servers have lost it.
-pub(super) async fn checked_status(
+/// Returns the device's status, or `None` if the device is not registered. Repairs what the servers
+/// have lost, and registers the device again if necessary. `known` is the epoch that the device
+/// knew before.
+pub(super) async fn repaired_status(
     writer: &Writer<'_>,
-    before: &DeviceState,
-) -> Result<Option<(Status, Option<Pool>)>, WriteError> {
+    known: Epoch,
+) -> Result<Option<StatusReport>, WriteError> {
     let core = writer.core;
-    let mut shown = match check_and_repair(writer, before.epoch).await {
+    match check_and_repair(writer, known).await {
         Ok(None) => {
             let is_back = Box::pin(register_if_lost(writer)).await?;
-            if !is_back {
-                return Ok(None);
-            }
-            check_and_repair(writer, before.epoch).await?
+            if is_back { check_and_repair(writer, known).await } else { Ok(None) }
         }
         Err(WriteError::Forgotten) => {
             publish(writer, core.pool_target(), Listing::AddToNewest).await?;
-            status::if_registered(core, before.epoch).await?
+            status::if_registered(core, known).await
         }
-        registered => registered?,
-    };
+        registered => registered,
+    }
+}
 
+/// Fails unless the device can act on the status that the servers have `shown`, and stores what it
+/// says.
+pub(super) async fn accept(
+    core: &Core,
+    mut shown: StatusReport,
+) -> Result<StatusReport, WriteError> {
     // Compare again before concluding that secrets are missing. Another process may have erased
     // expired prekeys during the first comparison. A second one knows that they have expired, and
     // does not count them as missing.
-    if shown.as_ref().is_some_and(|shown| shown.missing_secrets > 0) {
-        shown = status::if_registered(core, before.epoch).await?;
+    if shown.missing_secrets > 0 {
+        shown = status::of_this_installation(core).await?;
     }
-    let Some(shown) = shown else { return Ok(None) };
 
-    // Every write, even that of another process, is stored in the key store before it is sent. So
-    // if the servers know a later write, or a prekey whose secret we lack, this key store is an old
-    // copy.
-    let written = core.run_on_store(|store| store.written()).await?;
-    let lacks_secrets = shown.missing_secrets > 0 && !shown.is_cluster_rolled_back;
-    let is_old_copy = shown.server.seq > written || lacks_secrets;
-    if is_old_copy {
-        return Err(WriteError::KeyStoreRolledBack);
-    }
     if shown.is_cluster_rolled_back {
         return Err(WriteError::Contradicted);
     }
+    if shown.missing_secrets > 0 {
+        return Err(WriteError::KeyStoreRolledBack);
+    }
 
-    let issued = issued_up_to(&shown.server);
+    let issued = shown.issued;
     core.run_on_store(move |store| store.note_issued(issued)).await?;
     if shown.server.account_key_reset.is_none() {
         Directory::new(core).report_pending_reset(None).await?;
     }
-    Ok(Some((shown.server, shown.kem_pool)))
+    Ok(shown)
 }
 
 /// Like [`status::if_registered`], but first repairs a rollback if the status shows one.
@@ -163,11 +158,6 @@ async fn check_and_repair(
 ) -> Result<Option<StatusReport>, WriteError> {
     let core = writer.core;
     let Some(shown) = status::if_registered(core, known).await? else { return Ok(None) };
-    if shown.server.seq > core.run_on_store(|store| store.written()).await? {
-        // This key store is an old copy. Repair nothing, because a new registration would hide that
-        // from the caller.
-        return Ok(Some(shown));
-    }
 
     // Repair the device list before the prekeys. The servers' old list may contain removed devices,
     // to which senders can write until the newer list is back.
@@ -180,39 +170,39 @@ async fn check_and_repair(
     }
 
     report::rollback(core).await;
-    Box::pin(replace(writer, shown.server.registration)).await?;
+    Box::pin(replace(writer)).await?;
     status::if_registered(core, known).await
 }
 
-/// Registers in place of the device's `current` registration, which replaces its signed prekey and
-/// empties its pools.
-async fn replace(writer: &Writer<'_>, current: RegistrationId) -> Result<(), WriteError> {
-    let known = writer.core.state().await?.registration;
+/// Replaces the device's signed prekey, and empties its pools.
+async fn replace(writer: &Writer<'_>) -> Result<(), WriteError> {
     let register = Registration {
         one_time_prekeys: 0,
-        known,
-        follows: Some(current),
+        known: writer.core.state().await?.registered,
+        // The device may have been removed since it read its status.
+        unless_removed: true,
         listing: Listing::Unchanged,
     };
     writer.write(Intent::Register(register)).await.map(drop)
 }
 
-/// Checks for a rollback before a pending write is resent. Once the servers have accepted that
-/// write, their sequence number is current again, and no longer shows that earlier writes were
-/// lost.
-pub(super) async fn note_rollback_before_write(core: &Core) -> Result<(), WriteError> {
-    match status::compare(core).await {
-        Ok(shown) if shown.is_cluster_rolled_back => mark_pool_as_issued(core, &shown).await,
-        // An error can be ignored here, because the pending write will run into it, too.
-        Ok(_) | Err(_) => Ok(()),
+/// Returns the device's status before a write that does not repair a rollback. Once the servers have
+/// accepted that write, the time of their last write no longer shows that earlier writes were lost.
+/// So a rollback is recorded here, for the next maintenance.
+pub(super) async fn status_before_write(core: &Core) -> Result<StatusReport, WriteError> {
+    let shown = status::of_this_installation(core).await?;
+    if shown.is_cluster_rolled_back {
+        mark_pool_as_issued(core, &shown).await?;
     }
+    Ok(shown)
 }
 
 /// Records all keys in the servers' pool as already handed out. A pool that offers such keys is a
 /// sign of a rollback. So even if this process crashes now, the next maintenance detects the
 /// rollback again, and replaces the keys.
 async fn mark_pool_as_issued(core: &Core, shown: &StatusReport) -> Result<(), WriteError> {
-    let Some(newest) = shown.server.pool.highest_accepted else { return Ok(()) };
+    let ids = shown.server.pool(PreKeyKind::X25519).ids.unwrap_or_default();
+    let Some(newest) = ids.iter().map(|(_, last)| *last).max() else { return Ok(()) };
     Ok(core.run_on_store(move |store| store.note_issued(newest)).await?)
 }
 
@@ -221,7 +211,7 @@ async fn mark_pool_as_issued(core: &Core, shown: &StatusReport) -> Result<(), Wr
 /// servers, it stays unregistered. Returns whether the device is registered afterwards.
 async fn register_if_lost(writer: &Writer<'_>) -> Result<bool, WriteError> {
     let core = writer.core;
-    let Some(registration) = core.state().await?.registration else { return Ok(false) };
+    let Some(registered) = core.state().await?.registered else { return Ok(false) };
 
     // Find the newest device list, which is the pinned list if the servers have lost it.
     let pinned = own_list::pinned(core).await?;
@@ -238,19 +228,43 @@ async fn register_if_lost(writer: &Writer<'_>) -> Result<bool, WriteError> {
         // Otherwise a later rollback could hide the newer list, and this device would register
         // again.
         if pinned.as_ref().is_some_and(|pinned| is_listed(pinned) && is_older(pinned, newest)) {
-            core.run_on_store(move |store| store.note_removed(registration)).await?;
+            core.run_on_store(move |store| store.note_removed(registered)).await?;
         }
         return Ok(false);
     }
 
     // If the servers have lost the whole user, include the pinned list. Nobody could write to a
     // user without a list.
-    let list = pinned.filter(|_| user.is_none());
-    let is_back = writer.register_unless_removed(list.as_ref()).await?;
-    if is_back {
-        report::rollback(core).await;
+    let register = Registration {
+        one_time_prekeys: 0,
+        known: Some(registered),
+        unless_removed: true,
+        listing: if user.is_none() { Listing::Pinned } else { Listing::Unchanged },
+    };
+    let error = match writer.write(Intent::Register(register)).await {
+        Ok(_) => {
+            report::rollback(core).await;
+            return Ok(true);
+        }
+        Err(WriteError::Call(error)) => error,
+        Err(error) => return Err(error),
+    };
+
+    match error.refusal().and_then(|problem| problem.extensions.last_write) {
+        // If the servers remember a write that this key store never made, the key store is an old
+        // copy. Report that instead of recording a removal, after which the device could register
+        // again and nobody would notice the old copy.
+        Some(last) if last > core.state().await?.written() => {
+            return Err(WriteError::KeyStoreRolledBack);
+        }
+        Some(_) => {}
+        None if is_refused_with(&error, &[Code::UserErased]) => {}
+        None => return Err(status::explain_error(core, error.into()).await),
     }
-    Ok(is_back)
+
+    // The servers know that the device was removed, or that its user was erased.
+    core.run_on_store(move |store| store.note_removed(registered)).await?;
+    Ok(false)
 }
 
 /// Uploads the pinned list again if the servers have an older one, and unregisters the removed
@@ -277,7 +291,7 @@ async fn repair_device_list(core: &Core, status: &StatusReport) -> Result<bool, 
         if !was_removed || device.device == core.address().device() {
             continue;
         }
-        match own_list::remove_registration(core, device.device, device.registration).await {
+        match own_list::remove_registration(core, device.device).await {
             // An even newer list has added that device again, or has removed our device.
             Err(error) if is_refused_with(&error, &[Code::RemovalNotAllowed]) => {}
             removed => removed?,

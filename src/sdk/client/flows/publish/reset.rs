@@ -6,7 +6,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use oncekey_api::device::Status;
+use oncekey_api::keys::KeyCounts;
 use oncekey_trust::protocol::{ListChange, PinnedDeviceList};
 use oncekey_types::{TimestampMs, limits};
 use oncekey_x3dh::keys::AccountKeyPair;
@@ -51,13 +51,13 @@ pub(super) async fn advance(core: &Core) -> Result<Option<TimestampMs>, WriteErr
 
 /// Finishes a reset that the servers have accepted, but whose call ended before it could store
 /// that. Otherwise the device would mistake its own new key for an attacker's.
-pub(super) async fn finish_interrupted(core: &Core, status: &Status) -> Result<(), WriteError> {
+pub(super) async fn finish_interrupted(core: &Core, counts: &KeyCounts) -> Result<(), WriteError> {
     let Some(next) = core.run_on_store(|store| store.next_account()).await? else {
         return Ok(());
     };
 
     let mut list = own_list::pinned(core).await?;
-    if status.device_list_seq != list.as_ref().map(PinnedDeviceList::seq) {
+    if counts.device_list_seq != list.as_ref().map(PinnedDeviceList::seq) {
         list = own_list::unchecked(core).await?;
     }
 

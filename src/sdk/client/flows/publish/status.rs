@@ -1,37 +1,30 @@
-//! Reads this device's status from the servers, and compares it with the key store.
+//! Counts this device's keys on the servers, and compares them with the key store. The result is
+//! the device's *status*.
 
 use bytes::Bytes;
-use futures_util::future::{OptionFuture, join};
-use oncekey_api::{
-    device::{Pool, Status},
-    path,
-    user::User,
-};
+use oncekey_api::{Code, keys::KeyCounts, path, user::User};
 use oncekey_http::{Call, CallError, Credentials, Method};
 use oncekey_trust::protocol::{PinnedDeviceList, wire};
-use oncekey_types::{Epoch, PreKeyKind, RegistrationId};
+use oncekey_types::{Epoch, OneTimePreKeyId, PreKeyKind};
 
 use super::WriteError;
 use crate::{
     flows::{
         Core, Directory, Flow,
-        calls::{is_key_mismatch, is_unregistered},
+        calls::{is_key_mismatch, is_refused_with, is_unregistered},
     },
-    keystore::{KemPreKeyRecord, KeyStoreError},
-    protocol::Progress,
+    keystore::KeyStoreError,
 };
 
 /// What the server holds, and how it compares with the device.
 #[derive(Debug)]
 pub struct StatusReport {
-    /// The registration, the counters and the pool of this device, as the servers report them.
-    pub server: Status,
-    /// The pool of one-time KEM prekeys; none if the device [keeps
-    /// none](crate::Config::one_time_kem_prekeys).
-    pub kem_pool: Option<Pool>,
+    /// The keys of this device, as the servers report them.
+    pub server: KeyCounts,
+    /// The epoch of their cluster.
+    pub epoch: Epoch,
     /// How many of the one-time prekeys on the servers are unknown to the key store: it has neither
-    /// their secrets nor a record of their use. This happens if the key store is an old copy. Of
-    /// the KEM prekeys, only the newest is checked.
+    /// their secrets nor a record of their use. This happens if the key store is an old copy.
     pub missing_secrets: u64,
     /// Whether the servers have lost an acknowledged write, or offer a one-time prekey that they
     /// have already handed out. If so, `missing_secrets` is no sign that the key store is an old
@@ -40,12 +33,8 @@ pub struct StatusReport {
     /// Whether the servers have an older device list of our user than the pinned one, although they
     /// were not restored from a backup.
     pub(super) has_older_list: bool,
-}
-
-impl StatusReport {
-    pub(super) fn kem_count(&self) -> u32 {
-        self.kem_pool.map_or(0, |pool| pool.count)
-    }
+    /// The id up to which all one-time X25519 prekeys have left their pool.
+    pub(super) issued: OneTimePreKeyId,
 }
 
 /// Returns the device's status, or `None` if the key store or the servers say that the device is
@@ -57,13 +46,13 @@ pub(super) async fn if_registered(
     core: &Core,
     known: Epoch,
 ) -> Result<Option<StatusReport>, WriteError> {
-    if core.state().await?.registration.is_none() {
+    if core.state().await?.registered.is_none() {
         return Ok(None);
     }
 
     match of_this_installation(core).await {
         Ok(shown) => {
-            enter_epoch(core, shown.server.epoch).await?;
+            enter_epoch(core, shown.epoch).await?;
             Ok(Some(shown))
         }
         Err(WriteError::Call(error)) if is_unregistered(&error) => match core.transport.epoch() {
@@ -84,14 +73,22 @@ pub(super) async fn enter_epoch(core: &Core, epoch: Epoch) -> Result<(), KeyStor
     core.run_on_store(move |store| store.enter_epoch(epoch)).await
 }
 
-/// Returns the device's status. Fails if another installation is registered under this device id.
+/// Returns the device's status. Fails if another installation is registered under this device id,
+/// or if the servers have a later write than this key store.
 pub(super) fn of_this_installation(core: &Core) -> Flow<'_, StatusReport, WriteError> {
     Box::pin(async move {
         let shown = match compare(core).await {
             Ok(shown) => shown,
             Err(error) => return Err(explain_error(core, error).await),
         };
-        ensure_not_replaced(core, &shown.server).await?;
+        check_not_replaced(core, &shown.server)?;
+
+        // Every write, even that of another process, is stored in the key store before it is sent.
+        // So a later one is from another copy. This must be noticed before the next write, whose
+        // time would hide it.
+        if shown.server.last_write > core.state().await?.written() {
+            return Err(WriteError::KeyStoreRolledBack);
+        }
         Ok(shown)
     })
 }
@@ -100,127 +97,73 @@ pub(super) fn of_this_installation(core: &Core) -> Flow<'_, StatusReport, WriteE
 /// registered under this device id, and otherwise returns `error`. A replaced device only sees its
 /// signature refused, since the servers no longer have its authentication key.
 pub(super) async fn explain_error(core: &Core, error: WriteError) -> WriteError {
-    if !matches!(&error, WriteError::Call(error) if is_key_mismatch(error)) {
+    let WriteError::Call(refused) = &error else { return error };
+    if !is_key_mismatch(refused) && !is_refused_with(refused, &[Code::IdentityKeyChanged]) {
         return error;
     }
-    match own_registration(core).await {
-        Err(WriteError::Replaced) => WriteError::Replaced,
-        Ok(_) | Err(_) => error,
+    match is_replaced(core).await {
+        Ok(true) => WriteError::Replaced,
+        Ok(false) | Err(_) => error,
     }
 }
 
-pub(super) async fn ensure_not_replaced(core: &Core, status: &Status) -> Result<(), WriteError> {
-    let own = core.state().await?.registration;
-    // An unexpected registration id can still be ours, if the reply to our registration was lost or
-    // the servers were restored. It is ours if it has our identity key.
-    let is_unexpected = own.is_some_and(|own| own != status.registration);
-    if is_unexpected && own_registration(core).await?.is_none() {
-        return Err(WriteError::Replaced);
-    }
-    Ok(())
+pub(super) fn check_not_replaced(core: &Core, counts: &KeyCounts) -> Result<(), WriteError> {
+    let is_own = counts.identity_key == wire::identity(core.identity());
+    if is_own { Ok(()) } else { Err(WriteError::Replaced) }
 }
 
 /// Reads what the servers hold under this device's id, and compares it with the key store. It
 /// warns of a pending reset of the account key, and changes nothing else.
 pub(in crate::flows) async fn compare(core: &Core) -> Result<StatusReport, WriteError> {
-    // Read the key store before the servers. The status is linearizable, so it must reflect
+    // Read the key store before the servers. The count is linearizable, so it must reflect
     // everything that we knew before we asked.
     let progress = core.run_on_store(|store| store.progress()).await?;
     let known = Directory::new(core).trust(core.user()).await?;
+    let (server, epoch) = count(core).await?;
 
-    let has_kem_pool = core.config.one_time_kem_prekeys > 0;
-    let kem = OptionFuture::from(has_kem_pool.then(|| get(core, PreKeyKind::MlKem1024)));
-    let (server, kem) = join(read(core), kem).await;
-    let server = server?;
+    let mut missing_secrets = 0u64;
+    for kind in [PreKeyKind::X25519, PreKeyKind::MlKem1024] {
+        let ids = progress.unexpired(&server.pool(kind));
+        let missing = core.run_on_store(move |store| store.missing_secrets(kind, &ids)).await?;
+        missing_secrets = missing_secrets.saturating_add(missing);
+    }
 
-    let ids = progress.unexpired(&server);
-    let missing_secrets = core.run_on_store(move |store| store.missing_secrets(&ids)).await?;
     let pinned = known.list().map(PinnedDeviceList::seq);
     let is_list_older = server.device_list_seq.is_some_and(|shown| Some(shown) < pinned);
-    let mut report = StatusReport {
-        kem_pool: None,
+    Ok(StatusReport {
+        epoch,
         missing_secrets,
-        is_cluster_rolled_back: progress.is_ahead_of(&server),
-        has_older_list: is_list_older && !known.predates_restore(Some(server.epoch)),
+        is_cluster_rolled_back: progress.is_ahead_of(&server, epoch),
+        has_older_list: is_list_older && !known.predates_restore(Some(epoch)),
+        issued: progress.issued_up_to(&server.pool(PreKeyKind::X25519)),
         server,
-    };
-
-    if let Some(Status { pool, .. }) = kem.transpose()? {
-        let lacks_secret = lacks_kem_secret(core, &pool, &progress).await?;
-        report.kem_pool = Some(pool);
-        report.is_cluster_rolled_back |= progress.is_ahead_of_kem(&pool);
-        report.missing_secrets = missing_secrets.saturating_add(lacks_secret.into());
-    }
-    Ok(report)
+    })
 }
 
-/// Whether the key store neither holds nor has used the newest KEM prekey. The servers do not list
-/// the ids in that pool, but checking the newest key is enough: it is handed out last, and an old
-/// copy of the key store that lacks any key lacks this one.
-async fn lacks_kem_secret(
-    core: &Core,
-    pool: &Pool,
-    progress: &Progress,
-) -> Result<bool, KeyStoreError> {
-    let Some(newest) = pool.highest_accepted.filter(|_| pool.count > 0) else {
-        return Ok(false);
-    };
-    if newest <= progress.expired {
-        return Ok(false);
-    }
+/// Counts the device's keys linearizably, and returns them with the cluster's epoch. If the reply
+/// shows a pending reset of the account key, the trust event is raised right here, so that no later
+/// error can hide the warning.
+pub(super) async fn count(core: &Core) -> Result<(KeyCounts, Epoch), WriteError> {
+    let path = path::keys_with_ids(core.user(), core.address().device());
+    let call = core.signed_call(Method::Get, path, Bytes::new());
+    let response = core.transport.call::<KeyCounts>(&call).await?;
 
-    let record = core.run_on_store(move |store| store.one_time_kem_prekey(newest)).await?;
-    // A used key is not missing: a first message may have used it since the servers responded.
-    Ok(matches!(record, KemPreKeyRecord::Gone(_)))
-}
-
-/// Whether the KEM pool needs a refill, by this device's threshold or by the servers'.
-pub(super) fn is_kem_pool_low(core: &Core, pool: &Pool) -> bool {
-    pool.count <= pool.low_watermark.max(kem_watermark(core))
-}
-
-/// The count at which the KEM pool is refilled. It is three quarters of the pool, because anonymous
-/// fetches get keys only while the pool is more than half full.
-pub(super) fn kem_watermark(core: &Core) -> u32 {
-    core.config.one_time_kem_prekeys.saturating_mul(3) / 4
-}
-
-/// Reads the status with the X25519 pool. If it shows a pending reset of the account key, the trust
-/// event is raised right here, so that no later error can hide the warning.
-pub(super) async fn read(core: &Core) -> Result<Status, WriteError> {
-    let status = get(core, PreKeyKind::X25519).await?;
     // Prefer the epoch that the transport has seen, because only the transport checks that the
     // operator has signed it.
-    let epoch = core.transport.epoch().unwrap_or(status.epoch);
+    let epoch = core.transport.epoch().or(response.route.epoch).unwrap_or_default();
 
-    if status.account_key_reset.is_some() {
-        Directory::new(core).report_pending_reset(status.account_key_reset).await?;
+    let counts = response.reply;
+    if counts.account_key_reset.is_some() {
+        Directory::new(core).report_pending_reset(counts.account_key_reset).await?;
     }
-    Ok(Status { epoch, ..status })
+    Ok((counts, epoch))
 }
 
-/// Reads the status of this device, with its pool of this `kind`. The read is linearizable.
-pub(super) async fn get(core: &Core, kind: PreKeyKind) -> Result<Status, CallError> {
-    let mut path = path::prekeys(core.user(), core.address().device());
-    // The servers assume the default kind if the query names none.
-    if kind != PreKeyKind::default() {
-        path = format!("{path}?kind={kind}");
-    }
-
-    let call = core.signed_call(Method::Get, path, Bytes::new());
-    Ok(core.transport.call(&call).await?.reply)
-}
-
-/// The registration under this device's id, if any. Fails with
-/// [`Replaced`](WriteError::Replaced) when it has another identity key.
-pub(super) async fn own_registration(core: &Core) -> Result<Option<RegistrationId>, WriteError> {
-    let Some(user) = unchecked_own_user(core).await? else { return Ok(None) };
-    let own_key = wire::identity(core.identity());
-    match user.devices.iter().find(|shown| shown.device == core.address().device()) {
-        Some(shown) if shown.identity_key == own_key => Ok(Some(shown.registration)),
-        Some(_) => Err(WriteError::Replaced),
-        None => Ok(None),
-    }
+/// Whether a device with another identity key is registered under this device's id.
+pub(super) async fn is_replaced(core: &Core) -> Result<bool, WriteError> {
+    let Some(user) = unchecked_own_user(core).await? else { return Ok(false) };
+    let shown = user.devices.iter().find(|shown| shown.device == core.address().device());
+    Ok(shown.is_some_and(|shown| shown.identity_key != wire::identity(core.identity())))
 }
 
 /// Reads this device's own user from a node with a quorum, or returns `None` if the user has no

@@ -5,33 +5,32 @@
 //! is sent, and finally *settled* by storing its outcome. A write without a response stays pending,
 //! and is resent byte for byte before any other.
 //!
-//! If the servers refuse a write as out of date, a new one is built, with a sequence number and key
-//! ids above theirs. The refused write's secrets are kept, because its keys may reach senders
-//! anyway. An earlier attempt may still be on its way, or may have been accepted before the cluster
-//! was restored from a backup.
+//! If the servers refuse a write as out of date, a new one is built, with new keys and the time or
+//! the epoch that they ask for. The refused write's secrets are kept, because its keys may reach
+//! senders anyway. An earlier attempt may still be on its way, or may have been accepted before the
+//! cluster was restored from a backup.
 
 use std::sync::Arc;
 
 use oncekey_api::{
-    Code,
-    device::{Pool, Register, Registered},
+    Code, Problem,
+    keys::{PoolCount, PublishKeys, Published},
     path,
 };
 use oncekey_http::{Call, CallError, Method};
 use oncekey_trust::protocol::{DeviceListRefused, ListChange, PinnedDeviceList};
-use oncekey_types::{RegistrationId, Seq, key::DeviceList, limits};
+use oncekey_types::{TimestampMs, key::DeviceList, limits};
 
 use super::{WriteError, own_list, status};
 use crate::{
     flows::{
         Core, ListError, blocking,
-        calls::{is_key_mismatch, is_refused_with, is_unregistered},
+        calls::{is_key_mismatch, is_unregistered},
         os_random,
     },
     keystore::KeyStoreError,
     protocol::{
-        DeviceState, PendingWrite, PreparedWrite, Resync, Signing, Upload, WriteKind, WriteOutcome,
-        refused,
+        self, DeviceState, PendingWrite, PreparedWrite, Refill, Signing, WriteKind, WriteOutcome,
     },
 };
 
@@ -43,19 +42,18 @@ const DAMAGED: KeyStoreError = KeyStoreError::Damaged { record: "pending write" 
 pub(super) enum Intent {
     Register(Registration),
     Rotate,
-    Replenish(Upload),
-    ReplenishKem(Upload),
+    Replenish(Refill),
     Remove,
 }
 
 #[derive(Clone, Copy)]
 pub(super) struct Registration {
     pub(super) one_time_prekeys: usize,
-    /// The registration in the key store when the caller decided to register. If that changes,
-    /// another process has registered the device.
-    pub(super) known: Option<RegistrationId>,
-    /// The registration that the servers are expected to have under this device id.
-    pub(super) follows: Option<RegistrationId>,
+    /// When the device had registered, as the key store said when the caller decided to register.
+    /// If that changes, another process has registered the device.
+    pub(super) known: Option<TimestampMs>,
+    /// Whether the device must stay unregistered if the servers have removed it.
+    pub(super) unless_removed: bool,
     pub(super) listing: Listing,
 }
 
@@ -67,19 +65,16 @@ pub(super) enum Listing {
     AddToNewest,
     /// Extends the pinned list without a lookup, because the caller has just made one.
     AddToPinned,
+    /// Brings the pinned list as it is, because the servers have lost the user.
+    Pinned,
 }
 
 /// What became of a write that was delivered.
 enum Submission {
-    Done(Option<Pool>),
-    /// The servers have refused the write as out of date, with `code`. A new attempt to register
-    /// must name the `current` registration as the one that it replaces.
-    OutOfDate {
-        code: Option<Code>,
-        current: Option<RegistrationId>,
-        /// The sequence number of the device's last accepted write, if the refusal names it.
-        last: Option<Seq>,
-    },
+    /// The servers have accepted it, and now have these pools.
+    Done(Vec<PoolCount>),
+    /// The servers have refused it as out of date. They may name the time for the next attempt.
+    OutOfDate(Option<TimestampMs>),
 }
 
 /// The only way to write the device's keys to the servers. It holds the publisher's write lock,
@@ -91,58 +86,6 @@ pub(crate) struct Writer<'a> {
 }
 
 impl Writer<'_> {
-    /// Registers a device that the servers do not know, with empty pools, and returns whether they
-    /// have accepted it.
-    ///
-    /// Servers remember the last sequence number of a device that was removed, and accept only
-    /// higher ones. This write has the number 1. So it succeeds if the servers have lost the
-    /// device, and fails if the device was removed on purpose.
-    pub(super) async fn register_unless_removed(
-        &self,
-        list: Option<&PinnedDeviceList>,
-    ) -> Result<bool, WriteError> {
-        let state = self.core.state().await?;
-        let Some(registration) = state.registration else { return Ok(false) };
-
-        // Build the write as if it were the device's first, but stage it against the real state.
-        let as_new = DeviceState { seq: Seq(0), ..state.clone() };
-        let list = list.map(PinnedDeviceList::to_wire);
-        let mut prepared = {
-            let at = Signing {
-                now: self.core.now(),
-                lifetimes: &self.core.config.lifetimes,
-                rng: &mut os_random(),
-            };
-            self.core.device.register(&as_new, None, 0, list, at)?
-        };
-        prepared.after = state.seq;
-        let write = prepared.write.clone();
-        self.core.run_on_store(move |store| store.stage(&prepared)).await?;
-
-        match self.deliver(&state, &write).await {
-            // If the write is out of date because a registration exists, another process has
-            // registered the device.
-            Ok(Submission::Done(_) | Submission::OutOfDate { current: Some(_), .. }) => {
-                return Ok(true);
-            }
-            Ok(Submission::OutOfDate { code: Some(Code::StaleSeq), last, .. }) => {
-                // If the servers remember a write that this key store never made, the key store is
-                // an old copy. Report that instead of recording a removal, after which the device
-                // could register again and nobody would notice the old copy.
-                if last > Some(self.core.run_on_store(|store| store.written()).await?) {
-                    return Err(WriteError::KeyStoreRolledBack);
-                }
-            }
-            Ok(Submission::OutOfDate { .. }) => return Err(WriteError::OutOfDate { attempts: 1 }),
-            Err(WriteError::Call(error)) if is_refused_with(&error, &[Code::UserErased]) => {}
-            Err(error) => return Err(error),
-        }
-
-        // The servers know that the device was removed, or that its user was erased.
-        self.core.run_on_store(move |store| store.note_removed(registration)).await?;
-        Ok(false)
-    }
-
     /// Resends the pending write, if an earlier call or process got no response to it.
     pub(super) async fn resend_pending(&self) -> Result<(), WriteError> {
         let state = self.core.state().await?;
@@ -162,54 +105,48 @@ impl Writer<'_> {
         let upload = pending.filter(|write| write.kind == WriteKind::Replenish);
         match (self.resend_pending().await, upload) {
             (Err(WriteError::Call(error)), Some(upload)) if error.is_out_of_space() => {
-                Ok(self.record_outcome(&upload, WriteOutcome::Refused(Resync::default())).await?)
+                Ok(self.record_outcome(&upload, WriteOutcome::Refused).await?)
             }
             (result, _) => result,
         }
     }
 
-    /// Like [`write`](Self::write), for the intents whose reply is a pool, which are all except
-    /// `Remove`.
-    pub(super) async fn write_pool(&self, intent: Intent) -> Result<Pool, WriteError> {
-        self.write(intent).await?.ok_or_else(|| KeyStoreError::Stale.into())
+    /// Builds a write, stores it, sends it and stores its outcome. Returns the device's pools after
+    /// the write. Retries if it was out of date, or if another process was faster.
+    ///
+    /// A refill is not repeated after another process, which may have filled the pools. It fails
+    /// with [`KeyStoreError::Stale`] instead.
+    pub(super) async fn write(&self, intent: Intent) -> Result<Vec<PoolCount>, WriteError> {
+        self.write_at(intent, None).await
     }
 
-    /// Builds a write, stores it, sends it and stores its outcome. Retries if it was out of date,
-    /// or if another process was faster.
-    pub(super) async fn write(&self, mut intent: Intent) -> Result<Option<Pool>, WriteError> {
+    /// Like [`write`](Self::write), but the first attempt has the `asked_time` if there is one.
+    pub(super) async fn write_at(
+        &self,
+        mut intent: Intent,
+        mut asked_time: Option<TimestampMs>,
+    ) -> Result<Vec<PoolCount>, WriteError> {
         let mut attempts = 0;
-        while attempts < limits::RESYNCS_MAX {
+        while attempts < limits::WRITE_ATTEMPTS_MAX {
             let state = self.core.state().await?;
             if let Intent::Register(register) = intent
-                && state.registration != register.known
+                && state.registered != register.known
             {
                 // Another process has registered the device.
-                return Ok(Some(status::of_this_installation(self.core).await?.server.pool));
+                return Ok(status::of_this_installation(self.core).await?.server.pools);
             }
 
             // Store the write with its secrets before any server sees it.
-            let prepared = self.prepare(intent, &state).await?;
+            let time = asked_time.unwrap_or_else(|| self.core.servers_time());
+            let prepared = self.prepare(intent, &state, time).await?;
             let write = prepared.write.clone();
             match self.core.run_on_store(move |store| store.stage(&prepared)).await {
                 Err(KeyStoreError::Stale) => {
                     // Another process has staged a write since we read the state. Complete that
                     // write first.
                     self.resend_pending().await?;
-
-                    // The write of the other process may have filled the pool.
-                    match intent {
-                        Intent::Replenish(_) => {
-                            let shown = status::of_this_installation(self.core).await?;
-                            return Ok(Some(shown.server.pool));
-                        }
-                        Intent::ReplenishKem(_) => {
-                            let shown = status::of_this_installation(self.core).await?.kem_pool;
-                            if shown.is_some_and(|pool| !status::is_kem_pool_low(self.core, &pool))
-                            {
-                                return Ok(shown);
-                            }
-                        }
-                        Intent::Register(_) | Intent::Rotate | Intent::Remove => {}
+                    if matches!(intent, Intent::Replenish(_)) {
+                        return Err(KeyStoreError::Stale.into());
                     }
                     continue;
                 }
@@ -217,19 +154,18 @@ impl Writer<'_> {
             }
 
             match self.deliver(&state, &write).await? {
-                Submission::Done(pool) => return Ok(pool),
-                Submission::OutOfDate { current, .. } => {
-                    // The next attempt replaces the registration that the servers really have, and
-                    // reads the device list again.
-                    if let Intent::Register(register) = &mut intent {
-                        register.follows = current;
-                        if register.listing == Listing::AddToPinned {
-                            register.listing = Listing::AddToNewest;
-                        }
-                    }
-                }
+                Submission::Done(pools) => return Ok(pools),
+                Submission::OutOfDate(time) => asked_time = time,
             }
+            tracing::info!(kind = ?write.kind, "a write was out of date and is made again");
             attempts += 1;
+
+            // The device list may be what was out of date, so read it again.
+            if let Intent::Register(register) = &mut intent
+                && register.listing == Listing::AddToPinned
+            {
+                register.listing = Listing::AddToNewest;
+            }
         }
         Err(WriteError::OutOfDate { attempts })
     }
@@ -239,45 +175,44 @@ impl Writer<'_> {
         &self,
         intent: Intent,
         state: &DeviceState,
+        time: TimestampMs,
     ) -> Result<PreparedWrite, WriteError> {
         let device_list = match intent {
-            Intent::Register(register) => self.next_device_list(register.listing).await?,
-            _ => None,
+            Intent::Register(register) => self.device_list(register.listing).await?,
+            Intent::Rotate | Intent::Replenish(_) | Intent::Remove => None,
         };
 
         let device = Arc::clone(&self.core.device);
         let state = state.clone();
         let lifetimes = self.core.config.lifetimes;
         let now = self.core.now();
+
         // Making and signing hundreds of keys would hold up the caller's thread.
         let prepared = blocking(move || {
-            let at = Signing { now, lifetimes: &lifetimes, rng: &mut os_random() };
+            let signing = Signing { now, time, lifetimes: &lifetimes, rng: &mut os_random() };
             Ok(match intent {
-                Intent::Register(register) => device.register(
-                    &state,
-                    register.follows,
-                    register.one_time_prekeys,
-                    device_list,
-                    at,
-                ),
-                Intent::Rotate => device.rotate(&state, at),
-                Intent::Replenish(upload) => device.upload(&state, upload, at.rng),
-                Intent::ReplenishKem(upload) => device.upload_kem(&state, upload, at.rng),
-                Intent::Remove => device.remove(&state),
+                Intent::Register(Registration { one_time_prekeys, unless_removed, .. }) => {
+                    let registration =
+                        protocol::Registration { one_time_prekeys, device_list, unless_removed };
+                    device.register(&state, registration, signing)
+                }
+                Intent::Rotate => device.rotate(&state, signing),
+                Intent::Replenish(refill) => device.replenish(&state, refill, signing),
+                Intent::Remove => Ok(device.remove(&state, time)),
             })
         });
         Ok(prepared.await??)
     }
 
-    /// If this device has the account key and is not on its user's list, returns the next list,
-    /// which adds this device.
-    async fn next_device_list(&self, listing: Listing) -> Result<Option<DeviceList>, WriteError> {
-        if self.core.device.account().is_none() {
-            return Ok(None);
-        }
-
+    /// Returns the device list for a registration. It is the next list, which adds this device, if
+    /// this device has the account key and is not listed yet.
+    async fn device_list(&self, listing: Listing) -> Result<Option<DeviceList>, WriteError> {
         let current = match listing {
+            Listing::Pinned => {
+                return Ok(own_list::pinned(self.core).await?.map(|list| list.to_wire()));
+            }
             Listing::Unchanged => return Ok(None),
+            _ if self.core.device.account().is_none() => return Ok(None),
             Listing::AddToNewest => own_list::newest(self.core).await?,
             Listing::AddToPinned => own_list::pinned(self.core).await?,
         };
@@ -298,52 +233,53 @@ impl Writer<'_> {
     ) -> Result<Submission, WriteError> {
         let call = self.call_of(write);
         let reply = match write.kind {
-            WriteKind::Register => self.core.transport.call(&call).await.map(|response| {
-                let Registered { registration, pool } = response.reply;
-                (WriteOutcome::Registered(registration), Some(pool))
-            }),
-            WriteKind::Rotate | WriteKind::Replenish => {
-                let response = self.core.transport.call::<Pool>(&call).await;
-                response.map(|response| (WriteOutcome::Accepted, Some(response.reply)))
+            WriteKind::Register | WriteKind::Rotate | WriteKind::Replenish => {
+                self.core.transport.call::<Published>(&call).await.map(|response| response.reply)
             }
             WriteKind::Remove => match self.core.transport.call::<()>(&call).await {
                 // A device that is already gone counts as removed. To a caller without a token, the
                 // servers do not reveal that it is gone, and refuse the signature instead.
                 Err(error) if !is_unregistered(&error) && !is_key_mismatch(&error) => Err(error),
-                Ok(_) | Err(_) => Ok((WriteOutcome::Unregistered, None)),
+                Ok(_) | Err(_) => Ok(Published::default()),
             },
         };
+        let published = match reply {
+            Ok(published) => published,
+            Err(error) => return self.handle_failure(state, write, error).await,
+        };
 
-        match reply {
-            Ok((outcome, pool)) => {
-                if write.kind == WriteKind::Register {
-                    self.pin_registered_list(write).await?;
-                }
-                self.record_outcome(write, outcome).await?;
-                Ok(Submission::Done(pool))
-            }
-            Err(error) => self.handle_failure(state, write, error).await,
+        // If a later write has superseded this one, it must be from another process of this key
+        // store. Otherwise another copy is in use, and this one's signed prekey is not published.
+        let later = published.superseded.iter().map(|part| part.time).max();
+        if later > Some(self.core.state().await?.written()) {
+            self.record_outcome(write, WriteOutcome::Refused).await?;
+            return Err(WriteError::KeyStoreRolledBack);
         }
+
+        if write.kind == WriteKind::Register {
+            self.pin_registered_list(write).await?;
+        }
+        self.record_outcome(write, WriteOutcome::Accepted).await?;
+        Ok(Submission::Done(published.pools))
     }
 
     /// Pins the device list of an accepted registration, so that the device can upload exactly this
     /// list again if the servers lose it.
     async fn pin_registered_list(&self, write: &PendingWrite) -> Result<(), KeyStoreError> {
-        let Register { device_list, epoch, .. } =
+        let PublishKeys { device_list, epoch, .. } =
             serde_json::from_slice(&write.body).map_err(|_| DAMAGED)?;
         let Some(list) = device_list else { return Ok(()) };
 
         let list = PinnedDeviceList::from_wire(&list, self.core.user()).map_err(|_| DAMAGED)?;
-        match own_list::pin(self.core, list, epoch).await {
+        match own_list::pin(self.core, list, epoch.unwrap_or_default()).await {
             // A newer list was pinned while the write waited for its answer.
             Err(KeyStoreError::Stale) => Ok(()),
             pinned => pinned,
         }
     }
 
-    /// Handles a write that has failed. If the servers have refused it as out of date, this raises
-    /// the device's counters above theirs, so that the caller can build the write again. Every
-    /// other failure is returned as an error.
+    /// Handles a write that has failed. If the servers have refused it as out of date, the caller
+    /// can build it again. Every other failure is returned as an error.
     async fn handle_failure(
         &self,
         state: &DeviceState,
@@ -355,41 +291,29 @@ impl Writer<'_> {
             return Err(error.into());
         };
 
-        let unexplained = WriteOutcome::Refused(Resync::default());
-        let (outcome, mut is_out_of_date) =
-            error.refusal().map_or((unexplained, false), |problem| refused(state, problem));
-        let epoch = self.core.transport.epoch();
+        let is_removed =
+            error.refusal().is_some_and(|problem| problem.extensions.last_write.is_some());
+        let outcome = if is_removed { WriteOutcome::StaysRemoved } else { WriteOutcome::Refused };
         self.record_outcome(write, outcome).await?;
 
-        // The cluster was restored from a backup. Adopt its epoch, and retry only if that differs
-        // from the epoch that was just refused.
-        if let Some(problem) = error.refusal()
-            && problem.code == Code::EpochChanged
-        {
-            let epoch = epoch.or(problem.extensions.epoch).unwrap_or(state.epoch);
-            status::enter_epoch(self.core, epoch).await?;
-            is_out_of_date = epoch != state.epoch;
-        }
+        let Some(Problem { code, extensions, .. }) = error.refusal() else {
+            return Err(error.into());
+        };
+        let is_out_of_date = match code {
+            Code::StaleWrite | Code::ClockSkew | Code::DeviceListOutOfOrder => true,
+            // The cluster was restored from a backup. Adopt its epoch, and retry only if that
+            // differs from the epoch that was just refused.
+            Code::EpochChanged => {
+                let epoch = self.core.transport.epoch().or(extensions.epoch).unwrap_or(state.epoch);
+                status::enter_epoch(self.core, epoch).await?;
+                epoch != state.epoch
+            }
+            _ => false,
+        };
         if !is_out_of_date {
             return Err(error.into());
         }
-
-        tracing::info!(kind = ?write.kind, "a write was out of date and is made again");
-        let current = match write.kind {
-            WriteKind::Register => status::own_registration(self.core).await?,
-            WriteKind::Rotate | WriteKind::Replenish | WriteKind::Remove => None,
-        };
-
-        // The refusal names only one conflict, while the status has all the counters that the
-        // device must skip past.
-        if let Ok(shown) = status::compare(self.core).await {
-            let used = Resync::of_status(&shown.server, shown.kem_pool).bounded(state);
-            self.core.run_on_store(move |store| store.resync(&used)).await?;
-        }
-
-        let code = error.refusal().map(|problem| problem.code);
-        let last = error.refusal().and_then(|problem| problem.extensions.seq);
-        Ok(Submission::OutOfDate { code, current, last })
+        Ok(Submission::OutOfDate(extensions.time))
     }
 
     async fn record_outcome(
@@ -406,10 +330,10 @@ impl Writer<'_> {
         let user = self.core.user();
         let device = self.core.address().device();
         let (method, path) = match write.kind {
-            WriteKind::Register => (Method::Put, path::device(user, device)),
-            WriteKind::Rotate => (Method::Put, path::signed_prekey(user, device)),
-            WriteKind::Replenish => (Method::Post, path::one_time_prekeys(user, device)),
-            WriteKind::Remove => (Method::Delete, path::remove_device(user, device, write.seq)),
+            WriteKind::Register | WriteKind::Rotate | WriteKind::Replenish => {
+                (Method::Post, path::keys(user, device))
+            }
+            WriteKind::Remove => (Method::Delete, path::remove_device(user, device, write.time)),
         };
         self.core.signed_call(method, path, write.body.clone().into())
     }

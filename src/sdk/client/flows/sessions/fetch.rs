@@ -359,7 +359,7 @@ impl<'a> Fetcher<'a> {
     fn count_refusals(self, fetched: &Fetched) {
         // Even if the fetch requires one-time prekeys, an honest server can return a bundle without
         // one. It refuses the fetch only if none of the user's devices has a key. And a retry loses
-        // the key of a device that has registered again since. Neither case counts as a failure.
+        // the key of a device that was reinstalled since. Neither case counts as a failure.
         let may_lack_key = fetched.repeated
             || fetched.bundles.iter().any(|device| device.one_time_prekey.is_some());
 

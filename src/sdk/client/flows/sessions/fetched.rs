@@ -85,7 +85,7 @@ pub struct UserFetched {
 pub struct DeviceBundle {
     /// The device id, which is unique among the devices of the user.
     pub device: DeviceId,
-    /// Its registration id. A new one means that the device has registered again from scratch.
+    /// Its registration id. A new one means that the device was removed or reinstalled.
     pub registration: RegistrationId,
     /// Whether the server has handed out a one-time prekey, and if not, why.
     pub one_time_prekey_status: OneTimePreKeyStatus,

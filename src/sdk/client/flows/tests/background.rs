@@ -161,7 +161,7 @@ async fn maintenance_retries_after_a_failure_and_ends_when_a_retry_cannot_help()
     assert!((&mut maintained.task).await.unwrap().is_ok());
 
     let device = bob(&world).await;
-    world.server.move_on("bob", 1, 50);
+    world.server.rotate_as_copy("bob", 1);
     let ended = device.run_maintenance(drop).await;
     assert!(matches!(ended, Err(WriteError::KeyStoreRolledBack)), "{ended:?}");
 }

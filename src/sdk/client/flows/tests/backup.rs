@@ -1,10 +1,10 @@
 //! Backups: what is in one, and what a device does that was restored from one.
 
-use oncekey_types::SignedPreKeyId;
 use oncekey_x3dh::Failure;
 
 use super::*;
 use crate::{
+    fake_server::{Fault, counted},
     flows::WriteError,
     keystore::{Export, KeyStoreError, MissingPreKey},
 };
@@ -53,7 +53,7 @@ async fn an_export_has_the_identity_and_the_pins_but_no_prekeys_and_sessions() {
     assert_eq!(only_event(&restored), only_event(&alice));
     assert!(restored.session(outgoing.session.id).unwrap().is_none());
     let state = restored.core.store.state().unwrap();
-    assert_eq!((state.registration, state.current, state.pending), (None, None, None));
+    assert_eq!((state.registered, state.current, state.pending), (None, None, None));
     let error =
         restored.core.store.import(&alice.export().unwrap(), world.clock.now()).unwrap_err();
     assert!(matches!(error, KeyStoreError::DeviceExists), "{error}");
@@ -98,10 +98,10 @@ async fn a_restored_device_publishes_new_prekeys_and_opens_nothing_for_the_old_o
     bob.rotate().await.unwrap();
 
     let restored = import(&world, &export);
-    let published = restored.publish(5).await.unwrap();
+    restored.publish(5).await.unwrap();
     let pool = world.server.pool("bob", 1);
     assert!(pool.len() == 5 && pool.iter().all(|id| *id > 9), "ids go on growing: {pool:?}");
-    assert!(published.pool.signed_prekey > Some(SignedPreKeyId(2)), "{:?}", published.pool);
+    assert!(signed_prekey(&restored).await > 2);
     assert_discarded(&restored, &read);
     assert_discarded(&restored, &unread);
     assert_eq!(restored.core.failures()[&Failure::SpkUnknown], 2);
@@ -124,8 +124,9 @@ async fn an_old_copy_of_the_key_store_is_detected_before_it_uploads_anything() {
 
         let old = world.reopen(copy.path());
         if is_in_step {
-            // It has the server's numbers by now, but not the secrets of its keys.
-            old.rotate().await.unwrap();
+            // Only the missing secrets give the copy away.
+            let last_write = old.core.store.state().unwrap().last_write;
+            world.server.lie(counted(move |counts| counts.last_write = last_write));
         }
         let uploads = world.uploads().len();
         let error = old.maintain().await.unwrap_err();
@@ -133,10 +134,42 @@ async fn an_old_copy_of_the_key_store_is_detected_before_it_uploads_anything() {
         assert!(!error.is_retryable());
         assert_eq!(world.uploads().len(), uploads);
 
+        world.server.be_honest();
         old.discard_prekeys().await.unwrap();
         old.publish(8).await.unwrap();
-        assert_eq!(old.maintain().await.unwrap().unwrap().pool.count, 82, "the plan's pool");
+        assert_eq!(
+            old.maintain().await.unwrap().unwrap().pools.x25519.count,
+            82,
+            "the plan's pool"
+        );
         assert_discarded(&old, &outgoing);
         open(&old, &first_message(&alice, "bob").await);
+    }
+}
+
+#[tokio::test]
+async fn an_old_copy_is_detected_after_its_device_was_removed() {
+    for is_removed_by_itself in [false, true] {
+        let world = World::new();
+        let folder = tempfile::tempdir().unwrap();
+        world.device_in(folder.path(), "bob").publish(5).await.unwrap();
+        let copy = copy_of(folder.path());
+        let bob = world.reopen(folder.path());
+        if is_removed_by_itself {
+            bob.remove().await.unwrap();
+        } else {
+            bob.rotate().await.unwrap();
+            world.server.forget("bob");
+        }
+        world.clock.pass_hours(1);
+
+        // The copy asks the servers with a write of its own, whose time must not hide anything.
+        let old = world.reopen(copy.path());
+        world.server.after(2, Fault::LoseReply);
+        assert!(old.maintain().await.unwrap_err().is_retryable());
+        for _ in 0..2 {
+            assert!(matches!(old.maintain().await, Err(WriteError::KeyStoreRolledBack)));
+        }
+        assert!(bob.maintain().await.unwrap().is_none());
     }
 }

@@ -82,7 +82,7 @@ async fn the_key_store_changes_whole_or_not_at_all() {
 
     let now = world.clock.now();
     let lifetimes = &Lifetimes::default();
-    let signing = Signing { now, lifetimes, rng: &mut os_random() };
+    let signing = Signing { now, time: now, lifetimes, rng: &mut os_random() };
     let rotation = bob.core.device.rotate(&bob.core.store.state().unwrap(), signing).unwrap();
     interrupt("stage", &bob.core.store, async || bob.core.store.stage(&rotation).is_ok()).await;
     let record_outcome = async || {

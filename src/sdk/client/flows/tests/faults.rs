@@ -2,10 +2,15 @@
 
 use std::collections::BTreeMap;
 
+use oncekey_api::keys::PublishKeys;
+use oncekey_types::PreKeyKind;
 use proptest::prelude::*;
 
 use super::{TestClient, World};
-use crate::fake_server::Fault;
+use crate::{
+    fake_server::{Fault, is_publish},
+    flows::WriteError,
+};
 
 #[derive(Clone, Debug)]
 enum Step {
@@ -16,8 +21,8 @@ enum Step {
     LoseRequest,
     LoseReply,
     Restart,
-    /// Another copy of the device goes on, this many ids ahead.
-    OtherCopy(u32),
+    /// Another copy of the device makes a write.
+    OtherCopy,
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -29,7 +34,7 @@ fn step() -> impl Strategy<Value = Step> {
         2 => Just(Step::LoseRequest),
         3 => Just(Step::LoseReply),
         2 => Just(Step::Restart),
-        1 => (1u32..5).prop_map(Step::OtherCopy),
+        1 => Just(Step::OtherCopy),
     ]
 }
 
@@ -40,22 +45,21 @@ async fn run(client: &TestClient, step: &Step) {
         Step::Rotate => drop(client.rotate().await),
         Step::Replenish(target) => drop(client.replenish(*target).await),
         Step::Remove => drop(client.remove().await),
-        Step::LoseRequest | Step::LoseReply | Step::Restart | Step::OtherCopy(_) => {}
+        Step::LoseRequest | Step::LoseReply | Step::Restart | Step::OtherCopy => {}
     }
 }
 
-/// No two uploads have the same `seq`, and no two one-time prekeys the same id.
+/// No two publishes have the same time, and no two one-time prekeys the same id.
 pub(super) fn assert_nothing_is_used_twice(world: &World) {
     let mut bodies = BTreeMap::new();
     let mut keys = BTreeMap::new();
-    for call in world.uploads().iter().filter(|call| !call.body.is_empty()) {
-        let body: serde_json::Value = serde_json::from_slice(&call.body).unwrap();
-        let Some(seq) = body["seq"].as_u64() else { continue };
-        let first = bodies.entry(seq).or_insert_with(|| call.body.clone());
-        assert_eq!(*first, call.body, "two writes have seq {seq}");
-        for opk in body["one_time_prekeys"].as_array().into_iter().flatten() {
-            let first = keys.entry(opk["id"].as_u64()).or_insert_with(|| opk.clone());
-            assert_eq!(first, opk, "two keys have the same id");
+    for call in world.uploads().into_iter().filter(is_publish) {
+        let PublishKeys { time, pools, .. } = serde_json::from_slice(&call.body).unwrap();
+        let first = bodies.entry(time).or_insert_with(|| call.body.clone());
+        assert_eq!(*first, call.body, "two writes have the time {time:?}");
+        for prekey in pools.into_iter().flat_map(|pool| pool.one_time_prekeys) {
+            let first = keys.entry(prekey.id).or_insert_with(|| prekey.clone());
+            assert_eq!(*first, prekey, "two keys have the same id");
         }
     }
 }
@@ -78,17 +82,20 @@ proptest! {
                     Step::LoseRequest => world.server.next(Fault::LoseRequest),
                     Step::LoseReply => world.server.next(Fault::LoseReply),
                     Step::Restart => client = world.reopen(folder.path()),
-                    Step::OtherCopy(ahead) => world.server.move_on("bob", 1, *ahead),
+                    Step::OtherCopy => world.server.rotate_as_copy("bob", 1),
                     other => run(&client, other).await,
                 }
             }
             world.server.clear_faults();
             // The first may find the device removed; the second registers it again.
-            let _ = client.replenish(1).await;
+            if let Err(WriteError::KeyStoreRolledBack) = client.replenish(1).await {
+                assert!(steps.iter().any(|step| matches!(step, Step::OtherCopy)));
+                client.discard_prekeys().await.unwrap();
+            }
             let published = client.publish(5).await.unwrap();
-            assert!(published.pool.count >= 5, "{:?}", published.pool);
+            assert!(published.x25519.count >= 5, "{published:?}");
             let status = client.status().await.unwrap();
-            assert!(status.kem_pool.unwrap().count >= 3, "{status:?}");
+            assert!(status.server.pool(PreKeyKind::MlKem1024).count >= 3, "{status:?}");
             assert_eq!(status.missing_secrets, 0);
             assert_nothing_is_used_twice(&world);
         });

@@ -9,7 +9,7 @@ use oncekey_x3dh::{Failure, ReceivedMessage, Suite, keys::SignedPreKeyPair, resp
 
 use super::*;
 use crate::{
-    fake_server::{Fault, fetched},
+    fake_server::{Fault, counted, fetched},
     flows::WriteError,
     keystore::{CrashPoint, KemPreKeyRecord},
 };
@@ -19,7 +19,7 @@ fn world(one_time_kem_prekeys: u32) -> World {
 }
 
 async fn kem_count(device: &TestClient) -> u32 {
-    device.status().await.unwrap().kem_pool.unwrap().count
+    device.status().await.unwrap().server.pool(PreKeyKind::MlKem1024).count
 }
 
 /// The one-time KEM prekey of a message to `receiver`; none for the last-resort one.
@@ -53,7 +53,7 @@ async fn each_handshake_has_its_own_kem_prekey_until_the_last_resort_stands_in()
 }
 
 #[tokio::test]
-async fn the_pool_is_refilled_when_a_quarter_is_gone_and_every_upload_fits_into_a_request() {
+async fn the_pool_is_refilled_when_a_quarter_is_gone() {
     let world = world(Config::default().one_time_kem_prekeys);
     let alice = world.device("alice", 1);
     let bob = world.device("bob", 1);
@@ -67,7 +67,19 @@ async fn the_pool_is_refilled_when_a_quarter_is_gone_and_every_upload_fits_into_
     let carol = world.device("carol", 1);
     carol.publish(50).await.unwrap();
     assert_eq!(kem_count(&carol).await, 40);
-    assert!(world.uploads().iter().all(|call| call.body.len() <= limits::BODY_MAX_BYTES));
+}
+
+/// The transport gives an upload five minutes, in which the slowest link carries 230 kB.
+#[tokio::test]
+async fn the_largest_upload_finishes_on_the_slowest_link() {
+    let world = world(70);
+    let bob = world.device("bob", 1);
+    bob.publish(0).await.unwrap();
+    let pools = bob.replenish(limits::UPLOAD_MAX).await.unwrap();
+    assert_eq!((pools.x25519.count, pools.kem.count), (200, 70));
+
+    let largest = world.uploads().iter().map(|call| call.body.len()).max().unwrap();
+    assert!(largest < 220_000, "{largest}");
 }
 
 #[tokio::test]
@@ -190,11 +202,12 @@ async fn an_old_copy_that_lacks_only_kem_secrets_is_noticed_and_starts_again() {
     let copy = copy_of(folder.path());
     world.reopen(folder.path()).replenish(9).await.unwrap();
     let bob = world.reopen(copy.path());
-    // After a write of its own, the sequence number no longer gives the copy away.
-    bob.rotate().await.unwrap();
-    assert_eq!(bob.status().await.unwrap().missing_secrets, 1);
+    let last_write = bob.core.store.state().unwrap().last_write;
+    world.server.lie(counted(move |counts| counts.last_write = last_write));
+    assert_eq!(bob.status().await.unwrap().missing_secrets, 2);
     assert!(matches!(bob.maintain().await, Err(WriteError::KeyStoreRolledBack)));
 
+    world.server.be_honest();
     bob.discard_prekeys().await.unwrap();
     let record = bob.core.store.one_time_kem_prekey(OneTimePreKeyId(10)).unwrap();
     assert!(matches!(record, KemPreKeyRecord::Gone(_)));

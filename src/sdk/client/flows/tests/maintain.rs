@@ -26,7 +26,7 @@ async fn keys_are_added_at_the_watermark_and_not_before() {
     for (added, count) in [(0, 11), (5, 15)] {
         first_message(&alice, "bob").await;
         let done = bob.maintain().await.unwrap().unwrap();
-        assert_eq!((done.added, done.pool.count), (added, count));
+        assert_eq!((done.added, done.pools.x25519.count), (added, count));
     }
     let before = world.uploads().len();
     assert_eq!(bob.maintain().await.unwrap().unwrap().added, 0);
@@ -40,7 +40,7 @@ async fn a_server_that_wants_more_keys_gets_them_and_no_more_than_a_pool() {
     bob.publish(15).await.unwrap();
     for (low_watermark, count) in [(40, 45), (u32::MAX, 1000)] {
         world.server.low_watermark(low_watermark);
-        assert_eq!(bob.maintain().await.unwrap().unwrap().pool.count, count);
+        assert_eq!(bob.maintain().await.unwrap().unwrap().pools.x25519.count, count);
     }
 }
 
@@ -62,8 +62,9 @@ async fn the_signed_prekey_is_rotated_on_the_seventh_day() {
 
 #[tokio::test]
 async fn an_error_says_why_a_prekey_is_missing() {
-    let (world, alice, bob) = alice_and_bob().await;
-    let message = first_message(&alice, "bob").await;
+    let world = World { one_time_kem_prekeys: 1, ..World::new() };
+    let bob = world.published("bob", 1).await;
+    let message = first_message(&world.device("alice", 1), "bob").await;
     // … u32 spk_id ‖ u32 opk_id ‖ u32 kem_id ‖ lp(kem_ct) ‖ u32 len ‖ ct
     let opk_id = message.message.len() - (5 + 16) - 4 - (2 + 1568) - 4 - 4;
     let refusal = |at: usize, id: u32| {
@@ -79,11 +80,9 @@ async fn an_error_says_why_a_prekey_is_missing() {
     assert_eq!(error.to_string(), "signed prekey 77 was never created on this device");
     let error = refusal(opk_id, 77).to_string();
     assert_eq!(error, "one-time prekey 77 was never created on this device");
-    // The server says that ids up to 99 are used, so the device skips them.
-    world.server.move_on("bob", 1, 90);
-    bob.rotate().await.unwrap();
-    let error = refusal(opk_id, 77).to_string();
-    assert_eq!(error, "one-time prekey 77 is too old to be remembered");
+    // The KEM prekey has taken this id, so the key store has no row for it.
+    let error = refusal(opk_id, 10).to_string();
+    assert_eq!(error, "one-time prekey 10 is too old to be remembered");
     open(&bob, &message);
     bob.discard_prekeys().await.unwrap();
     let error = receive_error(&bob, &message.message).to_string();

@@ -17,6 +17,7 @@ mod restored;
 mod rolled_back;
 mod rounds;
 mod sender;
+mod times;
 mod trust;
 mod weeks;
 
@@ -271,6 +272,11 @@ fn list_refusal(error: FetchError) -> DeviceListRefused {
         FetchError::DeviceList { error: ListError::Refused(refused), .. } => refused,
         other => panic!("{other}"),
     }
+}
+
+/// The id of the signed prekey that the servers have of a device.
+async fn signed_prekey(client: &Client) -> u32 {
+    client.status().await.unwrap().server.signed_prekey.unwrap().0
 }
 
 /// A copy of a folder, as a backup program makes one or a crash leaves it.

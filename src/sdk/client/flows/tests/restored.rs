@@ -1,7 +1,8 @@
 //! The servers were lost, and others made from a backup take their place.
 
+use oncekey_api::Code;
 use oncekey_trust::protocol::DeviceListRefused;
-use oncekey_types::{AccessKey, DeviceId, Epoch, HashedAccessKey, limits};
+use oncekey_types::{AccessKey, DeviceId, Epoch, HashedAccessKey};
 
 use super::*;
 use crate::{
@@ -9,7 +10,7 @@ use crate::{
     flows::{ListError, WriteError},
 };
 
-/// Later than the clock of the world, by no more than a device accepts.
+/// The time on the clock of the world.
 const EPOCH: Epoch = Epoch(1_790_000_000_000);
 
 const POOL: PoolPlan = PoolPlan { watermark: 3, batch: 5, target: 8, covers_s: 0 };
@@ -33,7 +34,7 @@ async fn a_device_publishes_new_keys_and_none_that_were_issued_before() {
     bob.maintain().await.unwrap();
     bob.publish(8).await.unwrap();
     let late = first_message(&alice, "bob").await;
-    let current = bob.rotate().await.unwrap().signed_prekey;
+    let current = Some(bob.rotate().await.unwrap());
     world.server.restore(EPOCH);
 
     let done = bob.maintain().await.unwrap().unwrap();
@@ -74,7 +75,7 @@ async fn a_device_that_the_backup_does_not_have_registers_again() {
     let error = bob.replenish(5).await.unwrap_err();
     assert!(matches!(error, WriteError::Call(_)), "{error}");
     let done = bob.maintain().await.unwrap().unwrap();
-    assert_eq!((done.restored, done.pool.count), (Some(EPOCH), 8));
+    assert_eq!((done.restored, done.pools.x25519.count), (Some(EPOCH), 8));
     assert!(world.server.pool("bob", 1).iter().all(|id| *id > 4));
     open(&bob, &first_message(&alice, "bob").await);
     assert_eq!(bob.maintain().await.unwrap().unwrap().restored, None);
@@ -154,7 +155,7 @@ async fn a_device_makes_keys_for_the_current_epoch_of_its_servers() {
     let bob = device(&world);
     bob.publish(8).await.unwrap();
     world.server.back_up();
-    for epoch in [Epoch(limits::EPOCH_MAX), EPOCH] {
+    for epoch in [Epoch(EPOCH.0 + 1000), EPOCH] {
         world.server.restore(epoch);
         bob.rotate().await.unwrap();
         assert_eq!(bob.core.state().await.unwrap().epoch, epoch);
@@ -166,20 +167,18 @@ async fn the_status_shows_that_a_restore_has_brought_back_a_rotated_access_key()
     let (world, _, bob) = alice_and_bob().await;
     let [old, new] = [1, 2].map(|number| AccessKey::from_bytes([number; 16]));
     let stored = async || bob.status().await.unwrap().server.access_key;
-    bob.publisher.put_access_key(&old, 1).await.unwrap();
+    let put = async |key: &AccessKey, shown| {
+        let time = bob.publisher.put_access_key(key, shown).await?;
+        Ok::<_, WriteError>(Some(HashedAccessKey { time, hash: key.hash_for(bob.user()) }))
+    };
+    let first = put(&old, None).await.unwrap();
     world.server.back_up();
-    bob.publisher.put_access_key(&new, 2).await.unwrap();
-    let stale = bob.publisher.put_access_key(&old, 1).await.unwrap_err();
-    assert_eq!(stale.refusal().unwrap().extensions.access_key_version, Some(2));
+    put(&new, first).await.unwrap();
+    let Err(WriteError::Call(stale)) = put(&old, None).await else { panic!("not refused") };
+    assert_eq!(stale.refusal().unwrap().code, Code::StaleWrite);
 
     world.server.restore(EPOCH);
-    assert_eq!(
-        stored().await,
-        Some(HashedAccessKey { version: 1, hash: old.hash_for(bob.user()) })
-    );
-    bob.publisher.put_access_key(&new, 2).await.unwrap();
-    assert_eq!(
-        stored().await,
-        Some(HashedAccessKey { version: 2, hash: new.hash_for(bob.user()) })
-    );
+    assert_eq!(stored().await, first);
+    let again = put(&new, first).await.unwrap();
+    assert_eq!(stored().await, again);
 }

@@ -1,11 +1,11 @@
 //! All servers go back to an earlier state, and keep their epoch.
 
-use oncekey_api::report::Reason;
-use oncekey_types::{DeviceId, Epoch, Seq};
+use oncekey_api::{keys::PublishKeys, report::Reason};
+use oncekey_types::{DeviceId, Epoch};
 
 use super::*;
 use crate::{
-    fake_server::{Fault, status},
+    fake_server::{Fault, counted},
     flows::WriteError,
 };
 
@@ -50,9 +50,23 @@ async fn a_pending_write_does_not_hide_a_lost_one() {
     let world = World::new();
     let bob = snapshot_with_bob(&world).await;
     bob.rotate().await.unwrap();
-    world.server.next(Fault::LoseReply);
+    world.server.after(1, Fault::LoseReply);
     bob.rotate().await.unwrap_err();
     assert_repairs(&world, &bob).await;
+}
+
+#[tokio::test]
+async fn a_rotation_on_request_does_not_hide_a_lost_write() {
+    let world = World::new();
+    let bob = snapshot_with_bob(&world).await;
+    let waiting = world.server.pool("bob", 1)[0];
+    bob.rotate().await.unwrap();
+    world.server.roll_back();
+
+    bob.rotate().await.unwrap();
+    bob.maintain().await.unwrap().unwrap();
+    assert!(!world.server.pool("bob", 1).contains(&waiting));
+    assert_eq!(reported(&world), 1);
 }
 
 #[tokio::test]
@@ -66,6 +80,21 @@ async fn a_device_that_has_seen_its_removal_does_not_come_back_with_a_rollback()
     assert!(removed.maintain().await.unwrap().is_none());
     world.server.roll_back();
     assert!(removed.maintain().await.unwrap().is_none());
+}
+
+#[tokio::test]
+async fn a_repair_registers_the_device_only_unless_it_was_removed() {
+    let world = World::new();
+    let bob = snapshot_with_bob(&world).await;
+    bob.rotate().await.unwrap();
+    world.server.roll_back();
+    bob.maintain().await.unwrap();
+
+    let calls = world.server.calls();
+    let body_of = |call: &Call| serde_json::from_slice::<PublishKeys>(&call.body).ok();
+    let mut publishes = calls.iter().rev().filter_map(body_of);
+    let repair = publishes.find(|publish| publish.authentication_key.is_some());
+    assert!(repair.unwrap().unless_removed);
 }
 
 #[tokio::test]
@@ -125,7 +154,7 @@ async fn a_user_that_the_old_state_lacks_comes_back_also_with_a_pending_write() 
     let world = World::new();
     world.server.back_up();
     let bob = User::new(&world, "bob").device(1).await;
-    world.server.next(Fault::LoseReply);
+    world.server.after(1, Fault::LoseReply);
     bob.rotate().await.unwrap_err();
     assert_repairs(&world, &bob).await;
 }
@@ -165,7 +194,7 @@ async fn servers_that_pretend_to_be_behind_destroy_no_secret() {
     let bob = snapshot_with_bob(&world).await;
     let list = world.server.list("bob");
     let late = first_message(&world.device("alice", 1), "bob").await;
-    world.server.lie(status(|status| status.seq = Seq(0)));
+    world.server.lie(counted(|counts| counts.last_write = TimestampMs(0)));
     let error = bob.maintain().await.unwrap_err();
     assert!(error.is_retryable(), "{error}");
     world.server.be_honest();

@@ -60,7 +60,7 @@ async fn a_policy_that_requires_a_log_proof_looks_the_user_up_before_the_fetch()
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_send_a_receive_and_a_write_each_take_one_round_trip() {
+async fn a_send_and_a_receive_take_one_round_trip_and_a_write_takes_two() {
     let (world, bob) = world_with_bob().await;
     for from in Region::ALL {
         let alice = alice(&world, &Regions::new(&world.server, from), Preset::default()).await;
@@ -73,7 +73,7 @@ async fn a_send_a_receive_and_a_write_each_take_one_round_trip() {
         assert!(new_session(received.unwrap()).peer.confirmed().is_some());
         assert_eq!(took, round, "receive, {from:?}");
         let (rotated, took) = timed(alice.rotate()).await;
-        assert_eq!((rotated.is_ok(), took), (true, round), "write, {from:?}");
+        assert_eq!((rotated.is_ok(), took), (true, 2 * round), "write, {from:?}");
     }
 }
 

@@ -11,7 +11,7 @@ use std::{
 
 use oncekey_http::SignedEpoch;
 use oncekey_types::{
-    DeviceId, Epoch, OneTimePreKeyId, Seq, SignedPreKeyId, TimestampMs, UserId, limits,
+    DeviceId, Epoch, OneTimePreKeyId, PreKeyKind, SignedPreKeyId, TimestampMs, UserId, limits,
 };
 use oncekey_x3dh::keys::Signature;
 use rusqlite::{
@@ -21,7 +21,9 @@ use rusqlite::{
 };
 
 use super::{seal::Record, store::FILE_NAME, *};
-use crate::protocol::{Device, PendingWrite, PreparedWrite, Resync, WriteKind, WriteOutcome};
+use crate::protocol::{
+    Device, Lifetimes, PendingWrite, PreparedWrite, Refill, Signing, WriteKind, WriteOutcome,
+};
 
 impl SqliteKeyStore {
     /// The blob of a secret, as it is in the file.
@@ -206,7 +208,9 @@ fn store() -> (SqliteKeyStore, Device) {
 }
 
 fn replenish(store: &SqliteKeyStore, device: &Device, count: usize) -> PreparedWrite {
-    device.replenish(&store.state().unwrap(), count, &mut rng()).unwrap()
+    let now = TimestampMs(1);
+    let signing = Signing { now, time: now, lifetimes: &Lifetimes::default(), rng: &mut rng() };
+    device.replenish(&store.state().unwrap(), Refill::x25519(count), signing).unwrap()
 }
 
 #[test]
@@ -288,7 +292,7 @@ fn settling_another_write_changes_nothing() {
     let staged = replenish(&store, &device, 2);
     store.stage(&staged).unwrap();
     let other = PendingWrite {
-        seq: Seq(9),
+        time: TimestampMs(9),
         kind: WriteKind::Rotate,
         signed_prekey: Some(SignedPreKeyId(9)),
         body: Vec::new(),
@@ -299,20 +303,19 @@ fn settling_another_write_changes_nothing() {
 }
 
 #[test]
-fn counters_never_fall() {
+fn discarding_prekeys_skips_ids_but_never_the_last_ones() {
     let (store, _) = store();
-    let used = |n: u32| Resync {
-        seq: Some(Seq(n.into())),
-        signed_prekey: Some(SignedPreKeyId(n)),
-        one_time_prekey: Some(OneTimePreKeyId(n)),
+    let discard = || {
+        store.discard_prekeys().unwrap();
+        let state = store.state().unwrap();
+        [state.highest_signed_prekey.0, state.highest_one_time_prekey.0]
     };
-    store.resync(&used(7)).unwrap();
-    store.resync(&used(3)).unwrap();
-    store.resync(&Resync::default()).unwrap();
-    let state = store.state().unwrap();
-    assert_eq!(state.seq, Seq(7));
-    assert_eq!(state.highest_signed_prekey, SignedPreKeyId(7));
-    assert_eq!(state.highest_one_time_prekey, OneTimePreKeyId(7));
+    assert!(discard().iter().all(|id| *id >= 1 << 16));
+
+    let high = limits::PREKEY_ID_MAX - 10_000;
+    let sql = "UPDATE device SET highest_spk = ?1, highest_opk = ?1";
+    store.connection().unwrap().execute(sql, [high]).unwrap();
+    assert_eq!(discard(), [high; 2]);
 }
 
 #[test]
@@ -350,7 +353,7 @@ fn missing_secrets_are_counted_over_ranges() {
     let (store, device) = store();
     store.stage(&replenish(&store, &device, 5)).unwrap();
     let range = |first, last| (OneTimePreKeyId(first), OneTimePreKeyId(last));
-    let missing = |ranges: &[_]| store.missing_secrets(ranges).unwrap();
+    let missing = |ranges: &[_]| store.missing_secrets(PreKeyKind::X25519, ranges).unwrap();
     assert_eq!(missing(&[]), 0);
     assert_eq!(missing(&[range(1, 5)]), 0);
     assert_eq!(missing(&[range(2, 3), range(5, 8)]), 3);

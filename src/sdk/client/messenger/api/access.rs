@@ -4,7 +4,7 @@
 use oncekey_http::Patience;
 
 use super::Messenger;
-use crate::messenger::Error;
+use crate::{keystore::queues::OwnAccessKey, messenger::Error};
 
 impl Messenger {
     /// Rotates the access key if the servers have a newer key that this device lacks.
@@ -49,14 +49,17 @@ impl Messenger {
     /// yet, our key is only marked as outdated.
     pub(super) async fn agree_on_access_key(&self) -> Result<(), Error> {
         let _guard = self.access_key_lock.lock().await;
-        let on_servers = self.publisher.access_key_on_servers().await.map_err(Error::from_write)?;
+        let on_servers = if self.transaction(|step| step.needs_access_key_on_servers()).await? {
+            self.publisher.access_key_on_servers().await.map_err(Error::from_write)?
+        } else {
+            None
+        };
+
         let upload = self.transaction(move |step| step.compare_access_key(on_servers)).await?;
         let Some(upload) = upload else { return Ok(()) };
 
-        self.publisher
-            .put_access_key(&upload.key, upload.version)
-            .await
-            .map_err(Error::from_call)?;
-        self.transaction(move |step| step.confirm_access_key(upload)).await
+        let time = self.publisher.put_access_key(&upload, on_servers).await;
+        let confirmed = OwnAccessKey { key: upload, version: time.map_err(Error::from_write)?.0 };
+        self.transaction(move |step| step.confirm_access_key(confirmed)).await
     }
 }

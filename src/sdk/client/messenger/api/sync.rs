@@ -7,14 +7,14 @@
 use std::{pin::pin, time::Duration};
 
 use futures_util::future::{join, select};
-use oncekey_api::device::{Pool, Status};
+use oncekey_api::keys::KeyCounts;
 use oncekey_http::runtime::timeout;
 use oncekey_trust::protocol::DeviceListRefused;
-use oncekey_types::RegistrationId;
+use oncekey_types::TimestampMs;
 
 use super::{Messenger, lookups::Wait};
 use crate::{
-    flows::{Flow, ListError, PollOutcome, Rotation, WriteError, own_list},
+    flows::{Flow, ListError, PollOutcome, Pools, Rotation, WriteError, own_list},
     messenger::Error,
 };
 
@@ -82,11 +82,8 @@ impl Messenger {
 
         match Box::pin(self.publisher.poll()).await? {
             PollOutcome::Unchanged { due_in } => Ok(due_in),
-            PollOutcome::PoolChanged => match Box::pin(self.publisher.maintain()).await {
-                Ok(Some(maintained)) => Ok(maintained.next_run_after),
-                Ok(None) => Box::pin(self.register_and_fill()).await,
-                Err(error) => self.fail_maintenance(error).await,
-            },
+            PollOutcome::Maintained(Ok(due_in)) => Ok(due_in),
+            PollOutcome::Maintained(Err(error)) => self.fail_maintenance(error).await,
             PollOutcome::Inconclusive => Box::pin(self.publish()).await,
         }
     }
@@ -185,7 +182,7 @@ impl Messenger {
     /// are filled.
     pub(super) fn ensure_published(&self) -> Flow<'_, (), Error> {
         Box::pin(async move {
-            if self.registration().await?.is_none() {
+            if self.registered().await?.is_none() {
                 Box::pin(self.register(None)).await?;
                 self.refiller.request(&self.publisher);
                 return Box::pin(self.check_own_user(None)).await;
@@ -208,7 +205,7 @@ impl Messenger {
 
     /// Registers the device or maintains its keys, and returns the time until the next maintenance.
     async fn publish(&self) -> Result<Duration, Error> {
-        if self.registration().await?.is_none() {
+        if self.registered().await?.is_none() {
             // Erase the expired secrets of an earlier registration first, so that they go even if
             // the registration fails.
             self.core.drop_expired_secrets().await?;
@@ -217,8 +214,8 @@ impl Messenger {
 
         match Box::pin(self.publisher.maintain()).await {
             Ok(Some(maintained)) => {
-                self.check_own_user(Some(&maintained.status)).await?;
-                self.publisher.begin_polling(maintained.status);
+                self.check_own_user(Some(&maintained.counts)).await?;
+                self.publisher.begin_polling(maintained.counts);
                 Ok(maintained.next_run_after)
             }
             Ok(None) => Box::pin(self.register_and_fill()).await,
@@ -240,20 +237,20 @@ impl Messenger {
     }
 
     async fn register_and_fill(&self) -> Result<Duration, Error> {
-        let new_pool = self.register(self.registration().await?).await?;
+        let new_pools = self.register(self.registered().await?).await?;
 
         // Messages can be sent as soon as `check_own_user` is done, even with empty pools. So run
         // the check concurrently with the uploads, and not after them.
         let checking = Box::pin(self.check_own_user(None));
-        let (checked, filled) = join(checking, Box::pin(self.fill_pools(new_pool))).await;
+        let (checked, filled) = join(checking, Box::pin(self.fill_pools(new_pools))).await;
         let due_in = filled.map_err(Error::from_write)?;
         checked.map(|()| due_in)
     }
 
     /// Fills the pools after a registration, and returns the time until a maintenance is due.
-    async fn fill_pools(&self, new_pool: Option<Pool>) -> Result<Duration, WriteError> {
-        if let Some(pool) = new_pool
-            && let Some(due_in) = self.publisher.fill_new_pools(pool).await?
+    async fn fill_pools(&self, new_pools: Option<Pools>) -> Result<Duration, WriteError> {
+        if let Some(pools) = new_pools
+            && let Some(due_in) = self.publisher.fill_new_pools(pools).await?
         {
             return Ok(due_in);
         }
@@ -264,11 +261,11 @@ impl Messenger {
     /// Checks that this device is on its user's list, and agrees with the servers on the access
     /// key.
     ///
-    /// If the caller has just read the device's `status`, and it shows the access key in use, the
-    /// request for the access key is skipped. The status is never used to change the key, because
-    /// another task may have rotated the key since it was read.
-    async fn check_own_user(&self, status: Option<&Status>) -> Result<(), Error> {
-        let on_servers = status.and_then(|status| status.access_key);
+    /// If the caller has just read the device's `counts`, and they show the access key in use, the
+    /// request for the access key is skipped. They are never used to change the key, because
+    /// another task may have rotated the key since they were read.
+    async fn check_own_user(&self, counts: Option<&KeyCounts>) -> Result<(), Error> {
+        let on_servers = counts.and_then(|counts| counts.access_key);
         if self.transaction(move |step| step.is_access_key_settled(on_servers)).await? {
             Box::pin(self.refresh_own_devices()).await?;
         } else {
@@ -303,12 +300,11 @@ impl Messenger {
     /// unlisted device would only publish prekeys that every sender refuses, and a removed device
     /// must not be able to register itself again.
     ///
-    /// `known` is the registration in the key store, if any, which the caller has found to be
-    /// missing on the servers. Returns the pool of one-time prekeys if this was the device's first
-    /// write.
-    async fn register(&self, known: Option<RegistrationId>) -> Result<Option<Pool>, Error> {
+    /// `known` is the time of the registration in the key store, if any, which the caller has found
+    /// to be missing on the servers. Returns the pools if this was the device's first write.
+    async fn register(&self, known: Option<TimestampMs>) -> Result<Option<Pools>, Error> {
         let _registering = self.registration_lock.lock().await;
-        let current = self.registration().await?;
+        let current = self.registered().await?;
         if current.is_some() && current != known {
             // Another task has registered the device, and may be filling its pools.
             return Ok(None);
@@ -332,14 +328,14 @@ impl Messenger {
         // A device that comes back after a logout tells the contacts, who have stopped writing to
         // it.
         let is_returning = self.transaction(|step| step.is_returning()).await?;
-        let new_pool = self.publisher.register().await.map_err(Error::from_write)?;
+        let new_pools = self.publisher.register().await.map_err(Error::from_write)?;
         if is_returning {
             self.transaction(|step| step.notify_everybody()).await?;
         }
-        Ok(new_pool)
+        Ok(new_pools)
     }
 
-    async fn registration(&self) -> Result<Option<RegistrationId>, Error> {
-        Ok(self.core.state().await?.registration)
+    async fn registered(&self) -> Result<Option<TimestampMs>, Error> {
+        Ok(self.core.state().await?.registered)
     }
 }

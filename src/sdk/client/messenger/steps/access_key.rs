@@ -1,12 +1,13 @@
 //! Makes the user's devices and the servers agree on the user's access key, which is the secret
 //! that lets contacts fetch the user's keys anonymously.
 //!
-//! The servers store only the key's hash and a version. Any device can rotate the key: it stores
-//! the next key, uploads it, and then includes it in its packets. The user's other devices adopt a
-//! key from a packet once they have seen its hash on the servers. Messages are sent and received as
-//! usual while the devices disagree.
+//! The servers store only the key's hash, and the time at which it was set. Contacts use that time
+//! as the key's *version*. Any device can rotate the key: it stores the next key, uploads it, and
+//! then includes it in its packets. The user's other devices adopt a key from a packet once they
+//! have seen its hash on the servers. Messages are sent and received as usual while the devices
+//! disagree.
 
-use oncekey_types::{AccessKey, HashedAccessKey, UserId, limits};
+use oncekey_types::{AccessKey, HashedAccessKey, UserId};
 use rand_core::Rng as _;
 
 use super::step::{Result, Step};
@@ -22,7 +23,7 @@ enum Agreement {
     Same(OwnAccessKey),
     /// The servers lack this key, because the key is new or the servers were restored from a
     /// backup.
-    Ahead(OwnAccessKey),
+    Ahead(AccessKey),
     /// The servers have no key, or one that the device does not know.
     Unknown,
 }
@@ -32,25 +33,17 @@ enum Agreement {
 fn compare(own: &OwnState, on_servers: Option<HashedAccessKey>, user: &UserId) -> Agreement {
     let is_on_servers =
         |key: &AccessKey| on_servers.is_some_and(|shown| shown.hash == key.hash_for(user));
-    let version = on_servers.map_or(0, |shown| shown.version);
+    let version = on_servers.map_or(0, |shown| shown.time.0);
     let own_version = own.access_key.map_or(0, |in_use| in_use.version);
-
-    // The servers limit how far one upload may raise the version, so stay within that limit. Our
-    // own version can be far above theirs, if they once showed us a huge one. Counting on from our
-    // version would then make every upload invalid.
-    let highest = version.saturating_add(limits::ACCESS_KEY_JUMP_MAX);
-    let next_version = version.max(own_version).saturating_add(1).min(highest);
 
     let in_use = own.access_key.map(|in_use| in_use.key);
     match (own.next_key, in_use, own.received_key) {
         (Some(key), _, _) if is_on_servers(&key) => Agreement::Same(OwnAccessKey { key, version }),
-        (Some(key), _, _) => Agreement::Ahead(OwnAccessKey { key, version: next_version }),
+        (Some(key), _, _) => Agreement::Ahead(key),
         (_, Some(key), _) if is_on_servers(&key) => {
             Agreement::Same(OwnAccessKey { key, version: version.min(own_version) })
         }
-        (_, Some(key), _) if version < own_version => {
-            Agreement::Ahead(OwnAccessKey { key, version: next_version })
-        }
+        (_, Some(key), _) if version < own_version => Agreement::Ahead(key),
         (_, _, Some(key)) if is_on_servers(&key) => Agreement::Same(OwnAccessKey { key, version }),
         _ => Agreement::Unknown,
     }
@@ -84,12 +77,12 @@ impl Step<'_> {
     pub(in crate::messenger) fn compare_access_key(
         &self,
         on_servers: Option<HashedAccessKey>,
-    ) -> Result<Option<OwnAccessKey>> {
+    ) -> Result<Option<AccessKey>> {
         let needs_first_key = on_servers.is_none() && self.device.account().is_some();
         match compare(&self.tx.own_state()?, on_servers, self.me()) {
             Agreement::Same(key) => self.confirm_access_key(key)?,
             Agreement::Ahead(upload) => {
-                self.tx.update_own_state(|own| own.next_key = Some(upload.key))?;
+                self.tx.update_own_state(|own| own.next_key = Some(upload))?;
                 return Ok(Some(upload));
             }
             // No other device will send us the key: either there is no key yet and this device
@@ -102,6 +95,16 @@ impl Step<'_> {
         }
 
         Ok(None)
+    }
+
+    /// Whether the key on the servers can change what this device does. A new device knows no key
+    /// to compare it with. As its user's only device, it generates a key in any case. Otherwise,
+    /// without the account key, it waits for one in any case.
+    pub(in crate::messenger) fn needs_access_key_on_servers(&self) -> Result<bool> {
+        let own = self.tx.own_state()?;
+        let knows_key =
+            own.access_key.is_some() || own.next_key.is_some() || own.received_key.is_some();
+        Ok(knows_key || (self.device.account().is_some() && !self.is_only_device()?))
     }
 
     /// Whether the servers have the key in use, and comparing it again would change nothing.
@@ -150,16 +153,19 @@ impl Step<'_> {
 
 #[cfg(test)]
 mod tests {
+    use oncekey_types::TimestampMs;
+
     use super::*;
 
     #[test]
     fn a_device_uploads_a_new_or_lost_key_and_adopts_only_one_that_the_servers_have() {
         let user = UserId::new("bob").unwrap();
         let [current, next, other] = [1, 2, 3].map(|byte| AccessKey::from_bytes([byte; 16]));
-        let shown =
-            |key: AccessKey, version| Some(HashedAccessKey { version, hash: key.hash_for(&user) });
+        let shown = |key: AccessKey, time| {
+            Some(HashedAccessKey { time: TimestampMs(time), hash: key.hash_for(&user) })
+        };
         let same = |key, version| Agreement::Same(OwnAccessKey { key, version });
-        let ahead = |key, version| Agreement::Ahead(OwnAccessKey { key, version });
+        let ahead = Agreement::Ahead;
         let at_version = |version| OwnState {
             access_key: Some(OwnAccessKey { key: current, version }),
             ..OwnState::default()
@@ -168,16 +174,16 @@ mod tests {
         let told = OwnState { received_key: Some(other), ..at_version(5) };
 
         let rows = [
-            (&rotating, shown(current, 5), ahead(next, 6)),
-            (&rotating, shown(other, 8), ahead(next, 9)),
-            (&rotating, None, ahead(next, 6)),
+            (&rotating, shown(current, 5), ahead(next)),
+            (&rotating, shown(other, 8), ahead(next)),
+            (&rotating, None, ahead(next)),
             (&rotating, shown(next, 6), same(next, 6)),
             (&told, shown(other, 6), same(other, 6)),
             (&told, shown(current, 5), same(current, 5)),
-            (&told, shown(other, 4), ahead(current, 6)),
+            (&told, shown(other, 4), ahead(current)),
             (&told, shown(next, 6), Agreement::Unknown),
             (&at_version(5), shown(current, 1 << 50), same(current, 5)),
-            (&at_version(1 << 50), None, ahead(current, limits::ACCESS_KEY_JUMP_MAX)),
+            (&at_version(5), None, ahead(current)),
             (&OwnState::default(), None, Agreement::Unknown),
         ];
         for (row, (own, on_servers, agreement)) in rows.into_iter().enumerate() {

@@ -23,7 +23,7 @@ fn dead() -> Shape {
     Shape { is_dead: true, ..Shape::default() }
 }
 
-/// As large as an upload of KEM prekeys.
+/// As large as a refill of both pools.
 const UPLOAD_BYTES: usize = 45_000;
 
 /// Makes a call that any node answers, and returns how long it has taken.

@@ -1,15 +1,10 @@
 //! A device ends itself.
 
-use oncekey_types::RegistrationId;
-
 use super::world::{
     DAY, HOUR, World, copy_of, files_contain, last_event, read, restore_backup, store_secret,
     unsent,
 };
-use crate::{
-    Error, Reason, TrustDecision,
-    fake_server::{shown, status},
-};
+use crate::{Error, Reason, TrustDecision};
 
 #[tokio::test]
 async fn after_a_logout_its_last_message_is_read_and_nobody_writes_to_it_or_is_warned_again() {
@@ -99,19 +94,6 @@ async fn a_block_stays_lifted_after_the_laptop_that_lifted_it_logs_out_and_is_pa
     for device in [&phone, &laptop] {
         assert_eq!(read(device).await.last().unwrap(), "alice: still here");
     }
-}
-
-#[tokio::test]
-async fn no_device_logs_out_because_a_node_without_a_quorum_lacks_its_registration() {
-    let world = World::new();
-    let bob = world.first("bartholomew/1").await;
-    // After a restore, the status can name an earlier registration of the same device.
-    world.server.lie(status(|status| status.registration = RegistrationId(77)));
-    world.server.lie(shown(|user| user.devices.clear()));
-    world.server.cut_off(Some(world.now()));
-
-    assert!(bob.log_out().await.unwrap_err().is_retryable());
-    assert!(files_contain(&bob, "bartholomew"));
 }
 
 #[tokio::test]

@@ -3,11 +3,11 @@
 
 use std::{collections::BTreeSet, pin::pin, sync::Arc, time::Duration};
 
-use oncekey_api::device::Status;
 use oncekey_http::{
-    AttemptFailure, Attempts, Backend, Call, CallError, Credentials, Decoder, Method, Sending,
-    Subscribing, TokenError, Transport,
+    AttemptFailure, Attempts, Backend, Call, CallError, Credentials, Decoder, Sending, Subscribing,
+    TokenError, Transport,
 };
+use oncekey_types::PreKeyKind;
 use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::{
@@ -18,7 +18,7 @@ use tokio::{
 use super::world::{App, HOUR, MINUTE, World, copy_of, read, store_secret};
 use crate::{
     Config, Error, Messenger, Received,
-    fake_server::{FakeServer, Region, Regions},
+    fake_server::{FakeServer, Region, Regions, counted, is_count, is_refill},
     flows::{Client, FetchOptions},
 };
 
@@ -35,11 +35,7 @@ async fn open(world: &World, nodes: impl Transport, address: &str) -> (Messenger
 /// How many one-time prekeys the servers have, for X25519 and for the KEM.
 async fn pools(chat: &Messenger) -> [u32; 2] {
     let status = Client::new(chat.core.clone()).status().await.unwrap();
-    [status.server.pool.count, status.kem_pool.unwrap().count]
-}
-
-fn is_upload(call: &Call) -> bool {
-    call.path.ends_with("/one-time-prekeys")
+    [PreKeyKind::X25519, PreKeyKind::MlKem1024].map(|kind| status.server.pool(kind).count)
 }
 
 /// Writes in a new session, which takes one key of each pool.
@@ -68,7 +64,7 @@ impl Transport for SlowLink {
     fn send<'a>(&'a self, call: &'a Call, decode: Decoder<'a>) -> Sending<'a> {
         Box::pin(async move {
             sleep(SECOND / 2).await;
-            if is_upload(call) {
+            if is_refill(call) {
                 self.carries_uploads.subscribe().wait_for(|carries| *carries).await.unwrap();
             }
             let result = self.server.send(call, decode).await;
@@ -152,20 +148,16 @@ async fn the_last_kem_prekey_is_not_missing_if_its_message_overtakes_the_status(
     let world = World::new();
     let alice = world.first("alice/1").await;
     let bob = world.first("bob/1").await;
-    let before = Client::new(bob.core.clone()).status().await.unwrap().kem_pool.unwrap();
-    for _ in 0..before.count {
+    let before = Client::new(bob.core.clone()).status().await.unwrap().server;
+    for _ in 0..before.pool(PreKeyKind::MlKem1024).count {
         first_message(&world, &alice, &bob).await;
     }
-    world.server.lie(Box::new(move |call, reply| {
-        if call.method == Method::Get && call.path.contains("kem") {
-            reply.change(&mut |status: &mut Status| status.pool.count = 1);
-        }
-    }));
+    world.server.lie(counted(move |counts| counts.pools.clone_from(&before.pools)));
     assert_eq!(Client::new(bob.core.clone()).status().await.unwrap().missing_secrets, 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_first_sync_makes_eight_requests_and_registers_the_device_in_two_round_trips() {
+async fn a_first_sync_makes_five_requests_and_registers_the_device_in_two_round_trips() {
     let world = World::new();
     let regions = Regions::new(&world.server, Region::Eu).without_handshakes();
     let round = Region::Eu.round_through(Region::Eu);
@@ -184,18 +176,18 @@ async fn a_first_sync_makes_eight_requests_and_registers_the_device_in_two_round
     };
     let bodies = BTreeSet::from_iter(exchanges.iter().map(|exchange| &exchange.call.body[..]));
     let necessary: usize = bodies.iter().map(|body| body.len()).sum();
-    let times = [time_of("/devices/1"), time_of("/access-key"), synced];
+    let times = [time_of("/keys"), time_of("/access-key"), synced];
     let bytes = times.map(bytes_until);
     println!("registered, able to send, synced: {times:?}, {bytes:?} of {necessary} bytes");
-    assert_eq!(exchanges.len(), 8, "{:?}", paths(&exchanges));
-    assert_eq!(times, [2 * round, 4 * round, 5 * round]);
+    assert_eq!(exchanges.len(), 5, "{:?}", paths(&exchanges));
+    assert_eq!(times, [2 * round, 3 * round, 3 * round]);
     assert!(necessary > 100_000);
     assert!(bytes[0] < 7_000);
     assert!(bytes[2] < necessary * 115 / 100);
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_first_sync_of_a_paired_device_makes_eight_requests() {
+async fn the_first_sync_of_a_paired_device_makes_four_requests() {
     let world = World::new();
     let regions = Regions::new(&world.server, Region::Eu);
     let phone = world.first("bob/1").await;
@@ -205,12 +197,12 @@ async fn the_first_sync_of_a_paired_device_makes_eight_requests() {
     let exchanges = record(&regions);
     tablet.sync().await.unwrap();
     let exchanges = std::mem::take(&mut *exchanges.lock());
-    assert_eq!(exchanges.len(), 8, "{:?}", paths(&exchanges));
+    assert_eq!(exchanges.len(), 4, "{:?}", paths(&exchanges));
     assert_eq!(pools(&tablet).await, FULL);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_sync_that_refills_both_pools_makes_five_requests_in_four_round_trips() {
+async fn a_refill_of_both_pools_takes_a_count_and_a_publish() {
     let world = World::new();
     let regions = Regions::new(&world.server, Region::Eu).without_handshakes();
     let round = Region::Eu.round_through(Region::Eu);
@@ -218,8 +210,8 @@ async fn a_sync_that_refills_both_pools_makes_five_requests_in_four_round_trips(
     let (bob, _folder) = open(&world, regions.transport(regions.nearest_first()), "bob/1").await;
     bob.sync().await.unwrap();
 
-    // A sync after an hour begins with a poll.
-    for pause in [MINUTE, HOUR] {
+    // A sync that is not the hourly one also looks up the device's own user.
+    for (pause, requests) in [(MINUTE, 3), (HOUR, 2)] {
         bob.sync().await.unwrap();
         for _ in 0..10 {
             Client::new(alice.core.clone())
@@ -233,10 +225,28 @@ async fn a_sync_that_refills_both_pools_makes_five_requests_in_four_round_trips(
         let started = Instant::now();
         bob.sync().await.unwrap();
         let exchanges = std::mem::take(&mut *exchanges.lock());
-        assert_eq!(exchanges.len(), 5, "after {pause:?}: {:?}", paths(&exchanges));
-        assert_eq!(started.elapsed(), 4 * round, "after {pause:?}");
+        assert_eq!(exchanges.len(), requests, "after {pause:?}: {:?}", paths(&exchanges));
+        assert!(is_count(&exchanges[0].call) && is_refill(&exchanges[1].call));
+        assert_eq!(started.elapsed(), u32::try_from(requests).unwrap() * round, "after {pause:?}");
         assert_eq!(pools(&bob).await, FULL);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refill_in_the_background_takes_a_count_and_a_publish() {
+    let world = World::new();
+    let alice = world.first("alice/1").await;
+    let (bob, _folder) = open(&world, world.server.clone(), "bob/1").await;
+    bob.sync().await.unwrap();
+    for _ in 0..10 {
+        first_message(&world, &alice, &bob).await;
+    }
+
+    world.server.take_calls();
+    sleep(MINUTE).await;
+    let calls = world.server.take_calls();
+    assert!(matches!(&calls[..], [count, refill] if is_count(count) && is_refill(refill)));
+    assert_eq!(pools(&bob).await, FULL);
 }
 
 #[tokio::test(start_paused = true)]
@@ -253,7 +263,8 @@ async fn a_new_device_talks_while_its_first_sync_is_still_uploading() {
         link.carries_uploads.send_replace(true);
     };
     tokio::join!(Box::pin(bob.sync()), talking).0.unwrap();
-    assert_eq!(pools(&bob).await, FULL);
+    // Alice has taken a key while the upload was on its way.
+    assert_eq!(pools(&bob).await, [81, 40]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use oncekey_api::{Code, Problem, device::Register, event::Event, problem::Extensions};
+use oncekey_api::{Code, Problem, event::Event, keys::PublishKeys};
 use oncekey_http::{Call, Method};
 use oncekey_trust::protocol::TrustDecision;
 use oncekey_types::{
-    ByteString, Epoch, OneTimePreKeyId, PreKeyKind, Seq, SignedPreKeyId, TimestampMs, limits,
+    ByteString, Epoch, OneTimePreKeyId, PreKeyKind, Seq, SignedPreKeyId, TimestampMs,
+    key::OneTimePreKey, limits,
 };
 use rusqlite::Connection;
 use tokio::time::Instant;
@@ -15,7 +16,7 @@ use tokio::time::Instant;
 use super::world::{App, DAY, HOUR, MINUTE, World, copy_of, last_event, read, store_secret};
 use crate::{
     Error, Messenger, TrustEventKind,
-    fake_server::{Fault, Lie, fetched, status},
+    fake_server::{Lie, counted, fetched, is_count, is_refill, is_registration, is_rotation},
     flows::Config,
     keystore::{CrashPoint, KeyStoreError, StoreKey},
 };
@@ -46,10 +47,10 @@ fn on_disk(app: &App, blobs: &[Vec<u8>]) -> usize {
     blobs.iter().filter(|blob| bytes.windows(blob.len()).any(|window| window == *blob)).count()
 }
 
-/// The servers carry out the requests whose path ends in `suffix`, but answer with an error.
-fn fails(suffix: &'static str, code: Code) -> Lie {
+/// The servers carry out the requests that `matches` selects, but answer with an error.
+fn fails(matches: fn(&Call) -> bool, code: Code) -> Lie {
     Box::new(move |call, reply| {
-        if call.path.ends_with(suffix) {
+        if matches(call) {
             reply.body = Err(Problem::new(code, "a lie"));
         }
     })
@@ -82,11 +83,12 @@ async fn assert_reachable(world: &World, bob: &App) {
 async fn a_prekey_that_is_handed_out_but_stays_in_the_pool_stops_no_sync() {
     let world = World::new();
     let bob = world.first("bob/1").await;
-    let calls = world.server.calls();
-    let register =
-        calls.iter().find_map(|call| serde_json::from_slice::<Register>(&call.body).ok());
-    let newest = register.unwrap().one_time_prekeys.pop().unwrap();
-    let used = newest.id.0;
+    let call = world.server.calls().into_iter().find(is_registration).unwrap();
+    let PublishKeys { pools, .. } = serde_json::from_slice(&call.body).unwrap();
+    let newest = pools.into_iter().flat_map(|pool| pool.one_time_prekeys).last().unwrap();
+    let used = newest.id.unwrap();
+    let newest =
+        OneTimePreKey { id: OneTimePreKeyId(used), key: newest.key, signature: newest.signature };
     world.server.lie(fetched(move |reply| {
         reply.bundles[0].one_time_prekeys[0].prekey = Some(newest.clone())
     }));
@@ -103,15 +105,15 @@ async fn a_prekey_that_is_handed_out_but_stays_in_the_pool_stops_no_sync() {
 #[ignore = "slow"]
 async fn a_device_recovers_by_itself_when_the_servers_stop_lying() {
     for lies in [
-        vec![status(|status| status.seq = Seq(0))],
-        vec![status(|status| status.seq = Seq(1 << 40))],
-        vec![status(|status| status.ids.clear())],
-        vec![status(|status| status.pool.signed_prekey = Some(SignedPreKeyId(u32::MAX)))],
-        vec![status(|status| status.device_list_seq = Some(Seq(0)))],
-        vec![fails("/prekeys", Code::UnknownDevice), fails("/devices/1", Code::StaleSeq)],
-        vec![fails("/prekeys", Code::UnknownUser), fails("/devices/1", Code::UserErased)],
-        vec![fails("/signed-prekey", Code::InvalidSignature)],
-        vec![fails("/signed-prekey", Code::Overloaded)],
+        vec![counted(|counts| counts.last_write = TimestampMs(0))],
+        vec![counted(|counts| counts.last_write = TimestampMs(u64::MAX))],
+        vec![counted(|counts| counts.pools.iter_mut().for_each(|pool| pool.ids = None))],
+        vec![counted(|counts| counts.signed_prekey = Some(SignedPreKeyId(u32::MAX)))],
+        vec![counted(|counts| counts.device_list_seq = Some(Seq(0)))],
+        vec![fails(is_count, Code::UnknownDevice), fails(is_registration, Code::StaleWrite)],
+        vec![fails(is_count, Code::UnknownUser), fails(is_registration, Code::UserErased)],
+        vec![fails(is_rotation, Code::InvalidSignature)],
+        vec![fails(is_rotation, Code::Overloaded)],
     ] {
         let world = World::new();
         let bob = world.first("bob/1").await;
@@ -146,7 +148,7 @@ async fn an_upload_without_space_makes_no_more_keys_and_holds_up_no_rotation_or_
     let bob = world.first("bob/1").await;
     let count = |table: &str| blobs(&bob, &format!("SELECT sealed FROM {table}")).len();
     world.server.low_watermark(20);
-    world.server.lie(fails("/one-time-prekeys", Code::InsufficientStorage));
+    world.server.lie(fails(is_refill, Code::InsufficientStorage));
     assert!(bob.sync().await.unwrap_err().is_retryable());
     let secrets = count("one_time_prekey");
     bob.sync().await.unwrap_err();
@@ -161,32 +163,16 @@ async fn an_upload_without_space_makes_no_more_keys_and_holds_up_no_rotation_or_
 }
 
 #[tokio::test]
-async fn lies_about_used_ids_do_not_take_the_last_ids_of_a_device() {
-    let world = World::new();
-    let bob = world.first("bob/1").await;
-    file(&bob)
-        .execute("UPDATE device SET highest_opk = ?1", [limits::PREKEY_ID_MAX - 10_000])
-        .unwrap();
-    world.server.low_watermark(20);
-    let extensions =
-        Extensions { highest: Some(OneTimePreKeyId(u32::MAX)), ..Extensions::default() };
-    world.server.after(2, Fault::Refuse(Problem::with(Code::PreKeyIdUsed, "a lie", extensions)));
-    bob.sync().await.unwrap();
-    assert!(world.server.pool("bob", 1).len() > 20);
-}
-
-#[tokio::test]
 async fn a_sync_that_fails_still_warns_of_an_account_key_reset() {
     for lie in [
-        status(|status| status.seq = Seq(0)),
-        status(|status| status.seq = Seq(1 << 40)),
-        fails("kind=ml-kem-1024", Code::Overloaded),
-        fails("/signed-prekey", Code::Overloaded),
+        counted(|counts| counts.last_write = TimestampMs(0)),
+        counted(|counts| counts.last_write = TimestampMs(u64::MAX)),
+        fails(is_rotation, Code::Overloaded),
     ] {
         let world = World::new();
         let bob = world.first("bob/1").await;
         world.pass(8 * DAY);
-        world.server.lie(fails("/signed-prekey", Code::Overloaded));
+        world.server.lie(fails(is_rotation, Code::Overloaded));
         bob.sync().await.unwrap_err();
         world.server.be_honest();
         begin_takeover(&world).await;
@@ -206,8 +192,8 @@ async fn no_server_keeps_a_device_from_erasing_its_prekeys() {
             world.stop_server_clock_at(TimestampMs(0));
             world.go_offline();
         },
-        |world| world.server.lie(fails("/signed-prekey", Code::InvalidSignature)),
-        |world| world.server.lie(status(|status| status.seq = Seq(1 << 40))),
+        |world| world.server.lie(fails(is_rotation, Code::InvalidSignature)),
+        |world| world.server.lie(counted(|counts| counts.last_write = TimestampMs(u64::MAX))),
     ];
     for (number, attack) in attacks.into_iter().enumerate() {
         let world = World::new();
@@ -296,7 +282,7 @@ async fn a_reset_whose_reply_is_lost_makes_one_key_and_the_next_reset_another() 
     world.server.approve_new_account_keys();
     let lose_reply = async || {
         let before = account_key(&world);
-        world.server.lie(fails("/device-list", Code::Overloaded));
+        world.server.lie(fails(|call| call.path.ends_with("/device-list"), Code::Overloaded));
         bob.reset_account_key().await.unwrap_err();
         world.server.be_honest();
         assert_ne!(account_key(&world), before);
@@ -381,7 +367,7 @@ async fn a_removal_fails_if_the_device_stays_on_the_list() {
     let phone = world.first("bob/1").await;
     let laptop = world.pair(&phone, "bob/2").await;
     world.server.lie(Box::new(|call, reply| {
-        if call.path.contains("?registration=") {
+        if call.method == Method::Delete {
             reply.body = Ok(Vec::new());
         }
     }));
@@ -413,7 +399,7 @@ async fn the_data_key_of_an_old_copy_opens_nothing_after_the_secret_has_changed(
     world.write(&bob, "alice", "unsent").await;
     bob.reset_account_key().await.unwrap_err();
     world.pass(8 * DAY);
-    world.server.lie(fails("/signed-prekey", Code::Overloaded));
+    world.server.lie(fails(is_rotation, Code::Overloaded));
     bob.sync().await.unwrap_err();
     world.server.be_honest();
     let old_lock = blobs(&bob, "SELECT locked FROM lock");
@@ -436,11 +422,11 @@ async fn the_data_key_of_an_old_copy_opens_nothing_after_the_secret_has_changed(
 
 #[tokio::test]
 async fn a_pending_write_that_was_changed_on_disk_is_not_signed() {
-    for change in ["seq = seq + 1", "sealed = substr(sealed, 1, 100)"] {
+    for change in ["time_ms = time_ms + 1", "sealed = substr(sealed, 1, 100)"] {
         let world = World::new();
         let bob = world.first("bob/1").await;
         world.pass(8 * DAY);
-        world.server.lie(fails("/signed-prekey", Code::Overloaded));
+        world.server.lie(fails(is_rotation, Code::Overloaded));
         bob.sync().await.unwrap_err();
         world.server.be_honest();
         file(&bob).execute(&format!("UPDATE pending_write SET {change}"), []).unwrap();

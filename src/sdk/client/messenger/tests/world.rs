@@ -73,11 +73,11 @@ impl World {
     }
 
     pub(super) fn stop_server_clock_at(&self, date: TimestampMs) {
-        drop(self.server.clone().with_clock(&Arc::new(date.0.into())));
+        self.server.show_date(Some(date));
     }
 
     pub(super) fn restore_server_clock(&self) {
-        drop(self.server.clone().with_clock(&self.clock));
+        self.server.show_date(None);
     }
 
     /// No request arrives until the server is [healthy again](FakeServer::clear_faults).

@@ -11,7 +11,7 @@ use oncekey_types::{DeviceId, HashRange, PreKeyKind, UnixSeconds, UserHash, User
 use super::{super::shard::*, *};
 use crate::{
     Kind, Ownership,
-    command::{AddOneTimePreKeys, Fetch, Ingest, Register, Release},
+    command::{Fetch, Ingest, PublishKeys, Release},
     outcome::Refusal,
     query::{self, Query, QueryResult},
     record::scan::user_in,
@@ -79,13 +79,8 @@ impl Setup {
 
     fn source(&self) -> Replicas {
         let mut shard = Shard::new();
-        let Command::AddOneTimePreKeys(upload) = add(1, 2, 2, &Vec::from_iter(1..=KEYS)) else {
-            unreachable!()
-        };
-        for user in &self.users {
-            shard.apply(Command::Register(Register::sample(user.clone(), DeviceId(1), []).into()));
-            let upload = AddOneTimePreKeys { user: user.clone(), kind: KIND, ..upload.clone() };
-            shard.apply(Command::AddOneTimePreKeys(upload));
+        for user in self.users.iter().cloned() {
+            shard.publish(PublishKeys { user, ..publish(1, vec![pool(KIND, 1..=KEYS)]) });
         }
         Replicas::of(shard.state)
     }
@@ -104,10 +99,12 @@ impl Setup {
     fn inspect(&self, replicas: &Replicas) -> Facts {
         self.check_backups(replicas);
         let keys = self.users.iter().cloned().map(|user| {
-            let status =
-                Query::Status { user, device: DeviceId(1), kind: KIND, now: UnixSeconds(0) };
-            match replicas.answer(&status) {
-                QueryResult::Status(Some(status)) => Some(status.pool.count),
+            let now = UnixSeconds(0);
+            let query = Query::Summary { user, device: DeviceId(1), now, with_ids: false };
+            match replicas.answer(&query) {
+                QueryResult::Summary(Some(summary)) => {
+                    summary.pools.iter().find(|pool| pool.kind == KIND).map(|pool| pool.count)
+                }
                 QueryResult::NotOwner(_) => None,
                 other => panic!("a user is lost: {other:?}"),
             }

@@ -6,11 +6,11 @@
 //! must have the user's current list whenever the owner's queue does not have the user.
 
 use oncekey_tlog::vrf;
-use oncekey_types::{HashRange, RegistrationId, ShardId};
+use oncekey_types::{HashRange, ShardId};
 
 use super::{super::shard::*, *};
 use crate::{
-    command::{ListVersion, Release, TlogList, TlogStep},
+    command::{Credentials, ListVersion, PublishKeys, Release, RemoveDevice, TlogList, TlogStep},
     outcome::Refusal,
     query::{Query, QueryResult, TlogQuery},
     split::PART_BYTES,
@@ -24,8 +24,11 @@ const END: u64 = HashRange::ALL.end - 1;
 /// The commands that lead to each version of bob's list. The third and the fourth are, but for the
 /// reset, the same as the first and the second.
 fn changes() -> [Vec<Command>; 4] {
-    let reset = vec![remove(1, RegistrationId(1), None), register(1, 9, &[])];
-    [vec![register(1, 1, &[])], vec![put_list(1, &[1])], reset, vec![put_list(1, &[1])]]
+    // The times are fixed, so that the same change always leads to the same state.
+    let register = |time| PublishKeys { time: TimestampMs(time), ..registration(1, &[]) }.into();
+    let removal = RemoveDevice { time: TimestampMs(2), ..removal(1, Credentials::OPERATOR) };
+    let reset = vec![removal.into(), register(3)];
+    [vec![register(1)], vec![put_list(1, &[1])], reset, vec![put_list(1, &[1])]]
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]

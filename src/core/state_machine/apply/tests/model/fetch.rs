@@ -1,10 +1,10 @@
 //! How the model hands out keys, repeats its answers and limits callers.
 
-use oncekey_types::{HashRange, UserHash};
+use oncekey_types::{HashRange, UserHash, key::SignedPreKey};
 
 use super::*;
 
-/// A bucket, and the tokens that a fetch takes from it.
+/// A bucket, and what a fetch takes from it, in milliseconds of refill.
 type Bucket = ((UserId, Payer), BucketPolicy, u64);
 
 impl Model {
@@ -35,16 +35,16 @@ impl Model {
                 return Err(Refusal::IdempotencyKeyReused);
             }
             let mut fetched = Fetched { repeated: true, ..before.fetched.clone() };
-            let user = self.users.get(&command.user).cloned().unwrap_or_default();
+            let user = &self.users[&command.user];
             fetched.device_list_seq = user.lists.last().map(|list| list.seq);
             fetched.bundles.retain(|bundle| user.devices.contains_key(&bundle.device));
             for bundle in &mut fetched.bundles {
                 let device = &user.devices[&bundle.device];
-                bundle.info = device.info();
-                if bundle.registration == device.registration() {
+                bundle.info = device.info.clone();
+                if bundle.registration == device.registration {
                     continue;
                 }
-                bundle.registration = device.registration();
+                bundle.registration = device.registration;
                 for (_, result) in &mut bundle.one_time_prekeys {
                     *result = OneTimePreKeyResult::Withheld;
                 }
@@ -88,7 +88,8 @@ impl Model {
     ) -> Result<Outcome, Refusal> {
         let now = self.time;
         let wall = self.wall;
-        let user = self.user(&command.user)?;
+        let user = &self.users[&command.user];
+        user.check_known()?;
         let all: Vec<DeviceId> = user.devices.keys().copied().collect();
         let requested = command.devices.as_ref().unwrap_or(&all);
         if let Some(&device) = requested.iter().find(|device| !all.contains(device)) {
@@ -104,8 +105,13 @@ impl Model {
         let old = user.clone();
         let has = |id: DeviceId, kind: PreKeyKind| {
             let device = &old.devices[&id];
-            let is_usable = Some(wall.to_seconds()) < device.signed.expires;
-            is_usable && old.serves(id) && !device.pool(kind).is_empty()
+            let is_valid = |signed: &SignedPreKey| {
+                signed.expires.is_none_or(|expires| wall.to_seconds() < expires)
+            };
+            let is_usable =
+                kind.is_key_package() || device.info.signed_prekey.as_ref().is_some_and(is_valid);
+            let has_keys = device.pool(kind).is_some_and(|pool| !pool.keys.is_empty());
+            is_usable && old.serves(id) && has_keys
         };
         let mut needed = command.kinds.clone();
         if needed.contains(&PreKeyKind::X25519) {
@@ -127,23 +133,27 @@ impl Model {
         if any && !withheld {
             self.take_tokens(policy, command);
         }
-        let user = self.user(&command.user)?;
+        let user = self.users.get_mut(&command.user).expect("was found");
         let mut bundles = Vec::new();
         for id in requested {
             let device = user.devices.get_mut(&id).expect("was found");
-            let mut pop = |kind: PreKeyKind| match device.pools.get_mut(&kind) {
-                Some(pool) if gives(id, kind) && !withheld => {
-                    OneTimePreKeyResult::Issued(pool.pop_front().expect("has one"))
+            let mut pop = |kind: PreKeyKind| {
+                if gives(id, kind) && !withheld {
+                    let (prekey, _) = device.pool_mut(kind).keys.remove(0);
+                    user.handed_out.insert(prekey.key.clone());
+                    OneTimePreKeyResult::Issued(prekey)
+                } else if withheld || has(id, kind) {
+                    OneTimePreKeyResult::Withheld
+                } else {
+                    OneTimePreKeyResult::Exhausted
                 }
-                _ if withheld || has(id, kind) => OneTimePreKeyResult::Withheld,
-                _ => OneTimePreKeyResult::Exhausted,
             };
             let one_time_prekeys = command.kinds.iter().map(|kind| (*kind, pop(*kind))).collect();
-            let registration = device.registration();
+            let registration = device.registration;
             bundles.push(Bundle {
                 device: id,
                 registration,
-                info: device.info(),
+                info: device.info.clone(),
                 one_time_prekeys,
             });
         }
@@ -159,15 +169,14 @@ impl Model {
     }
 
     fn has_tokens(&self, policy: &Policy, command: &Fetch) -> bool {
-        buckets(policy, command).into_iter().all(|(key, bucket, tokens)| {
-            self.deficit(&key) + tokens * bucket.refill_ms
-                <= u64::from(bucket.capacity) * bucket.refill_ms
+        buckets(policy, command).into_iter().all(|(key, bucket, cost)| {
+            self.deficit(&key) + cost <= u64::from(bucket.capacity) * bucket.refill_ms
         })
     }
 
     fn take_tokens(&mut self, policy: &Policy, command: &Fetch) {
-        for (key, bucket, tokens) in buckets(policy, command) {
-            let deficit = self.deficit(&key) + tokens * bucket.refill_ms;
+        for (key, _, cost) in buckets(policy, command) {
+            let deficit = self.deficit(&key) + cost;
             self.deficits.insert(key, (deficit, self.time));
         }
     }
@@ -180,13 +189,17 @@ impl Model {
 
 fn buckets(policy: &Policy, command: &Fetch) -> Vec<Bucket> {
     let of = |payer| (command.user.clone(), payer);
+    let Policy { per_caller, per_target, .. } = *policy;
     let own = match &command.caller {
-        Caller::Identified(caller) => (of(Payer::Identified(caller.clone())), policy.per_caller, 1),
-        Caller::Anonymous(_) => (of(Payer::Anonymous), policy.per_target, 2),
-        Caller::Backend => unreachable!("`publish` has the backend"),
+        Caller::Identified(caller) => {
+            let share = if command.kinds.iter().all(|kind| kind.is_key_package()) { 5 } else { 1 };
+            Some((of(Payer::Identified(caller.clone())), per_caller, per_caller.refill_ms / share))
+        }
+        Caller::Anonymous(_) => Some((of(Payer::Anonymous), per_target, 2 * per_target.refill_ms)),
+        Caller::Backend => None,
     };
-    let both = [own, (of(Payer::All), policy.per_target, 1)];
-    both.into_iter().filter(|(_, bucket, _)| is_on(*bucket)).collect()
+    let both = own.into_iter().chain([(of(Payer::All), per_target, per_target.refill_ms)]);
+    both.filter(|(_, bucket, _)| is_on(*bucket)).collect()
 }
 
 fn is_on(bucket: BucketPolicy) -> bool {
@@ -196,8 +209,8 @@ fn is_on(bucket: BucketPolicy) -> bool {
 impl Device {
     /// Whether the next key of this `kind` is kept for other callers than that of `command`.
     fn reserves(&self, kind: PreKeyKind, policy: &Policy, command: &Fetch) -> bool {
-        let PoolSummary { count, filled, .. } = self.summary(kind);
+        let Pool { keys, filled, .. } = self.pool(kind).expect("has keys");
         let is_limited = matches!(command.caller, Caller::Anonymous(_)) && is_on(policy.per_target);
-        is_limited && (count == 1 || 2 * count <= filled)
+        is_limited && (keys.len() == 1 || 2 * keys.len() as u32 <= *filled)
     }
 }

@@ -1,4 +1,4 @@
-//! The shards of a random history, and the leaders that split them.
+//! The shards of a random history, and the leaders that split and sweep them.
 
 use std::collections::VecDeque;
 
@@ -6,11 +6,14 @@ use oncekey_types::{HashRange, UserHash};
 
 use super::{super::replicas::Replicas, *};
 use crate::{
+    BundleMode, Kind,
+    apply::apply_within,
     hash_in,
     outcome::Refusal,
     query::QueryResult,
     split::{self, PART_BYTES},
     state::Record,
+    sweep::{self, Sweeper},
 };
 
 const SHARDS_MAX: usize = 4;
@@ -21,7 +24,7 @@ pub(super) struct Cluster {
     pub(super) index: u64,
     bounds: Bounds,
     split: Option<Split>,
-    /// The commands of splits so far, each with its shard.
+    /// The commands of splits and sweeps so far, each with its shard.
     sent: Vec<(usize, Command)>,
 }
 
@@ -31,6 +34,8 @@ struct Shard {
     idempotency_index: IdempotencyIndex,
     /// The latest timestamp in its log.
     time: u64,
+    /// The parts of a sweep that its leader has yet to propose.
+    sweep: VecDeque<Sweep>,
 }
 
 /// A running split. Its target is the last shard.
@@ -94,6 +99,54 @@ impl Cluster {
             }
         }
         served
+    }
+
+    /// Checks that `batch` would have the same effect if each write came twice in a row.
+    pub(super) fn check_retries(&self, batch: &Batch) {
+        let twice = |command: &Command| {
+            let times = if matches!(command, Command::Fetch(_)) { 1 } else { 2 };
+            vec![command.clone(); times]
+        };
+        let commands = batch.commands.iter().flat_map(twice).collect();
+        let doubled = Batch { commands, ..batch.clone() };
+
+        for state in self.states() {
+            let [once, twice] = [batch, &doubled].map(|batch| self.records_after(state, batch));
+            assert!(once == twice, "a retry has an effect in {batch:?}");
+        }
+    }
+
+    /// The records of users after `batch`. Chunks are left out, because a longer batch deletes more
+    /// of the expired ones. The indexes of the pools stand for them.
+    fn records_after(&self, state: &MemoryState, batch: &Batch) -> Vec<Record> {
+        let index = &mut IdempotencyIndex::of(state).unwrap();
+        let applied =
+            apply_within(state, LogIndex(1), batch, &self.bounds, index, BundleMode::Skip);
+        let mut state = state.clone();
+        state.commit(applied.unwrap().changes);
+
+        let is_compared = |key| hash_in(key).is_some() && Kind::of(key) != Some(Kind::PreKeyChunk);
+        let records = state.records().filter(|(key, _)| is_compared(key));
+        records.map(|(key, value)| (key.to_vec(), value.to_vec())).collect()
+    }
+
+    /// The leader of each shard proposes so many `parts` of its sweep, which it begins if necessary.
+    /// Returns whether a sweep was left unfinished.
+    pub(super) fn sweep(&mut self, parts: usize) -> bool {
+        for number in 0..self.len() {
+            let shard = &mut self.shards[number];
+            if shard.sweep.is_empty() {
+                shard.sweep = parts_of_sweep(&shard.replicas.leader);
+            }
+
+            for _ in 0..parts {
+                let Some(part) = self.shards[number].sweep.pop_front() else { break };
+                let command = Command::Sweep(part);
+                assert_eq!(self.apply(number, 0, vec![command.clone()]), [Outcome::Swept]);
+                self.sent.push((number, command));
+            }
+        }
+        self.shards.iter().any(|shard| !shard.sweep.is_empty())
     }
 
     /// Asks all shards, and returns the answer of the owner. The other shards must refuse.
@@ -189,12 +242,13 @@ impl Cluster {
         self.sent.push((shard, command));
     }
 
-    /// The source gets a new leader, which knows nothing of the last export.
+    /// The shards get new leaders, which know nothing of the last export or sweep.
     pub(super) fn crash(&mut self) {
+        self.shards.iter_mut().for_each(|shard| shard.sweep.clear());
         self.split.iter_mut().for_each(|split| split.export.0.clear());
     }
 
-    /// A command of this split or an earlier one arrives again, and changes nothing.
+    /// A command of a split or a sweep arrives again, and changes nothing.
     pub(super) fn send_again(&mut self, back: usize) {
         let Some((shard, command)) = self.sent.iter().nth_back(back).cloned() else { return };
         let before = self.shards[shard].replicas.digest();
@@ -235,6 +289,9 @@ impl Cluster {
                     Restored { epoch, signature: None, is_done: step == RestoreStep::End };
                 let restore = Command::Restore(Restore { backup: BackupId([7; 16]), epoch, step });
                 assert_eq!(self.apply(shard, 0, vec![restore]), [Outcome::Restored(restored)]);
+
+                let is_due = sweep::is_due(&self.shards[shard].replicas.leader).unwrap();
+                assert!(restored.is_done || !is_due, "a sweep would miss records that come later");
             }
         }
     }
@@ -249,4 +306,16 @@ impl Shard {
         self.time = self.time.max(batch.time.0);
         self.replicas.apply(LogIndex(index), batch, bounds, &mut self.idempotency_index).outcomes
     }
+}
+
+/// The commands of a sweep of `state`. They are cut into smaller ones, so that other things can
+/// happen in between although a history has few keys.
+fn parts_of_sweep(state: &MemoryState) -> VecDeque<Sweep> {
+    let mut sweeper = Sweeper::of(state).unwrap();
+    let mut parts = VecDeque::new();
+    for Sweep { keys, completes } in std::iter::from_fn(|| sweeper.as_mut()?.next(state).unwrap()) {
+        parts.extend(keys.chunks(3).map(|keys| Sweep { keys: keys.to_vec(), completes: 0 }));
+        parts.push_back(Sweep { keys: Vec::new(), completes });
+    }
+    parts
 }

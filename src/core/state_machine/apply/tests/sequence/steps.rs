@@ -1,6 +1,9 @@
 //! The steps of a random history, and how they are generated.
 
-use proptest::bool::weighted;
+use proptest::{
+    bool::weighted,
+    sample::{Index, select, subsequence},
+};
 
 use super::*;
 
@@ -26,9 +29,13 @@ pub(super) enum Step {
         users: usize,
         part_bytes: usize,
     },
-    /// The leader that moves the users crashes.
+    /// So many parts of a sweep in each shard.
+    Sweep {
+        parts: usize,
+    },
+    /// The leaders crash, in the middle of their splits and sweeps.
     Crash,
-    /// An earlier command of a split arrives again.
+    /// An earlier command of a split or a sweep arrives again.
     Late {
         back: usize,
     },
@@ -37,92 +44,125 @@ pub(super) enum Step {
 /// A command, without the parts that depend on the state.
 #[derive(Clone, Debug)]
 pub(super) enum Act {
-    Register {
-        owner: (usize, u32),
-        seq: u64,
-        follows: After,
-        keys: Keys,
-        list: Option<List>,
-        holder: Holder,
+    Write {
+        owner: Owner,
+        write: Write,
         by: Sender,
+        /// How far the caller's clock is ahead.
+        skew_ms: i64,
+        /// Whether the first attempt is held back, until a later act delivers it.
+        is_delayed: bool,
     },
-    Replace {
-        owner: (usize, u32),
-        seq: Seqs,
-        id_step: u32,
-    },
-    Add {
-        owner: (usize, u32),
-        seq: Seqs,
-        kind: usize,
-        keys: Keys,
-        replace: bool,
-    },
-    Remove {
-        owner: (usize, u32),
-        by: Sender,
-    },
+    /// One of the delayed writes arrives.
+    Deliver(Index),
     Erase {
         user: usize,
-    },
-    PutList {
-        user: usize,
-        list: List,
-        /// A bit for each device, which is set if the list has it.
-        members: u8,
-        by: Sender,
-    },
-    PutAccessKey {
-        owner: (usize, u32),
-        /// How far its version is above the stored one.
-        ahead: i64,
-        key: u8,
+        by: Token,
     },
     Fetch {
         user: usize,
         devices: Option<Vec<u32>>,
         kinds: Vec<PreKeyKind>,
-        /// 0 and 1 have names. 2 has the current access key, and 3 the key with the number 0.
+        /// 0 and 1 have names. 2 has the current access key, and 3 the key with the number 0. 4 is
+        /// the backend.
         caller: u8,
         idempotency_key: u8,
         require: bool,
     },
-    /// A retry of an earlier command; with `retag`, a device's write gets a new tag, and a fetch
-    /// the other form or the current access key.
+    /// A retry of an earlier command. If it `varies`, a fetch gets the other form or the current
+    /// access key.
     Again {
         back: usize,
-        retag: bool,
+        varies: bool,
     },
     Retry(Fetch),
 }
 
-/// Ids of an upload: the distance of the first one from the last id, then that of each next one.
-#[derive(Clone, Debug)]
-pub(super) struct Keys {
-    pub(super) first: i8,
-    pub(super) steps: Vec<u8>,
-    /// Whether the counter first goes half way round.
-    pub(super) jumps: bool,
-    /// Whether ids that the device has made before get other public keys.
-    pub(super) are_new: bool,
-    /// Whether the last one has the public key of the first.
-    pub(super) reused: bool,
-}
-
-/// The registration that a new one names as current.
-#[derive(Clone, Debug)]
-pub(super) enum After {
-    Current,
-    None,
-    First,
+/// A device, with the position of its user in [`USERS`].
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Owner {
+    pub(super) user: usize,
+    pub(super) device: u32,
 }
 
 #[derive(Clone, Debug)]
-pub(super) enum Seqs {
-    Next,
-    Skip,
-    Same,
-    Lower,
+pub(super) enum Write {
+    Publish(Publish),
+    Remove,
+    PutList(ListOf),
+    PutAccessKey(u8),
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Publish {
+    pub(super) mode: PublishMode,
+    pub(super) holder: Holder,
+    pub(super) registration_id: Option<u32>,
+    /// The signed prekey, and its KEM prekey in Oncekey's format.
+    pub(super) signed_prekey: Option<(Key, Key)>,
+    /// One for each of the two kinds that a format can have.
+    pub(super) pools: Vec<Option<Pool>>,
+    pub(super) names_epoch: bool,
+    pub(super) has_authentication_key: bool,
+    pub(super) list: Option<ListOf>,
+    pub(super) unless_removed: bool,
+}
+
+/// Whose identity key and authentication key a publish has.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Holder {
+    /// Those of the registered device, or else the usual ones.
+    Stored,
+    /// The same each time, so that a device that comes back is still listed.
+    Usual,
+    OtherAuthenticationKey,
+    OtherIdentityKey,
+    OtherKeys,
+    /// The usual ones of the name's first owner, who may have been erased.
+    FirstOwner,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Pool {
+    pub(super) replace: bool,
+    pub(super) keys: Vec<Key>,
+    pub(super) last_resort: Option<Key>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Key {
+    pub(super) id: u32,
+    /// How many keys the user has made after this one; `None` for a new key.
+    pub(super) back: Option<u32>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Sender {
+    pub(super) signer: Signs,
+    pub(super) token: Token,
+    /// Whether it signs if the user's devices have not decided that.
+    pub(super) signs_first: bool,
+    /// Whether it signs although the user's devices do not, and the other way round.
+    pub(super) is_contrary: bool,
+}
+
+/// Who signs a request, if anybody does.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Signs {
+    /// The device that the command is about, or the new one if there is none.
+    Itself,
+    /// The key in the publish, even if another one is registered.
+    NewKey,
+    Device(u32),
+    /// A key that is not registered.
+    UnknownKey,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct ListOf {
+    pub(super) list: List,
+    /// A bit for each device, which is set if the list has it.
+    pub(super) members: u8,
 }
 
 #[derive(Clone, Debug)]
@@ -134,12 +174,60 @@ pub(super) enum List {
     OtherSignature,
 }
 
+/// Most histories begin with users who have two devices and an access key, and a device list if
+/// they sign. Few would get there by chance, and most rights concern only such users. In some,
+/// a device then changes its key, so that its id can be reclaimed.
+pub(super) fn start() -> impl Strategy<Value = Option<Step>> {
+    let users = vec((weighted(0.6), weighted(0.3)), USERS.len());
+    let step = (users, select(vec![1, 2, 3, 3])).prop_map(|(users, members)| {
+        let acts = users.into_iter().enumerate().flat_map(|(user, (signs_first, leaves_list))| {
+            let token = Token::Operator;
+            let by = Sender { signer: Signs::Itself, token, signs_first, is_contrary: false };
+            let mut writes = vec![
+                (1, Write::Publish(first_publish(Holder::Usual))),
+                (2, Write::Publish(first_publish(Holder::Usual))),
+                (1, Write::PutAccessKey(0)),
+                (1, Write::PutList(ListOf { list: List::Next, members })),
+            ];
+            if signs_first && leaves_list {
+                writes.push((2, Write::Publish(first_publish(Holder::OtherAuthenticationKey))));
+            }
+
+            writes.into_iter().zip(0..).map(move |((device, write), skew_ms)| {
+                let owner = Owner { user, device };
+                Act::Write { owner, write, by, skew_ms, is_delayed: false }
+            })
+        });
+        Step::Batch { clock_ms: 0, policy: 0, acts: acts.collect() }
+    });
+    option::weighted(0.7, step)
+}
+
+fn first_publish(holder: Holder) -> Publish {
+    let key = |id| Key { id, back: None };
+    let pool = Pool { replace: false, keys: (1..5).map(key).collect(), last_resort: None };
+    Publish {
+        mode: PublishMode::Register,
+        holder,
+        registration_id: None,
+        signed_prekey: Some((key(1), key(1))),
+        pools: vec![Some(pool); 2],
+        names_epoch: false,
+        has_authentication_key: true,
+        list: None,
+        unless_removed: false,
+    }
+}
+
 pub(super) fn step() -> impl Strategy<Value = Step> {
     let clock = prop_oneof![12 => -400i64..1500, 1 => 1500i64..60_000, 1 => Just(-100_000i64)];
-    let batch = (clock, 0..policies().len(), vec(act(), 0..5))
+    let batch = (clock, 0..policies().len(), vec(act(), 0..6))
         .prop_map(|(clock_ms, policy, acts)| Step::Batch { clock_ms, policy, acts });
     prop_oneof![
-        24 => batch, 2 => Just(Step::Snapshot), 2 => Just(Step::Backup), 1 => Just(Step::Restore(Vec::new())),
+        26 => batch, 2 => Just(Step::Snapshot), 2 => Just(Step::Backup),
+        1 => Just(Step::Restore(Vec::new())), 1 => Just(Step::Crash),
+        3 => (1..5usize).prop_map(|parts| Step::Sweep { parts }),
+        2 => (0..12usize).prop_map(|back| Step::Late { back }),
     ]
 }
 
@@ -149,68 +237,112 @@ pub(super) fn step_with_splits() -> impl Strategy<Value = Step> {
         |(user, steps, users, part_bytes)| Step::Split { user, steps, users, part_bytes },
     );
     prop_oneof![
-        40 => step(), 12 => split, 2 => Just(Step::Crash),
-        3 => (0..12usize).prop_map(|back| Step::Late { back }),
-        1 => vec(0..USERS.len(), 1..3).prop_map(Step::Restore),
+        44 => step(), 12 => split, 1 => vec(0..USERS.len(), 1..3).prop_map(Step::Restore),
     ]
 }
 
-pub(super) fn act() -> impl Strategy<Value = Act> {
-    let owner = || (0..USERS.len(), 1..=DEVICES);
-    let seqs = || {
-        prop_oneof![
-            8 => Just(Seqs::Next), 1 => Just(Seqs::Skip), 1 => Just(Seqs::Same),
-            1 => Just(Seqs::Lower),
-        ]
-    };
-    let follows =
-        || prop_oneof![8 => Just(After::Current), 1 => Just(After::None), 1 => Just(After::First)];
-    let list = || {
-        prop_oneof![
-            4 => Just(List::Next), 1 => Just(List::WrongSeq), 1 => Just(List::WrongHash),
-            3 => Just(List::OtherAccount), 1 => Just(List::OtherSignature),
-        ]
-    };
-    let first = || prop_oneof![8 => 1i8..4, 1 => -4i8..1];
-    let keys = |least| {
-        let steps = vec(prop_oneof![12 => 1u8..3, 1 => Just(0)], least..9);
-        (first(), steps, weighted(0.2), weighted(0.3), weighted(0.05)).prop_map(
-            |(first, steps, jumps, are_new, reused)| Keys { first, steps, jumps, are_new, reused },
-        )
-    };
-    let kinds = prop_oneof![
-        6 => Just(KINDS[..1].to_vec()), 3 => Just(KINDS.to_vec()), 1 => Just(Vec::new()),
+fn act() -> impl Strategy<Value = Act> {
+    let owner = (0..USERS.len(), 1..=DEVICES).prop_map(|(user, device)| Owner { user, device });
+    let write = prop_oneof![
+        12 => publish().prop_map(Write::Publish), 2 => Just(Write::Remove),
+        3 => list().prop_map(Write::PutList), 2 => (0u8..3).prop_map(Write::PutAccessKey),
     ];
-    prop_oneof![
-        6 => (owner(), 1u64..4, follows(), keys(0), option::weighted(0.3, list()), holder(), sender())
-            .prop_map(|(owner, seq, follows, keys, list, holder, by)| {
-                Act::Register { owner, seq, follows, keys, list, holder, by }
-            }),
-        2 => (owner(), seqs(), prop_oneof![4 => 1u32..3, 1 => Just(0)])
-            .prop_map(|(owner, seq, id_step)| Act::Replace { owner, seq, id_step }),
-        8 => (owner(), seqs(), 0..KINDS.len(), keys(0), weighted(0.25)).prop_map(
-            |(owner, seq, kind, keys, replace)| {
-                Act::Add { owner, seq, kind, keys, replace }
-            },
-        ),
-        2 => (owner(), sender()).prop_map(|(owner, by)| Act::Remove { owner, by }),
-        1 => (0..USERS.len()).prop_map(|user| Act::Erase { user }),
-        3 => (0..USERS.len(), list(), any::<u8>(), sender())
-            .prop_map(|(user, list, members, by)| Act::PutList { user, list, members, by }),
-        2 => (owner(), prop_oneof![6 => 1i64..3, 2 => -1i64..1, 1 => Just(1 << 16 | 1)], 0u8..3)
-            .prop_map(|(owner, ahead, key)| Act::PutAccessKey { owner, ahead, key }),
-        12 => (
-            0..USERS.len(),
-            option::weighted(0.3, vec(1..=DEVICES, 0..3)),
+    // Writes in one batch often have the same time.
+    let skew_ms = prop_oneof![Just(0), -3000..3000i64];
+    let write = (owner, write, sender(), skew_ms, weighted(0.15)).prop_map(
+        |(owner, write, by, skew_ms, is_delayed)| Act::Write {
+            owner,
+            write,
+            by,
+            skew_ms,
+            is_delayed,
+        },
+    );
+
+    let kinds = prop_oneof![1 => Just(KINDS.to_vec()), 2 => subsequence(KINDS.to_vec(), 0..=3)];
+    let devices = option::weighted(0.3, vec(1..=DEVICES, 0..3));
+    let caller = prop_oneof![6 => 0u8..2, 3 => Just(2), 2 => 3u8..5];
+    let fetch = (0..USERS.len(), devices, kinds, caller, 0u8..12, weighted(0.3)).prop_map(
+        |(user, devices, kinds, caller, idempotency_key, require)| Act::Fetch {
+            user,
+            devices,
             kinds,
-            prop_oneof![6 => 0u8..2, 3 => Just(2), 1 => Just(3)],
-            0u8..12,
-            weighted(0.2),
-        )
-            .prop_map(|(user, devices, kinds, caller, idempotency_key, require)| {
-                Act::Fetch { user, devices, kinds, caller, idempotency_key, require }
-            }),
-        4 => (0usize..12, weighted(0.3))
-            .prop_map(|(back, retag)| Act::Again { back, retag }),
+            caller,
+            idempotency_key,
+            require,
+        },
+    );
+
+    let erasure = (0..USERS.len(), select(vec![Token::Operator, Token::Backend]));
+    prop_oneof![
+        28 => write, 14 => fetch, 3 => any::<Index>().prop_map(Act::Deliver),
+        1 => erasure.prop_map(|(user, by)| Act::Erase { user, by }),
+        7 => (0usize..16, weighted(0.3)).prop_map(|(back, varies)| Act::Again { back, varies }),
     ]
+}
+
+fn publish() -> impl Strategy<Value = Publish> {
+    let key = |known| {
+        (0..10u32, option::weighted(known, 0..25u32)).prop_map(|(id, back)| Key { id, back })
+    };
+    let pool = (weighted(0.25), vec(key(0.35), 0..6), option::weighted(0.3, key(0.15)))
+        .prop_map(|(replace, keys, last_resort)| Pool { replace, keys, last_resort });
+    let prekeys =
+        (option::weighted(0.7, (key(0.15), key(0.05))), vec(option::weighted(0.7, pool), 2));
+
+    let mode = prop_oneof![
+        2 => Just(PublishMode::Update), 5 => Just(PublishMode::Register),
+        3 => Just(PublishMode::ReplaceIdentity), 1 => Just(PublishMode::Import { digest: [0; 32] }),
+    ];
+    let holder = prop_oneof![
+        8 => Just(Holder::Stored), 3 => Just(Holder::Usual), 2 => Just(Holder::OtherAuthenticationKey),
+        1 => Just(Holder::OtherIdentityKey), 1 => Just(Holder::OtherKeys),
+        1 => Just(Holder::FirstOwner),
+    ];
+    let installation = (mode, holder, option::weighted(0.2, 1..3u32), weighted(0.3));
+    let signed = (weighted(0.9), option::weighted(0.2, list()), weighted(0.2));
+
+    (installation, prekeys, signed).prop_map(|(installation, (signed_prekey, pools), signed)| {
+        let (mode, holder, registration_id, names_epoch) = installation;
+        let (has_authentication_key, list, unless_removed) = signed;
+        Publish {
+            mode,
+            holder,
+            registration_id,
+            signed_prekey,
+            pools,
+            names_epoch,
+            has_authentication_key,
+            list,
+            unless_removed,
+        }
+    })
+}
+
+fn list() -> impl Strategy<Value = ListOf> {
+    let list = prop_oneof![
+        5 => Just(List::Next), 1 => Just(List::WrongSeq), 1 => Just(List::WrongHash),
+        3 => Just(List::OtherAccount), 1 => Just(List::OtherSignature),
+    ];
+    (list, any::<u8>()).prop_map(|(list, members)| ListOf { list, members })
+}
+
+fn sender() -> impl Strategy<Value = Sender> {
+    let signer = prop_oneof![
+        8 => Just(Signs::Itself), 5 => Just(Signs::NewKey),
+        4 => (1..=DEVICES).prop_map(Signs::Device), 1 => Just(Signs::UnknownKey),
+    ];
+    let token = prop_oneof![
+        3 => Just(Token::User), 4 => Just(Token::AccountKeyReset), 3 => Just(Token::Operator),
+        3 => Just(Token::Missing), 1 => Just(Token::Backend),
+        2 => (1..=DEVICES).prop_map(|id| Token::Device(DeviceId(id))),
+    ];
+    (signer, token, weighted(0.6), weighted(0.1)).prop_map(
+        |(signer, token, signs_first, is_contrary)| Sender {
+            signer,
+            token,
+            signs_first,
+            is_contrary,
+        },
+    )
 }

@@ -49,7 +49,8 @@ impl World {
             crate::limits::rate_limit::RateLimit::every("", "", Duration::ZERO, 1),
             10,
         ));
-        let tokens = TokenVerifier::start(&settings, clock, budgets).await.unwrap();
+        let tokens =
+            TokenVerifier::start(&settings, clock, Blocking::Threads, budgets).await.unwrap();
         Self { tokens, now_s, key, folder }
     }
 

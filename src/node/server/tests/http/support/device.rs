@@ -4,8 +4,8 @@ use std::time::SystemTime;
 
 use oncekey_api::path;
 use oncekey_types::{
-    AccessKey, ByteString, DeviceId, OneTimePreKeyId, RegistrationId, Seq, SignedPreKeyId,
-    UnixSeconds, UserId, key, limits,
+    AccessKey, ByteString, DeviceId, OneTimePreKeyId, Seq, SignedPreKeyId, UnixSeconds, UserId,
+    key, limits,
 };
 use oncekey_x3dh::{
     Address, Suite,
@@ -19,7 +19,7 @@ use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use ring::signature::Ed25519KeyPair;
 use serde_json::{Value, json};
 
-use super::Request;
+use super::{Request, libsignal::now_ms};
 
 /// A device and what it will upload next.
 pub(crate) struct Device {
@@ -30,9 +30,6 @@ pub(crate) struct Device {
     pub(crate) account: AccountKeyPair,
     pub(crate) next_prekey: u32,
     pub(crate) next_signed_prekey: u32,
-    pub(crate) next_seq: u64,
-    /// The registration that the next one replaces.
-    pub(crate) registration: Option<RegistrationId>,
     pub(super) rng: StdRng,
 }
 
@@ -49,8 +46,6 @@ impl Device {
             account: AccountKeyPair::generate(&mut rng),
             next_prekey: 1,
             next_signed_prekey: 1,
-            next_seq: 1,
-            registration: None,
             rng,
         }
     }
@@ -71,32 +66,50 @@ impl Device {
         Address::new(&self.user, self.device)
     }
 
-    /// A registration with `prekeys` one-time prekeys.
+    /// A publish that can register the device. Its `prekeys` one-time prekeys replace all others.
     pub(crate) fn register(&mut self, prekeys: u32) -> Request {
         let public = *self.authentication.public();
         let owner = self.owner();
         let signature = self.identity.sign_authentication_key(&owner, &public, &mut self.rng);
-        let identity = ByteString::from(*self.identity.public().as_bytes());
-        let body = json!({
-            "seq": self.seq(),
-            "follows": self.registration,
-            "identity_key": {"kind": "ed25519", "key": identity},
-            "authentication_key": ByteString::from(*public.as_bytes()),
-            "authentication_signature": ByteString::from(*signature.as_bytes()),
-            "signed_prekey": self.signed_prekey(),
-            "one_time_prekeys": self.prekeys(prekeys),
-        });
-        Request::json("PUT", self.path(""), &body)
+
+        let mut body = self.native_keys(prekeys);
+        body["authentication_key"] = json!(ByteString::from(*public.as_bytes()));
+        body["authentication_signature"] = json!(ByteString::from(*signature.as_bytes()));
+        body["pools"][0]["replace"] = true.into();
+        self.publish_body(&body)
+    }
+
+    /// Registers the device again with a new identity key.
+    pub(crate) fn reinstall(&mut self) -> Request {
+        self.identity = IdentityKeyPair::generate(&mut self.rng);
+        self.register(0).edit(|body| body["replace_identity_key"] = true.into())
+    }
+
+    /// The identity key, a new signed prekey and so many one-time prekeys, in Oncekey's format.
+    pub(crate) fn native_keys(&mut self, prekeys: u32) -> Value {
+        let mut keys = self.rotation(now(), UnixSeconds(now().0 + 86_400));
+        let pool = json!({"kind": "x25519", "one_time_prekeys": self.prekeys(prekeys)});
+        keys["pools"].as_array_mut().unwrap().insert(0, pool);
+        keys
     }
 
     pub(crate) fn rotate(&mut self) -> Request {
-        let body = json!({"seq": self.seq(), "signed_prekey": self.signed_prekey()});
-        Request::json("PUT", self.path("/signed-prekey"), &body)
+        let body = self.rotation(now(), UnixSeconds(now().0 + 86_400));
+        self.publish_body(&body)
     }
 
     pub(crate) fn add(&mut self, prekeys: u32) -> Request {
-        let body = json!({"seq": self.seq(), "one_time_prekeys": self.prekeys(prekeys)});
-        Request::json("POST", self.path("/one-time-prekeys"), &body)
+        let keys = json!(self.prekeys(prekeys));
+        self.refill("x25519", &keys)
+    }
+
+    fn refill(&self, kind: &str, keys: &Value) -> Request {
+        let pool = json!({"kind": kind, "one_time_prekeys": keys});
+        self.publish_body(&json!({"identity_key": self.identity_key(), "pools": [pool]}))
+    }
+
+    fn identity_key(&self) -> Value {
+        json!({"kind": "ed25519", "key": ByteString::from(*self.identity.public().as_bytes())})
     }
 
     pub(crate) fn add_kem_prekey(&mut self) -> Request {
@@ -107,8 +120,7 @@ impl Device {
         let key = ByteString::from(kem.key.to_bytes());
         let keys = json!([{"id": self.next_prekey, "key": key, "signature": signature}]);
         self.next_prekey += 1;
-        let body = json!({"seq": self.seq(), "kind": "ml-kem-1024", "one_time_prekeys": keys});
-        Request::json("POST", self.path("/one-time-prekeys"), &body)
+        self.refill("ml-kem-1024", &keys)
     }
 
     /// A publish with a KeyPackage for each of two suites, as long as all devices of a user may
@@ -118,8 +130,7 @@ impl Device {
             let package = json!({"key": self.largest_key_package(suite)});
             json!({"kind": format!("mls-{suite}"), "one_time_prekeys": [package]})
         });
-        let identity = ByteString::from(*self.identity.public().as_bytes());
-        json!({"identity_key": {"kind": "ed25519", "key": identity}, "pools": pools})
+        json!({"identity_key": self.identity_key(), "pools": pools})
     }
 
     /// A KeyPackage (RFC 9420, section 10) whose credential fills it.
@@ -149,31 +160,18 @@ impl Device {
         ByteString(package(100 + bytes - package(100).len()))
     }
 
-    pub(crate) fn put_access_key(&self, key: &AccessKey, version: u64) -> Request {
-        let body = json!({"version": version, "hash": key.hash_for(&self.user)});
+    /// Sets the access key with the current time.
+    pub(crate) fn put_access_key(&self, key: &AccessKey) -> Request {
+        let body = json!({"time": now_ms(), "hash": key.hash_for(&self.user)});
         Request::json("PUT", self.path("/access-key"), &body)
     }
 
-    pub(crate) fn remove(&mut self) -> Request {
-        let seq = self.seq();
-        Request::new("DELETE", path::remove_device(&self.user, self.device, seq))
+    pub(crate) fn count_with_ids(&self) -> Request {
+        Request::get(path::keys_with_ids(&self.user, self.device))
     }
 
-    pub(crate) fn seq(&mut self) -> Seq {
-        self.next_seq += 1;
-        Seq(self.next_seq - 1)
-    }
-
-    /// The next signed prekey, valid for a day.
-    pub(crate) fn signed_prekey(&mut self) -> key::SignedPreKey {
-        self.signed_prekey_valid(now(), UnixSeconds(now().0 + 86_400))
-    }
-
-    pub(crate) fn signed_prekey_valid(
-        &mut self,
-        created: UnixSeconds,
-        expires: UnixSeconds,
-    ) -> key::SignedPreKey {
+    /// The body of a publish with the next signed prekey and its last-resort KEM prekey.
+    pub(crate) fn rotation(&mut self, created: UnixSeconds, expires: UnixSeconds) -> Value {
         let id = SignedPreKeyId(self.next_signed_prekey);
         self.next_signed_prekey += 1;
         let pair = SignedPreKeyPair::generate(id, Suite::Pqxdh, &mut self.rng);
@@ -184,22 +182,20 @@ impl Device {
         let key = ByteString::from(*signed.key.as_bytes());
         let signature = ByteString::from(*signed.signature.as_bytes());
         let kem = kem.sign(&self.identity, &owner, &mut self.rng);
-        let kem = key::KemPreKey {
-            id: None,
-            key: kem.key.to_bytes().into(),
-            signature: kem.signature.to_bytes().into(),
-        };
-        key::SignedPreKey {
-            id,
-            key,
-            created: Some(created),
-            expires: Some(expires),
-            signature,
-            kem: Some(kem),
-        }
+        let last_resort = json!({
+            "key": ByteString::from(kem.key.to_bytes()),
+            "signature": ByteString::from(kem.signature.to_bytes()),
+        });
+        json!({
+            "identity_key": self.identity_key(),
+            "signed_prekey": {
+                "id": id, "key": key, "created": created, "expires": expires, "signature": signature,
+            },
+            "pools": [{"kind": "ml-kem-1024", "last_resort": last_resort}],
+        })
     }
 
-    pub(crate) fn prekeys(&mut self, number: u32) -> Vec<key::OneTimePreKey> {
+    fn prekeys(&mut self, number: u32) -> Vec<key::OneTimePreKey> {
         let first = self.next_prekey;
         let owner = self.owner();
         self.next_prekey += number;

@@ -1,6 +1,6 @@
 //! The keys and requests of a device that uses libsignal.
 
-use std::time::UNIX_EPOCH;
+use std::{cell::Cell, time::UNIX_EPOCH};
 
 use curve25519_dalek::edwards::CompressedEdwardsY;
 use oncekey_types::ByteString;
@@ -86,6 +86,11 @@ impl Device {
     }
 }
 
+/// The current time. It rises with every call, so a test's writes have the order in which it has
+/// made them.
 pub(crate) fn now_ms() -> u64 {
-    UNIX_EPOCH.elapsed().unwrap().as_millis().try_into().unwrap()
+    thread_local!(static LAST: Cell<u64> = const { Cell::new(0) });
+    let now: u64 = UNIX_EPOCH.elapsed().unwrap().as_millis().try_into().unwrap();
+    LAST.set(now.max(LAST.get() + 1));
+    LAST.get()
 }

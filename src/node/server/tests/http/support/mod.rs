@@ -10,7 +10,6 @@ use std::{net::SocketAddr, time::Duration};
 use oncekey_api::Code;
 use oncekey_raft::Node;
 use oncekey_server::{Config, Overrides, RunError, Server};
-use oncekey_types::RegistrationId;
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::{sync::oneshot, task::JoinHandle, time::Instant};
@@ -124,7 +123,7 @@ impl Fixture {
 
     /// Registers `device` with `prekeys` one-time prekeys.
     pub(crate) async fn register(&self, device: &mut Device, prekeys: u32) -> Reply {
-        self.ok(device.register(prekeys)).await
+        self.ok(device.register(prekeys).signed(device)).await
     }
 
     /// Sends requests that must be refused, and compares what `look` returns before and after each.
@@ -194,16 +193,15 @@ impl World {
         .await;
         let mut world = Self { node, issuer, bob: Device::new("bob", 1) };
         let register = world.bob.register(prekeys).signed(&world.bob);
-        let reply = world.node.ok(register.bearer(&world.issuer.token("bob"))).await;
-        world.bob.registration = Some(registration(&reply));
+        world.node.ok(register.bearer(&world.issuer.token("bob"))).await;
         world
     }
 
     /// Everything about Bob that can be read.
     pub(crate) async fn look(&self) -> [Value; 2] {
         let user = Request::get(self.bob.user_path()).bearer(&self.issuer.token("carol"));
-        let status = Request::get(self.bob.path("/prekeys")).signed(&self.bob);
-        look(&self.node, user, status).await
+        let count = self.bob.count_with_ids().signed(&self.bob);
+        look(&self.node, user, count).await
     }
 
     pub(crate) async fn refuse_all(&self, cases: Vec<Case>) {
@@ -211,18 +209,11 @@ impl World {
     }
 }
 
-pub(crate) async fn look(node: &Fixture, user: Request, status: Request) -> [Value; 2] {
-    let user = node.send(user).await;
-    let status = node.send(status).await;
-    assert_eq!((user.status, status.status), (200, 200), "{user:?} {status:?}");
-    let mut status = status.json();
-    status.as_object_mut().unwrap().remove("signed_prekey_age_ms");
-    [user.json(), status]
-}
-
-/// The registration in the reply to one.
-pub(crate) fn registration(reply: &Reply) -> RegistrationId {
-    serde_json::from_value(reply.json()["registration"].clone()).unwrap()
+pub(crate) async fn look(node: &Fixture, user: Request, count: Request) -> [Value; 2] {
+    let user = node.ok(user).await.json();
+    let mut counts = node.ok(count).await.json();
+    counts.as_object_mut().unwrap().remove("signed_prekey_age_ms");
+    [user, counts]
 }
 
 /// Waits until `condition` holds; when it does not in time, prints the last state that it returned.

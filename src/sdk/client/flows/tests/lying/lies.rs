@@ -208,7 +208,7 @@ async fn a_server_that_says_an_empty_pool_is_full_is_not_noticed_by_its_device()
     let bob = world.device("bob", 1);
     bob.publish(1).await.unwrap();
     first_message(&alice, "bob").await;
-    world.server.lie(status(|status| status.pool.count = 1000));
+    world.server.lie(counted(|counts| counts.pools[0].count = 1000));
     assert_eq!(bob.maintain().await.unwrap().unwrap().added, 0, "Bob cannot know");
     let fetched = fetch(&alice, "bob").await.unwrap();
     assert_eq!(fetched.bundles[0].one_time_prekey_status, OneTimePreKeyStatus::Exhausted);

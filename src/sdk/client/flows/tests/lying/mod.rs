@@ -9,4 +9,4 @@ mod logged;
 mod rows;
 
 use super::*;
-use crate::fake_server::{another_world, fetched, shown, status};
+use crate::fake_server::{another_world, counted, fetched, shown};

@@ -1,0 +1,287 @@
+//! How the model registers and removes devices, and refuses writes that come too late.
+
+use super::{rights::check_signer, *};
+
+impl User {
+    pub(super) fn publish(
+        &mut self,
+        command: &PublishKeys,
+        context: &Context,
+    ) -> Result<Outcome, Refusal> {
+        if let Some(given) = command.epoch.filter(|given| *given != context.epoch) {
+            return Err(Refusal::EpochMismatch { given, current: context.epoch });
+        }
+
+        let old = self.devices.get(&command.device).filter(|old| !self.reclaims(command, old));
+        self.may_publish(command, old)?;
+        if old.is_none() {
+            self.check_unless_removed(command)?;
+        }
+        if let PublishMode::Import { .. } = command.mode {
+            if old.is_some_and(|old| old.writes[0].mode == command.mode) {
+                return Ok(Outcome::Published(Published { repeated: true, ..Default::default() }));
+            }
+            self.check_import(command.device)?;
+        } else {
+            self.check_time(command, old, context.epoch)?;
+        }
+
+        let old = old.cloned();
+        let waiting = self.waiting();
+        let may_put_list = match &command.signed {
+            Some(signed) if !self.devices.is_empty() => self.may_put_list(&signed.by),
+            Some(_) | None => Ok(()),
+        };
+        let mut evicted = None;
+        if !old.as_ref().is_some_and(|old| old.is_author_of(command)) {
+            evicted = self.check_installation(command, old.as_ref(), context)?;
+            self.install(command, old.as_ref(), context);
+        }
+
+        if let Some(list) = command.device_list() {
+            may_put_list?;
+            self.check_not_erased(&list.signed.account_key)?;
+            chained(&self.lists, list, None)?;
+            self.put(list);
+        }
+        let published = self.take_prekeys(command, context)?;
+
+        if let Some(id) = evicted {
+            let last_write = self.devices[&id].last_write();
+            self.end_installation(id, last_write);
+            self.add_ending(id, last_write);
+            self.events.push("a device is evicted");
+        }
+
+        let dropped = &waiting - &self.waiting();
+        let mut brought = command.pools.iter().flat_map(|pool| &pool.one_time_prekeys);
+        if brought.any(|prekey| dropped.contains(&prekey.key)) {
+            self.events.push(DROPS_OWN_KEY);
+        }
+        Ok(Outcome::Published(published))
+    }
+
+    /// Whether `command` is from a listed device, and the `old` one with its id is unlisted.
+    fn reclaims(&self, command: &PublishKeys, old: &Device) -> bool {
+        let new = as_listed(command);
+        let signer = command.signed.as_ref().and_then(|signed| signed.by.signer.as_ref());
+        self.list_after(command).is_some_and(|list| list.devices.contains(&new))
+            && signer.is_none_or(|signer| signer.key == new.authentication_key)
+            && !self.serves(command.device)
+            && !old.is_author_of(command)
+    }
+
+    fn list_after<'a>(&'a self, command: &'a PublishKeys) -> Option<&'a DeviceList> {
+        command.device_list().or(self.lists.last())
+    }
+
+    fn check_unless_removed(&self, command: &PublishKeys) -> Result<(), Refusal> {
+        let Some(SignedPublish { by, authentication: Some(_), unless_removed: true, .. }) =
+            &command.signed
+        else {
+            return Ok(());
+        };
+
+        let new = as_listed(command);
+        check_signer(by, &new)?;
+        match self.former.iter().rfind(|(keys, _)| *keys == new) {
+            Some(&(_, last_write)) => Err(Refusal::DeviceWasRemoved { last_write }),
+            None => Ok(()),
+        }
+    }
+
+    fn check_import(&self, id: DeviceId) -> Result<(), Refusal> {
+        let is_former = self.former.iter().any(|(keys, _)| keys.device == id);
+        if self.devices.contains_key(&id) {
+            Err(Refusal::ImportOfExistingDevice)
+        } else if !self.erased.erasures.is_empty() {
+            Err(Refusal::ImportOfErasedUser)
+        } else if is_former || self.ended(id) > TimestampMs(0) {
+            Err(Refusal::ImportOfFormerDevice)
+        } else {
+            Ok(())
+        }
+    }
+
+    fn check_time(
+        &self,
+        command: &PublishKeys,
+        old: Option<&Device>,
+        epoch: Epoch,
+    ) -> Result<(), Refusal> {
+        let PublishKeys { device: id, time, .. } = *command;
+        not_before(time, TimestampMs(epoch.0), LaterEvent::Restore)?;
+        let removed = if old.is_some() { self.removed(id) } else { self.ended(id) };
+        not_before(time, removed, LaterEvent::Removal)?;
+
+        let Some(stored) = self.devices.get(&id) else { return Ok(()) };
+        let is_named = command.mode != PublishMode::Update
+            && command.registration_id == stored.info.registration_id;
+        let new = as_listed(command);
+        let is_related = stored.keys.identity_key == new.identity_key
+            || stored.keys.authentication_key == new.authentication_key;
+        let earliest = if old.is_none() {
+            if is_related { stored.reinstalled.next() } else { TimestampMs(0) }
+        } else if !stored.is_author_of(command) {
+            stored.registered().max(stored.reinstalled).next()
+        } else if is_named {
+            TimestampMs(0)
+        } else {
+            stored.reinstalled
+        };
+        not_before(time, earliest, LaterEvent::Installation)
+    }
+
+    /// Checks that `command` may begin an installation, and returns the device that must make room.
+    fn check_installation(
+        &self,
+        command: &PublishKeys,
+        old: Option<&Device>,
+        &Context { wall, policy, bounds, .. }: &Context,
+    ) -> Result<Option<DeviceId>, Refusal> {
+        let new = as_listed(command);
+        let has_other_identity = old.is_some_and(|old| old.keys.identity_key != new.identity_key);
+        if has_other_identity && command.mode != PublishMode::ReplaceIdentity {
+            return Err(Refusal::IdentityKeyChanged);
+        }
+        if !is_complete(command) {
+            let unknown = Refusal::UnknownDevice { device: new.device };
+            return Err(old.map_or(unknown, |_| Refusal::IncompleteInstallation));
+        }
+        if let Some(signed) = &command.signed {
+            self.may_register(&signed.by, &new, old)?;
+        }
+
+        let limit = bounds.devices_per_user;
+        let mut evicted = None;
+        if !self.devices.contains_key(&new.device) && self.devices.len() as u32 == limit {
+            let list = self.list_after(command);
+            let is_listed = |keys| list.is_none_or(|list| list.devices.contains(keys));
+            let unlisted = self.devices.values().filter(|device| !is_listed(&device.keys));
+            let expired = self.devices.values().filter(|device| device.has_expired(&policy, wall));
+
+            let newest = unlisted.max_by_key(|device| device.first);
+            let victim = newest.or(expired.min_by_key(|device| device.active));
+            let victim = victim.filter(|_| is_listed(&new));
+            evicted = Some(victim.ok_or(Refusal::TooManyDevices { limit })?.keys.device);
+        }
+
+        self.check_not_erased(&new.identity_key.key)?;
+        Ok(evicted)
+    }
+
+    /// Begins an installation without prekeys, which continues the `old` one if there is one.
+    fn install(&mut self, command: &PublishKeys, old: Option<&Device>, context: &Context) {
+        let PublishKeys { device: id, time, .. } = *command;
+        if let Some(stored) = self.devices.get(&id) {
+            self.end_installation(id, stored.last_write());
+            self.events.extend(old.is_none().then_some("an id is reclaimed"));
+        }
+
+        let registration = registration_after(self.registrations, context.epoch);
+        self.registrations = registration.0;
+        self.signs = Some(command.signed.is_some());
+
+        let has_predecessor = old.is_some() || self.ended(id) > TimestampMs(0);
+        let info = DeviceInfo {
+            identity_key: command.identity_key.clone(),
+            registration_id: None,
+            signed_prekey: None,
+            last_resort: Vec::new(),
+        };
+        let device = Device {
+            keys: as_listed(command),
+            info,
+            registration,
+            first: old.map_or((registration, time), |old| old.first),
+            reinstalled: if has_predecessor { time } else { TimestampMs(0) },
+            inherited: old.map(Device::registered).unwrap_or_default(),
+            writes: Vec::new(),
+            pools: Vec::new(),
+            signed_at: context.wall,
+            active: context.wall.to_seconds(),
+        };
+        self.devices.insert(id, device);
+    }
+
+    pub(super) fn remove(
+        &mut self,
+        command: &RemoveDevice,
+        epoch: Epoch,
+    ) -> Result<Outcome, Refusal> {
+        let RemoveDevice { device: id, time, ref by, .. } = *command;
+        self.may_remove(command)?;
+        self.add_ending(id, time);
+        let Some(device) = self.devices.get(&id) else { return Ok(Outcome::DeviceRemoved) };
+
+        let is_by_itself = by.signer.as_ref().is_some_and(|signer| signer.device == id);
+        let (_, first) = device.first;
+        let registered = device.registered();
+        let earliest = if self.signs == Some(true) && !is_by_itself { first } else { registered };
+        not_before(time, TimestampMs(epoch.0), LaterEvent::Restore)?;
+        not_before(time, earliest, LaterEvent::Installation)?;
+
+        let last_write = device.last_write();
+        self.end_installation(id, if is_by_itself { last_write.max(time) } else { last_write });
+        self.add_ending(id, registered);
+
+        if by.token == Token::Operator && by.signer.is_none() && self.devices.is_empty() {
+            self.signs = None;
+            self.delete_lists();
+        }
+        if self.devices.is_empty() && self.lists.is_empty() {
+            self.access_key = None;
+        }
+        Ok(Outcome::DeviceRemoved)
+    }
+
+    fn end_installation(&mut self, id: DeviceId, last_write: TimestampMs) {
+        let device = self.devices.remove(&id).expect("is registered");
+        self.account_key_reset.take_if(|reset| reset.device == id);
+        self.former.push((device.keys, last_write));
+    }
+
+    /// Refuses all writes for the device `id` up to this `time`.
+    fn add_ending(&mut self, id: DeviceId, time: TimestampMs) {
+        self.endings.push((Some(id), time.next().max(self.ended(id))));
+    }
+
+    /// When the last device with this id was removed.
+    fn removed(&self, id: DeviceId) -> TimestampMs {
+        let own = self.endings.iter().filter(|(other, _)| *other == Some(id));
+        own.map(|(_, time)| *time).max().unwrap_or_default()
+    }
+
+    /// When the last device with this id was removed, or the user was erased.
+    fn ended(&self, id: DeviceId) -> TimestampMs {
+        let erasures = self.endings.iter().filter(|(other, _)| other.is_none());
+        erasures.map(|(_, time)| *time).fold(self.removed(id), TimestampMs::max)
+    }
+}
+
+impl Device {
+    /// Whether `command` has the keys and the registration id of this installation.
+    fn is_author_of(&self, command: &PublishKeys) -> bool {
+        let ids = self.info.registration_id.zip(command.registration_id);
+        command.identity_key == self.keys.identity_key
+            && ids.is_none_or(|(stored, given)| stored == given)
+            && command.authentication().is_none_or(|new| new.key == self.keys.authentication_key)
+    }
+
+    /// When it has last registered, or would have if it had been removed.
+    fn registered(&self) -> TimestampMs {
+        let has_token = |write: &PublishKeys| {
+            write.signed.as_ref().is_none_or(|signed| signed.by.token != Token::Missing)
+        };
+        self.latest(|write| is_complete(write) && has_token(write)).max(self.inherited)
+    }
+}
+
+/// Whether `command` has all that a new installation needs.
+fn is_complete(command: &PublishKeys) -> bool {
+    let has_package = |pool: &PoolUpload| pool.kind.is_key_package() && pool.prekeys().count() > 0;
+    let has_keys = command.signed_prekey.is_some() || command.pools.iter().any(has_package);
+    has_keys
+        && command.signed.is_some() == command.authentication().is_some()
+        && command.mode != PublishMode::Update
+}

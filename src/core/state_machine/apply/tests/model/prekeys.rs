@@ -1,0 +1,242 @@
+//! How the model takes the prekeys of a publish.
+
+use oncekey_types::key::{KemPreKey, SignedPreKey};
+
+use super::*;
+
+/// A publish that is being carried out.
+struct Publishing<'a> {
+    time: TimestampMs,
+    device: &'a mut Device,
+    handed_out: &'a BTreeSet<ByteString>,
+    /// The keys that waited in any pool of the user when the publish began, and those that it adds.
+    pooled: BTreeSet<ByteString>,
+    reusable: &'a mut BTreeSet<ByteString>,
+    events: &'a mut Vec<&'static str>,
+    reply: Published,
+}
+
+impl User {
+    pub(super) fn take_prekeys(
+        &mut self,
+        command: &PublishKeys,
+        context: &Context,
+    ) -> Result<Published, Refusal> {
+        let mut publishing = Publishing {
+            time: command.time,
+            pooled: self.waiting(),
+            device: self.devices.get_mut(&command.device).expect("is registered"),
+            handed_out: &self.handed_out,
+            reusable: &mut self.reusable,
+            events: &mut self.events,
+            reply: Published::default(),
+        };
+        if let Some(new) = &command.signed_prekey {
+            publishing.rotate_signed_prekey(new, context.wall)?;
+        }
+        for (pool, upload) in command.pools.iter().enumerate() {
+            publishing.upload(pool, upload, context.bounds.pool)?;
+        }
+
+        let Publishing { device, reply, .. } = publishing;
+        device.info.registration_id = command.registration_id.or(device.info.registration_id);
+        device.active = context.wall.to_seconds();
+        device.writes.push(command.clone());
+        Ok(Published { pools: device.summaries(false), ..reply })
+    }
+}
+
+impl Publishing<'_> {
+    fn supersede(&mut self, part: PublishPart, by: TimestampMs) {
+        self.reply.superseded.push(Superseded { part, by });
+    }
+
+    fn is_one_time(&self, key: &ByteString) -> bool {
+        self.pooled.contains(key) || self.handed_out.contains(key)
+    }
+
+    fn admit_reusable(&mut self, key: &ByteString, part: PublishPart) -> Result<(), Refusal> {
+        if self.is_one_time(key) {
+            return Err(Refusal::OneTimePreKeyReused { part });
+        }
+        self.reusable.insert(key.clone());
+        Ok(())
+    }
+
+    /// The time of the device's latest upload of this `kind` that `matches`, or zero.
+    fn latest_upload(&self, kind: PreKeyKind, matches: fn(&PoolUpload) -> bool) -> TimestampMs {
+        self.device
+            .latest(|write| write.pools.iter().any(|pool| pool.kind == kind && matches(pool)))
+    }
+
+    fn rotate_signed_prekey(
+        &mut self,
+        new: &SignedPreKey,
+        wall: TimestampMs,
+    ) -> Result<(), Refusal> {
+        let part = PublishPart::SignedPreKey;
+        let old = self.device.info.signed_prekey.clone();
+        let differs = old.as_ref().is_none_or(|old| old.id != new.id || old.key != new.key);
+
+        let by = self.device.latest(|write| write.signed_prekey.is_some());
+        if by > self.time {
+            if differs {
+                self.supersede(part, by);
+            }
+            return Ok(());
+        }
+
+        self.admit_reusable(&new.key, part)?;
+        if let Some(kem) = &new.kem {
+            self.admit_reusable(&kem.key, part)?;
+        }
+
+        // Only in Oncekey's format does a signed prekey bring its KEM prekey.
+        let kem = new.kem.clone().or(old.and_then(|old| old.kem));
+        self.device.info.signed_prekey = Some(SignedPreKey { kem, ..new.clone() });
+        self.device.pool_mut(PreKeyKind::X25519);
+        if differs {
+            self.device.signed_at = wall;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the last-resort prekey has changed.
+    fn rotate_last_resort(&mut self, pool: usize, new: &LastResort) -> Result<bool, Refusal> {
+        let part = PublishPart::LastResort { pool };
+        let OneTimePreKey { id, key, signature } = new.prekey.clone();
+        let mut info = self.device.info.clone();
+        match &mut info.signed_prekey {
+            Some(signed) => signed.kem = Some(KemPreKey { id: Some(id), key, signature }),
+            None => info.last_resort = vec![new.clone()],
+        }
+        let differs = info != self.device.info;
+
+        let by = self.latest_upload(new.kind, |other| other.last_resort.is_some());
+        if by > self.time {
+            if differs {
+                self.supersede(part, by);
+            }
+            return Ok(false);
+        }
+
+        self.admit_reusable(&new.prekey.key, part)?;
+        self.device.info = info;
+        Ok(differs)
+    }
+
+    /// Applies the `upload` at the position `pool` of its publish.
+    fn upload(&mut self, pool: usize, upload: &PoolUpload, limit: u32) -> Result<(), Refusal> {
+        let time = self.time;
+        let kind = upload.kind;
+        let mut new_ids = Vec::new();
+        if let Some(new) = &upload.last_resort
+            && self.rotate_last_resort(pool, new)?
+        {
+            new_ids.push(new.prekey.id);
+        }
+
+        let old = self.device.pool(kind).cloned();
+        let has_pool = old.is_some() || upload.prekeys().count() > 0;
+        let mut stored = old.unwrap_or(Pool { kind, ..Pool::default() });
+
+        let by = self.latest_upload(kind, |other| other.replace).max(stored.overwritten);
+        let is_superseded = by > time;
+        if is_superseded && (upload.replace || !upload.one_time_prekeys.is_empty()) {
+            self.supersede(PublishPart::OneTimePreKeys { pool }, by);
+        }
+        let is_replaced = |added| upload.replace && !is_superseded && added < time;
+
+        let uploaded = if is_superseded { &[][..] } else { &upload.one_time_prekeys };
+        let mut entering: Vec<OneTimePreKey> = Vec::new();
+        let mut resent = Vec::new();
+        for (position, prekey) in uploaded.iter().enumerate() {
+            let part = PublishPart::OneTimePreKey { pool, position };
+            let is_new = !self.is_one_time(&prekey.key) && !self.reusable.contains(&prekey.key);
+
+            // A replacement keeps the waiting keys that it has, at its own place in the pool.
+            let mut waiting = stored.keys.iter().filter(|(other, _)| other.key == prekey.key);
+            let is_kept = waiting.any(|(_, added)| is_replaced(*added));
+            if let Some(by) = self.overwritten_at(&stored, prekey, is_new || is_kept, part)? {
+                self.supersede(part, by);
+                continue;
+            }
+
+            self.reply.added += u32::from(is_new);
+            self.reply.skipped += u32::from(!is_new);
+            if self.handed_out.contains(&prekey.key) {
+                self.events.push("a handed-out key is skipped");
+            }
+
+            if is_new || is_kept && entering.iter().all(|other| other.key != prekey.key) {
+                self.pooled.insert(prekey.key.clone());
+                new_ids.push(prekey.id);
+                entering.push(prekey.clone());
+            } else {
+                resent.push(&prekey.key);
+            }
+        }
+
+        let is_overwritten = |id| !kind.is_key_package() && new_ids.contains(&id);
+        let is_dropped = |(prekey, added): &(OneTimePreKey, TimestampMs)| {
+            is_replaced(*added) || is_overwritten(prekey.id)
+        };
+        while let Some(position) = stored.keys.iter().rposition(is_dropped) {
+            let (_, added) = stored.keys.swap_remove(position);
+            if !is_replaced(added) {
+                stored.overwritten = stored.overwritten.max(added.next().min(time));
+                self.events.push("an id is overwritten");
+            }
+        }
+
+        for (_, added) in stored.keys.iter_mut().filter(|(prekey, _)| resent.contains(&&prekey.key))
+        {
+            *added = time.max(*added);
+        }
+
+        let count = stored.keys.len() as u32;
+        let given = entering.len() as u32;
+        if count + given > limit {
+            return Err(Refusal::PoolFull { count, given, limit });
+        }
+        if given > 0 {
+            stored.keys.extend(entering.into_iter().map(|prekey| (prekey, time)));
+            stored.filled = count + given;
+            stored.uploads += 1;
+        }
+        if has_pool {
+            *self.device.pool_mut(kind) = stored;
+        }
+        Ok(())
+    }
+
+    /// The time of a later publish that has given the id of `prekey` to another key, if any.
+    fn overwritten_at(
+        &self,
+        pool: &Pool,
+        prekey: &OneTimePreKey,
+        may_enter: bool,
+        part: PublishPart,
+    ) -> Result<Option<TimestampMs>, Refusal> {
+        if pool.kind.is_key_package() {
+            return Ok(None);
+        }
+
+        let mut later = pool.keys.iter().filter(|(_, added)| *added > self.time);
+        let later = later.rfind(|(other, _)| other.id == prekey.id);
+        if let Some(&(_, by)) = later.filter(|(other, _)| other.key != prekey.key) {
+            return Ok(Some(by));
+        }
+
+        let kem = self.device.info.signed_prekey.as_ref().and_then(|signed| signed.kem.as_ref());
+        let has_id = pool.kind.is_kem() && kem.is_some_and(|kem| kem.id == Some(prekey.id));
+        let by = self.latest_upload(pool.kind, |other| other.last_resort.is_some());
+        if !may_enter || !has_id {
+            Ok(None)
+        } else if by > self.time {
+            Ok(Some(by))
+        } else {
+            Err(Refusal::IdOfLastResort { part, id: prekey.id })
+        }
+    }
+}
