@@ -19,7 +19,7 @@ use anyhow::{Context as _, Result, ensure};
 use oncekey_admin::issuer::Claims;
 use oncekey_api::header;
 use oncekey_client::{
-    Address, Config, Item, Messenger, StoreKey, StoreSecret,
+    Address, Config, Envelope, Item, Messenger, StoreKey, StoreSecret,
     http::{self, HttpTransport, Token},
 };
 use oncekey_harness::Cluster;
@@ -70,7 +70,7 @@ struct Week {
     wiretap: Arc<Wiretap>,
     tokens: Vec<String>,
     devices: Vec<Messenger>,
-    envelopes: Vec<Vec<u8>>,
+    envelopes: Vec<Envelope>,
     messages_read: usize,
 }
 
@@ -173,7 +173,7 @@ impl Week {
                         to.receive(&envelope.bytes).await?;
                     }
                     from.mark_sent(&envelope).await?;
-                    self.envelopes.push(envelope.bytes);
+                    self.envelopes.push(envelope);
                 }
                 for item in from.inbox().await? {
                     ensure!(!matches!(item, Item::Unreadable(_) | Item::Undelivered(_)), "{item}");
@@ -251,6 +251,7 @@ async fn no_request_and_no_disk_names_both_users_of_a_conversation_that_began_by
         week.devices[guest].add_contact(USERS[host], &code).await?;
     }
     talks.push((OUTSIDER, BOB));
+    let paired: Address = format!("{}/2", USERS[BOB]).parse()?;
     let (mut beside, mut limited, mut written) = (Pairs::new(), Pairs::new(), 0);
     for day in 0..8 {
         match day {
@@ -301,9 +302,15 @@ async fn no_request_and_no_disk_names_both_users_of_a_conversation_that_began_by
     let found =
         BTreeMap::from([("wire", week.pairs_on_the_wire()), ("log", beside), ("limits", limited)]);
     ensure!(found.values().all(|pairs| *pairs == identified), "{found:#?}");
-    for envelope in &week.envelopes {
-        ensure!(envelope.len() == week.envelopes[0].len(), "envelopes differ in size");
-        ensure!(!USERS.iter().any(|user| has(envelope, user)), "an envelope has a name");
+
+    // One envelope brings Bob's contacts to his new device, and grows with their number.
+    let size = week.envelopes[0].bytes.len();
+    let others = week.envelopes.iter().filter(|envelope| envelope.bytes.len() != size);
+    let others: Vec<_> = others.map(|envelope| &envelope.to).collect();
+    ensure!(others == [&paired], "the envelopes for {others:?} differ in size");
+
+    for Envelope { bytes, .. } in &week.envelopes {
+        ensure!(!USERS.iter().any(|user| has(bytes, user)), "an envelope has a name");
     }
     week.cluster.finish().await
 }
