@@ -69,7 +69,7 @@ pub struct PublishKeys {
 
 /// A signed prekey, as its device publishes it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = NewSignedPreKey))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = SignedPreKeyUpload))]
 #[serde(deny_unknown_fields)]
 pub struct SignedPreKey {
     /// The id under which the device stores the private key.
